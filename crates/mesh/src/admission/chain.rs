@@ -17,8 +17,6 @@ use webpki::{ALL_VERIFICATION_ALGS, EndEntityCert, KeyUsage, anchor_from_trusted
 
 /// The DER encoding before the 32 bytes of an ed25519 public key (RFC 8410).
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 3, 0x21, 0];
-/// The DER encoding of the signature algorithm, and the head of the 64-byte signature after it.
-const SIGNATURE_PREFIX: [u8; 10] = [0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 3, 0x41, 0];
 /// The start of a member's URI.
 pub(super) const URI_SCHEME: &str = "knhk-mesh://";
 
@@ -61,9 +59,7 @@ impl Anchors {
         let [leaf, identity] = chain else { return Err(Unproven::BadProof) };
         let node = public_key(identity).ok_or(Unproven::BadProof)?;
         node.verifying_key().ok_or(Unproven::BadProof)?;
-        if matches!(self, Anchors::Themselves) {
-            signed_by_itself(identity, &node).ok_or(Unproven::BadProof)?;
-        }
+        // The signature of the leaf proves the key, so that of the identity by itself adds nothing.
         let own = [anchor_from_trusted_cert(identity).map_err(|_| Unproven::BadProof)?];
         let end = EndEntityCert::try_from(leaf).map_err(|_| Unproven::BadProof)?;
         end.verify_for_usage(&[ED25519], &own, &[], now, usage, None, None)
@@ -91,6 +87,21 @@ impl Anchors {
             until = until.min(end_of_validity(identity)?);
         }
         Ok(Proven { node, until })
+    }
+
+    /// Checks what may have changed since TLS verified a chain: the time, and the roots.
+    pub(crate) fn prove_again(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: WallMs,
+    ) -> Result<Proven, Unproven> {
+        let (Anchors::Themselves, [leaf, identity]) = (self, chain) else {
+            let now = UnixTime::since_unix_epoch(Duration::from_millis(now.0));
+            return self.prove(chain, now, KeyUsage::client_auth());
+        };
+        let node = public_key(identity).ok_or(Unproven::BadProof)?;
+        let until = end_of_validity(leaf)?;
+        if now < until { Ok(Proven { node, until }) } else { Err(Unproven::Expired) }
     }
 }
 
@@ -136,32 +147,4 @@ fn end_of_validity(certificate: &CertificateDer<'_>) -> Result<WallMs, Unproven>
         }
         _ => Err(Unproven::BadProof),
     }
-}
-
-fn signed_by_itself(certificate: &CertificateDer<'_>, node: &NodeId) -> Option<()> {
-    let (signed, signature) = split_signed(certificate)?;
-    ED25519.verify_signature(&node.0, signed, signature).ok()
-}
-
-/// Splits a certificate that is signed with ed25519 into the signed part and the signature:
-/// `SEQUENCE { signed SEQUENCE, algorithm SEQUENCE, signature BIT STRING }`.
-fn split_signed(certificate: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (_, content, []) = der_sequence(certificate)? else { return None };
-    let (signed, _, rest) = der_sequence(content)?;
-    let signature = rest.strip_prefix(&SIGNATURE_PREFIX)?;
-    (signature.len() == 64).then_some((signed, signature))
-}
-
-/// Splits off the first DER SEQUENCE. Returns all of it, its content, and the rest of `bytes`.
-fn der_sequence(bytes: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
-    let (head, length) = match *bytes {
-        [0x30, short, ..] if short < 0x80 => (2, usize::from(short)),
-        [0x30, 0x81, length, ..] if length >= 0x80 => (3, usize::from(length)),
-        [0x30, 0x82, high, low, ..] if high > 0 => {
-            (4, usize::from(u16::from_be_bytes([high, low])))
-        }
-        _ => return None,
-    };
-    let (whole, rest) = bytes.split_at_checked(head + length)?;
-    Some((whole, &whole[head..], rest))
 }

@@ -142,8 +142,11 @@ impl Trust {
         now: UnixTime,
         usage: KeyUsage,
     ) -> Result<Proven, Unproven> {
-        let anchors = self.anchors.read().unwrap_or_else(PoisonError::into_inner).clone();
-        anchors.prove(chain, now, usage)
+        self.anchors().prove(chain, now, usage)
+    }
+
+    fn anchors(&self) -> Arc<Anchors> {
+        self.anchors.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Checks a node without its pass. After an error, no pass would admit it.
@@ -175,10 +178,10 @@ impl Trust {
         Ok(Proven { until, ..proven })
     }
 
-    /// Finds out which node has these certificates. It may still have to show a pass.
+    /// Finds out which node has these certificates, which TLS has verified. It may still have to
+    /// show a pass.
     pub(crate) fn identify(&self, chain: &[CertificateDer<'_>]) -> Result<Proven, NotAdmitted> {
-        let now = UnixTime::since_unix_epoch(Duration::from_millis(self.now().0));
-        let proven = self.prove(chain, now, KeyUsage::client_auth()).map_err(|why| match why {
+        let proven = self.anchors().prove_again(chain, self.now()).map_err(|why| match why {
             Unproven::Expired => NotAdmitted::Expired,
             Unproven::BadProof | Unproven::NotIssued => NotAdmitted::Signature,
         })?;
