@@ -19,10 +19,11 @@ fn messages_are_sent_read_once_and_listed_with_their_state() {
     ada.await_members(2);
     assert_eq!(bob.tell(&["inbox"]), "");
     assert_eq!(ada.tell(&["send", "bob", "two\nlines"]), "");
-    ada.tell(&["send", "eve@bob", "--dashes", "--as", "adam"]);
+    assert_eq!(ada.ask(&["send", "bob", "--mistyped"]).status.code(), Some(2));
+    ada.tell(&["send", "eve@bob", "-1", "--as", "adam"]);
     until("both messages", || ada.tell(&["sent"]).matches("delivered").nth(1).map(drop));
     let of_eve = bob.json(&["inbox", "--as", "eve", "--wait"]);
-    assert_eq!((&of_eve["message"], &of_eve["sender_agent"]), (&"--dashes".into(), &"adam".into()));
+    assert_eq!((&of_eve["message"], &of_eve["sender_agent"]), (&"-1".into(), &"adam".into()));
     let shown = bob.tell(&["inbox", "--wait"]);
     assert!(shown.starts_with("ada, ") && shown.ends_with(" ago: two\\nlines\n"), "{shown}");
     assert_eq!(bob.tell(&["inbox"]), "", "they were read");

@@ -42,6 +42,7 @@ pub(crate) fn router(served: Served) -> Router {
         .route("/v1/topics/", topic.clone())
         .route("/v1/topics/{*topic}", topic)
         .route("/v1/mail", get(mail::sent))
+        .route("/v1/mail/", post(mail::send))
         .route("/v1/mail/{address}", post(mail::send))
         .route("/v1/inbox", get(mail::unread))
         .route("/v1/inbox/{id}", delete(mail::remove))

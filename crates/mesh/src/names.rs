@@ -42,7 +42,7 @@ pub enum FindError {
 }
 
 impl Mesh {
-    /// The node with this name or id. The start of an id is enough if no other one starts like it.
+    /// The node with this name or id. Four characters of an id are enough if they are unique.
     /// Nodes that left are found if no member matches.
     ///
     /// ```
@@ -126,7 +126,7 @@ fn matching(text: &str, mut nodes: Vec<Named>) -> Vec<Named> {
     let (name, start) = text.split_once('~').unwrap_or((text, ""));
     let is_named = |(id, own): &Named| own == name && id.to_string().starts_with(start);
     let has_name = nodes.iter().any(is_named);
-    let may_be_id = !text.is_empty() && (!has_name || text.len() >= LIKELY_ID);
+    let may_be_id = text.len() >= if has_name { LIKELY_ID } else { LEAST_OF_ID };
     nodes.retain(|node| is_named(node) || (may_be_id && node.0.to_string().starts_with(text)));
     nodes
 }
@@ -185,7 +185,8 @@ mod tests {
         // The id of the first starts with "aeaaaaaa".
         let nodes = [node(1, 0, "ada"), node(9, 0, "ae"), node(8, 0, "aeaaaaaa")];
         assert_eq!(found("ae", &nodes), [1]);
-        assert_eq!(found("aea", &nodes), [0]);
+        assert_eq!(found("aeaa", &nodes), [0]);
+        assert!(found("aea", &nodes).is_empty(), "it may be a mistyped name");
         assert_eq!(found("aeaaaaaa", &nodes), [0, 2], "it pretends to be the first one");
         assert!(found("carl", &nodes).is_empty());
         assert!(found("", &nodes).is_empty());

@@ -236,7 +236,7 @@ pub(crate) struct Pub {
     /// The topic, such as build/done
     pub(crate) topic: String,
     /// The message; - reads standard input to its end
-    #[arg(allow_hyphen_values = true, default_value = "-")]
+    #[arg(allow_negative_numbers = true, default_value = "-")]
     pub(crate) text: String,
     #[command(flatten)]
     pub(crate) state: State,
@@ -263,7 +263,7 @@ pub(crate) struct Send {
     #[arg(value_name = "NAME")]
     pub(crate) address: String,
     /// The message; - reads standard input to its end
-    #[arg(allow_hyphen_values = true, default_value = "-")]
+    #[arg(allow_negative_numbers = true, default_value = "-")]
     pub(crate) text: String,
     /// The agent that sends it [default: the node itself]
     #[arg(long = "as", value_name = "AGENT")]
