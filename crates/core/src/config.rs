@@ -262,9 +262,9 @@ pub enum Detect {
     /// [`Detect::Fast`] in mode [`Mode::ReadOnly`] with up to 64 members, otherwise
     /// [`Detect::Thrifty`].
     Auto,
-    /// Detection takes less than a second, and at least four heartbeats a second to each witness.
+    /// Detection takes less than a second.
     Fast,
-    /// Detection takes up to ten seconds, with a twelfth of the heartbeats.
+    /// Detection takes up to ten seconds, with a tenth of the heartbeats.
     Thrifty,
 }
 

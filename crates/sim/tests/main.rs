@@ -24,6 +24,7 @@ mod recovery;
 mod regional_members;
 mod regions;
 mod report;
+mod roll_call;
 mod room;
 mod scenario_files;
 mod scenarios;

@@ -13,6 +13,9 @@ use crate::time::Time;
 
 /// How many links a node keeps with other regions.
 const OUTSIDE_LINKS: usize = 2;
+/// How many links besides those with witnesses stay because ending them would cut the tree. Without
+/// a limit, a peer could keep its link for ever by asking for it.
+const MAX_IN_TREE: usize = 6;
 /// How often one of the chosen links is replaced.
 const ROTATION: Duration = Duration::from_secs(30);
 /// Dials under way at a time inside the region.
@@ -191,7 +194,8 @@ impl Membership {
             link.chosen() && is_other && context.in_other_region(link.peer) == outside
         };
         let mut from: Vec<Link> = context.links.iter().filter(may_end).copied().collect();
-        if from.iter().any(|link| !link.eager()) {
+        let may_stay = !outside && self.detector.is_some() && from.len() <= MAX_IN_TREE;
+        if may_stay || from.iter().any(|link| !link.eager()) {
             from.retain(|link| !link.eager());
         }
         let count = u32::try_from(from.len()).ok().filter(|&n| n > 0)?;

@@ -54,6 +54,8 @@ pub struct Membership {
     /// When the region last grew by more than a quarter, and how many members it had then.
     grown: (Time, usize),
     clocks: Clocks,
+    /// When another witness may be dialled that gossip does not need.
+    next_dial: Time,
     next_reconnect: Time,
     /// The witness that was dialled last to end a partition.
     last_reconnect: Option<PeerIx>,
@@ -152,8 +154,11 @@ impl Membership {
         if context.now < self.next_check {
             return due;
         }
-        let jitter = CHECK_INTERVAL / 4 * context.rng.below(4);
-        self.next_check = context.now + CHECK_INTERVAL + jitter;
+        self.next_check = match &self.detector {
+            // An idle node wakes up once for both checks.
+            Some(detector) => detector.check_after(CHECK_INTERVAL),
+            None => context.now + CHECK_INTERVAL + CHECK_INTERVAL / 4 * context.rng.below(4),
+        };
         self.dials.expire(context.now);
         self.draw_witnesses(context);
         if context.is_active {
@@ -180,6 +185,11 @@ impl Membership {
         match message {
             Message::Heartbeat { heard, answer } => {
                 self.on_heartbeat(context, from, *heard, *answer);
+            }
+            Message::RollCall if self.is_witness(from) => {
+                self.detector
+                    .iter_mut()
+                    .for_each(|detector| detector.expect_heartbeats(context.now));
             }
             Message::ProbeRequest(about) => self.on_probe_request(context, from, about),
             Message::Reachable(about) => self.on_reachable(from, about),

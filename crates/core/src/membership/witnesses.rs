@@ -7,7 +7,7 @@ use super::links::{Dials, MAX_URGENT};
 use super::{Context, Membership};
 use crate::identity::PeerIx;
 use crate::messages::{Lane, Message, Sink};
-use crate::partition::{Census, Change, Detector, PartitionStatus};
+use crate::partition::{Census, Change, Detector, Heartbeat, PartitionStatus};
 use crate::telemetry::Event;
 use crate::time::{Now, Time};
 
@@ -22,6 +22,11 @@ const FURTHER_DIALS: usize = 2;
 /// members than it needs for gossip. Otherwise all nodes of a mesh that forms would link with the
 /// first 64 that they know, and soon end most of these links.
 const GROWTH_PAUSE: Duration = Duration::from_secs(5);
+/// The time between two dials to members of a small region that gossip does not need. All nodes
+/// begin with them at the same moment, and their handshakes would delay updates.
+const DIAL_PAUSE: Duration = Duration::from_millis(200);
+/// The number of neighbours on each side of a node in the ring of ids.
+const NEIGHBOURS: usize = 5;
 
 impl Membership {
     /// Whether this node is cut off.
@@ -128,11 +133,13 @@ impl Membership {
         let Some(detector) = &mut self.detector else { return false };
         let mut has_ended = false;
         let jitter = context.rng.part_of(detector.interval() / 10);
-        if let Some(links) = detector.heartbeats(context.now, jitter) {
-            send_heartbeats(context, &links, false);
-        }
+        send_heartbeats(context.sink, detector.heartbeats(context.now, jitter));
         if detector.is_due(context.now) {
-            send_heartbeats(context, &detector.late(context.now), true);
+            let called = detector.start_roll_call(context.now);
+            if !called.is_empty() {
+                context.sink.send(&called, Lane::Digest, &Message::RollCall);
+            }
+            send_heartbeats(context.sink, detector.questions(context.now));
             let change = detector.check(context.now, census(context), context.converged);
             if let Some(pause) = detector.paused() {
                 self.probes.postpone(pause, context.now);
@@ -211,8 +218,10 @@ impl Membership {
             for peer in context.registry.all().filter(|&peer| context.in_own_region(peer)) {
                 detector.add_witness(peer, context.now);
             }
+            detector.set_distant(&distant(context, detector));
             return;
         }
+        detector.set_distant(&[]);
         self.sample_witnesses(context, grows, rotate);
     }
 
@@ -261,11 +270,19 @@ impl Membership {
         unlinked.retain(|&peer| {
             registry.get(peer).is_some_and(|member| !self.dials.just_answered(&member.id))
         });
+        let can_wait = detector.watches_all()
+            && self.is_healthy()
+            && context.links.len() >= context.settings.wanted_links();
         while !unlinked.is_empty() {
+            if can_wait && context.now < self.next_dial {
+                self.next_check = self.next_check.min(self.next_dial);
+                return;
+            }
             let at = context.rng.below(unlinked.len() as u32) as usize;
             if !self.dial(context, unlinked.swap_remove(at)) {
                 return;
             }
+            self.next_dial = context.now + DIAL_PAUSE / 2 + context.rng.part_of(DIAL_PAUSE);
         }
     }
 
@@ -274,12 +291,19 @@ impl Membership {
     }
 }
 
-/// Sends a heartbeat over `links`: first those that were heard lately, second the others. If
-/// `answer` is set, the peers have to answer at once.
-fn send_heartbeats<S: Sink>(context: &mut Context<'_, S>, links: &[Vec<PeerIx>; 2], answer: bool) {
-    for (to, heard) in links.iter().zip([true, false]).filter(|(to, _)| !to.is_empty()) {
-        context.sink.send(to, Lane::Digest, &Message::Heartbeat { heard, answer });
+fn send_heartbeats(sink: &mut impl Sink, heartbeats: Vec<Heartbeat>) {
+    for Heartbeat { to, heard, answer } in heartbeats {
+        sink.send(&[to], Lane::Digest, &Message::Heartbeat { heard, answer });
     }
+}
+
+/// The witnesses that are not neighbours of this node in the ring of their ids.
+fn distant<S: Sink>(context: &Context<'_, S>, detector: &Detector) -> Vec<PeerIx> {
+    let mut ring: Vec<PeerIx> = detector.witnesses().collect();
+    let place = |peer: &PeerIx| context.registry.get(*peer).map(|m| (m.id < context.me, m.id));
+    ring.sort_by_cached_key(place);
+    let end = ring.len().saturating_sub(NEIGHBOURS);
+    ring.get(NEIGHBOURS..end).unwrap_or_default().to_vec()
 }
 
 fn census<S: Sink>(context: &Context<'_, S>) -> Census {

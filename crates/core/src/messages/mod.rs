@@ -56,6 +56,8 @@ pub enum Message {
         /// Whether the receiver has to answer at once with a heartbeat.
         answer: bool,
     },
+    /// A neighbour of the sender is late, so the receiver should ask its witnesses for heartbeats.
+    RollCall,
     /// An indirect probe: the sender cannot reach this member, can the receiver?
     ProbeRequest(NodeId),
     /// The answer to a probe request, only sent if the member is reachable.
@@ -87,6 +89,7 @@ const REACHABLE: u8 = 25;
 const MISSING: u8 = 26;
 const MAIL: u8 = 27;
 const MAIL_STATUS: u8 = 28;
+const ROLL_CALL: u8 = 29;
 
 impl Message {
     /// The scope of a control message, if it belongs to one.
@@ -123,6 +126,7 @@ impl Message {
             Message::Heartbeat { heard, answer } => {
                 w.u8(HEARTBEAT).u8(u8::from(*heard) | u8::from(*answer) << 1);
             }
+            Message::RollCall => drop(w.u8(ROLL_CALL)),
             Message::ProbeRequest(node) => drop(w.u8(PROBE_REQUEST).bytes(&node.0)),
             Message::Reachable(node) => drop(w.u8(REACHABLE).bytes(&node.0)),
             Message::Denial(denial) => drop(w.u8(Denial::TAG).bytes(&denial.encode())),
@@ -179,6 +183,7 @@ impl Message {
                 }
                 _ => return Err(Refused::Malformed),
             },
+            ROLL_CALL => Message::RollCall,
             PROBE_REQUEST => Message::ProbeRequest(NodeId(r.array()?)),
             REACHABLE => Message::Reachable(NodeId(r.array()?)),
             Denial::TAG => {
@@ -446,8 +451,8 @@ pub enum Lane {
     /// Requests and answers that steer the exchange. If this queue is full, the message is dropped
     /// and counted.
     Control,
-    /// Digests and heartbeats. A newer message replaces an older one of its kind, and messages may
-    /// be lost.
+    /// Digests, heartbeats and roll calls. A newer message replaces an older one of its kind, and
+    /// messages may be lost.
     Digest,
     /// New frames that their author sends to all members itself, so that nobody forwards them. The
     /// rounds repair losses.

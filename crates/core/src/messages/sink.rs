@@ -158,7 +158,7 @@ pub trait Sink {
         false
     }
     /// Dials a member at [`Node::addresses_of`](crate::node::Node::addresses_of). If `urgent` is
-    /// true, the node is cut off, and earlier failures must not delay the dial.
+    /// true, earlier failures must not delay the dial, and a link that exists is replaced.
     fn connect(&mut self, node: NodeId, urgent: bool);
     /// Closes a link.
     fn disconnect(&mut self, peer: PeerIx, why: Close);

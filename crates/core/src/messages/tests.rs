@@ -118,6 +118,7 @@ fn any_message() -> impl Strategy<Value = Message> {
         any_page().prop_map(Message::Recover),
         (any::<u32>(), any_scope(), proptest::option::of(any_page()))
             .prop_map(|(sent, region, next)| Message::Recovered(Recovered { sent, region, next })),
+        Just(Message::RollCall),
         any::<[bool; 2]>().prop_map(|[heard, answer]| Message::Heartbeat { heard, answer }),
         any::<[u8; 32]>().prop_map(|id| Message::ProbeRequest(NodeId(id))),
         any::<[u8; 32]>().prop_map(|id| Message::Reachable(NodeId(id))),

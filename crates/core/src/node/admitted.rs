@@ -15,13 +15,14 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::{Node, NodeId, Scope};
+use super::{Node, NodeId, Now, Scope};
 use crate::admission::{Denial, Proof};
 use crate::config::Admission;
+use crate::error::Refused;
 use crate::frame::{Record, Slot, Unverified, Verified};
-use crate::identity::Incarnation;
+use crate::identity::{Incarnation, PeerIx};
 use crate::membership::Member;
-use crate::messages::Message;
+use crate::messages::{Message, Sink};
 
 /// Whether a message contains a member record, which may prove that its author was admitted.
 pub(super) fn may_prove_admission(message: &Unverified) -> bool {
@@ -35,6 +36,26 @@ pub(super) fn proof_in(author: &NodeId, record: &Record<'_>) -> Option<Proof> {
 }
 
 impl Node {
+    /// Admits the authors whose proofs a peer sends before their records.
+    pub(super) fn on_proofs(
+        &mut self,
+        now: Now,
+        via: PeerIx,
+        proofs: &[Proof],
+        sink: &mut impl Sink,
+    ) {
+        let Node { settings, admitted, .. } = self;
+        let mut admit = |proof| admitted.admit(settings, proof);
+        if matches!(settings.admission, Admission::Proofs(_)) {
+            // An honest peer may have checked some with roots that this node does not have.
+            for proof in proofs {
+                admit(proof);
+            }
+        } else if !proofs.iter().all(admit) {
+            self.on_refused(now, via, Refused::Signature, sink);
+        }
+    }
+
     /// Whether the records of `author` are accepted.
     pub(super) fn is_admitted(&self, author: &NodeId) -> bool {
         matches!(self.settings.admission, Admission::Open)

@@ -37,7 +37,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::admission::Admitted;
-use crate::config::{Admission, Settings};
+use crate::config::Settings;
 use crate::crdt::Store;
 use crate::digest::Root;
 use crate::error::{Refused, WriteError};
@@ -308,21 +308,13 @@ impl Node {
         }
         match message {
             Message::Denial(denial) => self.on_denial(now, via, denial, sink),
-            Message::Proofs(proofs) => {
-                let Node { settings, admitted, .. } = self;
-                let mut admit = |proof| admitted.admit(settings, proof);
-                if matches!(settings.admission, Admission::Proofs(_)) {
-                    // An honest peer may have checked some with roots that this node does not have.
-                    for proof in proofs {
-                        admit(proof);
-                    }
-                } else if !proofs.iter().all(admit) {
-                    self.on_refused(now, via, Refused::Signature, sink);
-                }
-            }
+            Message::Proofs(proofs) => self.on_proofs(now, via, proofs, sink),
             Message::Recover(page) => self.on_recover(now, via, *page, sink),
             Message::Recovered(answer) => self.on_recovered(now, via, answer, sink),
-            Message::Heartbeat { .. } | Message::ProbeRequest(_) | Message::Reachable(_) => {
+            Message::Heartbeat { .. }
+            | Message::RollCall
+            | Message::ProbeRequest(_)
+            | Message::Reachable(_) => {
                 let (membership, mut context) = self.membership_context(now, sink);
                 membership.on_message(&mut context, via, message);
             }

@@ -1,10 +1,14 @@
 //! Notices when this node is cut off from its quorum.
 //!
 //! Each node watches some members, its witnesses: all of them in a small mesh, in a large one a
-//! random sample that it draws itself. Both ends of every link send heartbeats, which also say
+//! random sample that it draws itself. Linked nodes send each other heartbeats, which say
 //! whether the sender hears the receiver. A witness is reachable if it was heard lately and hears
 //! this node. What a node says about third ones does not count, because liars could raise alarms
 //! with it (ADR 0022).
+//!
+//! Where all members watch each other, only neighbours in the ring of their ids exchange
+//! heartbeats. Every partition cuts this ring. A node whose neighbour is late starts a roll call,
+//! in which each member asks all others for a heartbeat (ADR 0042).
 //!
 //! ```text
 //!             too few are reachable, at two checks in a row
@@ -41,6 +45,8 @@ const RECOVERY: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(150);
 /// A new witness counts as reachable for this long, until it has a link.
 const GRACE: Duration = Duration::from_secs(5);
+/// A distant witness may be silent for this much longer than a neighbour.
+const SLACK: Duration = Duration::from_secs(8);
 
 /// Whether a node is cut off.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -112,6 +118,8 @@ pub struct Detector {
     members: usize,
     next_heartbeat: Time,
     next_check: Time,
+    /// This node starts at most one roll call an interval.
+    next_roll_call: Time,
     /// Checks in a row that found too few.
     failed_checks: u8,
     /// As of the last check.
@@ -132,6 +140,21 @@ struct Contact {
     /// When the peer was last heard. For a new witness this is in the future, so that it counts as
     /// reachable at first.
     heard: Time,
+    /// Whether it is a witness that is not a neighbour, and sends heartbeats only if it is asked.
+    is_distant: bool,
+    /// The part of its silence that does not count.
+    slack: Duration,
+}
+
+/// A heartbeat to send.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Heartbeat {
+    /// The receiver.
+    pub to: PeerIx,
+    /// Whether it was heard lately.
+    pub heard: bool,
+    /// Whether it has to answer.
+    pub answer: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -143,7 +166,17 @@ enum State {
 
 impl Contact {
     fn is_heard(&self, now: Time, silence: Duration) -> bool {
-        now.since(self.heard) < silence
+        now.since(self.heard) < silence + self.slack
+    }
+
+    fn hear(&mut self, now: Time) {
+        self.heard = now;
+        self.slack = if self.is_distant { SLACK } else { Duration::ZERO };
+    }
+
+    /// Removes the slack, but leaves the peer as much time to answer as one that just became late.
+    fn expect_heartbeat(&mut self, now: Time, pace: &Pace) {
+        self.slack = self.slack.min(now.since(self.heard + pace.late()));
     }
 
     fn is_reachable(&self, now: Time, silence: Duration) -> bool {
@@ -167,6 +200,7 @@ impl Detector {
             members: 0,
             next_heartbeat: now + phase,
             next_check: now + pace.check,
+            next_roll_call: now,
             failed_checks: 0,
             reachable: 1,
             required: 1,
@@ -196,9 +230,15 @@ impl Detector {
     /// The contact with `peer`; if it is new, it counts as heard at `heard`.
     fn contact_or_new(&mut self, peer: PeerIx, heard: Time) -> &mut Contact {
         let at = self.position(peer).unwrap_or_else(|at| {
-            let is_witness = false;
-            let is_linked = false;
-            let new = Contact { peer, is_witness, is_linked, hears_this_node: true, heard };
+            let new = Contact {
+                peer,
+                is_witness: false,
+                is_linked: false,
+                hears_this_node: true,
+                heard,
+                is_distant: false,
+                slack: Duration::ZERO,
+            };
             self.contacts.insert(at, new);
             at
         });
@@ -208,7 +248,7 @@ impl Detector {
     /// A link came up: both ends heard each other.
     pub fn link_up(&mut self, peer: PeerIx, now: Time) {
         let contact = self.contact_or_new(peer, now);
-        contact.heard = now;
+        contact.hear(now);
         contact.is_linked = true;
         contact.hears_this_node = true;
     }
@@ -224,7 +264,7 @@ impl Detector {
     /// Something came from `peer`.
     pub fn heard(&mut self, peer: PeerIx, now: Time) {
         if let Some(contact) = self.contact_mut(peer) {
-            contact.heard = now;
+            contact.hear(now);
         }
     }
 
@@ -317,39 +357,59 @@ impl Detector {
         self.contacts.retain(|contact| contact.is_linked || contact.is_witness);
     }
 
-    /// The links, first those that were heard within `silence`, second the others.
-    fn links(&self, now: Time, silence: Duration) -> [Vec<PeerIx>; 2] {
-        let mut links = [Vec::new(), Vec::new()];
-        for contact in self.contacts.iter().filter(|contact| contact.is_linked) {
-            links[usize::from(!contact.is_heard(now, silence))].push(contact.peer);
+    /// Sets the witnesses that are not neighbours.
+    pub fn set_distant(&mut self, distant: &[PeerIx]) {
+        for contact in &mut self.contacts {
+            contact.is_distant = distant.contains(&contact.peer);
         }
-        links
     }
 
-    /// If heartbeats are due: the links that get one, first those that were heard lately, second
-    /// the others. The next heartbeats are due after an interval less `jitter`.
-    pub fn heartbeats(&mut self, now: Time, jitter: Duration) -> Option<[Vec<PeerIx>; 2]> {
+    fn links(&self) -> impl Iterator<Item = &Contact> {
+        self.contacts.iter().filter(|contact| contact.is_linked)
+    }
+
+    fn heartbeat(&self, contact: &Contact, now: Time, answer: bool) -> Heartbeat {
+        Heartbeat { to: contact.peer, heard: contact.is_heard(now, self.pace.silence), answer }
+    }
+
+    /// The heartbeats that are due. A distant witness gets one only while it is unreachable. The
+    /// next ones are due after an interval less `jitter`.
+    pub fn heartbeats(&mut self, now: Time, jitter: Duration) -> Vec<Heartbeat> {
         if now < self.next_heartbeat {
-            return None;
+            return Vec::new();
         }
         self.next_heartbeat = now + self.pace.interval.saturating_sub(jitter);
-        Some(self.links(now, self.pace.silence))
+        let gets_one = |c: &&Contact| !c.is_distant || !c.is_reachable(now, self.pace.silence);
+        self.links().filter(gets_one).map(|c| self.heartbeat(c, now, c.is_distant)).collect()
     }
 
-    /// The links whose heartbeat is late, which are asked for an answer with each check: first
-    /// those that were heard lately, second those that have just been silent for too long. These
-    /// learn that they are not heard.
+    /// The heartbeats that ask late peers for an answer at each check. Peers that have just been
+    /// silent for too long get one too, and so learn that they are not heard.
     #[must_use]
-    pub fn late(&self, now: Time) -> [Vec<PeerIx>; 2] {
-        let Pace { silence, check, .. } = self.pace;
-        let mut links = self.links(now, silence);
-        for some in &mut links {
-            some.retain(|&peer| {
-                let is_heard = |within| self.contact(peer).is_some_and(|c| c.is_heard(now, within));
-                !is_heard(self.pace.late()) && is_heard(silence + 2 * check)
-            });
+    pub fn questions(&self, now: Time) -> Vec<Heartbeat> {
+        let until = self.pace.silence + 2 * self.pace.check;
+        let is_late = |c: &&Contact| !c.is_heard(now, self.pace.late()) && c.is_heard(now, until);
+        self.links().filter(is_late).map(|contact| self.heartbeat(contact, now, true)).collect()
+    }
+
+    /// Starts a roll call if a neighbour is late. Returns the peers to tell.
+    pub fn start_roll_call(&mut self, now: Time) -> Vec<PeerIx> {
+        // A neighbour is still late when the pause after the last roll call ends.
+        let until = self.pace.silence + self.pace.interval;
+        let is_late = |c: &Contact| !c.is_heard(now, self.pace.late()) && c.is_heard(now, until);
+        let is_needed = self.contacts.iter().any(|contact| contact.is_distant)
+            && self.contacts.iter().any(|c| c.is_witness && !c.is_distant && is_late(c));
+        if !is_needed || now < self.next_roll_call {
+            return Vec::new();
         }
-        links
+        self.next_roll_call = now + self.pace.interval;
+        self.expect_heartbeats(now);
+        self.links().filter(|contact| contact.is_witness).map(|contact| contact.peer).collect()
+    }
+
+    /// Handles a roll call: distant witnesses lose their slack, so that silent ones are asked.
+    pub fn expect_heartbeats(&mut self, now: Time) {
+        self.contacts.iter_mut().for_each(|contact| contact.expect_heartbeat(now, &self.pace));
     }
 
     /// The interval of heartbeats.
@@ -361,8 +421,14 @@ impl Detector {
     /// Links that were silent for so long that only a new one can help.
     #[must_use]
     pub fn dead_links(&self, now: Time) -> Vec<PeerIx> {
-        let [_, silent] = self.links(now, self.pace.link_timeout());
-        silent
+        let is_dead = |contact: &&Contact| !contact.is_heard(now, self.pace.link_timeout());
+        self.links().filter(is_dead).map(|contact| contact.peer).collect()
+    }
+
+    /// The time of the check that comes about `pause` after the last one.
+    #[must_use]
+    pub fn check_after(&self, pause: Duration) -> Time {
+        self.next_check + pause.saturating_sub(self.pace.check)
     }
 
     /// Whether [`Detector::check`] is due.
@@ -381,6 +447,9 @@ impl Detector {
             self.contacts.iter_mut().for_each(|contact| contact.heard = contact.heard + late);
         }
         self.next_check = now + self.pace.check;
+        for contact in self.contacts.iter_mut().filter(|c| !c.is_distant || !c.is_linked) {
+            contact.expect_heartbeat(now, &self.pace);
+        }
         let witnesses = || self.contacts.iter().filter(|contact| contact.is_witness);
         let reachable = |contact: &&Contact| contact.is_reachable(now, self.pace.silence);
         let reachable = 1 + witnesses().filter(reachable).count();

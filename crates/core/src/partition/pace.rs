@@ -66,7 +66,7 @@ impl Pace {
         let witnesses = most.min(others);
         let watches_all = is_small && witnesses == others;
         let [interval, silence, check] =
-            if is_fast { [500, 750, 50] } else { [5_000, 8_500, 700] }.map(Duration::from_millis);
+            if is_fast { [500, 750, 50] } else { [5_000, 7_500, 500] }.map(Duration::from_millis);
         Pace { witnesses, watches_all, interval, silence, check }
     }
 
@@ -99,7 +99,8 @@ mod tests {
         for members in [2, 4, 10, 40, 64, 65, 100, 129, 2_000, 1_000_000] {
             for (detect, most) in [(Detect::Fast, 900), (Detect::Thrifty, 10_000)] {
                 let pace = pace(detect, Mode::ReadOnly, members);
-                let noticed = pace.silence + 2 * pace.check;
+                // One check starts a roll call, and two have to find too few.
+                let noticed = pace.silence + 3 * pace.check;
                 assert!(noticed <= Duration::from_millis(most), "{members}: {noticed:?}");
                 let asked = (pace.silence - pace.late()).as_millis() / pace.check.as_millis();
                 assert!(asked >= 4, "{members}: a few losses are no silence");

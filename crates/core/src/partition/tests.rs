@@ -42,7 +42,7 @@ impl Bench {
         let end = self.now + Duration::from_millis(ms);
         while self.now < end {
             self.now = self.now + STEP;
-            if self.detector.heartbeats(self.now, Duration::ZERO).is_some() {
+            if !self.detector.heartbeats(self.now, Duration::ZERO).is_empty() {
                 for (i, &peer) in self.peers.iter().enumerate() {
                     if heard(i, &mut self.rng) {
                         self.detector.heard(peer, self.now);
@@ -50,7 +50,7 @@ impl Bench {
                 }
             }
             if self.detector.is_due(self.now) {
-                for peer in self.detector.late(self.now).concat() {
+                for Heartbeat { to: peer, .. } in self.detector.questions(self.now) {
                     let i = peer.index();
                     // The question and the answer.
                     if heard(i, &mut self.rng) && heard(i, &mut self.rng) {

@@ -207,7 +207,7 @@ impl NodeTask {
             self.check_addresses();
             self.fire_timers();
             self.run_functions();
-            let deadline = self.next_timer().min(next_refresh);
+            let deadline = self.next_timer();
             if timer.deadline() != deadline {
                 timer.as_mut().reset(deadline);
             }
@@ -227,11 +227,11 @@ impl NodeTask {
         }
     }
 
+    /// The node has a timer at least once a second, so links and addresses need none of their own.
     fn next_timer(&self) -> Instant {
         let dial = self.effects.dialler.next_due();
         let node = self.clock.instant(self.node.next_timeout());
-        let addresses = self.addresses.as_ref().map(|addresses| addresses.next_check);
-        dial.into_iter().chain(addresses).fold(node, Instant::min)
+        dial.map_or(node, |dial| dial.min(node))
     }
 
     /// If the addresses of this machine changed or it slept, announces them and dials again.
