@@ -2,8 +2,8 @@
 
 use core::time::Duration;
 
-use crate::common::{ms, seconds, set, shown};
-use knhk_mesh_core::config::Config;
+use crate::common::{ms, seconds, set, settled, shown};
+use knhk_mesh_core::config::{Config, Detect};
 use knhk_mesh_core::identity::ScopeId;
 use knhk_mesh_core::messages::{Lane, Message};
 use knhk_mesh_core::rng::Rng;
@@ -50,6 +50,17 @@ fn no_update_waits_for_a_round_although_several_nodes_write_at_once_after_joinin
             }
             assert!(delays.iter().all(|&delay| delay < ms(40)), "{n} nodes, {seed}: {delays:?}");
         }
+    }
+}
+
+#[test]
+fn links_that_are_replaced_do_not_cut_the_tree() {
+    let mut world = settled(80, Config { detect: Detect::Auto, ..Config::default() }, 1);
+    let mut rng = Rng::new(1);
+    for count in 0..60 {
+        let delay = burst(&mut world, &mut rng, &count.to_string());
+        assert!(delay < ms(40), "update {count} took {delay:?}");
+        world.run_for(seconds(1));
     }
 }
 

@@ -226,8 +226,7 @@ impl Gossip {
         if context.now.mono < self.next_round { Vec::new() } else { self.round(context) }
     }
 
-    /// Sends the root to `fanout` random links, or to one if only the tree has brought something
-    /// since the last round.
+    /// Sends the root to random links.
     fn round<S: Sink>(&mut self, context: &mut Context<'_, S>) -> Vec<PeerIx> {
         let late = context.now.mono.since(self.next_round) > context.settings.interval / 8;
         self.late_steps = if late {
@@ -240,8 +239,7 @@ impl Gossip {
             (false, false) => (self.quiet_rounds + 1).min(QUIET_ROUNDS + MAX_BACK_OFF),
             (false, true) => 0,
         };
-        let only_tree = self.changed && !self.differed;
-        let fanout = if only_tree { 1 } else { context.settings.fanout };
+        let fanout = if self.needs_one_digest(context) { 1 } else { context.settings.fanout };
         self.changed = false;
         self.differed = false;
         let whole = self.effective_interval(context.settings);
@@ -258,6 +256,24 @@ impl Gossip {
         to
     }
 
+    /// Whether one digest is enough in this round, instead of `fanout`.
+    fn needs_one_digest<S: Sink>(&self, context: &mut Context<'_, S>) -> bool {
+        if context.settings.delivery == Delivery::RoundsOnly {
+            return false;
+        }
+        if self.changed {
+            // A node that lacks CPU differs from its peers because news waits in their queues.
+            return !self.differed || self.late_steps > 0;
+        }
+        let mine = context.store.root().tag();
+        let roots = context.links.carrying(self.scope).filter_map(|(_, link)| link.last_root);
+        let is_confirmed =
+            roots.filter(|(root, _)| *root == mine).count() >= context.settings.fanout;
+        // The rounds of an idle node are rare, and tell its peers that they still agree.
+        let is_idle = self.quiet_rounds == QUIET_ROUNDS + MAX_BACK_OFF;
+        is_confirmed && !self.differed && !is_idle
+    }
+
     /// Chooses the links of this round: two in three among the peers that may lack something, one
     /// in three among all peers. So a peer that lacks something is reached soon, and peers that
     /// only claim it cannot occupy the whole round.
@@ -272,7 +288,9 @@ impl Gossip {
             if agrees { &mut rest } else { &mut open }.push(link.peer);
         }
         let mut to = Vec::with_capacity(fanout);
-        context.rng.sample(&open, fanout - fanout / 3, &mut to);
+        let from_all =
+            if fanout == 1 { usize::from(context.rng.below(3) == 0) } else { fanout / 3 };
+        context.rng.sample(&open, fanout - from_all, &mut to);
         rest.extend(open.iter().filter(|peer| !to.contains(peer)));
         let more = fanout - to.len();
         context.rng.sample(&rest, more, &mut to);
@@ -521,9 +539,13 @@ impl Gossip {
         now: Time,
         settings: &Settings,
     ) -> impl Iterator<Item = u64> {
-        let window = 2 * self.effective_interval(settings);
+        let mine = self.roots.last().map(|past| past.tag);
+        let recent = 2 * self.effective_interval(settings);
+        // Peers that agree send their roots rarely.
+        let longest = settings.interval * (2 << MAX_BACK_OFF);
+        let window = move |root: u64| if Some(root) == mine { longest } else { recent };
         let heard = links.carrying(self.scope).filter_map(|(_, in_scope)| in_scope.last_root);
-        heard.filter(move |(_, at)| now.since(*at) <= window).map(|(root, _)| root)
+        heard.filter(move |(root, at)| now.since(*at) <= window(*root)).map(|(root, _)| root)
     }
 
     /// The largest lag of a peer: the time since this node replaced the root that the peer sent.

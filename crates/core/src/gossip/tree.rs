@@ -23,6 +23,8 @@ use crate::time::Time;
 const MAX_BROADCAST: usize = 15;
 /// A node adds new links to the tree until it has this many there. Repair adds what is missing.
 const FIRST_LINKS: usize = 5;
+/// The same while updates arrive, because each further link would bring all of them again.
+const FIRST_LINKS_IF_BUSY: usize = 2;
 /// The time in which a frame spreads over the tree. A link that brought something new is kept for
 /// this long.
 const SPREADING: Duration = Duration::from_millis(300);
@@ -73,9 +75,8 @@ impl Gossip {
 
     /// Adds a new link to the tree if this node has few links there.
     pub fn join_tree<S: Sink>(&self, context: &mut Context<'_, S>, peer: PeerIx) {
-        if context.settings.delivery == Delivery::TreeAndRounds
-            && context.links.eager() < FIRST_LINKS
-        {
+        let enough = if self.changed || self.differed { FIRST_LINKS_IF_BUSY } else { FIRST_LINKS };
+        if context.settings.delivery == Delivery::TreeAndRounds && context.links.eager() < enough {
             self.graft(context, peer);
             self.request_link(context, peer);
         }

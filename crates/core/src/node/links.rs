@@ -178,7 +178,12 @@ impl Node {
         let here = view.region == self.settings.region;
         if self.links.get_mut(peer).is_some_and(|link| link.set_in_region(here)) {
             let (gossip, mut context) = self.gossip_context(Scope::Region, now, sink);
-            gossip.send_root(&mut context, peer);
+            // This node ignored what the peer has said about the region so far.
+            let in_mesh = context.links.in_scope_mut(peer, Scope::Mesh);
+            let has_spoken = in_mesh.is_some_and(|link| link.last_root.is_some());
+            if has_spoken || !context.store.is_empty() {
+                gossip.send_root(&mut context, peer);
+            }
             self.compare_topics(now, Scope::Region, &[peer], false, sink);
         }
     }

@@ -146,9 +146,10 @@ fn a_member_that_floods_is_held_to_its_budget_and_others_hardly_notice() {
         }
         // Their goodbyes reach every node.
         sleep(Duration::from_secs(30)).await;
-        let calm = times(&mut swarm, LENGTH).await;
-        let calm = calm[calm.len() / 2];
         for kind in Kind::ALL {
+            // The tree has another shape after each flood.
+            let calm = times(&mut swarm, LENGTH / 3).await;
+            let calm = calm[calm.len() / 2];
             let before = swarm.nodes[0].status().await.unwrap().counters;
             let (sender, events) = mpsc::channel(EVENT_CAPACITY);
             let transport = Transport::quic(swarm.settings(liar(kind)), sender).unwrap();
