@@ -99,3 +99,16 @@ fn the_messages_of_a_region_stay_there_and_those_of_a_denied_node_go() {
     let kept = |i: usize| Scope::ALL.into_iter().any(|s| !world.node(i).topics(s).is_empty());
     assert!(!(1..6).any(kept));
 }
+
+#[test]
+fn nodes_that_lack_nothing_rarely_exchange_headers() {
+    let mut world = settled(10, Config::default(), 1);
+    let duplicates = |w: &World| (0..10).map(|i| w.node(i).counters().duplicates).sum::<u64>();
+    let before = duplicates(&world);
+    for at in 0..100 {
+        publish(&mut world, at % 10, Scope::Mesh, "text");
+        world.run_for(ms(40 + at as u64 * 37 % 200));
+    }
+    let headers = duplicates(&world) - before;
+    assert!(headers < 500, "{headers} headers for 900 deliveries");
+}

@@ -14,10 +14,13 @@ use crate::identity::{Incarnation, NodeId, PeerIx};
 use crate::membership::Member;
 use crate::messages::{Digest, Lane, MAX_REFS, Message, Sink};
 use crate::security::{Request, SESSION, price_of};
+use crate::time::Hlc;
 use crate::topics::{Delivery, Span, Topics};
 
 /// The most bytes that are sent in answer to one request.
 const MAX_ANSWER: usize = 256 * 1_024;
+/// The share of unequal digests that lead to an exchange of headers while messages spread.
+const EXCHANGES_IF_SPREADING: f64 = 0.2;
 
 impl Node {
     /// The messages on topics in `scope`.
@@ -77,11 +80,18 @@ impl Node {
         if let Err(why) = self.accepts_messages(scope, &message.header().fields) {
             return self.on_refused(now, via, why, sink);
         }
+        let age = Hlc::at(self.mesh_time(now)).ahead_of(message.header().fields.hlc_max.wall());
         let mut deliveries = Vec::new();
         let topics = &mut self.replicas[scope as usize].topics;
         if !topics.add(now.mono, message, &mut deliveries) {
             return self.on_duplicate_delta(now, via, lane, scope, &author, sink);
         }
+        // Several messages in a frame show a busy author. Old frames do not count, because a peer
+        // may be holding them back.
+        if lane != Lane::Bulk && message.leaves().len() > 1 && age < MAX_AHEAD {
+            topics.expect_more(message.header(), now.mono);
+        }
+        let is_last = topics.ends_with(message.header());
         deliver(scope, &deliveries, sink);
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
         gossip.compare_soon(&mut context);
@@ -93,7 +103,9 @@ impl Node {
                 gossip.on_news(&mut context, via, &author);
                 gossip.push(&mut context, &Message::Signed(message.bytes().clone()), Some(via));
             }
-            Lane::Bulk => gossip.on_repair(&mut context, via),
+            // If later frames have arrived, the tree is whole. It may be overloaded, and another
+            // link would add to the load.
+            Lane::Bulk if is_last => gossip.on_repair(&mut context, via),
             _ => {}
         }
     }
@@ -112,24 +124,26 @@ impl Node {
         }
         match message {
             Message::Digest(theirs) => {
-                if self.replicas[scope as usize].topics.digest(now.mono) == theirs.root {
+                let topics = self.topics(scope);
+                if topics.digest() == theirs.root {
                     return;
                 }
-                if theirs.reply {
+                if !theirs.reply {
+                    self.compare_topics(now, scope, &[via], true, sink);
+                } else if !topics.is_spreading(now.mono) || self.rng.chance(EXCHANGES_IF_SPREADING)
+                {
                     let nothing_named = Message::Missing(theirs.scope, Vec::new());
                     sink.send(&[via], Lane::Control, &nothing_named);
-                    self.send_messages(now, via, scope, &[], sink);
-                } else {
-                    self.compare_topics(now, scope, &[via], true, sink);
+                    self.repair_messages(now, via, scope, &[], sink);
                 }
             }
-            Message::Missing(_, spans) => self.send_messages(now, via, scope, spans, sink),
+            Message::Missing(_, spans) => self.repair_messages(now, via, scope, spans, sink),
             _ => self.on_refused(now, via, Refused::Malformed, sink),
         }
     }
 
     /// Sends what a peer lacks, or the newest headers if it does not know what it lacks.
-    fn send_messages(
+    fn repair_messages(
         &mut self,
         now: Now,
         to: PeerIx,
@@ -160,18 +174,18 @@ impl Node {
 
     /// Sends the digest of the messages to some peers.
     pub(super) fn compare_topics(
-        &mut self,
+        &self,
         now: Now,
         scope: Scope,
         to: &[PeerIx],
         reply: bool,
         sink: &mut impl Sink,
     ) {
-        let topics = &mut self.replicas[scope as usize].topics;
+        let topics = self.topics(scope);
         if to.is_empty() || (topics.is_empty() && !reply) {
             return;
         }
-        let root = topics.digest(now.mono);
+        let root = topics.digest();
         let count = topics.len() as u32;
         let scope = self.settings.scope_id(scope).topics();
         let digest = Digest { scope, reply, root, count, wall: now.wall };

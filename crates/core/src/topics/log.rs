@@ -13,7 +13,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{Delivery, Span};
+use crate::digest::Id;
 use crate::frame::SignedHeader;
+use crate::hash;
 use crate::identity::Seq;
 use crate::time::{Hlc, Time};
 
@@ -26,6 +28,7 @@ const GIVE_UP: Duration = Duration::from_secs(2);
 const MAX_GAPS: usize = 16;
 /// What a frame takes besides its bytes.
 const FRAME_COST: usize = 128;
+const ID: hash::Hash = hash::domain("knhk-mesh topics v1");
 
 #[derive(Debug)]
 pub(super) struct Log {
@@ -41,9 +44,11 @@ pub(super) struct Log {
     pub(super) advanced: Time,
     /// When to request what is missing; [`Time::NEVER`] if nothing is.
     pub(super) ask_at: Time,
+    /// Until this time, the tree is expected to bring the frames after the last one.
+    pub(super) tree_until: Time,
     /// When to go on without what is missing.
     give_up_at: Time,
-    /// The position up to which the first request since the last progress went.
+    /// The end of the first request since the last progress. Giving up skips all gaps before it.
     asked_to: Option<Seq>,
 }
 
@@ -63,6 +68,7 @@ impl Log {
             size: 0,
             advanced: now,
             ask_at: Time::NEVER,
+            tree_until: Time::ZERO,
             give_up_at: Time::NEVER,
             asked_to: None,
         }
@@ -70,6 +76,19 @@ impl Log {
 
     fn end(&self) -> Seq {
         self.head.fields.seq_end()
+    }
+
+    /// The first position of the latest frame that has arrived.
+    pub(super) fn last_frame(&self) -> Option<Seq> {
+        self.frames.keys().next_back().copied()
+    }
+
+    /// Identifies the log and its end in the digest.
+    pub(super) fn id(&self) -> Id {
+        let fields = &self.head.fields;
+        let mut hash = blake3::Hasher::new_keyed(&ID);
+        hash.update(&fields.author.0).update(&fields.incarnation.0.to_le_bytes());
+        hash.update(&self.end().0.to_le_bytes()).finalize().into()
     }
 
     /// Whether this log knows a header, and its frame if `with_frame` is true.
@@ -155,12 +174,15 @@ impl Log {
             return;
         }
         self.ask_at = now + ASK_EVERY;
+        if self.last_frame() < Some(self.next) && now < self.tree_until {
+            return;
+        }
         let gaps = self.gaps();
         self.asked_to = self.asked_to.or(gaps.last().map(|gap| gap.to));
         missing.extend(gaps);
     }
 
-    /// The first gaps behind the messages that were delivered.
+    /// The first gaps after the delivered messages.
     fn gaps(&self) -> Vec<Span> {
         let author = self.head.fields.author;
         let incarnation = self.head.fields.incarnation;

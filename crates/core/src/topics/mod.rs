@@ -23,8 +23,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::digest::Root;
+use crate::digest::lthash::LtHash;
 use crate::frame::{SignedHeader, Tag, Verified, write_head};
-use crate::hash;
 use crate::identity::{Incarnation, NodeId, Seq};
 use crate::rng::Rng;
 use crate::time::{Hlc, Time};
@@ -39,12 +39,12 @@ pub const MAX_SIZE: usize = 64 << 20;
 const MAX_LOGS: usize = 20_000;
 /// The number of starts of an author of which the messages are kept.
 const STARTS: usize = 2;
-/// The end of a log that received a message within this time is not compared, because the tree may
-/// still be spreading the message.
-const SETTLED: Duration = Duration::from_millis(50);
+/// For this time after a new message, digests may differ because the tree is still spreading it.
+const SPREADING: Duration = Duration::from_millis(50);
+/// How long an overloaded tree may take from one frame of an author to the next.
+const TREE_DELAY: Duration = Duration::from_secs(1);
 /// The most headers that are sent at a time. Half of them are those of the newest messages.
 const MAX_HEADS: usize = 32;
-const DIGEST: hash::Hash = hash::domain("knhk-mesh topics v1");
 
 /// What a node delivers to its subscribers. The messages of one start of an author are delivered in
 /// order.
@@ -84,13 +84,21 @@ pub struct Topics {
     size: usize,
     /// When a log has to request messages next.
     ask_at: Time,
-    /// The last digest and its time. Peers can cause many comparisons.
-    digest: Option<(Time, Root)>,
+    /// The hash over the ends of all logs. It takes 2 KiB, and many scopes never have a message.
+    ends: Option<Box<LtHash>>,
+    /// When the last frame or header was added.
+    changed: Time,
 }
 
 impl Default for Topics {
     fn default() -> Self {
-        Topics { logs: BTreeMap::new(), size: 0, ask_at: Time::NEVER, digest: None }
+        Topics {
+            logs: BTreeMap::new(),
+            size: 0,
+            ask_at: Time::NEVER,
+            ends: None,
+            changed: Time::ZERO,
+        }
     }
 }
 
@@ -103,6 +111,21 @@ impl Topics {
             Some(log) => log.knows(header, tag == Tag::Frame),
             None => self.of(&author, incarnation).count() >= STARTS,
         }
+    }
+
+    /// The tree has brought a frame. If peers have later ones, these are probably on their way, and
+    /// a request would add to the load that delays them.
+    pub fn expect_more(&mut self, header: &SignedHeader, now: Time) {
+        if let Some(log) = self.logs.get_mut(&(header.fields.author, header.fields.incarnation)) {
+            log.tree_until = now + TREE_DELAY;
+        }
+    }
+
+    /// Whether no later frame of its log has arrived.
+    #[must_use]
+    pub fn ends_with(&self, header: &SignedHeader) -> bool {
+        let log = self.logs.get(&(header.fields.author, header.fields.incarnation));
+        log.is_some_and(|log| log.last_frame() == Some(header.fields.seq_lo))
     }
 
     /// The logs of `author` from the start `since` on.
@@ -118,11 +141,14 @@ impl Topics {
             return false;
         }
         let (author, incarnation) = (header.fields.author, header.fields.incarnation);
-        let log = self.logs.entry((author, incarnation));
+        let ends = self.ends.get_or_insert_default();
+        let log = self.logs.entry((author, incarnation)).and_modify(|log| ends.remove(&log.id()));
         let log = log.or_insert_with(|| Log::new(header.clone(), now));
         let before = log.size;
         let frame = (message.tag() == Tag::Frame).then(|| message.bytes());
         log.add(now, header, frame, out);
+        ends.add(&log.id());
+        self.changed = now;
         self.ask_at = self.ask_at.min(log.ask_at);
         self.size += log.size - before;
         self.limit_logs(&author);
@@ -149,6 +175,7 @@ impl Topics {
     fn remove(&mut self, key: Option<(NodeId, Incarnation)>) {
         if let Some(log) = key.and_then(|key| self.logs.remove(&key)) {
             self.size -= log.size;
+            self.ends.iter_mut().for_each(|ends| ends.remove(&log.id()));
         }
     }
 
@@ -225,32 +252,16 @@ impl Topics {
         self.logs.values().flat_map(Log::delivered)
     }
 
-    /// A hash over all logs and the ends of those that are not changing, at most 50 ms old. A
-    /// node that gets nothing from a busy author differs from the others.
-    pub fn digest(&mut self, now: Time) -> Root {
-        match self.digest {
-            Some((at, root)) if now.since(at) < SETTLED => root,
-            _ => {
-                let root = self.hash(now);
-                self.digest = Some((now, root));
-                root
-            }
-        }
+    /// A hash over the ends of all logs.
+    #[must_use]
+    pub fn digest(&self) -> Root {
+        self.ends.as_ref().map_or(Root::EMPTY, |ends| ends.root())
     }
 
-    fn hash(&self, now: Time) -> Root {
-        if self.logs.is_empty() {
-            return Root::EMPTY;
-        }
-        let mut hash = blake3::Hasher::new_keyed(&DIGEST);
-        for ((author, incarnation), log) in &self.logs {
-            let settled = now.since(log.advanced) >= SETTLED;
-            let end = if settled { log.next.0 } else { u64::MAX };
-            hash.update(&author.0);
-            hash.update(&incarnation.0.to_le_bytes());
-            hash.update(&end.to_le_bytes());
-        }
-        Root(hash.finalize().into())
+    /// Whether a message is so new that peers may still get it over the tree.
+    #[must_use]
+    pub fn is_spreading(&self, now: Time) -> bool {
+        now.since(self.changed) < SPREADING
     }
 
     /// The newest headers of some logs for a peer with another digest: those that changed last, and

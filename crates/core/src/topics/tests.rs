@@ -103,8 +103,8 @@ fn a_header_shows_that_the_last_messages_are_missing_and_equal_logs_have_equal_d
     let mut out = Vec::new();
     frames.iter().for_each(|frame| assert!(one.add(START, frame, &mut out)));
     other.add(START, &frames[0], &mut out);
-    let later = START + SETTLED;
-    assert_ne!(one.digest(later), other.digest(later));
+    let later = START + SPREADING;
+    assert_ne!(one.digest(), other.digest());
     let heads = one.heads(&mut Rng::new(1));
     let head = crate::frame::Unverified::read(&heads[0]).unwrap();
     let head = crate::frame::verify(crate::frame::Job::new(head, MeshId([0; 32]))).unwrap();
@@ -113,8 +113,7 @@ fn a_header_shows_that_the_last_messages_are_missing_and_equal_logs_have_equal_d
     let sent: Vec<&Bytes> = missing.iter().flat_map(|span| one.frames_in(span)).collect();
     assert_eq!(sent, [frames[1].bytes()]);
     assert!(other.add(later, &frames[1], &mut out));
-    let later = later + SETTLED;
-    assert_eq!(one.digest(later), other.digest(later));
+    assert_eq!(one.digest(), other.digest());
 }
 
 #[test]
@@ -166,5 +165,5 @@ fn the_messages_of_two_starts_are_kept_until_the_author_is_forgotten() {
     topics.forget(&Author::new(1, 1).key.node_id(), Incarnation(4));
     assert_eq!(topics.kept().count(), 1);
     topics.forget(&Author::new(1, 1).key.node_id(), Incarnation(u64::MAX));
-    assert!(topics.is_empty() && topics.size == 0);
+    assert!(topics.is_empty() && topics.size == 0 && topics.digest() == Root::EMPTY);
 }
