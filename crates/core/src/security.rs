@@ -21,7 +21,7 @@ pub const MAX_MESSAGE: usize = 300 * 1024;
 const BYTES_A_TOKEN: u64 = 4 * 1024;
 /// A peer can save up unused tokens for this time, so that it can send everything at once after a
 /// break.
-const BURST: Duration = Duration::from_secs(8);
+pub(crate) const BURST: Duration = Duration::from_secs(8);
 /// A barred node cannot connect for this time.
 const BARRED: Duration = Duration::from_secs(60);
 const MAX_BARRED: usize = 64;
@@ -40,6 +40,12 @@ pub const fn blame(why: Refused) -> f32 {
         Refused::SlotLimit => 0.05,
         _ => 0.0,
     }
+}
+
+/// The time in which a peer gets the tokens for a message of `len` bytes, at `rate` a second.
+pub(crate) fn tokens_for(len: usize, rate: u32) -> Duration {
+    let token = 1_000_000_000 / u64::from(rate.max(1));
+    Duration::from_nanos(token * (len as u64).max(BYTES_A_TOKEN) / BYTES_A_TOKEN)
 }
 
 /// The blame of a peer for one reason.
@@ -104,10 +110,8 @@ impl Accounts {
 
     /// Charges `peer` for a message of `len` bytes; it gets `rate` tokens a second.
     pub fn charge(&mut self, peer: PeerIx, len: usize, rate: u32, now: Time) {
-        let token = 1_000_000_000 / u64::from(rate.max(1));
-        let price = token * (len as u64).max(BYTES_A_TOKEN) / BYTES_A_TOKEN;
         let account = self.account(peer, now);
-        account.paid_at = account.paid_at.max(now) + Duration::from_nanos(price);
+        account.paid_at = account.paid_at.max(now) + tokens_for(len, rate);
     }
 
     /// Records that `peer` lost `amount` of its reputation because of `why`.

@@ -2,7 +2,7 @@
 //! subscriptions that match. The memory of a subscription is bounded.
 //!
 //! ```text
-//!   node task ── frame ──> [ at most 4 MiB ] ── next() ──> Message
+//!   node task ── frame ──> [ at most 32 MiB ] ── next() ──> Message
 //!                              '── overflow: the oldest are dropped, then `Missed`
 //! ```
 
@@ -30,8 +30,9 @@ use crate::mesh::Mesh;
 use crate::node_task::Command;
 use crate::views::key_of;
 
-/// The most bytes that wait for a subscriber.
-const CAPACITY: usize = 4 << 20;
+/// The most bytes that wait for a subscriber. A node that was away gets the whole log of an author
+/// at once, and short messages take several times as much memory in the queue as in the log.
+const CAPACITY: usize = 32 << 20;
 /// What a waiting message takes besides its topic and content.
 const MESSAGE_COST: usize = 160;
 
@@ -61,11 +62,11 @@ pub struct Message {
 pub enum SubscribeError {
     /// Messages are missing at this point. The subscription continues.
     #[error("{messages} messages were missed{}", match author {
-        Some(author) => format!(": no node had these messages of {author}, on any topic"),
-        None => ", because more than 4 MiB waited to be read".into(),
+        Some(author) => format!(": these messages of {author}, on any topic, did not arrive"),
+        None => ", because more than 32 MiB waited to be read".into(),
     })]
     Missed {
-        /// Their author, if no node had them in time. `None` if they were read too slowly.
+        /// Their author, if they did not arrive in time. `None` if they were read too slowly.
         author: Option<NodeId>,
         /// Their number. It includes all topics if there is an author.
         messages: u64,
@@ -123,7 +124,7 @@ impl Mesh {
     }
 
     /// Subscribes like [`Mesh::subscribe`], and first delivers the messages of the last `age` that
-    /// this node keeps, the newest 4 MiB of them at most.
+    /// this node keeps, the newest 32 MiB of them at most.
     ///
     /// # Errors
     /// [`Stopped`].

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::common::{eventually, on, over, swarm};
 use knhk_mesh::clock::WallClock;
+use knhk_mesh::config::Config;
 use knhk_mesh::identity::AgentNo;
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::quic::faults::Network;
@@ -86,8 +87,8 @@ async fn latecomers_get_what_is_kept_and_regions_keep_to_themselves() {
 async fn a_slow_subscriber_learns_how_much_it_missed_and_gets_the_newest_messages() {
     let nodes = swarm(&MemoryHub::new(), 2).await;
     let mut slow = nodes[1].subscribe("large").await.unwrap();
-    for i in 0..100_u8 {
-        nodes[0].publish("large", vec![i; 60_000]).await.unwrap();
+    for i in 0..590_u16 {
+        nodes[0].publish("large", vec![i as u8; 60_000]).await.unwrap();
     }
     nodes[0].publish("large", "last").await.unwrap();
     tokio::time::sleep(Duration::from_secs(5)).await;
@@ -133,4 +134,32 @@ async fn a_node_that_was_cut_off_gets_what_is_kept_and_learns_how_much_is_missin
     }
     assert!(received.is_sorted() && received.len() >= 60, "{received:?}");
     assert_eq!(received.len() as u64 + missed, 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_subscriber_has_room_for_a_whole_log_of_short_messages() {
+    let ada = on(&MemoryHub::new(), 1).join().await.unwrap();
+    for i in 0..30_000 {
+        ada.publish("t", i.to_string()).await.unwrap();
+    }
+    let mut kept = ada.subscribe_since("t", Duration::MAX).await.unwrap();
+    assert_eq!(next(&mut kept).await, heard("t", "0"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_author_does_not_exceed_the_rate_limit_of_its_peers() {
+    let hub = MemoryHub::new();
+    // Peers take 1.6 MB of messages a second, and 13 MB at once.
+    let config = Config { rate_limit_per_peer: 100, ..Config::default() };
+    let ada = on(&hub, 1).config(config.clone()).join().await.unwrap();
+    let bob = on(&hub, 2).config(config).seed(ada.local_addr()).join().await.unwrap();
+    eventually(|| async { ada.status().await.unwrap().members == 2 }).await;
+    let mut at_bob = bob.subscribe("load").await.unwrap();
+    for _ in 0..400 {
+        ada.publish("load", vec![7; 60_000]).await.unwrap();
+    }
+    for _ in 0..400 {
+        at_bob.next().await.unwrap().unwrap();
+    }
+    assert_eq!(bob.status().await.unwrap().counters.refused_total(), 0);
 }

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   Write, Publish -> waiting --room in the frame--> next frame --2 ms, or full--> signed
-//!                                    |                   '-- links are busy: up to 10 ms
+//!                                    |                   '-- links are busy: up to 100 ms
 //!                                    '--> done(Receipt); with a disk, when the record is stored
 //! ```
 //!
@@ -24,14 +24,18 @@ use crate::frame::{Chain, Slot, Verified, sign_frame};
 use crate::identity::{AgentNo, Incarnation, ScopeId, Seq, Signer};
 use crate::messages::sink::WriteId;
 use crate::messages::{Receipt, Sink};
+use crate::security::{BURST, tokens_for};
 use crate::time::{Hlc, Time};
 
 /// The most writes and messages that wait for their receipts.
 pub(super) const MAX_WAITING: usize = 1_024;
 /// The shortest time between two frames that are not full.
 const COALESCE: Duration = Duration::from_millis(2);
-/// How long frames wait for links that are busy.
-const PATIENCE: Duration = Duration::from_millis(10);
+/// How long frames wait for busy links for each of their bytes, so that the slowest peer cannot
+/// throttle an author below 400 KB a second.
+const PATIENCE_A_BYTE: Duration = Duration::from_nanos(2_500);
+/// How long they wait at most.
+const PATIENCE: Duration = Duration::from_millis(100);
 /// How often the node looks whether links are still busy.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 /// A frame gets no further write beyond this many bytes.
@@ -54,6 +58,8 @@ pub(super) struct Outgoing {
     last_signed: Option<Time>,
     /// When to look whether the frames can be signed.
     look_at: Time,
+    /// The time until which these frames have used up the tokens of this node at its peers.
+    paid_at: Time,
     /// How often this node signed its frames.
     signings: u64,
 }
@@ -81,7 +87,13 @@ pub(super) struct Unsigned {
 impl Outgoing {
     pub(super) const fn new() -> Self {
         let waiting = VecDeque::new();
-        Outgoing { waiting, last_signed: None, look_at: Time::ZERO, signings: 0 }
+        Outgoing {
+            waiting,
+            last_signed: None,
+            look_at: Time::ZERO,
+            paid_at: Time::ZERO,
+            signings: 0,
+        }
     }
 }
 
@@ -205,11 +217,23 @@ impl Node {
             self.outgoing.look_at = last + COALESCE;
             return false;
         }
-        if now < last + PATIENCE && sink.is_busy() {
+        // Peers refuse what exceeds their rate limit.
+        let is_too_fast = self.outgoing.paid_at.since(now) > BURST / 2;
+        let size: usize = self.next_frames().map(|frame| frame.size).sum();
+        let patience = PATIENCE.min(PATIENCE_A_BYTE * size as u32);
+        if now < last + patience && (is_too_fast || sink.is_busy()) {
             self.outgoing.look_at = now + LOOK_EVERY;
             return false;
         }
         true
+    }
+
+    /// Counts a frame of this node as its peers will, and a tenth more for its other messages.
+    pub(super) fn charge_own(&mut self, now: Now, frame: &Verified) {
+        let len = self.work_of(frame.header(), frame.bytes());
+        let price = tokens_for(len, self.settings.rate_limit_per_peer);
+        let paid_at = self.outgoing.paid_at.max(now.mono) + price + price / 10;
+        self.outgoing.paid_at = paid_at.min(now.mono + BURST);
     }
 
     /// When to call [`Node::fill_frames`] next.
@@ -316,7 +340,7 @@ mod tests {
         node.handle(now, Input::Timeout, &mut driver);
         node.handle(now, Input::Persisted(driver.persisted.unwrap(), Ok(())), &mut driver);
         driver.is_busy = true;
-        let (key, text) = (Key::new(&b"k"[..]).unwrap(), Bytes::from_static(b"text"));
+        let (key, text) = (Key::new(&b"k"[..]).unwrap(), Bytes::from_static(&[7; 256]));
         for n in 0..4 * batch as u64 {
             let (id, agent) = (WriteId(n), AgentNo(0));
             let write = Op::Set { key: key.clone(), value: text.clone(), ttl: None };
@@ -326,7 +350,7 @@ mod tests {
             };
             node.handle(now, input, &mut driver);
         }
-        for _ in 1..10 {
+        for _ in 1..100 {
             now.mono = now.mono + Duration::from_millis(1);
             node.handle(now, Input::Timeout, &mut driver);
             assert_eq!(driver.receipts, 2 * batch, "two frames are full");

@@ -411,7 +411,7 @@ impl Node {
 
     /// The length for which a signed message counts. Messages on topics are appended to a log,
     /// which takes a quarter of the time of a merge.
-    fn work_of(&self, header: &SignedHeader, bytes: &Bytes) -> usize {
+    pub(super) fn work_of(&self, header: &SignedHeader, bytes: &Bytes) -> usize {
         let is_topics = self.settings.topics_of(header.fields.scope).is_some();
         if is_topics { bytes.len() / 4 } else { bytes.len() }
     }

@@ -315,6 +315,7 @@ impl Node {
         let mut changed = Vec::new();
         // The node cannot refuse its own frame: if its key was convicted, its phase is `Convicted`.
         let _ = store.merge(&frame, &mut changed, &mut |f, key| sink.changed(scope, f, key));
+        self.charge_own(now, &frame);
         let me = self.id();
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
         gossip.push(&mut context, &Message::Signed(frame.bytes().clone()), None);

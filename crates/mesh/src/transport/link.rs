@@ -3,7 +3,7 @@
 //! for all transports.
 //!
 //! ```text
-//! Link::send ─► control 64 KiB │ digest: newest │ broadcast, delta, bulk: 1 MiB ─► writer
+//! Link::send ─► control 64 KiB │ digest: newest │ broadcast, delta 1 MiB │ bulk 3 MiB ─► writer
 //! ```
 //!
 //! The writer never waits for more messages. What is sent while it is busy becomes the next batch,
@@ -162,11 +162,13 @@ impl Link {
         self.0.outbox.push(lane, message)
     }
 
-    /// Whether so many new frames wait that their author should send no more for the moment.
+    /// Whether so many new frames wait that their author should send no more for the moment. A
+    /// peer that has stopped reading holds up nobody.
     pub(crate) fn is_busy(&self) -> bool {
         let state = self.0.outbox.lock();
         let waiting = |lane: Lane| state.queues[lane as usize].bytes;
         waiting(Lane::Broadcast) + waiting(Lane::Delta) > BUSY_BYTES
+            && state.taken.elapsed() < STOPPED
     }
 
     /// Ends the link and drops what waits. [`Event::Down`](super::Event::Down) follows.
@@ -247,6 +249,11 @@ impl fmt::Debug for Link {
 const BATCH_BYTES: usize = 64 * 1_024;
 /// A link is busy while more bytes of new frames wait. This leaves room for those of other authors.
 const BUSY_BYTES: usize = 256 * 1_024;
+/// A peer has stopped reading if the writer took no batch for this long.
+const STOPPED: Duration = Duration::from_secs(1);
+/// The bulk lane comes first once in this many batches, so that a stream of new frames does not
+/// stop repair and direct messages.
+const BULK_EVERY: u64 = 8;
 /// An empty queue frees its memory if it has room for more messages.
 const KEPT_CAPACITY: usize = 32;
 
@@ -323,6 +330,10 @@ struct State {
     phase: Phase,
     flushed: bool,
     writer_waits: bool,
+    /// The number of batches that the writer took.
+    batches: u64,
+    /// When the writer took the last batch, or was woken for it.
+    taken: Instant,
     /// By lane.
     queues: [Queue; Lane::ALL.len()],
 }
@@ -340,6 +351,8 @@ impl Outbox {
             phase: Phase::Open,
             flushed: false,
             writer_waits: false,
+            batches: 0,
+            taken: Instant::now(),
             queues: Default::default(),
         };
         Outbox { state: Mutex::new(state), wake_writer: Notify::new(), wake_flushed: Notify::new() }
@@ -359,6 +372,9 @@ impl Outbox {
         }
         let pushed = queue.push(message, capacity(lane));
         let wake = pushed.is_ok() && std::mem::take(&mut state.writer_waits);
+        if wake {
+            state.taken = Instant::now();
+        }
         drop(state);
         if wake {
             self.wake_writer.notify_one();
@@ -373,7 +389,10 @@ impl Outbox {
             {
                 let mut state = self.lock();
                 let waits = |lane: &Lane| !state.queues[*lane as usize].messages.is_empty();
-                if let Some(lane) = Lane::ALL.into_iter().find(waits) {
+                let bulk = (state.batches % BULK_EVERY == BULK_EVERY - 1).then_some(Lane::Bulk);
+                if let Some(lane) = bulk.into_iter().chain(Lane::ALL).find(waits) {
+                    state.batches += 1;
+                    state.taken = Instant::now();
                     return Some(Batch {
                         lane,
                         messages: state.queues[lane as usize].take_batch(),
@@ -491,6 +510,14 @@ mod tests {
         let left = outbox.next().await.unwrap().messages;
         assert_eq!(left, [digest(9, 1), digest(0, 2), heartbeat(1)]);
         assert!(outbox.next().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn new_frames_do_not_starve_the_bulk_lane() {
+        let outbox = Outbox::new();
+        (0..12).for_each(|_| push(&outbox, Lane::Delta, 60_000).unwrap());
+        push(&outbox, Lane::Bulk, 10).unwrap();
+        assert!(next_sizes(&outbox, 8).await.contains(&(Lane::Bulk, 1)));
     }
 
     #[tokio::test]

@@ -44,8 +44,9 @@ pub use limits::HandshakeLimits;
 pub use link::{Link, LinkId, SendError};
 pub(crate) use quic::HelloDigest;
 
-/// The recommended capacity of a transport's event channel.
-pub const EVENT_CAPACITY: usize = 1_024;
+/// The recommended capacity of a transport's event channel. It is small, so that senders notice
+/// soon if the owner falls behind.
+pub const EVENT_CAPACITY: usize = 32;
 
 /// The default age at which a TLS key is renewed.
 pub const ROTATE_EVERY: Duration = Duration::from_secs(24 * 3_600);
@@ -103,7 +104,7 @@ pub struct Settings {
     pub handshake_timeout: Duration,
     /// Limits of handshakes that peers begin.
     pub handshakes: HandshakeLimits,
-    /// How long a connection is idle before it is probed; `None` sends no probes (10 s, lean:
+    /// How long a connection is idle before it is probed; `None` sends no probes (15 s, lean:
     /// none).
     pub keep_alive: Option<Duration>,
     /// How long a peer may be silent before its link ends; zero sets no limit (30 s, lean: 60 s).
@@ -139,7 +140,7 @@ impl Settings {
                 Profile::Normal => HandshakeLimits::default(),
                 Profile::Lean => HandshakeLimits::of_a_swarm(),
             },
-            keep_alive: (!lean).then_some(Duration::from_secs(10)),
+            keep_alive: (!lean).then_some(Duration::from_secs(15)),
             idle_timeout: Duration::from_secs(if lean { 60 } else { 30 }),
         }
     }

@@ -34,6 +34,12 @@ use crate::admission::Trust;
 /// Links that a full node may still dial. The node then ends another one for each. Otherwise peers
 /// that take all of its links could cut it off from everybody else.
 const DIAL_RESERVE: usize = 8;
+/// Frames wait for busy links at most one pause for this many bytes. So the slowest peer cannot
+/// throttle the tree below 400 KB a second, and a single update never waits.
+const BYTES_A_PAUSE: usize = 2_048;
+const PAUSE: Duration = Duration::from_millis(5);
+/// A larger batch waits no longer than one of this size, because heartbeats wait behind it.
+const MAX_HELD_BYTES: usize = 64 << 10;
 
 pub(crate) struct TransportState {
     pub(crate) own: NodeId,
@@ -113,8 +119,23 @@ impl TransportState {
         if let Some(rate) = self.settings.read_rate {
             link.read_rate().wait(messages.len(), rate).await;
         }
+        if lane == Lane::Delta {
+            self.wait_for_busy_links(link, messages.iter().map(Bytes::len).sum()).await;
+        }
         link.traffic_counters().received(bytes, messages.len());
         self.events.send(Event::Batch { link: link.id(), lane, messages }).await.is_ok()
+    }
+
+    /// Holds back `bytes` of frames while other links cannot forward what they have. So the links
+    /// fill up to the author, which slows down.
+    async fn wait_for_busy_links(&self, from: &Link, bytes: usize) {
+        let is_busy = |link: &Link| link.id() != from.id() && link.is_busy();
+        for _ in 0..bytes.min(MAX_HELD_BYTES) / BYTES_A_PAUSE {
+            if !self.links.lock().links.values().any(is_busy) {
+                return;
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
     }
 
     /// Ends a link whose peer broke the protocol.
@@ -446,6 +467,29 @@ mod tests {
         assert!(matches!(add(EARLY), Err(Close::Duplicate)));
         advance(2 * LENGTH).await;
         assert!(add(EARLY).is_ok(), "the peer has lost the old link");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_frames_wait_for_a_busy_link_but_not_for_one_that_has_stopped() {
+        use knhk_mesh_core::identity::{Keypair, MeshId};
+        let keypair = Arc::new(Keypair::from_secret(&[1; 32]));
+        let settings = Settings::new(keypair, MeshId([7; 32]), Profile::Normal);
+        let trust = Trust::open(&settings).unwrap();
+        let (events, _received) = mpsc::channel(8);
+        let local = TransportState::new(settings, trust, events);
+        let busy = link(LARGE, true);
+        local.add_link(&busy).unwrap();
+        busy.send(Lane::Delta, vec![0; 290_000].into()).unwrap();
+        let waited = async |bytes: usize| {
+            let began = Instant::now();
+            local
+                .deliver(&link(SMALL, true), bytes, Lane::Delta, vec![vec![0; bytes].into()])
+                .await;
+            began.elapsed().as_millis()
+        };
+        assert_eq!([waited(1_000).await, waited(200_000).await], [0, 160]);
+        advance(Duration::from_secs(1)).await;
+        assert_eq!(waited(200_000).await, 0);
     }
 
     #[tokio::test]

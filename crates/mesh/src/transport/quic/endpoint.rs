@@ -170,14 +170,17 @@ fn transport_config(settings: &Settings) -> TransportConfig {
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
         .stream_receive_window(VarInt::from_u32(stream_kib << 10))
         .receive_window(VarInt::from_u32(receive_kib << 10))
+        // Batches that share the link in turns would all arrive late, and out of order.
+        .send_fairness(false)
         .send_window(send_kib << 10)
         .datagram_receive_buffer_size(Some(datagram_kib << 10))
         .datagram_send_buffer_size(datagram_kib << 10)
         .keep_alive_interval(settings.keep_alive)
         .max_idle_timeout(idle_timeout(settings.idle_timeout));
-    if settings.profile == Profile::Lean {
-        config.mtu_discovery_config(None::<MtuDiscoveryConfig>);
-    }
+    // With finer steps, the probes take more bytes than the handshake.
+    let mut discovery = MtuDiscoveryConfig::default();
+    discovery.minimum_change(100);
+    config.mtu_discovery_config((settings.profile == Profile::Normal).then_some(discovery));
     config
 }
 

@@ -71,7 +71,7 @@ pub(super) async fn read_batches(local: &TransportState, link: &Link, connection
     }
 }
 
-/// A datagram may be early data, which an attacker can replay. So it may hold nothing but digests.
+/// A datagram may be early data, which an attacker can replay. So it has to be of the digest lane.
 fn check_datagram(datagram: &Bytes) -> Result<Option<Bytes>, BatchError> {
     match datagram.get(1) {
         Some(lane) if *lane != Lane::Digest as u8 => Err(BatchError::Unknown),
