@@ -197,7 +197,7 @@ fn admissions() -> Seeds {
     let mesh = Genesis::default().mesh_id();
     let terms = |node: usize, inviter: bool| {
         let region = (!inviter).then(|| "north".to_owned());
-        Terms { node: keypair(node).node_id(), region, inviter, until: NEVER }
+        Terms { node: keypair(node).node_id(), region, inviter, may_lead: true, until: NEVER }
     };
     let inviter = Pass::by_operator(keypair(0), &mesh, terms(1, true));
     let member = Pass::by_inviter(keypair(1), inviter.clone(), &mesh, terms(2, false));

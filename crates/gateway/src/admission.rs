@@ -23,6 +23,8 @@ pub struct Grant {
     pub region: Option<String>,
     /// Whether the nodes may invite others.
     pub inviter: bool,
+    /// Whether the nodes may not become leaders.
+    pub no_lead: bool,
 }
 
 /// An invitation.
@@ -35,10 +37,11 @@ pub struct Invited {
 }
 
 pub(crate) async fn invite(call: Call, body: Body) -> Answer<Invited> {
-    let Grant { uses, within_ms, region, inviter } = body.json()?;
+    let Grant { uses, within_ms, region, inviter, no_lead } = body.json()?;
     let usual = admission::Grant::default();
     let within = within_ms.map_or(usual.within, Duration::from_millis);
-    let made = call.node.invite(admission::Grant { uses, within, region, inviter }).await;
+    let grant = admission::Grant { uses, within, region, inviter, may_lead: !no_lead };
+    let made = call.node.invite(grant).await;
     let made = made.map_err(|error| {
         let (code, help) = match error {
             InviteError::NotNeeded => {

@@ -233,7 +233,8 @@ fn a_pass_for_one_region_makes_no_member_of_another() {
     let operator = Keypair::from_secret(&[0xad; 32]);
     for (secret, region, members) in [(1, "us", 3), (2, "eu", 4)] {
         let node = Keypair::from_secret(&[secret; 32]).node_id();
-        let terms = Terms { node, region: Some("eu".into()), inviter: false, until: NEVER };
+        let terms =
+            Terms { node, region: Some("eu".into()), inviter: false, may_lead: true, until: NEVER };
         let proof = Pass::by_operator(&operator, &mesh, terms).encode().into();
         let member = Member { name: "n".into(), region: region.into(), proof, ..Member::default() };
         let frame = member_frame(&world, secret, &member.encode());
@@ -258,7 +259,7 @@ fn a_departure_from_the_future_is_refused() {
     for (secret, ahead, is_kept) in [(1, 60_000, false), (2, 1_000, true)] {
         let key = Keypair::from_secret(&[secret; 32]);
         let node = key.node_id();
-        let terms = Terms { node, region: None, inviter: false, until: NEVER };
+        let terms = Terms { node, region: None, inviter: false, may_lead: true, until: NEVER };
         let pass = Pass::by_operator(&operator, &mesh, terms);
         let at = WallMs(now.wall.0 + ahead);
         let left = Message::Denial(Denial::of_itself(&key, &mesh, Incarnation(1), pass, at));

@@ -198,7 +198,7 @@ mod tests {
     fn the_denial_that_excludes_most_wins_in_any_order() {
         let [operator, node] = [1, 2].map(|secret| Keypair::from_secret(&[secret; 32]));
         let id = node.node_id();
-        let terms = Terms { node: id, region: None, inviter: false, until: NEVER };
+        let terms = Terms { node: id, region: None, inviter: false, may_lead: true, until: NEVER };
         let pass = Pass::by_operator(&operator, &MESH, terms);
         let up_to = |up_to: u64, at: u64| {
             Denial::up_to(&operator, &MESH, id, Incarnation(up_to), WallMs(at))

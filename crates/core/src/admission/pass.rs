@@ -18,6 +18,8 @@ const REGION: u8 = 2;
 const BY_INVITER: u8 = 4;
 /// The pass renews the one at the end, with which the node joined.
 const RENEWED: u8 = 8;
+/// The node may not lead.
+const NO_LEAD: u8 = 16;
 
 /// What a pass allows.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -29,6 +31,8 @@ pub struct Terms {
     /// Whether the node may invite others and renew their passes. Only the operator's key allows
     /// that.
     pub inviter: bool,
+    /// Whether the node may be one of the leaders, which are trusted with claims.
+    pub may_lead: bool,
     /// When it ends.
     pub until: WallMs,
 }
@@ -89,6 +93,12 @@ impl Pass {
     #[must_use]
     pub const fn terms(&self) -> &Terms {
         &self.terms
+    }
+
+    /// Whether the node may lead. An inviter cannot grant that if it may not lead itself.
+    #[must_use]
+    pub fn may_lead(&self) -> bool {
+        self.terms.may_lead && self.inviter.as_ref().is_none_or(|own| own.terms.may_lead)
     }
 
     /// The inviter that signed the pass; `None` if the operator's key did.
@@ -173,9 +183,10 @@ impl Pass {
 
     fn write_terms(&self, w: &mut Writer, flags: u8) {
         let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-        let Terms { node, region, inviter, until } = &self.terms;
+        let Terms { node, region, inviter, may_lead, until } = &self.terms;
         let flags = flags
             | flag(*inviter, INVITER)
+            | flag(!may_lead, NO_LEAD)
             | flag(region.is_some(), REGION)
             | flag(self.first.is_some(), RENEWED);
         w.bytes(&node.0).u64(until.0).u8(flags);
@@ -212,11 +223,17 @@ impl Pass {
         let node = NodeId(r.array()?);
         let until = WallMs(r.u64()?);
         let flags = r.u8()?;
-        if flags & !(INVITER | REGION | may) != 0 {
+        if flags & !(INVITER | REGION | NO_LEAD | may) != 0 {
             return Err(Refused::Malformed);
         }
         let region = if flags & REGION == 0 { None } else { Some(read_region(r)?) };
-        let terms = Terms { node, region, inviter: flags & INVITER != 0, until };
+        let terms = Terms {
+            node,
+            region,
+            inviter: flags & INVITER != 0,
+            may_lead: flags & NO_LEAD == 0,
+            until,
+        };
         let signature = r.array()?;
         let mut other = |flag: u8, may: u8| {
             (flags & flag != 0).then(|| Self::read(r, may).map(Box::new)).transpose()

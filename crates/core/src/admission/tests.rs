@@ -18,7 +18,13 @@ fn id(secret: u8) -> NodeId {
 }
 
 fn terms(node: u8) -> Terms {
-    Terms { node: id(node), region: None, inviter: false, until: WallMs(NOW.0 + HOUR) }
+    Terms {
+        node: id(node),
+        region: None,
+        inviter: false,
+        may_lead: true,
+        until: WallMs(NOW.0 + HOUR),
+    }
 }
 
 /// The pass of an inviter, signed by the operator, whose key is number 1.

@@ -153,7 +153,7 @@ mod tests {
         let via = node.peer(&peer).unwrap();
         let proof = |secret: u8| {
             let node = pair(secret).node_id();
-            let terms = Terms { node, region: None, inviter: false, until: NEVER };
+            let terms = Terms { node, region: None, inviter: false, may_lead: true, until: NEVER };
             let proof = Pass::by_operator(&pair(9), &mesh, terms).encode().into();
             Proof { node, at: now.wall, proof }
         };

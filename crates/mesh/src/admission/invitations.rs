@@ -34,13 +34,15 @@ pub struct Grant {
     pub region: Option<String>,
     /// Whether the nodes may invite others. Only the node with the operator's key can grant that.
     pub inviter: bool,
+    /// Whether the nodes may become leaders, which are trusted with claims. Inviters always may.
+    pub may_lead: bool,
 }
 
 /// Admits any number of nodes for 24 hours.
 impl Default for Grant {
     fn default() -> Self {
         let within = Duration::from_secs(24 * 3_600);
-        Grant { uses: None, within, region: None, inviter: false }
+        Grant { uses: None, within, region: None, inviter: false, may_lead: true }
     }
 }
 
@@ -51,6 +53,7 @@ struct Open {
     uses: Option<u32>,
     region: Option<String>,
     inviter: bool,
+    may_lead: bool,
     /// The nodes that used it, if uses are counted.
     used_by: BTreeSet<NodeId>,
 }
@@ -60,6 +63,7 @@ struct Open {
 pub(super) struct Granted {
     pub(super) region: Option<String>,
     pub(super) inviter: bool,
+    pub(super) may_lead: bool,
     /// Whether the use has to be on disk before the pass leaves.
     pub(super) counted: bool,
 }
@@ -78,8 +82,12 @@ impl Invitations {
         if let Some(first) = first.filter(|_| self.0.len() >= MAX_OPEN) {
             self.0.remove(&first);
         }
-        let Grant { uses, region, inviter, .. } = grant;
-        self.0.insert(id(secret), Open { until, uses, region, inviter, used_by: BTreeSet::new() });
+        let Grant { uses, region, inviter, may_lead, .. } = grant;
+        let may_lead = may_lead || inviter;
+        self.0.insert(
+            id(secret),
+            Open { until, uses, region, inviter, may_lead, used_by: BTreeSet::new() },
+        );
     }
 
     /// Counts a use by `node`, unless it used the invitation before.
@@ -98,14 +106,20 @@ impl Invitations {
             }
             open.used_by.insert(node);
         }
-        let Open { region, inviter, uses, .. } = open;
-        Ok(Granted { region: region.clone(), inviter: *inviter, counted: uses.is_some() })
+        let Open { region, inviter, may_lead, uses, .. } = open;
+        Ok(Granted {
+            region: region.clone(),
+            inviter: *inviter,
+            may_lead: *may_lead,
+            counted: uses.is_some(),
+        })
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::default();
         for (id, open) in &self.0 {
-            w.bytes(id).u64(open.until.0).u32(open.uses.unwrap_or(0)).u8(u8::from(open.inviter));
+            w.bytes(id).u64(open.until.0).u32(open.uses.unwrap_or(0));
+            w.u8(u8::from(open.inviter) | u8::from(!open.may_lead) << 1);
             let region = open.region.as_deref().unwrap_or_default();
             w.u8(region.len() as u8).bytes(region.as_bytes());
             w.u16(open.used_by.len() as u16);
@@ -123,13 +137,15 @@ impl Invitations {
             let id = r.array()?;
             let until = WallMs(r.u64()?);
             let uses = Some(r.u32()?).filter(|uses| *uses > 0);
-            let inviter = r.u8()? == 1;
+            let flags = r.u8()?;
+            let inviter = flags & 1 != 0;
+            let may_lead = flags & 2 == 0;
             let region = usize::from(r.u8()?).min(Pass::MAX_REGION);
             let region = core::str::from_utf8(r.take(region)?).map_err(|_| Refused::Malformed)?;
             let region = Some(region.to_owned()).filter(|region| !region.is_empty());
             let count = r.count(MAX_USES as usize, 32)?;
             let used_by = (0..count).map(|_| r.array().map(NodeId)).collect::<Result<_, _>>()?;
-            all.insert(id, Open { until, uses, region, inviter, used_by });
+            all.insert(id, Open { until, uses, region, inviter, may_lead, used_by });
         }
         Ok(Invitations(all))
     }
@@ -159,7 +175,12 @@ mod tests {
         for again in [false, true] {
             for number in [1, 2] {
                 let granted = all.redeem(&[1; 16], node(number), NOW);
-                let expected = Granted { region: region.clone(), inviter: true, counted: true };
+                let expected = Granted {
+                    region: region.clone(),
+                    inviter: true,
+                    may_lead: true,
+                    counted: true,
+                };
                 assert_eq!(granted, Ok(expected), "again: {again}");
             }
             assert_eq!(all.redeem(&[1; 16], node(3), NOW), Err(InvitationRefused::Used));

@@ -42,6 +42,8 @@ pub(crate) struct Joined {
     pub(crate) operator: Option<Arc<Keypair>>,
     /// Whether it has just got its pass.
     pub(crate) is_new: bool,
+    /// Whether it has just founded the mesh.
+    pub(crate) has_founded: bool,
 }
 
 /// Completes the settings of a node with its membership, if it has one or gets one.
@@ -93,6 +95,7 @@ pub(crate) async fn become_member(
                 founded.write(folder)?;
             }
             joined.operator = Some(Arc::new(operator));
+            joined.has_founded = true;
             Some(founded)
         }
         (None, None) if options.members_only => return Err(AdmissionError::NotAMember.into()),

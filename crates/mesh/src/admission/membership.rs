@@ -30,7 +30,7 @@ impl Membership {
     #[must_use]
     pub fn found(operator: &impl Signer, genesis: Genesis, node: NodeId) -> Self {
         let genesis = Genesis { admission_key: Some(operator.node_id()), ..genesis };
-        let terms = Terms { node, region: None, inviter: true, until: NEVER };
+        let terms = Terms { node, region: None, inviter: true, may_lead: true, until: NEVER };
         let pass = Pass::by_operator(operator, &genesis.mesh_id(), terms);
         Membership { genesis, pass }
     }

@@ -41,7 +41,7 @@ pub(crate) struct Trust {
     /// The id of the operator's key, if the mesh has one.
     admission_key: Option<NodeId>,
     /// The operator's key, at the node that founded the mesh.
-    pub(super) operator: Option<Arc<Keypair>>,
+    pub(crate) operator: Option<Arc<Keypair>>,
     pub(super) credentials: Credentials,
     clock: WallClock,
     folder: Option<PathBuf>,
@@ -260,7 +260,7 @@ impl Trust {
         if granted.counted && self.save_invitations().await.is_err() {
             return Err(InvitationRefused::Busy);
         }
-        self.admit(node, granted.region, granted.inviter, None)
+        self.admit(node, granted.region, granted.inviter, granted.may_lead, None)
     }
 
     /// Gives `node` a new pass for the valid one that it showed.
@@ -268,7 +268,7 @@ impl Trust {
         let valid = self.check_node(&node).and_then(|()| self.check_pass(&node, pass));
         valid.map_err(|_| InvitationRefused::Excluded)?;
         let Terms { region, inviter, .. } = pass.terms().clone();
-        self.admit(node, region, inviter, Some(pass))
+        self.admit(node, region, inviter, pass.may_lead(), Some(pass))
     }
 
     /// Signs a pass, which may renew the pass `old`: with the operator's key if this node has it,
@@ -278,6 +278,7 @@ impl Trust {
         node: NodeId,
         region: Option<String>,
         inviter: bool,
+        may_lead: bool,
         old: Option<&Pass>,
     ) -> Result<Membership, InvitationRefused> {
         let (Credentials::Membership(Membership { genesis, .. }), Some(own)) =
@@ -287,7 +288,7 @@ impl Trust {
         };
         let lasts = Pass::LASTS.as_millis() as u64;
         let until = if inviter { NEVER } else { WallMs(self.now().0.saturating_add(lasts)) };
-        let terms = Terms { node, region, inviter, until };
+        let terms = Terms { node, region, inviter, may_lead, until };
         let (signer, own) = match &self.operator {
             Some(operator) => (operator, None),
             None => (&self.keypair, Some(own)),

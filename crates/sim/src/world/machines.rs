@@ -50,7 +50,7 @@ impl Operator {
     }
 
     fn admit(&self, node: NodeId) -> Bytes {
-        let terms = Terms { node, region: None, inviter: false, until: NEVER_ENDS };
+        let terms = Terms { node, region: None, inviter: false, may_lead: true, until: NEVER_ENDS };
         Pass::by_operator(&self.key, &self.mesh, terms).encode().into()
     }
 }

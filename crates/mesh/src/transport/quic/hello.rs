@@ -161,7 +161,13 @@ mod tests {
 
     fn pass() -> Pass {
         let pair = Keypair::from_secret(&[1; 32]);
-        let terms = Terms { node: pair.node_id(), region: None, inviter: true, until: NEVER };
+        let terms = Terms {
+            node: pair.node_id(),
+            region: None,
+            inviter: true,
+            may_lead: true,
+            until: NEVER,
+        };
         Pass::by_operator(&pair, &MeshId([5; 32]), terms)
     }
 

@@ -231,7 +231,13 @@ async fn a_link_is_dialled_anew_before_its_peer_expires() {
 fn with_pass(secret: u8, signer: u8, time: Duration, clock: &WallClock) -> Settings {
     let genesis = Genesis { admission_key: Some(node(OPERATOR)), ..Genesis::default() };
     let mesh = genesis.mesh_id();
-    let terms = Terms { node: node(secret), region: None, inviter: false, until: after(time) };
+    let terms = Terms {
+        node: node(secret),
+        region: None,
+        inviter: false,
+        may_lead: true,
+        until: after(time),
+    };
     let pass = Pass::by_operator(&pair(signer), &mesh, terms);
     let credentials = Credentials::Membership(Membership { genesis, pass });
     Settings { mesh, credentials, ..settings_at(secret, clock) }
