@@ -10,6 +10,8 @@ use crate::time::Time;
 pub struct Link {
     /// The peer at the other end.
     pub peer: PeerIx,
+    /// Until this time the link is needed for requests, and is not replaced.
+    pub used_until: Time,
     /// Whether this node dialled the link or decided to keep it.
     chosen: bool,
     /// Whether the reputation of the peer is below the threshold. Only some rounds go to such
@@ -47,7 +49,13 @@ impl Link {
     /// A new link, which is not part of the tree of the mesh yet.
     #[must_use]
     pub const fn new(peer: PeerIx, chosen: bool) -> Self {
-        Link { peer, chosen, distrusted: false, scopes: [Some(LinkScope::new(false)), None] }
+        Link {
+            peer,
+            used_until: Time::ZERO,
+            chosen,
+            distrusted: false,
+            scopes: [Some(LinkScope::new(false)), None],
+        }
     }
 
     /// Whether this node dialled the link or decided to keep it.

@@ -20,6 +20,8 @@ impl Slot {
     pub const MEMBER: Slot = Slot(0);
     /// The members that the author suspects to have failed.
     pub const SUSPICIONS: Slot = Slot(1);
+    /// The groups that the author leads or has led, by scope.
+    pub const GROUPS: [Slot; 2] = [Slot(2), Slot(3)];
     /// The 16,384 slots of applications for values of up to 1 KiB. The slots below are reserved.
     pub const SMALL: Range<u16> = 16..16_400;
     /// The 256 slots of applications for larger values.
@@ -57,6 +59,8 @@ impl Kind {
     pub const MEMBER: Kind = Kind(1);
     /// The members that the author suspects to have failed, in [`Slot::SUSPICIONS`].
     pub const SUSPICIONS: Kind = Kind(2);
+    /// A group of leaders, in one of [`Slot::GROUPS`].
+    pub const GROUP: Kind = Kind(3);
     /// A last-writer-wins register.
     pub const LWW: Kind = Kind(16);
     /// A multi-value register.

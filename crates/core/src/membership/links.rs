@@ -194,6 +194,7 @@ impl Membership {
             link.chosen() && is_other && context.in_other_region(link.peer) == outside
         };
         let mut from: Vec<Link> = context.links.iter().filter(may_end).copied().collect();
+        from.retain(|link| link.used_until <= context.now);
         let may_stay = !outside && self.detector.is_some() && from.len() <= MAX_IN_TREE;
         if may_stay || from.iter().any(|link| !link.eager()) {
             from.retain(|link| !link.eager());

@@ -70,6 +70,19 @@ pub enum Message {
     Mail(Vec<Mail>),
     /// Which direct messages of the receiver are stored here.
     MailStatus(mail::Status),
+    /// A request to the receiver, or the answer to one.
+    Call(Call),
+}
+
+/// A request or an answer, whose content the node passes on unread.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Call {
+    /// The id of the request, which its answer repeats.
+    pub id: u64,
+    /// Whether this is the answer.
+    pub is_answer: bool,
+    /// The content.
+    pub body: Bytes,
 }
 
 /// The most frame names or spans in one message.
@@ -90,6 +103,8 @@ const MISSING: u8 = 26;
 const MAIL: u8 = 27;
 const MAIL_STATUS: u8 = 28;
 const ROLL_CALL: u8 = 29;
+const REQUEST: u8 = 30;
+const ANSWER: u8 = 31;
 
 impl Message {
     /// The scope of a control message, if it belongs to one.
@@ -125,6 +140,9 @@ impl Message {
             }
             Message::Heartbeat { heard, answer } => {
                 w.u8(HEARTBEAT).u8(u8::from(*heard) | u8::from(*answer) << 1);
+            }
+            Message::Call(Call { id, is_answer, body }) => {
+                w.u8(if *is_answer { ANSWER } else { REQUEST }).u64(*id).bytes(body);
             }
             Message::RollCall => drop(w.u8(ROLL_CALL)),
             Message::ProbeRequest(node) => drop(w.u8(PROBE_REQUEST).bytes(&node.0)),
@@ -183,6 +201,11 @@ impl Message {
                 }
                 _ => return Err(Refused::Malformed),
             },
+            tag @ (REQUEST | ANSWER) => {
+                let id = r.u64()?;
+                let body = Bytes::copy_from_slice(r.take(r.remaining())?);
+                Message::Call(Call { id, is_answer: tag == ANSWER, body })
+            }
             ROLL_CALL => Message::RollCall,
             PROBE_REQUEST => Message::ProbeRequest(NodeId(r.array()?)),
             REACHABLE => Message::Reachable(NodeId(r.array()?)),

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 
-use super::{Close, Lane, Message};
+use super::{Call, Close, Lane, Message};
 use crate::admission::Denial;
 use crate::crdt::{Key, Op, ValueKind};
 use crate::error::{Refused, StoreFault, WriteError};
@@ -117,6 +117,17 @@ pub struct Receipt {
     pub hlc: Hlc,
 }
 
+/// The sender of a request or an answer.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Caller {
+    /// Its authenticated id.
+    pub node: NodeId,
+    /// Its region; empty until its member record has arrived.
+    pub region: String,
+    /// Whether its pass allows it to lead.
+    pub may_lead: bool,
+}
+
 impl Input<'_> {
     /// The link on which the input arrived, if a peer sent it.
     #[must_use]
@@ -153,6 +164,10 @@ pub trait Sink {
     /// There are new direct messages in [`Node::inbox`](crate::node::Node::inbox). By default
     /// nobody waits for them.
     fn mail(&mut self) {}
+    /// A request or an answer has arrived. By default it is ignored.
+    fn call(&mut self, _from: Caller, _call: &Call) {}
+    /// [`Node::announced_groups`](crate::node::Node::announced_groups) has changed.
+    fn group_announced(&mut self) {}
     /// Whether so many new frames wait for a link that the node should sign no more for the moment.
     fn is_busy(&self) -> bool {
         false

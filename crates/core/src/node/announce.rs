@@ -58,7 +58,7 @@ impl Node {
 
     /// Writes a record of the node itself. Its timestamp orders nothing, so it is chosen such that
     /// peers with slow clocks accept it.
-    fn put(
+    pub(super) fn put(
         &mut self,
         now: Now,
         scope: Scope,

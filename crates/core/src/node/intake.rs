@@ -274,6 +274,9 @@ impl Node {
             let store = self.store(scope);
             let is_new = |slot| store.entry_at(author, slot).is_some_and(|e| changed.contains(&e));
             let member = is_new(Slot::MEMBER);
+            if Slot::GROUPS.into_iter().any(is_new) && self.may_lead(author) {
+                sink.group_announced();
+            }
             if self.membership.detector().is_some() && is_new(Slot::SUSPICIONS) {
                 self.membership.suspicions_changed();
             }
@@ -396,10 +399,12 @@ impl Node {
     /// were compared with the limit by [`Node::check`].
     pub(super) fn charge(&mut self, now: Now, via: PeerIx, input: &Input<'_>) -> bool {
         let len = match input {
-            Input::Control(_, message) if self.accounts.allows(via, now.mono) => {
-                approximate_len(message)
+            Input::Control(..) if !self.accounts.allows(via, now.mono) => return false,
+            Input::Control(_, Message::Call(call)) => {
+                self.charge_call(now, via, call);
+                return true;
             }
-            Input::Control(..) => return false,
+            Input::Control(_, message) => approximate_len(message),
             Input::Verified(_, _, message) => self.work_of(message.header(), message.bytes()),
             Input::Duplicate(_, _, message) => self.work_of(message.header(), message.bytes()),
             Input::Refused(_, Refused::Rate) => return true,

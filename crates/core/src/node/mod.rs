@@ -25,6 +25,7 @@ mod links;
 mod mail;
 mod publisher;
 mod recovery;
+mod requests;
 mod restore;
 mod slots;
 mod status;
@@ -318,6 +319,7 @@ impl Node {
                 let (membership, mut context) = self.membership_context(now, sink);
                 membership.on_message(&mut context, via, message);
             }
+            Message::Call(call) => self.on_call(via, call, sink),
             Message::Mail(batch) => self.on_mail(now, via, batch, sink),
             Message::MailStatus(status) => self.on_mail_status(now, via, status, sink),
             _ => self.on_refused(now, via, Refused::Malformed, sink),

@@ -1,0 +1,86 @@
+//! What leaders need from a node: requests and answers over its links, and a record in which it
+//! announces the groups that it leads. The node does not read the content of either.
+
+use core::time::Duration;
+
+use super::{Node, NodeId, Now, Phase, Scope};
+use crate::admission::Pass;
+use crate::config::Admission;
+use crate::frame::{Kind, RecordHead, Slot};
+use crate::identity::PeerIx;
+use crate::messages::sink::Caller;
+use crate::messages::{Call, Lane, Message, Sink};
+use crate::time::Hlc;
+
+/// A link is not replaced for this long after a request or an answer was sent over it.
+const IN_USE: Duration = Duration::from_secs(60);
+/// Longer requests and answers would fill the control lane.
+const MAX_URGENT: usize = 4_096;
+/// This many short requests and answers count as one message, because they have no signature.
+const CALLS_A_TOKEN: u32 = 5;
+
+impl Node {
+    /// Sends a request or an answer if there is a link with `to`.
+    pub fn send_call(&mut self, now: Now, to: &NodeId, call: Call, sink: &mut impl Sink) {
+        let Some(peer) = self.registry.by_id(to) else { return };
+        let Some(link) = self.links.get_mut(peer) else { return };
+        link.used_until = now.mono + IN_USE;
+        let is_long = call.body.len() > MAX_URGENT;
+        if is_long && call.is_answer {
+            // A short request can cause a long answer.
+            self.charge_call(now, peer, &call);
+        }
+        let lane = if is_long { Lane::Bulk } else { Lane::Control };
+        sink.send(&[peer], lane, &Message::Call(call));
+    }
+
+    pub(super) fn charge_call(&mut self, now: Now, peer: PeerIx, call: &Call) {
+        let len = call.body.len() * CALLS_A_TOKEN as usize;
+        let rate = self.settings.rate_limit_per_peer * CALLS_A_TOKEN;
+        self.accounts.charge(peer, len, rate, now.mono);
+    }
+
+    pub(super) fn on_call(&self, via: PeerIx, call: &Call, sink: &mut impl Sink) {
+        if let Some(peer) = self.registry.get(via) {
+            let may_lead = self.may_lead(&peer.id);
+            sink.call(Caller { node: peer.id, region: peer.region.into(), may_lead }, call);
+        }
+    }
+
+    /// Whether the pass of `node` allows it to lead. In a mesh without passes, every node may.
+    #[must_use]
+    pub fn may_lead(&self, node: &NodeId) -> bool {
+        if !matches!(self.settings.admission, Admission::Passes) {
+            return true;
+        }
+        let known = self.admitted.of(core::slice::from_ref(node)).next().map(|known| &known.proof);
+        let pass = if *node == self.id() { Some(&self.writer.proof) } else { known };
+        pass.and_then(|pass| Pass::decode(pass).ok()).is_some_and(|pass| pass.may_lead())
+    }
+
+    /// Tells the mesh about the group of `scope`, which this node leads. Returns false if the node
+    /// cannot write yet.
+    pub fn announce_group(
+        &mut self,
+        now: Now,
+        scope: Scope,
+        group: &[u8],
+        sink: &mut impl Sink,
+    ) -> bool {
+        let is_ready = self.phase == Phase::Ready;
+        if is_ready {
+            let head = RecordHead::new(Slot::GROUPS[scope as usize], Kind::GROUP, Hlc::default());
+            self.put(now, Scope::Mesh, head, group, sink);
+        }
+        is_ready
+    }
+
+    /// What nodes that may lead have announced about their groups.
+    pub fn announced_groups(&self) -> impl Iterator<Item = &[u8]> {
+        let store = self.store(Scope::Mesh);
+        store.authors().flat_map(move |author| {
+            let records = Slot::GROUPS.into_iter().filter_map(|slot| store.record(author, slot));
+            records.filter(|_| self.may_lead(author)).map(|live| live.record.payload)
+        })
+    }
+}
