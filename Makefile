@@ -5,7 +5,7 @@ SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
 .PHONY: help test verify fmt-check unit docs deny fix coverage fuzz fuzz-keep bench bench-peers \
-	sim-check sim-accept sim-nightly help-accept kill-loop machines hostile attacker chaos
+	sim-check sim-accept sim-nightly help-accept kill-loop machines hostile attacker chaos leaders
 
 CARGO ?= cargo
 # All steps use the same profile and flags, so that nothing is built twice.
@@ -78,6 +78,9 @@ machines: ## Three machines in network namespaces: up, join, join, and what may 
 
 chaos: ## Runs whole nodes with faults in virtual time; CHAOS_NODES (50, at most 1,000), CHAOS_SEED (1).
 	CHAOS_NODES=$(CHAOS_NODES) $(CARGO) test $(LOCKED) -p knhk-mesh --test all chaos -- --nocapture
+
+leaders: ## Checks 200 histories of claims under faults, and kills leaders 100 times; part of test with fewer.
+	HISTORIES=200 FAILOVERS=100 $(CARGO) test $(LOCKED) -p knhk-mesh --test all leaders:: -- --nocapture
 
 hostile: ## Checks what a hostile node can make another one store, send and compute; HOSTILE_ARGS="-o json".
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh --example hostile -- $(HOSTILE_ARGS)

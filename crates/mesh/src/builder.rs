@@ -12,6 +12,7 @@ use knhk_mesh_core::identity::{Keypair, MeshId};
 use crate::admission::{Credentials, Invitation, Membership};
 use crate::clock::WallClock;
 use crate::error::JoinError;
+use crate::leaders::LeaderSettings;
 use crate::mesh::Mesh;
 use crate::seeds;
 use crate::storage::Store;
@@ -89,6 +90,7 @@ pub enum Identity {
 #[must_use = "a builder does nothing before `join`"]
 pub struct MeshBuilder {
     pub(crate) config: Config,
+    pub(crate) leaders: LeaderSettings,
     pub(crate) transport: TransportKind,
     pub(crate) bind: SocketAddr,
     pub(crate) seeds: Vec<String>,
@@ -113,6 +115,7 @@ impl MeshBuilder {
     pub(crate) fn new() -> Self {
         MeshBuilder {
             config: Config { detect: Detect::Auto, ..Config::default() },
+            leaders: LeaderSettings::default(),
             transport: TransportKind::default(),
             bind: SocketAddr::from(([127, 0, 0, 1], 0)),
             seeds: Vec::new(),
@@ -218,6 +221,12 @@ impl MeshBuilder {
         self
     }
 
+    /// Sets the times of leaders, and their number in the node's region.
+    pub fn leaders(mut self, settings: LeaderSettings) -> Self {
+        self.leaders = settings;
+        self
+    }
+
     /// Sets the key of the node.
     pub fn identity(mut self, identity: Identity) -> Self {
         self.identity = identity;
@@ -290,6 +299,7 @@ impl MeshBuilder {
     /// Checks the settings before anything is created or bound.
     pub(crate) fn check(&self) -> Result<(), JoinError> {
         self.config.check()?;
+        self.leaders.check()?;
         self.seeds.iter().try_for_each(|seed| seeds::check(seed))?;
         if matches!(self.transport, TransportKind::Memory(_)) {
             return Ok(());

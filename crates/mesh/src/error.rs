@@ -27,6 +27,9 @@ pub enum JoinError {
     /// The address could not be bound, or every node could join from outside.
     #[error(transparent)]
     Bind(#[from] BindError),
+    /// The mesh was founded, but its first leader could not start.
+    #[error(transparent)]
+    Leaders(#[from] crate::leaders::FoundError),
     /// The operating system returned no random numbers.
     #[error("the operating system returned no random numbers: {0}")]
     Randomness(String),

@@ -26,8 +26,9 @@ use crate::builder::{Identity, MeshBuilder, TransportKind};
 use crate::clock::Clock;
 use crate::error::{JoinError, Stopped};
 use crate::key_file::{self, KEY_FILE, Loaded};
+use crate::leaders::{self, Leaders, Logs, MAX_REQUESTS};
 use crate::node_task::{
-    Command, Dialler, Effects, Farewell, MAX_COMMANDS, NodeTask, PeerCache, TaskContext,
+    Command, Dialler, Effects, Farewell, MAX_COMMANDS, NodeTask, PeerCache, Requests, TaskContext,
 };
 use crate::seeds::SeedResolver;
 use crate::storage::backup::{BackupError, Summary};
@@ -64,6 +65,7 @@ pub(crate) struct Inner {
     /// The seed of the next random choice that a handle makes.
     pub(crate) draws: AtomicU64,
     pub(crate) seeds: Mutex<SeedResolver>,
+    pub(crate) leaders: Arc<Leaders>,
 }
 
 impl Mesh {
@@ -94,14 +96,32 @@ impl Mesh {
         options.check()?;
         let drawn = || getrandom::u64().map_err(|e| JoinError::Randomness(e.to_string()));
         let random = options.random_seed.map_or_else(drawn, Ok)?;
-        let folder = options.data_dir.clone();
         let identity = std::mem::take(&mut options.identity);
-        let key = open_key(identity, folder.clone()).await?;
+        let key = open_key(identity, options.data_dir.clone()).await?;
         let keypair = Arc::new(key.keypair);
         let new_key = key.made || key.unused.is_some();
         let joined = admission::become_member(&mut options, &keypair, new_key).await?;
+        let start = Start { keypair, new_key, unused_key: key.unused, random };
+        let mesh = Mesh::start(options, start, joined.operator, open_store).await?;
+        if joined.has_founded {
+            mesh.init_leaders(None).await?;
+        }
+        if joined.is_new {
+            let agrees = |status: Status| status.links > 0 && status.converged;
+            admission::until_member(|| async { mesh.status().await.is_ok_and(agrees) }).await;
+        }
+        Ok(mesh)
+    }
+
+    /// Opens the files and the socket of a member, and starts its tasks.
+    async fn start(
+        options: MeshBuilder,
+        Start { keypair, new_key, unused_key, random }: Start,
+        operator: Option<Arc<Keypair>>,
+        open_store: OpenStore,
+    ) -> Result<Mesh, JoinError> {
+        let folder = options.data_dir.clone();
         let mesh = options.config.genesis.mesh_id();
-        let operator = joined.operator;
         let settings = Settings { operator, ..options.transport_settings(&keypair, mesh) };
         let opened = open_in(folder.clone(), Arc::clone(&keypair), mesh, open_store).await?;
         let (event, events) = mpsc::channel(transport::EVENT_CAPACITY);
@@ -119,7 +139,7 @@ impl Mesh {
         config.has_disk = folder.is_some();
         let name = config.name.clone();
         let restored = Restored { new_key, ..opened.restored };
-        let clock = Clock::start(options.clock);
+        let clock = Clock::start(options.clock.clone());
         let addresses = OwnAddresses::new(&config.addresses, local_addr, clock.now().wall);
         config.addresses = addresses.all().to_vec();
         let trust = transport.trust();
@@ -135,9 +155,16 @@ impl Mesh {
         }
         let dialler = Dialler::new(mix(random ^ 2));
         let (commands, received) = mpsc::channel(MAX_COMMANDS);
+        let (incoming, asked) = mpsc::channel(MAX_REQUESTS);
+        let requests = Requests::new(mix(random ^ now.wall.0), incoming);
+        let hello = transport.hello_digest();
+        let effects = Effects::new(opened.store, opened.others, dialler, requests, hello);
+        let context =
+            leaders::Context::new(&node, options.leaders, options.clock, &commands, random);
+        let leaders = Leaders::start(context, opened.logs, asked, effects.announced.clone()).await;
         let task = NodeTask {
             node,
-            effects: Effects::new(opened.store, opened.others, dialler, transport.hello_digest()),
+            effects,
             trust,
             peer_cache: PeerCache::open(folder, mix(random ^ 4), Instant::now()),
             clock,
@@ -146,19 +173,22 @@ impl Mesh {
             events,
             commands: received,
             functions: VecDeque::new(),
-            unused_key: key.unused,
+            unused_key,
             unwritten: Vec::new(),
         };
         tokio::spawn(task.run());
         let seeds = Mutex::new(SeedResolver::start(&commands, local_addr, options.seeds));
         let draws = AtomicU64::new(mix(random ^ 3));
-        let inner = Inner { commands, node: node_id, mesh, name, local_addr, draws, seeds };
-        let mesh = Mesh::new(inner);
-        if joined.is_new {
-            let agrees = |status: Status| status.links > 0 && status.converged;
-            admission::until_member(|| async { mesh.status().await.is_ok_and(agrees) }).await;
-        }
-        Ok(mesh)
+        Ok(Mesh::new(Inner {
+            commands,
+            node: node_id,
+            mesh,
+            name,
+            local_addr,
+            draws,
+            seeds,
+            leaders,
+        }))
     }
 
     fn new(inner: Inner) -> Self {
@@ -296,6 +326,7 @@ impl Mesh {
             let _ = stopped.await;
         }
         self.inner.commands.closed().await;
+        self.inner.leaders.stopped().await;
     }
 
     /// Runs `function` in the node task, with access to the node, and returns its result.
@@ -336,6 +367,15 @@ struct Opened {
     store: Store,
     others: Option<OthersThread>,
     restored: Restored,
+    logs: Logs,
+}
+
+/// The key with which a node starts, and the seed of its random choices.
+struct Start {
+    keypair: Arc<Keypair>,
+    new_key: bool,
+    unused_key: Option<PathBuf>,
+    random: u64,
 }
 
 struct Key {
@@ -404,15 +444,22 @@ async fn open_in(
     open_store: OpenStore,
 ) -> Result<Opened, JoinError> {
     let Some(folder) = folder else {
-        return Ok(Opened { store: Store::Memory, others: None, restored: Restored::default() });
+        return Ok(Opened {
+            store: Store::Memory,
+            others: None,
+            restored: Restored::default(),
+            logs: Logs::default(),
+        });
     };
-    blocking(move || {
+    let path = folder.clone();
+    let opened = blocking(move || {
         let (store, restored) = open_store(&folder, keypair.node_id(), mesh)?;
         // The store is locked, so no other node writes to this file either.
         let (thread, others) = OthersThread::open(&folder, &keypair, mesh)?;
-        Ok(Opened { store, others: Some(thread), restored: Restored { others, ..restored } })
-    })
-    .await
+        Ok::<_, JoinError>((store, Some(thread), Restored { others, ..restored }))
+    });
+    let (store, others, restored) = opened.await?;
+    Ok(Opened { store, others, restored, logs: Logs::open(&path).await? })
 }
 
 /// Runs what takes long, like the use of a disk, outside the workers of the runtime.

@@ -14,6 +14,7 @@ mod config_file;
 mod durability;
 mod hostile;
 mod joining;
+mod leaders;
 mod links;
 mod mail;
 mod moving;

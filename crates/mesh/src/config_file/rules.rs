@@ -200,7 +200,7 @@ impl Rules<'_> {
         if !network.batching && network.batch_size > 1 {
             self.conflict(&["network.batch_size"], "without `batching` it is 1");
         }
-        if network.port_range.is_some_and(|range| range.max > u16::MAX.into()) {
+        if network.port_range.is_some_and(|range| range.max > u64::from(u16::MAX)) {
             self.conflict(&["network.port_range"], "the largest port is 65535");
         }
         if observability.otel_endpoint.is_some() && !observability.otel_endpoints.is_empty() {

@@ -10,13 +10,14 @@ use bytes::Bytes;
 use knhk_mesh_core::crdt::ValueKind;
 use knhk_mesh_core::error::{StoreFault, WriteError};
 use knhk_mesh_core::identity::{NodeId, PeerIx, Scope};
-use knhk_mesh_core::messages::sink::{PersistId, WriteId};
-use knhk_mesh_core::messages::{Close, Lane, Message, Persist, Receipt, Sink};
+use knhk_mesh_core::messages::sink::{Caller, PersistId, WriteId};
+use knhk_mesh_core::messages::{Call, Close, Lane, Message, Persist, Receipt, Sink};
 use knhk_mesh_core::telemetry::Event;
 use knhk_mesh_core::topics::Delivery;
 use tokio::sync::{Notify, oneshot};
 
 use super::dialler::Dialler;
+use super::requests::Requests;
 use crate::admission::AdmissionError;
 use crate::network::LinkInfo;
 use crate::storage::backup::{BackupError, Summary};
@@ -34,6 +35,9 @@ pub(crate) struct Effects {
     pub(crate) subscribers: Subscribers,
     /// Wakes those who wait for direct messages.
     pub(crate) mail: Arc<Notify>,
+    /// Wakes the task that reads the announcements of leaders.
+    pub(crate) announced: Arc<Notify>,
+    pub(super) requests: Requests,
     pub(crate) dialler: Dialler,
     hello_digest: Arc<HelloDigest>,
     pub(super) store: Store,
@@ -60,6 +64,7 @@ impl Effects {
         store: Store,
         others: Option<OthersThread>,
         dialler: Dialler,
+        requests: Requests,
         hello_digest: Arc<HelloDigest>,
     ) -> Self {
         Effects {
@@ -67,6 +72,8 @@ impl Effects {
             watchers: Watchers::default(),
             subscribers: Subscribers::default(),
             mail: Arc::default(),
+            announced: Arc::default(),
+            requests,
             dialler,
             hello_digest,
             store,
@@ -184,6 +191,14 @@ impl Sink for Effects {
 
     fn mail(&mut self) {
         self.mail.notify_waiters();
+    }
+
+    fn call(&mut self, from: Caller, call: &Call) {
+        self.requests.receive(from, call);
+    }
+
+    fn group_announced(&mut self) {
+        self.announced.notify_one();
     }
 
     fn is_busy(&self) -> bool {

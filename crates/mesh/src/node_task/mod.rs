@@ -14,6 +14,7 @@
 mod dialler;
 mod effects;
 mod peer_cache;
+mod requests;
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -28,7 +29,8 @@ use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::frame::{self, Tag};
 use knhk_mesh_core::identity::{AgentNo, NodeId, PeerIx, Scope};
 use knhk_mesh_core::mail::{Draft, MailId};
-use knhk_mesh_core::messages::{Close, Input, Lane, Message, Receipt};
+use knhk_mesh_core::messages::sink::Caller;
+use knhk_mesh_core::messages::{Call, Close, Input, Lane, Message, Receipt};
 use knhk_mesh_core::node::{Checked, Mark, Node};
 use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_core::time::Now;
@@ -38,6 +40,7 @@ use tokio::time::Instant;
 pub(crate) use dialler::Dialler;
 pub(crate) use effects::Effects;
 pub(crate) use peer_cache::PeerCache;
+pub(crate) use requests::Requests;
 
 use crate::addresses::OwnAddresses;
 use crate::admission::{self, AdmissionError, Denial, Trust};
@@ -78,6 +81,10 @@ pub(crate) enum Command {
     Send { draft: Draft, reply: oneshot::Sender<Result<Receipt, WriteError>> },
     /// Removes the direct messages for an agent up to a place in the inbox.
     Read { agent: Arc<str>, up_to: MailId, reply: oneshot::Sender<Result<Receipt, WriteError>> },
+    /// Sends a request to a node, which may be this one.
+    Request { to: NodeId, body: Bytes, reply: oneshot::Sender<Bytes> },
+    /// Answers a request.
+    Answer { to: NodeId, call: Call },
     /// Denies a node. The reply comes when the denial is on disk, and tells whether it is new.
     Deny { denial: Denial, reply: oneshot::Sender<Result<bool, AdmissionError>> },
     /// Runs a function with access to the node, as soon as the state shows everything that was
@@ -274,6 +281,7 @@ impl NodeTask {
                     Some(peer) => {
                         self.effects.links.insert(peer, link);
                         self.input(Input::LinkUp { node, dialled });
+                        self.send_requests(node);
                     }
                     None => link.close(Close::Full),
                 }
@@ -361,6 +369,11 @@ impl NodeTask {
                 let id = self.effects.expect_reply(reply);
                 self.input(Input::Publish(id, scope, agent, &topic, &payload));
             }
+            Some(Command::Request { to, body, reply }) => {
+                self.effects.requests.add(to, body, reply);
+                self.send_requests(to);
+            }
+            Some(Command::Answer { to, call }) => self.send_call(to, call),
             Some(Command::Deny { denial, reply }) => self.deny(&denial, reply),
             Some(Command::Run(function)) => {
                 self.functions.push_back((self.node.mark(), function));
@@ -368,6 +381,26 @@ impl NodeTask {
             }
         }
         None
+    }
+
+    /// Sends the requests that wait for `node`, or dials it.
+    fn send_requests(&mut self, node: NodeId) {
+        if node == self.node.id() || self.effects.links.has(Some(&node)) {
+            for call in self.effects.requests.take_unsent(&node) {
+                self.send_call(node, call);
+            }
+        } else if self.effects.requests.begin_dial(node, Instant::now()) {
+            self.dial(node, true);
+        }
+    }
+
+    fn send_call(&mut self, node: NodeId, call: Call) {
+        if node == self.node.id() {
+            let region = self.node.settings().region.clone();
+            self.effects.requests.receive(Caller { node, region, may_lead: true }, &call);
+        } else {
+            self.node.send_call(self.clock.now(), &node, call, &mut self.effects);
+        }
     }
 
     /// Runs the functions for which the state is new enough.
@@ -442,18 +475,22 @@ impl NodeTask {
             }
         }
         for (node, urgent) in take(&mut self.effects.wanted) {
-            let addresses = self.node.addresses_of(&node);
-            let now = Instant::now();
-            let linked = self.effects.links.has(Some(&node));
-            if urgent && (linked || self.effects.dialler.is_dialling(&node)) {
-                self.transport.dial_again(node, &addresses);
-                continue;
-            }
-            if urgent {
-                self.effects.dialler.end_pause(&node, now);
-            }
-            self.effects.dialler.dial_member(node, &addresses, now, &self.transport);
+            self.dial(node, urgent);
         }
+    }
+
+    fn dial(&mut self, node: NodeId, urgent: bool) {
+        let addresses = self.node.addresses_of(&node);
+        let now = Instant::now();
+        let linked = self.effects.links.has(Some(&node));
+        if urgent && (linked || self.effects.dialler.is_dialling(&node)) {
+            self.transport.dial_again(node, &addresses);
+            return;
+        }
+        if urgent {
+            self.effects.dialler.end_pause(&node, now);
+        }
+        self.effects.dialler.dial_member(node, &addresses, now, &self.transport);
     }
 
     /// Checks the operator's denial, gives it to the node, and replies when it is on disk.

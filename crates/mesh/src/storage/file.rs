@@ -243,9 +243,14 @@ fn read(database: &Database) -> Result<Restored, redb::Error> {
 
 /// Opens or creates the file in `folder`.
 pub(super) fn open_in(folder: &Path) -> Result<Database, StoreError> {
+    open_database(folder, FILE_NAME)
+}
+
+/// Opens or creates the database `name` in `folder`.
+pub(crate) fn open_database(folder: &Path, name: &str) -> Result<Database, StoreError> {
     let unusable = |at: &Path, reason| StoreError::Unusable { path: at.into(), reason };
     create_folder(folder).map_err(|e| unusable(folder, e))?;
-    let path = folder.join(FILE_NAME);
+    let path = folder.join(name);
     if !path.exists() {
         let (new, file) = NewFile::create(&path).map_err(|e| unusable(&path, e))?;
         let empty = Database::builder().create_file(file);

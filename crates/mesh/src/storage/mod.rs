@@ -28,8 +28,8 @@ use knhk_mesh_core::node::Restored;
 use tokio::sync::oneshot;
 
 use disk_thread::DiskThread;
-pub(crate) use file::create_folder;
 pub use file::{CHECK_THREAD, inspect};
+pub(crate) use file::{create_folder, open_database};
 pub use others_thread::OthersFile;
 pub(crate) use others_thread::{OthersThread, Request};
 

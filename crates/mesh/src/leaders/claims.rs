@@ -1,0 +1,451 @@
+//! Claims as an application sees them.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use futures_core::Stream;
+use knhk_mesh_core::config::is_name;
+use knhk_mesh_core::error::in_words;
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::time::WallMs;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Context;
+use super::protocol::{Answer, Position, Query, Request};
+use super::table::{Action, ClaimState, Holder, Lease, Name, Outcome, PAGE};
+use crate::clock::WallClock;
+use crate::error::Stopped;
+use crate::mesh::Mesh;
+
+const TTLS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
+/// The pause before a request is repeated.
+const RETRY: Duration = Duration::from_millis(50);
+/// How often a holder looks at the wall clock, and a watcher asks for changes.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// How long a node tries to free a claim that nobody wants any more.
+const CLEAN_UP: Duration = Duration::from_secs(60);
+
+/// A claim as the leaders know it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ClaimInfo {
+    /// Its name.
+    pub name: String,
+    /// Its state.
+    pub state: ClaimState,
+    /// The node of its holder.
+    pub node: NodeId,
+    /// The agent that holds it; empty for the node itself.
+    pub agent: String,
+    /// The fence of its holder.
+    pub fence: u64,
+    /// The time until it is free, unless it is renewed.
+    pub left: Duration,
+}
+
+impl From<Lease> for ClaimInfo {
+    fn from(Lease { name, holder, fence, state, left }: Lease) -> Self {
+        let Holder { node, agent, .. } = holder;
+        ClaimInfo { name: name.text, state, node: NodeId(node), agent, fence, left }
+    }
+}
+
+/// Why a request about claims failed.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ClaimError {
+    /// Somebody else holds the claim, or it is done.
+    #[error("{} is taken by {} for {}", .0.name, .0.node.short(), in_words(.0.left))]
+    Taken(Box<ClaimInfo>),
+    /// The claim has expired.
+    #[error("the claim has expired, and somebody else may have it now")]
+    Lost,
+    /// No leader with a majority answered in time. The request may still take effect.
+    #[error("this node does not reach a majority of the leaders")]
+    Unavailable,
+    /// This node knows no leaders: see [`Mesh::init_leaders`].
+    #[error("this node knows no leaders; in a mesh without a founder, one node has to start them")]
+    NoLeaders,
+    /// There are too many claims, done ones included.
+    #[error("the leaders have no room for more claims of this node")]
+    Full,
+    /// A name or the time is out of range.
+    #[error("{0}")]
+    Invalid(&'static str),
+    /// A stream has missed changes. It continues, and [`Mesh::claims`] has the present state.
+    #[error("changes of claims were missed")]
+    Missed,
+    /// The node stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+pub(super) fn check(name: &Name, holder: &Holder, action: Action) -> Result<(), ClaimError> {
+    if !(1..=255).contains(&name.text.len()) {
+        Err(ClaimError::Invalid("the name of a claim has 1 to 255 bytes"))
+    } else if !holder.agent.is_empty() && !is_name(&holder.agent) {
+        Err(ClaimError::Invalid("the name of an agent has up to 64 letters, digits, - _ and ."))
+    } else if matches!(action, Action::Take(ttl) | Action::Renew(ttl) if !TTLS.contains(&ttl)) {
+        Err(ClaimError::Invalid("a claim lasts from one second to one day"))
+    } else {
+        Ok(())
+    }
+}
+
+/// # Claims
+///
+/// A claim has one holder at a time. It needs a majority of the [leaders](Mesh::leaders).
+impl Mesh {
+    /// Takes the claim `name` for `ttl`, which is between one second and one day.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn fix_it(_fence: u64) {}
+    /// let mesh = knhk_mesh::Mesh::builder().found().join().await?;
+    /// let mut claim = mesh.claim("issue-42", std::time::Duration::from_secs(30)).await?;
+    /// tokio::select! {
+    ///     () = fix_it(claim.fence()) => claim.done().await?,
+    ///     () = claim.keep() => println!("the claim is lost, so the work was stopped"),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`ClaimError::Taken`] says who has it. After any error, the caller does not hold the claim.
+    pub async fn claim(&self, name: &str, ttl: Duration) -> Result<Claim, ClaimError> {
+        let context = Arc::clone(&self.inner.leaders.context);
+        // If the answer is lost or the caller stops waiting, dropping this frees the claim.
+        let mut claim = Claim {
+            name: self.name_of_claim(name),
+            holder: self.holder(context.random()),
+            deadline: Deadline::after(ttl, context.clock.clone()),
+            context,
+            fence: 0,
+            may_be_held: true,
+        };
+        claim.fence = claim.act(Action::Take(ttl)).await?.ok_or(ClaimError::Unavailable)?;
+        Ok(claim)
+    }
+
+    /// Acts on a claim for a holder in another process, which keeps its own [`Deadline`]. The
+    /// holder is identified by a random `nonce`, with which it can repeat each action. Returns the
+    /// fence if it holds the claim afterwards.
+    ///
+    /// # Errors
+    /// [`ClaimError`].
+    pub async fn act_on_claim(
+        &self,
+        name: &str,
+        nonce: u64,
+        action: Action,
+    ) -> Result<Option<u64>, ClaimError> {
+        let context = &self.inner.leaders.context;
+        context.act(&self.name_of_claim(name), &self.holder(nonce), action).await
+    }
+
+    /// The claims under `prefix` that are held or done, sorted by name.
+    ///
+    /// # Errors
+    /// [`ClaimError`].
+    pub async fn claims(&self, prefix: &str) -> Result<Vec<ClaimInfo>, ClaimError> {
+        let prefix = self.name_of_claim(prefix);
+        let mut all: Vec<Lease> = Vec::new();
+        loop {
+            let query = Query::List(prefix.clone(), all.last().map(|last| last.name.clone()));
+            let answer = self.inner.leaders.context.ask(&prefix.region, query).await?;
+            let Answer::Leases(page) = answer else { return Err(ClaimError::Unavailable) };
+            let is_last = page.len() < PAGE;
+            all.extend(page);
+            if is_last {
+                all.retain(|lease| !lease.left.is_zero());
+                return Ok(all.into_iter().map(ClaimInfo::from).collect());
+            }
+        }
+    }
+
+    /// The changes of the claims under `prefix` from now on. Renewals are not changes.
+    ///
+    /// # Errors
+    /// [`ClaimError`].
+    pub async fn watch_claims(&self, prefix: &str) -> Result<ClaimChanges, ClaimError> {
+        let context = Arc::clone(&self.inner.leaders.context);
+        let prefix = self.name_of_claim(prefix);
+        let (_, position) = context.changes(&prefix, None).await?;
+        let (changes, received) = mpsc::channel(PAGE);
+        tokio::spawn(async move { context.forward_changes(&prefix, position, &changes).await });
+        Ok(ClaimChanges(received))
+    }
+
+    /// Whether a leader with a majority decides about the claims of this handle's scope.
+    pub(super) async fn claims_work(&self) -> bool {
+        self.inner.leaders.context.changes(&self.name_of_claim(""), None).await.is_ok()
+    }
+
+    fn name_of_claim(&self, text: &str) -> Name {
+        Name { region: self.inner.leaders.context.region_of(self.scope).into(), text: text.into() }
+    }
+
+    fn holder(&self, nonce: u64) -> Holder {
+        Holder { node: self.node_id().0, agent: self.agent_name.to_string(), nonce }
+    }
+}
+
+impl Context {
+    /// Asks the leader that decides for `region`, and its successor if there is an election.
+    async fn ask(&self, region: &str, query: Query) -> Result<Answer, ClaimError> {
+        let mut groups = self.groups.subscribe();
+        let leader = || {
+            let known = self.announced(region).or_else(|| self.announced(""))?;
+            Some((known.group.region, known.leader))
+        };
+        let asked = async {
+            loop {
+                self.peers.0.upgrade().filter(|node| !node.is_closed()).ok_or(Stopped)?;
+                let before = leader();
+                if let Some((group, node)) = before.clone() {
+                    let request = Request::Leader(group, query.clone());
+                    let replaced =
+                        async { while leader() == before && groups.changed().await.is_ok() {} };
+                    tokio::select! {
+                        biased;
+                        answer = self.peers.ask(node, &request, self.settings.failover) => {
+                            if let Some(answer) = answer.filter(is_final) {
+                                return Ok(answer);
+                            }
+                        }
+                        () = replaced => continue,
+                    }
+                }
+                sleep(RETRY).await;
+            }
+        };
+        timeout(self.settings.failover * 9 / 10, asked).await.unwrap_or_else(|_| {
+            Err(if leader().is_some() { ClaimError::Unavailable } else { ClaimError::NoLeaders })
+        })
+    }
+
+    async fn act(
+        &self,
+        name: &Name,
+        holder: &Holder,
+        action: Action,
+    ) -> Result<Option<u64>, ClaimError> {
+        check(name, holder, action)?;
+        match self.ask(&name.region, Query::Claim(name.clone(), holder.clone(), action)).await? {
+            Answer::Outcome(Outcome::Granted(fence)) => Ok(Some(fence)),
+            Answer::Outcome(Outcome::Applied) => Ok(None),
+            Answer::Outcome(Outcome::Taken(by)) => Err(ClaimError::Taken(Box::new((*by).into()))),
+            Answer::Outcome(Outcome::Lost) => Err(ClaimError::Lost),
+            Answer::Outcome(Outcome::Full) => Err(ClaimError::Full),
+            _ => Err(ClaimError::Unavailable),
+        }
+    }
+
+    async fn changes(
+        &self,
+        prefix: &Name,
+        since: Option<Position>,
+    ) -> Result<(Option<Vec<Lease>>, Position), ClaimError> {
+        match self.ask(&prefix.region, Query::Changes(prefix.clone(), since)).await? {
+            Answer::Changes(page, position) => Ok((page, position)),
+            _ => Err(ClaimError::Unavailable),
+        }
+    }
+
+    /// Sends changes until nobody reads them or the node stops.
+    async fn forward_changes(
+        &self,
+        prefix: &Name,
+        mut position: Position,
+        to: &mpsc::Sender<Result<ClaimInfo, ClaimError>>,
+    ) -> Option<()> {
+        while !to.is_closed() {
+            let (page, next) = match self.changes(prefix, Some(position.clone())).await {
+                Ok(answer) => answer,
+                Err(ClaimError::Stopped(_)) => break,
+                Err(_) => (Some(Vec::new()), position),
+            };
+            position = next;
+            let is_full = page.as_ref().is_some_and(|page| page.len() == PAGE);
+            if page.is_none() {
+                to.send(Err(ClaimError::Missed)).await.ok()?;
+            }
+            for change in page.into_iter().flatten() {
+                to.send(Ok(change.into())).await.ok()?;
+            }
+            if !is_full {
+                sleep(LOOK_EVERY).await;
+            }
+        }
+        Some(())
+    }
+}
+
+const fn is_final(answer: &Answer) -> bool {
+    !matches!(answer, Answer::No | Answer::Outcome(Outcome::Elsewhere))
+}
+
+/// The end of a lease as its holder has to count it: from before the request, with a margin of 1 %
+/// for the drift of clocks, and including the time in which the machine slept.
+#[derive(Clone, Debug)]
+pub struct Deadline {
+    ttl: Duration,
+    clock: WallClock,
+    began: (Instant, WallMs),
+}
+
+impl Deadline {
+    /// The end of a lease of `ttl` that is requested after this call.
+    #[must_use]
+    pub fn after(ttl: Duration, clock: WallClock) -> Self {
+        Deadline { ttl, began: (Instant::now(), clock.now()), clock }
+    }
+
+    /// The time that is left.
+    #[must_use]
+    pub fn left(&self) -> Duration {
+        // The monotonic clock stands still during sleep, and the wall clock can be set back.
+        let (instant, wall) = self.began;
+        let by_wall = Duration::from_millis(self.clock.now().0.saturating_sub(wall.0));
+        (self.ttl - self.ttl / 100).saturating_sub(by_wall.max(instant.elapsed()))
+    }
+
+    /// Waits until at most `rest` is left.
+    pub async fn until_left(&self, rest: Duration) {
+        while self.left() > rest {
+            sleep(self.left().saturating_sub(rest).min(LOOK_EVERY)).await;
+        }
+    }
+}
+
+/// A claim that was granted. It expires unless it is [renewed](Claim::keep). Dropping it frees it.
+#[must_use = "dropping a claim frees it"]
+pub struct Claim {
+    context: Arc<Context>,
+    name: Name,
+    holder: Holder,
+    fence: u64,
+    deadline: Deadline,
+    may_be_held: bool,
+}
+
+impl Claim {
+    /// A number that is greater than that of every earlier holder. A process can be paused at any
+    /// moment, so a resource is safe only if it refuses fences below the greatest that it has seen.
+    #[must_use]
+    pub const fn fence(&self) -> u64 {
+        self.fence
+    }
+
+    /// How long nobody else can get the claim; zero if it is lost.
+    #[must_use]
+    pub fn left(&self) -> Duration {
+        if self.may_be_held { self.deadline.left() } else { Duration::ZERO }
+    }
+
+    async fn act(&mut self, action: Action) -> Result<Option<u64>, ClaimError> {
+        let result = self.context.act(&self.name, &self.holder, action).await;
+        self.may_be_held &= matches!(result, Ok(Some(_)) | Err(ClaimError::Unavailable));
+        result
+    }
+
+    /// Extends the claim to its whole time.
+    ///
+    /// # Errors
+    /// [`ClaimError::Lost`] is final. After [`ClaimError::Unavailable`], the rest of the time
+    /// remains.
+    pub async fn renew(&mut self) -> Result<(), ClaimError> {
+        let deadline = Deadline::after(self.deadline.ttl, self.context.clock.clone());
+        let fence = self.act(Action::Renew(deadline.ttl)).await?;
+        // A delayed copy of the first request may have taken the claim again after another holder.
+        self.may_be_held &= fence == Some(self.fence);
+        self.deadline = deadline;
+        if self.may_be_held { Ok(()) } else { Err(ClaimError::Lost) }
+    }
+
+    /// Renews the claim whenever half of its time is over, and returns when it is lost. Cancel
+    /// safe.
+    pub async fn keep(&mut self) {
+        while !self.left().is_zero() {
+            let deadline = self.deadline.clone();
+            deadline.until_left(deadline.ttl / 2).await;
+            tokio::select! {
+                biased;
+                () = deadline.until_left(Duration::ZERO) => {}
+                _ = self.renew() => {}
+            }
+        }
+    }
+
+    /// Marks the work as done, so that nobody gets the claim for 30 days. If the leaders do not
+    /// answer, this tries again for the time that is left.
+    ///
+    /// # Errors
+    /// [`ClaimError`]; somebody else may do the work again.
+    pub async fn done(mut self) -> Result<(), ClaimError> {
+        loop {
+            match self.act(Action::Done).await {
+                Err(ClaimError::Unavailable) if !self.left().is_zero() => {}
+                result => return result.map(drop),
+            }
+        }
+    }
+
+    /// Frees the claim for others.
+    ///
+    /// # Errors
+    /// [`ClaimError`]; the claim is free when it expires, at the latest.
+    pub async fn release(mut self) -> Result<(), ClaimError> {
+        self.act(Action::Release).await.map(drop)
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        if self.left().is_zero() {
+            return;
+        }
+        let context = Arc::clone(&self.context);
+        let name = self.name.clone();
+        let holder = self.holder.clone();
+        runtime.spawn(timeout(self.left().min(CLEAN_UP), async move {
+            let release = || context.act(&name, &holder, Action::Release);
+            while release().await == Err(ClaimError::Unavailable) {}
+        }));
+    }
+}
+
+impl fmt::Debug for Claim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Claim({:?}, fence {})", self.name.text, self.fence)
+    }
+}
+
+/// Changes of claims in the order of the log: a [`Stream`] that ends when the node stops.
+#[derive(Debug)]
+pub struct ClaimChanges(mpsc::Receiver<Result<ClaimInfo, ClaimError>>);
+
+impl ClaimChanges {
+    /// Waits for the next change. Cancel safe.
+    pub async fn next(&mut self) -> Option<Result<ClaimInfo, ClaimError>> {
+        self.0.recv().await
+    }
+}
+
+impl Stream for ClaimChanges {
+    type Item = Result<ClaimInfo, ClaimError>;
+
+    fn poll_next(
+        mut self: Pin<&mut Self>,
+        context: &mut std::task::Context<'_>,
+    ) -> Poll<Option<Self::Item>> {
+        self.0.poll_recv(context)
+    }
+}

@@ -1,0 +1,180 @@
+//! Lists the groups of leaders, and starts new ones.
+
+use std::io;
+
+use knhk_mesh_core::identity::{Keypair, NodeId, Scope};
+use tokio::task::JoinSet;
+
+use super::duties::announcement;
+use super::log::Log;
+use super::protocol::{Announcement, Answer, GroupId, Query, Request};
+use super::table::Table;
+use super::{Context, Leaders};
+use crate::error::Stopped;
+use crate::mesh::Mesh;
+
+/// The leaders of the mesh or of a region.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Group {
+    /// The region; `None` for the mesh.
+    pub region: Option<String>,
+    /// It rises with each recovery, and is the upper 16 bits of a fence.
+    pub epoch: u16,
+    /// It rises with each election.
+    pub term: u64,
+    /// The voter that was elected last.
+    pub leader: NodeId,
+    /// The voters. Claims need more than half of them.
+    pub voters: Vec<NodeId>,
+}
+
+/// Why no group was started.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum FoundError {
+    /// The mesh has had leaders before.
+    #[error("the mesh has leaders already")]
+    Exists,
+    /// A majority of the voters works.
+    #[error("the leaders work, so there is nothing to recover")]
+    Works,
+    /// The mesh has an operator's key, and it was not given.
+    #[error("only the operator's key of this mesh starts a group of leaders")]
+    NoOperatorKey,
+    /// The pass of this node does not allow it to lead.
+    #[error("the pass of this node does not allow it to lead")]
+    MayNotLead,
+    /// The log could not be written.
+    #[error("the log of the group could not be written: {0}")]
+    Disk(#[from] io::Error),
+    /// The node stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+/// # Leaders
+///
+/// Leaders decide about [claims](Mesh::claim). The node that [founds](crate::MeshBuilder::found) a
+/// mesh is its first leader, and others are added as they join.
+impl Mesh {
+    /// The groups as their leaders announced them last, that of the mesh first.
+    #[must_use]
+    pub fn leaders(&self) -> Vec<Group> {
+        let describe = |announced: &Announcement| Group {
+            region: Some(announced.group.region.clone()).filter(|region| !region.is_empty()),
+            epoch: announced.group.epoch,
+            term: announced.term.0,
+            leader: NodeId(announced.leader),
+            voters: announced.voters.iter().map(|(_, node)| NodeId(*node)).collect(),
+        };
+        self.inner.leaders.context.groups.borrow().values().map(describe).collect()
+    }
+
+    /// Asks the leader of each group which voters are silent. The result is `None` for a group
+    /// whose leader does not answer or has no majority.
+    pub async fn check_leaders(&self) -> Vec<(Group, Option<Vec<NodeId>>)> {
+        let mut asked = JoinSet::new();
+        for group in self.leaders() {
+            let context = self.inner.leaders.context.clone();
+            asked.spawn(async move {
+                let silent = context.silent_voters(group.region.as_deref().unwrap_or("")).await;
+                (group, silent)
+            });
+        }
+        let mut all = asked.join_all().await;
+        all.sort_by(|(a, _), (b, _)| a.region.cmp(&b.region));
+        all
+    }
+
+    /// Makes this node the first leader of a mesh without a founder: an open one, or one with
+    /// certificates. Call it once in the life of the mesh, on one node. `operator` is needed if the
+    /// mesh has an operator's key and this node does not hold it.
+    ///
+    /// # Errors
+    /// [`FoundError`].
+    pub async fn init_leaders(&self, operator: Option<&Keypair>) -> Result<(), FoundError> {
+        let leaders = &self.inner.leaders;
+        leaders.context.read_announcements().await;
+        if leaders.context.announced("").is_some() || leaders.voter(Scope::Mesh).is_some() {
+            return Err(FoundError::Exists);
+        }
+        leaders.found(Scope::Mesh, 0, operator).await
+    }
+
+    /// Replaces the group of the handle's scope, whose majority is gone for good, by a new one that
+    /// begins with this node.
+    ///
+    /// Only the claims in the log of this node are kept, so call it on a voter if one is left.
+    /// Other claims can be granted a second time, and so can all if the old majority still runs
+    /// somewhere. New fences are greater than all old ones.
+    ///
+    /// # Errors
+    /// [`FoundError`].
+    pub async fn recover_leaders(&self, operator: Option<&Keypair>) -> Result<(), FoundError> {
+        let leaders = &self.inner.leaders;
+        if self.claims_work().await {
+            return Err(FoundError::Works);
+        }
+        // A mesh of one region has one group.
+        let region = leaders.context.node.region.clone();
+        let others = self.with_node(move |task| task.node.registry().members_outside(&region));
+        let has_regions = others.await? > 0 || self.leaders().len() > 1;
+        let scope = if has_regions { self.scope } else { Scope::Mesh };
+        let last = self.leaders().iter().map(|group| group.epoch).max();
+        leaders.found(scope, last.unwrap_or(0).saturating_add(1), operator).await
+    }
+}
+
+impl Context {
+    async fn silent_voters(&self, region: &str) -> Option<Vec<NodeId>> {
+        let leader = self.announced(region)?.leader;
+        let request = Request::Leader(region.into(), Query::Silent);
+        match self.peers.ask(leader, &request, self.settings.failover).await? {
+            Answer::Silent(silent) => Some(silent.into_iter().map(NodeId).collect()),
+            _ => None,
+        }
+    }
+}
+
+impl Leaders {
+    async fn found(
+        &self,
+        scope: Scope,
+        epoch: u16,
+        operator: Option<&Keypair>,
+    ) -> Result<(), FoundError> {
+        let context = &self.context;
+        let own = context.peers.with_node(|task| {
+            (task.transport.trust().operator.clone(), task.node.may_lead(&task.node.id()))
+        });
+        let (own_key, may_lead) = own.await.ok_or(Stopped)?;
+        if !may_lead {
+            return Err(FoundError::MayNotLead);
+        }
+        let region = context.region_of(scope).to_owned();
+        let mut group = GroupId { epoch, random: context.random(), region, signature: Vec::new() };
+        if let Some(operator) = operator.or(own_key.as_deref()) {
+            group.sign(&context.node.mesh, operator);
+        }
+        if !context.accepts(&group) {
+            return Err(FoundError::NoOperatorKey);
+        }
+        let parts = self.last_table(scope).await?.export(None, epoch);
+        let voter = self.join(group).await?;
+        for part in parts {
+            voter.found(part).await.ok_or_else(|| io::Error::from(io::ErrorKind::TimedOut))?;
+        }
+        announcement(&voter).into_iter().for_each(|own| context.learn(own));
+        Ok(())
+    }
+
+    /// What this node knows of the claims of `scope`, also from the copy of a log.
+    async fn last_table(&self, scope: Scope) -> io::Result<Table> {
+        let log = match (self.voter(scope), &self.folder) {
+            (Some(voter), _) => Some(voter.log.clone()),
+            (None, Some(folder)) => Log::open(folder, scope).await?.map(|(log, _)| log),
+            (None, None) => None,
+        };
+        Ok(log.map(|log| log.state().newest_table()).unwrap_or_default())
+    }
+}

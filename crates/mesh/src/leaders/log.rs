@@ -1,0 +1,382 @@
+//! The log, the vote and the table of one voter. They are read from memory. With a data folder,
+//! each change is on disk before it is acknowledged, in a file of its own, so that records never
+//! delay it.
+
+use std::collections::BTreeMap;
+use std::io::{self, Cursor};
+use std::ops::{Range, RangeBounds};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::SystemTime;
+
+use knhk_mesh_core::identity::Scope;
+use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine};
+use openraft::{
+    Entry, EntryPayload, LogId, LogState, RaftLogReader, RaftSnapshotBuilder, Snapshot,
+    SnapshotMeta, StorageError, StorageIOError, StoredMembership, Vote,
+};
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+
+use super::lock;
+use super::protocol::{GroupId, Types, encode};
+use super::table::{Key, Outcome, Table, VoterId};
+use crate::storage::open_database;
+
+/// The files in the data folder, by scope.
+pub(super) const FILES: [&str; 2] = ["leaders.redb", "leaders-region.redb"];
+/// The entries by their index, and three other rows.
+const ROWS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
+const OWNER: u64 = u64::MAX - 3;
+const VOTE: u64 = u64::MAX - 2;
+const SNAPSHOT: u64 = u64::MAX - 1;
+/// A request gets no further entry beyond this many bytes.
+pub(super) const BYTES_A_REQUEST: usize = 64 << 10;
+
+type Stored<T> = Result<T, StorageError<VoterId>>;
+type Meta = SnapshotMeta<VoterId, Key>;
+
+/// The voter to which a log belongs.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Owner {
+    pub(super) group: GroupId,
+    pub(super) id: VoterId,
+    /// When the file was created. A copy has another time.
+    created: Option<SystemTime>,
+}
+
+#[derive(Clone)]
+pub(super) struct Log {
+    pub(super) owner: Owner,
+    state: Arc<Mutex<State>>,
+    /// `None` without a data folder. The database is taken out when the log is closed.
+    file: Option<Arc<Mutex<Option<Database>>>>,
+    /// The lock is held while a snapshot is written, so that an older one cannot replace it.
+    snapshot: Arc<tokio::sync::Mutex<(Meta, Vec<u8>)>>,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    vote: Option<Vote<VoterId>>,
+    entries: BTreeMap<u64, Entry<Types>>,
+    purged: Option<LogId<VoterId>>,
+    applied: Meta,
+    pub(super) table: Table,
+    /// A moment at which the last batch of the table had been proposed already.
+    pub(super) last_batch: Option<Instant>,
+}
+
+impl State {
+    pub(super) fn last_log_id(&self) -> Option<LogId<VoterId>> {
+        self.entries.values().next_back().map(|entry| entry.log_id).or(self.purged)
+    }
+
+    /// The table after all entries, also those that are not known to be committed.
+    pub(super) fn newest_table(&self) -> Table {
+        let mut table = self.table.clone();
+        for entry in self.entries.values().filter(|e| Some(e.log_id) > self.applied.last_log_id) {
+            if let EntryPayload::Normal(batch) = &entry.payload {
+                table.apply(batch.clone());
+            }
+        }
+        table
+    }
+
+    fn install(&mut self, meta: &Meta, table: &[u8]) -> io::Result<()> {
+        self.table = decode(table)?;
+        self.applied = meta.clone();
+        self.last_batch = Some(Instant::now());
+        Ok(())
+    }
+}
+
+fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> io::Result<T> {
+    postcard::from_bytes(bytes).map_err(io::Error::other)
+}
+
+fn failed(error: &io::Error) -> StorageError<VoterId> {
+    StorageIOError::write(error).into()
+}
+
+fn read_rows(database: &Database) -> Result<BTreeMap<u64, Vec<u8>>, redb::Error> {
+    let rows = match database.begin_read()?.open_table(ROWS) {
+        Err(redb::TableError::TableDoesNotExist(_)) => return Ok(BTreeMap::new()),
+        rows => rows?,
+    };
+    let mut all = BTreeMap::new();
+    for row in rows.iter()? {
+        let (key, value) = row?;
+        all.insert(key.value(), value.value().to_vec());
+    }
+    Ok(all)
+}
+
+fn write_rows(
+    database: &Database,
+    remove: Range<u64>,
+    insert: &[(u64, Vec<u8>)],
+) -> Result<(), redb::Error> {
+    let transaction = database.begin_write()?;
+    let mut rows = transaction.open_table(ROWS)?;
+    if !remove.is_empty() {
+        rows.retain_in(remove, |_, _| false)?;
+    }
+    for (key, value) in insert {
+        rows.insert(key, &value[..])?;
+    }
+    drop(rows);
+    Ok(transaction.commit()?)
+}
+
+/// Opens or creates the file of `scope`, and returns when it was created.
+async fn open_file(folder: &Path, scope: Scope) -> io::Result<(Database, Option<SystemTime>)> {
+    let folder = folder.to_owned();
+    let open = move || {
+        let name = FILES[scope as usize];
+        let database = open_database(&folder, name).map_err(io::Error::other)?;
+        Ok((database, folder.join(name).metadata()?.created().ok()))
+    };
+    spawn_blocking(open).await?
+}
+
+impl Log {
+    fn new(owner: Owner, database: Option<Database>) -> Self {
+        let file = database.map(|database| Arc::new(Mutex::new(Some(database))));
+        Log { owner, state: Arc::default(), file, snapshot: Arc::default() }
+    }
+
+    /// Creates the empty log of a new voter. It replaces an earlier one of the scope.
+    pub(super) async fn create(
+        folder: Option<&Path>,
+        group: GroupId,
+        id: VoterId,
+    ) -> io::Result<Log> {
+        let Some(folder) = folder else {
+            return Ok(Log::new(Owner { group, id, created: None }, None));
+        };
+        let (database, created) = open_file(folder, group.scope()).await?;
+        let log = Log::new(Owner { group, id, created }, Some(database));
+        log.write(0..u64::MAX, vec![(OWNER, encode(&log.owner))]).await?;
+        Ok(log)
+    }
+
+    /// Opens the log of `scope` if there is one, and says whether the file is the original. A copy
+    /// may lack votes and entries, so it must not vote.
+    pub(super) async fn open(folder: &Path, scope: Scope) -> io::Result<Option<(Log, bool)>> {
+        if !folder.join(FILES[scope as usize]).exists() {
+            return Ok(None);
+        }
+        let (database, created) = open_file(folder, scope).await?;
+        let (rows, database) = spawn_blocking(move || (read_rows(&database), database)).await?;
+        let rows = rows.map_err(io::Error::other)?;
+        let Some(owner) = rows.get(&OWNER) else { return Ok(None) };
+        let log = Log::new(decode(owner)?, Some(database));
+        let vote = rows.get(&VOTE).map(|vote| decode(vote)).transpose()?;
+        let mut state = State { vote, ..State::default() };
+        if let Some(snapshot) = rows.get(&SNAPSHOT) {
+            let (meta, table): (Meta, Vec<u8>) = decode(snapshot)?;
+            state.install(&meta, &table)?;
+            state.purged = meta.last_log_id;
+            *log.snapshot.lock().await = (meta, table);
+        }
+        for (index, entry) in rows.range(..OWNER) {
+            state.entries.insert(*index, decode(entry)?);
+        }
+        *log.state() = state;
+        let is_original = log.owner.created == created;
+        Ok(Some((log, is_original)))
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    async fn write(&self, remove: Range<u64>, insert: Vec<(u64, Vec<u8>)>) -> io::Result<()> {
+        let Some(file) = self.file.clone() else { return Ok(()) };
+        let write = move || match &*lock(&file) {
+            Some(database) => write_rows(database, remove, &insert).map_err(io::Error::other),
+            None => Err(io::Error::other("the log is closed")),
+        };
+        spawn_blocking(write).await?
+    }
+
+    /// Waits until the file is free.
+    pub(super) async fn close(&self) {
+        if let Some(file) = self.file.clone() {
+            // This fails only if the runtime ends, which closes the file too.
+            let _ = spawn_blocking(move || drop(lock(&file).take())).await;
+        }
+    }
+
+    /// Replaces the entries on disk by a snapshot, in one transaction.
+    async fn keep_snapshot(&self, meta: &Meta, table: &[u8]) -> io::Result<()> {
+        let mut kept = self.snapshot.lock().await;
+        if let Some(last) = meta.last_log_id.filter(|last| Some(*last) > kept.0.last_log_id) {
+            let covered = 0..last.index.min(OWNER - 1) + 1;
+            self.write(covered, vec![(SNAPSHOT, encode(&(meta, table)))]).await?;
+            *kept = (meta.clone(), table.to_vec());
+        }
+        Ok(())
+    }
+}
+
+impl RaftLogReader<Types> for Log {
+    async fn try_get_log_entries<R: RangeBounds<u64> + Send>(
+        &mut self,
+        range: R,
+    ) -> Stored<Vec<Entry<Types>>> {
+        Ok(self.state().entries.range(range).map(|(_, entry)| entry.clone()).collect())
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Stored<Vec<Entry<Types>>> {
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        for (_, entry) in self.state().entries.range(start..end) {
+            entries.push(entry.clone());
+            bytes += encode(entry).len();
+            if bytes >= BYTES_A_REQUEST {
+                break;
+            }
+        }
+        Ok(entries)
+    }
+}
+
+impl RaftLogStorage<Types> for Log {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> Stored<LogState<Types>> {
+        let state = self.state();
+        Ok(LogState { last_purged_log_id: state.purged, last_log_id: state.last_log_id() })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote<VoterId>) -> Stored<()> {
+        self.state().vote = Some(*vote);
+        self.write(0..0, vec![(VOTE, encode(vote))]).await.map_err(|error| failed(&error))
+    }
+
+    async fn read_vote(&mut self) -> Stored<Option<Vote<VoterId>>> {
+        Ok(self.state().vote)
+    }
+
+    async fn append<I>(&mut self, entries: I, flushed: LogFlushed<Types>) -> Stored<()>
+    where
+        I: IntoIterator<Item = Entry<Types>> + Send,
+    {
+        let mut rows = Vec::new();
+        for entry in entries {
+            rows.push((entry.log_id.index, encode(&entry)));
+            self.state().entries.insert(entry.log_id.index, entry);
+        }
+        flushed.log_io_completed(self.write(0..0, rows).await);
+        Ok(())
+    }
+
+    async fn truncate(&mut self, from: LogId<VoterId>) -> Stored<()> {
+        self.state().entries.retain(|index, _| *index < from.index);
+        self.write(from.index..OWNER, Vec::new()).await.map_err(|error| failed(&error))
+    }
+
+    /// The disk drops the entries when it has their snapshot, which may be later.
+    async fn purge(&mut self, up_to: LogId<VoterId>) -> Stored<()> {
+        let mut state = self.state();
+        state.entries.retain(|index, _| *index > up_to.index);
+        state.purged = Some(up_to);
+        Ok(())
+    }
+}
+
+impl RaftSnapshotBuilder<Types> for Log {
+    async fn build_snapshot(&mut self) -> Stored<Snapshot<Types>> {
+        let (mut meta, table) = {
+            let state = self.state();
+            (state.applied.clone(), encode(&state.table))
+        };
+        meta.snapshot_id = format!("{:?}", meta.last_log_id);
+        self.keep_snapshot(&meta, &table).await.map_err(|error| failed(&error))?;
+        Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(table)) })
+    }
+}
+
+impl RaftStateMachine<Types> for Log {
+    type SnapshotBuilder = Self;
+
+    async fn applied_state(
+        &mut self,
+    ) -> Stored<(Option<LogId<VoterId>>, StoredMembership<VoterId, Key>)> {
+        let applied = self.state().applied.clone();
+        Ok((applied.last_log_id, applied.last_membership))
+    }
+
+    async fn apply<I>(&mut self, entries: I) -> Stored<Vec<Vec<Outcome>>>
+    where
+        I: IntoIterator<Item = Entry<Types>> + Send,
+    {
+        let mut state = self.state();
+        let apply = |entry: Entry<Types>| {
+            let id = Some(entry.log_id);
+            state.applied.last_log_id = id;
+            match entry.payload {
+                EntryPayload::Normal(batch) => {
+                    state.last_batch = Some(Instant::now());
+                    return state.table.apply(batch);
+                }
+                EntryPayload::Membership(members) => {
+                    state.applied.last_membership = StoredMembership::new(id, members);
+                }
+                EntryPayload::Blank => {}
+            }
+            Vec::new()
+        };
+        Ok(entries.into_iter().map(apply).collect())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn begin_receiving_snapshot(&mut self) -> Stored<Box<Cursor<Vec<u8>>>> {
+        Ok(Box::default())
+    }
+
+    async fn install_snapshot(&mut self, meta: &Meta, table: Box<Cursor<Vec<u8>>>) -> Stored<()> {
+        self.state().install(meta, table.get_ref()).map_err(|error| failed(&error))?;
+        self.keep_snapshot(meta, table.get_ref()).await.map_err(|error| failed(&error))
+    }
+
+    async fn get_current_snapshot(&mut self) -> Stored<Option<Snapshot<Types>>> {
+        let (meta, table) = self.snapshot.lock().await.clone();
+        let exists = meta.last_log_id.is_some();
+        Ok(exists.then(|| Snapshot { meta, snapshot: Box::new(Cursor::new(table)) }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_folder::Folder;
+
+    #[tokio::test]
+    async fn a_vote_survives_a_restart_and_a_copy_of_the_file_is_recognised() {
+        let folder = Folder::new("leaders-log");
+        let group = GroupId { epoch: 0, random: 1, region: String::new(), signature: Vec::new() };
+        let mut log = Log::create(Some(&folder.0), group, 7).await.unwrap();
+        log.save_vote(&Vote::new(3, 9)).await.unwrap();
+        log.close().await;
+        let (mut log, is_original) = Log::open(&folder.0, Scope::Mesh).await.unwrap().unwrap();
+        assert!(is_original && log.owner.id == 7);
+        assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 9)));
+        log.close().await;
+        // File systems take their times from a coarse clock.
+        std::thread::sleep(std::time::Duration::from_millis(20));
+        std::fs::copy(folder.0.join(FILES[0]), folder.0.join(FILES[1])).unwrap();
+        let (copy, is_original) = Log::open(&folder.0, Scope::Region).await.unwrap().unwrap();
+        assert_eq!(is_original, copy.owner.created.is_none());
+    }
+}

@@ -1,0 +1,386 @@
+//! Leaders and claims. The mesh has one small Raft group, and so has each region if there are
+//! several. Its log decides who holds a claim. State and messages never depend on it.
+//!
+//! ```text
+//!   Mesh::claim ─► the announced leader ─► voter ─► log, on a majority ─► table ─► Claim
+//!                          ▲                 │
+//!                          └──── gossip ◄─ duties: announce, replace voters, found regions
+//! ```
+//!
+//! Raft tolerates crashes, not liars, so only nodes whose pass allows it take part.
+
+mod claims;
+mod duties;
+mod groups;
+mod log;
+mod protocol;
+mod table;
+mod voter;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use knhk_mesh_core::config::{OutOfRange, Settings};
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::messages::Call;
+use knhk_mesh_core::messages::sink::Caller;
+use knhk_mesh_core::rng::Rng;
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::clock::WallClock;
+use crate::node_task::Command;
+use crate::storage::StoreError;
+pub use claims::{Claim, ClaimChanges, ClaimError, ClaimInfo, Deadline};
+pub use groups::{FoundError, Group};
+use log::Log;
+use protocol::{Announcement, Answer, GroupId, Peers, Query, Request, encode};
+use table::Key;
+pub use table::{Action, ClaimState};
+use voter::Voter;
+
+/// The most requests of one node that are handled at a time, and the most that wait for that.
+pub(crate) const MAX_REQUESTS: usize = 1_024;
+/// The most groups that a node knows.
+const MAX_GROUPS: usize = 1_024;
+/// The shortest time between two searches for announcements.
+const READ_EVERY: Duration = Duration::from_millis(20);
+/// A node deletes its log if it is not a voter, and no leader has spoken to it for this long.
+const RETIRE_AFTER: Duration = Duration::from_secs(60);
+
+/// The settings of leaders. All nodes of a mesh should have the same times.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LeaderSettings {
+    /// The time between two heartbeats of a leader (default 300 ms).
+    pub heartbeat: Duration,
+    /// The time in which a leader that failed is replaced, and in which a claim is answered
+    /// (default 1 s). It has to be at least three heartbeats and three round trips.
+    pub failover: Duration,
+    /// The number of voters in the group of the own region: 1, 3 or 5 (default 3).
+    pub region_voters: usize,
+}
+
+impl Default for LeaderSettings {
+    fn default() -> Self {
+        let heartbeat = Duration::from_millis(300);
+        LeaderSettings { heartbeat, failover: Duration::from_secs(1), region_voters: 3 }
+    }
+}
+
+impl LeaderSettings {
+    /// After this silence, a voter is taken for gone.
+    fn silence(&self) -> Duration {
+        (self.failover * 2 / 5).max(self.heartbeat + self.failover / 4)
+    }
+
+    pub(crate) fn check(&self) -> Result<(), OutOfRange> {
+        let times = Duration::from_millis(1)..=self.failover / 3;
+        if times.contains(&self.heartbeat) && [1, 3, 5].contains(&self.region_voters) {
+            return Ok(());
+        }
+        let allowed = "1, 3 or 5 voters, and a failover of at least three heartbeats";
+        Err(OutOfRange { key: "leaders", value: format!("{self:?}"), allowed })
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// What the voters and the claims of a node share.
+pub(crate) struct Context {
+    me: Key,
+    node: Arc<Settings>,
+    settings: LeaderSettings,
+    clock: WallClock,
+    peers: Peers,
+    /// The newest announcement of each group, by its region.
+    groups: watch::Sender<BTreeMap<String, Announcement>>,
+    rng: Mutex<Rng>,
+}
+
+impl Context {
+    pub(crate) fn new(
+        node: &knhk_mesh_core::node::Node,
+        settings: LeaderSettings,
+        clock: WallClock,
+        commands: &mpsc::Sender<Command>,
+        random: u64,
+    ) -> Self {
+        // A node that starts again with a fixed seed must not draw the same ids.
+        let rng = Mutex::new(Rng::new(random ^ knhk_mesh_core::rng::mix(clock.now().0)));
+        let peers = Peers(commands.downgrade());
+        let groups = watch::Sender::default();
+        let me = node.id().0;
+        Context { me, node: Arc::clone(node.settings()), settings, clock, peers, groups, rng }
+    }
+
+    fn random(&self) -> u64 {
+        lock(&self.rng).next_u64()
+    }
+
+    /// The region that stands for `scope` in names and ids.
+    fn region_of(&self, scope: Scope) -> &str {
+        if scope == Scope::Mesh { "" } else { &self.node.region }
+    }
+
+    fn announced(&self, region: &str) -> Option<Announcement> {
+        self.groups.borrow().get(region).cloned()
+    }
+
+    /// Whether the operator allowed `group`, and no other one has replaced it.
+    fn accepts(&self, group: &GroupId) -> bool {
+        match self.announced(&group.region) {
+            Some(known) if known.group >= *group => known.group == *group,
+            _ => self
+                .node
+                .genesis
+                .admission_key
+                .is_none_or(|by| group.is_signed(&self.node.mesh, &by)),
+        }
+    }
+
+    fn learn(&self, new: Announcement) {
+        if self.accepts(&new.group) {
+            self.groups.send_if_modified(|groups| {
+                let known = groups.get(&new.group.region);
+                let is_news = known.map_or(groups.len() < MAX_GROUPS, |known| *known < new);
+                if is_news {
+                    groups.insert(new.group.region.clone(), new);
+                }
+                is_news
+            });
+        }
+    }
+
+    async fn read_announcements(&self) {
+        let all = self.peers.with_node(|task| {
+            let all = task.node.announced_groups();
+            Vec::from_iter(all.filter_map(|bytes| postcard::from_bytes(bytes).ok()))
+        });
+        all.await.into_iter().flatten().for_each(|announcement| self.learn(announcement));
+    }
+}
+
+/// The logs in a data folder.
+#[derive(Default)]
+pub(crate) struct Logs {
+    folder: Option<PathBuf>,
+    logs: Vec<Log>,
+}
+
+impl Logs {
+    pub(crate) async fn open(folder: &Path) -> Result<Logs, StoreError> {
+        let mut logs = Vec::new();
+        for scope in Scope::ALL {
+            let path = folder.join(log::FILES[scope as usize]);
+            let opened = Log::open(folder, scope).await;
+            if let Some((log, true)) =
+                opened.map_err(|reason| StoreError::Unusable { path, reason })?
+            {
+                logs.push(log);
+            }
+        }
+        Ok(Logs { folder: Some(folder.to_owned()), logs })
+    }
+}
+
+/// The part of a node that answers requests, and its voters.
+pub(crate) struct Leaders {
+    context: Arc<Context>,
+    folder: Option<PathBuf>,
+    /// By scope.
+    voters: Mutex<[Option<Arc<Voter>>; 2]>,
+    /// The tasks of each voter. The lock is held while a voter starts or stops.
+    tasks: [tokio::sync::Mutex<JoinSet<()>>; 2],
+    has_stopped: watch::Sender<bool>,
+}
+
+impl Leaders {
+    /// Runs until the node stops, which closes `requests`.
+    pub(crate) async fn start(
+        context: Context,
+        Logs { folder, logs }: Logs,
+        requests: mpsc::Receiver<(Caller, Call)>,
+        announced: Arc<Notify>,
+    ) -> Arc<Leaders> {
+        let leaders = Arc::new(Leaders {
+            context: Arc::new(context),
+            folder,
+            voters: Mutex::default(),
+            tasks: Default::default(),
+            has_stopped: watch::Sender::new(false),
+        });
+        for log in logs {
+            let scope = log.owner.group.scope();
+            if log.owner.group.region == leaders.context.region_of(scope) {
+                let mut tasks = leaders.tasks[scope as usize].lock().await;
+                // The group replaces a voter whose log is of no use.
+                let _ = leaders.start_voter(log, &mut tasks).await;
+            }
+        }
+        tokio::spawn(Arc::clone(&leaders).run(requests, announced));
+        leaders
+    }
+
+    async fn run(
+        self: Arc<Self>,
+        requests: mpsc::Receiver<(Caller, Call)>,
+        announced: Arc<Notify>,
+    ) {
+        tokio::select! {
+            biased;
+            () = self.serve(requests) => {}
+            () = self.follow_announcements(&announced) => {}
+        }
+        for scope in Scope::ALL {
+            self.stop_voter(scope, &mut *self.tasks[scope as usize].lock().await).await;
+        }
+        self.has_stopped.send_replace(true);
+    }
+
+    /// Waits until the files are free, after the node has stopped.
+    pub(crate) async fn stopped(&self) {
+        // The sender is a part of `self`.
+        let _ = self.has_stopped.subscribe().wait_for(|has_stopped| *has_stopped).await;
+    }
+
+    fn voter(&self, scope: Scope) -> Option<Arc<Voter>> {
+        lock(&self.voters)[scope as usize].clone()
+    }
+
+    async fn start_voter(&self, log: Log, tasks: &mut JoinSet<()>) -> io::Result<Arc<Voter>> {
+        let scope = log.owner.group.scope();
+        let (voter, proposed) = Voter::new(Arc::clone(&self.context), log).await?;
+        tasks.spawn(Arc::clone(&voter).keep_time());
+        tasks.spawn(Arc::clone(&voter).write_batches(proposed));
+        tasks.spawn(duties::announce_and_tick(Arc::clone(&voter)));
+        tasks.spawn(duties::manage(Arc::clone(&voter)));
+        lock(&self.voters)[scope as usize] = Some(Arc::clone(&voter));
+        Ok(voter)
+    }
+
+    async fn stop_voter(&self, scope: Scope, tasks: &mut JoinSet<()>) {
+        let Some(voter) = self.voter(scope) else { return };
+        tasks.shutdown().await;
+        // It may have stopped by itself.
+        let _ = voter.raft.shutdown().await;
+        voter.log.close().await;
+        lock(&self.voters)[scope as usize] = None;
+    }
+
+    /// The voter of this node in `group`. A new one replaces that of another group.
+    async fn join(&self, group: GroupId) -> io::Result<Arc<Voter>> {
+        let scope = group.scope();
+        let mut tasks = self.tasks[scope as usize].lock().await;
+        let works = |voter: &Arc<Voter>| voter.raft.metrics().borrow().running_state.is_ok();
+        if let Some(voter) = self.voter(scope).filter(|v| v.log.owner.group == group && works(v)) {
+            return Ok(voter);
+        }
+        self.stop_voter(scope, &mut tasks).await;
+        let log = Log::create(self.folder.as_deref(), group, self.context.random()).await?;
+        self.start_voter(log, &mut tasks).await
+    }
+
+    async fn follow_announcements(&self, announced: &Notify) {
+        let context = &self.context;
+        let mut led = false;
+        loop {
+            context.read_announcements().await;
+            for scope in Scope::ALL {
+                self.retire(scope).await;
+            }
+            let group = context.announced(&context.node.region);
+            let leads = group.is_some_and(|g| g.voters.iter().any(|(_, node)| *node == context.me));
+            if leads != std::mem::replace(&mut led, leads) {
+                self.set_leads(leads).await;
+            }
+            sleep(READ_EVERY).await;
+            // A voter also retires by time.
+            let _ = timeout(RETIRE_AFTER, announced.notified()).await;
+        }
+    }
+
+    /// Tells the node whether it is one of the leaders of its region.
+    async fn set_leads(&self, _leads: bool) {}
+
+    /// Deletes the voter of `scope` if its group was replaced, or has replaced it.
+    async fn retire(&self, scope: Scope) -> Option<()> {
+        let mut tasks = self.tasks[scope as usize].lock().await;
+        let voter = self.voter(scope)?;
+        let owner = &voter.log.owner;
+        let known = self.context.announced(&owner.group.region)?;
+        let is_replaced = known.group == owner.group
+            && known.voters.iter().all(|(id, _)| *id != owner.id)
+            && voter.members().log_id().is_none_or(|own| own.index <= known.index)
+            && voter.silence_of_leader() >= RETIRE_AFTER;
+        if is_replaced || known.group > owner.group {
+            self.stop_voter(scope, &mut tasks).await;
+            std::fs::remove_file(self.folder.as_ref()?.join(log::FILES[scope as usize])).ok()?;
+        }
+        Some(())
+    }
+
+    async fn serve(self: &Arc<Self>, mut requests: mpsc::Receiver<(Caller, Call)>) {
+        let mut handlers = JoinSet::new();
+        let mut rooms: BTreeMap<NodeId, Arc<Semaphore>> = BTreeMap::new();
+        while let Some((from, Call { id, body, .. })) = requests.recv().await {
+            while handlers.try_join_next().is_some() {}
+            rooms.retain(|_, room| room.available_permits() < MAX_REQUESTS);
+            let room =
+                rooms.entry(from.node).or_insert_with(|| Semaphore::new(MAX_REQUESTS).into());
+            let Ok(place) = Arc::clone(room).try_acquire_owned() else { continue };
+            let Ok(request) = postcard::from_bytes(&body) else { continue };
+            let leaders = Arc::clone(self);
+            handlers.spawn(async move {
+                let answer = leaders.answer(&from, request).await.unwrap_or(Answer::No);
+                let call = Call { id, is_answer: true, body: encode(&answer).into() };
+                leaders.context.peers.send(Command::Answer { to: from.node, call }).await;
+                drop(place);
+            });
+        }
+        handlers.shutdown().await;
+    }
+
+    async fn answer(&self, from: &Caller, request: Request) -> Option<Answer> {
+        let mut voters = lock(&self.voters).clone().into_iter().flatten();
+        match request {
+            Request::Leader(region, query) => {
+                let voter = voters.find(|voter| voter.log.owner.group.region == region)?;
+                self.allows(from, &region, &query).then_some(())?;
+                Some(voter.on_query(query).await)
+            }
+            _ if !from.may_lead => None,
+            Request::Voter(id, rpc) => voters.find(|v| v.log.owner.id == id)?.on_rpc(*rpc).await,
+            Request::Join(group) => {
+                let scope = group.scope();
+                let is_welcome = group.region == self.context.region_of(scope)
+                    && self.voter(scope).is_none_or(|voter| voter.log.owner.group <= group)
+                    && self.context.accepts(&group);
+                is_welcome.then_some(())?;
+                Some(Answer::Joined(self.join(group).await.ok()?.log.owner.id))
+            }
+        }
+    }
+
+    /// Whether `from` may put this query to the group of `region`.
+    fn allows(&self, from: &Caller, region: &str, query: &Query) -> bool {
+        let name = match query {
+            Query::Silent => return true,
+            Query::Claim(name, holder, action)
+                if holder.node != from.node.0 || claims::check(name, holder, *action).is_err() =>
+            {
+                return false;
+            }
+            Query::Claim(name, ..) | Query::List(name, _) | Query::Changes(name, _) => name,
+        };
+        // The group of the mesh decides for regions without a group.
+        let decides = name.region == region
+            || (region.is_empty() && self.context.announced(&name.region).is_none());
+        decides && (name.region.is_empty() || name.region == from.region)
+    }
+}

@@ -1,0 +1,358 @@
+//! The state that a group replicates: the claims, and the founders of the groups of regions. It is
+//! a pure function of the batches in the log.
+//!
+//! Leases run on the clock of the table. A batch says how much time its leader measured since the
+//! batch before it, so this clock is never faster than real time, whoever leads.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// How long nobody gets a claim that is done.
+const DONE_FOR: Duration = Duration::from_secs(30 * 24 * 3_600);
+/// The most claims of a group, done ones included. One node gets at most half of what the others
+/// leave.
+const MAX_CLAIMS: usize = 1 << 18;
+/// The number of changes that are kept for watchers.
+const MAX_CHANGES: usize = 4_096;
+/// The most claims or changes in one answer.
+pub(super) const PAGE: usize = 128;
+
+/// The key of a node.
+pub(super) type Key = [u8; 32];
+/// The id of a voter, which is drawn when its log is created.
+pub(super) type VoterId = u64;
+
+/// What to do with a claim.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Action {
+    /// Gets the claim for this time, unless somebody else has it.
+    Take(Duration),
+    /// Keeps the claim for this time from now.
+    Renew(Duration),
+    /// Frees the claim.
+    Release,
+    /// Marks the claim as done, so that nobody gets it for 30 days.
+    Done,
+}
+
+/// The state of a claim.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ClaimState {
+    /// Somebody holds it.
+    Held,
+    /// Its holder finished the work.
+    Done,
+    /// Its holder freed it. Only a stream of changes shows this.
+    Released,
+    /// Its time ran out. Only a stream of changes shows this.
+    Expired,
+}
+
+/// The name of a claim in its scope.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(super) struct Name {
+    /// Empty in the scope of the mesh.
+    pub(super) region: String,
+    pub(super) text: String,
+}
+
+impl Name {
+    fn starts_with(&self, prefix: &Name) -> bool {
+        self.region == prefix.region && self.text.starts_with(&prefix.text)
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Holder {
+    pub(super) node: Key,
+    pub(super) agent: String,
+    /// The holder chooses it, and repeats a request with the same one if the answer is lost.
+    pub(super) nonce: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Lease {
+    pub(super) name: Name,
+    pub(super) holder: Holder,
+    pub(super) fence: u64,
+    pub(super) state: ClaimState,
+    /// The time that is left. In the table, it counts from the start of the table's clock.
+    pub(super) left: Duration,
+}
+
+impl Lease {
+    fn seen_at(&self, clock: Duration) -> Lease {
+        Lease { left: self.left.saturating_sub(clock), ..self.clone() }
+    }
+}
+
+/// A part of the claims with which a new group begins.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Import {
+    leases: Vec<Lease>,
+    last_fence: u64,
+    is_last: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) enum Command {
+    Claim(Name, Holder, Action),
+    /// Names the founder of a region's group, unless there is one. From then on, the claims of the
+    /// region do not change here.
+    Appoint(String, VoterId, Key),
+    Import(Import),
+    /// Only advances the clock.
+    Tick,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) enum Outcome {
+    /// The caller holds the claim with this fence.
+    Granted(u64),
+    /// Any other command was carried out.
+    Applied,
+    Taken(Box<Lease>),
+    /// The caller does not hold the claim.
+    Lost,
+    Full,
+    /// This group does not decide about the claim, or not yet.
+    Elsewhere,
+}
+
+/// An entry of the log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Batch {
+    /// The number of batches that the leader knew.
+    pub(super) after: u64,
+    /// The time since the last of them.
+    pub(super) elapsed: Duration,
+    pub(super) commands: Vec<Command>,
+}
+
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+pub(super) struct Table {
+    pub(super) batches: u64,
+    /// Whether the last import has arrived.
+    pub(super) is_open: bool,
+    pub(super) founders: BTreeMap<String, (VoterId, Key)>,
+    clock: Duration,
+    last_fence: u64,
+    leases: BTreeMap<Name, Lease>,
+    by_end: BTreeSet<(Duration, Name)>,
+    by_node: BTreeMap<Key, usize>,
+    changes: VecDeque<Lease>,
+    /// The number of changes before those that are kept.
+    forgotten: u64,
+}
+
+impl Table {
+    pub(super) fn apply(&mut self, batch: Batch) -> Vec<Outcome> {
+        if batch.after == self.batches {
+            self.clock = self.clock.saturating_add(batch.elapsed);
+        }
+        self.batches += 1;
+        while self.next_expiry() == Some(Duration::ZERO)
+            && let Some((_, name)) = self.by_end.pop_first()
+        {
+            self.end(&name, ClaimState::Expired);
+        }
+        batch.commands.into_iter().map(|command| self.execute(command)).collect()
+    }
+
+    fn execute(&mut self, command: Command) -> Outcome {
+        match command {
+            Command::Claim(name, holder, action) => return self.claim(name, holder, action),
+            Command::Appoint(region, voter, node) => {
+                self.founders.entry(region).or_insert((voter, node));
+            }
+            Command::Import(import) if !self.is_open => {
+                import.leases.into_iter().for_each(|lease| self.insert(lease));
+                self.last_fence = self.last_fence.max(import.last_fence);
+                self.is_open = import.is_last;
+            }
+            Command::Import(_) | Command::Tick => {}
+        }
+        Outcome::Applied
+    }
+
+    /// Whether this group decides about the claims of `region`.
+    pub(super) fn decides(&self, region: &str) -> bool {
+        self.is_open && !self.founders.contains_key(region)
+    }
+
+    fn claim(&mut self, name: Name, holder: Holder, action: Action) -> Outcome {
+        if !self.decides(&name.region) {
+            return Outcome::Elsewhere;
+        }
+        let lease = self.leases.get(&name).map(|lease| lease.seen_at(self.clock));
+        let own = lease.as_ref().filter(|lease| lease.holder == holder).map(|lease| lease.state);
+        match (action, lease, own) {
+            (Action::Take(ttl), None, _) => self.grant(name, holder, ttl),
+            (Action::Take(ttl) | Action::Renew(ttl), Some(lease), Some(ClaimState::Held)) => {
+                let fence = lease.fence;
+                self.insert(Lease { left: ttl.max(lease.left), ..lease });
+                Outcome::Granted(fence)
+            }
+            (Action::Take(_), Some(lease), _) => Outcome::Taken(Box::new(lease)),
+            (Action::Done, Some(lease), Some(ClaimState::Held)) => {
+                let done = Lease { state: ClaimState::Done, left: DONE_FOR, ..lease };
+                self.note(done.clone());
+                self.insert(done);
+                Outcome::Applied
+            }
+            (Action::Release, _, Some(ClaimState::Held)) => {
+                self.end(&name, ClaimState::Released);
+                Outcome::Applied
+            }
+            (Action::Release, ..) | (Action::Done, _, Some(_)) => Outcome::Applied,
+            (Action::Renew(_) | Action::Done, ..) => Outcome::Lost,
+        }
+    }
+
+    fn grant(&mut self, name: Name, holder: Holder, ttl: Duration) -> Outcome {
+        let of_node = self.by_node.get(&holder.node).copied().unwrap_or(0);
+        if self.leases.len() + of_node >= MAX_CLAIMS {
+            return Outcome::Full;
+        }
+        self.last_fence += 1;
+        let fence = self.last_fence;
+        let lease = Lease { name, holder, fence, state: ClaimState::Held, left: ttl };
+        self.note(lease.clone());
+        self.insert(lease);
+        Outcome::Granted(fence)
+    }
+
+    fn insert(&mut self, mut lease: Lease) {
+        self.remove(&lease.name);
+        lease.left = lease.left.saturating_add(self.clock);
+        self.by_end.insert((lease.left, lease.name.clone()));
+        *self.by_node.entry(lease.holder.node).or_default() += 1;
+        self.leases.insert(lease.name.clone(), lease);
+    }
+
+    fn remove(&mut self, name: &Name) -> Option<Lease> {
+        let (name, lease) = self.leases.remove_entry(name)?;
+        self.by_end.remove(&(lease.left, name));
+        if let Some(count @ 2..) = self.by_node.remove(&lease.holder.node) {
+            self.by_node.insert(lease.holder.node, count - 1);
+        }
+        Some(lease)
+    }
+
+    fn end(&mut self, name: &Name, state: ClaimState) {
+        if let Some(lease) = self.remove(name) {
+            self.note(Lease { state, left: Duration::ZERO, ..lease });
+        }
+    }
+
+    fn note(&mut self, change: Lease) {
+        if self.changes.len() == MAX_CHANGES {
+            self.changes.pop_front();
+            self.forgotten += 1;
+        }
+        self.changes.push_back(change);
+    }
+
+    /// The time from the last batch until the next claim expires.
+    pub(super) fn next_expiry(&self) -> Option<Duration> {
+        self.by_end.first().map(|(end, _)| end.saturating_sub(self.clock))
+    }
+
+    /// A page of the claims under `prefix` that follow `after`, `elapsed` after the last batch.
+    pub(super) fn list(
+        &self,
+        prefix: &Name,
+        after: Option<&Name>,
+        elapsed: Duration,
+    ) -> Vec<Lease> {
+        let start = after.map_or(Bound::Included(prefix), Bound::Excluded);
+        let leases = self.leases.range((start, Bound::Unbounded)).map(|(_, lease)| lease);
+        let leases = leases.take_while(|lease| lease.name.starts_with(prefix)).take(PAGE);
+        leases.map(|lease| lease.seen_at(self.clock.saturating_add(elapsed))).collect()
+    }
+
+    /// The number of all changes so far.
+    pub(super) fn changed(&self) -> u64 {
+        self.forgotten + self.changes.len() as u64
+    }
+
+    /// A page of the changes under `prefix` from the number `from` on, and the number of the next
+    /// one; `None` if they are not kept any more.
+    pub(super) fn changes(&self, prefix: &Name, from: u64) -> Option<(Vec<Lease>, u64)> {
+        let skipped = usize::try_from(from.checked_sub(self.forgotten)?).ok()?;
+        let mut page = Vec::new();
+        let mut next = from;
+        for change in self.changes.iter().skip(skipped) {
+            if page.len() == PAGE {
+                break;
+            }
+            page.extend(change.name.starts_with(prefix).then(|| change.clone()));
+            next += 1;
+        }
+        Some((page, next))
+    }
+
+    /// The claims of `region`, or all that this group decides about, for a new group of `epoch`.
+    pub(super) fn export(&self, region: Option<&str>, epoch: u16) -> Vec<Import> {
+        let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |region| of == region);
+        let leases = self.leases.values().filter(|lease| is_wanted(&lease.name.region));
+        let leases: Vec<Lease> = leases.map(|lease| lease.seen_at(self.clock)).collect();
+        let last_fence = self.last_fence.max(u64::from(epoch) << 48);
+        let part = |leases: &[Lease]| Import {
+            leases: leases.to_vec(),
+            last_fence,
+            is_last: leases.is_empty(),
+        };
+        leases.chunks(PAGE).chain([&[][..]]).map(part).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TTL: Duration = Duration::from_secs(10);
+
+    fn open() -> Table {
+        let mut table = Table::default();
+        table.execute(Command::Import(table.export(None, 0).remove(0)));
+        table
+    }
+
+    fn command(nonce: u64, action: Action) -> Command {
+        let name = Name { region: String::new(), text: "task".into() };
+        Command::Claim(name, Holder { node: [1; 32], agent: String::new(), nonce }, action)
+    }
+
+    fn after(table: &mut Table, elapsed: Duration, nonce: u64, action: Action) -> Outcome {
+        let commands = vec![command(nonce, action)];
+        table.apply(Batch { after: table.batches, elapsed, commands }).remove(0)
+    }
+
+    #[test]
+    fn repeated_requests_have_the_same_outcome_and_a_done_claim_returns_after_thirty_days() {
+        let mut table = open();
+        let take = Action::Take(TTL);
+        for (action, outcome) in [(take, Outcome::Granted(1)), (Action::Done, Outcome::Applied)] {
+            (0..2).for_each(|_| assert_eq!(after(&mut table, TTL / 4, 1, action), outcome));
+            assert_eq!(after(&mut table, Duration::ZERO, 2, Action::Done), Outcome::Lost);
+        }
+        after(&mut table, Duration::ZERO, 1, Action::Release);
+        assert!(matches!(after(&mut table, DONE_FOR - TTL, 2, take), Outcome::Taken(_)));
+        assert_eq!(after(&mut table, TTL, 2, take), Outcome::Granted(2));
+        assert_eq!(after(&mut table, TTL, 2, Action::Renew(TTL)), Outcome::Lost);
+        assert!(table.by_end.is_empty() && table.by_node.is_empty());
+    }
+
+    #[test]
+    fn time_that_a_leader_measured_before_it_knew_a_lease_does_not_shorten_it() {
+        let mut table = open();
+        after(&mut table, TTL, 1, Action::Take(TTL));
+        let commands = vec![command(2, Action::Take(TTL))];
+        let outcomes = table.apply(Batch { after: 0, elapsed: TTL, commands });
+        assert!(matches!(outcomes[..], [Outcome::Taken(_)]), "{outcomes:?}");
+    }
+}

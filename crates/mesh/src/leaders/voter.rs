@@ -1,0 +1,344 @@
+//! One member of a group. openraft replicates the log and counts votes. The timers are here,
+//! because those of openraft lack a pre-vote, keep a leader that has lost its majority, and fail if
+//! a round trip is longer than a heartbeat (ADR 0046). Safety does not depend on them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use knhk_mesh_core::rng::Rng;
+use openraft::error::RaftError;
+use openraft::{Config, Raft, SnapshotPolicy, StoredMembership, Vote};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::log::{BYTES_A_REQUEST, Log};
+use super::protocol::{Answer, Query, Remote, Rpc, Types};
+use super::table::{Batch, Command, Import, Key, Outcome, PAGE, VoterId};
+use super::{Context, lock};
+
+/// The most commands that wait for the log.
+const MAX_PROPOSALS: usize = 4_096;
+/// A table with the most claims and the longest names is shorter.
+const MAX_SNAPSHOT: u64 = 512 << 20;
+
+pub(super) type Proposal = (Command, oneshot::Sender<Outcome>);
+
+pub(super) struct Voter {
+    pub(super) context: Arc<Context>,
+    pub(super) raft: Raft<Types>,
+    pub(super) log: Log,
+    proposals: mpsc::Sender<Proposal>,
+    timers: Mutex<Timers>,
+    /// Moves the timer of the campaign, so that an idle follower wakes up only for heartbeats.
+    postponed: Notify,
+}
+
+struct Timers {
+    /// When a leader with a majority was last heard.
+    leader_heard: Instant,
+    campaign_at: Instant,
+    /// When each of the others last answered, while this voter leads.
+    answered: BTreeMap<VoterId, Instant>,
+    /// The vote under which this process last committed a batch. Its table is current since then.
+    committed: Option<Vote<VoterId>>,
+    rng: Rng,
+}
+
+impl Voter {
+    /// The caller has to run [`Voter::keep_time`] and [`Voter::write_batches`].
+    pub(super) async fn new(
+        context: Arc<Context>,
+        log: Log,
+    ) -> io::Result<(Arc<Voter>, mpsc::Receiver<Proposal>)> {
+        let silence = context.settings.silence().as_millis() as u64;
+        let config = Arc::new(Config {
+            enable_tick: false,
+            // Without ticks, these are only the time limits of requests.
+            heartbeat_interval: 5 * silence,
+            election_timeout_min: silence,
+            election_timeout_max: silence + 1,
+            install_snapshot_timeout: 10_000,
+            snapshot_max_chunk_size: BYTES_A_REQUEST as u64,
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(2_000),
+            max_in_snapshot_log_to_keep: 200,
+            ..Config::default()
+        });
+        let raft = Raft::new(log.owner.id, config, context.peers.clone(), log.clone(), log.clone());
+        let raft = raft.await.map_err(io::Error::other)?;
+        let (proposals, proposed) = mpsc::channel(MAX_PROPOSALS);
+        let timers = Mutex::new(Timers {
+            leader_heard: Instant::now(),
+            campaign_at: Instant::now(),
+            answered: BTreeMap::new(),
+            committed: None,
+            rng: Rng::new(context.random()),
+        });
+        let voter = Voter { context, raft, log, proposals, timers, postponed: Notify::new() };
+        voter.postpone_campaign(voter.context.settings.silence());
+        Ok((Arc::new(voter), proposed))
+    }
+
+    pub(super) fn members(&self) -> Arc<StoredMembership<VoterId, Key>> {
+        Arc::clone(&self.raft.metrics().borrow().membership_config)
+    }
+
+    fn others(&self) -> Vec<Remote> {
+        let members = self.members();
+        let others = members.nodes().filter(|(id, _)| **id != self.log.owner.id);
+        others.map(|(id, node)| self.context.peers.voter(*id, *node)).collect()
+    }
+
+    /// The vote with which this voter leads, if it does.
+    pub(super) fn leads(&self) -> Option<Vote<VoterId>> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        (metrics.state.is_leader() && metrics.running_state.is_ok()).then_some(metrics.vote)
+    }
+
+    /// Whether this voter and those that `agree` are a majority, also while the voters change.
+    fn is_majority(&self, agrees: impl Fn(VoterId) -> bool) -> bool {
+        self.members().membership().get_joint_config().iter().all(|voters| {
+            let agreeing = voters.iter().filter(|&&id| id == self.log.owner.id || agrees(id));
+            2 * agreeing.count() > voters.len()
+        })
+    }
+
+    /// How long another voter has not answered this leader.
+    pub(super) fn silence_of(&self, id: VoterId) -> Duration {
+        lock(&self.timers).answered.get(&id).map_or(Duration::ZERO, Instant::elapsed)
+    }
+
+    pub(super) fn answers(&self, id: VoterId) -> bool {
+        self.silence_of(id) < self.context.settings.silence()
+    }
+
+    pub(super) fn silence_of_leader(&self) -> Duration {
+        lock(&self.timers).leader_heard.elapsed()
+    }
+
+    /// Whether this voter leads, and a majority answers it.
+    pub(super) fn has_quorum(&self) -> bool {
+        self.leads().is_some() && self.is_majority(|id| self.answers(id))
+    }
+
+    /// Whether this voter leads, and its table has everything that earlier leaders committed.
+    pub(super) fn is_current(&self) -> bool {
+        let committed = lock(&self.timers).committed;
+        self.has_quorum() && self.leads() == committed
+    }
+
+    fn postpone_campaign(&self, by: Duration) {
+        let failover = self.context.settings.failover;
+        let mut timers = lock(&self.timers);
+        // The others have to notice the silence too, and should not all campaign at once.
+        timers.campaign_at = Instant::now() + by + failover / 20 + timers.rng.part_of(failover / 6);
+        self.postponed.notify_one();
+    }
+
+    fn hear_leader(&self) {
+        lock(&self.timers).leader_heard = Instant::now();
+        self.postpone_campaign(self.context.settings.silence());
+    }
+
+    /// Sends heartbeats as the leader, and campaigns if there is no leader.
+    pub(super) async fn keep_time(self: Arc<Self>) {
+        let mut changes = self.raft.server_metrics();
+        let mut heartbeats = JoinSet::new();
+        loop {
+            while heartbeats.try_join_next().is_some() {}
+            if let Some(vote) = self.leads() {
+                let others = self.others();
+                lock(&self.timers).answered.retain(|id, _| others.iter().any(|o| o.id == *id));
+                let is_alone = others.is_empty();
+                for other in others {
+                    heartbeats.spawn(Arc::clone(&self).send_heartbeat(other, vote));
+                }
+                if self.has_quorum() {
+                    self.hear_leader();
+                }
+                if !is_alone || changes.changed().await.is_err() {
+                    sleep_until(Instant::now() + self.context.settings.heartbeat).await;
+                }
+                continue;
+            }
+            lock(&self.timers).answered.clear();
+            let campaign_at = lock(&self.timers).campaign_at;
+            tokio::select! {
+                biased;
+                changed = changes.changed() => {
+                    if changed.is_err() {
+                        // The disk has failed. The others replace this voter.
+                        return;
+                    }
+                }
+                () = self.postponed.notified() => {}
+                () = sleep_until(campaign_at) => self.campaign().await,
+            }
+        }
+    }
+
+    async fn send_heartbeat(self: Arc<Self>, to: Remote, own: Vote<VoterId>) {
+        lock(&self.timers).answered.entry(to.id).or_insert_with(Instant::now);
+        let own_applied = self.raft.metrics().borrow().last_applied;
+        let heartbeat = Rpc::Heartbeat { vote: own, has_quorum: self.has_quorum() };
+        let answer = to.ask(heartbeat, self.context.settings.failover).await;
+        let Some(Answer::Heartbeat { vote, applied }) = answer else { return };
+        if vote <= own {
+            lock(&self.timers).answered.insert(to.id, Instant::now());
+        }
+        if vote != own || applied < own_applied {
+            // openraft brings the other voter up to date, or learns of the newer leader.
+            let _ = self.raft.trigger().heartbeat().await;
+        }
+    }
+
+    /// Starts an election if a majority would vote for this voter. So a voter that was cut off does
+    /// not depose the leader when it returns.
+    async fn campaign(&self) {
+        let settings = self.context.settings;
+        if !self.members().voter_ids().any(|id| id == self.log.owner.id) {
+            return self.postpone_campaign(settings.failover);
+        }
+        let last = self.log.state().last_log_id();
+        let mut answers = JoinSet::new();
+        for to in self.others() {
+            answers.spawn(
+                async move { (to.id, to.ask(Rpc::PreVote(last), settings.silence()).await) },
+            );
+        }
+        let mut agreeing = BTreeSet::new();
+        while !self.is_majority(|id| agreeing.contains(&id)) {
+            match answers.join_next().await {
+                Some(Ok((id, Some(Answer::Yes)))) => drop(agreeing.insert(id)),
+                Some(_) => {}
+                None => return self.postpone_campaign(Duration::ZERO),
+            }
+        }
+        self.postpone_campaign(settings.silence());
+        if self.silence_of_leader() >= settings.silence() {
+            // An error also ends the loop that called this.
+            let _ = self.raft.trigger().elect().await;
+        }
+    }
+
+    /// Appends a command to the log, and returns its outcome.
+    pub(super) async fn propose(&self, command: Command) -> Answer {
+        let (reply, outcome) = oneshot::channel();
+        if !self.has_quorum() || self.proposals.try_send((command, reply)).is_err() {
+            return Answer::No;
+        }
+        match timeout(5 * self.context.settings.failover, outcome).await {
+            Ok(Ok(outcome)) => Answer::Outcome(outcome),
+            _ => Answer::No,
+        }
+    }
+
+    /// Writes one batch at a time, with all commands that arrived during the last one.
+    pub(super) async fn write_batches(self: Arc<Self>, mut proposed: mpsc::Receiver<Proposal>) {
+        let mut waiting = Vec::new();
+        while proposed.recv_many(&mut waiting, PAGE).await > 0 {
+            let wanted = waiting.drain(..).filter(|(_, reply)| !reply.is_closed());
+            let (commands, replies): (Vec<_>, Vec<_>) = wanted.unzip();
+            let outcomes = self.write(commands).await.unwrap_or_default();
+            for (reply, outcome) in replies.into_iter().zip(outcomes) {
+                // The caller may have stopped waiting.
+                let _ = reply.send(outcome);
+            }
+        }
+    }
+
+    async fn write(&self, commands: Vec<Command>) -> Option<Vec<Outcome>> {
+        let vote = self.leads().filter(|_| self.has_quorum())?;
+        let (after, last_batch) = {
+            let state = self.log.state();
+            (state.table.batches, state.last_batch)
+        };
+        let now = Instant::now();
+        let elapsed = now - last_batch.unwrap_or(now);
+        let written = self.raft.client_write(Batch { after, elapsed, commands });
+        let written = timeout(5 * self.context.settings.failover, written).await.ok()?.ok()?;
+        lock(&self.timers).committed = Some(vote);
+        let mut state = self.log.state();
+        if state.table.batches == after + 1 {
+            // Otherwise the clock of the table would stand still during each commit.
+            state.last_batch = Some(now);
+        }
+        Some(written.data)
+    }
+
+    /// Makes this voter the only one of a new group, and adds a part of its first claims.
+    pub(super) async fn found(&self, import: Import) -> Option<()> {
+        // This fails from the second part on.
+        let _ = self.raft.initialize(BTreeMap::from([(self.log.owner.id, self.context.me)])).await;
+        let wait = self.raft.wait(Some(5 * self.context.settings.failover));
+        wait.metrics(|metrics| metrics.state.is_leader(), "").await.ok()?;
+        // An import is too long to share a batch.
+        self.write(vec![Command::Import(import)]).await.map(drop)
+    }
+
+    /// Answers another voter.
+    pub(super) async fn on_rpc(&self, rpc: Rpc) -> Option<Answer> {
+        Some(match rpc {
+            Rpc::Heartbeat { vote: theirs, has_quorum } => {
+                let metrics = self.raft.metrics().borrow().clone();
+                metrics.running_state.ok()?;
+                if has_quorum && theirs >= metrics.vote {
+                    self.hear_leader();
+                }
+                Answer::Heartbeat { vote: metrics.vote, applied: metrics.last_applied }
+            }
+            Rpc::PreVote(last) => {
+                let has_no_leader = self.silence_of_leader() >= self.context.settings.silence();
+                (has_no_leader && last >= self.log.state().last_log_id()).then_some(Answer::Yes)?
+            }
+            Rpc::Vote(request) => {
+                let answer = self.raft.vote(request).await.ok()?;
+                if answer.vote_granted {
+                    self.hear_leader();
+                }
+                Answer::Vote(answer)
+            }
+            Rpc::Append(request) => Answer::Append(self.raft.append_entries(request).await.ok()?),
+            Rpc::Snapshot(request) if request.offset > MAX_SNAPSHOT => return None,
+            Rpc::Snapshot(request) => match self.raft.install_snapshot(request).await {
+                Ok(answer) => Answer::Snapshot(Ok(answer)),
+                Err(RaftError::APIError(error)) => Answer::Snapshot(Err(error)),
+                Err(RaftError::Fatal(_)) => return None,
+            },
+            Rpc::Found(import) => self.found(import).await.map(|()| Answer::Yes)?,
+        })
+    }
+
+    /// Answers a member, if this voter leads.
+    pub(super) async fn on_query(&self, query: Query) -> Answer {
+        if let Query::Claim(name, holder, action) = query {
+            return self.propose(Command::Claim(name, holder, action)).await;
+        }
+        if !self.is_current() {
+            return Answer::No;
+        }
+        let state = self.log.state();
+        let table = &state.table;
+        match query {
+            Query::List(prefix, after) if table.decides(&prefix.region) => {
+                let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
+                Answer::Leases(table.list(&prefix, after.as_ref(), elapsed))
+            }
+            Query::Changes(prefix, position) if table.decides(&prefix.region) => {
+                let group = self.log.owner.group.clone();
+                let from = position.filter(|(of, _)| *of == group);
+                let (page, next) = from.and_then(|(_, from)| table.changes(&prefix, from)).unzip();
+                Answer::Changes(page, (group, next.unwrap_or_else(|| table.changed())))
+            }
+            Query::Silent => {
+                let members = self.members();
+                let silent = members.nodes().filter(|(id, _)| !self.answers(**id));
+                Answer::Silent(silent.map(|(_, node)| *node).collect())
+            }
+            _ => Answer::No,
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Whole nodes with leaders on the network in memory, which can be killed and started again.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use knhk_mesh::clock::{WallClock, WallMs};
+use knhk_mesh::identity::Keypair;
+use knhk_mesh::leaders::Group;
+use knhk_mesh::transport::quic::faults::Network;
+use knhk_mesh::{Identity, Mesh};
+use knhk_mesh_core::rng::mix;
+
+use crate::common::{Folder, eventually, over};
+
+pub(super) struct Cluster {
+    pub(super) net: Network,
+    pub(super) nodes: Vec<Mesh>,
+    /// A letter for each node. There are 80 ms from one region to another.
+    regions: &'static str,
+    pub(super) folder: Folder,
+    clock: WallClock,
+    seed: u64,
+}
+
+pub(super) fn address(i: usize) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], 2_000 + i as u16))
+}
+
+impl Cluster {
+    /// Starts the first `count` nodes. Node 0 is the founder.
+    pub(super) async fn new(regions: &'static str, count: usize, seed: u64) -> Self {
+        static NEXT: AtomicUsize = AtomicUsize::new(0);
+        let net = Network::in_memory(seed);
+        net.set_one_way(move |a, b, _| {
+            Duration::from_millis(if regions[a..=a] == regions[b..=b] { 1 } else { 80 })
+        });
+        let folder = Folder::new(&format!("leaders-{}", NEXT.fetch_add(1, Ordering::Relaxed)));
+        let clock = WallClock::virtual_from(WallMs(1_800_000_000_000));
+        let mut cluster = Cluster { net, nodes: Vec::new(), regions, folder, clock, seed };
+        for _ in 0..count {
+            cluster.add().await;
+        }
+        cluster.nodes[0].init_leaders(None).await.unwrap();
+        cluster
+    }
+
+    pub(super) async fn add(&mut self) {
+        let node = self.start(self.nodes.len(), Identity::New).await;
+        self.nodes.push(node);
+    }
+
+    async fn start(&self, i: usize, identity: fn(Keypair) -> Identity) -> Mesh {
+        let node = over(&self.net, i as u64)
+            .random_seed(mix(self.seed) ^ i as u64)
+            .identity(identity(Keypair::from_secret(&[i as u8 + 1; 32])))
+            .region(&self.regions[i..=i])
+            .bind(address(i))
+            .seeds((0..self.nodes.len()).filter(|&other| other != i).take(3).map(address))
+            .data_dir(self.folder.0.join(i.to_string()))
+            .clock(self.clock.clone());
+        node.join().await.unwrap()
+    }
+
+    /// Stops a node without a word to the others.
+    pub(super) async fn kill(&self, i: usize) {
+        self.net.kill(address(i));
+        self.nodes[i].close().await;
+    }
+
+    /// Starts a node again, and ends all cuts.
+    pub(super) async fn restart(&mut self, i: usize, with_disk: bool) {
+        if !with_disk {
+            std::fs::remove_dir_all(self.folder.0.join(i.to_string())).unwrap();
+        }
+        self.net.heal();
+        self.nodes[i] = self.start(i, Identity::Existing).await;
+    }
+
+    /// Waits until node `at` sees that the group has `voters` that all answer.
+    pub(super) async fn complete(&self, at: usize, region: Option<&str>, voters: usize) -> Group {
+        let is_it = |group: &Group| group.region.as_deref() == region;
+        let is_complete = |(group, silent): &(Group, Option<Vec<_>>)| {
+            is_it(group) && group.voters.len() == voters && *silent == Some(Vec::new())
+        };
+        eventually(|| async { self.nodes[at].check_leaders().await.iter().any(is_complete) }).await;
+        self.nodes[at].leaders().into_iter().find(is_it).unwrap()
+    }
+
+    pub(super) fn leader_of(&self, group: &Group) -> usize {
+        self.nodes.iter().position(|node| node.node_id() == group.leader).unwrap()
+    }
+}
