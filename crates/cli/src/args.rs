@@ -53,6 +53,15 @@ pub(crate) enum Command {
     /// Flags override KNHK_MESH_* variables, which override the file, which overrides the defaults.
     /// SIGTERM and Ctrl-C stop it. SIGHUP reads the configuration again.
     Run(Box<crate::run::Run>),
+    /// Run a command unless somebody else does or did: `claim issue-42 -- ./fix-it`
+    ///
+    /// The claim is renewed while the command runs, and the command is ended if the claim is lost.
+    /// KNHK_FENCE holds a number that is greater than that of every earlier holder. If the command
+    /// succeeds, the claim is done, and nobody gets it for 30 days. Otherwise it is free at once.
+    ///
+    /// The exit code is that of the command, or 9 (held by somebody else), 10 (done), 11 (lost) or
+    /// 7 (too few leaders answer).
+    Claim(crate::commands::claim::Claim),
     #[command(flatten)]
     Ask(crate::commands::Ask),
     /// Simulate a mesh of up to a million nodes, deterministically
@@ -126,7 +135,7 @@ impl Wire {
 pub(crate) enum Detection {
     /// Within a second, with many heartbeats
     Fast,
-    /// Within ten seconds, with a twelfth of the heartbeats
+    /// Within ten seconds, with a tenth of the heartbeats
     Thrifty,
 }
 

@@ -12,14 +12,22 @@ pub(crate) const TIMEOUT: u8 = 4;
 pub(crate) const NOT_FOUND: u8 = 5;
 /// The file exists already, or belongs to another node.
 pub(crate) const CONFLICT: u8 = 6;
-/// The node is cut off from the quorum and refused the write.
+/// The node is cut off from the quorum and refused the write or the claim.
 pub(crate) const PARTITIONED: u8 = 7;
 /// The operator denied the node, or the user may not open its socket.
 pub(crate) const DENIED: u8 = 8;
+/// Somebody else holds the claim.
+pub(crate) const TAKEN: u8 = 9;
+/// The claim is done.
+const DONE: u8 = 10;
+/// The claim was lost while the command ran.
+pub(crate) const LOST: u8 = 11;
 /// The configuration is wrong (EX_CONFIG of sysexits.h). A service manager should not restart it.
 pub(crate) const BAD_CONFIGURATION: u8 = 78;
 /// Another process uses the key of this node. A restart would end that process.
 pub(crate) const KEY_IN_USE: u8 = 79;
+/// The command of a claim could not be started.
+pub(crate) const NOT_RUN: u8 = 127;
 /// A signal interrupted the command.
 pub(crate) const INTERRUPTED: u8 = 130;
 
@@ -30,7 +38,10 @@ pub(crate) fn of(code: &str) -> u8 {
         "unreachable" | "left" => UNREACHABLE,
         "not_found" => NOT_FOUND,
         "conflict" => CONFLICT,
-        "partitioned" => PARTITIONED,
+        "partitioned" | "no_majority" | "no_leaders" => PARTITIONED,
+        "taken" => TAKEN,
+        "done" => DONE,
+        "lost" => LOST,
         "denied" => DENIED,
         "key_in_use" => KEY_IN_USE,
         _ => FAILED,

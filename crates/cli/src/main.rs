@@ -61,6 +61,7 @@ fn main() -> ExitCode {
         Command::Join(join) => return up::join(&join, json),
         Command::Down(down) => block_on(down::run(down, json)),
         Command::Run(run) => return run::run(&run, json),
+        Command::Claim(claim) => block_on(commands::claim::run(claim, json)),
         Command::Ask(ask) => commands::run(&ask, json),
         Command::Sim(sim) => sim::run(&sim, cli.output),
         Command::Config(config) => config::run(&config, json),

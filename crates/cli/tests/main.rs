@@ -9,6 +9,7 @@
 mod admission;
 mod ask;
 mod chaos;
+mod claims;
 mod command;
 mod common;
 mod config;

@@ -42,7 +42,7 @@ impl Error {
         Error::new("usage", message, "docs/CLI.md describes the interface")
     }
 
-    fn with(mut self, details: &Json) -> Self {
+    pub(crate) fn with(mut self, details: &Json) -> Self {
         self.details = details.as_object().cloned().unwrap_or_default();
         self
     }
@@ -52,9 +52,11 @@ impl Error {
             "usage" | "key_length" | "ambiguous" => StatusCode::BAD_REQUEST,
             "denied" => StatusCode::FORBIDDEN,
             "not_found" => StatusCode::NOT_FOUND,
-            "conflict" => StatusCode::CONFLICT,
+            "conflict" | "taken" | "done" | "lost" => StatusCode::CONFLICT,
             "too_large" => StatusCode::PAYLOAD_TOO_LARGE,
-            "busy" | "partitioned" | "unreachable" | "left" => StatusCode::SERVICE_UNAVAILABLE,
+            "busy" | "no_majority" | "no_leaders" | "partitioned" | "unreachable" | "left" => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         }
     }

@@ -11,6 +11,7 @@
 
 mod admission;
 mod backup;
+pub mod claims;
 mod client;
 mod data;
 mod error;

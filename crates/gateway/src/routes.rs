@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 
 use crate::error::Error;
 use crate::server::Served;
-use crate::{admission, backup, faults, keys, mail, peers, status, topics, watch};
+use crate::{admission, backup, claims, faults, keys, mail, peers, status, topics, watch};
 
 /// The longest body in bytes: a member of a set with 64,000 bytes, each escaped in JSON.
 pub const MAX_BODY: usize = 512 * 1024;
@@ -46,6 +46,10 @@ pub(crate) fn router(served: Served) -> Router {
         .route("/v1/mail/{address}", post(mail::send))
         .route("/v1/inbox", get(mail::unread))
         .route("/v1/inbox/{id}", delete(mail::remove))
+        .route("/v1/claims", get(claims::list))
+        .route("/v1/claims/", post(claims::act))
+        .route("/v1/claims/{*name}", post(claims::act))
+        .route("/v1/leaders", get(claims::groups).post(claims::found))
         .route("/v1/backup", post(backup::back_up))
         .route("/v1/invitations", post(admission::invite))
         .route("/v1/denials", get(admission::list).post(admission::deny))

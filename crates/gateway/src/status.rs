@@ -30,6 +30,8 @@ pub struct Status {
     pub problems: Vec<Problem>,
     /// The other members.
     pub others: Vec<Member>,
+    /// The node without which the claims of the mesh stop, if there is only one voter.
+    pub only_voter: Option<String>,
     /// The number of members, this node included.
     pub members: usize,
     /// The number of links.
@@ -130,6 +132,11 @@ pub struct Refusals {
     pub messages: BTreeMap<String, u64>,
 }
 
+fn only_voter(node: &knhk_mesh::Mesh, members: &[MemberStatus]) -> Option<String> {
+    let group = node.leaders().into_iter().find(|group| group.region.is_none())?;
+    members.iter().find(|member| group.voters == [member.id]).map(|member| member.name.clone())
+}
+
 /// `GET /v1/status`
 pub(crate) async fn status(call: Call) -> Answer<Status> {
     let status = call.node.status().await?;
@@ -169,6 +176,7 @@ pub(crate) async fn status(call: Call) -> Answer<Status> {
         state: state.into(),
         // The count in `status` includes linked nodes whose member record has not arrived yet.
         members: overview.members.len(),
+        only_voter: only_voter(&call.node, &overview.members),
         links: status.links,
         converged: status.converged,
         lag_ms: u64::try_from(status.lag.as_millis()).unwrap_or(u64::MAX),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
+use super::leaders::Leaders;
 use crate::args::{Of, duration};
 
 /// How long an answer may take without --timeout.
@@ -49,6 +50,12 @@ pub(crate) enum Ask {
     Inbox(Inbox),
     /// List the last messages that this node sent, and what became of them
     Sent(Plain),
+    /// List the claims that are held or done
+    #[command(mut_arg("prefix", |arg| arg.help("Prefix of the names [default: all claims]")))]
+    #[command(mut_arg("scope", |arg| arg.help("The claims of the mesh, or those of the region")))]
+    Claims(List),
+    /// Show the nodes that decide about claims, or replace them if they are gone
+    Leaders(Leaders),
     /// List the peers that a node knows
     ///
     /// With --explain, also list the failed, denied, barred and convicted ones, and show how the
@@ -327,6 +334,9 @@ pub(crate) struct Invite {
     /// Let the machines invite others, too
     #[arg(long)]
     pub(crate) inviter: bool,
+    /// Never let the machines become leaders, which are trusted with claims
+    #[arg(long, conflicts_with = "inviter")]
+    pub(crate) no_lead: bool,
     #[command(flatten)]
     pub(crate) reach: Reach,
 }
@@ -355,7 +365,8 @@ impl Ask {
     pub(crate) fn state(&self) -> Option<&State> {
         match self {
             Ask::Get(get) => Some(&get.state),
-            Ask::List(list) => Some(&list.state),
+            Ask::Leaders(leaders) => Some(&leaders.state),
+            Ask::List(list) | Ask::Claims(list) => Some(&list.state),
             Ask::Set(set) => Some(&set.state),
             Ask::Del(del) => Some(&del.state),
             Ask::Incr(incr) => Some(&incr.state),
@@ -372,6 +383,8 @@ impl Ask {
         match self {
             Ask::Get(Get { state, .. })
             | Ask::List(List { state, .. })
+            | Ask::Claims(List { state, .. })
+            | Ask::Leaders(Leaders { state, .. })
             | Ask::Set(Set { state, .. })
             | Ask::Del(Del { state, .. })
             | Ask::Incr(Incr { state, .. })

@@ -6,7 +6,9 @@
 //! ```
 
 mod args;
+pub(crate) mod claim;
 mod explain;
+mod leaders;
 mod list;
 mod mail;
 mod print;
@@ -26,7 +28,7 @@ use crate::exit;
 use crate::failure::Failure;
 use crate::operator_key;
 pub(crate) use args::{Ask, Reach};
-use args::{Deny, Invite};
+use args::{Deny, Invite, State};
 use print::Reader;
 
 /// Runs one command.
@@ -199,14 +201,16 @@ fn request(ask: &Ask) -> Result<Request, Failure> {
             let request = mail::as_agent(get("/v1/inbox"), inbox.as_agent.as_deref());
             if inbox.wait { request.with("wait", true) } else { request }
         }
+        Ask::Claims(list) => get("/v1/claims").with("prefix", list.prefix.as_deref().unwrap_or("")),
+        Ask::Leaders(ask) => leaders::request(ask)?,
         Ask::Sent(_) => get("/v1/mail"),
         Ask::Peers(peers) => get("/v1/nodes").with("explain", peers.explain),
         Ask::Status(_) => get("/v1/status"),
         Ask::Digest(_) => get("/v1/digest"),
         Ask::Invite(invite) => {
             let within_ms = Some(u64::try_from(invite.within.as_millis()).unwrap_or(u64::MAX));
-            let Invite { uses, region, inviter, .. } = invite;
-            let grant = Grant { uses: *uses, within_ms, region: region.clone(), inviter: *inviter };
+            let Invite { uses, inviter, no_lead, .. } = *invite;
+            let grant = Grant { uses, within_ms, region: invite.region.clone(), inviter, no_lead };
             Request::new(Method::POST, "/v1/invitations").json(&grant)
         }
         // Both are denials: one for ever, one up to now.
@@ -218,9 +222,12 @@ fn request(ask: &Ask) -> Result<Request, Failure> {
         }
         Ask::Ping(ping) => Request::named(Method::GET, "/v1/nodes", &ping.node),
     };
-    let of_region = ask.state().is_some_and(|state| state.scope == Of::Region);
-    let request = if of_region { request.with("scope", "region") } else { request };
+    let request = ask.state().iter().fold(request, |request, state| in_scope(state, request));
     Ok(to(ask.reach(), request))
+}
+
+fn in_scope(state: &State, request: Request) -> Request {
+    if state.scope == Of::Region { request.with("scope", "region") } else { request }
 }
 
 /// The request with the number of the node in `dev`.

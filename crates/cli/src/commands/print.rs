@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
 
 use super::args::Ask;
-use super::{explain, list, mail};
+use super::{explain, leaders, list, mail};
 use crate::control::{place, running};
 use crate::failure::Failure;
 use crate::terminal::{escaped, escaped_json, escaped_lines};
@@ -74,6 +74,8 @@ pub(super) fn answer(ask: &Ask, answer: &str, json: bool) -> Result<Reader, Fail
             let Digest { scope, root, count } = parse(answer)?;
             format!("{scope} {root} {count}\n")
         }
+        Ask::Claims(_) => leaders::claims(&without_controls::<Vec<_>>(answer)?),
+        Ask::Leaders(_) => leaders::groups(&without_controls::<Vec<_>>(answer)?),
         Ask::Sent(_) => mail::sent(&parse::<Vec<Outcome>>(answer)?),
         Ask::Denied(_) => denied(&parse(answer)?),
         Ask::Invite(_) => format!("{}\n", parse::<Invited>(answer)?.invitation),
@@ -310,6 +312,10 @@ fn status(status: &Status) -> String {
     for (other, state) in others.iter().zip(states) {
         let address = other.address.as_deref().unwrap_or("-");
         let _ = writeln!(out, "  {:<15} {state:<width$}  {address}", other.name);
+    }
+    if let Some(only) = status.only_voter.as_ref().filter(|_| !others.is_empty()) {
+        let why = "because it is the only leader";
+        let _ = writeln!(out, "claims stop while {only} is off or asleep, {why}");
     }
     for problem in problems {
         let _ = writeln!(out, "PROBLEM: {}", problem.message);

@@ -1,0 +1,74 @@
+//! `claim`, `claims` and `leaders` with nodes in processes of their own.
+
+use std::io::{BufRead, BufReader, Read};
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+use crate::common::{Folder, Node, text, until};
+
+/// Two nodes, of which ada leads.
+fn pair(folder: &Folder) -> [Node; 2] {
+    let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);
+    let bob = Node::start(&folder.path("bob"), &["--name", "bob", "--seeds", &ada.address]);
+    ada.await_members(2);
+    ada.tell(&["leaders", "init"]);
+    until("the leader", || (bob.json(&["leaders"])[0]["leader"] == "ada").then_some(()));
+    [ada, bob]
+}
+
+fn start(node: &Node, args: &[&str], script: &str) -> Child {
+    let mut command = node.command(&[&["claim"], args].concat());
+    command.args(["--", "sh", "-c", script]).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.spawn().unwrap()
+}
+
+/// The exit code, and all that was printed.
+fn claim(node: &Node, args: &[&str], script: &str) -> (i32, String) {
+    let output = start(node, args, script).wait_with_output().unwrap();
+    (output.status.code().unwrap(), text(&output.stdout) + &text(&output.stderr))
+}
+
+/// Holds a claim with a command whose child ignores SIGTERM. Its output ends when both have ended.
+fn hold(node: &Node) -> (Child, impl Read + use<>) {
+    let args = ["task", "--ttl", "3s", "--as", "coder", "--wait"];
+    let mut holder = start(node, &args, "(trap '' TERM; echo; sleep 60; echo survived); true");
+    let mut output = BufReader::new(holder.stdout.take().unwrap());
+    output.read_line(&mut String::new()).unwrap();
+    (holder, output)
+}
+
+#[test]
+fn one_wins_and_the_claim_of_a_killed_winner_is_free_after_its_time() {
+    let folder = Folder::new();
+    let [ada, bob] = pair(&folder);
+    assert!(bob.tell(&["status"]).contains("claims stop while ada"));
+    let (mut holder, output) = hold(&bob);
+    let (code, told) = claim(&ada, &["task"], "true");
+    assert!(code == 9 && told.contains("task is held by coder@bob for another"), "{told}");
+    holder.kill().unwrap();
+    holder.wait().unwrap();
+    let killed = Instant::now();
+    assert_eq!(claim(&ada, &["task", "--wait"], "exit 42").0, 42);
+    assert!(killed.elapsed() > Duration::from_secs(1));
+    assert_eq!(std::io::read_to_string(output).unwrap(), "");
+    assert_eq!(claim(&bob, &["task", "--lock"], "echo $KNHK_FENCE"), (0, "3\n".into()));
+    assert_eq!(claim(&bob, &["task"], "true").0, 0);
+    assert_eq!(claim(&ada, &["task", "--wait"], "true").0, 10);
+    assert_eq!(ada.tell(&["claims"]), "task  done by bob, fence 4, 30 days left\n");
+}
+
+#[test]
+fn a_command_ends_with_its_claim_and_the_operator_replaces_lost_leaders() {
+    let folder = Folder::new();
+    let [ada, bob] = pair(&folder);
+    assert_eq!(bob.ask(&["leaders", "init"]).status.code(), Some(6));
+    let (mut holder, output) = hold(&bob);
+    ada.kill();
+    assert_eq!(holder.wait().unwrap().code(), Some(11));
+    assert_eq!(std::io::read_to_string(output).unwrap(), "");
+    assert_eq!(claim(&bob, &["other"], "true").0, 7);
+    assert!(text(&bob.ask(&["leaders", "recover"]).stderr).contains("work is done twice"));
+    assert!(bob.tell(&["leaders", "recover", "--yes"]).contains("epoch 1"));
+    let fence = format!("{}\n", (1_u64 << 48) + 1);
+    assert_eq!(claim(&bob, &["other"], "echo $KNHK_FENCE"), (0, fence));
+}
