@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use crate::common::{Folder, repository, text, until};
+use crate::common::{Folder, PATIENCE_WITH_EYES, json, repository, text, until, until_within};
 
 /// The shell blocks of one section of a document.
 fn blocks(document: &str, section: &str) -> Vec<String> {
@@ -92,7 +92,8 @@ struct Detached(Folder);
 
 impl Drop for Detached {
     fn drop(&mut self) {
-        for node in ["ada", "ada-again", "bob"] {
+        for entry in std::fs::read_dir(&self.0.0).unwrap().flatten() {
+            let node = entry.file_name().into_string().unwrap();
             let _ = shell(&self.0.0, &format!("knhk-mesh down --data-dir {node}")).output();
         }
     }
@@ -187,4 +188,31 @@ fn the_commands_of_the_configuration_work() {
     let deploy = repository().canonicalize().unwrap().join("deploy");
     std::os::unix::fs::symlink(deploy, folder.0.join("deploy")).unwrap();
     follow(&folder.0, &blocks(&read("docs/CONFIGURATION.md"), "Commands")[0]);
+}
+
+#[test]
+fn a_mesh_grows_to_nine_processes_in_three_regions_and_loses_nothing() {
+    let nodes = Detached(Folder::new());
+    let folder = &nodes.0.0;
+    // The system does not hand these ports to other tests.
+    let ports = format!("127.0.0.1:{}", 2_000 + std::process::id() % 1_000);
+    let script = blocks(&read("docs/MIGRATION.md"), "Steps").concat();
+    let script = script.replace("127.0.0.1:900", &ports);
+    let mut steps = Running(shell(folder, &script).stdout(Stdio::null()).spawn().unwrap());
+    assert!(
+        until_within(PATIENCE_WITH_EYES, "the steps", || steps.0.try_wait().unwrap()).success()
+    );
+    for i in 1..=9 {
+        follow(folder, &format!("knhk-mesh get writes --data-dir n{i}\n# 13"));
+    }
+    until_within(PATIENCE_WITH_EYES, "four groups of three", || {
+        let output = shell(folder, "knhk-mesh leaders -o json --data-dir n9").output().unwrap();
+        let groups = json(&output.stdout);
+        (0..4).all(|at| groups[at]["voters"][2].is_string()).then_some(())
+    });
+    for (node, code) in [("n3", 10), ("n9", 0)] {
+        let claim =
+            format!("knhk-mesh claim setup --scope region --wait --data-dir {node} -- true");
+        assert_eq!(shell(folder, &claim).output().unwrap().status.code(), Some(code));
+    }
 }
