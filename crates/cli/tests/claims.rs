@@ -48,7 +48,8 @@ fn one_wins_and_the_claim_of_a_killed_winner_is_free_after_its_time() {
     holder.kill().unwrap();
     holder.wait().unwrap();
     let killed = Instant::now();
-    assert_eq!(claim(&ada, &["task", "--wait"], "exit 42").0, 42);
+    let (code, told) = claim(&ada, &["task", "--wait"], "(sleep 9 && echo survived) & exit 42");
+    assert!(code == 42 && !told.contains("survived"), "{told}");
     assert!(killed.elapsed() > Duration::from_secs(1));
     assert_eq!(std::io::read_to_string(output).unwrap(), "");
     assert_eq!(claim(&bob, &["task", "--lock"], "echo $KNHK_FENCE"), (0, "3\n".into()));

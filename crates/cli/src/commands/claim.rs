@@ -30,21 +30,21 @@ use crate::terminal::escaped;
 const RETRY: Duration = Duration::from_millis(200);
 /// The longest time between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
-/// Reads the id of a process, and then a line that says that it has ended. Without that line, it
-/// ends the process and its descendants within `$1` twentieths of a second. They have no process
+/// Reads the id of a process, and then a line that says that it has succeeded. Without that line,
+/// it ends the process and its descendants within `$1` twentieths of a second. They have no process
 /// group of their own, because they could not use the terminal then.
 const GUARD: &str = r#"
-tree() {
-    for p; do echo $p; (tree $(cat /proc/$p/task/*/children || pgrep -P $p)); done
-}
+children() { cat /proc/$1/task/*/children || pgrep -P $1; }
+tree() { for p; do [ $p = $$ ] || (echo $p; tree $(children $p)); done; }
+running() { for p; do kill -0 $p && ! grep -q '^State:.Z' /proc/$p/status && echo $p; done; }
 read -r all || exit
 read -r _ && exit
-all=$(tree $all)
+all=$(running $(tree $all $(children $PPID) | sort -u))
 kill -TERM $all
 left=$1
 while [ -n "$all" ] && [ $((left -= 1)) -gt 0 ]; do
     sleep 0.05
-    all=$(for p in $all; do kill -0 $p && echo $p; done)
+    all=$(running $all)
 done
 [ -z "$all" ] || kill -KILL $(tree $all)
 "#;
@@ -189,8 +189,7 @@ impl Holder {
         let (mut child, mut guard) = self.start(fence).map_err(not_run)?;
         let result = tokio::select! {
             Ok(Ok(status)) = spawn_blocking(move || child.wait()) => {
-                tell(&mut guard, "ended");
-                result_of(status)
+                result_of(status).map(|()| tell(&mut guard, "succeeded"))
             }
             () = self.keep(fence, deadline) => {
                 Err(lost("the claim could not be renewed, so the command was ended"))
@@ -205,6 +204,9 @@ impl Holder {
 
     /// Starts the command and its guard.
     fn start(&self, fence: u64) -> io::Result<(Child, Child)> {
+        // Orphans of the command become children of this process, where the guard finds them.
+        #[cfg(target_os = "linux")]
+        let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
         let steps = (self.grace().as_millis() / 50).to_string();
         let mut guard = Command::new("/bin/sh")
             .args(["-c", GUARD, "guard", &steps])

@@ -1,7 +1,7 @@
 //! What a leader does besides answering: it announces its group, lets claims expire, keeps the
 //! number of voters, and founds the groups of regions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::protocol::{Announcement, Answer, GroupId, Request, Rpc, encode};
-use super::table::{Command, Key, VoterId};
+use super::table::{Command, Import, Key, VoterId};
 use super::voter::Voter;
 
 /// How often a leader looks at the members.
@@ -90,7 +90,7 @@ pub(super) fn announcement(voter: &Voter) -> Option<Announcement> {
 
 /// Keeps the number of voters, and founds the groups of regions. A step that fails is repeated.
 pub(super) async fn manage(voter: Arc<Voter>) {
-    let mut manager = Manager { voter, paused: BTreeMap::new() };
+    let mut manager = Manager { voter, paused: BTreeMap::new(), imports: BTreeMap::new() };
     while until_leading(&manager.voter).await.is_some() {
         if manager.voter.is_current() && manager.voter.log.state().table.is_open {
             let _ = timeout(CHANGE, manager.check()).await;
@@ -103,6 +103,8 @@ struct Manager {
     voter: Arc<Voter>,
     /// The nodes that could not join, and when they may be asked again.
     paused: BTreeMap<Key, Instant>,
+    /// What the founder of each region has not got yet.
+    imports: BTreeMap<String, VecDeque<Import>>,
 }
 
 impl Manager {
@@ -220,10 +222,12 @@ impl Manager {
         }
         let (id, node) = founder()?;
         let founder = voter.context.peers.voter(id, node);
-        let parts = voter.log.state().table.export(Some(&group.region), group.epoch);
-        for part in parts {
+        let export = || voter.log.state().table.export(Some(&group.region), group.epoch).into();
+        let parts = self.imports.entry(group.region.clone()).or_insert_with(export);
+        while let Some(part) = parts.front().cloned() {
             let answer = founder.ask(Rpc::Found(part), 2 * voter.context.settings.failover).await;
             matches!(answer, Some(Answer::Yes)).then_some(())?;
+            parts.pop_front();
         }
         Some(())
     }

@@ -159,8 +159,13 @@ impl Leaders {
         if !context.accepts(&group) {
             return Err(FoundError::NoOperatorKey);
         }
-        let parts = self.last_table(scope).await?.export(None, epoch);
-        let voter = self.join(group).await?;
+        let mut table = self.last_table(scope).await?;
+        if !table.is_open {
+            // The claims of a region may never have left the group of the mesh.
+            table = self.last_table(Scope::Mesh).await?;
+        }
+        let parts = table.export((scope == Scope::Region).then_some(&group.region), epoch);
+        let voter = self.join(group, table).await?;
         for part in parts {
             voter.found(part).await.ok_or_else(|| io::Error::from(io::ErrorKind::TimedOut))?;
         }

@@ -27,9 +27,10 @@ use crate::storage::open_database;
 
 /// The files in the data folder, by scope.
 pub(super) const FILES: [&str; 2] = ["leaders.redb", "leaders-region.redb"];
-/// The entries by their index, and three other rows.
+/// The entries by their index, and four other rows.
 const ROWS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-const OWNER: u64 = u64::MAX - 3;
+const OWNER: u64 = u64::MAX - 4;
+const INHERITED: u64 = u64::MAX - 3;
 const VOTE: u64 = u64::MAX - 2;
 const SNAPSHOT: u64 = u64::MAX - 1;
 /// A request gets no further entry beyond this many bytes.
@@ -63,6 +64,8 @@ pub(super) struct State {
     entries: BTreeMap<u64, Entry<Types>>,
     purged: Option<LogId<VoterId>>,
     applied: Meta,
+    /// The table that a recovery is importing. It is needed again if that is interrupted.
+    inherited: Table,
     pub(super) table: Table,
     /// A moment at which the last batch of the table had been proposed already.
     pub(super) last_batch: Option<Instant>,
@@ -81,7 +84,7 @@ impl State {
                 table.apply(batch.clone());
             }
         }
-        table
+        if table.is_open { table } else { self.inherited.clone() }
     }
 
     fn install(&mut self, meta: &Meta, table: &[u8]) -> io::Result<()> {
@@ -152,13 +155,16 @@ impl Log {
         folder: Option<&Path>,
         group: GroupId,
         id: VoterId,
+        inherited: Table,
     ) -> io::Result<Log> {
         let Some(folder) = folder else {
             return Ok(Log::new(Owner { group, id, created: None }, None));
         };
         let (database, created) = open_file(folder, group.scope()).await?;
         let log = Log::new(Owner { group, id, created }, Some(database));
-        log.write(0..u64::MAX, vec![(OWNER, encode(&log.owner))]).await?;
+        log.write(0..u64::MAX, vec![(OWNER, encode(&log.owner)), (INHERITED, encode(&inherited))])
+            .await?;
+        log.state().inherited = inherited;
         Ok(log)
     }
 
@@ -174,7 +180,8 @@ impl Log {
         let Some(owner) = rows.get(&OWNER) else { return Ok(None) };
         let log = Log::new(decode(owner)?, Some(database));
         let vote = rows.get(&VOTE).map(|vote| decode(vote)).transpose()?;
-        let mut state = State { vote, ..State::default() };
+        let inherited = decode(rows.get(&INHERITED).map_or(&[], Vec::as_slice))?;
+        let mut state = State { vote, inherited, ..State::default() };
         if let Some(snapshot) = rows.get(&SNAPSHOT) {
             let (meta, table): (Meta, Vec<u8>) = decode(snapshot)?;
             state.install(&meta, &table)?;
@@ -366,11 +373,14 @@ mod tests {
     async fn a_vote_survives_a_restart_and_a_copy_of_the_file_is_recognised() {
         let folder = Folder::new("leaders-log");
         let group = GroupId { epoch: 0, random: 1, region: String::new(), signature: Vec::new() };
-        let mut log = Log::create(Some(&folder.0), group, 7).await.unwrap();
+        let mut inherited = Table::default();
+        inherited.batches = 5;
+        let mut log = Log::create(Some(&folder.0), group, 7, inherited).await.unwrap();
         log.save_vote(&Vote::new(3, 9)).await.unwrap();
         log.close().await;
         let (mut log, is_original) = Log::open(&folder.0, Scope::Mesh).await.unwrap().unwrap();
         assert!(is_original && log.owner.id == 7);
+        assert_eq!(log.state().newest_table().batches, 5, "a recovery can be repeated");
         assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 9)));
         log.close().await;
         // File systems take their times from a coarse clock.

@@ -38,12 +38,12 @@ use crate::storage::StoreError;
 pub use claims::{Claim, ClaimChanges, ClaimError, ClaimInfo, Deadline};
 pub use groups::{FoundError, Group};
 use log::Log;
-use protocol::{Announcement, Answer, GroupId, Peers, Query, Request, encode};
-use table::Key;
+use protocol::{Announcement, Answer, GroupId, Peers, Query, Request};
 pub use table::{Action, ClaimState};
+use table::{Key, PAGE, Table};
 use voter::Voter;
 
-/// The most requests of one node that are handled at a time, and the most that wait for that.
+/// The most requests that wait until they are handled.
 pub(crate) const MAX_REQUESTS: usize = 1_024;
 /// The most groups that a node knows.
 const MAX_GROUPS: usize = 1_024;
@@ -274,7 +274,7 @@ impl Leaders {
     }
 
     /// The voter of this node in `group`. A new one replaces that of another group.
-    async fn join(&self, group: GroupId) -> io::Result<Arc<Voter>> {
+    async fn join(&self, group: GroupId, inherited: Table) -> io::Result<Arc<Voter>> {
         let scope = group.scope();
         let mut tasks = self.tasks[scope as usize].lock().await;
         let works = |voter: &Arc<Voter>| voter.raft.metrics().borrow().running_state.is_ok();
@@ -282,7 +282,8 @@ impl Leaders {
             return Ok(voter);
         }
         self.stop_voter(scope, &mut tasks).await;
-        let log = Log::create(self.folder.as_deref(), group, self.context.random()).await?;
+        let log =
+            Log::create(self.folder.as_deref(), group, self.context.random(), inherited).await?;
         self.start_voter(log, &mut tasks).await
     }
 
@@ -314,9 +315,13 @@ impl Leaders {
         let voter = self.voter(scope)?;
         let owner = &voter.log.owner;
         let known = self.context.announced(&owner.group.region)?;
+        // A learner may become a voter with an entry that it has not received.
+        let members = voter.members();
+        let may_be_needed = members.membership().get_node(&owner.id).is_some()
+            && members.log_id().is_some_and(|own| own.index >= known.index);
         let is_replaced = known.group == owner.group
             && known.voters.iter().all(|(id, _)| *id != owner.id)
-            && voter.members().log_id().is_none_or(|own| own.index <= known.index)
+            && !may_be_needed
             && voter.silence_of_leader() >= RETIRE_AFTER;
         if is_replaced || known.group > owner.group {
             self.stop_voter(scope, &mut tasks).await;
@@ -327,19 +332,22 @@ impl Leaders {
 
     async fn serve(self: &Arc<Self>, mut requests: mpsc::Receiver<(Caller, Call)>) {
         let mut handlers = JoinSet::new();
-        let mut rooms: BTreeMap<NodeId, Arc<Semaphore>> = BTreeMap::new();
+        let mut rooms: BTreeMap<(NodeId, bool), Arc<Semaphore>> = BTreeMap::new();
         while let Some((from, Call { id, body, .. })) = requests.recv().await {
             while handlers.try_join_next().is_some() {}
-            rooms.retain(|_, room| room.available_permits() < MAX_REQUESTS);
-            let room =
-                rooms.entry(from.node).or_insert_with(|| Semaphore::new(MAX_REQUESTS).into());
-            let Ok(place) = Arc::clone(room).try_acquire_owned() else { continue };
             let Ok(request) = postcard::from_bytes(&body) else { continue };
+            // A node cannot queue more than one batch, and its claims do not displace its votes.
+            rooms.retain(|_, room| room.available_permits() < PAGE);
+            let room = rooms.entry((from.node, matches!(request, Request::Leader(..))));
+            let room = room.or_insert_with(|| Semaphore::new(PAGE).into());
+            let Ok(place) = Arc::clone(room).try_acquire_owned() else {
+                self.context.peers.answer(from.node, id, &Answer::No).await;
+                continue;
+            };
             let leaders = Arc::clone(self);
             handlers.spawn(async move {
                 let answer = leaders.answer(&from, request).await.unwrap_or(Answer::No);
-                let call = Call { id, is_answer: true, body: encode(&answer).into() };
-                leaders.context.peers.send(Command::Answer { to: from.node, call }).await;
+                leaders.context.peers.answer(from.node, id, &answer).await;
                 drop(place);
             });
         }
@@ -362,7 +370,7 @@ impl Leaders {
                     && self.voter(scope).is_none_or(|voter| voter.log.owner.group <= group)
                     && self.context.accepts(&group);
                 is_welcome.then_some(())?;
-                Some(Answer::Joined(self.join(group).await.ok()?.log.owner.id))
+                Some(Answer::Joined(self.join(group, Table::default()).await.ok()?.log.owner.id))
             }
         }
     }

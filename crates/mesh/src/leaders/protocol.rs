@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Scope, Signer};
+use knhk_mesh_core::messages::Call;
 use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
@@ -140,8 +141,13 @@ pub(super) enum Answer {
 pub(super) struct Peers(pub(super) mpsc::WeakSender<Command>);
 
 impl Peers {
-    pub(super) async fn send(&self, command: Command) -> Option<()> {
+    async fn send(&self, command: Command) -> Option<()> {
         self.0.upgrade()?.send(command).await.ok()
+    }
+
+    pub(super) async fn answer(&self, to: NodeId, id: u64, answer: &Answer) {
+        let call = Call { id, is_answer: true, body: encode(answer).into() };
+        self.send(Command::Answer { to, call }).await;
     }
 
     /// Sends a request, also to the own node. Returns `None` if no answer came in time.
