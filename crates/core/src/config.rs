@@ -20,6 +20,8 @@ pub struct Config {
     pub interval: Duration,
     /// The share of the peers that must have the same state before a node reports convergence, 0-1.
     pub convergence_threshold: f64,
+    /// How the peers of a round are chosen (default: hybrid).
+    pub strategy: Strategy,
     /// The ways in which updates spread.
     pub delivery: Delivery,
     /// The nodes that may become members.
@@ -58,6 +60,7 @@ impl Default for Config {
             fanout: 3,
             interval: Duration::from_millis(100),
             convergence_threshold: 0.99,
+            strategy: Strategy::Hybrid,
             delivery: Delivery::TreeAndRounds,
             admission: Admission::Open,
             chosen_links: 12,
@@ -232,6 +235,35 @@ pub enum Delivery {
     TreeAndRounds,
     /// Only the rounds, to measure them.
     RoundsOnly,
+}
+
+/// How the peers of a round are chosen.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Strategy {
+    /// Uniformly among all links.
+    Random,
+    /// Among the peers with the shortest round trips, and one in 16 among all.
+    Latency,
+    /// Four in five among the peers with the shortest round trips, and one among all.
+    Hybrid,
+    /// In the own zone or else the own region, and one in 16 among all.
+    Geographic,
+}
+
+impl Strategy {
+    /// All strategies.
+    pub const ALL: [Self; 4] = [Self::Random, Self::Latency, Self::Hybrid, Self::Geographic];
+
+    /// The name in configuration files and in the status.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Strategy::Random => "random",
+            Strategy::Latency => "latency",
+            Strategy::Hybrid => "hybrid",
+            Strategy::Geographic => "geographic",
+        }
+    }
 }
 
 /// What a node does while it is cut off from its quorum.

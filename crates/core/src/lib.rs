@@ -25,6 +25,7 @@ pub mod security;
 pub mod telemetry;
 pub mod time;
 pub mod topics;
+pub mod topology;
 
 /// The wire version of this implementation.
 pub const WIRE_VERSION: u8 = 1;

@@ -1,6 +1,8 @@
 //! Events and counters of a node. The simulator checks the events, and the status shows the
 //! counters.
 
+use core::time::Duration;
+
 use crate::error::Refused;
 use crate::identity::{Incarnation, NodeId};
 
@@ -54,8 +56,51 @@ pub enum Event {
         /// The time since the quorum became reachable, in milliseconds.
         recovery_ms: u32,
     },
+    /// A peer got another latency group.
+    Regrouped(Regrouping),
     /// A message was refused.
     Refused(Refused),
+}
+
+/// The move of a peer to another latency group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Regrouping {
+    /// The peer.
+    pub node: NodeId,
+    /// The round-trip time of its old group, if it had one.
+    pub from: Option<Duration>,
+    /// The round-trip time of its new group.
+    pub to: Duration,
+    /// Its own round-trip time.
+    pub rtt: Duration,
+    /// Why it moved.
+    pub cause: Cause,
+}
+
+/// Why a peer got another latency group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Cause {
+    /// Its link is new, and has been measured.
+    Measured,
+    /// Its round trips became much longer than those of its group.
+    Slower,
+    /// Its round trips became much shorter than those of its group.
+    Faster,
+    /// Its group came close to another one.
+    Merged,
+}
+
+impl Cause {
+    /// The name in the status.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Cause::Measured => "measured",
+            Cause::Slower => "slower",
+            Cause::Faster => "faster",
+            Cause::Merged => "merged",
+        }
+    }
 }
 
 /// The counters of a node since its start. Counters of 32 bits stop at their maximum.
@@ -73,6 +118,8 @@ pub struct Counters {
     pub forwarded: u64,
     /// Rounds.
     pub rounds: u32,
+    /// Peers that were chosen for rounds, indexed by [`Strategy`](crate::config::Strategy).
+    pub selections: [u64; 4],
     /// Digests that arrived.
     pub digests: u32,
     /// Sessions that this node started.

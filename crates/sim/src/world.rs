@@ -51,6 +51,8 @@ pub struct World {
     operator: Operator,
     links: BTreeSet<(NodeIx, NodeIx)>,
     dials: BinaryHeap<Reverse<Dial>>,
+    /// When the round-trip times of the links are measured next.
+    next_measuring: Ms,
     keys: Vec<[u8; 32]>,
     rng: Rng,
     seed: u64,
@@ -86,6 +88,7 @@ impl World {
             operator,
             links: BTreeSet::new(),
             dials: BinaryHeap::new(),
+            next_measuring: 0,
             keys: Vec::new(),
             rng: Rng::new(seed),
             seed,
@@ -335,6 +338,7 @@ impl World {
             self.dials.pop();
             self.answer(dial);
         }
+        self.measure_links();
         self.engine.step(ms);
         self.grant_requests();
     }

@@ -31,5 +31,6 @@ mod scenarios;
 mod spread;
 mod standing;
 mod topics;
+mod topology;
 mod tree;
 mod watching;

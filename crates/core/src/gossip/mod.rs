@@ -3,7 +3,7 @@
 //! ```text
 //!   tree    a new frame is sent to the eager links at once       about one copy a node
 //!           (tree.rs)
-//!   rounds  every interval: the root to `fanout` random links    guarantees delivery
+//!   rounds  every interval: the root to `fanout` links           guarantees delivery
 //!           equal                      nothing to do
 //!           an earlier root of mine    "have" -> "want" -> frames
 //!           unknown twice in a row     a session over the digest tree (reconcile.rs)
@@ -13,6 +13,7 @@
 //! rounds alone deliver everything within the promised time, even if a third of the links is silent
 //! and the tree is broken. Their interval grows while all roots agree, and is reset by a change.
 
+mod partners;
 pub mod reconcile;
 mod tree;
 
@@ -33,6 +34,7 @@ use crate::rng::Rng;
 use crate::security::{Debts, Request, price_of};
 use crate::telemetry::{Counters, Event};
 use crate::time::{Now, Time};
+use crate::topology::Topology;
 use reconcile::Sessions;
 
 /// The number of its own earlier roots that a node remembers.
@@ -132,6 +134,8 @@ pub struct Context<'a, S: Sink> {
     pub links: &'a mut Links,
     /// The members.
     pub registry: &'a PeerRegistry,
+    /// The latency groups of the linked peers.
+    pub topology: &'a Topology,
     /// The debts of peers for what they were sent.
     pub debts: &'a mut Debts,
     /// The proofs that the authors were admitted.
@@ -226,7 +230,7 @@ impl Gossip {
         if context.now.mono < self.next_round { Vec::new() } else { self.round(context) }
     }
 
-    /// Sends the root to random links.
+    /// Sends the root to some links.
     fn round<S: Sink>(&mut self, context: &mut Context<'_, S>) -> Vec<PeerIx> {
         let late = context.now.mono.since(self.next_round) > context.settings.interval / 8;
         self.late_steps = if late {
@@ -253,47 +257,6 @@ impl Gossip {
             context.sink.send(&to, Lane::Digest, &Message::Digest(digest));
         }
         context.sink.emit(Event::Round { links: to.len() as u32 });
-        to
-    }
-
-    /// Whether one digest is enough in this round, instead of `fanout`.
-    fn needs_one_digest<S: Sink>(&self, context: &mut Context<'_, S>) -> bool {
-        if context.settings.delivery == Delivery::RoundsOnly {
-            return false;
-        }
-        if self.changed {
-            // A node that lacks CPU differs from its peers because news waits in their queues.
-            return !self.differed || self.late_steps > 0;
-        }
-        let mine = context.store.root().tag();
-        let roots = context.links.carrying(self.scope).filter_map(|(_, link)| link.last_root);
-        let is_confirmed =
-            roots.filter(|(root, _)| *root == mine).count() >= context.settings.fanout;
-        // The rounds of an idle node are rare, and tell its peers that they still agree.
-        let is_idle = self.quiet_rounds == QUIET_ROUNDS + MAX_BACK_OFF;
-        is_confirmed && !self.differed && !is_idle
-    }
-
-    /// Chooses the links of this round: two in three among the peers that may lack something, one
-    /// in three among all peers. So a peer that lacks something is reached soon, and peers that
-    /// only claim it cannot occupy the whole round.
-    fn partners<S: Sink>(&mut self, context: &mut Context<'_, S>, fanout: usize) -> Vec<PeerIx> {
-        let mine = self.current_root(context.store, context.now.mono).tag();
-        let probe = context.rng.below(PROBE_EVERY) == 0;
-        let mut open = Vec::new();
-        let mut rest = Vec::new();
-        let trusted = context.links.carrying(self.scope).filter(|(l, _)| probe || !l.distrusted());
-        for (link, in_scope) in trusted {
-            let agrees = in_scope.last_root.is_some_and(|(root, _)| root == mine);
-            if agrees { &mut rest } else { &mut open }.push(link.peer);
-        }
-        let mut to = Vec::with_capacity(fanout);
-        let from_all =
-            if fanout == 1 { usize::from(context.rng.below(3) == 0) } else { fanout / 3 };
-        context.rng.sample(&open, fanout - from_all, &mut to);
-        rest.extend(open.iter().filter(|peer| !to.contains(peer)));
-        let more = fanout - to.len();
-        context.rng.sample(&rest, more, &mut to);
         to
     }
 

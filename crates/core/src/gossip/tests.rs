@@ -87,8 +87,20 @@ impl Side {
         let Side { settings, gossip, links, registry, store, rng, counters, .. } = self;
         let (debts, admitted) = (&mut self.debts, &self.admitted);
         let (now, sink) = (self.now, &mut self.wire);
-        let context =
-            Context { now, settings, store, links, registry, debts, admitted, rng, counters, sink };
+        static NO_GROUPS: Topology = Topology::new();
+        let context = Context {
+            now,
+            settings,
+            store,
+            links,
+            registry,
+            topology: &NO_GROUPS,
+            debts,
+            admitted,
+            rng,
+            counters,
+            sink,
+        };
         (gossip, context)
     }
 

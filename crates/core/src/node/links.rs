@@ -129,6 +129,8 @@ impl Node {
 
     fn forget_link(&mut self, peer: PeerIx) {
         self.links.remove(peer);
+        self.registry.link_down(peer);
+        self.topology.link_down(peer);
         self.membership.link_down(peer);
         self.replicas.iter_mut().for_each(|replica| replica.gossip.forget_session(peer));
         if let Some(recovery) = &mut self.recovery {

@@ -23,12 +23,14 @@ mod frames;
 mod intake;
 mod links;
 mod mail;
+mod phase;
 mod publisher;
 mod recovery;
 mod restore;
 mod slots;
 mod status;
 mod topics;
+mod topology;
 mod writer;
 
 use std::net::SocketAddr;
@@ -40,7 +42,7 @@ use crate::admission::Admitted;
 use crate::config::Settings;
 use crate::crdt::Store;
 use crate::digest::Root;
-use crate::error::{Refused, WriteError};
+use crate::error::Refused;
 use crate::gossip::Gossip;
 use crate::identity::{Incarnation, NodeId, PeerIx, Scope, ScopeId, Signer};
 use crate::links::Links;
@@ -53,13 +55,16 @@ use crate::security::{Accounts, Debts};
 use crate::telemetry::Counters;
 use crate::time::{Now, Time, WallMs};
 use crate::topics::Topics;
+use crate::topology::Topology;
 pub use frames::Mark;
 use frames::{NextFrame, Outgoing, Request};
 pub use intake::Checked;
 use intake::Delayed;
 use mail::Mailbox;
+pub use phase::Phase;
 use recovery::Recovery;
 pub use status::{Standing, Status};
+pub use topology::{PeerDistance, TopologyStatus};
 use writer::{ScopeWriter, Writer};
 
 /// The state that the shell read from disk.
@@ -78,42 +83,6 @@ pub struct Restored {
     pub new_key: bool,
 }
 
-/// The phase of a node.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Phase {
-    /// The node lost its records and requests them from peers. Writes wait.
-    Recovering,
-    /// The incarnation is being written to disk. Writes wait.
-    Starting,
-    /// The node accepts writes.
-    Ready,
-    /// The key of the node signed three forks, which others can prove. Peers refuse all its
-    /// records.
-    Convicted,
-    /// The operator denied the node. Peers refuse all its records.
-    Denied,
-    /// Another process with the same key started later. This one has stopped writing.
-    KeyInUse,
-    /// The node has left the mesh.
-    Left,
-}
-
-impl Phase {
-    const fn takes_part(self) -> bool {
-        matches!(self, Phase::Recovering | Phase::Starting | Phase::Ready)
-    }
-
-    const fn refuses_writes(self) -> Option<WriteError> {
-        match self {
-            Phase::Recovering | Phase::Starting | Phase::Ready => None,
-            Phase::Left => Some(WriteError::Left),
-            Phase::Convicted => Some(WriteError::Convicted),
-            Phase::Denied => Some(WriteError::Denied),
-            Phase::KeyInUse => Some(WriteError::KeyInUse),
-        }
-    }
-}
-
 /// One node of a mesh.
 pub struct Node {
     settings: Arc<Settings>,
@@ -124,6 +93,7 @@ pub struct Node {
     links: Links,
     debts: Debts,
     registry: PeerRegistry,
+    topology: Topology,
     membership: Membership,
     writer: Writer,
     outgoing: Outgoing,
@@ -223,6 +193,7 @@ impl Node {
             replicas,
             links: Links::default(),
             debts: Debts::default(),
+            topology: Topology::new(),
             membership: Membership::new(&settings, &mut rng, now.mono),
             writer: Writer::new(now.mono),
             outgoing: Outgoing::new(),
@@ -284,9 +255,7 @@ impl Node {
                 membership.dial_failed(&mut context, &node);
             }
             Input::NoRoom(node) => self.membership.dial_found_no_room(&node, now.mono),
-            Input::Rtt(peer, rtt) => {
-                self.registry.observe_rtt(peer, rtt);
-            }
+            Input::Rtt(peer, rtt) => self.on_rtt(now, peer, rtt, sink),
             Input::Deny(denial) => self.deny(now, denial, None, sink),
             Input::Proof(proof) => self.on_proof(now, proof, sink),
             Input::Moved(addresses) => self.on_moved(now, addresses, sink),
@@ -397,6 +366,7 @@ impl Node {
             let compared = gossip.on_timeout(&mut context);
             self.compare_topics(now, scope, &compared, false, sink);
         }
+        self.rebalance(now, sink);
         let (membership, mut context) = self.membership_context(now, sink);
         let due = membership.on_timeout(&mut context);
         for dead in due.dead_links {
@@ -431,6 +401,7 @@ impl Node {
             store,
             links,
             registry,
+            topology: &self.topology,
             debts,
             admitted,
             rng,

@@ -26,10 +26,12 @@ use crate::time::Time;
 mod directory;
 mod eligible;
 mod names;
+mod round_trips;
 mod selection;
 
 pub use directory::Directory;
 use eligible::Eligible;
+pub use round_trips::{RoundTrips, RttStats};
 
 /// What a peer says about itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -131,12 +133,11 @@ impl PeerView<'_> {
 }
 
 /// What this node observed of one peer.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Observation {
     last_seen: Time,
     reputation: f32,
-    /// Microseconds; zero if it was never measured.
-    rtt_us: u32,
+    rtt: RoundTrips,
 }
 
 /// What this node observed.
@@ -262,7 +263,7 @@ impl PeerRegistry {
     #[must_use]
     pub fn get(&self, ix: PeerIx) -> Option<PeerView<'_>> {
         let row = self.row(ix)?;
-        let seen = self.observation(ix, row.registered);
+        let seen = self.observation(ix);
         Some(PeerView {
             ix,
             id: row.id,
@@ -271,10 +272,10 @@ impl PeerRegistry {
             region: self.directory.name(row.region),
             zone: self.directory.name(row.zone),
             incarnation: row.incarnation,
-            reputation: seen.reputation,
+            reputation: seen.map_or(1.0, |seen| seen.reputation),
             registered: row.registered,
-            last_seen: seen.last_seen,
-            latency: (seen.rtt_us > 0).then(|| Duration::from_micros(seen.rtt_us.into())),
+            last_seen: seen.map_or(row.registered, |seen| seen.last_seen),
+            latency: seen.and_then(|seen| seen.rtt.latency()),
         })
     }
 
@@ -332,14 +333,24 @@ impl PeerRegistry {
     /// queues only add to the distance. False if the peer is gone.
     pub fn observe_rtt(&mut self, ix: PeerIx, rtt: Duration) -> bool {
         let Some(registered) = self.row(ix).map(|row| row.registered) else { return false };
-        let sample = u32::try_from(rtt.as_micros()).unwrap_or(u32::MAX).max(1);
-        let seen = self.observed.of(ix, registered);
-        seen.rtt_us = match seen.rtt_us {
-            0 => sample,
-            old if sample < old => sample + (old - sample) / 2,
-            old => old + (sample - old) / 8,
-        };
+        self.observed.of(ix, registered).rtt.add(rtt);
         true
+    }
+
+    /// The round-trip times of a peer; `None` if nothing was observed of it.
+    #[must_use]
+    pub fn round_trips(&self, ix: PeerIx) -> Option<&RoundTrips> {
+        self.row(ix).and(self.observation(ix)).map(|seen| &seen.rtt)
+    }
+
+    /// Keeps only the smoothed round-trip time of a peer whose link ended, so that samples take
+    /// memory for each link, not for each member.
+    pub fn link_down(&mut self, ix: PeerIx) {
+        if self.row(ix).is_some()
+            && let Some(seen) = self.observed.peers.get_mut(&(ix.index() as u32))
+        {
+            seen.rtt.drop_samples();
+        }
     }
 
     /// Number of peers, without the own node.
@@ -392,9 +403,8 @@ impl PeerRegistry {
         self.directory.row(ix).filter(|_| Some(ix) != self.own_ix)
     }
 
-    fn observation(&self, ix: PeerIx, registered: Time) -> Observation {
-        let known = self.observed.peers.get(&(ix.index() as u32));
-        known.copied().unwrap_or(Observation::none(registered))
+    fn observation(&self, ix: PeerIx) -> Option<&Observation> {
+        self.observed.peers.get(&(ix.index() as u32))
     }
 
     /// Forgets what was observed of a peer, and takes it off the list with `remove`.
@@ -415,15 +425,13 @@ pub const fn quorum(n: usize) -> usize {
     n - n / 3
 }
 
-impl Observation {
-    const fn none(registered: Time) -> Self {
-        Observation { last_seen: registered, reputation: 1.0, rtt_us: 0 }
-    }
-}
-
 impl Observed {
     fn of(&mut self, ix: PeerIx, registered: Time) -> &mut Observation {
-        self.peers.entry(ix.index() as u32).or_insert(Observation::none(registered))
+        self.peers.entry(ix.index() as u32).or_insert_with(|| Observation {
+            last_seen: registered,
+            reputation: 1.0,
+            rtt: RoundTrips::default(),
+        })
     }
 }
 

@@ -79,9 +79,9 @@ impl PeerRegistry {
         let measured = observed
             .peers
             .iter()
-            .filter(|(_, seen)| seen.rtt_us > 0 && seen.reputation >= threshold);
+            .filter(|(_, seen)| seen.rtt.smoothed > 0 && seen.reputation >= threshold);
         let mut by_latency: Vec<(u32, u32)> =
-            measured.map(|(index, seen)| (seen.rtt_us, *index)).collect();
+            measured.map(|(index, seen)| (seen.rtt.smoothed, *index)).collect();
         by_latency.sort_unstable();
         observed.near.clear();
         let near = by_latency.iter().filter_map(|(_, index)| self.directory.at(*index));

@@ -231,6 +231,8 @@ impl Engine {
             copies: sum.copies + tally.copies,
             congested: sum.congested + tally.congested,
             informed: sum.informed + tally.informed,
+            digests: sum.digests + tally.digests,
+            digest_ms: sum.digest_ms + tally.digest_ms,
             longest_digest: sum.longest_digest.max(tally.longest_digest),
             leaked: sum.leaked + tally.leaked,
         })

@@ -101,6 +101,10 @@ pub struct Tally {
     pub congested: u64,
     /// Honest nodes at which the watched register has changed.
     pub informed: u64,
+    /// Digests that were sent and not lost, answers included.
+    pub digests: u64,
+    /// Milliseconds that these digests took.
+    pub digest_ms: u64,
     /// Bytes of the longest message on the digest lane.
     pub longest_digest: u64,
     /// Signed messages in the scope of one region that were sent to another region.
@@ -393,6 +397,10 @@ impl Shard {
             let slowness = wait + shared.slowness[from] + shared.slowness[to];
             let mut rng = self.draw(local);
             for delay in shared.network.delays(from, to, &mut rng).into_iter().flatten() {
+                if matches!(message, Message::Digest(_)) {
+                    self.tally.digests += 1;
+                    self.tally.digest_ms += delay + slowness;
+                }
                 let process = shared.processes[to];
                 let body = Some(Arc::clone(&body));
                 let event = Event { to: to as u32, from: from as u32, process, body };

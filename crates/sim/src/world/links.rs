@@ -2,6 +2,7 @@
 //! handshake ends in time. A link ends when a node closes it or a cut separates its ends.
 
 use core::cmp::Reverse;
+use core::time::Duration;
 
 use knhk_mesh_core::messages::Input;
 use knhk_mesh_core::rng::{Rng, mix};
@@ -117,6 +118,26 @@ impl World {
         }
     }
 
+    /// Tells the nodes the round-trip times of their links as often as the shell does.
+    pub(super) fn measure_links(&mut self) {
+        const EVERY: Ms = 5_000;
+        let now = self.engine.now;
+        if now < self.next_measuring {
+            return;
+        }
+        self.next_measuring = now + EVERY;
+        let mut rng = Rng::new(mix(self.seed) ^ now);
+        for (me, other) in self.links.iter().flat_map(|&(a, b)| [(a, b), (b, a)]) {
+            let peer = self.node(me).peer(&self.id(other)).filter(|_| self.is_up(me));
+            let Some(peer) = peer else { continue };
+            let (shard, local, shared) = self.engine.place(me);
+            let there = shared.network.latency.one_way_ms(me, other, &mut rng);
+            let back = shared.network.latency.one_way_ms(other, me, &mut rng);
+            let ms = there + back + 2 * (shared.slowness[me] + shared.slowness[other]);
+            shard.call(now, local, shared, Input::Rtt(peer, Duration::from_millis(ms)));
+        }
+    }
+
     /// Ends the handshake of a dial.
     pub(super) fn answer(&mut self, dial: Dial) {
         let Dial { from, to, .. } = dial;
@@ -144,13 +165,13 @@ mod tests {
     /// How many of a hundred dials from node 0 to node 1 succeed if node 1 is slow.
     fn successes(network: Network, slow_ms: u64) -> usize {
         let mut world = World::new(2, Config::default(), network, 3);
-        world.slow_down(1, core::time::Duration::from_millis(slow_ms));
+        world.slow_down(1, Duration::from_millis(slow_ms));
         world.run_until(Time::from_ms(20), |_| false);
         let mut linked = 0;
         for _ in 0..100 {
             world.unlink(0, 1);
             world.dial(0, 1);
-            let end = world.now() + core::time::Duration::from_millis(HANDSHAKE_TIMEOUT);
+            let end = world.now() + Duration::from_millis(HANDSHAKE_TIMEOUT);
             linked += usize::from(world.run_until(end, |world| world.links().next().is_some()));
         }
         linked

@@ -1,0 +1,86 @@
+//! Which peers a strategy takes for near, and how it draws the partners of a round.
+
+use super::Topology;
+use crate::config::{Config, Strategy};
+use crate::identity::PeerIx;
+use crate::peer_registry::PeerRegistry;
+use crate::rng::Rng;
+
+/// The least number of near peers, so that one or two cannot attract most rounds.
+const MIN_NEAR: usize = 3;
+
+/// What a strategy prefers among some peers.
+#[derive(Debug)]
+pub struct Preference {
+    /// The peers that are known to be far, sorted.
+    far: Vec<PeerIx>,
+    /// One in so many draws is among all peers.
+    uniform_every: u32,
+}
+
+impl Topology {
+    /// Divides `peers` into near and far ones. The nearest groups that together fill a round are
+    /// near, and so are peers of which nothing is known yet. The groups of
+    /// [`Strategy::Geographic`] are the own zone, the own region and the rest.
+    pub fn preference(
+        &self,
+        strategy: Strategy,
+        peers: impl Iterator<Item = PeerIx>,
+        registry: &PeerRegistry,
+        config: &Config,
+    ) -> Preference {
+        // Without any draws among all peers, rounds would not carry updates between groups.
+        let uniform_every = if strategy == Strategy::Hybrid { 5 } else { 16 };
+        let enough = config.fanout.max(MIN_NEAR);
+        let far = if self.is_flat(strategy) {
+            Vec::new()
+        } else if strategy == Strategy::Geographic {
+            far_among(peers, enough, |peer| {
+                let view = registry.get(peer).filter(|view| view.is_member())?;
+                let is_abroad = view.region != config.region;
+                Some((is_abroad, is_abroad || view.zone != config.zone))
+            })
+        } else {
+            far_among(peers, enough, |peer| self.group_of(peer))
+        };
+        Preference { far, uniform_every }
+    }
+}
+
+/// The peers for which there are `enough` others with a lower rank, sorted.
+fn far_among<R: Ord + Copy>(
+    peers: impl Iterator<Item = PeerIx>,
+    enough: usize,
+    rank: impl Fn(PeerIx) -> Option<R>,
+) -> Vec<PeerIx> {
+    let mut ranked: Vec<(R, PeerIx)> = peers.filter_map(|peer| Some((rank(peer)?, peer))).collect();
+    ranked.sort_unstable();
+    let Some(&(limit, _)) = ranked.get(enough - 1) else { return Vec::new() };
+    let beyond = ranked.into_iter().filter(|(rank, _)| *rank > limit);
+    let mut far: Vec<PeerIx> = beyond.map(|(_, peer)| peer).collect();
+    far.sort_unstable();
+    far
+}
+
+impl Preference {
+    /// Whether other peers are preferred to `peer`.
+    #[must_use]
+    pub fn is_far(&self, peer: PeerIx) -> bool {
+        self.far.binary_search(&peer).is_ok()
+    }
+
+    /// Appends `k` different peers of `from`, or all if there are fewer. Far ones take the place of
+    /// near ones that are missing.
+    pub fn draw(&self, from: &[PeerIx], k: usize, rng: &mut Rng, into: &mut Vec<PeerIx>) {
+        if self.far.is_empty() {
+            return rng.sample(from, k, into);
+        }
+        let start = into.len();
+        let near: Vec<PeerIx> = from.iter().copied().filter(|&peer| !self.is_far(peer)).collect();
+        let among_near = (0..k).filter(|_| rng.below(self.uniform_every) != 0).count();
+        rng.sample(&near, among_near, into);
+        let drawn = &into[start..];
+        let rest: Vec<PeerIx> = from.iter().copied().filter(|peer| !drawn.contains(peer)).collect();
+        rng.sample(&rest, k - drawn.len(), into);
+    }
+}
