@@ -1,4 +1,4 @@
-//! `peers --explain` with a peer that sent invalid messages.
+//! `peers --explain` with a peer that sent invalid messages, and `status --explain`.
 #![cfg(unix)]
 
 use std::sync::Arc;
@@ -86,4 +86,20 @@ fn a_peer_that_was_blamed_is_shown_with_every_reason_and_the_way_back() {
     assert_eq!(lines[at(&good) + 1], "  no complaints");
     // Reputations are not shared.
     assert_eq!(of(&b.json(&["peers", "--explain"]), &bad)["trusted"], true);
+}
+
+#[test]
+fn the_status_explains_the_strategy_and_the_links_on_request() {
+    let folder = Folder::new();
+    let a = Node::start(&folder.path("a"), &[]);
+    let b = Node::start(&folder.path("b"), &["--seeds", &a.address]);
+    a.await_members(2);
+    assert!(a.json(&["status"]).get("topology").is_none());
+    let topology = until("a round", || {
+        let topology = a.json(&["status", "--explain"])["topology"].take();
+        (topology["selections"]["hybrid"].as_u64() > Some(0)).then_some(topology)
+    });
+    assert_eq!(topology["peers"][0]["node"], b.json(&["status"])["node"]);
+    let shown = a.tell(&["status", "--explain"]);
+    assert!(shown.contains("is a member") && shown.contains("strategy hybrid: "), "{shown}");
 }

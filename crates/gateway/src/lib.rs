@@ -23,6 +23,7 @@ mod routes;
 mod server;
 mod status;
 mod topics;
+pub mod topology;
 mod watch;
 
 pub use admission::{Grant, Invited};

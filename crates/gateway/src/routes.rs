@@ -89,7 +89,7 @@ pub(crate) struct Params {
     pub(crate) agent: Option<String>,
     /// Whether to wait for a direct message.
     pub(crate) wait: bool,
-    /// Whether to explain the reputation of each node.
+    /// Whether to explain the reputation of each node, or the topology in the status.
     pub(crate) explain: bool,
 }
 

@@ -9,9 +9,10 @@ use knhk_mesh::{MemberStatus, Presence, SeedStatus};
 use serde::{Deserialize, Serialize};
 
 use crate::routes::{Answer, Call, Scope};
+use crate::topology::{self, Topology};
 
 /// The state of a node.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Status {
     /// The name of the node.
     pub name: String,
@@ -66,6 +67,9 @@ pub struct Status {
     pub seeds: Vec<Seed>,
     /// What was refused since the start.
     pub refused: Refusals,
+    /// The latency groups, with `explain=true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub topology: Option<Topology>,
 }
 
 /// Something that is wrong.
@@ -185,6 +189,10 @@ pub(crate) async fn status(call: Call) -> Answer<Status> {
         others_bytes: others.as_ref().map(|others| others.bytes),
         others_error: others.and_then(|others| others.problem()),
         seeds: network.seeds.into_iter().map(Seed::from).collect(),
+        topology: match call.params.explain {
+            true => Some(topology::of(&call.node, &status.counters).await?),
+            false => None,
+        },
         refused: Refusals {
             links: nonzero(network.refused.into_iter()),
             messages: nonzero(

@@ -79,10 +79,11 @@ pub mod status {
     pub use knhk_mesh_core::digest::Root;
     pub use knhk_mesh_core::error::Refused;
     pub use knhk_mesh_core::membership::Suspected;
-    pub use knhk_mesh_core::node::{Phase, Standing, Status};
+    pub use knhk_mesh_core::node::{PeerDistance, Phase, Standing, Status, TopologyStatus};
     pub use knhk_mesh_core::partition::PartitionStatus;
+    pub use knhk_mesh_core::peer_registry::RttStats;
     pub use knhk_mesh_core::security::Blame;
-    pub use knhk_mesh_core::telemetry::Counters;
+    pub use knhk_mesh_core::telemetry::{Cause, Counters, Regrouping};
 }
 
 /// The program of README.md compiles and runs.

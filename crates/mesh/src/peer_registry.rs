@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{Incarnation, NodeId, PeerIx};
+use knhk_mesh_core::node::TopologyStatus;
 use knhk_mesh_core::peer_registry::{self as core, PeerView};
 pub use knhk_mesh_core::peer_registry::{PeerInfo, RegisterError};
 use knhk_mesh_core::rng::Rng;
@@ -95,6 +96,14 @@ impl Mesh {
         let mut peers = self.peer_registry().get_all_peers().await?;
         peers.sort_unstable_by_key(|peer| peer.id);
         Ok(peers)
+    }
+
+    /// The round-trip times of the linked peers, their latency groups, and why these changed.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn topology(&self) -> Result<TopologyStatus, Stopped> {
+        self.with_node(|task| task.node.topology(task.now)).await
     }
 
     /// Returns the directory of peers.

@@ -98,6 +98,10 @@ async fn the_nearest_peers_are_those_with_a_measured_latency() {
     common::eventually(|| async { registry.get_nearest_peers(3).await.unwrap().len() == 3 }).await;
     let nearest = registry.get_nearest_peers(3).await.unwrap();
     assert!(nearest.iter().all(|peer| peer.latency >= Some(Duration::from_millis(10))));
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    let topology = first.topology().await.unwrap();
+    assert_eq!((topology.peers.len(), topology.changes.len()), (3, 3));
+    assert!(topology.peers.iter().all(|peer| peer.group >= Some(Duration::from_millis(10))));
 }
 
 #[tokio::test(start_paused = true)]

@@ -55,7 +55,7 @@ pub(crate) enum Ask {
     /// reputation of each was made.
     Peers(Peers),
     /// Print the state of a node
-    Status(Plain),
+    Status(Status),
     /// Print a hash of a node's records, which is equal at nodes with equal records
     Digest(State),
     /// Copy the records of a running node into a new file
@@ -306,6 +306,15 @@ pub(crate) struct Peers {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct Status {
+    /// Also show how far the peers are, which of them gossip prefers, and why that changed
+    #[arg(long)]
+    pub(crate) explain: bool,
+    #[command(flatten)]
+    pub(crate) reach: Reach,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct Backup {
     /// The new file; an existing one is not overwritten
     pub(crate) file: PathBuf,
@@ -382,9 +391,10 @@ impl Ask {
             | Ask::Sub(Sub { state, .. })
             | Ask::Digest(state) => &state.reach,
             Ask::Peers(peers) => &peers.reach,
+            Ask::Status(status) => &status.reach,
             Ask::Send(send) => &send.reach,
             Ask::Inbox(inbox) => &inbox.reach,
-            Ask::Sent(plain) | Ask::Status(plain) | Ask::Denied(plain) => &plain.reach,
+            Ask::Sent(plain) | Ask::Denied(plain) => &plain.reach,
             Ask::Backup(backup) => &backup.reach,
             Ask::Ping(ping) => &ping.reach,
             Ask::Invite(invite) => &invite.reach,

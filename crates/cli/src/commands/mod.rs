@@ -10,6 +10,7 @@ mod explain;
 mod list;
 mod mail;
 mod print;
+mod topology;
 
 use std::io::{IsTerminal as _, Read};
 use std::path::Path;
@@ -201,7 +202,7 @@ fn request(ask: &Ask) -> Result<Request, Failure> {
         }
         Ask::Sent(_) => get("/v1/mail"),
         Ask::Peers(peers) => get("/v1/nodes").with("explain", peers.explain),
-        Ask::Status(_) => get("/v1/status"),
+        Ask::Status(status) => get("/v1/status").with("explain", status.explain),
         Ask::Digest(_) => get("/v1/digest"),
         Ask::Invite(invite) => {
             let within_ms = Some(u64::try_from(invite.within.as_millis()).unwrap_or(u64::MAX));

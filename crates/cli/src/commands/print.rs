@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
 
 use super::args::Ask;
-use super::{explain, list, mail};
+use super::{explain, list, mail, topology};
 use crate::control::{place, running};
 use crate::failure::Failure;
 use crate::terminal::{escaped, escaped_json, escaped_lines};
@@ -69,7 +69,10 @@ pub(super) fn answer(ask: &Ask, answer: &str, json: bool) -> Result<Reader, Fail
         Ask::List(_) => list::text(&parse::<Vec<Item>>(answer)?, stdout::columns()),
         Ask::Peers(peers) if peers.explain => explain::text(&without_controls(answer)?),
         Ask::Peers(_) => peers(&without_controls::<Vec<Peer>>(answer)?, on_terminal),
-        Ask::Status(_) => status(&without_controls(answer)?),
+        Ask::Status(_) => {
+            let answer: Status = without_controls(answer)?;
+            status(&answer) + &answer.topology.as_ref().map(topology::text).unwrap_or_default()
+        }
         Ask::Digest(_) => {
             let Digest { scope, root, count } = parse(answer)?;
             format!("{scope} {root} {count}\n")

@@ -9,7 +9,7 @@ use knhk_mesh_core::identity::Genesis;
 
 use super::diagnostics::Diagnostic;
 use super::sections::{HIERARCHY, LEADERS, NodeConfig};
-use super::values::{Admission, Compression, Detect, Mode, Topology, Transport};
+use super::values::{Admission, Compression, Detect, Mode, Strategy, Topology, Transport};
 use crate::admission::{Credentials, Membership};
 use crate::builder::{Identity, MeshBuilder, TransportKind};
 use crate::key_file::{self, KEY_FILE, KeyFileError};
@@ -102,6 +102,12 @@ impl NodeConfig {
             fanout,
             interval,
             convergence_threshold: self.gossip.convergence_threshold,
+            strategy: match self.gossip.strategy {
+                Strategy::Random => config::Strategy::Random,
+                Strategy::Latency => config::Strategy::Latency,
+                Strategy::Hybrid => config::Strategy::Hybrid,
+                Strategy::Geographic => config::Strategy::Geographic,
+            },
             chosen_links,
             // Twice as many come in as go out at worst, and links are bounded anyway.
             max_links: (3 * chosen_links).clamp(LEAST_MAX_LINKS, MOST_LINKS),

@@ -18,8 +18,8 @@ use smart_default::SmartDefault;
 
 use super::Origin;
 use super::values::{
-    Admission, Compression, Detect, HostPort, Member, Mode, NodeName, NumberRange, Topology,
-    Transport,
+    Admission, Compression, Detect, HostPort, Member, Mode, NodeName, NumberRange, Strategy,
+    Topology, Transport,
 };
 
 pub(super) const LEADERS: &str = "leaders of regions";
@@ -110,6 +110,8 @@ pub struct Gossip {
     #[default = 0.99]
     #[schemars(range(min = 0, max = 1))]
     pub convergence_threshold: f64,
+    /// How a node chooses the peers of a round.
+    pub strategy: Strategy,
     /// Rounds inside a region.
     #[schemars(extend("x-only-in" = REGIONAL))]
     pub intra_region: IntraRegion,

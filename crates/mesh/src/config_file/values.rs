@@ -23,6 +23,21 @@ pub enum Topology {
     Hierarchical,
 }
 
+/// How the peers of a round are chosen.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Strategy {
+    /// Uniformly among all links.
+    Random,
+    /// Among the peers with the shortest round trips, and one in 16 among all.
+    Latency,
+    /// Four in five among the peers with the shortest round trips, and one among all.
+    #[default]
+    Hybrid,
+    /// In the own zone or else the own region, and one in 16 among all.
+    Geographic,
+}
+
 /// What carries the links.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "UPPERCASE")]
