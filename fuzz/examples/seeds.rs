@@ -175,6 +175,7 @@ fn members() -> Seeds {
         name: "ada".into(),
         region: "north".into(),
         zone: "a".into(),
+        leads: false,
         addresses,
         proof: vec![7; 3].into(),
     };

@@ -214,6 +214,7 @@ fn member(value: u8) -> Member {
         wire_version: 1,
         region: "north".into(),
         zone: String::new(),
+        leads: false,
         addresses: vec![address; usize::from(value % 5)],
         proof: vec![value; usize::from(value % 3)].into(),
     }

@@ -18,6 +18,10 @@ pub struct Config {
     pub fanout: usize,
     /// The interval between two rounds, 10-60,000 ms (default 100 ms).
     pub interval: Duration,
+    /// The number of leaders of other regions in a round of a leader, 1-100 (default 3).
+    pub inter_region_fanout: usize,
+    /// The least interval between two such rounds, 10-60,000 ms (default 500 ms).
+    pub inter_region_interval: Duration,
     /// The share of the peers that must have the same state before a node reports convergence, 0-1.
     pub convergence_threshold: f64,
     /// The ways in which updates spread.
@@ -57,6 +61,8 @@ impl Default for Config {
             genesis: Genesis::default(),
             fanout: 3,
             interval: Duration::from_millis(100),
+            inter_region_fanout: 3,
+            inter_region_interval: Duration::from_millis(500),
             convergence_threshold: 0.99,
             delivery: Delivery::TreeAndRounds,
             admission: Admission::Open,
@@ -97,6 +103,9 @@ impl Config {
         let ms = self.interval.as_millis() as usize;
         check("gossip.fanout", self.fanout, 1, 100, "1-100")?;
         check("gossip.interval_ms", ms, 10, 60_000, "10-60000")?;
+        let ms = self.inter_region_interval.as_millis() as usize;
+        check("gossip.inter_region.fanout", self.inter_region_fanout, 1, 100, "1-100")?;
+        check("gossip.inter_region.interval_ms", ms, 10, 60_000, "10-60000")?;
         check("network.batch_size", self.batch_size, 1, 256, "1-256")?;
         check("links.max", self.max_links, 1, 4_096, "1-4096")?;
         check("mesh.name (bytes)", self.genesis.name.len(), 1, 64, "1-64")?;

@@ -10,6 +10,8 @@ use crate::time::Time;
 pub struct Link {
     /// The peer at the other end.
     pub peer: PeerIx,
+    /// What the link is for.
+    role: Role,
     /// Whether this node dialled the link or decided to keep it.
     chosen: bool,
     /// Whether the reputation of the peer is below the threshold. Only some rounds go to such
@@ -17,6 +19,33 @@ pub struct Link {
     distrusted: bool,
     /// The state of each scope that the link carries, indexed by [`Scope`].
     scopes: [Option<LinkScope>; 2],
+}
+
+/// What a link is for, which depends on the leaders of the regions at its ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Role {
+    /// The link is inside the region, or one of the two regions has no leaders.
+    Ordinary,
+    /// The link joins two leaders of one region, which share the frames for other regions.
+    Colleague,
+    /// The link joins leaders of two regions, and carries new frames between them.
+    Bridge,
+    /// The link joins two regions with leaders, and repairs what these did not carry.
+    Lazy,
+}
+
+impl Role {
+    /// Whether such a link may be part of the tree.
+    #[must_use]
+    pub const fn may_be_eager(self) -> bool {
+        matches!(self, Role::Ordinary | Role::Colleague)
+    }
+
+    /// Whether both ends are leaders.
+    #[must_use]
+    pub const fn joins_leaders(self) -> bool {
+        matches!(self, Role::Colleague | Role::Bridge)
+    }
 }
 
 /// The state of a link in one scope.
@@ -47,7 +76,21 @@ impl Link {
     /// A new link, which is not part of the tree of the mesh yet.
     #[must_use]
     pub const fn new(peer: PeerIx, chosen: bool) -> Self {
-        Link { peer, chosen, distrusted: false, scopes: [Some(LinkScope::new(false)), None] }
+        let scopes = [Some(LinkScope::new(false)), None];
+        Link { peer, role: Role::Ordinary, chosen, distrusted: false, scopes }
+    }
+
+    /// What the link is for.
+    #[must_use]
+    pub const fn role(&self) -> Role {
+        self.role
+    }
+
+    /// Sets what the link is for. Returns true if that removes it from the tree.
+    pub fn set_role(&mut self, role: Role) -> bool {
+        self.role = role;
+        let in_mesh = self.in_scope_mut(Scope::Mesh).filter(|_| !role.may_be_eager());
+        in_mesh.is_some_and(|in_mesh| core::mem::take(&mut in_mesh.eager))
     }
 
     /// Whether this node dialled the link or decided to keep it.
@@ -142,6 +185,20 @@ impl Links {
     /// The state of `scope` in the link with `peer`; `None` if it does not carry the scope.
     pub fn in_scope_mut(&mut self, peer: PeerIx, scope: Scope) -> Option<&mut LinkScope> {
         self.get_mut(peer)?.in_scope_mut(scope)
+    }
+
+    /// Whether there is a link with `peer` that may be part of the tree.
+    #[must_use]
+    pub fn may_be_eager(&self, peer: PeerIx) -> bool {
+        self.get(peer).is_some_and(|link| link.role.may_be_eager())
+    }
+
+    /// The peers whose links have this role, except distrusted ones.
+    pub fn with_role(&self, role: Role) -> impl Iterator<Item = PeerIx> {
+        self.0
+            .iter()
+            .filter(move |link| link.role == role && !link.distrusted)
+            .map(|link| link.peer)
     }
 
     /// All links.

@@ -69,6 +69,8 @@ pub struct Counters {
     pub duplicates: u64,
     /// Records in all signed messages that arrived, including duplicates.
     pub copies: u64,
+    /// Signed messages with records that arrived from other regions, including duplicates.
+    pub crossings: u64,
     /// Signed messages that were forwarded over the tree.
     pub forwarded: u64,
     /// Rounds.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use knhk_mesh_core::config::is_name;
@@ -85,6 +86,9 @@ impl Mesh {
     /// [`Mesh::find`], or `agent@node`. Returns when it is on this node's disk. From then on, the
     /// node delivers it as soon as the receiver is there, within seven days.
     ///
+    /// In place of a node, `nearest:` means the other member with the shortest round trip now, and
+    /// `nearest:REGION` the same in that region. [`Mesh::publish`] sends to all nodes of a scope.
+    ///
     /// # Errors
     /// [`SendError`].
     ///
@@ -116,7 +120,13 @@ impl Mesh {
         if let Some(bad) = given.find(|name| !is_name(name)) {
             return Err(SendError::AgentName(bad.into()));
         }
-        let to = self.find(node).await?;
+        let to = match node.strip_prefix("nearest:") {
+            Some(region) => {
+                let nearest = self.nearest(region.to_owned()).await.map_err(FindError::from)?;
+                nearest.ok_or_else(|| FindError::Unknown(node.into()))?
+            }
+            None => self.find(node).await?,
+        };
         let payload = Bytes::copy_from_slice(payload.as_ref());
         let draft = Draft { to, to_agent: to_agent.into(), from_agent: from_agent.into(), payload };
         let (reply, receipt) = oneshot::channel();
@@ -125,6 +135,25 @@ impl Mesh {
         let receipt = receipt.await.unwrap_or(Err(WriteError::Stopped))?;
         let seq = receipt.seq.unwrap_or_default();
         Ok(MailId { incarnation: receipt.incarnation, seq })
+    }
+
+    /// The nearest trusted member in `region`, or anywhere if that is empty. Members with a link
+    /// come first, because the others may be gone.
+    async fn nearest(&self, region: String) -> Result<Option<NodeId>, Stopped> {
+        self.with_node(move |task| {
+            let node = &*task.node;
+            let settings = node.settings();
+            let views = node.registry().all().filter_map(|peer| node.registry().get(peer));
+            let nearest = views
+                .filter(|view| view.is_member() && view.reputation >= settings.byzantine_threshold)
+                .filter(|view| region.is_empty() || view.region == region)
+                .min_by_key(|view| {
+                    let rtt = view.latency.unwrap_or(Duration::MAX);
+                    (!node.has_link(view.ix), rtt, view.region != settings.region)
+                });
+            nearest.map(|view| view.id)
+        })
+        .await
     }
 
     /// The last 1,024 direct messages that this node sent, the oldest first, and what became of

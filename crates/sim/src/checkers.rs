@@ -172,6 +172,7 @@ mod tests {
     /// Six nodes with a record of node 1, a record of node 2, and a fork of `adversary`.
     fn crowd(adversary: Option<NodeIx>) -> Crowd {
         let plan = Plan {
+            leaders: 0,
             settings: Settings::new(Config::default()).unwrap(),
             network: Network::default(),
             nodes: 6,

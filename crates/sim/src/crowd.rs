@@ -91,6 +91,8 @@ pub(crate) struct Plan {
     pub(crate) settings: Arc<Settings>,
     pub(crate) network: Network,
     pub(crate) nodes: usize,
+    /// How many nodes of each region lead. They are its first ones.
+    pub(crate) leaders: usize,
     pub(crate) seed: u64,
     pub(crate) threads: usize,
     pub(crate) corrupt: Corrupt,
@@ -136,6 +138,7 @@ impl Plan {
                 addresses: Vec::new(),
                 region: self.network.latency.region(i).to_owned(),
                 zone: String::new(),
+                leads: i < self.all_leaders(),
                 incarnation: Incarnation(1),
             };
             let listed = all.register(member, Time::ZERO);
@@ -193,6 +196,19 @@ impl Plan {
         dialled
     }
 
+    fn all_leaders(&self) -> usize {
+        (self.leaders * self.network.latency.regions().len()).min(self.nodes)
+    }
+
+    /// The earlier leaders that node `i` dials if it leads: those of its region, and one of each
+    /// other region.
+    fn dialled_leaders(&self, i: NodeIx) -> impl Iterator<Item = NodeIx> {
+        let regions = self.network.latency.regions().len();
+        let earlier = if i < self.all_leaders() { 0..i } else { 0..0 };
+        earlier
+            .filter(move |other| other % regions == i % regions || other / regions == i / regions)
+    }
+
     /// How many nodes each node dials.
     pub(crate) fn links_each(&self) -> usize {
         self.settings.wanted_links().min(self.nodes - 1)
@@ -246,8 +262,8 @@ impl Crowd {
         }
         let now = self.engine.shared.now(0, 0);
         for i in 0..plan.nodes {
-            for &other in &dialled[i * each..(i + 1) * each] {
-                let other = other as usize;
+            let random = dialled[i * each..(i + 1) * each].iter().map(|&other| other as usize);
+            for other in plan.dialled_leaders(i).chain(random) {
                 let mut requests = Vec::new();
                 for (me, peer, dialled) in [(i, other, true), (other, i, false)] {
                     let Some(node) = directory.id_at(peer) else { continue };
@@ -341,7 +357,8 @@ mod tests {
         let network = Network { latency: latency.parse().unwrap(), ..Network::default() };
         let settings = Settings::new(Config::default()).unwrap();
         let (corrupt, writers) = (Corrupt::default(), Vec::new());
-        let plan = Plan { settings, network, nodes, seed: 1, threads: 1, corrupt, writers };
+        let plan =
+            Plan { settings, network, nodes, leaders: 0, seed: 1, threads: 1, corrupt, writers };
         Crowd::new(&plan, |_| ())
     }
 

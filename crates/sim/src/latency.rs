@@ -107,6 +107,24 @@ impl Latency {
         Latency { name: self.name.clone(), regions: named.unwrap_or_else(numbered), ways }
     }
 
+    /// The latency between the regions with these names, such as `us-east-1`. If each name begins
+    /// with that of another region of `self`, it lies there; otherwise the result is `None`.
+    #[must_use]
+    pub fn between(&self, names: &[String]) -> Option<Self> {
+        let place = |name: &String| self.regions.iter().position(|own| name.starts_with(own));
+        let places: Vec<usize> = names.iter().map(place).collect::<Option<_>>()?;
+        let are_apart = (0..places.len()).all(|i| !places[..i].contains(&places[i]));
+        let rows = places.iter().map(|from| &self.ways[from * self.regions.len()..]);
+        let ways = rows.flat_map(|row| places.iter().map(move |to| row[*to])).collect();
+        are_apart.then(|| Latency { name: self.name.clone(), regions: names.to_vec(), ways })
+    }
+
+    /// The same as [`Latency::in_regions`], for regions with these names.
+    #[must_use]
+    pub fn in_named_regions(&self, names: &[String]) -> Self {
+        Latency { regions: names.to_vec(), ..self.in_regions(names.len()) }
+    }
+
     /// Reads a latency file.
     ///
     /// # Errors

@@ -64,6 +64,8 @@ pub struct Spread {
     pub adversaries: Vec<(Kind, f64)>,
     /// How long messages take.
     pub latency: Latency,
+    /// How many nodes of each region are its leaders.
+    pub leaders: usize,
     /// Updates before the measured one. By default one with a tree, and none without.
     pub warm_up: Option<u32>,
     /// Updates, the measured one included.
@@ -84,6 +86,7 @@ impl Default for Spread {
             loss: 0.0,
             adversaries: Vec::new(),
             latency: Latency::default(),
+            leaders: 0,
             warm_up: None,
             updates: 1,
             scope: Scope::Mesh,
@@ -212,7 +215,8 @@ pub fn run(spread: &Spread, progress: &mut dyn FnMut(Progress)) -> Result<Report
     let nodes = spread.agents as usize;
     let seed = spread.seed;
     let threads = spread.threads;
-    let plan = Plan { settings, network, nodes, seed, threads, corrupt, writers };
+    let leaders = spread.leaders;
+    let plan = Plan { settings, network, nodes, leaders, seed, threads, corrupt, writers };
     let mut crowd = Crowd::new(&plan, |i| {
         let done = i as f64 / nodes as f64;
         progress(Progress { stage: "linking", sim_ms: 0, done, events: 0 });

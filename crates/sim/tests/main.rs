@@ -18,6 +18,7 @@ mod failures;
 mod forwarding;
 mod ghosts;
 mod hostile;
+mod leaders;
 mod mail;
 mod membership;
 mod recovery;

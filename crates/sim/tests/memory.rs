@@ -92,7 +92,7 @@ fn directory(settings: &Settings) -> Arc<Directory> {
         let zone = String::new();
         let region = "r".to_owned();
         let incarnation = Incarnation(1);
-        let info = PeerInfo { id: id(n), name, addresses, region, zone, incarnation };
+        let info = PeerInfo { id: id(n), name, addresses, region, zone, leads: false, incarnation };
         assert!(all.register(info, Time::ZERO).is_ok());
     }
     all.snapshot()

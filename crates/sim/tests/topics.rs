@@ -12,7 +12,7 @@ use knhk_mesh_sim::adversary::Kind;
 use knhk_mesh_sim::{Network, World};
 
 /// What the subscribers of node `i` got since the last call, by author. A gap is a line, too.
-fn delivered(world: &mut World, i: usize) -> BTreeMap<NodeId, Vec<String>> {
+pub(crate) fn delivered(world: &mut World, i: usize) -> BTreeMap<NodeId, Vec<String>> {
     let mut got: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
     for (_, delivery) in world.take_deliveries(i) {
         match delivery {
@@ -28,7 +28,7 @@ fn delivered(world: &mut World, i: usize) -> BTreeMap<NodeId, Vec<String>> {
     got
 }
 
-fn publish(world: &mut World, i: usize, scope: Scope, text: &str) {
+pub(crate) fn publish(world: &mut World, i: usize, scope: Scope, text: &str) {
     let payload = Bytes::copy_from_slice(text.as_bytes());
     let id = world.publish(i, scope, &key("news"), &payload);
     assert!(matches!(world.outcome(i, id), Some(Ok(_))), "{text}");

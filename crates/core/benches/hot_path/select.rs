@@ -31,6 +31,7 @@ pub(crate) fn measure(peers: usize, report: &mut Report) -> std::io::Result<()> 
             addresses: Vec::new(),
             region: "local".into(),
             zone: String::new(),
+            leads: false,
             incarnation: Incarnation(1),
         };
         registry.register(peer, Time::ZERO).expect("there is room");

@@ -14,6 +14,7 @@
 //! and the tree is broken. Their interval grows while all roots agree, and is reset by a change.
 
 pub mod reconcile;
+mod regional;
 mod tree;
 
 use core::time::Duration;
@@ -26,7 +27,7 @@ use crate::crdt::store::EntryIx;
 use crate::digest::Root;
 use crate::frame::FrameRef;
 use crate::identity::{NodeId, PeerIx, Scope};
-use crate::links::{Link, Links};
+use crate::links::{Link, Links, Role};
 use crate::messages::{Digest, Lane, MAX_REFS, Message, Sink};
 use crate::peer_registry::PeerRegistry;
 use crate::rng::Rng;
@@ -76,6 +77,8 @@ pub struct Gossip {
     dropped: usize,
     sessions: Sessions,
     next_round: Time,
+    /// The earliest time of the next round with leaders of other regions.
+    next_bridge_round: Time,
     /// The number of rounds in a row without differences.
     quiet_rounds: u8,
     /// The number of doublings because timers fire late, multiplied by [`STEPS_PER_DOUBLING`]. A
@@ -186,6 +189,7 @@ impl Gossip {
             dropped: 0,
             sessions: Sessions::default(),
             next_round,
+            next_bridge_round: Time::ZERO,
             quiet_rounds: 0,
             late_steps: 0,
             changed: false,
@@ -246,7 +250,8 @@ impl Gossip {
         // The jitter of 10 % keeps the nodes from synchronising.
         self.next_round = context.now.mono + whole - context.rng.part_of(whole / 10);
 
-        let to = self.partners(context, fanout);
+        let mut to = self.partners(context, fanout);
+        self.add_bridges(context, &mut to);
         context.counters.rounds += 1;
         if !to.is_empty() {
             let digest = self.digest(context, false);
@@ -283,7 +288,7 @@ impl Gossip {
         let mut open = Vec::new();
         let mut rest = Vec::new();
         let trusted = context.links.carrying(self.scope).filter(|(l, _)| probe || !l.distrusted());
-        for (link, in_scope) in trusted {
+        for (link, in_scope) in trusted.filter(|(link, _)| link.role() != Role::Bridge) {
             let agrees = in_scope.last_root.is_some_and(|(root, _)| root == mine);
             if agrees { &mut rest } else { &mut open }.push(link.peer);
         }
@@ -419,6 +424,7 @@ impl Gossip {
         context.counters.digests = context.counters.digests.saturating_add(1);
         let now = context.now.mono;
         let mine = self.current_root(context.store, now);
+        let grace = Self::grace_for(context, from);
         let Some(in_scope) = context.links.in_scope_mut(from, self.scope) else { return };
         let first = in_scope.last_root.is_none();
         in_scope.set_root(&theirs.root, now);
@@ -427,8 +433,7 @@ impl Gossip {
             self.catching_up = None;
             return;
         }
-        if let Some(lacking) = self.changes_since(&theirs.root, Self::grace(context.settings), now)
-        {
+        if let Some(lacking) = self.changes_since(&theirs.root, grace, now) {
             if context.debts.allows(from, Request::Frames, now) {
                 Self::offer(context, self.scope, from, &lacking);
             }

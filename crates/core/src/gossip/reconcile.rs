@@ -324,8 +324,9 @@ impl Gossip {
             Some(_) => Vec::new(),
             None => self.without_recent(context, reply.send),
         };
+        let peer = self.sessions.running[at].peer;
+        let send = self.without_crossing(context, peer, send);
         let session = &mut self.sessions.running[at];
-        let peer = session.peer;
         session.progress = context.now.mono;
         let proofs = context.send_proofs(peer, &send);
         let budget = MAX_RECORD_BYTES - session.record_bytes;

@@ -25,6 +25,7 @@ use crate::telemetry::Event;
 use crate::time::{Hlc, WallMs};
 
 pub(super) mod costs;
+mod regional;
 mod rounds;
 
 #[derive(Default)]

@@ -15,7 +15,7 @@ use core::time::Duration;
 use super::{Context, Gossip};
 use crate::config::Delivery;
 use crate::identity::{NodeId, PeerIx, Scope};
-use crate::links::{Link, LinkScope};
+use crate::links::{Link, LinkScope, Links};
 use crate::messages::{Lane, Message, Sink};
 use crate::time::Time;
 
@@ -38,6 +38,21 @@ impl LinkScope {
     }
 }
 
+/// Whether all links of the tree inside the region lead to one zone, and `peer` is in another one.
+fn adds_second_zone<S: Sink>(context: &Context<'_, S>, peer: PeerIx) -> bool {
+    if context.settings.zone.is_empty() {
+        return false;
+    }
+    let zone_of = |peer| {
+        let view = context.registry.get(peer)?;
+        (view.region == context.settings.region).then_some(view.zone)
+    };
+    let eager = context.links.iter().filter(|link| link.eager());
+    let mut zones = eager.filter_map(|link| zone_of(link.peer));
+    let Some(first) = zones.next() else { return false };
+    zones.all(|zone| zone == first) && zone_of(peer).is_some_and(|zone| zone != first)
+}
+
 impl Gossip {
     /// Sends a message to all eager links except `from`. A message that begins here is sent to all
     /// links instead if every member has one and there are few.
@@ -56,7 +71,10 @@ impl Gossip {
             (to_all || in_scope.eager) && !link.distrusted() && Some(link.peer) != from
         };
         let links = context.links.carrying(self.scope).filter(goes);
-        let to: Vec<PeerIx> = links.map(|(link, _)| link.peer).collect();
+        let mut to: Vec<PeerIx> = links.map(|(link, _)| link.peer).collect();
+        if !to_all {
+            to.extend(self.bridges_for(context, message, from));
+        }
         if !to.is_empty() {
             context.sink.send(&to, lane, message);
             context.counters.forwarded += to.len() as u64;
@@ -73,13 +91,31 @@ impl Gossip {
         peers <= MAX_BROADCAST && links.count() >= peers
     }
 
-    /// Adds a new link to the tree if this node has few links there.
+    /// Adds a new link to the tree if this node has few links there, or all are in another zone.
     pub fn join_tree<S: Sink>(&self, context: &mut Context<'_, S>, peer: PeerIx) {
         let enough = if self.changed || self.differed { FIRST_LINKS_IF_BUSY } else { FIRST_LINKS };
-        if context.settings.delivery == Delivery::TreeAndRounds && context.links.eager() < enough {
+        let is_wanted = context.links.eager() < enough || adds_second_zone(context, peer);
+        if context.settings.delivery == Delivery::TreeAndRounds && is_wanted {
             self.graft(context, peer);
-            self.request_link(context, peer);
+            if context.links.may_be_eager(peer) {
+                self.request_link(context, peer);
+            }
         }
+    }
+
+    /// Replaces a link with another region, which has left the tree, by one inside the region.
+    pub fn rejoin_tree<S: Sink>(&self, context: &mut Context<'_, S>) {
+        let near = context.links.carrying(Scope::Region).filter(|(link, _)| !link.eager());
+        let near: Vec<PeerIx> = near.map(|(link, _)| link.peer).collect();
+        if !near.is_empty() {
+            let peer = near[context.rng.below(near.len() as u32) as usize];
+            self.on_repair(context, peer);
+        }
+    }
+
+    /// The state of the link with `peer`, if it may be part of the tree.
+    fn branch<'a>(&self, links: &'a mut Links, peer: PeerIx) -> Option<&'a mut LinkScope> {
+        links.get_mut(peer).filter(|link| link.role().may_be_eager())?.in_scope_mut(self.scope)
     }
 
     /// Asks a peer to add the link to the tree.
@@ -90,7 +126,7 @@ impl Gossip {
 
     /// Adds the link to the tree.
     pub fn graft<S: Sink>(&self, context: &mut Context<'_, S>, from: PeerIx) {
-        if let Some(in_scope) = context.links.in_scope_mut(from, self.scope) {
+        if let Some(in_scope) = self.branch(context.links, from) {
             in_scope.eager = true;
         }
     }
@@ -114,7 +150,7 @@ impl Gossip {
         if shapes {
             self.shaped_by = Some((*author, now));
         }
-        if let Some(in_scope) = context.links.in_scope_mut(from, self.scope) {
+        if let Some(in_scope) = self.branch(context.links, from) {
             in_scope.eager = true;
             if shapes {
                 in_scope.last_news = Some(now);
@@ -124,7 +160,7 @@ impl Gossip {
 
     /// Adds the link to the tree at both ends, because it repaired what the tree did not bring.
     pub fn on_repair<S: Sink>(&self, context: &mut Context<'_, S>, from: PeerIx) {
-        let in_scope = context.links.in_scope_mut(from, self.scope);
+        let in_scope = self.branch(context.links, from);
         if in_scope.is_some_and(|in_scope| !core::mem::replace(&mut in_scope.eager, true)) {
             self.request_link(context, from);
         }

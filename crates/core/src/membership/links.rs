@@ -1,7 +1,9 @@
 //! Which links a node keeps: most of them inside its region, and two with other regions. If it has
 //! a partition detector, the links inside its region are those with its witnesses; otherwise they
-//! are with random members, too. Random links are replaced in turn.
+//! are with random members, too. Random links are replaced in turn. A leader also keeps links with
+//! other leaders.
 
+use core::cmp::Reverse;
 use core::time::Duration;
 
 use super::{Context, Membership};
@@ -13,6 +15,8 @@ use crate::time::Time;
 
 /// How many links a node keeps with other regions.
 const OUTSIDE_LINKS: usize = 2;
+/// The most links that a leader dials to leaders of other regions, which members can make up.
+const MAX_BRIDGES: usize = 16;
 /// How many links besides those with witnesses stay because ending them would cut the tree. Without
 /// a limit, a peer could keep its link for ever by asking for it.
 const MAX_IN_TREE: usize = 6;
@@ -82,6 +86,7 @@ impl Membership {
 
     /// Makes up for missing links, and replaces one if it is time.
     pub(super) fn keep_links<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+        self.link_leaders(context);
         let outside_missing = self.choose_links(context, true);
         if self.detector.is_some() {
             self.link_witnesses(context);
@@ -90,6 +95,40 @@ impl Membership {
             && context.registry.count() > 0
         {
             self.rotate(context);
+        }
+    }
+
+    /// Links a leader with the other leaders of its region, and with as many leaders of other
+    /// regions as its rounds need: at least one of each, the largest regions first.
+    fn link_leaders<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+        let registry = &*context.registry;
+        if registry.own_leader().is_none() {
+            return;
+        }
+        let own = context.settings.region.as_str();
+        let mut regions: Vec<&str> = registry.led_regions_besides(own).collect();
+        if regions.is_empty() {
+            return;
+        }
+        regions.sort_by_cached_key(|region| Reverse(registry.count_in(region)));
+        regions.truncate(MAX_BRIDGES);
+        let each = context.settings.inter_region_fanout.div_ceil(regions.len());
+        let each = each.min(MAX_BRIDGES / regions.len());
+        let others = regions.into_iter().map(|region| (region, each));
+        for (region, wanted) in [(own, usize::MAX)].into_iter().chain(others) {
+            let leaders = registry.leaders_in(region).filter_map(|peer| registry.get(peer));
+            let (linked, unlinked): (Vec<NodeId>, Vec<NodeId>) =
+                leaders.map(|leader| leader.id).partition(|id| {
+                    context.is_linked(id) || self.dials.0.iter().any(|dial| dial.node == *id)
+                });
+            let mut drawn = Vec::new();
+            let missing = wanted.saturating_sub(linked.len()).min(unlinked.len());
+            context.rng.sample(&unlinked, missing, &mut drawn);
+            for node in drawn {
+                if self.dials.start(node, State::Leader, context.now) {
+                    context.sink.connect(node, false);
+                }
+            }
         }
     }
 
@@ -190,7 +229,9 @@ impl Membership {
         };
         let outside = [false, true].into_iter().find(too_many)?;
         let may_end = |link: &&Link| {
-            let is_other = Some(link.peer) != newest && !self.is_witness(link.peer);
+            let is_other = Some(link.peer) != newest
+                && !self.is_witness(link.peer)
+                && !link.role().joins_leaders();
             link.chosen() && is_other && context.in_other_region(link.peer) == outside
         };
         let mut from: Vec<Link> = context.links.iter().filter(may_end).copied().collect();
@@ -221,6 +262,8 @@ enum State {
     /// To another region. It has a place of its own, because it fails for as long as that is cut
     /// off.
     Outside,
+    /// From a leader to another one.
+    Leader,
     Urgent,
     /// A dial was answered that was not urgent.
     Answered,
@@ -232,6 +275,7 @@ impl Dials {
     fn start(&mut self, node: NodeId, state: State, now: Time) -> bool {
         let most = match state {
             State::Outside => OUTSIDE_LINKS,
+            State::Leader => MAX_BRIDGES,
             State::Urgent => MAX_URGENT,
             State::Region | State::Answered => MAX_DIALS,
         };
@@ -279,7 +323,8 @@ impl Dials {
 
     fn under_way(&self, outside: bool) -> usize {
         let alike = |dial: &&Dial| (dial.state == State::Outside) == outside;
-        self.0.iter().filter(alike).filter(|dial| dial.state != State::Answered).count()
+        let counts = |dial: &&Dial| !matches!(dial.state, State::Answered | State::Leader);
+        self.0.iter().filter(alike).filter(counts).count()
     }
 }
 

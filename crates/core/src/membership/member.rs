@@ -28,6 +28,8 @@ pub struct Member {
     /// The proof that it was admitted, if the mesh asks for one; at most [`Member::MAX_PROOF`]
     /// bytes.
     pub proof: Bytes,
+    /// Whether it says that it is a leader of its region.
+    pub leads: bool,
 }
 
 impl Member {
@@ -51,6 +53,9 @@ impl Member {
             w.u16(address.port());
         }
         w.u16(self.proof.len() as u16).bytes(&self.proof);
+        if self.leads {
+            w.u8(1);
+        }
         w.into_vec()
     }
 
@@ -78,7 +83,8 @@ impl Member {
             return Err(Refused::Oversize);
         }
         let proof = Bytes::copy_from_slice(r.take(proof)?);
-        Ok(Member { left: left == 1, wire_version, name, region, zone, addresses, proof })
+        let leads = r.u8() == Ok(1);
+        Ok(Member { left: left == 1, wire_version, name, region, zone, addresses, proof, leads })
     }
 }
 
@@ -115,7 +121,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_member_survives_its_encoding(
-            left: bool, wire_version: u8, name in "[a-z0-9][a-zA-Z0-9._-]{0,20}",
+            left: bool, leads: bool, wire_version: u8, name in "[a-z0-9][a-zA-Z0-9._-]{0,20}",
             region in "[a-z0-9-]{1,20}", zone in "\\PC{0,8}",
             addresses in proptest::collection::vec(any::<SocketAddr>(), 0..4),
             proof in proptest::collection::vec(any::<u8>(), 0..400),
@@ -124,7 +130,7 @@ mod tests {
             let plain = |a: SocketAddr| SocketAddr::new(a.ip(), a.port());
             let addresses = addresses.into_iter().map(plain).filter(is_dialable).collect();
             let proof = proof.into();
-            let member = Member { left, wire_version, name, region, zone, addresses, proof };
+            let member = Member { left, wire_version, name, region, zone, addresses, proof, leads };
             let mut bytes = member.encode();
             prop_assert_eq!(Member::decode(&bytes), Ok(member.clone()));
             bytes.extend_from_slice(b"of a later version");

@@ -72,6 +72,8 @@ pub enum Input<'a> {
     /// The network of this machine changed, or the machine slept. Others reach the node at these
     /// addresses now; none if there is no network.
     Moved(&'a [SocketAddr]),
+    /// This node is now one of the leaders of its region, or no longer.
+    Leads(bool),
     /// The application leaves the mesh.
     Leave {
         /// Whether all nodes have to delete the records of this node.

@@ -49,6 +49,7 @@ impl Node {
             zone: config.zone.clone(),
             addresses: self.addresses.clone(),
             proof: self.writer.proof.clone(),
+            leads: self.registry.own_leader().is_some(),
         };
         let mut head = RecordHead::new(Slot::MEMBER, Kind::MEMBER, Hlc::default());
         // Others may drop a goodbye when they need the space.

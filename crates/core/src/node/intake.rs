@@ -147,6 +147,7 @@ impl Node {
         message: &Verified,
         sink: &mut impl Sink,
     ) {
+        self.count_crossing(via, message.tag());
         self.counters.copies += message.leaves().len() as u64;
         let fields = &message.header().fields;
         if let Some(scope) = self.settings.topics_of(fields.scope) {
@@ -325,6 +326,7 @@ impl Node {
             }
             return;
         };
+        self.assign_role(now, peer, sink);
         self.region_known(now, peer, sink);
         self.mail_receiver_back(now, author);
         if is_new {
@@ -347,8 +349,8 @@ impl Node {
         if (is_new || moved) && !self.admits(author, &member, signed_at) {
             return None;
         }
-        let Member { name, region, zone, addresses, .. } = member;
-        let info = PeerInfo { id: *author, name, addresses, region, zone, incarnation };
+        let Member { name, region, zone, addresses, leads, .. } = member;
+        let info = PeerInfo { id: *author, name, addresses, region, zone, leads, incarnation };
         // The directory refuses the node itself.
         Some((self.registry.register(info, now.mono).ok()?, is_new))
     }
@@ -361,6 +363,7 @@ impl Node {
         message: &Unverified,
         sink: &mut impl Sink,
     ) {
+        self.count_crossing(via, message.tag());
         self.counters.duplicates += 1;
         let fields = &message.header().fields;
         if message.tag() == Tag::Frame {

@@ -26,6 +26,7 @@ impl Node {
             addresses: Vec::new(),
             region: String::new(),
             zone: String::new(),
+            leads: false,
             incarnation: Incarnation(0),
         });
         let peer = self.registry.register(info, now.mono).ok()?;
@@ -69,6 +70,7 @@ impl Node {
         }
         let is_chosen = dialled && (asked_for || !self.was_dialled_for_mail(&node));
         self.links.add(Link::new(peer, is_chosen));
+        self.assign_role(now, peer, sink);
         let (membership, mut context) = self.membership_context(now, sink);
         membership.link_up(&mut context, peer);
         let (gossip, mut context) = self.gossip_context(Scope::Mesh, now, sink);
@@ -165,8 +167,8 @@ impl Node {
             return None;
         }
         let incarnation = live.map_or(Incarnation(1), |live| live.incarnation);
-        let Member { name, addresses, region, zone, .. } = member.unwrap_or_default();
-        Some(PeerInfo { id: *node, name, addresses, region, zone, incarnation })
+        let Member { name, addresses, region, zone, leads, .. } = member.unwrap_or_default();
+        Some(PeerInfo { id: *node, name, addresses, region, zone, leads, incarnation })
     }
 
     /// Updates a link when the region of `peer` became known or changed. Links inside the region

@@ -25,6 +25,7 @@ mod links;
 mod mail;
 mod publisher;
 mod recovery;
+mod regional;
 mod restore;
 mod slots;
 mod status;
@@ -290,9 +291,11 @@ impl Node {
             Input::Deny(denial) => self.deny(now, denial, None, sink),
             Input::Proof(proof) => self.on_proof(now, proof, sink),
             Input::Moved(addresses) => self.on_moved(now, addresses, sink),
+            Input::Leads(leads) => self.on_leads(now, leads, sink),
             Input::Leave { purge } => self.on_leave(now, purge, sink),
             Input::Timeout => self.on_timeout(now, sink),
         }
+        self.follow_leaders(now, sink);
     }
 
     fn on_control(&mut self, now: Now, via: PeerIx, message: &Message, sink: &mut impl Sink) {

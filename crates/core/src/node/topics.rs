@@ -103,6 +103,10 @@ impl Node {
                 gossip.on_news(&mut context, via, &author);
                 gossip.push(&mut context, &Message::Signed(message.bytes().clone()), Some(via));
             }
+            // The leaders did not carry it, so the rest of this region lacks it as well.
+            Lane::Bulk if !context.links.may_be_eager(via) => {
+                gossip.push(&mut context, &Message::Signed(message.bytes().clone()), Some(via));
+            }
             // If later frames have arrived, the tree is whole. It may be overloaded, and another
             // link would add to the load.
             Lane::Bulk if is_last => gossip.on_repair(&mut context, via),

@@ -5,6 +5,7 @@
 //! finds nothing. After 256 generations it is not used any more.
 
 use core::hash::BuildHasher as _;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use foldhash::fast::FixedState;
@@ -28,12 +29,16 @@ pub struct Directory {
     names: Names,
     /// Members that failed, with their regions: they are not listed, and still count.
     failed: HashMap<NodeId, NameIx, FixedState>,
+    /// Changes whenever the leaders of a region do.
+    leaders_version: u32,
 }
 
 /// The members of one region.
 #[derive(Clone, Debug, Default)]
 struct Region {
     listed: Vec<PeerIx>,
+    /// The listed members that say that they lead.
+    leaders: BTreeMap<NodeId, PeerIx>,
     failed: usize,
 }
 
@@ -53,6 +58,7 @@ pub(super) struct Row {
     pub(super) registered: Time,
     pub(super) region: NameIx,
     pub(super) zone: NameIx,
+    pub(super) leads: bool,
     /// Place in `members`.
     place: u32,
     /// Place in the list of its region.
@@ -77,6 +83,7 @@ impl Directory {
             regions: Vec::new(),
             names: Names::default(),
             failed: HashMap::default(),
+            leaders_version: 0,
         }
     }
 
@@ -113,6 +120,21 @@ impl Directory {
     /// The listed members of a region.
     pub(super) fn listed_in(&self, region: &str) -> &[PeerIx] {
         self.region(region).map_or(&[], |region| &region.listed)
+    }
+
+    /// The listed members of a region that say that they lead, in the order of their ids.
+    pub(super) fn leaders_in(&self, region: &str) -> impl Iterator<Item = PeerIx> {
+        self.region(region).into_iter().flat_map(|region| region.leaders.values().copied())
+    }
+
+    /// The names of the regions with leaders.
+    pub(super) fn led_regions(&self) -> impl Iterator<Item = &str> {
+        let leaders = self.regions.iter().filter_map(|region| region.leaders.values().next());
+        leaders.filter_map(|ix| self.row(*ix)).map(|row| self.name(row.region))
+    }
+
+    pub(super) const fn leaders_version(&self) -> u32 {
+        self.leaders_version
     }
 
     /// How many members of a region failed.
@@ -167,6 +189,7 @@ impl Directory {
             return false;
         }
         peer.incarnation > row.incarnation
+            || peer.leads != row.leads
             || *peer.name != *row.name
             || *peer.addresses != *row.addresses
             || peer.region != self.name(row.region)
@@ -187,6 +210,7 @@ impl Directory {
         if let Some(row) = self.row_mut(ix) {
             row.name = peer.name.into();
             row.addresses = peer.addresses.into();
+            row.leads = peer.leads;
             row.incarnation = peer.incarnation;
             (row.region, row.zone) = (region, zone);
         }
@@ -215,6 +239,7 @@ impl Directory {
             zone: self.names.take(&peer.zone),
             place: self.members.len() as u32,
             region_place: 0,
+            leads: peer.leads,
         };
         self.slots[index].row = Some(row);
         self.members.push(ix);
@@ -263,12 +288,24 @@ impl Directory {
         if let Some(row) = self.row_mut(ix) {
             row.region_place = place;
         }
+        if let Some(id) = self.leader_id(ix) {
+            self.regions[region].leaders.insert(id, ix);
+            self.leaders_version = self.leaders_version.wrapping_add(1);
+        }
+    }
+
+    fn leader_id(&self, ix: PeerIx) -> Option<NodeId> {
+        self.row(ix).filter(|row| row.leads).map(|row| row.id)
     }
 
     fn leave_region(&mut self, ix: PeerIx) {
         let Some((region, place)) = self.row(ix).map(|row| (row.region, row.region_place)) else {
             return;
         };
+        if let Some(id) = self.leader_id(ix) {
+            self.regions[usize::from(region)].leaders.remove(&id);
+            self.leaders_version = self.leaders_version.wrapping_add(1);
+        }
         let list = &mut self.regions[usize::from(region)].listed;
         list.swap_remove(place as usize);
         if list.is_empty() {

@@ -25,6 +25,7 @@ use crate::time::Time;
 
 mod directory;
 mod eligible;
+mod leaders;
 mod names;
 mod selection;
 
@@ -44,6 +45,8 @@ pub struct PeerInfo {
     pub region: String,
     /// Its zone inside the region, at most [`PeerInfo::MAX_NAME`] bytes.
     pub zone: String,
+    /// Whether it says that it is a leader of its region.
+    pub leads: bool,
     /// The incarnation that said so. What an older one says changes nothing.
     pub incarnation: Incarnation,
 }
@@ -156,6 +159,10 @@ pub struct PeerRegistry {
     own: NodeId,
     /// The index of the own node, if the directory is a snapshot that lists it.
     own_ix: Option<PeerIx>,
+    /// Whether the own node is a leader of its region.
+    leads: bool,
+    /// The version of the directory's leaders that was last reported as a change.
+    leaders_version: u32,
     observed: Observed,
 }
 
@@ -170,7 +177,16 @@ impl PeerRegistry {
     #[must_use]
     pub fn from_snapshot(directory: Arc<Directory>, own: NodeId) -> Self {
         let own_ix = directory.find(&own);
-        PeerRegistry { directory, own, own_ix, observed: Observed::default() }
+        let leads = own_ix.and_then(|ix| directory.row(ix)).is_some_and(|row| row.leads);
+        let leaders_version = directory.leaders_version();
+        PeerRegistry {
+            directory,
+            own,
+            own_ix,
+            leads,
+            leaders_version,
+            observed: Observed::default(),
+        }
     }
 
     /// The directory as it is now.

@@ -18,6 +18,7 @@ fn peer(n: u8) -> PeerInfo {
         addresses: vec![SocketAddr::from(([10, 0, 0, n], 9_000))],
         region: format!("region-{}", n % 3),
         zone: format!("zone-{}", n % 2),
+        leads: false,
         incarnation: Incarnation(1),
     }
 }

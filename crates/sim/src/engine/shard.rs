@@ -432,6 +432,7 @@ mod tests {
         let network =
             Network { latency: "1-500ms".parse().unwrap(), loss: 0.5, ..Network::default() };
         let plan = Plan {
+            leaders: 0,
             settings: Settings::new(Config::default()).unwrap(),
             network,
             nodes: 16,

@@ -145,6 +145,9 @@ impl Run<'_> {
             line += &format!(" --regions {regions}");
         }
         line += &format!(" --latency {}", shell_word(s.latency.name()));
+        if s.leaders > 0 {
+            line += &format!(" --leaders {}", s.leaders);
+        }
         if s.loss > 0.0 {
             line += &format!(" --loss {}", s.loss);
         }

@@ -1,6 +1,8 @@
 //! The machines of a world and the processes on them, which can be killed and started again with or
 //! without their disks, and the operator, who admits every node of the world.
 
+use core::ops::Range;
+use core::time::Duration;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,6 +26,8 @@ use crate::network::Network;
 const KNOWN: usize = 64;
 /// How many of them it dials at a time.
 const KNOWN_AT_ONCE: usize = 4;
+/// The milliseconds that an election takes.
+const ELECTION_MS: Range<u32> = 450..700;
 
 /// The secret key of node `i` in a run with this seed.
 pub(crate) fn secret_key(seed: u64, i: NodeIx) -> [u8; 32] {
@@ -74,6 +78,7 @@ impl World {
                 addresses: vec![world.address(i)],
                 region: world.settings.region.clone(),
                 zone: String::new(),
+                leads: false,
                 incarnation: Incarnation(1),
             };
             let listed = all.register(member, Time::ZERO);
@@ -146,6 +151,18 @@ impl World {
         let Operator { key, mesh } = &self.operator;
         let denial = Denial::up_to(key, mesh, node, up_to, self.clock().wall);
         self.handle(i, Input::Deny(&denial));
+    }
+
+    /// Runs for as long as an election takes. Then `leaders` lead their regions, and nobody else
+    /// who runs. The election itself is not simulated.
+    pub fn elect(&mut self, leaders: &[NodeIx]) {
+        let ms = ELECTION_MS.start + self.rng.below(ELECTION_MS.len() as u32);
+        self.run_for(Duration::from_millis(ms.into()));
+        for i in 0..self.len() {
+            if self.is_up(i) {
+                self.handle(i, Input::Leads(leaders.contains(&i)));
+            }
+        }
     }
 
     /// Node `i` leaves the mesh. Its process goes on.

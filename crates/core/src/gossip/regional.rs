@@ -1,0 +1,121 @@
+//! Gossip between regions that have leaders (ADR 0047). Each of them has a tree of its own, which a
+//! frame enters at one place:
+//!
+//! ```text
+//!   author ─ tree ─> one leader of its region ─ bridges ─> one leader of each other region ─ tree
+//! ```
+//!
+//! A frame that entered a tree at two places would meet itself, and the duplicate would cut the
+//! tree. So the leaders are chosen by a hash with the author (rendezvous hashing), among those with
+//! a link. This shares the load, keeps the order of an author's frames, and takes no messages.
+
+use core::cmp::Reverse;
+use core::time::Duration;
+use std::collections::BTreeSet;
+
+use super::{Context, Gossip};
+use crate::config::Delivery;
+use crate::crdt::store::EntryIx;
+use crate::frame::Unverified;
+use crate::identity::{NodeId, PeerIx, Scope};
+use crate::links::Role;
+use crate::messages::{Message, Sink};
+use crate::rng::mix;
+
+/// The time in which leaders carry a frame to any place on earth. If repair began earlier, many
+/// lazy links would carry the frame as well.
+const CROSSING: Duration = Duration::from_millis(500);
+
+/// The leader with the greatest weight carries the frames of `author`.
+fn weight(leader: &NodeId, author: &NodeId) -> u64 {
+    let start = |id: &NodeId| id.0.first_chunk().copied().map_or(0, u64::from_le_bytes);
+    mix(start(leader) ^ mix(start(author)))
+}
+
+/// The author of a signed message. All other messages count as those of one unknown author.
+fn author_of(message: &Message) -> NodeId {
+    let signed =
+        if let Message::Signed(bytes) = message { Unverified::read(bytes).ok() } else { None };
+    signed.map_or(NodeId([0; 32]), |signed| signed.header().fields.author)
+}
+
+impl Gossip {
+    /// The leaders of other regions to which this node has to carry a new message.
+    pub(super) fn bridges_for<S: Sink>(
+        &self,
+        context: &Context<'_, S>,
+        message: &Message,
+        from: Option<PeerIx>,
+    ) -> Vec<PeerIx> {
+        let Context { registry, links, settings, .. } = context;
+        let Some(me) = registry.own_leader() else { return Vec::new() };
+        let leaders = |role| links.with_role(role).filter_map(|peer| registry.get(peer));
+        let mut bridges: Vec<_> = leaders(Role::Bridge).collect();
+        if self.scope != Scope::Mesh || bridges.is_empty() {
+            return Vec::new();
+        }
+        let author = author_of(message);
+        let home = registry.by_id(&author).and_then(|ix| registry.get(ix)).map(|view| view.region);
+        let has_crossed = from.is_some_and(|from| !links.may_be_eager(from))
+            || home.is_some_and(|home| home != settings.region && registry.has_leaders(home));
+        let mine = weight(&me, &author);
+        if has_crossed || leaders(Role::Colleague).any(|other| weight(&other.id, &author) > mine) {
+            return Vec::new();
+        }
+        bridges.sort_by_key(|leader| (leader.region, Reverse(weight(&leader.id, &author))));
+        bridges.dedup_by_key(|leader| leader.region);
+        bridges.iter().map(|leader| leader.ix).collect()
+    }
+
+    /// Adds leaders of other regions to the partners of a round, if their round is due. It has no
+    /// timer of its own, so that an idle leader wakes up no more often than other nodes.
+    pub(super) fn add_bridges<S: Sink>(
+        &mut self,
+        context: &mut Context<'_, S>,
+        to: &mut Vec<PeerIx>,
+    ) {
+        if self.scope != Scope::Mesh || context.now.mono < self.next_bridge_round {
+            return;
+        }
+        let bridges: Vec<PeerIx> = context.links.with_role(Role::Bridge).collect();
+        if !bridges.is_empty() {
+            self.next_bridge_round = context.now.mono + context.settings.inter_region_interval;
+            context.rng.sample(&bridges, context.settings.inter_region_fanout, to);
+        }
+    }
+
+    /// The time in which a change is not repaired at `peer`, because it is still on its way.
+    pub(super) fn grace_for<S: Sink>(context: &Context<'_, S>, peer: PeerIx) -> Duration {
+        let grace = Self::grace(context.settings);
+        if Self::is_behind_leaders(context, peer) { grace.max(CROSSING) } else { grace }
+    }
+
+    fn is_behind_leaders<S: Sink>(context: &Context<'_, S>, peer: PeerIx) -> bool {
+        context.settings.delivery == Delivery::TreeAndRounds && !context.links.may_be_eager(peer)
+    }
+
+    /// Removes the entries that leaders are still carrying to the region of `peer`. Those that
+    /// change all the time remain, or they would never be repaired.
+    pub(super) fn without_crossing<S: Sink>(
+        &self,
+        context: &Context<'_, S>,
+        peer: PeerIx,
+        mut entries: Vec<EntryIx>,
+    ) -> Vec<EntryIx> {
+        if !Self::is_behind_leaders(context, peer) {
+            return entries;
+        }
+        let now = context.now.mono;
+        let older = |age| self.recent.partition_point(|recent| now.since(recent.at) >= age);
+        let first = older(2 * CROSSING);
+        if first == 0 && self.dropped > 0 {
+            // There are too many changes to know which entries change all the time.
+            return entries;
+        }
+        let (before, crossing) = self.recent.split_at(older(CROSSING));
+        let [before, crossing] = [&before[first..], crossing]
+            .map(|changes| changes.iter().map(|recent| recent.entry).collect::<BTreeSet<_>>());
+        entries.retain(|entry| !crossing.contains(entry) || before.contains(entry));
+        entries
+    }
+}

@@ -1,0 +1,45 @@
+//! Rounds between leaders, and zones in the tree.
+
+use super::*;
+use crate::peer_registry::PeerInfo;
+
+#[test]
+fn rounds_with_leaders_of_other_regions_have_their_own_fanout_and_interval() {
+    let mut side = Side::new(1);
+    side.settings = Settings::new(Config { inter_region_fanout: 2, ..Config::default() }).unwrap();
+    for n in 100..105 {
+        let mut link = Link::new(peer(n), true);
+        link.set_role(Role::Bridge);
+        side.links.add(link);
+    }
+    let bridges = [(); 7].map(|()| {
+        side.now.mono = side.gossip.next_timeout();
+        let (gossip, mut context) = side.context();
+        gossip.on_timeout(&mut context).iter().filter(|peer| peer.index() >= 100).count()
+    });
+    assert_eq!(bridges, [2, 0, 0, 0, 0, 0, 2]);
+}
+
+#[test]
+fn a_node_joins_the_tree_in_two_zones() {
+    let mut side = Side::new(1);
+    side.settings = Settings::new(Config { zone: "a".into(), ..Config::default() }).unwrap();
+    for (n, zone) in (1..).zip("aaaaaabbc".chars()) {
+        let info = PeerInfo {
+            id: NodeId([n; 32]),
+            name: String::new(),
+            addresses: Vec::new(),
+            region: side.settings.region.clone(),
+            zone: zone.into(),
+            leads: false,
+            incarnation: Incarnation(1),
+        };
+        let peer = side.registry.register(info, Time::ZERO).unwrap();
+        side.links.add(Link::new(peer, true));
+        let (gossip, mut context) = side.context();
+        gossip.join_tree(&mut context, peer);
+    }
+    let eager = side.links.iter().filter(|link| link.eager());
+    let zones: String = eager.map(|link| side.registry.get(link.peer).unwrap().zone).collect();
+    assert_eq!(zones, "aaaaab");
+}

@@ -1,0 +1,69 @@
+//! Gives each link the role that follows from the leaders of the regions (ADR 0047).
+
+use super::{Node, Now, Phase, Scope};
+use crate::frame::Tag;
+use crate::identity::PeerIx;
+use crate::links::Role;
+use crate::messages::Sink;
+
+impl Node {
+    /// Announces that this node is a leader of its region, or no longer.
+    pub(super) fn on_leads(&mut self, now: Now, leads: bool, sink: &mut impl Sink) {
+        if !self.registry.set_leads(leads) {
+            return;
+        }
+        // The record takes the old links, because nobody knows of the new roles yet.
+        if self.phase == Phase::Ready {
+            self.announce(now, Scope::Mesh, false, sink);
+        }
+        self.assign_roles(now, sink);
+    }
+
+    /// Updates the links if the leaders among the peers have changed.
+    pub(super) fn follow_leaders(&mut self, now: Now, sink: &mut impl Sink) {
+        if self.registry.take_leaders_changed() {
+            self.assign_roles(now, sink);
+        }
+    }
+
+    fn assign_roles(&mut self, now: Now, sink: &mut impl Sink) {
+        for peer in self.linked().collect::<Vec<_>>() {
+            self.assign_role(now, peer, sink);
+        }
+        if self.registry.own_leader().is_some() {
+            self.membership.check_soon(now.mono);
+        }
+    }
+
+    pub(super) fn assign_role(&mut self, now: Now, peer: PeerIx, sink: &mut impl Sink) {
+        let role = self.role_of(peer);
+        if self.links.get_mut(peer).is_some_and(|link| link.set_role(role)) {
+            let (gossip, mut context) = self.gossip_context(Scope::Mesh, now, sink);
+            gossip.rejoin_tree(&mut context);
+        }
+    }
+
+    fn role_of(&self, peer: PeerIx) -> Role {
+        let registry = &self.registry;
+        let own = &self.settings.region;
+        let leads = registry.own_leader().is_some();
+        if !leads && !registry.has_leaders(own) {
+            return Role::Ordinary;
+        }
+        let region = registry.get(peer).map_or("", |view| view.region);
+        let both_lead = leads && registry.leaders_in(region).any(|leader| leader == peer);
+        match (region == own, both_lead) {
+            (true, true) => Role::Colleague,
+            (false, true) => Role::Bridge,
+            (false, false) if registry.has_leaders(region) => Role::Lazy,
+            (_, false) => Role::Ordinary,
+        }
+    }
+
+    /// Counts a signed message if it brought records from another region.
+    pub(super) fn count_crossing(&mut self, via: PeerIx, tag: Tag) {
+        let is_far = self.links.in_scope_mut(via, Scope::Region).is_none()
+            && self.registry.get(via).is_some_and(|view| view.is_member());
+        self.counters.crossings += u64::from(is_far && tag != Tag::Head);
+    }
+}

@@ -1,0 +1,43 @@
+//! The leaders of the regions. Any member can say that it leads, so only a few of each region
+//! count, and nothing but speed depends on them.
+
+use super::PeerRegistry;
+use crate::identity::{NodeId, PeerIx};
+
+/// The most peers that count as leaders of one region.
+const MAX_LEADERS: usize = 5;
+
+impl PeerRegistry {
+    /// The id of the own node, if it is a leader of its region.
+    #[must_use]
+    pub fn own_leader(&self) -> Option<NodeId> {
+        self.leads.then_some(self.own)
+    }
+
+    /// Sets whether the own node is a leader of its region. Returns whether that changed.
+    pub(crate) const fn set_leads(&mut self, leads: bool) -> bool {
+        core::mem::replace(&mut self.leads, leads) != leads
+    }
+
+    /// The peers that lead `region`: of those that say so, the five with the least ids.
+    pub fn leaders_in(&self, region: &str) -> impl Iterator<Item = PeerIx> {
+        self.directory.leaders_in(region).filter(|ix| Some(*ix) != self.own_ix).take(MAX_LEADERS)
+    }
+
+    /// Whether a peer leads `region`.
+    #[must_use]
+    pub fn has_leaders(&self, region: &str) -> bool {
+        self.leaders_in(region).next().is_some()
+    }
+
+    /// The regions with leaders, except `region`.
+    pub fn led_regions_besides(&self, region: &str) -> impl Iterator<Item = &str> {
+        self.directory.led_regions().filter(move |other| *other != region)
+    }
+
+    /// Whether the leaders among the peers changed since the last call.
+    pub(crate) fn take_leaders_changed(&mut self) -> bool {
+        let version = self.directory.leaders_version();
+        core::mem::replace(&mut self.leaders_version, version) != version
+    }
+}

@@ -1,0 +1,106 @@
+//! Whole nodes in three regions that are 80 ms apart, on the network in memory in virtual time.
+#![allow(clippy::print_stdout, reason = "figures for whoever runs it with --nocapture")]
+
+use std::time::Duration;
+
+use knhk_mesh_core::config::Config;
+use knhk_mesh_core::identity::Keypair;
+use knhk_mesh_core::messages::Input;
+use knhk_mesh_core::time::WallMs;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::clock::WallClock;
+use crate::transport::Profile;
+use crate::transport::quic::faults::Network;
+use crate::{Identity, Mesh, TransportKind};
+
+const REGIONS: [&str; 3] = ["a", "b", "c"];
+const LIMIT: Duration = Duration::from_secs(5);
+
+/// Starts nodes that know each other. Node i is in region i mod 3.
+async fn start(count: usize) -> (Network, Vec<Mesh>) {
+    let network = Network::in_memory(1);
+    network.set_one_way(|a, b, _| Duration::from_millis(if a % 3 == b % 3 { 1 } else { 80 }));
+    let clock = WallClock::virtual_from(WallMs(1_800_000_000_000));
+    let mut nodes: Vec<Mesh> = Vec::new();
+    for i in 0..count {
+        let node = Mesh::builder()
+            .config(Config::default())
+            .region(REGIONS[i % 3])
+            .transport(TransportKind::QuicOver(network.of_node(i)))
+            .seeds(nodes.get(i / 4).map(Mesh::local_addr))
+            .identity(Identity::New(Keypair::from_secret(&[i as u8; 32])))
+            .clock(clock.clone())
+            .profile(Profile::Lean)
+            .random_seed(i as u64);
+        nodes.push(node.join().await.unwrap());
+    }
+    sleep(LIMIT).await;
+    for node in &nodes {
+        assert_eq!(node.status().await.unwrap().members, count);
+    }
+    (network, nodes)
+}
+
+async fn crossings(nodes: &[Mesh]) -> u64 {
+    let mut all = 0;
+    for node in nodes {
+        all += node.status().await.unwrap().counters.crossings;
+    }
+    all
+}
+
+/// The medians of nine writes: the time to the last node, and the crossings between regions.
+async fn measure(name: &str, nodes: &[Mesh]) -> (Duration, u64) {
+    let mut times = Vec::new();
+    let mut counts = Vec::new();
+    for i in 0..9 {
+        let key = format!("{name}/{i}");
+        let mut watches = Vec::new();
+        for node in nodes {
+            watches.push(node.watch(&key).await.unwrap());
+        }
+        let before = crossings(nodes).await;
+        let start = Instant::now();
+        nodes[10 * i].set(&key, "v").await.unwrap();
+        for watch in &mut watches {
+            timeout(LIMIT - start.elapsed(), watch.next()).await.unwrap().unwrap().unwrap();
+        }
+        times.push(start.elapsed());
+        // Late copies count as well.
+        sleep(Duration::from_millis(300)).await;
+        counts.push(crossings(nodes).await - before);
+    }
+    println!("{name}: {times:?}, crossings {counts:?}");
+    times.sort_unstable();
+    counts.sort_unstable();
+    (times[4], counts[4])
+}
+
+#[tokio::test(start_paused = true)]
+async fn leaders_make_writes_fast_and_cheap_and_nobody_depends_on_them() {
+    let (network, mut nodes) = start(90).await;
+    measure("without leaders", &nodes).await;
+    for node in &nodes[..9] {
+        let leads =
+            node.with_node(|task| task.node.handle(task.now, Input::Leads(true), task.effects));
+        leads.await.unwrap();
+    }
+    sleep(Duration::from_secs(2)).await;
+    let (time, crossings) = measure("with leaders", &nodes).await;
+    assert!(time <= Duration::from_millis(400) && crossings <= 5);
+    let silent = [6, 3, 0].map(|i| nodes.remove(i));
+    network.cut(silent.iter().map(Mesh::local_addr), false);
+    measure("with silent leaders", &nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_goes_to_the_nearest_node_or_to_a_region() {
+    let (_network, nodes) = start(5).await;
+    for (address, receiver) in [("nearest:", 3), ("nearest:c", 2)] {
+        nodes[0].send(address, "hello").await.unwrap();
+        let message = timeout(LIMIT, nodes[receiver].inbox().next()).await.unwrap().unwrap();
+        assert_eq!(message.sender, nodes[0].node_id());
+    }
+    assert!(nodes[0].send("nearest:nowhere", "hello").await.is_err());
+}
