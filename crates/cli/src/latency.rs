@@ -34,6 +34,17 @@ impl Distance {
             None => latency,
         }))
     }
+
+    /// The same for the regions of a configuration, unless `--regions` replaces them. Without
+    /// `--latency`, regions with the names of large clouds are as far apart as these.
+    pub(crate) fn between(&self, regions: &[String]) -> Result<Option<Latency>, Failure> {
+        if regions.len() < 2 || self.regions.is_some() {
+            return self.latency();
+        }
+        let given_or = |default| named(self.latency.as_deref().unwrap_or(default));
+        let in_order = given_or(BETWEEN_REGIONS)?.in_named_regions(regions);
+        Ok(Some(given_or("world")?.between(regions).unwrap_or(in_order)))
+    }
 }
 
 /// A latency by its name, range or file.

@@ -233,13 +233,13 @@ fn what_cannot_run_says_why_and_what_helps() {
         asked.args(["run", "--log", "json", "--control-socket"]).arg(&socket).args(args);
         asked.output().unwrap()
     };
-    for topology in ["multi_region_leaders", "hierarchical"] {
+    for (topology, why) in [("multi_region_leaders", "advertise"), ("hierarchical", "waits for")] {
         let region = if topology == "hierarchical" { "region-1" } else { "us-east-1" };
         let output = run(&["-c", &deploy(topology), "--region", region]);
         assert_eq!(output.status.code(), Some(78), "{}", text(&output.stderr));
         let error = &json(&output.stderr)["error"];
         assert_eq!(error["code"], "not_runnable", "{error}");
-        assert!(error["message"].as_str().unwrap().contains("waits for"), "{error}");
+        assert!(error["message"].as_str().unwrap().contains(why), "{error}");
     }
     let output = run(&["--bind", "nowhere"]);
     assert_eq!(output.status.code(), Some(78));

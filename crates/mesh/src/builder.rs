@@ -97,6 +97,8 @@ pub struct MeshBuilder {
     pub(crate) credentials: Credentials,
     /// Whether the node starts only as a member.
     pub(crate) members_only: bool,
+    /// How many members of each region the peer cache holds at least.
+    pub(crate) seeds_per_region: usize,
     pub(crate) found: bool,
     pub(crate) invitation: Option<Invitation>,
     pub(crate) zero_rtt: bool,
@@ -120,6 +122,7 @@ impl MeshBuilder {
             identity: Identity::default(),
             credentials: Credentials::default(),
             members_only: false,
+            seeds_per_region: 0,
             found: false,
             invitation: None,
             zero_rtt: true,

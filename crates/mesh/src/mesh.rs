@@ -18,7 +18,6 @@ use knhk_mesh_core::identity::{AgentNo, Keypair, MeshId, NodeId, Scope, Signer};
 use knhk_mesh_core::node::{Node, Restored, Standing, Status};
 use knhk_mesh_core::rng::mix;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
 
 use crate::addresses::OwnAddresses;
 use crate::admission::{self, AdmissionError, Credentials, Trust};
@@ -139,7 +138,7 @@ impl Mesh {
             node,
             effects: Effects::new(opened.store, opened.others, dialler, transport.hello_digest()),
             trust,
-            peer_cache: PeerCache::open(folder, mix(random ^ 4), Instant::now()),
+            peer_cache: PeerCache::open(folder, options.seeds_per_region, mix(random ^ 4)),
             clock,
             addresses: (options.profile == Profile::Normal).then_some(addresses),
             transport,

@@ -259,7 +259,7 @@ pub(crate) struct Sub {
 
 #[derive(Debug, Args)]
 pub(crate) struct Send {
-    /// Name or id of the node, or agent@node
+    /// Name or id of the node, nearest: or nearest:REGION; or agent@node
     #[arg(value_name = "NAME")]
     pub(crate) address: String,
     /// The message; - reads standard input to its end

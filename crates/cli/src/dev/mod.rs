@@ -26,7 +26,7 @@ use crate::{process, stdout};
 use chaos::Chaos;
 use measure::Meter;
 use plan::Plan;
-use report::{Report, progress, progress_done, round, summarise};
+use report::{Crossings, Report, progress, progress_done, round, summarise};
 use swarm::Swarm;
 
 /// How long a run with `--updates` may take without `--for`.
@@ -148,12 +148,17 @@ async fn measured(
     let cpu_before = process::cpu_time();
     let begin = Instant::now();
     let mut times = Vec::with_capacity(updates as usize);
+    let has_regions = plan.latency.as_ref().is_some_and(|latency| latency.regions().len() > 1);
+    let mut crossed = if has_regions { vec![swarm.crossings().await?] } else { Vec::new() };
     let mut made = 0;
     while made < updates && Instant::now() < deadline {
         made += 1;
         let give_up = deadline.min(Instant::now() + LOST_AFTER);
         progress(&format!("update {made} of {updates}"));
         times.extend(meter.update(swarm, rng, give_up).await?);
+        if has_regions {
+            crossed.push(swarm.crossings().await?);
+        }
     }
     let cpu_after = process::cpu_time();
     let took = begin.elapsed();
@@ -188,6 +193,7 @@ async fn measured(
         bytes_per_agent_per_s: per((bytes - bytes_before) as f64, agents * seconds),
         cpu_ms_per_update: cpu.and_then(|cpu| per(cpu.as_secs_f64() * 1_000.0, made.into())),
         rss_bytes: process::resident_bytes(),
+        crossings: Crossings::between(&crossed),
         idle: None,
     })
 }

@@ -11,7 +11,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use knhk_mesh::config::{Config, Detect};
-use knhk_mesh::config_file::{FlagValue, NodeConfig, Transport};
+use knhk_mesh::config_file::{self, FlagValue, NodeConfig, Transport};
 use knhk_mesh::identity::Keypair;
 use knhk_mesh::key_file;
 use knhk_mesh::transport::Profile;
@@ -43,7 +43,7 @@ pub(crate) struct Plan {
     data_dir: Option<PathBuf>,
     file: Option<NodeConfig>,
     hub: MemoryHub,
-    /// The regions of the nodes and the delays between them, if the command line sets them.
+    /// The regions of the nodes and the delays between them, if flags or file set them.
     pub(crate) latency: Option<Latency>,
     /// The network that delays datagrams and makes faults.
     pub(crate) network: Option<Network>,
@@ -56,7 +56,7 @@ pub(crate) struct Plan {
 impl Plan {
     /// Combines flags and file; `seed` decides every random choice.
     pub(crate) fn new(args: &Dev, seed: u64) -> Result<Plan, Failure> {
-        let file = args.config.as_ref().map(|path| from_file(args, path)).transpose()?;
+        let mut file = args.config.as_ref().map(|path| from_file(args, path)).transpose()?;
         let config = file.as_ref().map(NodeConfig::core_config).unwrap_or_default();
         let of_file = file.as_ref().and_then(|file| file.agent_count).map(|count| count.min);
         let agents = args.agents.map(u64::from).or(of_file).unwrap_or(DEFAULT_AGENTS);
@@ -70,11 +70,17 @@ impl Plan {
             _ => Box::new(std::iter::empty()),
         };
         let agents = usize::try_from(agents).unwrap_or(usize::MAX);
-        let latency = args.distance.latency()?;
+        let regions = file.iter().flat_map(|file| &file.regions);
+        let regions: Vec<String> = regions.map(|region| region.name.clone()).collect();
+        let latency = args.distance.between(&regions)?;
         if latency.is_some() && wire != Wire::Quic {
             let message = format!("--regions and --latency need QUIC, not {}", wire.name());
             return Err(Failure::new("needs_quic", &message, "remove --transport")
                 .ending_with(exit::WRONG_USAGE));
+        }
+        // Small regions would detect fast, but their heartbeats add up in this one process.
+        if let Some(file) = file.as_mut().filter(|_| agents > DETECT_UP_TO && regions.len() > 1) {
+            file.partition.detect.get_or_insert(config_file::Detect::Thrifty);
         }
         let stays = args.measured_updates().is_none();
         let detect = match (args.detect, &file) {
@@ -221,7 +227,10 @@ fn from_file(args: &Dev, path: &std::path::Path) -> Result<NodeConfig, Failure> 
     let detect = args.detect.map(Detection::name);
     let detect = detect.map(|word| FlagValue::new("partition.detect", "--detect", word));
     let flags = [fanout, interval, wire, detect].into_iter().flatten();
-    let config = config::load_with(Some(path), &NodeFlags::default(), flags)?;
+    let mut config = config::load_with(Some(path), &NodeFlags::default(), flags)?;
+    // The nodes dial each other directly, and each gets its region when it starts.
+    config.network.global_accelerator = false;
+    config.node.region.get_or_insert_default();
     config.check_runnable().map_err(|why| start::not_runnable(&why))?;
     Ok(config)
 }
@@ -230,12 +239,16 @@ fn from_file(args: &Dev, path: &std::path::Path) -> Result<NodeConfig, Failure> 
 fn of_file(file: &NodeConfig, i: usize) -> Result<MeshBuilder, Failure> {
     let mut file = file.clone();
     file.bootstrap.seeds.clear();
+    file.bootstrap.global_seeds.clear();
     file.node.advertise.clear();
     (file.node.identity, file.node.data_dir) = (None, None);
-    // The nodes are distributed over the zones in turn.
-    let zones = file.regions.first().map(|region| region.zones.as_slice()).unwrap_or_default();
-    let zone = zones.get(i % zones.len().max(1)).cloned();
-    file.node.zone = file.node.zone.or(zone);
+    // The nodes are distributed over the regions in turn, and there over the zones.
+    let regions = file.regions.len().max(1);
+    if let Some(region) = file.regions.get(i % regions) {
+        let zone = region.zones.get(i / regions % region.zones.len().max(1)).cloned();
+        file.node.zone = file.node.zone.or(zone);
+        file.node.region = Some(region.name.clone());
+    }
     start::node(&file)
 }
 

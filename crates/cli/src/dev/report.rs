@@ -37,9 +37,29 @@ pub(crate) struct Report {
     pub(crate) bytes_per_agent_per_s: Option<f64>,
     pub(crate) cpu_ms_per_update: Option<f64>,
     pub(crate) rss_bytes: Option<u64>,
+    /// With several regions only.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) crossings: Option<Crossings>,
     /// With `--idle` only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) idle: Option<Idle>,
+}
+
+/// How often records crossed from one region to another during an update.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+pub(crate) struct Crossings {
+    pub(crate) p50: u64,
+    pub(crate) max: u64,
+}
+
+impl Crossings {
+    /// Summarises the totals before the first update and after each one.
+    pub(crate) fn between(totals: &[u64]) -> Option<Self> {
+        let mut each: Vec<u64> = totals.windows(2).map(|pair| pair[1] - pair[0]).collect();
+        each.sort_unstable();
+        let max = *each.last()?;
+        Some(Crossings { p50: each[(each.len() - 1) / 2], max })
+    }
 }
 
 /// What an idle swarm costs.
@@ -129,6 +149,9 @@ impl Report {
         let rounds = self.rounds.max.map_or("-".into(), |r| r.to_string());
         let _ = writeln!(out, "  gossip rounds, max    {rounds} of {} ms", self.interval_ms);
         let _ = writeln!(out, "  copies per node       {}", show(self.copies_per_agent));
+        if let Some(Crossings { p50, max }) = self.crossings {
+            let _ = writeln!(out, "  between regions       p50 {p50} copies, max {max}");
+        }
         let _ = writeln!(out, "  bytes per node and s  {}", show(self.bytes_per_agent_per_s));
         let _ = writeln!(out, "  CPU per update        {} ms", show(self.cpu_ms_per_update));
         let memory = self.rss_bytes.map(|bytes| bytes as f64 / 1_048_576.0);
@@ -228,6 +251,7 @@ mod tests {
             bytes_per_agent_per_s: Some(900.0),
             cpu_ms_per_update: None,
             rss_bytes: Some(50_000_000),
+            crossings: None,
             idle: None,
         }
     }

@@ -103,6 +103,15 @@ impl Swarm {
         Ok((copies, bytes))
     }
 
+    /// How often records have crossed between regions so far.
+    pub(crate) async fn crossings(&self) -> Result<u64, Failure> {
+        let mut all = 0;
+        for (_, node) in self.nodes.running() {
+            all += status(&node).await?.counters.crossings;
+        }
+        Ok(all)
+    }
+
     /// Messages of a region that reached nodes of another one, which refused them.
     pub(crate) async fn misdirected(&self) -> Result<u64, Failure> {
         let mut all = 0;

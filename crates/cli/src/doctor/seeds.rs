@@ -61,8 +61,7 @@ pub(super) async fn check(
     running: bool,
     port: &Port,
 ) -> Seeds {
-    let seeds = config.bootstrap.seeds.iter();
-    let names: Vec<String> = seeds.map(ToString::to_string).collect();
+    let names: Vec<String> = config.seeds().map(ToString::to_string).collect();
     let only = |check| Seeds { checks: vec![check], readings: Vec::new() };
     let open = matches!(credentials(config), Credentials::None);
     let holder = port.taken.filter(|_| open);

@@ -331,7 +331,7 @@ impl<'a> Service<'a> {
                 let restart = self.started.compare(&new).restart;
                 if now.iter().any(|key| key == "bootstrap.seeds") {
                     // A node that stopped is noticed at the next look.
-                    let _ = self.mesh.set_seeds(&new.bootstrap.seeds);
+                    let _ = self.mesh.set_seeds(new.seeds());
                 }
                 self.current = new;
                 self.log.info(

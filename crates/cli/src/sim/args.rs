@@ -157,6 +157,10 @@ pub(crate) struct Run {
     pub(crate) updates: u32,
     #[command(flatten)]
     pub(crate) distance: Distance,
+    /// Number of leaders in each region, 0 to 5
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    #[arg(value_parser = clap::value_parser!(u8).range(0..=5))]
+    pub(crate) leaders: u8,
     /// Which nodes get the updates: all, or those in the writer's region
     #[arg(long, value_enum, default_value_t = Of::Mesh)]
     pub(crate) scope: Of,
@@ -175,7 +179,7 @@ pub(crate) struct Run {
 }
 
 /// The options that conflict with `--scenario`.
-const ALL_OF_SPREAD: [&str; 12] = [
+const ALL_OF_SPREAD: [&str; 13] = [
     "agents",
     "lanes",
     "fanout",
@@ -186,6 +190,7 @@ const ALL_OF_SPREAD: [&str; 12] = [
     "updates",
     "regions",
     "latency",
+    "leaders",
     "scope",
     "topology",
 ];

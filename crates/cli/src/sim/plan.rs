@@ -28,6 +28,7 @@ pub(super) fn spread(args: &Run) -> Result<Spread, Failure> {
         loss: args.loss,
         adversaries: silent.into_iter().chain(args.adversary.iter().copied()).collect(),
         latency: args.distance.latency()?.unwrap_or_default(),
+        leaders: args.leaders.into(),
         updates: args.updates,
         scope: args.scope.into(),
         ..usual

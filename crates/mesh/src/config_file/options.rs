@@ -8,8 +8,8 @@ use knhk_mesh_core::config::{self, Config};
 use knhk_mesh_core::identity::Genesis;
 
 use super::diagnostics::Diagnostic;
-use super::sections::{HIERARCHY, LEADERS, NodeConfig};
-use super::values::{Admission, Compression, Detect, Mode, Topology, Transport};
+use super::sections::{HIERARCHY, NodeConfig};
+use super::values::{Admission, Compression, Detect, HostPort, Mode, Topology, Transport};
 use crate::admission::{Credentials, Membership};
 use crate::builder::{Identity, MeshBuilder, TransportKind};
 use crate::key_file::{self, KEY_FILE, KeyFileError};
@@ -61,6 +61,11 @@ impl NodeConfig {
         (fanout, Duration::from_millis(interval_ms))
     }
 
+    /// The first contacts of the node, in its own region and in others.
+    pub fn seeds(&self) -> impl Iterator<Item = &HostPort> {
+        self.bootstrap.seeds.iter().chain(&self.bootstrap.global_seeds)
+    }
+
     /// Whether a node can run with this configuration, which has no errors.
     ///
     /// # Errors
@@ -74,6 +79,10 @@ impl NodeConfig {
         if let Some(part) = waits_for(self.topology) {
             let message = format!("the topology {} waits for {part}", self.topology);
             return refuse("topology", message, "write `topology: single_region_mesh`");
+        }
+        if self.node.region.is_none() {
+            let message = "there are several regions, and this node is in none of them";
+            return refuse("topology", message.into(), "give its region with --region NAME");
         }
         if self.mesh.admission == Admission::Ca && self.certificate().is_none() {
             let message = "admission by certificate needs the certificate of this node";
@@ -101,6 +110,8 @@ impl NodeConfig {
             genesis: self.genesis(),
             fanout,
             interval,
+            inter_region_fanout: self.gossip.inter_region.fanout,
+            inter_region_interval: Duration::from_millis(self.gossip.inter_region.interval_ms),
             convergence_threshold: self.gossip.convergence_threshold,
             chosen_links,
             // Twice as many come in as go out at worst, and links are bounded anyway.
@@ -146,7 +157,7 @@ impl NodeConfig {
         let mut builder = MeshBuilder::new()
             .config(self.core_config())
             .transport(transport)
-            .seeds(&self.bootstrap.seeds)
+            .seeds(self.seeds())
             .identity(identity)
             .credentials(self.credentials())
             .zero_rtt(self.network.zero_rtt)
@@ -154,6 +165,7 @@ impl NodeConfig {
             .compression(self.network.compression == Compression::Zstd)
             .aes_256_only(self.security.encryption.is_some());
         builder.data_dir = self.node.data_dir.clone();
+        builder.seeds_per_region = self.bootstrap.seeds_per_region.unwrap_or(0);
         builder.members_only = self.mesh.admission == Admission::Pass;
         let hours = [self.network.cert_rotation_hours, self.security.key_rotation_hours];
         if let Some(hours) = hours.into_iter().flatten().min() {
@@ -231,8 +243,7 @@ impl NodeConfig {
 /// What a topology needs that does not exist yet.
 pub(super) fn waits_for(topology: Topology) -> Option<&'static str> {
     match topology {
-        Topology::FlatMesh | Topology::SingleRegionMesh => None,
-        Topology::MultiRegionLeaders => Some(LEADERS),
+        Topology::FlatMesh | Topology::SingleRegionMesh | Topology::MultiRegionLeaders => None,
         Topology::Hierarchical => Some(HIERARCHY),
     }
 }

@@ -114,7 +114,7 @@ pub struct Gossip {
     #[schemars(extend("x-only-in" = REGIONAL))]
     pub intra_region: IntraRegion,
     /// Rounds among the leaders of different regions.
-    #[schemars(extend("x-only-in" = REGIONAL, "x-waits-for" = LEADERS))]
+    #[schemars(extend("x-only-in" = REGIONAL))]
     pub inter_region: InterRegion,
     /// How many peers an edge node contacts in each round.
     #[default = 10]
@@ -156,7 +156,7 @@ pub struct InterRegion {
     /// How many leaders of other regions a leader contacts in each round.
     #[default = 3]
     #[schemars(range(min = 1, max = 100))]
-    pub fanout: u64,
+    pub fanout: usize,
     /// The length of a round between regions in milliseconds.
     #[default = 500]
     #[schemars(range(min = 10, max = 60_000))]
@@ -222,12 +222,12 @@ pub struct Bootstrap {
     /// The first contacts of this node.
     #[schemars(length(max = 64), extend("x-reloads" = true))]
     pub seeds: Vec<HostPort>,
-    /// How many contacts of each region a node keeps.
+    /// How many members of each region a node remembers, to dial them when it has no link.
     #[schemars(range(min = 1, max = 64))]
-    #[schemars(extend("x-only-in" = REGIONAL, "x-waits-for" = LEADERS))]
-    pub seeds_per_region: Option<u64>,
+    #[schemars(extend("x-only-in" = REGIONAL))]
+    pub seeds_per_region: Option<usize>,
     /// The first contacts in other regions.
-    #[schemars(extend("x-only-in" = REGIONAL, "x-waits-for" = LEADERS))]
+    #[schemars(extend("x-only-in" = REGIONAL))]
     pub global_seeds: Vec<HostPort>,
     /// The first contacts at the top level.
     #[schemars(extend("x-only-in" = HIERARCHICAL, "x-waits-for" = HIERARCHY))]

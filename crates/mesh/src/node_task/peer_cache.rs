@@ -6,15 +6,17 @@
 //!   file `peers`: a line for each of up to 64 members: node id, addresses
 //!     at the start    read
 //!     without a link  four of them, drawn at random, are dialled at once and every 5 s
-//!     every minute    replaced: linked members first, then the others that were in it
+//!     every minute    replaced: some members of each region, linked ones, those that were in it
 //! ```
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::identity::{NodeId, PeerIx};
 use knhk_mesh_core::node::Node;
+use knhk_mesh_core::peer_registry::PeerRegistry;
 use knhk_mesh_core::rng::Rng;
 use tokio::time::Instant;
 
@@ -33,20 +35,22 @@ type Peer = (NodeId, Vec<SocketAddr>);
 pub(crate) struct PeerCache {
     file: Option<PathBuf>,
     peers: Vec<Peer>,
+    /// How many members of each region come first.
+    per_region: usize,
     next_write: Instant,
     rng: Rng,
 }
 
 impl PeerCache {
     /// Reads the cache in `folder`. Without a folder nothing is kept.
-    pub(crate) fn open(folder: Option<PathBuf>, random: u64, now: Instant) -> Self {
+    pub(crate) fn open(folder: Option<PathBuf>, per_region: usize, random: u64) -> Self {
         let file = folder.map(|folder| folder.join(FILE));
         let bytes = file.as_ref().and_then(|file| new_file::read(file, MAX_BYTES).ok()?);
         let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
         let peers = text.lines().filter_map(parse).take(MAX_PEERS).collect();
         // The first links should be in the file soon.
-        let next_write = now + WRITE_EVERY / 6;
-        PeerCache { file, peers, next_write, rng: Rng::new(random) }
+        let next_write = Instant::now() + WRITE_EVERY / 6;
+        PeerCache { file, peers, per_region, next_write, rng: Rng::new(random) }
     }
 
     /// Writes the first peer of a node that has just joined, so that it finds the mesh again if it
@@ -70,10 +74,8 @@ impl PeerCache {
     pub(crate) fn update(&mut self, node: &Node, now: Instant) {
         let Some(file) = self.file.clone().filter(|_| now >= self.next_write) else { return };
         self.next_write = now + WRITE_EVERY;
-        let linked = node.linked().filter_map(|peer| node.registry().get(peer));
-        let linked = linked.filter(|view| !view.addresses.is_empty());
-        let mut peers: Vec<Peer> =
-            linked.map(|view| (view.id, view.addresses.to_vec())).take(MAX_PEERS).collect();
+        let mut peers =
+            contacts(node.registry(), &node.linked().collect::<Vec<_>>(), self.per_region);
         peers.sort_unstable();
         let is_new = |id: &NodeId| peers.binary_search_by_key(id, |peer| peer.0).is_err();
         let others = self.peers.iter().filter(|(id, _)| node.peer(id).is_some() && is_new(id));
@@ -88,6 +90,23 @@ impl PeerCache {
         // After a failure the next change is written. The cache is a help, not a promise.
         drop(tokio::task::spawn_blocking(move || new_file::replace(&file, text.as_bytes())));
     }
+}
+
+/// Up to `per_region` members of each region, and then the other linked ones. Half of the places
+/// are kept for linked members, because members can make up regions.
+fn contacts(registry: &PeerRegistry, linked: &[PeerIx], per_region: usize) -> Vec<Peer> {
+    let view = |peer| registry.get(peer).filter(|view| !view.addresses.is_empty());
+    let unlinked = registry.all().filter(|peer| per_region > 0 && !linked.contains(peer));
+    let mut counts = BTreeMap::new();
+    let regional = linked.iter().copied().chain(unlinked).filter_map(view).filter(|view| {
+        let count = counts.entry(view.region).or_insert(0);
+        *count += 1;
+        *count <= per_region
+    });
+    let regional: Vec<PeerIx> = regional.map(|view| view.ix).take(MAX_PEERS / 2).collect();
+    let all = regional.iter().chain(linked.iter().filter(|peer| !regional.contains(peer)));
+    let all = all.copied().filter_map(view).take(MAX_PEERS);
+    all.map(|view| (view.id, view.addresses.to_vec())).collect()
 }
 
 fn line((id, addresses): &Peer) -> String {
@@ -107,6 +126,31 @@ fn parse(line: &str) -> Option<Peer> {
 mod tests {
     use super::*;
     use crate::test_folder::Folder;
+    use knhk_mesh_core::config::Config;
+    use knhk_mesh_core::identity::Incarnation;
+    use knhk_mesh_core::peer_registry::PeerInfo;
+    use knhk_mesh_core::time::Time;
+
+    #[test]
+    fn members_of_each_region_are_kept_also_without_a_link() {
+        let mut registry = PeerRegistry::new(NodeId([99; 32]), (&Config::default()).into());
+        for i in 0..12 {
+            let peer = PeerInfo {
+                id: NodeId([i; 32]),
+                name: String::new(),
+                addresses: vec!["127.0.0.1:9".parse().unwrap()],
+                region: (i / 4).to_string(),
+                zone: String::new(),
+                leads: false,
+                incarnation: Incarnation(1),
+            };
+            registry.register(peer, Time::ZERO).unwrap();
+        }
+        let linked: Vec<PeerIx> = registry.all().take(3).collect();
+        let kept = |each| contacts(&registry, &linked, each).into_iter().map(|(id, _)| id.0[0]);
+        assert!(kept(0).eq([0, 1, 2]));
+        assert!(kept(2).eq([0, 1, 4, 5, 8, 9, 2]));
+    }
 
     #[test]
     fn malformed_lines_are_skipped() {
@@ -117,8 +161,7 @@ mod tests {
         std::fs::create_dir_all(&folder.0).unwrap();
         let text = format!("garbage\n{id}\n{id} nowhere\n{}{}", line(&peer), "x".repeat(99));
         new_file::replace(&folder.0.join(FILE), text.as_bytes()).unwrap();
-        let now = Instant::now();
-        let read = |folder| PeerCache::open(folder, 1, now).draw();
+        let read = |folder| PeerCache::open(folder, 0, 1).draw();
         assert_eq!(read(Some(folder.0.clone())), [peer]);
         assert_eq!(read(Some(folder.0.join("none"))), []);
         assert_eq!(read(None), []);

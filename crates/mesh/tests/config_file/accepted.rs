@@ -41,7 +41,9 @@ fn a_topology_that_cannot_run_yet_names_what_is_missing() {
     for name in ["flat_mesh", "single_region_mesh"] {
         assert_eq!(right(&specification(name)).check_runnable(), Ok(()));
     }
-    for (name, needs) in [("multi_region_leaders", "leaders"), ("hierarchical", "hierarchy")] {
+    for (name, needs) in
+        [("multi_region_leaders", "several regions"), ("hierarchical", "hierarchy")]
+    {
         let config = right(&specification(name));
         let why = config.check_runnable().unwrap_err();
         assert!(why.message.contains(needs) && !why.help.is_empty(), "{why:?}");

@@ -22,7 +22,7 @@ fn one(key: &'static str, a: &str, b: &str) -> Pair {
 }
 
 fn pairs() -> Vec<Pair> {
-    [of_the_shape(), of_links(), of_members()].concat()
+    [of_the_shape(), of_regions(), of_links(), of_members()].concat()
 }
 
 fn of_the_shape() -> Vec<Pair> {
@@ -61,6 +61,17 @@ fn of_the_shape() -> Vec<Pair> {
             &format!("{levels}gossip: {{intervals: {{edge_ms: 30}}}}"),
             &format!("{levels}gossip: {{intervals: {{edge_ms: 40}}}}"),
         ),
+    ]
+}
+
+fn of_regions() -> Vec<Pair> {
+    let multi = "topology: multi_region_leaders\nregions: [{name: a}, {name: b}]\n";
+    let with = |key, line: &str| one(key, multi, &format!("{multi}{line}"));
+    vec![
+        with("gossip.inter_region.fanout", "gossip: {inter_region: {fanout: 4}}"),
+        with("gossip.inter_region.interval_ms", "gossip: {inter_region: {interval_ms: 40}}"),
+        with("bootstrap.seeds_per_region", "bootstrap: {seeds_per_region: 2}"),
+        with("bootstrap.global_seeds", "bootstrap: {global_seeds: ['a:1']}"),
     ]
 }
 
