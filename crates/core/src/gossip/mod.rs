@@ -15,6 +15,7 @@
 
 mod partners;
 pub mod reconcile;
+mod regional;
 mod tree;
 
 use core::time::Duration;
@@ -78,6 +79,8 @@ pub struct Gossip {
     dropped: usize,
     sessions: Sessions,
     next_round: Time,
+    /// The earliest time of the next round with leaders of other regions.
+    next_bridge_round: Time,
     /// The number of rounds in a row without differences.
     quiet_rounds: u8,
     /// The number of doublings because timers fire late, multiplied by [`STEPS_PER_DOUBLING`]. A
@@ -190,6 +193,7 @@ impl Gossip {
             dropped: 0,
             sessions: Sessions::default(),
             next_round,
+            next_bridge_round: Time::ZERO,
             quiet_rounds: 0,
             late_steps: 0,
             changed: false,
@@ -250,7 +254,8 @@ impl Gossip {
         // The jitter of 10 % keeps the nodes from synchronising.
         self.next_round = context.now.mono + whole - context.rng.part_of(whole / 10);
 
-        let to = self.partners(context, fanout);
+        let mut to = self.partners(context, fanout);
+        self.add_bridges(context, &mut to);
         context.counters.rounds += 1;
         if !to.is_empty() {
             let digest = self.digest(context, false);
@@ -382,6 +387,7 @@ impl Gossip {
         context.counters.digests = context.counters.digests.saturating_add(1);
         let now = context.now.mono;
         let mine = self.current_root(context.store, now);
+        let grace = Self::grace_for(context, from);
         let Some(in_scope) = context.links.in_scope_mut(from, self.scope) else { return };
         let first = in_scope.last_root.is_none();
         in_scope.set_root(&theirs.root, now);
@@ -390,8 +396,7 @@ impl Gossip {
             self.catching_up = None;
             return;
         }
-        if let Some(lacking) = self.changes_since(&theirs.root, Self::grace(context.settings), now)
-        {
+        if let Some(lacking) = self.changes_since(&theirs.root, grace, now) {
             if context.debts.allows(from, Request::Frames, now) {
                 Self::offer(context, self.scope, from, &lacking);
             }

@@ -3,6 +3,7 @@
 use super::{Context, Gossip, MAX_BACK_OFF, PROBE_EVERY, QUIET_ROUNDS};
 use crate::config::{Delivery, Strategy};
 use crate::identity::PeerIx;
+use crate::links::Role;
 use crate::messages::Sink;
 
 impl Gossip {
@@ -36,7 +37,7 @@ impl Gossip {
         let mut open = Vec::new();
         let mut rest = Vec::new();
         let trusted = context.links.carrying(self.scope).filter(|(l, _)| probe || !l.distrusted());
-        for (link, in_scope) in trusted {
+        for (link, in_scope) in trusted.filter(|(link, _)| link.role() != Role::Bridge) {
             let agrees = in_scope.last_root.is_some_and(|(root, _)| root == mine);
             if agrees { &mut rest } else { &mut open }.push(link.peer);
         }
