@@ -48,8 +48,6 @@ mod new_file;
 mod node_task;
 mod overview;
 pub mod peer_registry;
-#[cfg(test)]
-mod region_tests;
 mod seeds;
 pub mod storage;
 #[cfg(test)]

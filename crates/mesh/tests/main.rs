@@ -19,6 +19,7 @@ mod links;
 mod mail;
 mod moving;
 mod others;
+mod regions;
 mod restart;
 mod room;
 mod shared_state;

@@ -64,6 +64,15 @@ impl Swarm {
             }
             progress(&format!("{} of {wanted} nodes started", nodes.len()));
         }
+        // This fails if the data folders have leaders already, or the mesh has an operator's key.
+        if nodes[0].init_leaders(None).await.is_ok() {
+            progress("the nodes elect their leaders");
+            let regions = plan.latency.as_ref().map_or(1, |latency| latency.regions().len());
+            let regions = regions.min(wanted);
+            while regions > 1 && nodes[0].leaders().len() <= regions {
+                tokio::time::sleep(LOOK_AGAIN).await;
+            }
+        }
         Ok(Swarm { nodes: Nodes::new(nodes), control: None })
     }
 

@@ -19,6 +19,7 @@ impl Fixture {
         let mut fixture = Fixture { topology: Topology::default(), registry, rounds: 0 };
         for (n, &ms) in times.iter().enumerate() {
             let info = PeerInfo {
+                leads: false,
                 id: NodeId([n as u8; 32]),
                 name: String::new(),
                 addresses: Vec::new(),

@@ -15,6 +15,7 @@ use super::values::{
 use crate::admission::{Credentials, Membership};
 use crate::builder::{Identity, MeshBuilder, TransportKind};
 use crate::key_file::{self, KEY_FILE, KeyFileError};
+use crate::leaders::LeaderSettings;
 
 /// The name of the certificate in a data folder.
 const CERTIFICATE_FILE: &str = "node.crt";
@@ -145,6 +146,15 @@ impl NodeConfig {
         }
     }
 
+    fn leader_settings(&self) -> LeaderSettings {
+        let own = self.regions.iter().find(|own| Some(&own.name) == self.node.region.as_ref());
+        LeaderSettings {
+            heartbeat: Duration::from_millis(self.leaders.heartbeat_ms),
+            failover: Duration::from_millis(self.leaders.failover_timeout_ms),
+            region_voters: own.and_then(|own| own.leader_count).map_or(3, |count| count as usize),
+        }
+    }
+
     /// The builder of a node with this configuration. It listens on the first of
     /// [`NodeConfig::bind_candidates`].
     ///
@@ -164,6 +174,7 @@ impl NodeConfig {
         };
         let mut builder = MeshBuilder::new()
             .config(self.core_config())
+            .leaders(self.leader_settings())
             .transport(transport)
             .seeds(self.seeds())
             .identity(identity)

@@ -22,7 +22,6 @@ use super::values::{
     Topology, Transport,
 };
 
-pub(super) const LEADERS: &str = "leaders of regions";
 pub(super) const HIERARCHY: &str = "the hierarchy of levels";
 const TELEMETRY: &str = "the export of telemetry";
 const REGIONAL: [Topology; 2] = [Topology::MultiRegionLeaders, Topology::Hierarchical];
@@ -46,8 +45,7 @@ pub struct NodeConfig {
     pub network: Network,
     /// Whom a node contacts first.
     pub bootstrap: Bootstrap,
-    /// How regions elect their leaders.
-    #[schemars(extend("x-only-in" = REGIONAL, "x-waits-for" = LEADERS))]
+    /// How the mesh and its regions elect their leaders.
     pub leaders: Leaders,
     /// How many nodes each level has.
     #[schemars(extend("x-only-in" = HIERARCHICAL, "x-waits-for" = HIERARCHY))]
@@ -90,7 +88,7 @@ pub struct Region {
     #[schemars(extend("x-reloads" = true))]
     pub agents: Option<NumberRange>,
     /// How many leaders vote.
-    #[schemars(extend("enum" = [1, 3, 5], "x-waits-for" = LEADERS))]
+    #[schemars(extend("enum" = [1, 3, 5]))]
     pub leader_count: Option<u64>,
 }
 
@@ -245,7 +243,7 @@ pub struct Leaders {
     #[schemars(extend("enum" = ["raft"]))]
     pub election: String,
     /// The time between two heartbeats of a leader in milliseconds.
-    #[default = 100]
+    #[default = 300]
     #[schemars(range(min = 10, max = 10_000))]
     pub heartbeat_ms: u64,
     /// How long a region may be without a leader, in milliseconds.

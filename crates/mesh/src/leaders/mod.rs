@@ -25,8 +25,8 @@ use std::time::Duration;
 
 use knhk_mesh_core::config::{OutOfRange, Settings};
 use knhk_mesh_core::identity::{NodeId, Scope};
-use knhk_mesh_core::messages::Call;
 use knhk_mesh_core::messages::sink::Caller;
+use knhk_mesh_core::messages::{Call, Input};
 use knhk_mesh_core::rng::Rng;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
@@ -298,16 +298,17 @@ impl Leaders {
             let group = context.announced(&context.node.region);
             let leads = group.is_some_and(|g| g.voters.iter().any(|(_, node)| *node == context.me));
             if leads != std::mem::replace(&mut led, leads) {
-                self.set_leads(leads).await;
+                let input = Input::Leads(leads);
+                context
+                    .peers
+                    .with_node(|task| task.node.handle(task.now, input, task.effects))
+                    .await;
             }
             sleep(READ_EVERY).await;
             // A voter also retires by time.
             let _ = timeout(RETIRE_AFTER, announced.notified()).await;
         }
     }
-
-    /// Tells the node whether it is one of the leaders of its region.
-    async fn set_leads(&self, _leads: bool) {}
 
     /// Deletes the voter of `scope` if its group was replaced, or has replaced it.
     async fn retire(&self, scope: Scope) -> Option<()> {

@@ -22,7 +22,7 @@ fn one(key: &'static str, a: &str, b: &str) -> Pair {
 }
 
 fn pairs() -> Vec<Pair> {
-    [of_the_shape(), of_regions(), of_links(), of_members()].concat()
+    [of_the_shape(), of_regions(), of_links(), of_members(), of_leaders()].concat()
 }
 
 fn of_the_shape() -> Vec<Pair> {
@@ -73,6 +73,15 @@ fn of_regions() -> Vec<Pair> {
         with("gossip.inter_region.interval_ms", "gossip: {inter_region: {interval_ms: 40}}"),
         with("bootstrap.seeds_per_region", "bootstrap: {seeds_per_region: 2}"),
         with("bootstrap.global_seeds", "bootstrap: {global_seeds: ['a:1']}"),
+    ]
+}
+
+fn of_leaders() -> Vec<Pair> {
+    let count = |count: u8| format!("regions: [{{name: a, leader_count: {count}}}]");
+    vec![
+        one("regions[].leader_count", &count(3), &count(5)),
+        one("leaders.heartbeat_ms", "leaders: {}", "leaders: {heartbeat_ms: 50}"),
+        one("leaders.failover_timeout_ms", "leaders: {}", "leaders: {failover_timeout_ms: 2000}"),
     ]
 }
 
@@ -151,7 +160,8 @@ fn of_members() -> Vec<Pair> {
 }
 
 /// Keys that only label something or cause a refusal. Other tests cover them.
-const BY_REFUSAL: [&str; 7] = [
+const BY_REFUSAL: [&str; 8] = [
+    "leaders.election",
     "regions[].location",
     "regions[].zones",
     "regions[].agents",

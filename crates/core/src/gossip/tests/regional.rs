@@ -1,6 +1,7 @@
 //! Rounds between leaders, and zones in the tree.
 
 use super::*;
+use crate::links::Role;
 use crate::peer_registry::PeerInfo;
 
 #[test]

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use knhk_mesh_core::config::Config;
 use knhk_mesh_core::identity::Keypair;
-use knhk_mesh_core::messages::Input;
 use knhk_mesh_core::time::WallMs;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::clock::WallClock;
-use crate::transport::Profile;
-use crate::transport::quic::faults::Network;
-use crate::{Identity, Mesh, TransportKind};
+use knhk_mesh::clock::WallClock;
+use knhk_mesh::transport::Profile;
+use knhk_mesh::transport::quic::faults::Network;
+use knhk_mesh::{Identity, Mesh, TransportKind};
 
 const REGIONS: [&str; 3] = ["a", "b", "c"];
 const LIMIT: Duration = Duration::from_secs(5);
@@ -81,16 +80,14 @@ async fn measure(name: &str, nodes: &[Mesh]) -> (Duration, u64) {
 async fn leaders_make_writes_fast_and_cheap_and_nobody_depends_on_them() {
     let (network, mut nodes) = start(90).await;
     measure("without leaders", &nodes).await;
-    for node in &nodes[..9] {
-        let leads =
-            node.with_node(|task| task.node.handle(task.now, Input::Leads(true), task.effects));
-        leads.await.unwrap();
-    }
-    sleep(Duration::from_secs(2)).await;
+    nodes[0].init_leaders(None).await.unwrap();
+    sleep(Duration::from_secs(12)).await;
+    let groups = nodes[0].leaders();
+    assert_eq!(Vec::from_iter(groups.iter().map(|group| group.voters.len())), [5, 3, 3, 3]);
     let (time, crossings) = measure("with leaders", &nodes).await;
     assert!(time <= Duration::from_millis(400) && crossings <= 5);
-    let silent = [6, 3, 0].map(|i| nodes.remove(i));
-    network.cut(silent.iter().map(Mesh::local_addr), false);
+    let silent = Vec::from_iter(nodes.extract_if(.., |n| groups[1].voters.contains(&n.node_id())));
+    silent.iter().for_each(|node| network.kill(node.local_addr()));
     measure("with silent leaders", &nodes).await;
 }
 
