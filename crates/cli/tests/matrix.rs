@@ -36,7 +36,7 @@ const WRITTEN: &str = "key author incarnation seq";
 const STATUS: &str = "name node incarnation mesh region state problems others members links \
                       converged lag_ms root records clock_skew_ms partition partition_mode \
                       reachable required recovery_ms storage storage_error others_bytes \
-                      others_error seeds refused";
+                      others_error seeds refused only_voter";
 const DRILL: &str = "agents minority runs detection_ms recovery_ms agreement_ms false_alarms \
                      node_seconds lost_writes acknowledged_writes writes_not_refused \
                      majority_writes_refused undetected unrecovered";
@@ -44,6 +44,8 @@ const LIARS: &str = "share converged rounds honest_convicted honest_evicted \
                      equivocators_unconvicted forged_accepted kinds";
 const MEMBER: &str = "name node mesh addresses invitation inviters";
 const PEER: &str = "name node address region state rtt_ms reputation link";
+const GROUP: &str = "region epoch term leader voters silent";
+const CLAIM: &str = "name state holder node fence left_ms";
 const SENT: &str = "id to to_name agent at_ms state";
 const CERTIFICATE: &str = "kind subject issuer key mesh node not_before not_after state";
 const DEV: &str = "agents transport interval_ms fanout setup_ms updates lost misdirected converged \
@@ -62,6 +64,9 @@ const ROWS: &[Row] = &[
     row("pub", "pub t x --data-dir A", WRITTEN, "pub t x --data-dir DIR/none", 3, "unreachable"),
     row("send", "send B x --data-dir A", "id", "send nobody x --data-dir A", 5, "not_found"),
     row("sent", "sent --data-dir A", SENT, "sent --data-dir DIR/none", 3, "unreachable"),
+    row("leaders", "leaders --data-dir A", GROUP, "leaders init --data-dir A", 6, "conflict"),
+    row("claim", "", "", "claim task --data-dir A", 2, "usage"),
+    row("claims", "claims --data-dir A", CLAIM, "claims --data-dir DIR/none", 3, "unreachable"),
     row("peers", "peers --data-dir A", PEER, "peers --data-dir A --timeout 0", 2, "usage"),
     row("status", "status --data-dir A", STATUS, "status --data-dir DIR", 3, "unreachable"),
     row(
@@ -254,6 +259,14 @@ impl Stage {
         let a = Node::start(&folder.path("a"), &[]);
         let b = Node::start(&folder.path("b"), &["--seeds", &a.address]);
         a.await_members(2);
+        a.tell(&["leaders", "init"]);
+        assert!(
+            a.command(&["claim", "task", "--wait"])
+                .args(["--", "true"])
+                .status()
+                .unwrap()
+                .success()
+        );
         let peer = b.json(&["status"])["node"].as_str().unwrap().to_owned();
         folder.write("broken.yaml", "gossip:\n  fanout: 0\n");
         let simulated = run("sim --agents 10 -o json");

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::common::{Folder, eventually, over};
+use crate::common::{Folder, eventually, over, started};
 use knhk_mesh::admission::{
     AdmissionError, Denial, Grant, Invitation, InvitationRefused, InviteError, Membership,
 };
@@ -270,7 +270,7 @@ async fn the_key_of_a_node_that_left_is_worth_nothing_also_in_a_copy_and_its_rec
     let addr = eve.local_addr();
     eve.close().await;
     copy(&of_eve.0, &copied.0);
-    let eve = at(&net, 3, &of_eve).bind(addr).join().await.unwrap();
+    let eve = started(at(&net, 3, &of_eve).bind(addr).join().await.unwrap()).await;
     eventually(|| async { eve.status().await.unwrap().links == 2 }).await;
     eve.leave().await;
     eventually(|| async { members(&ada).await == 2 && members(&bob).await == 2 }).await;

@@ -89,17 +89,17 @@ pub(super) fn announcement(voter: &Voter) -> Option<Announcement> {
 }
 
 /// Keeps the number of voters, and founds the groups of regions. A step that fails is repeated.
-pub(super) async fn manage(voter: Arc<Voter>) {
-    let mut manager = Manager { voter, paused: BTreeMap::new(), imports: BTreeMap::new() };
-    while until_leading(&manager.voter).await.is_some() {
-        if manager.voter.is_current() && manager.voter.log.state().table.is_open {
-            let _ = timeout(CHANGE, manager.check()).await;
+pub(super) async fn recruit(voter: Arc<Voter>) {
+    let mut recruiter = Recruiter { voter, paused: BTreeMap::new(), imports: BTreeMap::new() };
+    while until_leading(&recruiter.voter).await.is_some() {
+        if recruiter.voter.is_current() && recruiter.voter.log.state().table.is_open {
+            let _ = timeout(CHANGE, recruiter.check()).await;
         }
         sleep(CHECK_EVERY).await;
     }
 }
 
-struct Manager {
+struct Recruiter {
     voter: Arc<Voter>,
     /// The nodes that could not join, and when they may be asked again.
     paused: BTreeMap<Key, Instant>,
@@ -107,7 +107,7 @@ struct Manager {
     imports: BTreeMap<String, VecDeque<Import>>,
 }
 
-impl Manager {
+impl Recruiter {
     async fn check(&mut self) -> Option<()> {
         let mut all = self.candidates().await?;
         let group = self.voter.log.owner.group.clone();

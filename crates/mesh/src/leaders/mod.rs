@@ -259,7 +259,7 @@ impl Leaders {
         tasks.spawn(Arc::clone(&voter).keep_time());
         tasks.spawn(Arc::clone(&voter).write_batches(proposed));
         tasks.spawn(duties::announce_and_tick(Arc::clone(&voter)));
-        tasks.spawn(duties::manage(Arc::clone(&voter)));
+        tasks.spawn(duties::recruit(Arc::clone(&voter)));
         lock(&self.voters)[scope as usize] = Some(Arc::clone(&voter));
         Ok(voter)
     }

@@ -46,6 +46,15 @@ pub(crate) async fn eventually<F: Future<Output = bool>>(condition: impl Fn() ->
     panic!("it did not happen within a minute");
 }
 
+/// Waits until the start of `node` is on disk. A paused clock would run far ahead of the disk, but
+/// stands still while this waits.
+pub(crate) async fn started(node: Mesh) -> Mesh {
+    while node.status().await.unwrap().phase == knhk_mesh::status::Phase::Starting {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    node
+}
+
 /// Waits until all nodes hold the same records.
 pub(crate) async fn agree(nodes: &[Mesh]) {
     eventually(|| async {

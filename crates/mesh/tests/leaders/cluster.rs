@@ -11,7 +11,7 @@ use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Identity, Mesh};
 use knhk_mesh_core::rng::mix;
 
-use crate::common::{Folder, eventually, over};
+use crate::common::{Folder, eventually, over, started};
 
 pub(super) struct Cluster {
     pub(super) net: Network,
@@ -59,7 +59,7 @@ impl Cluster {
             .seeds((0..self.nodes.len()).filter(|&other| other != i).take(3).map(address))
             .data_dir(self.folder.0.join(i.to_string()))
             .clock(self.clock.clone());
-        node.join().await.unwrap()
+        started(node.join().await.unwrap()).await
     }
 
     /// Stops a node without a word to the others.

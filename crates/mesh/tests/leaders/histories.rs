@@ -129,6 +129,7 @@ async fn history(seed: u64, bug: Option<Bug>) -> Vec<Belief> {
         match (bug, round) {
             (Some(Bug::ForgetfulVoters), 2 | 3) => {
                 logs = exchange_logs(&mut cluster, &logs).await;
+                nodes.lock().unwrap().clone_from(&cluster.nodes);
                 sleep(seconds(8)).await;
             }
             (Some(Bug::TwoGroups), 2) => {
