@@ -353,6 +353,7 @@ impl Node {
             return None;
         }
         let Member { name, region, zone, addresses, leads, .. } = member;
+        let leads = leads && self.may_lead(author);
         let info = PeerInfo { id: *author, name, addresses, region, zone, leads, incarnation };
         // The directory refuses the node itself.
         Some((self.registry.register(info, now.mono).ok()?, is_new))

@@ -170,6 +170,7 @@ impl Node {
         }
         let incarnation = live.map_or(Incarnation(1), |live| live.incarnation);
         let Member { name, addresses, region, zone, leads, .. } = member.unwrap_or_default();
+        let leads = leads && self.may_lead(node);
         Some(PeerInfo { id: *node, name, addresses, region, zone, leads, incarnation })
     }
 

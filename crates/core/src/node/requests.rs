@@ -12,7 +12,8 @@ use crate::messages::sink::Caller;
 use crate::messages::{Call, Lane, Message, Sink};
 use crate::time::Hlc;
 
-/// A link is not replaced for this long after a request or an answer was sent over it.
+/// A link is not replaced for this long after this node sent a request over it. Answers do not
+/// count, because any peer can cause them.
 const IN_USE: Duration = Duration::from_secs(60);
 /// Longer requests and answers would fill the control lane.
 const MAX_URGENT: usize = 4_096;
@@ -24,7 +25,9 @@ impl Node {
     pub fn send_call(&mut self, now: Now, to: &NodeId, call: Call, sink: &mut impl Sink) {
         let Some(peer) = self.registry.by_id(to) else { return };
         let Some(link) = self.links.get_mut(peer) else { return };
-        link.used_until = now.mono + IN_USE;
+        if !call.is_answer {
+            link.used_until = now.mono + IN_USE;
+        }
         let is_long = call.body.len() > MAX_URGENT;
         if is_long && call.is_answer {
             // A short request can cause a long answer.
