@@ -68,6 +68,7 @@ fn a_command_ends_with_its_claim_and_the_operator_replaces_lost_leaders() {
     assert_eq!(holder.wait().unwrap().code(), Some(11));
     assert_eq!(std::io::read_to_string(output).unwrap(), "");
     assert_eq!(claim(&bob, &["other"], "true").0, 7);
+    until("the problem", || bob.tell(&["status"]).contains("claims are stopped").then_some(()));
     assert!(text(&bob.ask(&["leaders", "recover"]).stderr).contains("work is done twice"));
     assert!(bob.tell(&["leaders", "recover", "--yes"]).contains("epoch 1"));
     let fence = format!("{}\n", (1_u64 << 48) + 1);

@@ -120,6 +120,11 @@ pub enum Problem {
         /// Whether this node refuses writes meanwhile.
         read_only: bool,
     },
+    /// At least half of the voters that decide about claims of this node are asleep.
+    #[error(
+        "claims are stopped, because too many leaders are asleep. `knhk-mesh leaders` names them"
+    )]
+    NoMajority,
     /// A node speaks another version of the protocol, so that there can be no link with it.
     #[error(
         "{who} speaks version {theirs} of the protocol and this node {WIRE_VERSION}: upgrade \
@@ -159,6 +164,7 @@ impl Problem {
             Problem::KeyInUse => "key_in_use",
             Problem::Clock { .. } => "wrong_clock",
             Problem::Partitioned { .. } => "partitioned",
+            Problem::NoMajority => "no_majority",
             Problem::Disk(_) => "disk_failed",
             Problem::OtherVersion { .. } => "other_version",
             Problem::Unreached { .. } => "unreached",
@@ -172,9 +178,15 @@ impl Mesh {
     /// # Errors
     /// [`Stopped`].
     pub async fn overview(&self) -> Result<Overview, Stopped> {
-        self.with_node(|task| {
+        let mut groups = self.leaders();
+        self.with_node(move |task| {
             let members = members_of(task);
-            let problems = problems(task, members.len());
+            let mut problems = problems(task, members.len());
+            let own = &task.node.settings().region;
+            groups.retain(|group| group.region.as_ref().is_none_or(|region| region == own));
+            if groups.iter().any(|group| lacks_majority(&group.voters, task)) {
+                problems.push(Problem::NoMajority);
+            }
             let is_refused = problems.iter().any(|problem| matches!(problem, Problem::Refused(_)));
             let phase = task.node.status(task.now).phase;
             let takes_part = matches!(phase, Phase::Recovering | Phase::Starting | Phase::Ready);
@@ -182,6 +194,14 @@ impl Mesh {
         })
         .await
     }
+}
+
+/// Voters that this node does not watch count as awake, unless they are known to have failed.
+fn lacks_majority(voters: &[NodeId], task: &TaskContext<'_>) -> bool {
+    let node = &*task.node;
+    let answers = |peer| node.reaches(peer, task.now) != Some(false);
+    let is_awake = |id: &&NodeId| **id == node.id() || node.peer(id).is_some_and(answers);
+    2 * voters.iter().filter(is_awake).count() <= voters.len()
 }
 
 fn members_of(task: &TaskContext<'_>) -> Vec<MemberStatus> {

@@ -3,7 +3,7 @@
 
 use std::ffi::OsString;
 use std::hash::{BuildHasher, RandomState};
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -19,7 +19,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::args::State;
-use super::{in_scope, mail, print, to, too_late};
+use super::{in_scope, mail, print, to};
 use crate::args::duration;
 use crate::control::{self, running};
 use crate::exit;
@@ -91,17 +91,24 @@ pub(crate) async fn run(claim: Claim, json: bool) -> Result<(), Failure> {
     if result.is_err() || holder.claim.lock {
         // Otherwise the claim expires.
         let _ = holder.act(Verb::Release).await;
+        if result.as_ref().is_err_and(|why| why.exit_code == exit::INTERRUPTED)
+            && io::stdin().is_terminal()
+        {
+            // A shell ends its loop only if the signal has ended this process, and a new program
+            // has no handler for it.
+            let _ = Command::new("/bin/sh").args(["-c", "kill -INT $$"]).exec();
+        }
         return result;
     }
-    loop {
-        match holder.act(Verb::Done).await {
-            Ok(_) => return Ok(()),
-            Err(why) if why.exit_code == exit::LOST || deadline.left().is_zero() => {
-                return Err(lost(&format!("the command succeeded, but is not marked done: {why}")));
-            }
-            Err(_) => sleep(RETRY).await,
-        }
+    tokio::select! {
+        result = holder.mark_done(&deadline, json) => result,
+        _ = tokio::signal::ctrl_c() => Err(Failure::interrupted()),
     }
+}
+
+fn too_late() -> Failure {
+    let help = "check the node with `knhk-mesh status`; if it got the claim, that ends after --ttl";
+    Failure::new("timeout", &"the node did not answer in time", help).ending_with(exit::TIMEOUT)
 }
 
 fn lost(message: &str) -> Failure {
@@ -123,7 +130,7 @@ impl Holder {
             Ok((print::parse::<Acted>(&answer)?.fence, deadline))
         };
         let patience = state.reach.patience();
-        timeout(patience, asked).await.unwrap_or_else(|_| Err(too_late(patience)))
+        timeout(patience, asked).await.unwrap_or_else(|_| Err(too_late()))
     }
 
     async fn take(&self, mut is_quiet: bool) -> Result<(u64, Deadline), Failure> {
@@ -135,7 +142,7 @@ impl Holder {
                 }
                 // The answer took so long that the command might start after the claim ended.
                 Ok(_) if began.elapsed() < self.claim.state.reach.patience() => continue,
-                Ok(_) => too_late(self.claim.ttl / 2),
+                Ok(_) => too_late(),
                 Err(why) => why,
             };
             let is_over = self.claim.state.reach.timeout.is_some_and(|t| began.elapsed() >= t);
@@ -148,6 +155,20 @@ impl Holder {
             }
             sleep(RETRY).await;
         }
+    }
+
+    async fn mark_done(&self, deadline: &Deadline, mut is_quiet: bool) -> Result<(), Failure> {
+        while let Err(why) = self.act(Verb::Done).await {
+            let message = format!("the command succeeded, but is not marked done: {why}");
+            if why.exit_code == exit::LOST || deadline.left().is_zero() {
+                return Err(lost(&message));
+            }
+            if !std::mem::replace(&mut is_quiet, true) {
+                print::eprint(&format!("waiting: {}\n", escaped(&message)));
+            }
+            sleep(RETRY).await;
+        }
+        Ok(())
     }
 
     /// The time that the command gets to end, which has to be over before the claim is.
@@ -194,7 +215,8 @@ impl Holder {
             () = self.keep(fence, deadline) => {
                 Err(lost("the claim could not be renewed, so the command was ended"))
             }
-            _ = interrupt.recv() => Err(Failure::interrupted()),
+            // A terminal sends Ctrl-C to the command as well, which may go on after it.
+            _ = interrupt.recv(), if !io::stdin().is_terminal() => Err(Failure::interrupted()),
             _ = terminate.recv() => Err(Failure::interrupted()),
         };
         // Waiting closes the pipe. The guard has no result.
