@@ -9,9 +9,6 @@ use super::sections::NodeConfig;
 use super::values::{Admission, NumberRange, Topology, Transport, is_one_host};
 use crate::transport::check_exposure;
 
-/// How many heartbeats a follower has to miss before it stands for election.
-const LEAST_HEARTBEATS: u64 = 3;
-
 /// Finds every conflict in `config`, whose defaults are filled in.
 pub(super) fn check(config: &NodeConfig) -> Vec<Diagnostic> {
     let mut rules = Rules { config, found: Vec::new() };
@@ -191,10 +188,9 @@ impl Rules<'_> {
     /// Values that contradict others of their own section.
     fn inside_sections(&mut self) {
         let NodeConfig { network, leaders, observability, node, .. } = self.config;
-        let least = leaders.heartbeat_ms * LEAST_HEARTBEATS;
+        let least = (leaders.heartbeat_ms * 5).div_ceil(2);
         if leaders.failover_timeout_ms < least {
-            let message =
-                format!("a failover takes at least {LEAST_HEARTBEATS} heartbeats: {least} ms");
+            let message = format!("a failover takes at least 2.5 heartbeats: {least} ms");
             self.conflict(&["leaders.failover_timeout_ms", "leaders.heartbeat_ms"], message);
         }
         if !network.batching && network.batch_size > 1 {

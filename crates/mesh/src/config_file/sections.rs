@@ -243,7 +243,7 @@ pub struct Leaders {
     #[schemars(extend("enum" = ["raft"]))]
     pub election: String,
     /// The time between two heartbeats of a leader in milliseconds.
-    #[default = 300]
+    #[default = 400]
     #[schemars(range(min = 10, max = 10_000))]
     pub heartbeat_ms: u64,
     /// How long a region may be without a leader, in milliseconds.

@@ -55,10 +55,10 @@ const RETIRE_AFTER: Duration = Duration::from_secs(60);
 /// The settings of leaders. All nodes of a mesh should have the same times.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LeaderSettings {
-    /// The time between two heartbeats of a leader (default 300 ms).
+    /// The time between two heartbeats of a leader (default 400 ms).
     pub heartbeat: Duration,
     /// The time in which a leader that failed is replaced, and in which a claim is answered
-    /// (default 1 s). It has to be at least three heartbeats and three round trips.
+    /// (default 1 s). It has to be at least 2.5 heartbeats and three round trips.
     pub failover: Duration,
     /// The number of voters in the group of the own region: 1, 3 or 5 (default 3).
     pub region_voters: usize,
@@ -66,7 +66,7 @@ pub struct LeaderSettings {
 
 impl Default for LeaderSettings {
     fn default() -> Self {
-        let heartbeat = Duration::from_millis(300);
+        let heartbeat = Duration::from_millis(400);
         LeaderSettings { heartbeat, failover: Duration::from_secs(1), region_voters: 3 }
     }
 }
@@ -78,11 +78,11 @@ impl LeaderSettings {
     }
 
     pub(crate) fn check(&self) -> Result<(), OutOfRange> {
-        let times = Duration::from_millis(1)..=self.failover / 3;
+        let times = Duration::from_millis(1)..=self.failover * 2 / 5;
         if times.contains(&self.heartbeat) && [1, 3, 5].contains(&self.region_voters) {
             return Ok(());
         }
-        let allowed = "1, 3 or 5 voters, and a failover of at least three heartbeats";
+        let allowed = "1, 3 or 5 voters, and a failover of at least 2.5 heartbeats";
         Err(OutOfRange { key: "leaders", value: format!("{self:?}"), allowed })
     }
 }

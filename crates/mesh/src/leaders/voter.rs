@@ -134,7 +134,7 @@ impl Voter {
         let failover = self.context.settings.failover;
         let mut timers = lock(&self.timers);
         // The others have to notice the silence too, and should not all campaign at once.
-        timers.campaign_at = Instant::now() + by + failover / 20 + timers.rng.part_of(failover / 6);
+        timers.campaign_at = Instant::now() + by + failover / 20 + timers.rng.part_of(failover / 8);
         self.postponed.notify_one();
     }
 
