@@ -9,7 +9,7 @@ use knhk_mesh_core::crdt::value::{Body, Payload};
 use knhk_mesh_core::frame::{
     Chain, Hash, Kind, RecordHead, Slot, Verified, merkle, sign_frame, write_head, write_proof,
 };
-use knhk_mesh_core::identity::{AgentNo, Genesis, Incarnation, Keypair, ScopeId, Seq, Signer as _};
+use knhk_mesh_core::identity::{Genesis, Incarnation, Keypair, ScopeId, Seq, Signer as _};
 use knhk_mesh_core::membership::Member;
 use knhk_mesh_core::time::{Hlc, WallMs};
 
@@ -198,12 +198,11 @@ pub fn record(plan: &mut Plan<'_>) -> Vec<u8> {
     let head = RecordHead {
         tombstone: how & 1 != 0,
         ephemeral: how & 2 != 0,
-        agent: AgentNo(u32::from(value)),
         ttl_ds: u32::from(how & 0x40),
         trace: (how & 0x21 == 0x21).then_some([value; 24]),
         ..RecordHead::new(slot, kind, Hlc::at(WallMs(WALL.0 + lead)))
     };
-    head.encode(&payload)
+    head.encode_by(&"a".repeat(usize::from(value % 3)), &payload)
 }
 
 fn member(value: u8) -> Member {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use knhk_mesh_core::crdt::{Key, Op, Store};
 use knhk_mesh_core::digest::Root;
 use knhk_mesh_core::frame::{FrameRef, Job, Slot, Unverified, verify};
-use knhk_mesh_core::identity::{AgentNo, PeerIx, Scope, ScopeId, Signer as _};
+use knhk_mesh_core::identity::{PeerIx, Scope, ScopeId, Signer as _};
 use knhk_mesh_core::messages::sink::WriteId;
 use knhk_mesh_core::messages::{Digest, Input, Lane, Message, RangeContent, Ranges};
 use knhk_mesh_core::time::WallMs;
@@ -167,7 +167,7 @@ fn write(host: &mut Host, plan: &mut Plan<'_>) {
         6 => Op::Max { key, value: i64::from(value) },
         _ => Op::Min { key, value: i64::from(value) },
     };
-    host.handle(Input::Write(WriteId(1), Scope::Mesh, AgentNo(0), &op));
+    host.handle(Input::Write(WriteId(1), Scope::Mesh, "", &op));
     host.persist();
 }
 

@@ -116,6 +116,9 @@ impl Refused {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WriteError {
+    /// The name of the agent is not valid.
+    #[error("the name of an agent has 1-64 letters, digits, '-', '_' and '.'")]
+    AgentName,
     /// The key is empty or longer than 255 bytes.
     #[error("a key or topic has 1 to {max} bytes, this one has {len}")]
     KeyLength {

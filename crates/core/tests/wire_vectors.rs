@@ -13,7 +13,7 @@ use knhk_mesh_core::frame::{
     Chain, Hash, Job, Kind, RecordHead, Slot, Unverified, Verified, merkle, sign_frame, verify,
     write_proof,
 };
-use knhk_mesh_core::identity::{AgentNo, Genesis, Incarnation, Keypair, ScopeId, Signer as _};
+use knhk_mesh_core::identity::{Genesis, Incarnation, Keypair, ScopeId, Signer as _};
 use knhk_mesh_core::messages::{Digest, Message};
 use knhk_mesh_core::time::{Hlc, WallMs};
 
@@ -46,13 +46,10 @@ fn author() -> Keypair {
 
 fn records() -> [Vec<u8>; 2] {
     let register = RecordHead::new(Slot(16), Kind::LWW, Hlc::at(WALL));
-    let counter = RecordHead {
-        agent: AgentNo(1),
-        ..RecordHead::new(Slot(17), Kind::COUNTER, Hlc::at(WALL).next())
-    };
+    let counter = RecordHead::new(Slot(17), Kind::COUNTER, Hlc::at(WALL).next());
     let value = Payload { key: b"k", body: Body::Lww(b"v") }.encode();
     let share = Payload { key: b"n", body: Body::Counter { up: 3, down: 1 } }.encode();
-    [register.encode(&value), counter.encode(&share)]
+    [register.encode(&value), counter.encode_by("a", &share)]
 }
 
 fn frame() -> Verified {
@@ -106,13 +103,10 @@ fn made() -> BTreeMap<String, Vec<u8>> {
 
 #[test]
 fn the_document_says_what_the_code_does() {
-    let documented = documented();
-    let made = made();
-    for (name, bytes) in &made {
-        let said = documented.get(name).map(|bytes| HEXLOWER.encode(bytes));
-        assert_eq!(said, Some(HEXLOWER.encode(bytes)), "{name}");
-    }
-    assert_eq!(documented.len(), made.len(), "each documented vector is made here");
+    let in_hex = |all: BTreeMap<String, Vec<u8>>| {
+        Vec::from_iter(all.into_iter().map(|(name, bytes)| (name, HEXLOWER.encode(&bytes))))
+    };
+    assert_eq!(in_hex(documented()), in_hex(made()));
 }
 
 #[test]

@@ -41,6 +41,9 @@ pub struct Item {
     /// What to call the author; only in a list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub author_name: Option<String>,
+    /// The agent of the author that wrote a register.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub agent: Option<String>,
     /// When it did, in milliseconds since 1970.
     pub at_ms: Option<u64>,
     /// Whether another node wrote at nearly the same time, so that the order is not certain.
@@ -68,6 +71,7 @@ impl From<&knhk_mesh::Change> for Item {
             author: change.last_write.map(|(author, _)| author.to_string()),
             at_ms: change.last_write.map(|(_, clock)| clock.wall().0),
             concurrent: newest.is_some_and(|entry| entry.concurrent),
+            agent: newest.map(|entry| entry.agent.clone()).filter(|agent| !agent.is_empty()),
             author_name: None,
             node: None,
             node_name: None,

@@ -33,6 +33,9 @@ pub struct Message {
     pub sender: String,
     /// What to call it.
     pub sender_name: Option<String>,
+    /// The agent of the sender that published it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sender_agent: Option<String>,
     /// When it was published, in milliseconds since 1970.
     pub at_ms: u64,
 }
@@ -116,6 +119,7 @@ async fn next(mut source: Source) -> Option<(Heard, Source)> {
         message: message.payload[..].into(),
         sender: message.sender.to_string(),
         sender_name: source.names.get(&message.sender).cloned(),
+        sender_agent: Some(message.agent).filter(|agent| !agent.is_empty()),
         at_ms: message.time.wall().0,
     };
     Some((Heard::Message(Box::new(message)), source))

@@ -75,13 +75,6 @@ pub enum SendError {
 /// A message to one node arrives there once, in the order of its sender, also if either of them is
 /// off for a while.
 impl Mesh {
-    /// Returns a handle for the agent with this name. It signs the direct messages that the handle
-    /// sends, and [`Mesh::inbox`] has those for this agent instead of those for the node itself.
-    #[must_use]
-    pub fn named(&self, agent: &str) -> Mesh {
-        Mesh { agent_name: agent.into(), ..self.clone() }
-    }
-
     /// Sends a message of at most 64,000 bytes to `address`, which is the name of a node as in
     /// [`Mesh::find`], or `agent@node`. Returns when it is on this node's disk. From then on, the
     /// node delivers it as soon as the receiver is there, within seven days.
@@ -113,7 +106,7 @@ impl Mesh {
         payload: impl AsRef<[u8]>,
     ) -> Result<MailId, SendError> {
         let (to_agent, node) = address.rsplit_once('@').unwrap_or(("", address));
-        let from_agent = &*self.agent_name;
+        let from_agent = &*self.agent;
         let to_given = Some(to_agent).filter(|_| address.contains('@'));
         let from_given = Some(from_agent).filter(|name| !name.is_empty());
         let mut given = to_given.into_iter().chain(from_given);
@@ -178,7 +171,7 @@ impl Mesh {
     /// # Errors
     /// [`Stopped`].
     pub async fn unread(&self) -> Result<(Vec<DirectMessage>, usize), Stopped> {
-        let agent = self.agent_name.clone();
+        let agent = self.agent.clone();
         self.with_node(move |task| {
             let mut unread = task.node.inbox().unread(&agent);
             let mut len = 0;
@@ -212,7 +205,7 @@ impl Mesh {
     /// # Errors
     /// [`Stopped`].
     pub async fn until_unread(&self) -> Result<(), Stopped> {
-        let agent = self.agent_name.clone();
+        let agent = self.agent.clone();
         let notify = self.with_node(|task| Arc::clone(&task.effects.mail)).await?;
         loop {
             let arrived = std::pin::pin!(Notify::notified(&notify));
@@ -235,7 +228,7 @@ impl Mesh {
     /// [`WriteError`].
     pub async fn remove_read(&self, up_to: MailId) -> Result<(), WriteError> {
         let (reply, done) = oneshot::channel();
-        let read = Command::Read { agent: self.agent_name.clone(), up_to, reply };
+        let read = Command::Read { agent: self.agent.clone(), up_to, reply };
         self.inner.commands.send(read).await.map_err(|_| WriteError::Stopped)?;
         done.await.unwrap_or(Err(WriteError::Stopped)).map(drop)
     }
@@ -259,7 +252,7 @@ impl Inbox {
     pub async fn next(&mut self) -> Result<DirectMessage, Stopped> {
         if let Some(read) = self.read {
             let (reply, _) = oneshot::channel();
-            let read = Command::Read { agent: self.mesh.agent_name.clone(), up_to: read, reply };
+            let read = Command::Read { agent: self.mesh.agent.clone(), up_to: read, reply };
             self.mesh.inner.commands.send(read).await.map_err(|_| Stopped)?;
             self.read = None;
         }

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 
 use knhk_mesh_core::config::{self, Admission};
 use knhk_mesh_core::digest::Root;
-use knhk_mesh_core::identity::{AgentNo, Keypair, MeshId, NodeId, Scope, Signer};
+use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Scope, Signer};
 use knhk_mesh_core::node::{Node, Restored, Standing, Status};
 use knhk_mesh_core::rng::mix;
 use tokio::sync::{mpsc, oneshot};
@@ -49,10 +49,9 @@ use crate::transport::{self, BindError, Profile, Settings, Transport};
 #[derive(Clone)]
 pub struct Mesh {
     pub(crate) inner: Arc<Inner>,
-    pub(crate) agent: AgentNo,
     pub(crate) scope: Scope,
-    /// The name of the agent in direct messages; empty for the node itself.
-    pub(crate) agent_name: Arc<str>,
+    /// The name of the agent that acts; empty for the node itself.
+    pub(crate) agent: Arc<str>,
 }
 
 pub(crate) struct Inner {
@@ -192,14 +191,14 @@ impl Mesh {
 
     fn new(inner: Inner) -> Self {
         let inner = Arc::new(inner);
-        Mesh { inner, agent: AgentNo::default(), scope: Scope::Mesh, agent_name: Arc::default() }
+        Mesh { inner, scope: Scope::Mesh, agent: Arc::default() }
     }
 
-    /// Returns a handle for an agent of this node. Its writes carry the agent's number and the
-    /// node's signature. Agent 0 is the node itself.
+    /// Returns a handle for the agent with this name. Its writes, messages and claims name it, and
+    /// [`Mesh::inbox`] has its messages. [`Mesh::attach`] also lets others find it.
     #[must_use]
-    pub fn agent(&self, agent: AgentNo) -> Mesh {
-        Mesh { agent, ..self.clone() }
+    pub fn named(&self, agent: &str) -> Mesh {
+        Mesh { agent: agent.into(), ..self.clone() }
     }
 
     /// Returns a handle for the state of the node's region. Its writes reach only the nodes of that

@@ -19,7 +19,7 @@ use futures_core::Stream;
 use knhk_mesh_core::crdt::Key;
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::frame::header::MAX_AHEAD;
-use knhk_mesh_core::identity::{AgentNo, Incarnation, NodeId, Scope, Seq};
+use knhk_mesh_core::identity::{Incarnation, NodeId, Scope, Seq};
 use knhk_mesh_core::messages::Receipt;
 use knhk_mesh_core::time::{Hlc, WallMs};
 use knhk_mesh_core::topics::{Delivery, Published, for_each};
@@ -46,8 +46,8 @@ pub struct Message {
     pub payload: Bytes,
     /// The node that signed the message.
     pub sender: NodeId,
-    /// The agent of that node which published it.
-    pub agent: AgentNo,
+    /// The agent of that node which published it; empty if it was the node itself.
+    pub agent: String,
     /// When it was published.
     pub time: Hlc,
     /// The start of the sender in which it was published.
@@ -108,7 +108,7 @@ impl Mesh {
         let topic = key_of(&topic)?;
         let payload = Bytes::copy_from_slice(payload.as_ref());
         let (reply, receipt) = oneshot::channel();
-        let (scope, agent) = (self.scope, self.agent);
+        let (scope, agent) = (self.scope, self.agent.clone());
         let command = Command::Publish { topic, payload, scope, agent, reply };
         self.inner.commands.send(command).await.map_err(|_| WriteError::Stopped)?;
         receipt.await.unwrap_or(Err(WriteError::Stopped))
@@ -169,7 +169,7 @@ impl Message {
             topic: Key::new(both.slice(..message.topic.len())).ok()?,
             payload: both.slice(message.topic.len()..),
             sender: message.author,
-            agent: message.agent,
+            agent: message.agent.into(),
             time: message.hlc,
             incarnation: message.incarnation,
             seq: message.seq,

@@ -180,7 +180,7 @@ impl Mesh {
 
     async fn write(&self, op: Op) -> Result<Receipt, WriteError> {
         let (reply, answer) = oneshot::channel();
-        let command = Command::Write { op, scope: self.scope, agent: self.agent, reply };
+        let command = Command::Write { op, scope: self.scope, agent: self.agent.clone(), reply };
         self.inner.commands.send(command).await.map_err(|_| WriteError::Stopped)?;
         answer.await.unwrap_or(Err(WriteError::Stopped))
     }

@@ -154,11 +154,11 @@ async fn a_seed_that_left_or_crashed_is_dialled_again() {
 
 #[tokio::test]
 async fn handles_of_agents_share_the_state_of_their_node() {
-    use knhk_mesh::identity::AgentNo;
     let node = on(&MemoryHub::new(), 1).join().await.unwrap();
-    let third = node.agent(AgentNo(3));
+    let third = node.named("third");
     let receipt = third.set("k", "v").await.unwrap();
-    assert_eq!(node.get("k").await.unwrap().unwrap().value, "v");
+    assert_eq!(node.get("k").await.unwrap().unwrap().agent, "third");
+    assert_eq!(node.named("a b").set("k", "v").await, Err(knhk_mesh::WriteError::AgentName));
     assert!(node.set("k", "w").await.unwrap().hlc > receipt.hlc, "it is the same node");
     node.close().await;
 }

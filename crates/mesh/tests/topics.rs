@@ -5,7 +5,6 @@ use std::time::Duration;
 use crate::common::{eventually, on, over, swarm};
 use knhk_mesh::clock::WallClock;
 use knhk_mesh::config::Config;
-use knhk_mesh::identity::AgentNo;
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Mesh, SubscribeError, Subscription, WriteError};
@@ -61,7 +60,7 @@ async fn latecomers_get_what_is_kept_and_regions_keep_to_themselves() {
     ada.publish("chat", "old").await.unwrap();
     bob.region().publish("chat", "regional").await.unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;
-    ada.agent(AgentNo(7)).publish("chat", "new").await.unwrap();
+    ada.named("eve").publish("chat", "new").await.unwrap();
     let late = node(4).seed(bob.local_addr()).join().await.unwrap();
     let kept = |mesh: Mesh, age| async move {
         let mut kept = mesh.subscribe_since("*", age).await.unwrap();
@@ -70,14 +69,14 @@ async fn latecomers_get_what_is_kept_and_regions_keep_to_themselves() {
             tokio::time::timeout(Duration::from_millis(1), kept.next()).await
         {
             let text = String::from_utf8(message.payload.to_vec()).unwrap();
-            heard.push((text, message.agent.0));
+            heard.push((text, message.agent));
         }
         heard
     };
-    let all = [("old".to_owned(), 0), ("new".to_owned(), 7)];
+    let all = [("old".to_owned(), String::new()), ("new".to_owned(), "eve".into())];
     eventually(|| async { kept(late.clone(), Duration::MAX).await == all }).await;
     assert_eq!(kept(late.clone(), Duration::from_secs(5)).await, all[1..]);
-    let regional = [("regional".to_owned(), 0)];
+    let regional = [("regional".to_owned(), String::new())];
     eventually(|| async { kept(late.region(), Duration::MAX).await == regional }).await;
     assert_eq!(kept(far.region(), Duration::MAX).await, []);
     assert_eq!(kept(far, Duration::MAX).await, all);

@@ -8,7 +8,7 @@ use foldhash::fast::FixedState;
 use hashbrown::HashMap;
 use knhk_mesh_core::config::{Config, Settings};
 use knhk_mesh_core::crdt::Op;
-use knhk_mesh_core::identity::{AgentNo, Incarnation, Keypair, NodeId, PeerIx, Scope, Signer};
+use knhk_mesh_core::identity::{Incarnation, Keypair, NodeId, PeerIx, Scope, Signer};
 use knhk_mesh_core::messages::sink::WriteId;
 use knhk_mesh_core::messages::{Input, Lane, Message};
 use knhk_mesh_core::node::Node;
@@ -300,7 +300,7 @@ impl Crowd {
         let id = WriteId(self.writes);
         let now = self.engine.now;
         let (shard, local, shared) = self.engine.place(i);
-        shard.call(now, local, shared, Input::Write(id, scope, AgentNo(0), op));
+        shard.call(now, local, shared, Input::Write(id, scope, "", op));
         shard.schedule(now, local, shared);
         self.engine.queue_sent();
     }

@@ -24,7 +24,7 @@ use knhk_mesh_core::config::{Config, Settings};
 use knhk_mesh_core::crdt::{Key, Op};
 use knhk_mesh_core::digest::Root;
 use knhk_mesh_core::error::WriteError;
-use knhk_mesh_core::identity::{AgentNo, NodeId, Scope};
+use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::mail::{Draft, MailId};
 use knhk_mesh_core::messages::sink::WriteId;
 use knhk_mesh_core::messages::{Input, Lane, Receipt};
@@ -238,7 +238,7 @@ impl World {
     pub fn write_in(&mut self, i: NodeIx, scope: Scope, op: &Op) -> WriteId {
         self.count += 1;
         let id = WriteId(self.count);
-        self.handle(i, Input::Write(id, scope, AgentNo(0), op));
+        self.handle(i, Input::Write(id, scope, "", op));
         id
     }
 
@@ -246,7 +246,7 @@ impl World {
     pub fn publish(&mut self, i: NodeIx, scope: Scope, topic: &Key, payload: &Bytes) -> WriteId {
         self.count += 1;
         let id = WriteId(self.count);
-        self.handle(i, Input::Publish(id, scope, AgentNo(0), topic, payload));
+        self.handle(i, Input::Publish(id, scope, "", topic, payload));
         id
     }
 

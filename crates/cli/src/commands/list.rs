@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use knhk_mesh_gateway::Item;
 
-use super::print::{in_one_line, short, shown};
+use super::print::{in_one_line, shown};
 
 /// The widest column of keys. Longer keys move the rest of their row.
 const WIDEST_KEY: usize = 40;
@@ -18,10 +18,10 @@ pub(super) fn text(items: &[Item], columns: Option<usize>) -> String {
     let title = ["key", "author", "age", "value"].map(String::from);
     let mut rows = Vec::from_iter(Some(title).filter(|_| columns.is_some() && !items.is_empty()));
     rows.extend(items.iter().map(|item| {
-        let id = item.author.as_deref().map_or("-", short);
-        let author = item.author_name.as_deref().unwrap_or(id);
+        let id = item.author.as_deref().unwrap_or("-");
+        let author = super::mail::address(item.agent.as_deref(), item.author_name.as_deref(), id);
         let age = item.at_ms.map_or("-".into(), age);
-        [shown(&item.key), author.into(), age, in_one_line(item)]
+        [shown(&item.key), author, age, in_one_line(item)]
     }));
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let [keys, authors, ages] = [0, 1, 2].map(|column| width(column).unwrap_or_default());

@@ -69,7 +69,7 @@ fn in_json(message: &Letter) -> String {
     format!("{}\n", escaped_json(&json))
 }
 
-fn address(agent: Option<&str>, name: Option<&str>, id: &str) -> String {
+pub(super) fn address(agent: Option<&str>, name: Option<&str>, id: &str) -> String {
     let node = name.unwrap_or_else(|| short(id));
     agent.map_or_else(|| node.into(), |agent| format!("{agent}@{node}"))
 }

@@ -145,8 +145,8 @@ enum Told {
 
 /// A message with its topic and sender.
 fn in_a_line(message: &Message) -> String {
-    let id = short(&message.sender);
-    let sender = message.sender_name.as_deref().unwrap_or(id);
+    let agent = message.sender_agent.as_deref();
+    let sender = mail::address(agent, message.sender_name.as_deref(), &message.sender);
     format!("{} {sender}: {}\n", shown(&message.topic), line_of(&message.message))
 }
 

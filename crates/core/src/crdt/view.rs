@@ -14,7 +14,7 @@ use super::value::{Body, Payload, key_of};
 use super::{Key, Store, ValueKind};
 use crate::frame::header::MAX_CLOCK_SKEW;
 use crate::frame::{Hash, Kind, Record, RecordHead};
-use crate::identity::{AgentNo, Incarnation, NodeId, Seq};
+use crate::identity::{Incarnation, NodeId, Seq};
 use crate::time::{Hlc, WallMs};
 
 /// The most values that [`multi`] returns.
@@ -58,7 +58,7 @@ impl<'a> LiveRecord<'a> {
         Entry {
             value: Bytes::copy_from_slice(value),
             author: self.author,
-            agent: self.record.head.agent,
+            agent: self.record.agent.into(),
             clock: self.record.head.hlc,
             concurrent,
         }
@@ -98,8 +98,8 @@ pub struct Entry {
     pub value: Bytes,
     /// The node that signed it.
     pub author: NodeId,
-    /// The agent of that node that wrote it.
-    pub agent: AgentNo,
+    /// The agent of that node that wrote it; empty if it was the node itself.
+    pub agent: String,
     /// The time of the write, by the hybrid logical clock of the author.
     pub clock: Hlc,
     /// Whether another author wrote something else concurrently. A multi-value register keeps both

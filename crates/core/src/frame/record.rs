@@ -1,12 +1,12 @@
 //! A record is one value that an author signed. On the wire it has 24 bytes of fields, 24 bytes of
-//! trace context if it is sampled, and a payload; docs/WIRE.md lists the offsets. A node stores and
-//! forwards records of kinds that it does not know.
+//! trace context if it is sampled, the name of its agent and a payload; docs/WIRE.md lists the
+//! offsets. A node stores and forwards records of kinds that it does not know.
 
 use core::ops::Range;
 
 use crate::codec::{Reader, Writer};
+use crate::config::is_name;
 use crate::error::Refused;
-use crate::identity::AgentNo;
 use crate::time::Hlc;
 
 /// A place in which an author keeps one record at a time. The number of the slot determines the
@@ -22,6 +22,10 @@ impl Slot {
     pub const SUSPICIONS: Slot = Slot(1);
     /// The groups that the author leads or has led, by scope.
     pub const GROUPS: [Slot; 2] = [Slot(2), Slot(3)];
+    /// The index of the author's agents.
+    pub const AGENTS: Slot = Slot(4);
+    /// What the author has published as a coordinator: the coverage, and then the numbers.
+    pub const TOTALS: Range<u16> = 5..14;
     /// The 16,384 slots of applications for values of up to 1 KiB. The slots below are reserved.
     pub const SMALL: Range<u16> = 16..16_400;
     /// The 256 slots of applications for larger values.
@@ -61,6 +65,10 @@ impl Kind {
     pub const SUSPICIONS: Kind = Kind(2);
     /// A group of leaders, in one of [`Slot::GROUPS`].
     pub const GROUP: Kind = Kind(3);
+    /// An index of agents, in [`Slot::AGENTS`].
+    pub const AGENTS: Kind = Kind(4);
+    /// A part of the totals of the mesh, in one of [`Slot::TOTALS`].
+    pub const TOTALS: Kind = Kind(5);
     /// A last-writer-wins register.
     pub const LWW: Kind = Kind(16);
     /// A multi-value register.
@@ -93,8 +101,6 @@ pub struct RecordHead {
     pub shared: bool,
     /// Replicas may drop the record when its author has left.
     pub ephemeral: bool,
-    /// The agent that wrote the record.
-    pub agent: AgentNo,
     /// The time of the write, by the hybrid logical clock of the author.
     pub hlc: Hlc,
     /// The time to live in tenths of a second after `hlc`; 0 means no limit.
@@ -115,38 +121,42 @@ impl RecordHead {
     /// A record of `kind` in `slot` that the node itself writes at `hlc`.
     #[must_use]
     pub const fn new(slot: Slot, kind: Kind, hlc: Hlc) -> Self {
-        let agent = AgentNo(0);
         RecordHead {
             slot,
             kind,
             tombstone: false,
             shared: false,
             ephemeral: false,
-            agent,
             hlc,
             ttl_ds: 0,
             trace: None,
         }
     }
 
-    /// Encodes the record.
+    /// Encodes a record of the node itself.
+    #[must_use]
+    pub fn encode(&self, payload: &[u8]) -> Vec<u8> {
+        self.encode_by("", payload)
+    }
+
+    /// Encodes a record of `agent`.
     ///
     /// # Panics
     /// Panics if the payload is longer than 65,535 bytes.
     #[must_use]
-    pub fn encode(&self, payload: &[u8]) -> Vec<u8> {
+    pub fn encode_by(&self, agent: &str, payload: &[u8]) -> Vec<u8> {
         assert!(payload.len() <= usize::from(u16::MAX), "a payload has a 16-bit length");
-        let mut w = Writer::with_capacity(RECORD_HEAD_LEN + 24 + payload.len());
+        let mut w = Writer::with_capacity(RECORD_HEAD_LEN + 24 + agent.len() + payload.len());
         let flags = u8::from(self.tombstone) * TOMBSTONE
             + u8::from(self.ephemeral) * EPHEMERAL
             + u8::from(self.trace.is_some()) * TRACE
             + u8::from(self.shared) * SHARED;
-        w.u16(self.slot.0).u8(self.kind.0).u8(flags).u32(self.agent.0).u64(self.hlc.0);
+        w.u16(self.slot.0).u8(self.kind.0).u8(flags).u32(agent.len() as u32).u64(self.hlc.0);
         w.u32(self.ttl_ds).u16(payload.len() as u16).u16(0);
         if let Some(trace) = &self.trace {
             w.bytes(trace);
         }
-        w.bytes(payload);
+        w.bytes(agent.as_bytes()).bytes(payload);
         w.into_vec()
     }
 }
@@ -156,6 +166,8 @@ impl RecordHead {
 pub struct Record<'a> {
     /// The fields.
     pub head: RecordHead,
+    /// The agent that wrote the record; empty if it was the node itself.
+    pub agent: &'a str,
     /// The content, whose format depends on the kind.
     pub payload: &'a [u8],
 }
@@ -169,7 +181,7 @@ impl<'a> Record<'a> {
         let slot = Slot(r.u16()?);
         let kind = Kind(r.u8()?);
         let flags = r.u8()?;
-        let agent = AgentNo(r.u32()?);
+        let agent_len = r.u32()? as usize;
         let hlc = Hlc(r.u64()?);
         let ttl_ds = r.u32()?;
         let len = usize::from(r.u16()?);
@@ -184,12 +196,14 @@ impl<'a> Record<'a> {
             return Err(Refused::Oversize);
         }
         let trace = if flags & TRACE == 0 { None } else { Some(r.array()?) };
+        let agent = core::str::from_utf8(r.take(agent_len)?).ok();
+        let agent = agent.filter(|name| name.is_empty() || is_name(name));
+        let agent = agent.ok_or(Refused::Malformed)?;
         let tombstone = flags & TOMBSTONE != 0;
         let shared = flags & SHARED != 0;
         let ephemeral = flags & EPHEMERAL != 0;
-        let head =
-            RecordHead { slot, kind, tombstone, shared, ephemeral, agent, hlc, ttl_ds, trace };
-        Ok(Record { head, payload: r.take(len)? })
+        let head = RecordHead { slot, kind, tombstone, shared, ephemeral, hlc, ttl_ds, trace };
+        Ok(Record { head, agent, payload: r.take(len)? })
     }
 
     /// Reads bytes that [`Record::read`] accepted before.
@@ -215,12 +229,12 @@ mod tests {
     prop_compose! {
         fn any_head()(
             slot in 0..Slot::LARGE.end, kind: u8, tombstone: bool, shared: bool, ephemeral: bool,
-            agent: u32, hlc: u64, ttl_ds: u32,
+            hlc: u64, ttl_ds: u32,
             trace in proptest::option::of(proptest::array::uniform24(any::<u8>())),
         ) -> RecordHead {
             RecordHead {
                 slot: Slot(slot), kind: Kind(kind), tombstone, shared, ephemeral,
-                agent: AgentNo(agent), hlc: Hlc(hlc), ttl_ds, trace,
+                hlc: Hlc(hlc), ttl_ds, trace,
             }
         }
     }
@@ -229,12 +243,13 @@ mod tests {
         #[test]
         fn a_record_is_decoded_as_it_was_encoded(
             head in any_head(),
+            agent in "([a-z][a-z.-]{0,63})?",
             payload in proptest::collection::vec(any::<u8>(), 0..1_024),
         ) {
-            let bytes = head.encode(&payload);
+            let bytes = head.encode_by(&agent, &payload);
             let mut r = Reader::new(&bytes);
             let record = Record::read(&mut r).unwrap();
-            prop_assert_eq!(record, Record { head, payload: &payload });
+            prop_assert_eq!(record, Record { head, agent: &agent, payload: &payload });
             prop_assert_eq!(r.end(), Ok(()));
         }
 
@@ -244,6 +259,8 @@ mod tests {
         ) {
             let mut bytes = bytes;
             bytes[3] &= 31;
+            bytes[4] %= 2;
+            bytes[5..8].fill(0);
             bytes[20] %= 40;
             bytes[21] = 0;
             bytes[22] &= 1;
@@ -251,7 +268,8 @@ mod tests {
             let mut r = Reader::new(&bytes);
             if let Ok(record) = Record::read(&mut r) {
                 let used = bytes.len() - r.remaining();
-                prop_assert_eq!(record.head.encode(record.payload), &bytes[..used]);
+                let again = record.head.encode_by(record.agent, record.payload);
+                prop_assert_eq!(again, &bytes[..used]);
             }
         }
     }
@@ -278,10 +296,10 @@ mod tests {
     #[test]
     fn a_record_expires_after_its_time_to_live() {
         let mut head = RecordHead::new(Slot(16), Kind::LWW, Hlc::at(WallMs(1_000)));
-        let forever = Record { head, payload: b"" };
+        let forever = Record { head, agent: "", payload: b"" };
         assert!(!forever.expired(WallMs(u64::MAX)));
         head.ttl_ds = 5;
-        let brief = Record { head, payload: b"" };
+        let brief = Record { head, agent: "", payload: b"" };
         assert!(!brief.expired(WallMs(1_499)));
         assert!(brief.expired(WallMs(1_500)));
     }

@@ -81,10 +81,6 @@ pub(crate) fn from_base32(text: &str) -> Option<Vec<u8>> {
     spec.encoding().ok()?.decode(text.as_bytes()).ok()
 }
 
-/// The number of an agent at its node; 0 is the node itself.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct AgentNo(pub u32);
-
 /// One start of a process. Each start of a node uses a higher incarnation than the ones before.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Incarnation(pub u64);

@@ -10,7 +10,7 @@ use crate::admission::Denial;
 use crate::crdt::{Key, Op, ValueKind};
 use crate::error::{Refused, StoreFault, WriteError};
 use crate::frame::{Unverified, Verified};
-use crate::identity::{AgentNo, Incarnation, NodeId, PeerIx, Scope, Seq};
+use crate::identity::{Incarnation, NodeId, PeerIx, Scope, Seq};
 use crate::mail::{Draft, MailId};
 use crate::telemetry::Event;
 use crate::time::Hlc;
@@ -36,10 +36,10 @@ pub enum Input<'a> {
     Refused(PeerIx, Refused),
     /// A control message arrived.
     Control(PeerIx, &'a Message),
-    /// The application writes.
-    Write(WriteId, Scope, AgentNo, &'a Op),
+    /// An agent writes; the name of the node itself is empty.
+    Write(WriteId, Scope, &'a str, &'a Op),
     /// An agent publishes a message on a topic.
-    Publish(WriteId, Scope, AgentNo, &'a Key, &'a Bytes),
+    Publish(WriteId, Scope, &'a str, &'a Key, &'a Bytes),
     /// An agent sends a direct message.
     Send(WriteId, &'a Draft),
     /// Somebody has read the direct messages for an agent, or all, up to this place in the inbox.

@@ -16,12 +16,12 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::{Node, Now, Phase, Scope};
-use crate::config::Settings;
+use crate::config::{Settings, is_name};
 use crate::crdt::{Key, Op};
 use crate::error::WriteError;
 use crate::frame::header::MAX_BODY;
 use crate::frame::{Chain, Slot, Verified, sign_frame};
-use crate::identity::{AgentNo, Incarnation, ScopeId, Seq, Signer};
+use crate::identity::{Incarnation, ScopeId, Seq, Signer};
 use crate::messages::sink::WriteId;
 use crate::messages::{Receipt, Sink};
 use crate::security::{BURST, tokens_for};
@@ -49,7 +49,7 @@ pub(super) enum Request {
 }
 
 /// The receipt to give, where to write, and the agent that asks.
-pub(super) type By = (WriteId, Scope, AgentNo);
+pub(super) type By = (WriteId, Scope, String);
 
 /// What waits for a place in a frame, and when the next frames are signed.
 pub(super) struct Outgoing {
@@ -162,7 +162,8 @@ impl Node {
         self.restart_if_stamps_ahead(now, sink);
         let (waiting, most) = self.waiting_writes();
         let busy = (waiting >= most).then_some(WriteError::Busy { waiting });
-        if let Some(why) = self.phase.refuses_writes().or(busy) {
+        let bad_name = (!by.2.is_empty() && !is_name(&by.2)).then_some(WriteError::AgentName);
+        if let Some(why) = self.phase.refuses_writes().or(busy).or(bad_name) {
             sink.done(by.0, Err(why));
             return;
         }
@@ -174,12 +175,13 @@ impl Node {
     pub(super) fn fill_frames(&mut self, now: Now, sink: &mut impl Sink) {
         while self.phase == Phase::Ready {
             while let Some((by, request)) = self.next_with_room() {
+                let id = by.0;
                 let placed = match request {
                     Request::Write(op) => self.write(now, by, &op, sink),
                     Request::Publish(topic, text) => self.publish(now, by, topic, &text, sink),
                 };
                 if let Err(why) = placed {
-                    sink.done(by.0, Err(why));
+                    sink.done(id, Err(why));
                 }
             }
             if !self.has_unsigned() || !self.may_sign(now, sink) {
@@ -342,7 +344,7 @@ mod tests {
         driver.is_busy = true;
         let (key, text) = (Key::new(&b"k"[..]).unwrap(), Bytes::from_static(&[7; 256]));
         for n in 0..4 * batch as u64 {
-            let (id, agent) = (WriteId(n), AgentNo(0));
+            let (id, agent) = (WriteId(n), "");
             let write = Op::Set { key: key.clone(), value: text.clone(), ttl: None };
             let input = match n % 2 {
                 0 => Input::Write(id, Scope::Mesh, agent, &write),

@@ -233,11 +233,11 @@ impl Node {
             Input::Refused(via, why) => self.on_refused(now, via, why, sink),
             Input::Control(via, message) => self.on_control(now, via, message, sink),
             Input::Write(id, scope, agent, op) => {
-                self.on_request(now, (id, scope, agent), Request::Write(op.clone()), sink);
+                self.on_request(now, (id, scope, agent.into()), Request::Write(op.clone()), sink);
             }
             Input::Publish(id, scope, agent, topic, payload) => {
                 let request = Request::Publish(topic.clone(), payload.clone());
-                self.on_request(now, (id, scope, agent), request, sink);
+                self.on_request(now, (id, scope, agent.into()), request, sink);
             }
             Input::Send(id, draft) => self.on_send(now, id, draft, sink),
             Input::Read(id, agent, up_to) => self.on_read(now, id, agent, up_to, sink),

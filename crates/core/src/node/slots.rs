@@ -231,7 +231,7 @@ impl Node {
         for slot in writer.search(store, me, now) {
             let own = writer.own_record(store, me, slot);
             if let Some((head, payload)) = own.and_then(|own| own.without_value()) {
-                writer.push(&head, &payload, None, now);
+                writer.push(&head, "", &payload, None, now);
             }
         }
         self.sign_all(now, sink);
@@ -252,7 +252,8 @@ impl Node {
                     true => self.writer.clock.stamp(now.wall, Hlc::default()),
                     false => record.head.hlc,
                 };
-                writer.push(&RecordHead { hlc, ..record.head }, record.payload, None, now);
+                let head = RecordHead { hlc, ..record.head };
+                writer.push(&head, record.agent, record.payload, None, now);
             }
         }
         self.sign_all(now, sink);

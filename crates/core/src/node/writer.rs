@@ -75,12 +75,13 @@ impl ScopeWriter {
     pub(super) fn push(
         &mut self,
         head: &RecordHead,
+        agent: &str,
         payload: &[u8],
         write: Option<(WriteId, Key)>,
         now: Now,
     ) -> Seq {
         self.slots.wrote(head, now);
-        let bytes = head.encode(payload);
+        let bytes = head.encode_by(agent, payload);
         self.next.push(Unsigned { slot: head.slot, hlc: head.hlc, bytes, write })
     }
 
@@ -286,14 +287,13 @@ impl Node {
             None => writer.take_slot(store, me, by_mesh_time, payload.len())?,
         };
         if let Some((head, payload)) = outgrown {
-            writer.push(&head, &payload, None, by_mesh_time);
+            writer.push(&head, &agent, &payload, None, by_mesh_time);
         }
-        let head =
-            RecordHead { tombstone, shared, agent, ttl_ds, ..RecordHead::new(slot, kind, hlc) };
+        let head = RecordHead { tombstone, shared, ttl_ds, ..RecordHead::new(slot, kind, hlc) };
         if self.settings.has_disk {
-            writer.push(&head, &payload, Some((id, key)), by_mesh_time);
+            writer.push(&head, &agent, &payload, Some((id, key)), by_mesh_time);
         } else {
-            let seq = Some(writer.push(&head, &payload, None, by_mesh_time));
+            let seq = Some(writer.push(&head, &agent, &payload, None, by_mesh_time));
             sink.done(id, Ok(Receipt { key, incarnation, seq, hlc }));
         }
         Ok(())

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::codec::{Reader, Writer};
 use crate::frame::{Kind, RecordHead, Slot, Unverified};
-use crate::identity::{AgentNo, Incarnation, NodeId, Seq};
+use crate::identity::{Incarnation, NodeId, Seq};
 use crate::time::Hlc;
 
 /// A message that an agent published.
@@ -22,7 +22,7 @@ pub struct Published<'a> {
     /// The position among the messages of this start and scope.
     pub seq: Seq,
     /// The agent of the author that published the message.
-    pub agent: AgentNo,
+    pub agent: &'a str,
     /// The time at which it was published.
     pub hlc: Hlc,
     /// The topic.
@@ -36,12 +36,12 @@ pub struct Published<'a> {
 /// # Panics
 /// Panics unless the topic has 1-255 bytes and the content at most 65,279.
 #[must_use]
-pub fn encode(topic: &[u8], payload: &[u8], agent: AgentNo, hlc: Hlc) -> Vec<u8> {
+pub fn encode(topic: &[u8], payload: &[u8], agent: &str, hlc: Hlc) -> Vec<u8> {
     assert!((1..=255).contains(&topic.len()), "a topic has 1 to 255 bytes");
     let mut w = Writer::with_capacity(1 + topic.len() + payload.len());
     w.u8(topic.len() as u8).bytes(topic).bytes(payload);
     let head = RecordHead::new(Slot::MESSAGE, Kind::MESSAGE, hlc);
-    RecordHead { agent, ..head }.encode(&w.into_vec())
+    head.encode_by(agent, &w.into_vec())
 }
 
 /// Calls `visit` with each message of a verified frame, in order. Records of other kinds are
@@ -58,7 +58,7 @@ pub fn for_each(frame: &Bytes, mut visit: impl FnMut(Published<'_>)) {
                 author: fields.author,
                 incarnation: fields.incarnation,
                 seq,
-                agent: record.head.agent,
+                agent: record.agent,
                 hlc: record.head.hlc,
                 topic,
                 payload: r.rest(),

@@ -1,6 +1,6 @@
 use super::*;
 use crate::frame::{Chain, sign_frame};
-use crate::identity::{AgentNo, Keypair, MeshId, ScopeId, Signer as _};
+use crate::identity::{Keypair, MeshId, ScopeId, Signer as _};
 use crate::time::WallMs;
 
 const START: Time = Time::from_ms(1_000);
@@ -20,7 +20,7 @@ impl Author {
     /// The next frame, with one message for each size.
     fn frame(&mut self, sizes: &[usize]) -> Verified {
         let hlc = Hlc::at(WallMs(1_000));
-        let record = |size: &usize| encode(b"t", &vec![7; *size], AgentNo(0), hlc);
+        let record = |size: &usize| encode(b"t", &vec![7; *size], "", hlc);
         let records: Vec<_> = sizes.iter().map(record).collect();
         sign_frame(&mut self.chain, &records, &MeshId([0; 32]), &self.key)
     }

@@ -192,7 +192,7 @@ impl Mesh {
     }
 
     fn holder(&self, nonce: u64) -> Holder {
-        Holder { node: self.node_id().0, agent: self.agent_name.to_string(), nonce }
+        Holder { node: self.node_id().0, agent: self.agent.to_string(), nonce }
     }
 }
 

@@ -27,7 +27,7 @@ use knhk_mesh_core::crdt::store::EntryIx;
 use knhk_mesh_core::crdt::{Key, Op};
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::frame::{self, Tag};
-use knhk_mesh_core::identity::{AgentNo, NodeId, PeerIx, Scope};
+use knhk_mesh_core::identity::{NodeId, PeerIx, Scope};
 use knhk_mesh_core::mail::{Draft, MailId};
 use knhk_mesh_core::messages::sink::Caller;
 use knhk_mesh_core::messages::{Call, Close, Input, Lane, Message, Receipt};
@@ -67,14 +67,14 @@ pub(crate) enum Command {
     Write {
         op: Op,
         scope: Scope,
-        agent: AgentNo,
+        agent: Arc<str>,
         reply: oneshot::Sender<Result<Receipt, WriteError>>,
     },
     Publish {
         topic: Key,
         payload: Bytes,
         scope: Scope,
-        agent: AgentNo,
+        agent: Arc<str>,
         reply: oneshot::Sender<Result<Receipt, WriteError>>,
     },
     /// Sends a direct message.
@@ -353,7 +353,7 @@ impl NodeTask {
             }
             Some(Command::Write { op, scope, agent, reply }) => {
                 if let Some(id) = self.effects.expect_stored(reply) {
-                    self.input(Input::Write(id, scope, agent, &op));
+                    self.input(Input::Write(id, scope, &agent, &op));
                 }
             }
             Some(Command::Send { draft, reply }) => {
@@ -367,7 +367,7 @@ impl NodeTask {
             }
             Some(Command::Publish { topic, payload, scope, agent, reply }) => {
                 let id = self.effects.expect_reply(reply);
-                self.input(Input::Publish(id, scope, agent, &topic, &payload));
+                self.input(Input::Publish(id, scope, &agent, &topic, &payload));
             }
             Some(Command::Request { to, body, reply }) => {
                 self.effects.requests.add(to, body, reply);

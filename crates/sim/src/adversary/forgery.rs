@@ -161,7 +161,7 @@ impl Tampering {
 }
 
 fn encoded(record: &Record<'_>) -> Vec<u8> {
-    record.head.encode(record.payload)
+    record.head.encode_by(record.agent, record.payload)
 }
 
 /// Changes the last byte of each record.

@@ -70,7 +70,7 @@ pub type Change = (ValueKind, Vec<u8>);
 /// A hash of every byte of a record.
 pub(crate) fn fingerprint(record: &Record<'_>) -> u64 {
     let fold = |print: u64, byte: &u8| mix(print ^ u64::from(*byte));
-    record.head.encode(record.payload).iter().fold(0, fold)
+    record.head.encode_by(record.agent, record.payload).iter().fold(0, fold)
 }
 
 impl Host {

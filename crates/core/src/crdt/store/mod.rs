@@ -152,10 +152,10 @@ impl Entry {
 }
 
 /// The kind and key of the view that shows the record `bytes`. In a record without trace context
-/// the payload follows the fields, so that it need not be decoded here.
+/// and agent, the payload follows the fields, so that it need not be decoded here.
 fn key_in(bytes: &[u8]) -> Option<(ValueKind, &[u8])> {
     let (head, payload) = bytes.split_at_checked(RECORD_HEAD_LEN)?;
-    if head[3] & 4 != 0 {
+    if head[3] & 4 != 0 || head[4] != 0 {
         let record = Record::stored(bytes)?;
         return key_of(record.head.kind, record.payload);
     }

@@ -105,7 +105,7 @@ proptest! {
             c.author != me && of.is_some_and(|(_, key)| key == b"k")
         };
         let head = RecordHead::new(Slot(16), draft.kind, draft.hlc);
-        let record = Record { head, payload: &draft.payload };
+        let record = Record { head, agent: "", payload: &draft.payload };
         let incarnation = Incarnation(9);
         let seq = Seq(9);
         let new = LiveRecord { author: me, incarnation, seq, id: NO_ID, record };
