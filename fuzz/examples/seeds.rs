@@ -176,6 +176,8 @@ fn members() -> Seeds {
         region: "north".into(),
         zone: "a".into(),
         leads: false,
+        reports: false,
+        level: Default::default(),
         addresses,
         proof: vec![7; 3].into(),
     };

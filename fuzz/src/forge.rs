@@ -214,6 +214,8 @@ fn member(value: u8) -> Member {
         region: "north".into(),
         zone: String::new(),
         leads: false,
+        reports: false,
+        level: Default::default(),
         addresses: vec![address; usize::from(value % 5)],
         proof: vec![value; usize::from(value % 3)].into(),
     }

@@ -60,6 +60,17 @@ impl<'a> Reader<'a> {
         Ok(i64::from_le_bytes(self.array()?))
     }
 
+    /// Reads a finite number of eight bytes.
+    pub fn f64(&mut self) -> Result<f64, Refused> {
+        Some(f64::from_bits(self.u64()?)).filter(|x| x.is_finite()).ok_or(Refused::Malformed)
+    }
+
+    /// Reads a text that follows its length in one byte.
+    pub fn text(&mut self) -> Result<&'a str, Refused> {
+        let len = usize::from(self.u8()?);
+        core::str::from_utf8(self.take(len)?).map_err(|_| Refused::Malformed)
+    }
+
     /// Reads the number of items that follow, so that the caller can allocate memory for them. Each
     /// item has at least `item_len` bytes.
     ///
@@ -131,6 +142,16 @@ impl Writer {
     /// Appends eight bytes of a signed integer.
     pub fn i64(&mut self, value: i64) -> &mut Self {
         self.bytes(&value.to_le_bytes())
+    }
+
+    /// Appends eight bytes of a number.
+    pub fn f64(&mut self, value: f64) -> &mut Self {
+        self.u64(value.to_bits())
+    }
+
+    /// Appends a text of at most 255 bytes, after its length.
+    pub fn text(&mut self, text: &str) -> &mut Self {
+        self.u8(text.len() as u8).bytes(text.as_bytes())
     }
 
     /// The length of the buffer.

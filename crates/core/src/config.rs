@@ -53,6 +53,10 @@ pub struct Config {
     pub region: String,
     /// The zone of the node inside its region.
     pub zone: String,
+    /// What the node is meant to lead.
+    pub level: Level,
+    /// How the numbers of agents are summarised.
+    pub summaries: Summaries,
     /// The addresses at which other nodes dial this one.
     pub addresses: Vec<SocketAddr>,
 }
@@ -80,6 +84,8 @@ impl Default for Config {
             name: "node".into(),
             region: "local".into(),
             zone: String::new(),
+            level: Level::Edge,
+            summaries: Summaries::default(),
             addresses: Vec::new(),
         }
     }
@@ -109,6 +115,12 @@ impl Config {
         let ms = self.inter_region_interval.as_millis() as usize;
         check("gossip.inter_region.fanout", self.inter_region_fanout, 1, 100, "1-100")?;
         check("gossip.inter_region.interval_ms", ms, 10, 60_000, "10-60000")?;
+        let Summaries { aggregators, coordinators, regional_every, global_every } = self.summaries;
+        check("gossip.edge_to_aggregator", aggregators, 1, 100, "1-100")?;
+        check("gossip.aggregator_to_coordinator", coordinators, 1, 100, "1-100")?;
+        for every in [regional_every, global_every] {
+            check("gossip.intervals", every.as_millis() as usize, 10, 60_000, "10-60000")?;
+        }
         check("network.batch_size", self.batch_size, 1, 256, "1-256")?;
         check("links.max", self.max_links, 1, 4_096, "1-4096")?;
         check("mesh.name (bytes)", self.genesis.name.len(), 1, 64, "1-64")?;
@@ -131,7 +143,7 @@ impl Config {
     }
 
     /// The most links. Witnesses of the failure detector need links besides the chosen ones, on
-    /// both sides.
+    /// both sides, and so do the nodes that report to a leader.
     #[must_use]
     pub fn most_links(&self) -> usize {
         let witnessing = match self.detect {
@@ -139,7 +151,8 @@ impl Config {
             Detect::Auto | Detect::Thrifty => 96,
             Detect::Fast => 384,
         };
-        self.max_links.max(witnessing)
+        let reporting = if self.level == Level::Edge { 0 } else { 2_048 };
+        self.max_links.max(witnessing).max(reporting)
     }
 
     /// The number of links that this node dials.
@@ -235,6 +248,42 @@ fn check_share(key: &'static str, value: f64) -> Result<(), OutOfRange> {
         return Ok(());
     }
     Err(OutOfRange { key, value: value.to_string(), allowed: "0-1" })
+}
+
+/// What a node is meant to lead. A group takes nodes of other levels only if it lacks its own.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Level {
+    /// Nothing: the node serves agents.
+    #[default]
+    Edge,
+    /// Its region.
+    Aggregator,
+    /// The mesh.
+    Coordinator,
+}
+
+/// Who summarises the numbers of agents, and how often. All nodes need the same values.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Summaries {
+    /// The most leaders of a region that are its aggregators (default 5).
+    pub aggregators: usize,
+    /// The most leaders of the mesh that are its coordinators (default 3).
+    pub coordinators: usize,
+    /// The time between two reports of an aggregator (default 500 ms).
+    pub regional_every: Duration,
+    /// The shortest time between two totals of a coordinator (default 1 s).
+    pub global_every: Duration,
+}
+
+impl Default for Summaries {
+    fn default() -> Self {
+        Summaries {
+            aggregators: 5,
+            coordinators: 3,
+            regional_every: Duration::from_millis(500),
+            global_every: Duration::from_secs(1),
+        }
+    }
 }
 
 /// The ways in which updates spread.

@@ -247,7 +247,7 @@ impl Gossip {
             (false, false) => (self.quiet_rounds + 1).min(QUIET_ROUNDS + MAX_BACK_OFF),
             (false, true) => 0,
         };
-        let fanout = if self.needs_one_digest(context) { 1 } else { context.settings.fanout };
+        let fanout = self.fanout(context);
         self.changed = false;
         self.differed = false;
         let whole = self.effective_interval(context.settings);

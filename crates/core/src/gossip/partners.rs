@@ -5,21 +5,35 @@ use crate::config::{Delivery, Strategy};
 use crate::identity::PeerIx;
 use crate::links::Role;
 use crate::messages::Sink;
+use crate::partition::LARGE_MESH;
+
+/// The fanout with which rounds keep their bound although a third of the nodes is silent.
+const ENOUGH: usize = 3;
 
 impl Gossip {
-    /// Whether one digest is enough in this round, instead of `fanout`.
-    pub(super) fn needs_one_digest<S: Sink>(&self, context: &mut Context<'_, S>) -> bool {
+    /// To how many peers this round goes. In a large mesh, the whole fanout is used only to repair
+    /// a difference, and only if there is CPU for it.
+    pub(super) fn fanout<S: Sink>(&self, context: &mut Context<'_, S>) -> usize {
+        let whole = context.settings.fanout;
         if context.settings.delivery == Delivery::RoundsOnly {
-            return false;
+            return whole;
         }
+        let fanout = match context.registry.members() > LARGE_MESH {
+            true if self.late_doublings() > 1 => 1,
+            true if !self.differed || self.late_steps > 0 => whole.min(ENOUGH),
+            _ => whole,
+        };
+        if self.needs_one_digest(context, fanout) { 1 } else { fanout }
+    }
+
+    fn needs_one_digest<S: Sink>(&self, context: &mut Context<'_, S>, fanout: usize) -> bool {
         if self.changed {
             // A node that lacks CPU differs from its peers because news waits in their queues.
             return !self.differed || self.late_steps > 0;
         }
         let mine = context.store.root().tag();
         let roots = context.links.carrying(self.scope).filter_map(|(_, link)| link.last_root);
-        let is_confirmed =
-            roots.filter(|(root, _)| *root == mine).count() >= context.settings.fanout;
+        let is_confirmed = roots.filter(|(root, _)| *root == mine).count() >= fanout;
         // The rounds of an idle node are rare, and tell its peers that they still agree.
         is_confirmed && !self.differed && !self.is_idle()
     }

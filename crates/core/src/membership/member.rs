@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::admission::Proof;
 use crate::codec::{Reader, Writer};
-use crate::config::is_name;
+use crate::config::{Level, is_name};
 use crate::error::Refused;
 use crate::peer_registry::PeerInfo;
 
@@ -30,6 +30,10 @@ pub struct Member {
     pub proof: Bytes,
     /// Whether it says that it is a leader of its region.
     pub leads: bool,
+    /// Whether its agents report numbers, so that a summary without it is incomplete.
+    pub reports: bool,
+    /// What it is meant to lead.
+    pub level: Level,
 }
 
 impl Member {
@@ -42,7 +46,7 @@ impl Member {
         let mut w = Writer::default();
         w.u8(u8::from(self.left)).u8(self.wire_version);
         for text in [&self.name, &self.region, &self.zone] {
-            w.u8(text.len() as u8).bytes(text.as_bytes());
+            w.text(text);
         }
         w.u8(self.addresses.len() as u8);
         for address in &self.addresses {
@@ -53,9 +57,7 @@ impl Member {
             w.u16(address.port());
         }
         w.u16(self.proof.len() as u16).bytes(&self.proof);
-        if self.leads {
-            w.u8(1);
-        }
+        w.u8(u8::from(self.leads) | u8::from(self.reports) << 1 | (self.level as u8) << 2);
         w.into_vec()
     }
 
@@ -83,18 +85,30 @@ impl Member {
             return Err(Refused::Oversize);
         }
         let proof = Bytes::copy_from_slice(r.take(proof)?);
-        let leads = r.u8() == Ok(1);
-        Ok(Member { left: left == 1, wire_version, name, region, zone, addresses, proof, leads })
+        let flags = r.u8().unwrap_or(0);
+        let level = match flags >> 2 & 3 {
+            1 => Level::Aggregator,
+            2 => Level::Coordinator,
+            _ => Level::Edge,
+        };
+        Ok(Member {
+            left: left == 1,
+            wire_version,
+            name,
+            region,
+            zone,
+            addresses,
+            proof,
+            leads: flags & 1 != 0,
+            reports: flags & 2 != 0,
+            level,
+        })
     }
 }
 
 fn read_text(r: &mut Reader<'_>) -> Result<String, Refused> {
-    let len = usize::from(r.u8()?);
-    if len > PeerInfo::MAX_NAME {
-        return Err(Refused::Oversize);
-    }
-    let text = core::str::from_utf8(r.take(len)?).map_err(|_| Refused::Malformed)?;
-    Ok(text.into())
+    let text = r.text()?;
+    if text.len() > PeerInfo::MAX_NAME { Err(Refused::Oversize) } else { Ok(text.into()) }
 }
 
 fn read_address(r: &mut Reader<'_>) -> Result<SocketAddr, Refused> {
@@ -122,7 +136,7 @@ mod tests {
         #[test]
         fn a_member_survives_its_encoding(
             left: bool, leads: bool, wire_version: u8, name in "[a-z0-9][a-zA-Z0-9._-]{0,20}",
-            region in "[a-z0-9-]{1,20}", zone in "\\PC{0,8}",
+            region in "[a-z0-9-]{1,20}", zone in "\\PC{0,8}", reports: bool, level in 0..3usize,
             addresses in proptest::collection::vec(any::<SocketAddr>(), 0..4),
             proof in proptest::collection::vec(any::<u8>(), 0..400),
         ) {
@@ -130,7 +144,10 @@ mod tests {
             let plain = |a: SocketAddr| SocketAddr::new(a.ip(), a.port());
             let addresses = addresses.into_iter().map(plain).filter(is_dialable).collect();
             let proof = proof.into();
-            let member = Member { left, wire_version, name, region, zone, addresses, proof, leads };
+            let level = [Level::Edge, Level::Aggregator, Level::Coordinator][level];
+            let member = Member {
+                left, wire_version, name, region, zone, addresses, proof, leads, reports, level,
+            };
             let mut bytes = member.encode();
             prop_assert_eq!(Member::decode(&bytes), Ok(member.clone()));
             bytes.extend_from_slice(b"of a later version");

@@ -23,12 +23,12 @@ mod witnesses;
 use core::time::Duration;
 use std::sync::Arc;
 
-use crate::config::{Detect, Settings};
+use crate::config::{Detect, Mode, Settings};
 use crate::crdt::Store;
 use crate::identity::{NodeId, PeerIx};
 use crate::links::Links;
 use crate::messages::{Message, Sink};
-use crate::partition::Detector;
+use crate::partition::{Detector, LARGE_MESH, WATCH_ALL_UP_TO};
 use crate::peer_registry::{PeerRegistry, PeerView};
 use crate::rng::Rng;
 use crate::time::{Time, WallMs};
@@ -42,6 +42,13 @@ pub use suspicions::{Suspected, Suspicion, Version};
 /// The interval between two checks of links and members, if nothing changes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// If a check is this late, the machine lacks CPU.
+const LATE: Duration = Duration::from_millis(15);
+/// After a late check, a new node dials nobody for one to four times this long.
+const BUSY: Duration = Duration::from_millis(1_500);
+/// How long a node is new.
+const NEW: Duration = Duration::from_secs(45);
+
 /// The state of the membership, besides the member records.
 #[derive(Debug, Default)]
 pub struct Membership {
@@ -53,6 +60,10 @@ pub struct Membership {
     detector: Option<Detector>,
     /// When the region last grew by more than a quarter, and how many members it had then.
     grown: (Time, usize),
+    started: Time,
+    /// Until when the machine is taken to lack CPU.
+    late_until: Time,
+    is_busy: bool,
     clocks: Clocks,
     /// When another witness may be dialled that gossip does not need.
     next_dial: Time,
@@ -102,6 +113,23 @@ impl<S: Sink> Context<'_, S> {
         self.registry.get(peer).is_some_and(in_own_region)
     }
 
+    /// Whether no write depends on the detection of partitions, and nobody asked for a fast one.
+    fn verdict_can_wait(&self) -> bool {
+        self.settings.mode == Mode::Available && self.settings.detect != Detect::Fast
+    }
+
+    /// Whether the node watches only as many members as gossip needs links.
+    fn saves_links(&self) -> bool {
+        self.registry.members() > LARGE_MESH
+            && self.region_members() > 1 + self.settings.wanted_links()
+            && self.verdict_can_wait()
+    }
+
+    /// Whether all members of the region are meant to have links with each other.
+    fn links_whole_region(&self) -> bool {
+        self.region_members() <= WATCH_ALL_UP_TO && !self.saves_links()
+    }
+
     /// The number of members that are not known to be in another region.
     fn region_members(&self) -> usize {
         self.registry.members() - self.registry.members_outside(&self.settings.region)
@@ -132,7 +160,7 @@ impl Membership {
             let phase = rng.part_of(Duration::from_millis(50));
             detector = Some(Detector::new(settings, now, phase));
         }
-        Membership { detector, ..Membership::default() }
+        Membership { detector, started: now, ..Membership::default() }
     }
 
     /// When to call [`Membership::on_timeout`] next.
@@ -154,14 +182,17 @@ impl Membership {
         if context.now < self.next_check {
             return due;
         }
+        self.note_lateness(context);
         self.next_check = match &self.detector {
             // An idle node wakes up once for both checks.
             Some(detector) => detector.check_after(CHECK_INTERVAL),
             None => context.now + CHECK_INTERVAL + CHECK_INTERVAL / 4 * context.rng.below(4),
         };
         self.dials.expire(context.now);
-        self.draw_witnesses(context);
-        if context.is_active {
+        if !self.is_busy {
+            self.draw_witnesses(context);
+        }
+        if context.is_active && !self.is_busy {
             self.keep_links(context);
             due.surplus = self.surplus(context, None);
         }
@@ -173,6 +204,26 @@ impl Membership {
             due.dead_links = detector.dead_links(context.now);
         }
         due
+    }
+
+    /// Whether the node puts off further links, because it is new and lacks CPU. While it catches
+    /// up, each link would bring the same records again.
+    #[must_use]
+    pub const fn is_busy(&self) -> bool {
+        self.is_busy
+    }
+
+    fn note_lateness<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+        if context.now.since(self.next_check) > LATE && self.next_check > self.started {
+            self.late_until = context.now + BUSY + context.rng.part_of(3 * BUSY);
+        }
+        self.is_busy = context.now < self.late_until
+            && context.now.since(self.started) < NEW
+            && context.registry.members() > WATCH_ALL_UP_TO / 2
+            && context.links.iter().next().is_some()
+            && self.detector.is_some()
+            && self.is_healthy()
+            && context.verdict_can_wait();
     }
 
     /// Handles what a peer says about itself or another member.

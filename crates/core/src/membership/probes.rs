@@ -213,7 +213,7 @@ impl Membership {
     /// Takes the next step of each probe, and dials.
     pub(super) fn probe_members<S: Sink>(&mut self, context: &mut Context<'_, S>) {
         let may_be_cut_off = self.may_be_cut_off();
-        let exact = context.region_members() <= WATCH_ALL_UP_TO;
+        let exact = context.links_whole_region();
         let is_open = |node: &NodeId| context.registry.is_known(node) && !context.is_linked(node);
         self.probes.all.retain(|probe| is_open(&probe.node));
         for probe in &mut self.probes.all {
@@ -223,7 +223,7 @@ impl Membership {
                 self.suspicions.are_counted = false;
             }
         }
-        if !exact && context.now >= self.probes.next_random {
+        if !exact && !self.is_busy && context.now >= self.probes.next_random {
             self.probe_at_random(context);
         }
         if let Some(node) = self.probes.next_dial(context.now) {
@@ -249,6 +249,10 @@ impl Membership {
         if count > 0 && context.rng.chance(0.5) {
             let node = suspects[context.rng.below(count) as usize];
             self.probes.start(node, Duration::ZERO, context.now);
+            return;
+        }
+        // In a small region, the witnesses that change reach every member soon enough.
+        if context.region_members() <= WATCH_ALL_UP_TO {
             return;
         }
         let drawn = context.draw(8, false);

@@ -25,7 +25,6 @@ use crate::error::Refused;
 use crate::frame::Slot;
 use crate::identity::{Incarnation, NodeId, Seq};
 use crate::messages::Sink;
-use crate::partition::WATCH_ALL_UP_TO;
 use crate::rng::mix;
 use crate::telemetry::Event;
 use crate::time::{Time, WallMs};
@@ -374,7 +373,7 @@ impl Membership {
     /// Members that this node reports to their observers, because none of those suspects them yet.
     /// If several nodes report a member, the one with the least id goes on.
     fn reports<S: Sink>(&self, context: &Context<'_, S>, suspects: &[Suspect]) -> Vec<Suspicion> {
-        if context.region_members() <= WATCH_ALL_UP_TO {
+        if context.links_whole_region() {
             return Vec::new();
         }
         let is_needed = |node: &NodeId| {

@@ -2,6 +2,7 @@
 //! dials them during a partition.
 
 use core::time::Duration;
+use std::collections::BTreeSet;
 
 use super::links::{Dials, MAX_URGENT};
 use super::{Context, Membership};
@@ -140,7 +141,10 @@ impl Membership {
                 context.sink.send(&called, Lane::Digest, &Message::RollCall);
             }
             send_heartbeats(context.sink, detector.questions(context.now));
-            let change = detector.check(context.now, census(context), context.converged);
+            // A busy node has not drawn its witnesses yet.
+            let census =
+                if self.is_busy { Census { members: 1, listed: 1 } } else { census(context) };
+            let change = detector.check(context.now, census, context.converged);
             if let Some(pause) = detector.paused() {
                 self.probes.postpone(pause, context.now);
                 self.suspicions.postpone(pause, context.now);
@@ -212,7 +216,12 @@ impl Membership {
         let grows = self.grows(context.now);
         let Some(detector) = &mut self.detector else { return };
         self.clocks.settle(detector.wanted(), context.now, |peer| detector.is_witness(peer));
-        detector.set_members(context.settings, members, grows, context.now);
+        detector.set_members(
+            context.settings,
+            members,
+            grows || context.saves_links(),
+            context.now,
+        );
         detector.retain_witnesses(|peer| context.in_own_region(peer));
         if detector.watches_all() {
             for peer in context.registry.all().filter(|&peer| context.in_own_region(peer)) {
@@ -239,6 +248,10 @@ impl Membership {
         let wanted = detector.wanted();
         let mut kept: Vec<PeerIx> = detector.witnesses().collect();
         let mut drawn = Vec::new();
+        if context.saves_links() {
+            // Reports need links with the leaders anyway.
+            drawn.extend(context.registry.leaders_in(&context.settings.region).take(wanted / 2));
+        }
         if grows {
             drawn.extend(context.links.iter().filter(|link| link.chosen()).map(|link| link.peer));
         } else {
@@ -250,6 +263,8 @@ impl Membership {
         kept.sort_unstable();
         detector.retain_witnesses(|peer| kept.binary_search(&peer).is_ok());
         drawn.extend(context.draw(wanted + wanted / 4, false));
+        let mut seen = BTreeSet::new();
+        drawn.retain(|&peer| seen.insert(peer));
         drawn.retain(|&peer| context.in_own_region(peer) && kept.binary_search(&peer).is_err());
         for &peer in drawn.iter().take(wanted.saturating_sub(kept.len())) {
             detector.add_witness(peer, context.now);

@@ -24,6 +24,7 @@ use crate::error::Refused;
 use crate::frame::{FrameRef, Slot, Tag};
 use crate::identity::{Incarnation, NodeId, Scope, ScopeId, Seq};
 use crate::mail::{self, Mail};
+use crate::summary::{Report, Stage};
 use crate::time::WallMs;
 use crate::topics::Span;
 
@@ -72,6 +73,10 @@ pub enum Message {
     MailStatus(mail::Status),
     /// A request to the receiver, or the answer to one.
     Call(Call),
+    /// The numbers of the sender's agents or region.
+    Report(Report),
+    /// The answer to a report: the version that the sender holds.
+    ReportHeld(Stage, u64),
 }
 
 /// A request or an answer, whose content the node passes on unread.
@@ -105,6 +110,8 @@ const MAIL_STATUS: u8 = 28;
 const ROLL_CALL: u8 = 29;
 const REQUEST: u8 = 30;
 const ANSWER: u8 = 31;
+const REPORT: u8 = 40;
+const REPORT_HELD: u8 = 41;
 
 impl Message {
     /// The scope of a control message, if it belongs to one.
@@ -144,6 +151,8 @@ impl Message {
             Message::Call(Call { id, is_answer, body }) => {
                 w.u8(if *is_answer { ANSWER } else { REQUEST }).u64(*id).bytes(body);
             }
+            Message::Report(report) => report.write(w.u8(REPORT)),
+            Message::ReportHeld(stage, held) => drop(w.u8(REPORT_HELD).u8(*stage as u8).u64(*held)),
             Message::RollCall => drop(w.u8(ROLL_CALL)),
             Message::ProbeRequest(node) => drop(w.u8(PROBE_REQUEST).bytes(&node.0)),
             Message::Reachable(node) => drop(w.u8(REACHABLE).bytes(&node.0)),
@@ -206,6 +215,8 @@ impl Message {
                 let body = Bytes::copy_from_slice(r.take(r.remaining())?);
                 Message::Call(Call { id, is_answer: tag == ANSWER, body })
             }
+            REPORT => Message::Report(Report::read(&mut r)?),
+            REPORT_HELD => Message::ReportHeld(Stage::read(&mut r)?, r.u64()?),
             ROLL_CALL => Message::RollCall,
             PROBE_REQUEST => Message::ProbeRequest(NodeId(r.array()?)),
             REACHABLE => Message::Reachable(NodeId(r.array()?)),

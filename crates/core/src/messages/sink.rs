@@ -12,6 +12,7 @@ use crate::error::{Refused, StoreFault, WriteError};
 use crate::frame::{Unverified, Verified};
 use crate::identity::{Incarnation, NodeId, PeerIx, Scope, Seq};
 use crate::mail::{Draft, MailId};
+use crate::summary::{Roles, Summary};
 use crate::telemetry::Event;
 use crate::time::Hlc;
 use crate::topics::Delivery;
@@ -72,8 +73,10 @@ pub enum Input<'a> {
     /// The network of this machine changed, or the machine slept. Others reach the node at these
     /// addresses now; none if there is no network.
     Moved(&'a [SocketAddr]),
-    /// This node is now one of the leaders of its region, or no longer.
-    Leads(bool),
+    /// The leaders of the mesh or of a region have changed.
+    Roles(&'a Roles),
+    /// These are the numbers of this node's agents from now on.
+    Numbers(Summary),
     /// The application leaves the mesh.
     Leave {
         /// Whether all nodes have to delete the records of this node.

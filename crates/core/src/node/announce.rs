@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 use super::frames::Unsigned;
-use super::{Node, Now, Phase, Scope};
+use super::{Node, NodeId, Now, Phase, Scope};
 use crate::admission::{Denial, Pass};
 use crate::error::WriteError;
 use crate::frame::{Kind, RecordHead, Slot};
@@ -50,6 +50,8 @@ impl Node {
             addresses: self.addresses.clone(),
             proof: self.writer.proof.clone(),
             leads: self.registry.own_leader().is_some(),
+            reports: self.hierarchy.reports(),
+            level: config.level,
         };
         let mut head = RecordHead::new(Slot::MEMBER, Kind::MEMBER, Hlc::default());
         // Others may drop a goodbye when they need the space.
@@ -57,8 +59,7 @@ impl Node {
         self.put(now, scope, head, &member.encode(), sink);
     }
 
-    /// Writes a record of the node itself. Its timestamp orders nothing, so it is chosen such that
-    /// peers with slow clocks accept it.
+    /// Writes a record of the node itself.
     pub(super) fn put(
         &mut self,
         now: Now,
@@ -67,13 +68,39 @@ impl Node {
         payload: &[u8],
         sink: &mut impl Sink,
     ) {
+        self.place(now, scope, head, payload);
+        self.fill_frames(now, sink);
+    }
+
+    /// Adds a record of the node itself to the next frame. Its timestamp is chosen such that peers
+    /// with slow clocks accept it.
+    fn place(&mut self, now: Now, scope: Scope, head: RecordHead, payload: &[u8]) {
         let lead = self.membership.clock_lead(now).as_millis() as u64;
         let hlc = Hlc::at(WallMs(self.mesh_time(now).0.saturating_sub(lead)));
         let bytes = RecordHead { hlc, ..head }.encode(payload);
         let slot = head.slot;
         let writer = &mut self.replicas[scope as usize].writer;
         writer.next.push(Unsigned { slot, hlc, bytes, write: None });
-        self.fill_frames(now, sink);
+    }
+
+    /// Publishes the index of this node's agents with the next frame. The node does not read it.
+    /// Returns whether it was new, or `None` if the node cannot write yet.
+    pub fn announce_agents(&mut self, now: Now, index: &[u8]) -> Option<bool> {
+        (self.phase == Phase::Ready).then_some(())?;
+        let replica = &self.replicas[Scope::Mesh as usize];
+        let old = replica.writer.own_record(&replica.store, self.id(), Slot::AGENTS);
+        let is_new = old.map_or(&[][..], |live| live.record.payload) != index;
+        if is_new {
+            let head = RecordHead::new(Slot::AGENTS, Kind::AGENTS, Hlc::default());
+            self.place(now, Scope::Mesh, RecordHead { ephemeral: true, ..head }, index);
+        }
+        Some(is_new)
+    }
+
+    /// The member record of `node`.
+    #[must_use]
+    pub fn member(&self, node: &NodeId) -> Option<Member> {
+        Member::decode(self.store(Scope::Mesh).record(node, Slot::MEMBER)?.record.payload).ok()
     }
 
     /// Refutes the suspicions of this node: a new member record makes them void.

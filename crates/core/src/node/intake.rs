@@ -485,6 +485,7 @@ fn approximate_len(message: &Message) -> usize {
         Message::Ranges(ranges) => ranges.ranges.len() * (Ranges::MAX_LEN / Ranges::MAX_RANGES),
         Message::Proofs(proofs) => proofs.iter().map(Proof::wire_len).sum(),
         Message::Mail(batch) => batch.iter().map(Mail::wire_len).sum(),
+        Message::Report(report) => report.wire_len(),
         _ => 64,
     }
 }

@@ -69,7 +69,9 @@ impl Node {
             return;
         }
         let is_chosen = dialled && (asked_for || !self.was_dialled_for_mail(&node));
-        self.links.add(Link::new(peer, is_chosen));
+        let mut link = Link::new(peer, is_chosen);
+        self.hierarchy.link_up(&node, &mut link, now.mono);
+        self.links.add(link);
         self.assign_role(now, peer, sink);
         let (membership, mut context) = self.membership_context(now, sink);
         membership.link_up(&mut context, peer);
@@ -99,9 +101,7 @@ impl Node {
         if let Some(view) = listed {
             return view.addresses.to_vec();
         }
-        let live = self.store(Scope::Mesh).record(node, Slot::MEMBER);
-        let member = live.and_then(|live| Member::decode(live.record.payload).ok());
-        member.map(|member| member.addresses).unwrap_or_default()
+        self.member(node).map(|member| member.addresses).unwrap_or_default()
     }
 
     /// Makes room for one more link, if possible. For a link that this node dialled another one is

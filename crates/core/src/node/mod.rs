@@ -31,6 +31,7 @@ mod requests;
 mod restore;
 mod slots;
 mod status;
+mod summaries;
 mod topics;
 mod topology;
 mod writer;
@@ -46,6 +47,7 @@ use crate::crdt::Store;
 use crate::digest::Root;
 use crate::error::Refused;
 use crate::gossip::Gossip;
+use crate::hierarchy::Hierarchy;
 use crate::identity::{Incarnation, NodeId, PeerIx, Scope, ScopeId, Signer};
 use crate::links::Links;
 use crate::membership::{self, Membership};
@@ -101,6 +103,7 @@ pub struct Node {
     outgoing: Outgoing,
     recovery: Option<Recovery>,
     mail: Mailbox,
+    hierarchy: Hierarchy,
     /// The latest timestamp among the records of others that were on disk at the start.
     disk_time: WallMs,
     admitted: Admitted,
@@ -201,6 +204,7 @@ impl Node {
             outgoing: Outgoing::new(),
             recovery: None,
             mail: Mailbox::default(),
+            hierarchy: Hierarchy::default(),
             disk_time: WallMs(0),
             admitted: Admitted::default(),
             delayed: Vec::new(),
@@ -261,7 +265,8 @@ impl Node {
             Input::Deny(denial) => self.deny(now, denial, None, sink),
             Input::Proof(proof) => self.on_proof(now, proof, sink),
             Input::Moved(addresses) => self.on_moved(now, addresses, sink),
-            Input::Leads(leads) => self.on_leads(now, leads, sink),
+            Input::Roles(roles) => self.on_roles(now, roles, sink),
+            Input::Numbers(summary) => self.on_numbers(now, summary, sink),
             Input::Leave { purge } => self.on_leave(now, purge, sink),
             Input::Timeout => self.on_timeout(now, sink),
         }
@@ -292,6 +297,7 @@ impl Node {
                 membership.on_message(&mut context, via, message);
             }
             Message::Call(call) => self.on_call(via, call, sink),
+            Message::Report(_) | Message::ReportHeld(..) => self.on_report(now, via, message, sink),
             Message::Mail(batch) => self.on_mail(now, via, batch, sink),
             Message::MailStatus(status) => self.on_mail_status(now, via, status, sink),
             _ => self.on_refused(now, via, Refused::Malformed, sink),
@@ -354,7 +360,7 @@ impl Node {
         let some = slots.chain(delayed).chain(recovery).chain(start).chain(self.restore_at);
         let all =
             some.chain(others).chain([self.next_signing(), self.mail.next_timeout(self.phase)]);
-        all.fold(self.membership.next_timeout(), Time::min)
+        all.chain(self.hierarchy.next_timeout()).fold(self.membership.next_timeout(), Time::min)
     }
 
     fn on_timeout(&mut self, now: Now, sink: &mut impl Sink) {
@@ -364,6 +370,7 @@ impl Node {
         self.write_timeout(now, sink);
         self.reputation_timeout(now);
         self.mail_timeout(now, sink);
+        self.summaries_timeout(now, sink);
         for scope in Scope::ALL {
             self.tidy_timeout(now, scope, sink);
             self.topics_timeout(now, scope, sink);

@@ -5,10 +5,14 @@ use crate::frame::Tag;
 use crate::identity::PeerIx;
 use crate::links::Role;
 use crate::messages::Sink;
+use crate::summary::Roles;
 
 impl Node {
-    /// Announces that this node is a leader of its region, or no longer.
-    pub(super) fn on_leads(&mut self, now: Now, leads: bool, sink: &mut impl Sink) {
+    /// Takes note of new leaders, and announces whether this node is one of those of its region.
+    pub(super) fn on_roles(&mut self, now: Now, roles: &Roles, sink: &mut impl Sink) {
+        self.hierarchy.set_roles(roles, &self.settings);
+        let own = roles.aggregators.get(&self.settings.region);
+        let leads = own.is_some_and(|leaders| leaders.contains(&self.id()));
         if !self.registry.set_leads(leads) {
             return;
         }

@@ -9,9 +9,8 @@
 use super::{Checked, Node, Now, Scope};
 use crate::error::Refused;
 use crate::frame::header::MAX_AHEAD;
-use crate::frame::{Header, Job, Slot, Tag, Unverified, Verified};
+use crate::frame::{Header, Job, Tag, Unverified, Verified};
 use crate::identity::{Incarnation, NodeId, PeerIx};
-use crate::membership::Member;
 use crate::messages::{Digest, Lane, MAX_REFS, Message, Sink};
 use crate::security::{Request, SESSION, price_of};
 use crate::time::Hlc;
@@ -61,9 +60,7 @@ impl Node {
     }
 
     fn has_left(&self, author: &NodeId) -> bool {
-        let live = self.store(Scope::Mesh).record(author, Slot::MEMBER);
-        let member = live.and_then(|live| Member::decode(live.record.payload).ok());
-        member.is_some_and(|member| member.left)
+        self.member(author).is_some_and(|member| member.left)
     }
 
     pub(super) fn on_messages(

@@ -33,7 +33,7 @@ use crate::config::{Mode, Settings};
 use crate::identity::PeerIx;
 use crate::peer_registry::quorum;
 use crate::time::Time;
-pub use pace::{Pace, WATCH_ALL_UP_TO};
+pub use pace::{LARGE_MESH, Pace, WATCH_ALL_UP_TO};
 
 /// Checks in a row that have to find too few.
 const CHECKS: u8 = 2;

@@ -16,6 +16,8 @@ use crate::config::{Detect, Mode, Settings};
 
 /// In a mesh of up to this many members a node watches all of them.
 pub const WATCH_ALL_UP_TO: usize = 64;
+/// In a mesh with more members, a node saves links where it can.
+pub const LARGE_MESH: usize = 128;
 /// Witnesses of a fast detector. If a third of the members is silent, less than one sample in
 /// 30,000 contains a majority of silent ones (binomial; ADR 0022).
 const WITNESSES: usize = 128;

@@ -1,0 +1,310 @@
+//! Carries summaries over three levels (ADR 0050). Nothing is sent while no agent reports.
+//!
+//! ```text
+//!   node ─report─> each aggregator ─report─> each coordinator <─request─ a reader
+//!                  adds up its region        takes the median of         takes the median of
+//!                                            each region, and adds up    the coordinators
+//! ```
+//!
+//! A receiver answers with the version that it holds, and gets the numbers only if these differ. It
+//! forgets a report that is not repeated.
+
+use core::time::Duration;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::config::Settings;
+use crate::identity::NodeId;
+use crate::links::{Link, Links};
+use crate::messages::{Lane, Message, Sink};
+use crate::peer_registry::PeerRegistry;
+use crate::summary::{Aggregate, Report, Roles, Stage, Summary, Totals, median};
+use crate::time::{Now, Time};
+
+/// How often a node confirms numbers that have not changed.
+const CONFIRM_EVERY: Duration = Duration::from_secs(2);
+/// How late a report or its answer may be.
+const PATIENCE: Duration = Duration::from_millis(2_500);
+
+/// A link is not replaced for this long after a report.
+const IN_USE: Duration = Duration::from_secs(10);
+
+/// The part that a node has in summaries.
+#[derive(Debug, Default)]
+pub struct Hierarchy {
+    roles: Roles,
+    /// What this node sends, by [`Stage`].
+    outgoing: [Outgoing; 2],
+    /// What it received, by [`Stage`] and sender.
+    incoming: [BTreeMap<NodeId, Incoming>; 2],
+    /// Whether the sum of the region has to be computed again.
+    region_changed: bool,
+    /// The last totals of the mesh, and when they were computed.
+    totals: Option<(Time, Aggregate)>,
+}
+
+#[derive(Debug, Default)]
+struct Outgoing {
+    summary: Arc<Summary>,
+    version: u64,
+    due: Option<Time>,
+    receivers: BTreeMap<NodeId, Receiver>,
+}
+
+#[derive(Debug, Default)]
+struct Receiver {
+    holds: u64,
+    /// When to dial it, unless it answers before.
+    dial_at: Option<Time>,
+}
+
+#[derive(Debug)]
+struct Incoming {
+    summary: Arc<Summary>,
+    version: u64,
+    nodes: u32,
+    age_ms: u32,
+    at: Time,
+}
+
+impl Incoming {
+    fn age_ms(&self, now: Time) -> u32 {
+        self.age_ms.saturating_add(now.since(self.at).as_millis() as u32)
+    }
+}
+
+impl Outgoing {
+    fn set(&mut self, summary: Summary, now: Now) -> bool {
+        let is_new = *self.summary != summary;
+        if is_new {
+            self.summary = Arc::new(summary);
+            // The clock keeps a node that restarts from using a version twice.
+            self.version = now.wall.0.max(self.version + 1);
+        }
+        is_new
+    }
+}
+
+/// The parts of a node that summaries use during one call.
+pub struct Context<'a, S: Sink> {
+    /// The time of the call.
+    pub now: Now,
+    /// The id of this node.
+    pub me: NodeId,
+    /// Whether the node has time for new links.
+    pub may_dial: bool,
+    /// The settings of the node.
+    pub settings: &'a Settings,
+    /// The members.
+    pub registry: &'a PeerRegistry,
+    /// The links.
+    pub links: &'a mut Links,
+    /// The effects of the call.
+    pub sink: &'a mut S,
+}
+
+impl Hierarchy {
+    /// Takes the first leaders of each group as its aggregators or coordinators.
+    pub fn set_roles(&mut self, roles: &Roles, settings: &Settings) {
+        self.roles.clone_from(roles);
+        let Roles { coordinators, aggregators } = &mut self.roles;
+        if aggregators.is_empty() {
+            // A mesh of one region has one group.
+            aggregators.insert(settings.region.clone(), coordinators.clone());
+        }
+        coordinators.truncate(settings.summaries.coordinators);
+        aggregators.values_mut().for_each(|all| all.truncate(settings.summaries.aggregators));
+        let is_aggregator = |node: &NodeId| aggregators.values().any(|all| all.contains(node));
+        self.incoming[Stage::Region as usize].retain(|node, _| is_aggregator(node));
+    }
+
+    /// The nodes whose totals count.
+    #[must_use]
+    pub fn coordinators(&self) -> &[NodeId] {
+        &self.roles.coordinators
+    }
+
+    fn aggregators(&self, region: &str) -> &[NodeId] {
+        self.roles.aggregators.get(region).map_or(&[], Vec::as_slice)
+    }
+
+    fn receivers(&self, stage: Stage, settings: &Settings) -> &[NodeId] {
+        match stage {
+            Stage::Node => self.aggregators(&settings.region),
+            Stage::Region => self.coordinators(),
+        }
+    }
+
+    /// Whether agents of this node report numbers.
+    #[must_use]
+    pub fn reports(&self) -> bool {
+        !self.outgoing[Stage::Node as usize].summary.is_empty()
+    }
+
+    /// Replaces the numbers of this node's agents, and reports them at once if they are new.
+    pub fn set_own(&mut self, summary: Summary, now: Now) {
+        let own = &mut self.outgoing[Stage::Node as usize];
+        if own.set(summary, now) {
+            own.due = Some(now.mono);
+        }
+    }
+
+    /// Keeps a new link with `node` if the next report needs it.
+    pub fn link_up(&self, node: &NodeId, link: &mut Link, now: Time) {
+        if self.outgoing.iter().any(|outgoing| outgoing.receivers.contains_key(node)) {
+            link.used_until = now + IN_USE;
+        }
+    }
+
+    /// The time of the next timer.
+    #[must_use]
+    pub fn next_timeout(&self) -> Option<Time> {
+        self.outgoing.iter().filter_map(|outgoing| outgoing.due).min()
+    }
+
+    /// Sends the reports that are due.
+    pub fn on_timeout<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+        let now = context.now.mono;
+        let is_due = |at: &mut Option<Time>| at.take_if(|at| *at <= now).is_some();
+        if is_due(&mut self.outgoing[Stage::Node as usize].due) {
+            self.outgoing[Stage::Node as usize].due = self.reports().then(|| now + CONFIRM_EVERY);
+            self.send(context, Stage::Node, 1, 0);
+        }
+        if is_due(&mut self.outgoing[Stage::Region as usize].due) {
+            self.report_region(context);
+        }
+    }
+
+    fn report_region<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+        let now = context.now.mono;
+        let nodes = &mut self.incoming[Stage::Node as usize];
+        let before = nodes.len();
+        nodes.retain(|_, node| {
+            !node.summary.is_empty() && now.since(node.at) < CONFIRM_EVERY + PATIENCE
+        });
+        let Some(age_ms) = nodes.values().map(|node| node.age_ms(now)).max() else { return };
+        let count = nodes.len();
+        let region = &mut self.outgoing[Stage::Region as usize];
+        if core::mem::take(&mut self.region_changed) || count < before {
+            region.set(Summary::sum(nodes.values().map(|node| &*node.summary)), context.now);
+        }
+        region.due = Some(now + context.settings.summaries.regional_every);
+        self.send(context, Stage::Region, count as u32, age_ms);
+    }
+
+    fn send<S: Sink>(
+        &mut self,
+        context: &mut Context<'_, S>,
+        stage: Stage,
+        nodes: u32,
+        age_ms: u32,
+    ) {
+        let now = context.now.mono;
+        let all = self.receivers(stage, context.settings).to_vec();
+        self.outgoing[stage as usize].receivers.retain(|node, _| all.contains(node));
+        for node in all {
+            let Outgoing { summary, version, receivers, .. } = &mut self.outgoing[stage as usize];
+            let receiver = receivers.entry(node).or_default();
+            let summary = (receiver.holds != *version).then(|| Arc::clone(summary));
+            let report = Report { stage, version: *version, nodes, age_ms, summary };
+            if node == context.me {
+                self.on_report(context, node, &context.settings.region, &report);
+                continue;
+            }
+            let link = context.registry.by_id(&node).and_then(|peer| context.links.get_mut(peer));
+            let is_linked = link.is_some();
+            if let Some(link) = link {
+                link.used_until = link.used_until.max(now + IN_USE);
+                let lane = if report.wire_len() > 4_096 { Lane::Bulk } else { Lane::Control };
+                context.sink.send(&[link.peer], lane, &Message::Report(report));
+            }
+            // Inside the region, the partition detector replaces silent links.
+            let wants_link = context.may_dial && (!is_linked || stage == Stage::Region);
+            if wants_link && receiver.dial_at.map_or(!is_linked, |at| at <= now) {
+                context.sink.connect(node, true);
+                receiver.dial_at = None;
+            }
+            receiver.dial_at.get_or_insert(now + PATIENCE);
+        }
+    }
+
+    /// Keeps the report of a member of `region`, if it is meant to report here. Returns the version
+    /// that this node holds of it.
+    pub fn on_report<S: Sink>(
+        &mut self,
+        context: &Context<'_, S>,
+        from: NodeId,
+        region: &str,
+        report: &Report,
+    ) -> Option<u64> {
+        let Report { stage, version, nodes, age_ms, .. } = *report;
+        let may_send = match stage {
+            Stage::Node => region == context.settings.region && age_ms == 0,
+            Stage::Region => self.aggregators(region).contains(&from),
+        };
+        if !may_send || !self.receivers(stage, context.settings).contains(&context.me) {
+            return None;
+        }
+        let at = context.now.mono;
+        let all = &mut self.incoming[stage as usize];
+        let known = all.get(&from).filter(|known| known.version == version);
+        self.region_changed |= stage == Stage::Node && known.is_none();
+        let summary = Arc::clone(known.map(|known| &known.summary).or(report.summary.as_ref())?);
+        all.insert(from, Incoming { summary, version, nodes, age_ms, at });
+        if stage == Stage::Node {
+            let soon = at + context.settings.summaries.regional_every / 2;
+            self.outgoing[Stage::Region as usize].due.get_or_insert(soon);
+        }
+        Some(version)
+    }
+
+    /// Notes which version a receiver holds.
+    pub fn on_held(&mut self, from: &NodeId, stage: Stage, holds: u64) {
+        if let Some(receiver) = self.outgoing[stage as usize].receivers.get_mut(from) {
+            *receiver = Receiver { holds, dial_at: None };
+        }
+    }
+
+    /// The totals that were computed last, unless it is time for new ones.
+    #[must_use]
+    pub fn recent_totals(&self, settings: &Settings, now: Time) -> Option<Aggregate> {
+        let (at, all) = self.totals.as_ref()?;
+        let age = Some(now.since(*at)).filter(|age| *age < settings.summaries.global_every)?;
+        let mut all = all.clone();
+        all.regions.values_mut().chain([&mut all.mesh]).for_each(|totals| totals.age += age);
+        Some(all)
+    }
+
+    /// Computes the totals. `expected` has the number of reporting members by region.
+    pub fn new_totals(
+        &mut self,
+        expected: BTreeMap<String, u32>,
+        settings: &Settings,
+        now: Time,
+    ) -> Aggregate {
+        let lifetime = settings.summaries.regional_every + PATIENCE;
+        self.incoming[Stage::Region as usize].retain(|_, one| now.since(one.at) < lifetime);
+        let mut all = Aggregate::default();
+        let mut summaries = Vec::new();
+        for (region, expected_nodes) in expected {
+            let voters = self.aggregators(&region);
+            let heard =
+                voters.iter().filter_map(|id| self.incoming[Stage::Region as usize].get(id));
+            let summary = Summary::median(heard.clone().map(|one| &*one.summary), voters.len());
+            let nodes = median(heard.clone().map(|one| one.nodes.into()), voters.len());
+            let nodes = expected_nodes.min(nodes.unwrap_or(0.0) as u32);
+            // A silent voter counts as the oldest.
+            let age = median(heard.map(|one| -f64::from(one.age_ms(now))), voters.len());
+            let age = Duration::from_millis(-age.unwrap_or(0.0) as u64);
+            all.mesh.nodes += nodes;
+            all.mesh.expected_nodes += expected_nodes;
+            all.mesh.age = all.mesh.age.max(age);
+            all.regions
+                .insert(region, Totals { keys: summary.stats(), nodes, expected_nodes, age });
+            summaries.push(summary);
+        }
+        all.mesh.keys = Summary::sum(summaries.iter()).stats();
+        self.totals = Some((now, all.clone()));
+        all
+    }
+}
