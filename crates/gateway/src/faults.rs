@@ -22,6 +22,8 @@ pub enum Whom {
     Count(usize),
     /// This share of the running nodes at random, 0-1.
     Share(f64),
+    /// All nodes of a region.
+    Region(String),
 }
 
 /// What the task that makes faults has to do. `POST /v1/faults` takes those that make a fault, such
@@ -46,6 +48,8 @@ pub enum Order {
         #[serde(default)]
         one_way: bool,
     },
+    /// Make this many aggregators of each region report doubled numbers.
+    Lie(usize),
     /// Delay or drop what the nodes send and receive.
     Delay {
         /// The delay of each datagram.
@@ -75,6 +79,8 @@ pub struct InForce {
     pub running: usize,
     /// The numbers of the killed nodes.
     pub killed: Vec<usize>,
+    /// The numbers of the nodes that report doubled numbers.
+    pub lying: Vec<usize>,
     /// The partition.
     pub partition: Option<Cut>,
     /// Delay and loss.

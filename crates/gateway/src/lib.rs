@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 mod admission;
+pub mod agents;
 mod backup;
 pub mod claims;
 mod client;

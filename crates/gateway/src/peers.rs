@@ -107,7 +107,7 @@ pub(crate) async fn list(call: Call) -> Answer<Vec<Peer>> {
 /// long as anything of it is.
 pub(crate) async fn one(call: Call) -> Answer<Peer> {
     let wanted = String::from_utf8_lossy(&call.rest("/v1/nodes/")).into_owned();
-    let id = call.node.find(&wanted).await?;
+    let id = call.node.find_node(&wanted).await?;
     if id == call.node.node_id() {
         let help = "list the other nodes with `knhk-mesh peers`";
         return Err(Error::new("not_found", format!("{wanted} is this node itself"), help));

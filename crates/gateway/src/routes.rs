@@ -8,14 +8,14 @@ use axum::http::{Method, StatusCode, Uri};
 use axum::routing::{delete, get, post};
 use axum::{Json, Router, body::Bytes};
 use knhk_mesh::config::is_name;
-use knhk_mesh::{Mesh, SendError};
+use knhk_mesh::{AgentState, Mesh, SendError};
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::Error;
 use crate::server::Served;
-use crate::{admission, backup, claims, faults, keys, mail, peers, status, topics, watch};
+use crate::{admission, agents, backup, claims, faults, keys, mail, peers, status, topics, watch};
 
 /// The longest body in bytes: a member of a set with 64,000 bytes, each escaped in JSON.
 pub const MAX_BODY: usize = 512 * 1024;
@@ -50,6 +50,8 @@ pub(crate) fn router(served: Served) -> Router {
         .route("/v1/claims/", post(claims::act))
         .route("/v1/claims/{*name}", post(claims::act))
         .route("/v1/leaders", get(claims::groups).post(claims::found))
+        .route("/v1/agents", get(agents::find))
+        .route("/v1/summaries/{key}", get(agents::summary).put(agents::report))
         .route("/v1/backup", post(backup::back_up))
         .route("/v1/invitations", post(admission::invite))
         .route("/v1/denials", get(admission::list).post(admission::deny))
@@ -89,12 +91,20 @@ pub(crate) struct Params {
     pub(crate) kind: Option<String>,
     /// The time after which a new value is no longer shown.
     pub(crate) ttl_ms: Option<u64>,
-    /// The agent that sends or reads direct messages.
+    /// The agent in whose name the request is made.
     pub(crate) agent: Option<String>,
     /// Whether to wait for a direct message.
     pub(crate) wait: bool,
     /// Whether to explain the reputation of each node, or the topology in the status.
     pub(crate) explain: bool,
+    /// The skill of the agents to find.
+    pub(crate) skill: Option<String>,
+    /// Their state.
+    pub(crate) state: Option<AgentState>,
+    /// Their region.
+    pub(crate) region: Option<String>,
+    /// The most agents to list.
+    pub(crate) limit: Option<usize>,
 }
 
 /// The two scopes of a node.

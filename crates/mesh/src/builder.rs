@@ -176,8 +176,8 @@ impl MeshBuilder {
         self
     }
 
-    /// Sets the name of the node, with which people find it: see [`Mesh::find`]. It has up to 64
-    /// letters, digits, `-`, `_` and `.` (default: "node").
+    /// Sets the name of the node, with which people find it: see [`Mesh::find_node`]. It has up to
+    /// 64 letters, digits, `-`, `_` and `.` (default: "node").
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.config.name = name.into();
         self

@@ -33,6 +33,7 @@
 
 mod addresses;
 pub mod admission;
+mod agents;
 mod builder;
 pub mod clock;
 #[cfg(feature = "config-file")]
@@ -57,12 +58,16 @@ pub mod transport;
 mod views;
 mod watch;
 
+pub use agents::{
+    Agent, AgentError, AgentState, AggregateError, Attached, Filter, Found, FoundAgent,
+};
 pub use builder::{Identity, MeshBuilder, TransportKind};
 pub use error::{JoinError, Stopped};
 pub use knhk_mesh_core::crdt::{Entry, Key, Value, ValueKind};
 pub use knhk_mesh_core::error::{WriteError, in_words};
 pub use knhk_mesh_core::mail::{MailId, Sent, State as MailState};
 pub use knhk_mesh_core::messages::Receipt;
+pub use knhk_mesh_core::summary::{Aggregate, Stats, Totals};
 #[doc(inline)]
 pub use knhk_mesh_core::{config, identity};
 pub use leaders::{Claim, ClaimError};

@@ -76,8 +76,8 @@ pub enum SendError {
 /// off for a while.
 impl Mesh {
     /// Sends a message of at most 64,000 bytes to `address`, which is the name of a node as in
-    /// [`Mesh::find`], or `agent@node`. Returns when it is on this node's disk. From then on, the
-    /// node delivers it as soon as the receiver is there, within seven days.
+    /// [`Mesh::find_node`], or `agent@node`. Returns when it is on this node's disk. From then on,
+    /// the node delivers it as soon as the receiver is there, within seven days.
     ///
     /// In place of a node, `nearest:` means the other member with the shortest round trip now, and
     /// `nearest:REGION` the same in that region. [`Mesh::publish`] sends to all nodes of a scope.
@@ -91,7 +91,7 @@ impl Mesh {
     /// let ada = knhk_mesh::Mesh::builder().name("ada").join().await?;
     /// let bob = knhk_mesh::Mesh::builder().name("bob").seed(ada.local_addr()).join().await?;
     /// let mut inbox = bob.inbox();
-    /// # while ada.find("bob").await.is_err() {
+    /// # while ada.find_node("bob").await.is_err() {
     /// #     tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     /// # }
     /// ada.send("bob", "hello").await?;
@@ -118,7 +118,7 @@ impl Mesh {
                 let nearest = self.nearest(region.to_owned()).await.map_err(FindError::from)?;
                 nearest.ok_or_else(|| FindError::Unknown(node.into()))?
             }
-            None => self.find(node).await?,
+            None => self.find_node(node).await?,
         };
         let payload = Bytes::copy_from_slice(payload.as_ref());
         let draft = Draft { to, to_agent: to_agent.into(), from_agent: from_agent.into(), payload };

@@ -15,12 +15,15 @@ use std::sync::{Arc, Mutex};
 use knhk_mesh_core::config::{self, Admission};
 use knhk_mesh_core::digest::Root;
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Scope, Signer};
+use knhk_mesh_core::messages::Message;
 use knhk_mesh_core::node::{Node, Restored, Standing, Status};
 use knhk_mesh_core::rng::mix;
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
 
 use crate::addresses::OwnAddresses;
 use crate::admission::{self, AdmissionError, Credentials, Trust};
+use crate::agents::Agents;
 use crate::builder::{Identity, MeshBuilder, TransportKind};
 use crate::clock::Clock;
 use crate::error::{JoinError, Stopped};
@@ -64,6 +67,9 @@ pub(crate) struct Inner {
     pub(crate) draws: AtomicU64,
     pub(crate) seeds: Mutex<SeedResolver>,
     pub(crate) leaders: Arc<Leaders>,
+    pub(crate) agents: Arc<Agents>,
+    /// The task that publishes the agents ends with the last handle.
+    _publisher: JoinSet<Option<()>>,
 }
 
 impl Mesh {
@@ -175,16 +181,16 @@ impl Mesh {
             unwritten: Vec::new(),
         };
         tokio::spawn(task.run());
-        let seeds = Mutex::new(SeedResolver::start(&commands, local_addr, options.seeds));
-        let draws = AtomicU64::new(mix(random ^ 3));
         Ok(Mesh::new(Inner {
+            seeds: Mutex::new(SeedResolver::start(&commands, local_addr, options.seeds)),
+            _publisher: JoinSet::from_iter([leaders.agents.clone().publish(commands.downgrade())]),
             commands,
             node: node_id,
             mesh,
             name,
             local_addr,
-            draws,
-            seeds,
+            draws: AtomicU64::new(mix(random ^ 3)),
+            agents: Arc::clone(&leaders.agents),
             leaders,
         }))
     }
@@ -325,6 +331,12 @@ impl Mesh {
         }
         self.inner.commands.closed().await;
         self.inner.leaders.stopped().await;
+    }
+
+    /// Makes the node lie, for drills: it sends what `lie` returns in place of each message.
+    #[doc(hidden)]
+    pub async fn set_lie(&self, lie: Option<fn(&Message) -> Message>) -> Result<(), Stopped> {
+        self.with_node(move |task| task.effects.lie = lie).await
     }
 
     /// Runs `function` in the node task, with access to the node, and returns its result.

@@ -3,9 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use knhk_mesh_core::frame::Slot;
 use knhk_mesh_core::identity::{NodeId, Scope};
-use knhk_mesh_core::membership::Member;
 use knhk_mesh_core::node::Node;
 
 use crate::error::Stopped;
@@ -49,15 +47,15 @@ impl Mesh {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// let mesh = knhk_mesh::Mesh::builder().name("ada").join().await?;
-    /// assert_eq!(mesh.find("ada").await?, mesh.node_id());
-    /// assert_eq!(mesh.find(&mesh.node_id().short()).await?, mesh.node_id());
+    /// assert_eq!(mesh.find_node("ada").await?, mesh.node_id());
+    /// assert_eq!(mesh.find_node(&mesh.node_id().short()).await?, mesh.node_id());
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
     /// [`FindError`].
-    pub async fn find(&self, text: &str) -> Result<NodeId, FindError> {
+    pub async fn find_node(&self, text: &str) -> Result<NodeId, FindError> {
         if let Ok(id) = text.parse() {
             return Ok(id);
         }
@@ -116,8 +114,7 @@ fn others(node: &Node) -> Vec<Named> {
 }
 
 fn recorded(node: &Node, id: &NodeId) -> Option<Named> {
-    let live = node.store(Scope::Mesh).record(id, Slot::MEMBER)?;
-    Some((*id, Member::decode(live.record.payload).ok()?.name))
+    Some((*id, node.member(id)?.name))
 }
 
 /// The nodes that `text` can mean. A name counts more than the start of an id, because the ids of

@@ -6,7 +6,8 @@
 //!                              '── overflow: the oldest are dropped, then `Missed`
 //! ```
 
-use std::collections::VecDeque;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -150,11 +151,11 @@ impl Mesh {
             let age = age.unwrap_or(MAX_AHEAD).as_millis();
             let now = task.node.mesh_time(task.now).0;
             let since = WallMs(now.saturating_sub(u64::try_from(age).unwrap_or(u64::MAX)));
-            let queue = Arc::new(Queue { scope, pattern, since, state: Mutex::default() });
+            let queue = Arc::new(Queue { since, state: Mutex::default() });
             if replays {
-                queue.replay(task.node.topics(scope).kept());
+                queue.replay(&pattern, task.node.topics(scope).kept());
             }
-            task.effects.subscribers.add(&queue);
+            task.effects.subscribers.add(scope, pattern, &queue);
             queue
         });
         Ok(Subscription(queue.await?))
@@ -202,7 +203,7 @@ impl Stream for Subscription {
         }
         if let Some(item) = state.items.pop_front() {
             state.size -= cost(&item);
-            return Poll::Ready(Some(item));
+            return Poll::Ready(Some(Arc::unwrap_or_clone(item)));
         }
         if state.has_ended {
             return Poll::Ready(None);
@@ -214,11 +215,11 @@ impl Stream for Subscription {
 
 impl fmt::Debug for Subscription {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Subscription({:?})", self.0.pattern)
+        write!(f, "Subscription({} waiting)", self.0.lock().items.len())
     }
 }
 
-#[derive(Debug)]
+#[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Pattern {
     Topic(Bytes),
     Prefix(Bytes),
@@ -250,8 +251,6 @@ fn cost(item: &Item) -> usize {
 /// The messages that wait for one subscriber.
 #[derive(Debug)]
 struct Queue {
-    scope: Scope,
-    pattern: Pattern,
     /// Older messages are not delivered.
     since: WallMs,
     state: Mutex<Waiting>,
@@ -259,7 +258,8 @@ struct Queue {
 
 #[derive(Debug, Default)]
 struct Waiting {
-    items: VecDeque<Item>,
+    /// Queues share their messages, but not their errors.
+    items: VecDeque<Arc<Item>>,
     size: usize,
     /// The number of messages that were dropped before the first item.
     dropped: u64,
@@ -271,7 +271,7 @@ struct Waiting {
 impl Waiting {
     /// The number of missed messages of an author, if the last items report nothing else.
     fn last_missed_of(&mut self, wanted: Option<NodeId>) -> Option<&mut u64> {
-        let missed = self.items.iter_mut().rev().map_while(|item| match item {
+        let missed = self.items.iter_mut().rev().map_while(|item| match Arc::get_mut(item)? {
             Err(SubscribeError::Missed { author, messages }) => Some((author, messages)),
             _ => None,
         });
@@ -279,7 +279,7 @@ impl Waiting {
     }
 
     fn sort(&mut self) {
-        let time = |item: &Item| item.as_ref().map_or(Hlc(0), |message| message.time);
+        let time = |item: &Arc<Item>| (**item).as_ref().map_or(Hlc(0), |message| message.time);
         self.items.make_contiguous().sort_by_key(time);
     }
 
@@ -289,7 +289,7 @@ impl Waiting {
             && let Some(oldest) = self.items.pop_front()
         {
             self.size -= cost(&oldest);
-            self.dropped = self.dropped.saturating_add(match oldest {
+            self.dropped = self.dropped.saturating_add(match *oldest {
                 Err(SubscribeError::Missed { messages, .. }) => messages,
                 _ => 1,
             });
@@ -303,31 +303,36 @@ impl Queue {
     }
 
     fn wants(&self, message: &Published<'_>) -> bool {
-        message.hlc.wall() >= self.since && self.pattern.matches(message.topic)
+        message.hlc.wall() >= self.since
     }
 
-    fn push(&self, item: Item) {
+    fn push(&self, item: Arc<Item>) {
         let mut state = self.lock();
-        if let Err(SubscribeError::Missed { author, messages }) = &item
+        if let Err(SubscribeError::Missed { author, messages }) = &*item
             && let Some(reported) = state.last_missed_of(*author)
         {
             *reported = reported.saturating_add(*messages);
             return;
         }
+        state.has_ended = matches!(*item, Err(SubscribeError::Stopped));
         state.size += cost(&item);
         state.items.push_back(item);
         state.drop_oldest();
+        let waker = state.waker.take();
+        drop(state);
+        waker.into_iter().for_each(Waker::wake);
     }
 
     /// Adds the messages in `frames`, sorted by their time.
-    fn replay<'a>(&self, frames: impl Iterator<Item = &'a Bytes>) {
+    fn replay<'a>(&self, pattern: &Pattern, frames: impl Iterator<Item = &'a Bytes>) {
         let mut state = self.lock();
         for frame in frames {
             for_each(frame, |message| {
-                if let Some(message) =
-                    self.wants(&message).then(|| Message::copy(&message)).flatten()
+                if self.wants(&message)
+                    && pattern.matches(message.topic)
+                    && let Some(message) = Message::copy(&message)
                 {
-                    let item = Ok(message);
+                    let item = Arc::new(Ok(message));
                     state.size += cost(&item);
                     state.items.push_back(item);
                 }
@@ -341,54 +346,62 @@ impl Queue {
         state.sort();
         state.drop_oldest();
     }
-
-    fn wake(&self) {
-        let waker = self.lock().waker.take();
-        waker.into_iter().for_each(Waker::wake);
-    }
 }
 
-/// The subscribers of one node; its task owns them.
+/// The subscribers of one node, by scope and pattern; its task owns them.
 #[derive(Debug, Default)]
-pub(crate) struct Subscribers(Vec<Weak<Queue>>);
+pub(crate) struct Subscribers {
+    scopes: [BTreeMap<Pattern, Vec<Weak<Queue>>>; 2],
+    /// How many more are added before those that have ended are removed.
+    until_cleanup: usize,
+}
 
 impl Subscribers {
-    fn add(&mut self, queue: &Arc<Queue>) {
-        self.0.retain(|queue| queue.strong_count() > 0);
-        self.0.push(Arc::downgrade(queue));
+    fn add(&mut self, scope: Scope, pattern: Pattern, queue: &Arc<Queue>) {
+        self.scopes[scope as usize].entry(pattern).or_default().push(Arc::downgrade(queue));
+        if self.until_cleanup > 0 {
+            self.until_cleanup -= 1;
+            return;
+        }
+        for patterns in &mut self.scopes {
+            patterns.retain(|_, queues| {
+                queues.retain(|queue| queue.strong_count() > 0);
+                self.until_cleanup += queues.len();
+                !queues.is_empty()
+            });
+        }
+    }
+
+    fn all(&self, scope: Scope) -> impl Iterator<Item = Arc<Queue>> {
+        self.scopes[scope as usize].values().flatten().filter_map(Weak::upgrade)
     }
 
     pub(crate) fn deliver(&self, scope: Scope, delivery: &Delivery) {
-        let queues = self.0.iter().filter_map(Weak::upgrade);
-        let queues: Vec<Arc<Queue>> = queues.filter(|queue| queue.scope == scope).collect();
-        if queues.is_empty() {
-            return;
-        }
+        let patterns = &self.scopes[scope as usize];
         match delivery {
+            _ if patterns.is_empty() => {}
             Delivery::Frame(frame) => for_each(frame, |published| {
-                let mut copy = None;
-                for queue in queues.iter().filter(|queue| queue.wants(&published)) {
-                    let message = copy.get_or_insert_with(|| Message::copy(&published));
-                    message.iter().for_each(|message| queue.push(Ok(message.clone())));
+                let matching = patterns.iter().filter(|(p, _)| p.matches(published.topic));
+                let queues = matching.flat_map(|(_, queues)| queues).filter_map(Weak::upgrade);
+                let copy = LazyCell::new(|| Message::copy(&published).map(Ok).map(Arc::new));
+                for queue in queues.filter(|queue| queue.wants(&published)) {
+                    copy.iter().for_each(|message| queue.push(Arc::clone(message)));
                 }
             }),
             Delivery::Missed { author, messages, before } => {
-                let (author, messages) = (Some(*author), *messages);
-                for queue in queues.iter().filter(|queue| before.wall() >= queue.since) {
-                    queue.push(Err(SubscribeError::Missed { author, messages }));
+                let missed = SubscribeError::Missed { author: Some(*author), messages: *messages };
+                for queue in self.all(scope).filter(|queue| before.wall() >= queue.since) {
+                    queue.push(Arc::new(Err(missed)));
                 }
             }
         }
-        queues.iter().for_each(|queue| queue.wake());
     }
 }
 
 impl Drop for Subscribers {
     fn drop(&mut self) {
-        for queue in self.0.iter().filter_map(Weak::upgrade) {
-            queue.push(Err(SubscribeError::Stopped));
-            queue.lock().has_ended = true;
-            queue.wake();
+        for queue in Scope::ALL.into_iter().flat_map(|scope| self.all(scope)) {
+            queue.push(Arc::new(Err(SubscribeError::Stopped)));
         }
     }
 }

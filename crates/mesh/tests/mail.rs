@@ -20,7 +20,7 @@ async fn messages_survive_restarts_of_both_ends_and_one_that_was_not_finished_co
     let seed = ada.local_addr();
     let start_bob = |random| on(&hub, random).name("bob").data_dir(&folders[1].0).seed(seed).join();
     let bob = start_bob(2).await.unwrap();
-    eventually(|| async { ada.find("bob").await.is_ok() }).await;
+    eventually(|| async { ada.find_node("bob").await.is_ok() }).await;
     bob.close().await;
     ada.send("bob", "one").await.unwrap();
     ada.named("adam").send("eve@bob", "two").await.unwrap();

@@ -7,6 +7,7 @@
 )]
 
 mod admission;
+mod agents;
 mod chaos;
 mod common;
 #[cfg(feature = "config-file")]

@@ -23,7 +23,7 @@ use std::path::Path;
 pub use diagnostics::{Diagnostic, Diagnostics, Origin};
 pub use report::{Note, Reload, Row};
 pub use sections::NodeConfig;
-pub use values::{Admission, Detect, Topology, Transport};
+pub use values::{Admission, Detect, Mode, Topology, Transport};
 
 /// A value that a flag gives to a key.
 #[derive(Clone, PartialEq, Eq, Debug)]

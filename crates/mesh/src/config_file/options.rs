@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use knhk_mesh_core::config::{self, Config};
+use knhk_mesh_core::config::{self, Config, Level, Summaries};
 use knhk_mesh_core::identity::Genesis;
 
 use super::diagnostics::Diagnostic;
-use super::sections::{HIERARCHY, NodeConfig};
+use super::sections::NodeConfig;
 use super::values::{
     Admission, Compression, Detect, HostPort, Mode, Strategy, Topology, Transport,
 };
@@ -22,7 +22,6 @@ const CERTIFICATE_FILE: &str = "node.crt";
 const DEFAULT_PORT: u16 = 9_000;
 const LEAST_CHOSEN_LINKS: usize = 12;
 const LEAST_MAX_LINKS: usize = 64;
-const MOST_LINKS: usize = 4_096;
 
 impl NodeConfig {
     /// Fills in the defaults that depend on other keys.
@@ -38,16 +37,27 @@ impl NodeConfig {
         let available = self.topology == Topology::FlatMesh || is_tiny;
         let mode = if available { Mode::Available } else { Mode::ReadOnly };
         self.partition.mode.get_or_insert(mode);
-        if let [only] = self.regions.as_slice() {
-            self.node.region.get_or_insert_with(|| only.name.clone());
-        } else if self.regions.is_empty() {
+        let regions = self.region_names();
+        if let [only] = &regions[..] {
+            self.node.region.get_or_insert_with(|| only.clone());
+        } else if regions.is_empty() {
             self.node.region.get_or_insert_with(|| "local".into());
         }
-        if matches!(self.topology, Topology::MultiRegionLeaders | Topology::Hierarchical) {
+        if self.topology == Topology::MultiRegionLeaders {
             for region in &mut self.regions {
                 region.leader_count.get_or_insert(3);
             }
         }
+    }
+
+    /// The names of the regions. Those of a hierarchy are numbered unless `regions` lists them.
+    #[must_use]
+    pub fn region_names(&self) -> Vec<String> {
+        if self.topology == Topology::Hierarchical && self.regions.is_empty() {
+            let numbers = 1..=self.hierarchy.level1_global.regions;
+            return numbers.map(|number| format!("region-{number}")).collect();
+        }
+        self.regions.iter().map(|region| region.name.clone()).collect()
     }
 
     /// How many peers an ordinary node contacts in a round, and how long a round is.
@@ -66,7 +76,8 @@ impl NodeConfig {
 
     /// The first contacts of the node, in its own region and in others.
     pub fn seeds(&self) -> impl Iterator<Item = &HostPort> {
-        self.bootstrap.seeds.iter().chain(&self.bootstrap.global_seeds)
+        let far = self.bootstrap.global_seeds.iter().chain(&self.bootstrap.global_coordinators);
+        self.node.parent.iter().chain(&self.bootstrap.seeds).chain(far)
     }
 
     /// Whether a node can run with this configuration, which has no errors.
@@ -79,10 +90,6 @@ impl NodeConfig {
             let help = help.to_owned();
             Err(Diagnostic { code: "not_runnable", origin, message, help })
         };
-        if let Some(part) = waits_for(self.topology) {
-            let message = format!("the topology {} waits for {part}", self.topology);
-            return refuse("topology", message, "write `topology: single_region_mesh`");
-        }
         if self.node.region.is_none() {
             let message = "there are several regions, and this node is in none of them";
             return refuse("topology", message.into(), "give its region with --region NAME");
@@ -105,16 +112,25 @@ impl NodeConfig {
     #[must_use]
     pub fn core_config(&self) -> Config {
         let (fanout, interval) = self.rounds();
+        let gossip = &self.gossip;
+        let has_levels = self.topology == Topology::Hierarchical;
+        let per_node = if has_levels { self.hierarchy.level3_edge.agents_per_edge } else { 1 };
+        let nodes = self.agent_count.map_or(0, |count| count.max / per_node);
+        let far_ms = match has_levels && !self.is_given("gossip.inter_region.interval_ms") {
+            true => gossip.intervals.aggregator_ms,
+            false => gossip.inter_region.interval_ms,
+        };
         // A random graph stays connected with about ln n links a node; log2 n leaves a margin.
-        let log2 = self.agent_count.map_or(0, |count| count.max.ilog2() as usize + 1);
-        let chosen_links = LEAST_CHOSEN_LINKS.max(log2).max(fanout);
+        let log2 = nodes.max(1).ilog2() as usize + 1;
+        let chosen_links =
+            if has_levels { log2.max(5) } else { LEAST_CHOSEN_LINKS.max(log2) }.max(fanout);
         let defaults = Config::default();
         Config {
             genesis: self.genesis(),
             fanout,
             interval,
             inter_region_fanout: self.gossip.inter_region.fanout,
-            inter_region_interval: Duration::from_millis(self.gossip.inter_region.interval_ms),
+            inter_region_interval: Duration::from_millis(far_ms),
             convergence_threshold: self.gossip.convergence_threshold,
             strategy: match self.gossip.strategy {
                 Strategy::Random => config::Strategy::Random,
@@ -123,8 +139,8 @@ impl NodeConfig {
                 Strategy::Geographic => config::Strategy::Geographic,
             },
             chosen_links,
-            // Twice as many come in as go out at worst, and links are bounded anyway.
-            max_links: (3 * chosen_links).clamp(LEAST_MAX_LINKS, MOST_LINKS),
+            // Twice as many come in as go out at worst, and all nodes report to the leaders.
+            max_links: (3 * chosen_links + nodes.min(256) as usize).max(LEAST_MAX_LINKS),
             batch_size: self.network.batch_size,
             #[expect(clippy::cast_possible_truncation, reason = "a share keeps its meaning")]
             byzantine_threshold: self.security.byzantine_threshold as f32,
@@ -141,17 +157,33 @@ impl NodeConfig {
             name: self.node.name.clone().map_or(defaults.name, |name| name.0),
             region: self.node.region.clone().unwrap_or_default(),
             zone: self.node.zone.clone().unwrap_or_default(),
+            level: match self.node.level.as_deref() {
+                Some("coordinator") => Level::Coordinator,
+                Some("aggregator") => Level::Aggregator,
+                _ => Level::Edge,
+            },
+            summaries: Summaries {
+                aggregators: gossip.edge_to_aggregator as usize,
+                coordinators: gossip.aggregator_to_coordinator as usize,
+                regional_every: Duration::from_millis(gossip.intervals.aggregator_ms),
+                global_every: Duration::from_millis(gossip.intervals.global_ms),
+            },
             addresses: self.node.advertise.clone(),
             ..defaults
         }
     }
 
-    fn leader_settings(&self) -> LeaderSettings {
+    /// The settings of leaders in the region of this node.
+    #[must_use]
+    pub fn leader_settings(&self) -> LeaderSettings {
+        let aggregators = self.hierarchy.level2_regional.aggregators_per_region;
+        let odd = (aggregators.min(5) - 1) | 1;
+        let default = if self.topology == Topology::Hierarchical { odd } else { 3 };
         let own = self.regions.iter().find(|own| Some(&own.name) == self.node.region.as_ref());
         LeaderSettings {
             heartbeat: Duration::from_millis(self.leaders.heartbeat_ms),
             failover: Duration::from_millis(self.leaders.failover_timeout_ms),
-            region_voters: own.and_then(|own| own.leader_count).map_or(3, |count| count as usize),
+            region_voters: own.and_then(|own| own.leader_count).unwrap_or(default) as usize,
         }
     }
 
@@ -256,13 +288,5 @@ impl NodeConfig {
                 certificate: self.certificate().unwrap_or_default(),
             },
         }
-    }
-}
-
-/// What a topology needs that does not exist yet.
-pub(super) fn waits_for(topology: Topology) -> Option<&'static str> {
-    match topology {
-        Topology::FlatMesh | Topology::SingleRegionMesh | Topology::MultiRegionLeaders => None,
-        Topology::Hierarchical => Some(HIERARCHY),
     }
 }

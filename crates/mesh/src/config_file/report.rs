@@ -4,7 +4,6 @@ use serde_json::Value;
 
 use super::diagnostics::Origin;
 use super::keys::{self, Key};
-use super::options::waits_for;
 use super::read;
 use super::sections::NodeConfig;
 
@@ -136,9 +135,6 @@ impl NodeConfig {
             if let Some(part) = row.key.waits_for() {
                 note(&row.path, format!("accepted, not used yet: waits for {part}"));
             }
-        }
-        if let Some(part) = waits_for(self.topology) {
-            note("topology", format!("accepted, not used yet: `run` waits for {part}"));
         }
         let network = &self.network;
         let node = &self.node;

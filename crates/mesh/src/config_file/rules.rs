@@ -173,7 +173,7 @@ impl Rules<'_> {
         let regions = &self.config.regions;
         let own = regions.iter().find(|region| Some(&region.name) == node.region.as_ref());
         let zones = own.map(|region| region.zones.clone()).unwrap_or_default();
-        let names = regions.iter().map(|region| region.name.clone()).collect();
+        let names = self.config.region_names();
         for (path, name, listed) in
             [("node.region", &node.region, names), ("node.zone", &node.zone, zones)]
         {

@@ -22,7 +22,6 @@ use super::values::{
     Topology, Transport,
 };
 
-pub(super) const HIERARCHY: &str = "the hierarchy of levels";
 const TELEMETRY: &str = "the export of telemetry";
 const REGIONAL: [Topology; 2] = [Topology::MultiRegionLeaders, Topology::Hierarchical];
 const ONE_GROUP: [Topology; 2] = [Topology::FlatMesh, Topology::SingleRegionMesh];
@@ -48,7 +47,7 @@ pub struct NodeConfig {
     /// How the mesh and its regions elect their leaders.
     pub leaders: Leaders,
     /// How many nodes each level has.
-    #[schemars(extend("x-only-in" = HIERARCHICAL, "x-waits-for" = HIERARCHY))]
+    #[schemars(extend("x-only-in" = HIERARCHICAL))]
     pub hierarchy: Hierarchy,
     /// What a node demands of its peers.
     pub security: Security,
@@ -123,12 +122,12 @@ pub struct Gossip {
     /// How many aggregators an edge node reports to.
     #[default = 5]
     #[schemars(range(min = 1, max = 100))]
-    #[schemars(extend("x-only-in" = HIERARCHICAL, "x-waits-for" = HIERARCHY))]
+    #[schemars(extend("x-only-in" = HIERARCHICAL))]
     pub edge_to_aggregator: u64,
     /// How many coordinators an aggregator reports to.
     #[default = 3]
     #[schemars(range(min = 1, max = 100))]
-    #[schemars(extend("x-only-in" = HIERARCHICAL, "x-waits-for" = HIERARCHY))]
+    #[schemars(extend("x-only-in" = HIERARCHICAL))]
     pub aggregator_to_coordinator: u64,
     /// The length of a round at each level.
     #[schemars(extend("x-only-in" = HIERARCHICAL))]
@@ -171,13 +170,14 @@ pub struct Intervals {
     #[default = 100]
     #[schemars(range(min = 10, max = 60_000))]
     pub edge_ms: u64,
-    /// The length of a round of aggregators in milliseconds.
+    /// The time between two reports of an aggregator, and between its rounds with other regions,
+    /// in milliseconds.
     #[default = 500]
-    #[schemars(range(min = 10, max = 60_000), extend("x-waits-for" = HIERARCHY))]
+    #[schemars(range(min = 10, max = 60_000))]
     pub aggregator_ms: u64,
-    /// The length of a round of coordinators in milliseconds.
+    /// The shortest time between two totals of a coordinator in milliseconds.
     #[default = 1_000]
-    #[schemars(range(min = 10, max = 60_000), extend("x-waits-for" = HIERARCHY))]
+    #[schemars(range(min = 10, max = 60_000))]
     pub global_ms: u64,
 }
 
@@ -230,7 +230,7 @@ pub struct Bootstrap {
     #[schemars(extend("x-only-in" = REGIONAL))]
     pub global_seeds: Vec<HostPort>,
     /// The first contacts at the top level.
-    #[schemars(extend("x-only-in" = HIERARCHICAL, "x-waits-for" = HIERARCHY))]
+    #[schemars(extend("x-only-in" = HIERARCHICAL))]
     pub global_coordinators: Vec<HostPort>,
 }
 
@@ -272,7 +272,7 @@ pub struct Hierarchy {
 #[derive(Clone, Debug, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct GlobalLevel {
-    /// The number of coordinators.
+    /// The number of coordinators that `dev` starts. Up to five vote; the others are spares.
     #[default = 10]
     #[schemars(range(min = 1, max = 100))]
     pub coordinators: u64,
@@ -286,7 +286,7 @@ pub struct GlobalLevel {
 #[derive(Clone, Debug, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RegionalLevel {
-    /// The number of aggregators in each region.
+    /// The number of aggregators in each region. Up to five work at a time; the others are spares.
     #[default = 5]
     #[schemars(range(min = 1, max = 100))]
     pub aggregators_per_region: u64,
@@ -397,12 +397,12 @@ pub struct Node {
     /// The zone of this node inside its region.
     #[schemars(length(min = 1, max = 64))]
     pub zone: Option<String>,
-    /// The level of this node.
+    /// What this node is meant to lead: nothing (the default), its region or the mesh.
     #[schemars(extend("enum" = ["edge", "aggregator", "coordinator"]))]
-    #[schemars(extend("x-only-in" = HIERARCHICAL, "x-waits-for" = HIERARCHY))]
+    #[schemars(extend("x-only-in" = HIERARCHICAL))]
     pub level: Option<String>,
-    /// The node that this node reports to.
-    #[schemars(extend("x-only-in" = HIERARCHICAL, "x-waits-for" = HIERARCHY))]
+    /// A first contact at the level above.
+    #[schemars(extend("x-only-in" = HIERARCHICAL))]
     pub parent: Option<HostPort>,
     /// The address to listen on.
     #[schemars(extend("format" = "ip:port, such as 127.0.0.1:9000"))]

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use knhk_mesh_core::config::Level;
 use knhk_mesh_core::identity::Scope;
 use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep, timeout};
@@ -33,8 +34,16 @@ struct Candidate {
     node: Key,
     region: String,
     zone: String,
+    level: Level,
     /// Its id, if it is a voter that need not be replaced.
     voter: Option<VoterId>,
+}
+
+impl Candidate {
+    /// The least value is the best for a group of the level `wanted`.
+    fn rank(&self, wanted: Level) -> (bool, bool) {
+        (self.level != wanted, self.level == Level::Edge)
+    }
 }
 
 /// Waits until `voter` leads a majority; `None` if it has stopped.
@@ -124,11 +133,17 @@ impl Recruiter {
         all.sort_by_key(|c| self.paused.get(&c.node).filter(|_| c.voter.is_none()).copied());
         let is_paused = |node| self.paused.get(&node).is_some_and(|until| Instant::now() < *until);
         all.retain(|candidate| candidate.voter.is_some() || !is_paused(candidate.node));
-        self.change_voters(&choose(&all, most)).await;
+        // A node that has refused must not keep a place empty by its level.
+        let has_refused = |node| self.paused.get(&node).is_some_and(|at| at.elapsed() < PAUSE);
+        let refusing = all.iter_mut().filter(|c| c.voter.is_none() && has_refused(c.node));
+        refusing.for_each(|candidate| candidate.level = Level::Edge);
+        let level = if group.region.is_empty() { Level::Coordinator } else { Level::Aggregator };
+        self.change_voters(&choose(&all, most, level), most).await;
         let regions: BTreeSet<&String> = all.iter().map(|candidate| &candidate.region).collect();
         for &region in regions.iter().filter(|_| regions.len() > 1) {
             if self.voter.context.announced(region).is_none() {
-                let first = all.iter().find(|candidate| candidate.region == *region)?;
+                let there = all.iter().filter(|candidate| candidate.region == *region);
+                let first = there.min_by_key(|candidate| candidate.rank(Level::Aggregator))?;
                 self.found(GroupId { region: region.clone(), ..group.clone() }, first.node).await;
             }
         }
@@ -147,6 +162,7 @@ impl Recruiter {
                 node: id.0,
                 region: region.into(),
                 zone: zone.into(),
+                level: node.member(&id).map_or(Level::Edge, |member| member.level),
                 voter: None,
             }))
         });
@@ -173,12 +189,12 @@ impl Recruiter {
     }
 
     /// Lets the new ones among `chosen` catch up, and then makes them the voters in one change.
-    async fn change_voters(&mut self, chosen: &[&Candidate]) -> Option<()> {
+    async fn change_voters(&mut self, chosen: &[&Candidate], most: usize) -> Option<()> {
         let voter = Arc::clone(&self.voter);
         let members = voter.members();
         let configs = members.membership().get_joint_config();
         // Two of three voters go on without a spare one, because a single one can lose its disk.
-        if chosen.len() == 1 && configs.iter().all(|voters| voters.len() > 1) {
+        if chosen.len() == 1 && most > 1 && configs.iter().all(|voters| voters.len() > 1) {
             return None;
         }
         let mut wanted = BTreeMap::new();
@@ -233,17 +249,17 @@ impl Recruiter {
     }
 }
 
-/// Chooses an odd number of voters, `most` if possible: the first candidate, and others from as
-/// many regions and zones as possible. Among equally good ones, those that vote already stay.
-fn choose(all: &[Candidate], most: usize) -> Vec<&Candidate> {
-    let mut chosen: Vec<&Candidate> = all.iter().take(1).collect();
+/// Chooses an odd number of voters, `most` if possible: those of the level `wanted` first, and
+/// from as many regions and zones as possible. Among equally good ones, those that vote stay.
+fn choose(all: &[Candidate], most: usize, wanted: Level) -> Vec<&Candidate> {
+    let mut chosen: Vec<&Candidate> = Vec::new();
     let count = most.min(all.len()).saturating_sub(1) / 2 * 2 + 1;
-    for _ in 1..count {
+    for _ in 0..count {
         let others = all.iter().filter(|other| chosen.iter().all(|c| c.node != other.node));
         let best = others.min_by_key(|other| {
             let in_region = || chosen.iter().filter(|c| c.region == other.region);
             let in_zone = in_region().filter(|c| c.zone == other.zone);
-            (in_region().count(), in_zone.count(), other.voter.is_none())
+            (other.rank(wanted), in_region().count(), in_zone.count(), other.voter.is_none())
         });
         chosen.extend(best);
     }
@@ -254,15 +270,19 @@ fn choose(all: &[Candidate], most: usize) -> Vec<&Candidate> {
 mod tests {
     use super::*;
 
-    /// Each candidate is a region and a zone, and a star if it votes.
+    /// Each candidate is a region and a zone, a C if it is a coordinator, and a star if it votes.
     fn chosen(candidates: &str, most: usize) -> Vec<u8> {
         let all = candidates.split(' ').zip(0..).map(|(text, number)| Candidate {
             node: [number; 32],
             region: text[..1].into(),
             zone: text[1..2].into(),
+            level: if text.contains('C') { Level::Coordinator } else { Level::Edge },
             voter: text.ends_with('*').then_some(number.into()),
         });
-        choose(&Vec::from_iter(all), most).iter().map(|chosen| chosen.node[0]).collect()
+        choose(&Vec::from_iter(all), most, Level::Coordinator)
+            .iter()
+            .map(|chosen| chosen.node[0])
+            .collect()
     }
 
     #[test]
@@ -271,5 +291,6 @@ mod tests {
         assert_eq!(chosen("a1* a1 a1* a1*", 5), [0, 2, 3]);
         assert_eq!(chosen("a1* a1* a1* a2 a3", 3), [0, 3, 4]);
         assert_eq!(chosen("a1* a2* a3* b1 b2 c1", 3), [0, 3, 5]);
+        assert_eq!(chosen("a1* b1* c1* a1C a1C", 3), [3, 4, 1]);
     }
 }

@@ -28,10 +28,12 @@ use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::messages::sink::Caller;
 use knhk_mesh_core::messages::{Call, Input};
 use knhk_mesh_core::rng::Rng;
+use knhk_mesh_core::summary::{Aggregate, Roles};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::agents::{Agent, Agents, Filter};
 use crate::clock::WallClock;
 use crate::node_task::Command;
 use crate::storage::StoreError;
@@ -157,6 +159,15 @@ impl Context {
         }
     }
 
+    /// The voters of all groups.
+    fn roles(&self) -> Roles {
+        let groups = self.groups.borrow();
+        let voters = |group: &Announcement| group.voters.iter().map(|v| NodeId(v.1)).collect();
+        let mut aggregators: BTreeMap<_, _> =
+            groups.iter().map(|(region, group)| (region.clone(), voters(group))).collect();
+        Roles { coordinators: aggregators.remove("").unwrap_or_default(), aggregators }
+    }
+
     async fn read_announcements(&self) {
         let all = self.peers.with_node(|task| {
             let all = task.node.announced_groups();
@@ -192,6 +203,7 @@ impl Logs {
 /// The part of a node that answers requests, and its voters.
 pub(crate) struct Leaders {
     context: Arc<Context>,
+    pub(crate) agents: Arc<Agents>,
     folder: Option<PathBuf>,
     /// By scope.
     voters: Mutex<[Option<Arc<Voter>>; 2]>,
@@ -210,6 +222,7 @@ impl Leaders {
     ) -> Arc<Leaders> {
         let leaders = Arc::new(Leaders {
             context: Arc::new(context),
+            agents: Arc::default(),
             folder,
             voters: Mutex::default(),
             tasks: Default::default(),
@@ -247,6 +260,32 @@ impl Leaders {
     pub(crate) async fn stopped(&self) {
         // The sender is a part of `self`.
         let _ = self.has_stopped.subscribe().wait_for(|has_stopped| *has_stopped).await;
+    }
+
+    /// Asks `node` for a page of its agents.
+    pub(crate) async fn ask_for_agents(
+        &self,
+        node: NodeId,
+        filter: Filter,
+        after: String,
+        limit: Duration,
+    ) -> Option<Vec<Agent>> {
+        match self.context.peers.ask(node.0, &Request::Agents(filter, after), limit).await? {
+            Answer::Agents(page) => Some(page),
+            _ => None,
+        }
+    }
+
+    /// Asks a coordinator for its totals.
+    pub(crate) async fn ask_for_totals(
+        self: Arc<Self>,
+        node: NodeId,
+        limit: Duration,
+    ) -> Option<Aggregate> {
+        match self.context.peers.ask(node.0, &Request::Totals, limit).await? {
+            Answer::Totals(bytes) => Aggregate::decode(&bytes).ok(),
+            _ => None,
+        }
     }
 
     fn voter(&self, scope: Scope) -> Option<Arc<Voter>> {
@@ -289,20 +328,19 @@ impl Leaders {
 
     async fn follow_announcements(&self, announced: &Notify) {
         let context = &self.context;
-        let mut led = false;
+        let mut told = Roles::default();
         loop {
             context.read_announcements().await;
             for scope in Scope::ALL {
                 self.retire(scope).await;
             }
-            let group = context.announced(&context.node.region);
-            let leads = group.is_some_and(|g| g.voters.iter().any(|(_, node)| *node == context.me));
-            if leads != std::mem::replace(&mut led, leads) {
-                let input = Input::Leads(leads);
-                context
-                    .peers
-                    .with_node(|task| task.node.handle(task.now, input, task.effects))
-                    .await;
+            let roles = context.roles();
+            if roles != told {
+                told.clone_from(&roles);
+                let telling = context.peers.with_node(move |task| {
+                    task.node.handle(task.now, Input::Roles(&roles), task.effects);
+                });
+                telling.await;
             }
             sleep(READ_EVERY).await;
             // A voter also retires by time.
@@ -339,7 +377,7 @@ impl Leaders {
             let Ok(request) = postcard::from_bytes(&body) else { continue };
             // A node cannot queue more than one batch, and its claims do not displace its votes.
             rooms.retain(|_, room| room.available_permits() < PAGE);
-            let room = rooms.entry((from.node, matches!(request, Request::Leader(..))));
+            let room = rooms.entry((from.node, matches!(request, Request::Voter(..))));
             let room = room.or_insert_with(|| Semaphore::new(PAGE).into());
             let Ok(place) = Arc::clone(room).try_acquire_owned() else {
                 self.context.peers.answer(from.node, id, &Answer::No).await;
@@ -362,6 +400,13 @@ impl Leaders {
                 let voter = voters.find(|voter| voter.log.owner.group.region == region)?;
                 self.allows(from, &region, &query).then_some(())?;
                 Some(voter.on_query(query).await)
+            }
+            Request::Agents(filter, after) => {
+                Some(Answer::Agents(self.agents.page(&filter, &after).await))
+            }
+            Request::Totals => {
+                let totals = self.context.peers.with_node(|task| task.node.totals(task.now));
+                Some(Answer::Totals(totals.await??.encode()))
             }
             _ if !from.may_lead => None,
             Request::Voter(id, rpc) => voters.find(|v| v.log.owner.id == id)?.on_rpc(*rpc).await,

@@ -18,6 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::table::{Action, Batch, Holder, Import, Key, Lease, Name, Outcome, VoterId};
+use crate::agents::{Agent, Filter};
 use crate::mesh::with_node;
 use crate::node_task::{Command, TaskContext};
 
@@ -85,6 +86,10 @@ pub(super) enum Request {
     /// Asks a node to keep a log for this group.
     Join(GroupId),
     Voter(VoterId, Box<Rpc>),
+    /// From any member to any other: its agents that match, behind a name.
+    Agents(Filter, String),
+    /// From any member to a coordinator.
+    Totals,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -134,6 +139,8 @@ pub(super) enum Answer {
     Vote(VoteResponse<VoterId>),
     Append(AppendEntriesResponse<VoterId>),
     Snapshot(Result<InstallSnapshotResponse<VoterId>, InstallSnapshotError>),
+    Agents(Vec<Agent>),
+    Totals(Vec<u8>),
 }
 
 /// The way to the own node and its links. It does not keep the node running.

@@ -57,6 +57,8 @@ pub(crate) struct Effects {
     denials: Vec<(PersistId, DenialReply, bool)>,
     replies: HashMap<WriteId, Reply>,
     last_write: u64,
+    /// Changes what the node sends, in a drill.
+    pub(crate) lie: Option<fn(&Message) -> Message>,
 }
 
 impl Effects {
@@ -86,6 +88,7 @@ impl Effects {
             denials: Vec::new(),
             replies: HashMap::new(),
             last_write: 0,
+            lie: None,
         }
     }
 
@@ -143,7 +146,7 @@ impl Sink for Effects {
     fn send(&mut self, to: &[PeerIx], lane: Lane, message: &Message) {
         // The next handshake sends the newest digest.
         self.hello_digest.update(message);
-        let bytes = message.encode();
+        let bytes = self.lie.map_or_else(|| message.encode(), |lie| lie(message).encode());
         for &peer in to {
             // A closed link needs no answer: the node is told about its end.
             if self.links.send(peer, lane, bytes.clone()) == Err(SendError::Full)

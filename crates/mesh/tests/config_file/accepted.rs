@@ -42,7 +42,7 @@ fn a_topology_that_cannot_run_yet_names_what_is_missing() {
         assert_eq!(right(&specification(name)).check_runnable(), Ok(()));
     }
     for (name, needs) in
-        [("multi_region_leaders", "several regions"), ("hierarchical", "hierarchy")]
+        [("multi_region_leaders", "several regions"), ("hierarchical", "several regions")]
     {
         let config = right(&specification(name));
         let why = config.check_runnable().unwrap_err();

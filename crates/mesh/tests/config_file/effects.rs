@@ -22,7 +22,7 @@ fn one(key: &'static str, a: &str, b: &str) -> Pair {
 }
 
 fn pairs() -> Vec<Pair> {
-    [of_the_shape(), of_regions(), of_links(), of_members(), of_leaders()].concat()
+    [of_the_shape(), of_regions(), of_links(), of_members(), of_leaders(), of_levels()].concat()
 }
 
 fn of_the_shape() -> Vec<Pair> {
@@ -74,6 +74,27 @@ fn of_regions() -> Vec<Pair> {
         with("bootstrap.seeds_per_region", "bootstrap: {seeds_per_region: 2}"),
         with("bootstrap.global_seeds", "bootstrap: {global_seeds: ['a:1']}"),
     ]
+}
+
+fn of_levels() -> Vec<Pair> {
+    let levels = "topology: hierarchical\n";
+    let with = |(key, value): (&'static str, &str)| {
+        let nested = key.replace('.', ": {");
+        let ends = "}".repeat(key.matches('.').count());
+        one(key, levels, &format!("{levels}{nested}: {value}{ends}"))
+    };
+    let values = [
+        ("gossip.edge_to_aggregator", "3"),
+        ("gossip.aggregator_to_coordinator", "5"),
+        ("gossip.intervals.aggregator_ms", "200"),
+        ("gossip.intervals.global_ms", "200"),
+        ("bootstrap.global_coordinators", "['a:1']"),
+        ("hierarchy.level1_global.regions", "1"),
+        ("hierarchy.level2_regional.aggregators_per_region", "3"),
+        ("node.level", "aggregator"),
+        ("node.parent", "'a:1'"),
+    ];
+    values.map(with).into()
 }
 
 fn of_leaders() -> Vec<Pair> {
@@ -159,8 +180,13 @@ fn of_members() -> Vec<Pair> {
     ]
 }
 
-/// Keys that only label something or cause a refusal. Other tests cover them.
-const BY_REFUSAL: [&str; 8] = [
+/// Keys that only label something, size `dev` or cause a refusal. Other tests cover them.
+const BY_REFUSAL: [&str; 13] = [
+    "hierarchy.levels",
+    "hierarchy.level1_global.coordinators",
+    "hierarchy.level2_regional.agents_per_aggregator",
+    "hierarchy.level3_edge.edge_nodes_per_aggregator",
+    "hierarchy.level3_edge.agents_per_edge",
     "leaders.election",
     "regions[].location",
     "regions[].zones",

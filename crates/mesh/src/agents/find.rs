@@ -1,0 +1,241 @@
+//! Finds agents in the indexes of all nodes, and asks the nodes whose indexes only have counts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use knhk_mesh_core::frame::Slot;
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::node::Node;
+use knhk_mesh_core::time::Now;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::table::{FEW, MAX_AGENTS, PAGE, read_index};
+use super::{Agent, AgentState, PATIENCE};
+use crate::error::Stopped;
+use crate::mesh::Mesh;
+use crate::names;
+
+/// After this time, no further nodes are asked.
+const ASK_FOR: Duration = Duration::from_secs(2);
+/// The most nodes that are asked at a time.
+const AT_ONCE: usize = 32;
+/// The most nodes that a search dials, because each takes the place of a link for a while.
+const MAX_DIALS: usize = 32;
+
+/// Which agents to find. The default is the first 100 of all that are not gone.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Filter {
+    /// Only agents with this skill.
+    pub skill: Option<String>,
+    /// Only agents in this state.
+    pub state: Option<AgentState>,
+    /// Only agents in this region.
+    pub region: Option<String>,
+    /// The most agents to list. With 0 they are only counted, and no node is asked.
+    pub limit: usize,
+}
+
+impl Default for Filter {
+    fn default() -> Self {
+        Filter { skill: None, state: None, region: None, limit: 100 }
+    }
+}
+
+impl Filter {
+    fn wants(&self, state: AgentState) -> bool {
+        self.state.map_or(state != AgentState::Gone, |wanted| wanted == state)
+    }
+
+    fn includes(&self, region: &str) -> bool {
+        self.region.as_ref().is_none_or(|wanted| wanted == region)
+    }
+
+    pub(super) fn matches(&self, state: AgentState, skills: &[impl AsRef<str>]) -> bool {
+        let has = |wanted: &String| skills.iter().any(|skill| skill.as_ref() == wanted);
+        self.wants(state) && self.skill.as_ref().is_none_or(has)
+    }
+}
+
+/// The result of [`Mesh::find`].
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Found {
+    /// How many agents match according to the indexes.
+    pub total: u64,
+    /// Some or all of them, those of this node first.
+    pub agents: Vec<FoundAgent>,
+    /// How many nodes were asked.
+    pub asked: usize,
+    /// How many of these did not answer.
+    pub unanswered: usize,
+}
+
+/// An agent, and where it is.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct FoundAgent {
+    /// Its address for [`Mesh::send`].
+    pub address: String,
+    /// Its node.
+    pub node: NodeId,
+    /// The region of its node.
+    pub region: String,
+    /// What it says about itself.
+    pub agent: Agent,
+}
+
+#[derive(Default)]
+struct Search {
+    filter: Filter,
+    total: u64,
+    agents: Vec<(NodeId, Agent)>,
+    /// The nodes to ask and their counts: those with a link, and the others.
+    linked: Vec<(NodeId, usize)>,
+    unlinked: Vec<(NodeId, usize)>,
+}
+
+impl Search {
+    const fn missing(&self) -> usize {
+        self.filter.limit - self.agents.len()
+    }
+
+    /// Adds what another node says, as far as it is valid.
+    fn add(&mut self, node: NodeId, agents: impl Iterator<Item = Agent>) {
+        let missing = self.missing();
+        let fits = |agent: &Agent| {
+            self.filter.matches(agent.state, &agent.skills) && agent.check().is_ok()
+        };
+        self.agents.extend(agents.filter(fits).take(missing).map(|agent| (node, agent)));
+    }
+
+    fn read_indexes(&mut self, node: &Node, now: Now) {
+        let registry = node.registry();
+        for peer in registry.all().filter_map(|peer| registry.get(peer)) {
+            if self.filter.includes(peer.region) {
+                self.read_index(node, peer.id, node.reaches(peer.ix, now) == Some(false));
+            }
+        }
+        for id in registry.failed() {
+            if node.member(id).is_some_and(|member| self.filter.includes(&member.region)) {
+                self.read_index(node, *id, true);
+            }
+        }
+    }
+
+    fn read_index(&mut self, node: &Node, of: NodeId, is_off: bool) -> Option<()> {
+        let index = node.store(Scope::Mesh).record(&of, Slot::AGENTS)?.record.payload;
+        let (counts, agents) = read_index(index, self.filter.skill.as_deref().unwrap_or(""))?;
+        let shown =
+            |state| if is_off && state != AgentState::Gone { AgentState::Asleep } else { state };
+        let states = AgentState::ALL.into_iter().filter(|state| self.filter.wants(shown(*state)));
+        let count: usize = states.map(|state| counts[state as usize] as usize).sum();
+        self.total += count as u64;
+        if count == 0 || self.missing() == 0 {
+            return None;
+        }
+        if !agents.is_empty() {
+            let agents = postcard::from_bytes::<Vec<Agent>>(agents).ok()?.into_iter().take(FEW);
+            self.add(of, agents.map(|agent| Agent { state: shown(agent.state), ..agent }));
+        } else if !is_off {
+            let is_linked = node.has_link(node.peer(&of)?);
+            if is_linked { &mut self.linked } else { &mut self.unlinked }.push((of, count));
+        }
+        Some(())
+    }
+}
+
+/// Adds the address and the region to each agent.
+fn locate(node: &Node, agents: Vec<(NodeId, Agent)>) -> Vec<FoundAgent> {
+    let ids: BTreeSet<NodeId> = agents.iter().map(|(id, _)| *id).collect();
+    let own = (node.id(), (node.settings().name.clone(), node.settings().region.clone()));
+    let others =
+        ids.into_iter().filter_map(|id| node.member(&id).map(|m| (id, (m.name, m.region))));
+    let places: BTreeMap<_, _> = others.chain([own]).collect();
+    let used: BTreeSet<&String> = places.values().map(|(name, _)| name).collect();
+    let mut namesakes = names::members(node);
+    namesakes.retain(|(_, name)| used.contains(name));
+    let labels = names::labels(&namesakes);
+    let located = agents.into_iter().filter_map(|(node, agent)| {
+        let address = format!("{}@{}", agent.name, labels.get(&node)?);
+        Some(FoundAgent { address, node, region: places.get(&node)?.1.clone(), agent })
+    });
+    located.collect()
+}
+
+impl Mesh {
+    /// Finds [attached](Mesh::attach) agents in the whole mesh.
+    ///
+    /// Every node holds an index of every other one. It has the agents themselves if they are at
+    /// most 64, and otherwise counts. Such nodes are asked until the limit is reached, those with a
+    /// link first, and at most 32 others. If agents change all the time, an index lags by up to
+    /// 100 ms for each member of the mesh.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn find(&self, filter: Filter) -> Result<Found, Stopped> {
+        let own = self.inner.agents.clone();
+        let search = self.with_node(move |task| {
+            let mut search = Search { filter, ..Search::default() };
+            if search.filter.includes(&task.node.settings().region) {
+                let own = own.lock();
+                let me = task.node.id();
+                search.total = own.count(&search.filter);
+                search.agents = own.list(&search.filter, "").map(|agent| (me, agent)).collect();
+            }
+            search.read_indexes(task.node, task.now);
+            search
+        });
+        let mut search = search.await?;
+        let mut found = self.ask_nodes(&mut search).await;
+        found.total = search.total.max(search.agents.len() as u64);
+        if !search.agents.is_empty() {
+            found.agents = self.with_node(|task| locate(task.node, search.agents)).await?;
+        }
+        Ok(found)
+    }
+
+    /// Asks as many nodes at a time as their counts suggest, and more if one has too few.
+    async fn ask_nodes(&self, search: &mut Search) -> Found {
+        let end = Instant::now() + ASK_FOR;
+        search.unlinked.truncate(MAX_DIALS);
+        let mut nodes = [&search.linked[..], &search.unlinked].concat().into_iter();
+        let mut found = Found::default();
+        let mut asked = JoinSet::new();
+        let mut awaited = 0;
+        let mut asks_all = false;
+        while search.missing() > 0 {
+            while (awaited < search.missing() || asks_all)
+                && asked.len() < AT_ONCE
+                && Instant::now() < end
+                && let Some((node, count)) = nodes.next()
+            {
+                let filter = Filter { limit: search.missing(), ..search.filter.clone() };
+                let answer = self.clone().agents_of(node, filter, end);
+                asked.spawn(async move { (node, count, answer.await) });
+                awaited += count;
+                found.asked += 1;
+            }
+            let Some(Ok((node, count, agents))) = asked.join_next().await else { break };
+            awaited -= count;
+            asks_all |= agents.as_ref().map_or(0, Vec::len) < count.min(search.missing());
+            found.unanswered += usize::from(agents.is_none());
+            search.add(node, agents.into_iter().flatten());
+        }
+        found
+    }
+
+    /// Asks `node` for one page after the other, until `end`.
+    async fn agents_of(self, node: NodeId, filter: Filter, end: Instant) -> Option<Vec<Agent>> {
+        let mut all: Vec<Agent> = Vec::new();
+        loop {
+            let after = all.last().map(|last| last.name.clone()).unwrap_or_default();
+            let page = self.inner.leaders.ask_for_agents(node, filter.clone(), after, PATIENCE);
+            let page = page.await.filter(|page| page.iter().all(|agent| agent.check().is_ok()))?;
+            let is_last = page.len() != PAGE || Instant::now() >= end;
+            all.extend(page);
+            if is_last || all.len() >= filter.limit.min(MAX_AGENTS) {
+                return all.is_sorted_by(|a, b| a.name < b.name).then_some(all);
+            }
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! The agents of this node, and their index for other nodes.
+//!
+//! ```text
+//!   index   u8 n, n times: a skill (empty for all agents), and a u32 count for each state;
+//!           then the agents themselves (postcard), if they are few
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use knhk_mesh_core::codec::{Reader, Writer};
+use knhk_mesh_core::frame::Slot;
+use knhk_mesh_core::summary::{MAX_KEYS, Summary};
+
+use super::{Agent, AgentError, AgentState, Filter};
+
+pub(super) const MAX_AGENTS: usize = 16_384;
+/// The most different skills at a node, so that their counts fit into the index.
+const MAX_SKILLS: usize = 128;
+/// Up to this many agents are in the index themselves.
+pub(super) const FEW: usize = 64;
+/// How many agents are remembered as gone.
+const MAX_GONE: usize = 16;
+/// The most agents in an answer, which then has at most 175 KiB.
+pub(super) const PAGE: usize = 128;
+
+/// How many agents are in each state.
+pub(super) type Counts = [u32; AgentState::ALL.len()];
+
+#[derive(Default)]
+pub(super) struct Table {
+    agents: BTreeMap<Arc<str>, Entry>,
+    gone: VecDeque<Arc<str>>,
+    /// The numbers of the node itself.
+    own_numbers: Vec<Number>,
+    skills: Names,
+    keys: Names,
+    pub(super) index_changed: bool,
+    pub(super) numbers_changed: bool,
+}
+
+struct Entry {
+    skills: Box<[Arc<str>]>,
+    state: AgentState,
+    note: Box<str>,
+    numbers: Vec<Number>,
+}
+
+/// A key, its value and its weight.
+type Number = (Arc<str>, f64, f64);
+
+/// Names that many agents share.
+#[derive(Default)]
+struct Names(BTreeSet<Arc<str>>);
+
+impl Names {
+    /// `None` if `most` other names are in use.
+    fn share(&mut self, name: &str, most: usize) -> Option<Arc<str>> {
+        if !self.0.contains(name) {
+            self.0.retain(|name| Arc::strong_count(name) > 1);
+            (self.0.len() < most).then(|| self.0.insert(name.into()))?;
+        }
+        self.0.get(name).cloned()
+    }
+}
+
+impl Entry {
+    fn describe(&self, name: &str) -> Agent {
+        let skills = self.skills.iter().map(ToString::to_string).collect();
+        Agent { name: name.into(), skills, state: self.state, note: self.note.to_string() }
+    }
+}
+
+impl Table {
+    pub(super) fn attach(&mut self, agent: Agent) -> Result<Arc<str>, AgentError> {
+        let Agent { name, mut skills, state, note } = agent;
+        if self.attached(&name).is_ok() {
+            return Err(AgentError::Taken(name));
+        }
+        if self.agents.len() - self.gone.len() >= MAX_AGENTS {
+            return Err(AgentError::TooMany { what: "agents at a node", most: MAX_AGENTS });
+        }
+        skills.sort_unstable();
+        skills.dedup();
+        let skills: Option<_> = skills.iter().map(|s| self.skills.share(s, MAX_SKILLS)).collect();
+        let skills =
+            skills.ok_or(AgentError::TooMany { what: "skills at a node", most: MAX_SKILLS })?;
+        let name: Arc<str> = name.into();
+        self.gone.retain(|gone| *gone != name);
+        let entry = Entry { skills, state, note: note.into(), numbers: Vec::new() };
+        self.agents.insert(Arc::clone(&name), entry);
+        self.index_changed = true;
+        Ok(name)
+    }
+
+    fn attached(&mut self, name: &str) -> Result<&mut Entry, AgentError> {
+        let is_attached = self.gone.iter().all(|gone| **gone != *name);
+        let entry = self.agents.get_mut(name).filter(|_| is_attached);
+        entry.ok_or_else(|| AgentError::NotAttached(name.into()))
+    }
+
+    pub(super) fn detach(&mut self, name: &Arc<str>) {
+        let Ok(entry) = self.attached(name) else { return };
+        entry.state = AgentState::Gone;
+        let numbers = std::mem::take(&mut entry.numbers);
+        self.numbers_changed |= !numbers.is_empty();
+        self.index_changed = true;
+        self.gone.push_back(Arc::clone(name));
+        if self.gone.len() > MAX_GONE
+            && let Some(oldest) = self.gone.pop_front()
+        {
+            self.agents.remove(&oldest);
+        }
+    }
+
+    pub(super) fn set_state(
+        &mut self,
+        name: &str,
+        state: AgentState,
+        note: &str,
+    ) -> Result<(), AgentError> {
+        let entry = self.attached(name)?;
+        entry.state = state;
+        entry.note = note.into();
+        self.index_changed = true;
+        Ok(())
+    }
+
+    pub(super) fn report(
+        &mut self,
+        name: &str,
+        key: &str,
+        value: f64,
+        weight: f64,
+    ) -> Result<(), AgentError> {
+        let too_many = AgentError::TooMany { what: "keys of reports", most: MAX_KEYS };
+        let key = self.keys.share(key, MAX_KEYS).ok_or(too_many)?;
+        let numbers =
+            if name.is_empty() { &mut self.own_numbers } else { &mut self.attached(name)?.numbers };
+        numbers.retain(|(other, ..)| *other != key);
+        numbers.reserve_exact(1);
+        numbers.push((key, value, weight));
+        self.numbers_changed = true;
+        Ok(())
+    }
+
+    pub(super) fn summary(&self) -> Summary {
+        let all = self.agents.values().flat_map(|entry| &entry.numbers).chain(&self.own_numbers);
+        Summary::of(all.map(|(key, value, weight)| (&**key, *value, *weight)))
+    }
+
+    pub(super) fn count(&self, filter: &Filter) -> u64 {
+        self.agents.values().filter(|entry| filter.matches(entry.state, &entry.skills)).count()
+            as u64
+    }
+
+    /// The agents that match, in the order of their names, behind the name `after`.
+    pub(super) fn list(&self, filter: &Filter, after: &str) -> impl Iterator<Item = Agent> {
+        let rest = self.agents.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+        let matching = rest.filter(|(_, entry)| filter.matches(entry.state, &entry.skills));
+        matching.take(filter.limit).map(|(name, entry)| entry.describe(name))
+    }
+
+    /// The answer to the question of another node.
+    pub(super) fn page(&self, filter: &Filter, after: &str) -> Vec<Agent> {
+        self.list(filter, after).take(PAGE).collect()
+    }
+
+    /// The index, which is empty if there are no agents.
+    pub(super) fn index(&self) -> Vec<u8> {
+        if self.agents.is_empty() {
+            return Vec::new();
+        }
+        let mut skills: BTreeMap<&str, Counts> = BTreeMap::new();
+        for entry in self.agents.values() {
+            for skill in entry.skills.iter().map(|skill| &**skill).chain([""]) {
+                skills.entry(skill).or_default()[entry.state as usize] += 1;
+            }
+        }
+        let mut w = Writer::default();
+        w.u8(skills.len() as u8);
+        for (skill, counts) in skills {
+            counts.into_iter().fold(w.text(skill), Writer::u32);
+        }
+        if self.agents.len() <= FEW {
+            let all = Vec::from_iter(self.agents.iter().map(|(name, entry)| entry.describe(name)));
+            let all = postcard::to_allocvec(&all).unwrap_or_default();
+            if w.len() + all.len() <= Slot::AGENTS.max_payload() {
+                w.bytes(&all);
+            }
+        }
+        w.into_vec()
+    }
+}
+
+/// Reads the counts of `skill` from the index of another node, and the bytes of its agents.
+pub(super) fn read_index<'a>(index: &'a [u8], skill: &str) -> Option<(Counts, &'a [u8])> {
+    let mut r = Reader::new(index);
+    let mut counts = Counts::default();
+    for _ in 0..r.u8().ok()? {
+        let is_wanted = r.text().ok()? == skill;
+        let mut row = Reader::new(r.take(size_of::<Counts>()).ok()?);
+        if is_wanted {
+            counts = counts.map(|_| row.u32().unwrap_or(0).min(MAX_AGENTS as u32));
+        }
+    }
+    Some((counts, r.rest()))
+}
