@@ -23,6 +23,7 @@ pub mod latency;
 pub mod network;
 pub mod report;
 pub mod scenario;
+pub mod shape;
 pub mod spread;
 pub mod world;
 

@@ -17,6 +17,7 @@ mod equivocation;
 mod failures;
 mod forwarding;
 mod ghosts;
+mod hierarchy;
 mod hostile;
 mod leaders;
 mod mail;

@@ -54,6 +54,8 @@ pub enum Kind {
     Eclipse,
     /// Answers nodes that recover their state with nothing, with old records or with forgeries.
     ColdBoot,
+    /// Reports doubled numbers as an aggregator.
+    Double,
 }
 
 /// There is no [`Kind`] of this name.
@@ -62,7 +64,7 @@ pub enum Kind {
 pub struct UnknownKind(String);
 
 impl Kind {
-    /// Every kind.
+    /// The kinds that work in every mesh.
     pub const ALL: [Kind; 13] = [
         Kind::Silent,
         Kind::Forge,
@@ -96,6 +98,7 @@ impl Kind {
             Kind::Tamper => "tamper",
             Kind::Eclipse => "eclipse",
             Kind::ColdBoot => "cold-boot",
+            Kind::Double => "double",
         }
     }
 
@@ -207,6 +210,9 @@ impl Conduct {
                 let random = scene.rng.next_u64().to_le_bytes();
                 digest.root = Root(core::array::from_fn(|i| random[i % 8] ^ i as u8));
                 vec![(to, lane, Message::Digest(digest))]
+            }
+            (Kind::Double, Message::Report(report)) => {
+                vec![(to, lane, Message::Report(report.doubled()))]
             }
             (Kind::Flood, message) => {
                 let times = 1 + self.additional(scene.ms, to.len());

@@ -1,7 +1,9 @@
 //! Drills repeat one fault with many seeds and measure its effect on the honest nodes. One drill
-//! cuts a mesh in two parts, the other one makes a share of the nodes adversaries.
+//! cuts a mesh in two parts, one makes a share of the nodes adversaries, and one runs a hierarchy
+//! through a series of faults.
 
 pub mod byzantine;
+pub mod hierarchy;
 mod partition;
 
 use std::sync::atomic::{AtomicU64, Ordering};

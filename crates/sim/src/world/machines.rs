@@ -15,6 +15,7 @@ use knhk_mesh_core::messages::Input;
 use knhk_mesh_core::node::{Node, Restored};
 use knhk_mesh_core::peer_registry::{PeerInfo, PeerRegistry};
 use knhk_mesh_core::rng::mix;
+use knhk_mesh_core::summary::{Roles, Summary};
 use knhk_mesh_core::time::Time;
 
 use super::{NodeIx, World};
@@ -158,11 +159,27 @@ impl World {
     pub fn elect(&mut self, leaders: &[NodeIx]) {
         let ms = ELECTION_MS.start + self.rng.below(ELECTION_MS.len() as u32);
         self.run_for(Duration::from_millis(ms.into()));
+        self.appoint(&[], leaders);
+    }
+
+    /// Tells all nodes that run who leads the mesh, and who leads the regions.
+    pub fn appoint(&mut self, coordinators: &[NodeIx], aggregators: &[NodeIx]) {
+        let coordinators = coordinators.iter().map(|&i| self.id(i)).collect();
+        let mut roles = Roles { coordinators, ..Roles::default() };
+        for &i in aggregators {
+            let region = self.node(i).settings().region.clone();
+            roles.aggregators.entry(region).or_default().push(self.id(i));
+        }
         for i in 0..self.len() {
             if self.is_up(i) {
-                self.handle(i, Input::Leads(leaders.contains(&i)));
+                self.handle(i, Input::Roles(&roles));
             }
         }
+    }
+
+    /// Replaces the numbers of the agents of node `i`.
+    pub fn report(&mut self, i: NodeIx, summary: Summary) {
+        self.handle(i, Input::Numbers(summary));
     }
 
     /// Node `i` leaves the mesh. Its process goes on.
