@@ -39,7 +39,7 @@ pub(crate) enum Command {
     /// Each node has its own key, socket and records.
     ///
     /// Without --updates, the nodes run until Ctrl-C or the end of --for. Commands such as `set`,
-    /// `get` and `status` work with them, and --agent selects one.
+    /// `get` and `status` work with them, and --node selects one.
     Dev(Dev),
     /// Kill, cut off or delay nodes of a running `knhk-mesh dev`
     ///
@@ -188,9 +188,14 @@ pub(crate) struct Dev {
     /// Start the mesh that this file describes; flags override it
     #[arg(short, long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Number of nodes [default: the least agent_count of the file, else 10]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=10_000))]
-    pub(crate) agents: Option<u16>,
+    /// Number of agents [default: those of the file's hierarchy, else its least agent_count, else
+    /// 10]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    pub(crate) agents: Option<u32>,
+    /// Agents on each node [default: 1; with a file, its agents_per_edge, or as many as it takes
+    /// to start at most 100 nodes]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=16_384))]
+    pub(crate) per_node: Option<u16>,
     /// What carries the links [default: quic]
     #[arg(long, value_enum)]
     pub(crate) transport: Option<Wire>,
@@ -208,8 +213,8 @@ pub(crate) struct Dev {
     /// Make this many updates one after the other, print the measurements, and exit
     #[arg(long, value_name = "U")]
     pub(crate) updates: Option<u32>,
-    /// How fast nodes detect partitions [default: fast for up to 64 nodes without --updates, else
-    /// not at all; with a file, its value]
+    /// How fast nodes detect partitions [default: fast for up to 64 nodes, else thrifty; with
+    /// --updates and no file, not at all]
     #[arg(long, value_enum)]
     pub(crate) detect: Option<Detection>,
     /// Before the updates, measure the idle nodes for this time

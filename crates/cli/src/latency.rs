@@ -9,7 +9,7 @@ use crate::exit;
 use crate::failure::Failure;
 
 /// The delay between regions without `--latency`.
-const BETWEEN_REGIONS: &str = "50-100ms";
+pub(crate) const BETWEEN_REGIONS: &str = "50-100ms";
 
 /// The two options. Neither is required.
 #[derive(Clone, Debug, clap::Args)]
@@ -48,7 +48,7 @@ impl Distance {
 }
 
 /// A latency by its name, range or file.
-fn named(name: &str) -> Result<Latency, Failure> {
+pub(crate) fn named(name: &str) -> Result<Latency, Failure> {
     let wrong = |why: &dyn Display| {
         let help = "docs/SIMULATION.md describes latencies and their files";
         Failure::new("latency", why, help).ending_with(exit::WRONG_USAGE)

@@ -369,7 +369,7 @@ fn failures_have_their_exit_codes() {
     fails(&node, &["get", ""], 2, "key_length");
     fails(&node, &["set", &"k".repeat(256), "v"], 2, "key_length");
     fails(&node, &["set", "k", &"v".repeat(70_000)], 1, "too_large");
-    fails(&node, &["get", "n", "--agent", "1"], 5, "not_found");
+    fails(&node, &["get", "n", "--node", "1"], 5, "not_found");
     fails(&node, &["watch", "--timeout", "200ms"], 4, "timeout");
     for args in
         [&["get"][..], &["set", "k"], &["incr", "n", "many"], &["get", "k", "--timeout", "0"]]
@@ -501,21 +501,21 @@ fn agents_of_dev_are_picked_by_number() {
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
-    assert!(lines.any(|line| line.starts_with("  knhk-mesh get greeting --agent 3")));
+    assert!(lines.any(|line| line.starts_with("  knhk-mesh get greeting --node 3")));
     let ask = |args: &[&str]| {
         let output = command().args(args).arg("--control-socket").arg(&socket).output().unwrap();
         (output.status.code(), text(&output.stdout))
     };
     assert_eq!(ask(&["set", "greeting", "hello"]).0, Some(0));
     until("the greeting", || {
-        (ask(&["get", "greeting", "--agent", "3"]) == (Some(0), "hello\n".into())).then_some(())
+        (ask(&["get", "greeting", "--node", "3"]) == (Some(0), "hello\n".into())).then_some(())
     });
     let nodes: std::collections::BTreeSet<String> = ["0", "1", "2", "3"]
-        .map(|agent| json(ask(&["status", "-o", "json", "--agent", agent]).1.as_bytes()))
+        .map(|agent| json(ask(&["status", "-o", "json", "--node", agent]).1.as_bytes()))
         .map(|status| status["node"].to_string())
         .into();
     assert_eq!(nodes.len(), 4);
-    assert_eq!(ask(&["status", "--agent", "4"]).0, Some(5));
+    assert_eq!(ask(&["status", "--node", "4"]).0, Some(5));
     let taken = command().args(["dev", "--control-socket"]).arg(&socket).output().unwrap();
     assert_eq!(taken.status.code(), Some(6));
     assert!(text(&taken.stderr).contains("already runs"));

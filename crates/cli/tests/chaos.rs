@@ -53,7 +53,7 @@ impl<'a> Dev<'a> {
     }
 
     fn status(&self, node: usize) -> Value {
-        json(tells(self.folder, &format!("status --agent {node} -o json")).as_bytes())
+        json(tells(self.folder, &format!("status --node {node} -o json")).as_bytes())
     }
 
     fn await_partition(&self, nodes: &[usize], state: &str) {
@@ -123,13 +123,13 @@ fn a_minority_says_that_it_is_cut_off_and_all_agree_after_the_heal() {
     dev.says("partitioned: node");
     // Seven of ten members are enough, but their records do not reach the others.
     dev.await_partition(&rest, "healthy");
-    tells(&folder, &format!("set side many --agent {}", rest[0]));
-    tells(&folder, &format!("set side few --agent {}", minority[0]));
+    tells(&folder, &format!("set side many --node {}", rest[0]));
+    tells(&folder, &format!("set side few --node {}", minority[0]));
     until("a part agrees", || {
-        let seen = ask(&folder, &format!("get side --agent {}", rest[6]));
+        let seen = ask(&folder, &format!("get side --node {}", rest[6]));
         (text(&seen.stdout) == "many\n").then_some(())
     });
-    assert_eq!(tells(&folder, &format!("get side --agent {}", minority[0])), "few\n");
+    assert_eq!(tells(&folder, &format!("get side --node {}", minority[0])), "few\n");
     assert_ne!(dev.status(minority[0])["root"], dev.status(rest[0])["root"]);
 
     let healed = dev.chaos("heal");
@@ -151,17 +151,17 @@ fn killed_nodes_say_no_goodbye_and_come_back_as_who_they_were() {
 fn killed_and_back(folder: &Folder, more: &[&str]) {
     let dev = Dev::start(folder, &[&["--agents", "6", "--seed", "7"], more].concat());
     let before = dev.status(4);
-    tells(folder, "set mine kept --agent 4");
+    tells(folder, "set mine kept --node 4");
     let id = before["node"].as_str().unwrap();
     let killed = dev.chaos(&format!("kill node-002 {}", &id[..12]));
     assert_eq!(killed["killed"], object!([2, 4]));
     assert_eq!(killed["running"], 4);
-    let error = fails(folder, "status --agent 4", 3, "unreachable");
+    let error = fails(folder, "status --node 4", 3, "unreachable");
     assert!(error["message"].as_str().unwrap().contains("killed"), "{error}");
     // Killed nodes remain members, because they did not leave.
     assert_eq!(dev.status(0)["members"], 6);
     fails(folder, "chaos kill 0 1 3 5", 2, "usage");
-    tells(folder, "set missed by-two --agent 0");
+    tells(folder, "set missed by-two --node 0");
 
     let healed = dev.chaos("heal");
     assert_eq!((&healed["killed"], &healed["running"]), (&object!([]), &6.into()));
@@ -170,12 +170,12 @@ fn killed_and_back(folder: &Folder, more: &[&str]) {
     assert!(after["incarnation"].as_u64() > before["incarnation"].as_u64());
     for (key, value) in [("mine", "kept\n"), ("missed", "by-two\n")] {
         until(key, || {
-            let got = ask(folder, &format!("get {key} --agent 4"));
+            let got = ask(folder, &format!("get {key} --node 4"));
             (text(&got.stdout) == value).then_some(())
         });
     }
     // The node has its old key, and can write again.
-    tells(folder, "set mine again --agent 4 --timeout 30s");
+    tells(folder, "set mine again --node 4 --timeout 30s");
     dev.await_agreement(6);
 }
 
@@ -197,9 +197,9 @@ fn late_and_lost_datagrams_delay_and_lose_nothing_for_good() {
     let shown = dev.chaos("show");
     assert_eq!(shown["delay"], object!({ "ms": 200, "jitter_ms": 50, "loss": 0.1, "nodes": [1] }));
     let written = std::time::Instant::now();
-    tells(&folder, "set slow arrives --agent 0");
+    tells(&folder, "set slow arrives --node 0");
     until("a late value", || {
-        let got = ask(&folder, "get slow --agent 1");
+        let got = ask(&folder, "get slow --node 1");
         (text(&got.stdout) == "arrives\n").then_some(())
     });
     assert!(written.elapsed().as_millis() >= 200, "nothing is earlier than its delay");
@@ -248,4 +248,30 @@ fn one_swarm_is_found_and_of_several_one_has_to_be_named() {
     let node = common::Node::start(&folder.path("run"), &[]);
     let output = node.ask(&["chaos", "heal", "-o", "json"]);
     assert_eq!(json(&output.stderr)["error"]["code"], "no_chaos");
+}
+
+#[test]
+fn the_totals_of_a_hierarchy_outvote_liars_and_name_a_lost_region() {
+    let folder = Folder::new();
+    let file = common::repository().join("deploy/hierarchical.yaml");
+    let dev = Dev::start(&folder, &["-c", file.to_str().unwrap(), "--agents", "300"]);
+    let ask = |line: &str| json(tells(&folder, &format!("{line} -o json")).as_bytes());
+    let await_sum = |sum: f64, lost: Value| {
+        until_within(PATIENCE_WITH_EYES, &format!("a sum of {sum}"), || {
+            let all = ask("aggregate sum received");
+            (all["sum"] == sum && all["lost_regions"] == lost).then_some(())
+        });
+    };
+    let found = ask("agents --state idle --region region-2 --limit 3");
+    assert_eq!((&found["total"], &found["asked"]), (&object!(25), &object!(1)));
+    assert_eq!(found["agents"][0]["address"], "agent-100@node-019");
+    dev.chaos("lie 3");
+    await_sum(600.0, object!([]));
+    dev.chaos("lie 2");
+    ask("report received 8 --as agent-100 --node 19");
+    await_sum(307.0, object!([]));
+    dev.chaos("partition --region region-2");
+    await_sum(200.0, object!(["region-2"]));
+    dev.chaos("heal");
+    await_sum(307.0, object!([]));
 }

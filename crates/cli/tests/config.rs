@@ -18,6 +18,9 @@ fn the_files_of_the_topologies_are_accepted() {
         assert!(told.contains(&format!("ok, topology {name}")), "{told}");
         let report = json(&run(&format!("config check {file} -o json")).stdout);
         assert_eq!(report["topology"], name);
+        for note in report["notes"].as_array().unwrap().iter().map(ToString::to_string) {
+            assert!(!note.contains("not used") || note.contains("observability"), "{note}");
+        }
         assert_eq!(report["runnable"], report["not_runnable_because"].is_null());
     }
 }

@@ -191,24 +191,32 @@ fn the_commands_of_the_configuration_work() {
 }
 
 #[test]
-fn a_mesh_grows_to_nine_processes_in_three_regions_and_loses_nothing() {
+fn a_mesh_grows_to_three_regions_and_to_a_hierarchy_and_loses_nothing() {
     let nodes = Detached(Folder::new());
     let folder = &nodes.0.0;
     // The system does not hand these ports to other tests.
     let ports = format!("127.0.0.1:{}", 2_000 + std::process::id() % 1_000);
-    let script = blocks(&read("docs/MIGRATION.md"), "Steps").concat();
+    let guide = read("docs/MIGRATION.md");
+    let script = ["Steps", "To a hierarchy"].map(|part| blocks(&guide, part).concat()).concat();
     let script = script.replace("127.0.0.1:900", &ports);
     let mut steps = Running(shell(folder, &script).stdout(Stdio::null()).spawn().unwrap());
     assert!(
         until_within(PATIENCE_WITH_EYES, "the steps", || steps.0.try_wait().unwrap()).success()
     );
     for i in 1..=9 {
-        follow(folder, &format!("knhk-mesh get writes --data-dir n{i}\n# 13"));
+        follow(folder, &format!("knhk-mesh get writes --data-dir n{i}\n# 22"));
     }
-    until_within(PATIENCE_WITH_EYES, "four groups of three", || {
+    until_within(PATIENCE_WITH_EYES, "leaders of the right levels", || {
         let output = shell(folder, "knhk-mesh leaders -o json --data-dir n9").output().unwrap();
         let groups = json(&output.stdout);
-        (0..4).all(|at| groups[at]["voters"][2].is_string()).then_some(())
+        let voters = (0..4).flat_map(|at| groups[at]["voters"].as_array()).flatten();
+        let mut voters = Vec::from_iter(voters.filter_map(|voter| voter.as_str()));
+        voters.sort_unstable();
+        (voters == ["n2", "n3", "n5", "n6", "n8", "n9"]).then_some(())
+    });
+    until("the sum", || {
+        let sum = shell(folder, "knhk-mesh aggregate sum tasks --data-dir n1").output().unwrap();
+        (sum.stdout == b"12\n").then_some(())
     });
     for (node, code) in [("n3", 10), ("n9", 0)] {
         let claim =

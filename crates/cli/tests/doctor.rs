@@ -121,11 +121,11 @@ fn a_key_that_cannot_or_must_not_be_read_is_found() {
 }
 
 #[test]
-fn a_topology_that_waits_is_found_and_a_wrong_file_ends_with_78() {
+fn a_missing_region_is_found_and_a_wrong_file_ends_with_78() {
     let folder = Folder::new();
     let yaml = "topology: hierarchical\n";
     let file = folder.write("mesh.yaml", yaml);
-    fails(&format!("-c {file} --bind {}", free()), "configuration", "waits for");
+    fails(&format!("-c {file} --bind {}", free()), "configuration", "several regions");
     let wrong = folder.write("wrong.yaml", "gossip:\n  fanout: 0\n");
     let output = doctor(&format!("-c {wrong}"));
     assert_eq!(output.status.code(), Some(78));

@@ -48,8 +48,8 @@ const GROUP: &str = "region epoch term leader voters silent";
 const CLAIM: &str = "name state holder node fence left_ms";
 const SENT: &str = "id to to_name agent at_ms state";
 const CERTIFICATE: &str = "kind subject issuer key mesh node not_before not_after state";
-const DEV: &str = "agents transport interval_ms fanout setup_ms updates lost misdirected converged \
-                   convergence_ms rounds copies_per_agent bytes_per_agent_per_s \
+const DEV: &str = "agents nodes transport interval_ms fanout setup_ms updates lost misdirected \
+                   converged convergence_ms rounds copies_per_agent bytes_per_agent_per_s \
                    cpu_ms_per_update rss_bytes";
 
 /// The order matters, because later rows use what earlier ones created.
@@ -58,7 +58,7 @@ const ROWS: &[Row] = &[
     row("get", "get k --data-dir A", GOT, "get nothing --data-dir A", 5, "not_found"),
     row("list", "list k --data-dir A", LISTED, "list --data-dir DIR/none", 3, "unreachable"),
     row("incr", "incr n --data-dir A", WRITTEN, "incr n many --data-dir A", 2, "usage"),
-    row("add", "add s x --data-dir A", WRITTEN, "add s x --data-dir A --agent 9", 5, "not_found"),
+    row("add", "add s x --data-dir A", WRITTEN, "add s x --data-dir A --node 9", 5, "not_found"),
     row("remove", "remove s x --data-dir A", WRITTEN, "remove s y --data-dir A", 5, "not_found"),
     row("del", "del k --data-dir A", WRITTEN, "del nothing --data-dir A", 5, "not_found"),
     row("pub", "pub t x --data-dir A", WRITTEN, "pub t x --data-dir DIR/none", 3, "unreachable"),
@@ -197,6 +197,32 @@ const ROWS: &[Row] = &[
     row("chaos-kill", "", "", "chaos kill 0 --data-dir A", 1, "no_chaos"),
     row("chaos-partition", "", "", "chaos partition --data-dir A", 2, "usage"),
     row("chaos-delay", "", "", "chaos delay 5 --loss 2 --data-dir A", 2, "usage"),
+    row("chaos-lie", "", "", "chaos lie 1 --data-dir A", 1, "no_chaos"),
+    row("aggregate", "", "", "aggregate mean k --data-dir A", 2, "usage"),
+    row(
+        "agents",
+        "agents --data-dir A",
+        "total agents asked unanswered took_us",
+        "agents --state lazy",
+        2,
+        "usage",
+    ),
+    row(
+        "report",
+        "report k 1 --data-dir A",
+        "value weight",
+        "report k 1 --as nobody --data-dir A",
+        5,
+        "not_found",
+    ),
+    row(
+        "sim-drill-hierarchy",
+        "",
+        "",
+        "sim drill hierarchy -c REPO/deploy/flat_mesh.yaml",
+        2,
+        "drill",
+    ),
     row("chaos-heal", "", "", "chaos heal --data-dir DIR/none", 3, "unreachable"),
     row("chaos-show", "", "", "chaos show --data-dir A", 1, "no_chaos"),
     row(

@@ -233,9 +233,9 @@ fn what_cannot_run_says_why_and_what_helps() {
         asked.args(["run", "--log", "json", "--control-socket"]).arg(&socket).args(args);
         asked.output().unwrap()
     };
-    for (topology, why) in [("multi_region_leaders", "advertise"), ("hierarchical", "waits for")] {
-        let region = if topology == "hierarchical" { "region-1" } else { "us-east-1" };
-        let output = run(&["-c", &deploy(topology), "--region", region]);
+    for (topology, why) in [("multi_region_leaders", "advertise"), ("hierarchical", "regions")] {
+        let region = if topology == "hierarchical" { "--level=edge" } else { "--region=us-east-1" };
+        let output = run(&["-c", &deploy(topology), region]);
         assert_eq!(output.status.code(), Some(78), "{}", text(&output.stderr));
         let error = &json(&output.stderr)["error"];
         assert_eq!(error["code"], "not_runnable", "{error}");

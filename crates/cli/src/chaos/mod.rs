@@ -38,6 +38,8 @@ enum What {
     /// Without node numbers, this applies to all nodes. A new delay replaces the previous one, and
     /// a delay of 0 ends it.
     Delay(Delay),
+    /// Make aggregators report doubled numbers
+    Lie(Lie),
     /// End all faults, and restart the killed nodes with their keys
     ///
     /// If `dev` has no --data-dir, restarted nodes take their records back from the others.
@@ -70,7 +72,8 @@ struct Plain {
 }
 
 #[derive(Debug, Args)]
-#[group(id = "whom", required = true, multiple = false, args = ["nodes", "count", "share"])]
+#[group(id = "whom", required = true, multiple = false)]
+#[group(args = ["nodes", "count", "share", "region"])]
 struct Kill {
     /// Nodes, by their numbers in the table of `dev`, their names, or the first characters of
     /// their ids
@@ -82,12 +85,15 @@ struct Kill {
     /// This share of the running nodes at random, such as 0.3
     #[arg(long, value_name = "P", value_parser = share)]
     share: Option<f64>,
+    /// All nodes of this region
+    #[arg(long, value_name = "NAME")]
+    region: Option<String>,
     #[command(flatten)]
     at: At,
 }
 
 #[derive(Debug, Args)]
-#[group(id = "side", required = true, multiple = false, args = ["nodes", "minority"])]
+#[group(id = "side", required = true, multiple = false, args = ["nodes", "minority", "region"])]
 struct Partition {
     /// Nodes on one side, by their numbers in the table of `dev`, their names, or the first
     /// characters of their ids
@@ -96,6 +102,9 @@ struct Partition {
     /// This many random nodes on one side
     #[arg(long, value_name = "K")]
     minority: Option<usize>,
+    /// All nodes of this region on one side
+    #[arg(long, value_name = "NAME")]
+    region: Option<String>,
     /// Drop only what these nodes send; they still receive
     #[arg(long)]
     one_way: bool,
@@ -122,6 +131,15 @@ struct Delay {
     at: At,
 }
 
+#[derive(Debug, Args)]
+struct Lie {
+    /// How many aggregators of each region lie
+    #[arg(value_name = "K")]
+    aggregators: usize,
+    #[command(flatten)]
+    at: At,
+}
+
 fn millis(text: &str) -> Result<u64, String> {
     let ms = text.parse().ok().filter(|ms| *ms <= MAX_DELAY_MS);
     ms.ok_or_else(|| format!("must be whole milliseconds up to {MAX_DELAY_MS}, such as 200"))
@@ -138,6 +156,7 @@ impl What {
             What::Kill(kill) => &kill.at,
             What::Partition(partition) => &partition.at,
             What::Delay(delay) => &delay.at,
+            What::Lie(lie) => &lie.at,
             What::Heal(plain) | What::Show(plain) => &plain.at,
         }
     }
@@ -147,12 +166,13 @@ impl What {
             What::Kill(kill) => Order::Kill(match (kill.count, kill.share) {
                 (Some(count), _) => Whom::Count(count),
                 (_, Some(share)) => Whom::Share(share),
-                _ => Whom::Nodes(kill.nodes.clone()),
+                _ => kill.region.clone().map_or(Whom::Nodes(kill.nodes.clone()), Whom::Region),
             }),
             What::Partition(partition) => Order::Partition {
-                whom: match partition.minority {
-                    Some(count) => Whom::Count(count),
-                    None => Whom::Nodes(partition.nodes.clone()),
+                whom: match (partition.minority, &partition.region) {
+                    (Some(count), _) => Whom::Count(count),
+                    (_, Some(region)) => Whom::Region(region.clone()),
+                    _ => Whom::Nodes(partition.nodes.clone()),
                 },
                 one_way: partition.one_way,
             },
@@ -162,6 +182,7 @@ impl What {
                 loss: delay.loss,
                 nodes: delay.nodes.clone(),
             },
+            What::Lie(lie) => Order::Lie(lie.aggregators),
             What::Heal(_) => Order::Heal,
             What::Show(_) => Order::Show,
         }

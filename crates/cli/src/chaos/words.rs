@@ -9,13 +9,17 @@ const MOST_RUNS: usize = 12;
 
 /// Whether there are any faults.
 pub(crate) fn any(faults: &InForce) -> bool {
-    !faults.killed.is_empty() || faults.partition.is_some() || faults.delay.is_some()
+    !faults.killed.is_empty()
+        || !faults.lying.is_empty()
+        || faults.partition.is_some()
+        || faults.delay.is_some()
 }
 
 /// The kinds of faults.
 pub(crate) fn kinds(faults: &InForce) -> String {
     let kinds = [
         (!faults.killed.is_empty()).then_some("kill"),
+        (!faults.lying.is_empty()).then_some("lie"),
         faults.partition.as_ref().map(|_| "partition"),
         faults.delay.as_ref().map(|_| "delay"),
     ];
@@ -30,6 +34,9 @@ pub(crate) fn text(faults: &InForce) -> String {
         let killed = nodes(&faults.killed);
         let running = faults.running;
         all.push(format!("killed: {killed}; {running} of {} run", faults.agents));
+    }
+    if !faults.lying.is_empty() {
+        all.push(format!("lying: {}", nodes(&faults.lying)));
     }
     if let Some(cut) = &faults.partition {
         let side = nodes(&cut.nodes);

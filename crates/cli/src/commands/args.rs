@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
+use super::agents::{Agents, Aggregate, Report};
 use super::leaders::Leaders;
 use crate::args::{Of, duration};
 
@@ -50,6 +51,16 @@ pub(crate) enum Ask {
     Inbox(Inbox),
     /// List the last messages that this node sent, and what became of them
     Sent(Plain),
+    /// List the agents of the whole mesh
+    Agents(Agents),
+    /// Set the number that this node or one of its agents contributes to `aggregate`
+    ///
+    /// It counts until it is replaced or the node stops.
+    Report(Report),
+    /// Print the total of what all agents report: `aggregate sum active_tasks`
+    ///
+    /// Coverage is the share of the reporting nodes that is included. Quantiles are estimates.
+    Aggregate(Aggregate),
     /// List the claims that are held or done
     #[command(mut_arg("prefix", |arg| arg.help("Prefix of the names [default: all claims]")))]
     #[command(mut_arg("scope", |arg| arg.help("The claims of the mesh, or those of the region")))]
@@ -102,8 +113,8 @@ pub(crate) struct Reach {
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
     /// Number of the node in `knhk-mesh dev`
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    pub(crate) agent: usize,
+    #[arg(long = "node", alias = "agent", value_name = "N", default_value_t = 0)]
+    pub(crate) number: usize,
     /// Give up after this time, such as 500ms or 2m [default: 5s]
     #[arg(long, value_name = "D", value_parser = duration)]
     pub(crate) timeout: Option<Duration>,
@@ -403,6 +414,9 @@ impl Ask {
             | Ask::Pub(Pub { state, .. })
             | Ask::Sub(Sub { state, .. })
             | Ask::Digest(state) => &state.reach,
+            Ask::Agents(Agents { reach, .. })
+            | Ask::Report(Report { reach, .. })
+            | Ask::Aggregate(Aggregate { reach, .. }) => reach,
             Ask::Peers(peers) => &peers.reach,
             Ask::Status(status) => &status.reach,
             Ask::Send(send) => &send.reach,

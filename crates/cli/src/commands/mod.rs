@@ -5,6 +5,7 @@
 //!   arguments ─> Request ─> the node's interface ─> answer ─> print
 //! ```
 
+mod agents;
 mod args;
 pub(crate) mod claim;
 mod explain;
@@ -204,6 +205,9 @@ fn request(ask: &Ask) -> Result<Request, Failure> {
         }
         Ask::Claims(list) => get("/v1/claims").with("prefix", list.prefix.as_deref().unwrap_or("")),
         Ask::Leaders(ask) => leaders::request(ask)?,
+        Ask::Agents(agents) => agents.request(),
+        Ask::Report(report) => report.request(),
+        Ask::Aggregate(aggregate) => aggregate.request(),
         Ask::Sent(_) => get("/v1/mail"),
         Ask::Peers(peers) => get("/v1/nodes").with("explain", peers.explain),
         Ask::Status(status) => get("/v1/status").with("explain", status.explain),
@@ -233,7 +237,7 @@ fn in_scope(state: &State, request: Request) -> Request {
 
 /// The request with the number of the node in `dev`.
 fn to(reach: &Reach, request: Request) -> Request {
-    if reach.agent == 0 { request } else { request.with("node", reach.agent) }
+    if reach.number == 0 { request } else { request.with("node", reach.number) }
 }
 
 /// The absolute path, because the node has another working directory.

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
 
 use super::args::Ask;
-use super::{explain, leaders, list, mail, topology};
+use super::{agents, explain, leaders, list, mail, topology};
 use crate::control::{place, running};
 use crate::failure::Failure;
 use crate::terminal::{escaped, escaped_json, escaped_lines};
@@ -79,6 +79,8 @@ pub(super) fn answer(ask: &Ask, answer: &str, json: bool) -> Result<Reader, Fail
         }
         Ask::Claims(_) => leaders::claims(&without_controls::<Vec<_>>(answer)?),
         Ask::Leaders(_) => leaders::groups(&without_controls::<Vec<_>>(answer)?),
+        Ask::Agents(_) => agents::list(without_controls(answer)?),
+        Ask::Aggregate(aggregate) => aggregate.text(&without_controls(answer)?),
         Ask::Sent(_) => mail::sent(&parse::<Vec<Outcome>>(answer)?),
         Ask::Denied(_) => denied(&parse(answer)?),
         Ask::Invite(_) => format!("{}\n", parse::<Invited>(answer)?.invitation),
@@ -91,6 +93,7 @@ pub(super) fn answer(ask: &Ask, answer: &str, json: bool) -> Result<Reader, Fail
         }
         // A success prints nothing; the other two have printed their results.
         Ask::Backup(_)
+        | Ask::Report(_)
         | Ask::Set(_)
         | Ask::Del(_)
         | Ask::Incr(_)

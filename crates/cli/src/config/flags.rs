@@ -19,7 +19,7 @@ pub(crate) struct NodeFlags {
     /// Level of this node: edge, aggregator or coordinator
     #[arg(long, value_name = "LEVEL")]
     level: Option<String>,
-    /// The node that this node reports to
+    /// A first contact at the level above
     #[arg(long, value_name = "HOST:PORT")]
     parent: Option<String>,
     /// Address to listen on

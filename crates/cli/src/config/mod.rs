@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use knhk_mesh::config_file::{self, FlagValue, NodeConfig};
+use knhk_mesh_sim::shape::Shape;
 
 use crate::failure::Failure;
 use crate::stdout;
@@ -93,4 +94,19 @@ pub(crate) fn load_with(
     let file = file.or(named.as_deref());
     let flags: Vec<FlagValue> = flags.values().into_iter().chain(more).collect();
     config_file::load(file, &flags, environment).map_err(|refused| refused.into())
+}
+
+/// The nodes and agents that the section `hierarchy` describes.
+pub(crate) fn hierarchy(file: &NodeConfig) -> Shape {
+    let levels = &file.hierarchy;
+    let regions = file.region_names();
+    let aggregators = levels.level2_regional.aggregators_per_region as usize;
+    let edges = regions.len() * aggregators * levels.level3_edge.edge_nodes_per_aggregator as usize;
+    Shape {
+        regions,
+        coordinators: levels.level1_global.coordinators as usize,
+        aggregators,
+        edges,
+        agents: edges * levels.level3_edge.agents_per_edge as usize,
+    }
 }

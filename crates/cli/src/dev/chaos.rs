@@ -13,6 +13,7 @@ use std::time::Duration;
 use knhk_mesh::Mesh;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::transport::quic::faults::{Conditions, Network};
+use knhk_mesh_core::messages::Message;
 use knhk_mesh_core::rng::Rng;
 use knhk_mesh_gateway::faults::{Cut, Delay, InForce, MAX_DELAY_MS, Order, Whom};
 use knhk_mesh_gateway::{Error, Nodes};
@@ -72,6 +73,7 @@ impl Chaos {
                 let nodes = if nodes.is_empty() { None } else { Some(self.named(nodes)?) };
                 self.delay(&network, *ms, *jitter_ms, *loss, nodes)?;
             }
+            Order::Lie(count) => self.lie(*count).await?,
             Order::Heal => self.heal(&network).await?,
         }
         self.in_force.running = self.nodes.running().len();
@@ -146,6 +148,22 @@ impl Chaos {
         Ok(())
     }
 
+    /// Makes the first `count` aggregators of each region lie, and all other nodes honest.
+    async fn lie(&mut self, count: usize) -> Result<(), Error> {
+        let running = self.nodes.running();
+        let mut groups = running[0].1.leaders();
+        let has_regions = groups.len() > 1;
+        groups.retain(|group| group.region.is_some() == has_regions);
+        let liars = Vec::from_iter(groups.iter().flat_map(|group| group.voters.iter().take(count)));
+        self.in_force.lying.clear();
+        for (i, node) in running {
+            let lies = liars.contains(&&node.node_id());
+            node.set_lie(lies.then_some(doubled)).await?;
+            self.in_force.lying.extend(lies.then_some(i));
+        }
+        Ok(())
+    }
+
     /// Where these nodes listen.
     fn addresses(&self, nodes: &BTreeSet<usize>) -> Vec<SocketAddr> {
         nodes.iter().map(|i| self.known[*i].1).collect()
@@ -155,6 +173,7 @@ impl Chaos {
     async fn heal(&mut self, network: &Network) -> Result<(), Error> {
         // Addresses and data folders have to be free.
         while self.ending.join_next().await.is_some() {}
+        self.lie(0).await?;
         network.heal();
         network.set_conditions(Conditions::default());
         (self.in_force.partition, self.in_force.delay) = (None, None);
@@ -176,6 +195,15 @@ impl Chaos {
     fn chosen(&mut self, whom: &Whom, running: &[usize]) -> Result<BTreeSet<usize>, Error> {
         let count = match whom {
             Whom::Nodes(names) => return self.named(names),
+            Whom::Region(name) => {
+                let shape = &self.plan.shape;
+                if !shape.regions.contains(name) {
+                    let message = format!("there is no region {name:?}");
+                    let help = format!("the regions are {}", shape.regions.join(", "));
+                    return Err(Error::new("not_found", message, &help));
+                }
+                return Ok((0..shape.nodes()).filter(|i| shape.region(*i) == name).collect());
+            }
             Whom::Count(count) => *count,
             Whom::Share(share) if (0.0..=1.0).contains(share) => {
                 ((share * running.len() as f64).round() as usize).max(1)
@@ -224,6 +252,13 @@ impl Chaos {
                 Err(Error::new("ambiguous", message, help))
             }
         }
+    }
+}
+
+fn doubled(message: &Message) -> Message {
+    match message {
+        Message::Report(report) => Message::Report(report.clone().doubled()),
+        other => other.clone(),
     }
 }
 

@@ -83,24 +83,19 @@ async fn look(
     view: &mut View,
     all: bool,
 ) -> Result<Option<(usize, Status, u64)>, Failure> {
-    let mut first = None;
+    let running = swarm.nodes.running();
+    let Some((i, first)) = running.first() else { return Ok(None) };
+    let statuses = if all { swarm.statuses().await? } else { vec![swarm::status(first).await?] };
     let mut states = vec![if all { KILLED } else { HEALTHY }; swarm.nodes.len()];
-    for (i, node) in swarm.nodes.running() {
-        let status = swarm::status(&node).await?;
-        states[i] = match status.phase {
+    for ((i, _), status) in running.iter().zip(&statuses) {
+        states[*i] = match status.phase {
             Phase::Recovering | Phase::Starting => STARTING,
             _ => status.partition.name(),
         };
-        if first.is_none() {
-            let network = node.network().await.map_err(|e| swarm::stopped(&e))?;
-            first = Some((i, status, network.traffic.bytes_in));
-        }
-        if !all {
-            break;
-        }
     }
     view.changed(states)?;
-    Ok(first)
+    let network = first.network().await.map_err(|e| swarm::stopped(&e))?;
+    Ok(statuses.into_iter().next().map(|status| (*i, status, network.traffic.bytes_in)))
 }
 
 /// What was printed so far.

@@ -10,13 +10,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use knhk_mesh::identity::Scope;
-use knhk_mesh::{Mesh, Watch};
+use knhk_mesh::{Mesh, Receipt, Watch, WriteError};
 use knhk_mesh_core::rng::Rng;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::swarm::{self, Swarm, stopped};
+use super::swarm::{Swarm, stopped};
 use crate::failure::Failure;
 
 const PREFIX: &str = "dev/";
@@ -33,7 +33,7 @@ struct Underway {
 }
 
 #[derive(Default)]
-struct Board {
+pub(super) struct Board {
     underway: Mutex<Underway>,
     everywhere: Notify,
 }
@@ -43,16 +43,43 @@ impl Board {
         self.underway.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn seen(&self, number: u32, at: Instant) {
+    pub(super) fn number(&self) -> u32 {
+        self.lock().number
+    }
+
+    pub(super) fn seen(&self, number: u32, count: usize, at: Instant) {
         let mut underway = self.lock();
-        if underway.number != number {
+        if underway.number != number || count == 0 || underway.missing < count {
             return;
         }
         underway.last_seen = underway.last_seen.max(Some(at));
-        underway.missing -= 1;
+        underway.missing -= count;
         if underway.missing == 0 {
             self.everywhere.notify_one();
         }
+    }
+
+    /// Makes an update for `receivers`. Returns how many got it by `deadline`, and, if all did, the
+    /// time until the last one.
+    pub(super) async fn measure(
+        &self,
+        number: u32,
+        receivers: usize,
+        update: impl Future<Output = Result<Receipt, WriteError>>,
+        deadline: Instant,
+    ) -> Result<(usize, Option<Duration>), Failure> {
+        *self.lock() = Underway { number, missing: receivers, last_seen: None };
+        let start = Instant::now();
+        let everywhere = async {
+            update.await.map_err(|e| Failure::new("write", &e, "see the message"))?;
+            while self.lock().missing > 0 {
+                self.everywhere.notified().await;
+            }
+            Ok::<_, Failure>(())
+        };
+        tokio::time::timeout_at(deadline, everywhere).await.unwrap_or(Ok(()))?;
+        let Underway { missing, last_seen, .. } = std::mem::take(&mut *self.lock());
+        Ok((receivers - missing, (missing == 0).then(|| last_seen.unwrap_or(start) - start)))
     }
 }
 
@@ -72,10 +99,10 @@ impl Meter {
     pub(crate) async fn attach(swarm: &Swarm, scope: Scope) -> Result<Self, Failure> {
         let board = Arc::new(Board::default());
         let mut watchers = JoinSet::new();
-        let mut regions = Vec::new();
-        for (_, node) in swarm.nodes.running() {
-            regions.push(swarm::status(&node).await?.region);
-            let watch = of_scope(node, scope).watch(PREFIX).await.map_err(|e| stopped(&e))?;
+        let regions = swarm.statuses().await?.into_iter().map(|status| status.region).collect();
+        for watch in
+            swarm.each(|node| async move { of_scope(node, scope).watch(PREFIX).await }).await?
+        {
             watchers.spawn(watcher(watch, Arc::clone(&board)));
         }
         Ok(Meter { board, made: 0, scope, regions, _watchers: watchers })
@@ -97,30 +124,12 @@ impl Meter {
         let is_reached =
             |region: &&String| self.scope == Scope::Mesh || **region == self.regions[at];
         let missing = self.regions.iter().filter(is_reached).count();
-        *self.board.lock() = Underway { number, missing, last_seen: None };
-        let key = format!("{PREFIX}{}", number % KEYS);
-        let start = Instant::now();
-        let everywhere = async {
-            let written = author.set(&key, number.to_string()).await;
-            written.map_err(|e| Failure::new("write", &e, "see the message"))?;
-            self.board.everywhere.notified().await;
-            Ok(())
-        };
-        match tokio::time::timeout_at(deadline, everywhere).await {
-            Err(_) => {
-                *self.board.lock() = Underway::default();
-                Ok(None)
-            }
-            Ok(Err(failure)) => Err(failure),
-            Ok(Ok(())) => {
-                let last = self.board.lock().last_seen.unwrap_or(start);
-                Ok(Some(last.duration_since(start)))
-            }
-        }
+        let update = author.set(format!("{PREFIX}{}", number % KEYS), number.to_string());
+        Ok(self.board.measure(number, missing, update, deadline).await?.1)
     }
 }
 
-fn of_scope(node: Mesh, scope: Scope) -> Mesh {
+pub(super) fn of_scope(node: Mesh, scope: Scope) -> Mesh {
     match scope {
         Scope::Mesh => node,
         Scope::Region => node.region(),
@@ -131,7 +140,7 @@ async fn watcher(mut watch: Watch, board: Arc<Board>) {
     let mut newest = 0;
     while let Some(item) = watch.next().await {
         let at = Instant::now();
-        let number = board.lock().number;
+        let number = board.number();
         let seen = match item {
             Ok(change) => key_number(change.key.as_bytes()) == Some(number % KEYS),
             // Updates come one by one, so this cannot be the one under way.
@@ -139,7 +148,7 @@ async fn watcher(mut watch: Watch, board: Arc<Board>) {
         };
         if seen && number > newest {
             newest = number;
-            board.seen(number, at);
+            board.seen(number, 1, at);
         }
     }
 }
@@ -158,10 +167,10 @@ mod tests {
         let now = Instant::now();
         let later = now + Duration::from_millis(7);
         *board.lock() = Underway { number: 2, missing: 2, last_seen: None };
-        board.seen(1, later);
-        board.seen(2, later);
+        board.seen(1, 1, later);
+        board.seen(2, 1, later);
         assert_eq!(board.lock().missing, 1);
-        board.seen(2, now);
+        board.seen(2, 1, now);
         board.everywhere.notified().await;
         assert_eq!(board.lock().last_seen, Some(later));
     }

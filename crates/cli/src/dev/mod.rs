@@ -1,9 +1,11 @@
 //! `knhk-mesh dev`: starts many real nodes in one process and measures updates between them.
 
+mod agents;
 mod chaos;
 mod idle;
 mod live;
 mod measure;
+mod measure_agents;
 mod plan;
 mod report;
 mod swarm;
@@ -12,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh::identity::Scope;
+use knhk_mesh_core::error::Refused;
 use knhk_mesh_core::rng::Rng;
 use knhk_mesh_gateway::Served;
 use tokio::sync::mpsc;
@@ -25,6 +28,7 @@ use crate::failure::Failure;
 use crate::{process, stdout};
 use chaos::Chaos;
 use measure::Meter;
+use measure_agents::OfAgents;
 use plan::Plan;
 use report::{Crossings, Report, progress, progress_done, round, summarise};
 use swarm::Swarm;
@@ -43,7 +47,7 @@ pub(crate) async fn run(args: Dev, output: Output) -> Result<(), Failure> {
     let seed = args.seed.unwrap_or_else(clock_seed);
     let plan = Arc::new(Plan::new(&args, seed)?);
     header(output, &plan, seed)?;
-    let needed = plan.agents as u64 * if args.data_dir.is_some() { 4 } else { 2 } + 64;
+    let needed = plan.shape.nodes() as u64 * if args.data_dir.is_some() { 4 } else { 2 } + 64;
     process::allow_open_files(needed).map_err(|limit| {
         let message = format!("{needed} open files are needed, {limit} are allowed");
         Failure::new("open_files", &message, &format!("run `ulimit -n {needed}` first"))
@@ -90,14 +94,22 @@ impl Session<'_> {
             Failure::new("time", &format!("the time is over: {what}"), "allow more time with --for")
         };
         let end = *deadline - RESERVE;
-        let swarm = tokio::time::timeout_at(end, Swarm::start(plan, &mut rng, progress)).await;
+        let swarm = tokio::time::timeout_at(end, Swarm::start(plan, &mut rng)).await;
         let swarm: &mut Swarm =
             kept.insert(swarm.map_err(|_| too_late("not all nodes have started and met"))??);
-        match tokio::time::timeout_at(end, swarm.joined(progress)).await {
+        match tokio::time::timeout_at(end, swarm.joined()).await {
             Ok(result) => result?,
             Err(_) => return Err(too_late(&how_far(swarm).await)),
         }
         let setup = self.started.elapsed();
+        if let Some(first) = swarm.nodes.get(0).filter(|_| plan.shape.leaders() > 0) {
+            let received = 0;
+            let totals = measure_agents::settled(&first, received, end).await;
+            if totals.is_none_or(|totals| totals.coverage < 1.0) {
+                return Err(too_late("the totals do not cover all nodes"));
+            }
+        }
+        let ready_ms = self.started.elapsed().as_millis() as u64;
         progress_done();
         let (order_sender, orders) = mpsc::channel(ORDERS);
         let stays = args.measured_updates().is_none();
@@ -113,7 +125,17 @@ impl Session<'_> {
         }
         let report =
             measured(plan, swarm, args.scope.into(), &mut rng, setup, updates, end).await?;
-        let report = Report { idle, ..report };
+        let mut report = Report { idle, ..report };
+        if let Some(agents) = &plan.agents {
+            let measured =
+                measure_agents::measured(plan, agents, swarm, &mut rng, report.updates, end)
+                    .await?;
+            progress_done();
+            report.lost += measured.lost;
+            report.converged &= measured.lost == 0;
+            report.rss_bytes = process::peak_resident_bytes();
+            report.of_agents = Some(OfAgents { ready_ms, ..measured });
+        }
         match output {
             Output::Json => stdout::print_line(&report.json())?,
             Output::Text if args.measured_updates().is_some() => {
@@ -149,7 +171,11 @@ async fn measured(
     let begin = Instant::now();
     let mut times = Vec::with_capacity(updates as usize);
     let has_regions = plan.latency.as_ref().is_some_and(|latency| latency.regions().len() > 1);
-    let mut crossed = if has_regions { vec![swarm.crossings().await?] } else { Vec::new() };
+    let mut crossed = if has_regions {
+        vec![swarm.count(|counters| counters.crossings).await?]
+    } else {
+        Vec::new()
+    };
     let mut made = 0;
     while made < updates && Instant::now() < deadline {
         made += 1;
@@ -157,7 +183,7 @@ async fn measured(
         progress(&format!("update {made} of {updates}"));
         times.extend(meter.update(swarm, rng, give_up).await?);
         if has_regions {
-            crossed.push(swarm.crossings().await?);
+            crossed.push(swarm.count(|counters| counters.crossings).await?);
         }
     }
     let cpu_after = process::cpu_time();
@@ -165,7 +191,7 @@ async fn measured(
     progress_done();
     let (copies, bytes) = swarm.received().await?;
     let lost = made - times.len() as u32;
-    let misdirected = swarm.misdirected().await?;
+    let misdirected = swarm.count(|counters| counters.refused_for(Refused::Scope).into()).await?;
     let mut agree = swarm.agree().await?;
     while lost == 0 && !agree && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -178,7 +204,8 @@ async fn measured(
     let per = |amount: f64, of: f64| (of > 0.0).then(|| round(amount / of));
     let cpu = cpu_before.zip(cpu_after).map(|(before, after)| after.saturating_sub(before));
     Ok(Report {
-        agents: swarm.nodes.len(),
+        agents: plan.shape.agents,
+        nodes: swarm.nodes.len(),
         transport: plan.wire.name(),
         interval_ms: plan.interval.as_millis() as u64,
         fanout: plan.fanout,
@@ -195,6 +222,7 @@ async fn measured(
         rss_bytes: process::resident_bytes(),
         crossings: Crossings::between(&crossed),
         idle: None,
+        of_agents: None,
     })
 }
 
@@ -202,24 +230,24 @@ fn header(output: Output, plan: &Plan, seed: u64) -> Result<(), Failure> {
     if output == Output::Json {
         return Ok(());
     }
-    let agents = plan.agents;
+    let nodes = plan.shape.nodes();
+    let agents = plan.shape.agents;
+    let agents = if agents == nodes { String::new() } else { format!("{agents} agents on ") };
     let transport = plan.wire.name();
     let fanout = plan.fanout;
     let interval = plan.interval.as_millis();
     stdout::print_line(&format!(
-        "knhk-mesh {}: starting {agents} node{} over {transport}, fanout {fanout}, rounds of \
-         {interval} ms, seed {seed}",
+        "knhk-mesh {}: starting {agents}{nodes} node{} over {transport}, fanout {fanout}, \
+         rounds of {interval} ms, seed {seed}",
         env!("CARGO_PKG_VERSION"),
-        if agents == 1 { "" } else { "s" },
+        if nodes == 1 { "" } else { "s" },
     ))
 }
 
 async fn table(plan: &Plan, swarm: &Swarm, setup: Duration) -> Result<(), Failure> {
-    let mut rows = Vec::with_capacity(swarm.nodes.len());
-    for (_, node) in swarm.nodes.running() {
-        rows.push((node.local_addr(), swarm::status(&node).await?));
-    }
-    stdout::print_line(&report::table(&rows, plan.latency.as_ref()))?;
+    let addresses = swarm.nodes.running().into_iter().map(|(_, node)| node.local_addr());
+    let rows = Vec::from_iter(addresses.zip(swarm.statuses().await?));
+    stdout::print_line(&report::table(&rows, &plan.shape))?;
     stdout::print_line(&format!("all joined after {:.2} s", setup.as_secs_f64()))
 }
 
@@ -258,6 +286,14 @@ Ctrl-C ends it.";
 fn first_update(report: &Report, control: &Control, plan: &Plan) -> Result<(), Failure> {
     let took = report.convergence_ms.max.map_or("-".into(), |ms| format!("{ms:.2} ms"));
     let mut out = format!("a first update was at every node after {took}\n");
+    if let Some(agents) = &report.of_agents
+        && let Some(ms) = agents.last_agent_ms.max
+    {
+        out.push_str(&format!(
+            "a message was at all {} agents after {ms:.2} ms\n",
+            agents.delivered
+        ));
+    }
     if let Control::Unavailable(why) = control {
         out.push_str(&format!(
             "commands do not work: {why}; choose another socket with --control-socket PATH\n"
@@ -265,16 +301,31 @@ fn first_update(report: &Report, control: &Control, plan: &Plan) -> Result<(), F
     }
     out.push_str("\nTry next:\n");
     if let Control::Open(flag) = control {
-        let last = plan.agents.min(4) - 1;
-        out.push_str(&format!("  knhk-mesh set greeting hello{flag}\n"));
-        out.push_str(&format!("  knhk-mesh get greeting --agent {last}{flag}\n"));
-        out.push_str(&format!("  knhk-mesh status{flag}\n"));
-        if plan.network.is_some() && plan.agents >= 4 {
-            let third = plan.agents / 3;
-            out.push_str(&format!("  knhk-mesh chaos partition --minority {third}{flag}\n"));
-        }
+        out.extend(to_try(plan).iter().map(|command| format!("  knhk-mesh {command}{flag}\n")));
     }
     stdout::print_line(&format!("{out}{TRY_NEXT}"))
+}
+
+/// Commands that show what this swarm can do.
+fn to_try(plan: &Plan) -> Vec<String> {
+    let nodes = plan.shape.nodes();
+    let mut all =
+        vec!["set greeting hello".into(), format!("get greeting --node {}", nodes.min(4) - 1)];
+    all.push("agents --state idle --limit 10".into());
+    if plan.agents.as_ref().is_some_and(|agents| agents.report) {
+        all.push(format!("pub {} hello", agents::TOPIC));
+        all.push(format!("aggregate sum {} --by region", agents::RECEIVED));
+    } else {
+        all.push("status".into());
+    }
+    if plan.network.is_some() && nodes >= 4 {
+        all.push(match &plan.shape.regions[..] {
+            [_, .., last] => format!("chaos partition --region {last}"),
+            _ => format!("chaos partition --minority {}", nodes / 3),
+        });
+        all.push("chaos heal".into());
+    }
+    all
 }
 
 /// Describes how many nodes know all members. Asks as many nodes as there is time for.

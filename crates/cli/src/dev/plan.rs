@@ -7,35 +7,42 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use knhk_mesh::config::{Config, Detect};
-use knhk_mesh::config_file::{self, FlagValue, NodeConfig, Transport};
+use knhk_mesh::config::{Config, Detect, Level};
+use knhk_mesh::config_file::{self, FlagValue, NodeConfig, Origin, Topology, Transport};
 use knhk_mesh::identity::Keypair;
 use knhk_mesh::key_file;
 use knhk_mesh::transport::Profile;
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Identity, JoinError, Mesh, MeshBuilder, TransportKind};
+use knhk_mesh_core::partition::LARGE_MESH;
 use knhk_mesh_sim::latency::Latency;
+use knhk_mesh_sim::shape::Shape;
 
+use super::agents::Agents;
 use crate::args::{Detection, Dev, Wire};
 use crate::config::{self, NodeFlags};
 use crate::exit;
 use crate::failure::Failure;
 use crate::run::start;
 
-const DEFAULT_AGENTS: u64 = 10;
-const MOST_AGENTS: u64 = 10_000;
+const DEFAULT_AGENTS: usize = 10;
+const MOST_NODES: usize = 10_000;
+/// The agents of a file without a hierarchy share at most this many nodes.
+const MOST_NODES_OF_FILE: usize = 100;
 /// Above this number of nodes, each connection gets little memory.
 const LEAN_ABOVE: usize = 64;
-/// Up to this number of nodes, a swarm that stays up detects partitions by default. In larger ones
-/// the heartbeats cost too much.
+/// Up to this number of nodes, a swarm detects partitions fast by default. In larger ones the
+/// heartbeats cost too much.
 const DETECT_UP_TO: usize = 64;
 
 pub(crate) struct Plan {
-    pub(crate) agents: usize,
+    pub(crate) shape: Shape,
+    /// `None` in a run that only measures nodes.
+    pub(crate) agents: Option<Arc<Agents>>,
     pub(crate) wire: Wire,
     pub(crate) fanout: usize,
     pub(crate) interval: Duration,
@@ -58,9 +65,8 @@ impl Plan {
     pub(crate) fn new(args: &Dev, seed: u64) -> Result<Plan, Failure> {
         let mut file = args.config.as_ref().map(|path| from_file(args, path)).transpose()?;
         let config = file.as_ref().map(NodeConfig::core_config).unwrap_or_default();
-        let of_file = file.as_ref().and_then(|file| file.agent_count).map(|count| count.min);
-        let agents = args.agents.map(u64::from).or(of_file).unwrap_or(DEFAULT_AGENTS);
-        let agents = agents.clamp(1, MOST_AGENTS);
+        let mut shape = shape(args, file.as_ref())?;
+        let nodes = shape.nodes();
         let wire = args.transport.unwrap_or(match &file {
             Some(file) if file.network.transport == Transport::Tcp => Wire::Tcp,
             _ => Wire::Quic,
@@ -69,28 +75,32 @@ impl Plan {
             Some(file) if wire != Wire::Memory => Box::new(file.bind_candidates()),
             _ => Box::new(std::iter::empty()),
         };
-        let agents = usize::try_from(agents).unwrap_or(usize::MAX);
-        let regions = file.iter().flat_map(|file| &file.regions);
-        let regions: Vec<String> = regions.map(|region| region.name.clone()).collect();
-        let latency = args.distance.between(&regions)?;
+        // Numbered regions are nowhere, so they are apart only if a flag says so.
+        let is_listed = file.as_ref().is_some_and(|file| !file.regions.is_empty());
+        let are_apart = is_listed || args.distance.latency.is_some();
+        let latency = args.distance.between(if are_apart { &shape.regions } else { &[] })?;
+        if let Some(latency) = latency.as_ref().filter(|latency| latency.regions().len() > 1) {
+            shape.regions = latency.regions().to_vec();
+        }
         if latency.is_some() && wire != Wire::Quic {
             let message = format!("--regions and --latency need QUIC, not {}", wire.name());
             return Err(Failure::new("needs_quic", &message, "remove --transport")
                 .ending_with(exit::WRONG_USAGE));
         }
-        // Small regions would detect fast, but their heartbeats add up in this one process.
-        if let Some(file) = file.as_mut().filter(|_| agents > DETECT_UP_TO && regions.len() > 1) {
-            file.partition.detect.get_or_insert(config_file::Detect::Thrifty);
-        }
+        file.iter_mut().for_each(|file| share_machine(file, nodes));
         let stays = args.measured_updates().is_none();
         let detect = match (args.detect, &file) {
             (Some(detect), _) => detect.of_core(),
             (None, Some(file)) => file.core_config().detect,
-            (None, None) if stays && agents <= DETECT_UP_TO => Detect::Fast,
+            (None, None) if stays && nodes <= DETECT_UP_TO => Detect::Fast,
+            (None, None) if stays => Detect::Thrifty,
             (None, None) => config.detect,
         };
+        let are_described = file.is_some() || args.per_node.is_some();
+        // Reports would disturb the measurements of other topologies.
+        let report = shape.leaders() > 0 || (stays && (are_described || nodes <= DETECT_UP_TO));
         Ok(Plan {
-            agents,
+            agents: (stays || are_described).then(|| Agents::new(report, args.scope.into())),
             wire,
             fanout: args.fanout.filter(|_| file.is_none()).map_or(config.fanout, usize::from),
             interval: args
@@ -103,23 +113,19 @@ impl Plan {
             hub: MemoryHub::new(),
             network: network(stays && wire == Wire::Quic, latency.clone(), seed),
             latency,
-            keys: (0..agents).map(|_| OnceLock::new()).collect(),
+            keys: (0..shape.nodes()).map(|_| OnceLock::new()).collect(),
+            shape,
             addresses: Mutex::new(addresses),
         })
     }
 
-    /// Starts node `i` at the next free address of the file, or at a free port.
-    pub(crate) async fn start(
-        &self,
-        i: usize,
-        seeds: Vec<SocketAddr>,
-        random: u64,
-    ) -> Result<Mesh, Failure> {
+    /// Starts node `i` without seeds at the next free address of the file, or at a free port.
+    pub(crate) async fn start(&self, i: usize, random: u64) -> Result<Mesh, Failure> {
         loop {
             let address = self.addresses.lock().unwrap_or_else(PoisonError::into_inner).next();
             let bind = address.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 0)));
-            match self.node(i, &seeds, random)?.bind(bind).join().await {
-                Ok(mesh) => return Ok(mesh),
+            match self.node(i, &[], random)?.bind(bind).join().await {
+                Ok(mesh) => return self.with_agents(i, mesh).await,
                 Err(error) if address.is_some() && start::is_taken(&error) => {}
                 Err(error) => return Err(not_started(&error)),
             }
@@ -138,12 +144,26 @@ impl Plan {
         for bind in [address, SocketAddr::new(address.ip(), 0)] {
             let node = self.node(i, &seeds, random)?.bind(bind).identity(self.identity(i, true)?);
             match node.join().await {
-                Ok(mesh) => return Ok(mesh),
+                Ok(mesh) => return self.with_agents(i, mesh).await,
                 Err(error) if bind.port() != 0 && start::is_taken(&error) => {}
                 Err(error) => return Err(not_started(&error)),
             }
         }
         Err(Failure::new("start", &"no port is free", "end other programs, and try again"))
+    }
+
+    async fn with_agents(&self, i: usize, node: Mesh) -> Result<Mesh, Failure> {
+        if let Some(agents) = &self.agents {
+            agents.start(&node, self.shape.agents_of(i)).await?;
+        }
+        Ok(node)
+    }
+
+    /// The number of voters that each region of a hierarchy gets.
+    pub(crate) fn region_voters(&self) -> usize {
+        let of_file =
+            self.file.as_ref().filter(|file| file.regions.iter().all(|r| r.leader_count.is_none()));
+        of_file.map_or(0, |file| file.leader_settings().region_voters.min(self.shape.aggregators))
     }
 
     /// Whether nodes detect partitions.
@@ -168,14 +188,12 @@ impl Plan {
 
     fn node(&self, i: usize, seeds: &[SocketAddr], random: u64) -> Result<MeshBuilder, Failure> {
         let identity = self.identity(i, false)?;
-        let profile = if self.agents > LEAN_ABOVE { Profile::Lean } else { Profile::Normal };
-        let mut base = match &self.file {
-            Some(file) => of_file(file, i)?,
+        let profile = if self.shape.nodes() > LEAN_ABOVE { Profile::Lean } else { Profile::Normal };
+        let base = match &self.file {
+            Some(file) => of_file(file, i, self.shape.level(i))?,
             None => self.of_flags(),
         };
-        if let Some(latency) = self.latency.as_ref().filter(|latency| latency.regions().len() > 1) {
-            base = base.region(latency.region(i));
-        }
+        let base = base.region(self.shape.region(i));
         let transport = match self.wire {
             Wire::Quic => match &self.network {
                 Some(network) => TransportKind::QuicOver(network.of_node(i)),
@@ -200,6 +218,52 @@ impl Plan {
         config.detect = self.detect;
         Mesh::builder().config(config)
     }
+}
+
+/// Chooses what the file leaves open such that so many nodes can share one machine.
+fn share_machine(file: &mut NodeConfig, nodes: usize) {
+    // Small regions would detect fast, but their heartbeats add up.
+    if nodes > DETECT_UP_TO {
+        file.partition.detect.get_or_insert(config_file::Detect::Thrifty);
+    }
+    // A node that may refuse writes needs links with most members of its region.
+    if nodes > LARGE_MESH && file.origin("partition.mode") == Origin::Default {
+        file.partition.mode = Some(config_file::Mode::Available);
+    }
+    // A leader that waits for the CPU has not failed, and an election would add to the load.
+    if nodes > LARGE_MESH && file.origin("leaders.failover_timeout_ms") == Origin::Default {
+        file.leaders.failover_timeout_ms = 10_000;
+    }
+}
+
+fn shape(args: &Dev, file: Option<&NodeConfig>) -> Result<Shape, Failure> {
+    let agents = args.agents.map(|agents| agents as usize);
+    let per_node = args.per_node.map(usize::from);
+    let shape = if let Some(file) = file.filter(|file| file.topology == Topology::Hierarchical) {
+        config::hierarchy(file).scaled(agents, per_node)
+    } else {
+        let of_file = file.and_then(|file| file.agent_count).map(|count| count.min.max(1) as usize);
+        let agents = agents.or(of_file).unwrap_or(DEFAULT_AGENTS);
+        let edges = match per_node {
+            None if file.is_some() => agents.min(MOST_NODES_OF_FILE),
+            _ => agents.div_ceil(per_node.unwrap_or(1)),
+        };
+        let regions = file.map(NodeConfig::region_names).filter(|names| !names.is_empty());
+        let own = || vec![file.map(NodeConfig::core_config).unwrap_or_default().region];
+        Shape {
+            regions: regions.unwrap_or_else(own),
+            coordinators: 0,
+            aggregators: 0,
+            edges,
+            agents,
+        }
+    };
+    if shape.nodes() > MOST_NODES {
+        let message = format!("that takes {} nodes, and the most is {MOST_NODES}", shape.nodes());
+        let help = "put more agents on each node with --per-node";
+        return Err(Failure::new("usage", &message, help).ending_with(exit::WRONG_USAGE));
+    }
+    Ok(shape)
 }
 
 /// The network below QUIC; `None` if the sockets of the system are enough.
@@ -236,10 +300,13 @@ fn from_file(args: &Dev, path: &std::path::Path) -> Result<NodeConfig, Failure> 
 }
 
 /// A builder with the values of the file. Keys, folders, addresses and seeds are set for each node.
-fn of_file(file: &NodeConfig, i: usize) -> Result<MeshBuilder, Failure> {
+fn of_file(file: &NodeConfig, i: usize, level: Level) -> Result<MeshBuilder, Failure> {
     let mut file = file.clone();
     file.bootstrap.seeds.clear();
     file.bootstrap.global_seeds.clear();
+    file.bootstrap.global_coordinators.clear();
+    file.node.parent = None;
+    file.node.level = Some(format!("{level:?}").to_lowercase());
     file.node.advertise.clear();
     (file.node.identity, file.node.data_dir) = (None, None);
     // The nodes are distributed over the regions in turn, and there over the zones.

@@ -6,8 +6,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use knhk_mesh_core::node::Status;
-use knhk_mesh_sim::latency::Latency;
+use knhk_mesh_sim::shape::Shape;
 use serde::Serialize;
+
+use super::measure_agents::OfAgents;
 
 /// Nodes that fit into a table.
 const TABLE: usize = 20;
@@ -16,6 +18,7 @@ const TABLE: usize = 20;
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub(crate) struct Report {
     pub(crate) agents: usize,
+    pub(crate) nodes: usize,
     pub(crate) transport: &'static str,
     pub(crate) interval_ms: u64,
     pub(crate) fanout: usize,
@@ -43,6 +46,8 @@ pub(crate) struct Report {
     /// With `--idle` only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) idle: Option<Idle>,
+    #[serde(flatten)]
+    pub(crate) of_agents: Option<OfAgents>,
 }
 
 /// How often records crossed from one region to another during an update.
@@ -154,6 +159,14 @@ impl Report {
         }
         let _ = writeln!(out, "  bytes per node and s  {}", show(self.bytes_per_agent_per_s));
         let _ = writeln!(out, "  CPU per update        {} ms", show(self.cpu_ms_per_update));
+        if let Some(agents) = &self.of_agents {
+            let last = show(agents.last_agent_ms.p50);
+            let _ =
+                writeln!(out, "  message to last agent p50 {last} ms, {} agents", agents.delivered);
+            let [index, asking] = [agents.find_index_ms.p50, agents.find_asking_ms.p50].map(show);
+            let _ =
+                writeln!(out, "  find                  p50 {index} ms, asking nodes {asking} ms");
+        }
         let memory = self.rss_bytes.map(|bytes| bytes as f64 / 1_048_576.0);
         let _ = write!(out, "  memory                {} MiB", show(memory));
         if let Some(idle) = &self.idle {
@@ -170,10 +183,10 @@ impl Report {
     }
 }
 
-/// The nodes, one a line; a summary if there are many. A latency with regions says where they are.
-pub(crate) fn table(nodes: &[(SocketAddr, Status)], latency: Option<&Latency>) -> String {
+/// The nodes, one a line; a summary if there are many.
+pub(crate) fn table(nodes: &[(SocketAddr, Status)], shape: &Shape) -> String {
     let mut out = String::new();
-    let latency = latency.filter(|latency| latency.regions().len() > 1);
+    let has_regions = shape.regions.len() > 1;
     if nodes.len() > TABLE {
         let range = |value: fn(&Status) -> usize| {
             let values = || nodes.iter().map(|(_, status)| value(status));
@@ -182,22 +195,22 @@ pub(crate) fn table(nodes: &[(SocketAddr, Status)], latency: Option<&Latency>) -
         let links = range(|s| s.links);
         let members = range(|s| s.members);
         let _ = write!(out, "{} nodes, links {links}, members {members}", nodes.len());
-        if let Some(latency) = latency {
-            let _ = write!(out, ", regions {}", latency.regions().join(" "));
+        if has_regions {
+            let _ = write!(out, ", {} regions", shape.regions.len());
         }
         return out;
     }
     let _ =
         write!(out, "{:<5} {:<9} {:<21} {:>5} {:>7}", "node", "id", "address", "links", "members");
-    out.push_str(if latency.is_some() { "  region" } else { "" });
+    out.push_str(if has_regions { "  region" } else { "" });
     for (i, (addr, status)) in nodes.iter().enumerate() {
         let id = status.node.short();
         let addr = addr.to_string();
         let links = status.links;
         let members = status.members;
         let _ = write!(out, "\n{i:<5} {id:<9} {addr:<21} {links:>5} {members:>7}");
-        if let Some(latency) = latency {
-            let _ = write!(out, "  {}", latency.region(i));
+        if has_regions {
+            let _ = write!(out, "  {}", shape.region(i));
         }
     }
     out
@@ -211,6 +224,12 @@ pub(crate) fn progress(line: &str) {
         let _ = write!(out, "\r\x1b[2K\x1b[?7l{line}\x1b[?7h");
         let _ = out.flush();
     }
+}
+
+/// Shows a bar in the line of [`progress`].
+pub(crate) fn progress_bar(done: usize, all: usize, what: &str) {
+    let bar = "#".repeat(30 * done / all.max(1));
+    progress(&format!("[{bar:<30}] {done} of {all} {what}"));
 }
 
 /// Ends the line of [`progress`].
@@ -237,6 +256,7 @@ mod tests {
     fn report() -> Report {
         Report {
             agents: 10,
+            nodes: 10,
             transport: "quic",
             interval_ms: 100,
             fanout: 3,
@@ -253,13 +273,15 @@ mod tests {
             rss_bytes: Some(50_000_000),
             crossings: None,
             idle: None,
+            of_agents: None,
         }
     }
 
     #[test]
     fn the_json_is_one_line_with_the_promised_names() {
         let expected = concat!(
-            r#"{"agents":10,"transport":"quic","interval_ms":100,"fanout":3,"setup_ms":420,"#,
+            r#"{"agents":10,"nodes":10,"#,
+            r#""transport":"quic","interval_ms":100,"fanout":3,"setup_ms":420,"#,
             r#""updates":50,"lost":0,"misdirected":0,"converged":true,"#,
             r#""convergence_ms":{"p50":1.25,"p99":2.5,"max":3.0},"rounds":{"p50":1,"max":1},"#,
             r#""copies_per_agent":1.1,"bytes_per_agent_per_s":900.0,"cpu_ms_per_update":null,"#,

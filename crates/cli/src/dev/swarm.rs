@@ -1,23 +1,27 @@
-//! The nodes of one run. They start in waves, each with a few earlier nodes as seeds, and stop
+//! The nodes of one run. They connect in waves, each with a few earlier nodes as seeds, and stop
 //! together.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh::Mesh;
-use knhk_mesh_core::digest::Root;
-use knhk_mesh_core::error::Refused;
+use knhk_mesh::leaders::Group;
+use knhk_mesh::{Mesh, Stopped};
 use knhk_mesh_core::node::Status;
-use knhk_mesh_core::rng::Rng;
+use knhk_mesh_core::rng::{Rng, mix};
+use knhk_mesh_core::telemetry::Counters;
 use knhk_mesh_gateway::Nodes;
 use tokio::task::JoinSet;
 
 use super::plan::Plan;
+use super::report::{progress, progress_bar};
 use crate::control::Serving;
 use crate::failure::Failure;
 
-/// Nodes that start at a time. More would overload the earlier ones with handshakes.
+/// Nodes that start at a time.
+const AT_ONCE: usize = 16;
+/// Nodes that connect at a time. More would overload the earlier ones with handshakes.
 const WAVE: usize = 128;
 /// Earlier nodes that a new node gets as seeds.
 const SEEDS: usize = 3;
@@ -32,56 +36,37 @@ pub(crate) struct Swarm {
 }
 
 impl Swarm {
-    /// Starts all nodes. `progress` is told how many there are.
-    pub(crate) async fn start(
-        plan: &Arc<Plan>,
-        rng: &mut Rng,
-        progress: impl Fn(&str),
-    ) -> Result<Self, Failure> {
-        let wanted = plan.agents;
-        let mut nodes: Vec<Mesh> = Vec::with_capacity(wanted);
-        while nodes.len() < wanted {
-            let wave = (4 * nodes.len()).clamp(1, WAVE).min(wanted - nodes.len());
-            let known: Vec<SocketAddr> = nodes.iter().map(Mesh::local_addr).collect();
-            let mut starting = JoinSet::new();
-            for i in 0..wave {
-                let mut seeds = Vec::with_capacity(SEEDS);
-                rng.sample(&known, SEEDS, &mut seeds);
-                let plan = Arc::clone(plan);
-                let i = nodes.len() + i;
-                let random = rng.next_u64();
-                starting.spawn(async move { (i, plan.start(i, seeds, random).await) });
-            }
-            let mut started = starting.join_all().await;
-            // Number 3 has to be the node of the folder node-003.
-            started.sort_unstable_by_key(|(i, _)| *i);
-            for (_, joined) in started {
-                nodes.push(joined?);
-            }
-            // Nodes that detect partitions would suspect those that start slowly.
-            for node in nodes.iter().filter(|_| plan.detects()) {
-                lists(node, nodes.len()).await?;
-            }
-            progress(&format!("{} of {wanted} nodes started", nodes.len()));
+    /// Starts all nodes with their agents, and then connects them.
+    pub(crate) async fn start(plan: &Arc<Plan>, rng: &mut Rng) -> Result<Self, Failure> {
+        let shape = &plan.shape;
+        // The leaders of a hierarchy are elected while few nodes have to hear of it.
+        let first = if shape.leaders() > 0 { shape.leaders() } else { shape.nodes() };
+        let mut nodes = start_nodes(plan, 0..first, rng.next_u64()).await?;
+        let edges = start_nodes(plan, first..shape.nodes(), rng.next_u64());
+        let leaders = async {
+            connect(plan, &nodes, rng).await?;
+            elect(plan, &nodes[0]).await;
+            Ok(())
+        };
+        let (edges, ()) = tokio::try_join!(edges, leaders)?;
+        for (edge, aggregator) in edges.iter().zip(nodes[shape.coordinators..].iter().cycle()) {
+            edge.set_seeds([aggregator.local_addr()]).map_err(|e| stopped(&e))?;
         }
-        // This fails if the data folders have leaders already, or the mesh has an operator's key.
-        if nodes[0].init_leaders(None).await.is_ok() {
-            progress("the nodes elect their leaders");
-            let regions = plan.latency.as_ref().map_or(1, |latency| latency.regions().len());
-            let regions = regions.min(wanted);
-            while regions > 1 && nodes[0].leaders().len() <= regions {
-                tokio::time::sleep(LOOK_AGAIN).await;
-            }
-        }
+        nodes.extend(edges);
         Ok(Swarm { nodes: Nodes::new(nodes), control: None })
     }
 
     /// Waits until every node has all the others in its directory and all hold the same records.
-    pub(crate) async fn joined(&self, progress: impl Fn(&str)) -> Result<(), Failure> {
+    pub(crate) async fn joined(&self) -> Result<(), Failure> {
         let wanted = self.nodes.len();
-        for (i, node) in self.nodes.running() {
-            lists(&node, wanted).await?;
-            progress(&format!("{} of {wanted} nodes know all members", i + 1));
+        loop {
+            let known: usize =
+                self.statuses().await?.iter().map(|status| status.members.min(wanted)).sum();
+            progress_bar(known / wanted, wanted, "members are known to the average node");
+            if known == wanted * wanted {
+                break;
+            }
+            tokio::time::sleep(LOOK_AGAIN * (1 + wanted as u32 / 16)).await;
         }
         while !self.agree().await? {
             tokio::time::sleep(LOOK_AGAIN).await;
@@ -89,46 +74,41 @@ impl Swarm {
         Ok(())
     }
 
+    /// Asks all nodes at once. On a busy machine, asking in turn would take minutes.
+    pub(crate) async fn each<T, F>(&self, ask: impl Fn(Mesh) -> F) -> Result<Vec<T>, Failure>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Stopped>> + Send + 'static,
+    {
+        let asked = self.nodes.running().into_iter().map(|(_, node)| tokio::spawn(ask(node)));
+        let mut answers = Vec::new();
+        for answer in Vec::from_iter(asked) {
+            answers.push(answer.await.map_err(|e| stopped(&e))?.map_err(|e| stopped(&e))?);
+        }
+        Ok(answers)
+    }
+
+    /// The status of each node that runs, in order.
+    pub(crate) async fn statuses(&self) -> Result<Vec<Status>, Failure> {
+        self.each(|node| async move { node.status().await }).await
+    }
+
     /// Whether all nodes hold the same records now.
     pub(crate) async fn agree(&self) -> Result<bool, Failure> {
-        let mut first: Option<Root> = None;
-        for (_, node) in self.nodes.running() {
-            let root = node.digest().await.map_err(|e| stopped(&e))?;
-            if *first.get_or_insert(root) != root {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        let roots = self.each(|node| async move { node.digest().await }).await?;
+        Ok(roots.iter().all(|root| *root == roots[0]))
+    }
+
+    /// The sum of a counter over all nodes.
+    pub(crate) async fn count(&self, counter: fn(&Counters) -> u64) -> Result<u64, Failure> {
+        Ok(self.statuses().await?.iter().map(|status| counter(&status.counters)).sum())
     }
 
     /// What all nodes received so far: copies of records, and bytes.
     pub(crate) async fn received(&self) -> Result<(u64, u64), Failure> {
-        let mut copies = 0;
-        let mut bytes = 0;
-        for (_, node) in self.nodes.running() {
-            copies += status(&node).await?.counters.copies;
-            bytes += node.network().await.map_err(|e| stopped(&e))?.traffic.bytes_in;
-        }
-        Ok((copies, bytes))
-    }
-
-    /// How often records have crossed between regions so far.
-    pub(crate) async fn crossings(&self) -> Result<u64, Failure> {
-        let mut all = 0;
-        for (_, node) in self.nodes.running() {
-            all += status(&node).await?.counters.crossings;
-        }
-        Ok(all)
-    }
-
-    /// Messages of a region that reached nodes of another one, which refused them.
-    pub(crate) async fn misdirected(&self) -> Result<u64, Failure> {
-        let mut all = 0;
-        for (_, node) in self.nodes.running() {
-            let counters = status(&node).await?.counters;
-            all += u64::from(counters.refused_for(Refused::Scope));
-        }
-        Ok(all)
+        let networks = self.each(|node| async move { node.network().await }).await?;
+        let bytes = networks.iter().map(|network| network.traffic.bytes_in).sum();
+        Ok((self.count(|counters| counters.copies).await?, bytes))
     }
 
     /// Stops all nodes at the same time.
@@ -139,6 +119,61 @@ impl Swarm {
             stopping.spawn(async move { node.close().await });
         }
         stopping.join_all().await;
+    }
+}
+
+async fn start_nodes(
+    plan: &Arc<Plan>,
+    numbers: Range<usize>,
+    seed: u64,
+) -> Result<Vec<Mesh>, Failure> {
+    let mut nodes = Vec::with_capacity(numbers.len());
+    for first in numbers.clone().step_by(AT_ONCE) {
+        let starting = (first..numbers.end).take(AT_ONCE).map(|i| {
+            let plan = Arc::clone(plan);
+            tokio::spawn(async move { plan.start(i, mix(seed ^ i as u64)).await })
+        });
+        for node in Vec::from_iter(starting) {
+            nodes.push(node.await.map_err(|e| stopped(&e))??);
+        }
+        progress_bar(numbers.start + nodes.len(), plan.shape.nodes(), "nodes started");
+    }
+    Ok(nodes)
+}
+
+/// Gives the nodes their seeds.
+async fn connect(plan: &Plan, nodes: &[Mesh], rng: &mut Rng) -> Result<(), Failure> {
+    let addresses: Vec<SocketAddr> = nodes.iter().map(Mesh::local_addr).collect();
+    let mut connected = 1;
+    while connected < nodes.len() {
+        let next = nodes.len().min(connected + WAVE.min(4 * connected));
+        for node in &nodes[connected..next] {
+            let mut seeds = Vec::with_capacity(SEEDS);
+            rng.sample(&addresses[..connected], SEEDS, &mut seeds);
+            node.set_seeds(seeds).map_err(|e| stopped(&e))?;
+        }
+        connected = next;
+        // Nodes that detect partitions would suspect those that start slowly.
+        for node in nodes[..connected].iter().filter(|_| plan.detects()) {
+            lists(node, connected).await?;
+        }
+        progress_bar(connected, plan.shape.nodes(), "nodes connected");
+    }
+    Ok(())
+}
+
+/// Makes `first` the first leader, and waits until each region has its own.
+async fn elect(plan: &Plan, first: &Mesh) {
+    // This fails if there are leaders already, or the mesh has an operator's key.
+    if first.init_leaders(None).await.is_err() {
+        return;
+    }
+    progress("the nodes elect their leaders");
+    let regions = plan.shape.regions.len().min(plan.shape.nodes());
+    let is_complete =
+        |group: &&Group| group.region.is_some() && group.voters.len() >= plan.region_voters();
+    while regions > 1 && first.leaders().iter().filter(is_complete).count() < regions {
+        tokio::time::sleep(LOOK_AGAIN).await;
     }
 }
 

@@ -40,6 +40,25 @@ pub(crate) enum Drill {
     Partition(PartitionDrill),
     /// Make a share of the nodes malicious, and check the guarantees for the honest ones
     Byzantine(ByzantineDrill),
+    /// Run the hierarchy of a file through one fault a minute, and check its totals
+    Hierarchy(HierarchyDrill),
+}
+
+/// Options of `sim drill hierarchy`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct HierarchyDrill {
+    /// A file with `topology: hierarchical`
+    #[arg(short, long, value_name = "FILE")]
+    pub(crate) config: PathBuf,
+    /// Number of agents [default: those of the file]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=2_000_000))]
+    pub(crate) agents: Option<u32>,
+    /// Simulated minutes; the faults repeat after five
+    #[arg(long, value_name = "M", default_value_t = 10)]
+    pub(crate) minutes: u16,
+    /// Seed of the random choices
+    #[arg(long, value_name = "S", default_value_t = 1)]
+    pub(crate) seed: u64,
 }
 
 /// Options of `sim drill byzantine`.

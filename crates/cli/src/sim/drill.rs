@@ -3,21 +3,57 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use knhk_mesh::config::Mode;
+use knhk_mesh::config::{Config, Detect, Mode};
+use knhk_mesh::config_file::Topology;
+use knhk_mesh_sim::drill::hierarchy::{Hierarchy, Minute};
 use knhk_mesh_sim::drill::{Byzantine, Figures, Measure, Partition, byzantine};
 
-use super::args::{ByzantineDrill, Drill, ModeArg, PartitionDrill};
+use super::args::{ByzantineDrill, Drill, HierarchyDrill, ModeArg, PartitionDrill};
 use super::progress::Count;
 use super::{cannot, json};
 use crate::args::Output;
+use crate::config::{self, NodeFlags};
 use crate::failure::Failure;
+use crate::latency;
 use crate::stdout::print_line;
 
 pub(super) fn run(drill: &Drill, output: Output) -> Result<(), Failure> {
     match drill {
         Drill::Partition(args) => run_partition(args, output),
         Drill::Byzantine(args) => run_byzantine(args, output),
+        Drill::Hierarchy(args) => run_hierarchy(args, output),
     }
+}
+
+fn run_hierarchy(args: &HierarchyDrill, output: Output) -> Result<(), Failure> {
+    let file = config::load(Some(&args.config), &NodeFlags::default())?;
+    if file.topology != Topology::Hierarchical {
+        return Err(cannot("drill", &"the file has no hierarchy", "try deploy/hierarchical.yaml"));
+    }
+    let shape = config::hierarchy(&file).scaled(args.agents.map(|agents| agents as usize), None);
+    let mut config = Config { region: shape.region(0).into(), ..file.core_config() };
+    config.max_links = config.max_links.max(shape.nodes().min(4_096));
+    if config.detect == Detect::Auto {
+        config.detect = Detect::Thrifty;
+    }
+    let say = |line: &str| if output == Output::Text { print_line(&line) } else { Ok(()) };
+    say(&format!("{} agents on {} nodes", shape.agents, shape.nodes()))?;
+    say("fault               agents  message_ms  exact_ms  healed_ms")?;
+    let latency = latency::named(latency::BETWEEN_REGIONS)?;
+    let mut drill = Hierarchy::new(shape, config, &latency, args.seed);
+    let mut minutes = Vec::new();
+    for minute in (0..args.minutes).map(|_| drill.minute()) {
+        let fault = json(&minute.fault)?.replace('"', "");
+        let times = [minute.message_ms, minute.exact_ms, minute.healed_ms];
+        let [message, exact, healed] = times.map(|ms| ms.map_or("-".into(), |ms| ms.to_string()));
+        say(&format!("{fault:<17} {:>8} {message:>11} {exact:>9} {healed:>10}", minute.agents))?;
+        minutes.push(minute);
+    }
+    if output == Output::Json {
+        print_line(&json(&minutes)?)?;
+    }
+    let late = || Failure::new("verdict", &"a time exceeds 10 s", "the same seed repeats it");
+    minutes.iter().all(Minute::held).then_some(()).ok_or_else(late)
 }
 
 fn run_partition(args: &PartitionDrill, output: Output) -> Result<(), Failure> {

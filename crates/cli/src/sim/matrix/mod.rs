@@ -31,7 +31,7 @@ const SILENT: f64 = 0.33;
 const LOSS: f64 = 0.1;
 /// The interval of the rounds in milliseconds.
 const INTERVAL_MS: u64 = 100;
-/// Meshes of this size and above will be hierarchies, which do not exist yet.
+/// Meshes of this size and above are hierarchies in practice.
 const FLAT_FROM: u32 = 100_000;
 
 /// The worst run of one size and fanout, with or without faults.
@@ -163,8 +163,8 @@ fn notes(args: &Matrix, latency: &str, round_ms: u64) -> Vec<String> {
     }
     if args.max >= FLAT_FROM {
         notes.push(
-            "100,000 and 1,000,000 nodes are one group with random links, because the hierarchy \
-             does not exist yet."
+            "100,000 and 1,000,000 nodes are one group with random links; see also `sim drill \
+             hierarchy`."
                 .into(),
         );
     }

@@ -1,0 +1,165 @@
+//! `agents`, `report` and `aggregate`.
+
+use clap::builder::PossibleValuesParser;
+use clap::{Args, ValueEnum};
+use knhk_mesh::AgentState;
+use knhk_mesh_gateway::agents::{self, Found, Summary, Totals};
+use knhk_mesh_gateway::{Method, Request};
+
+use super::args::Reach;
+use super::mail::as_agent;
+use super::print::eprint;
+use crate::terminal::escaped;
+
+#[derive(Debug, Args)]
+pub(crate) struct Agents {
+    /// Only agents with this skill
+    #[arg(long)]
+    skill: Option<String>,
+    /// Only agents in this state [default: all but gone]
+    #[arg(long, value_parser = PossibleValuesParser::new(AgentState::ALL.map(AgentState::name)))]
+    state: Option<String>,
+    /// Only agents in this region
+    #[arg(long, value_name = "NAME")]
+    region: Option<String>,
+    /// List at most this many, up to 10000; 0 only counts them
+    #[arg(long, value_name = "N", default_value_t = 50)]
+    limit: usize,
+    #[command(flatten)]
+    pub(super) reach: Reach,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Report {
+    /// The key, such as active_tasks
+    key: String,
+    /// The number
+    #[arg(allow_negative_numbers = true, value_parser = finite)]
+    value: f64,
+    /// Its weight in the average [default: 1]
+    #[arg(long, value_name = "W", value_parser = finite)]
+    weight: Option<f64>,
+    /// The attached agent whose number it is [default: the node itself]
+    #[arg(long = "as", value_name = "AGENT")]
+    as_agent: Option<String>,
+    #[command(flatten)]
+    pub(super) reach: Reach,
+}
+
+fn finite(text: &str) -> Result<f64, &'static str> {
+    text.parse().ok().filter(|x: &f64| x.is_finite()).ok_or("must be a number, such as 3 or 0.95")
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Aggregate {
+    /// What to print; JSON has all of these
+    #[arg(value_enum)]
+    function: Function,
+    /// The key under which agents report
+    key: String,
+    /// Print a line for each region
+    #[arg(long, value_parser = ["region"])]
+    by: Option<String>,
+    #[command(flatten)]
+    pub(super) reach: Reach,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Function {
+    Sum,
+    Avg,
+    Min,
+    Max,
+    P50,
+    P90,
+    P99,
+    Count,
+}
+
+impl Agents {
+    pub(super) fn request(&self) -> Request {
+        let mut request = Request::new(Method::GET, "/v1/agents").with("limit", self.limit);
+        for (name, value) in
+            [("skill", &self.skill), ("state", &self.state), ("region", &self.region)]
+        {
+            request = value.iter().fold(request, |request, value| request.with(name, value));
+        }
+        request
+    }
+}
+
+impl Report {
+    pub(super) fn request(&self) -> Request {
+        let request = Request::named(Method::PUT, "/v1/summaries", &self.key);
+        let report = agents::Report { value: self.value, weight: self.weight };
+        as_agent(request, self.as_agent.as_deref()).json(&report)
+    }
+}
+
+impl Aggregate {
+    pub(super) fn request(&self) -> Request {
+        Request::named(Method::GET, "/v1/summaries", &self.key)
+    }
+
+    fn value(&self, totals: &Totals) -> String {
+        let value = match self.function {
+            Function::Sum => totals.sum,
+            Function::Avg => totals.avg,
+            Function::Min => totals.min,
+            Function::Max => totals.max,
+            Function::P50 => totals.p50,
+            Function::P90 => totals.p90,
+            Function::P99 => totals.p99,
+            Function::Count => Some(totals.count as f64),
+        };
+        value.map_or("-".into(), |value| value.to_string())
+    }
+
+    /// Returns the value alone, so that scripts can use it. Coverage and age go to standard error.
+    pub(super) fn text(&self, summary: &Summary) -> String {
+        let row = |name: &str, totals: &Totals| {
+            let coverage = format!("{} %", (totals.coverage * 1_000.0).floor() / 10.0);
+            let age = format!("{:.1} s", totals.age_ms as f64 / 1_000.0);
+            let age = if totals.coverage > 0.0 { age } else { "lost".into() };
+            [escaped(name), self.value(totals), totals.count.to_string(), coverage, age]
+        };
+        let all = row("all", &summary.mesh);
+        if self.by.is_some() {
+            let regions = summary.regions.iter().map(|(name, totals)| row(name, totals));
+            return table(["region", "value", "agents", "coverage", "age"], regions.chain([all]));
+        }
+        let [_, value, agents, coverage, age] = all;
+        let lost: String =
+            summary.lost_regions.iter().map(|name| format!(", {name} is lost")).collect();
+        eprint(&format!("(agents {agents}, coverage {coverage}, age {age}{lost})\n"));
+        value + "\n"
+    }
+}
+
+pub(super) fn list(Found { total, agents, unanswered, .. }: Found) -> String {
+    let listed = agents.len() as u64;
+    let rows = agents.into_iter().map(|agent| {
+        [agent.address, agent.state.name().into(), agent.region, agent.skills.join(","), agent.note]
+    });
+    let mut text = match listed {
+        0 => format!("{total} agents\n"),
+        _ => table(["agent", "state", "region", "skills", "note"], rows),
+    };
+    if (1..total).contains(&listed) {
+        text += &format!("{listed} of {total} agents\n");
+    }
+    if unanswered > 0 {
+        text += &format!("{unanswered} nodes did not answer\n");
+    }
+    text
+}
+
+fn table(heads: [&str; 5], rows: impl Iterator<Item = [String; 5]>) -> String {
+    let rows = Vec::from_iter([heads.map(String::from)].into_iter().chain(rows));
+    let widths = [0, 1, 2, 3, 4].map(|i| rows.iter().map(|row| row[i].len()).max().unwrap_or(0));
+    let line = |row: &[String; 5]| {
+        let cells = row.iter().zip(widths).map(|(cell, width)| format!("{cell:<width$}  "));
+        format!("{}\n", String::from_iter(cells).trim_end())
+    };
+    rows.iter().map(line).collect()
+}
