@@ -8,6 +8,7 @@ use knhk_mesh::config::Detect;
 use knhk_mesh::identity::Scope;
 
 use crate::latency::Distance;
+use crate::telemetry::TelemetryFlags;
 
 /// A peer-to-peer mesh for swarms of agents.
 #[derive(Debug, Parser)]
@@ -229,6 +230,12 @@ pub(crate) struct Dev {
     /// Socket for commands [default: in the data folder, else $XDG_RUNTIME_DIR/knhk-mesh]
     #[arg(long, value_name = "PATH")]
     pub(crate) control_socket: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) telemetry: TelemetryFlags,
+    /// Cause every signal of the telemetry in three regions: a claim, a summary, a partition, an
+    /// election, a liar and more. This takes about 20 s
+    #[arg(long, conflicts_with_all = ["updates", "idle", "transport"])]
+    pub(crate) exercise: bool,
     /// Seed of the random choices, to repeat those of an earlier run
     #[arg(long, value_name = "S")]
     pub(crate) seed: Option<u64>,

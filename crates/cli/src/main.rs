@@ -38,6 +38,7 @@ mod run;
 mod shell_words;
 mod sim;
 mod stdout;
+mod telemetry;
 mod terminal;
 mod up;
 mod usage;

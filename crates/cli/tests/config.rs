@@ -19,7 +19,7 @@ fn the_files_of_the_topologies_are_accepted() {
         let report = json(&run(&format!("config check {file} -o json")).stdout);
         assert_eq!(report["topology"], name);
         for note in report["notes"].as_array().unwrap().iter().map(ToString::to_string) {
-            assert!(!note.contains("not used") || note.contains("observability"), "{note}");
+            assert!(!note.contains("not used"), "{note}");
         }
         assert_eq!(report["runnable"], report["not_runnable_because"].is_null());
     }

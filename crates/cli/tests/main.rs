@@ -23,9 +23,13 @@ mod kill_loop;
 mod mail;
 mod matrix;
 mod namespaces;
+#[cfg(feature = "telemetry")]
+mod operations;
 mod partition;
 mod run;
 mod shell_words;
 mod sim;
+#[cfg(feature = "telemetry")]
+mod telemetry;
 #[cfg(target_os = "linux")]
 mod three_machines;

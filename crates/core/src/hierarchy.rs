@@ -19,6 +19,7 @@ use crate::links::{Link, Links};
 use crate::messages::{Lane, Message, Sink};
 use crate::peer_registry::PeerRegistry;
 use crate::summary::{Aggregate, Report, Roles, Stage, Summary, Totals, median};
+use crate::telemetry::Operation;
 use crate::time::{Now, Time};
 
 /// How often a node confirms numbers that have not changed.
@@ -124,7 +125,9 @@ impl Hierarchy {
         &self.roles.coordinators
     }
 
-    fn aggregators(&self, region: &str) -> &[NodeId] {
+    /// The nodes that add up the numbers of `region`.
+    #[must_use]
+    pub fn aggregators(&self, region: &str) -> &[NodeId] {
         self.roles.aggregators.get(region).map_or(&[], Vec::as_slice)
     }
 
@@ -133,6 +136,13 @@ impl Hierarchy {
             Stage::Node => self.aggregators(&settings.region),
             Stage::Region => self.coordinators(),
         }
+    }
+
+    /// The summary that this node reports at `stage`, if it does.
+    #[must_use]
+    pub fn summary(&self, stage: Stage) -> Option<&Summary> {
+        let outgoing = &self.outgoing[stage as usize];
+        outgoing.due.map(|_| &*outgoing.summary)
     }
 
     /// Whether agents of this node report numbers.
@@ -171,7 +181,9 @@ impl Hierarchy {
             self.send(context, Stage::Node, 1, 0);
         }
         if is_due(&mut self.outgoing[Stage::Region as usize].due) {
+            context.sink.begin(Operation::Aggregation);
             self.report_region(context);
+            context.sink.end(Operation::Aggregation);
         }
     }
 

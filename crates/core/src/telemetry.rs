@@ -1,5 +1,4 @@
-//! Events and counters of a node. The simulator checks the events, and the status shows the
-//! counters.
+//! Events and counters of a node. The simulator checks them, and the shell exports them.
 
 use core::time::Duration;
 
@@ -24,6 +23,8 @@ pub enum Event {
     MemberLeft(NodeId),
     /// A proof of a fork convicted an incarnation of an author.
     Convicted(NodeId, Incarnation),
+    /// The reputation of a peer fell below the threshold, because of this message.
+    Distrusted(NodeId, Refused),
     /// The operator denied a node.
     Denied(NodeId),
     /// The operator made the records of a node up to an incarnation void.
@@ -60,6 +61,27 @@ pub enum Event {
     Regrouped(Regrouping),
     /// A message was refused.
     Refused(Refused),
+}
+
+/// Work whose duration a caller can measure. Operations of different kinds may be nested.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Operation {
+    /// Checking the root and the signature of a frame.
+    Verify,
+    /// Merging the records of a received frame.
+    Merge,
+    /// A round.
+    Round,
+    /// Choosing the peers of a round.
+    Selection,
+    /// Comparing the own root with those of the peers.
+    ConvergenceCheck,
+    /// Counting the reachable witnesses.
+    PartitionCheck,
+    /// Adapting the latency groups.
+    Rebalance,
+    /// Adding up and sending the summary of a region.
+    Aggregation,
 }
 
 /// The move of a peer to another latency group.

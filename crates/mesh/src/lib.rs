@@ -47,6 +47,7 @@ mod names;
 mod network;
 mod new_file;
 mod node_task;
+pub mod observer;
 mod overview;
 pub mod peer_registry;
 mod seeds;

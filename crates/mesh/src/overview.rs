@@ -184,7 +184,7 @@ impl Mesh {
             let mut problems = problems(task, members.len());
             let own = &task.node.settings().region;
             groups.retain(|group| group.region.as_ref().is_none_or(|region| region == own));
-            if groups.iter().any(|group| lacks_majority(&group.voters, task)) {
+            if groups.iter().any(|group| group.lacks_majority(task.node, task.now)) {
                 problems.push(Problem::NoMajority);
             }
             let is_refused = problems.iter().any(|problem| matches!(problem, Problem::Refused(_)));
@@ -194,14 +194,6 @@ impl Mesh {
         })
         .await
     }
-}
-
-/// Voters that this node does not watch count as awake, unless they are known to have failed.
-fn lacks_majority(voters: &[NodeId], task: &TaskContext<'_>) -> bool {
-    let node = &*task.node;
-    let answers = |peer| node.reaches(peer, task.now) != Some(false);
-    let is_awake = |id: &&NodeId| **id == node.id() || node.peer(id).is_some_and(answers);
-    2 * voters.iter().filter(is_awake).count() <= voters.len()
 }
 
 fn members_of(task: &TaskContext<'_>) -> Vec<MemberStatus> {

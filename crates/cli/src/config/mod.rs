@@ -32,7 +32,7 @@ pub(crate) struct Config {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Action {
-    /// Check a file: print all errors with their lines, or the keys that have no effect yet
+    /// Check a file: print all errors with their lines, or the keys that have no effect
     ///
     /// KNHK_MESH_* variables override the file, as with `run`. Exit code 78 means errors.
     Check {
@@ -86,14 +86,17 @@ pub(crate) fn load_with(
     flags: &NodeFlags,
     more: impl IntoIterator<Item = FlagValue>,
 ) -> Result<NodeConfig, Failure> {
-    // Invalid UTF-8 is replaced. The library refuses such a value if it belongs to a key.
-    let environment = std::env::vars_os().map(|(name, value)| {
-        (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
-    });
     let named = std::env::var_os(FILE_VARIABLE).filter(|name| !name.is_empty()).map(PathBuf::from);
     let file = file.or(named.as_deref());
     let flags: Vec<FlagValue> = flags.values().into_iter().chain(more).collect();
-    config_file::load(file, &flags, environment).map_err(|refused| refused.into())
+    config_file::load(file, &flags, environment()).map_err(|refused| refused.into())
+}
+
+/// The variables. Invalid UTF-8 is replaced; the library refuses such a value of a key.
+pub(crate) fn environment() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os().map(|(name, value)| {
+        (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
+    })
 }
 
 /// The nodes and agents that the section `hierarchy` describes.

@@ -55,7 +55,7 @@ pub(super) fn shown(config: &NodeConfig, origin: bool, json: bool) -> Result<(),
         };
         json!({
             "key": row.path, "value": row.value, "origin": row.origin.layer(), "from": from,
-            "line": line, "column": column, "waits_for": row.key.waits_for(),
+            "line": line, "column": column,
         })
     });
     let settings: Vec<_> = settings.collect();

@@ -2,6 +2,7 @@
 
 mod agents;
 mod chaos;
+mod exercise;
 mod idle;
 mod live;
 mod measure;
@@ -25,6 +26,7 @@ use crate::control::Serving;
 use crate::control::place::{self, NoSocket, Socket};
 use crate::control::running::{self, Kind};
 use crate::failure::Failure;
+use crate::run::log::Log;
 use crate::{process, stdout};
 use chaos::Chaos;
 use measure::Meter;
@@ -42,10 +44,17 @@ const ORDERS: usize = 16;
 /// The part of the time that is kept for printing the result.
 const RESERVE: Duration = Duration::from_millis(300);
 
-pub(crate) async fn run(args: Dev, output: Output) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Dev, output: Output) -> Result<(), Failure> {
     let started = Instant::now();
     let seed = args.seed.unwrap_or_else(clock_seed);
-    let plan = Arc::new(Plan::new(&args, seed)?);
+    if args.exercise && args.config.is_none() {
+        args.distance.regions.get_or_insert(3);
+    }
+    let log = Log::new(None, output == Output::Json)?;
+    let plan = Arc::new(Plan::new(&args, seed, log).await?);
+    if args.exercise {
+        exercise::network(&plan)?;
+    }
     header(output, &plan, seed)?;
     let needed = plan.shape.nodes() as u64 * if args.data_dir.is_some() { 4 } else { 2 } + 64;
     process::allow_open_files(needed).map_err(|limit| {
@@ -62,6 +71,7 @@ pub(crate) async fn run(args: Dev, output: Output) -> Result<(), Failure> {
         () = stdout::reader_gone() => Ok(()),
     };
     progress_done();
+    plan.export.stop().await;
     if let Some(swarm) = stop {
         // A second Ctrl-C and the end of the time cut the goodbyes short.
         let end = deadline.max(Instant::now() + RESERVE / 2);
@@ -149,6 +159,9 @@ impl Session<'_> {
         }
         if args.measured_updates().is_some() {
             return Ok(());
+        }
+        if args.exercise {
+            exercise::run(plan, swarm, *output, end).await?;
         }
         let chaos = Chaos::new(Arc::clone(plan), swarm.nodes.clone(), rng);
         live::show(swarm, chaos, orders, *output, *deadline).await

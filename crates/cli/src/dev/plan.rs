@@ -27,7 +27,9 @@ use crate::args::{Detection, Dev, Wire};
 use crate::config::{self, NodeFlags};
 use crate::exit;
 use crate::failure::Failure;
+use crate::run::log::Log;
 use crate::run::start;
+use crate::telemetry::Export;
 
 const DEFAULT_AGENTS: usize = 10;
 const MOST_NODES: usize = 10_000;
@@ -46,6 +48,7 @@ pub(crate) struct Plan {
     pub(crate) wire: Wire,
     pub(crate) fanout: usize,
     pub(crate) interval: Duration,
+    pub(crate) export: Export,
     detect: Detect,
     data_dir: Option<PathBuf>,
     file: Option<NodeConfig>,
@@ -62,7 +65,7 @@ pub(crate) struct Plan {
 
 impl Plan {
     /// Combines flags and file; `seed` decides every random choice.
-    pub(crate) fn new(args: &Dev, seed: u64) -> Result<Plan, Failure> {
+    pub(crate) async fn new(args: &Dev, seed: u64, log: Log) -> Result<Plan, Failure> {
         let mut file = args.config.as_ref().map(|path| from_file(args, path)).transpose()?;
         let config = file.as_ref().map(NodeConfig::core_config).unwrap_or_default();
         let mut shape = shape(args, file.as_ref())?;
@@ -100,6 +103,7 @@ impl Plan {
         // Reports would disturb the measurements of other topologies.
         let report = shape.leaders() > 0 || (stays && (are_described || nodes <= DETECT_UP_TO));
         Ok(Plan {
+            export: Export::start(&telemetry(args, file.as_ref(), &shape)?, log, false).await?,
             agents: (stays || are_described).then(|| Agents::new(report, args.scope.into())),
             wire,
             fanout: args.fanout.filter(|_| file.is_none()).map_or(config.fanout, usize::from),
@@ -153,6 +157,7 @@ impl Plan {
     }
 
     async fn with_agents(&self, i: usize, node: Mesh) -> Result<Mesh, Failure> {
+        self.export.observe(&node).await;
         if let Some(agents) = &self.agents {
             agents.start(&node, self.shape.agents_of(i)).await?;
         }
@@ -218,6 +223,20 @@ impl Plan {
         config.detect = self.detect;
         Mesh::builder().config(config)
     }
+}
+
+/// The configuration of the telemetry. Without a file, flags and its own variables set it.
+fn telemetry(args: &Dev, file: Option<&NodeConfig>, shape: &Shape) -> Result<NodeConfig, Failure> {
+    let flags = Vec::from_iter(args.telemetry.values());
+    let own = config::environment().filter(|(name, _)| name.starts_with("KNHK_MESH_OBSERVABILITY"));
+    let mut config = file.cloned().map_or_else(|| config_file::load(None, &flags, own), Ok)?;
+    if file.is_none() && shape.regions.len() > 1 {
+        config.topology = Topology::MultiRegionLeaders;
+    }
+    if args.exercise && config.origin("observability.trace_sample_rate") == Origin::Default {
+        config.observability.trace_sample_rate = 0.02;
+    }
+    Ok(config)
 }
 
 /// Chooses what the file leaves open such that so many nodes can share one machine.
@@ -290,7 +309,8 @@ fn from_file(args: &Dev, path: &std::path::Path) -> Result<NodeConfig, Failure> 
     let wire = wire.map(|wire| FlagValue::new("network.transport", "--transport", wire));
     let detect = args.detect.map(Detection::name);
     let detect = detect.map(|word| FlagValue::new("partition.detect", "--detect", word));
-    let flags = [fanout, interval, wire, detect].into_iter().flatten();
+    let flags =
+        [fanout, interval, wire, detect].into_iter().flatten().chain(args.telemetry.values());
     let mut config = config::load_with(Some(path), &NodeFlags::default(), flags)?;
     // The nodes dial each other directly, and each gets its region when it starts.
     config.network.global_accelerator = false;

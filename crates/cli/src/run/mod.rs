@@ -32,6 +32,7 @@ use crate::control::running::{self, Kind};
 use crate::control::{Serving, place};
 use crate::exit;
 use crate::failure::Failure;
+use crate::telemetry::{Export, TelemetryFlags};
 use crate::up::{Greeter, invitation};
 use log::{Form, Log, text};
 
@@ -55,6 +56,8 @@ pub(crate) struct Run {
     /// Format of the log on standard error [default: $KNHK_MESH_LOG, else that of -o]
     #[arg(long, value_enum, value_name = "FORM")]
     pub(crate) log: Option<Form>,
+    #[command(flatten)]
+    pub(crate) telemetry: TelemetryFlags,
     #[command(flatten)]
     pub(crate) node: NodeFlags,
 }
@@ -133,6 +136,7 @@ async fn serve(
     let reloads = greeter.is_none().then(|| listen(SignalKind::hangup()));
     let mut reloads = reloads.transpose()?;
     let addresses = start::addresses(&config, entry, greeter.is_some())?;
+    let export = Export::start(&config, log, !log.is_for_a_person()).await?;
     let mesh = tokio::select! {
         mesh = start::join(&config, entry, addresses) => mesh?,
         ending = signals.ending() => {
@@ -141,19 +145,11 @@ async fn serve(
             return Ok(ending.exit_code());
         }
     };
+    export.observe(&mesh).await;
     let serving = Serving::start(socket, mesh.clone().into())?;
     match greeter {
         Some(greeter) => greeter.greet(&mesh, &config).await?,
-        None => log.info(
-            "ready",
-            &[
-                ("node", text(&mesh.node_id())),
-                ("address", text(&mesh.local_addr())),
-                ("mesh", text(&config.mesh.name)),
-                ("mesh_id", text(&mesh.mesh_id())),
-                ("control_socket", text(&serving.path().display())),
-            ],
-        ),
+        None => log_ready(log, &mesh, &config, &serving),
     }
     warn_of_variables(log, &config);
     notify::notify("READY=1");
@@ -174,6 +170,7 @@ async fn serve(
         () = tokio::time::sleep(CLOSE_WITHIN) => false,
         _ = signals.ending() => return Ok(ExitCode::from(exit::INTERRUPTED)),
     };
+    export.stop().await;
     if stopped {
         log.info("stopped", &[]);
     } else {
@@ -183,6 +180,17 @@ async fn serve(
         );
     }
     Ok(ending.exit_code())
+}
+
+fn log_ready(log: Log, mesh: &Mesh, config: &NodeConfig, serving: &Serving) {
+    let fields = [
+        ("node", text(&mesh.node_id())),
+        ("address", text(&mesh.local_addr())),
+        ("mesh", text(&config.mesh.name)),
+        ("mesh_id", text(&mesh.mesh_id())),
+        ("control_socket", text(&serving.path().display())),
+    ];
+    log.info("ready", &fields);
 }
 
 /// Logs the variables that look like ours and set no key, because their names may be mistyped.
@@ -200,7 +208,7 @@ fn warn_of_variables(log: Log, config: &NodeConfig) {
 /// Reads the configuration.
 pub(crate) fn load(run: &Run) -> Result<NodeConfig, Failure> {
     let seeds = run.seeds.as_ref().map(|text| FlagValue::new("bootstrap.seeds", "--seeds", text));
-    config::load_with(run.config.as_deref(), &run.node, seeds)
+    config::load_with(run.config.as_deref(), &run.node, run.telemetry.values().chain(seeds))
 }
 
 /// Why the node stops.

@@ -79,6 +79,7 @@ pub struct Unverified {
     /// The second header of a conviction.
     other: Option<Arc<SignedHeader>>,
     parts: Vec<Part>,
+    is_traced: bool,
     bytes: Bytes,
 }
 
@@ -93,8 +94,14 @@ impl Unverified {
         let mut r = Reader::new(bytes);
         r.u8()?;
         let header = Arc::new(SignedHeader::read(&mut r)?);
-        let mut message =
-            Unverified { tag, header, other: None, parts: Vec::new(), bytes: bytes.clone() };
+        let mut message = Unverified {
+            tag,
+            header,
+            other: None,
+            parts: Vec::new(),
+            is_traced: false,
+            bytes: bytes.clone(),
+        };
         match tag {
             Tag::Frame => message.read_body(&mut r)?,
             Tag::Proof => message.read_proofs(&mut r)?,
@@ -114,7 +121,9 @@ impl Unverified {
         let mut latest = Hlc::default();
         for index in 0..fields.count {
             let start = self.bytes.len() - r.remaining();
-            latest = latest.max(Record::read(r)?.head.hlc);
+            let head = Record::read(r)?.head;
+            self.is_traced |= head.trace.is_some();
+            latest = latest.max(head.hlc);
             let end = self.bytes.len() - r.remaining();
             self.parts.push(Part { index, bytes: start as u32..end as u32, path: 0..0 });
         }
@@ -137,7 +146,9 @@ impl Unverified {
             let path = self.bytes.len() - r.remaining();
             r.take(32 * merkle::siblings(usize::from(index), count))?;
             let start = self.bytes.len() - r.remaining();
-            if Record::read(r)?.head.hlc > self.header.fields.hlc_max {
+            let head = Record::read(r)?.head;
+            self.is_traced |= head.trace.is_some();
+            if head.hlc > self.header.fields.hlc_max {
                 return Err(Refused::Malformed);
             }
             let end = self.bytes.len() - r.remaining();
@@ -161,6 +172,12 @@ impl Unverified {
     #[must_use]
     pub const fn tag(&self) -> Tag {
         self.tag
+    }
+
+    /// Whether a record has a trace context.
+    #[must_use]
+    pub const fn is_traced(&self) -> bool {
+        self.is_traced
     }
 
     /// The header, which is not verified.

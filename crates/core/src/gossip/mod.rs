@@ -33,7 +33,7 @@ use crate::messages::{Digest, Lane, MAX_REFS, Message, Sink};
 use crate::peer_registry::PeerRegistry;
 use crate::rng::Rng;
 use crate::security::{Debts, Request, price_of};
-use crate::telemetry::{Counters, Event};
+use crate::telemetry::{Counters, Event, Operation};
 use crate::time::{Now, Time};
 use crate::topology::Topology;
 use reconcile::Sessions;
@@ -236,13 +236,17 @@ impl Gossip {
 
     /// Sends the root to some links.
     fn round<S: Sink>(&mut self, context: &mut Context<'_, S>) -> Vec<PeerIx> {
+        context.sink.begin(Operation::Round);
         let late = context.now.mono.since(self.next_round) > context.settings.interval / 8;
         self.late_steps = if late {
             (self.late_steps + STEPS_PER_DOUBLING).min(MAX_LATE_DOUBLINGS * STEPS_PER_DOUBLING)
         } else {
             self.late_steps - self.late_doublings()
         };
-        self.quiet_rounds = match (self.changed, self.peers_differ(context)) {
+        context.sink.begin(Operation::ConvergenceCheck);
+        let differ = self.peers_differ(context);
+        context.sink.end(Operation::ConvergenceCheck);
+        self.quiet_rounds = match (self.changed, differ) {
             (true, _) => self.quiet_rounds.min(QUIET_ROUNDS),
             (false, false) => (self.quiet_rounds + 1).min(QUIET_ROUNDS + MAX_BACK_OFF),
             (false, true) => 0,
@@ -254,14 +258,17 @@ impl Gossip {
         // The jitter of 10 % keeps the nodes from synchronising.
         self.next_round = context.now.mono + whole - context.rng.part_of(whole / 10);
 
+        context.sink.begin(Operation::Selection);
         let mut to = self.partners(context, fanout);
         self.add_bridges(context, &mut to);
+        context.sink.end(Operation::Selection);
         context.counters.rounds += 1;
         if !to.is_empty() {
             let digest = self.digest(context, false);
             context.sink.send(&to, Lane::Digest, &Message::Digest(digest));
         }
         context.sink.emit(Event::Round { links: to.len() as u32 });
+        context.sink.end(Operation::Round);
         to
     }
 

@@ -9,7 +9,7 @@ use super::{Context, Membership};
 use crate::identity::PeerIx;
 use crate::messages::{Lane, Message, Sink};
 use crate::partition::{Census, Change, Detector, Heartbeat, PartitionStatus};
-use crate::telemetry::Event;
+use crate::telemetry::{Event, Operation};
 use crate::time::{Now, Time};
 
 /// The interval at which a node dials witnesses without a link during a partition.
@@ -144,7 +144,9 @@ impl Membership {
             // A busy node has not drawn its witnesses yet.
             let census =
                 if self.is_busy { Census { members: 1, listed: 1 } } else { census(context) };
+            context.sink.begin(Operation::PartitionCheck);
             let change = detector.check(context.now, census, context.converged);
+            context.sink.end(Operation::PartitionCheck);
             if let Some(pause) = detector.paused() {
                 self.probes.postpone(pause, context.now);
                 self.suspicions.postpone(pause, context.now);

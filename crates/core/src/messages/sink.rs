@@ -13,7 +13,7 @@ use crate::frame::{Unverified, Verified};
 use crate::identity::{Incarnation, NodeId, PeerIx, Scope, Seq};
 use crate::mail::{Draft, MailId};
 use crate::summary::{Roles, Summary};
-use crate::telemetry::Event;
+use crate::telemetry::{Event, Operation};
 use crate::time::Hlc;
 use crate::topics::Delivery;
 
@@ -184,4 +184,13 @@ pub trait Sink {
     fn disconnect(&mut self, peer: PeerIx, why: Close);
     /// Reports an event.
     fn emit(&mut self, event: Event);
+    /// An operation begins. The node has no clock, so the sink measures it if it wants to.
+    fn begin(&mut self, _operation: Operation) {}
+    /// The operation has ended.
+    fn end(&mut self, _operation: Operation) {}
+    /// The [trace context](crate::frame::RecordHead::trace) for a new record with a payload of this
+    /// length. By default nothing is traced.
+    fn trace(&mut self, _scope: Scope, _len: usize) -> Option<[u8; 24]> {
+        None
+    }
 }

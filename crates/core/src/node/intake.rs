@@ -29,7 +29,7 @@ use crate::membership::Member;
 use crate::messages::{Close, Input, Lane, Message, Ranges, Sink};
 use crate::peer_registry::PeerInfo;
 use crate::security::{self, MAX_MESSAGE};
-use crate::telemetry::Event;
+use crate::telemetry::{Event, Operation};
 use crate::time::{Hlc, Time, WallMs};
 use crate::topics::Span;
 
@@ -203,8 +203,11 @@ impl Node {
         let Some(scope) = self.settings.scope_of(fields.scope) else { return };
         let mut changed = Vec::with_capacity(message.leaves().len() + 1);
         let store = &mut self.replicas[scope as usize].store;
+        sink.begin(Operation::Merge);
         let on_change = &mut |f, key: &[u8]| sink.changed(scope, f, key);
-        let merged = match store.merge(message, &mut changed, on_change) {
+        let merged = store.merge(message, &mut changed, on_change);
+        sink.end(Operation::Merge);
+        let merged = match merged {
             Ok(merged) => merged,
             Err(why) => return self.on_refused(now, via, why, sink),
         };
@@ -436,6 +439,13 @@ impl Node {
         let before = self.registry.get(via).map_or(1.0, |peer| peer.reputation);
         let Some(reputation) = self.change_reputation(now, via, -blame) else { return };
         self.accounts.blame(via, why, before - reputation, now.mono);
+        let threshold = self.settings.byzantine_threshold;
+        if before >= threshold
+            && reputation < threshold
+            && let Some(peer) = self.registry.get(via)
+        {
+            sink.emit(Event::Distrusted(peer.id, why));
+        }
         if reputation <= 0.0
             && let Some(node) = self.registry.get(via).map(|peer| peer.id)
             && self.links.get(via).is_some()

@@ -54,6 +54,12 @@ pub struct Status {
 }
 
 impl Node {
+    /// The partition detector, if the node has one.
+    #[must_use]
+    pub fn detector(&self) -> Option<&Detector> {
+        self.membership.detector()
+    }
+
     /// The status of the node. This updates its root.
     pub fn status(&mut self, now: Now) -> Status {
         let [mesh, _] = &mut self.replicas;

@@ -69,6 +69,12 @@ impl Node {
         regions
     }
 
+    /// The part that this node has in summaries.
+    #[must_use]
+    pub const fn hierarchy(&self) -> &Hierarchy {
+        &self.hierarchy
+    }
+
     /// The nodes that compute [`Node::totals`].
     #[must_use]
     pub fn coordinators(&self) -> &[NodeId] {

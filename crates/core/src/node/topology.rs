@@ -8,7 +8,7 @@ use crate::identity::PeerIx;
 use crate::links::Link;
 use crate::messages::Sink;
 use crate::peer_registry::RttStats;
-use crate::telemetry::{Event, Regrouping};
+use crate::telemetry::{Event, Operation, Regrouping};
 
 /// How far the linked peers of a node are, and which of them its rounds prefer.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -47,9 +47,14 @@ impl Node {
     }
 
     pub(super) fn rebalance(&mut self, now: Now, sink: &mut impl Sink) {
+        if !self.topology.is_due(self.counters.rounds) {
+            return;
+        }
+        sink.begin(Operation::Rebalance);
         for change in self.topology.rebalance(self.counters.rounds, &self.registry, now.mono) {
             sink.emit(Event::Regrouped(change));
         }
+        sink.end(Operation::Rebalance);
     }
 
     /// The latency groups, and how they came about.

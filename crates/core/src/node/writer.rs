@@ -289,7 +289,9 @@ impl Node {
         if let Some((head, payload)) = outgrown {
             writer.push(&head, &agent, &payload, None, by_mesh_time);
         }
-        let head = RecordHead { tombstone, shared, ttl_ds, ..RecordHead::new(slot, kind, hlc) };
+        let trace = sink.trace(scope, payload.len());
+        let head =
+            RecordHead { tombstone, shared, ttl_ds, trace, ..RecordHead::new(slot, kind, hlc) };
         if self.settings.has_disk {
             writer.push(&head, &agent, &payload, Some((id, key)), by_mesh_time);
         } else {

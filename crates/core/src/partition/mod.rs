@@ -316,6 +316,13 @@ impl Detector {
         self.contacts.iter().filter(is_missing).map(|contact| contact.peer)
     }
 
+    /// The silence of the witness that fell silent last.
+    #[must_use]
+    pub fn latest_silence(&self, now: Time) -> Option<Duration> {
+        let is_silent = |c: &&Contact| c.is_witness && !c.is_heard(now, self.pace.silence);
+        self.contacts.iter().filter(is_silent).map(|contact| now.since(contact.heard)).min()
+    }
+
     /// Whether a witness has a link and is not heard over it.
     #[must_use]
     pub fn has_silent_link(&self, now: Time) -> bool {

@@ -169,7 +169,9 @@ impl Report {
         self
     }
 
-    pub(crate) fn wire_len(&self) -> usize {
+    /// The length of the encoded report.
+    #[must_use]
+    pub fn wire_len(&self) -> usize {
         let keys = self.summary.iter().flat_map(|summary| &summary.0);
         20 + keys.map(|(key, numbers)| 1 + key.len() + numbers.wire_len()).sum::<usize>()
     }

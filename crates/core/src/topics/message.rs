@@ -36,11 +36,17 @@ pub struct Published<'a> {
 /// # Panics
 /// Panics unless the topic has 1-255 bytes and the content at most 65,279.
 #[must_use]
-pub fn encode(topic: &[u8], payload: &[u8], agent: &str, hlc: Hlc) -> Vec<u8> {
+pub fn encode(
+    topic: &[u8],
+    payload: &[u8],
+    agent: &str,
+    hlc: Hlc,
+    trace: Option<[u8; 24]>,
+) -> Vec<u8> {
     assert!((1..=255).contains(&topic.len()), "a topic has 1 to 255 bytes");
     let mut w = Writer::with_capacity(1 + topic.len() + payload.len());
     w.u8(topic.len() as u8).bytes(topic).bytes(payload);
-    let head = RecordHead::new(Slot::MESSAGE, Kind::MESSAGE, hlc);
+    let head = RecordHead { trace, ..RecordHead::new(Slot::MESSAGE, Kind::MESSAGE, hlc) };
     head.encode_by(agent, &w.into_vec())
 }
 

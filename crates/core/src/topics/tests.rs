@@ -20,7 +20,7 @@ impl Author {
     /// The next frame, with one message for each size.
     fn frame(&mut self, sizes: &[usize]) -> Verified {
         let hlc = Hlc::at(WallMs(1_000));
-        let record = |size: &usize| encode(b"t", &vec![7; *size], "", hlc);
+        let record = |size: &usize| encode(b"t", &vec![7; *size], "", hlc, None);
         let records: Vec<_> = sizes.iter().map(record).collect();
         sign_frame(&mut self.chain, &records, &MeshId([0; 32]), &self.key)
     }

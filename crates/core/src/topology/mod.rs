@@ -89,6 +89,12 @@ impl Topology {
         self.groups.remove(&peer);
     }
 
+    /// Whether a rebalancing is due after `rounds` rounds since the start.
+    #[must_use]
+    pub const fn is_due(&self, rounds: u32) -> bool {
+        rounds / REBALANCE_EVERY != self.rebalances
+    }
+
     /// Adapts the groups to the present distances if that is due after `rounds` rounds since the
     /// start. Returns what changed.
     pub fn rebalance(
@@ -97,7 +103,7 @@ impl Topology {
         registry: &PeerRegistry,
         now: Time,
     ) -> Vec<Regrouping> {
-        if rounds / REBALANCE_EVERY == self.rebalances {
+        if !self.is_due(rounds) {
             return Vec::new();
         }
         self.rebalances = rounds / REBALANCE_EVERY;

@@ -1,17 +1,27 @@
 //! The arrows between the crates: cli -> gateway -> mesh -> core <- sim <- cli. The command line
-//! also uses mesh and core directly.
+//! also uses mesh and core directly, and telemetry stands beside the gateway.
 
 use super::source::Source;
 use super::tree::Tree;
 use super::{Violation, found, holds};
 
 /// Each crate's folder, and the crates of this repository that it may depend on.
-const ARROWS: [(&str, &[&str]); 5] = [
+const ARROWS: [(&str, &[&str]); 6] = [
     ("core", &[]),
     ("mesh", &["knhk-mesh-core"]),
     ("sim", &["knhk-mesh-core"]),
     ("gateway", &["knhk-mesh"]),
-    ("cli", &["knhk-mesh", "knhk-mesh-core", "knhk-mesh-gateway", "knhk-mesh-sim"]),
+    ("telemetry", &["knhk-mesh", "knhk-mesh-core"]),
+    (
+        "cli",
+        &[
+            "knhk-mesh",
+            "knhk-mesh-core",
+            "knhk-mesh-gateway",
+            "knhk-mesh-sim",
+            "knhk-mesh-telemetry",
+        ],
+    ),
 ];
 /// Crates with sockets, threads or the system's randomness: none is for core.
 const NOT_IN_CORE: [&str; 9] =

@@ -73,12 +73,16 @@ impl Entry {
 }
 
 impl Table {
+    pub(super) fn len(&self) -> usize {
+        self.agents.len() - self.gone.len()
+    }
+
     pub(super) fn attach(&mut self, agent: Agent) -> Result<Arc<str>, AgentError> {
         let Agent { name, mut skills, state, note } = agent;
         if self.attached(&name).is_ok() {
             return Err(AgentError::Taken(name));
         }
-        if self.agents.len() - self.gone.len() >= MAX_AGENTS {
+        if self.len() >= MAX_AGENTS {
             return Err(AgentError::TooMany { what: "agents at a node", most: MAX_AGENTS });
         }
         skills.sort_unstable();

@@ -12,7 +12,7 @@ use super::values::Topology;
 /// The prefix of every environment variable.
 pub(super) const PREFIX: &str = "KNHK_MESH_";
 /// What a section says about itself also holds for the keys in it.
-const MARKS: [&str; 3] = ["x-waits-for", "x-only-in", "x-reloads"];
+const MARKS: [&str; 2] = ["x-only-in", "x-reloads"];
 
 static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
     let mut keys = Vec::new();
@@ -79,12 +79,6 @@ impl Key {
     #[must_use]
     pub fn default(&self) -> &Value {
         &self.schema["default"]
-    }
-
-    /// The part that has to exist before it has an effect.
-    #[must_use]
-    pub fn waits_for(&self) -> Option<&str> {
-        self.schema["x-waits-for"].as_str()
     }
 
     /// Whether a running node takes a new value without a restart.

@@ -7,8 +7,8 @@ use std::time::Duration;
 use knhk_mesh_core::config::{self, Config, Level, Summaries};
 use knhk_mesh_core::identity::Genesis;
 
-use super::diagnostics::Diagnostic;
-use super::sections::NodeConfig;
+use super::diagnostics::{Diagnostic, Origin};
+use super::sections::{NodeConfig, Observability};
 use super::values::{
     Admission, Compression, Detect, HostPort, Mode, Strategy, Topology, Transport,
 };
@@ -31,6 +31,14 @@ impl NodeConfig {
         self.security.mtls.get_or_insert(quic);
         if !self.network.batching && !self.is_given("network.batch_size") {
             self.network.batch_size = 1;
+        }
+        if matches!(
+            self.origin("observability.otel_endpoint"),
+            Origin::Flag(_) | Origin::Environment(_)
+        ) {
+            // This collector was chosen for this process, and the file describes all.
+            self.observability.otel_endpoints.clear();
+            self.observability.otel_collector_per_region = false;
         }
         // In a very small mesh, a silent node is asleep more often than cut off.
         let is_tiny = self.agent_count.is_some_and(|count| count.max <= 3);
@@ -288,5 +296,19 @@ impl NodeConfig {
                 certificate: self.certificate().unwrap_or_default(),
             },
         }
+    }
+}
+
+impl Observability {
+    /// All collectors, as they were written.
+    pub fn collectors(&self) -> impl Iterator<Item = &String> {
+        self.otel_endpoint.iter().chain(self.otel_endpoints.iter().flat_map(|some| some.values()))
+    }
+
+    /// The collector of `region`, if it has one.
+    #[must_use]
+    pub fn collector(&self, region: &str) -> Option<String> {
+        let listed = self.otel_endpoints.iter().find_map(|some| some.get(region));
+        Some(self.otel_endpoint.as_ref().or(listed)?.replace("{region}", region))
     }
 }

@@ -131,10 +131,10 @@ impl NodeConfig {
                 notes.push(Note { path: Some(path.into()), origin, message });
             }
         };
-        for row in self.rows() {
-            if let Some(part) = row.key.waits_for() {
-                note(&row.path, format!("accepted, not used yet: waits for {part}"));
-            }
+        let telemetry = &self.observability;
+        if telemetry.otel_collector_per_region && telemetry.collectors().next().is_none() {
+            let message = "no collector is named: set `otel_endpoint` or `otel_endpoints`";
+            note("observability.otel_collector_per_region", message.into());
         }
         let network = &self.network;
         let node = &self.node;

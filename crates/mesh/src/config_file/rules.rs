@@ -20,6 +20,7 @@ pub(super) fn check(config: &NodeConfig) -> Vec<Diagnostic> {
     rules.agents();
     rules.place_of_node();
     rules.inside_sections();
+    rules.telemetry();
     rules.found
 }
 
@@ -185,9 +186,37 @@ impl Rules<'_> {
         }
     }
 
+    fn telemetry(&mut self) {
+        let keys = &self.config.observability;
+        if let Some(endpoint) = &keys.otel_endpoint {
+            if !keys.otel_endpoints.is_empty() {
+                self.conflict(&["observability.otel_endpoints"], "`otel_endpoint` is set as well");
+            } else if keys.otel_collector_per_region && !endpoint.contains("{region}") {
+                let message = "`otel_endpoint` names one collector for all regions";
+                self.conflict(&["observability.otel_collector_per_region"], message);
+            }
+        }
+        let is_plain = |url: &String| {
+            let address = url.trim_start_matches("http://").trim_end_matches('/');
+            address.rsplit_once(':').is_some_and(|(host, port)| {
+                !host.is_empty() && !host.contains(['/', '@', ' ']) && port.parse::<u16>().is_ok()
+            })
+        };
+        if !keys.collectors().all(is_plain) {
+            let plural = if keys.otel_endpoint.is_some() { "" } else { "s" };
+            let path = format!("observability.otel_endpoint{plural}");
+            let message = format!("`{path}` takes a host and a port, and no TLS, user or path");
+            self.conflict(&[&path], message);
+        }
+        if keys.metrics_bind.is_some_and(|address| !address.ip().is_loopback()) {
+            let message = "anybody could read the metrics there: use 127.0.0.1";
+            self.conflict(&["observability.metrics_bind"], message);
+        }
+    }
+
     /// Values that contradict others of their own section.
     fn inside_sections(&mut self) {
-        let NodeConfig { network, leaders, observability, node, .. } = self.config;
+        let NodeConfig { network, leaders, node, .. } = self.config;
         let least = (leaders.heartbeat_ms * 5).div_ceil(2);
         if leaders.failover_timeout_ms < least {
             let message = format!("a failover takes at least 2.5 heartbeats: {least} ms");
@@ -198,9 +227,6 @@ impl Rules<'_> {
         }
         if network.port_range.is_some_and(|range| range.max > u64::from(u16::MAX)) {
             self.conflict(&["network.port_range"], "the largest port is 65535");
-        }
-        if observability.otel_endpoint.is_some() && !observability.otel_endpoints.is_empty() {
-            self.conflict(&["observability.otel_endpoints"], "`otel_endpoint` is set as well");
         }
         for (path, file) in [("node.data_dir", &node.data_dir), ("node.identity", &node.identity)] {
             if file.as_ref().is_some_and(|file| file.starts_with("~")) {

@@ -2,9 +2,8 @@
 //!
 //! A field says what its key means, what it may hold, and what it is if nothing sets it. Error
 //! messages, the JSON schema, the names of the environment variables and the table in
-//! docs/CONFIGURATION.md are made from that. Three marks say more about a key or a section:
+//! docs/CONFIGURATION.md are made from that. Two marks say more about a key or a section:
 //!
-//! - `x-waits-for`: it has no effect until this part of the project exists;
 //! - `x-only-in`: it has a meaning in these topologies;
 //! - `x-reloads`: a running node takes a new value without a restart.
 
@@ -18,11 +17,10 @@ use smart_default::SmartDefault;
 
 use super::Origin;
 use super::values::{
-    Admission, Compression, Detect, HostPort, Member, Mode, NodeName, NumberRange, Strategy,
-    Topology, Transport,
+    Admission, Compression, Dashboard, Detect, HostPort, Member, Mode, NodeName, NumberRange,
+    Strategy, Topology, Transport,
 };
 
-const TELEMETRY: &str = "the export of telemetry";
 const REGIONAL: [Topology; 2] = [Topology::MultiRegionLeaders, Topology::Hierarchical];
 const ONE_GROUP: [Topology; 2] = [Topology::FlatMesh, Topology::SingleRegionMesh];
 const HIERARCHICAL: [Topology; 1] = [Topology::Hierarchical];
@@ -52,7 +50,6 @@ pub struct NodeConfig {
     /// What a node demands of its peers.
     pub security: Security,
     /// Where telemetry goes.
-    #[schemars(extend("x-waits-for" = TELEMETRY))]
     pub observability: Observability,
     /// What all nodes of the mesh have in common. Nodes that differ in it never meet.
     pub mesh: Mesh,
@@ -340,23 +337,27 @@ pub struct Security {
 #[derive(Clone, Debug, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Observability {
-    /// The collector that receives telemetry (OTLP); `{region}` stands for the name of the region.
+    /// The collector that receives telemetry (OTLP/gRPC), as `host:port` or `http://host:port`;
+    /// `{region}` stands for the name of the region.
     pub otel_endpoint: Option<String>,
     /// A collector for each region.
     pub otel_endpoints: Vec<BTreeMap<String, String>>,
-    /// Whether each region has its own collector.
+    /// Whether each region has its own collector, so that `otel_endpoint` has to contain
+    /// `{region}`.
     pub otel_collector_per_region: bool,
-    /// The share of traces that is exported.
+    /// The share of the writes, messages on topics and rounds that is traced.
     #[schemars(range(min = 0, max = 1))]
     pub trace_sample_rate: f64,
     /// The time between two exports of metrics in seconds.
     #[default = 10]
     #[schemars(range(min = 1, max = 3_600))]
     pub metrics_interval_sec: u64,
-    /// Whether aggregators export summaries in place of each agent.
+    /// Whether an aggregator exports the numbers of its region's agents in place of each node.
     pub aggregation: bool,
-    /// The dashboards to provide.
-    pub dashboards: Vec<String>,
+    /// The address on loopback at which `/metrics` is served for Prometheus.
+    pub metrics_bind: Option<SocketAddr>,
+    /// The Grafana dashboards that are served at `/dashboards/NAME.json` beside `/metrics`.
+    pub dashboards: Vec<Dashboard>,
 }
 
 /// `mesh`.

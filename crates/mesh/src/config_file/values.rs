@@ -95,6 +95,18 @@ pub enum Detect {
     Thrifty,
 }
 
+/// A dashboard for Grafana.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Dashboard {
+    /// The whole mesh.
+    GlobalOverview,
+    /// One region.
+    RegionalHealth,
+    /// The nodes that serve agents.
+    EdgePerformance,
+}
+
 impl fmt::Display for Topology {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)

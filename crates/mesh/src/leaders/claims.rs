@@ -21,6 +21,7 @@ use super::table::{Action, ClaimState, Holder, Lease, Name, Outcome, PAGE};
 use crate::clock::WallClock;
 use crate::error::Stopped;
 use crate::mesh::Mesh;
+use crate::node_task::Command;
 
 const TTLS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
 /// The pause before a request is repeated.
@@ -231,6 +232,24 @@ impl Context {
     }
 
     async fn act(
+        &self,
+        name: &Name,
+        holder: &Holder,
+        action: Action,
+    ) -> Result<Option<u64>, ClaimError> {
+        let begun = Instant::now();
+        let result = self.ask_to_act(name, holder, action).await;
+        let (copy, took) = (result.clone(), begun.elapsed());
+        if let Some(node) = self.peers.0.upgrade() {
+            // A claim does not wait to be counted.
+            let _ = node.try_send(Command::Run(Box::new(move |task| {
+                task.effects.observe(|observer| observer.claimed(&copy, took));
+            })));
+        }
+        result
+    }
+
+    async fn ask_to_act(
         &self,
         name: &Name,
         holder: &Holder,

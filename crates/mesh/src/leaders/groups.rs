@@ -3,6 +3,8 @@
 use std::io;
 
 use knhk_mesh_core::identity::{Keypair, NodeId, Scope};
+use knhk_mesh_core::node::Node;
+use knhk_mesh_core::time::Now;
 use tokio::task::JoinSet;
 
 use super::duties::announcement;
@@ -26,6 +28,17 @@ pub struct Group {
     pub leader: NodeId,
     /// The voters. Claims need more than half of them.
     pub voters: Vec<NodeId>,
+}
+
+impl Group {
+    /// Whether at least half of the voters are asleep, as `node` sees it. Voters that it does not
+    /// watch count as awake, unless they are known to have failed.
+    #[must_use]
+    pub fn lacks_majority(&self, node: &Node, now: Now) -> bool {
+        let answers = |peer| node.reaches(peer, now) != Some(false);
+        let is_awake = |id: &&NodeId| **id == node.id() || node.peer(id).is_some_and(answers);
+        2 * self.voters.iter().filter(is_awake).count() <= self.voters.len()
+    }
 }
 
 /// Why no group was started.
@@ -60,14 +73,7 @@ impl Mesh {
     /// The groups as their leaders announced them last, that of the mesh first.
     #[must_use]
     pub fn leaders(&self) -> Vec<Group> {
-        let describe = |announced: &Announcement| Group {
-            region: Some(announced.group.region.clone()).filter(|region| !region.is_empty()),
-            epoch: announced.group.epoch,
-            term: announced.term.0,
-            leader: NodeId(announced.leader),
-            voters: announced.voters.iter().map(|(_, node)| NodeId(*node)).collect(),
-        };
-        self.inner.leaders.context.groups.borrow().values().map(describe).collect()
+        self.inner.leaders.groups()
     }
 
     /// Asks the leader of each group which voters are silent. The result is `None` for a group
@@ -137,6 +143,17 @@ impl Context {
 }
 
 impl Leaders {
+    pub(crate) fn groups(&self) -> Vec<Group> {
+        let describe = |announced: &Announcement| Group {
+            region: Some(announced.group.region.clone()).filter(|region| !region.is_empty()),
+            epoch: announced.group.epoch,
+            term: announced.term.0,
+            leader: NodeId(announced.leader),
+            voters: announced.voters.iter().map(|(_, node)| NodeId(*node)).collect(),
+        };
+        self.context.groups.borrow().values().map(describe).collect()
+    }
+
     async fn found(
         &self,
         scope: Scope,

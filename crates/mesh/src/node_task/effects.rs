@@ -12,14 +12,16 @@ use knhk_mesh_core::error::{StoreFault, WriteError};
 use knhk_mesh_core::identity::{NodeId, PeerIx, Scope};
 use knhk_mesh_core::messages::sink::{Caller, PersistId, WriteId};
 use knhk_mesh_core::messages::{Call, Close, Lane, Message, Persist, Receipt, Sink};
-use knhk_mesh_core::telemetry::Event;
+use knhk_mesh_core::telemetry::{Event, Operation};
 use knhk_mesh_core::topics::Delivery;
 use tokio::sync::{Notify, oneshot};
 
 use super::dialler::Dialler;
 use super::requests::Requests;
 use crate::admission::AdmissionError;
+use crate::leaders::Leaders;
 use crate::network::LinkInfo;
+use crate::observer::Observer;
 use crate::storage::backup::{BackupError, Summary};
 use crate::storage::{Answer, Health, OthersThread, Store};
 use crate::topics::Subscribers;
@@ -59,6 +61,8 @@ pub(crate) struct Effects {
     last_write: u64,
     /// Changes what the node sends, in a drill.
     pub(crate) lie: Option<fn(&Message) -> Message>,
+    /// The observer, and the leaders that it is shown.
+    pub(crate) observer: Option<(Box<dyn Observer>, Arc<Leaders>)>,
 }
 
 impl Effects {
@@ -89,6 +93,14 @@ impl Effects {
             replies: HashMap::new(),
             last_write: 0,
             lie: None,
+            observer: None,
+        }
+    }
+
+    /// Calls the observer, if there is one.
+    pub(crate) fn observe(&mut self, tell: impl FnOnce(&mut dyn Observer)) {
+        if let Some((observer, _)) = &mut self.observer {
+            tell(&mut **observer);
         }
     }
 
@@ -102,12 +114,12 @@ impl Effects {
 
     /// The same for a write that has to be stored. It is not sent to peers if the disk has failed.
     pub(super) fn expect_stored(&mut self, reply: Reply) -> Option<WriteId> {
+        let id = self.expect_reply(reply);
         if let Health::Failed(fault) = self.health() {
-            // The caller may have stopped waiting.
-            let _ = reply.send(Err(WriteError::DiskFailed(fault)));
+            self.done(id, Err(WriteError::DiskFailed(fault)));
             return None;
         }
-        Some(self.expect_reply(reply))
+        Some(id)
     }
 
     pub(crate) fn health(&self) -> Health {
@@ -144,6 +156,7 @@ impl Effects {
 
 impl Sink for Effects {
     fn send(&mut self, to: &[PeerIx], lane: Lane, message: &Message) {
+        self.observe(|observer| observer.sent(to.len(), lane, message));
         // The next handshake sends the newest digest.
         self.hello_digest.update(message);
         let bytes = self.lie.map_or_else(|| message.encode(), |lie| lie(message).encode());
@@ -178,6 +191,7 @@ impl Sink for Effects {
     }
 
     fn done(&mut self, id: WriteId, result: Result<Receipt, WriteError>) {
+        self.observe(|observer| observer.written(result.as_ref().map(|_| ())));
         if let Some(reply) = self.replies.remove(&id) {
             // The caller may have stopped waiting; the write is made all the same.
             let _ = reply.send(result);
@@ -189,6 +203,7 @@ impl Sink for Effects {
     }
 
     fn deliver(&mut self, scope: Scope, delivery: &Delivery) {
+        self.observe(|observer| observer.delivered(delivery));
         self.subscribers.deliver(scope, delivery);
     }
 
@@ -216,7 +231,20 @@ impl Sink for Effects {
         self.links.close(peer, why);
     }
 
+    fn begin(&mut self, operation: Operation) {
+        self.observe(|observer| observer.begin(operation));
+    }
+
+    fn end(&mut self, operation: Operation) {
+        self.observe(|observer| observer.end(operation));
+    }
+
+    fn trace(&mut self, scope: Scope, len: usize) -> Option<[u8; 24]> {
+        self.observer.as_mut().and_then(|(observer, _)| observer.trace(scope, len))
+    }
+
     fn emit(&mut self, event: Event) {
+        self.observe(|observer| observer.event(event));
         // The transport learns of denials from these events, so that it refuses denied nodes.
         if let Event::Denied(node) | Event::Forgotten(node, _) = event {
             self.denied.push(node);
@@ -302,6 +330,10 @@ impl Links {
         let mut all = self.ended;
         self.by_peer.iter().flatten().for_each(|(_, link)| all += link.traffic());
         all
+    }
+
+    pub(crate) fn unsent(&self) -> usize {
+        self.by_peer.iter().flatten().map(|(_, link)| link.unsent()).sum()
     }
 
     pub(crate) fn describe(&self) -> Vec<LinkInfo> {

@@ -13,6 +13,7 @@
 
 mod dialler;
 mod effects;
+mod intake;
 mod peer_cache;
 mod requests;
 
@@ -26,12 +27,11 @@ use bytes::Bytes;
 use knhk_mesh_core::crdt::store::EntryIx;
 use knhk_mesh_core::crdt::{Key, Op};
 use knhk_mesh_core::error::WriteError;
-use knhk_mesh_core::frame::{self, Tag};
-use knhk_mesh_core::identity::{NodeId, PeerIx, Scope};
+use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::mail::{Draft, MailId};
 use knhk_mesh_core::messages::sink::Caller;
-use knhk_mesh_core::messages::{Call, Close, Input, Lane, Message, Receipt};
-use knhk_mesh_core::node::{Checked, Mark, Node};
+use knhk_mesh_core::messages::{Call, Close, Input, Receipt};
+use knhk_mesh_core::node::{Mark, Node};
 use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_core::time::Now;
 use tokio::sync::{mpsc, oneshot};
@@ -46,6 +46,7 @@ use crate::addresses::OwnAddresses;
 use crate::admission::{self, AdmissionError, Denial, Trust};
 use crate::clock::Clock;
 use crate::key_file;
+use crate::observer::Shell;
 use crate::storage::{Answer, OthersThread, Request};
 use crate::transport::{Event, Transport};
 
@@ -214,6 +215,7 @@ impl NodeTask {
             self.check_addresses();
             self.fire_timers();
             self.run_functions();
+            self.show_observer();
             let deadline = self.next_timer();
             if timer.deadline() != deadline {
                 timer.as_mut().reset(deadline);
@@ -277,6 +279,9 @@ impl NodeTask {
                 }
                 let dialled = link.dialled();
                 self.effects.dialler.link_up(&link);
+                if let Some(took) = link.handshake() {
+                    self.effects.observe(|observer| observer.connected(took));
+                }
                 match self.node.add_peer(self.clock.now(), node, &mut self.effects) {
                     Some(peer) => {
                         self.effects.links.insert(peer, link);
@@ -320,22 +325,12 @@ impl NodeTask {
         1
     }
 
-    /// Checks and verifies a message, and gives it to the node.
-    fn message(&mut self, via: PeerIx, lane: Lane, bytes: &Bytes) {
-        if Tag::of(bytes).is_none() {
-            return match Message::decode(bytes) {
-                Ok(message) => self.input(Input::Control(via, &message)),
-                Err(why) => self.input(Input::Refused(via, why)),
-            };
-        }
-        match self.node.check(self.clock.now(), via, bytes) {
-            Checked::Duplicate(message) => self.input(Input::Duplicate(via, lane, &message)),
-            Checked::Refused(why) => self.input(Input::Refused(via, why)),
-            Checked::Verify(job) => match frame::verify(*job) {
-                Ok(verified) => self.input(Input::Verified(via, lane, &verified)),
-                Err(why) => self.input(Input::Refused(via, why)),
-            },
-        }
+    fn show_observer(&mut self) {
+        let Some((mut observer, leaders)) = self.effects.observer.take() else { return };
+        let NodeTask { node, effects, transport, events, clock, .. } = self;
+        let shell = Shell { effects, leaders: &leaders, transport, unread: events.len() };
+        observer.turn(node, clock.now(), &shell);
+        self.effects.observer = Some((observer, leaders));
     }
 
     /// Executes a command. Returns a value if the task has to end.

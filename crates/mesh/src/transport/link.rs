@@ -72,6 +72,7 @@ struct Inner {
     addr: SocketAddr,
     dialled: bool,
     since: Instant,
+    handshake: OnceLock<Duration>,
     outbox: Outbox,
     traffic: TrafficCounters,
     read_rate: ReadRate,
@@ -102,6 +103,7 @@ impl Link {
             addr,
             dialled,
             since: Instant::now(),
+            handshake: OnceLock::new(),
             outbox: Outbox::new(),
             traffic: TrafficCounters::default(),
             read_rate: ReadRate::default(),
@@ -186,6 +188,20 @@ impl Link {
 
     pub(crate) fn read_rate(&self) -> &ReadRate {
         &self.0.read_rate
+    }
+
+    /// How long the handshake took, if this node dialled over QUIC.
+    pub(crate) fn handshake(&self) -> Option<Duration> {
+        self.0.handshake.get().copied().filter(|_| self.0.dialled)
+    }
+
+    pub(crate) fn set_handshake(&self, took: Duration) {
+        self.0.handshake.get_or_init(|| took);
+    }
+
+    /// The number of messages in all lanes.
+    pub(crate) fn unsent(&self) -> usize {
+        self.0.outbox.lock().queues.iter().map(|queue| queue.messages.len()).sum()
     }
 
     pub(crate) fn age(&self) -> Duration {

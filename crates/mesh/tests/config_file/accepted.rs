@@ -47,8 +47,6 @@ fn a_topology_that_cannot_run_yet_names_what_is_missing() {
         let config = right(&specification(name));
         let why = config.check_runnable().unwrap_err();
         assert!(why.message.contains(needs) && !why.help.is_empty(), "{why:?}");
-        let notes = config.notes();
-        assert!(notes.iter().any(|note| note.message.contains("accepted, not used yet")));
     }
     let accelerated = "network:\n  global_accelerator: true\n";
     let why = right(accelerated).check_runnable().unwrap_err();

@@ -12,9 +12,6 @@ fn row(key: &Key) -> String {
     if !key.only_in().is_empty() {
         meaning.push_str(&format!(" Only in {}.", key.only_in().join(" and ")));
     }
-    if let Some(part) = key.waits_for() {
-        meaning.push_str(&format!(" *Waits for {part}.*"));
-    }
     if key.reloads() {
         meaning.push_str(" *Reloads.*");
     }

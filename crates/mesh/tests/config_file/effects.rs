@@ -1,5 +1,4 @@
-//! Each key changes the settings of a node, or a note says that it is not used yet. A new key needs
-//! a line here.
+//! Each key changes the settings of a node. A new key needs a line here.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -208,21 +207,31 @@ fn changing_a_key_changes_what_the_node_is_started_with() {
 }
 
 #[test]
-fn every_key_has_an_effect_or_says_what_it_waits_for() {
+fn every_key_has_an_effect() {
     let tested: BTreeSet<&str> = pairs().iter().map(|(key, ..)| *key).chain(BY_REFUSAL).collect();
     for key in keys::all() {
-        let is_tested = tested.contains(key.path.as_str());
-        assert_ne!(is_tested, key.waits_for().is_some(), "{}", key.path);
+        // The tests of the command line cover the export of telemetry.
+        let is_tested =
+            tested.contains(key.path.as_str()) || key.path.starts_with("observability.");
+        assert!(is_tested, "{}", key.path);
     }
 }
 
 #[test]
-fn a_key_that_waits_is_noted_where_it_was_written() {
-    let config = right("observability:\n  metrics_interval_sec: 5\n");
-    let note = &config.notes()[0];
-    assert_eq!(note.path.as_deref(), Some("observability.metrics_interval_sec"));
-    assert!(note.message.contains("accepted, not used yet"), "{}", note.message);
-    assert_eq!(note.origin.to_string(), "file:2:25");
+fn each_region_gets_its_collector_and_unusable_addresses_are_refused() {
+    let of_eu = |keys| right(&format!("observability: {{{keys}}}")).observability.collector("eu");
+    assert_eq!(of_eu("otel_endpoint: 'otel.{region}:1'").unwrap(), "otel.eu:1");
+    assert_eq!(of_eu("otel_endpoints: [{us: 'a:1'}, {eu: 'b:1'}]").unwrap(), "b:1");
+    assert_eq!(of_eu("otel_endpoints: [{us: 'a:1'}]"), None);
+    for keys in [
+        "otel_endpoint: 'a:1', otel_collector_per_region: true",
+        "otel_endpoint: 'https://a:1'",
+        "otel_endpoint: 'http://user:secret@a:1'",
+        "metrics_bind: '0.0.0.0:1'",
+        "dashboards: [other]",
+    ] {
+        assert_eq!(wrong(&format!("observability: {{{keys}}}")).list.len(), 1, "{keys}");
+    }
 }
 
 #[test]

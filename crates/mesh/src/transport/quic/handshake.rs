@@ -317,6 +317,7 @@ fn add_link(
     let connection = QuicConnection { connection: connection.clone(), trust: local.trust.clone() };
     let link = Link::new(peer.node, addr, dialled, connection);
     link.set_admitted_until(peer.until, local.trust.now());
+    link.set_handshake(handshake.length);
     let replaced = local.links.add(&link, handshake)?;
     Ok((link, replaced))
 }

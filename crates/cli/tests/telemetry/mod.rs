@@ -1,0 +1,149 @@
+//! What is exported conforms to the registry, and a bad collector only loses telemetry.
+
+mod collector;
+mod registry;
+
+use std::collections::HashMap;
+use std::io::{BufRead, BufReader, Write, read_to_string};
+use std::net::{TcpListener, TcpStream};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh::clock::{WallClock, WallMs};
+use knhk_mesh::config::{Config, Detect};
+use knhk_mesh::transport::quic::faults::Network;
+use knhk_mesh::{Agent, Mesh, TransportKind, config_file};
+use knhk_mesh_telemetry::{Telemetry, exercise};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::time::{sleep, timeout};
+
+use crate::common::{Folder, Node, command, until};
+use collector::{Collector, Mode};
+
+async fn start(collector: &Collector, keys: &str) -> Arc<Telemetry> {
+    let file = format!("observability: {{otel_endpoint: '{}', {keys}}}", collector.url);
+    let config = config_file::parse("test", &file, &[], []).unwrap();
+    Telemetry::start(config.observability, config.topology).await.unwrap()
+}
+
+/// The sum of the series whose lines contain `part`.
+fn sum(page: &str, part: &str) -> f64 {
+    let lines = page.lines().filter(|line| line.starts_with("mesh_") && line.contains(part));
+    lines.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
+}
+
+#[test]
+fn a_real_mesh_emits_the_signals_of_the_registry() {
+    let (collector, _runtime) = Collector::start();
+    let folder = Folder::new();
+    let mut dev = command();
+    dev.args(["dev", "--agents", "10", "--otel", &collector.url, "--exercise", "--for", "3m"]);
+    let mut dev = dev.env("XDG_RUNTIME_DIR", &folder.0).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(dev.stdout.take().unwrap()).lines();
+    assert!(lines.any(|line| line.unwrap().ends_with("staged a liar")));
+    // The nodes pass their counters on once a second.
+    std::thread::sleep(Duration::from_secs(3));
+    kill_process(Pid::from_child(&dev), Signal::INT).unwrap();
+    dev.wait().unwrap();
+    registry::check(&collector.lock());
+}
+
+#[test]
+fn a_simulated_mesh_emits_them_too_and_traces_lead_from_node_to_node() {
+    let (collector, runtime) = Collector::start();
+    let keys = "trace_sample_rate: 0.05, metrics_interval_sec: 1, aggregation: true";
+    let telemetry = runtime.block_on(start(&collector, keys));
+    let paused = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap();
+    let _agents = paused.block_on(async {
+        let network = Network::in_memory(1);
+        network.set_one_way(|a, b, _| Duration::from_millis(if a % 3 == b % 3 { 1 } else { 40 }));
+        let clock = WallClock::virtual_from(WallMs(1_800_000_000_000));
+        let mut nodes: Vec<Mesh> = Vec::new();
+        for i in 0..10 {
+            let node = Mesh::builder()
+                .config(Config { detect: Detect::Fast, ..Config::default() })
+                .name(format!("node-{i}"))
+                .region(["a", "b", "c"][i % 3])
+                .clock(clock.clone())
+                .random_seed(i as u64)
+                .transport(TransportKind::QuicOver(network.of_node(i)))
+                .seeds(nodes.first().filter(|_| i < 9).map(Mesh::local_addr));
+            nodes.push(node.join().await.unwrap());
+            telemetry.observe(&nodes[i]).await.unwrap();
+        }
+        let guest = nodes.pop().unwrap();
+        let agents = Vec::from_iter(nodes.iter().map(|n| n.attach(Agent::new("a", &[])).unwrap()));
+        agents.iter().for_each(|agent| agent.report("tasks", 2).unwrap());
+        nodes[0].init_leaders(None).await.unwrap();
+        sleep(Duration::from_secs(8)).await;
+        assert_eq!(sum(&telemetry.metrics(), "\"tasks\""), 18.0, "each agent counts once");
+        let staged = exercise::run(&nodes, &guest, &network, |_| ());
+        timeout(Duration::from_secs(60), staged).await.unwrap().unwrap();
+        sleep(Duration::from_secs(3)).await;
+        assert_eq!(sum(&telemetry.metrics(), "mesh_nodes{"), 9.0, "the guest has left");
+        agents
+    });
+    runtime.block_on(telemetry.stop());
+    let received = collector.lock();
+    registry::check(&received);
+    let by_id: HashMap<_, _> = received.spans.iter().map(|span| (&span.span_id, span)).collect();
+    let mut forwarded = 0;
+    for span in received.spans.iter().filter(|span| span.name == "mesh.message.receive") {
+        let parent = by_id[&span.parent_span_id];
+        assert_eq!(parent.trace_id, span.trace_id);
+        assert_eq!(parent.attributes[0].value, span.attributes[1].value, "its node is the peer");
+        forwarded += usize::from(parent.name == span.name);
+    }
+    assert!(forwarded > 0);
+}
+
+#[test]
+fn a_collector_that_hangs_holds_up_no_writer_and_each_lost_span_is_counted() {
+    const MESSAGES: f64 = 20_000.0;
+    let (collector, runtime) = Collector::start();
+    collector.lock().mode = Mode::Hangs;
+    let telemetry = runtime.block_on(start(&collector, "trace_sample_rate: 1"));
+    runtime.block_on(async {
+        let node = Mesh::builder().join().await.unwrap();
+        telemetry.observe(&node).await.unwrap();
+        for _ in 0..MESSAGES as usize {
+            node.publish("topic", "text").await.unwrap();
+        }
+    });
+    let dropped = || sum(&telemetry.metrics(), "\"spans\"");
+    assert!(dropped() >= MESSAGES - 2.0 * 8_192.0, "one queue waits, and one is being sent");
+    until("an export timed out", || (sum(&telemetry.metrics(), "\"metrics\"") > 0.0).then_some(()));
+    collector.lock().mode = Mode::Works;
+    until("it is back", || (sum(&telemetry.metrics(), "collector_up") == 1.0).then_some(()));
+    assert!(collector.lock().spans.len() as f64 + dropped() >= MESSAGES);
+}
+
+#[test]
+fn a_node_serves_metrics_and_dashboards_and_logs_the_state_of_its_collector() {
+    let (collector, _runtime) = Collector::start();
+    collector.lock().mode = Mode::Refuses;
+    let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let folder = Folder::new();
+    let mut run = command();
+    run.env("KNHK_MESH_OBSERVABILITY__DASHBOARDS", "global_overview");
+    run.env("KNHK_MESH_OBSERVABILITY__METRICS_INTERVAL_SEC", "1");
+    let flags = ["--otel", &collector.url, "--metrics", &address];
+    let node = Node::start_with(&folder.0, &flags, &mut run);
+    let get = |path: &str| {
+        let mut stream = TcpStream::connect(&address).unwrap();
+        write!(stream, "GET {path} HTTP/1.1\r\n\r\n").unwrap();
+        read_to_string(stream).unwrap()
+    };
+    let line = node.logged("collector not reached, telemetry is dropped");
+    assert!(line["why"].as_str().unwrap().contains("too busy"), "{line}");
+    assert!(get("/metrics").contains("mesh_telemetry_collector_up{mesh_region=\"local\"} 0"));
+    collector.lock().mode = Mode::Works;
+    node.logged("collector reached again");
+    assert!(get("/dashboards/global_overview.json").contains("\"panels\""));
+    assert!(get("/dashboards/regional_health.json").starts_with("HTTP/1.1 404"));
+}

@@ -1,0 +1,51 @@
+//! The way of a received message into the node.
+
+use bytes::Bytes;
+use knhk_mesh_core::frame::{self, Tag};
+use knhk_mesh_core::identity::PeerIx;
+use knhk_mesh_core::messages::{Input, Lane, Message, Sink};
+use knhk_mesh_core::node::Checked;
+use knhk_mesh_core::telemetry::Operation;
+
+use super::NodeTask;
+use crate::observer::Handled;
+
+impl NodeTask {
+    /// Checks and verifies a message, and gives it to the node.
+    pub(super) fn message(&mut self, via: PeerIx, lane: Lane, bytes: &Bytes) {
+        if Tag::of(bytes).is_some() {
+            return self.signed(via, lane, bytes);
+        }
+        match Message::decode(bytes) {
+            Ok(message) => {
+                self.effects.observe(|observer| observer.received(lane, &message));
+                self.input(Input::Control(via, &message));
+            }
+            Err(why) => self.input(Input::Refused(via, why)),
+        }
+    }
+
+    fn signed(&mut self, via: PeerIx, lane: Lane, bytes: &Bytes) {
+        self.effects.observe(|observer| observer.frame_arrived(lane));
+        let now = self.clock.now();
+        let job = match self.node.check(now, via, bytes) {
+            Checked::Duplicate(message) => {
+                return self.input(Input::Duplicate(via, lane, &message));
+            }
+            Checked::Refused(why) => return self.input(Input::Refused(via, why)),
+            Checked::Verify(job) => job,
+        };
+        let is_traced = job.message().is_traced();
+        self.effects.begin(Operation::Verify);
+        let verified = frame::verify(*job);
+        self.effects.end(Operation::Verify);
+        match &verified {
+            Ok(message) => {
+                self.input(Input::Verified(via, lane, message));
+                let handled = Handled { node: &self.node, now, via, lane, message, is_traced };
+                self.effects.observe(|observer| observer.frame_handled(&handled));
+            }
+            Err(why) => self.input(Input::Refused(via, *why)),
+        }
+    }
+}

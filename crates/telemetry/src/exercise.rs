@@ -1,0 +1,125 @@
+//! Makes a mesh do everything that the registry describes. This only uses the nodes and their
+//! network; it emits no signal itself.
+
+use std::time::Duration;
+
+use knhk_mesh::Mesh;
+use knhk_mesh::status::PartitionStatus;
+use knhk_mesh::transport::quic::faults::Network;
+use knhk_mesh_core::messages::Message;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+const PAUSE: Duration = Duration::from_millis(100);
+/// A partition lasts at least this long, so that dials time out.
+const CUT: Duration = Duration::from_secs(5);
+/// The end of the frames that the liar alters.
+const LIE: &[u8] = b"the liar alters this";
+
+type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// Stages one thing after the other, and calls `done` for each. This takes about 20 s.
+///
+/// The `nodes` run on `network`, have leaders, and detect partitions. There are at least three in
+/// each of several regions. `guest` is one more node, which has no seeds yet.
+///
+/// # Errors
+/// A node stopped, or refused a write.
+pub async fn run(
+    nodes: &[Mesh],
+    guest: &Mesh,
+    network: &Network,
+    done: impl Fn(&str),
+) -> Result<(), Error> {
+    let [first, .., last] = nodes else { return Err("there are too few nodes".into()) };
+    let _load = JoinSet::from_iter([load(nodes.to_vec())]);
+    until(async || Ok(first.leaders().iter().all(|group| group.voters.len() >= 3))).await?;
+
+    // Its length is refused.
+    let _ = first.set("exercise/large", vec![0; 1 << 20]).await;
+    first.send(last.name(), "hello").await?;
+    until(async || Ok(last.claim("exercise", Duration::from_secs(1)).await.is_ok())).await?;
+    done("a refused write, a direct message and a claim");
+
+    first.report("exercise", 1)?;
+    until(async || {
+        Ok(last.aggregate().await.is_ok_and(|all| all.mesh.keys.contains_key("exercise")))
+    })
+    .await?;
+    done("a summary");
+
+    guest.set_seeds([first.local_addr()])?;
+    until(async || Ok(first.names().await?.values().any(|name| name == guest.name()))).await?;
+    until(async || Ok(guest.status().await?.links > 2)).await?;
+    guest.leave().await;
+    done("a node that joins and leaves");
+
+    cut_off_leader(nodes, network).await?;
+    done("a partition, a lost leader and an election");
+
+    until(async || Ok(first.topology().await?.rebalances > 0)).await?;
+    done("a rebalancing");
+
+    lie(last, nodes).await?;
+    done("a liar");
+    Ok(())
+}
+
+async fn until(condition: impl AsyncFn() -> Result<bool, Error>) -> Result<(), Error> {
+    while !condition().await? {
+        sleep(PAUSE).await;
+    }
+    Ok(())
+}
+
+/// Lets the nodes write in turn, and now and then a whole frame. A node that is cut off may refuse.
+async fn load(nodes: Vec<Mesh>) {
+    for (turn, node) in nodes.iter().cycle().enumerate() {
+        let _ = node.publish("exercise", "hello").await;
+        let _ = node.region().set("exercise/turn", turn.to_string()).await;
+        let write = |i| {
+            let node = node.clone();
+            async move { node.set(format!("exercise/{}/{i}", node.name()), turn.to_string()).await }
+        };
+        let count = if turn % 7 == 0 { 128 } else { 1 };
+        JoinSet::from_iter((0..count).map(write)).join_all().await;
+        sleep(PAUSE).await;
+    }
+}
+
+async fn cut_off_leader(nodes: &[Mesh], network: &Network) -> Result<(), Error> {
+    let leader_at = |node: &Mesh| node.leaders().first().map(|group| group.leader);
+    let old = leader_at(&nodes[0]);
+    let leader = nodes.iter().find(|node| Some(node.node_id()) == old).ok_or("nobody leads")?;
+    network.cut([leader.local_addr()], false);
+    sleep(CUT).await;
+    until(async || Ok(leader.status().await?.partition != PartitionStatus::Healthy)).await?;
+    until(async || Ok(nodes.iter().any(|node| leader_at(node) != old))).await?;
+    network.heal();
+    until(async || Ok(leader.status().await?.partition == PartitionStatus::Healthy)).await
+}
+
+/// Lets `liar` send altered frames until another node distrusts it.
+async fn lie(liar: &Mesh, nodes: &[Mesh]) -> Result<(), Error> {
+    liar.set_lie(Some(altered)).await?;
+    let is_found_out = async || {
+        for node in nodes {
+            if node.standings().await?.iter().any(|peer| peer.reputation < peer.threshold) {
+                return Ok(true);
+            }
+        }
+        liar.publish("exercise", LIE).await?;
+        Ok(false)
+    };
+    until(is_found_out).await?;
+    Ok(liar.set_lie(None).await?)
+}
+
+fn altered(message: &Message) -> Message {
+    match message {
+        Message::Signed(bytes) if bytes.ends_with(LIE) => {
+            Message::Signed([&bytes[..bytes.len() - 1], b"!"].concat().into())
+        }
+        other => other.clone(),
+    }
+}

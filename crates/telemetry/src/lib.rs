@@ -1,0 +1,163 @@
+//! Exports what nodes do: metrics, traces and events over OTLP, and `/metrics` for Prometheus. The
+//! folder registry/ defines all signals (ADR 0052).
+//!
+//! ```text
+//!   node ─> recorder ─once a second─> region ─┬─> prometheus   when it is asked
+//!              '──────spans, events─> queues ─┴─> export       drops what the collector refuses
+//! ```
+#![forbid(unsafe_code)]
+
+pub mod exercise;
+mod export;
+mod otlp;
+mod prometheus;
+mod recorder;
+mod region;
+mod registry;
+mod table;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use knhk_mesh::config_file::Topology;
+use knhk_mesh::config_file::sections::Observability;
+use knhk_mesh::{Mesh, Stopped};
+use knhk_mesh_core::node::Node;
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::sync::{broadcast, watch};
+use tokio::task::JoinSet;
+
+use export::Exporter;
+use recorder::Recorder;
+use region::Region;
+pub use registry::{Event, Value};
+
+/// How long the last export may take.
+const LAST_EXPORT: Duration = Duration::from_secs(1);
+/// The most notices that wait for a reader.
+const MAX_NOTICES: usize = 1_024;
+
+type Regions = Arc<Mutex<BTreeMap<String, Arc<Region>>>>;
+
+/// The telemetry of the nodes of a process. Dropping it ends the export.
+pub struct Telemetry {
+    keys: Observability,
+    topology: Topology,
+    regions: Regions,
+    runtime: Handle,
+    tasks: Mutex<JoinSet<()>>,
+    /// Tells the exporters to end.
+    stop: watch::Sender<()>,
+    notices: broadcast::Sender<Notice>,
+}
+
+/// Something for the log of the process.
+#[derive(Clone, Debug)]
+pub enum Notice {
+    /// Exports to this collector have begun to fail, for this reason.
+    CollectorDown(String, String),
+    /// They succeed again.
+    CollectorUp(String),
+    /// Something rare happened in a node.
+    Event(Event),
+}
+
+/// The address for `/metrics` is in use or not allowed.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot serve /metrics on {0}: {1}")]
+pub struct BindError(SocketAddr, std::io::Error);
+
+impl Telemetry {
+    /// Serves `/metrics` if the keys name an address for it. The export runs on the present
+    /// runtime, which need not be that of the nodes.
+    ///
+    /// # Errors
+    /// [`BindError`].
+    pub async fn start(keys: Observability, topology: Topology) -> Result<Arc<Self>, BindError> {
+        let regions = Regions::default();
+        let mut tasks = JoinSet::new();
+        if let Some(address) = keys.metrics_bind {
+            let listener = TcpListener::bind(address).await.map_err(|e| BindError(address, e))?;
+            tasks.spawn(prometheus::serve(listener, regions.clone(), keys.dashboards.clone()));
+        }
+        let stop = watch::Sender::default();
+        let notices = broadcast::Sender::new(MAX_NOTICES);
+        Ok(Arc::new(Telemetry {
+            keys,
+            topology,
+            regions,
+            runtime: Handle::current(),
+            tasks: tasks.into(),
+            stop,
+            notices,
+        }))
+    }
+
+    /// Exports what `mesh` does from now on.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn observe(self: &Arc<Self>, mesh: &Mesh) -> Result<(), Stopped> {
+        let this = Arc::clone(self);
+        mesh.observe(move |node, now| Box::new(Recorder::new(&this, node, now))).await
+    }
+
+    /// The notices from now on. A slow reader misses some.
+    #[must_use]
+    pub fn notices(&self) -> broadcast::Receiver<Notice> {
+        self.notices.subscribe()
+    }
+
+    /// The text of `/metrics`.
+    #[must_use]
+    pub fn metrics(&self) -> String {
+        prometheus::page(&self.regions)
+    }
+
+    /// Exports what is left, for up to a second, and ends the export.
+    pub async fn stop(&self) {
+        self.stop.send_replace(());
+        // A slow collector must not keep the process alive.
+        let _ = tokio::time::timeout(LAST_EXPORT, self.stop.closed()).await;
+        lock(&self.tasks).abort_all();
+    }
+
+    /// The region of `node`. The first node of a region starts its exporter.
+    fn region(&self, node: &Node) -> Arc<Region> {
+        let name = &node.settings().region;
+        let topology = match self.topology {
+            Topology::FlatMesh => registry::Topology::FlatMesh,
+            Topology::SingleRegionMesh => registry::Topology::SingleRegion,
+            Topology::MultiRegionLeaders => registry::Topology::MultiRegion,
+            Topology::Hierarchical => registry::Topology::Hierarchical,
+        };
+        let start = || {
+            let collector = self.keys.collector(name);
+            let region = Arc::new(Region {
+                entity: registry::entity::node("knhk-mesh", &node.id().to_string(), name, topology),
+                start: unix_nanos(),
+                has_collector: collector.is_some(),
+                state: Mutex::default(),
+            });
+            if let Some(collector) = collector {
+                let exporter = Exporter::new(collector, region.clone(), self.notices.clone());
+                let every = Duration::from_secs(self.keys.metrics_interval_sec);
+                lock(&self.tasks)
+                    .spawn_on(exporter.run(every, self.stop.subscribe()), &self.runtime);
+            }
+            region
+        };
+        lock(&self.regions).entry(name.clone()).or_insert_with(start).clone()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn unix_nanos() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as u64)
+}

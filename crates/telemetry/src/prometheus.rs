@@ -1,0 +1,176 @@
+//! Serves `/metrics` in the text format of Prometheus. A request does not wait for any node.
+
+use std::future::ready;
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use hyper::header::CONTENT_TYPE;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response, http};
+use hyper_util::rt::TokioIo;
+use knhk_mesh::config_file::values::Dashboard;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::registry::{Instrument, Metric, Series};
+use crate::table::{Point, Table};
+use crate::{Regions, lock};
+
+/// From this many series on, the histograms of all regions are added up.
+const MANY_SERIES: usize = 2_000;
+const MAX_CONNECTIONS: usize = 64;
+/// How long a connection may take for its one request.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// The pause after the system refused a connection.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+pub(crate) async fn serve(listener: TcpListener, regions: Regions, dashboards: Vec<Dashboard>) {
+    let service = service_fn(move |request: Request<Incoming>| {
+        ready(answer(request.uri().path(), &regions, &dashboards))
+    });
+    let mut connections = JoinSet::new();
+    loop {
+        if connections.len() >= MAX_CONNECTIONS {
+            connections.join_next().await;
+        }
+        let Ok((stream, _)) = listener.accept().await else {
+            sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        let connection = http1::Builder::new()
+            .keep_alive(false)
+            .serve_connection(TokioIo::new(stream), service.clone());
+        connections.spawn(timeout(PATIENCE, connection));
+    }
+}
+
+fn answer(
+    path: &str,
+    regions: &Regions,
+    dashboards: &[Dashboard],
+) -> http::Result<Response<String>> {
+    macro_rules! served {
+        ($path:literal) => {
+            ($path, include_str!(concat!("../../../deploy/grafana", $path)))
+        };
+    }
+    let mut files = dashboards.iter().map(|dashboard| match dashboard {
+        Dashboard::GlobalOverview => served!("/dashboards/global_overview.json"),
+        Dashboard::RegionalHealth => served!("/dashboards/regional_health.json"),
+        Dashboard::EdgePerformance => served!("/dashboards/edge_performance.json"),
+    });
+    let response = Response::builder();
+    if path == "/metrics" {
+        response
+            .header(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")
+            .body(page(regions))
+    } else if let Some((_, json)) = files.find(|file| file.0 == path) {
+        response.header(CONTENT_TYPE, "application/json").body(json.into())
+    } else {
+        response.status(404).body("the metrics are at /metrics\n".into())
+    }
+}
+
+pub(crate) fn page(regions: &Regions) -> String {
+    let regions = lock(regions).clone();
+    render(regions.iter().map(|(name, region)| (&name[..], region.metrics())).collect())
+}
+
+fn render(mut tables: Vec<(&str, Table)>) -> String {
+    let series = |point: &Point| if point.buckets.is_empty() { 1 } else { point.buckets.len() + 2 };
+    if tables.iter().flat_map(|(_, table)| table.0.values()).map(series).sum::<usize>()
+        >= MANY_SERIES
+    {
+        let mut all = Table::default();
+        for (_, table) in &mut tables {
+            let points = std::mem::take(&mut table.0).into_iter();
+            let (numbers, histograms) = points.partition(|(_, point)| point.buckets.is_empty());
+            table.0 = numbers;
+            all.merge(&Table(histograms));
+        }
+        tables.push(("all", all));
+    }
+    let all = tables.iter().flat_map(|(region, table)| {
+        table.0.iter().map(move |(series, point)| (series, point, *region))
+    });
+    let mut all = Vec::from_iter(all);
+    all.sort_by_key(|one| one.0);
+    let mut out = String::new();
+    for points in all.chunk_by(|a, b| a.0.metric().name == b.0.metric().name) {
+        let metric = points[0].0.metric();
+        let (name, kind) = name_and_type(metric);
+        out += &format!("# HELP {name} {}\n# TYPE {name} {kind}\n", metric.brief);
+        out.extend(
+            points.iter().map(|(series, point, region)| lines(&name, series, point, region)),
+        );
+    }
+    out
+}
+
+/// The name is the one that an OpenTelemetry collector gives the metric.
+fn name_and_type(metric: &Metric) -> (String, &'static str) {
+    let unit = match metric.unit {
+        "s" => "_seconds",
+        "By" => "_bytes",
+        "1" => "_ratio",
+        rate if rate.ends_with("/s") => "_per_second",
+        _ => "",
+    };
+    let name = metric.name.replace('.', "_") + unit;
+    match metric.instrument {
+        Instrument::Counter => (name + "_total", "counter"),
+        Instrument::Histogram => (name, "histogram"),
+        Instrument::Gauge | Instrument::Updowncounter => (name, "gauge"),
+    }
+}
+
+fn lines(name: &str, series: &Series, Point { value, buckets }: &Point, region: &str) -> String {
+    let escaped = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+    let mut labels = format!("mesh_region=\"{}\"", escaped(region));
+    for (key, text) in series.labels() {
+        labels += &format!(",{}=\"{}\"", key.replace('.', "_"), escaped(text));
+    }
+    if buckets.is_empty() {
+        return format!("{name}{{{labels}}} {value}\n");
+    }
+    let bounds = series.metric().bounds.iter().map(f64::to_string).chain(["+Inf".into()]);
+    let mut out = String::new();
+    let mut count = 0;
+    for (bound, more) in bounds.zip(buckets) {
+        count += more;
+        out += &format!("{name}_bucket{{{labels},le=\"{bound}\"}} {count}\n");
+    }
+    out + &format!("{name}_sum{{{labels}}} {value}\n{name}_count{{{labels}}} {count}\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::registry::metric;
+
+    #[test]
+    fn nodes_add_up_and_many_regions_share_their_histograms() {
+        let mut region = Table::default();
+        for value in [0.5, 2.0] {
+            let mut node = Table::default();
+            for series in [metric::peer_latency("\"\n"), metric::gossip_lag(), metric::disk_usage()]
+            {
+                node.record(series, value);
+            }
+            region.merge(&node);
+        }
+        let page = render(vec![("a", region.clone())]);
+        for line in [
+            r#"mesh_gossip_lag_seconds{mesh_region="a"} 2"#,
+            r#"mesh_disk_usage_bytes{mesh_region="a"} 2.5"#,
+            r#"_bucket{mesh_region="a",mesh_peer_region="\"\n",le="0.5"} 1"#,
+            r#"le="+Inf"} 2"#,
+        ] {
+            assert!(page.contains(&format!("{line}\n")), "{line} in {page}");
+        }
+        let page = render(vec![("a", region); 200]);
+        assert!(page.contains(r#"_count{mesh_region="all",mesh_peer_region="\"\n"} 400"#));
+    }
+}

@@ -1,0 +1,272 @@
+//! Turns what one node does into signals. A message costs an addition to a plain integer; only one
+//! frame in 16 is timed, and only sampled records make spans.
+
+#[cfg(test)]
+mod cost;
+mod events;
+mod labels;
+mod state;
+mod traces;
+
+use std::collections::BTreeSet;
+use std::mem::take;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use knhk_mesh::identity::{NodeId, Scope};
+use knhk_mesh::leaders::Group;
+use knhk_mesh::observer::{Handled, Observer, Shell};
+use knhk_mesh::{ClaimError, WriteError};
+use knhk_mesh_core::codec::Reader;
+use knhk_mesh_core::frame::SignedHeader;
+use knhk_mesh_core::messages::{Lane, Message};
+use knhk_mesh_core::node::Node;
+use knhk_mesh_core::rng::Rng;
+use knhk_mesh_core::summary::Stage;
+use knhk_mesh_core::telemetry::{Event, Operation};
+use knhk_mesh_core::time::{Now, Time};
+use knhk_mesh_core::topics::Delivery;
+use tokio::sync::broadcast;
+
+use crate::region::Region;
+use crate::registry::{FrameSize, HierarchyLevel, MessageType, TransportType, metric, span};
+use crate::table::Table;
+use crate::{Notice, Telemetry, lock, unix_nanos};
+
+/// One verified frame in so many is timed.
+const TIME_EVERY: u64 = 16;
+/// The least number of records in a batched frame.
+const BATCHED: usize = 64;
+/// How often a node gives its metrics to its region.
+const FLUSH_EVERY: Duration = Duration::from_secs(1);
+const OPERATIONS: usize = Operation::Aggregation as usize + 1;
+
+pub(crate) struct Recorder {
+    node: NodeId,
+    /// The same as text.
+    id: String,
+    region: Arc<Region>,
+    notices: broadcast::Sender<Notice>,
+    sample_rate: f64,
+    aggregation: bool,
+    rng: Rng,
+    counts: Counts,
+    /// What was counted and measured since the last flush.
+    new: Table,
+    /// The node's cumulative counters at the last flush.
+    flushed: Table,
+    /// The time of that flush, and the number of messages until then.
+    last_flush: (Time, u64),
+    flushes: u64,
+    /// When the present frame arrived, if it is timed.
+    frame: Option<Instant>,
+    /// By [`Operation`].
+    begun: [Instant; OPERATIONS],
+    took: [Duration; OPERATIONS],
+    /// The number of peers in the last round.
+    fanout: u32,
+    /// The events of this turn.
+    events: Vec<Event>,
+    /// The sampled operations of this turn, with their ends.
+    sampled: Vec<(Operation, u64)>,
+    convergence: events::Convergence,
+    /// The node's groups at the last flush, by scope.
+    groups: [Option<Group>; 2],
+    /// The regions of peers that have series of their own.
+    peer_regions: BTreeSet<String>,
+}
+
+/// What happens too often for a table, since the start.
+#[derive(Default)]
+struct Counts {
+    sent: [u64; MessageType::ALL.len()],
+    received: [u64; MessageType::ALL.len()],
+    verified: u64,
+    written: u64,
+    delivered: u64,
+    missed: u64,
+}
+
+impl Recorder {
+    pub(crate) fn new(telemetry: &Telemetry, node: &Node, now: Now) -> Self {
+        let region = telemetry.region(node);
+        Recorder {
+            node: node.id(),
+            id: node.id().to_string(),
+            sample_rate: if region.has_collector { telemetry.keys.trace_sample_rate } else { 0.0 },
+            region,
+            notices: telemetry.notices.clone(),
+            aggregation: telemetry.keys.aggregation,
+            rng: Rng::new(unix_nanos() ^ Reader::new(&node.id().0).u64().unwrap_or(0)),
+            counts: Counts::default(),
+            new: state::zeros(),
+            flushed: Table::default(),
+            last_flush: (now.mono, 0),
+            flushes: 0,
+            frame: None,
+            begun: [Instant::now(); OPERATIONS],
+            took: Default::default(),
+            fanout: 0,
+            events: Vec::new(),
+            sampled: Vec::new(),
+            convergence: events::Convergence::default(),
+            groups: Default::default(),
+            peer_regions: BTreeSet::new(),
+        }
+    }
+
+    fn is_timed(&self, operation: Operation) -> bool {
+        self.frame.is_some() || !matches!(operation, Operation::Verify | Operation::Merge)
+    }
+
+    fn time_frame(&mut self, frame: &Handled<'_>, took: Duration) {
+        let Handled { node, now, via, lane, message, .. } = *frame;
+        let records = message.leaves().len();
+        let each = |took: Duration| took.as_secs_f64() / records.max(1) as f64;
+        let size = if records >= BATCHED { FrameSize::Batched } else { FrameSize::Small };
+        self.new.record(metric::gossip_latency(size), each(took));
+        let verify = self.took[Operation::Verify as usize];
+        self.new.record(metric::security_signature_latency(), each(verify));
+        // Messages on topics are not merged.
+        let merge = take(&mut self.took[Operation::Merge as usize]);
+        if !merge.is_zero() {
+            self.new.record(metric::gossip_merge_latency(), each(merge));
+        }
+        let peer = node.registry().get(via).filter(|peer| peer.is_member());
+        if lane != Lane::Bulk && peer.is_some_and(|peer| peer.region != node.settings().region) {
+            let written = message.header().fields.hlc_max.wall();
+            let ms = node.mesh_time(now).0.saturating_sub(written.0);
+            self.new.record(metric::region_sync_latency(), ms as f64 / 1_000.0);
+        }
+    }
+}
+
+impl Observer for Recorder {
+    fn event(&mut self, event: Event) {
+        match event {
+            Event::Round { links } => self.fanout = links,
+            Event::Refused(_) => {}
+            _ => self.events.push(event),
+        }
+    }
+
+    fn begin(&mut self, operation: Operation) {
+        if self.is_timed(operation) {
+            self.begun[operation as usize] = Instant::now();
+        }
+    }
+
+    fn end(&mut self, operation: Operation) {
+        if !self.is_timed(operation) {
+            return;
+        }
+        self.took[operation as usize] = self.begun[operation as usize].elapsed();
+        let seconds = |operation| self.took[operation as usize].as_secs_f64();
+        match operation {
+            Operation::Round if self.fanout > 0 => {
+                let each = seconds(Operation::Selection) / f64::from(self.fanout);
+                self.new.record(metric::peer_selection_latency(), each);
+                let check = seconds(Operation::ConvergenceCheck);
+                self.new.record(metric::gossip_convergence_check_latency(), check);
+            }
+            Operation::Aggregation => {
+                self.new.record(metric::hierarchy_aggregation_latency(), seconds(operation));
+            }
+            _ => {}
+        }
+        if matches!(operation, Operation::Round | Operation::PartitionCheck | Operation::Rebalance)
+            && self.samples(operation)
+        {
+            self.sampled.push((operation, unix_nanos()));
+        }
+    }
+
+    fn trace(&mut self, scope: Scope, len: usize) -> Option<[u8; 24]> {
+        self.rng.chance(self.sample_rate).then(|| {
+            let span = span::message_send(&self.id, scope.into(), len as i64);
+            self.begin_trace(span, unix_nanos(), Duration::ZERO)
+        })
+    }
+
+    fn sent(&mut self, peers: usize, lane: Lane, message: &Message) {
+        self.counts.sent[labels::message(lane, message) as usize] += peers as u64;
+        if let Message::Report(report) = message
+            && report.summary.is_some()
+        {
+            let level = match report.stage {
+                Stage::Node => HierarchyLevel::Edge,
+                Stage::Region => HierarchyLevel::Aggregator,
+            };
+            self.new.record(metric::hierarchy_state_size(level), report.wire_len() as f64);
+        }
+    }
+
+    fn received(&mut self, lane: Lane, message: &Message) {
+        self.counts.received[labels::message(lane, message) as usize] += 1;
+    }
+
+    fn frame_arrived(&mut self, lane: Lane) {
+        self.counts.received[labels::frame(lane) as usize] += 1;
+        self.frame = self.counts.verified.is_multiple_of(TIME_EVERY).then(Instant::now);
+    }
+
+    fn frame_handled(&mut self, frame: &Handled<'_>) {
+        self.counts.verified += 1;
+        if let Some(arrived) = self.frame.take() {
+            self.time_frame(frame, arrived.elapsed());
+        }
+        if frame.is_traced && self.region.has_collector {
+            self.continue_traces(frame);
+        }
+    }
+
+    fn written(&mut self, result: Result<(), &WriteError>) {
+        match result {
+            Ok(()) => self.counts.written += 1,
+            Err(why) => self.new.record(metric::write_refused(labels::write(why)), 1.0),
+        }
+    }
+
+    fn delivered(&mut self, delivery: &Delivery) {
+        match delivery {
+            Delivery::Frame(bytes) => {
+                let header = SignedHeader::read(&mut Reader::new(&bytes[1..]));
+                self.counts.delivered += header.map_or(0, |header| u64::from(header.fields.count));
+            }
+            Delivery::Missed { messages, .. } => {
+                self.counts.missed = self.counts.missed.saturating_add(*messages);
+            }
+        }
+    }
+
+    fn connected(&mut self, took: Duration) {
+        let series = metric::transport_handshake_duration(TransportType::Quic);
+        self.new.record(series, took.as_secs_f64());
+    }
+
+    fn claimed(&mut self, result: &Result<Option<u64>, ClaimError>, took: Duration) {
+        self.new.record(metric::claim_requests(labels::claim(result)), 1.0);
+        self.new.record(metric::claim_duration(), took.as_secs_f64());
+    }
+
+    fn turn(&mut self, node: &mut Node, now: Now, shell: &Shell<'_>) {
+        for event in take(&mut self.events) {
+            self.report(event, node, now);
+        }
+        for (operation, end) in take(&mut self.sampled) {
+            self.trace_operation(operation, end, node, now);
+        }
+        self.follow_convergence(node, now);
+        if self.flushes == 0 || now.mono.since(self.last_flush.0) >= FLUSH_EVERY {
+            self.flush(node, now, shell);
+        }
+    }
+}
+
+impl Drop for Recorder {
+    fn drop(&mut self) {
+        let mut state = lock(&self.region.state);
+        state.totals.merge(&self.new);
+        state.gauges.remove(&self.node);
+    }
+}

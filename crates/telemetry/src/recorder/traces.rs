@@ -1,0 +1,86 @@
+//! Spans. A sampled record carries the context of its author's span under the signature, so nodes
+//! that forward it cannot change it. Each derives the id of its span from that context and its own
+//! id. So the next node knows its parent, and a trace shows the path of the record.
+
+use std::time::Duration;
+
+use knhk_mesh::identity::NodeId;
+use knhk_mesh::observer::Handled;
+use knhk_mesh_core::node::Node;
+use knhk_mesh_core::telemetry::Operation;
+use knhk_mesh_core::time::Now;
+
+use super::{Recorder, labels, state};
+use crate::region::Finished;
+use crate::registry::{Span, span};
+use crate::unix_nanos;
+
+/// Older records make no spans, because each node that joins receives all of them.
+const MAX_AGE_MS: u64 = 600_000;
+
+impl Recorder {
+    pub(super) fn samples(&mut self, operation: Operation) -> bool {
+        // There is one rebalancing in 100 rounds.
+        let weight = if operation == Operation::Rebalance { 100.0 } else { 1.0 };
+        self.rng.chance((self.sample_rate * weight).min(1.0))
+    }
+
+    /// Records a span without a parent, and returns its context.
+    pub(super) fn begin_trace(&mut self, span: Span, end: u64, took: Duration) -> [u8; 24] {
+        let context = std::array::from_fn(|_| self.rng.next_u64() as u8);
+        let start = end.saturating_sub(took.as_nanos() as u64);
+        self.region.add_span(Finished { span, context, parent: None, start, end });
+        context
+    }
+
+    pub(super) fn trace_operation(
+        &mut self,
+        operation: Operation,
+        end: u64,
+        node: &Node,
+        now: Now,
+    ) {
+        let id = &self.id;
+        let span = match (operation, node.detector()) {
+            (Operation::Round, _) => {
+                span::gossip_round(id, node.counters().rounds.into(), self.fanout.into())
+            }
+            (Operation::Rebalance, _) => {
+                span::topology_rebalance(id, state::clusters(&node.topology(now)) as i64)
+            }
+            (Operation::PartitionCheck, Some(detector)) => {
+                let (reachable, required) = detector.counted();
+                let status = labels::partition(detector.status());
+                span::partition_detection(id, status, reachable.into(), required.into())
+            }
+            _ => return,
+        };
+        self.begin_trace(span, end, self.took[operation as usize]);
+    }
+
+    pub(super) fn continue_traces(&self, frame: &Handled<'_>) {
+        let Handled { node, now, via, lane, message, .. } = *frame;
+        let Some(peer) = node.registry().get(via).map(|peer| peer.id) else { return };
+        let fields = &message.header().fields;
+        if now.wall.0.saturating_sub(fields.hlc_max.wall().0) > MAX_AGE_MS {
+            return;
+        }
+        let end = unix_nanos();
+        let sender = peer.to_string();
+        for first in message.leaves().iter().filter_map(|leaf| message.record(leaf)?.head.trace) {
+            self.region.add_span(Finished {
+                span: span::message_receive(&self.id, &sender, labels::frame(lane)),
+                context: context_at(&self.node, first),
+                parent: Some(if peer == fields.author { first } else { context_at(&peer, first) }),
+                start: end,
+                end,
+            });
+        }
+    }
+}
+
+/// The context of the span in which `node` receives a record.
+fn context_at(node: &NodeId, mut context: [u8; 24]) -> [u8; 24] {
+    context[16..].iter_mut().zip(node.0).for_each(|(byte, own)| *byte ^= own);
+    context
+}
