@@ -1,0 +1,234 @@
+# Samples are a minute apart. Each alert is quiet at first, and then fires for the region `eu` or the
+# instance `a`, but not for the harmless series beside it.
+rule_files: [rules.yml]
+
+tests:
+  - interval: 1m
+    input_series:
+      - series: up{job="knhk-mesh", instance="a"}
+        values: "0x20"
+      - series: up{job="knhk-mesh", instance="b"}
+        values: "1 0 1x18"
+    alert_rule_test:
+      - {alertname: MeshTargetDown, eval_time: 1m}
+      - alertname: MeshTargetDown
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: knhk-mesh, instance: a}
+            exp_annotations:
+              summary: A node or collector does not answer Prometheus.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_nodes{mesh_region="eu"}
+        values: "3 stale"
+      - series: mesh_nodes{mesh_region="us"}
+        values: "3x20"
+    alert_rule_test:
+      - {alertname: MeshRegionSilent, eval_time: 1m}
+      - alertname: MeshRegionSilent
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: critical, mesh_region: eu}
+            exp_annotations:
+              summary: No node reports from a region that did so within a day.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_nodes{mesh_region="eu", mesh_partition_status="partitioned"}
+        values: "1x20"
+      - series: mesh_nodes{mesh_region="us", mesh_partition_status="partitioned"}
+        values: "0x20"
+      - series: mesh_nodes{mesh_region="eu", mesh_partition_status="healthy"}
+        values: "2x20"
+      - series: mesh_nodes{mesh_region="us", mesh_partition_status="healthy"}
+        values: "3x20"
+    alert_rule_test:
+      - {alertname: MeshPartitioned, eval_time: 0m}
+      - alertname: MeshPartitioned
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: critical, mesh_region: eu, mesh_partition_status: partitioned}
+            exp_annotations:
+              summary: Nodes reach too few members of their region.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_leader_unavailable{mesh_region="eu", mesh_scope="region"}
+        values: "1x20"
+      - series: mesh_leader_unavailable{mesh_region="us", mesh_scope="region"}
+        values: "0x20"
+    alert_rule_test:
+      - {alertname: MeshLeadersUnavailable, eval_time: 0m}
+      - alertname: MeshLeadersUnavailable
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: critical, mesh_region: eu, mesh_scope: region}
+            exp_annotations:
+              summary: Claims are stopped, because nodes reach no majority of the voters.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_disk_failed{mesh_region="eu"}
+        values: "1x20"
+      - series: mesh_disk_failed{mesh_region="us"}
+        values: "0x20"
+    alert_rule_test:
+      - {alertname: MeshDiskFailed, eval_time: 0m}
+      - alertname: MeshDiskFailed
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: critical, mesh_region: eu}
+            exp_annotations:
+              summary: A node refuses writes, because its disk is full or fails.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_byzantine_detected_total{mesh_region="eu", mesh_byzantine_type="equivocation"}
+        values: "0 1x19"
+      - series: mesh_byzantine_detected_total{mesh_region="us", mesh_byzantine_type="equivocation"}
+        values: "4x20"
+    alert_rule_test:
+      - {alertname: MeshByzantinePeer, eval_time: 0m}
+      - alertname: MeshByzantinePeer
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical, mesh_region: eu, mesh_byzantine_type: equivocation}
+            exp_annotations:
+              summary: A peer sent forged, malformed or contradicting messages.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_peer_failed{mesh_region="eu"}
+        values: "1x20"
+      - series: mesh_peer_failed{mesh_region="us"}
+        values: "0x20"
+    alert_rule_test:
+      - {alertname: MeshMemberFailed, eval_time: 4m}
+      - alertname: MeshMemberFailed
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu}
+            exp_annotations:
+              summary: The nodes agree that a member has failed.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_write_refused_total{mesh_region="eu", mesh_write_refusal="full"}
+        values: "0+5x20"
+      - series: mesh_write_refused_total{mesh_region="us", mesh_write_refusal="full"}
+        values: "0 5x19"
+      - series: mesh_write_refused_total{mesh_region="us", mesh_write_refusal="invalid"}
+        values: "0+5x20"
+    alert_rule_test:
+      - {alertname: MeshWritesRefused, eval_time: 9m}
+      - alertname: MeshWritesRefused
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu, mesh_write_refusal: full}
+            exp_annotations:
+              summary: Nodes keep refusing valid writes.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_region_leader_elections_total{mesh_region="eu", mesh_scope="region"}
+        values: "0+1x20"
+      - series: mesh_region_leader_elections_total{mesh_region="us", mesh_scope="region"}
+        values: "0 1 2 3x17"
+    alert_rule_test:
+      - {alertname: MeshLeadersUnstable, eval_time: 0m}
+      - alertname: MeshLeadersUnstable
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu, mesh_scope: region}
+            exp_annotations:
+              summary: There were more than five elections in 15 minutes.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_clock_offset_seconds{mesh_region="eu"}
+        values: "3x20"
+      - series: mesh_clock_offset_seconds{mesh_region="us"}
+        values: "1x20"
+    alert_rule_test:
+      - {alertname: MeshClockOffset, eval_time: 4m}
+      - alertname: MeshClockOffset
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu}
+            exp_annotations:
+              summary: A clock differs from those of its peers by more than 2 s.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_gossip_lag_seconds{mesh_region="eu"}
+        values: "40x20"
+      - series: mesh_gossip_lag_seconds{mesh_region="us"}
+        values: "20x20"
+    alert_rule_test:
+      - {alertname: MeshGossipLagging, eval_time: 4m}
+      - alertname: MeshGossipLagging
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu}
+            exp_annotations:
+              summary: A linked peer is more than 30 s behind.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_gossip_latency_seconds_bucket{mesh_region="eu", mesh_frame_size="batched", le="0.000002"}
+        values: "0+980x20"
+      - series: mesh_gossip_latency_seconds_bucket{mesh_region="eu", mesh_frame_size="batched", le="0.000004"}
+        values: "0+1000x20"
+      - series: mesh_gossip_latency_seconds_bucket{mesh_region="eu", mesh_frame_size="batched", le="+Inf"}
+        values: "0+1000x20"
+      - series: mesh_gossip_latency_seconds_bucket{mesh_region="us", mesh_frame_size="batched", le="0.000002"}
+        values: "0+995x20"
+      - series: mesh_gossip_latency_seconds_bucket{mesh_region="us", mesh_frame_size="batched", le="0.000004"}
+        values: "0+1000x20"
+      - series: mesh_gossip_latency_seconds_bucket{mesh_region="us", mesh_frame_size="batched", le="+Inf"}
+        values: "0+1000x20"
+      - series: mesh_gossip_latency_seconds_bucket{mesh_region="us", mesh_frame_size="small", le="0.000002"}
+        values: "0+0x20"
+      - series: mesh_gossip_latency_seconds_bucket{mesh_region="us", mesh_frame_size="small", le="0.000004"}
+        values: "0+1000x20"
+      - series: mesh_gossip_latency_seconds_bucket{mesh_region="us", mesh_frame_size="small", le="+Inf"}
+        values: "0+1000x20"
+    alert_rule_test:
+      - {alertname: MeshHotPathSlow, eval_time: 9m}
+      - alertname: MeshHotPathSlow
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu}
+            exp_annotations:
+              summary: More than 1 % of the batched frames take over 8 ticks (2 us) a record.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_hierarchy_coverage_ratio{mesh_region="eu"}
+        values: "0.9x20"
+      - series: mesh_hierarchy_coverage_ratio{mesh_region="us"}
+        values: "0.99x20"
+    alert_rule_test:
+      - {alertname: MeshTotalsIncomplete, eval_time: 4m}
+      - alertname: MeshTotalsIncomplete
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu}
+            exp_annotations:
+              summary: The totals of a coordinator cover less than 95 % of the nodes.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_telemetry_dropped_total{mesh_region="eu"}
+        values: "0+9x20"
+      - series: mesh_telemetry_dropped_total{mesh_region="us"}
+        values: "0 9x19"
+    alert_rule_test:
+      - {alertname: MeshTelemetryDropped, eval_time: 9m}
+      - alertname: MeshTelemetryDropped
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu}
+            exp_annotations:
+              summary: Telemetry does not reach the collector.
