@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use crate::common::{Folder, PATIENCE_WITH_EYES, json, repository, text, until, until_within};
 
 /// The shell blocks of one section of a document.
-fn blocks(document: &str, section: &str) -> Vec<String> {
+pub(crate) fn blocks(document: &str, section: &str) -> Vec<String> {
     let (_, rest) = document.split_once(&format!("\n## {section}\n")).unwrap();
     let section = rest.split("\n## ").next().unwrap();
     let blocks = section.split("```sh\n").skip(1);
@@ -16,7 +16,7 @@ fn blocks(document: &str, section: &str) -> Vec<String> {
 }
 
 /// A shell in `folder` that knows the command by its name.
-fn shell(folder: &Path, script: &str) -> Command {
+pub(crate) fn shell(folder: &Path, script: &str) -> Command {
     let binary = Path::new(env!("CARGO_BIN_EXE_knhk-mesh")).parent().unwrap();
     let path = format!("{}:{}", binary.display(), std::env::var("PATH").unwrap());
     let mut command = Command::new("sh");
@@ -28,7 +28,7 @@ fn shell(folder: &Path, script: &str) -> Command {
     command
 }
 
-struct Running(Child);
+pub(crate) struct Running(pub(crate) Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
@@ -82,13 +82,13 @@ fn follow(folder: &Path, block: &str) {
     }
 }
 
-fn read(document: &str) -> String {
+pub(crate) fn read(document: &str) -> String {
     let path = repository().join(document);
     std::fs::read_to_string(path).unwrap()
 }
 
 /// Nodes that were started with `--detach`.
-struct Detached(Folder);
+pub(crate) struct Detached(pub(crate) Folder);
 
 impl Drop for Detached {
     fn drop(&mut self) {
