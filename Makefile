@@ -5,7 +5,8 @@ SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
 .PHONY: help test verify fmt-check unit docs deny fix coverage fuzz fuzz-keep bench bench-peers \
-	sim-check sim-accept sim-nightly help-accept kill-loop machines hostile attacker chaos leaders
+	sim-check sim-accept sim-nightly help-accept kill-loop machines hostile attacker chaos leaders \
+	clients clients-test wheel
 
 CARGO ?= cargo
 # All steps use the same profile and flags, so that nothing is built twice.
@@ -22,9 +23,11 @@ BENCH ?= hot_path
 BENCH_ARGS ?=
 HOSTILE_ARGS ?=
 PEERS_ARGS ?=
+CLIENTS_ARGS ?=
+PYTHON ?= python3
 
 help: ## Prints this list.
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 test: fmt-check unit docs deny ## Runs everything that a change must pass.
 	@echo "make test: all passed"
@@ -85,6 +88,20 @@ leaders: ## Checks 200 histories of claims under faults, and kills leaders 100 t
 hostile: ## Checks what a hostile node can make another one store, send and compute; HOSTILE_ARGS="-o json".
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh --example hostile -- $(HOSTILE_ARGS)
 attacker: hostile
+
+clients: ## Installs what clients-test needs into target/clients; needs Python 3.10 or newer, and npm.
+	$(PYTHON) -m venv target/clients
+	target/clients/bin/pip install --quiet --no-compile -r clients/checks/requirements.txt
+	npm install --silent --no-audit --no-fund --prefix target/clients axe-core@4
+	command -v chromium >/dev/null || target/clients/bin/playwright install chromium
+
+clients-test: ## Checks HTTP, MCP, Python and the page from outside; CLIENTS_ARGS="-k mcp".
+	@[ -x target/clients/bin/pytest ] || { echo "clients-test: run 'make clients' first"; exit 1; }
+	[ -n "$${KNHK_MESH_BIN:-}" ] || $(CARGO) build $(LOCKED) $(SHIPPED) --bins
+	target/clients/bin/pytest clients/checks $(CLIENTS_ARGS)
+
+wheel: ## Builds the Python package into target/wheels, with a release build or KNHK_MESH_BIN in it.
+	$(PYTHON) -m pip wheel --no-deps -w target/wheels ./clients/python
 
 help-accept: ## Stores the current help texts of the command line as the expected ones.
 	HELP_ACCEPT=1 $(CARGO) test $(LOCKED) -p knhk-mesh-cli every_help_text

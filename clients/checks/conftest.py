@@ -1,0 +1,116 @@
+"""Fixtures for the checks that use the mesh from outside. `make clients-test` runs them."""
+
+import json
+import os
+import shutil
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+BINARY = str(Path(os.environ.get("KNHK_MESH_BIN") or ROOT / "target/debug/knhk-mesh").resolve())
+
+
+class Machine:
+    """An empty home folder, in which commands find only the node that was started there."""
+
+    def __init__(self):
+        # The folders of pytest have paths that are too long for a Unix socket.
+        self.home = Path(tempfile.mkdtemp(prefix="knhk-", dir="/tmp"))
+        self.data_dir = self.home / ".local/share/knhk-mesh"
+        self.binary = BINARY
+        self.env = {
+            "PATH": os.environ["PATH"],
+            "HOME": str(self.home),
+            "XDG_RUNTIME_DIR": str(self.home),
+        }
+        self._processes = []
+
+    def run(self, *args, check=True):
+        """Runs `knhk-mesh` to its end."""
+        done = subprocess.run(
+            [BINARY, *args], env=self.env, cwd=self.home, capture_output=True, text=True, timeout=60
+        )
+        assert not check or done.returncode == 0, done.stderr
+        return done
+
+    def json(self, *args):
+        """Runs `knhk-mesh -o json`, and returns what it printed."""
+        return json.loads(self.run("-o", "json", *args).stdout)
+
+    def spawn(self, *args, **options):
+        """Starts `knhk-mesh`, which runs until the end of the test at the latest."""
+        process = subprocess.Popen([BINARY, *args], env=self.env, cwd=self.home, **options)
+        self._processes.append(process)
+        return process
+
+    def dev(self, *args):
+        """Starts `knhk-mesh dev`, and returns when it answers."""
+        process = self.spawn("dev", *args)
+        deadline = time.monotonic() + 300
+        while self.run("status", check=False).stdout == "":
+            assert process.poll() is None and time.monotonic() < deadline, "dev did not start"
+            time.sleep(0.05)
+        return process
+
+    def close(self):
+        for process in self._processes:
+            process.kill()
+            process.wait()
+        self.run("down", check=False)
+        shutil.rmtree(self.home)
+
+
+@pytest.fixture
+def machines(request):
+    """A function that returns a new machine without a node."""
+
+    def make():
+        machine = Machine()
+        request.addfinalizer(machine.close)
+        return machine
+
+    return make
+
+
+@pytest.fixture
+def machine(machines):
+    """A machine without a node."""
+    return machines()
+
+
+@pytest.fixture
+def ada(machines):
+    """A machine whose node has founded a mesh."""
+    ada = machines()
+    ada.run("up", "--detach", "--name", "ada", "--bind", "127.0.0.1:0")
+    return ada
+
+
+@pytest.fixture
+def bob(machines, ada):
+    """A machine whose node has joined the mesh of ada."""
+    bob = machines()
+    invitation = ada.json("invite")["invitation"]
+    bob.run("join", invitation, "--detach", "--name", "bob", "--bind", "127.0.0.1:0")
+    return bob
+
+
+@pytest.fixture(scope="module")
+def browser():
+    """Headless Chromium: that of the system, or else that of Playwright."""
+    from playwright.sync_api import sync_playwright
+
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
+        yield browser
+        browser.close()
+
+
+@pytest.fixture
+def axe():
+    """The source of axe-core, for `page.evaluate`."""
+    return (ROOT / "target/clients/node_modules/axe-core/axe.min.js").read_text()

@@ -1,0 +1,72 @@
+"""The wheel in a fresh environment, on a machine without a node."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+from conftest import BINARY, ROOT
+
+PACKAGE = ROOT / "clients/python"
+DIVIDE = PACKAGE / "examples/divide_work.py"
+
+TYPES = """
+from typing_extensions import assert_type
+from knhk_mesh import Claim, models, sync
+
+sync.connect(skill=[])  # type: ignore[call-arg]
+with sync.connect() as mesh, mesh.claim("a", ttl=1) as claim, mesh.inbox() as letters:
+    assert_type(claim, Claim)
+    assert_type(next(letters), models.Letter)
+    assert_type(mesh.items(prefix="a"), list[models.Item])
+    mesh.incr("a", by="1")  # type: ignore[arg-type]
+"""
+
+
+def run(*command, **options):
+    done = subprocess.run(command, capture_output=True, text=True, timeout=600, **options)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done
+
+
+def example(folder):
+    return re.search(r"```python\n(.*?)```", (folder / "README.md").read_text(), re.S)[1]
+
+
+@pytest.fixture(scope="module")
+def python(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("wheel")
+    python, pip = folder / "env/bin/python", [sys.executable, "-m", "pip"]
+    env = os.environ | {"KNHK_MESH_BIN": BINARY}
+    run(*pip, "wheel", "--no-deps", "-w", folder, PACKAGE, env=env)
+    run(sys.executable, "-m", "venv", "--without-pip", folder / "env")
+    run(*pip, "--python", python, "install", "--no-compile", *folder.glob("*.whl"))
+    return python
+
+
+def test_the_example_of_the_readme_runs_twice(python, machine):
+    code = example(ROOT)
+    assert code == example(PACKAGE)
+    expected = re.findall(r"print\(.*  # (.*)", code)
+    env = machine.env | {"PATH": ""}
+    first, second = (run(python, "-W", "default", "-c", code, env=env) for _ in range(2))
+    assert (first.stdout.splitlines(), first.stderr) == (expected, "")
+    assert second.stdout.startswith("issue-7 was done by coder@")
+    assert second.stdout.splitlines()[1:] == expected
+    run(python.with_name("knhk-mesh"), "down", env=env)
+
+
+def test_three_agents_do_each_task_once(python, machine):
+    printed = run(python, DIVIDE, env=machine.env).stdout
+    agents, tasks = zip(*re.findall(r"(\S+) did task (\d)", printed))
+    assert len(set(agents)) == 3 and sorted(tasks) == list("0123456789")
+    assert printed.endswith(" 285\n")
+
+
+def test_mypy_accepts_the_package_and_the_examples(python, tmp_path):
+    (tmp_path / "readme.py").write_text(example(ROOT))
+    (tmp_path / "typed.py").write_text(TYPES)
+    mypy = [sys.executable, "-m", "mypy", "--strict", "--python-executable", python]
+    run(*mypy, "readme.py", "typed.py", DIVIDE, cwd=tmp_path)
+    run(*mypy, PACKAGE / "src/knhk_mesh", cwd=tmp_path)

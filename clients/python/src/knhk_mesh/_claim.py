@@ -1,0 +1,125 @@
+"""Takes, renews and ends a claim. The client renews it, so that it expires if the client dies."""
+
+import asyncio
+import secrets
+import sys
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+from ._errors import Lost, MeshError
+from ._http import TIMEOUT, Http, escape, ms
+from ._tasks import in_background
+
+RETRY = 0.2
+# These errors pass when the leaders have held an election, or the node is less busy.
+PASSING = {"no_majority", "no_leaders", "partitioned", "busy", "timeout"}
+
+
+class Claim:
+    """A claim that this program has taken."""
+
+    name: str
+    fence: int
+    """Greater than the fences of all earlier holders, so that a resource can refuse those."""
+
+    def __init__(self, http: Http, name: str, ttl: float) -> None:
+        self.name = name
+        self._http = http
+        self._ttl = ttl
+        self._nonce = secrets.randbits(53)
+        self._renewed = (0.0, 0.0)
+        self._lost = False
+        self._cancelled = False
+
+    @property
+    def lost(self) -> bool:
+        """Whether the work has to stop. This is true a fifth of `ttl` before the claim expires."""
+        if self._age() > self._ttl * 4 / 5:
+            self._lost = True
+        return self._lost
+
+    def check(self) -> None:
+        """Raises `Lost` if the work has to stop."""
+        if self.lost:
+            help = "somebody else may do the work now, and `knhk-mesh claims` shows who"
+            raise Lost("lost", f"the claim {self.name} could not be kept", help) from None
+
+    def _age(self) -> float:
+        # The first clock stops while the machine sleeps, and the second one can be set back.
+        monotonic, wall = self._renewed
+        return max(time.monotonic() - monotonic, time.time() - wall)
+
+    async def _act(self, action: str) -> None:
+        asked = (time.monotonic(), time.time())
+        body = {"action": action, "nonce": self._nonce, "ttl_ms": ms(self._ttl)}
+        answer = await self._http.ask("POST", f"claims/{escape(self.name)}", body)
+        if action == "take":
+            self.fence = answer["fence"]
+        self._renewed = asked
+
+    async def _take(self, wait: float) -> None:
+        began = time.monotonic()
+        while True:
+            try:
+                await self._act("take")
+                if self._age() < self._ttl / 2:
+                    return
+                raise MeshError("timeout", "the claim was granted too late", "choose a longer ttl")
+            except MeshError as error:
+                waited = time.monotonic() - began
+                is_awaited = error.code == "taken" and waited < wait
+                if not is_awaited and (error.code not in PASSING or waited > max(wait, TIMEOUT)):
+                    raise
+            await asyncio.sleep(RETRY)
+
+    async def _repeat(self, action: str) -> bool:
+        """Tries until the claim is lost, and returns whether the action succeeded."""
+        while not self.lost:
+            try:
+                await self._act(action)
+                return True
+            except Lost:
+                self._lost = True
+            except MeshError:
+                await asyncio.sleep(RETRY)
+        return False
+
+    async def _keep(self, owner: asyncio.Task[object]) -> None:
+        async def renew() -> None:
+            while not self.lost:
+                await asyncio.sleep(min(1, self._ttl / 12))
+                if self._age() > self._ttl / 3:
+                    await self._repeat("renew")
+
+        # A renewal may hang for longer than the claim lasts.
+        async with in_background(renew()):
+            while not self.lost:
+                await asyncio.sleep(min(RETRY, self._ttl / 20))
+            # In `knhk_mesh.sync` this does nothing, because the task has only entered the block.
+            self._cancelled = owner.cancel()
+
+    @asynccontextmanager
+    async def _hold(self, wait: float, lock: bool) -> AsyncIterator["Claim"]:
+        owner = asyncio.current_task()
+        assert owner is not None
+        await self._take(wait)
+        is_done = False
+        try:
+            async with in_background(self._keep(owner)):
+                yield self
+            is_done = not lock and await self._repeat("done")
+            if not is_done:
+                self.check()
+        except asyncio.CancelledError:
+            if self._cancelled and (sys.version_info < (3, 11) or owner.cancelling() == 1):
+                self.check()
+            raise
+        finally:
+            if sys.version_info >= (3, 11) and self._cancelled:
+                owner.uncancel()
+            self._lost = True
+            if not is_done:
+                # If this fails, the claim expires.
+                with suppress(MeshError, asyncio.TimeoutError):
+                    await asyncio.wait_for(self._act("release"), self._ttl - self._age())

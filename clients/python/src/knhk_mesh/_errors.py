@@ -1,0 +1,47 @@
+"""The errors of the node and of the client, which have the same form."""
+
+import json
+from typing import Any
+
+
+class MeshError(Exception):
+    """A request failed. Programs can rely on `code`, and `help` says what to do."""
+
+    def __init__(self, code: str, message: str, help: str, **details: Any) -> None:
+        super().__init__(code, message, help)
+        self.code = code
+        self.message = message
+        self.help = help
+        self.details = details
+
+    def __str__(self) -> str:
+        return f"{self.message}; {self.help}"
+
+
+class Taken(MeshError):
+    """Somebody else has the claim, and `details["holder"]` says who."""
+
+
+class Done(Taken):
+    """The claim is done, so it is of no use to wait for it."""
+
+
+class Lost(MeshError):
+    """The claim could not be kept, so somebody else may do the work."""
+
+
+class Missed(MeshError):
+    """A stream has skipped `details["count"]` items. It goes on if it is read again."""
+
+
+def parse_error(body: bytes) -> MeshError:
+    try:
+        fields = json.loads(body)["error"]
+        kinds = {"taken": Taken, "done": Done, "lost": Lost}
+        if fields["code"] == "taken":
+            # The node names a flag of the command line.
+            fields["help"] = "take another task, or wait for this one with wait=SECONDS"
+        return kinds.get(fields["code"], MeshError)(**fields)
+    except (ValueError, LookupError, TypeError):
+        message = f"the answer is not that of a node: {body[:200]!r}"
+        return MeshError("failed", message, "check the node with `knhk-mesh status`")

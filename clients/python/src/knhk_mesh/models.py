@@ -1,0 +1,130 @@
+"""What a node returns. Its `/v1/openapi.json` describes each field."""
+
+from base64 import b64decode
+from typing import Annotated, Literal, TypeAlias
+
+from pydantic import BaseModel, BeforeValidator
+
+
+def _decode(data: object) -> object:
+    return b64decode(data["base64"]) if isinstance(data, dict) else data
+
+
+Data: TypeAlias = Annotated[str | bytes, BeforeValidator(_decode)]
+"""A text, or bytes if they are not UTF-8."""
+
+Value: TypeAlias = Data | int | list[Data]
+"""A single value, a counter, or the members of a set."""
+
+State: TypeAlias = Literal["starting", "idle", "working", "waiting", "asleep", "gone"]
+
+
+class Item(BaseModel):
+    """A key and its value, which is None after a deletion."""
+
+    key: Data
+    type: str
+    value: Value | None
+    author: str | None
+    author_name: str | None = None
+    agent: str | None = None
+    at_ms: int | None
+    concurrent: bool
+
+
+class _Received(BaseModel):
+    message: Data
+    sender: str
+    sender_name: str | None
+    sender_agent: str | None = None
+    at_ms: int
+
+    @property
+    def reply_to(self) -> str:
+        """The address of the sender, for `send`."""
+        return f"{self.sender_agent}@{self.sender}" if self.sender_agent else self.sender
+
+
+class Message(_Received):
+    """A message on a topic."""
+
+    topic: Data
+
+
+class Letter(_Received):
+    """A message in an inbox."""
+
+    id: str
+
+
+class ClaimInfo(BaseModel):
+    """A claim that is held or done."""
+
+    name: str
+    state: Literal["held", "done"]
+    holder: str
+    node: str
+    fence: int
+    left_ms: int
+
+
+class Agent(BaseModel):
+    """An agent, which gets what is sent to `address`."""
+
+    address: str
+    node: str
+    region: str
+    skills: list[str]
+    state: State
+    note: str
+
+
+class Found(BaseModel):
+    """Some or all of the `total` agents that match. `unanswered` nodes did not list theirs."""
+
+    total: int
+    agents: list[Agent]
+    unanswered: int
+
+
+class Totals(BaseModel):
+    """The totals of what agents report. `coverage` is the share of the nodes that is included."""
+
+    count: int
+    sum: float | None
+    avg: float | None
+    min: float | None
+    max: float | None
+    p50: float | None
+    p90: float | None
+    p99: float | None
+    coverage: float
+    age_ms: int
+
+
+class Summary(Totals):
+    """The totals of the mesh, and those of each region."""
+
+    regions: dict[str, Totals]
+    lost_regions: list[str]
+
+
+class Problem(BaseModel):
+    """What is wrong, and what to do about it."""
+
+    code: str
+    message: str
+
+
+class Status(BaseModel, extra="allow"):
+    """The state of a node. `model_extra` has the other fields of `knhk-mesh status`."""
+
+    name: str
+    node: str
+    mesh: str
+    region: str
+    state: str
+    members: int
+    converged: bool
+    partition: str
+    problems: list[Problem]
