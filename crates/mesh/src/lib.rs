@@ -52,6 +52,7 @@ mod overview;
 pub mod peer_registry;
 mod seeds;
 pub mod storage;
+pub mod survey;
 #[cfg(test)]
 mod test_folder;
 mod topics;

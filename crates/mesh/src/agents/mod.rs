@@ -26,6 +26,7 @@ use crate::mesh::{Mesh, with_node};
 use crate::node_task::Command;
 pub use find::{Filter, Found, FoundAgent};
 use table::Table;
+pub(crate) use table::read_index;
 
 const MAX_SKILLS_OF_AGENT: usize = 16;
 const MAX_NOTE: usize = 256;

@@ -199,7 +199,7 @@ impl Table {
 }
 
 /// Reads the counts of `skill` from the index of another node, and the bytes of its agents.
-pub(super) fn read_index<'a>(index: &'a [u8], skill: &str) -> Option<(Counts, &'a [u8])> {
+pub(crate) fn read_index<'a>(index: &'a [u8], skill: &str) -> Option<(Counts, &'a [u8])> {
     let mut r = Reader::new(index);
     let mut counts = Counts::default();
     for _ in 0..r.u8().ok()? {

@@ -37,6 +37,7 @@ use crate::agents::{Agent, Agents, Filter};
 use crate::clock::WallClock;
 use crate::node_task::Command;
 use crate::storage::StoreError;
+use crate::survey::{self, Report};
 pub use claims::{Claim, ClaimChanges, ClaimError, ClaimInfo, Deadline};
 pub use groups::{FoundError, Group};
 use log::Log;
@@ -288,6 +289,21 @@ impl Leaders {
         }
     }
 
+    /// The report of the node at the end of `path`. No node is dialled for it.
+    pub(crate) async fn survey(&self, path: &[Key]) -> Option<Report> {
+        let peers = &self.context.peers;
+        let Some((&next, rest)) = path.split_first() else {
+            return peers.with_node(Report::of).await;
+        };
+        let is_linked = peers.with_node(move |task| task.effects.links.has(Some(&NodeId(next))));
+        (path.len() <= survey::MAX_HOPS && is_linked.await?).then_some(())?;
+        let limit = survey::PATIENCE * path.len() as u32;
+        match peers.ask(next, &Request::Survey(rest.to_vec()), limit).await? {
+            Answer::Survey(report) if report.is_within_limits() => Some(report),
+            _ => None,
+        }
+    }
+
     fn voter(&self, scope: Scope) -> Option<Arc<Voter>> {
         lock(&self.voters)[scope as usize].clone()
     }
@@ -371,13 +387,19 @@ impl Leaders {
 
     async fn serve(self: &Arc<Self>, mut requests: mpsc::Receiver<(Caller, Call)>) {
         let mut handlers = JoinSet::new();
-        let mut rooms: BTreeMap<(NodeId, bool), Arc<Semaphore>> = BTreeMap::new();
+        let mut rooms: BTreeMap<(NodeId, u8), Arc<Semaphore>> = BTreeMap::new();
         while let Some((from, Call { id, body, .. })) = requests.recv().await {
             while handlers.try_join_next().is_some() {}
             let Ok(request) = postcard::from_bytes(&body) else { continue };
             // A node cannot queue more than one batch, and its claims do not displace its votes.
             rooms.retain(|_, room| room.available_permits() < PAGE);
-            let room = rooms.entry((from.node, matches!(request, Request::Voter(..))));
+            let kind = match request {
+                Request::Voter(..) => 0,
+                // A node also sends these for others, who must not displace its claims.
+                Request::Survey(_) => 1,
+                _ => 2,
+            };
+            let room = rooms.entry((from.node, kind));
             let room = room.or_insert_with(|| Semaphore::new(PAGE).into());
             let Ok(place) = Arc::clone(room).try_acquire_owned() else {
                 self.context.peers.answer(from.node, id, &Answer::No).await;
@@ -408,6 +430,7 @@ impl Leaders {
                 let totals = self.context.peers.with_node(|task| task.node.totals(task.now));
                 Some(Answer::Totals(totals.await??.encode()))
             }
+            Request::Survey(path) => self.survey(&path).await.map(Answer::Survey),
             _ if !from.may_lead => None,
             Request::Voter(id, rpc) => voters.find(|v| v.log.owner.id == id)?.on_rpc(*rpc).await,
             Request::Join(group) => {

@@ -21,6 +21,7 @@ use super::table::{Action, Batch, Holder, Import, Key, Lease, Name, Outcome, Vot
 use crate::agents::{Agent, Filter};
 use crate::mesh::with_node;
 use crate::node_task::{Command, TaskContext};
+use crate::survey::Report;
 
 const DOMAIN: &[u8] = b"knhk-mesh group v1\0";
 /// The pause after a voter did not take entries.
@@ -90,6 +91,8 @@ pub(super) enum Request {
     Agents(Filter, String),
     /// From any member to a coordinator.
     Totals,
+    /// From any member to any other: its report, or that of the node at the end of this path.
+    Survey(Vec<Key>),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -141,6 +144,7 @@ pub(super) enum Answer {
     Snapshot(Result<InstallSnapshotResponse<VoterId>, InstallSnapshotError>),
     Agents(Vec<Agent>),
     Totals(Vec<u8>),
+    Survey(Report),
 }
 
 /// The way to the own node and its links. It does not keep the node running.

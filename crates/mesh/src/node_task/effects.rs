@@ -24,6 +24,7 @@ use crate::network::LinkInfo;
 use crate::observer::Observer;
 use crate::storage::backup::{BackupError, Summary};
 use crate::storage::{Answer, Health, OthersThread, Store};
+use crate::survey::Arrivals;
 use crate::topics::Subscribers;
 use crate::transport::{HelloDigest, Link, LinkId, SendError, Traffic};
 use crate::watch::Watchers;
@@ -35,6 +36,7 @@ pub(crate) struct Effects {
     pub(crate) links: Links,
     pub(crate) watchers: Watchers,
     pub(crate) subscribers: Subscribers,
+    pub(crate) arrivals: Arrivals,
     /// Wakes those who wait for direct messages.
     pub(crate) mail: Arc<Notify>,
     /// Wakes the task that reads the announcements of leaders.
@@ -77,6 +79,7 @@ impl Effects {
             links: Links::default(),
             watchers: Watchers::default(),
             subscribers: Subscribers::default(),
+            arrivals: Arrivals::default(),
             mail: Arc::default(),
             announced: Arc::default(),
             requests,

@@ -42,6 +42,7 @@ impl NodeTask {
         match &verified {
             Ok(message) => {
                 self.input(Input::Verified(via, lane, message));
+                self.effects.arrivals.note(&self.node, now, via, message);
                 let handled = Handled { node: &self.node, now, via, lane, message, is_traced };
                 self.effects.observe(|observer| observer.frame_handled(&handled));
             }
