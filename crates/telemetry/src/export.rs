@@ -1,8 +1,11 @@
 //! Sends the telemetry of a region to its collector, one request at a time. Nothing is sent twice:
 //! spans and events of a failed export are dropped and counted, and metrics are cumulative.
 
+use std::future::poll_fn;
 use std::mem::take;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use logs::v1::logs_service_client::LogsServiceClient;
@@ -42,6 +45,16 @@ struct Unsent {
     events: Vec<(u64, Event)>,
 }
 
+/// tonic panics if the details of a status are not valid base64.
+async fn without_panic(export: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
+    let mut export = std::pin::pin!(export);
+    let malformed = |_| Poll::Ready(Err("the answer is malformed".into()));
+    poll_fn(|cx| {
+        catch_unwind(AssertUnwindSafe(|| export.as_mut().poll(cx))).unwrap_or_else(malformed)
+    })
+    .await
+}
+
 impl Exporter {
     pub(crate) fn new(
         collector: String,
@@ -73,7 +86,7 @@ impl Exporter {
             return;
         }
         let mut unsent = Unsent { metrics, spans, events };
-        let result = timeout(PATIENCE, self.send(&mut unsent)).await;
+        let result = timeout(PATIENCE, without_panic(self.send(&mut unsent))).await;
         let result = result.unwrap_or_else(|_| Err("no answer in time".into()));
         let mut state = lock(&self.region.state);
         state.count_dropped(TelemetrySignal::Metrics, unsent.metrics.0.len());

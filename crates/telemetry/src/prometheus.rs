@@ -28,6 +28,9 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) async fn serve(listener: TcpListener, regions: Regions, dashboards: Vec<Dashboard>) {
     let service = service_fn(move |request: Request<Incoming>| {
+        if names_a_domain(&request) {
+            return ready(Response::builder().status(403).body("use the IP address\n".into()));
+        }
         ready(answer(request.uri().path(), &regions, &dashboards))
     });
     let mut connections = JoinSet::new();
@@ -41,9 +44,16 @@ pub(crate) async fn serve(listener: TcpListener, regions: Regions, dashboards: V
         };
         let connection = http1::Builder::new()
             .keep_alive(false)
+            .max_buf_size(16 << 10)
             .serve_connection(TokioIo::new(stream), service.clone());
         connections.spawn(timeout(PATIENCE, connection));
     }
+}
+
+/// A web page can point its own domain at loopback.
+fn names_a_domain(request: &Request<Incoming>) -> bool {
+    let host = request.headers().get(http::header::HOST).map_or(&[][..], |host| host.as_bytes());
+    host.contains(&b'.') && host.iter().any(u8::is_ascii_alphabetic)
 }
 
 fn answer(

@@ -8,7 +8,7 @@ mod labels;
 mod state;
 mod traces;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -74,6 +74,10 @@ pub(crate) struct Recorder {
     groups: [Option<Group>; 2],
     /// The regions of peers that have series of their own.
     peer_regions: BTreeSet<String>,
+    /// The same for the keys that agents report.
+    keys: BTreeSet<String>,
+    /// The spans that each author has caused since the last flush.
+    traced: BTreeMap<NodeId, usize>,
 }
 
 /// What happens too often for a table, since the start.
@@ -112,6 +116,8 @@ impl Recorder {
             convergence: events::Convergence::default(),
             groups: Default::default(),
             peer_regions: BTreeSet::new(),
+            keys: BTreeSet::new(),
+            traced: BTreeMap::new(),
         }
     }
 
@@ -207,6 +213,7 @@ impl Observer for Recorder {
 
     fn frame_arrived(&mut self, lane: Lane) {
         self.counts.received[labels::frame(lane) as usize] += 1;
+        self.took[Operation::Merge as usize] = Duration::ZERO;
         self.frame = self.counts.verified.is_multiple_of(TIME_EVERY).then(Instant::now);
     }
 
@@ -234,7 +241,8 @@ impl Observer for Recorder {
                 self.counts.delivered += header.map_or(0, |header| u64::from(header.fields.count));
             }
             Delivery::Missed { messages, .. } => {
-                self.counts.missed = self.counts.missed.saturating_add(*messages);
+                // An author can invent a gap so large that later ones would not show.
+                self.counts.missed += (*messages).min(1 << 20);
             }
         }
     }
@@ -259,6 +267,7 @@ impl Observer for Recorder {
         self.follow_convergence(node, now);
         if self.flushes == 0 || now.mono.since(self.last_flush.0) >= FLUSH_EVERY {
             self.flush(node, now, shell);
+            self.traced.clear();
         }
     }
 }

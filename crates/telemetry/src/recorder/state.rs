@@ -144,7 +144,7 @@ impl Recorder {
         }
     }
 
-    fn summaries(&self, gauges: &mut Table, node: &mut Node, now: Now) {
+    fn summaries(&mut self, gauges: &mut Table, node: &mut Node, now: Now) {
         if let Some(all) = node.totals(now).filter(|all| all.mesh.expected_nodes > 0) {
             gauges.record(metric::hierarchy_coverage(), all.mesh.coverage());
         }
@@ -157,7 +157,11 @@ impl Recorder {
             false => node.hierarchy().summary(Stage::Node),
         };
         for (key, stats) in summary.into_iter().flat_map(Summary::stats) {
-            gauges.record(metric::agent_reported(&key), stats.sum);
+            // A peer that changes its keys all the time must not fill the database with series.
+            if self.keys.len() < 128 || self.keys.contains(&key) {
+                gauges.record(metric::agent_reported(&key), stats.sum);
+                self.keys.insert(key);
+            }
         }
     }
 }

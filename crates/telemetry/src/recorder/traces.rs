@@ -12,11 +12,13 @@ use knhk_mesh_core::time::Now;
 
 use super::{Recorder, labels, state};
 use crate::region::Finished;
-use crate::registry::{Span, span};
-use crate::unix_nanos;
+use crate::registry::{Span, TelemetrySignal, span};
+use crate::{lock, unix_nanos};
 
 /// Older records make no spans, because each node that joins receives all of them.
 const MAX_AGE_MS: u64 = 600_000;
+/// The most spans a second for the records of one author, which may mark all of them.
+const MAX_OF_AUTHOR: usize = 256;
 
 impl Recorder {
     pub(super) fn samples(&mut self, operation: Operation) -> bool {
@@ -58,7 +60,7 @@ impl Recorder {
         self.begin_trace(span, end, self.took[operation as usize]);
     }
 
-    pub(super) fn continue_traces(&self, frame: &Handled<'_>) {
+    pub(super) fn continue_traces(&mut self, frame: &Handled<'_>) {
         let Handled { node, now, via, lane, message, .. } = *frame;
         let Some(peer) = node.registry().get(via).map(|peer| peer.id) else { return };
         let fields = &message.header().fields;
@@ -67,7 +69,10 @@ impl Recorder {
         }
         let end = unix_nanos();
         let sender = peer.to_string();
-        for first in message.leaves().iter().filter_map(|leaf| message.record(leaf)?.head.trace) {
+        let mut all = message.leaves().iter().filter_map(|leaf| message.record(leaf)?.head.trace);
+        let traced = self.traced.entry(fields.author).or_default();
+        for first in all.by_ref().take(MAX_OF_AUTHOR - *traced) {
+            *traced += 1;
             self.region.add_span(Finished {
                 span: span::message_receive(&self.id, &sender, labels::frame(lane)),
                 context: context_at(&self.node, first),
@@ -76,6 +81,7 @@ impl Recorder {
                 end,
             });
         }
+        lock(&self.region.state).count_dropped(TelemetrySignal::Spans, all.count());
     }
 }
 
