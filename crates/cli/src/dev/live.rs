@@ -46,11 +46,12 @@ pub(super) async fn show(
 ) -> Result<(), Failure> {
     let mut view = View::new(swarm.nodes.len(), output);
     let mut received = None;
+    let mut looked = Instant::now();
     loop {
         let troubled = any(chaos.in_force()) || view.states.iter().any(|state| *state != HEALTHY);
         let often = troubled && swarm.nodes.len() <= SMALL;
         let pause = if often { LOOK_EVERY_IN_FAULTS } else { LOOK_EVERY };
-        let next = deadline.min(Instant::now() + pause);
+        let next = deadline.min(looked + pause);
         let order = tokio::select! {
             () = tokio::time::sleep_until(next) => None,
             asked = orders.recv() => asked,
@@ -62,10 +63,15 @@ pub(super) async fn show(
             }
             // The client may have gone away.
             let _ = reply.send(done);
+            // The page asks this all the time.
+            if order == Order::Show {
+                continue;
+            }
         } else if Instant::now() >= deadline {
             return Ok(());
         }
         let first = look(swarm, &mut view, troubled || any(chaos.in_force())).await?;
+        looked = Instant::now();
         let Some((i, first, bytes)) = first else { continue };
         let before = received.replace((Instant::now(), i, bytes));
         let rate = before.filter(|(_, node, before)| *node == i && *before <= bytes);

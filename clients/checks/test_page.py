@@ -1,0 +1,159 @@
+"""The page in headless Chromium. Screenshots are saved in target/page."""
+
+import os
+import re
+import subprocess
+import time
+
+import pytest
+from conftest import ROOT
+from playwright.sync_api import expect
+
+DESKTOP = {"width": 1280, "height": 760}
+PHONE = {"width": 360, "height": 740}
+
+
+@pytest.fixture
+def page(browser):
+    """An empty page. An error in its console fails the test."""
+    page = browser.new_page(viewport=DESKTOP)
+    errors = []
+    page.on("console", lambda line: line.type == "error" and errors.append(line))
+    page.on("pageerror", lambda error: errors.append(error))
+    yield page
+    page.close()
+    assert errors == []
+
+
+def shows(page, selector, text, seconds=10):
+    expect(page.locator(selector)).to_contain_text(text, timeout=seconds * 1000)
+
+
+def seconds_until(page, start, verdict):
+    """Polls more often than Playwright does."""
+    while page.evaluate("document.getElementById('verdict').textContent") != verdict:
+        assert time.monotonic() - start < 20, page.inner_text("body")
+        time.sleep(0.03)
+    took = time.monotonic() - start
+    print(f"{verdict} after {took:.2f} s")
+    return took
+
+
+def check_looks(page, axe, name):
+    page.evaluate(axe)
+    for size, scheme in (PHONE, "light"), (DESKTOP, "dark"):
+        page.set_viewport_size(size)
+        page.emulate_media(color_scheme=scheme)
+        assert page.evaluate("axe.run().then((result) => result.violations)") == []
+        assert page.evaluate("document.documentElement.scrollWidth") <= size["width"]
+        page.screenshot(path=ROOT / f"target/page/{name}-{scheme}.png", full_page=True)
+
+
+def test_ten_nodes_appear_within_3_s_and_a_killed_one_within_2_s(machine, page):
+    start = time.monotonic()
+    dev = machine.spawn("dev", stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    urls = (re.search(r"http://\S+#token=\S+", line) for line in dev.stdout)
+    page.goto(next(url for url in urls if url)[0])
+    assert seconds_until(page, start, "10 of 10 nodes converged") < 3
+    expect(page.locator(".place")).to_have_count(10)
+    assert "token" not in page.url
+
+    start = time.monotonic()
+    # The page has shown the view of this node so far.
+    machine.run("chaos", "kill", "0")
+    assert seconds_until(page, start, "9 of 10 nodes converged") < 2
+    shows(page, ".place.killed", "node-000")
+    shows(page, "#viewer", "node-001")
+
+
+def test_the_drills_work_by_keyboard(machine, page, axe):
+    def press(control, *keys):
+        for _ in range(20):
+            page.keyboard.press("Tab")
+            if page.evaluate("document.activeElement.id") == control:
+                return [page.keyboard.press(key) for key in keys]
+        pytest.fail(f"Tab does not reach {control}")
+
+    machine.dev()
+    page.goto(machine.json("page")["url"])
+    expect(page.locator("#drills")).to_be_visible()
+    press("selection", "End")
+    shows(page, "#detail", "node-009 is linked with node-")
+    press("publish", "Enter")
+    shows(page, "#caption", "A message from node-009 reached 9 nodes")
+    expect(page.locator("#wave .trail")).to_have_count(9)
+    press("kill", "Enter")
+    shows(page, "#problems", "Killed: node-009.")
+    press("selection", "ArrowUp")
+    press("partition", "Space")
+    shows(page, "#problems", "Cut off: node-008.")
+    check_looks(page, axe, "drills")
+    press("heal", "Enter")
+    shows(page, "#verdict", "10 of 10 nodes converged", 30)
+    expect(page.locator("#problems")).to_be_empty()
+
+
+def test_a_node_shows_the_work_of_others_as_text_and_keeps_its_inbox(ada, bob, page, axe):
+    markup = "<img src=x onerror=alert(1)>"
+    bob.run("attach", "tester", "--state", "working", "--note", markup)
+    bob.run("claim", "issue-42", "--", "true")
+    bob.run("send", "ada", "for ada")
+    page.goto(ada.json("page")["url"])
+    shows(page, "#verdict", "2 of 2 nodes converged")
+    ada.run("pub", "review", markup)
+    # Only bob can have told this.
+    shows(page, "#caption", "A message from ada reached 1 node")
+    shows(page, "#agents", f"tester@bobworking{markup}")
+    shows(page, "#claims", "issue-42donebob")
+    shows(page, "#messages", markup)
+    shows(page, "#messages", "for ada")
+    expect(page.locator("#drills")).to_be_hidden()
+    check_looks(page, axe, "two")
+    assert "for ada" in ada.run("inbox").stdout
+
+    bob.run("down")
+    assert seconds_until(page, time.monotonic(), "1 of 2 nodes converged") < 2
+    shows(page, "#problems", "Silent: bob.")
+
+
+def test_a_page_asks_nothing_without_a_token_or_while_it_is_hidden(ada, page):
+    url = ada.json("page")["url"]
+    asked = []
+    page.on("request", lambda request: "/v1/" in request.url and asked.append(request.url))
+    page.goto(url.split("#")[0])
+    shows(page, "#problems", "knhk-mesh page")
+    assert asked == []
+    page.goto(url)
+    shows(page, "#messages", "No recent messages")
+    page.evaluate("void Object.defineProperty(document, 'hidden', { value: true })")
+    page.wait_for_timeout(300)
+    asked.clear()
+    page.wait_for_timeout(1500)
+    assert asked == []
+
+
+@pytest.mark.skipif(
+    "PAGE_LARGE" not in os.environ,
+    reason="needs two idle cores: set PAGE_LARGE=1, and KNHK_MESH_BIN to a release build",
+)
+def test_560_nodes_are_drawn_as_regions(machine, page, axe):
+    machine.dev("-c", str(ROOT / "deploy/hierarchical.yaml"))
+    # This is answered when the start is over.
+    while machine.run("chaos", "show", check=False).returncode != 0:
+        machine.run("page")
+    page.goto(machine.json("page")["url"])
+    shows(page, "#figures", "Nodes560Agents1,000,000", 180)
+    shows(page, "#agents-count", "100 of 1,000,000", 30)
+    expect(page.locator(".place")).to_have_count(10)
+    page.click("#publish")
+    shows(page, "#caption", "A message from", 30)
+    check_looks(page, axe, "large")
+
+    page.select_option("#selection", "region-3")
+    start = time.monotonic()
+    page.click("#partition")
+    shows(page, "#problems", "Cut off: 56 nodes in region-3")
+    print(f"the partition is shown after {time.monotonic() - start:.2f} s")
+    page.screenshot(path=ROOT / "target/page/large-partition.png")
+    times = "performance.getEntriesByName(`${origin}/v1/picture`).map((one) => one.duration | 0)"
+    print("milliseconds for each picture:", page.evaluate(times))
