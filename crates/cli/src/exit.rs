@@ -19,7 +19,7 @@ pub(crate) const DENIED: u8 = 8;
 /// Somebody else holds the claim.
 pub(crate) const TAKEN: u8 = 9;
 /// The claim is done.
-const DONE: u8 = 10;
+pub(crate) const DONE: u8 = 10;
 /// The claim was lost while the command ran.
 pub(crate) const LOST: u8 = 11;
 /// The configuration is wrong (EX_CONFIG of sysexits.h). A service manager should not restart it.
@@ -34,7 +34,7 @@ pub(crate) const INTERRUPTED: u8 = 130;
 /// The exit code for an error that a node answered.
 pub(crate) fn of(code: &str) -> u8 {
     match code {
-        "usage" | "key_length" | "ambiguous" => WRONG_USAGE,
+        "usage" | "key_length" | "topic_name" | "ambiguous" => WRONG_USAGE,
         "unreachable" | "left" => UNREACHABLE,
         "not_found" => NOT_FOUND,
         "conflict" => CONFLICT,

@@ -65,6 +65,16 @@ impl Failure {
         Failure::new("interrupted", &"", "").ending_with(exit::INTERRUPTED)
     }
 
+    pub(crate) fn to_json(&self) -> serde_json::Value {
+        let mut error = serde_json::json!({
+            "code": self.code, "message": self.message, "help": self.help,
+        });
+        for (name, value) in &self.details {
+            error[name] = value.clone();
+        }
+        error
+    }
+
     pub(crate) fn print(&self, json: bool) {
         if self.exit_code == exit::INTERRUPTED {
             return;
@@ -72,13 +82,7 @@ impl Failure {
         let mut out = std::io::stderr().lock();
         // If standard error is closed, nothing can be reported.
         let _ = if json {
-            let mut error = serde_json::json!({
-                "code": self.code, "message": self.message, "help": self.help,
-            });
-            for (name, value) in &self.details {
-                error[name] = value.clone();
-            }
-            writeln!(out, "{}", serde_json::json!({ "error": error }))
+            writeln!(out, "{}", serde_json::json!({ "error": self.to_json() }))
         } else if let Some(text) = &self.text {
             out.write_all(text.as_bytes())
         } else {

@@ -63,6 +63,7 @@ fn main() -> ExitCode {
         Command::Down(down) => block_on(down::run(down, json)),
         Command::Run(run) => return run::run(&run, json),
         Command::Claim(claim) => block_on(commands::claim::run(claim, json)),
+        Command::Mcp(mcp) => commands::mcp::run(mcp),
         Command::Ask(ask) => commands::run(&ask, json),
         Command::Sim(sim) => sim::run(&sim, cli.output),
         Command::Config(config) => config::run(&config, json),

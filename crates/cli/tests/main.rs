@@ -22,6 +22,7 @@ mod joining;
 mod kill_loop;
 mod mail;
 mod matrix;
+mod mcp;
 mod namespaces;
 #[cfg(feature = "telemetry")]
 mod operations;
