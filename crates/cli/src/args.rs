@@ -35,6 +35,12 @@ pub(crate) enum Command {
     Join(crate::up::Join),
     /// Stop the node of this machine, which stays a member
     Down(crate::down::Down),
+    /// Give a coding agent the tools of the mesh: `claude mcp add mesh -- knhk-mesh mcp`
+    ///
+    /// Serves the Model Context Protocol on standard input and output, and starts the node if none
+    /// runs. The agent can find others, exchange messages, share notes and claim tasks.
+    /// docs/AGENTS.md is a guide.
+    Mcp(crate::commands::mcp::Mcp),
     /// Run many nodes in one process, to try the mesh and to measure it
     ///
     /// Each node has its own key, socket and records.

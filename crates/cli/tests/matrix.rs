@@ -42,8 +42,9 @@ const DRILL: &str = "agents minority runs detection_ms recovery_ms agreement_ms 
                      majority_writes_refused undetected unrecovered";
 const LIARS: &str = "share converged rounds honest_convicted honest_evicted \
                      equivocators_unconvicted forged_accepted kinds";
-const MEMBER: &str = "name node mesh addresses invitation inviters";
+const MEMBER: &str = "name node mesh addresses invitation inviters page";
 const PEER: &str = "name node address region state rtt_ms reputation link";
+const AGENT: &str = "address node region skills state note";
 const GROUP: &str = "region epoch term leader voters silent";
 const CLAIM: &str = "name state holder node fence left_ms";
 const SENT: &str = "id to to_name agent at_ms state";
@@ -198,6 +199,9 @@ const ROWS: &[Row] = &[
     row("chaos-partition", "", "", "chaos partition --data-dir A", 2, "usage"),
     row("chaos-delay", "", "", "chaos delay 5 --loss 2 --data-dir A", 2, "usage"),
     row("chaos-lie", "", "", "chaos lie 1 --data-dir A", 1, "no_chaos"),
+    row("attach", "attach a-N --data-dir A", AGENT, "attach a@b --data-dir A", 2, "usage"),
+    row("detach", "detach a-N --data-dir A", AGENT, "detach b --data-dir A", 5, "not_found"),
+    row("page", "page --data-dir A", "url address token", "page --data-dir DIR", 3, "unreachable"),
     row("aggregate", "", "", "aggregate mean k --data-dir A", 2, "usage"),
     row(
         "agents",
@@ -249,6 +253,7 @@ const ROWS: &[Row] = &[
     row("watch", "", "", "watch --data-dir DIR/none", 3, "unreachable"),
     // tests/mail.rs shows success, because an empty inbox prints nothing.
     row("inbox", "", "", "inbox --data-dir DIR/none", 3, "unreachable"),
+    row("mcp", "", "", "mcp --name a@b", 2, "usage"),
     row("sub", "", "", "sub t --data-dir DIR/none", 3, "unreachable"),
 ];
 

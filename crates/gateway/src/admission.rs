@@ -5,19 +5,21 @@ use std::time::Duration;
 
 use axum::Json;
 use knhk_mesh::admission::{self, AdmissionError, Denial, InviteError, NotAdmitted};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use crate::error::Error;
 use crate::routes::{Answer, Body, Call};
 
 /// What an invitation grants.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Grant {
     /// How many nodes may use it; any number if absent.
+    #[schemars(range(min = 1, max = 1_000))]
     pub uses: Option<u32>,
     /// How long it can be used; 24 hours if absent.
+    #[schemars(range(min = 1_000))]
     pub within_ms: Option<u64>,
     /// The only region in which the nodes become members; any if absent.
     pub region: Option<String>,
@@ -28,12 +30,34 @@ pub struct Grant {
 }
 
 /// An invitation.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Invited {
     /// The line of text. It is a secret.
     pub invitation: String,
     /// When it ends.
     pub until_ms: u64,
+}
+
+/// The effect of a denial.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Denied {
+    /// The id of the node.
+    node: String,
+    /// False if the denial was in force already.
+    new: bool,
+    /// Whether the invitations of this node ended.
+    invitations_ended: bool,
+}
+
+/// A node that is denied or forgotten.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Excluded {
+    /// Its id.
+    node: String,
+    /// When the operator decided it, in milliseconds since 1970.
+    at_ms: u64,
+    /// The last incarnation that was forgotten; null if the node is denied.
+    up_to: Option<u64>,
 }
 
 pub(crate) async fn invite(call: Call, body: Body) -> Answer<Invited> {
@@ -62,7 +86,7 @@ pub(crate) async fn invite(call: Call, body: Body) -> Answer<Invited> {
 
 /// Passes a signed denial, which is the body, to the mesh. One for ever also ends the invitations
 /// of this node, because the denied one may know them.
-pub(crate) async fn deny(call: Call, Body(signed): Body) -> Answer<Value> {
+pub(crate) async fn deny(call: Call, Body(signed): Body) -> Answer<Denied> {
     let denial =
         Denial::decode(&signed).map_err(|_| Error::usage("the body is not a signed denial"))?;
     if denial.node == call.node.node_id() {
@@ -75,14 +99,14 @@ pub(crate) async fn deny(call: Call, Body(signed): Body) -> Answer<Value> {
     let for_ever = denial.is_for_ever();
     let new = call.node.deny(denial).await.map_err(|error| failed(&error))?;
     let ended = for_ever && call.node.end_invitations().await.map_err(|error| failed(&error))?;
-    Ok(Json(json!({ "node": denied, "new": new, "invitations_ended": ended })))
+    Ok(Json(Denied { node: denied, new, invitations_ended: ended }))
 }
 
-pub(crate) async fn list(call: Call) -> Answer<Value> {
+pub(crate) async fn list(call: Call) -> Answer<Vec<Excluded>> {
     let all = call.node.denials().await?;
     let one = |denial: &Denial| {
         let up_to = (!denial.is_for_ever()).then_some(denial.up_to.0);
-        json!({ "node": denial.node.to_string(), "at_ms": denial.at.0, "up_to": up_to })
+        Excluded { node: denial.node.to_string(), at_ms: denial.at.0, up_to }
     };
     Ok(Json(all.iter().map(one).collect()))
 }

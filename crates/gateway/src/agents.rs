@@ -1,19 +1,22 @@
 //! Agents and their numbers: `/v1/agents` and `/v1/summaries/{key}`.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use axum::Json;
 use knhk_mesh::{AgentError, AgentState, AggregateError, Filter, FoundAgent};
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
+use crate::operations::NAME;
 use crate::routes::{Answer, Body, Call};
 
 /// The most agents in one list.
 const MAX_LISTED: usize = 10_000;
 
 /// The agents that match.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Found {
     /// How many they are.
     pub total: u64,
@@ -28,7 +31,7 @@ pub struct Found {
 }
 
 /// An agent.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Agent {
     /// Where to send messages: `name@node`.
     pub address: String,
@@ -39,9 +42,40 @@ pub struct Agent {
     /// What it can do.
     pub skills: Vec<String>,
     /// Its state.
+    #[schemars(with = "StateName")]
     pub state: AgentState,
     /// What it says about its work.
     pub note: String,
+}
+
+/// What an agent says about itself. Absent fields stay as they are, except for `ttl_ms`.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Attach {
+    /// What it can do. A change withdraws the numbers that it reported.
+    #[schemars(length(max = 16), inner(pattern(NAME)))]
+    pub skills: Option<Vec<String>>,
+    /// Its state; `idle` at first.
+    #[schemars(with = "Option<StateName>")]
+    pub state: Option<AgentState>,
+    /// What it says about its work, in up to 256 bytes.
+    #[schemars(length(max = 256))]
+    pub note: Option<String>,
+    /// After this time, the agent is `asleep` until the next such request; never if absent.
+    pub ttl_ms: Option<u64>,
+}
+
+/// The schema of an [`AgentState`].
+pub(crate) enum StateName {}
+
+impl JsonSchema for StateName {
+    fn schema_name() -> Cow<'static, str> {
+        "AgentState".into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({ "type": "string", "enum": AgentState::ALL })
+    }
 }
 
 /// `GET /v1/agents?skill=&state=&region=&limit=`
@@ -59,7 +93,7 @@ pub(crate) async fn find(Call { node, params, .. }: Call) -> Answer<Found> {
 }
 
 /// What all agents report under a key.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Summary {
     /// The key.
     pub key: String,
@@ -73,7 +107,7 @@ pub struct Summary {
 }
 
 /// The figures of the mesh or of a region. Most are null if no agent is included.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Totals {
     /// The number of agents that reported.
     pub count: u64,
@@ -143,27 +177,36 @@ pub(crate) async fn summary(call: Call) -> Answer<Summary> {
 }
 
 /// The number of an agent.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Report {
     /// The number.
     pub value: f64,
     /// Its weight in the average (default 1).
+    #[schemars(range(min = 0))]
     pub weight: Option<f64>,
 }
 
 /// `PUT /v1/summaries/{key}?agent=`
 pub(crate) async fn report(call: Call, body: Body) -> Answer<Report> {
     let report: Report = body.json()?;
-    call.node.report_weighted(&key_of(&call), report.value, report.weight.unwrap_or(1.0))?;
+    let weight = report.weight.unwrap_or(1.0);
+    if (report.value * weight).is_infinite() {
+        let message = "the product of the value and the weight is too large";
+        return Err(Error::new("overflow", message, "report smaller numbers"));
+    }
+    call.node.report_weighted(&key_of(&call), report.value, weight)?;
     Ok(Json(report))
 }
 
 impl From<AgentError> for Error {
     fn from(error: AgentError) -> Self {
         match error {
-            AgentError::NotAttached(_) => Error::new("not_found", error, "see `knhk-mesh agents`"),
+            AgentError::NotAttached(_) => {
+                Error::new("not_found", error, "attach it with `knhk-mesh attach NAME`")
+            }
             AgentError::Taken(_) => Error::new("conflict", error, "see `knhk-mesh agents`"),
+            AgentError::TooMany { .. } => Error::new("quota_exceeded", error, "use fewer of them"),
             _ => Error::usage(error),
         }
     }

@@ -5,19 +5,20 @@ use std::path::Path;
 use axum::Json;
 use knhk_mesh::Stopped;
 use knhk_mesh::storage::backup::BackupError;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::routes::{Answer, Body, Call};
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Wanted {
     /// The absolute path, because a node and its clients have different working directories.
     file: String,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct BackedUp {
     file: String,
     records: u64,

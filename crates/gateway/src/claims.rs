@@ -8,6 +8,7 @@ use axum::Json;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::key_file;
 use knhk_mesh::leaders::{self, Action, ClaimError, ClaimInfo, ClaimState, FoundError};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -17,7 +18,7 @@ use crate::routes::{Answer, Body, Call};
 type Names = BTreeMap<NodeId, String>;
 
 /// What to do with a claim.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Verb {
     /// Gets the claim.
@@ -31,8 +32,15 @@ pub enum Verb {
 }
 
 /// A request about one claim. It can be repeated.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(extend("anyOf" = [
+    { "properties": { "action": { "enum": ["release", "done"] } } },
+    {
+        "required": ["ttl_ms"],
+        "properties": { "ttl_ms": { "minimum": 1_000, "maximum": 86_400_000 } },
+    },
+]))]
 pub struct Act {
     /// What to do.
     pub action: Verb,
@@ -43,15 +51,15 @@ pub struct Act {
     pub ttl_ms: u64,
 }
 
-/// The answer to an [`Act`].
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+/// The answer to a request about a claim.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Acted {
     /// The fence, if the client holds the claim now.
     pub fence: Option<u64>,
 }
 
 /// A claim that is held or done.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Claim {
     /// Its name.
     pub name: String,
@@ -68,7 +76,7 @@ pub struct Claim {
 }
 
 /// The leaders of the mesh or of a region.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Group {
     /// The region; null for the mesh.
     pub region: Option<String>,
@@ -85,7 +93,7 @@ pub struct Group {
 }
 
 /// Starts a group of leaders at this node.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Found {
     /// Whether it replaces a group whose majority is gone.
@@ -98,7 +106,7 @@ fn name_of(node: &NodeId, names: &Names) -> String {
     names.get(node).cloned().unwrap_or_else(|| node.short())
 }
 
-fn describe(claim: ClaimInfo, names: &Names) -> Claim {
+pub(crate) fn describe(claim: ClaimInfo, names: &Names) -> Claim {
     let node = name_of(&claim.node, names);
     Claim {
         name: claim.name,
@@ -145,6 +153,10 @@ fn taken(claim: &Claim) -> Error {
 /// `POST /v1/claims/{name}`.
 pub(crate) async fn act(call: Call, body: Body) -> Answer<Acted> {
     let name = String::from_utf8(call.rest("/v1/claims/")).map_err(Error::usage)?;
+    if name.len() > 255 {
+        let message = "the name of a claim has 1 to 255 bytes";
+        return Err(Error::new("key_length", message, "choose a shorter name"));
+    }
     let Act { action, nonce, ttl_ms } = body.json()?;
     let action = match action {
         Verb::Take => Action::Take(Duration::from_millis(ttl_ms)),

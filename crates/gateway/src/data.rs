@@ -2,10 +2,15 @@
 //! `{"base64":"/wAKeA=="}`.
 
 use data_encoding::BASE64;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+/// Base64 whose unused bits are zero.
+const CANONICAL_BASE64: &str =
+    "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$";
+
 /// A key, a value or a member of a set.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Data {
     /// The bytes are UTF-8.
@@ -13,6 +18,7 @@ pub enum Data {
     /// They are not.
     Binary {
         /// The bytes in base64, with padding.
+        #[schemars(pattern(CANONICAL_BASE64))]
         base64: String,
     },
 }
@@ -38,7 +44,7 @@ impl Data {
 }
 
 /// The value of a key.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Content {
     /// A counter, maximum or minimum. Beyond 64 bits it is a text, because most programs cannot

@@ -1,14 +1,42 @@
 //! The one form of all errors: `{"error":{"code":"not_found","message":"...","help":"..."}}`.
 
 use axum::http::StatusCode;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::WWW_AUTHENTICATE;
 use axum::response::{IntoResponse, Response};
 use knhk_mesh::{Stopped, WriteError};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
+/// The statuses of errors, what they mean, and their codes. A node that refuses a request because
+/// of the state of the mesh works as it should, so that is not a server error.
+pub(crate) const STATUSES: [(StatusCode, &str, &str); 8] = [
+    (StatusCode::BAD_REQUEST, "The request is wrong.", "usage"),
+    (StatusCode::UNAUTHORIZED, "The token is missing or wrong.", "unauthorized"),
+    (StatusCode::FORBIDDEN, "The client or the node may not do this.", "denied"),
+    (
+        StatusCode::NOT_FOUND,
+        "Nothing has this name.",
+        "not_found no_such_path key_length topic_name",
+    ),
+    (
+        StatusCode::CONFLICT,
+        "The state of the node or of the mesh does not allow this.",
+        "conflict ambiguous taken done lost overflow quota_exceeded no_majority no_leaders \
+         partitioned wrong_clock timeout unreachable left key_in_use no_store no_admission_key \
+         no_chaos needs_quic",
+    ),
+    (StatusCode::PAYLOAD_TOO_LARGE, "The request or its answer is too large.", "too_large"),
+    (StatusCode::TOO_MANY_REQUESTS, "The node has too much to do.", "busy"),
+    (
+        StatusCode::INTERNAL_SERVER_ERROR,
+        "The node or its disk failed.",
+        "failed not_stored disk_failed output start",
+    ),
+];
+
 /// Why a request failed.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Error {
     /// A name for programs, which does not change.
     pub code: String,
@@ -22,7 +50,7 @@ pub struct Error {
 }
 
 /// The body of an answer with an error.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Failed {
     pub(crate) error: Error,
 }
@@ -47,26 +75,19 @@ impl Error {
         self
     }
 
-    fn status(&self) -> StatusCode {
-        match &*self.code {
-            "usage" | "key_length" | "ambiguous" => StatusCode::BAD_REQUEST,
-            "denied" => StatusCode::FORBIDDEN,
-            "not_found" => StatusCode::NOT_FOUND,
-            "conflict" | "taken" | "done" | "lost" => StatusCode::CONFLICT,
-            "too_large" => StatusCode::PAYLOAD_TOO_LARGE,
-            "busy" | "no_majority" | "no_leaders" | "partitioned" | "unreachable" | "left" => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
-            _ => StatusCode::INTERNAL_SERVER_ERROR,
-        }
+    pub(crate) fn status(&self) -> StatusCode {
+        let mut all = STATUSES.into_iter();
+        let found = all.find(|(.., codes)| codes.split(' ').any(|code| code == self.code));
+        found.map_or(StatusCode::INTERNAL_SERVER_ERROR, |(status, ..)| status)
     }
 }
 
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
         let status = self.status();
-        let body = serde_json::to_vec(&Failed { error: self }).unwrap_or_default();
-        (status, [(CONTENT_TYPE, "application/json")], body).into_response()
+        let challenge =
+            (status == StatusCode::UNAUTHORIZED).then_some([(WWW_AUTHENTICATE, "Bearer")]);
+        (status, challenge, axum::Json(Failed { error: self })).into_response()
     }
 }
 

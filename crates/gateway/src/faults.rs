@@ -2,6 +2,8 @@
 
 use axum::Json;
 use axum::extract::State;
+use axum::http::StatusCode;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -13,7 +15,7 @@ use crate::server::Served;
 pub const MAX_DELAY_MS: u64 = 10_000;
 
 /// Selects nodes.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Whom {
     /// By numbers, or by the first characters of node ids.
@@ -28,8 +30,8 @@ pub enum Whom {
 
 /// What the task that makes faults has to do. `POST /v1/faults` takes those that make a fault, such
 /// as `{"kill":{"count":2}}`.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Order {
     /// Tell which faults are in force.
     #[serde(skip)]
@@ -53,21 +55,24 @@ pub enum Order {
     /// Delay or drop what the nodes send and receive.
     Delay {
         /// The delay of each datagram.
+        #[schemars(range(max = MAX_DELAY_MS))]
         ms: u64,
         /// Each datagram is delayed by up to this much more.
         #[serde(default)]
+        #[schemars(range(max = MAX_DELAY_MS))]
         jitter_ms: u64,
         /// The share of the datagrams that is dropped, 0-1.
         #[serde(default)]
+        #[schemars(range(min = 0, max = 1))]
         loss: f64,
-        /// The nodes, as in [`Whom::Nodes`]; empty for all.
+        /// The nodes, by numbers or the first characters of ids; empty for all.
         #[serde(default)]
         nodes: Vec<String>,
     },
 }
 
 /// The faults in force.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct InForce {
     /// The process id of the `dev`.
     pub pid: u32,
@@ -90,7 +95,7 @@ pub struct InForce {
 }
 
 /// Nodes that are cut off from all others.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Cut {
     /// Their numbers.
     pub nodes: Vec<usize>,
@@ -99,7 +104,7 @@ pub struct Cut {
 }
 
 /// Delay and loss of datagrams.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Delay {
     /// The delay of each datagram.
     pub ms: u64,
@@ -124,8 +129,16 @@ pub(crate) async fn show(State(served): State<Served>) -> Answer<InForce> {
     pass(&served, Order::Show).await
 }
 
-pub(crate) async fn make(State(served): State<Served>, body: Body) -> Answer<InForce> {
-    pass(&served, body.json()?).await
+pub(crate) async fn make(
+    State(served): State<Served>,
+    body: Body,
+) -> Result<Json<InForce>, (StatusCode, Error)> {
+    let order = body.json().map_err(|error| (error.status(), error))?;
+    pass(&served, order).await.map_err(|error| match error.status() {
+        // It depends on the running nodes which of them can be selected.
+        StatusCode::BAD_REQUEST => (StatusCode::CONFLICT, error),
+        status => (status, error),
+    })
 }
 
 pub(crate) async fn heal(State(served): State<Served>) -> Answer<InForce> {

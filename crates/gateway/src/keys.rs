@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::body::Bytes;
 use knhk_mesh::{Key, Mesh, Receipt, Stopped, Value, ValueKind};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::data::{Content, Data};
@@ -17,7 +18,7 @@ use crate::routes::{Answer, Body, Call};
 const MAX_LIST: usize = 32 << 20;
 
 /// The names of the types, in the order in which a key is searched for a value.
-const TYPES: [(ValueKind, &str); 6] = [
+pub(crate) const TYPES: [(ValueKind, &str); 6] = [
     (ValueKind::Lww, "lww"),
     (ValueKind::Counter, "counter"),
     (ValueKind::Set, "set"),
@@ -27,7 +28,7 @@ const TYPES: [(ValueKind, &str); 6] = [
 ];
 
 /// A key and its value.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Item {
     /// The key.
     pub key: Data,
@@ -172,7 +173,7 @@ fn size(found: &knhk_mesh::Change) -> usize {
 }
 
 /// The place of a write among those of its author.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Written {
     /// The key.
     pub key: Data,
@@ -205,18 +206,20 @@ pub(crate) async fn put(call: Call, Body(value): Body) -> Answer<Written> {
             node.set_with_ttl(key, value, Duration::from_millis(ms)).await?
         }
         (Some("multi"), None) => node.put(key, value).await?,
+        (Some("multi"), Some(_)) => {
+            let message = "a value of the type multi cannot expire";
+            return Err(Error::new("conflict", message, "leave out type or ttl_ms"));
+        }
         _ => {
-            return Err(Error::usage(
-                "PUT writes values of the types lww and multi, and only lww has ttl_ms: change \
-                 the others with POST",
-            ));
+            let message = "PUT writes the types lww and multi: change the others with POST";
+            return Err(Error::usage(message));
         }
     };
     Ok(Json(written(node, &receipt)))
 }
 
 /// A change of a value that several nodes write together: `{"increment":5}`, `{"add":"ada"}`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Change {
     /// Adds to a counter.

@@ -1,5 +1,6 @@
 //! The interface of a node for other programs on its machine: HTTP, JSON and server-sent events on
-//! a Unix socket. docs/CLI.md lists the paths. The command line is the first client.
+//! a Unix socket, and with a token on loopback. docs/CLI.md lists the paths. The command line is
+//! the first client.
 //!
 //! ```text
 //!   Client ──GET /v1/keys/greeting──> [socket] ──> server ──> routes ──> keys, peers ... ──> Mesh
@@ -11,16 +12,23 @@
 
 mod admission;
 pub mod agents;
+mod attached;
 mod backup;
 pub mod claims;
 mod client;
 mod data;
 mod error;
+mod events;
 pub mod faults;
 mod keys;
+mod loopback;
 mod mail;
 mod nodes;
+mod openapi;
+mod operations;
+mod page;
 pub mod peers;
+mod picture;
 mod routes;
 mod server;
 mod status;
@@ -34,6 +42,7 @@ pub use data::{Content, Data};
 pub use error::Error;
 pub use hyper::Method;
 pub use keys::{Change, Item, Written};
+pub use loopback::{Access, Loopback};
 pub use mail::{Letter, Outcome, Queued, Unread};
 pub use nodes::Nodes;
 pub use routes::MAX_BODY;

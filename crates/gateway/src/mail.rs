@@ -8,6 +8,7 @@ use axum::Json;
 use axum::extract::State;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::{DirectMessage, MailId, SendError, Sent};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::data::Data;
@@ -16,14 +17,14 @@ use crate::routes::{Answer, Body, Call};
 use crate::server::Served;
 
 /// The answer to a message that was sent.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Queued {
     /// The id of the message, as in the list of those that were sent.
     pub id: String,
 }
 
 /// What became of a message that the node sent.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Outcome {
     /// The id of the message.
     pub id: String,
@@ -40,7 +41,7 @@ pub struct Outcome {
 }
 
 /// An unread message.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Letter {
     /// Its place in the inbox.
     pub id: String,
@@ -59,7 +60,7 @@ pub struct Letter {
 }
 
 /// The oldest unread messages.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Unread {
     /// The messages.
     pub messages: Vec<Letter>,
@@ -110,7 +111,7 @@ pub(crate) async fn sent(call: Call) -> Answer<Vec<Outcome>> {
 pub(crate) async fn unread(State(served): State<Served>, call: Call) -> Answer<Unread> {
     if call.params.wait {
         let _place = served.place_for_events()?;
-        call.node.until_unread().await?;
+        tokio::time::timeout(call.patience, call.node.until_unread()).await.unwrap_or(Ok(()))?;
     }
     let (messages, left) = call.node.unread().await?;
     let names = if messages.is_empty() { BTreeMap::new() } else { call.node.names().await? };
@@ -135,7 +136,10 @@ fn letter(message: DirectMessage, names: &BTreeMap<NodeId, String>) -> Letter {
 /// `DELETE /v1/inbox/{id}`.
 pub(crate) async fn remove(call: Call) -> Answer<()> {
     let id = String::from_utf8_lossy(&call.rest("/v1/inbox/")).into_owned();
-    let id: MailId = id.parse().map_err(|_| Error::usage(format!("{id:?} is not a message id")))?;
+    let id: MailId = id.parse().map_err(|_| {
+        let help = "use the id of a message in the inbox";
+        Error::new("not_found", format!("{id:?} is not a message id"), help)
+    })?;
     call.node.remove_read(id).await?;
     Ok(Json(()))
 }

@@ -4,18 +4,20 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use knhk_mesh::Mesh;
 
+use crate::attached::Host;
+
 /// The nodes of this process. Clones share them.
 #[derive(Clone, Debug)]
-pub struct Nodes(Arc<RwLock<Vec<Option<Mesh>>>>);
+pub struct Nodes(Arc<RwLock<Vec<Option<Arc<Host>>>>>);
 
 impl Nodes {
     /// Numbers the nodes from 0.
     #[must_use]
     pub fn new(nodes: Vec<Mesh>) -> Self {
-        Nodes(Arc::new(RwLock::new(nodes.into_iter().map(Some).collect())))
+        Nodes(Arc::new(RwLock::new(nodes.into_iter().map(Host::new).map(Some).collect())))
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, Vec<Option<Mesh>>> {
+    fn read(&self) -> RwLockReadGuard<'_, Vec<Option<Arc<Host>>>> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -29,6 +31,10 @@ impl Nodes {
     /// Node `i`, if it runs.
     #[must_use]
     pub fn get(&self, i: usize) -> Option<Mesh> {
+        self.host(i).map(|host| host.node.clone())
+    }
+
+    pub(crate) fn host(&self, i: usize) -> Option<Arc<Host>> {
         self.read().get(i).cloned().flatten()
     }
 
@@ -36,12 +42,16 @@ impl Nodes {
     #[must_use]
     pub fn running(&self) -> Vec<(usize, Mesh)> {
         let nodes = self.read();
-        nodes.iter().enumerate().filter_map(|(i, node)| Some((i, node.clone()?))).collect()
+        nodes
+            .iter()
+            .enumerate()
+            .filter_map(|(i, host)| Some((i, host.as_ref()?.node.clone())))
+            .collect()
     }
 
     /// Replaces or removes node `i`, and returns the previous one.
     pub fn replace(&self, i: usize, node: Option<Mesh>) -> Option<Mesh> {
         let mut nodes = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        nodes.get_mut(i).and_then(|place| std::mem::replace(place, node))
+        std::mem::replace(nodes.get_mut(i)?, node.map(Host::new)).map(|host| host.node.clone())
     }
 }

@@ -5,13 +5,14 @@ use std::time::Duration;
 use axum::Json;
 use knhk_mesh::status::{self, Blame, Refused, Standing};
 use knhk_mesh::{FindError, LinkInfo, MemberStatus, Stopped};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::routes::{Answer, Call};
 
 /// Another node, as this one sees it.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Peer {
     /// Its name, with the start of its id if another member has the same one.
     pub name: String,
@@ -35,7 +36,7 @@ pub struct Peer {
 }
 
 /// How the reputation of a peer was made.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Explained {
     /// The least reputation with which a peer is chosen for gossip.
     pub threshold: f64,
@@ -64,7 +65,7 @@ pub struct Explained {
 }
 
 /// The reputation that a peer lost for one reason.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Part {
     /// The name of the reason.
     pub reason: String,
@@ -79,7 +80,7 @@ pub struct Part {
 }
 
 /// The members that cannot reach a peer.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Suspected {
     /// How many of its observers cannot reach it.
     pub observers: usize,

@@ -1,21 +1,26 @@
-//! All paths of the interface, and what every request has in common: a node, a scope and
-//! parameters.
+//! The router, and what every request has in common: a node, a scope and parameters.
 
-use axum::extract::rejection::BytesRejection;
-use axum::extract::{DefaultBodyLimit, FromRequest, FromRequestParts, Query, Request};
+use std::time::Duration;
+
+use axum::extract::{FromRequest, FromRequestParts, Query, Request};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, Uri};
-use axum::routing::{delete, get, post};
 use axum::{Json, Router, body::Bytes};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
 use knhk_mesh::config::is_name;
 use knhk_mesh::{AgentState, Mesh, SendError};
 use percent_encoding::percent_decode_str;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
+use crate::agents::StateName;
 use crate::error::Error;
+use crate::loopback::OverTcp;
+use crate::openapi::Operation;
+use crate::operations::{self, NAME};
 use crate::server::Served;
-use crate::{admission, agents, backup, claims, faults, keys, mail, peers, status, topics, watch};
 
 /// The longest body in bytes: a member of a set with 64,000 bytes, each escaped in JSON.
 pub const MAX_BODY: usize = 512 * 1024;
@@ -24,42 +29,15 @@ pub const MAX_BODY: usize = 512 * 1024;
 pub(crate) type Answer<T> = Result<Json<T>, Error>;
 
 pub(crate) fn router(served: Served) -> Router {
-    let key = get(keys::get).put(keys::put).post(keys::change).delete(keys::delete);
-    let topic = get(topics::subscribe).post(topics::publish);
-    Router::new()
-        .route("/v1/status", get(status::status))
-        .route("/v1/digest", get(status::digest))
-        .route("/v1/nodes", get(peers::list))
-        // Without a name, the error says where the names are listed.
-        .route("/v1/nodes/", get(peers::one))
-        .route("/v1/nodes/{node}", get(peers::one))
-        .route("/v1/keys", get(keys::list))
-        // Without a key, it says how long a key has to be.
-        .route("/v1/keys/", key.clone())
-        .route("/v1/keys/{*key}", key)
-        .route("/v1/watch", get(watch::watch))
-        // Without a topic, it says how long a topic has to be.
-        .route("/v1/topics/", topic.clone())
-        .route("/v1/topics/{*topic}", topic)
-        .route("/v1/mail", get(mail::sent))
-        .route("/v1/mail/", post(mail::send))
-        .route("/v1/mail/{address}", post(mail::send))
-        .route("/v1/inbox", get(mail::unread))
-        .route("/v1/inbox/{id}", delete(mail::remove))
-        .route("/v1/claims", get(claims::list))
-        .route("/v1/claims/", post(claims::act))
-        .route("/v1/claims/{*name}", post(claims::act))
-        .route("/v1/leaders", get(claims::groups).post(claims::found))
-        .route("/v1/agents", get(agents::find))
-        .route("/v1/summaries/{key}", get(agents::summary).put(agents::report))
-        .route("/v1/backup", post(backup::back_up))
-        .route("/v1/invitations", post(admission::invite))
-        .route("/v1/denials", get(admission::list).post(admission::deny))
-        .route("/v1/faults", get(faults::show).post(faults::make).delete(faults::heal))
-        .fallback(no_such_path)
-        .method_not_allowed_fallback(no_such_method)
-        .layer(DefaultBodyLimit::max(MAX_BODY))
-        .with_state(served)
+    let mut router = crate::page::files();
+    for Operation { path, route, .. } in operations::all() {
+        // If the name at the end is empty, the handler says what is wrong with that.
+        if let Some((start, _)) = path.split_once('{') {
+            router = router.route(start, route.clone());
+        }
+        router = router.route(path, route);
+    }
+    router.fallback(no_such_path).method_not_allowed_fallback(no_such_method).with_state(served)
 }
 
 async fn no_such_path(uri: Uri) -> Error {
@@ -73,42 +51,50 @@ async fn no_such_method(method: Method, uri: Uri) -> (StatusCode, Error) {
 }
 
 /// The parameters in the query. Each request uses some of them; unknown ones are refused.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Params {
     /// The state of the whole mesh, or that of the node's region.
     pub(crate) scope: Scope,
     /// The number of the node in `knhk-mesh dev`.
-    node: usize,
-    /// The first characters of the keys; without it, all keys.
+    pub(crate) node: usize,
+    /// The first characters of the keys or names; without it, all of them.
     prefix: String,
     /// Whether a watch begins with the keys that exist.
     pub(crate) existing: bool,
     /// How old the messages may be with which a subscription begins.
+    #[schemars(with = "u64")]
     pub(crate) since_ms: Option<u64>,
     /// The type of the value.
     #[serde(rename = "type")]
+    #[schemars(with = "String")]
     pub(crate) kind: Option<String>,
     /// The time after which a new value is no longer shown.
+    #[schemars(with = "u64")]
     pub(crate) ttl_ms: Option<u64>,
     /// The agent in whose name the request is made.
+    #[schemars(with = "String", pattern(NAME))]
     pub(crate) agent: Option<String>,
     /// Whether to wait for a direct message.
     pub(crate) wait: bool,
     /// Whether to explain the reputation of each node, or the topology in the status.
     pub(crate) explain: bool,
     /// The skill of the agents to find.
+    #[schemars(with = "String")]
     pub(crate) skill: Option<String>,
-    /// Their state.
+    /// The state of the agents to find.
+    #[schemars(with = "StateName")]
     pub(crate) state: Option<AgentState>,
-    /// Their region.
+    /// The region of the agents to find.
+    #[schemars(with = "String")]
     pub(crate) region: Option<String>,
     /// The most agents to list.
+    #[schemars(with = "usize")]
     pub(crate) limit: Option<usize>,
 }
 
 /// The two scopes of a node.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Scope {
     #[default]
@@ -137,6 +123,8 @@ pub(crate) struct Call {
     /// The node, for the scope that was asked for.
     pub(crate) node: Mesh,
     pub(crate) params: Params,
+    /// How long a stream lasts, or the inbox waits.
+    pub(crate) patience: Duration,
     path: String,
 }
 
@@ -164,30 +152,60 @@ impl FromRequestParts<Served> for Call {
             return Err(Error::usage(SendError::AgentName(bad.clone())));
         }
         let node = params.agent.iter().fold(node, |node, agent| node.named(agent));
-        Ok(Call { node, params, path: parts.uri.path().to_owned() })
+        Ok(Call { node, params, patience: patience(parts), path: parts.uri.path().to_owned() })
     }
+}
+
+/// How long a request is meant to wait. On loopback, a client that reads each answer to its end
+/// must not hang, so it has to ask for more than a second (RFC 7240).
+pub(crate) fn patience(parts: &Parts) -> Duration {
+    let list = |name| {
+        let texts = parts.headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+        texts.flat_map(|text| text.split([',', ';'])).map(str::trim)
+    };
+    let seconds = list("prefer").find_map(|wish| wish.strip_prefix("wait=")?.parse().ok());
+    let can_wait = parts.extensions.get::<OverTcp>().is_none()
+        || list("accept").any(|accepted| accepted == "text/event-stream");
+    Duration::from_secs(seconds.unwrap_or(if can_wait { u64::MAX } else { 1 }).min(u32::MAX.into()))
 }
 
 /// The body of a request.
 pub(crate) struct Body(pub(crate) Bytes);
 
 impl Body {
-    /// The body as JSON, whatever its content type is.
+    pub(crate) async fn read(body: axum::body::Body) -> Result<Self, Error> {
+        match Limited::new(body, MAX_BODY).collect().await {
+            Ok(all) => Ok(Body(all.to_bytes())),
+            Err(error) if error.is::<LengthLimitError>() => Err(Error::body_too_large()),
+            Err(error) => Err(Error::usage(error)),
+        }
+    }
+
+    /// The body as a JSON object, whatever its content type is.
     pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
+        // serde would also read a struct from a list.
         serde_json::from_slice(&self.0)
+            .and_then(|object| serde_json::from_value(with_integers(Value::Object(object))))
             .map_err(|error| Error::usage(format!("the body is not the expected JSON: {error}")))
     }
+}
+
+/// Replaces `5.0` by `5`. Both are integers in a JSON schema, but only one is for serde.
+fn with_integers(value: Value) -> Value {
+    if let Value::Object(fields) = value {
+        return fields.into_iter().map(|(name, value)| (name, with_integers(value))).collect();
+    }
+    // Beyond this, the number may have been rounded.
+    let exact = 2_f64.powi(53);
+    let whole = value.as_f64().filter(|x| value.is_f64() && x.fract() == 0.0 && x.abs() <= exact);
+    whole.map_or(value, |x| (x as i64).into())
 }
 
 impl<S: Send + Sync> FromRequest<S> for Body {
     type Rejection = Error;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Error> {
-        let read = Bytes::from_request(request, state).await;
-        read.map(Body).map_err(|error: BytesRejection| {
-            let too_large = error.status() == StatusCode::PAYLOAD_TOO_LARGE;
-            if too_large { Error::body_too_large() } else { Error::usage(error.body_text()) }
-        })
+    async fn from_request(request: Request, _: &S) -> Result<Self, Error> {
+        Body::read(request.into_body()).await
     }
 }
 

@@ -6,13 +6,14 @@ use axum::Json;
 use knhk_mesh::status::{Phase, Refused};
 use knhk_mesh::storage::Health;
 use knhk_mesh::{MemberStatus, Presence, SeedStatus};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::routes::{Answer, Call, Scope};
 use crate::topology::{self, Topology};
 
 /// The state of a node.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Status {
     /// The name of the node.
     pub name: String,
@@ -75,7 +76,7 @@ pub struct Status {
 }
 
 /// Something that is wrong.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Problem {
     /// A name for programs, which does not change.
     pub code: String,
@@ -84,7 +85,7 @@ pub struct Problem {
 }
 
 /// Another member.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Member {
     /// Its name, with the start of its id if another member has the same one.
     pub name: String,
@@ -112,7 +113,7 @@ impl From<&MemberStatus> for Member {
 }
 
 /// An address at which the node joins the mesh.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Seed {
     /// The address.
     pub address: String,
@@ -128,7 +129,7 @@ impl From<SeedStatus> for Seed {
 }
 
 /// Numbers of refused links and messages since the start, by reason.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Refusals {
     /// Refused links.
     pub links: BTreeMap<String, u64>,
@@ -217,7 +218,7 @@ fn nonzero(all: impl Iterator<Item = (&'static str, u64)>) -> BTreeMap<String, u
 }
 
 /// A hash of the records of one scope, which is equal at nodes with equal records.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Digest {
     /// `mesh` or `region`.
     pub scope: String,

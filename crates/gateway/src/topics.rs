@@ -2,28 +2,28 @@
 //! server-sent events. A slow client misses messages, is told how many, and holds up nobody.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use axum::response::sse::{self, Sse};
+use axum::response::Sse;
 use futures_core::Stream;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::{Key, Mesh, SubscribeError, Subscription};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tokio::sync::OwnedSemaphorePermit;
 
 use crate::data::Data;
 use crate::error::Error;
+use crate::events::{Streamed, Timed};
 use crate::keys::{Written, written};
 use crate::routes::{Answer, Body, Call};
 use crate::server::Served;
 
 /// A message on a topic.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Message {
     /// The topic.
     pub topic: Data,
@@ -41,7 +41,7 @@ pub struct Message {
 }
 
 /// What a subscription tells.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Heard {
     /// A message was published.
@@ -59,9 +59,8 @@ pub enum Heard {
 pub(crate) async fn publish(call: Call, Body(content): Body) -> Answer<Written> {
     let topic = call.rest(START);
     if topic.contains(&b'*') {
-        return Err(Error::usage(
-            "the name of a topic has no `*`, which stands for any text in `sub`",
-        ));
+        let message = "the name of a topic has no `*`, which stands for any text in `sub`";
+        return Err(Error::new("topic_name", message, "choose another name"));
     }
     let receipt = call.node.publish(topic, content).await?;
     Ok(Json(written(&call.node, &receipt)))
@@ -70,21 +69,19 @@ pub(crate) async fn publish(call: Call, Body(content): Body) -> Answer<Written> 
 const START: &str = "/v1/topics/";
 
 /// `GET /v1/topics/{topic}?since_ms=60000`. The stream ends if the node stops.
-pub(crate) async fn subscribe(
-    State(served): State<Served>,
-    call: Call,
-) -> Result<Sse<Messages>, Error> {
+pub(crate) async fn subscribe(State(served): State<Served>, call: Call) -> Streamed<Messages> {
     let place = served.place_for_events()?;
     let topics = Key::new(call.rest(START))?;
     if topics.as_bytes().split_last().is_some_and(|(_, start)| start.contains(&b'*')) {
-        return Err(Error::usage("a `*` stands for any text only at the end: 'build/*'"));
+        let message = "a `*` stands for any text only at the end";
+        return Err(Error::new("topic_name", message, "use a prefix, such as 'build/*'"));
     }
     let subscription = match call.params.since_ms {
         Some(ms) => call.node.subscribe_since(topics, Duration::from_millis(ms)).await?,
         None => call.node.subscribe(topics).await?,
     };
     let source = Source { subscription, node: call.node, names: BTreeMap::new() };
-    Ok(Sse::new(Messages { next: Some(Box::pin(next(source))), _place: place }))
+    Ok(Sse::new(Timed::new(Messages { next: Some(Box::pin(next(source))) }, call.patience, place)))
 }
 
 struct Source {
@@ -97,7 +94,6 @@ struct Source {
 pub(crate) struct Messages {
     /// The future of the next item; `None` after the last one.
     next: Option<Next>,
-    _place: OwnedSemaphorePermit,
 }
 
 type Next = Pin<Box<dyn Future<Output = Option<(Heard, Source)>> + Send>>;
@@ -126,7 +122,7 @@ async fn next(mut source: Source) -> Option<(Heard, Source)> {
 }
 
 impl Stream for Messages {
-    type Item = Result<sse::Event, Infallible>;
+    type Item = Heard;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Some(waiting) = &mut self.next else { return Poll::Ready(None) };
@@ -134,7 +130,6 @@ impl Stream for Messages {
         self.next = None;
         let Some((heard, source)) = item else { return Poll::Ready(None) };
         self.next = Some(Box::pin(next(source)));
-        let json = serde_json::to_string(&heard).unwrap_or_default();
-        Poll::Ready(Some(Ok(sse::Event::default().data(json))))
+        Poll::Ready(Some(heard))
     }
 }

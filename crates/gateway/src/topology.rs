@@ -6,13 +6,14 @@ use knhk_mesh::Mesh;
 use knhk_mesh::config::Strategy;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::status::{Counters, RttStats};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::peers::ms;
 
 /// How far the linked peers of a node are, and which of them its rounds prefer.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Topology {
     /// `random`, `latency`, `hybrid` or `geographic`.
     pub strategy: String,
@@ -27,7 +28,7 @@ pub struct Topology {
 }
 
 /// How far a linked peer is.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Distance {
     /// The name of the peer.
     pub name: String,
@@ -42,7 +43,7 @@ pub struct Distance {
 }
 
 /// Statistics of the last 128 round-trip times of a link.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Rtt {
     /// The last sample.
     pub current_ms: f64,
@@ -72,7 +73,7 @@ impl From<RttStats> for Rtt {
 }
 
 /// A peer got another latency group.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Regrouping {
     /// The name of the peer.
     pub name: String,

@@ -62,7 +62,7 @@ async fn who_waits_gets_the_next_message_and_errors_say_what_is_wrong() {
         (send("nobody", "x"), "not_found"),
         (send("a b@node", "x"), "usage"),
         (send(node.mesh.name(), &"x".repeat(64_001)), "too_large"),
-        (Request::named(Method::DELETE, "/v1/inbox", "7"), "usage"),
+        (Request::named(Method::DELETE, "/v1/inbox", "7"), "not_found"),
     ] {
         assert_eq!(ask(&mut client, request).await.unwrap_err().code, code);
     }

@@ -1,8 +1,11 @@
 //! The interface, with a real node and a real socket.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
+mod agents;
 mod limits;
+mod loopback;
 mod mail;
+mod picture;
 mod topics;
 mod values;
 

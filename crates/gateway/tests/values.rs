@@ -82,7 +82,7 @@ async fn every_error_has_a_code_a_message_and_help() {
     let mut client = node.client().await;
     let get = |path| Request::new(Method::GET, path);
     for (request, code) in [
-        (get("/"), "no_such_path"),
+        (get("/v2"), "no_such_path"),
         (Request::new(Method::PUT, "/v1/status"), "usage"),
         (get("/v1/status").with("verbose", true), "usage"),
         (get("/v1/status").with("node", 7), "not_found"),

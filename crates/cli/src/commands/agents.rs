@@ -1,4 +1,6 @@
-//! `agents`, `report` and `aggregate`.
+//! `agents`, `attach`, `detach`, `report` and `aggregate`.
+
+use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
@@ -9,6 +11,7 @@ use knhk_mesh_gateway::{Method, Request};
 use super::args::Reach;
 use super::mail::as_agent;
 use super::print::eprint;
+use crate::args::duration;
 use crate::terminal::escaped;
 
 #[derive(Debug, Args)]
@@ -25,6 +28,34 @@ pub(crate) struct Agents {
     /// List at most this many, up to 10000; 0 only counts them
     #[arg(long, value_name = "N", default_value_t = 50)]
     limit: usize,
+    #[command(flatten)]
+    pub(super) reach: Reach,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Attach {
+    /// Name of the agent
+    name: String,
+    /// Something that it can do; repeat the option for more
+    #[arg(long = "skill", value_name = "SKILL")]
+    skills: Option<Vec<String>>,
+    /// Its state [default: idle, or the one that it has]
+    #[arg(long, value_parser = PossibleValuesParser::new(AgentState::ALL.map(AgentState::name)))]
+    state: Option<String>,
+    /// What it is doing
+    #[arg(long, value_name = "TEXT")]
+    note: Option<String>,
+    /// Show it as asleep unless the command is repeated within this time
+    #[arg(long, value_name = "D", value_parser = duration)]
+    ttl: Option<Duration>,
+    #[command(flatten)]
+    pub(super) reach: Reach,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Detach {
+    /// Name of the agent
+    pub(super) name: String,
     #[command(flatten)]
     pub(super) reach: Reach,
 }
@@ -85,6 +116,18 @@ impl Agents {
             request = value.iter().fold(request, |request, value| request.with(name, value));
         }
         request
+    }
+}
+
+impl Attach {
+    pub(super) fn request(&self) -> Request {
+        let is_named = |state: &AgentState| self.state.as_deref() == Some(state.name());
+        Request::named(Method::PUT, "/v1/agents", &self.name).json(&agents::Attach {
+            skills: self.skills.clone(),
+            state: AgentState::ALL.into_iter().find(is_named),
+            note: self.note.clone(),
+            ttl_ms: self.ttl.map(|ttl| ttl.as_millis() as u64),
+        })
     }
 }
 

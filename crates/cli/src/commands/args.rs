@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::agents::{Agents, Aggregate, Report};
+use super::agents::{Agents, Aggregate, Attach, Detach, Report};
 use super::leaders::Leaders;
+use super::wake::Wake;
 use crate::args::{Of, duration};
 
 /// How long an answer may take without --timeout.
@@ -53,6 +54,13 @@ pub(crate) enum Ask {
     Sent(Plain),
     /// List the agents of the whole mesh
     Agents(Agents),
+    /// Attach an agent to this node, or update it, so that others find it: `attach coder`
+    ///
+    /// Prints its address. It stays until `detach`, or until the node stops. Other commands act in
+    /// its name with --as.
+    Attach(Attach),
+    /// Detach an agent from this node; its messages and claims stay
+    Detach(Detach),
     /// Set the number that this node or one of its agents contributes to `aggregate`
     ///
     /// It counts until it is replaced or the node stops.
@@ -74,6 +82,10 @@ pub(crate) enum Ask {
     Peers(Peers),
     /// Print the state of a node
     Status(Status),
+    /// Print the address of the page that shows the mesh
+    ///
+    /// It contains the token for HTTP, which is a secret, and works until the node stops.
+    Page(Plain),
     /// Print a hash of a node's records, which is equal at nodes with equal records
     Digest(State),
     /// Copy the records of a running node into a new file
@@ -292,7 +304,7 @@ pub(crate) struct Send {
 
 #[derive(Debug, Args)]
 #[command(mut_arg("timeout", |arg| {
-    arg.help("Give up after this time, such as 500ms or 2m [default: 5s; with --wait, never]")
+    arg.help("Give up after this time, such as 500ms or 2m [default: 5s; while waiting, never]")
 }))]
 pub(crate) struct Inbox {
     /// Wait until there is a message
@@ -304,6 +316,8 @@ pub(crate) struct Inbox {
     /// Leave the messages in the inbox, and print only the first 256 KiB
     #[arg(long)]
     pub(crate) keep: bool,
+    #[command(flatten)]
+    pub(crate) wake: Wake,
     #[command(flatten)]
     pub(crate) reach: Reach,
 }
@@ -415,13 +429,15 @@ impl Ask {
             | Ask::Sub(Sub { state, .. })
             | Ask::Digest(state) => &state.reach,
             Ask::Agents(Agents { reach, .. })
+            | Ask::Attach(Attach { reach, .. })
+            | Ask::Detach(Detach { reach, .. })
             | Ask::Report(Report { reach, .. })
             | Ask::Aggregate(Aggregate { reach, .. }) => reach,
             Ask::Peers(peers) => &peers.reach,
             Ask::Status(status) => &status.reach,
             Ask::Send(send) => &send.reach,
             Ask::Inbox(inbox) => &inbox.reach,
-            Ask::Sent(plain) | Ask::Denied(plain) => &plain.reach,
+            Ask::Sent(plain) | Ask::Page(plain) | Ask::Denied(plain) => &plain.reach,
             Ask::Backup(backup) => &backup.reach,
             Ask::Ping(ping) => &ping.reach,
             Ask::Invite(invite) => &invite.reach,

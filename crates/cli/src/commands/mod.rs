@@ -10,10 +10,13 @@ mod args;
 pub(crate) mod claim;
 mod explain;
 mod leaders;
+mod link;
 mod list;
 mod mail;
+pub(crate) mod mcp;
 mod print;
 mod topology;
+mod wake;
 
 use std::io::{IsTerminal as _, Read};
 use std::path::Path;
@@ -35,6 +38,11 @@ use print::Reader;
 
 /// Runs one command.
 pub(crate) fn run(ask: &Ask, json: bool) -> Result<(), Failure> {
+    if let Ask::Inbox(inbox) = ask
+        && inbox.wake.is_wanted()
+    {
+        return until_interrupted(wake::run(inbox));
+    }
     // Standard input is read before the runtime starts, which would wait for it at its end.
     let request = request(ask)?;
     until_interrupted(exchange(ask, request, json))
@@ -206,6 +214,9 @@ fn request(ask: &Ask) -> Result<Request, Failure> {
         Ask::Claims(list) => get("/v1/claims").with("prefix", list.prefix.as_deref().unwrap_or("")),
         Ask::Leaders(ask) => leaders::request(ask)?,
         Ask::Agents(agents) => agents.request(),
+        Ask::Attach(attach) => attach.request(),
+        Ask::Detach(detach) => Request::named(Method::DELETE, "/v1/agents", &detach.name),
+        Ask::Page(_) => get("/v1/page"),
         Ask::Report(report) => report.request(),
         Ask::Aggregate(aggregate) => aggregate.request(),
         Ask::Sent(_) => get("/v1/mail"),

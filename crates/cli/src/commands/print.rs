@@ -6,9 +6,10 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use knhk_mesh_core::error::in_words;
+use knhk_mesh_gateway::agents::Agent;
 use knhk_mesh_gateway::peers::Peer;
 use knhk_mesh_gateway::{
-    Content, Data, Digest, Event, Heard, Invited, Item, Message, Outcome, Status,
+    Access, Content, Data, Digest, Event, Heard, Invited, Item, Message, Outcome, Status,
 };
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -80,6 +81,8 @@ pub(super) fn answer(ask: &Ask, answer: &str, json: bool) -> Result<Reader, Fail
         Ask::Claims(_) => leaders::claims(&without_controls::<Vec<_>>(answer)?),
         Ask::Leaders(_) => leaders::groups(&without_controls::<Vec<_>>(answer)?),
         Ask::Agents(_) => agents::list(without_controls(answer)?),
+        Ask::Attach(_) => parse::<Agent>(answer)?.address + "\n",
+        Ask::Page(_) => parse::<Access>(answer)?.url + "\n",
         Ask::Aggregate(aggregate) => aggregate.text(&without_controls(answer)?),
         Ask::Sent(_) => mail::sent(&parse::<Vec<Outcome>>(answer)?),
         Ask::Denied(_) => denied(&parse(answer)?),
@@ -93,6 +96,7 @@ pub(super) fn answer(ask: &Ask, answer: &str, json: bool) -> Result<Reader, Fail
         }
         // A success prints nothing; the other two have printed their results.
         Ask::Backup(_)
+        | Ask::Detach(_)
         | Ask::Report(_)
         | Ask::Set(_)
         | Ask::Del(_)

@@ -63,7 +63,7 @@ pub(crate) async fn run(mut args: Dev, output: Output) -> Result<(), Failure> {
     })?;
     let time = args.time.or_else(|| args.measured_updates().map(|_| DEFAULT_TIME));
     let deadline = time.map_or_else(far_away, |time| started + time);
-    let session = Session { args: &args, output, plan: &plan, seed, started, deadline };
+    let session = Session { args: &args, output, log, plan: &plan, seed, started, deadline };
     let mut stop = None;
     let result = tokio::select! {
         result = session.run(&mut stop) => result,
@@ -88,6 +88,7 @@ pub(crate) async fn run(mut args: Dev, output: Output) -> Result<(), Failure> {
 struct Session<'a> {
     args: &'a Dev,
     output: Output,
+    log: Log,
     plan: &'a Arc<Plan>,
     seed: u64,
     started: Instant,
@@ -124,7 +125,7 @@ impl Session<'_> {
         let (order_sender, orders) = mpsc::channel(ORDERS);
         let stays = args.measured_updates().is_none();
         let served = Served::new(swarm.nodes.clone(), stays.then_some(order_sender));
-        let control = serve(args, swarm, &served)?;
+        let control = serve(args, swarm, served, self.log).await?;
         let idle = match args.idle {
             Some(rest) => Some(idle::measured(swarm, rest, end).await?),
             None => None,
@@ -269,13 +270,18 @@ enum Control {
     /// Not at all: the run ends by itself, and no socket was asked for.
     None,
     /// Through a socket. A command has to add this flag, if it is not empty.
-    Open(String),
+    Open { flag: String, page: Option<String> },
     /// Not at all, for the reason in the text.
     Unavailable(String),
 }
 
 /// Opens the control socket if one is named or the swarm stays up.
-fn serve(args: &Dev, swarm: &mut Swarm, served: &Served) -> Result<Control, Failure> {
+async fn serve(
+    args: &Dev,
+    swarm: &mut Swarm,
+    served: Served,
+    log: Log,
+) -> Result<Control, Failure> {
     if args.measured_updates().is_some() && args.control_socket.is_none() {
         return Ok(Control::None);
     }
@@ -287,8 +293,9 @@ fn serve(args: &Dev, swarm: &mut Swarm, served: &Served) -> Result<Control, Fail
         Err(why) => return Err(why.into()),
     };
     let path = socket.path().to_owned();
-    swarm.control = Some(Serving::start(socket, served.clone())?);
-    Ok(Control::Open(running::end_of_command(&path)))
+    let serving = Serving::start(socket, served, args.data_dir.as_deref(), log).await?;
+    let page = swarm.control.insert(serving).page();
+    Ok(Control::Open { flag: running::end_of_command(&path), page })
 }
 
 const TRY_NEXT: &str = "  knhk-mesh dev --agents 100 --updates 50 --for 60s
@@ -312,8 +319,11 @@ fn first_update(report: &Report, control: &Control, plan: &Plan) -> Result<(), F
             "commands do not work: {why}; choose another socket with --control-socket PATH\n"
         ));
     }
+    if let Control::Open { page: Some(page), .. } = control {
+        out.push_str(&format!("\nTo see the mesh, open {page}\n"));
+    }
     out.push_str("\nTry next:\n");
-    if let Control::Open(flag) = control {
+    if let Control::Open { flag, .. } = control {
         out.extend(to_try(plan).iter().map(|command| format!("  knhk-mesh {command}{flag}\n")));
     }
     stdout::print_line(&format!("{out}{TRY_NEXT}"))

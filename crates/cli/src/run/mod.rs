@@ -146,9 +146,10 @@ async fn serve(
         }
     };
     export.observe(&mesh).await;
-    let serving = Serving::start(socket, mesh.clone().into())?;
+    let data_dir = config.node.data_dir.as_deref();
+    let serving = Serving::start(socket, mesh.clone().into(), data_dir, log).await?;
     match greeter {
-        Some(greeter) => greeter.greet(&mesh, &config).await?,
+        Some(greeter) => greeter.greet(&mesh, &config, serving.page()).await?,
         None => log_ready(log, &mesh, &config, &serving),
     }
     warn_of_variables(log, &config);
@@ -189,6 +190,7 @@ fn log_ready(log: Log, mesh: &Mesh, config: &NodeConfig, serving: &Serving) {
         ("mesh", text(&config.mesh.name)),
         ("mesh_id", text(&mesh.mesh_id())),
         ("control_socket", text(&serving.path().display())),
+        ("http", serving.access.as_ref().map(|access| &*access.address).into()),
     ];
     log.info("ready", &fields);
 }

@@ -28,6 +28,8 @@ pub(super) struct Greeting {
     invitation: Option<String>,
     /// The number of members that may invite others.
     inviters: usize,
+    /// The address of the page, with the token.
+    page: Option<String>,
 }
 
 /// Prints the greeting, once.
@@ -44,7 +46,12 @@ pub(crate) struct Greeter {
 }
 
 impl Greeter {
-    pub(crate) async fn greet(&self, mesh: &Mesh, config: &NodeConfig) -> Result<(), Failure> {
+    pub(crate) async fn greet(
+        &self,
+        mesh: &Mesh,
+        config: &NodeConfig,
+        page: Option<String>,
+    ) -> Result<(), Failure> {
         kept::write(&self.folder, config, mesh.local_addr().port()).map_err(|error| {
             let message = format!("{}: {error}", self.folder.display());
             Failure::new("data_dir", &message, "make room on the disk, and start again")
@@ -72,6 +79,7 @@ impl Greeter {
             addresses: addresses.iter().map(ToString::to_string).collect(),
             invitation: invitation.map(|invitation| invitation.to_string()),
             inviters: mesh.inviters().await.map_or(0, |inviters| inviters.len()),
+            page,
         };
         self.print(&greeting)
     }
@@ -96,6 +104,9 @@ impl Greeting {
             (false, true) => format!("{name} is now a member of the mesh.\n"),
             (false, false) => format!("{name} is up.\n"),
         };
+        if let Some(page) = &self.page {
+            text.push_str(&format!("\nTo see the mesh, open {page}\n"));
+        }
         if let Some(invitation) = invitation {
             text.push_str(&format!(
                 "\nTo add a machine, run there within 24 hours:\n\n  knhk-mesh join {invitation}\n"

@@ -1,0 +1,74 @@
+"""The interface on loopback does what its OpenAPI document says, and only with the token."""
+
+import contextlib
+import re
+import socket
+import subprocess
+import sys
+
+import httpx
+import pytest
+
+
+@pytest.mark.parametrize("command", ["up", "dev"])
+def test_schemathesis_finds_nothing_in_5000_requests(machine, command):
+    if command == "up":
+        machine.run("up", "--detach", "--name", "ada", "--bind", "127.0.0.1:0")
+    else:
+        machine.dev()
+    page = machine.json("page")
+    done = subprocess.run(
+        [
+            *(sys.executable, "-m", "schemathesis.cli", "run"),
+            f"http://{page['address']}/v1/openapi.json",
+            *("--header", f"Authorization: Bearer {page['token']}"),
+            *("--max-examples", "130", "--no-color"),
+        ],
+        cwd=machine.home,
+        stdout=subprocess.PIPE,
+        errors="replace",
+    )
+    print(done.stdout)
+    assert done.returncode == 0
+    assert int(re.search(r"(\d+) generated", done.stdout)[1]) >= 5000
+
+
+def test_no_operation_answers_another_origin_a_foreign_host_or_a_missing_token(ada):
+    token = {"Authorization": f"Bearer {(ada.data_dir / 'token').read_text()}"}
+    refused = [
+        ({}, 401),
+        (token | {"Host": "example.org"}, 403),
+        (token | {"Origin": "https://example.org"}, 403),
+    ]
+    with httpx.Client(base_url=f"http://{ada.json('page')['address']}", trust_env=False) as http:
+        for path, methods in http.get("/v1/openapi.json", headers=token).json()["paths"].items():
+            for method in [*methods, "options"]:
+                for headers, status in refused:
+                    answer = http.request(method, path, headers=headers)
+                    assert (answer.status_code, list(answer.json())) == (status, ["error"])
+                    assert "access-control-allow-origin" not in answer.headers
+
+
+def test_the_token_is_private_and_ends_with_its_process(ada):
+    token = ada.json("page")["token"]
+    assert (ada.data_dir / "token").stat().st_mode & 0o777 == 0o600
+    ada.run("down")
+    assert token not in (ada.data_dir / "log").read_text()
+    assert token not in ada.json("up", "--detach")["page"]
+
+
+def test_a_node_runs_although_it_cannot_serve_loopback(ada):
+    ada.run("down")
+    (ada.data_dir / "token").unlink()
+    (ada.data_dir / "token").mkdir()
+    assert ada.json("up", "--detach")["page"] is None
+    assert "cannot serve HTTP" in (ada.data_dir / "log").read_text()
+    ada.run("set", "k", "v")
+
+
+def test_connections_without_a_token_leave_the_socket_free(ada):
+    address = tuple(ada.json("page")["address"].split(":"))
+    with contextlib.ExitStack() as held:
+        for _ in range(300):
+            held.enter_context(socket.create_connection(address))
+        ada.run("status")

@@ -1,0 +1,41 @@
+//! Agents that clients attach.
+
+use std::time::Duration;
+
+use knhk_mesh_gateway::{Client, Method, Request};
+use serde_json::{Value, json};
+
+use crate::{Node, ask};
+
+fn put(body: &Value) -> Request {
+    Request::new(Method::PUT, "/v1/agents/coder").json(body)
+}
+
+async fn listed(client: &mut Client) -> Value {
+    ask(client, Request::new(Method::GET, "/v1/agents")).await.unwrap()["agents"][0].clone()
+}
+
+#[tokio::test]
+async fn an_attached_agent_sleeps_until_it_is_renewed_and_survives_a_wrong_update() {
+    let node = Node::start().await;
+    let client = &mut node.client().await;
+    let first = json!({ "skills": ["rust"], "state": "working", "note": "n", "ttl_ms": 1.0 });
+    let attached = ask(client, put(&first)).await.unwrap();
+    let sleeps = async { while listed(client).await["state"] != "asleep" {} };
+    tokio::time::timeout(Duration::from_secs(30), sleeps).await.unwrap();
+
+    ask(client, put(&json!({ "skills": ["no name"] }))).await.unwrap_err();
+    assert_eq!(listed(client).await["state"], "asleep");
+
+    ask(client, put(&json!({ "ttl_ms": 50 }))).await.unwrap();
+    ask(client, put(&json!({}))).await.unwrap();
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    for field in ["skills", "state", "note"] {
+        assert_eq!(listed(client).await[field], attached[field]);
+    }
+
+    ask(client, put(&json!({ "skills": ["go"] }))).await.unwrap();
+    assert_eq!(listed(client).await["skills"], json!(["go"]));
+    ask(client, Request::new(Method::DELETE, "/v1/agents/coder")).await.unwrap();
+    assert_eq!(listed(client).await, Value::Null);
+}

@@ -1,0 +1,81 @@
+//! The interface on a TCP port: who gets an answer, and for how long a request waits.
+
+use std::time::Duration;
+
+use knhk_mesh_gateway::{Access, Loopback};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::Node;
+
+async fn start() -> (Node, Access) {
+    let node = Node::start().await;
+    let loopback = Loopback::bind().await.unwrap();
+    let access = loopback.access().clone();
+    tokio::spawn(loopback.serve(node.mesh.clone().into()));
+    (node, access)
+}
+
+const HOST: &str = "Host: 127.0.0.1:PORT";
+const TOKEN: &str = "Authorization: Bearer TOKEN";
+
+/// Returns the answer from its status on.
+async fn send(access: &Access, request: &str, headers: &[&str]) -> String {
+    let head =
+        format!("{request} HTTP/1.1\r\nConnection: close\r\n{}\r\n\r\n", headers.join("\r\n"));
+    let (_, port) = access.address.split_once(':').unwrap();
+    let head = head.replace("PORT", port).replace("TOKEN", &access.token);
+    let mut stream = TcpStream::connect(&access.address).await.unwrap();
+    stream.write_all(head.as_bytes()).await.unwrap();
+    let mut answer = String::new();
+    timeout(Duration::from_secs(30), stream.read_to_string(&mut answer)).await.unwrap().unwrap();
+    answer.split_off("HTTP/1.1 ".len())
+}
+
+#[tokio::test]
+async fn another_origin_a_foreign_host_and_a_wrong_token_get_nothing() {
+    let (_node, access) = start().await;
+    for (headers, status) in [
+        (&[HOST, TOKEN][..], "200"),
+        (&["Host: localhost:PORT", TOKEN, "Origin: http://localhost:PORT"], "200"),
+        (&[HOST], "401"),
+        (&[HOST, "Authorization: Bearer "], "401"),
+        (&[HOST, "Authorization: Bearer TOKEN0"], "401"),
+        (&[TOKEN], "403"),
+        (&["Host: localhost.example.org:PORT", TOKEN], "403"),
+        (&[HOST, "Host: example.org", TOKEN], "403"),
+        (&[HOST, TOKEN, "Origin: http://127.0.0.1:1"], "403"),
+        (&[HOST, TOKEN, "Origin: null"], "403"),
+    ] {
+        let answer = send(&access, "GET /v1/status", headers).await;
+        assert!(answer.starts_with(status), "{headers:?}: {answer}");
+    }
+}
+
+#[tokio::test]
+async fn the_token_gives_no_access_to_files_and_secrets() {
+    let (_node, access) = start().await;
+    for request in ["GET /v1/page", "POST /v1/backup", "POST /v1/leaders", "POST /v1/invitations"] {
+        let answer = send(&access, request, &[HOST, TOKEN]).await;
+        assert!(answer.starts_with("403") && answer.contains("socket"), "{request}: {answer}");
+    }
+}
+
+#[tokio::test]
+async fn a_request_waits_for_as_long_as_its_client_says() {
+    let (_node, access) = start().await;
+    let ends = async |request| {
+        assert!(send(&access, request, &[HOST, TOKEN]).await.starts_with("200"));
+    };
+    let stays = async |request, header| {
+        let headers = [HOST, TOKEN, header];
+        timeout(Duration::from_millis(1_500), send(&access, request, &headers)).await.unwrap_err();
+    };
+    tokio::join!(
+        ends("GET /v1/watch"),
+        ends("GET /v1/inbox?wait=true"),
+        stays("GET /v1/topics/t", "Accept: text/event-stream"),
+        stays("GET /v1/inbox?wait=true", "Prefer: wait=18446744073709551615"),
+    );
+}
