@@ -10,6 +10,7 @@ use knhk_mesh_core::frame::header::MAX_AHEAD;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Phase;
 use knhk_mesh_core::partition::PartitionStatus;
+use knhk_mesh_core::partition::WATCH_ALL_UP_TO;
 
 use crate::error::Stopped;
 use crate::mesh::Mesh;
@@ -51,7 +52,7 @@ pub struct MemberStatus {
 /// Whether a member answers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Presence {
-    /// It does.
+    /// It does, or other nodes watch it and do not suspect it.
     Here,
     /// It does not: it sleeps, was stopped, or is cut off.
     Asleep {
@@ -218,15 +219,26 @@ fn members_of(task: &TaskContext<'_>) -> Vec<MemberStatus> {
     members
 }
 
+/// Whether members can be well and yet have no link with this node, which has links with others.
+fn links_only_some(task: &TaskContext<'_>) -> bool {
+    let registry = task.node.registry();
+    let region = &task.node.settings().region;
+    let has_regions = registry.members_in(region) > 1 && registry.members_outside(region) > 2;
+    (has_regions || registry.members() > WATCH_ALL_UP_TO) && !task.effects.links.is_empty()
+}
+
 fn presence(task: &TaskContext<'_>, id: &NodeId, is_linked: bool) -> Presence {
     let Some(peer) = task.node.peer(id) else { return Presence::Asleep { since: None } };
     // A member that this process never heard was read from the disk or from another member.
     let heard = task.node.registry().get(peer).filter(|view| view.last_seen > view.registered);
     let since = heard.map(|view| task.now.mono.since(view.last_seen));
+    let is_suspected = task.node.standing(id, task.now).suspected.is_some();
+    if links_only_some(task) && !is_suspected && task.node.reaches(peer, task.now).is_none() {
+        return Presence::Here;
+    }
     if !is_linked && since.is_none() {
         return Presence::Asleep { since };
     }
-    let is_suspected = task.node.standing(id, task.now).suspected.is_some();
     let recent = is_linked || (!is_suspected && since.is_some_and(|since| since <= SILENT));
     match task.node.reaches(peer, task.now).unwrap_or(recent) {
         true => Presence::Here,
