@@ -51,6 +51,8 @@ pub struct ClaimInfo {
 impl From<Lease> for ClaimInfo {
     fn from(Lease { name, holder, fence, state, left }: Lease) -> Self {
         let Holder { node, agent, .. } = holder;
+        // A leader must not put text of its own before a language model.
+        let agent = if is_name(&agent) { agent } else { String::new() };
         ClaimInfo { name: name.text, state, node: NodeId(node), agent, fence, left }
     }
 }

@@ -92,7 +92,9 @@ impl Session {
             _ => why,
         })?;
         let mut answer = json!({ "id": id, "sent_to": to, "state_of_receiver": state });
-        if state.is_none() && is_complete {
+        if !to.contains('@') {
+            answer["help"] = "This is a node: its user reads the message, and no agent.".into();
+        } else if state.is_none() && is_complete {
             answer["help"] = "The message waits, but `agents` does not list this address.".into();
         }
         Ok(answer)

@@ -118,7 +118,7 @@ pub(super) struct Agents {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SendTo {
-    /// An address such as reviewer@bob, or a name that only one agent has.
+    /// An address such as reviewer@bob, the `from` of a message, or a name that only one agent has.
     pub(super) to: String,
     /// The message, up to 64,000 bytes.
     pub(super) text: String,
