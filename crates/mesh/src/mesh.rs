@@ -476,6 +476,8 @@ async fn open_in(
 async fn blocking<T: Send + 'static>(function: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(function).await {
         Ok(result) => result,
+        // The runtime shuts down, and is about to drop the caller as well.
+        Err(ended) if ended.is_cancelled() => std::future::pending().await,
         Err(ended) => std::panic::resume_unwind(ended.into_panic()),
     }
 }
