@@ -107,7 +107,7 @@ impl From<WriteError> for Error {
             WriteError::Busy { .. } => refused("busy", "nothing was written: try again"),
             WriteError::Overflow => refused("overflow", "nothing was written"),
             WriteError::Partitioned { recovering, reachable, required, retry_after_ms } => {
-                let help = "try again when `knhk-mesh status` shows `partition healthy`, or set \
+                let help = "try again when `knhk-mesh status` shows `no problems`, or set \
                             `partition.mode: available`; see docs/PARTITIONS.md";
                 refused("partitioned", help).with(&json!({
                     "kind": if *recovering { "recovering" } else { "partitioned" },

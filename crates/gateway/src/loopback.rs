@@ -22,7 +22,6 @@ use crate::error::Error;
 use crate::routes::{self, Answer, Body, MAX_BODY};
 use crate::server::{self, Served};
 
-const USUAL_PORT: u16 = 9_080;
 /// How long an answer may take, besides the time that the request is meant to wait.
 const ANSWER_WITHIN: Duration = Duration::from_secs(7);
 
@@ -31,7 +30,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(7);
 pub struct Access {
     /// The address of the page, which contains the token.
     pub url: String,
-    /// The address of the interface, such as `127.0.0.1:9080`.
+    /// The address of the interface, such as `127.0.0.1:41327`.
     pub address: String,
     /// The secret for the header `Authorization: Bearer TOKEN`.
     pub token: String,
@@ -48,13 +47,13 @@ pub struct Loopback {
 pub(crate) struct OverTcp;
 
 impl Loopback {
-    /// Listens on port 9080, or else on any free one, and makes a new token.
+    /// Listens on a free port, and makes a new token. On a fixed port, another user could leave a
+    /// service worker in the browser while the node is down, which would read the next token.
     ///
     /// # Errors
     /// The system has no port or no random numbers.
     pub async fn bind() -> io::Result<Self> {
-        let addresses = [USUAL_PORT, 0].map(|port| (Ipv4Addr::LOCALHOST, port).into());
-        let listener = TcpListener::bind::<&[std::net::SocketAddr]>(&addresses).await?;
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?.to_string();
         let secret = knhk_mesh::key_file::fresh_id().map_err(io::Error::other)?;
         let token = data_encoding::HEXLOWER.encode(&secret);
