@@ -243,7 +243,7 @@ const ROWS: &[Row] = &[
         "invitation until_ms",
         "invite --data-dir A",
         1,
-        "failed",
+        "open_mesh",
     ),
     // tests/joining.rs shows success, because this needs an invitation.
     row("join", "", "", "join nonsense --data-dir DIR/j", 2, "invitation"),

@@ -69,7 +69,7 @@ pub(crate) async fn invite(call: Call, body: Body) -> Answer<Invited> {
     let made = made.map_err(|error| {
         let (code, help) = match error {
             InviteError::NotNeeded => {
-                ("failed", "start other nodes with `knhk-mesh run --seeds ADDRESS`")
+                ("open_mesh", "start other nodes with `knhk-mesh run --seeds ADDRESS`")
             }
             InviteError::NotAnInviter | InviteError::NoOperatorKey => {
                 ("denied", "run the command on that machine")
