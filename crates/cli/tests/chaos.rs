@@ -258,7 +258,10 @@ fn the_totals_of_a_hierarchy_outvote_liars_and_name_a_lost_region() {
     let ask = |line: &str| json(tells(&folder, &format!("{line} -o json")).as_bytes());
     let await_sum = |sum: f64, lost: Value| {
         until_within(PATIENCE_WITH_EYES, &format!("a sum of {sum}"), || {
-            let all = ask("aggregate sum received");
+            // On a busy machine, the coordinators may answer too late.
+            let asked =
+                in_folder(&folder).args(["aggregate", "sum", "received", "-ojson"]).output();
+            let all: Value = serde_json::from_slice(&asked.unwrap().stdout).ok()?;
             (all["sum"] == sum && all["lost_regions"] == lost).then_some(())
         });
     };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::config::Level;
-use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::identity::{NodeId, Scope};
 use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -68,14 +68,25 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
         }
         if let Some(new) = announcement(&voter).filter(|new| announced.as_ref() != Some(new)) {
             let scope = new.group.scope();
-            let bytes = encode(&new);
+            let mut told = new.clone();
             let written = voter.context.peers.with_node(move |task| {
-                task.node.announce_group(task.now, scope, &bytes, task.effects)
+                spread(&mut told.voters, |voter| {
+                    task.node.member(&NodeId(voter.1)).map(|m| m.region)
+                });
+                task.node.announce_group(task.now, scope, &encode(&told), task.effects)
             });
             announced = (written.await == Some(true)).then_some(new);
         }
         sleep(if announced.is_some() { CHECK_EVERY } else { CHECK_EVERY / 20 }).await;
     }
+}
+
+/// Puts one voter of each region first. The first three are the coordinators, and the loss of one
+/// region must leave two of them.
+fn spread<V: Copy, R: Ord>(voters: &mut Vec<V>, region_of: impl Fn(&V) -> R) {
+    let mut regions = BTreeSet::new();
+    let (first, rest): (Vec<V>, Vec<V>) = voters.iter().partition(|v| regions.insert(region_of(v)));
+    *voters = [first, rest].concat();
 }
 
 fn needs_tick(voter: &Voter) -> bool {
@@ -283,6 +294,13 @@ mod tests {
             .iter()
             .map(|chosen| chosen.node[0])
             .collect()
+    }
+
+    #[test]
+    fn the_first_three_voters_are_in_three_regions() {
+        let mut voters = vec!["a1", "a2", "b1", "b2", "c1"];
+        spread(&mut voters, |voter| voter.chars().next());
+        assert_eq!(voters, ["a1", "b1", "c1", "a2", "b2"]);
     }
 
     #[test]
