@@ -256,8 +256,10 @@ fn the_totals_of_a_hierarchy_outvote_liars_and_name_a_lost_region() {
     let file = common::repository().join("deploy/hierarchical.yaml");
     let dev = Dev::start(&folder, &["-c", file.to_str().unwrap(), "--agents", "300"]);
     let ask = |line: &str| json(tells(&folder, &format!("{line} -o json")).as_bytes());
-    let await_sum = |sum: f64, lost: Value| {
+    let await_sum = |liars: u8, sum: f64, lost: Value| {
         until_within(PATIENCE_WITH_EYES, &format!("a sum of {sum}"), || {
+            // The groups may still exchange voters, so the liars are chosen each time.
+            dev.chaos(&format!("lie {liars}"));
             // On a busy machine, the coordinators may answer too late.
             let asked =
                 in_folder(&folder).args(["aggregate", "sum", "received", "-ojson"]).output();
@@ -269,13 +271,11 @@ fn the_totals_of_a_hierarchy_outvote_liars_and_name_a_lost_region() {
     assert_eq!((&found["total"], &found["asked"]), (&object!(25), &object!(1)));
     assert_eq!(found["agents"][0]["address"], "agent-100@node-019");
     assert!(!tells(&folder, "status --node 20").contains("asleep"), "most have no link with it");
-    dev.chaos("lie 3");
-    await_sum(600.0, object!([]));
-    dev.chaos("lie 2");
+    await_sum(3, 600.0, object!([]));
     ask("report received 8 --as agent-100 --node 19");
-    await_sum(307.0, object!([]));
+    await_sum(2, 307.0, object!([]));
     dev.chaos("partition --region region-2");
-    await_sum(200.0, object!(["region-2"]));
+    await_sum(2, 200.0, object!(["region-2"]));
     dev.chaos("heal");
-    await_sum(307.0, object!([]));
+    await_sum(0, 307.0, object!([]));
 }

@@ -178,7 +178,7 @@ fn a_node_is_restored_from_its_backup() {
     follow(folder, "knhk-mesh down --data-dir ada");
     follow(folder, &restore);
     follow(folder, "knhk-mesh get greeting --data-dir ada-again\n# hello from ada");
-    follow(folder, "knhk-mesh set greeting restored --data-dir ada-again");
+    follow(folder, "knhk-mesh set greeting restored --timeout 1m --data-dir ada-again");
     follow(folder, "knhk-mesh get greeting --data-dir bob\n# restored");
 }
 

@@ -70,9 +70,10 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
             let scope = new.group.scope();
             let mut told = new.clone();
             let written = voter.context.peers.with_node(move |task| {
-                spread(&mut told.voters, |voter| {
-                    task.node.member(&NodeId(voter.1)).map(|m| m.region)
-                });
+                let member =
+                    |voter: &(VoterId, Key)| task.node.member(&NodeId(voter.1)).unwrap_or_default();
+                told.voters.sort_by_key(|voter| member(voter).level != Level::Coordinator);
+                spread(&mut told.voters, |voter| member(voter).region);
                 task.node.announce_group(task.now, scope, &encode(&told), task.effects)
             });
             announced = (written.await == Some(true)).then_some(new);
