@@ -262,7 +262,7 @@ pub enum Level {
     Coordinator,
 }
 
-/// Who summarises the numbers of agents, and how often. All nodes need the same values.
+/// The settings of summaries. All nodes of a mesh need the same values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Summaries {
     /// The most leaders of a region that are its aggregators (default 5).
