@@ -52,6 +52,7 @@ fn version() -> serde_json::Value {
         "name": "knhk-mesh",
         "version": env!("CARGO_PKG_VERSION"),
         "wire_version": knhk_mesh_core::WIRE_VERSION,
+        "protocol": knhk_mesh_core::PROTOCOL_VERSION,
         "os": std::env::consts::OS,
         "arch": std::env::consts::ARCH,
     })

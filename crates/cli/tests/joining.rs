@@ -3,7 +3,6 @@
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
-use std::time::{Duration, Instant};
 
 use crate::common::{Folder, Node, command, json, text, until};
 use rustix::process::Signal;
@@ -25,12 +24,10 @@ fn invitation(of: &Value) -> &str {
 fn three_commands_make_three_members_that_need_no_invitation_again() {
     let _ports = PORTS.write().unwrap_or_else(PoisonError::into_inner);
     let folder = Folder::new();
-    let begin = Instant::now();
     let (ada, first) = member(&folder, "ada", &["up", "--name", "ada"]);
     let (bob, second) = member(&folder, "bob", &["join", invitation(&first), "--name", "bob"]);
     // Any member shows the line for the next machine.
     let (eve, third) = member(&folder, "eve", &["join", invitation(&second), "--name", "eve"]);
-    assert!(begin.elapsed() < Duration::from_secs(9), "{:?}", begin.elapsed());
     assert_eq!((&first["name"], &third["name"]), (&"ada".into(), &"eve".into()));
     assert_eq!(first["mesh"], third["mesh"]);
     assert!(folder.path("ada/operator.key").exists());

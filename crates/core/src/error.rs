@@ -17,8 +17,8 @@ pub enum Refused {
     /// A field has a value that no encoder writes.
     #[error("not a valid encoding")]
     Malformed,
-    /// This node does not know the wire version.
-    #[error("unknown wire version")]
+    /// The message is of a later version than this node reads, and was skipped.
+    #[error("of a later version")]
     Version,
     /// This node does not carry the scope.
     #[error("scope not carried here")]

@@ -29,5 +29,12 @@ pub mod time;
 pub mod topics;
 pub mod topology;
 
-/// The wire version of this implementation.
+/// The version byte in the genesis, the hello and the header of a frame. It never changes: mesh ids
+/// and stored signatures cover it, and released nodes refuse any other. See [`PROTOCOL_VERSION`].
 pub const WIRE_VERSION: u8 = 1;
+
+/// The highest protocol version that this release reads. A node announces it in its member record.
+pub const PROTOCOL_VERSION: u8 = 2;
+
+/// The number of this release.
+pub const RELEASE: &str = env!("CARGO_PKG_VERSION");

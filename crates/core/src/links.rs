@@ -19,6 +19,8 @@ pub struct Link {
     /// Whether the reputation of the peer is below the threshold. Only some rounds go to such
     /// peers.
     distrusted: bool,
+    /// Whether the peer said that it has records of this node's region.
+    has_region_records: bool,
     /// The state of each scope that the link carries, indexed by [`Scope`].
     scopes: [Option<LinkScope>; 2],
 }
@@ -85,6 +87,7 @@ impl Link {
             role: Role::Ordinary,
             chosen,
             distrusted: false,
+            has_region_records: false,
             scopes,
         }
     }
@@ -122,6 +125,17 @@ impl Link {
     /// Sets whether the reputation of the peer is below the threshold.
     pub const fn set_distrusted(&mut self, yes: bool) {
         self.distrusted = yes;
+    }
+
+    /// Notes that the peer has records of this node's region. It may say so before this node knows
+    /// that the link carries the scope.
+    pub(crate) const fn note_records_of_region(&mut self) {
+        self.has_region_records = true;
+    }
+
+    /// Whether the peer may have records of `scope`. In the mesh, it has its member record.
+    pub(crate) fn may_have_records(&self, scope: Scope) -> bool {
+        scope == Scope::Mesh || self.has_region_records
     }
 
     /// Whether the link is part of the tree of the mesh.

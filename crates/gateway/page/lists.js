@@ -55,12 +55,14 @@ export function showSummary(picture) {
   fill("verdict", badge(tone, `${converged} of ${asked} converged`));
   fill("viewer", `mesh ${picture.mesh.slice(0, 8)}, seen from ${picture.viewer}`);
   fill("problems", problems.map(prose));
+  fill("upgrade", picture.upgrade ? sentence(picture.upgrade) : []);
   const figures = Object.entries({
     Nodes: number(sum(nodes)),
     Agents: number(sum(agents)),
     Working: number(agents.working ?? 0),
     Regions: number(picture.regions.length),
     Leader: picture.leader ?? "none",
+    Protocol: `version ${picture.mesh_version}`,
   });
   const figure = ([name, value]) => html("div", {}, html("dt", {}, name), html("dd", {}, value));
   fill("figures", figures.map(figure));
@@ -78,12 +80,17 @@ export function showPlaces({ nodes, regions, links, leader }, chosen) {
     peers[from].push(places[to].name);
     peers[to].push(places[from].name);
   }
-  const ofRegion = (r) =>
-    [bold(r.name), badges(r.nodes), r.leader ?? leader ?? "none", badges(r.agents)];
-  fill("regions", table(["Region", "Nodes", "Leader", "Agents"], regions.map(ofRegion)));
-  const ofNode = (n, i) =>
-    [bold(n.name), badge(n.state), n.region, n.role ?? "", number(n.agents), some(peers[i], 6)];
-  const titles = ["Node", "State", "Region", "Role", "Agents", "Linked with"];
+  const releases = (r) => Object.entries(r.releases).map(([name, n]) => `${name} (${number(n)})`);
+  const ofRegion = (r) => [
+    bold(r.name), badges(r.nodes), r.leader ?? leader ?? "none", badges(r.agents),
+    some(releases(r), 4),
+  ];
+  fill("regions", table(["Region", "Nodes", "Leader", "Agents", "Releases"], regions.map(ofRegion)));
+  const ofNode = (n, i) => [
+    bold(n.name), badge(n.state), n.region, n.role ?? "", number(n.agents), n.release ?? "",
+    some(peers[i], 6),
+  ];
+  const titles = ["Node", "State", "Region", "Role", "Agents", "Release", "Linked with"];
   fill("nodes", table(titles, nodes.map(ofNode), "Above 200 nodes, `knhk-mesh peers` lists them."));
 
   const options = (label, all) =>

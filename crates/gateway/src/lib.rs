@@ -34,6 +34,7 @@ mod server;
 mod status;
 mod topics;
 pub mod topology;
+mod versions;
 mod watch;
 
 pub use admission::{Grant, Invited};
@@ -49,4 +50,5 @@ pub use routes::MAX_BODY;
 pub use server::{Served, serve};
 pub use status::{Digest, Status};
 pub use topics::{Heard, Message};
+pub use versions::{Release, Versions};
 pub use watch::Event;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::Json;
 use knhk_mesh::status::{self, Blame, Refused, Standing};
-use knhk_mesh::{FindError, LinkInfo, MemberStatus, Stopped};
+use knhk_mesh::{FindError, LinkInfo, MemberStatus, Stopped, Versions};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +33,35 @@ pub struct Peer {
     /// How the reputation was made; only if it was asked for.
     #[serde(flatten)]
     pub explained: Option<Explained>,
+}
+
+/// Another node, as this one sees it.
+// Programs may build a `Peer` from its fields, so later fields stand beside it.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Peer")]
+#[non_exhaustive]
+pub struct PeerRow {
+    /// The node.
+    #[serde(flatten)]
+    pub peer: Peer,
+    /// The release that it runs; null if it is not a member.
+    pub release: Option<String>,
+    /// The highest protocol version that it reads; null if it is not a member.
+    pub protocol: Option<u8>,
+    /// The protocol version of the mesh, which is the same in all rows.
+    pub mesh_version: Option<u8>,
+}
+
+impl PeerRow {
+    fn new(peer: Peer, versions: &Versions) -> Self {
+        let member = peer.node.parse().ok().and_then(|id| versions.members.get(&id));
+        PeerRow {
+            peer,
+            release: member.map(|member| member.release.clone()),
+            protocol: member.map(|member| member.protocol),
+            mesh_version: Some(versions.mesh),
+        }
+    }
 }
 
 /// How the reputation of a peer was made.
@@ -100,13 +129,15 @@ impl From<status::Suspected> for Suspected {
 }
 
 /// `GET /v1/nodes`
-pub(crate) async fn list(call: Call) -> Answer<Vec<Peer>> {
-    Ok(Json(peers(&call).await?))
+pub(crate) async fn list(call: Call) -> Answer<Vec<PeerRow>> {
+    let peers = peers(&call).await?;
+    let versions = call.node.versions().await?;
+    Ok(Json(peers.into_iter().map(|peer| PeerRow::new(peer, &versions)).collect()))
 }
 
 /// `GET /v1/nodes/{node}`, by the name, the id or the start of the id. A node that left is found as
 /// long as anything of it is.
-pub(crate) async fn one(call: Call) -> Answer<Peer> {
+pub(crate) async fn one(call: Call) -> Answer<PeerRow> {
     let wanted = String::from_utf8_lossy(&call.rest("/v1/nodes/")).into_owned();
     let id = call.node.find_node(&wanted).await?;
     if id == call.node.node_id() {
@@ -116,7 +147,8 @@ pub(crate) async fn one(call: Call) -> Answer<Peer> {
     let text = id.to_string();
     let listed = peers(&call).await?.into_iter().find(|peer| peer.node == text);
     let gone = call.node.names().await?.remove(&id).map(|name| unlisted(name, text, "unlisted"));
-    listed.or(gone).map(Json).ok_or_else(|| {
+    let versions = call.node.versions().await?;
+    listed.or(gone).map(|peer| Json(PeerRow::new(peer, &versions))).ok_or_else(|| {
         let help = "list the peers with `knhk-mesh peers`";
         Error::new("not_found", format!("this node has no peer {wanted}"), help)
     })

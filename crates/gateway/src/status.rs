@@ -9,8 +9,10 @@ use knhk_mesh::{MemberStatus, Presence, SeedStatus};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::error::Error;
 use crate::routes::{Answer, Call, Scope};
 use crate::topology::{self, Topology};
+use crate::versions::Versions;
 
 /// The state of a node.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -73,6 +75,17 @@ pub struct Status {
     /// The latency groups, with `explain=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub topology: Option<Topology>,
+}
+
+/// The state of a node.
+// Programs may build a `Status` from its fields, so later fields stand beside it.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Status")]
+pub(crate) struct WholeStatus {
+    #[serde(flatten)]
+    status: Status,
+    #[serde(flatten)]
+    versions: Versions,
 }
 
 /// Something that is wrong.
@@ -143,7 +156,12 @@ fn only_voter(node: &knhk_mesh::Mesh, members: &[MemberStatus]) -> Option<String
 }
 
 /// `GET /v1/status`
-pub(crate) async fn status(call: Call) -> Answer<Status> {
+pub(crate) async fn status(call: Call) -> Answer<WholeStatus> {
+    let status = state_of(&call).await?;
+    Ok(Json(WholeStatus { status, versions: call.node.versions().await?.into() }))
+}
+
+async fn state_of(call: &Call) -> Result<Status, Error> {
     let status = call.node.status().await?;
     let network = call.node.network().await?;
     let storage = call.node.storage().await?;
@@ -170,7 +188,7 @@ pub(crate) async fn status(call: Call) -> Answer<Status> {
         code: problem.name().into(),
         message: problem.to_string(),
     };
-    Ok(Json(Status {
+    Ok(Status {
         name: own.first().map(|own| own.name.clone()).unwrap_or_default(),
         problems: overview.problems.iter().map(problem).collect(),
         others: other_members.into_iter().map(Member::from).collect(),
@@ -210,7 +228,7 @@ pub(crate) async fn status(call: Call) -> Answer<Status> {
                     .map(|reason| (reason.name(), status.counters.refused_for(reason).into())),
             ),
         },
-    }))
+    })
 }
 
 fn nonzero(all: impl Iterator<Item = (&'static str, u64)>) -> BTreeMap<String, u64> {

@@ -198,7 +198,8 @@ impl MeshBuilder {
     }
 
     /// Joins the mesh of `invitation`, unless the data folder holds a membership of it.
-    /// [`MeshBuilder::join`] then returns when the node is a member.
+    /// [`MeshBuilder::join`] then returns when the node is a member and has the records of its
+    /// peers. If these take more than five seconds, the rest arrives in the background.
     pub fn invitation(mut self, invitation: Invitation) -> Self {
         self.invitation = Some(invitation);
         self

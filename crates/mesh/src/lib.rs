@@ -57,6 +57,7 @@ pub mod survey;
 mod test_folder;
 mod topics;
 pub mod transport;
+mod versions;
 mod views;
 mod watch;
 
@@ -70,6 +71,7 @@ pub use knhk_mesh_core::error::{WriteError, in_words};
 pub use knhk_mesh_core::mail::{MailId, Sent, State as MailState};
 pub use knhk_mesh_core::messages::Receipt;
 pub use knhk_mesh_core::summary::{Aggregate, Stats, Totals};
+pub use knhk_mesh_core::{PROTOCOL_VERSION, RELEASE};
 #[doc(inline)]
 pub use knhk_mesh_core::{config, identity};
 pub use leaders::{Claim, ClaimError};
@@ -81,6 +83,7 @@ pub use overview::{MemberStatus, Overview, Presence, Problem};
 pub use peer_registry::Peer;
 pub use seeds::SeedStatus;
 pub use topics::{Message, SubscribeError, Subscription};
+pub use versions::{MemberVersion, VersionError, Versions};
 pub use watch::{Change, Watch, WatchError};
 
 /// The types in the status of a node.

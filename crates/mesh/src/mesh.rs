@@ -105,14 +105,15 @@ impl Mesh {
         let keypair = Arc::new(key.keypair);
         let new_key = key.made || key.unused.is_some();
         let joined = admission::become_member(&mut options, &keypair, new_key).await?;
-        let start = Start { keypair, new_key, unused_key: key.unused, random };
+        let founder = joined.operator.clone().filter(|_| joined.has_founded);
+        let start = Start { keypair, new_key, unused_key: key.unused, random, founder };
         let mesh = Mesh::start(options, start, joined.operator, open_store).await?;
         if joined.has_founded {
             mesh.init_leaders(None).await?;
         }
         if joined.is_new {
-            let agrees = |status: Status| status.links > 0 && status.converged;
-            admission::until_member(|| async { mesh.status().await.is_ok_and(agrees) }).await;
+            let ask = || mesh.with_node(|task| task.node.has_joined(task.now));
+            admission::until_member(|| async { ask().await.unwrap_or(true) }).await;
         }
         Ok(mesh)
     }
@@ -120,7 +121,7 @@ impl Mesh {
     /// Opens the files and the socket of a member, and starts its tasks.
     async fn start(
         options: MeshBuilder,
-        Start { keypair, new_key, unused_key, random }: Start,
+        Start { keypair, new_key, unused_key, random, founder }: Start,
         operator: Option<Arc<Keypair>>,
         open_store: OpenStore,
     ) -> Result<Mesh, JoinError> {
@@ -152,12 +153,13 @@ impl Mesh {
         let now = clock.now();
         let new = move || Node::new(config, Box::new(keypair), &restored, mix(random ^ 1), now);
         // Without a folder there is nothing to restore.
-        let node = if folder.is_some() { blocking(new).await } else { new() };
+        let mut node = if folder.is_some() { blocking(new).await } else { new() };
         if let Err(why) = check_restored(&node, folder.as_deref()) {
             release(opened.others, opened.store).await;
             return Err(why);
         }
-        let dialler = Dialler::new(mix(random ^ 2));
+        founder.iter().for_each(|operator| node.found_mesh(operator));
+        let dialler = Dialler::new(mix(random ^ 2)).expecting(&options.seeds);
         let (commands, received) = mpsc::channel(MAX_COMMANDS);
         let (incoming, asked) = mpsc::channel(MAX_REQUESTS);
         let requests = Requests::new(mix(random ^ now.wall.0), incoming);
@@ -386,6 +388,8 @@ struct Start {
     new_key: bool,
     unused_key: Option<PathBuf>,
     random: u64,
+    /// The operator's key, if the node has just founded the mesh.
+    founder: Option<Arc<Keypair>>,
 }
 
 struct Key {

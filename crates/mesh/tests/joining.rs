@@ -9,7 +9,7 @@ use knhk_mesh::admission::{
 };
 use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::identity::NodeId;
-use knhk_mesh::transport::quic::faults::Network;
+use knhk_mesh::transport::quic::faults::{Conditions, Network};
 use knhk_mesh::{JoinError, Mesh, MeshBuilder, key_file};
 
 const BEGIN: WallMs = WallMs(1_800_000_000_000);
@@ -73,6 +73,26 @@ async fn nodes_join_with_one_line_each_and_start_again_without_any_setting() {
     for node in &nodes {
         assert_eq!(node.mesh_id(), mesh);
         eventually(|| async { members(node).await == 3 }).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_has_joined_has_the_latest_writes_of_its_inviter_and_is_known_there() {
+    for seed in 0..8 {
+        let net = Network::in_memory(seed);
+        net.set_conditions(Conditions { delay: Duration::from_millis(seed), ..Default::default() });
+        let mut nodes = vec![over(&net, 1).found().join().await.unwrap()];
+        for number in 2..6 {
+            let ada = &nodes[0];
+            let key = format!("before-{number}");
+            ada.set(&*key, "mesh").await.unwrap();
+            ada.region().set(&*key, "region").await.unwrap();
+            let node = invited(over(&net, number), ada).await;
+            assert!(node.get(&*key).await.unwrap().is_some(), "seed {seed}, {key}");
+            assert!(node.region().get(&*key).await.unwrap().is_some(), "seed {seed}, {key}");
+            assert!(ada.names().await.unwrap().contains_key(&node.node_id()), "seed {seed}");
+            nodes.push(node);
+        }
     }
 }
 

@@ -26,4 +26,5 @@ mod room;
 mod shared_state;
 mod topics;
 mod transport;
+mod versions;
 mod watching;

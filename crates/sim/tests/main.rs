@@ -35,4 +35,5 @@ mod standing;
 mod topics;
 mod topology;
 mod tree;
+mod versions;
 mod watching;

@@ -5,11 +5,12 @@ use std::fmt::Write as _;
 use std::io::{self, Write};
 use std::time::Duration;
 
+use knhk_mesh_core::RELEASE;
 use knhk_mesh_core::error::in_words;
 use knhk_mesh_gateway::agents::Agent;
-use knhk_mesh_gateway::peers::Peer;
+use knhk_mesh_gateway::peers::{Peer, PeerRow};
 use knhk_mesh_gateway::{
-    Access, Content, Data, Digest, Event, Heard, Invited, Item, Message, Outcome, Status,
+    Access, Content, Data, Digest, Event, Heard, Invited, Item, Message, Outcome, Status, Versions,
 };
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -69,10 +70,12 @@ pub(super) fn answer(ask: &Ask, answer: &str, json: bool) -> Result<Reader, Fail
         }
         Ask::List(_) => list::text(&parse::<Vec<Item>>(answer)?, stdout::columns()),
         Ask::Peers(peers) if peers.explain => explain::text(&without_controls(answer)?),
-        Ask::Peers(_) => peers(&without_controls::<Vec<Peer>>(answer)?, on_terminal),
+        Ask::Peers(_) => peers(&without_controls::<Vec<PeerRow>>(answer)?, on_terminal),
         Ask::Status(_) => {
+            let versions: Option<Versions> = without_controls(answer).ok();
             let answer: Status = without_controls(answer)?;
-            status(&answer) + &answer.topology.as_ref().map(topology::text).unwrap_or_default()
+            status(&answer, versions.as_ref())
+                + &answer.topology.as_ref().map(topology::text).unwrap_or_default()
         }
         Ask::Digest(_) => {
             let Digest { scope, root, count } = parse(answer)?;
@@ -273,18 +276,21 @@ fn denied(denials: &Json) -> String {
 }
 
 /// A table of the peers. Only programs need the ids, so that a row fits into a terminal.
-fn peers(peers: &[Peer], on_terminal: bool) -> String {
+fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
     let mut out = String::new();
-    let row = |out: &mut String, cells: [&str; 7]| {
-        let [name, state, address, region, rtt, link, id] = cells;
-        let id = if on_terminal { "" } else { id };
-        let row =
-            format!("{name:<15} {state:<6} {address:<21} {region:<12} {rtt:>8} {link:<8} {id}");
-        out.push_str(row.trim_end());
-        out.push('\n');
+    let width = if on_terminal { 9 } else { 12 };
+    let row = |out: &mut String, cells: [&str; 9]| {
+        let [name, state, address, region, rtt, link, id, release, mesh] = cells;
+        let _ = write!(out, "{name:<15} {state:<6} {address:<21} {region:<width$} {rtt:>8} ");
+        let _ = match on_terminal {
+            true => writeln!(out, "{link:<8} {release}"),
+            false => writeln!(out, "{link:<8} {id:<52} {release:<7} {mesh}"),
+        };
     };
-    row(&mut out, ["name", "state", "address", "region", "rtt_ms", "link", "node"]);
-    for peer in peers {
+    let titles =
+        ["name", "state", "address", "region", "rtt_ms", "link", "node", "release", "mesh_version"];
+    row(&mut out, titles);
+    for PeerRow { peer, release, mesh_version, .. } in peers {
         let cells = [
             &peer.name,
             &peer.state,
@@ -293,15 +299,20 @@ fn peers(peers: &[Peer], on_terminal: bool) -> String {
             &peer.rtt_ms.map_or("-".into(), |ms| ms.to_string()),
             peer.link.as_deref().unwrap_or("-"),
             &peer.node,
+            release.as_deref().unwrap_or("-"),
+            &mesh_version.map_or("-".into(), |version| version.to_string()),
         ];
         row(&mut out, cells);
+    }
+    if let Some(version) = peers.first().and_then(|row| row.mesh_version).filter(|_| on_terminal) {
+        let _ = writeln!(out, "the mesh speaks protocol version {version}");
     }
     out
 }
 
 /// The state of a node for people: whether it is a member, who is here or asleep, and what is
 /// wrong.
-fn status(status: &Status) -> String {
+fn status(status: &Status, versions: Option<&Versions>) -> String {
     let Status { name, mesh, region, state, others, problems, .. } = status;
     let mesh = short(mesh);
     let mut out = match &**state {
@@ -319,10 +330,17 @@ fn status(status: &Status) -> String {
     });
     let states: Vec<String> = states.collect();
     let width = states.iter().map(String::len).max().unwrap_or_default();
+    let addresses = others.iter().filter_map(|other| other.address.as_ref());
+    let address_width = addresses.map(String::len).max().unwrap_or_default();
     for (other, state) in others.iter().zip(states) {
         let address = other.address.as_deref().unwrap_or("-");
-        let _ = writeln!(out, "  {:<15} {state:<width$}  {address}", other.name);
+        let member = versions.and_then(|versions| versions.releases.get(&other.name));
+        let release = member.map_or("", |member| &member.release);
+        let row =
+            format!("  {:<15} {state:<width$}  {address:<address_width$}  {release}", other.name);
+        let _ = writeln!(out, "{}", row.trim_end());
     }
+    out.push_str(&versions_in_words(name, versions));
     if let Some(only) = status.only_voter.as_ref().filter(|_| !others.is_empty()) {
         let why = "because it is the only leader";
         let _ = writeln!(out, "claims stop while {only} is off or asleep, {why}");
@@ -334,6 +352,15 @@ fn status(status: &Status) -> String {
         out.push_str("no problems\n");
     }
     out
+}
+
+/// A node that sends no versions was started before this command was upgraded.
+fn versions_in_words(name: &str, versions: Option<&Versions>) -> String {
+    let Some(Versions { release, mesh_version, upgrade, .. }) = versions else {
+        return format!("{name} runs an older release: restart it to run {RELEASE}\n");
+    };
+    let upgrade = upgrade.as_ref().map(|text| format!("{text}\n")).unwrap_or_default();
+    format!("{name} runs {release}, and the mesh speaks protocol version {mesh_version}\n{upgrade}")
 }
 
 #[cfg(test)]
@@ -385,15 +412,24 @@ mod tests {
                 { "name": "cat", "state": "asleep", "asleep_s": 600, "address": null },
             ],
             "problems": [{ "code": "wrong_clock", "message": "the clock is wrong: set it" }],
+            "release": "0.2.0", "protocol": 2, "mesh_version": 1, "upgrade": "upgrade bob",
+            "releases": {
+                "bob": { "release": "0.1.0", "protocol": 1 },
+                "cat": { "release": "0.1.1", "protocol": 2 },
+            },
         });
         let lines = "ada is a member of the mesh mesh-id- (region local)\n  \
-                     bob             here               10.0.0.2:9000\n  \
-                     cat             asleep for 10 min  -\n\
+                     bob             here               10.0.0.2:9000  0.1.0\n  \
+                     cat             asleep for 10 min  -              0.1.1\n\
+                     ada runs 0.2.0, and the mesh speaks protocol version 1\n\
+                     upgrade bob\n\
                      PROBLEM: the clock is wrong: set it\n";
-        assert_eq!(status(&from_value(whole.clone()).unwrap()), lines);
+        let versions = from_value(whole.clone()).unwrap();
+        assert_eq!(status(&from_value(whole.clone()).unwrap(), Some(&versions)), lines);
+        assert!(status(&from_value(whole.clone()).unwrap(), None).contains("an older release"));
         let mut refused = whole;
         refused["state"] = "refused".into();
-        assert!(status(&from_value(refused).unwrap()).starts_with("ada is NOT a member"));
+        assert!(status(&from_value(refused).unwrap(), None).starts_with("ada is NOT a member"));
     }
 
     #[test]
@@ -403,11 +439,13 @@ mod tests {
             "name": "adas-macbook-2", "node": id, "address": "203.0.113.250:65535",
             "region": "us-east-1", "state": "asleep",
             "rtt_ms": 1234.567, "reputation": 0.987, "link": "accepted",
+            "release": "0.1.1", "protocol": 2, "mesh_version": 1,
         });
         let all = [from_value(peer).unwrap()];
         let shown = peers(&all, true);
         assert!(shown.lines().all(|line| line.len() <= 80), "{shown}");
         assert!(shown.contains("\nadas-macbook-2  asleep 203.0.113.250:65535 "), "{shown}");
-        assert!(peers(&all, false).contains(id));
+        assert!(shown.ends_with(" 0.1.1\nthe mesh speaks protocol version 1\n"), "{shown}");
+        assert!(peers(&all, false).ends_with(&format!("{id} 0.1.1   1\n")));
     }
 }

@@ -498,6 +498,15 @@ impl Gossip {
         heard > 0 && f64::from(agree) >= settings.convergence_threshold * f64::from(heard)
     }
 
+    /// Whether a peer sent a root that this node had after the last change of `entry`.
+    pub(crate) fn is_confirmed(&self, entry: EntryIx, links: &Links) -> bool {
+        let last = self.recent.iter().rposition(|recent| recent.entry == entry);
+        let changes = self.dropped + last.map_or(0, |at| at + 1);
+        let is_later = |tag| self.roots.iter().any(|own| own.tag == tag && own.changes >= changes);
+        let mut heard = links.carrying(self.scope).filter_map(|(_, in_scope)| in_scope.last_root);
+        heard.any(|(tag, _)| is_later(tag))
+    }
+
     fn count_agreeing(&self, links: &Links, now: Time, settings: &Settings) -> (u32, u32) {
         let mut heard = 0;
         let mut agree = 0;

@@ -15,7 +15,7 @@ use crate::peer_registry::PeerInfo;
 pub struct Member {
     /// Whether it left the mesh.
     pub left: bool,
-    /// The highest wire version that it reads.
+    /// The highest protocol version that it reads.
     pub wire_version: u8,
     /// Its name: see [`is_name`].
     pub name: String,
@@ -67,17 +67,20 @@ impl Member {
     /// # Errors
     /// [`Refused`] if it is not a member record. Then the author is not a member.
     pub fn decode(payload: &[u8]) -> Result<Self, Refused> {
-        let mut r = Reader::new(payload);
+        Self::read(&mut Reader::new(payload))
+    }
+
+    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, Refused> {
         let left = r.u8()?;
         let wire_version = r.u8()?;
-        let name = read_text(&mut r)?;
-        let region = read_text(&mut r)?;
-        let zone = read_text(&mut r)?;
+        let name = read_text(r)?;
+        let region = read_text(r)?;
+        let zone = read_text(r)?;
         let count = usize::from(r.u8()?);
         if left > 1 || !is_name(&name) || region.is_empty() || count > PeerInfo::MAX_ADDRESSES {
             return Err(Refused::Malformed);
         }
-        let read = (0..count).map(|_| read_address(&mut r));
+        let read = (0..count).map(|_| read_address(r));
         let mut addresses = read.collect::<Result<Vec<_>, _>>()?;
         addresses.retain(is_dialable);
         let proof = usize::from(r.u16()?);

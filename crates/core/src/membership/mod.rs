@@ -18,6 +18,7 @@ mod links;
 mod member;
 mod probes;
 mod suspicions;
+mod versions;
 mod witnesses;
 
 use core::time::Duration;
@@ -38,6 +39,8 @@ pub use member::Member;
 use probes::Probes;
 use suspicions::Suspicions;
 pub use suspicions::{Suspected, Suspicion, Version};
+pub use versions::Announced;
+pub(crate) use versions::Founded;
 
 /// The interval between two checks of links and members, if nothing changes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -110,6 +110,9 @@ const MAIL_STATUS: u8 = 28;
 const ROLL_CALL: u8 = 29;
 const REQUEST: u8 = 30;
 const ANSWER: u8 = 31;
+/// These tags are valid only in the first stream of a link, which the transport reads.
+const FIRST_OF_HELLO: u8 = 33;
+const LAST_OF_HELLO: u8 = 36;
 const REPORT: u8 = 40;
 const REPORT_HELD: u8 = 41;
 
@@ -177,7 +180,8 @@ impl Message {
     /// [`Node::check`](crate::node::Node::check).
     ///
     /// # Errors
-    /// Returns the reason if the bytes are not a valid message.
+    /// Returns the reason if the bytes are not a valid message. An unknown tag is
+    /// [`Refused::Version`], for which nobody is blamed, because a later version may have added it.
     pub fn decode(bytes: &Bytes) -> Result<Self, Refused> {
         let mut r = Reader::new(bytes);
         let message = match r.u8()? {
@@ -233,7 +237,8 @@ impl Message {
             }
             MAIL => Message::Mail(mail::read_batch(&mut r)?),
             MAIL_STATUS => Message::MailStatus(mail::Status::read(&mut r)?),
-            _ => return Err(Refused::Malformed),
+            0 | FIRST_OF_HELLO..=LAST_OF_HELLO => return Err(Refused::Malformed),
+            _ => return Err(Refused::Version),
         };
         r.end()?;
         Ok(message)

@@ -43,7 +43,7 @@ impl Node {
         let config = &self.settings;
         let member = Member {
             left,
-            wire_version: crate::WIRE_VERSION,
+            wire_version: crate::PROTOCOL_VERSION,
             name: config.name.clone(),
             region: config.region.clone(),
             zone: config.zone.clone(),
@@ -56,7 +56,8 @@ impl Node {
         let mut head = RecordHead::new(Slot::MEMBER, Kind::MEMBER, Hlc::default());
         // Others may drop a goodbye when they need the space.
         head.ephemeral = left;
-        self.put(now, scope, head, &member.encode(), sink);
+        let payload = self.version.announce().encode_with(member);
+        self.put(now, scope, head, &payload, sink);
     }
 
     /// Writes a record of the node itself.

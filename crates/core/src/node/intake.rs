@@ -287,6 +287,7 @@ impl Node {
             if member {
                 self.member_changed(now, author, sink);
                 self.membership.refuted(author);
+                self.version_announced(now, author, sink);
             }
         }
         let (gossip, mut context) = self.gossip_context(scope, now, sink);

@@ -21,6 +21,7 @@ mod announce;
 mod denials;
 mod frames;
 mod intake;
+mod joined;
 mod links;
 mod mail;
 mod phase;
@@ -34,6 +35,7 @@ mod status;
 mod summaries;
 mod topics;
 mod topology;
+mod version;
 mod writer;
 
 use std::net::SocketAddr;
@@ -69,6 +71,8 @@ pub use phase::Phase;
 use recovery::Recovery;
 pub use status::{Standing, Status};
 pub use topology::{PeerDistance, TopologyStatus};
+pub use version::Contacts;
+use version::MeshVersion;
 use writer::{ScopeWriter, Writer};
 
 /// The state that the shell read from disk.
@@ -115,6 +119,9 @@ pub struct Node {
     counters: Counters,
     rng: Rng,
     phase: Phase,
+    /// See [`Node::has_joined`].
+    has_joined: bool,
+    version: MeshVersion,
 }
 
 /// The state and the messages of one scope, the gossip that spreads them, and what this node writes
@@ -156,6 +163,7 @@ impl Node {
             (node.phase, node.recovery) = (Phase::Denied, None);
         }
         node.restore_others(now, &restored.others);
+        node.restore_version();
         node
     }
 
@@ -212,6 +220,8 @@ impl Node {
             restore_at: None,
             counters: Counters::default(),
             phase: Phase::Ready,
+            has_joined: false,
+            version: MeshVersion::new(),
             settings,
             signer,
             registry,
@@ -317,7 +327,11 @@ impl Node {
         let Some(scope) = self.settings.scope_of(scope) else {
             return self.on_refused(now, via, Refused::Scope, sink);
         };
-        if self.links.get(via).is_none_or(|link| link.in_scope(scope).is_none()) {
+        let Some(link) = self.links.get_mut(via) else { return };
+        if scope == Scope::Region && matches!(message, Message::Digest(of) if of.count > 0) {
+            link.note_records_of_region();
+        }
+        if link.in_scope(scope).is_none() {
             return;
         }
         if let Message::Digest(digest) = message {
@@ -342,6 +356,9 @@ impl Node {
         }
         if was_catching_up && !self.replicas[scope as usize].gossip.is_catching_up() {
             self.caught_up(scope, sink);
+        }
+        if matches!(message, Message::Digest(_)) {
+            self.notice_joining(now);
         }
     }
 
@@ -371,6 +388,7 @@ impl Node {
         self.reputation_timeout(now);
         self.mail_timeout(now, sink);
         self.summaries_timeout(now, sink);
+        self.version_timeout(now, sink);
         for scope in Scope::ALL {
             self.tidy_timeout(now, scope, sink);
             self.topics_timeout(now, scope, sink);
@@ -448,12 +466,6 @@ impl Node {
             sink,
         };
         (membership, context)
-    }
-
-    /// Whether the linked peers hold the same state in every scope that is not empty.
-    fn has_converged(&self, now: Time) -> bool {
-        let mut replicas = self.replicas.iter().filter(|replica| !replica.store.is_empty());
-        replicas.all(|replica| replica.gossip.converged_at(&self.links, now, &self.settings))
     }
 
     /// The addresses at which others dial this node.

@@ -45,6 +45,10 @@ pub(super) fn picture(survey: &Survey) -> Picture {
         for &member in of_region {
             let state = state_of(survey, member, root);
             let agents = count(&mut region, member, state);
+            let release = survey.versions.members.get(&member.id).map(|one| one.release.clone());
+            if let Some(release) = &release {
+                *region.releases.entry(release.clone()).or_default() += 1;
+            }
             let mut place = regions.len();
             if members.len() <= MAX_NODES {
                 place = nodes.len();
@@ -53,6 +57,7 @@ pub(super) fn picture(survey: &Survey) -> Picture {
                     number: survey.numbers.get(&member.id).copied(),
                     region: member.region.clone(),
                     role: role_of(&groups, &member.id),
+                    release,
                     state,
                     agents,
                 });
@@ -66,6 +71,8 @@ pub(super) fn picture(survey: &Survey) -> Picture {
         |one: &knhk_mesh::Problem| Problem { code: one.name().into(), message: one.to_string() };
     Picture {
         mesh: viewer.mesh_id().to_string(),
+        mesh_version: survey.versions.mesh,
+        upgrade: survey.versions.pending().map(|pending| pending.to_string()),
         viewer: name_of(viewer.node_id()).unwrap_or_default(),
         viewer_number: survey.numbers.get(&viewer.node_id()).copied().unwrap_or_default(),
         refresh_ms: super::refresh_ms(members.len()),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::survey::{MAX_HOPS, Member, Report, short};
-use knhk_mesh::{Mesh, Problem, Stopped};
+use knhk_mesh::{Mesh, Problem, Stopped, Versions};
 use tokio::task::JoinSet;
 
 use super::MAX_NODES;
@@ -24,6 +24,7 @@ pub(super) struct Survey {
     pub(super) numbers: BTreeMap<NodeId, usize>,
     pub(super) reports: Reports,
     pub(super) problems: Vec<Problem>,
+    pub(super) versions: Versions,
     pub(super) faults: Option<InForce>,
 }
 
@@ -36,8 +37,9 @@ pub(super) async fn survey(nodes: &Nodes, faults: Option<InForce>) -> Result<Sur
         let running = nodes.running();
         let first = running.iter().min_by_key(|(i, _)| is_cut_off(faults.as_ref(), *i));
         let (number, viewer) = first.cloned().ok_or(Stopped)?;
-        let (members, problems) = match tokio::try_join!(viewer.census(), viewer.overview()) {
-            Ok((members, overview)) => (members, overview.problems),
+        let seen = tokio::try_join!(viewer.census(), viewer.overview(), viewer.versions());
+        let (members, problems, versions) = match seen {
+            Ok((members, overview, versions)) => (members, overview.problems, versions),
             // It was killed in this moment, so the next node takes its place.
             Err(_) if nodes.get(number).is_none() => continue,
             Err(stopped) => return Err(stopped),
@@ -49,7 +51,7 @@ pub(super) async fn survey(nodes: &Nodes, faults: Option<InForce>) -> Result<Sur
         } else {
             follow_links(&viewer, &members).await
         };
-        return Ok(Survey { viewer, members, numbers, reports, problems, faults });
+        return Ok(Survey { viewer, members, numbers, reports, problems, versions, faults });
     }
 }
 

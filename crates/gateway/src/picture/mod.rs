@@ -35,6 +35,10 @@ pub(crate) type Cache = Arc<Mutex<Option<(Picture, Instant)>>>;
 pub(crate) struct Picture {
     /// The id of the mesh.
     mesh: String,
+    /// The protocol version of the mesh.
+    mesh_version: u8,
+    /// What has to happen before all members speak the same protocol version; null if they do.
+    upgrade: Option<String>,
     /// The name of the node whose view this is.
     viewer: String,
     /// The number of that node in this process.
@@ -66,6 +70,8 @@ struct PictureNode {
     number: Option<usize>,
     /// Its region.
     region: String,
+    /// The release that it runs.
+    release: Option<String>,
     /// `converged` (it has the records that most have), `differs`, `cut_off`, `silent`, `killed` or
     /// `not_asked`.
     state: &'static str,
@@ -84,6 +90,8 @@ struct PictureRegion {
     leader: Option<String>,
     /// The numbers of its nodes by state.
     nodes: BTreeMap<&'static str, u64>,
+    /// The numbers of its nodes by release.
+    releases: BTreeMap<String, u64>,
     /// The numbers of its agents by state.
     agents: BTreeMap<&'static str, u64>,
 }

@@ -390,7 +390,11 @@ impl Leaders {
         let mut rooms: BTreeMap<(NodeId, u8), Arc<Semaphore>> = BTreeMap::new();
         while let Some((from, Call { id, body, .. })) = requests.recv().await {
             while handlers.try_join_next().is_some() {}
-            let Ok(request) = postcard::from_bytes(&body) else { continue };
+            let Ok(request) = postcard::from_bytes(&body) else {
+                // A later version may have added it. Without an answer, its sender would wait.
+                self.context.peers.answer(from.node, id, &Answer::No).await;
+                continue;
+            };
             // A node cannot queue more than one batch, and its claims do not displace its votes.
             rooms.retain(|_, room| room.available_permits() < PAGE);
             let kind = match request {

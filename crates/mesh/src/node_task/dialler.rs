@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Close;
+use knhk_mesh_core::node::Contacts;
 use knhk_mesh_core::rng::Rng;
 use tokio::time::Instant;
 
@@ -65,6 +66,7 @@ struct Seed {
     link: Option<LinkId>,
     /// Why the last dial failed; `None` once the seed was reached.
     failure: Option<DialError>,
+    has_answered: bool,
 }
 
 #[cfg_attr(test, derive(Clone))]
@@ -98,6 +100,24 @@ impl Dialler {
         }
     }
 
+    /// Lists `seeds` until their addresses are known.
+    pub(crate) fn expecting(mut self, seeds: &[String]) -> Self {
+        let status = |seed: &String| SeedStatus { seed: seed.clone(), failure: None };
+        self.unknown = seeds.iter().map(status).collect();
+        self
+    }
+
+    /// Whether there are seeds, and whether each of them has ever answered.
+    pub(crate) fn contacts(&self) -> Contacts {
+        if !self.unknown.is_empty() || self.seeds.iter().any(|seed| !seed.has_answered) {
+            Contacts::Unanswered
+        } else if self.seeds.is_empty() {
+            Contacts::None
+        } else {
+            Contacts::Answered
+        }
+    }
+
     /// Replaces the seeds. Known ones keep their pause, new ones are due at once.
     pub(crate) fn set_seeds(&mut self, seeds: &[SocketAddr], now: Instant) {
         self.seeds.retain(|seed| seeds.contains(&seed.addr));
@@ -109,7 +129,15 @@ impl Dialler {
                 self.random = self.random.wrapping_add(1);
                 let backoff = Backoff::new(self.random);
                 let state = State::Due(now);
-                self.seeds.push(Seed { addr, backoff, state, link: None, failure: None });
+                let has_answered = false;
+                self.seeds.push(Seed {
+                    addr,
+                    backoff,
+                    state,
+                    link: None,
+                    failure: None,
+                    has_answered,
+                });
             }
         }
     }
@@ -258,6 +286,8 @@ impl Dialler {
         };
         let Some(node) = target.node else {
             let seed = self.seeds.iter_mut().find(|seed| seed.addr == target.addr)?;
+            seed.has_answered |=
+                matches!(why, DialError::AlreadyLinked) || why.is_for_lack_of_room();
             if reached {
                 seed.reached();
             } else {
@@ -343,6 +373,7 @@ impl Dialler {
 
 impl Seed {
     fn reached(&mut self) {
+        self.has_answered = true;
         self.backoff.reset();
         self.failure = None;
         self.state = State::Idle(Instant::now());

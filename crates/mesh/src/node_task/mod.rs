@@ -31,7 +31,7 @@ use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::mail::{Draft, MailId};
 use knhk_mesh_core::messages::sink::Caller;
 use knhk_mesh_core::messages::{Call, Close, Input, Receipt};
-use knhk_mesh_core::node::{Mark, Node};
+use knhk_mesh_core::node::{Contacts, Mark, Node};
 use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_core::time::Now;
 use tokio::sync::{mpsc, oneshot};
@@ -180,6 +180,7 @@ impl NodeTask {
         // At once, so that a node that restarts dials its former peers without a pause.
         let mut next_refresh = Instant::now();
         loop {
+            self.tell_contacts();
             let mut left = MESSAGES_PER_TURN;
             tokio::select! {
                 biased;
@@ -224,6 +225,14 @@ impl NodeTask {
                 tokio::task::yield_now().await;
             }
         }
+    }
+
+    /// The node needs this to tell whether it has seen its mesh.
+    fn tell_contacts(&mut self) {
+        self.node.set_contacts(match self.effects.dialler.contacts() {
+            Contacts::None if !self.peer_cache.is_empty() => Contacts::Answered,
+            contacts => contacts,
+        });
     }
 
     fn fire_timers(&mut self) {

@@ -62,6 +62,10 @@ impl PeerCache {
         let _ = new_file::replace(&folder.join(FILE), text.as_bytes());
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.peers.is_empty()
+    }
+
     /// Draws a few members to dial.
     pub(crate) fn draw(&mut self) -> Vec<Peer> {
         let mut drawn = Vec::new();

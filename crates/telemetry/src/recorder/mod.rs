@@ -74,6 +74,8 @@ pub(crate) struct Recorder {
     groups: [Option<Group>; 2],
     /// The regions of peers that have series of their own.
     peer_regions: BTreeSet<String>,
+    /// The releases of peers that have series of their own.
+    peer_releases: BTreeSet<String>,
     /// The same for the keys that agents report.
     keys: BTreeSet<String>,
     /// The spans that each author has caused since the last flush.
@@ -116,6 +118,7 @@ impl Recorder {
             convergence: events::Convergence::default(),
             groups: Default::default(),
             peer_regions: BTreeSet::new(),
+            peer_releases: BTreeSet::new(),
             keys: BTreeSet::new(),
             traced: BTreeMap::new(),
         }

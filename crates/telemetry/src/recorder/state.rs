@@ -28,6 +28,8 @@ const ACTIVE: Duration = Duration::from_secs(30);
 const LINKS_EVERY: u64 = 5;
 /// Peers name their regions themselves, so further ones count as `other`.
 const MAX_PEER_REGIONS: usize = 16;
+/// The same holds for their releases.
+const MAX_PEER_RELEASES: usize = 8;
 
 /// The counters of rare things. Prometheus sees no increase in the first value of a series.
 pub(super) fn zeros() -> Table {
@@ -52,6 +54,7 @@ impl Recorder {
         let mut gauges = gauges(node, now, shell);
         self.leaders(&mut gauges, node, now, shell);
         self.summaries(&mut gauges, node, now);
+        self.versions(&mut gauges, node);
         if self.flushes.is_multiple_of(LINKS_EVERY) {
             self.sample_links(node);
         }
@@ -127,6 +130,19 @@ impl Recorder {
             if let Some(rtt) = peer.latency {
                 self.new.record(metric::peer_latency(region), rtt.as_secs_f64());
             }
+        }
+    }
+
+    fn versions(&mut self, gauges: &mut Table, node: &Node) {
+        gauges.record(metric::protocol_version(), node.mesh_version().into());
+        gauges.record(metric::node_release(knhk_mesh::RELEASE), 1.0);
+        let peers = node.linked().filter_map(|peer| node.registry().get(peer));
+        for announced in peers.filter_map(|peer| node.announced_by(&peer.id)) {
+            if self.peer_releases.len() < MAX_PEER_RELEASES {
+                self.peer_releases.insert(announced.release.clone());
+            }
+            let release = self.peer_releases.get(&announced.release);
+            gauges.record(metric::peer_release(release.map_or("other", String::as_str)), 1.0);
         }
     }
 

@@ -1,0 +1,80 @@
+//! When a node agrees with its peers, and when a node that started has the state of its mesh.
+
+use super::{Node, Now, Phase, Replica, Scope};
+use crate::frame::Slot;
+use crate::partition::PartitionStatus;
+use crate::time::Time;
+
+impl Node {
+    /// Whether the linked peers hold the same state in every scope that is not empty. A scope that
+    /// is empty only here counts, because its records may be on their way.
+    pub(super) fn has_converged(&self, now: Time) -> bool {
+        let is_used = |scope: Scope, replica: &Replica| {
+            !replica.store.is_empty()
+                || self.links.carrying(scope).any(|(link, _)| link.may_have_records(scope))
+        };
+        Scope::ALL.into_iter().zip(&self.replicas).all(|(scope, replica)| {
+            !is_used(scope, replica)
+                || replica.gossip.converged_at(&self.links, now, &self.settings)
+        })
+    }
+
+    /// Whether this process has had all records of its peers, at a time when one of them knew it as
+    /// a member.
+    pub fn has_joined(&mut self, now: Now) -> bool {
+        for Replica { gossip, store, .. } in &mut self.replicas {
+            gossip.current_root(store, now.mono);
+        }
+        self.notice_joining(now);
+        self.has_joined
+    }
+
+    /// A digest may be older than the link, and so lack a write that was acknowledged before this
+    /// node started. A digest that covers the node's new member record is not.
+    pub(super) fn notice_joining(&mut self, now: Now) {
+        if self.has_joined || self.phase != Phase::Ready {
+            return;
+        }
+        let me = self.id();
+        let store = self.store(Scope::Mesh);
+        let record = store.record(&me, Slot::MEMBER);
+        let is_signed = record.is_some_and(|live| live.incarnation == self.writer_incarnation());
+        let Some(own) = store.entry_at(&me, Slot::MEMBER).filter(|_| is_signed) else { return };
+        self.has_joined = self.replicas[0].gossip.is_confirmed(own, &self.links)
+            && !matches!(self.partition(), PartitionStatus::Partitioned { .. })
+            && self.has_converged(now.mono);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Config, Settings};
+    use crate::identity::{Keypair, ScopeId, Signer as _};
+    use crate::messages::{Digest, Input, Message};
+    use crate::node::Restored;
+    use crate::node::writer::tests::Stalled;
+    use crate::time::WallMs;
+
+    #[test]
+    fn a_node_whose_link_is_faster_than_its_disk_has_neither_converged_nor_joined() {
+        let [own, peer] = [1, 2].map(|secret| Keypair::from_secret(&[secret; 32]));
+        let settings = Settings::new(Config { has_disk: true, ..Config::default() }).unwrap();
+        let now = Now { mono: Time::ZERO, wall: WallMs(1_000_000) };
+        let restored = Restored { new_key: true, ..Restored::default() };
+        let mut node = Node::new(settings, Box::new(own), &restored, 1, now);
+        let mut disk = Stalled::default();
+        node.handle(now, Input::Timeout, &mut disk);
+        node.handle(now, Input::LinkUp { node: peer.node_id(), dialled: true }, &mut disk);
+        let status = node.status(now);
+        assert_eq!((status.phase, status.links, status.records), (Phase::Starting, 1, [0, 0]));
+        assert!(!status.converged && !node.has_joined(now));
+
+        // The peer's digest from a time at which it was empty, too.
+        let root = status.root;
+        let digest = Digest { scope: ScopeId::MESH, reply: false, root, count: 0, wall: now.wall };
+        let via = node.peer(&peer.node_id()).unwrap();
+        node.handle(now, Input::Control(via, &Message::Digest(digest)), &mut disk);
+        assert!(!node.has_joined(now));
+    }
+}

@@ -1,0 +1,225 @@
+//! The protocol version of the mesh. It decides what may be replicated, and it never falls
+//! (ADR 0054).
+//!
+//! Each node decides for itself, from the member records. It moves to a version when it has seen
+//! its mesh and all members read that version. It also follows more than half of the members, or
+//! the operator's statement of the version at which the mesh began, because an outdated node may
+//! have joined since. A node keeps the version in its own member record.
+
+use core::time::Duration;
+
+use super::{Node, NodeId, Now, Phase, Scope};
+use crate::PROTOCOL_VERSION;
+use crate::frame::Slot;
+use crate::identity::Signer;
+use crate::membership::{Announced, Founded};
+use crate::messages::Sink;
+use crate::partition::PartitionStatus;
+use crate::time::Time;
+
+/// How often a node reads all member records while its mesh is below the newest version.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// What a node was told about other nodes, besides their member records.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub enum Contacts {
+    /// It has no seeds and remembers no peers.
+    None,
+    /// All its seeds have answered.
+    #[default]
+    Answered,
+    /// A seed has never answered, so the nodes that it has met may not be the whole mesh.
+    Unanswered,
+}
+
+/// What a node knows about the version of its mesh.
+pub(super) struct MeshVersion {
+    /// The version to which the mesh has moved.
+    reached: u8,
+    /// The version in the node's own member record.
+    announced: u8,
+    /// Only the founder has it.
+    founded: Option<Box<Founded>>,
+    contacts: Contacts,
+    /// The node was alone, so it counts as a new mesh until it meets an outdated member.
+    seems_new: bool,
+    /// The disk held other members at the start.
+    knew_members: bool,
+    check_at: Time,
+}
+
+impl MeshVersion {
+    pub(super) fn new() -> Self {
+        MeshVersion {
+            reached: 1,
+            announced: 1,
+            founded: None,
+            contacts: Contacts::default(),
+            seems_new: false,
+            knew_members: false,
+            check_at: Time::ZERO,
+        }
+    }
+
+    /// The versions for the node's next member record.
+    pub(super) fn announce(&mut self) -> Announced {
+        self.announced = self.reached;
+        let mut announced = Announced::new(self.reached);
+        announced.founded = self.founded.as_deref().cloned();
+        announced
+    }
+}
+
+impl Node {
+    /// The protocol version of the mesh.
+    #[must_use]
+    pub const fn mesh_version(&self) -> u8 {
+        if self.version.seems_new { PROTOCOL_VERSION } else { self.version.reached }
+    }
+
+    /// What the member record of `node` says about versions.
+    #[must_use]
+    pub fn announced_by(&self, node: &NodeId) -> Option<Announced> {
+        let live = self.store(Scope::Mesh).record(node, Slot::MEMBER)?;
+        Some(Announced::decode_with_member(live.record.payload).ok()?.1)
+    }
+
+    /// The other members and what they announce. Members that failed are included, because they may
+    /// come back.
+    pub fn announced_by_members(&self) -> impl Iterator<Item = (NodeId, Announced)> {
+        let store = self.store(Scope::Mesh);
+        let me = self.id();
+        store.authors().filter(move |author| **author != me).filter_map(move |author| {
+            let record = store.record(author, Slot::MEMBER)?.record;
+            let (member, announced) = Announced::decode_with_member(record.payload).ok()?;
+            let is_member = !member.left
+                && (self.registry.is_known(author)
+                    || self.admits(author, &member, record.head.hlc.wall()));
+            is_member.then_some((*author, announced))
+        })
+    }
+
+    /// Lets the mesh begin at the newest version. The founder calls this before its first input.
+    pub fn found_mesh(&mut self, operator: &impl Signer) {
+        let founded = Founded::sign(operator, &self.settings.mesh, PROTOCOL_VERSION);
+        self.version.founded = Some(Box::new(founded));
+        self.version.reached = PROTOCOL_VERSION;
+    }
+
+    /// Tells the node whether it has seeds, and whether they have answered.
+    pub fn set_contacts(&mut self, contacts: Contacts) {
+        if self.version.contacts != contacts {
+            self.version.contacts = contacts;
+            self.notice_solitude();
+        }
+    }
+
+    /// Whether the node knows its mesh well enough to tell that no member is outdated.
+    #[must_use]
+    pub fn has_seen_mesh(&self) -> bool {
+        let MeshVersion { contacts, knew_members, .. } = self.version;
+        let is_known = |peer| self.registry.get(peer).is_some_and(|peer| peer.is_member());
+        self.has_joined
+            && self.partition() == PartitionStatus::Healthy
+            && self.linked().all(is_known)
+            && (contacts != Contacts::Unanswered
+                || knew_members
+                || self.announced_by_members().any(|(_, other)| other.mesh > 1))
+    }
+
+    /// Moves to a higher version now, if that is due. The node also checks this once a second.
+    pub fn update_mesh_version(&mut self, now: Now, sink: &mut impl Sink) {
+        if self.version.reached == PROTOCOL_VERSION || self.phase != Phase::Ready {
+            return;
+        }
+        self.version.check_at = now.mono + CHECK_EVERY;
+        self.notice_solitude();
+        if !self.has_seen_mesh() {
+            return;
+        }
+        let others: Vec<Announced> = self.announced_by_members().map(|(_, one)| one).collect();
+        let read_by_all = others.iter().map(|other| other.protocol).min().unwrap_or(1);
+        let mut reached: Vec<u8> = others.iter().map(|other| other.mesh).collect();
+        reached.push(self.version.reached);
+        reached.sort_unstable();
+        let of_majority = reached[(reached.len() - 1) / 2];
+        self.move_to(now, read_by_all.max(of_majority), sink);
+    }
+
+    pub(super) fn version_timeout(&mut self, now: Now, sink: &mut impl Sink) {
+        if self.version.check_at <= now.mono {
+            self.update_mesh_version(now, sink);
+        }
+    }
+
+    /// Reads the version from the records that were on disk.
+    pub(super) fn restore_version(&mut self) {
+        let knew_members = self.announced_by_members().next().is_some();
+        self.version.knew_members = knew_members;
+        self.remember_version();
+    }
+
+    /// Takes over what an earlier process of this node announced.
+    fn remember_version(&mut self) {
+        let Some(own) = self.announced_by(&self.id()) else { return };
+        self.version.reached = self.version.reached.max(own.mesh.min(PROTOCOL_VERSION));
+        self.version.founded = self.version.founded.take().or(own.founded.map(Box::new));
+    }
+
+    /// Handles a new member record of `author`.
+    pub(super) fn version_announced(&mut self, now: Now, author: &NodeId, sink: &mut impl Sink) {
+        if *author == self.id() {
+            return self.remember_version();
+        }
+        let other = self.announced_by(author).filter(|_| self.registry.is_known(author));
+        let Some(other) = other else { return };
+        if other.protocol < PROTOCOL_VERSION {
+            self.version.seems_new = false;
+            self.announce_version(now, sink);
+        }
+        if let (Some(founded), Some(operator)) =
+            (other.founded, &self.settings.genesis.admission_key)
+            && founded.version.min(PROTOCOL_VERSION) > self.version.reached
+            && founded.is_signed(operator, &self.settings.mesh)
+        {
+            self.move_to(now, founded.version, sink);
+        }
+    }
+
+    /// A node without any other member is a new mesh, or what is left of an old one. It may also be
+    /// a seed whose mesh has not dialled it yet, so it neither stores nor announces this.
+    fn notice_solitude(&mut self) {
+        let MeshVersion { contacts, knew_members, seems_new, .. } = self.version;
+        if !seems_new
+            && (contacts == Contacts::None || knew_members || self.has_joined)
+            && self.phase != Phase::Recovering
+            && self.links.is_empty()
+        {
+            let is_alone = self.announced_by_members().next().is_none();
+            self.version.seems_new = is_alone;
+        }
+    }
+
+    fn move_to(&mut self, now: Now, version: u8, sink: &mut impl Sink) {
+        let version = version.min(PROTOCOL_VERSION);
+        if version <= self.version.reached {
+            return;
+        }
+        self.version.reached = version;
+        // Every member verifies the new record, which is too much work if hundreds of nodes without
+        // disks start at once. Those write it only if other nodes may depend on it.
+        let is_needed = self.settings.has_disk
+            || self.announced_by_members().all(|(_, other)| other.mesh < version)
+            || self.announced_by_members().any(|(_, other)| other.protocol < version);
+        if is_needed {
+            self.announce_version(now, sink);
+        }
+    }
+
+    fn announce_version(&mut self, now: Now, sink: &mut impl Sink) {
+        if self.phase == Phase::Ready && self.version.announced < self.version.reached {
+            self.announce(now, Scope::Mesh, false, sink);
+        }
+    }
+}

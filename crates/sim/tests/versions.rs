@@ -1,0 +1,121 @@
+//! The protocol version of a mesh with outdated and lying members, and messages of later versions.
+
+use bytes::Bytes;
+use knhk_mesh_core::config::Config;
+use knhk_mesh_core::error::Refused;
+use knhk_mesh_core::frame::{Kind, RecordHead, Slot};
+use knhk_mesh_core::identity::{Incarnation, Signer};
+use knhk_mesh_core::membership::{Announced, Member};
+use knhk_mesh_core::messages::Lane;
+use knhk_mesh_core::time::Hlc;
+use knhk_mesh_sim::{Network, World};
+
+use crate::common::{Author, neighbour, seconds, settled};
+
+/// Gives all linked nodes a member record of `author`. Without `versions`, it is one of protocol
+/// version 1.
+fn announce(world: &mut World, author: &mut Author, versions: Option<Announced>) {
+    let member =
+        Member { wire_version: 1, name: "n".into(), region: "local".into(), ..Member::default() };
+    let payload = versions.map_or(member.encode(), |versions| versions.encode_with(member));
+    let head = RecordHead::new(Slot::MEMBER, Kind::MEMBER, Hlc::at(world.clock().wall));
+    let frame = author.frame(world, &[head.encode(&payload)]);
+    for (a, b) in Vec::from_iter(world.links()) {
+        world.inject(a, b, Lane::Bulk, frame.bytes());
+        world.inject(b, a, Lane::Bulk, frame.bytes());
+    }
+}
+
+/// Four nodes that have had these outdated members since their first link.
+fn mixed(outdated: &mut [Author], seed: u64) -> World {
+    let mut world = World::new(4, Config::default(), Network::default(), seed);
+    assert!(world.run_until(world.now() + seconds(5), |world| world.links().next().is_some()));
+    outdated.iter_mut().for_each(|author| announce(&mut world, author, None));
+    world.run_for(seconds(30));
+    world
+}
+
+fn versions(world: &World) -> Vec<u8> {
+    (0..world.len()).map(|i| world.node(i).mesh_version()).collect()
+}
+
+#[test]
+fn a_mesh_moves_when_its_last_member_is_upgraded_also_if_that_one_failed_long_ago() {
+    for seed in 0..4 {
+        let mut outdated = [1, 2].map(|secret| Author::new(&[secret; 32], 1));
+        let mut world = mixed(&mut outdated, seed);
+        assert_eq!(versions(&world), [1; 4]);
+        announce(&mut world, &mut outdated[0], Some(Announced::new(1)));
+        world.run_for(seconds(900));
+        assert_eq!(versions(&world), [1; 4], "seed {seed}");
+        announce(&mut world, &mut outdated[1], Some(Announced::new(1)));
+        world.run_for(seconds(10));
+        assert_eq!(versions(&world), [2; 4], "seed {seed}");
+    }
+}
+
+#[test]
+fn a_mesh_moves_when_its_last_outdated_member_is_forgotten() {
+    let mut outdated = [Author::new(&[1; 32], 1)];
+    let mut world = mixed(&mut outdated, 5);
+    world.deny(0, outdated[0].key.node_id(), Incarnation(1));
+    world.run_for(seconds(10));
+    assert_eq!(versions(&world), [2; 4]);
+}
+
+#[test]
+fn members_that_lie_about_the_version_of_the_mesh_do_not_move_it() {
+    let mut world = mixed(&mut [Author::new(&[1; 32], 1)], 6);
+    for liar in 2..7 {
+        announce(&mut world, &mut Author::new(&[liar; 32], 1), Some(Announced::new(2)));
+    }
+    world.run_for(seconds(30));
+    assert!((0..4).all(|i| world.node(i).announced_by_members().count() == 9));
+    assert_eq!(versions(&world), [1; 4], "half of the members are not enough");
+}
+
+#[test]
+fn a_mesh_never_moves_back_and_later_nodes_follow_it() {
+    let mut world = settled(4, Config::default(), 7);
+    assert_eq!(versions(&world), [2; 4]);
+    announce(&mut world, &mut Author::new(&[1; 32], 1), None);
+    world.run_for(seconds(5));
+    world.kill(0);
+    world.restart(0, true, &[1]);
+    assert_eq!(versions(&world), [2; 4], "it is on the disk");
+    world.kill(1);
+    world.restart(1, false, &[0, 2, 3]);
+    world.add();
+    world.run_for(seconds(30));
+    assert_eq!(versions(&world), [2; 5]);
+}
+
+#[test]
+fn a_node_that_has_not_seen_its_mesh_does_not_move() {
+    let mut world = mixed(&mut [Author::new(&[1; 32], 1)], 8);
+    let new = world.add_alone();
+    world.run_for(seconds(30));
+    world.dial(new, 0);
+    world.run_for(seconds(30));
+    assert_eq!(versions(&world), [1; 5]);
+}
+
+#[test]
+fn unknown_messages_cost_no_reputation_and_count_against_the_rate_limit() {
+    let mut world = settled(3, Config { rate_limit_per_peer: 100, ..Config::default() }, 9);
+    let from = neighbour(&world, 0);
+    let tags = (7..=15).chain([32]).chain(37..=39).chain(42..=255);
+    let unknown: Vec<Bytes> = tags.map(|tag| vec![tag, 1, 2, 3].into()).collect();
+    unknown.iter().for_each(|message| world.inject(from, 0, Lane::Control, message));
+    world.run_for(seconds(1));
+    let refused = |world: &World, why| world.node(0).counters().refused_for(why) as usize;
+    assert_eq!(refused(&world, Refused::Version), unknown.len());
+    assert_eq!(refused(&world, Refused::Rate), 0);
+
+    (0..1_000).for_each(|_| world.inject(from, 0, Lane::Control, &unknown[0]));
+    world.inject(from, 0, Lane::Digest, &Bytes::from_static(&[23, 0]));
+    world.run_for(seconds(1));
+    assert!(refused(&world, Refused::Rate) > 0, "the heartbeat is over the limit");
+    let standing = world.node(0).standing(&world.id(from), world.clock_of(0));
+    assert_eq!((standing.reputation, standing.barred), (1.0, None));
+}
