@@ -12,6 +12,7 @@ mod chaos;
 mod claims;
 mod command;
 mod common;
+mod compat;
 mod config;
 mod disk;
 mod docs;

@@ -1,0 +1,170 @@
+//! Folders and backups that a release wrote open whole. tests/released/make-folders.sh says what
+//! they hold.
+
+use std::process::Command;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use serde_json::Value;
+
+use super::{RELEASES, released};
+use crate::common::{Folder, Node, command, json, text, until};
+
+/// An hour after the folders were made, in seconds since 1970.
+const THEN: i64 = 1_767_225_600 + 3_600;
+const DONE: Option<i32> = Some(10);
+
+/// The unpacked folders of one release.
+struct Unpacked {
+    folder: Folder,
+    clock_shift: i64,
+    /// The time at which the files seem to be created. The originals have 1.
+    birth_time: u64,
+}
+
+impl Unpacked {
+    fn all() -> impl Iterator<Item = Unpacked> {
+        RELEASES.into_iter().map(|release| {
+            let folder = Folder::new();
+            let mut tar = Command::new("tar");
+            tar.arg("-xzf").arg(released(release, "folders.tar.gz")).arg("-C").arg(&folder.0);
+            let mut cc = Command::new("cc");
+            cc.args(["-shared", "-fPIC", "-o"]).arg(folder.path("then.so"));
+            cc.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/then.c"));
+            assert!(tar.status().unwrap().success() && cc.status().unwrap().success());
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+            Unpacked { folder, clock_shift: THEN - now.cast_signed(), birth_time: 1 }
+        })
+    }
+
+    /// The binary, at the time of the folders.
+    fn command(&self) -> Command {
+        let mut command = command();
+        command.current_dir(&self.folder.0).env("LD_PRELOAD", self.folder.path("then.so"));
+        command.env("CLOCK_SHIFT", self.clock_shift.to_string());
+        command.env("BIRTH_TIME", self.birth_time.to_string());
+        command
+    }
+
+    fn run(&self, line: &str) {
+        let output = self.command().args(line.split(' ')).output().unwrap();
+        assert!(output.status.success(), "{line}: {}", text(&output.stderr));
+    }
+
+    /// Starts a node on a free port, because tests run at the same time.
+    fn up(&self, name: &str, seed: Option<&Node>) -> Node {
+        let mut command = self.command();
+        command.envs(seed.map(|seed| ("KNHK_MESH_BOOTSTRAP__SEEDS", &seed.address)));
+        Node::member(&self.folder.path(name), &["up", "--bind", "127.0.0.1:0"], &mut command).0
+    }
+
+    /// The node has the name, the id and the mesh that it had in the release.
+    fn assert_same_node(&self, name: &str, node: &Node) {
+        let then = json(&std::fs::read(self.folder.path(&format!("{name}.json"))).unwrap());
+        let now = node.json(&["status"]);
+        for field in ["name", "node", "mesh"] {
+            assert_eq!(now[field], then[field], "{field} of {name}");
+        }
+    }
+}
+
+fn assert_holds_all_values(node: &Node) {
+    assert_eq!(node.get("note/ada").as_deref(), Some("from ada"));
+    assert_eq!(node.get("note/bob").as_deref(), Some("from bob"));
+    assert_eq!(node.get("visits").as_deref(), Some("42"));
+    assert_eq!(node.get("team").as_deref(), Some("ada\nbob"));
+    assert_eq!(node.get("deleted"), None);
+    assert_eq!(node.ask(&["get", "bytes"]).stdout, b"\xff\x00\x01");
+    for key in ["local/ada", "local/bob"] {
+        assert_eq!(node.tell(&["get", key, "--scope", "region"]), "here\n");
+    }
+}
+
+fn unread(node: &Node, more: &[&str]) -> Vec<Value> {
+    let lines = node.tell(&[&["inbox", "--keep", "-o", "json"], more].concat());
+    lines.lines().map(|line| json(line.as_bytes())["message"].clone()).collect()
+}
+
+/// The exit code of a claim, once a leader answers.
+fn claim(node: &Node, task: &str) -> Option<i32> {
+    let mut claim = node.command(&["claim", task, "--wait", "--timeout", "2m"]);
+    claim.args(["--", "true"]).output().unwrap().status.code()
+}
+
+#[test]
+fn each_node_alone_holds_its_own_records_those_of_others_and_its_mail() {
+    for old in Unpacked::all() {
+        // The second start reads what the first one has migrated.
+        for _ in 0..2 {
+            let bob = old.up("bob", None);
+            assert_holds_all_values(&bob);
+            assert_eq!(unread(&bob, &["--as", "reviewer"]), ["unread by bob"]);
+            bob.kill();
+            let ada = old.up("ada", None);
+            old.assert_same_node("ada", &ada);
+            assert_holds_all_values(&ada);
+            assert_eq!(unread(&ada, &[]), ["unread by ada"]);
+            assert_eq!([claim(&ada, "task/ada"), claim(&ada, "task/bob")], [DONE; 2]);
+        }
+    }
+}
+
+#[test]
+fn the_mesh_goes_on_with_its_passes_invitations_counters_and_waiting_mail() {
+    for old in Unpacked::all() {
+        let ada = old.up("ada", None);
+        let bob = old.up("bob", Some(&ada));
+        until("the message that waited", || {
+            (unread(&bob, &[]) == ["not delivered yet"]).then_some(())
+        });
+        bob.tell(&["incr", "visits", "--timeout", "1m"]);
+        ada.await_value("visits", "43");
+        assert_eq!([claim(&bob, "task/ada"), claim(&bob, "task/new")], [DONE, Some(0)]);
+
+        // The invitation names the port that ada had then.
+        let line = std::fs::read_to_string(old.folder.path("invitation")).unwrap();
+        let mut invitation: knhk_mesh::admission::Invitation = line.trim().parse().unwrap();
+        invitation.addresses = vec![ada.address.parse().unwrap()];
+        let join = ["join", &invitation.to_string(), "--name", "eve", "--bind", "127.0.0.1:0"];
+        let (eve, _) = Node::member(&old.folder.path("eve"), &join, &mut old.command());
+        eve.await_value("note/bob", "from bob");
+    }
+}
+
+#[test]
+fn a_backup_is_restored() {
+    for mut old in Unpacked::all() {
+        for file in ["state.redb", "leaders.redb"] {
+            std::fs::remove_file(old.folder.path("ada").join(file)).unwrap();
+        }
+        old.birth_time = 2;
+        old.run("restore ada.backup --newest --data-dir ada");
+        let ada = old.up("ada", None);
+        old.assert_same_node("ada", &ada);
+        assert_holds_all_values(&ada);
+        assert_eq!(unread(&ada, &[]), ["unread by ada"]);
+        assert_eq!(ada.json(&["sent"])[0]["state"], "queued");
+    }
+}
+
+#[test]
+fn a_copied_folder_keeps_its_claims_when_the_leaders_are_recovered() {
+    for mut old in Unpacked::all() {
+        old.birth_time = 2;
+        let ada = old.up("ada", None);
+        ada.tell(&["leaders", "recover", "--yes", "--timeout", "1m"]);
+        assert_eq!([claim(&ada, "task/bob"), claim(&ada, "task/new")], [DONE, Some(0)]);
+    }
+}
+
+#[test]
+fn an_open_mesh_and_one_with_certificates_keep_their_ids_values_and_claims() {
+    for old in Unpacked::all() {
+        for name in ["gil", "pat"] {
+            let args = ["-c", &format!("{name}.yaml"), "--name", name, "--bind", "127.0.0.1:0"];
+            let node = Node::start_with(&old.folder.path(name), &args, &mut old.command());
+            old.assert_same_node(name, &node);
+            assert_eq!(node.get(&format!("note/{name}")), Some(format!("from {name}")));
+            assert_eq!(claim(&node, &format!("task/{name}")), DONE);
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! The promises of docs/COMPATIBILITY.md, tested with what releases printed and stored. Each
+//! release has a folder in tests/released, which never changes.
+
+mod additions;
+#[cfg(target_os = "linux")]
+mod folders;
+mod interface;
+mod rolling_upgrade;
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::common::command;
+
+/// The releases whose interface and data are kept, the oldest first.
+const RELEASES: [&str; 1] = ["dbad84a2"];
+
+/// A file in the folder of a release.
+fn released(release: &str, file: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(release).join(file)
+}
+
+/// Returns the command that starts one binary.
+type Binary = fn() -> Command;
+
+/// The binary of the last release, in the same environment as [`command`].
+fn last_release() -> Command {
+    let binary = std::env::var_os("RELEASED_BIN").expect("`make compat` sets RELEASED_BIN");
+    let mut released = Command::new(binary);
+    for (name, value) in command().get_envs() {
+        match value {
+            Some(value) => released.env(name, value),
+            None => released.env_remove(name),
+        };
+    }
+    released
+}

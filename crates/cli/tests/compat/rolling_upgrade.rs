@@ -1,0 +1,266 @@
+//! Three processes of the last release are replaced one by one, while a program at each of them
+//! writes, sends mail and competes for tasks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use knhk_mesh_gateway::{Change, Method, Request};
+use serde_json::{Value, json};
+
+use super::{Binary, last_release};
+use crate::common::{Folder, Node, PATIENCE, PATIENCE_WITH_EYES, Wire, command, set};
+use crate::common::{text, until_within};
+
+const NAMES: [&str; 3] = ["ada", "bob", "eve"];
+/// The protocol version of the last release, and that of this one.
+const VERSIONS: [u64; 2] = [1, 2];
+/// Each state of the mesh lasts until each running node has acknowledged so many rounds of work.
+const ROUNDS: usize = 40;
+/// The pause between two rounds, which leaves time for the timers of the nodes to act.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// What the nodes have told the program at one of them.
+#[derive(Default)]
+struct Ledger {
+    /// The rounds in which the node acknowledged the write and the message, and decided the claim.
+    rounds: usize,
+    keys: Vec<String>,
+    /// Messages for the next node.
+    mail: Vec<String>,
+    increments: u64,
+    increments_in_doubt: u64,
+    /// The numbers of tasks with their fences.
+    granted: Vec<(u64, u64)>,
+    done: Vec<(u64, u64)>,
+}
+
+fn ask(data: &Path, request: Request) -> Result<Value, String> {
+    Wire::open(data).ok_or("unreachable")?.ask(request, PATIENCE)
+}
+
+fn claim(data: &Path, task: u64, action: &str, nonce: u64) -> Result<Value, String> {
+    let request = Request::named(Method::POST, "/v1/claims", &format!("task/{task}"));
+    ask(data, request.json(&json!({ "action": action, "nonce": nonce, "ttl_ms": 5_000 })))
+}
+
+fn await_that(what: &str, mut holds: impl FnMut() -> bool) {
+    until_within(PATIENCE_WITH_EYES, what, || holds().then_some(()));
+}
+
+/// Works at node `i` until it is told to stop, also while the node is replaced.
+fn work(data: &Path, i: usize, ledger: &Mutex<Ledger>, stop: &AtomicBool) {
+    let mut task = 0;
+    for round in (1..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+        let name = format!("{}/{round}", NAMES[i]);
+        let written = ask(data, set(&format!("k/{name}"), &name)).is_ok();
+        let increment = Request::named(Method::POST, "/v1/keys", &format!("count/{i}"));
+        let counted = ask(data, increment.json(&Change::Increment(1))).is_ok();
+        let mail = Request::named(Method::POST, "/v1/mail", NAMES[(i + 1) % 3]);
+        let sent = ask(data, mail.body(name.clone())).is_ok();
+        // All programs try the same tasks, and every other time one that is long done.
+        let tried = if round % 2 == 0 { task / 2 } else { task };
+        let nonce = round * 3 + i as u64;
+        let taken = claim(data, tried, "take", nonce);
+        let fence = taken.as_ref().ok().map(|answer| answer["fence"].as_u64().unwrap());
+        let is_done = fence.is_some() && claim(data, tried, "done", nonce).is_ok();
+        let is_decided = is_done || taken.is_err_and(|code| code == "done" || code == "taken");
+        task += u64::from(is_decided && tried == task);
+
+        let mut ledger = ledger.lock().unwrap();
+        ledger.keys.extend(written.then(|| name.clone()));
+        ledger.mail.extend(sent.then_some(name));
+        ledger.increments += u64::from(counted);
+        ledger.increments_in_doubt += u64::from(!counted);
+        ledger.granted.extend(fence.map(|fence| (tried, fence)));
+        ledger.done.extend(fence.filter(|_| is_done).map(|fence| (tried, fence)));
+        ledger.rounds += usize::from(written && counted && sent && is_decided);
+        drop(ledger);
+        std::thread::sleep(PAUSE);
+    }
+}
+
+/// Stops the programs when it is dropped, so that a failing test ends.
+struct Stop<'a>(&'a AtomicBool);
+
+impl Drop for Stop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+struct Mesh {
+    nodes: BTreeMap<usize, Node>,
+    id: Value,
+    upgraded: BTreeSet<usize>,
+}
+
+impl Mesh {
+    /// Checks what has to hold at every moment.
+    fn examine(&self) {
+        for (i, node) in &self.nodes {
+            let status = ask(&node.data, Request::new(Method::GET, "/v1/status")).unwrap();
+            assert_eq!(status["mesh"], self.id);
+            if self.upgraded.contains(i) && self.upgraded.len() < NAMES.len() {
+                assert_eq!(status["mesh_version"], VERSIONS[0], "it moved too early: {status}");
+            }
+            let peers = Request::new(Method::GET, "/v1/nodes").with("explain", true);
+            for peer in ask(&node.data, peers).unwrap().as_array().unwrap() {
+                let is_blameless = peer["taken"].as_array().is_none_or(Vec::is_empty);
+                let is_whole = peer["reputation"].as_f64().is_none_or(|rating| rating >= 1.0);
+                assert!(is_blameless && is_whole, "{} blames {peer}", NAMES[*i]);
+            }
+        }
+    }
+
+    fn let_work(&self, ledgers: &[Mutex<Ledger>; 3]) {
+        let rounds = |i: usize| ledgers[i].lock().unwrap().rounds;
+        let goals = [0, 1, 2].map(|i| rounds(i) + ROUNDS);
+        await_that(&format!("work after the upgrade of {:?}", self.upgraded), || {
+            self.examine();
+            std::thread::sleep(PAUSE);
+            self.nodes.keys().all(|i| rounds(*i) >= goals[*i])
+        });
+    }
+}
+
+/// Replaces the nodes in this order. `start` starts a node again, at its address.
+fn upgrade(nodes: [Node; 3], order: [usize; 3], start: impl Fn(usize, &str, Binary) -> Node) {
+    // The new command has to work with the old nodes: it is installed while they run.
+    await_that("three voters", || {
+        nodes[0].json(&["leaders"])[0]["voters"].as_array().is_some_and(|all| all.len() == 3)
+    });
+    for node in &nodes {
+        node.await_members(3);
+        assert!(NAMES.iter().all(|name| node.tell(&["status"]).contains(name)));
+        node.tell(&["peers"]);
+    }
+    let folders: [PathBuf; 3] = nodes.each_ref().map(|node| node.data.clone());
+    let id = nodes[0].json(&["status"])["mesh"].clone();
+    let mut mesh = Mesh { nodes: (0..).zip(nodes).collect(), id, upgraded: BTreeSet::new() };
+    let ledgers: [Mutex<Ledger>; 3] = Default::default();
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _stop = Stop(&stop);
+        for (i, (data, ledger)) in folders.iter().zip(&ledgers).enumerate() {
+            let stop = &stop;
+            scope.spawn(move || work(data, i, ledger, stop));
+        }
+        mesh.let_work(&ledgers);
+        for i in order {
+            let old = mesh.nodes.remove(&i).unwrap();
+            let address = old.address.clone();
+            if i == order[1] {
+                old.kill();
+            } else {
+                old.tell(&["down"]);
+                assert_eq!(old.exit_code(), Some(0));
+            }
+            mesh.let_work(&ledgers);
+            mesh.nodes.insert(i, start(i, &address, command));
+            mesh.upgraded.insert(i);
+            mesh.let_work(&ledgers);
+        }
+        for node in mesh.nodes.values() {
+            await_that("the new version", || node.json(&["status"])["mesh_version"] == VERSIONS[1]);
+            let peers = node.json(&["peers"]);
+            assert!((0..2).all(|at| peers[at]["protocol"] == VERSIONS[1]), "{peers}");
+        }
+        mesh.let_work(&ledgers);
+    });
+    let ledgers = ledgers.map(|ledger| ledger.into_inner().unwrap());
+    for (i, ledger) in ledgers.iter().enumerate() {
+        mesh.nodes.values().for_each(|node| assert_has_writes(node, i, ledger));
+        assert_has_mail(&mesh.nodes[&((i + 1) % 3)], ledger);
+    }
+    assert_done_tasks_stay_done(&folders[order[0]], &ledgers);
+    mesh.examine();
+}
+
+fn assert_has_writes(node: &Node, writer: usize, ledger: &Ledger) {
+    await_that("every acknowledged write", || {
+        let listed = node.json(&["list", &format!("k/{}/", NAMES[writer])]);
+        let values = listed.as_array().unwrap().iter().filter_map(|item| item["value"].as_str());
+        let values = BTreeSet::from_iter(values);
+        ledger.keys.iter().all(|name| values.contains(name.as_str()))
+    });
+    let count = || node.get(&format!("count/{writer}")).unwrap().parse::<u64>().unwrap();
+    await_that("every acknowledged increment", || count() >= ledger.increments);
+    assert!(count() <= ledger.increments + ledger.increments_in_doubt);
+}
+
+fn assert_has_mail(receiver: &Node, ledger: &Ledger) {
+    let mut got = Vec::new();
+    await_that("every acknowledged message", || {
+        for line in receiver.tell(&["inbox", "-o", "json"]).lines() {
+            got.push(line.parse::<Value>().unwrap()["message"].as_str().unwrap().to_owned());
+        }
+        got.contains(ledger.mail.last().unwrap())
+    });
+    assert_eq!(BTreeSet::from_iter(&got).len(), got.len(), "a message arrived twice");
+    got.retain(|message| ledger.mail.contains(message));
+    assert_eq!(got, ledger.mail);
+}
+
+fn assert_done_tasks_stay_done(data: &Path, ledgers: &[Ledger; 3]) {
+    let done = Vec::from_iter(ledgers.iter().flat_map(|ledger| &ledger.done));
+    let granted = Vec::from_iter(ledgers.iter().flat_map(|ledger| &ledger.granted));
+    let fences = BTreeSet::from_iter(granted.iter().map(|(_, fence)| fence));
+    assert_eq!(fences.len(), granted.len(), "a fence was granted twice");
+    assert!(done.len() > ROUNDS, "only {} tasks were done", done.len());
+    for (task, fence) in done {
+        let again = granted.iter().find(|(other, later)| other == task && later > fence);
+        assert_eq!(again, None, "task {task} ran again after it was done with fence {fence}");
+        let answer = until_within(PATIENCE_WITH_EYES, "a leader", || {
+            Some(claim(data, *task, "take", 1)).filter(|code| *code != Err("no_majority".into()))
+        });
+        assert_eq!(answer, Err("done".into()), "task {task}");
+    }
+}
+
+#[test]
+#[ignore = "make compat"]
+fn a_mesh_with_invitations_loses_nothing() {
+    let folder = Folder::new();
+    let member = |i: usize, args: &[&str], binary: Binary| {
+        Node::member(&folder.path(NAMES[i]), args, &mut binary())
+    };
+    let first = |i: usize, args: &[&str]| {
+        member(i, &[args, &["--name", NAMES[i], "--bind", "127.0.0.1:0"]].concat(), last_release)
+    };
+    let (ada, greeting) = first(0, &["up"]);
+    let [bob, eve] =
+        [1, 2].map(|i| first(i, &["join", greeting["invitation"].as_str().unwrap()]).0);
+    // The folder keeps the address.
+    upgrade([ada, bob, eve], [0, 1, 2], |i, _, binary| member(i, &["up"], binary).0);
+}
+
+#[test]
+#[ignore = "make compat"]
+fn a_mesh_with_certificates_loses_nothing() {
+    let folder = Folder::new();
+    let run = |line: &str| {
+        let output = last_release().args(line.split(' ')).current_dir(&folder.0).output().unwrap();
+        assert!(output.status.success(), "{line}: {}", text(&output.stderr));
+        text(&output.stdout).trim().to_owned()
+    };
+    let (key, file) = (run("cert ca --dir ca"), folder.at("ca/ca.crt"));
+    let config = format!("mesh:\n  admission: ca\n  admission_key: {key}\n  ca_file: {file}\n");
+    let config = folder.write("mesh.yaml", &config);
+    for name in NAMES {
+        let id = run(&format!("keygen --data-dir {name}"));
+        run(&format!("cert issue {id} -c mesh.yaml --dir ca --out {name}/node.crt"));
+    }
+    let start = |i: usize, more: &[&str], binary: Binary| {
+        let args = [&["-c", &config, "--name", NAMES[i]], more].concat();
+        Node::start_with(&folder.path(NAMES[i]), &args, &mut binary())
+    };
+    let ada = start(0, &["--bind", "127.0.0.1:0"], last_release);
+    let seeded = ["--bind", "127.0.0.1:0", "--seeds", &ada.address];
+    let [bob, eve] = [1, 2].map(|i| start(i, &seeded, last_release));
+    run("leaders init --key ca/ca.key --data-dir ada");
+    // The first leader is the last to be replaced.
+    upgrade([ada, bob, eve], [2, 1, 0], |i, at, binary| start(i, &["--bind", at], binary));
+}
