@@ -12,6 +12,8 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 BINARY = str(Path(os.environ.get("KNHK_MESH_BIN") or ROOT / "target/debug/knhk-mesh").resolve())
+# The seconds that a check waits for an event. This is generous, because machines may be busy.
+PATIENCE = 120
 
 
 class Machine:

@@ -1,6 +1,7 @@
 """The interface on loopback does what its OpenAPI document says, and only with the token."""
 
 import contextlib
+import os
 import re
 import socket
 import subprocess
@@ -23,6 +24,8 @@ def test_schemathesis_finds_nothing_in_5000_requests(machine, command):
             f"http://{page['address']}/v1/openapi.json",
             *("--header", f"Authorization: Bearer {page['token']}"),
             *("--max-examples", "130", "--no-color"),
+            # Each run sends the same requests, however long it takes to make them.
+            *("--seed", os.environ.get("HTTP_SEED", "1"), "--suppress-health-check", "too_slow"),
         ],
         cwd=machine.home,
         stdout=subprocess.PIPE,

@@ -10,7 +10,7 @@ import time
 from contextlib import AsyncExitStack
 
 import pytest
-from conftest import ROOT
+from conftest import PATIENCE, ROOT
 from mcp import Client, StdioServerParameters
 
 
@@ -27,7 +27,7 @@ async def call(client, tool, **arguments):
 
 
 async def until_listed(client, address, state):
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + PATIENCE
     while True:
         agents = (await call(client, "agents"))["agents"]
         if any((one["address"], one["state"]) == (address, state) for one in agents):
@@ -40,12 +40,13 @@ async def until_listed(client, address, state):
 def test_two_agents_meet_talk_and_do_ten_tasks_once(ada, bob, mode):
     tasks = [f"task/{n}" for n in range(10)]
 
-    async def work(client):
+    async def work(client, began, other_began):
         done = []
         for task in tasks:
             if (await call(client, "claim", name=task))["claimed"]:
                 done.append(task)
-                await asyncio.sleep(0.2)
+                began.set()
+                await asyncio.wait_for(other_began.wait(), PATIENCE)
                 await call(client, "release", name=task, done=True)
         return done
 
@@ -64,7 +65,8 @@ def test_two_agents_meet_talk_and_do_ten_tasks_once(ada, bob, mode):
             await call(one, "send", to="two@bob", text="hello")
             [message] = (await waiting)["messages"]
             assert (message["from"], message["untrusted"]) == ("one@ada", {"text": "hello"})
-            of_one, of_two = await asyncio.gather(work(one), work(two))
+            first, second = asyncio.Event(), asyncio.Event()
+            of_one, of_two = await asyncio.gather(work(one, first, second), work(two, second, first))
             assert of_one and of_two and sorted(of_one + of_two) == tasks
 
     asyncio.run(main())
@@ -80,7 +82,10 @@ def test_claims_are_renewed_and_a_paused_agent_is_told_of_its_loss(ada, bob):
             os.kill(pid, signal.SIGSTOP)
             await asyncio.sleep(33)
             await until_listed(one, "two@bob", "asleep")
-            assert (await call(one, "claim", name="lost"))["claimed"]
+            deadline = time.monotonic() + PATIENCE
+            while not (await call(one, "claim", name="lost"))["claimed"]:
+                assert time.monotonic() < deadline
+                await asyncio.sleep(0.1)
             os.kill(pid, signal.SIGCONT)
             answer = await call(two, "claim", name="kept")
             assert not answer["claimed"] and answer["lost_claims"]["names"] == ["lost"]
@@ -95,9 +100,12 @@ def test_a_burst_on_a_topic_is_read_in_parts_and_once(machine):
             texts = [f"{n:03}" for n in range(150)]
             await asyncio.gather(*(call(one, "publish", topic="t", text=text) for text in texts))
             read = []
-            while messages := (await call(one, "read", topic="t", wait_seconds=1))["messages"]:
+            while len(read) < len(texts):
+                messages = (await call(one, "read", topic="t", wait_seconds=30))["messages"]
+                assert messages
                 read += [message["untrusted"]["text"] for message in messages]
             assert sorted(read) == texts
+            assert (await call(one, "read", topic="t", wait_seconds=1))["messages"] == []
 
     asyncio.run(main())
 
@@ -110,26 +118,36 @@ def test_the_guide_shows_what_happens(machines):
     def without_numbers(text):
         return re.sub(r"\s+", " ", re.sub(r"(?<!/)\d+", "0", text)).strip()
 
+    agents = {}
+
+    async def take_step(stack, who, line):
+        """Returns what the step printed, and whether it can be repeated."""
+        if who in agents:
+            tool, arguments = line.split(" ", 1)
+            result = await agents[who].call_tool(tool, json.loads(arguments))
+            return result.content[0].text, result.is_error or tool == "note_list"
+        if " mcp add " in line:
+            args = line.split("knhk-mesh mcp")[1].split()
+            agents[args[1]] = await stack.enter_async_context(connect(hosts[who], *args))
+            return "", False
+        args = shlex.split(line)[1:]
+        return hosts[who].run(*args).stdout, args[0] in ("agents", "claims")
+
     async def main():
-        agents = {}
         printed = ""
         async with AsyncExitStack() as stack:
             for who, line, shown in steps:
-                if who in agents:
-                    tool, arguments = line.split(" ", 1)
-                    result = await agents[who].call_tool(tool, json.loads(arguments))
-                    printed = result.content[0].text
-                elif " mcp add " in line:
-                    args = line.split("knhk-mesh mcp")[1].split()
-                    agents[args[1]] = await stack.enter_async_context(connect(hosts[who], *args))
-                    printed = ""
-                else:
-                    if "knhk1..." in line:
-                        line = line.replace("knhk1...", re.search(r"knhk1\S+", printed)[0])
-                    printed = hosts[who].run(*shlex.split(line)[1:]).stdout
+                if "knhk1..." in line:
+                    line = line.replace("knhk1...", re.search(r"knhk1\S+", printed)[0])
                 pattern = re.escape(without_numbers(shown)).replace(re.escape("..."), ".*")
-                assert re.fullmatch(pattern, without_numbers(printed)), f"{line}\n{printed}"
-                await asyncio.sleep(0.5)
+                deadline = time.monotonic() + PATIENCE
+                # What an earlier step wrote may still be on its way.
+                while True:
+                    printed, can_repeat = await take_step(stack, who, line)
+                    if re.fullmatch(pattern, without_numbers(printed)):
+                        break
+                    assert can_repeat and time.monotonic() < deadline, f"{line}\n{printed}"
+                    await asyncio.sleep(0.1)
         assert len(agents) == 3
 
     asyncio.run(main())

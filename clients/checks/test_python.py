@@ -11,12 +11,13 @@ from unittest import mock
 
 import knhk_mesh
 import pytest
+from conftest import PATIENCE
 from knhk_mesh import Done, Lost, MeshError, Missed, Taken
 from knhk_mesh.sync import connect
 
 
 def eventually(condition):
-    for _ in range(300):
+    for _ in range(PATIENCE * 10):
         with suppress(MeshError):
             if found := condition():
                 return found
@@ -138,7 +139,7 @@ def test_the_only_node_is_found(machine):
 
 def test_programs_that_start_at_once_share_a_node(machine):
     def node(_):
-        with connect(start=True) as mesh, mesh.claim("turn", wait=30, lock=True):
+        with connect(start=True) as mesh, mesh.claim("turn", wait=PATIENCE, lock=True):
             return mesh.status().node
 
     (machine.home / "knhk-mesh-bin").mkdir()
@@ -152,9 +153,9 @@ def test_a_claim_is_freed_by_ctrl_c_renewed_and_done(mesh):
     with pytest.raises(KeyboardInterrupt), mesh.claim("task") as first, mesh.watch() as changes:
         threading.Timer(0.2, signal.pthread_kill, [threading.get_ident(), signal.SIGINT]).start()
         next(changes)
-    with mesh.claim("task", ttl=2) as second:
+    with mesh.claim("task", ttl=10) as second:
         assert second.fence > first.fence
-        with pytest.raises(Taken, match="held by ada"), mesh.claim("task", wait=4):
+        with pytest.raises(Taken, match="held by ada"), mesh.claim("task", wait=12):
             pass
     with pytest.raises(Done), mesh.claim("task", wait=60):
         pass
@@ -182,7 +183,7 @@ def test_a_block_is_cancelled_before_its_claim_expires(ada):
                         signal_node(ada, signal.SIGCONT)
             # A cancellation by the program stays one.
             with pytest.raises(asyncio.CancelledError):
-                async with mesh.claim("task", wait=10):
+                async with mesh.claim("task", wait=PATIENCE):
                     asyncio.current_task().cancel()
                     await asyncio.sleep(10)
             assert await mesh.claims() == []

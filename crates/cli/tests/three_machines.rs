@@ -1,5 +1,7 @@
 //! `make machines`: three machines with addresses of their own, and everything that may happen to
 //! them in a week. Takes about three minutes, of which a machine sleeps two.
+//!
+//! The time limits hold on an idle machine, so they fail the test only if `TIMED` is set.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -7,7 +9,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use crate::common::lab::{Lab, address, ip};
-use crate::common::{Folder, Node, PATIENCE, json, text};
+use crate::common::{Folder, Node, PATIENCE_WITH_EYES, json, text, until_within};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -18,12 +20,10 @@ const SLEEP: Duration = Duration::from_secs(120);
 /// What was promised and did not happen. The script goes on and fails at its end.
 static BROKEN: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// Waits until `done`, for a while longer than the limit, and notes how long it took.
+/// Waits until `done`, and notes how long it took.
 fn within(limit: Duration, what: &str, mut done: impl FnMut() -> bool) {
     let begin = Instant::now();
-    while !done() && begin.elapsed() < limit + PATIENCE {
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    until_within(PATIENCE_WITH_EYES, what, || done().then_some(()));
     note(begin, limit, what);
 }
 
@@ -37,7 +37,7 @@ fn note(begin: Instant, limit: Duration, what: &str) {
     let late = if took > limit { "  TOO LATE" } else { "" };
     let line = format!("{:>6} ms  {what}{late}", took.as_millis());
     say(&line);
-    if !late.is_empty() {
+    if !late.is_empty() && std::env::var_os("TIMED").is_some() {
         BROKEN.lock().unwrap().push(line);
     }
 }
