@@ -6,7 +6,8 @@ SHELL := bash
 .NOTPARALLEL:
 .PHONY: help test verify fmt-check unit docs deny fix coverage fuzz fuzz-keep bench bench-peers \
 	sim-check sim-accept sim-nightly help-accept kill-loop machines hostile attacker chaos leaders \
-	clients clients-test wheel
+	clients clients-python clients-test mypy ruff wheel binary \
+	compat compat-api compat-python compat-upgrade last-release
 
 CARGO ?= cargo
 # All steps use the same profile and flags, so that nothing is built twice.
@@ -24,12 +25,15 @@ BENCH_ARGS ?=
 HOSTILE_ARGS ?=
 PEERS_ARGS ?=
 CLIENTS_ARGS ?=
+CLIENTS_FILES ?= clients/checks
 PYTHON ?= python3
+# The commit of the last release; docs/COMPATIBILITY.md says how the next one is added.
+RELEASE := dbad84a2
 
 help: ## Prints this list.
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-test: fmt-check unit docs deny ## Runs everything that a change must pass.
+test: fmt-check unit docs deny ## Runs all checks that need only Rust; .ci/run adds the others.
 	@echo "make test: all passed"
 
 verify: test ## Does the same as test.
@@ -39,8 +43,8 @@ fmt-check:
 
 # clippy-driver is rustc with clippy's checks. With a separate run of clippy, all crates would be
 # compiled twice.
-unit: export RUSTC_WORKSPACE_WRAPPER := clippy-driver
-unit: export CLIPPY_ARGS := -Dwarnings
+unit binary machines compat-upgrade: export RUSTC_WORKSPACE_WRAPPER := clippy-driver
+unit binary machines compat-upgrade: export CLIPPY_ARGS := -Dwarnings
 unit:
 	$(CARGO) test $(LOCKED) $(SHIPPED) --lib --bins --tests
 	$(CARGO) build $(LOCKED) $(SHIPPED) --examples --benches
@@ -49,17 +53,22 @@ unit:
 # The library without features, as most applications use it.
 	$(CARGO) check $(LOCKED) -p knhk-mesh --lib
 
+# With an example, cargo chooses the features that the tests have, and builds nothing again.
+THE_BINARY := $(SHIPPED) --bin knhk-mesh --example set_to_get
+binary:
+	@[ -n "$${KNHK_MESH_BIN:-}" ] || $(CARGO) build $(LOCKED) $(THE_BINARY)
+
 docs:
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(LOCKED) $(SHIPPED) --no-deps
 
 deny:
 	@if ! command -v cargo-deny >/dev/null; then \
-		echo "deny: SKIPPED, cargo-deny is not installed (cargo install cargo-deny --locked)"; \
+		echo "deny: skipped: cargo-deny is not installed (cargo install cargo-deny --locked)"; \
 	elif GIT_TERMINAL_PROMPT=0 $(CARGO) deny $(LOCKED) fetch db >/dev/null 2>&1; then \
 		$(CARGO) deny $(LOCKED) check --hide-inclusion-graph; \
 	else \
 		$(CARGO) deny $(LOCKED) check --hide-inclusion-graph bans licenses sources; \
-		echo "deny: advisories SKIPPED, their database is not reachable"; \
+		echo "deny: skipped: the advisories, because their database is not reachable"; \
 	fi
 
 fix: ## Formats, and applies what clippy can repair.
@@ -76,8 +85,8 @@ sim-accept: ## Stores the current figures as the new baseline.
 kill-loop: ## Kills three processes ROUNDS (200) times while they write; part of test with fewer rounds.
 	KILL_ROUNDS=$(ROUNDS) $(CARGO) test $(LOCKED) -p knhk-mesh-cli --test all kill_loop -- --nocapture
 
-machines: ## Three machines in network namespaces: up, join, join, and what may happen to them; needs root.
-	$(CARGO) test $(LOCKED) -p knhk-mesh-cli --test all three_machines -- --ignored --nocapture
+machines: ## Runs the tests in network namespaces, which need root; TIMED=1 also enforces their time limits.
+	$(CARGO) test $(LOCKED) $(SHIPPED) --test all -- --include-ignored --nocapture three_machines:: namespaces::
 
 chaos: ## Runs whole nodes with faults in virtual time; CHAOS_NODES (50, at most 1,000), CHAOS_SEED (1).
 	CHAOS_NODES=$(CHAOS_NODES) $(CARGO) test $(LOCKED) -p knhk-mesh --test all chaos -- --nocapture
@@ -89,16 +98,78 @@ hostile: ## Checks what a hostile node can make another one store, send and comp
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh --example hostile -- $(HOSTILE_ARGS)
 attacker: hostile
 
-clients: ## Installs what clients-test needs into target/clients; needs Python 3.10 or newer, and npm.
+clients-python: target/clients/requirements.txt
+target/clients/requirements.txt: clients/checks/requirements.txt
 	$(PYTHON) -m venv target/clients
-	target/clients/bin/pip install --quiet --no-compile -r clients/checks/requirements.txt
+	target/clients/bin/pip install --quiet --disable-pip-version-check --no-compile -r $<
+	cp $< $@
+
+clients: clients-python ## Installs what clients-test needs into target/clients; needs Python 3.10 or newer, and npm.
 	npm install --silent --no-audit --no-fund --prefix target/clients axe-core@4
 	command -v chromium >/dev/null || target/clients/bin/playwright install chromium
 
-clients-test: ## Checks HTTP, MCP, Python and the page from outside; CLIENTS_ARGS="-k mcp".
+clients-test: binary ## Checks HTTP, MCP, Python and the page from outside; CLIENTS_ARGS="-k mcp".
 	@[ -x target/clients/bin/pytest ] || { echo "clients-test: run 'make clients' first"; exit 1; }
-	[ -n "$${KNHK_MESH_BIN:-}" ] || $(CARGO) build $(LOCKED) $(SHIPPED) --bins
-	target/clients/bin/pytest clients/checks $(CLIENTS_ARGS)
+	target/clients/bin/pytest $(CLIENTS_FILES) $(CLIENTS_ARGS)
+
+mypy: clients-python ## Checks the types of the Python client.
+	target/clients/bin/mypy --strict --cache-dir target/mypy clients/python/src/knhk_mesh
+
+ruff: clients-python ## Lints the Python files that ruff.toml does not leave out, and checks their format.
+	target/clients/bin/ruff check
+	target/clients/bin/ruff format --check
+
+COMPAT := target/compat/$(RELEASE)
+# A binary of the last release. If one is named, none is built.
+RELEASED_BIN ?= $(COMPAT)/knhk-mesh
+# The release has a target folder of its own, because cargo would take its crates for today's.
+OF_THE_RELEASE := $(LOCKED) --manifest-path $(COMPAT)/source/Cargo.toml --target-dir $(COMPAT)/target
+LIBRARIES := knhk_mesh knhk_mesh_core knhk_mesh_gateway knhk_mesh_sim knhk_mesh_telemetry
+API := $(SHIPPED) --lib --no-deps --features knhk-mesh/authority,knhk-mesh/config-file
+
+compat: compat-api compat-python compat-upgrade ## Tests against the last release; needs git history and Python.
+	@echo "make compat: all passed"
+
+last-release:
+	@echo $(RELEASE)
+
+$(COMPAT)/source:
+	rm -rf $@.new && mkdir -p $@.new
+	git archive $(RELEASE) | tar -x -C $@.new
+	mv $@.new $@
+
+# It begins with copies of the dependencies that are built already.
+$(COMPAT)/target:
+	rm -rf $@.new && mkdir -p $@.new/debug target/debug/{.fingerprint,build,deps}
+	tar -c -C target/debug --format=posix --exclude='*knhk*' --exclude='all-*' .fingerprint build deps \
+		| tar -x -C $@.new/debug
+	mv $@.new $@
+
+$(COMPAT)/knhk-mesh: | $(COMPAT)/source $(COMPAT)/target
+	CARGO_INCREMENTAL=0 $(CARGO) build $(OF_THE_RELEASE) $(THE_BINARY)
+	cp $(COMPAT)/target/debug/knhk-mesh $@
+
+compat-upgrade: $(RELEASED_BIN) ## Replaces three processes of the last release one by one; RELEASED_BIN.
+	RELEASED_BIN=$(abspath $(RELEASED_BIN)) $(CARGO) test $(LOCKED) $(SHIPPED) --test all -- --ignored compat::
+
+compat-python: binary clients-python | $(COMPAT)/source ## Runs today's node with the released Python client.
+	KNHK_MESH_BIN=$${KNHK_MESH_BIN:-target/debug/knhk-mesh} target/clients/bin/pytest \
+		-o pythonpath=$(abspath $(COMPAT))/source/clients/python/src clients/checks/test_python.py
+
+# Left to itself, cargo-semver-checks would build all dependencies again for each crate.
+compat-api: export RUSTDOC := $(CURDIR)/.ci/rustdoc
+compat-api: export RUSTDOCFLAGS := -Zunstable-options --output-format=json --cap-lints=allow \
+	--document-private-items --document-hidden-items
+compat-api: export PATH := $(CURDIR)/target/tools/bin:$(PATH)
+compat-api: | $(COMPAT)/source $(COMPAT)/target ## Compares the Rust API with the released one.
+	command -v cargo-semver-checks >/dev/null || CARGO_PROFILE_DEV_DEBUG=false \
+		$(CARGO) install $(LOCKED) --debug --root target/tools cargo-semver-checks@^0.51
+	$(CARGO) doc $(OF_THE_RELEASE) $(API)
+	$(CARGO) doc $(LOCKED) $(API)
+	for crate in $(LIBRARIES); do \
+		cargo-semver-checks semver-checks --release-type minor \
+			--baseline-rustdoc $(COMPAT)/target/doc/$$crate.json --current-rustdoc target/doc/$$crate.json; \
+	done
 
 wheel: ## Builds the Python package into target/wheels, with a release build or KNHK_MESH_BIN in it.
 	$(PYTHON) -m pip wheel --no-deps -w target/wheels ./clients/python
@@ -128,6 +199,8 @@ coverage: ## Prints the line coverage of each crate.
 	$(CARGO) llvm-cov report --lcov --output-path "$$report"; \
 	awk -f .ci/coverage.awk "$$report"
 
+# The report of a crash needs the symbols.
+fuzz fuzz-keep: export CARGO_PROFILE_RELEASE_STRIP := false
 fuzz: ## Runs every fuzz target for SECONDS_PER_TARGET (60) seconds.
 	@if ! command -v cargo-fuzz >/dev/null; then \
 		echo "fuzz: cargo-fuzz is missing; to install: cargo install cargo-fuzz --locked"; exit 1; \
