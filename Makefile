@@ -208,14 +208,14 @@ fuzz: ## Runs every fuzz target for SECONDS_PER_TARGET (60) seconds.
 	$(CARGO) fuzz build -s none --features engine
 	@for target in $$($(CARGO) fuzz list); do \
 		echo "fuzz: $$target, $(SECONDS_PER_TARGET) s"; \
-		mkdir -p "fuzz/found/$$target"; \
+		mkdir -p "fuzz/found/$$target" "fuzz/corpus/$$target"; \
 		$(CARGO) fuzz run -s none --features engine "$$target" "fuzz/found/$$target" "fuzz/corpus/$$target" "fuzz/seeds/$$target" -- \
 			-max_total_time=$(SECONDS_PER_TARGET) -max_len=4096 -print_final_stats=1 || exit 1; \
 	done
 
 fuzz-keep: ## Moves new inputs of `make fuzz` to fuzz/corpus.
 	@for target in $$($(CARGO) fuzz list); do \
-		mkdir -p "fuzz/found/$$target"; \
+		mkdir -p "fuzz/found/$$target" "fuzz/corpus/$$target"; \
 		$(CARGO) fuzz run -s none --features engine "$$target" "fuzz/corpus/$$target" "fuzz/found/$$target" "fuzz/seeds/$$target" -- -merge=1 || exit 1; \
 	done
 

@@ -38,6 +38,7 @@ fn seeds_of(target: &str) -> Seeds {
         "member" => members(),
         "admission" => admissions(),
         "batch" => batches(),
+        "postcard" => vectors(),
         _ => plans(),
     }
 }
@@ -238,6 +239,18 @@ fn batches() -> Seeds {
         ("bulk_zstd", batch_format::encode(Lane::Bulk, &[text.clone(), text], true)),
     ];
     named(batches.map(|(name, bytes)| (name, bytes.to_vec())))
+}
+
+/// The pinned bytes of what postcard encodes.
+fn vectors() -> Seeds {
+    let lines = include_str!("../../crates/mesh/src/leaders/vectors.txt").lines();
+    let seed = |line: &str| {
+        let [kind, name, hex] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
+        let first = knhk_mesh::leaders::fuzzing::KINDS.iter().position(|known| *known == kind)?;
+        let bytes = data_encoding::HEXLOWER.decode(hex.as_bytes()).ok()?;
+        Some((format!("{kind}_{name}"), [vec![first as u8], bytes].concat()))
+    };
+    lines.filter_map(seed).collect()
 }
 
 /// Random inputs for the targets that read any input as a sequence of decisions.

@@ -1,10 +1,7 @@
 //! The properties that the fuzz targets check, as plain functions, so that they can be tested
 //! without the fuzzing engine.
 
-/// The batch format is compiled from its file, because its crate depends on QUIC and the runtime.
-#[path = "../../crates/mesh/src/transport/batch.rs"]
-#[allow(dead_code, reason = "only a part of it is used here")]
-pub mod batch_format;
+pub use knhk_mesh::transport::batch as batch_format;
 
 pub mod decoders;
 pub mod forge;
@@ -16,7 +13,7 @@ pub mod ranges;
 pub type Target = (&'static str, fn(&[u8]) -> bool);
 
 /// Every target.
-pub const TARGETS: [Target; 10] = [
+pub const TARGETS: [Target; 11] = [
     ("codec_reader", decoders::codec_reader),
     ("signed", decoders::signed),
     ("message", decoders::message),
@@ -25,6 +22,7 @@ pub const TARGETS: [Target; 10] = [
     ("member", decoders::member),
     ("admission", decoders::admission),
     ("batch", decoders::batch),
+    ("postcard", decoders::postcard),
     ("node", node::run),
     ("ranges", ranges::run),
 ];

@@ -4,6 +4,9 @@ use std::borrow::Cow;
 use std::fmt::Display;
 use std::io::Write;
 
+use knhk_mesh::JoinError;
+use knhk_mesh::data_folder::Finding;
+
 use crate::exit;
 use crate::terminal::escaped_lines;
 
@@ -39,6 +42,18 @@ impl Failure {
 
     pub(crate) fn ending_with(self, exit_code: u8) -> Self {
         Failure { exit_code, ..self }
+    }
+
+    /// If the cause of `error` is a file that is damaged or newer, gives the advice for that file.
+    pub(crate) fn about_file(self, error: &JoinError) -> Self {
+        match Finding::of(error) {
+            Some(found) => Failure { message: found.problem, help: found.advice, ..self },
+            None => self,
+        }
+    }
+
+    pub(crate) fn help(&self) -> &str {
+        &self.help
     }
 
     pub(crate) fn told_as(self, text: String) -> Self {

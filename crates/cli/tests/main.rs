@@ -14,6 +14,7 @@ mod command;
 mod common;
 mod compat;
 mod config;
+mod damage;
 mod disk;
 mod docs;
 mod doctor;

@@ -1,5 +1,6 @@
 //! The file that holds a node's secret key: a comment and one line of base32. It is created for its
-//! owner only, and refused if others may read it.
+//! owner only, and refused if others may read it. The comment has the number of the format, and the
+//! id of the key, which is its check. A file with only the line of the key is accepted as well.
 //!
 //! A node that lost its data folder gets its records back from its peers before it writes. A new
 //! key has no records, and the first node of a mesh has no peers. A second file, `node.key.unused`,
@@ -21,12 +22,15 @@ use data_encoding::BASE32_NOPAD;
 use knhk_mesh_core::identity::{Keypair, NodeId, Signer};
 
 use crate::new_file::{NewFile, sync_folder_of};
+use crate::storage::{StoreError, text_file};
 
 /// Name of the key file inside a data folder.
 pub const KEY_FILE: &str = "node.key";
 /// More than any key file has.
 const MAX_BYTES: u64 = 4_096;
 const SECRET_BYTES: usize = 32;
+/// The beginning of the line with the id.
+const IDENTITY: &str = "# knhk-mesh identity of node ";
 /// Suffix of the file that marks a key as unused.
 const UNUSED: &str = ".unused";
 const UNUSED_TEXT: &str = "\
@@ -64,13 +68,17 @@ pub enum KeyFileError {
         /// Its permission bits.
         mode: u32,
     },
-    /// The file does not hold exactly one key.
-    #[error("{path} holds no key: expected one line of 52 base32 characters")]
+    /// The file does not hold exactly one key, or not the one that its comment names.
+    #[error(
+        "{path} is damaged or holds no key: expected one line of 52 base32 characters, with the \
+         key of the node that the comment names"
+    )]
     Malformed {
         /// The file.
         path: PathBuf,
     },
-    /// The file could not be read or written.
+    /// The file could not be read or written. If a newer release wrote it, the error has the kind
+    /// [`io::ErrorKind::Unsupported`].
     #[error("{path}: {source}")]
     Io {
         /// The file.
@@ -139,8 +147,26 @@ pub fn load(path: &Path) -> Result<Keypair, KeyFileError> {
     let mut text = Vec::new();
     file.take(MAX_BYTES).read_to_end(&mut text).map_err(failed)?;
     let keypair = parse(&text);
+    let keypair = keypair.filter(|keypair| is_named(&text, &keypair.node_id()));
+    let format = text_file::format_in(&text);
     wipe(&mut text);
+    if let Some(found) = format.filter(|found| text_file::is_newer(*found, keypair.is_some())) {
+        let known = text_file::FORMAT.into();
+        let name = path.file_name().unwrap_or_default().into();
+        let newer = StoreError::Version { path: name, found: found.into(), known };
+        return Err(failed(io::Error::new(io::ErrorKind::Unsupported, newer)));
+    }
     keypair.ok_or_else(|| KeyFileError::Malformed { path: path.into() })
+}
+
+/// Whether the comment names `node`, or no node at all. Another key has an entirely different id,
+/// so if half of the id is right, only the comment is damaged.
+fn is_named(text: &[u8], node: &NodeId) -> bool {
+    let node = node.to_string();
+    let mut lines = text.split(|byte| *byte == b'\n');
+    lines.find_map(|line| line.strip_prefix(IDENTITY.as_bytes())).is_none_or(|named| {
+        2 * named.iter().zip(node.as_bytes()).filter(|(a, b)| a == b).count() >= node.len()
+    })
 }
 
 /// Whether the key of `node` at `path` was created by [`load_or_create`] and has never been used.
@@ -186,8 +212,8 @@ fn create(path: &Path, keypair: &Keypair, secret: &[u8; SECRET_BYTES]) -> io::Re
     let node = keypair.node_id();
     let (new, mut file) = NewFile::create(path)?;
     let mut key = BASE32_NOPAD.encode(secret).to_ascii_lowercase().into_bytes();
-    let head =
-        format!("# knhk-mesh identity of node {node}\n# Secret: whoever reads it is the node.\n");
+    let format = text_file::head();
+    let head = format!("{IDENTITY}{node}\n{format}# Secret: whoever reads it is the node.\n");
     let written = file
         .write_all(head.as_bytes())
         .and_then(|()| file.write_all(&key))
@@ -292,6 +318,35 @@ mod tests {
             assert!(matches!(refused, Err(KeyFileError::Malformed { .. })), "{bad}");
             assert_eq!(fs::read_to_string(key(&folder)).unwrap(), bad);
         }
+    }
+
+    #[test]
+    fn no_flipped_bit_or_cut_gives_another_key_and_the_line_of_the_key_is_enough() {
+        let folder = folder("flipped");
+        let node = load_or_create(&key(&folder)).unwrap().into_keypair().node_id();
+        let whole = fs::read_to_string(key(&folder)).unwrap();
+        let read = |bytes: &[u8]| {
+            fs::write(key(&folder), bytes).unwrap();
+            load(&key(&folder)).map(|keypair| keypair.node_id())
+        };
+        for at in 0..whole.len() {
+            let flipped = (0..8).map(|bit| {
+                let mut bytes = whole.clone().into_bytes();
+                bytes[at] ^= 1 << bit;
+                bytes
+            });
+            for bytes in flipped.chain([whole[..at].into()]) {
+                match read(&bytes) {
+                    Ok(found) => assert_eq!(found, node, "byte {at}"),
+                    Err(error) => assert!(matches!(error, KeyFileError::Malformed { .. }), "{at}"),
+                }
+            }
+        }
+        for copy in [whole.lines().last().unwrap(), &whole.replace('\n', "\r\n")] {
+            assert_eq!(read(copy.as_bytes()).unwrap(), node);
+        }
+        let newer = read(whole.replace("format 1", "format 2").as_bytes()).unwrap_err();
+        assert!(newer.to_string().contains("newer release"), "{newer}");
     }
 
     #[test]

@@ -38,6 +38,7 @@ mod builder;
 pub mod clock;
 #[cfg(feature = "config-file")]
 pub mod config_file;
+pub mod data_folder;
 mod error;
 pub mod key_file;
 pub mod leaders;

@@ -103,6 +103,10 @@ impl Mesh {
         let identity = std::mem::take(&mut options.identity);
         let key = open_key(identity, options.data_dir.clone()).await?;
         let keypair = Arc::new(key.keypair);
+        if let Some(folder) = options.data_dir.clone() {
+            let (keypair, mesh) = (Arc::clone(&keypair), options.config.genesis.mesh_id());
+            blocking(move || crate::data_folder::check(&folder, &keypair, mesh)).await?;
+        }
         let new_key = key.made || key.unused.is_some();
         let joined = admission::become_member(&mut options, &keypair, new_key).await?;
         let founder = joined.operator.clone().filter(|_| joined.has_founded);

@@ -6,11 +6,13 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use knhk_mesh::config_file::NodeConfig;
+use knhk_mesh::data_folder::{self, Finding, Verdict};
 use knhk_mesh::identity::{Keypair, NodeId, Signer};
 use knhk_mesh::key_file::{self, KeyFileError};
 use knhk_mesh::storage::{self, StoreError};
 
-use super::Check;
+use super::{Check, State};
+use crate::up::kept;
 
 const CONFIGURATION: &str = "configuration";
 const KEY: &str = "key";
@@ -27,6 +29,14 @@ pub(super) fn configuration(config: &NodeConfig) -> Check {
         _ => "; see the notes of `knhk-mesh config check`",
     };
     Check::ok(CONFIGURATION, format!("{name}, topology {}{noted}", config.topology))
+}
+
+/// Checks the options that `up` has kept in `file`; `None` if they are as it wrote them.
+pub(super) fn kept_options(file: &Path) -> Option<Check> {
+    match kept::check(file) {
+        Ok(changed) => Some(Check::warn(FOLDER, changed?, kept::IF_CHANGED)),
+        Err(failure) => Some(Check::fail(FOLDER, failure.to_string(), failure.help())),
+    }
 }
 
 /// The result for the key.
@@ -66,7 +76,11 @@ pub(super) fn key(config: &NodeConfig) -> Key {
             let detail = format!("{} is node {}", path.display(), keypair.node_id());
             Key { check: Check::ok(KEY, detail), keypair: Some(keypair) }
         }
-        Err(error) => without(Check::fail(KEY, error.to_string(), key_help(&error))),
+        Err(error) => {
+            let check = Check::fail(KEY, error.to_string(), key_help(&error));
+            let found = Finding::of(&error.into()).filter(|_| config.node.identity.is_none());
+            without(found.map_or(check, |found| Check::fail(KEY, found.problem, found.advice)))
+        }
     }
 }
 
@@ -75,6 +89,9 @@ fn key_help(error: &KeyFileError) -> &'static str {
         KeyFileError::Exposed { .. } => "run chmod 600; if others may have read it, make a new key",
         KeyFileError::Malformed { .. } => {
             "restore it from a copy, or make a new key with `knhk-mesh keygen`"
+        }
+        KeyFileError::Io { source, .. } if source.kind() == ErrorKind::Unsupported => {
+            "upgrade knhk-mesh"
         }
         _ => "give the file to the user that runs the node: chown, chmod 600",
     }
@@ -108,14 +125,17 @@ fn owner(_path: &Path, _metadata: &Metadata) -> Option<Check> {
 
 /// The result for the data folder.
 pub(super) struct Folder {
-    pub(super) check: Check,
+    /// `None` if one of the files keeps the node from starting.
+    pub(super) check: Option<Check>,
+    /// The files that are older, damaged or newer.
+    pub(super) files: Vec<Check>,
     /// Whether a running node uses it.
     pub(super) in_use: bool,
 }
 
 /// Whether this node can use the data folder.
 pub(super) fn data_folder(config: &NodeConfig, keypair: Option<&Keypair>) -> Folder {
-    let free = |check| Folder { check, in_use: false };
+    let free = |check| Folder { check: Some(check), files: Vec::new(), in_use: false };
     let Some(folder) = &config.node.data_dir else {
         let help = "give --data-dir DIR to keep records across restarts";
         return free(Check::warn(FOLDER, "none: records are in memory only", help));
@@ -125,22 +145,33 @@ pub(super) fn data_folder(config: &NodeConfig, keypair: Option<&Keypair>) -> Fol
     }
     let node: Option<NodeId> = keypair.map(Signer::node_id);
     let mesh = config.core_config().genesis.mesh_id();
-    match storage::inspect(folder, node, mesh) {
-        Ok(()) => free(Check::ok(FOLDER, format!("{} is writable and free", folder.display()))),
-        Err(error) => {
-            let help = match &error {
-                StoreError::InUse { .. } => "stop the node that uses it, or choose another folder",
-                StoreError::Foreign { .. } => {
-                    "choose another folder: each belongs to one key and one mesh"
-                }
-                StoreError::Damaged { .. } => {
-                    "keep the key file, move the damaged file away, and restore a backup"
-                }
-                _ => "give the folder to this user: chown, chmod 700",
-            };
-            let in_use = matches!(error, StoreError::InUse { .. });
-            Folder { check: Check::fail(FOLDER, error.to_string(), help), in_use }
-        }
+    let found = data_folder::examine(folder, keypair, mesh);
+    let files: Vec<Check> = found.into_iter().map(file).collect();
+    let inspected = storage::inspect(folder, node, mesh);
+    let in_use = matches!(inspected, Err(StoreError::InUse { .. }));
+    let check = match inspected {
+        // With a damaged membership, for example, the records would seem to be of another mesh.
+        _ if !in_use && files.iter().any(|file| file.state == State::Fail) => None,
+        Ok(()) => Some(Check::ok(FOLDER, format!("{} is writable and free", folder.display()))),
+        Err(error) => Some(Check::fail(FOLDER, error.to_string(), folder_help(&error))),
+    };
+    Folder { check, files, in_use }
+}
+
+fn file(found: Finding) -> Check {
+    match found.verdict {
+        Verdict::Older => Check::ok(FOLDER, format!("{}; {}", found.problem, found.advice)),
+        Verdict::Mended => Check::warn(FOLDER, found.problem, found.advice),
+        _ => Check::fail(FOLDER, found.problem, found.advice),
+    }
+}
+
+fn folder_help(error: &StoreError) -> &'static str {
+    match error {
+        StoreError::InUse { .. } => "stop the node that uses it, or choose another folder",
+        StoreError::Foreign { .. } => "choose another folder: each belongs to one key and one mesh",
+        StoreError::Version { .. } => "use the version of knhk-mesh that wrote it",
+        _ => "give the folder to this user: chown, chmod 700",
     }
 }
 

@@ -92,8 +92,9 @@ impl Check {
 pub(crate) async fn run(doctor: Doctor, json: bool) -> Result<(), Failure> {
     // The reference is compared first, because it ages.
     let reference = doctor.clock_reference.map(clock::Reading::reference);
-    let config = load(doctor)?;
-    let checks = examine(&config, reference).await;
+    let (config, options) = load(doctor)?;
+    let mut checks = examine(&config, reference).await;
+    checks.extend(options);
     if json {
         stdout::print_line(&serde_json::to_string(&checks).unwrap_or_default())?;
     } else {
@@ -107,16 +108,22 @@ pub(crate) async fn run(doctor: Doctor, json: bool) -> Result<(), Failure> {
     Err(Failure::new("unhealthy", &message, "follow the help of each failed check"))
 }
 
-/// The configuration, or without one, that of the node which `up` starts.
-fn load(mut doctor: Doctor) -> Result<NodeConfig, Failure> {
+/// The configuration, or without one, that of the node which `up` starts, and what is wrong
+/// with its kept options.
+fn load(mut doctor: Doctor) -> Result<(NodeConfig, Option<Check>), Failure> {
     let config = config::load(doctor.config.as_deref(), &doctor.node)?;
     if config.file.is_some() {
-        return Ok(config);
+        return Ok((config, None));
     }
     let usual = || place::default_data_dir().filter(|folder| folder.exists());
-    let Some(folder) = config.node.data_dir.clone().or_else(usual) else { return Ok(config) };
+    let Some(folder) = config.node.data_dir.clone().or_else(usual) else {
+        return Ok((config, None));
+    };
     doctor.node.data_dir = Some(folder.display().to_string());
-    config::load(kept::find(&folder).as_deref(), &doctor.node)
+    let file = kept::find(&folder);
+    let check = file.as_deref().and_then(files::kept_options);
+    let is_usable = check.as_ref().is_none_or(|check| check.state != State::Fail);
+    Ok((config::load(file.as_deref().filter(|_| is_usable), &doctor.node)?, check))
 }
 
 async fn examine(config: &NodeConfig, reference: Option<clock::Reading>) -> Vec<Check> {
@@ -130,8 +137,9 @@ async fn examine(config: &NodeConfig, reference: Option<clock::Reading>) -> Vec<
     let mut checks = vec![files::configuration(config), key.check];
     match running {
         Some(running) => checks.push(running),
-        None => checks.extend([folder.check, port.check]),
+        None => checks.extend(folder.check.into_iter().chain([port.check])),
     }
+    checks.extend(folder.files);
     checks.extend(limits::check(config));
     checks.push(clock::check(config, &readings));
     checks.extend(seeds.checks);

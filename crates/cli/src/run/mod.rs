@@ -20,6 +20,7 @@ use clap::Args;
 use knhk_mesh::Mesh;
 use knhk_mesh::admission::Invitation;
 use knhk_mesh::config_file::{FlagValue, NodeConfig, Note, Origin};
+use knhk_mesh::data_folder::{self, Verdict};
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::storage::Health;
 use knhk_mesh::transport::{BindError, DialError};
@@ -153,6 +154,7 @@ async fn serve(
         None => log_ready(log, &mesh, &config, &serving),
     }
     warn_of_variables(log, &config);
+    warn_of_files(log, &config, &mesh);
     notify::notify("READY=1");
     let mut service = Service::new(run, log, mesh, config);
     // A signal ends the process even if the service is waiting.
@@ -204,6 +206,15 @@ fn warn_of_variables(log: Log, config: &NodeConfig) {
     let names: Vec<String> = config.notes().into_iter().filter_map(stray).collect();
     if !names.is_empty() {
         log.warn("environment variables set no key", &[("names", names.into())]);
+    }
+}
+
+/// Logs the damaged files without which the node has started.
+fn warn_of_files(log: Log, config: &NodeConfig, mesh: &Mesh) {
+    let Some(folder) = &config.node.data_dir else { return };
+    let found = data_folder::examine(folder, None, mesh.mesh_id());
+    for found in found.iter().filter(|found| found.verdict == Verdict::Mended) {
+        log.warn(&found.problem, &[]);
     }
 }
 

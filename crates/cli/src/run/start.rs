@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 
-use knhk_mesh::admission::{AdmissionError, InvitationRefused};
+use knhk_mesh::admission::{AdmissionError, InvitationRefused, Membership};
 use knhk_mesh::config_file::{Diagnostic, NodeConfig, Origin, Transport};
 use knhk_mesh::storage::StoreError;
 use knhk_mesh::transport::BindError;
@@ -40,6 +40,9 @@ pub(super) fn addresses(
 ) -> Result<Box<dyn Iterator<Item = SocketAddr>>, Failure> {
     let is_member = !matches!(entry, Entry::Member) || config.membership().is_some();
     if needs_pass(config) && !is_member {
+        if let Some(Err(error)) = config.node.data_dir.as_ref().map(Membership::read) {
+            return Err(not_joined(&error.into()));
+        }
         let help = "join a mesh with `knhk-mesh join INVITATION` and the same --data-dir, or set \
                     KNHK_MESH_INVITATION; `mesh.admission: open` admits every node on this machine";
         let message = "this node is not a member of a mesh";
@@ -129,7 +132,7 @@ fn not_invited(error: &JoinError, entry: &Entry) -> Option<Failure> {
 }
 
 fn not_joined(error: &JoinError) -> Failure {
-    match error {
+    let failure = match error {
         JoinError::Bind(BindError::Socket { source, .. })
             if source.kind() == std::io::ErrorKind::AddrInUse =>
         {
@@ -160,15 +163,13 @@ fn not_joined(error: &JoinError) -> Failure {
         }
         JoinError::Store(why) => Failure::new("data_dir", error, store_help(why)),
         _ => Failure::new("start", error, "see the message"),
-    }
+    };
+    failure.about_file(error)
 }
 
 fn store_help(why: &StoreError) -> &'static str {
     match why {
         StoreError::InUse { .. } => "stop that node, or use another --data-dir",
-        StoreError::Damaged { .. } => {
-            "or restore a backup: move the file away, and run knhk-mesh restore FILE --data-dir DIR"
-        }
         StoreError::Foreign { .. } => {
             "check --data-dir, --identity and the section `mesh:`, whose name and limits determine \
              the mesh"

@@ -1,20 +1,55 @@
 //! The options of `up` and `join`, kept in the data folder, so that `up` alone starts the same node
 //! again: with its name, and at the port where the other members look for it.
 //!
-//! The file is a configuration file, which flags override as usual.
+//! The file is a configuration file, which flags override as usual. People may edit it, and an edit
+//! looks like damage. So a file that fails its check is used with a warning, unless one bit differs
+//! or its end is missing: without `bind`, for example, the node would listen on all interfaces.
 
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use knhk_mesh::config_file::{NodeConfig, Origin};
+use knhk_mesh::data_folder::Finding;
+use knhk_mesh::storage::text_file::{self, Condition};
 use serde_json::Value as Json;
+
+use crate::exit;
+use crate::failure::Failure;
 
 const FILE: &str = "node.yaml";
 
 /// The file in `folder`, if there is one.
 pub(crate) fn find(folder: &Path) -> Option<PathBuf> {
     Some(folder.join(FILE)).filter(|file| file.exists())
+}
+
+/// What to do about a file that was changed.
+pub(crate) const IF_CHANGED: &str = "if you did not edit it, it is damaged: correct it, or give \
+    --name, --bind and --region to `knhk-mesh up` again";
+
+const IF_DAMAGED: &str = "move it away, and give --name, --bind and --region to `knhk-mesh up` as \
+    at the first start. If you made this change yourself, remove the lines that begin with #";
+
+/// Checks `file`, and returns a warning if it was changed since the node wrote it.
+///
+/// # Errors
+/// It is damaged, or a newer release wrote it.
+pub(crate) fn check(file: &Path) -> Result<Option<String>, Failure> {
+    // Loading the file reports why it cannot be read.
+    let Ok(bytes) = std::fs::read(file) else { return Ok(None) };
+    let name = file.display();
+    let (message, help) = match text_file::condition(&bytes) {
+        Condition::Intact => return Ok(None),
+        Condition::Newer(found) => {
+            let newer = Finding::newer(file, found.into(), text_file::FORMAT.into());
+            (newer.problem, newer.advice)
+        }
+        Condition::Cut => (format!("{name} is damaged: its end is missing"), IF_DAMAGED.into()),
+        Condition::Flipped => (format!("{name} is damaged: one bit differs"), IF_DAMAGED.into()),
+        _ => return Ok(Some(format!("{name} was changed since the node wrote it"))),
+    };
+    Err(Failure::new("bad_configuration", &message, &help).ending_with(exit::BAD_CONFIGURATION))
 }
 
 /// Writes the options in `config` and the port on which the node listens.
@@ -38,5 +73,5 @@ pub(super) fn write(folder: &Path, config: &NodeConfig, port: u16) -> io::Result
         let value = value.map(Json::from);
         text.extend(value.map(|value| format!("  {key}: {value}\n")));
     }
-    std::fs::write(folder.join(FILE), text)
+    text_file::write(&folder.join(FILE), &text)
 }

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish};
-use knhk_mesh::admission::{Invitation, Membership};
+use knhk_mesh::admission::{AdmissionError, Invitation, Membership};
 
 use crate::config::NodeFlags;
 use crate::control::{place, running};
@@ -106,6 +106,9 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
     if config.file.is_none()
         && let Some(kept) = kept::find(&folder)
     {
+        if let Some(changed) = kept::check(&kept)? {
+            Log::of_up(json)?.warn(&changed, &[("help", kept::IF_CHANGED.into())]);
+        }
         run.config = Some(kept);
         config = run::load(&run)?;
     }
@@ -134,7 +137,10 @@ fn progress(invitation: Option<&Invitation>) -> ProgressBar {
 
 /// Whether the node is not a member yet.
 fn is_new(folder: &Path, entry: &Entry) -> Result<bool, Failure> {
-    let failed = |error| Failure::new("membership", &error, "see the message");
+    let failed = |error: AdmissionError| {
+        let error = error.into();
+        Failure::new("membership", &error, "see the message").about_file(&error)
+    };
     let Some(kept) = Membership::read(folder).map_err(failed)? else { return Ok(true) };
     match entry {
         Entry::Invited(invitation) if invitation.mesh != kept.mesh_id() => {

@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 const STALL: Duration = Duration::from_millis(10);
 
 /// Builds a library that intercepts the disk operations of a node.
-fn faulty_disk(folder: &Folder) -> PathBuf {
+pub(crate) fn faulty_disk(folder: &Folder) -> PathBuf {
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/disk/disk.c");
     let library = folder.path("disk.so");
     let mut compiler = Command::new("cc");

@@ -3,6 +3,7 @@
 //! its pass, and a node that asks again gets its pass again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::time::Duration;
 
 use knhk_mesh_core::admission::Pass;
@@ -12,16 +13,20 @@ use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::time::WallMs;
 use sha2::{Digest as _, Sha256};
 
-use super::InvitationRefused;
+use super::{AdmissionError, InvitationRefused};
+use crate::new_file;
+use crate::storage::sealed::{self, Unreadable};
 
 /// The name of the file.
 pub(super) const FILE: &str = "invitations";
+/// It has the content of format 1, in a frame.
+const FORMAT: u32 = 2;
 /// Invitations that are kept. Another one replaces the one that ends first.
 const MAX_OPEN: usize = 256;
 /// The most uses that are counted.
 pub(super) const MAX_USES: u32 = 1_000;
 /// More than the file ever has.
-pub(super) const MAX_BYTES: u64 = 16 << 20;
+const MAX_BYTES: u64 = 16 << 20;
 
 /// What an invitation grants.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -70,13 +75,41 @@ pub(super) struct Granted {
 
 /// All open invitations, by the hashes of their secrets.
 #[derive(Default, PartialEq, Eq, Debug)]
-pub(super) struct Invitations(BTreeMap<[u8; 32], Open>);
+pub(crate) struct Invitations(BTreeMap<[u8; 32], Open>);
 
 fn id(secret: &[u8; 16]) -> [u8; 32] {
     Sha256::digest(secret).into()
 }
 
 impl Invitations {
+    /// Reads the file in `folder`, and says whether it has an older format.
+    pub(crate) fn read(folder: &Path) -> Result<(Self, bool), AdmissionError> {
+        let path = folder.join(FILE);
+        let read = new_file::read(&path, MAX_BYTES);
+        let bytes = read.map_err(|source| AdmissionError::Io { path: path.clone(), source })?;
+        let Some(bytes) = bytes else { return Ok((Self::default(), false)) };
+        Self::of_file(&bytes).map_err(|why| AdmissionError::unreadable(path, why, FORMAT))
+    }
+
+    /// Reads the file in `folder`, and migrates it.
+    pub(super) fn open(folder: &Path) -> Result<Self, AdmissionError> {
+        let (all, is_older) = Self::read(folder)?;
+        if is_older {
+            // If the disk is full, the old file is still there, and the next start tries again.
+            let _ = new_file::replace(&folder.join(FILE), &all.to_file());
+        }
+        Ok(all)
+    }
+
+    fn of_file(bytes: &[u8]) -> Result<(Self, bool), Unreadable> {
+        let (format, content) = sealed::open(bytes, FORMAT)?;
+        Ok((Self::decode(content).map_err(|_| Unreadable::Damaged)?, format < FORMAT))
+    }
+
+    pub(super) fn to_file(&self) -> Vec<u8> {
+        sealed::seal(FORMAT, &self.encode())
+    }
+
     pub(super) fn add(&mut self, secret: &[u8; 16], grant: Grant, until: WallMs) {
         let first = self.0.iter().min_by_key(|(_, open)| open.until).map(|(id, _)| *id);
         if let Some(first) = first.filter(|_| self.0.len() >= MAX_OPEN) {
@@ -115,7 +148,7 @@ impl Invitations {
         })
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
+    fn encode(&self) -> Vec<u8> {
         let mut w = Writer::default();
         for (id, open) in &self.0 {
             w.bytes(id).u64(open.until.0).u32(open.uses.unwrap_or(0));
@@ -130,7 +163,7 @@ impl Invitations {
         w.into_vec()
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, Refused> {
+    fn decode(bytes: &[u8]) -> Result<Self, Refused> {
         let mut r = Reader::new(bytes);
         let mut all = BTreeMap::new();
         while r.remaining() > 0 {
@@ -193,6 +226,27 @@ mod tests {
         assert!(all.redeem(&[1; 16], node(1), late).is_ok());
         let bytes = all.encode();
         assert!((1..bytes.len()).all(|cut| Invitations::decode(&bytes[..cut]).is_err()));
+    }
+
+    #[test]
+    fn every_flipped_bit_and_every_cut_of_the_file_is_damage_and_the_first_format_is_read() {
+        let mut all = Invitations::default();
+        all.add(&[1; 16], Grant { uses: Some(1), ..Grant::default() }, WallMs(NOW.0 + 10));
+        all.add(&[2; 16], Grant::default(), WallMs(NOW.0 + 5));
+        all.redeem(&[1; 16], node(1), NOW).unwrap();
+        let whole = all.to_file();
+        for at in 0..whole.len() {
+            assert_eq!(Invitations::of_file(&whole[..at]), Err(Unreadable::Damaged), "{at}");
+            for bit in 0..8 {
+                let mut bytes = whole.clone();
+                bytes[at] ^= 1 << bit;
+                assert_eq!(Invitations::of_file(&bytes), Err(Unreadable::Damaged), "{at} {bit}");
+            }
+        }
+        assert_eq!(Invitations::of_file(&sealed::seal(3, &[])), Err(Unreadable::Newer(3)));
+        let (first, is_older) = Invitations::of_file(&all.encode()).unwrap();
+        assert!(is_older && first == all);
+        assert_eq!(Invitations::of_file(&whole), Ok((all, false)));
     }
 
     #[test]

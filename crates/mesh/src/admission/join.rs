@@ -25,11 +25,12 @@ use crate::builder::MeshBuilder;
 use crate::error::JoinError;
 use crate::key_file;
 use crate::node_task::PeerCache;
+use crate::storage::{Age, age_of_state};
 use crate::transport::quic::ask::{Answer, Asker, Question};
 use crate::transport::{DialError, Settings, Target};
 
 /// The name of the operator's key in the data folder of the founder.
-const OPERATOR_FILE: &str = "operator.key";
+pub(crate) const OPERATOR_FILE: &str = "operator.key";
 /// How long a node tries to reach the inviter.
 const PATIENCE: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(250);
@@ -87,7 +88,9 @@ pub(crate) async fn become_member(
         }
         // Peers hold records of this key, and a new mesh has none from which the node would get
         // them back.
-        (None, None) if options.found && !is_new_key => return Err(AdmissionError::UsedKey.into()),
+        (None, None) if options.found && !is_new_key => {
+            Some(sign_again(options, own)?.ok_or(AdmissionError::UsedKey)?)
+        }
         (None, None) if options.found => {
             let operator = operator_key(folder.as_deref())?;
             let founded = Membership::found(&operator, options.config.genesis.clone(), own);
@@ -133,6 +136,20 @@ fn operator_of(
         membership.write(folder)?;
     }
     Ok(Some(Arc::new(operator)))
+}
+
+/// Replaces a lost membership, if the data folder has the operator's key of the mesh to which its
+/// records belong.
+fn sign_again(options: &MeshBuilder, own: NodeId) -> Result<Option<Membership>, JoinError> {
+    let has_key = |folder: &&Path| folder.join(OPERATOR_FILE).exists();
+    let Some(folder) = options.data_dir.as_deref().filter(has_key) else { return Ok(None) };
+    let operator = key_file::load(&folder.join(OPERATOR_FILE))?;
+    let membership = Membership::found(&operator, options.config.genesis.clone(), own);
+    if !matches!(age_of_state(folder, Some(own), Some(membership.mesh_id())), Ok(Age::Current)) {
+        return Ok(None);
+    }
+    membership.write(folder)?;
+    Ok(Some(membership))
 }
 
 /// The operator's key of a new mesh.

@@ -47,12 +47,15 @@ use knhk_mesh_core::identity::MeshId;
 pub use membership::Membership;
 
 use crate::key_file::KeyFileError;
+use crate::storage::advice;
+use crate::storage::sealed::Unreadable;
 
 #[cfg(test)]
 pub(crate) use chain::Anchors;
 pub(crate) use chain::{Proven, Unproven};
 pub(crate) use handle::{addresses_of_inviter, inviters};
-pub(crate) use join::{become_member, renew, until_member};
+pub(crate) use invitations::Invitations;
+pub(crate) use join::{OPERATOR_FILE, become_member, renew, until_member};
 pub(crate) use trust::Trust;
 
 /// What proves that a node is admitted.
@@ -110,7 +113,7 @@ pub enum AdmissionError {
     )]
     OtherMesh(MeshId),
     /// The file is damaged. It was not changed.
-    #[error("{path} is damaged: delete it, and join or invite again")]
+    #[error("{path} is damaged; {}", advice::for_damage(path))]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -146,6 +149,27 @@ pub enum AdmissionError {
         /// The system's error.
         source: std::io::Error,
     },
+    /// A newer release wrote the file. It was not changed.
+    #[error("{}; {}", advice::newer(path, *found, *known), advice::FOR_NEWER)]
+    Newer {
+        /// The file.
+        path: PathBuf,
+        /// Its format.
+        found: u64,
+        /// The newest format that this release reads.
+        known: u64,
+    },
+}
+
+impl AdmissionError {
+    fn unreadable(path: PathBuf, why: Unreadable, known: u32) -> Self {
+        match why {
+            Unreadable::Damaged => Self::Damaged { path },
+            Unreadable::Newer(found) => {
+                Self::Newer { path, found: found.into(), known: known.into() }
+            }
+        }
+    }
 }
 
 /// Why an invitation did not lead to a pass. Each text says what to do next.

@@ -118,12 +118,7 @@ impl Trust {
     }
 
     fn load_invitations(&self) -> Result<Invitations, AdmissionError> {
-        let Some(folder) = &self.folder else { return Ok(Invitations::default()) };
-        let path = folder.join(invitations::FILE);
-        let read = new_file::read(&path, invitations::MAX_BYTES);
-        let bytes = read.map_err(|source| AdmissionError::Io { path: path.clone(), source })?;
-        let decoded = Invitations::decode(&bytes.unwrap_or_default());
-        decoded.map_err(|_| AdmissionError::Damaged { path })
+        self.folder.as_deref().map_or_else(|| Ok(Invitations::default()), Invitations::open)
     }
 
     pub(crate) fn now(&self) -> WallMs {
@@ -378,7 +373,7 @@ impl Trust {
         let write = move || {
             // The caller may have given up, so only this function knows when the write ends.
             let _one_at_a_time = trust.saving.lock().unwrap_or_else(PoisonError::into_inner);
-            let bytes = trust.lock().invitations.encode();
+            let bytes = trust.lock().invitations.to_file();
             new_file::replace(&path, &bytes)
                 .map_err(|source| AdmissionError::Io { path: path.clone(), source })
         };

@@ -26,6 +26,8 @@ use crate::mesh::{Mesh, with_node};
 use crate::node_task::Command;
 pub use find::{Filter, Found, FoundAgent};
 use table::Table;
+#[cfg(test)]
+pub(crate) use table::index_of;
 pub(crate) use table::read_index;
 
 const MAX_SKILLS_OF_AGENT: usize = 16;

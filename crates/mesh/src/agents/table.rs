@@ -198,6 +198,13 @@ impl Table {
     }
 }
 
+#[cfg(test)]
+pub(crate) fn index_of(agents: Vec<Agent>) -> Vec<u8> {
+    let mut table = Table::default();
+    agents.into_iter().for_each(|agent| drop(table.attach(agent).unwrap()));
+    table.index()
+}
+
 /// Reads the counts of `skill` from the index of another node, and the bytes of its agents.
 pub(crate) fn read_index<'a>(index: &'a [u8], skill: &str) -> Option<(Counts, &'a [u8])> {
     let mut r = Reader::new(index);

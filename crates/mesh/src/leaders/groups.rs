@@ -194,7 +194,9 @@ impl Leaders {
     async fn last_table(&self, scope: Scope) -> io::Result<Table> {
         let log = match (self.voter(scope), &self.folder) {
             (Some(voter), _) => Some(voter.log.clone()),
-            (None, Some(folder)) => Log::open(folder, scope).await?.map(|(log, _)| log),
+            (None, Some(folder)) => {
+                Log::open(folder, scope).await.map_err(io::Error::other)?.map(|(log, _)| log)
+            }
             (None, None) => None,
         };
         Ok(log.map(|log| log.state().newest_table()).unwrap_or_default())

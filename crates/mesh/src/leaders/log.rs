@@ -23,10 +23,13 @@ use tokio::time::Instant;
 use super::lock;
 use super::protocol::{GroupId, Types, encode};
 use super::table::{Key, Outcome, Table, VoterId};
-use crate::storage::open_database;
+use crate::storage::database::{self, FORMAT, META};
+use crate::storage::{StoreError, damaged};
 
 /// The files in the data folder, by scope.
 pub(super) const FILES: [&str; 2] = ["leaders.redb", "leaders-region.redb"];
+/// The format of these files, and of those that name none.
+const FORMAT_KNOWN: u64 = 1;
 /// The entries by their index, and four other rows.
 const ROWS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 const OWNER: u64 = u64::MAX - 4;
@@ -37,7 +40,7 @@ const SNAPSHOT: u64 = u64::MAX - 1;
 pub(super) const BYTES_A_REQUEST: usize = 64 << 10;
 
 type Stored<T> = Result<T, StorageError<VoterId>>;
-type Meta = SnapshotMeta<VoterId, Key>;
+pub(super) type Meta = SnapshotMeta<VoterId, Key>;
 
 /// The voter to which a log belongs.
 #[derive(Clone, Serialize, Deserialize)]
@@ -45,7 +48,7 @@ pub(super) struct Owner {
     pub(super) group: GroupId,
     pub(super) id: VoterId,
     /// When the file was created. A copy has another time.
-    created: Option<SystemTime>,
+    pub(super) created: Option<SystemTime>,
 }
 
 #[derive(Clone)]
@@ -121,7 +124,7 @@ fn write_rows(
     remove: Range<u64>,
     insert: &[(u64, Vec<u8>)],
 ) -> Result<(), redb::Error> {
-    let transaction = database.begin_write()?;
+    let transaction = database::begin_write(database)?;
     let mut rows = transaction.open_table(ROWS)?;
     if !remove.is_empty() {
         rows.retain_in(remove, |_, _| false)?;
@@ -133,15 +136,68 @@ fn write_rows(
     Ok(transaction.commit()?)
 }
 
-/// Opens or creates the file of `scope`, and returns when it was created.
-async fn open_file(folder: &Path, scope: Scope) -> io::Result<(Database, Option<SystemTime>)> {
-    let folder = folder.to_owned();
+/// What the file of a voter holds.
+struct Kept {
+    owner: Owner,
+    state: State,
+    snapshot: (Meta, Vec<u8>),
+}
+
+/// Returns `None` if the log was never begun.
+fn decode_rows(rows: &BTreeMap<u64, Vec<u8>>) -> io::Result<Option<Kept>> {
+    let Some(owner) = rows.get(&OWNER) else { return Ok(None) };
+    let vote = rows.get(&VOTE).map(|vote| decode(vote)).transpose()?;
+    let inherited = decode(rows.get(&INHERITED).map_or(&[], Vec::as_slice))?;
+    let mut state = State { vote, inherited, ..State::default() };
+    let snapshot: Option<(Meta, Vec<u8>)> =
+        rows.get(&SNAPSHOT).map(|row| decode(row)).transpose()?;
+    if let Some((meta, table)) = &snapshot {
+        state.install(meta, table)?;
+        state.purged = meta.last_log_id;
+    }
+    for (index, entry) in rows.range(..OWNER) {
+        state.entries.insert(*index, decode(entry)?);
+    }
+    Ok(Some(Kept { owner: decode(owner)?, state, snapshot: snapshot.unwrap_or_default() }))
+}
+
+fn read_file(database: &Database, path: &Path) -> Result<Option<Kept>, StoreError> {
+    let rows = read_rows(database).map_err(|error| damaged(path, &error))?;
+    decode_rows(&rows).map_err(|error| damaged(path, &error))
+}
+
+/// Checks whether a node could start with the log of `scope` in `folder`. Changes nothing.
+pub(crate) fn inspect(folder: &Path, scope: Scope) -> Result<(), StoreError> {
+    let path = folder.join(FILES[scope as usize]);
+    database::look(&path, FORMAT_KNOWN, |copy| read_file(copy, &path)).map(drop)
+}
+
+/// Gives a file its number. That happens in place, because a new file would count as a copy.
+fn write_format(database: &Database) -> Result<(), redb::Error> {
+    if database::format_of(database)?.is_none() {
+        let transaction = database::begin_write(database)?;
+        transaction.open_table(META)?.insert(FORMAT, &FORMAT_KNOWN.to_le_bytes()[..])?;
+        transaction.commit()?;
+    }
+    Ok(())
+}
+
+/// Opens or creates the file of `scope`, and returns what it holds and when it was created.
+async fn open_file(
+    folder: &Path,
+    scope: Scope,
+) -> Result<(Database, Option<Kept>, Option<SystemTime>), StoreError> {
+    let path = folder.join(FILES[scope as usize]);
+    let name = path.clone();
     let open = move || {
-        let name = FILES[scope as usize];
-        let database = open_database(&folder, name).map_err(io::Error::other)?;
-        Ok((database, folder.join(name).metadata()?.created().ok()))
+        let unusable = |reason| database::unusable(&path, reason);
+        database::create(&path)?;
+        let (file, kept) =
+            database::open(&path, &path, FORMAT_KNOWN, |copy| read_file(copy, &path))?;
+        write_format(&file).map_err(io::Error::other).map_err(unusable)?;
+        Ok((file, kept, path.metadata().map_err(unusable)?.created().ok()))
     };
-    spawn_blocking(open).await?
+    spawn_blocking(open).await.map_err(|ended| database::unusable(&name, ended.into()))?
 }
 
 impl Log {
@@ -160,7 +216,8 @@ impl Log {
         let Some(folder) = folder else {
             return Ok(Log::new(Owner { group, id, created: None }, None));
         };
-        let (database, created) = open_file(folder, group.scope()).await?;
+        let (database, _, created) =
+            open_file(folder, group.scope()).await.map_err(io::Error::other)?;
         let log = Log::new(Owner { group, id, created }, Some(database));
         log.write(0..u64::MAX, vec![(OWNER, encode(&log.owner)), (INHERITED, encode(&inherited))])
             .await?;
@@ -170,27 +227,17 @@ impl Log {
 
     /// Opens the log of `scope` if there is one, and says whether the file is the original. A copy
     /// may lack votes and entries, so it must not vote.
-    pub(super) async fn open(folder: &Path, scope: Scope) -> io::Result<Option<(Log, bool)>> {
+    pub(super) async fn open(
+        folder: &Path,
+        scope: Scope,
+    ) -> Result<Option<(Log, bool)>, StoreError> {
         if !folder.join(FILES[scope as usize]).exists() {
             return Ok(None);
         }
-        let (database, created) = open_file(folder, scope).await?;
-        let (rows, database) = spawn_blocking(move || (read_rows(&database), database)).await?;
-        let rows = rows.map_err(io::Error::other)?;
-        let Some(owner) = rows.get(&OWNER) else { return Ok(None) };
-        let log = Log::new(decode(owner)?, Some(database));
-        let vote = rows.get(&VOTE).map(|vote| decode(vote)).transpose()?;
-        let inherited = decode(rows.get(&INHERITED).map_or(&[], Vec::as_slice))?;
-        let mut state = State { vote, inherited, ..State::default() };
-        if let Some(snapshot) = rows.get(&SNAPSHOT) {
-            let (meta, table): (Meta, Vec<u8>) = decode(snapshot)?;
-            state.install(&meta, &table)?;
-            state.purged = meta.last_log_id;
-            *log.snapshot.lock().await = (meta, table);
-        }
-        for (index, entry) in rows.range(..OWNER) {
-            state.entries.insert(*index, decode(entry)?);
-        }
+        let (database, kept, created) = open_file(folder, scope).await?;
+        let Some(Kept { owner, state, snapshot }) = kept else { return Ok(None) };
+        let log = Log::new(owner, Some(database));
+        *log.snapshot.lock().await = snapshot;
         *log.state() = state;
         let is_original = log.owner.created == created;
         Ok(Some((log, is_original)))
@@ -366,16 +413,39 @@ impl RaftStateMachine<Types> for Log {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use openraft::testing::{StoreBuilder, Suite};
+
     use super::*;
     use crate::test_folder::Folder;
+
+    /// Builds each log in a folder of its own.
+    struct OnDisk(AtomicU32);
+
+    impl StoreBuilder<Types, Log, Log, Folder> for OnDisk {
+        async fn build(&self) -> Stored<(Folder, Log, Log)> {
+            let folder = Folder::new(&format!("suite-{}", self.0.fetch_add(1, Ordering::Relaxed)));
+            let log = Log::create(Some(&folder.0), group(), 7, Table::default()).await.unwrap();
+            Ok((folder, log.clone(), log))
+        }
+    }
+
+    fn group() -> GroupId {
+        GroupId { epoch: 0, random: 1, region: String::new(), signature: Vec::new() }
+    }
+
+    #[test]
+    fn the_log_passes_the_storage_tests_of_openraft() {
+        Suite::test_all(OnDisk(AtomicU32::new(0))).unwrap();
+    }
 
     #[tokio::test]
     async fn a_vote_survives_a_restart_and_a_copy_of_the_file_is_recognised() {
         let folder = Folder::new("leaders-log");
-        let group = GroupId { epoch: 0, random: 1, region: String::new(), signature: Vec::new() };
         let mut inherited = Table::default();
         inherited.batches = 5;
-        let mut log = Log::create(Some(&folder.0), group, 7, inherited).await.unwrap();
+        let mut log = Log::create(Some(&folder.0), group(), 7, inherited).await.unwrap();
         log.save_vote(&Vote::new(3, 9)).await.unwrap();
         log.close().await;
         let (mut log, is_original) = Log::open(&folder.0, Scope::Mesh).await.unwrap().unwrap();

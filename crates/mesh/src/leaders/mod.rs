@@ -11,10 +11,14 @@
 
 mod claims;
 mod duties;
+#[doc(hidden)]
+pub mod fuzzing;
 mod groups;
 mod log;
 mod protocol;
 mod table;
+#[cfg(test)]
+mod vectors;
 mod voter;
 
 use std::collections::BTreeMap;
@@ -41,6 +45,7 @@ use crate::survey::{self, Report};
 pub use claims::{Claim, ClaimChanges, ClaimError, ClaimInfo, Deadline};
 pub use groups::{FoundError, Group};
 use log::Log;
+pub(crate) use log::inspect as inspect_log;
 use protocol::{Announcement, Answer, GroupId, Peers, Query, Request};
 pub use table::{Action, ClaimState};
 use table::{Key, PAGE, Table};
@@ -189,11 +194,7 @@ impl Logs {
     pub(crate) async fn open(folder: &Path) -> Result<Logs, StoreError> {
         let mut logs = Vec::new();
         for scope in Scope::ALL {
-            let path = folder.join(log::FILES[scope as usize]);
-            let opened = Log::open(folder, scope).await;
-            if let Some((log, true)) =
-                opened.map_err(|reason| StoreError::Unusable { path, reason })?
-            {
+            if let Some((log, true)) = Log::open(folder, scope).await? {
                 logs.push(log);
             }
         }

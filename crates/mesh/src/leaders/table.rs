@@ -153,7 +153,7 @@ impl Table {
         if batch.after == self.batches {
             self.clock = self.clock.saturating_add(batch.elapsed);
         }
-        self.batches += 1;
+        self.batches = self.batches.saturating_add(1);
         while self.next_expiry() == Some(Duration::ZERO)
             && let Some((_, name)) = self.by_end.pop_first()
         {
@@ -217,7 +217,7 @@ impl Table {
         if self.leases.len() + of_node >= MAX_CLAIMS {
             return Outcome::Full;
         }
-        self.last_fence += 1;
+        self.last_fence = self.last_fence.saturating_add(1);
         let fence = self.last_fence;
         let lease = Lease { name, holder, fence, state: ClaimState::Held, left: ttl };
         self.note(lease.clone());
@@ -251,7 +251,7 @@ impl Table {
     fn note(&mut self, change: Lease) {
         if self.changes.len() == MAX_CHANGES {
             self.changes.pop_front();
-            self.forgotten += 1;
+            self.forgotten = self.forgotten.saturating_add(1);
         }
         self.changes.push_back(change);
     }
@@ -276,7 +276,7 @@ impl Table {
 
     /// The number of all changes so far.
     pub(super) fn changed(&self) -> u64 {
-        self.forgotten + self.changes.len() as u64
+        self.forgotten.saturating_add(self.changes.len() as u64)
     }
 
     /// A page of the changes under `prefix` from the number `from` on, and the number of the next
@@ -290,7 +290,7 @@ impl Table {
                 break;
             }
             page.extend(change.name.starts_with(prefix).then(|| change.clone()));
-            next += 1;
+            next = next.saturating_add(1);
         }
         Some((page, next))
     }

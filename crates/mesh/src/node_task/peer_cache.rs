@@ -1,6 +1,7 @@
 //! Members that this node was linked with, in a file of its data folder. With them the node finds
 //! the mesh again if every seed is dead or hostile. The file is read once at the start and written
-//! at most once a minute. A file that cannot be read counts as empty.
+//! at most once a minute. A file that cannot be read or fails its check counts as empty, so that
+//! no address of a stranger is dialled.
 //!
 //! ```text
 //!   file `peers`: a line for each of up to 64 members: node id, addresses
@@ -21,6 +22,7 @@ use knhk_mesh_core::rng::Rng;
 use tokio::time::Instant;
 
 use crate::new_file;
+use crate::storage::text_file::{self, Condition};
 
 const FILE: &str = "peers";
 const MAX_PEERS: usize = 64;
@@ -46,11 +48,19 @@ impl PeerCache {
     pub(crate) fn open(folder: Option<PathBuf>, per_region: usize, random: u64) -> Self {
         let file = folder.map(|folder| folder.join(FILE));
         let bytes = file.as_ref().and_then(|file| new_file::read(file, MAX_BYTES).ok()?);
+        let bytes = bytes.filter(|bytes| text_file::condition(bytes) == Condition::Intact);
         let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
         let peers = text.lines().filter_map(parse).take(MAX_PEERS).collect();
         // The first links should be in the file soon.
         let next_write = Instant::now() + WRITE_EVERY / 6;
         PeerCache { file, peers, per_region, next_write, rng: Rng::new(random) }
+    }
+
+    /// The file in `folder` and its condition, if it can be read.
+    pub(crate) fn inspect(folder: &Path) -> Option<(PathBuf, Condition)> {
+        let path = folder.join(FILE);
+        let condition = text_file::condition(&new_file::read(&path, MAX_BYTES).ok()??);
+        Some((path, condition))
     }
 
     /// Writes the first peer of a node that has just joined, so that it finds the mesh again if it
@@ -59,7 +69,7 @@ impl PeerCache {
         let addresses = addresses.iter().take(MAX_ADDRESSES).copied().collect();
         let text = line(&(node, addresses));
         // The cache is a help, not a promise.
-        let _ = new_file::replace(&folder.join(FILE), text.as_bytes());
+        let _ = text_file::write(&folder.join(FILE), &text);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -92,7 +102,7 @@ impl PeerCache {
         self.peers = peers;
         let text: String = self.peers.iter().map(line).collect();
         // After a failure the next change is written. The cache is a help, not a promise.
-        drop(tokio::task::spawn_blocking(move || new_file::replace(&file, text.as_bytes())));
+        drop(tokio::task::spawn_blocking(move || text_file::write(&file, &text)));
     }
 }
 

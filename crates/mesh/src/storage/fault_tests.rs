@@ -142,7 +142,7 @@ fn open_for(disk: &FakeDisk, node: NodeId, mesh: MeshId) -> Result<(Store, Resto
     let path = PathBuf::from("fake");
     Store::open_with(path.clone(), node, mesh, move || {
         let opened = Database::builder().create_with_backend(disk.clone());
-        opened.map_err(|error| file::refused(&path, error))
+        opened.map_err(|error| database::refused(&path, error))
     })
 }
 

@@ -9,18 +9,14 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use knhk_mesh_core::identity::{Incarnation, MeshId, NodeId};
 use knhk_mesh_core::node::Restored;
-use redb::{
-    Database, DatabaseError, Durability, ReadOnlyDatabase, ReadableDatabase, ReadableTable,
-    StorageError, TableDefinition,
-};
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::StoreError;
-use crate::new_file::NewFile;
+pub(super) use super::database::catch_panic;
+use super::database::{self, CACHE_BYTES, FORMAT, META};
 
 /// Own records, denials and direct messages, under keys that the node chooses.
 const OWN: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("own");
-const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
-const FORMAT: &str = "format";
 const INCARNATION: &str = "incarnation";
 const MESH: &str = "mesh";
 const NODE: &str = "node";
@@ -31,13 +27,10 @@ const OUTDATED: &str = "outdated";
 const FORMAT_KNOWN: u64 = 3;
 /// The format of a file that does not name one.
 const FORMAT_FIRST: u64 = 1;
-/// The name of the thread that reads files which may be damaged. A panic there is reported as
-/// damage, so a panic hook need not print it.
-pub const CHECK_THREAD: &str = "knhk-mesh-store-check";
+/// The oldest format that a release wrote. It is migrated before the store is opened.
+const FORMAT_MIGRATED: u64 = 2;
 /// The file inside the data folder.
 pub(super) const FILE_NAME: &str = "state.redb";
-/// Size of redb's page cache. Own records take a few MiB at most.
-const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
 /// An open store of this node and mesh.
 #[derive(Debug)]
@@ -63,11 +56,7 @@ impl StateFile {
         node: NodeId,
         mesh: MeshId,
     ) -> Result<Self, StoreError> {
-        match database.check_integrity() {
-            Ok(true) => {}
-            Ok(false) => return Err(damaged(path, &"its pages have wrong checksums")),
-            Err(error) => return Err(refused(path, error)),
-        }
+        database::verify(&mut database, path)?;
         let state = StateFile { database, path: path.to_owned() };
         state.claim(node, mesh)?;
         Ok(state)
@@ -97,10 +86,7 @@ impl StateFile {
     }
 
     fn begin_write(&self) -> Result<redb::WriteTransaction, redb::Error> {
-        let mut transaction = self.database.begin_write()?;
-        transaction.set_durability(Durability::Immediate)?;
-        transaction.set_two_phase_commit(true);
-        Ok(transaction)
+        database::begin_write(&self.database)
     }
 
     /// Makes `changes` durable, all or nothing. An incarnation ends the mark
@@ -241,93 +227,72 @@ fn read(database: &Database) -> Result<Restored, redb::Error> {
     Ok(Restored { incarnation, outdated, records, ..Restored::default() })
 }
 
-/// Opens or creates the file in `folder`.
-pub(super) fn open_in(folder: &Path) -> Result<Database, StoreError> {
-    open_database(folder, FILE_NAME)
+/// Opens or creates the file in `folder`. One of another node or mesh is left untouched.
+pub(super) fn open_in(folder: &Path, node: NodeId, mesh: MeshId) -> Result<Database, StoreError> {
+    let path = folder.join(FILE_NAME);
+    database::create(&path)?;
+    let accept = |copy: &Database| compare(copy, &path, Some(node), Some(mesh));
+    Ok(database::open(&path, &path, FORMAT_KNOWN, accept)?.0)
 }
 
-/// Opens or creates the database `name` in `folder`.
-pub(crate) fn open_database(folder: &Path, name: &str) -> Result<Database, StoreError> {
-    let unusable = |at: &Path, reason| StoreError::Unusable { path: at.into(), reason };
-    create_folder(folder).map_err(|e| unusable(folder, e))?;
-    let path = folder.join(name);
-    if !path.exists() {
-        let (new, file) = NewFile::create(&path).map_err(|e| unusable(&path, e))?;
-        let empty = Database::builder().create_file(file);
-        drop(empty.map_err(|error| refused(&path, error))?);
-        match new.finish() {
-            // Another node created it at the same moment. One of the two gets the lock.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            finished => finished.map_err(|e| unusable(&path, e))?,
-        }
-    }
-    open_existing(&path, &path)
-}
-
-/// Opens the existing store at `path`. Errors mention `name` instead.
+/// Opens the existing store at `path`, which may have an older format. Errors mention `name`
+/// instead.
 pub(super) fn open_existing(path: &Path, name: &Path) -> Result<Database, StoreError> {
-    let opened = Database::builder().set_cache_size(CACHE_BYTES).open(path);
-    opened.map_err(|error| refused(name, error))
+    Ok(database::open(path, name, FORMAT_KNOWN, |_| Ok(()))?.0)
 }
 
-/// Runs `read` and returns a panic as [`StoreError::Damaged`], because redb panics on some damaged
-/// files. The panic is caught on another thread.
-pub(super) fn catch_panic<T: Send>(
-    path: &Path,
-    read: impl FnOnce() -> Result<T, StoreError> + Send,
-) -> Result<T, StoreError> {
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().name(CHECK_THREAD.into());
-        let thread = thread
-            .spawn_scoped(scope, read)
-            .map_err(|reason| StoreError::Unusable { path: path.into(), reason })?;
-        let ended = thread.join();
-        ended.unwrap_or_else(|_| Err(damaged(path, &"its pages are not consistent")))
-    })
-}
-
-pub(super) fn refused(path: &Path, error: DatabaseError) -> StoreError {
-    match error {
-        DatabaseError::DatabaseAlreadyOpen => StoreError::InUse { path: path.into() },
-        DatabaseError::Storage(StorageError::Io(reason))
-            if !matches!(
-                reason.kind(),
-                io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof
-            ) =>
-        {
-            StoreError::Unusable { path: path.into(), reason }
-        }
-        other => damaged(path, &other),
-    }
-}
-
-pub(super) fn damaged(path: &Path, reason: &dyn std::fmt::Display) -> StoreError {
+pub(crate) fn damaged(path: &Path, reason: &dyn std::fmt::Display) -> StoreError {
     StoreError::Damaged { path: path.into(), reason: reason.to_string() }
 }
 
-/// Checks whether a node of `mesh` with the key `node` (`None`: any key) could start with `folder`.
-/// Changes nothing. A file that needs a repair after a crash is accepted, because the next start
-/// repairs it.
+/// Checks whether a node of `mesh` with the key `node` (`None`: any key) could start with the file
+/// `state.redb` in `folder`. Changes nothing. [`data_folder::examine`](crate::data_folder::examine)
+/// checks all files.
 ///
 /// # Errors
 /// The [`StoreError`] that a start would return.
 pub fn inspect(folder: &Path, node: Option<NodeId>, mesh: MeshId) -> Result<(), StoreError> {
-    let path = folder.join(FILE_NAME);
-    catch_panic(&path, || inspect_file(&path, node, mesh))
+    age_of_state(folder, node, Some(mesh)).map(drop)
 }
 
-fn inspect_file(path: &Path, node: Option<NodeId>, mesh: MeshId) -> Result<(), StoreError> {
-    let database = match ReadOnlyDatabase::open(path) {
-        Ok(database) => database,
-        Err(DatabaseError::RepairAborted) => return Ok(()),
-        Err(DatabaseError::Storage(StorageError::Io(reason)))
-            if reason.kind() == io::ErrorKind::NotFound =>
-        {
-            return Ok(());
+/// How the file of a store relates to this release.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Age {
+    /// There is no file, or no node has used it.
+    Unused,
+    /// It has this format, which has to be migrated. Its mesh was not compared.
+    Older(u64),
+    Current,
+}
+
+/// Verifies the store in `folder`, and compares it with `node` and `mesh` unless they are `None`.
+/// Changes nothing.
+pub(crate) fn age_of_state(
+    folder: &Path,
+    node: Option<NodeId>,
+    mesh: Option<MeshId>,
+) -> Result<Age, StoreError> {
+    let path = folder.join(FILE_NAME);
+    let age = database::look(&path, FORMAT_KNOWN, |copy| {
+        match database::format_of(copy).map_err(|error| damaged(&path, &error))? {
+            Some(FORMAT_MIGRATED) => Ok(Age::Older(FORMAT_MIGRATED)),
+            Some(_) => compare(copy, &path, node, mesh).map(|()| Age::Current),
+            None => compare(copy, &path, node, mesh).map(|()| Age::Unused),
         }
-        Err(error) => return Err(refused(path, error)),
-    };
-    let compared = (|| mismatch(&database.begin_read()?.open_table(META)?, node, Some(mesh)))();
+    });
+    Ok(age?.unwrap_or(Age::Unused))
+}
+
+fn compare(
+    database: &Database,
+    path: &Path,
+    node: Option<NodeId>,
+    mesh: Option<MeshId>,
+) -> Result<(), StoreError> {
+    let compared = (|| match database.begin_read()?.open_table(META) {
+        Err(redb::TableError::TableDoesNotExist(_)) => Ok(None),
+        meta => mismatch(&meta?, node, mesh),
+    })();
     to_result(path, compared)
 }
 

@@ -11,11 +11,16 @@
 //!   node task ──keep──> OthersThread ──> others.log
 //! ```
 
+pub(crate) mod advice;
 pub mod backup;
+pub(crate) mod database;
 mod disk_thread;
 mod file;
 mod others;
 mod others_thread;
+pub(crate) mod sealed;
+#[doc(hidden)]
+pub mod text_file;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,9 +32,11 @@ use knhk_mesh_core::messages::sink::PersistId;
 use knhk_mesh_core::node::Restored;
 use tokio::sync::oneshot;
 
+pub use database::CHECK_THREAD;
 use disk_thread::DiskThread;
-pub use file::{CHECK_THREAD, inspect};
-pub(crate) use file::{create_folder, open_database};
+pub use file::inspect;
+pub(crate) use file::{Age, age_of_state, create_folder, damaged};
+pub(crate) use others::inspect as inspect_others;
 pub use others_thread::OthersFile;
 pub(crate) use others_thread::{OthersThread, Request};
 
@@ -52,21 +59,15 @@ pub enum StoreError {
         path: PathBuf,
     },
     /// The file is damaged.
-    #[error(
-        "{path} is damaged ({reason}); move it away and start with the same key file: the node \
-         then gets its records back from its peers before it writes"
-    )]
+    #[error("{path} is damaged ({reason}); {}", advice::for_damage(path))]
     Damaged {
         /// The file.
         path: PathBuf,
         /// What is wrong with it.
         reason: String,
     },
-    /// Another version wrote the file.
-    #[error(
-        "{path} has the format {found}, and this version reads {known}: start it with the version \
-         that wrote it; or move it away, and the node gets its records back from its peers"
-    )]
+    /// A newer release wrote the file, or a version before the first release.
+    #[error("{}", other_version(path, *found, *known))]
     Version {
         /// The file.
         path: PathBuf,
@@ -83,6 +84,17 @@ pub enum StoreError {
         /// "node key" or "mesh".
         what: &'static str,
     },
+}
+
+fn other_version(path: &Path, found: u64, known: u64) -> String {
+    if found > known {
+        return format!("{}; {}", advice::newer(path, found, known), advice::FOR_NEWER);
+    }
+    format!(
+        "{} has the older format {found}, and this version reads {known}: start it with the \
+         version that wrote it; or move it away, and the node gets its records back from its peers",
+        path.display()
+    )
 }
 
 impl StoreError {
@@ -121,7 +133,7 @@ impl Store {
     ) -> Result<(Store, Restored), StoreError> {
         let folder = folder.to_owned();
         let path = folder.join(file::FILE_NAME);
-        Self::open_with(path, node, mesh, move || file::open_in(&folder))
+        Self::open_with(path, node, mesh, move || file::open_in(&folder, node, mesh))
     }
 
     /// Opens the store in the database that `open` returns. `open` is called again after a failure.

@@ -9,12 +9,18 @@
 //! The tag is an HMAC with a key that only this node can derive, so the signatures need not be
 //! checked again. The file is cut at the first entry that is not valid.
 //!
+//! The version in the header of a batch is the number of the format. A file with an entry of a
+//! newer one is not opened.
+//!
+//! A file that was cut off looks like one that lost its newest entries with the power. So the file
+//! `others.size` says how many bytes were on disk at the last start, stop or replacement.
+//!
 //! Messages are compressed together, but each is written at once: the last entry is written again
 //! with each message that joins it, until it is full. The disk hardly notices, because the system
 //! collects the changes of a page for some seconds.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read as _, Seek, SeekFrom, Write};
 use std::path::Path;
 
 use bytes::Bytes;
@@ -22,13 +28,22 @@ use knhk_mesh_core::identity::{Keypair, MeshId};
 use knhk_mesh_core::messages::Lane;
 use ring::hmac;
 
-use crate::new_file::sync_folder_of;
+use super::StoreError;
+use super::database::unusable;
+use super::sealed::{self, Unreadable};
+use crate::new_file::{self, sync_folder_of};
 use crate::transport::batch::{self, HEADER_BYTES, Header, MAX_MESSAGES};
 
 /// The file inside the data folder.
 pub(super) const FILE_NAME: &str = "others.log";
 /// The file that is going to replace it.
 const NEXT_FILE_NAME: &str = "others.next";
+/// The file with the number of bytes that the log has at least.
+const SIZE_FILE_NAME: &str = "others.size";
+const SIZE_FORMAT: u32 = 1;
+/// The format of the entries, which is in the low bits of the first byte of each batch.
+const FORMAT: u8 = 1;
+const FORMAT_BITS: u8 = 0x0f;
 const TAG_BYTES: usize = 32;
 /// An entry has at most this many bytes of messages, or one message.
 const ENTRY_BYTES: usize = 16 * 1024;
@@ -58,7 +73,7 @@ pub(super) struct Log {
 #[derive(Default)]
 pub(super) struct Found {
     pub(super) messages: Vec<Bytes>,
-    /// The number of bytes that were dropped because of damage. An entry that a crash cut off is no
+    /// The number of bytes that were lost because of damage. An entry that a crash cut off is no
     /// damage.
     pub(super) damaged: u64,
 }
@@ -69,21 +84,37 @@ impl Log {
     }
 
     /// Opens or creates the file in `folder` and cuts off what is not valid.
-    pub(super) fn open(folder: &Path, key: hmac::Key) -> io::Result<(Log, Found)> {
-        let mut file = private().write(true).open(folder.join(FILE_NAME))?;
-        let mut bytes = Vec::new();
-        let is_readable = file.read_to_end(&mut bytes).is_ok();
-        let bytes = Bytes::from(bytes);
-        let (messages, valid, is_whole) = read(&bytes, &key);
-        let damaged = if is_readable && is_whole { 0 } else { file.metadata()?.len() - valid };
-        file.set_len(valid)?;
+    pub(super) fn open(folder: &Path, key: hmac::Key) -> Result<(Log, Found), StoreError> {
+        let path = folder.join(FILE_NAME);
+        let failed = |reason| unusable(&path, reason);
+        let Read { batches, valid, damaged } = read(folder, &key)?;
+        let file = private().write(true).open(&path).map_err(failed)?;
+        file.set_len(valid).map_err(failed)?;
         remove_next(folder);
-        let unpacked = batch::body_bytes(&messages) as u64;
-        Ok((Log::new(file, key, valid, unpacked), Found { messages, damaged }))
+        // A batch with a valid tag was written by this node, so it can be decoded.
+        let batches = batches.into_iter().filter_map(|batch| batch::decode(&batch).ok());
+        let messages: Vec<Bytes> = batches.flat_map(|(_, messages)| messages).collect();
+        let log = Log::new(file, key, valid, batch::body_bytes(&messages) as u64);
+        log.note_size(folder);
+        Ok((log, Found { messages, damaged }))
+    }
+
+    /// Notes that the file has at least its present size. Its last entry must not be written again.
+    pub(super) fn note_size(&self, folder: &Path) {
+        if noted_size(folder).is_ok_and(|noted| noted == self.bytes) {
+            return;
+        }
+        let note = sealed::seal(SIZE_FORMAT, &self.bytes.to_le_bytes());
+        let write = |()| new_file::replace(&folder.join(SIZE_FILE_NAME), &note);
+        if self.file.sync_data().and_then(write).is_err() {
+            // The records are safe without the note, and an old one may be too great.
+            let _ = forget_size(folder);
+        }
     }
 
     /// Deletes all entries.
-    pub(super) fn clear(&mut self) -> io::Result<()> {
+    pub(super) fn clear(&mut self, folder: &Path) -> io::Result<()> {
+        forget_size(folder)?;
         self.last.clear();
         self.begin = 0;
         self.bytes = 0;
@@ -100,11 +131,16 @@ impl Log {
 
     /// Gives the file of [`Log::create_next`] the name of the log. It is durable before, because
     /// the log that it replaces is older and therefore safer.
-    pub(super) fn replace_log(&self, folder: &Path) -> io::Result<()> {
+    pub(super) fn replace_log(&mut self, folder: &Path) -> io::Result<()> {
         self.file.sync_all()?;
+        forget_size(folder)?;
         let name = folder.join(FILE_NAME);
         fs::rename(folder.join(NEXT_FILE_NAME), &name)?;
-        sync_folder_of(&name)
+        sync_folder_of(&name)?;
+        self.last.clear();
+        self.begin = self.bytes;
+        self.note_size(folder);
+        Ok(())
     }
 
     /// Appends messages.
@@ -156,39 +192,94 @@ fn private() -> OpenOptions {
     options
 }
 
-/// The messages of all entries in front of the first invalid one, their length, and whether the
-/// rest is what a crash leaves behind.
-fn read(bytes: &Bytes, key: &hmac::Key) -> (Vec<Bytes>, u64, bool) {
-    let mut messages = Vec::new();
+/// The number of bytes that the log had on disk; 0 if that is not known.
+fn noted_size(folder: &Path) -> Result<u64, StoreError> {
+    let path = folder.join(SIZE_FILE_NAME);
+    let note = new_file::read(&path, 4_096).ok().flatten().unwrap_or_default();
+    match sealed::open(&note, SIZE_FORMAT) {
+        // What is left of a frame can have the length of a size.
+        Ok((_, size)) if size.len() < note.len() => {
+            Ok(size.try_into().map_or(0, u64::from_le_bytes))
+        }
+        Err(Unreadable::Newer(found)) => {
+            Err(StoreError::Version { path, found: found.into(), known: SIZE_FORMAT.into() })
+        }
+        Ok(_) | Err(Unreadable::Damaged) => Ok(0),
+    }
+}
+
+fn forget_size(folder: &Path) -> io::Result<()> {
+    let path = folder.join(SIZE_FILE_NAME);
+    match fs::remove_file(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| sync_folder_of(&path)),
+    }
+}
+
+/// Returns the number of bytes that the next start will find damaged. Changes nothing.
+pub(crate) fn inspect(folder: &Path, node: &Keypair, mesh: MeshId) -> Result<u64, StoreError> {
+    read(folder, &key_of(node, mesh)).map(|read| read.damaged)
+}
+
+/// The entries in front of the first invalid one.
+#[derive(Default)]
+struct Read {
+    batches: Vec<Bytes>,
+    /// Their length.
+    valid: u64,
+    damaged: u64,
+}
+
+fn read(folder: &Path, key: &hmac::Key) -> Result<Read, StoreError> {
+    let path = folder.join(FILE_NAME);
+    let noted = noted_size(folder)?;
+    let mut file = match File::open(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Read::default()),
+        file => file.map_err(|reason| unusable(&path, reason))?,
+    };
+    let size = file.metadata().map_err(|reason| unusable(&path, reason))?.len();
+    let mut bytes = Vec::new();
+    let is_readable = file.read_to_end(&mut bytes).is_ok();
+    let bytes = Bytes::from(bytes);
+    let mut batches = Vec::new();
     let mut at = 0;
     let is_whole = loop {
         let rest = bytes.slice(at..);
         match entry(&rest, key) {
             Ok(None) => break true,
-            Ok(Some((batch, end))) => {
-                messages.extend(batch);
-                at += end;
+            Ok(Some(batch)) => {
+                at += TAG_BYTES + batch.len();
+                batches.push(batch);
             }
             // After a loss of power, the file may have its length but not yet its content.
-            Err(Damaged) => break rest.iter().all(|byte| *byte == 0),
+            Err(Unreadable::Damaged) => break rest.iter().all(|byte| *byte == 0),
+            Err(Unreadable::Newer(found)) => {
+                let known = FORMAT.into();
+                return Err(StoreError::Version { path, found: found.into(), known });
+            }
         }
     };
-    (messages, at as u64, is_whole)
+    let valid = at as u64;
+    let expected = if is_readable && is_whole { noted } else { noted.max(size) };
+    Ok(Read { batches, valid, damaged: expected.saturating_sub(valid) })
 }
 
-struct Damaged;
-
-/// The messages and the length of the first entry; `None` if it is not complete.
-fn entry(rest: &Bytes, key: &hmac::Key) -> Result<Option<(Vec<Bytes>, usize)>, Damaged> {
+/// The batch of the first entry; `None` if it is not complete.
+fn entry(rest: &Bytes, key: &hmac::Key) -> Result<Option<Bytes>, Unreadable> {
     let Some((tag, batch)) = rest.split_at_checked(TAG_BYTES) else { return Ok(None) };
-    let Some(header) = batch.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-    let header = Header::parse(header).map_err(|_| Damaged)?;
-    let end = TAG_BYTES + HEADER_BYTES + header.body_bytes;
-    if rest.len() < end {
-        return Ok(None);
+    let Some(&(mut header)) = batch.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
+    let format = header[0] & FORMAT_BITS;
+    header[0] = header[0] & !FORMAT_BITS | FORMAT;
+    let header = Header::parse(&header).map_err(|_| Unreadable::Damaged)?;
+    let batch = batch.get(..HEADER_BYTES + header.body_bytes);
+    let is_tagged = batch.is_some_and(|batch| hmac::verify(key, batch, tag).is_ok());
+    // A newer format may have other tags. Then only a number that no flipped bit explains counts.
+    if format > FORMAT && (is_tagged || !(format ^ FORMAT).is_power_of_two()) {
+        return Err(Unreadable::Newer(format.into()));
     }
-    let batch = rest.slice(TAG_BYTES..end);
-    hmac::verify(key, &batch, tag).map_err(|_| Damaged)?;
-    let (_, messages) = batch::decode(&batch).map_err(|_| Damaged)?;
-    Ok(Some((messages, end)))
+    match batch {
+        Some(batch) if is_tagged => Ok(Some(rest.slice_ref(batch))),
+        Some(_) => Err(Unreadable::Damaged),
+        None => Ok(None),
+    }
 }

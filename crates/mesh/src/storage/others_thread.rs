@@ -134,7 +134,7 @@ impl OthersThread {
         let path = folder.join(FILE_NAME);
         let unusable = |reason| StoreError::Unusable { path: path.clone(), reason };
         let key = key_of(node, mesh);
-        let (log, found) = Log::open(folder, key.clone()).map_err(unusable)?;
+        let (log, found) = Log::open(folder, key.clone())?;
         let queue = Arc::new(Queue::default());
         queue.lock().status =
             OthersFile { bytes: log.bytes, damaged: found.damaged, failure: None };
@@ -239,13 +239,14 @@ impl Worker {
             }
             if work.outdated {
                 self.next = None;
-                if let Some(Err(error)) = self.log.as_mut().map(Log::clear) {
+                if let Some(Err(error)) = self.log.as_mut().map(|log| log.clear(&self.folder)) {
                     self.log = None;
                     self.fail(&error);
                 }
             }
             self.append(&work.merged);
             if work.closing {
+                self.log.iter().for_each(|log| log.note_size(&self.folder));
                 return;
             }
             self.is_asking &= work.living.is_none();
@@ -371,6 +372,8 @@ mod tests {
             (whole.clone(), 9, 0, len),
         ] {
             std::fs::write(&path, &bytes).unwrap();
+            // The node crashed in its first run.
+            std::fs::remove_file(folder.0.join("others.size")).unwrap();
             let (others, found) = open(&folder, key);
             assert_eq!((found.len(), others.status().damaged), (left, damaged as u64));
             others.keep(&message(3));
@@ -378,6 +381,61 @@ mod tests {
             let (others, found) = open(&folder, key);
             assert_eq!((found.len(), others.status().damaged), (left + 1, 0));
             others.close().await;
+        }
+    }
+
+    /// Returns the file, which has two entries, and the place of the second one.
+    async fn two_entries(folder: &Folder) -> (Vec<u8>, usize) {
+        let mut second = 0;
+        for number in 0..2 {
+            let (others, _) = open(folder, 1);
+            second = size(folder) as usize;
+            others.keep(&message(number));
+            others.close().await;
+        }
+        (std::fs::read(folder.0.join(FILE_NAME)).unwrap(), second)
+    }
+
+    #[tokio::test]
+    async fn after_a_stop_every_cut_and_every_flipped_bit_is_damage() {
+        let folder = Folder::new("others-cut");
+        let (whole, _) = two_entries(&folder).await;
+        let damaged = |bytes: &[u8]| {
+            std::fs::write(folder.0.join(FILE_NAME), bytes).unwrap();
+            super::super::inspect_others(&folder.0, &Keypair::from_secret(&[1; 32]), MESH).unwrap()
+        };
+        assert_eq!(damaged(&whole), 0);
+        for at in 0..whole.len() {
+            assert!(damaged(&whole[..at]) > 0, "cut at {at}");
+            for bit in 0..8 {
+                let mut bytes = whole.clone();
+                bytes[at] ^= 1 << bit;
+                assert!(damaged(&bytes) > 0, "byte {at}, bit {bit}");
+            }
+        }
+        damaged(&[]);
+        for lost in [whole.len() as u64, 0] {
+            let (others, _) = open(&folder, 1);
+            assert_eq!(others.status().damaged, lost, "it is reported once");
+            others.close().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_file_with_an_entry_of_a_newer_format_is_not_cut() {
+        let folder = Folder::new("others-newer");
+        let (mut bytes, second) = two_entries(&folder).await;
+        let keypair = Keypair::from_secret(&[1; 32]);
+        for (format, has_our_tag) in [(2, false), (3, true)] {
+            bytes[second + 32] = format;
+            if has_our_tag {
+                let tag = hmac::sign(&key_of(&keypair, MESH), &bytes[second + 32..]);
+                bytes[second..second + 32].copy_from_slice(tag.as_ref());
+            }
+            std::fs::write(folder.0.join(FILE_NAME), &bytes).unwrap();
+            let refused = OthersThread::open(&folder.0, &keypair, MESH).err().unwrap();
+            assert!(refused.to_string().contains("newer release"), "{refused}");
+            assert_eq!(std::fs::read(folder.0.join(FILE_NAME)).unwrap(), bytes);
         }
     }
 
