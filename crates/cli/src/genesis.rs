@@ -22,7 +22,9 @@ pub(crate) fn run(args: &Genesis, json: bool) -> Result<(), Failure> {
     let config = config::load(args.config.as_deref(), &config::NodeFlags::default())?;
     let genesis = config.core_config().genesis;
     let mesh = genesis.mesh_id().to_string();
-    let admission = &config.mesh.admission;
+    // The rows also know the values of release 5034089.
+    let admission = config.rows().into_iter().find(|row| row.path == "mesh.admission");
+    let admission = admission.as_ref().and_then(|row| row.value.as_str()).unwrap_or_default();
     let key = genesis.admission_key.map(|key| key.to_string());
     if json {
         return stdout::print_line(&json!({

@@ -9,7 +9,7 @@ use knhk_mesh::config_file::FlagValue;
 use knhk_mesh::identity::Signer;
 use knhk_mesh::key_file::{self, KeyFileError};
 use knhk_mesh::storage::StoreError;
-use knhk_mesh::storage::backup::{self, RestoreError, Trust};
+use knhk_mesh::storage::backup::{RestoreError, Trust};
 use serde_json::json;
 
 use crate::config::{self, NodeFlags};
@@ -54,9 +54,9 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
         return Err(Failure::new("usage", &message, help).ending_with(exit::WRONG_USAGE));
     };
     let node = key_file::load(&key).map_err(|error| no_key(&error))?.node_id();
-    let mesh = config.core_config().genesis.mesh_id();
+
     let trust = if restore.newest { Trust::Newest } else { Trust::AskPeers };
-    let restored = backup::restore(&restore.file, folder.as_ref(), node, mesh, trust);
+    let restored = config.restore(&restore.file, folder, node, trust);
     let restored = restored.map_err(|error| refused(&error))?;
     let records = restored.records;
     let asks = !restore.newest;

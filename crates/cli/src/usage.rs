@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::Parser;
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ErrorKind};
 use serde_json::json;
 
 use crate::args::Cli;
@@ -25,12 +25,35 @@ pub(crate) fn parse(arguments: Vec<OsString>) -> Result<Cli, ExitCode> {
             let _ = error.print();
             ExitCode::SUCCESS
         }
+        ErrorKind::InvalidSubcommand if replacement(&error).is_some() => {
+            ExitCode::from(replacement(&error).map_or(exit::WRONG_USAGE, |it| ended(&it, json)))
+        }
         _ if json => ExitCode::from(ended(&wrong(&error.render().to_string()), true)),
         _ => {
             let _ = error.print();
             ExitCode::from(exit::WRONG_USAGE)
         }
     })
+}
+
+/// Says what replaces a command of release 5034089.
+fn replacement(error: &clap::Error) -> Option<Failure> {
+    let command = error.get(ContextKind::InvalidSubcommand)?.to_string();
+    let help = match command.as_str() {
+        "ticket" => {
+            "invitations replace tokens: `knhk-mesh invite` makes one, and `knhk-mesh join` uses \
+             it. Nodes that have a pass keep it; docs/UPGRADING-5034089.md shows how their mesh \
+             changes to invitations"
+        }
+        "fact" => {
+            "`knhk-mesh deny` and `knhk-mesh forget` with the operator's key replace the votes of \
+             a committee, `knhk-mesh claim` decides who does something, and `knhk-mesh set` \
+             shares a signed value; see docs/UPGRADING-5034089.md"
+        }
+        _ => return None,
+    };
+    let message = format!("`{command}` was a command of release 5034089");
+    Some(Failure::new("usage", &message, help).ending_with(exit::WRONG_USAGE))
 }
 
 fn ended(failure: &Failure, json: bool) -> u8 {

@@ -19,6 +19,7 @@ mod disk;
 mod docs;
 mod doctor;
 mod explain;
+mod former;
 mod identity;
 mod joining;
 mod kill_loop;

@@ -3,6 +3,7 @@
 use core::fmt;
 use core::ops::Deref;
 use core::time::Duration;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -368,6 +369,24 @@ pub enum Admission {
     Passes,
     /// The nodes with another proof, which this value checks.
     Proofs(Arc<dyn CheckProof>),
+}
+
+impl Admission {
+    /// Admits only these nodes. `Mesh::join` reads it, and `Mesh::builder` does not.
+    #[deprecated(note = "found a mesh with `MeshBuilder::found`, and invite its members")]
+    #[must_use]
+    pub fn allowlist(nodes: Vec<NodeId>) -> Self {
+        Admission::Proofs(Arc::new(Allowlist(nodes.into_iter().collect())))
+    }
+}
+
+#[derive(Debug)]
+struct Allowlist(BTreeSet<NodeId>);
+
+impl CheckProof for Allowlist {
+    fn check(&self, node: &NodeId, _proof: &[u8], _at: WallMs) -> bool {
+        self.0.contains(node)
+    }
 }
 
 #[cfg(test)]

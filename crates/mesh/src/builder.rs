@@ -13,6 +13,7 @@ use crate::admission::{Credentials, Invitation, Membership};
 use crate::clock::WallClock;
 use crate::error::JoinError;
 use crate::leaders::LeaderSettings;
+use crate::legacy::Former;
 use crate::mesh::Mesh;
 use crate::seeds;
 use crate::storage::Store;
@@ -111,6 +112,7 @@ pub struct MeshBuilder {
     pub(crate) profile: Profile,
     pub(crate) clock: WallClock,
     pub(crate) random_seed: Option<u64>,
+    pub(crate) former: Former,
 }
 
 impl MeshBuilder {
@@ -136,6 +138,7 @@ impl MeshBuilder {
             profile: Profile::default(),
             clock: WallClock::system(),
             random_seed: None,
+            former: Former::default(),
         }
     }
 
@@ -315,7 +318,7 @@ impl MeshBuilder {
 
     /// Whether the node is a member of a mesh with passes or certificates, or becomes one.
     fn is_member(&self) -> Result<bool, JoinError> {
-        if self.found || self.invitation.is_some() || self.members_only {
+        if self.found || self.invitation.is_some() || self.members_only || self.former.restricts() {
             return Ok(true);
         }
         let kept = self.data_dir.as_ref().map(Membership::read).transpose()?.flatten();
@@ -331,7 +334,9 @@ impl MeshBuilder {
             clock: self.clock.clone(),
             zero_rtt: self.zero_rtt && self.profile == Profile::Normal,
             bind: self.bind,
-            insecure: self.insecure,
+            // `check` has found out whether the node may listen there, and the transport does not
+            // know that a list of members or tokens restrict it.
+            insecure: self.insecure || self.former.restricts(),
             compression: self.compression,
             rotate_every: self.rotate_every,
             aes_256_only: self.aes_256_only,

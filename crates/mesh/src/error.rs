@@ -24,6 +24,9 @@ pub enum JoinError {
     /// The data folder could not be used.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// What release 5034089 left in the data folder could not be used.
+    #[error(transparent)]
+    Upgrade(#[from] crate::UpgradeError),
     /// The address could not be bound, or every node could join from outside.
     #[error(transparent)]
     Bind(#[from] BindError),

@@ -42,6 +42,7 @@ pub mod data_folder;
 mod error;
 pub mod key_file;
 pub mod leaders;
+mod legacy;
 mod mail;
 mod mesh;
 mod names;
@@ -76,6 +77,9 @@ pub use knhk_mesh_core::{PROTOCOL_VERSION, RELEASE};
 #[doc(inline)]
 pub use knhk_mesh_core::{config, identity};
 pub use leaders::{Claim, ClaimError};
+pub use legacy::UpgradeError;
+#[allow(deprecated, reason = "it is deprecated for its users")]
+pub use legacy::api::Options;
 pub use mail::{DirectMessage, Inbox, SendError};
 pub use mesh::Mesh;
 pub use names::FindError;
@@ -86,6 +90,25 @@ pub use seeds::SeedStatus;
 pub use topics::{Message, SubscribeError, Subscription};
 pub use versions::{MemberVersion, VersionError, Versions};
 pub use watch::{Change, Watch, WatchError};
+
+// The paths at which release 5034089 had what still exists.
+#[doc(hidden)]
+pub use knhk_mesh_core::{
+    self as core, codec, digest, frame, messages, node, partition, rng, telemetry, time,
+};
+#[doc(hidden)]
+pub use transport::{Datagrams, Profile, Traffic};
+#[doc(hidden)]
+pub mod options {
+    #[allow(deprecated, reason = "it is deprecated for its users")]
+    pub use crate::{Identity, Options, TransportKind};
+}
+#[doc(hidden)]
+pub mod crdt {
+    pub use knhk_mesh_core::crdt::*;
+    #[deprecated(note = "use `knhk_mesh::ValueKind`")]
+    pub type Family = ValueKind;
+}
 
 /// The types in the status of a node.
 pub mod status {

@@ -24,18 +24,19 @@ use tokio::task::JoinSet;
 use crate::addresses::OwnAddresses;
 use crate::admission::{self, AdmissionError, Credentials, Trust};
 use crate::agents::Agents;
-use crate::builder::{Identity, MeshBuilder, TransportKind};
+use crate::builder::{Identity, MeshBuilder};
 use crate::clock::Clock;
 use crate::error::{JoinError, Stopped};
 use crate::key_file::{self, KEY_FILE, Loaded};
 use crate::leaders::{self, Leaders, Logs, MAX_REQUESTS};
+use crate::legacy::{self, Gate};
 use crate::node_task::{
     Command, Dialler, Effects, Farewell, MAX_COMMANDS, NodeTask, PeerCache, Requests, TaskContext,
 };
 use crate::seeds::SeedResolver;
 use crate::storage::backup::{BackupError, Summary};
 use crate::storage::{Health, OthersFile, OthersThread, Store, StoreError};
-use crate::transport::{self, BindError, Profile, Settings, Transport};
+use crate::transport::{self, Profile, Settings, Transport};
 
 /// A node of a mesh. Clones are handles of the same node, and every method may be called from any
 /// task. [`Mesh::builder`] starts a node.
@@ -108,9 +109,10 @@ impl Mesh {
             blocking(move || crate::data_folder::check(&folder, &keypair, mesh)).await?;
         }
         let new_key = key.made || key.unused.is_some();
-        let joined = admission::become_member(&mut options, &keypair, new_key).await?;
+        let (options, joined, gate) = legacy::become_member(options, &keypair, new_key).await?;
         let founder = joined.operator.clone().filter(|_| joined.has_founded);
-        let start = Start { keypair, new_key, unused_key: key.unused, random, founder };
+        let start = Start { keypair, new_key, unused_key: key.unused, random, founder, gate };
+
         let mesh = Mesh::start(options, start, joined.operator, open_store).await?;
         if joined.has_founded {
             mesh.init_leaders(None).await?;
@@ -125,7 +127,7 @@ impl Mesh {
     /// Opens the files and the socket of a member, and starts its tasks.
     async fn start(
         options: MeshBuilder,
-        Start { keypair, new_key, unused_key, random, founder }: Start,
+        Start { keypair, new_key, unused_key, random, founder, gate }: Start,
         operator: Option<Arc<Keypair>>,
         open_store: OpenStore,
     ) -> Result<Mesh, JoinError> {
@@ -134,7 +136,7 @@ impl Mesh {
         let settings = Settings { operator, ..options.transport_settings(&keypair, mesh) };
         let opened = open_in(folder.clone(), Arc::clone(&keypair), mesh, open_store).await?;
         let (event, events) = mpsc::channel(transport::EVENT_CAPACITY);
-        let transport = match bind(options.transport, settings, event) {
+        let transport = match Transport::behind(gate, options.transport, settings, event) {
             Ok(transport) => transport,
             Err(error) => {
                 // The caller may try another address with the same folder, which has to be free.
@@ -394,6 +396,7 @@ struct Start {
     random: u64,
     /// The operator's key, if the node has just founded the mesh.
     founder: Option<Arc<Keypair>>,
+    gate: Gate,
 }
 
 struct Key {
@@ -404,20 +407,9 @@ struct Key {
     unused: Option<PathBuf>,
 }
 
-fn bind(
-    kind: TransportKind,
-    settings: Settings,
-    events: mpsc::Sender<transport::Event>,
-) -> Result<Transport, BindError> {
-    match kind {
-        TransportKind::Quic | TransportKind::QuicOver(_) => Transport::quic(settings, events),
-        TransportKind::Tcp => Transport::tcp(settings, events),
-        TransportKind::Memory(hub) => Transport::memory(settings, events, hub),
-    }
-}
-
 fn admission_by(credentials: &Credentials, trust: &Arc<Trust>) -> Admission {
     match credentials {
+        Credentials::None if trust.gate.restricts() => Admission::Proofs(trust.clone()),
         Credentials::None => Admission::Open,
         Credentials::Membership(_) => Admission::Passes,
         Credentials::Certificate { .. } => Admission::Proofs(trust.clone()),
@@ -481,7 +473,9 @@ async fn open_in(
 }
 
 /// Runs what takes long, like the use of a disk, outside the workers of the runtime.
-async fn blocking<T: Send + 'static>(function: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn blocking<T: Send + 'static>(
+    function: impl FnOnce() -> T + Send + 'static,
+) -> T {
     match tokio::task::spawn_blocking(function).await {
         Ok(result) => result,
         // The runtime shuts down, and is about to drop the caller as well.

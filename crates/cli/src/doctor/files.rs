@@ -5,6 +5,7 @@ use std::fs::{self, Metadata, OpenOptions};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use knhk_mesh::JoinError;
 use knhk_mesh::config_file::NodeConfig;
 use knhk_mesh::data_folder::{self, Finding, Verdict};
 use knhk_mesh::identity::{Keypair, NodeId, Signer};
@@ -146,7 +147,8 @@ pub(super) fn data_folder(config: &NodeConfig, keypair: Option<&Keypair>) -> Fol
     let node: Option<NodeId> = keypair.map(Signer::node_id);
     let mesh = config.core_config().genesis.mesh_id();
     let found = data_folder::examine(folder, keypair, mesh);
-    let files: Vec<Check> = found.into_iter().map(file).collect();
+    let mut files: Vec<Check> = found.into_iter().map(file).collect();
+    files.extend(upgrade(config, node));
     let inspected = storage::inspect(folder, node, mesh);
     let in_use = matches!(inspected, Err(StoreError::InUse { .. }));
     let check = match inspected {
@@ -156,6 +158,17 @@ pub(super) fn data_folder(config: &NodeConfig, keypair: Option<&Keypair>) -> Fol
         Err(error) => Some(Check::fail(FOLDER, error.to_string(), folder_help(&error))),
     };
     Folder { check, files, in_use }
+}
+
+/// Checks what release 5034089 left in the folder. Damage of a store is a finding already.
+fn upgrade(config: &NodeConfig, node: Option<NodeId>) -> Option<Check> {
+    match config.check_upgrade(node) {
+        Ok(true) => Some(Check::ok(FOLDER, "the next start upgrades it from release 5034089")),
+        Err(JoinError::Upgrade(why)) => {
+            Some(Check::fail(FOLDER, why.to_string(), "see docs/UPGRADING-5034089.md"))
+        }
+        Ok(false) | Err(_) => None,
+    }
 }
 
 fn file(found: Finding) -> Check {

@@ -63,7 +63,19 @@ pub(super) async fn check(
 ) -> Seeds {
     let names: Vec<String> = config.seeds().map(ToString::to_string).collect();
     let only = |check| Seeds { checks: vec![check], readings: Vec::new() };
-    let open = matches!(credentials(config), Credentials::None);
+    // A list of members admits the node's own key only.
+    let replaced = config.replaced();
+    let has = |path| replaced.iter().any(|note| note.path.as_deref() == Some(path));
+    let is_listed = has("mesh.allowlist");
+    if has("mesh.admission") && !is_listed && !names.is_empty() {
+        let detail = "not checked: with admission by token, only the node itself can show its pass";
+        return only(Check::warn(
+            SEED,
+            detail,
+            "start the node, whose log names each seed it misses",
+        ));
+    }
+    let open = matches!(credentials(config), Credentials::None) && !is_listed;
     let holder = port.taken.filter(|_| open);
     if names.is_empty() && holder.is_none() {
         return only(none_named());

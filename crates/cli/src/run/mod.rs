@@ -155,6 +155,9 @@ async fn serve(
     }
     warn_of_variables(log, &config);
     warn_of_files(log, &config, &mesh);
+    for Note { path, message, .. } in config.replaced() {
+        log.warn("a key of release 5034089", &[("key", path.into()), ("help", message.into())]);
+    }
     notify::notify("READY=1");
     let mut service = Service::new(run, log, mesh, config);
     // A signal ends the process even if the service is waiting.

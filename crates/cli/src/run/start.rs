@@ -21,11 +21,12 @@ pub(crate) fn not_runnable(why: &Diagnostic) -> Failure {
 }
 
 /// Whether the node starts only as a member: a service with a file and TLS does, unless the file
-/// says who is admitted.
+/// says who is admitted, or release 5034089 has used its data folder.
 pub(super) fn needs_pass(config: &NodeConfig) -> bool {
     config.file.is_some()
         && config.network.transport == Transport::Quic
         && config.origin("mesh.admission") == Origin::Default
+        && !config.is_from_5034089()
 }
 
 /// The addresses of which the node takes the first free one. A member listens on all interfaces,
@@ -157,6 +158,9 @@ fn not_joined(error: &JoinError) -> Failure {
         JoinError::Config(_) => {
             let help = "see where the value was set: knhk-mesh config show --origin";
             Failure::new("bad_configuration", error, help).ending_with(exit::BAD_CONFIGURATION)
+        }
+        JoinError::Upgrade(_) => {
+            Failure::new("upgrade", error, "").ending_with(exit::BAD_CONFIGURATION)
         }
         JoinError::Key(_) => {
             Failure::new("identity", error, "repair the key file in the data folder")

@@ -112,7 +112,8 @@ impl Slots {
 fn free_from(head: &RecordHead, now: Now) -> Time {
     let hold = if head.shared { SHARED_HOLD } else { HOLD };
     let lifetime = if head.tombstone || head.kind == Kind::SET_REMOVE {
-        Duration::ZERO
+        // A deletion with a time to live may hide values that cannot arrive yet.
+        Duration::from_millis(u64::from(head.ttl_ds) * 100)
     } else if head.ttl_ds > 0 {
         let end = head.hlc.wall().0.saturating_add(u64::from(head.ttl_ds) * 100);
         Duration::from_millis(end.saturating_sub(now.wall.0))
@@ -257,5 +258,20 @@ impl Node {
             }
         }
         self.sign_all(now, sink);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::time::WallMs;
+
+    #[test]
+    fn a_deletion_with_a_time_to_live_keeps_its_slot_for_that_time_however_old_it_is() {
+        let now = Now { mono: Time::ZERO, wall: WallMs(1 << 40) };
+        let plain = RecordHead::new(Slot(Slot::SMALL.start), Kind::SET_REMOVE, Hlc(1));
+        assert_eq!(free_from(&plain, now), now.mono + HOLD);
+        let lasting = RecordHead { ttl_ds: 600, ..plain };
+        assert_eq!(free_from(&lasting, now), now.mono + HOLD + Duration::from_secs(60));
     }
 }

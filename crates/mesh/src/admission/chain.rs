@@ -120,7 +120,7 @@ pub(super) fn uri(mesh: &MeshId, node: &NodeId) -> String {
 }
 
 /// Whether the certificate is for this node in this mesh, and for no other one.
-fn names(certificate: &CertificateDer<'_>, mesh: &MeshId, node: &NodeId) -> bool {
+pub(crate) fn names(certificate: &CertificateDer<'_>, mesh: &MeshId, node: &NodeId) -> bool {
     let Ok(certificate) = EndEntityCert::try_from(certificate) else { return false };
     let mut ours = certificate.valid_uri_names().filter(|name| name.starts_with(URI_SCHEME));
     ours.next().is_some_and(|name| name == uri(mesh, node)) && ours.next().is_none()

@@ -50,12 +50,11 @@ use crate::key_file::KeyFileError;
 use crate::storage::advice;
 use crate::storage::sealed::Unreadable;
 
-#[cfg(test)]
-pub(crate) use chain::Anchors;
-pub(crate) use chain::{Proven, Unproven};
+pub(crate) use chain::{Anchors, Proven, Unproven, names};
 pub(crate) use handle::{addresses_of_inviter, inviters};
 pub(crate) use invitations::Invitations;
-pub(crate) use join::{OPERATOR_FILE, become_member, renew, until_member};
+
+pub(crate) use join::{Joined, OPERATOR_FILE, become_member, renew, until_member};
 pub(crate) use trust::Trust;
 
 /// What proves that a node is admitted.

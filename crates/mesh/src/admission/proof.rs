@@ -16,6 +16,7 @@ impl Trust {
     /// The proof of this node; empty if it has none or needs none.
     pub(crate) fn own_proof(&self) -> Bytes {
         match &self.credentials {
+            Credentials::None if self.gate.uses_tokens() => self.lock().chain.clone(),
             Credentials::None => Bytes::new(),
             Credentials::Membership(_) => {
                 self.pass().map(|pass| pass.encode().into()).unwrap_or_default()
@@ -38,6 +39,13 @@ impl Trust {
 /// Checks the certificates in member records. Passes are checked by the core.
 impl CheckProof for Trust {
     fn check(&self, node: &NodeId, proof: &[u8], at: WallMs) -> bool {
+        if self.gate.refuses(node) {
+            return false;
+        }
+        if matches!(self.credentials, Credentials::None) && !self.gate.uses_tokens() {
+            // The list of members is all that counts.
+            return true;
+        }
         let Some((length, both)) = proof.split_first_chunk() else { return false };
         let length = usize::from(u16::from_le_bytes(*length));
         let Some((leaf, identity)) = both.split_at_checked(length) else { return false };

@@ -24,6 +24,7 @@ use super::{
     AdmissionError, Credentials, InvitationRefused, Membership, Proven, Unproven, certificates,
 };
 use crate::clock::WallClock;
+use crate::legacy::Gate;
 use crate::new_file;
 use crate::transport::Settings;
 
@@ -43,6 +44,7 @@ pub(crate) struct Trust {
     /// The operator's key, at the node that founded the mesh.
     pub(crate) operator: Option<Arc<Keypair>>,
     pub(super) credentials: Credentials,
+    pub(crate) gate: Gate,
     clock: WallClock,
     folder: Option<PathBuf>,
     state: Mutex<State>,
@@ -85,6 +87,11 @@ impl State {
 impl Trust {
     /// Reads the open invitations from the data folder. Blocks on the disk.
     pub(crate) fn open(settings: &Settings) -> Result<Arc<Self>, AdmissionError> {
+        Self::behind(Gate::default(), settings)
+    }
+
+    /// Does the same as [`Trust::open`] for a node that also asks `gate`.
+    pub(crate) fn behind(gate: Gate, settings: &Settings) -> Result<Arc<Self>, AdmissionError> {
         let trust = Trust {
             keypair: settings.keypair.clone(),
             own: settings.keypair.node_id(),
@@ -92,6 +99,7 @@ impl Trust {
             admission_key: settings.admission_key,
             operator: settings.operator.clone(),
             credentials: settings.credentials.clone(),
+            gate,
             clock: settings.clock.clone(),
             folder: settings.folder.clone(),
             state: Mutex::default(),
@@ -137,7 +145,8 @@ impl Trust {
         now: UnixTime,
         usage: KeyUsage,
     ) -> Result<Proven, Unproven> {
-        self.anchors().prove(chain, now, usage)
+        let wall = WallMs(now.as_secs().saturating_mul(1_000));
+        self.gate.prove(&self.anchors(), chain, wall, |anchors| anchors.prove(chain, now, usage))
     }
 
     fn anchors(&self) -> Arc<Anchors> {
@@ -146,6 +155,10 @@ impl Trust {
 
     /// Checks a node without its pass. After an error, no pass would admit it.
     pub(crate) fn check_node(&self, node: &NodeId) -> Result<(), NotAdmitted> {
+        // Not `Denied`, because there is no denial that the node could be shown.
+        if self.gate.refuses(node) {
+            return Err(NotAdmitted::OtherNode);
+        }
         let denied = self.lock().denials.get(node).is_some_and(Denial::is_for_ever);
         if denied { Err(NotAdmitted::Denied) } else { Ok(()) }
     }
@@ -176,10 +189,13 @@ impl Trust {
     /// Finds out which node has these certificates, which TLS has verified. It may still have to
     /// show a pass.
     pub(crate) fn identify(&self, chain: &[CertificateDer<'_>]) -> Result<Proven, NotAdmitted> {
-        let proven = self.anchors().prove_again(chain, self.now()).map_err(|why| match why {
-            Unproven::Expired => NotAdmitted::Expired,
-            Unproven::BadProof | Unproven::NotIssued => NotAdmitted::Signature,
-        })?;
+        let now = self.now();
+        let again = |anchors: &Anchors| anchors.prove_again(chain, now);
+        let proven =
+            self.gate.prove(&self.anchors(), chain, now, again).map_err(|why| match why {
+                Unproven::Expired => NotAdmitted::Expired,
+                Unproven::BadProof | Unproven::NotIssued => NotAdmitted::Signature,
+            })?;
         self.check_node(&proven.node).map(|()| proven)
     }
 
@@ -383,7 +399,7 @@ impl Trust {
     /// Reads this node's certificate, if an authority issues it. Blocks on the disk.
     pub(crate) fn certificate(&self) -> Result<Option<CertificateDer<'static>>, AdmissionError> {
         let Credentials::Certificate { certificate: path, .. } = &self.credentials else {
-            return Ok(None);
+            return Ok(self.gate.certificate(&self.keypair)?);
         };
         let first = certificates::read(path)?.into_iter().next();
         Ok(first)

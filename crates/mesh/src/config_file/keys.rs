@@ -69,6 +69,11 @@ pub(super) fn find(path: &str) -> Option<&'static Key> {
 }
 
 impl Key {
+    /// A key of release 5034089, which is not part of the schema.
+    pub(super) fn removed(path: &str, meaning: &str) -> Self {
+        Key { path: path.into(), schema: serde_json::json!({ "description": meaning }) }
+    }
+
     /// What it means.
     #[must_use]
     pub fn meaning(&self) -> String {

@@ -10,12 +10,14 @@
 //! ```
 
 mod diagnostics;
+mod former;
 pub mod keys;
 mod options;
 mod read;
 mod report;
 mod rules;
 pub mod sections;
+mod tree;
 pub mod values;
 
 use std::path::Path;
@@ -89,17 +91,21 @@ fn combine(
     let (name, text) = file.unwrap_or(("-", ""));
     let mut reader = read::Reader::default();
     reader.file(text);
-    reader.environment(environment);
+    let is_ours = |(name, _): &(String, String)| name.starts_with(keys::PREFIX);
+    let environment: Vec<_> = environment.into_iter().filter(is_ours).collect();
+    reader.environment(environment.clone());
     reader.flags(flags);
     let read::Reader { mut config, problems: mut list } = reader;
     if list.is_empty() {
-        config.file = file.map(|(name, _)| name.to_owned());
         config.fill();
         list = rules::check(&config);
     }
-    if list.is_empty() {
-        return Ok(config);
-    }
+    let read =
+        if list.is_empty() { Ok(config) } else { former::read(text, flags, environment, list) };
+    let mut list = match read {
+        Ok(config) => return Ok(NodeConfig { file: file.map(|(name, _)| name.into()), ..config }),
+        Err(list) => list,
+    };
     list.sort_by_key(|problem| (problem.origin.place().is_none(), problem.origin.place()));
     Err(Diagnostics { file: name.to_owned(), text: text.to_owned(), list })
 }

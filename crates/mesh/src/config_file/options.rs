@@ -225,7 +225,9 @@ impl NodeConfig {
             .aes_256_only(self.security.encryption.is_some());
         builder.data_dir = self.node.data_dir.clone();
         builder.seeds_per_region = self.bootstrap.seeds_per_region.unwrap_or(0);
-        builder.members_only = self.mesh.admission == Admission::Pass;
+        builder.former = self.former();
+        builder.members_only =
+            self.mesh.admission == Admission::Pass && !builder.former.restricts();
         let hours = [self.network.cert_rotation_hours, self.security.key_rotation_hours];
         if let Some(hours) = hours.into_iter().flatten().min() {
             builder = builder.rotate_every(Duration::from_secs(hours * 3_600));

@@ -171,7 +171,7 @@ fn without(text: &str, line: u64) -> String {
     rest
 }
 
-fn parse<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, Error> {
+pub(super) fn parse<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, Error> {
     let options = options! {
         with_snippet: false,
         // A section without keys is empty, not an error.

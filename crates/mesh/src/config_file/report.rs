@@ -68,7 +68,9 @@ impl NodeConfig {
             let value = values.pointer(&pointer).filter(|value| !is_item && !is_nothing(value))?;
             Some(Row { key, value: value.clone(), origin: self.origin(&path), path })
         };
-        paths.filter_map(row).collect()
+        let mut rows = paths.filter_map(row).collect();
+        self.former.show(&mut rows);
+        rows
     }
 
     /// The configuration as a YAML file. If `with_origin` is set, a comment names the origin of
@@ -124,7 +126,7 @@ impl NodeConfig {
     /// What has no effect.
     #[must_use]
     pub fn notes(&self) -> Vec<Note> {
-        let mut notes = Vec::new();
+        let mut notes = self.replaced();
         let mut note = |path: &str, message: String| {
             let origin = self.origin(path);
             if origin != Origin::Default {

@@ -66,6 +66,9 @@ pub struct NodeConfig {
     /// Environment variables that look like ours and set no key.
     #[serde(skip)]
     pub(super) strays: Vec<String>,
+    /// The keys and values of release 5034089.
+    #[serde(skip)]
+    pub(super) former: super::former::Translated,
 }
 
 /// An entry of `regions`.

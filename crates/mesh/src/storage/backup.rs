@@ -23,6 +23,7 @@ use knhk_mesh_core::identity::{Incarnation, MeshId, NodeId};
 
 use super::StoreError;
 use super::file::{self, FILE_NAME, StateFile};
+use crate::legacy;
 use crate::new_file::NewFile;
 
 /// What a backup holds.
@@ -111,7 +112,8 @@ pub(super) fn write(store: &StateFile, to: &Path) -> Result<Summary, BackupError
     Ok(Summary { records, incarnation: found.incarnation.unwrap_or_default() })
 }
 
-/// Restores the backup `from` in `folder`. It has to be one of this node and mesh.
+/// Restores the backup `from` in `folder`. It has to be one of this node and mesh. A backup of
+/// release 5034089 is upgraded by the next start, which also checks its mesh.
 ///
 /// # Errors
 /// [`RestoreError`].
@@ -122,12 +124,26 @@ pub fn restore(
     mesh: MeshId,
     trust: Trust,
 ) -> Result<Summary, RestoreError> {
+    restore_for(from, folder, node, (mesh, None), trust)
+}
+
+/// Restores a backup of `mesh`, whose id in release 5034089 was `former`, if that is known.
+pub(crate) fn restore_for(
+    from: &Path,
+    folder: &Path,
+    node: NodeId,
+    (mesh, former): (MeshId, Option<MeshId>),
+    trust: Trust,
+) -> Result<Summary, RestoreError> {
     let to = folder.join(FILE_NAME);
     if to.symlink_metadata().is_ok() {
         return Err(RestoreError::Exists { path: to });
     }
     let failed = |reason: String| RestoreError::Io { path: to.clone(), reason };
     file::create_folder(folder).map_err(|error| failed(error.to_string()))?;
+    if legacy::is_format_2(from) {
+        return legacy::restore(from, &to, node, former, trust);
+    }
     let (new, mut file) = NewFile::create(&to).map_err(|error| failed(error.to_string()))?;
     // The check writes to the file. The backup itself may be on a read-only medium.
     File::open(from)

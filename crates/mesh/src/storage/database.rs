@@ -232,10 +232,10 @@ fn overwrite(mut file: &File, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Keeps redb from opening a file for writing, in any process.
-struct Lock(FileBackend);
+pub(crate) struct Lock(FileBackend);
 
 impl Lock {
-    fn take(file: &File, path: &Path, exclusive: bool) -> Result<Lock, StoreError> {
+    pub(crate) fn take(file: &File, path: &Path, exclusive: bool) -> Result<Lock, StoreError> {
         let file = file.try_clone().map_err(|reason| unusable(path, reason))?;
         let lock = Lock(FileBackend::new(file).map_err(|error| refused(path, error))?);
         let taken = if exclusive {

@@ -104,7 +104,15 @@ impl Memory {
         events: mpsc::Sender<Event>,
         hub: MemoryHub,
     ) -> Result<Self, BindError> {
-        let trust = Trust::open(&settings)?;
+        Self::bind_with(Trust::open(&settings)?, settings, events, hub)
+    }
+
+    pub(super) fn bind_with(
+        trust: Arc<Trust>,
+        settings: Settings,
+        events: mpsc::Sender<Event>,
+        hub: MemoryHub,
+    ) -> Result<Self, BindError> {
         let local = Arc::new(TransportState::new(settings, trust, events));
         let addr = hub.bind(&local)?;
         let runtime = Handle::current();

@@ -15,6 +15,7 @@
 
 pub mod batch;
 mod counters;
+mod gated;
 mod limits;
 mod link;
 pub mod memory;

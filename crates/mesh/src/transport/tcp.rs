@@ -57,11 +57,19 @@ pub struct Tcp {
 
 impl Tcp {
     pub(super) fn bind(settings: Settings, events: mpsc::Sender<Event>) -> Result<Self, BindError> {
+        Self::bind_with(Trust::open(&settings)?, settings, events)
+    }
+
+    pub(super) fn bind_with(
+        trust: Arc<Trust>,
+        settings: Settings,
+        events: mpsc::Sender<Event>,
+    ) -> Result<Self, BindError> {
         let addr = settings.bind;
         let listener = listen(addr).map_err(|source| BindError::Socket { addr, source })?;
         let local_addr =
             listener.local_addr().map_err(|source| BindError::Socket { addr, source })?;
-        let trust = Trust::open(&settings)?;
+
         let local = Arc::new(TransportState::new(settings, trust, events));
         let runtime = Handle::current();
         let tasks = [

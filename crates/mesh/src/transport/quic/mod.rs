@@ -73,7 +73,14 @@ struct Shared {
 
 impl Quic {
     pub(super) fn bind(settings: Settings, events: mpsc::Sender<Event>) -> Result<Self, BindError> {
-        let trust = Trust::open(&settings)?;
+        Self::bind_with(Trust::open(&settings)?, settings, events)
+    }
+
+    pub(super) fn bind_with(
+        trust: Arc<Trust>,
+        settings: Settings,
+        events: mpsc::Sender<Event>,
+    ) -> Result<Self, BindError> {
         let tls = Tls::new(&settings, &trust)?;
         let failed = |source| BindError::Socket { addr: settings.bind, source };
         let Opened { endpoint, client, without_resumption } = endpoint::open(&settings, &tls)?;
