@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::lock;
 use super::protocol::{GroupId, Types, encode};
 use super::table::{Key, Outcome, Table, VoterId};
-use crate::storage::database::{self, FORMAT, META};
+use crate::storage::database::{self, FORMAT, META, OneSync};
 use crate::storage::{StoreError, damaged};
 
 /// The files in the data folder, by scope.
@@ -56,7 +56,7 @@ pub(super) struct Log {
     pub(super) owner: Owner,
     state: Arc<Mutex<State>>,
     /// `None` without a data folder. The database is taken out when the log is closed.
-    file: Option<Arc<Mutex<Option<Database>>>>,
+    file: Option<Arc<Mutex<Option<OneSync>>>>,
     /// The lock is held while a snapshot is written, so that an older one cannot replace it.
     snapshot: Arc<tokio::sync::Mutex<(Meta, Vec<u8>)>>,
 }
@@ -120,20 +120,20 @@ fn read_rows(database: &Database) -> Result<BTreeMap<u64, Vec<u8>>, redb::Error>
 }
 
 fn write_rows(
-    database: &Database,
+    database: &mut OneSync,
     remove: Range<u64>,
     insert: &[(u64, Vec<u8>)],
 ) -> Result<(), redb::Error> {
-    let transaction = database::begin_write(database)?;
-    let mut rows = transaction.open_table(ROWS)?;
-    if !remove.is_empty() {
-        rows.retain_in(remove, |_, _| false)?;
-    }
-    for (key, value) in insert {
-        rows.insert(key, &value[..])?;
-    }
-    drop(rows);
-    Ok(transaction.commit()?)
+    database.commit(|transaction| {
+        let mut rows = transaction.open_table(ROWS)?;
+        if !remove.is_empty() {
+            rows.retain_in(remove, |_, _| false)?;
+        }
+        for (key, value) in insert {
+            rows.insert(key, &value[..])?;
+        }
+        Ok(())
+    })
 }
 
 /// What the file of a voter holds.
@@ -186,7 +186,7 @@ fn write_format(database: &Database) -> Result<(), redb::Error> {
 async fn open_file(
     folder: &Path,
     scope: Scope,
-) -> Result<(Database, Option<Kept>, Option<SystemTime>), StoreError> {
+) -> Result<(OneSync, Option<Kept>, Option<SystemTime>), StoreError> {
     let path = folder.join(FILES[scope as usize]);
     let name = path.clone();
     let open = move || {
@@ -195,13 +195,14 @@ async fn open_file(
         let (file, kept) =
             database::open(&path, &path, FORMAT_KNOWN, |copy| read_file(copy, &path))?;
         write_format(&file).map_err(io::Error::other).map_err(unusable)?;
+        let file = OneSync::new(file, &path).map_err(unusable)?;
         Ok((file, kept, path.metadata().map_err(unusable)?.created().ok()))
     };
     spawn_blocking(open).await.map_err(|ended| database::unusable(&name, ended.into()))?
 }
 
 impl Log {
-    fn new(owner: Owner, database: Option<Database>) -> Self {
+    fn new(owner: Owner, database: Option<OneSync>) -> Self {
         let file = database.map(|database| Arc::new(Mutex::new(Some(database))));
         Log { owner, state: Arc::default(), file, snapshot: Arc::default() }
     }
@@ -249,7 +250,7 @@ impl Log {
 
     async fn write(&self, remove: Range<u64>, insert: Vec<(u64, Vec<u8>)>) -> io::Result<()> {
         let Some(file) = self.file.clone() else { return Ok(()) };
-        let write = move || match &*lock(&file) {
+        let write = move || match &mut *lock(&file) {
             Some(database) => write_rows(database, remove, &insert).map_err(io::Error::other),
             None => Err(io::Error::other("the log is closed")),
         };

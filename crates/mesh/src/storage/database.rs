@@ -11,7 +11,7 @@
 //! them counts. The offsets below are those of redb's design document for its layout 3.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::ops::{Bound, Range};
 use std::path::Path;
 
@@ -40,7 +40,7 @@ const HEADER_BYTES: usize = 320;
 const FLAGS: usize = 9;
 /// The flag that selects one of the [`COMMITS`].
 const SELECTED: u8 = 1;
-/// The flag that the selected commit was on disk before it was selected.
+/// The flag that all of the selected commit is on disk. redb sets it in commits with two phases.
 const TWO_PHASES: u8 = 4;
 /// Each begins with the number of the layout.
 const COMMITS: [Range<usize>; 2] = [64..192, 192..320];
@@ -116,6 +116,40 @@ pub(crate) fn begin_write(database: &Database) -> Result<WriteTransaction, redb:
     transaction.set_durability(redb::Durability::Immediate)?;
     transaction.set_two_phase_commit(true);
     Ok(transaction)
+}
+
+/// A database whose commits wait for one sync instead of two. The flag that a commit is complete
+/// follows without a sync, so it survives the end of the process, and is never set too early.
+pub(crate) struct OneSync {
+    database: Database,
+    file: File,
+}
+
+impl OneSync {
+    /// `database` has to be open, and be the one at `path`.
+    pub(crate) fn new(database: Database, path: &Path) -> io::Result<Self> {
+        Ok(OneSync { database, file: OpenOptions::new().read(true).write(true).open(path)? })
+    }
+
+    /// Makes what `change` does durable, all or nothing.
+    pub(crate) fn commit(
+        &mut self,
+        change: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
+    ) -> Result<(), redb::Error> {
+        let transaction = self.database.begin_write()?;
+        change(&transaction)?;
+        transaction.commit()?;
+        Ok(self.mark_complete()?)
+    }
+
+    fn mark_complete(&mut self) -> io::Result<()> {
+        let place = SeekFrom::Start(FLAGS as u64);
+        let mut flags = [0];
+        self.file.seek(place)?;
+        self.file.read_exact(&mut flags)?;
+        self.file.seek(place)?;
+        self.file.write_all(&[flags[0] | TWO_PHASES])
+    }
 }
 
 /// The number of the format, if the database has one.
@@ -339,6 +373,30 @@ mod tests {
             std::fs::write(&path, bytes).unwrap();
             assert_eq!(count(&open(&path, &path, 1, |_| Ok(())).unwrap().0).unwrap(), 3);
         }
+    }
+
+    #[test]
+    fn a_commit_with_one_sync_is_dropped_if_it_was_interrupted_and_not_if_it_is_damaged() {
+        let folder = Folder::new("database-one-sync");
+        let path = folder.0.join("file");
+        killed_and_stopped(&path, 1);
+        let (database, _) = open(&path, &path, 1, count).unwrap();
+        let mut database = OneSync::new(database, &path).unwrap();
+        let value = b"\x04 the last value";
+        let insert = |transaction: &WriteTransaction| {
+            transaction.open_table(META)?.insert("count", &value[..])?;
+            Ok(())
+        };
+        database.commit(insert).unwrap();
+        let mut bytes = std::fs::read(&path).unwrap();
+        assert_eq!(examine(&bytes, &path, 1, count).unwrap().0, 4);
+        let at = bytes.windows(value.len()).position(|window| window == value).unwrap();
+        bytes[at] ^= 1;
+        assert!(matches!(examine(&bytes, &path, 1, count), Err(StoreError::Damaged { .. })));
+        bytes[FLAGS] &= !TWO_PHASES;
+        drop(database);
+        std::fs::write(&path, bytes).unwrap();
+        assert_eq!(count(&open(&path, &path, 1, count).unwrap().0).unwrap(), 3);
     }
 
     #[test]
