@@ -148,6 +148,10 @@ fn damaged_denials_stop_the_start() {
         assert!(refused.contains(&format!("{file} is damaged")), "{refused}");
         fs::write(old.0.path(file), intact).unwrap();
     }
+    let intact = old.read("lea/notices");
+    fs::write(old.0.path("lea/notices"), "").unwrap();
+    assert!(old.refused("--data-dir lea -c list.yaml").contains("lea/notices is damaged"));
+    fs::write(old.0.path("lea/notices"), intact).unwrap();
     fs::remove_file(old.0.path("lea/genesis-5034089")).unwrap();
     assert_eq!(old.start("lea", "list.yaml", None).get("note/lea").as_deref(), Some("from lea"));
 }

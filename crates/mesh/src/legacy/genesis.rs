@@ -4,7 +4,7 @@
 //! An upgraded folder keeps it in a sealed file, so that the configuration need not:
 //!
 //! ```text
-//!   old mesh id | limits | genesis of today | u8 count, committee
+//!   old mesh id | limits | genesis of today | u8 count, committee | u32 denials
 //! ```
 
 use std::path::Path;
@@ -55,6 +55,8 @@ pub(super) struct OldGenesis {
     limits: Limits,
     /// Sorted; empty if there was none.
     pub(super) committee: Vec<NodeId>,
+    /// How many denials the folder had at its upgrade. Their own file does not show if it was cut.
+    pub(super) voids: u32,
 }
 
 impl OldGenesis {
@@ -62,7 +64,7 @@ impl OldGenesis {
         let mut committee = former.committee.clone();
         committee.sort_unstable();
         let (today, limits) = (today.clone(), former.limits);
-        let unnamed = OldGenesis { mesh: MeshId([0; 32]), today, limits, committee };
+        let unnamed = OldGenesis { mesh: MeshId([0; 32]), today, limits, committee, voids: 0 };
         OldGenesis { mesh: unnamed.id(), ..unnamed }
     }
 
@@ -98,6 +100,7 @@ impl OldGenesis {
         let mut w = Writer::default();
         self.limits.write(w.bytes(&self.mesh.0));
         self.write_committee(w.bytes(&self.today.encode()));
+        w.u32(self.voids);
         let bytes = sealed::seal(FORMAT, &w.into_vec());
         let path = folder.join(FILE);
         new_file::replace(&path, &bytes).map_err(|reason| unusable(&path, reason).into())
@@ -126,7 +129,8 @@ impl OldGenesis {
         let limits = Limits { max_slots: r.u16()?, max_payload: r.u16()?, max_authors: r.u32()? };
         let today = Genesis::read(&mut r)?;
         let committee = (0..r.u8()?).map(|_| r.array().map(NodeId)).collect::<Result<_, _>>()?;
+        let voids = r.u32()?;
         r.end()?;
-        Ok(OldGenesis { mesh, today, limits, committee })
+        Ok(OldGenesis { mesh, today, limits, committee, voids })
     }
 }

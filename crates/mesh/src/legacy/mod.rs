@@ -207,6 +207,7 @@ impl Found {
             }
         }
         found.voids = notices::read(&folder, &found.genesis)?;
+        found.genesis.voids = found.voids.len() as u32;
         if let Some(store) = &mut found.store {
             let is_open = !(is_certified || is_member || enters || options.former.restricts());
             store.plan(&found.voids, is_open)?;

@@ -24,6 +24,7 @@ const MAX_BYTES: u64 = 4 << 20;
 const TAG: u8 = 32;
 const DENIED: u8 = 1;
 const USED_TOKEN: u8 = 2;
+const USED_TOKEN_BYTES: usize = 331;
 const CERTIFIED: u8 = 3;
 /// Two certificates that contradict each other.
 const CONFLICT: u8 = 4;
@@ -48,8 +49,9 @@ pub(super) fn read(folder: &Path, genesis: &OldGenesis) -> Result<Vec<Void>, Joi
     let bytes = new_file::read(&path, MAX_BYTES).map_err(|reason| unusable(&path, reason))?;
     let remedy = "it lists the denied nodes. Check that the section `mesh:` is the one that the \
                   node had in release 5034089, or copy the file from another node of the mesh";
-    decode(&bytes.unwrap_or_default(), genesis)
-        .map_err(|_| UpgradeError::Damaged { path, remedy }.into())
+    let voids = decode(&bytes.unwrap_or_default(), genesis).ok();
+    let whole = voids.filter(|voids| voids.len() >= genesis.voids as usize);
+    whole.ok_or(UpgradeError::Damaged { path, remedy }.into())
 }
 
 fn decode(bytes: &[u8], genesis: &OldGenesis) -> Result<Vec<Void>, Refused> {
@@ -65,7 +67,9 @@ fn decode(bytes: &[u8], genesis: &OldGenesis) -> Result<Vec<Void>, Refused> {
             match (tag, kind) {
                 (TAG, DENIED) => voids.push(denial(notice, genesis)?),
                 (TAG, CERTIFIED) => voids.extend(certificate(notice, genesis)?),
-                (TAG, USED_TOKEN | CONFLICT) => {}
+                // One flipped bit could make a certificate pass for a used token.
+                (TAG, USED_TOKEN) if len == USED_TOKEN_BYTES => {}
+                (TAG, CONFLICT) => {}
                 _ => return Err(Refused::Malformed),
             }
         }
