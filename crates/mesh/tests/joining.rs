@@ -87,7 +87,9 @@ async fn a_node_that_has_joined_has_the_latest_writes_of_its_inviter_and_is_know
             let key = format!("before-{number}");
             ada.set(&*key, "mesh").await.unwrap();
             ada.region().set(&*key, "region").await.unwrap();
+            let begin = tokio::time::Instant::now();
             let node = invited(over(&net, number), ada).await;
+            assert!(begin.elapsed() < Duration::from_secs(2), "seed {seed}: it did not give up");
             assert!(node.get(&*key).await.unwrap().is_some(), "seed {seed}, {key}");
             assert!(node.region().get(&*key).await.unwrap().is_some(), "seed {seed}, {key}");
             assert!(ada.names().await.unwrap().contains_key(&node.node_id()), "seed {seed}");
