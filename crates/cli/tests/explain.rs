@@ -25,7 +25,7 @@ async fn send_garbage(node: &Node, key: Keypair, times: usize) {
         }
     };
     for _ in 0..times {
-        link.send(Lane::Delta, vec![0xee; 40].into()).unwrap();
+        link.send(Lane::Delta, vec![0; 40].into()).unwrap();
     }
     until("the blame", || {
         let all = node.json(&["peers", "--explain"]);

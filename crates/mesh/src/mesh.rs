@@ -115,7 +115,10 @@ impl Mesh {
 
         let mesh = Mesh::start(options, start, joined.operator, open_store).await?;
         if joined.has_founded {
-            mesh.init_leaders(None).await?;
+            match mesh.init_leaders(None).await {
+                Ok(()) | Err(leaders::FoundError::Exists) => {}
+                Err(why) => return Err(why.into()),
+            }
         }
         if joined.is_new {
             let ask = || mesh.with_node(|task| task.node.has_joined(task.now));

@@ -98,6 +98,25 @@ async fn a_node_that_has_joined_has_the_latest_writes_of_its_inviter_and_is_know
     }
 }
 
+#[tokio::test]
+async fn founding_and_joining_are_completed_after_a_start_whose_port_was_taken() {
+    let net = Network::over_udp(9);
+    let folders = [1, 2].map(|i| Folder::new(&format!("taken-{i}")));
+    let other = over(&net, 9).join().await.unwrap();
+    let failed = at(&net, 1, &folders[0]).found().bind(other.local_addr()).join().await;
+    assert!(matches!(failed, Err(JoinError::Bind(_))), "{failed:?}");
+    let ada = at(&net, 1, &folders[0]).found().join().await.unwrap();
+    assert_eq!(ada.leaders()[0].voters, [ada.node_id()]);
+
+    ada.set("greeting", "hello").await.unwrap();
+    let invitation = ada.invite(for_one()).await.unwrap();
+    let bob = || at(&net, 2, &folders[1]).invitation(invitation.clone());
+    let failed = bob().bind(other.local_addr()).join().await;
+    assert!(matches!(failed, Err(JoinError::Bind(_))), "{failed:?}");
+    let bob = bob().join().await.unwrap();
+    assert_eq!(bob.get("greeting").await.unwrap().unwrap().value, "hello");
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_invitation_for_one_admits_one_of_two_that_redeem_it_at_once_through_different_nodes() {
     let net = Network::in_memory(2);

@@ -284,7 +284,7 @@ fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
         let _ = write!(out, "{name:<15} {state:<6} {address:<21} {region:<width$} {rtt:>8} ");
         let _ = match on_terminal {
             true => writeln!(out, "{link:<8} {release}"),
-            false => writeln!(out, "{link:<8} {id:<52} {release:<7} {mesh}"),
+            false => writeln!(out, "{link:<8} {release:<7} {mesh:<12} {id}"),
         };
     };
     let titles =
@@ -446,6 +446,6 @@ mod tests {
         assert!(shown.lines().all(|line| line.len() <= 80), "{shown}");
         assert!(shown.contains("\nadas-macbook-2  asleep 203.0.113.250:65535 "), "{shown}");
         assert!(shown.ends_with(" 0.1.1\nthe mesh speaks protocol version 1\n"), "{shown}");
-        assert!(peers(&all, false).ends_with(&format!("{id} 0.1.1   1\n")));
+        assert!(peers(&all, false).ends_with(&format!(" 0.1.1   1            {id}\n")));
     }
 }

@@ -41,9 +41,9 @@ const MAX_ASKED: usize = 32;
 #[derive(Default)]
 pub(crate) struct Joined {
     pub(crate) operator: Option<Arc<Keypair>>,
-    /// Whether it has just got its pass.
+    /// Whether it has just got its pass, or has not run since.
     pub(crate) is_new: bool,
-    /// Whether it has just founded the mesh.
+    /// Whether it has just founded the mesh, or has not run since.
     pub(crate) has_founded: bool,
 }
 
@@ -68,7 +68,8 @@ pub(crate) async fn become_member(
     {
         return Err(AdmissionError::OtherMesh(kept.mesh_id()).into());
     }
-    let mut joined = Joined::default();
+    // An earlier start may have failed after it stored the membership, because its port was taken.
+    let mut joined = Joined { is_new: is_new_key && invitation.is_some(), ..Joined::default() };
     let own = keypair.node_id();
     let now = options.clock.now();
     let membership = match (kept, invitation) {
@@ -107,6 +108,10 @@ pub(crate) async fn become_member(
     let Some(mut membership) = membership else { return Ok(joined) };
     if let (None, Some(folder)) = (&joined.operator, &folder) {
         joined.operator = operator_of(folder, &mut membership, own)?;
+        // A node that was invited has had a peer from the beginning.
+        let has_no_peers = || PeerCache::open(Some(folder.clone()), 0, 0).is_empty();
+        joined.has_founded =
+            options.found && is_new_key && joined.operator.is_some() && has_no_peers();
     }
     options.config.genesis = membership.genesis.clone();
     if let Some(region) = &membership.pass.terms().region {
