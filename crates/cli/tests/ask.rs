@@ -216,7 +216,10 @@ fn the_node_and_its_peers_are_described() {
 
     let peers = a.json(&["peers"]);
     let [peer] = peers.as_array().unwrap().as_slice() else { panic!("{peers}") };
-    has_names(peer, "name node address region state rtt_ms reputation link");
+    has_names(
+        peer,
+        "name node address region state rtt_ms reputation link release protocol mesh_version",
+    );
     let id = b.json(&["status"])["node"].as_str().unwrap().to_owned();
     assert_eq!((&peer["node"], &peer["state"]), (&id.clone().into(), &"here".into()));
     assert_eq!((&peer["link"], &peer["region"]), (&"accepted".into(), &"local".into()));
@@ -234,7 +237,10 @@ fn the_node_and_its_peers_are_described() {
     assert!(a.tell(&["digest"]).starts_with("mesh "));
 
     let ping = a.json(&["ping", &id]);
-    has_names(&ping, "name node address region state rtt_ms reputation link");
+    has_names(
+        &ping,
+        "name node address region state rtt_ms reputation link release protocol mesh_version",
+    );
     assert!(ping["rtt_ms"].as_f64().unwrap() > 0.0);
     assert!(a.tell(&["ping", &id[..8]]).ends_with(" ms\n"));
     let own = a.json(&["status"])["node"].as_str().unwrap().to_owned();

@@ -44,7 +44,8 @@ const DRILL: &str = "agents minority runs detection_ms recovery_ms agreement_ms 
 const LIARS: &str = "share converged rounds honest_convicted honest_evicted \
                      equivocators_unconvicted forged_accepted kinds";
 const MEMBER: &str = "name node mesh addresses invitation inviters page";
-const PEER: &str = "name node address region state rtt_ms reputation link release protocol mesh_version";
+const PEER: &str =
+    "name node address region state rtt_ms reputation link release protocol mesh_version";
 const AGENT: &str = "address node region skills state note";
 const GROUP: &str = "region epoch term leader voters silent";
 const CLAIM: &str = "name state holder node fence left_ms";
