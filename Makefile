@@ -138,14 +138,15 @@ $(COMPAT)/source:
 	git archive $(RELEASE) | tar -x -C $@.new
 	mv $@.new $@
 
-# It begins with copies of the dependencies that are built already.
-$(COMPAT)/target:
-	rm -rf $@.new && mkdir -p $@.new/debug target/debug/{.fingerprint,build,deps}
-	tar -c -C target/debug --format=posix --exclude='*knhk*' --exclude='all-*' .fingerprint build deps \
-		| tar -x -C $@.new/debug
-	mv $@.new $@
+# Gives the release copies of the dependencies that are built already.
+define share_dependencies
+mkdir -p $(COMPAT)/target/debug target/debug/{.fingerprint,build,deps}
+tar -c -C target/debug --format=posix --exclude='*knhk*' --exclude='all-*' .fingerprint build deps \
+	| tar -x -C $(COMPAT)/target/debug
+endef
 
-$(COMPAT)/knhk-mesh: | $(COMPAT)/source $(COMPAT)/target
+$(COMPAT)/knhk-mesh: | binary $(COMPAT)/source
+	$(share_dependencies)
 	CARGO_INCREMENTAL=0 $(CARGO) build $(OF_THE_RELEASE) $(THE_BINARY)
 	cp $(COMPAT)/target/debug/knhk-mesh $@
 
@@ -161,11 +162,12 @@ compat-api: export RUSTDOC := $(CURDIR)/.ci/rustdoc
 compat-api: export RUSTDOCFLAGS := -Zunstable-options --output-format=json --cap-lints=allow \
 	--document-private-items --document-hidden-items
 compat-api: export PATH := $(CURDIR)/target/tools/bin:$(PATH)
-compat-api: | $(COMPAT)/source $(COMPAT)/target ## Compares the Rust API with the released one.
+compat-api: | $(COMPAT)/source ## Compares the Rust API with the released one.
 	command -v cargo-semver-checks >/dev/null || CARGO_PROFILE_DEV_DEBUG=false \
 		$(CARGO) install $(LOCKED) --debug --root target/tools cargo-semver-checks@^0.51
-	$(CARGO) doc $(OF_THE_RELEASE) $(API)
 	$(CARGO) doc $(LOCKED) $(API)
+	$(share_dependencies)
+	$(CARGO) doc $(OF_THE_RELEASE) $(API)
 	for crate in $(LIBRARIES); do \
 		cargo-semver-checks semver-checks --release-type minor \
 			--baseline-rustdoc $(COMPAT)/target/doc/$$crate.json --current-rustdoc target/doc/$$crate.json; \

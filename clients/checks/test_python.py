@@ -1,4 +1,7 @@
-"""The Python client with real nodes."""
+"""The Python client with real nodes.
+
+`make compat` runs this file with the released client too, so newer methods are checked in others.
+"""
 
 import asyncio
 import os
