@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import signal
 import subprocess
 import tempfile
 import time
@@ -14,6 +15,9 @@ ROOT = Path(__file__).resolve().parents[2]
 BINARY = str(Path(os.environ.get("KNHK_MESH_BIN") or ROOT / "target/debug/knhk-mesh").resolve())
 # The seconds that a check waits for an event. This is generous, because machines may be busy.
 PATIENCE = 120
+
+# A shell starts background jobs with this signal ignored, and a check sends it.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 class Machine:
