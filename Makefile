@@ -168,10 +168,12 @@ compat-api: | $(COMPAT)/source ## Compares the Rust API with the released one.
 	$(CARGO) doc $(LOCKED) $(API)
 	$(share_dependencies)
 	$(CARGO) doc $(OF_THE_RELEASE) $(API)
-	for crate in $(LIBRARIES); do \
+	status=0; for crate in $(LIBRARIES); do \
+		echo "$$crate:"; \
 		cargo-semver-checks semver-checks --release-type minor \
-			--baseline-rustdoc $(COMPAT)/target/doc/$$crate.json --current-rustdoc target/doc/$$crate.json; \
-	done
+			--baseline-rustdoc $(COMPAT)/target/doc/$$crate.json --current-rustdoc target/doc/$$crate.json \
+			|| status=1; \
+	done; exit $$status
 
 wheel: ## Builds the Python package into target/wheels, with a release build or KNHK_MESH_BIN in it.
 	$(PYTHON) -m pip wheel --no-deps -w target/wheels ./clients/python

@@ -5,6 +5,7 @@
 //! authority.
 
 use std::collections::BTreeSet;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -32,6 +33,10 @@ pub(crate) struct Gate {
     /// The id of the mesh in the certificates that were issued for release 5034089.
     pub(super) certified_for: Option<MeshId>,
 }
+
+// The released API promises this of the transports. The list is only asked, and never changed here.
+impl UnwindSafe for Gate {}
+impl RefUnwindSafe for Gate {}
 
 impl Gate {
     /// Whether only certain nodes are admitted, although the node has no other credentials.

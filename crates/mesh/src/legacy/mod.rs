@@ -15,6 +15,7 @@ mod records;
 mod state;
 mod tokens;
 
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -116,6 +117,10 @@ pub(crate) struct Former {
     /// Where this node's token is, if admission is by token.
     pub(crate) token: Option<TokenSource>,
 }
+
+// The released API promises this of `NodeConfig`. The list is only asked, and never changed here.
+impl UnwindSafe for Former {}
+impl RefUnwindSafe for Former {}
 
 impl Former {
     /// Whether not every node is admitted.
