@@ -30,7 +30,8 @@ pub enum Condition {
     Intact,
     /// It was edited or damaged.
     Changed,
-    /// Its content differs in exactly one bit from what was written, which few edits do.
+    /// Its content differs in exactly one bit from what was written, which few edits do. Changing a
+    /// digit into another one is such an edit, so that counts as [`Condition::Changed`].
     Flipped,
     /// Its end is missing.
     Cut,
@@ -61,7 +62,9 @@ pub fn condition(bytes: &[u8]) -> Condition {
             && bits.any(|bit| {
                 let mut mended = content.to_vec();
                 mended[bit / 8] ^= 1 << (bit % 8);
-                fits(&mended)
+                let is_other_digit =
+                    [content, &mended].iter().all(|it| it[bit / 8].is_ascii_digit());
+                !is_other_digit && fits(&mended)
             })
     };
     match (format, end_at) {
@@ -103,13 +106,14 @@ mod tests {
 
     #[test]
     fn every_flipped_bit_and_every_cut_is_noticed_and_none_is_taken_for_a_newer_format() {
-        let content = "node:\n  name: ada\n";
+        let content = "node:\n  name: ada\n  bind: 127.0.0.1:9000\n";
         let whole = format!("{}{content}{}", head(), end(content.as_bytes()));
         assert_eq!(whole.lines().next(), Some("# knhk-mesh format 1"));
         assert_eq!(condition(whole.as_bytes()), Condition::Intact);
         assert_eq!(condition(content.as_bytes()), Condition::Intact);
         assert_eq!(condition(whole.replace("ada", "bob").as_bytes()), Condition::Changed);
         assert_eq!(condition(whole.replace("ada", "adc").as_bytes()), Condition::Flipped);
+        assert_eq!(condition(whole.replace("9000", "9001").as_bytes()), Condition::Changed);
         assert_eq!(condition(whole.replace("mat 1", "mat 2").as_bytes()), Condition::Newer(2));
         let is_noticed =
             |bytes: &[u8]| !matches!(condition(bytes), Condition::Intact | Condition::Newer(_));
