@@ -201,8 +201,9 @@ impl MeshBuilder {
     }
 
     /// Joins the mesh of `invitation`, unless the data folder holds a membership of it.
-    /// [`MeshBuilder::join`] then returns when the node is a member and has the records of its
-    /// peers. If these take more than five seconds, the rest arrives in the background.
+    /// [`MeshBuilder::join`] then returns when the node is a member and has the records of the
+    /// mesh. It also waits for those of its region that peers have announced by then. After five
+    /// seconds it returns in any case, and the rest arrives in the background.
     pub fn invitation(mut self, invitation: Invitation) -> Self {
         self.invitation = Some(invitation);
         self

@@ -22,6 +22,7 @@ use crate::leaders::inspect_log;
 use crate::node_task::PeerCache;
 use crate::storage::text_file::{self, Condition};
 use crate::storage::{Age, StoreError, advice, age_of_state, inspect_others};
+use crate::transport::BindError;
 
 /// A file that is not as this release writes it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -59,7 +60,8 @@ impl Finding {
             JoinError::Store(StoreError::Damaged { path, reason }) => {
                 Some(Self::damaged(path, format!("{} is damaged ({reason})", path.display())))
             }
-            JoinError::Admission(AdmissionError::Damaged { path }) => {
+            JoinError::Admission(AdmissionError::Damaged { path })
+            | JoinError::Bind(BindError::Admission(AdmissionError::Damaged { path })) => {
                 Some(Self::damaged(path, format!("{} is damaged", path.display())))
             }
             JoinError::Key(KeyFileError::Malformed { path }) => {
@@ -68,6 +70,11 @@ impl Finding {
             JoinError::Store(StoreError::Version { path, found, known })
             | JoinError::Admission(AdmissionError::Newer { path, found, known }) => {
                 (found > known).then(|| Self::newer(path, *found, *known))
+            }
+            JoinError::Key(KeyFileError::Io { path, source })
+                if source.get_ref().is_some_and(|cause| cause.is::<KeyIsMissing>()) =>
+            {
+                Some(Self::damaged(path, format!("{} {source}", path.display())))
             }
             JoinError::Key(KeyFileError::Io { path, source }) => match cause(source)? {
                 StoreError::Version { found, known, .. } => Some(Self::newer(path, *found, *known)),
@@ -91,6 +98,23 @@ impl Finding {
     fn new(path: &Path, verdict: Verdict, problem: String, advice: impl Into<String>) -> Finding {
         Finding { path: path.into(), verdict, problem, advice: advice.into() }
     }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("is missing, and the records in its folder belong to that key")]
+struct KeyIsMissing;
+
+/// Checks that `folder` has its key if it has records, because a new key would be of no use.
+///
+/// # Errors
+/// The key is missing. [`Finding::of`] has the advice.
+pub fn check_key_exists(folder: &Path) -> Result<(), JoinError> {
+    let path = folder.join(key_file::KEY_FILE);
+    if path.try_exists().unwrap_or(true) || !folder.join("state.redb").exists() {
+        return Ok(());
+    }
+    let source = io::Error::new(io::ErrorKind::NotFound, KeyIsMissing);
+    Err(KeyFileError::Io { path, source }.into())
 }
 
 fn cause(error: &io::Error) -> Option<&StoreError> {

@@ -152,6 +152,8 @@ impl Mesh {
         let node_id = keypair.node_id();
         config.has_disk = folder.is_some();
         let name = config.name.clone();
+        // A key in a read-only folder always looks new, but the store shows that the node has run.
+        let founder = founder.filter(|_| opened.restored.incarnation.is_none());
         let restored = Restored { new_key, ..opened.restored };
         let clock = Clock::start(options.clock.clone());
         let addresses = OwnAddresses::new(&config.addresses, local_addr, clock.now().wall);
@@ -444,6 +446,9 @@ async fn open_key(identity: Identity, folder: Option<PathBuf>) -> Result<Key, Jo
         if let Some(folder) = &folder {
             crate::storage::create_folder(folder)
                 .map_err(|reason| StoreError::Unusable { path: folder.clone(), reason })?;
+            if matches!(identity, Identity::Auto) {
+                crate::data_folder::check_key_exists(folder)?;
+            }
         }
         read_key(identity, folder.as_deref())
     })

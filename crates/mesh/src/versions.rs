@@ -18,7 +18,8 @@ const MOST_NAMED: usize = 10;
 #[non_exhaustive]
 pub struct Versions {
     /// The protocol version of the mesh. It rises when all members read a higher one, and then
-    /// never falls.
+    /// never falls. A node without seeds and members assumes a new mesh, and so the newest version,
+    /// until it meets an outdated member.
     pub mesh: u8,
     /// The members, this node included.
     pub members: BTreeMap<NodeId, MemberVersion>,

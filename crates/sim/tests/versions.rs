@@ -10,7 +10,7 @@ use knhk_mesh_core::messages::Lane;
 use knhk_mesh_core::time::Hlc;
 use knhk_mesh_sim::{Network, World};
 
-use crate::common::{Author, neighbour, seconds, settled};
+use crate::common::{Author, incr, ms, neighbour, seconds, settled};
 
 /// Gives all linked nodes a member record of `author`. Without `versions`, it is one of protocol
 /// version 1.
@@ -52,6 +52,31 @@ fn a_mesh_moves_when_its_last_member_is_upgraded_also_if_that_one_failed_long_ag
         world.run_for(seconds(10));
         assert_eq!(versions(&world), [2; 4], "seed {seed}");
     }
+}
+
+#[test]
+fn a_mesh_of_restarted_nodes_moves_under_steady_writes() {
+    let network = Network { latency: "10-40ms".parse().unwrap(), ..Network::default() };
+    let mut world = World::new(8, Config::default(), network, 4);
+    let mut outdated = Author::new(&[1; 32], 1);
+    assert!(world.run_until(world.now() + seconds(5), |world| world.links().next().is_some()));
+    announce(&mut world, &mut outdated, None);
+    world.run_for(seconds(10));
+    let write_for_a_second = |world: &mut World| {
+        for i in 0..40 {
+            world.write(i % 8, &incr("n", 1));
+            world.run_for(ms(25));
+        }
+    };
+    for i in 0..8 {
+        world.kill(i);
+        world.restart(i, true, &[(i + 1) % 8, (i + 2) % 8]);
+        write_for_a_second(&mut world);
+    }
+    assert_eq!(versions(&world), [1; 8]);
+    announce(&mut world, &mut outdated, Some(Announced::new(1)));
+    (0..15).for_each(|_| write_for_a_second(&mut world));
+    assert_eq!(versions(&world), [2; 8]);
 }
 
 #[test]

@@ -99,9 +99,14 @@ fn unreachable(path: &Path, error: &io::Error) -> Failure {
         _ => {
             let message = format!("no node answers at {at}: {error}");
             let flag = running::end_of_command(path);
+            // In the folder of a mesh without invitations, `up` would found another one.
+            let has = |name| path.with_file_name(name).exists();
+            let start = match has("state.redb") && !has("membership") {
+                true => format!("`knhk-mesh run{flag}` and the options that it had"),
+                false => format!("`knhk-mesh up{flag}`"),
+            };
             let help = format!(
-                "start it with `knhk-mesh up{flag}`, or name the folder of a node that runs: \
-                 --data-dir DIR"
+                "start it with {start}, or name the folder of a node that runs: --data-dir DIR"
             );
             Failure::new("unreachable", &message, &help).ending_with(exit::UNREACHABLE)
         }

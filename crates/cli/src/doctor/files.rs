@@ -58,8 +58,11 @@ pub(super) fn key(config: &NodeConfig) -> Key {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             // The first start makes the key in the data folder, but not the one of --identity.
             let help = "make it with `knhk-mesh keygen` and the same --identity or --data-dir";
+            let lost = path.parent().and_then(|folder| data_folder::check_key_exists(folder).err());
             return without(if config.node.identity.is_some() {
                 Check::fail(KEY, format!("{name} does not exist"), help)
+            } else if let Some(found) = lost.as_ref().and_then(Finding::of) {
+                Check::fail(KEY, found.problem, found.advice)
             } else {
                 Check::ok(KEY, format!("the first start will make {name}"))
             });
@@ -182,6 +185,10 @@ fn file(found: Finding) -> Check {
 fn folder_help(error: &StoreError) -> &'static str {
     match error {
         StoreError::InUse { .. } => "stop the node that uses it, or choose another folder",
+        StoreError::Foreign { what: "mesh", .. } => {
+            "give the configuration that the node ran with, or choose another folder. If the file \
+             `membership` is missing, run `knhk-mesh up` on the founder, or else `knhk-mesh join`"
+        }
         StoreError::Foreign { .. } => "choose another folder: each belongs to one key and one mesh",
         StoreError::Version { .. } => "use the version of knhk-mesh that wrote it",
         _ => "give the folder to this user: chown, chmod 700",

@@ -110,9 +110,16 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
             Log::of_up(json)?.warn(&changed, &[("help", kept::IF_CHANGED.into())]);
         }
         run.config = Some(kept);
-        config = run::load(&run)?;
     }
+    config = run::load(&run)?;
     let is_new = is_new(&folder, entry)?;
+    if is_new && config.is_from_5034089() && !folder.join("genesis-5034089").exists() {
+        let leaves = "this folder comes from release 5034089, and takes its records into a mesh \
+                      with invitations";
+        let help = "the other nodes have to `join` it too. docs/UPGRADING-5034089.md says how to \
+                    go back, and how to stay in the old mesh with `knhk-mesh run`";
+        Log::of_up(json)?.warn(leaves, &[("help", help.into())]);
+    }
     if config.node.name.is_none() {
         run.node.name = Some(host_name());
     }

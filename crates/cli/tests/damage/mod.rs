@@ -132,6 +132,14 @@ fn the_advice_for_each_small_file_and_for_the_records_works() {
     let options = ["up", "--name", "ada", "--region", "eu", BIND[0], BIND[1], "-o", "json"];
     site.assert_whole(&site.start(site.command(&options)).unwrap(), "node.yaml");
 
+    let key = std::path::PathBuf::from(site.folder.at("key"));
+    fs::rename(site.path("node.key"), &key).unwrap();
+    for said in [site.doctor("node.key").unwrap().0, site.up().err().unwrap()] {
+        assert!(said.contains("node.key is missing") && said.contains("copy of it back"), "{said}");
+    }
+    assert!(!site.path("node.key").exists(), "no new key was made");
+    fs::rename(key, site.path("node.key")).unwrap();
+
     damage_and_move_away(&site, "operator.key", "runs without it");
     let backup = site.folder.at("backup");
     let started = site.up().unwrap();

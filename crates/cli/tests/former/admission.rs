@@ -91,6 +91,32 @@ fn a_mesh_with_tokens_changes_to_invitations_as_the_error_says() {
     let tom = member("tom", &["join", tia.tell(&["invite"]).trim()]);
     tom.await_value("visits", "20");
     tia.await_value("note/tom", "from tom");
+
+    // A new node gets the old denials as the upgrade guide says.
+    fs::create_dir(old.0.path("new")).unwrap();
+    for file in ["notices", "genesis-5034089"] {
+        fs::copy(old.0.path("tia").join(file), old.0.path("new").join(file)).unwrap();
+    }
+    member("new", &["join", tia.tell(&["invite"]).trim()]).await_value("visits", "20");
+}
+
+#[test]
+fn denials_stay_in_force_after_the_store_was_lost() {
+    let old = Released::unpack(&["cat", "col", "cud", "authority"]);
+    fs::remove_file(old.0.path("cat/state.redb")).unwrap();
+    drop(old.start("cat", "ca.yaml", None));
+    let cat = old.start("cat", "ca.yaml", None);
+    let failure = old.start("cud", "ca.yaml", Some(&cat)).logged("seed not reached, trying again");
+    assert_eq!(failure["why"], "not admitted", "{failure}");
+}
+
+#[test]
+fn old_files_in_a_folder_that_a_later_release_has_used_are_ignored() {
+    let old = Released::unpack(&["tia"]);
+    old.0.write("new.yaml", "mesh:\n  admission: open\n");
+    old.start("new", "new.yaml", None).tell(&["set", "k", "v"]);
+    fs::copy(old.0.path("tia/notices"), old.0.path("new/notices")).unwrap();
+    assert_eq!(old.start("new", "new.yaml", None).get("k").as_deref(), Some("v"));
 }
 
 #[test]

@@ -119,6 +119,8 @@ pub struct Node {
     counters: Counters,
     rng: Rng,
     phase: Phase,
+    /// Whether a peer has had the same records as this process, with its member record.
+    was_confirmed: bool,
     /// See [`Node::has_joined`].
     has_joined: bool,
     version: MeshVersion,
@@ -220,6 +222,7 @@ impl Node {
             restore_at: None,
             counters: Counters::default(),
             phase: Phase::Ready,
+            was_confirmed: false,
             has_joined: false,
             version: MeshVersion::new(),
             settings,

@@ -72,7 +72,7 @@ impl MeshVersion {
 }
 
 impl Node {
-    /// The protocol version of the mesh.
+    /// The protocol version of the mesh. A node that is alone assumes the newest one.
     #[must_use]
     pub const fn mesh_version(&self) -> u8 {
         if self.version.seems_new { PROTOCOL_VERSION } else { self.version.reached }
@@ -120,10 +120,12 @@ impl Node {
     pub fn has_seen_mesh(&self) -> bool {
         let MeshVersion { contacts, knew_members, .. } = self.version;
         let is_known = |peer| self.registry.get(peer).is_some_and(|peer| peer.is_member());
-        self.has_joined
+        // Under steady writes, a node may never agree with all of its peers at once. One is enough
+        // if the members that it knows are more than a few new nodes that have met each other.
+        self.was_confirmed
             && self.partition() == PartitionStatus::Healthy
             && self.linked().all(is_known)
-            && (contacts != Contacts::Unanswered
+            && ((self.has_joined && contacts != Contacts::Unanswered)
                 || knew_members
                 || self.announced_by_members().any(|(_, other)| other.mesh > 1))
     }

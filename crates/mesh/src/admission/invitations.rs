@@ -102,6 +102,10 @@ impl Invitations {
     }
 
     fn of_file(bytes: &[u8]) -> Result<(Self, bool), Unreadable> {
+        // Format 1 is empty without invitations. A file that was cut to nothing admits nobody.
+        if bytes.is_empty() {
+            return Ok((Self::default(), true));
+        }
         let (format, content) = sealed::open(bytes, FORMAT)?;
         Ok((Self::decode(content).map_err(|_| Unreadable::Damaged)?, format < FORMAT))
     }
@@ -235,8 +239,10 @@ mod tests {
         all.add(&[2; 16], Grant::default(), WallMs(NOW.0 + 5));
         all.redeem(&[1; 16], node(1), NOW).unwrap();
         let whole = all.to_file();
+        assert_eq!(Invitations::of_file(&[]), Ok((Invitations::default(), true)));
         for at in 0..whole.len() {
-            assert_eq!(Invitations::of_file(&whole[..at]), Err(Unreadable::Damaged), "{at}");
+            let cut = Invitations::of_file(&whole[..at.max(1)]);
+            assert_eq!(cut, Err(Unreadable::Damaged), "{at}");
             for bit in 0..8 {
                 let mut bytes = whole.clone();
                 bytes[at] ^= 1 << bit;

@@ -52,8 +52,9 @@ pub enum UpgradeError {
     /// The folder holds more than one node can keep.
     #[error(
         "{path} holds {held} {what}, and this node has room for {room}: start it with release \
-         5034089, write the others at another node and delete them here, let it run for two \
-         hours so that it drops the deletions, and upgrade again"
+         5034089, copy some to other keys at another node, and delete the old keys here. Wait an \
+         hour, restart it, let it run for two hours so that it drops the deletions, and upgrade \
+         again"
     )]
     NoRoom {
         /// The file.
@@ -142,9 +143,13 @@ pub(crate) fn has_used(folder: &Path) -> bool {
     has_traces(folder) || state::is_of_release(folder)
 }
 
+/// Release dbad84a2 ignored the other files of an old folder whose store was moved away. If it has
+/// run there, they go on being ignored.
 fn has_traces(folder: &Path) -> bool {
-    let names = [genesis::FILE, state::ORIGINAL_FILE, notices::FILE, tokens::FILE];
-    names.iter().any(|name| folder.join(name).exists())
+    let has = |name: &str| folder.join(name).exists();
+    has(genesis::FILE)
+        || has(state::ORIGINAL_FILE)
+        || ((has(notices::FILE) || has(tokens::FILE)) && !has("others.log"))
 }
 
 /// Makes the node a member like [`admission::become_member`], and upgrades its data folder for
@@ -194,6 +199,13 @@ impl Found {
             || (!is_certified && Membership::read(&folder)?.is_some());
         let enters = !is_certified && !is_member && (options.found || options.invitation.is_some());
         if let Some(store) = &found.store {
+            // After a backup was restored, the configuration may lack the keys that were removed.
+            let kept = OldGenesis::read(&folder).ok().flatten();
+            if let Some(kept) = kept.filter(|kept| kept.mesh == store.old.mesh)
+                && (is_member || kept.today == found.genesis.today)
+            {
+                found.genesis = kept;
+            }
             // Whoever founds or joins a mesh takes the records along.
             if store.old.mesh != found.genesis.mesh && !is_member && !enters {
                 return Err(UpgradeError::OtherMesh { path: store.path() }.into());
@@ -201,13 +213,16 @@ impl Found {
             found.genesis.mesh = store.old.mesh;
             found.may_found = true;
         } else {
+            let has_records = folder.join(state::STATE_FILE).exists();
             match OldGenesis::read(&folder)? {
                 Some(kept) => found.genesis = kept,
                 // The settings of a member describe its new mesh.
-                None if is_member => found.genesis.mesh = MeshId([0; 32]),
+                None if is_member || (enters && !has_records) => {
+                    found.genesis.mesh = MeshId([0; 32])
+                }
                 None => {}
             }
-            if enters {
+            if enters && has_records {
                 found.enter_same_mesh(options, &folder)?;
             }
         }
@@ -257,6 +272,12 @@ impl Found {
         if let (Some(store), Some(folder)) = (self.store, folder) {
             self.genesis.write(folder)?;
             store.upgrade(key, &options.config.genesis.mesh_id())?;
+        } else if let Some(folder) = folder
+            && !self.voids.is_empty()
+            && !folder.join(genesis::FILE).exists()
+        {
+            // Later starts read the denials only beside this file.
+            self.genesis.write(folder)?;
         }
         let denied = self.voids.iter().filter(|void| void.is_for_ever()).map(|void| void.node);
         let mut gate = Gate {

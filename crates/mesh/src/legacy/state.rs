@@ -152,7 +152,7 @@ impl Locked {
     pub(super) fn plan(&mut self, voids: &[Void], is_open: bool) -> Result<(), UpgradeError> {
         let old = &mut self.old;
         let floor = old.newest.map(|header| header.floor).unwrap_or_default();
-        let forgotten = voids.iter().filter(|void| void.node == old.node && !void.is_for_ever());
+        let forgotten = voids.iter().filter(|void| void.node == old.node);
         let forgotten = forgotten.map(|void| void.up_to.0).max();
         let live = std::mem::take(&mut old.records).into_values().filter(|record| {
             let is_void = Some(record.age.0) <= forgotten;

@@ -44,8 +44,8 @@ pub(crate) fn for_damage(path: &Path) -> String {
             folder away, and join again with an invitation"
             .into(),
         _ => "move it away and start with the same key file: the node then gets its records back \
-            from its peers before it writes. If it has no peers, also restore a backup with \
-            `knhk-mesh restore FILE --newest`, or else begin again in a new data folder"
+            from its peers before it writes. If it has no peers, restore a backup before that \
+            start, with `knhk-mesh restore FILE --newest`, or else begin again in a new data folder"
             .into(),
     }
 }
