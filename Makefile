@@ -147,7 +147,7 @@ endef
 
 $(COMPAT)/knhk-mesh: | binary $(COMPAT)/source
 	$(share_dependencies)
-	CARGO_INCREMENTAL=0 $(CARGO) build $(OF_THE_RELEASE) $(THE_BINARY)
+	RUSTC_WORKSPACE_WRAPPER= CARGO_INCREMENTAL=0 $(CARGO) build $(OF_THE_RELEASE) $(THE_BINARY)
 	cp $(COMPAT)/target/debug/knhk-mesh $@
 
 compat-upgrade: $(RELEASED_BIN) ## Replaces three processes of the last release one by one; RELEASED_BIN.

@@ -148,9 +148,8 @@ impl Mesh {
             }
         };
         let local_addr = transport.local_addr();
-        let mut config = options.config;
+        let mut config = config::Config { has_disk: folder.is_some(), ..options.config };
         let node_id = keypair.node_id();
-        config.has_disk = folder.is_some();
         let name = config.name.clone();
         // A key in a read-only folder always looks new, but the store shows that the node has run.
         let founder = founder.filter(|_| opened.restored.incarnation.is_none());

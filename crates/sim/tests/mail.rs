@@ -1,9 +1,10 @@
 //! Direct messages between whole nodes.
 
-use crate::common::{ms, seconds, settled};
+use crate::common::{ms, seconds, settled, status};
 use knhk_mesh_core::config::Config;
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::mail::{MailId, State};
+use knhk_mesh_core::node::Phase;
 use knhk_mesh_sim::{Network, World};
 
 /// Reads all messages of node `i`.
@@ -39,7 +40,8 @@ fn messages_to_a_node_that_is_off_arrive_once_although_the_sender_is_killed() {
         for (n, text) in texts.iter().enumerate() {
             let id = world.send_mail(sender, to, text);
             world.run_for(ms(1));
-            assert!(matches!(world.outcome(sender, id), Some(Ok(_))), "{n}");
+            let outcome = world.outcome(sender, id);
+            assert!(matches!(outcome, Some(Ok(_))), "seed {seed}, message {n}: {outcome:?}");
             if n % 400 == 399 {
                 world.kill(sender);
                 world.run_for(seconds(10));
@@ -50,6 +52,9 @@ fn messages_to_a_node_that_is_off_arrive_once_although_the_sender_is_killed() {
                     0..500 => world.restart(sender, true, &[0]),
                     _ => world.restart_from(sender, disk, &[0, 1, 2]),
                 }
+                // Each lost answer delays the recovery by five seconds.
+                let is_ready = |world: &mut World| status(world, sender).phase == Phase::Ready;
+                assert!(world.run_until(world.now() + seconds(60), is_ready), "seed {seed}");
                 world.run_for(seconds(10));
             }
         }

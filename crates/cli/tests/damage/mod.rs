@@ -92,7 +92,9 @@ fn no_damage_gives_a_wrong_answer(killed: bool) {
                 let theirs = site.get("theirs");
                 let is_lost = name == "others.log" && found.is_some() && theirs.is_empty();
                 assert!(theirs == "of bob" || is_lost, "{case}: {theirs}");
-                assert!(site.refusal(&started).contains("was used"), "{case}");
+                // An empty file is what the first format has without invitations.
+                let why = if files["invitations"].is_empty() { "has ended" } else { "was used" };
+                assert!(site.refusal(&started).contains(why), "{case}");
             }
         }
     }

@@ -218,7 +218,7 @@ impl Found {
                 Some(kept) => found.genesis = kept,
                 // The settings of a member describe its new mesh.
                 None if is_member || (enters && !has_records) => {
-                    found.genesis.mesh = MeshId([0; 32])
+                    found.genesis.mesh = MeshId([0; 32]);
                 }
                 None => {}
             }
