@@ -119,7 +119,11 @@ impl Mesh {
     pub async fn recover_leaders(&self, operator: Option<&Keypair>) -> Result<(), FoundError> {
         let leaders = &self.inner.leaders;
         if self.claims_work().await {
-            return Err(FoundError::Works);
+            // A leader still answers for a moment after it has lost its majority.
+            tokio::time::sleep(leaders.context.settings.silence()).await;
+            if self.claims_work().await {
+                return Err(FoundError::Works);
+            }
         }
         // A mesh of one region has one group.
         let region = leaders.context.node.region.clone();

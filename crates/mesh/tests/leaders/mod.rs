@@ -69,6 +69,17 @@ async fn a_holder_whose_machine_slept_does_not_believe_in_its_lease() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leader_that_has_just_lost_its_majority_can_be_recovered() {
+    let cluster = Cluster::new("aaa", 3, 1).await;
+    let leader = cluster.leader_of(&cluster.complete(0, None, 3).await);
+    let node = &cluster.nodes[leader];
+    cluster.net.cut([address(leader)], false);
+    assert!(node.claims("").await.is_ok(), "it has not noticed yet");
+    node.recover_leaders(None).await.unwrap();
+    assert_eq!(node.leaders()[0].voters, [node.node_id()]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_killed_leader_is_replaced_in_time() {
     for (regions, region, limit) in [("aaab", Some("a"), seconds(1)), ("abc", None, seconds(3))] {
         let mut cluster = Cluster::new(regions, regions.len(), 1).await;
