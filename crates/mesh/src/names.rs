@@ -41,7 +41,8 @@ pub enum FindError {
 
 impl Mesh {
     /// The node with this name or id. Four characters of an id are enough if they are unique.
-    /// Nodes that left are found if no member matches.
+    /// Nodes that left are found if no member matches. The case of letters counts only if some node
+    /// matches exactly.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -64,6 +65,11 @@ impl Mesh {
             let mut found = matching(&text, members(task.node));
             if found.is_empty() {
                 found = matching(&text, others(task.node));
+            }
+            for nodes in [members, others] {
+                if found.is_empty() {
+                    found = matching_in_any_case(&text, nodes(task.node));
+                }
             }
             match &found[..] {
                 [] => Err(FindError::Unknown(text)),
@@ -128,6 +134,15 @@ fn matching(text: &str, mut nodes: Vec<Named>) -> Vec<Named> {
     nodes
 }
 
+/// Does the same as [`matching`] without regard to the case of letters.
+fn matching_in_any_case(text: &str, mut nodes: Vec<Named>) -> Vec<Named> {
+    let lower = nodes.iter().map(|(id, name)| (*id, name.to_ascii_lowercase())).collect();
+    let found = matching(&text.to_ascii_lowercase(), lower);
+    let ids: BTreeSet<NodeId> = found.into_iter().map(|(id, _)| id).collect();
+    nodes.retain(|(id, _)| ids.contains(id));
+    nodes
+}
+
 /// What to call each of `nodes`.
 pub(crate) fn labels(nodes: &[Named]) -> BTreeMap<NodeId, String> {
     let mut sorted: Vec<(&String, String)> =
@@ -175,6 +190,17 @@ mod tests {
             assert_eq!(found(of(at), &nodes), [at], "{}", of(at));
         }
         assert_eq!(found("ada", &nodes), [0, 1, 2]);
+    }
+
+    #[test]
+    fn names_and_ids_match_in_any_case() {
+        let nodes = vec![node(1, 0, "Ada"), node(2, 0, "ADA"), node(3, 0, "Bobs-Mac")];
+        let any = |text| matching_in_any_case(text, nodes.clone());
+        assert_eq!(any("bobs-MAC"), nodes[2..]);
+        assert_eq!(any("AEAA"), nodes[..1]);
+        assert_eq!(any("ada~AEAA"), nodes[..1]);
+        assert_eq!(any("ada"), nodes[..2], "this is ambiguous");
+        assert_eq!(found("Ada", &nodes), [0], "and this is not");
     }
 
     #[test]
