@@ -20,6 +20,10 @@ use crate::time::WallMs;
 /// The prefix by which people and secret scanners recognise an invitation.
 const PREFIX: &str = "knhk1";
 const CHECKSUM_BYTES: usize = 4;
+/// More characters than the longest invitation has.
+const MAX_TEXT: usize = 512;
+/// At how many places of a text an invitation is looked for.
+const MAX_PLACES: usize = 16;
 
 /// Admits whoever has it, as often and for as long as the node that made it allows. It is a secret,
 /// which [`fmt::Display`] shows and [`fmt::Debug`] does not.
@@ -107,11 +111,24 @@ impl fmt::Display for Invitation {
 
 impl FromStr for Invitation {
     type Err = NotAnInvitation;
-    /// Whitespace is ignored, because terminals and mail programs break long lines.
+    /// Finds the invitation in what somebody has pasted. Capitals, line breaks, quotes, and words
+    /// around it do no harm, because its checksum shows where it ends. A text with two different
+    /// invitations is refused.
     fn from_str(text: &str) -> Result<Self, NotAnInvitation> {
-        let text: String = text.split_whitespace().collect();
-        let text = text.strip_prefix(PREFIX).ok_or(NotAnInvitation)?;
-        Self::decode(&from_base32(text).ok_or(NotAnInvitation)?)
+        let mut joined = String::new();
+        let mut ends = Vec::new();
+        for word in text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty()) {
+            joined.push_str(&word.to_ascii_lowercase());
+            ends.push(joined.len());
+        }
+        let mut found = joined.match_indices(PREFIX).take(MAX_PLACES).filter_map(|(at, _)| {
+            let start = at + PREFIX.len();
+            let later = &ends[ends.partition_point(|end| *end <= start)..];
+            let mut near = later.iter().take_while(|end| **end - start <= MAX_TEXT);
+            near.find_map(|end| Self::decode(&from_base32(&joined[start..*end])?).ok())
+        });
+        let first = found.next().ok_or(NotAnInvitation)?;
+        if found.all(|other| other == first) { Ok(first) } else { Err(NotAnInvitation) }
     }
 }
 

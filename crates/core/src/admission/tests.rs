@@ -152,11 +152,32 @@ fn an_invitation_is_one_short_line_and_any_other_character_makes_it_invalid() {
         for other in ["a", "b", "7", "A", "-", ""] {
             let mut altered = line.clone();
             altered.replace_range(at..=at, other);
-            assert!(altered == line || altered.parse::<Invitation>().is_err(), "{altered}");
+            let is_same = altered.eq_ignore_ascii_case(&line);
+            assert_eq!(altered.parse::<Invitation>().is_ok(), is_same, "{altered}");
         }
         assert!(line[..at].parse::<Invitation>().is_err());
     }
     assert!(!format!("{:?}", invitation()).contains("070707"), "a secret is not printed");
+}
+
+#[test]
+fn an_invitation_is_found_in_what_people_paste() {
+    let line = invitation().to_string();
+    let (head, tail) = line.split_at(72);
+    for text in [
+        format!("\"{line}\""),
+        format!("`{line}`."),
+        format!("\u{201c}{line}\u{201d}"),
+        line.to_ascii_uppercase(),
+        format!("bob@host:~$ knhk-mesh join {line} --detach --name bob"),
+        format!("KNHK_MESH_INVITATION='{line}' knhk-mesh run"),
+        format!("> it begins with knhk1:\r\n> {head}\r\n> {tail}\r\n> Regards"),
+        format!("\u{feff}{head}\\\n{tail}\u{200b} and again {line}"),
+    ] {
+        assert_eq!(text.parse(), Ok(invitation()), "{text}");
+    }
+    let other = Invitation { secret: [1; 16], ..invitation() };
+    assert!(format!("{line}\n{other}").parse::<Invitation>().is_err(), "which one is meant?");
 }
 
 #[test]
