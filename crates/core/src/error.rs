@@ -209,8 +209,8 @@ pub enum WriteError {
     /// records.
     #[error("the node's key signed forks: it needs a new key")]
     Convicted,
-    /// The operator denied the node. Peers refuse all its records.
-    #[error("the operator denied this node: it needs a new key and to be admitted again")]
+    /// The operator denied the node, or it was retired.
+    #[error("this node was denied or retired: it needs a new key and to be admitted again")]
     Denied,
     /// Another process with the same key started later. This one has stopped writing.
     #[error("another process uses the key of this node: run one of them, or give it a new key")]

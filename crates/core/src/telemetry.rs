@@ -61,6 +61,8 @@ pub enum Event {
     Regrouped(Regrouping),
     /// A message was refused.
     Refused(Refused),
+    /// A member stopped in order: it does not count for the quorum until it is back.
+    MemberStopped(NodeId),
 }
 
 /// Work whose duration a caller can measure. Operations of different kinds may be nested.

@@ -103,6 +103,7 @@ pub struct MeshBuilder {
     /// How many members of each region the peer cache holds at least.
     pub(crate) seeds_per_region: usize,
     pub(crate) found: bool,
+    pub(crate) always_on: bool,
     pub(crate) invitation: Option<Invitation>,
     pub(crate) zero_rtt: bool,
     pub(crate) insecure: bool,
@@ -129,6 +130,7 @@ impl MeshBuilder {
             members_only: false,
             seeds_per_region: 0,
             found: false,
+            always_on: false,
             invitation: None,
             zero_rtt: true,
             insecure: false,
@@ -183,6 +185,13 @@ impl MeshBuilder {
     /// 64 letters, digits, `-`, `_` and `.` (default: "node").
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.config.name = name.into();
+        self
+    }
+
+    /// Sets whether the node is meant to run all the time, like a server and unlike a laptop
+    /// (default: false). If any member is, only such members vote about claims.
+    pub const fn always_on(mut self, always_on: bool) -> Self {
+        self.always_on = always_on;
         self
     }
 

@@ -149,8 +149,7 @@ impl Mesh {
         };
         let local_addr = transport.local_addr();
         let mut config = config::Config { has_disk: folder.is_some(), ..options.config };
-        let node_id = keypair.node_id();
-        let name = config.name.clone();
+        let (node_id, name) = (keypair.node_id(), config.name.clone());
         // A key in a read-only folder always looks new, but the store shows that the node has run.
         let founder = founder.filter(|_| opened.restored.incarnation.is_none());
         let restored = Restored { new_key, ..opened.restored };
@@ -169,6 +168,7 @@ impl Mesh {
             return Err(why);
         }
         founder.iter().for_each(|operator| node.found_mesh(operator));
+        node.set_always_on(options.always_on);
         let dialler = Dialler::new(mix(random ^ 2)).expecting(&options.seeds);
         let (commands, received) = mpsc::channel(MAX_COMMANDS);
         let (incoming, asked) = mpsc::channel(MAX_REQUESTS);

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::Node;
 
 use crate::error::Stopped;
@@ -102,14 +103,15 @@ impl Mesh {
     }
 }
 
-/// This node and the other members, those that failed included.
+/// This node and the other members, those that failed or stopped included.
 pub(crate) fn members(node: &Node) -> Vec<Named> {
     let own = (node.id(), node.settings().name.clone());
     let views = node.registry().all().filter_map(|peer| node.registry().get(peer));
     let listed = views.filter(|view| view.is_member()).map(|view| (view.id, view.name.to_owned()));
-    let failed =
-        node.registry().failed().chain(node.long_gone()).filter_map(|id| recorded(node, id));
-    std::iter::once(own).chain(listed).chain(failed).collect()
+    let failed = node.registry().failed().chain(node.long_gone()).copied();
+    let failed = failed.filter(|id| node.presence(id) == Some(Presence::Running));
+    let absent = failed.chain(node.stopped_members().map(|(id, _)| id));
+    std::iter::once(own).chain(listed).chain(absent.filter_map(|id| recorded(node, &id))).collect()
 }
 
 /// Nodes that left, and all others with a member record.

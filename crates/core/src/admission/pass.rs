@@ -20,6 +20,11 @@ const BY_INVITER: u8 = 4;
 const RENEWED: u8 = 8;
 /// The node may not lead.
 const NO_LEAD: u8 = 16;
+/// The two highest bits of the end in the pass of an ephemeral member. Nodes of protocol version 1
+/// refuse a flag that they do not know, but take this for a very late end, so they agree with newer
+/// nodes on whose records count.
+const EPHEMERAL: u64 = 0b10 << 62;
+const HIGHEST_BITS: u64 = 0b11 << 62;
 
 /// What a pass allows.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,12 +51,15 @@ pub struct Pass {
     inviter: Option<Box<Pass>>,
     /// The pass with which the node joined, if this one renews it. It shows who invited the node.
     first: Option<Box<Pass>>,
+    ephemeral: bool,
 }
 
 impl Pass {
     /// How long the pass of a node that is no inviter lasts. It is renewed when half of this time
     /// is left, so a node may be away for at least 45 days.
     pub const LASTS: Duration = Duration::from_secs(90 * 24 * 3_600);
+    /// How long the pass of an ephemeral member lasts. It is renewed in the same way.
+    pub const LASTS_EPHEMERAL: Duration = Duration::from_secs(7 * 24 * 3_600);
     /// The longest encoding in bytes.
     pub const MAX_LEN: usize = 4 * (32 + 8 + 1 + 1 + Self::MAX_REGION + 64);
     /// The longest name of a region in bytes.
@@ -84,9 +92,30 @@ impl Pass {
         // If the operator's key signs both, the first one shows nothing.
         let first = first.filter(|first| own.is_some() || first.inviter.is_some());
         let first = first.cloned().map(Box::new);
-        let pass = Pass { terms, signature: [0; 64], inviter: own.map(Box::new), first };
-        let signature = signer.sign(&pass.statement(mesh));
-        Pass { signature, ..pass }
+        let inviter = own.map(Box::new);
+        Pass { terms, signature: [0; 64], inviter, first, ephemeral: false }.signed(signer, mesh)
+    }
+
+    /// Makes this the pass of an ephemeral member, which may neither invite nor lead. `signer` has
+    /// to be the one that signed it.
+    #[must_use]
+    pub fn into_ephemeral(mut self, signer: &impl Signer, mesh: &MeshId) -> Self {
+        self.ephemeral = true;
+        (self.terms.inviter, self.terms.may_lead) = (false, false);
+        self.terms.until.0 &= !HIGHEST_BITS;
+        self.signed(signer, mesh)
+    }
+
+    fn signed(self, signer: &impl Signer, mesh: &MeshId) -> Self {
+        let signature = signer.sign(&self.statement(mesh));
+        Pass { signature, ..self }
+    }
+
+    /// Whether it admits an ephemeral member, which never counts for a quorum and is gone when it
+    /// stops.
+    #[must_use]
+    pub const fn is_ephemeral(&self) -> bool {
+        self.ephemeral
     }
 
     /// What it allows. This is not checked.
@@ -117,7 +146,8 @@ impl Pass {
     /// Whether half of its time is over, so that it should be renewed.
     #[must_use]
     pub fn is_half_over(&self, now: WallMs) -> bool {
-        let half = Self::LASTS.as_millis() as u64 / 2;
+        let lasts = if self.ephemeral { Self::LASTS_EPHEMERAL } else { Self::LASTS };
+        let half = lasts.as_millis() as u64 / 2;
         self.terms.until != NEVER && self.terms.until.0.saturating_sub(now.0) < half
     }
 
@@ -189,7 +219,7 @@ impl Pass {
             | flag(!may_lead, NO_LEAD)
             | flag(region.is_some(), REGION)
             | flag(self.first.is_some(), RENEWED);
-        w.bytes(&node.0).u64(until.0).u8(flags);
+        w.bytes(&node.0).u64(until.0 | if self.ephemeral { EPHEMERAL } else { 0 }).u8(flags);
         if let Some(region) = region {
             w.u8(region.len() as u8).bytes(region.as_bytes());
         }
@@ -221,8 +251,10 @@ impl Pass {
     /// inviters, and a first pass renews none.
     fn read(r: &mut Reader<'_>, may: u8) -> Result<Self, Refused> {
         let node = NodeId(r.array()?);
-        let until = WallMs(r.u64()?);
+        let until = r.u64()?;
         let flags = r.u8()?;
+        let ephemeral = until & HIGHEST_BITS == EPHEMERAL && flags & (INVITER | NO_LEAD) == NO_LEAD;
+        let until = WallMs(if ephemeral { until & !HIGHEST_BITS } else { until });
         if flags & !(INVITER | REGION | NO_LEAD | may) != 0 {
             return Err(Refused::Malformed);
         }
@@ -240,7 +272,7 @@ impl Pass {
         };
         let inviter = other(BY_INVITER, 0)?;
         let first = other(RENEWED, BY_INVITER)?;
-        Ok(Pass { terms, signature, inviter, first })
+        Ok(Pass { terms, signature, inviter, first, ephemeral })
     }
 }
 

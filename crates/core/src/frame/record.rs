@@ -24,6 +24,8 @@ impl Slot {
     pub const GROUPS: [Slot; 2] = [Slot(2), Slot(3)];
     /// The index of the author's agents.
     pub const AGENTS: Slot = Slot(4);
+    /// The members that the author has retired.
+    pub const RETIRED: Slot = Slot(5);
     /// The 16,384 slots of applications for values of up to 1 KiB. The slots below are reserved.
     pub const SMALL: Range<u16> = 16..16_400;
     /// The 256 slots of applications for larger values.
@@ -65,6 +67,8 @@ impl Kind {
     pub const GROUP: Kind = Kind(3);
     /// An index of agents, in [`Slot::AGENTS`].
     pub const AGENTS: Kind = Kind(4);
+    /// A list of retired members, in [`Slot::RETIRED`].
+    pub const RETIRED: Kind = Kind(5);
     /// A last-writer-wins register.
     pub const LWW: Kind = Kind(16);
     /// A multi-value register.

@@ -299,6 +299,15 @@ impl Keypair {
     pub fn secret(&self) -> [u8; 32] {
         self.0.to_bytes()
     }
+
+    /// The secret that only this key and that of `other` can compute: X25519 over both keys.
+    /// Returns `None` if `other` is no key, or a weak one. Derive keys from it with a hash.
+    #[must_use]
+    pub fn agree(&self, other: &NodeId) -> Option<[u8; 32]> {
+        let other = ed25519_dalek::VerifyingKey::from_bytes(&other.0).ok()?;
+        let shared = other.to_montgomery().mul_clamped(self.0.to_scalar_bytes());
+        (!other.is_weak()).then_some(shared.to_bytes())
+    }
 }
 
 impl Signer for Keypair {

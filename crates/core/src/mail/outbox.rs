@@ -208,6 +208,28 @@ impl Outbox {
         self.queues.get(to).is_some_and(|queue| !queue.mails.is_empty())
     }
 
+    /// The messages that wait, with their receivers. Those for one receiver are in order.
+    pub fn queued(&self) -> impl Iterator<Item = (&NodeId, &Mail)> {
+        self.queues.iter().flat_map(|(to, queue)| queue.mails.values().map(move |mail| (to, mail)))
+    }
+
+    /// The receivers for which [`Outbox::due`] would do something at `now`.
+    pub(crate) fn due_receivers(&self, now: Time) -> Vec<NodeId> {
+        let is_due = |queue: &Queue| queue.next <= now && !queue.mails.is_empty();
+        self.queues.iter().filter(|(_, queue)| is_due(queue)).map(|(to, _)| *to).collect()
+    }
+
+    /// Gives up the messages for `to` and returns them. Adds what changes on disk to `on_disk`.
+    pub(crate) fn give_up(&mut self, to: &NodeId, on_disk: &mut Vec<OnDisk>) -> Vec<Mail> {
+        let Some(Queue { mails, size, .. }) = self.queues.remove(to) else { return Vec::new() };
+        self.size -= size;
+        for sent in self.sent.iter_mut().filter(|sent| mails.contains_key(&sent.id)) {
+            sent.state = State::Expired;
+        }
+        on_disk.extend(mails.keys().map(|id| deleted(key_of(QUEUED, *id))));
+        mails.into_values().collect()
+    }
+
     /// A link with `node` came up, or it is back.
     pub fn retry(&mut self, now: Time, node: &NodeId) {
         if let Some(queue) = self.queues.get_mut(node) {

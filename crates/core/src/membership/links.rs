@@ -74,7 +74,8 @@ impl Membership {
         }
         let region = &context.settings.region;
         let all = context.settings.wanted_links();
-        let is_alone = context.registry.members_in(region) == 1;
+        let is_alone =
+            context.registry.members_in(region) == 1 + context.registry.uncounted_in(region);
         let most_outside = if is_alone { all } else { OUTSIDE_LINKS.min(all - 1) };
         let wanted_outside = most_outside.min(context.registry.members_outside(region));
         if outside {
@@ -199,7 +200,7 @@ impl Membership {
     }
 
     /// Dials `node` at once, however often that failed.
-    pub(super) fn dial_urgently<S: Sink>(&mut self, context: &mut Context<'_, S>, node: NodeId) {
+    pub(crate) fn dial_urgently<S: Sink>(&mut self, context: &mut Context<'_, S>, node: NodeId) {
         if self.dials.start(node, State::Urgent, context.now) {
             context.sink.connect(node, true);
         }

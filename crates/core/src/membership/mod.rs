@@ -14,6 +14,7 @@
 //! ```
 
 mod clocks;
+mod conduct;
 mod links;
 mod member;
 mod probes;
@@ -34,6 +35,8 @@ use crate::peer_registry::{PeerRegistry, PeerView};
 use crate::rng::Rng;
 use crate::time::{Time, WallMs};
 use clocks::Clocks;
+pub(crate) use conduct::Conduct;
+pub use conduct::Presence;
 use links::Dials;
 pub use member::Member;
 use probes::Probes;
@@ -109,11 +112,11 @@ impl<S: Sink> Context<'_, S> {
         self.registry.by_id(node).is_some_and(|peer| self.links.get(peer).is_some())
     }
 
-    /// Whether `peer` is a member of the own region. Its member record says so.
+    /// Whether `peer` is a member of the own region that counts. Its member record says so.
     fn in_own_region(&self, peer: PeerIx) -> bool {
         let in_own_region =
             |view: PeerView<'_>| view.is_member() && view.region == self.settings.region;
-        self.registry.get(peer).is_some_and(in_own_region)
+        self.registry.get(peer).is_some_and(in_own_region) && self.registry.is_counted(peer)
     }
 
     /// Whether no write depends on the detection of partitions, and nobody asked for a fast one.
@@ -133,9 +136,11 @@ impl<S: Sink> Context<'_, S> {
         self.region_members() <= WATCH_ALL_UP_TO && !self.saves_links()
     }
 
-    /// The number of members that are not known to be in another region.
+    /// The number of members that are not known to be in another region, or not to count.
     fn region_members(&self) -> usize {
-        self.registry.members() - self.registry.members_outside(&self.settings.region)
+        let region = &self.settings.region;
+        let others = self.registry.members_outside(region) + self.registry.uncounted_in(region);
+        self.registry.members() - others
     }
 }
 

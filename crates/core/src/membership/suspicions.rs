@@ -286,7 +286,7 @@ impl Membership {
         let mut candidates = vec![me];
         let mut all = Vec::new();
         let views = context.registry.all().filter_map(|peer| context.registry.get(peer));
-        for view in views.filter(|view| view.is_member()) {
+        for view in views.filter(|view| view.is_member() && context.registry.is_counted(view.ix)) {
             let candidate = Candidate { id: view.id, region: view.region };
             all.extend(context.suspicions_of(&view.id).into_iter().map(|one| (one, candidate)));
             // A new node may list many members that failed long ago. Those cannot observe.
@@ -330,6 +330,8 @@ impl Membership {
         let me = candidates.first()?;
         let node = suspicions.first()?.0.node;
         let is_member = node == me.id || context.registry.is_known(&node);
+        let counts = |peer| context.registry.is_counted(peer);
+        let is_member = is_member && context.registry.by_id(&node).is_none_or(counts);
         let (version, member) = context.member_record(&node).filter(|_| is_member)?;
         let observers = Observers::of(&node, version, &member.region, candidates);
         let current = suspicions.iter().filter(|(one, _)| one.version == version);

@@ -1,7 +1,7 @@
-//! What a member record says about versions. Protocol version 1 has only the highest version that
+//! What a member record says about versions and its author's [`Conduct`]. Protocol version 1 has only the highest version that
 //! the member reads. The rest follows the fields of [`Member`], where older nodes ignore it.
 
-use super::Member;
+use super::{Conduct, Member};
 use crate::codec::{Reader, Writer};
 use crate::error::Refused;
 use crate::identity::{MeshId, NodeId, Signer};
@@ -22,6 +22,7 @@ pub struct Announced {
     /// The protocol version to which it has seen the mesh move.
     pub mesh: u8,
     pub(crate) founded: Option<Founded>,
+    pub(crate) conduct: Conduct,
 }
 
 /// The operator's statement that the mesh began at this protocol version.
@@ -49,8 +50,12 @@ impl Announced {
     /// What a node of this release announces in a mesh of the version `mesh`.
     #[must_use]
     pub fn new(mesh: u8) -> Self {
-        let release = crate::RELEASE.into();
-        Announced { release, protocol: crate::PROTOCOL_VERSION, mesh, founded: None }
+        Self::of(crate::RELEASE, crate::PROTOCOL_VERSION, mesh)
+    }
+
+    fn of(release: &str, protocol: u8, mesh: u8) -> Self {
+        let (founded, conduct) = Default::default();
+        Announced { release: release.into(), protocol, mesh, founded, conduct }
     }
 
     /// The payload of a member record with these versions.
@@ -63,6 +68,7 @@ impl Announced {
             None => w.u8(0),
             Some(founded) => w.u8(founded.version).bytes(&founded.signature),
         };
+        w.u8(self.conduct.to_byte());
         w.into_vec()
     }
 
@@ -77,7 +83,7 @@ impl Announced {
         let protocol = member.wire_version.max(1);
         let announced = Self::read(&mut r, protocol).unwrap_or_else(|_| {
             let release = if protocol == 1 { RELEASE_OF_VERSION_1 } else { "unknown" };
-            Announced { release: release.into(), protocol, mesh: 1, founded: None }
+            Self::of(release, protocol, 1)
         });
         Ok((member, announced))
     }
@@ -93,7 +99,8 @@ impl Announced {
             0 => None,
             version => Some(Founded { version, signature: r.array()? }),
         };
-        Ok(Announced { release: release.into(), protocol, mesh, founded })
+        let conduct = Conduct::of_byte(r.u8().unwrap_or(0));
+        Ok(Announced { founded, conduct, ..Self::of(release, protocol, mesh) })
     }
 }
 
@@ -112,9 +119,11 @@ mod tests {
 
     #[test]
     fn the_versions_follow_the_fields_that_version_1_reads() {
-        let announced = Announced { release: "0.1.1".into(), protocol: 2, mesh: 1, founded: None };
+        let announced = Announced::of("0.1.1", 2, 1);
+        let conduct = Conduct { stopped: true, ..Conduct::default() };
+        let announced = Announced { conduct, ..announced };
         let bytes = announced.encode_with(member());
-        assert_eq!(bytes, b"\0\x02\x01a\x01r\0\0\0\0\0\x01\x050.1.1\0");
+        assert_eq!(bytes, b"\0\x02\x01a\x01r\0\0\0\0\0\x01\x050.1.1\0\x02");
         assert_eq!(Member::decode(&bytes), Ok(Member { wire_version: 2, ..member() }));
         assert_eq!(read(&[&bytes[..], b"of a later version"].concat()), announced);
         let old = read(&member().encode());

@@ -8,7 +8,7 @@ use super::links::{Dials, MAX_URGENT};
 use super::{Context, Membership};
 use crate::identity::PeerIx;
 use crate::messages::{Lane, Message, Sink};
-use crate::partition::{Census, Change, Detector, Heartbeat, PartitionStatus};
+use crate::partition::{Census, Change, Detector, Heartbeat, OwnVoice, PartitionStatus};
 use crate::telemetry::{Event, Operation};
 use crate::time::{Now, Time};
 
@@ -49,6 +49,13 @@ impl Membership {
     #[must_use]
     pub const fn detector(&self) -> Option<&Detector> {
         self.detector.as_ref()
+    }
+
+    /// Sets whether this node counts for its own quorum.
+    pub(crate) const fn set_own_voice(&mut self, voice: OwnVoice) {
+        if let Some(detector) = &mut self.detector {
+            detector.own_voice = voice;
+        }
     }
 
     /// Something came from `peer`.
@@ -213,7 +220,7 @@ impl Membership {
     /// large one, and of a small one while it grows.
     pub(super) fn draw_witnesses<S: Sink>(&mut self, context: &mut Context<'_, S>) {
         let rotate = self.detector.is_some() && self.is_healthy() && self.rotate(context);
-        let members = context.registry.members_in(&context.settings.region);
+        let members = census(context).members;
         self.count_members(members, context.now);
         let grows = self.grows(context.now);
         let Some(detector) = &mut self.detector else { return };
@@ -264,7 +271,9 @@ impl Membership {
         }
         kept.sort_unstable();
         detector.retain_witnesses(|peer| kept.binary_search(&peer).is_ok());
-        drawn.extend(context.draw(wanted + wanted / 4, false));
+        // Members that do not count are drawn as well, and left out below.
+        let uncounted = context.registry.uncounted_in(&context.settings.region);
+        drawn.extend(context.draw(wanted + wanted / 4 + uncounted, false));
         let mut seen = BTreeSet::new();
         drawn.retain(|&peer| seen.insert(peer));
         drawn.retain(|&peer| context.in_own_region(peer) && kept.binary_search(&peer).is_err());
@@ -325,8 +334,9 @@ fn distant<S: Sink>(context: &Context<'_, S>, detector: &Detector) -> Vec<PeerIx
 
 fn census<S: Sink>(context: &Context<'_, S>) -> Census {
     let region = &context.settings.region;
-    let listed = 1 + context.registry.count_in(region);
-    Census { members: context.registry.members_in(region), listed }
+    let uncounted = context.registry.uncounted_in(region);
+    let listed = 1 + context.registry.count_in(region) - uncounted;
+    Census { members: context.registry.members_in(region) - uncounted, listed }
 }
 
 fn event(change: Change) -> Event {

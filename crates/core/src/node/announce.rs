@@ -12,6 +12,7 @@ use crate::error::WriteError;
 use crate::frame::{Kind, RecordHead, Slot};
 use crate::membership::{Member, Suspicion};
 use crate::messages::Sink;
+use crate::partition::OwnVoice;
 use crate::time::{Hlc, WallMs};
 
 impl Node {
@@ -21,6 +22,8 @@ impl Node {
             return;
         }
         self.writer.proof = proof;
+        self.own_voice =
+            if self.is_ephemeral(&self.id()) { OwnVoice::Never } else { OwnVoice::Counts };
         if self.phase == Phase::Ready {
             self.announce(now, Scope::Mesh, false, sink);
         }
@@ -56,7 +59,9 @@ impl Node {
         let mut head = RecordHead::new(Slot::MEMBER, Kind::MEMBER, Hlc::default());
         // Others may drop a goodbye when they need the space.
         head.ephemeral = left;
-        let payload = self.version.announce().encode_with(member);
+        let mut announced = self.version.announce();
+        announced.conduct = self.presences.own;
+        let payload = announced.encode_with(member);
         self.put(now, scope, head, &payload, sink);
     }
 

@@ -36,11 +36,14 @@ impl Node {
                 && !self.is_of_denied(&pass)
         });
         let proof = Proof { node: *node, at, proof: member.proof.clone() };
-        is_allowed && !self.is_denied(node) && self.admitted.is_valid(&self.settings, &proof)
+        is_allowed
+            && !self.is_denied(node)
+            && !self.is_retired(node)
+            && self.admitted.is_valid(&self.settings, &proof)
     }
 
     /// Whether an inviter on whom `pass` depends was denied.
-    fn is_of_denied(&self, pass: &Pass) -> bool {
+    pub(super) fn is_of_denied(&self, pass: &Pass) -> bool {
         let mut denials =
             pass.inviters().filter_map(|node| self.store(Scope::Mesh).denial_of(&node));
         denials.any(|denial| denial.voids(pass))
@@ -100,6 +103,7 @@ impl Node {
         if denial.is_for_ever() {
             self.forget_invited(&denial.node, sink);
         }
+        self.retirements_changed(now, &denial.node, sink);
     }
 
     /// Forgets the members whose inviter was denied.
@@ -160,13 +164,18 @@ impl Node {
             return;
         }
         if denial.is_for_ever() {
-            self.recovery = None;
-            self.phase = Phase::Denied;
-            self.refuse_waiting(&WriteError::Denied, sink);
-            let links: Vec<_> = self.linked().collect();
-            links.into_iter().for_each(|peer| self.end_link(peer, Close::Denied, sink));
+            self.stop_taking_part(sink);
         } else {
             self.start_above(denial.up_to);
         }
+    }
+
+    /// This node was denied or retired.
+    pub(super) fn stop_taking_part(&mut self, sink: &mut impl Sink) {
+        self.recovery = None;
+        self.phase = Phase::Denied;
+        self.refuse_waiting(&WriteError::Denied, sink);
+        let links: Vec<_> = self.linked().collect();
+        links.into_iter().for_each(|peer| self.end_link(peer, Close::Denied, sink));
     }
 }

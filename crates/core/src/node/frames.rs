@@ -163,7 +163,8 @@ impl Node {
         let (waiting, most) = self.waiting_writes();
         let busy = (waiting >= most).then_some(WriteError::Busy { waiting });
         let bad_name = (!by.2.is_empty() && !is_name(&by.2)).then_some(WriteError::AgentName);
-        if let Some(why) = self.phase.refuses_writes().or(busy).or(bad_name) {
+        let retired = self.is_retired(&self.id()).then_some(WriteError::Denied);
+        if let Some(why) = self.phase.refuses_writes().or(retired).or(busy).or(bad_name) {
             sink.done(by.0, Err(why));
             return;
         }
@@ -196,6 +197,7 @@ impl Node {
         let ((_, scope, _), request) = self.outgoing.waiting.front()?;
         let replica = &self.replicas[*scope as usize];
         let frame = match request {
+            Request::Write(_) if self.holds_writes() => return None,
             Request::Write(_) => &replica.writer.next,
             Request::Publish(..) => &replica.publisher,
         };

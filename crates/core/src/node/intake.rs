@@ -278,11 +278,15 @@ impl Node {
             let store = self.store(scope);
             let is_new = |slot| store.entry_at(author, slot).is_some_and(|e| changed.contains(&e));
             let member = is_new(Slot::MEMBER);
+            let retired = is_new(Slot::RETIRED);
             if Slot::GROUPS.into_iter().any(is_new) && self.may_lead(author) {
                 sink.group_announced();
             }
             if self.membership.detector().is_some() && is_new(Slot::SUSPICIONS) {
                 self.membership.suspicions_changed();
+            }
+            if member || retired {
+                self.retirements_changed(now, author, sink);
             }
             if member {
                 self.member_changed(now, author, sink);
@@ -311,7 +315,7 @@ impl Node {
         }
     }
 
-    fn member_changed(&mut self, now: Now, author: &NodeId, sink: &mut impl Sink) {
+    pub(super) fn member_changed(&mut self, now: Now, author: &NodeId, sink: &mut impl Sink) {
         if *author == self.id() {
             return;
         }
@@ -324,6 +328,14 @@ impl Node {
             if self.forget_member(author, Close::Leaving, sink) {
                 sink.emit(Event::MemberLeft(*author));
             }
+            return self.mail_receiver_back(now, author);
+        }
+        // The links of a retired node stay until it has heard that.
+        if self.is_retired(author) {
+            return;
+        }
+        self.notice_stop(now, author, sink);
+        if self.unlist_if_absent(now, author) {
             return;
         }
         let Some((peer, is_new)) = self.list_member(now, author) else {
@@ -360,7 +372,9 @@ impl Node {
         let leads = leads && self.may_lead(author);
         let info = PeerInfo { id: *author, name, addresses, region, zone, leads, incarnation };
         // The directory refuses the node itself.
-        Some((self.registry.register(info, now.mono).ok()?, is_new))
+        let peer = self.registry.register(info, now.mono).ok()?;
+        self.count_member(peer, author);
+        Some((peer, is_new))
     }
 
     pub(super) fn on_duplicate(

@@ -31,6 +31,7 @@ impl Node {
         });
         let peer = self.registry.register(info, now.mono).ok()?;
         if self.registry.get(peer).is_some_and(|view| view.is_member()) {
+            self.count_member(peer, &node);
             sink.emit(Event::MemberJoined(node));
             self.membership.suspicions_changed();
         }
@@ -63,7 +64,8 @@ impl Node {
             sink.disconnect(peer, Close::Protocol);
             return;
         }
-        let gone = matches!(self.phase, Phase::Left | Phase::KeyInUse);
+        let gone = matches!(self.phase, Phase::Left | Phase::KeyInUse)
+            || (self.phase == Phase::Denied && self.is_retired(&self.id()));
         if gone || !self.make_room(dialled, sink) {
             sink.disconnect(peer, Close::Full);
             return;
@@ -206,6 +208,10 @@ impl Node {
         let stranger = self.registry.get(peer).is_some_and(|p| !p.is_member());
         if stranger {
             self.registry.deregister(peer);
+        } else if let Some(node) = self.registry.get(peer).map(|peer| peer.id)
+            && !self.registry.is_counted(peer)
+        {
+            self.unlist_if_absent(now, &node);
         }
         self.membership.check_soon(now.mono);
     }

@@ -5,14 +5,13 @@ use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 
 use super::frames::MAX_WAITING;
-use super::{Node, NodeId, Now, Phase, Scope};
+use super::{Node, NodeId, Now, Phase};
 use crate::crdt::Key;
 use crate::crdt::op::MAX_VALUE;
 use crate::error::WriteError;
-use crate::frame::Slot;
 use crate::identity::PeerIx;
 use crate::mail::{Draft, Entry, Inbox, Mail, MailId, OnDisk, Outbox, Reach, Status, Taken};
-use crate::membership::Member;
+use crate::membership::Presence;
 use crate::messages::sink::{PersistId, Stored, WriteId};
 use crate::messages::{Close, Lane, Message, Receipt, Sink};
 use crate::time::{Hlc, Time};
@@ -30,9 +29,9 @@ const SPARE_SENDERS: usize = 1_024;
 /// The direct messages of a node.
 #[derive(Default)]
 pub(super) struct Mailbox {
-    outbox: Outbox,
+    pub(super) outbox: Outbox,
     inbox: Inbox,
-    last_id: MailId,
+    pub(super) last_id: MailId,
     /// Messages that were sent before the node was ready.
     waiting: VecDeque<(WriteId, Draft)>,
     /// The senders whose messages are being written to disk.
@@ -84,7 +83,9 @@ impl Node {
         while !matches!(self.phase, Phase::Recovering | Phase::Starting)
             && let Some((id, draft)) = self.mail.waiting.pop_front()
         {
-            let queued = self.phase.refuses_writes().map_or_else(|| self.queue(now, draft), Err);
+            let retired = self.is_retired(&self.id()).then_some(WriteError::Denied);
+            let queued =
+                self.phase.refuses_writes().or(retired).map_or_else(|| self.queue(now, draft), Err);
             match queued {
                 Ok((receipt, on_disk)) => {
                     self.persist(vec![(id, receipt)], to_store(vec![on_disk]), sink);
@@ -127,16 +128,17 @@ impl Node {
 
     /// Whether `node` is a member, maybe one that failed. `None` if nothing is known about it,
     /// which can be so for a while after a restart.
-    fn is_receiver(&self, node: &NodeId) -> Option<bool> {
+    pub(super) fn is_receiver(&self, node: &NodeId) -> Option<bool> {
         let peer = self.registry.by_id(node).and_then(|peer| self.registry.get(peer));
         if *node == self.id() || peer.is_some_and(|peer| peer.is_member()) {
             return Some(true);
         }
-        if self.is_denied(node) {
-            return Some(false);
-        }
-        let live = self.store(Scope::Mesh).record(node, Slot::MEMBER)?;
-        Some(!Member::decode(live.record.payload).ok()?.left)
+        // The record of an ephemeral member that was on disk may look older than it is.
+        let may_be_back = self.is_ephemeral(node)
+            && !self.is_denied(node)
+            && (self.links.is_empty() || self.replicas[0].gossip.is_catching_up());
+        let is_member = self.presence(node)? != Presence::Gone;
+        (is_member || !may_be_back).then_some(is_member)
     }
 
     fn linked_peer(&self, node: &NodeId) -> Option<PeerIx> {
@@ -149,6 +151,7 @@ impl Node {
         if self.mail.next_timeout(self.phase) > now.mono {
             return;
         }
+        self.return_mail(now, sink);
         let me = self.id();
         // The outbox asks the node about its receivers.
         let mut outbox = core::mem::take(&mut self.mail.outbox);
@@ -216,7 +219,13 @@ impl Node {
         }
     }
 
-    fn take_mail(&mut self, now: Now, sender: NodeId, batch: &[Mail], sink: &mut impl Sink) {
+    pub(super) fn take_mail(
+        &mut self,
+        now: Now,
+        sender: NodeId,
+        batch: &[Mail],
+        sink: &mut impl Sink,
+    ) {
         let Mailbox { inbox, .. } = &self.mail;
         if !inbox.knows(&sender) && inbox.senders() >= self.registry.members() + SPARE_SENDERS {
             let mut inbox = core::mem::take(&mut self.mail.inbox);
@@ -336,7 +345,7 @@ impl Node {
         self.persist(vec![(id, receipt)], to_store(removed), sink);
     }
 
-    fn store_mail(&mut self, on_disk: Vec<OnDisk>, sink: &mut impl Sink) {
+    pub(super) fn store_mail(&mut self, on_disk: Vec<OnDisk>, sink: &mut impl Sink) {
         if !on_disk.is_empty() {
             self.persist(Vec::new(), to_store(on_disk), sink);
         }

@@ -16,20 +16,24 @@
 //! A node holds two replicas, one for the scope of the mesh and one for that of its region, and one
 //! table of links.
 
+mod accessors;
 mod admitted;
 mod announce;
 mod denials;
 mod frames;
+mod handing;
 mod intake;
 mod joined;
 mod links;
 mod mail;
 mod phase;
+mod presence;
 mod publisher;
 mod recovery;
 mod regional;
 mod requests;
 mod restore;
+mod retirement;
 mod slots;
 mod status;
 mod summaries;
@@ -46,7 +50,6 @@ use bytes::Bytes;
 use crate::admission::Admitted;
 use crate::config::Settings;
 use crate::crdt::Store;
-use crate::digest::Root;
 use crate::error::Refused;
 use crate::gossip::Gossip;
 use crate::hierarchy::Hierarchy;
@@ -54,7 +57,7 @@ use crate::identity::{Incarnation, NodeId, PeerIx, Scope, ScopeId, Signer};
 use crate::links::Links;
 use crate::membership::{self, Membership};
 use crate::messages::{Close, Input, Message, Sink};
-use crate::partition::PartitionStatus;
+use crate::partition::{OwnVoice, PartitionStatus};
 use crate::peer_registry::{Directory, PeerRegistry};
 use crate::rng::Rng;
 use crate::security::{Accounts, Debts};
@@ -68,7 +71,11 @@ pub use intake::Checked;
 use intake::Delayed;
 use mail::Mailbox;
 pub use phase::Phase;
+pub use presence::EPHEMERAL_SILENCE;
+use presence::Presences;
 use recovery::Recovery;
+pub use retirement::NotRetired;
+use retirement::Retirements;
 pub use status::{Standing, Status};
 pub use topology::{PeerDistance, TopologyStatus};
 pub use version::Contacts;
@@ -124,6 +131,10 @@ pub struct Node {
     /// See [`Node::has_joined`].
     has_joined: bool,
     version: MeshVersion,
+    presences: Presences,
+    /// What the pass of this node says about its part in the quorum.
+    own_voice: OwnVoice,
+    retirements: Retirements,
 }
 
 /// The state and the messages of one scope, the gossip that spreads them, and what this node writes
@@ -166,6 +177,7 @@ impl Node {
         }
         node.restore_others(now, &restored.others);
         node.restore_version();
+        node.restore_presence();
         node
     }
 
@@ -225,6 +237,9 @@ impl Node {
             was_confirmed: false,
             has_joined: false,
             version: MeshVersion::new(),
+            presences: Presences::default(),
+            own_voice: OwnVoice::Counts,
+            retirements: Retirements::default(),
             settings,
             signer,
             registry,
@@ -387,6 +402,8 @@ impl Node {
         self.merge_delayed(now, sink);
         self.restart_if_stamps_ahead(now, sink);
         self.continue_recovery(now, sink);
+        self.presence_timeout(now, sink);
+        self.retirement_timeout(now, sink);
         self.write_timeout(now, sink);
         self.reputation_timeout(now);
         self.mail_timeout(now, sink);
@@ -469,122 +486,5 @@ impl Node {
             sink,
         };
         (membership, context)
-    }
-
-    /// The addresses at which others dial this node.
-    #[must_use]
-    pub fn addresses(&self) -> &[SocketAddr] {
-        &self.addresses
-    }
-
-    /// Whether this node hears `peer` and is heard; `None` if it does not watch that peer.
-    #[must_use]
-    pub fn reaches(&self, peer: PeerIx, now: Now) -> Option<bool> {
-        self.membership.detector()?.watches(peer, now.mono)
-    }
-
-    /// Members that failed so long ago that they do not count any more.
-    pub fn long_gone(&self) -> impl Iterator<Item = &NodeId> {
-        self.membership.long_gone().filter(|node| !self.registry.is_known(node))
-    }
-
-    /// The wall clock of this node, corrected as far as two thirds of the clocks in the mesh agree.
-    /// It is the basis of all timestamps.
-    #[must_use]
-    pub fn mesh_time(&self, now: Now) -> WallMs {
-        WallMs(now.wall.0.saturating_add_signed(self.membership.clock_offset(now)))
-    }
-
-    /// How many milliseconds the own wall clock is ahead of the median of the clocks of the peers
-    /// that this node watches; `None` if none of them was heard.
-    #[must_use]
-    pub fn clock_skew_ms(&self, now: Now) -> Option<i64> {
-        self.membership.clock_skew_ms(now)
-    }
-
-    /// The id of the node.
-    #[must_use]
-    pub fn id(&self) -> NodeId {
-        self.signer.node_id()
-    }
-
-    /// The index of a member or linked node.
-    #[must_use]
-    pub fn peer(&self, node: &NodeId) -> Option<PeerIx> {
-        self.registry.by_id(node)
-    }
-
-    /// Whether there is a link with `peer`.
-    #[must_use]
-    pub fn has_link(&self, peer: PeerIx) -> bool {
-        self.links.get(peer).is_some()
-    }
-
-    /// The peers with a link.
-    pub fn linked(&self) -> impl Iterator<Item = PeerIx> + '_ {
-        self.links.iter().map(|link| link.peer)
-    }
-
-    /// The directory of peers.
-    #[must_use]
-    pub const fn registry(&self) -> &PeerRegistry {
-        &self.registry
-    }
-
-    /// The directory of peers, for operations of the application that change it.
-    pub const fn registry_mut(&mut self) -> &mut PeerRegistry {
-        &mut self.registry
-    }
-
-    /// The number of members that are suspected to have failed.
-    #[must_use]
-    pub fn suspects(&self) -> usize {
-        self.membership.suspects()
-    }
-
-    /// Whether this node is cut off from its quorum.
-    #[must_use]
-    pub fn partition(&self) -> PartitionStatus {
-        self.membership.partition()
-    }
-
-    /// The links.
-    #[must_use]
-    pub const fn links(&self) -> &Links {
-        &self.links
-    }
-
-    /// The settings.
-    #[must_use]
-    pub const fn settings(&self) -> &Arc<Settings> {
-        &self.settings
-    }
-
-    /// The replicated state of `scope`.
-    #[must_use]
-    pub const fn store(&self, scope: Scope) -> &Store {
-        &self.replicas[scope as usize].store
-    }
-
-    /// The root over the state of `scope`. Two nodes with equal roots hold the same state.
-    pub fn root(&mut self, scope: Scope) -> Root {
-        self.replicas[scope as usize].store.root()
-    }
-
-    /// The number of frames that wait because of their timestamps, and its limit.
-    #[must_use]
-    pub fn delayed(&self) -> (usize, usize) {
-        (self.delayed.len(), intake::MAX_DELAYED)
-    }
-
-    /// The counters since the start.
-    #[must_use]
-    pub const fn counters(&self) -> &Counters {
-        &self.counters
-    }
-
-    /// Reserves capacity for exactly this many links.
-    pub fn reserve_links(&mut self, links: usize) {
-        self.links.reserve(links);
     }
 }

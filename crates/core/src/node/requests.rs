@@ -4,7 +4,6 @@
 use core::time::Duration;
 
 use super::{Node, NodeId, Now, Phase, Scope};
-use crate::admission::Pass;
 use crate::config::Admission;
 use crate::frame::{Kind, RecordHead, Slot};
 use crate::identity::PeerIx;
@@ -44,7 +43,7 @@ impl Node {
     }
 
     pub(super) fn on_call(&self, via: PeerIx, call: &Call, sink: &mut impl Sink) {
-        if let Some(peer) = self.registry.get(via) {
+        if let Some(peer) = self.registry.get(via).filter(|peer| !self.is_retired(&peer.id)) {
             let may_lead = self.may_lead(&peer.id);
             sink.call(Caller { node: peer.id, region: peer.region.into(), may_lead }, call);
         }
@@ -53,12 +52,8 @@ impl Node {
     /// Whether the pass of `node` allows it to lead. In a mesh without passes, every node may.
     #[must_use]
     pub fn may_lead(&self, node: &NodeId) -> bool {
-        if !matches!(self.settings.admission, Admission::Passes) {
-            return true;
-        }
-        let known = self.admitted.of(core::slice::from_ref(node)).next().map(|known| &known.proof);
-        let pass = if *node == self.id() { Some(&self.writer.proof) } else { known };
-        pass.and_then(|pass| Pass::decode(pass).ok()).is_some_and(|pass| pass.may_lead())
+        !matches!(self.settings.admission, Admission::Passes)
+            || self.pass_of(node).is_some_and(|pass| pass.may_lead())
     }
 
     /// Tells the mesh about the group of `scope`, which this node leads. Returns false if the node

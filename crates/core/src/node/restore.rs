@@ -77,8 +77,15 @@ impl Node {
             }
         }
         self.admit_restored();
-        for author in self.authors(Scope::Mesh) {
-            self.list_member(now, &author);
+        let authors = self.authors(Scope::Mesh);
+        for author in &authors {
+            self.read_retirements(author);
+        }
+        let me = self.id();
+        for author in authors.iter().filter(|author| **author != me) {
+            if !self.unlist_if_absent(now, author) {
+                self.list_member(now, author);
+            }
         }
     }
 

@@ -75,7 +75,7 @@ impl Node {
             region: settings.region.clone(),
             incarnation: self.writer_incarnation(),
             phase: self.phase,
-            members: self.registry.members(),
+            members: self.registry.members() + self.stopped_members().count(),
             links: self.links.len(),
             partition,
             mode: settings.mode,
@@ -144,6 +144,7 @@ impl Node {
         let views = self.registry.all().filter_map(|peer| self.registry.get(peer));
         let mut all: BTreeSet<NodeId> = views.map(|view| view.id).collect();
         all.extend(self.registry.failed());
+        all.extend(self.stopped_members().map(|(node, _)| node));
         all.extend(self.accounts.barred_at(now.mono));
         all.extend(self.store(Scope::Mesh).denials().map(|denial| denial.node));
         all.extend(self.store(Scope::Mesh).convicted());

@@ -95,7 +95,8 @@ impl Node {
             let (member, announced) = Announced::decode_with_member(record.payload).ok()?;
             let is_member = !member.left
                 && (self.registry.is_known(author)
-                    || self.admits(author, &member, record.head.hlc.wall()));
+                    || (!self.is_ephemeral(author)
+                        && self.admits(author, &member, record.head.hlc.wall())));
             is_member.then_some((*author, announced))
         })
     }
@@ -174,7 +175,9 @@ impl Node {
         if *author == self.id() {
             return self.remember_version();
         }
-        let other = self.announced_by(author).filter(|_| self.registry.is_known(author));
+        let is_member =
+            self.registry.is_known(author) || self.presences.stopped.contains_key(author);
+        let other = self.announced_by(author).filter(|_| is_member);
         let Some(other) = other else { return };
         if other.protocol < PROTOCOL_VERSION {
             self.version.seems_new = false;

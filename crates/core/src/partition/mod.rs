@@ -26,14 +26,15 @@
 //! safety depends on the verdict; it lets writes fail early that would otherwise merge late.
 
 mod pace;
+mod voice;
 
 use core::time::Duration;
 
 use crate::config::{Mode, Settings};
 use crate::identity::PeerIx;
-use crate::peer_registry::quorum;
 use crate::time::Time;
 pub use pace::{LARGE_MESH, Pace, WATCH_ALL_UP_TO};
+pub(crate) use voice::OwnVoice;
 
 /// Checks in a row that have to find too few.
 const CHECKS: u8 = 2;
@@ -80,7 +81,7 @@ impl PartitionStatus {
 /// The number of members, the own node included.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Census {
-    /// Members that have not left, including those that failed.
+    /// Members that count, including those that failed.
     pub members: usize,
     /// Those in the directory: witnesses are drawn from them.
     pub listed: usize,
@@ -107,6 +108,7 @@ pub enum Change {
 pub struct Detector {
     pace: Pace,
     mode: Mode,
+    pub(crate) own_voice: OwnVoice,
     /// By peer; at most as many as there may be links and witnesses.
     contacts: Vec<Contact>,
     state: State,
@@ -193,6 +195,7 @@ impl Detector {
         Detector {
             pace,
             mode: settings.mode,
+            own_voice: OwnVoice::Counts,
             contacts: Vec::new(),
             state: State::Healthy,
             started: now,
@@ -461,7 +464,8 @@ impl Detector {
         let reachable = |contact: &&Contact| contact.is_reachable(now, self.pace.silence);
         let reachable = 1 + witnesses().filter(reachable).count();
         let exact = self.pace.watches_all;
-        let [enter, leave] = thresholds(census, 1 + witnesses().count(), exact, self.mode);
+        let counts = [1 + witnesses().count(), reachable];
+        let [enter, leave] = self.own_voice.thresholds(census, counts, exact, self.mode);
         if 4 * census.members > 5 * self.members {
             // The directory has just arrived. Its members need time to be linked.
             self.formed = false;
@@ -539,23 +543,6 @@ impl Detector {
     pub const fn last_recovery(&self) -> Option<Duration> {
         self.last_recovery
     }
-}
-
-/// How many members or witnesses have to be reachable to stay healthy, and to become healthy again.
-/// If it is not `exact`, the witnesses were drawn from the listed members and stand for all.
-fn thresholds(census: Census, watched: usize, exact: bool, mode: Mode) -> [usize; 2] {
-    let Census { members, listed } = census;
-    if members == 2 && mode == Mode::Available {
-        return [1; 2];
-    }
-    if exact {
-        return [quorum(members); 2];
-    }
-    let listed = listed.max(1);
-    let enter = (watched * members).div_ceil(2 * listed);
-    // Six in ten may be more than there are witnesses.
-    let leave = (6 * watched * members).div_ceil(10 * listed).min(watched).max(enter);
-    [enter, leave]
 }
 
 #[cfg(test)]

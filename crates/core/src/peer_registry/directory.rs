@@ -31,6 +31,8 @@ pub struct Directory {
     failed: HashMap<NodeId, NameIx, FixedState>,
     /// Changes whenever the leaders of a region do.
     leaders_version: u32,
+    /// The number of listed members that do not count.
+    uncounted: usize,
 }
 
 /// The members of one region.
@@ -40,6 +42,8 @@ struct Region {
     /// The listed members that say that they lead.
     leaders: BTreeMap<NodeId, PeerIx>,
     failed: usize,
+    /// The number of listed members that do not count.
+    uncounted: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -59,6 +63,8 @@ pub(super) struct Row {
     pub(super) region: NameIx,
     pub(super) zone: NameIx,
     pub(super) leads: bool,
+    /// Whether it counts for the quorum.
+    pub(super) counts: bool,
     /// Place in `members`.
     place: u32,
     /// Place in the list of its region.
@@ -84,6 +90,7 @@ impl Directory {
             names: Names::default(),
             failed: HashMap::default(),
             leaders_version: 0,
+            uncounted: 0,
         }
     }
 
@@ -140,6 +147,22 @@ impl Directory {
     /// How many members of a region failed.
     pub(super) fn failed_in(&self, region: &str) -> usize {
         self.region(region).map_or(0, |region| region.failed)
+    }
+
+    /// How many listed members of a region, or of all regions, do not count.
+    pub(super) fn uncounted(&self, region: Option<&str>) -> usize {
+        match region.filter(|_| self.uncounted > 0) {
+            Some(name) => self.region(name).map_or(0, |region| region.uncounted),
+            None => self.uncounted,
+        }
+    }
+
+    pub(super) fn set_counted(&mut self, ix: PeerIx, counts: bool) {
+        self.leave_region(ix);
+        if let Some(row) = self.row_mut(ix) {
+            row.counts = counts;
+        }
+        self.enter_region(ix);
     }
 
     pub(super) fn name(&self, ix: NameIx) -> &str {
@@ -240,6 +263,7 @@ impl Directory {
             place: self.members.len() as u32,
             region_place: 0,
             leads: peer.leads,
+            counts: true,
         };
         self.slots[index].row = Some(row);
         self.members.push(ix);
@@ -285,6 +309,10 @@ impl Directory {
         }
         let place = self.regions[region].listed.len() as u32;
         self.regions[region].listed.push(ix);
+        if self.row(ix).is_some_and(|row| !row.counts) {
+            self.regions[region].uncounted += 1;
+            self.uncounted += 1;
+        }
         if let Some(row) = self.row_mut(ix) {
             row.region_place = place;
         }
@@ -305,6 +333,10 @@ impl Directory {
         if let Some(id) = self.leader_id(ix) {
             self.regions[usize::from(region)].leaders.remove(&id);
             self.leaders_version = self.leaders_version.wrapping_add(1);
+        }
+        if self.row(ix).is_some_and(|row| !row.counts) {
+            self.regions[usize::from(region)].uncounted -= 1;
+            self.uncounted -= 1;
         }
         let list = &mut self.regions[usize::from(region)].listed;
         list.swap_remove(place as usize);
@@ -334,8 +366,8 @@ impl Directory {
     /// Removes a listed member, and counts it as one that failed; at most as many as there may be
     /// peers.
     pub(super) fn mark_failed(&mut self, ix: PeerIx) {
-        let Some((id, region)) = self.row(ix).map(|row| (row.id, row.region)) else { return };
-        if self.failed.len() < self.settings.max_peers {
+        let Some(&Row { id, region, counts, .. }) = self.row(ix) else { return };
+        if counts && self.failed.len() < self.settings.max_peers {
             self.names.keep(region);
             self.regions[usize::from(region)].failed += 1;
             self.failed.insert(id, region);

@@ -407,6 +407,28 @@ impl PeerRegistry {
         1 + self.count_in(region) + self.directory.failed_in(region)
     }
 
+    /// Whether a peer counts for the quorum. Ephemeral members and those that have stopped do not.
+    #[must_use]
+    pub fn is_counted(&self, ix: PeerIx) -> bool {
+        self.row(ix).is_some_and(|row| row.counts)
+    }
+
+    pub(crate) fn set_counted(&mut self, ix: PeerIx, counts: bool) {
+        if self.row(ix).is_some_and(|row| row.counts != counts) {
+            Arc::make_mut(&mut self.directory).set_counted(ix, counts);
+        }
+    }
+
+    /// Number of peers in `region` that do not count for the quorum.
+    #[must_use]
+    pub fn uncounted_in(&self, region: &str) -> usize {
+        self.directory.uncounted(Some(region))
+    }
+
+    pub(crate) fn has_uncounted(&self) -> bool {
+        self.directory.uncounted(None) > 0
+    }
+
     /// Number of members of other regions than `region`, to which the own node belongs. A peer
     /// whose member record has not arrived has no region yet.
     #[must_use]

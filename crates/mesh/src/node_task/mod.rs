@@ -98,7 +98,7 @@ pub(crate) enum Command {
 /// What a node that stops tells the mesh.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Farewell {
-    /// Nothing: it stays a member.
+    /// That it stays a member, but does not count until it is back.
     Silent,
     /// That it is not a member any more.
     Goodbye,
@@ -348,7 +348,7 @@ impl NodeTask {
             None => return Some(End::Dropped),
             Some(Command::Stop { farewell, reply }) => {
                 if farewell == Farewell::Silent {
-                    self.node.sign_all(self.clock.now(), &mut self.effects);
+                    self.node.stop(self.clock.now(), &mut self.effects);
                 } else {
                     self.input(Input::Leave { purge: farewell == Farewell::Purge });
                 }

@@ -1,0 +1,291 @@
+//! How members come and go: which of them are listed, and which count for the quorum (ADR 0057).
+//!
+//! ```text
+//!                           listed                  counts
+//!   runs, or has crashed    yes, until it fails     yes, until an hour after that
+//!   said that it stops      while it has a link     no
+//!   ephemeral               while it has a link,    no
+//!                           or its record is new
+//!   left, or was retired    no                      no
+//! ```
+//!
+//! The others may go on writing without a node that has stopped. So in mode `read_only` it writes
+//! again only when it has met a member that never ceased to count, or knows that there is none.
+
+use core::time::Duration;
+use std::collections::BTreeMap;
+
+use super::{Node, NodeId, Now, Phase, Scope};
+use crate::admission::Pass;
+use crate::config::{Admission, Mode};
+use crate::frame::Slot;
+use crate::identity::PeerIx;
+use crate::membership::{Announced, Conduct, Presence};
+use crate::messages::{Close, Sink};
+use crate::partition::{OwnVoice, PartitionStatus};
+use crate::telemetry::Event;
+use crate::time::{Time, WallMs};
+
+/// An ephemeral member is gone when its member record is this old.
+pub const EPHEMERAL_SILENCE: Duration = Duration::from_secs(600);
+/// How often an ephemeral node writes its member record.
+const RENEW_RECORD: Duration = Duration::from_secs(180);
+/// How often a node looks for silent ephemeral members, and dials one that stopped long ago.
+const SWEEP: Duration = Duration::from_secs(10);
+/// How often it dials a member that stopped within [`LATELY`].
+const DIAL: Duration = Duration::from_secs(1);
+const LATELY: Duration = Duration::from_secs(3_600);
+
+/// What a node knows about the comings and goings of itself and others.
+#[derive(Default)]
+pub(super) struct Presences {
+    pub(super) own: Conduct,
+    /// The members that said that they stop, and when. Some may be gone since.
+    pub(super) stopped: BTreeMap<NodeId, WallMs>,
+    next_sweep: Time,
+    next_dial: Time,
+}
+
+impl Node {
+    /// Sets whether this node announces that it is meant to run all the time. Call this before the
+    /// first input.
+    pub const fn set_always_on(&mut self, always_on: bool) {
+        self.presences.own.always_on = always_on;
+    }
+
+    /// Whether `node` says that it is meant to run all the time. An ephemeral member never is.
+    #[must_use]
+    pub fn is_always_on(&self, node: &NodeId) -> bool {
+        self.conduct_of(node).is_some_and(|said| said.always_on) && !self.is_ephemeral(node)
+    }
+
+    /// Whether the pass of `node` makes it an ephemeral member.
+    #[must_use]
+    pub fn is_ephemeral(&self, node: &NodeId) -> bool {
+        self.pass_of(node).is_some_and(|pass| pass.is_ephemeral())
+    }
+
+    /// Whether `node` runs, has stopped or is gone, by what it and the inviters have said. Returns
+    /// `None` if nothing is known about it.
+    #[must_use]
+    pub fn presence(&self, node: &NodeId) -> Option<Presence> {
+        if self.is_denied(node) || self.is_retired(node) {
+            return Some(Presence::Gone);
+        }
+        if *node == self.id() {
+            return Some(match self.phase {
+                Phase::Left => Presence::Gone,
+                _ if self.presences.own.stopped => Presence::Stopped,
+                _ => Presence::Running,
+            });
+        }
+        let is_known = self.registry.is_known(node);
+        let Some(live) = self.store(Scope::Mesh).record(node, Slot::MEMBER) else {
+            // The nodes of a simulation may be members without records.
+            let listed = self.peer(node).and_then(|peer| self.registry.get(peer));
+            return listed.is_some_and(|peer| peer.is_member()).then_some(Presence::Running);
+        };
+        let (member, announced) = Announced::decode_with_member(live.record.payload).ok()?;
+        let has_ended = |pass: Pass| (pass.is_ephemeral() && !is_known) || self.is_of_denied(&pass);
+        Some(if member.left || self.pass_of(node).is_some_and(has_ended) {
+            Presence::Gone
+        } else if announced.conduct.stopped {
+            Presence::Stopped
+        } else {
+            Presence::Running
+        })
+    }
+
+    /// The members that have stopped in order and are not listed, each with the time of that.
+    pub fn stopped_members(&self) -> impl Iterator<Item = (NodeId, WallMs)> {
+        let is_stopped = |node: &NodeId| {
+            !self.registry.is_known(node) && self.presence(node) == Some(Presence::Stopped)
+        };
+        self.presences.stopped.iter().filter(move |(node, _)| is_stopped(node)).map(copied)
+    }
+
+    /// Whether this node has stopped before, and refuses writes until the mesh counts it again.
+    #[must_use]
+    pub const fn is_returning(&self) -> bool {
+        self.presences.own.returning
+    }
+
+    /// Signs what waits, and tells the mesh that this node stops until its next start.
+    pub fn stop(&mut self, now: Now, sink: &mut impl Sink) {
+        self.sign_all(now, sink);
+        if self.phase == Phase::Ready {
+            self.presences.own.stopped = true;
+            self.announce(now, Scope::Mesh, false, sink);
+            self.sign_all(now, sink);
+        }
+    }
+
+    /// The pass with which `node` was admitted, if the mesh uses passes.
+    pub(super) fn pass_of(&self, node: &NodeId) -> Option<Pass> {
+        matches!(self.settings.admission, Admission::Passes).then_some(())?;
+        let known = self.admitted.of(core::slice::from_ref(node)).next().map(|known| &known.proof);
+        let pass = if *node == self.id() { Some(&self.writer.proof) } else { known };
+        Pass::decode(pass?).ok()
+    }
+
+    fn conduct_of(&self, node: &NodeId) -> Option<Conduct> {
+        if *node == self.id() {
+            return Some(self.presences.own);
+        }
+        self.announced_by(node).map(|announced| announced.conduct)
+    }
+
+    /// When `node` signed its member record.
+    fn announced_at(&self, node: &NodeId) -> Option<WallMs> {
+        Some(self.store(Scope::Mesh).record(node, Slot::MEMBER)?.record.head.hlc.wall())
+    }
+
+    /// Whether the member record of `node` is at least this old.
+    fn is_silent_for(&self, now: Now, node: &NodeId, time: Duration) -> bool {
+        let since = |at: WallMs| self.mesh_time(now).0.saturating_sub(at.0);
+        self.announced_at(node).is_some_and(|at| u128::from(since(at)) >= time.as_millis())
+    }
+
+    /// Whether `node` is an ephemeral member that has been silent for too long.
+    #[must_use]
+    pub fn has_lapsed(&self, now: Now, node: &NodeId) -> bool {
+        let pass = || Pass::decode(&self.member(node)?.proof).ok();
+        self.is_silent_for(now, node, EPHEMERAL_SILENCE)
+            && pass().is_some_and(|pass| pass.is_ephemeral())
+    }
+
+    /// Sets whether a member that was just listed counts for the quorum.
+    pub(super) fn count_member(&mut self, peer: PeerIx, node: &NodeId) {
+        let has_stopped = self.conduct_of(node).is_some_and(|said| said.stopped);
+        let counts = !has_stopped && !self.is_ephemeral(node);
+        self.registry.set_counted(peer, counts);
+    }
+
+    /// Takes a member off the list if it has no link, and has stopped or lapsed. Returns whether
+    /// that is so.
+    pub(super) fn unlist_if_absent(&mut self, now: Now, node: &NodeId) -> bool {
+        let live = self.store(Scope::Mesh).record(node, Slot::MEMBER);
+        let said = live.and_then(|live| Announced::decode_with_member(live.record.payload).ok());
+        let (Some((member, announced)), Some(at)) = (said, self.announced_at(node)) else {
+            return false;
+        };
+        let has_stopped = announced.conduct.stopped && !member.left;
+        if has_stopped && (self.registry.is_known(node) || self.admits(node, &member, at)) {
+            self.presences.stopped.insert(*node, at);
+        } else if !has_stopped {
+            self.presences.stopped.remove(node);
+        }
+        let is_linked = self.peer(node).is_some_and(|peer| self.has_link(peer));
+        let is_absent = !is_linked && (has_stopped || self.has_lapsed(now, node));
+        if is_absent && self.registry.forget(node) {
+            self.membership.suspicions_changed();
+            self.membership.check_soon(now.mono);
+        }
+        is_absent
+    }
+
+    /// Tells the application if the new member record of `node` says that it stops.
+    pub(super) fn notice_stop(&mut self, now: Now, node: &NodeId, sink: &mut impl Sink) {
+        if self.registry.is_known(node) && self.conduct_of(node).is_some_and(|said| said.stopped) {
+            sink.emit(Event::MemberStopped(*node));
+            self.membership.check_soon(now.mono);
+        }
+    }
+
+    /// Reads from the records that were on disk how the last process of this node ended.
+    pub(super) fn restore_presence(&mut self) {
+        let last = self.announced_by(&self.id()).map(|last| last.conduct).unwrap_or_default();
+        self.presences.own.returning = (last.stopped || last.returning)
+            && self.settings.mode == Mode::ReadOnly
+            && self.membership.detector().is_some()
+            && self.counted_members().next().is_some();
+    }
+
+    /// The other members of the region that may be writing.
+    fn counted_members(&self) -> impl Iterator<Item = NodeId> {
+        let listed = self.registry.all().filter(|peer| self.registry.is_counted(*peer));
+        let listed = listed.filter_map(|peer| self.registry.get(peer)).map(|peer| peer.id);
+        listed.chain(self.registry.failed().copied()).filter(|node| {
+            self.member(node).is_some_and(|member| member.region == self.settings.region)
+                && self.conduct_of(node).is_some_and(|said| !said.returning)
+        })
+    }
+
+    /// Whether writes wait because the node may be counted again in a moment. If that takes long,
+    /// it reports a partition, and refuses them.
+    pub(super) fn holds_writes(&self) -> bool {
+        self.is_returning() && self.partition() == PartitionStatus::Healthy
+    }
+
+    fn is_counted_again(&self) -> bool {
+        let is_linked = |node: NodeId| self.peer(&node).is_some_and(|peer| self.has_link(peer));
+        // Until the node has caught up, a member that seems to count may have stopped as well.
+        self.counted_members().next().is_none()
+            || (!self.replicas[0].gossip.is_catching_up() && self.counted_members().any(is_linked))
+    }
+
+    pub(super) fn presence_timeout(&mut self, now: Now, sink: &mut impl Sink) {
+        if self.phase != Phase::Ready || self.presences.own.stopped {
+            return;
+        }
+        if self.is_returning() && self.is_counted_again() {
+            self.presences.own.returning = false;
+            self.announce(now, Scope::Mesh, false, sink);
+        }
+        let voice = if self.is_returning() { OwnVoice::Awaited } else { self.own_voice };
+        self.membership.set_own_voice(voice);
+        let sweeps = now.mono >= self.presences.next_sweep;
+        if sweeps {
+            self.presences.next_sweep = now.mono + SWEEP;
+            self.sweep(now, sink);
+        }
+        if now.mono >= self.presences.next_dial && !self.presences.stopped.is_empty() {
+            self.presences.next_dial = now.mono + DIAL;
+            self.dial_stopped(now, sweeps, sink);
+        }
+    }
+
+    /// Renews the member record of an ephemeral node, and takes lapsed members off the list.
+    fn sweep(&mut self, now: Now, sink: &mut impl Sink) {
+        if self.own_voice == OwnVoice::Never && self.is_silent_for(now, &self.id(), RENEW_RECORD) {
+            self.announce(now, Scope::Mesh, false, sink);
+        }
+        if !self.registry.has_uncounted() {
+            return;
+        }
+        let uncounted = self.registry.all().filter(|peer| !self.registry.is_counted(*peer));
+        let uncounted = uncounted.filter_map(|peer| self.registry.get(peer)).map(|peer| peer.id);
+        for node in uncounted.collect::<Vec<_>>() {
+            if self.unlist_if_absent(now, &node) && self.is_ephemeral(&node) {
+                self.forget_member(&node, Close::Leaving, sink);
+                sink.emit(Event::MemberLeft(node));
+            }
+        }
+    }
+
+    /// Dials a member that has stopped. It dials the others when it starts, but may not be able to
+    /// reach them: they may have moved, or be behind routers.
+    fn dial_stopped(&mut self, now: Now, also_old: bool, sink: &mut impl Sink) {
+        let lately = self.mesh_time(now).0.saturating_sub(LATELY.as_millis() as u64);
+        let is_due = |at: &WallMs| also_old || at.0 >= lately || self.links.is_empty();
+        let due = self.presences.stopped.iter().filter(|(_, at)| is_due(at));
+        let mut due: Vec<(NodeId, WallMs)> = due.map(copied).collect();
+        if due.is_empty() {
+            return;
+        }
+        // Those that stopped last are the most likely to be back.
+        due.sort_unstable_by_key(|(node, at)| (core::cmp::Reverse(*at), *node));
+        let among = self.rng.below(due.len() as u32) + 1;
+        let (node, _) = due[self.rng.below(among) as usize];
+        if self.presence(&node) != Some(Presence::Stopped) {
+            self.presences.stopped.remove(&node);
+        } else if !self.registry.is_known(&node) {
+            let (membership, mut context) = self.membership_context(now, sink);
+            membership.dial_urgently(&mut context, node);
+        }
+    }
+}
+
+const fn copied((node, at): (&NodeId, &WallMs)) -> (NodeId, WallMs) {
+    (*node, *at)
+}

@@ -1,0 +1,185 @@
+//! Members that were retired: an inviter or the operator has said that they are gone for good. What
+//! they wrote stays (ADR 0057).
+//!
+//! A node lists the members that it has retired in its slot 5, which is replicated like any other
+//! record. The list counts if its author is an inviter, or if the operator's key signed it. So
+//! denying an inviter also takes back what it has retired.
+//!
+//! A retired node that starts is no member, but its links stay for a moment. They bring it the
+//! news, and bring the mesh what it wrote while it was away.
+
+use core::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Node, NodeId, Now, Phase, Scope};
+use crate::codec::{Reader, Writer};
+use crate::error::{Refused, WriteError};
+use crate::frame::{Kind, RecordHead, Slot};
+use crate::identity::{MeshId, Signer};
+use crate::membership::Presence;
+use crate::messages::{Close, Sink};
+use crate::telemetry::Event;
+use crate::time::{Hlc, Time};
+
+const DOMAIN: &[u8] = b"knhk-mesh retired v1\0";
+/// The most members in one list, which has to fit into its slot.
+const MAX_RETIRED: usize = 500;
+/// How long a retired node keeps its links.
+const LAST_WORDS: Duration = Duration::from_secs(10);
+
+/// Why a member was not retired. Nothing was changed.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum NotRetired {
+    /// This node is no inviter for the region of the member, and the operator's key was not given.
+    #[error("only an inviter or the operator's key of this mesh retires a member")]
+    NotAllowed,
+    /// This node has retired as many members as its list holds.
+    #[error("this node has retired {MAX_RETIRED} members, which is as many as one node can")]
+    Full,
+    /// This node cannot write.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+/// The lists that count.
+#[derive(Default)]
+pub(super) struct Retirements {
+    by_author: BTreeMap<NodeId, List>,
+    /// When this node, which was retired, ends its links.
+    ends: Option<Time>,
+}
+
+struct List {
+    nodes: BTreeSet<NodeId>,
+    /// The only region whose members its author may retire.
+    region: Option<String>,
+}
+
+fn encode(nodes: &BTreeSet<NodeId>) -> Vec<u8> {
+    let mut w = Writer::with_capacity(2 + 32 * nodes.len());
+    w.u16(nodes.len() as u16);
+    for node in nodes {
+        w.bytes(&node.0);
+    }
+    w.into_vec()
+}
+
+/// Reads the members and the signature of the operator, if there is one.
+fn decode(payload: &[u8]) -> Result<(BTreeSet<NodeId>, Option<[u8; 64]>), Refused> {
+    let mut r = Reader::new(payload);
+    let count = r.count(MAX_RETIRED, 32)?;
+    let nodes = (0..count).map(|_| r.array().map(NodeId)).collect::<Result<_, _>>()?;
+    Ok((nodes, r.array().ok()))
+}
+
+/// What the operator signs. It names the author, so that no other node can repeat the list.
+fn statement(mesh: &MeshId, author: &NodeId, nodes: &BTreeSet<NodeId>) -> Vec<u8> {
+    [DOMAIN, &mesh.0, &author.0, &encode(nodes)].concat()
+}
+
+impl Node {
+    /// Whether `node` was retired.
+    #[must_use]
+    pub fn is_retired(&self, node: &NodeId) -> bool {
+        let is_in = |region: &String| self.member(node).is_some_and(|it| it.region == *region);
+        let mut lists = self.retirements.by_author.values();
+        lists.any(|list| list.nodes.contains(node) && list.region.as_ref().is_none_or(is_in))
+    }
+
+    /// Tells the mesh that `node` is gone for good. The caller has made sure that it is not here.
+    /// `operator` is needed unless this node is an inviter.
+    ///
+    /// # Errors
+    /// [`NotRetired`].
+    pub fn retire(
+        &mut self,
+        now: Now,
+        node: NodeId,
+        operator: Option<&dyn Signer>,
+        sink: &mut impl Sink,
+    ) -> Result<(), NotRetired> {
+        let me = self.id();
+        let operator =
+            operator.filter(|key| Some(key.node_id()) == self.settings.genesis.admission_key);
+        let region = self.member(&node).map(|member| member.region);
+        let may = self.may_retire_in(&me).is_some_and(|only| only.is_none() || only == region);
+        if !may && operator.is_none() {
+            return Err(NotRetired::NotAllowed);
+        }
+        if self.phase != Phase::Ready || self.is_retired(&me) {
+            let busy = WriteError::Busy { waiting: self.waiting_writes().0 };
+            let retired = self.is_retired(&me).then_some(WriteError::Denied);
+            return Err(self.phase.refuses_writes().or(retired).unwrap_or(busy).into());
+        }
+        let own = self.retirements.by_author.get(&me);
+        let mut nodes = own.map(|list| list.nodes.clone()).unwrap_or_default();
+        nodes.insert(node);
+        if nodes.len() > MAX_RETIRED {
+            return Err(NotRetired::Full);
+        }
+        let mut payload = encode(&nodes);
+        if let Some(operator) = operator {
+            payload.extend(operator.sign(&statement(&self.settings.mesh, &me, &nodes)));
+        }
+        let head = RecordHead::new(Slot::RETIRED, Kind::RETIRED, Hlc::default());
+        self.put(now, Scope::Mesh, head, &payload, sink);
+        self.sign_all(now, sink);
+        Ok(())
+    }
+
+    /// The region to which the pass of an inviter is limited; `None` if `author` is no inviter.
+    fn may_retire_in(&self, author: &NodeId) -> Option<Option<String>> {
+        // The own pass arrives with an input, so at the start only the member record has it.
+        let recorded = || crate::admission::Pass::decode(&self.member(author)?.proof).ok();
+        let pass = self.pass_of(author).or_else(|| (*author == self.id()).then(recorded)?)?;
+        pass.terms().inviter.then(|| pass.terms().region.clone())
+    }
+
+    fn list_of(&self, author: &NodeId) -> Option<List> {
+        let live = self.store(Scope::Mesh).record(author, Slot::RETIRED)?;
+        let (nodes, signature) = decode(live.record.payload).ok()?;
+        let key = self.settings.genesis.admission_key.as_ref()?;
+        let is_signed = signature.is_some_and(|signature| {
+            key.has_signed(&statement(&self.settings.mesh, author, &nodes), &signature)
+        });
+        let region = if is_signed { None } else { self.may_retire_in(author)? };
+        Some(List { nodes, region })
+    }
+
+    /// Reads the list of `author` again. Returns the nodes that were added or removed.
+    pub(super) fn read_retirements(&mut self, author: &NodeId) -> Vec<NodeId> {
+        let old = self.retirements.by_author.remove(author).map(|list| list.nodes);
+        let old = old.unwrap_or_default();
+        let Some(new) = self.list_of(author) else { return old.into_iter().collect() };
+        let changed = old.symmetric_difference(&new.nodes).copied().collect();
+        self.retirements.by_author.insert(*author, new);
+        changed
+    }
+
+    /// Handles a change of the list of `author`, or of its right to have one.
+    pub(super) fn retirements_changed(&mut self, now: Now, author: &NodeId, sink: &mut impl Sink) {
+        for node in self.read_retirements(author) {
+            if !self.is_retired(&node) {
+                self.member_changed(now, &node, sink);
+            } else if self.forget_member(&node, Close::Rotated, sink) {
+                sink.emit(Event::MemberLeft(node));
+                self.membership.suspicions_changed();
+            }
+            self.mail_receiver_back(now, &node);
+        }
+    }
+
+    /// A retired node ends its links when they have lasted for a moment.
+    pub(super) fn retirement_timeout(&mut self, now: Now, sink: &mut impl Sink) {
+        if self.retirements.by_author.is_empty() {
+            return;
+        }
+        let is_over = self.phase.takes_part() && self.presence(&self.id()) == Some(Presence::Gone);
+        if !is_over || self.links.is_empty() {
+            self.retirements.ends = None;
+        } else if now.mono >= *self.retirements.ends.get_or_insert(now.mono + LAST_WORDS) {
+            self.stop_taking_part(sink);
+        }
+    }
+}
