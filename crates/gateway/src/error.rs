@@ -24,7 +24,7 @@ pub(crate) const STATUSES: [(StatusCode, &str, &str); 8] = [
         "The state of the node or of the mesh does not allow this.",
         "conflict ambiguous taken done lost overflow quota_exceeded no_majority no_leaders \
          partitioned wrong_clock timeout unreachable left key_in_use no_store no_admission_key \
-         no_chaos needs_quic open_mesh output",
+         no_chaos needs_quic open_mesh output not_ready",
     ),
     (StatusCode::PAYLOAD_TOO_LARGE, "The request or its answer is too large.", "too_large"),
     (StatusCode::TOO_MANY_REQUESTS, "The node has too much to do.", "busy"),

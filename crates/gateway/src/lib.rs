@@ -20,6 +20,7 @@ mod data;
 mod error;
 mod events;
 pub mod faults;
+pub mod health;
 mod keys;
 mod loopback;
 mod mail;

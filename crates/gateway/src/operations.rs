@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::openapi::{self, Operation, delete, get, post, put};
 use crate::{admission, agents, attached, backup, claims, faults, keys, loopback, mail};
-use crate::{peers, picture, status, topics, watch};
+use crate::{health, peers, picture, status, topics, watch};
 
 /// The names of agents, skills and summaries, as `is_name` accepts them.
 pub(crate) const NAME: &str = "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$";
@@ -121,6 +121,10 @@ fn of_nodes() -> Vec<Operation> {
         get("/v1/status", status::status)
             .named("get_status", "Returns the state of the node.")
             .query(&["explain"]),
+        get("/v1/ready", health::ready).named(
+            "get_ready",
+            "Succeeds if the node is a member, and its writes and claims work.",
+        ),
         get("/v1/nodes", peers::list)
             .named("list_nodes", "Lists the other nodes.")
             .query(&["explain"]),

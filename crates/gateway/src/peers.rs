@@ -169,7 +169,7 @@ impl From<FindError> for Error {
 async fn peers(call: &Call) -> Result<Vec<Peer>, Stopped> {
     let links = call.node.links().await?;
     let peers = call.node.peers().await?;
-    let members = call.node.overview().await?.members;
+    let members = call.node.member_states().await?;
     let others = members.iter().filter(|member| !member.is_self).map(|member| {
         let at = peers.binary_search_by_key(&member.id, |peer| peer.id).ok();
         described(member, at.map(|at| &peers[at]), &links)

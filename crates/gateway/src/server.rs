@@ -48,6 +48,9 @@ impl Served {
     #[must_use]
     pub fn new(nodes: Nodes, faults: Option<mpsc::Sender<Asked>>) -> Self {
         let watches = Arc::new(Semaphore::new(MAX_WATCHES));
+        for (_, node) in nodes.running() {
+            node.count_streams(Arc::clone(&watches), MAX_WATCHES);
+        }
         Served { nodes, faults, watches, access: None, picture: Arc::default() }
     }
 

@@ -86,6 +86,8 @@ pub(crate) struct WholeStatus {
     status: Status,
     #[serde(flatten)]
     versions: Versions,
+    /// What works, how full the quotas are, and when the credentials end.
+    health: crate::health::Health,
 }
 
 /// Something that is wrong.
@@ -95,6 +97,12 @@ pub struct Problem {
     pub code: String,
     /// What is wrong, and what to do about it.
     pub message: String,
+}
+
+impl From<&knhk_mesh::Problem> for Problem {
+    fn from(problem: &knhk_mesh::Problem) -> Self {
+        Problem { code: problem.name().into(), message: problem.to_string() }
+    }
 }
 
 /// Another member.
@@ -157,20 +165,21 @@ fn only_voter(node: &knhk_mesh::Mesh, members: &[MemberStatus]) -> Option<String
 
 /// `GET /v1/status`
 pub(crate) async fn status(call: Call) -> Answer<WholeStatus> {
-    let status = state_of(&call).await?;
-    Ok(Json(WholeStatus { status, versions: call.node.versions().await?.into() }))
+    let health = call.node.health().await?;
+    let status = state_of(&call, &health).await?;
+    let versions = call.node.versions().await?.into();
+    Ok(Json(WholeStatus { status, versions, health: (&health).into() }))
 }
 
-async fn state_of(call: &Call) -> Result<Status, Error> {
+async fn state_of(call: &Call, health: &knhk_mesh::health::Health) -> Result<Status, Error> {
     let status = call.node.status().await?;
     let network = call.node.network().await?;
     let storage = call.node.storage().await?;
     let others = call.node.others_file().await?;
-    let overview = call.node.overview().await?;
-    let (own, other_members): (Vec<_>, Vec<_>) =
-        overview.members.iter().partition(|one| one.is_self);
+    let members = call.node.member_states().await?;
+    let (own, other_members): (Vec<_>, Vec<_>) = members.iter().partition(|one| one.is_self);
     let state = match status.phase {
-        Phase::Recovering | Phase::Starting | Phase::Ready if !overview.is_member => "refused",
+        Phase::Recovering | Phase::Starting | Phase::Ready if !health.is_member => "refused",
         Phase::Recovering => "recovering",
         Phase::Starting => "starting",
         Phase::Ready => "ready",
@@ -184,13 +193,9 @@ async fn state_of(call: &Call) -> Result<Status, Error> {
         Health::Good => ("ok", None),
         Health::Failed(why) => ("failed", Some(why.0)),
     };
-    let problem = |problem: &knhk_mesh::Problem| Problem {
-        code: problem.name().into(),
-        message: problem.to_string(),
-    };
     Ok(Status {
         name: own.first().map(|own| own.name.clone()).unwrap_or_default(),
-        problems: overview.problems.iter().map(problem).collect(),
+        problems: health.problems.iter().map(Problem::from).collect(),
         others: other_members.into_iter().map(Member::from).collect(),
         node: status.node.to_string(),
         incarnation: status.incarnation.0,
@@ -198,8 +203,8 @@ async fn state_of(call: &Call) -> Result<Status, Error> {
         region: status.region,
         state: state.into(),
         // The count in `status` includes linked nodes whose member record has not arrived yet.
-        members: overview.members.len(),
-        only_voter: only_voter(&call.node, &overview.members),
+        members: members.len(),
+        only_voter: only_voter(&call.node, &members),
         links: status.links,
         converged: status.converged,
         lag_ms: u64::try_from(status.lag.as_millis()).unwrap_or(u64::MAX),

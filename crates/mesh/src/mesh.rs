@@ -27,6 +27,7 @@ use crate::agents::Agents;
 use crate::builder::{Identity, MeshBuilder};
 use crate::clock::Clock;
 use crate::error::{JoinError, Stopped};
+use crate::health::Monitor;
 use crate::key_file::{self, KEY_FILE, Loaded};
 use crate::leaders::{self, Leaders, Logs, MAX_REQUESTS};
 use crate::legacy::{self, Gate};
@@ -69,6 +70,7 @@ pub(crate) struct Inner {
     pub(crate) seeds: Mutex<SeedResolver>,
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) agents: Arc<Agents>,
+    pub(crate) monitor: Arc<Monitor>,
     /// The task that publishes the agents ends with the last handle.
     _publisher: JoinSet<Option<()>>,
 }
@@ -203,6 +205,7 @@ impl Mesh {
             local_addr,
             draws: AtomicU64::new(mix(random ^ 3)),
             agents: Arc::clone(&leaders.agents),
+            monitor: Monitor::new(&leaders),
             leaders,
         }))
     }

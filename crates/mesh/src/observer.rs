@@ -48,6 +48,8 @@ pub trait Observer: Send + Sync {
     fn claimed(&mut self, result: &Result<Option<u64>, ClaimError>, took: Duration);
     /// The task has handled what was ready. Timers cause this about once a second at least.
     fn turn(&mut self, node: &mut Node, now: Now, shell: &Shell<'_>);
+    /// The health of the node, once a second.
+    fn health(&mut self, _health: &crate::health::Health) {}
 }
 
 /// A signed message that a node has handled.
@@ -125,7 +127,12 @@ impl Mesh {
         make: impl FnOnce(&Node, Now) -> Box<dyn Observer> + Send + 'static,
     ) -> Result<(), Stopped> {
         let leaders = Arc::clone(&self.inner.leaders);
-        self.with_node(|task| task.effects.observer = Some((make(task.node, task.now), leaders)))
-            .await
+        let before = self.with_node(|task| {
+            task.effects.observer.replace((make(task.node, task.now), leaders)).is_some()
+        });
+        if !before.await? {
+            self.tell_observer_of_health();
+        }
+        Ok(())
     }
 }

@@ -4,19 +4,14 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use knhk_mesh_core::WIRE_VERSION;
-use knhk_mesh_core::error::{StoreFault, wrong_clock};
-use knhk_mesh_core::frame::header::MAX_AHEAD;
 use knhk_mesh_core::identity::NodeId;
-use knhk_mesh_core::node::Phase;
-use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_core::partition::WATCH_ALL_UP_TO;
 
 use crate::error::Stopped;
+use crate::health::Problem;
 use crate::mesh::Mesh;
 use crate::names::{labels, members};
 use crate::node_task::TaskContext;
-use crate::storage::Health;
 
 /// A member that this node does not watch counts as asleep after this silence.
 const SILENT: Duration = Duration::from_secs(30);
@@ -72,128 +67,24 @@ impl Presence {
     }
 }
 
-/// Something that is wrong, and what to do about it.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum Problem {
-    /// Another node refused this one, and no other node has a link with it.
-    #[error(
-        "this node is not a member: {0} refused it. Ask a member for an invitation (`knhk-mesh \
-         invite`) and join with it"
-    )]
-    Refused(SocketAddr),
-    /// The operator removed this node.
-    #[error(
-        "this node was removed from the mesh. To come back, it needs a new data folder and a new \
-         invitation"
-    )]
-    Removed,
-    /// The key signed contradicting records.
-    #[error(
-        "two copies of this node's key wrote at once, so that the others refuse it. Move its \
-         data folder away, and join again with an invitation"
-    )]
-    Convicted,
-    /// Another process uses the key.
-    #[error("another process uses this node's key and folder. Stop one of the two")]
-    KeyInUse,
-    /// The clock is wrong.
-    #[error("{}", wrong_clock(*ahead_ms))]
-    Clock {
-        /// How many milliseconds it is ahead of the others; negative if it is behind.
-        ahead_ms: i64,
-    },
-    /// Too few members answer.
-    #[error(
-        "too few members answer: {reachable} with this node, instead of at least {required}. {}. \
-         Start the members that are asleep, or check the network of this node",
-        if *read_only {
-            "Until then, this node refuses writes"
-        } else {
-            "Writes still work, and the others get them when they are back"
-        }
-    )]
-    Partitioned {
-        /// How many members answer; this node counts.
-        reachable: u32,
-        /// How many are needed.
-        required: u32,
-        /// Whether this node refuses writes meanwhile.
-        read_only: bool,
-    },
-    /// At least half of the voters that decide about claims of this node are asleep.
-    #[error(
-        "claims are stopped, because too many leaders are asleep. `knhk-mesh leaders` names them"
-    )]
-    NoMajority,
-    /// A node speaks another version of the protocol, so that there can be no link with it.
-    #[error(
-        "{who} speaks version {theirs} of the protocol and this node {WIRE_VERSION}: upgrade \
-         knhk-mesh on {}",
-        if *theirs < WIRE_VERSION { who } else { "this machine" }
-    )]
-    OtherVersion {
-        /// The name of the node and its address, or only that.
-        who: String,
-        /// Its version.
-        theirs: u8,
-    },
-    /// The disk failed.
-    #[error("the disk of this node failed ({0}), so it refuses writes. Check the disk")]
-    Disk(StoreFault),
-    /// No seed answers, and the node knows no other member.
-    #[error(
-        "{seed} does not answer: {why}. Check that the node there runs, and that the firewalls let \
-         its UDP port through"
-    )]
-    Unreached {
-        /// The seed.
-        seed: String,
-        /// Why the last dial failed.
-        why: String,
-    },
-}
-
-impl Problem {
-    /// The name in JSON.
-    #[must_use]
-    pub const fn name(&self) -> &'static str {
-        match self {
-            Problem::Refused(_) => "refused",
-            Problem::Removed => "removed",
-            Problem::Convicted => "convicted",
-            Problem::KeyInUse => "key_in_use",
-            Problem::Clock { .. } => "wrong_clock",
-            Problem::Partitioned { .. } => "partitioned",
-            Problem::NoMajority => "no_majority",
-            Problem::Disk(_) => "disk_failed",
-            Problem::OtherVersion { .. } => "other_version",
-            Problem::Unreached { .. } => "unreached",
-        }
-    }
-}
-
 impl Mesh {
-    /// Whether this node is a member, who else is here or asleep, and what is wrong.
+    /// Whether this node is a member, who else is here or asleep, and what is wrong. The problems
+    /// are those of [`Mesh::health`].
     ///
     /// # Errors
     /// [`Stopped`].
     pub async fn overview(&self) -> Result<Overview, Stopped> {
-        let mut groups = self.leaders();
-        self.with_node(move |task| {
-            let members = members_of(task);
-            let mut problems = problems(task, members.len());
-            let own = &task.node.settings().region;
-            groups.retain(|group| group.region.as_ref().is_none_or(|region| region == own));
-            if groups.iter().any(|group| group.lacks_majority(task.node, task.now)) {
-                problems.push(Problem::NoMajority);
-            }
-            let is_refused = problems.iter().any(|problem| matches!(problem, Problem::Refused(_)));
-            let phase = task.node.status(task.now).phase;
-            let takes_part = matches!(phase, Phase::Recovering | Phase::Starting | Phase::Ready);
-            Overview { is_member: takes_part && !is_refused, members, problems }
-        })
-        .await
+        let health = self.health().await?;
+        let members = self.member_states().await?;
+        Ok(Overview { is_member: health.is_member, members, problems: health.problems })
+    }
+
+    /// This node and the other members, sorted by name.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn member_states(&self) -> Result<Vec<MemberStatus>, Stopped> {
+        self.with_node(|task| members_of(task)).await
     }
 }
 
@@ -227,7 +118,7 @@ fn links_only_some(task: &TaskContext<'_>) -> bool {
     (has_regions || registry.members() > WATCH_ALL_UP_TO) && !task.effects.links.is_empty()
 }
 
-fn presence(task: &TaskContext<'_>, id: &NodeId, is_linked: bool) -> Presence {
+pub(crate) fn presence(task: &TaskContext<'_>, id: &NodeId, is_linked: bool) -> Presence {
     let Some(peer) = task.node.peer(id) else { return Presence::Asleep { since: None } };
     // A member that this process never heard was read from the disk or from another member.
     let heard = task.node.registry().get(peer).filter(|view| view.last_seen > view.registered);
@@ -244,43 +135,4 @@ fn presence(task: &TaskContext<'_>, id: &NodeId, is_linked: bool) -> Presence {
         true => Presence::Here,
         false => Presence::Asleep { since },
     }
-}
-
-fn problems(task: &mut TaskContext<'_>, count: usize) -> Vec<Problem> {
-    let status = task.node.status(task.now);
-    let mut problems = Vec::new();
-    problems.extend(match status.phase {
-        Phase::Denied => Some(Problem::Removed),
-        Phase::Convicted => Some(Problem::Convicted),
-        Phase::KeyInUse => Some(Problem::KeyInUse),
-        Phase::Recovering | Phase::Starting | Phase::Ready | Phase::Left => None,
-    });
-    let takes_part = problems.is_empty();
-    let dialler = &task.effects.dialler;
-    if takes_part && status.links == 0 {
-        let unreached = dialler.seeds().into_iter().find_map(|seed| {
-            let why = seed.failure?.to_string();
-            Some(Problem::Unreached { seed: seed.seed, why })
-        });
-        let refused = dialler.refused_by().map(Problem::Refused);
-        problems.extend(refused.or(unreached.filter(|_| count == 1)));
-    }
-    let names = labels(&members(task.node));
-    problems.extend(dialler.other_versions().map(|(addr, other)| {
-        let name = other.node.and_then(|node| names.get(&node));
-        let who = name.map_or_else(|| addr.to_string(), |name| format!("{name} ({addr})"));
-        Problem::OtherVersion { who, theirs: other.version }
-    }));
-    let skew = task.node.clock_skew_ms(task.now).unwrap_or(0);
-    if u128::from(skew.unsigned_abs()) > MAX_AHEAD.as_millis() {
-        problems.push(Problem::Clock { ahead_ms: skew });
-    }
-    if takes_part && let PartitionStatus::Partitioned { reachable, required } = status.partition {
-        let read_only = status.mode == knhk_mesh_core::config::Mode::ReadOnly;
-        problems.push(Problem::Partitioned { reachable, required, read_only });
-    }
-    if let Health::Failed(fault) = task.effects.health() {
-        problems.push(Problem::Disk(fault));
-    }
-    problems
 }

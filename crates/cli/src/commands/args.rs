@@ -339,9 +339,12 @@ pub(crate) struct Peers {
 
 #[derive(Debug, Args)]
 pub(crate) struct Status {
-    /// Also show how far the peers are, which of them gossip prefers, and why that changed
+    /// Also show the quotas, when the pass ends, how far the peers are, and which gossip prefers
     #[arg(long)]
     pub(crate) explain: bool,
+    /// Exit with code 1 if there is a problem
+    #[arg(long)]
+    pub(crate) check: bool,
     #[command(flatten)]
     pub(crate) reach: Reach,
 }

@@ -9,6 +9,7 @@ mod agents;
 mod args;
 pub(crate) mod claim;
 mod explain;
+pub(crate) mod health;
 mod leaders;
 mod link;
 mod list;
@@ -99,7 +100,11 @@ async fn exchange(ask: &Ask, request: Request, json: bool) -> Result<(), Failure
         client.ask(request).await.map_err(Failure::from)
     });
     let answer = answer.await.unwrap_or_else(|_| Err(too_late(patience)))?;
-    print::answer(ask, &answer, json).map(drop)
+    print::answer(ask, &answer, json)?;
+    match ask {
+        Ask::Status(status) if status.check => health::check(&print::parse(&answer)?),
+        _ => Ok(()),
+    }
 }
 
 /// The signed denial, for ever or up to now. The node says which mesh it is for.

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
 
 use super::args::Ask;
-use super::{agents, explain, leaders, list, mail, topology};
+use super::{agents, explain, health, leaders, list, mail, topology};
 use crate::control::{place, running};
 use crate::failure::Failure;
 use crate::terminal::{escaped, escaped_json, escaped_lines};
@@ -71,12 +71,7 @@ pub(super) fn answer(ask: &Ask, answer: &str, json: bool) -> Result<Reader, Fail
         Ask::List(_) => list::text(&parse::<Vec<Item>>(answer)?, stdout::columns()),
         Ask::Peers(peers) if peers.explain => explain::text(&without_controls(answer)?),
         Ask::Peers(_) => peers(&without_controls::<Vec<PeerRow>>(answer)?, on_terminal),
-        Ask::Status(_) => {
-            let versions: Option<Versions> = without_controls(answer).ok();
-            let answer: Status = without_controls(answer)?;
-            status(&answer, versions.as_ref())
-                + &answer.topology.as_ref().map(topology::text).unwrap_or_default()
-        }
+        Ask::Status(asked) => whole_status(answer, asked.explain)?,
         Ask::Digest(_) => {
             let Digest { scope, root, count } = parse(answer)?;
             format!("{scope} {root} {count}\n")
@@ -308,6 +303,15 @@ fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
         let _ = writeln!(out, "the mesh speaks protocol version {version}");
     }
     out
+}
+
+fn whole_status(answer: &str, explain: bool) -> Result<String, Failure> {
+    let versions: Option<Versions> = without_controls(answer).ok();
+    let health::WithHealth { health } = without_controls(answer)?;
+    let answer: Status = without_controls(answer)?;
+    Ok(status(&answer, versions.as_ref())
+        + &health.as_ref().filter(|_| explain).map(health::details).unwrap_or_default()
+        + &answer.topology.as_ref().map(topology::text).unwrap_or_default())
 }
 
 /// The state of a node for people: whether it is a member, who is here or asleep, and what is

@@ -136,7 +136,7 @@ async fn examine(config: &NodeConfig, reference: Option<clock::Reading>) -> Vec<
     readings.extend(seeds.readings);
     let mut checks = vec![files::configuration(config), key.check];
     match running {
-        Some(running) => checks.push(running),
+        Some(running) => checks.extend(running),
         None => checks.extend(folder.check.into_iter().chain([port.check])),
     }
     checks.extend(folder.files);

@@ -1,4 +1,5 @@
-//! Finds out whether the node runs already. Then its data folder and port are in use by itself.
+//! Finds out whether the node runs already. Then its data folder and port are in use by itself,
+//! and it tells its problems.
 
 use std::time::Duration;
 
@@ -7,21 +8,34 @@ use knhk_mesh::identity::{Keypair, Signer};
 use knhk_mesh_gateway::{Method, Request, Status};
 
 use super::Check;
+use crate::commands::health::WithHealth;
 use crate::control::{self, place};
 
 /// How long the node may take to answer.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Passes if a node with this key answers at the socket of this node.
-pub(super) async fn check(config: &NodeConfig, keypair: Option<&Keypair>) -> Option<Check> {
+/// Returns checks if a node with this key answers at the socket of this node.
+pub(super) async fn check(config: &NodeConfig, keypair: Option<&Keypair>) -> Option<Vec<Check>> {
     let node = keypair?.node_id().to_string();
     let socket = place::named(None, config.node.data_dir.as_deref())?;
     let asked = tokio::time::timeout(PATIENCE, async {
         let mut client = control::connect(&socket).await.ok()?;
         let status = client.ask(Request::new(Method::GET, "/v1/status")).await.ok()?;
-        Some((serde_json::from_str::<Status>(&status).ok()?, client.process()))
+        let WithHealth { health } = serde_json::from_str(&status).ok()?;
+        Some((serde_json::from_str::<Status>(&status).ok()?, health, client.process()))
     });
-    let (status, process) = asked.await.ok()??;
+    let (status, health, process) = asked.await.ok()??;
     let process = process.map_or_else(String::new, |id| format!(" as process {id}"));
-    (status.node == node).then(|| Check::ok("running", format!("this node runs{process}")))
+    (status.node == node).then_some(())?;
+    let mut checks = vec![Check::ok("running", format!("this node runs{process}"))];
+    let is_ready = health.is_none_or(|health| health.ready);
+    checks.extend(status.problems.iter().map(|problem| {
+        let help = format!("docs/TROUBLESHOOTING.md has more about `{}`", problem.code);
+        match is_ready {
+            true => Check::warn("health", &problem.message, help),
+            false => Check::fail("health", &problem.message, help),
+        }
+    }));
+    checks.extend(status.problems.is_empty().then(|| Check::ok("health", "no problems")));
+    Some(checks)
 }

@@ -37,6 +37,8 @@ impl Service<'_> {
         self.log_phase(status.phase);
         self.log_storage(storage);
         self.log_others(others.and_then(|others| others.problem()));
+        let Ok(health) = self.mesh.recent_health().await else { return false };
+        self.problems.log(self.log, &health.problems);
         true
     }
 

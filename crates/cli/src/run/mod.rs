@@ -9,6 +9,7 @@
 mod changes;
 pub(crate) mod log;
 mod notify;
+mod problems;
 pub(crate) mod start;
 
 use std::collections::{BTreeMap, HashMap};
@@ -296,6 +297,7 @@ struct Service<'a> {
     storage: Health,
     /// What was wrong with the file of others.
     others: Option<String>,
+    problems: problems::Problems,
 }
 
 impl<'a> Service<'a> {
@@ -315,6 +317,7 @@ impl<'a> Service<'a> {
             partition: PartitionStatus::Healthy,
             storage: Health::Good,
             others: None,
+            problems: problems::Problems::default(),
         }
     }
 

@@ -73,6 +73,24 @@ impl Inbox {
         self.senders.len()
     }
 
+    /// The bytes that the unread messages of the largest sender take, and the bytes from which its
+    /// next ones have to wait.
+    #[must_use]
+    pub fn fullest(&self) -> (usize, usize) {
+        let used = self.senders.values().map(|sender| sender.size).max().unwrap_or(0);
+        (used, CAPACITY.saturating_sub(self.size - used) / (PART + 1))
+    }
+
+    /// The agent whose unread messages take the most room.
+    #[must_use]
+    pub fn fullest_agent(&self) -> Option<&str> {
+        let mut sizes = BTreeMap::<&str, usize>::new();
+        for Received { mail, .. } in self.unread.values() {
+            *sizes.entry(&mail.to_agent).or_default() += mail.size();
+        }
+        sizes.into_iter().max_by_key(|(_, size)| *size).map(|(agent, _)| agent)
+    }
+
     /// Forgets the senders that are not members any more and have no unread messages. Returns what
     /// changes on disk.
     pub fn forget_senders(&mut self, is_member: impl Fn(&NodeId) -> bool) -> Vec<OnDisk> {

@@ -25,7 +25,7 @@ use crate::identity::{Incarnation, NodeId, Seq};
 use crate::time::WallMs;
 
 pub use inbox::{Inbox, Received, Taken};
-pub use outbox::{Outbox, Reach, Sent, State};
+pub use outbox::{Backlog, Outbox, Reach, Sent, State};
 
 /// The most bytes that messages take in an outbox, and in an inbox.
 const CAPACITY: usize = 64 << 20;

@@ -12,6 +12,9 @@ use crate::time::{Now, Time, WallMs};
 /// to [`LONGEST_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// Over a link, a batch is repeated after [`FIRST_PAUSE`] and a second for so many bytes at the
+/// latest. So a receiver whose disk works again gets it soon, and a slow link is not flooded.
+const REPEATED_A_SECOND: u64 = 8 * 1_024;
 /// The least time between two batches.
 const PACE: Duration = Duration::from_millis(4);
 /// The most bytes that are sent to a receiver in a second: half of what it accepts from one peer.
@@ -74,6 +77,24 @@ pub enum Reach {
     Gone,
 }
 
+/// What waits for one receiver: [`Outbox::backlogs`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Backlog {
+    /// The receiver.
+    pub to: NodeId,
+    /// The number of messages.
+    pub messages: usize,
+    /// The room that they take, in bytes.
+    pub bytes: usize,
+    /// The room from which further messages for this receiver are refused.
+    pub limit: usize,
+    /// Since when nothing was delivered, although the receiver may be there.
+    pub since: Time,
+    /// Whether the receiver said that its inbox is full.
+    pub is_inbox_full: bool,
+}
+
 /// The messages that wait for their receivers.
 #[derive(Debug, Default)]
 pub struct Outbox {
@@ -92,18 +113,22 @@ struct Queue {
     /// The next batch has to wait until then, so that the receiver is not flooded.
     paced: Time,
     pause: Duration,
+    /// When the first message was queued, the last one was delivered, or the receiver came back.
+    since: Time,
     is_full: bool,
 }
 
 impl Queue {
     fn new(now: Time) -> Self {
         let mails = BTreeMap::new();
-        Queue { mails, size: 0, next: now, paced: now, pause: FIRST_PAUSE, is_full: false }
+        let pause = FIRST_PAUSE;
+        Queue { mails, size: 0, next: now, paced: now, pause, since: now, is_full: false }
     }
 
     fn send_now(&mut self, now: Time) {
         self.next = self.paced.max(now);
         self.pause = FIRST_PAUSE;
+        self.since = now;
     }
 
     fn batch(&self) -> Vec<Mail> {
@@ -117,9 +142,14 @@ impl Queue {
 
     /// A batch was sent, or an empty one if there is no link. It is tried again after a pause.
     fn tried(&mut self, now: Time, batch: &[Mail]) {
-        self.next = now + self.pause;
-        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
         let len: usize = batch.iter().map(Mail::wire_len).sum();
+        // A full inbox says when it has room again, and so does a receiver that comes back.
+        let longest = match batch.is_empty() || self.is_full {
+            true => LONGEST_PAUSE,
+            false => FIRST_PAUSE + Duration::from_secs(len as u64 / REPEATED_A_SECOND),
+        };
+        self.next = now + self.pause.min(longest);
+        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
         let time = Duration::from_nanos(len as u64 * (1_000_000_000 / BYTES_A_SECOND));
         self.paced = now + time.max(PACE);
     }
@@ -200,6 +230,25 @@ impl Outbox {
         }
         on_disk.extend(expired.into_iter().map(|id| deleted(key_of(QUEUED, id))));
         steps
+    }
+
+    /// What waits for each receiver.
+    pub fn backlogs(&self) -> impl Iterator<Item = Backlog> {
+        let waiting = self.queues.iter().filter(|(_, queue)| !queue.mails.is_empty());
+        waiting.map(|(to, queue)| Backlog {
+            to: *to,
+            messages: queue.mails.len(),
+            bytes: queue.size,
+            limit: Self::room_beside(self.size - queue.size),
+            since: queue.since,
+            is_inbox_full: queue.is_full,
+        })
+    }
+
+    /// The room for one receiver, if the messages for all others take `others` bytes.
+    #[must_use]
+    pub const fn room_beside(others: usize) -> usize {
+        CAPACITY.saturating_sub(others) / 2
     }
 
     /// Whether there are messages for `to`.

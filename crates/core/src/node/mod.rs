@@ -76,6 +76,7 @@ use presence::Presences;
 use recovery::Recovery;
 pub use retirement::NotRetired;
 use retirement::Retirements;
+pub use slots::SlotUse;
 pub use status::{Standing, Status};
 pub use topology::{PeerDistance, TopologyStatus};
 pub use version::Contacts;

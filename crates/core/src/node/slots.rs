@@ -40,6 +40,16 @@ const TIDY_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The shortest time between two searches because no slot is left.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 
+/// How many slots of one size class are in use: [`Node::slots_in_use`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct SlotUse {
+    /// The slots that a new key cannot get now.
+    pub used: usize,
+    /// All slots of the class.
+    pub slots: usize,
+}
+
 /// The slots for applications in one scope.
 pub(super) struct Slots {
     small: Pool,
@@ -74,6 +84,11 @@ impl Pool {
             self.by_slot.insert(slot, at);
             self.by_time.insert((at, slot));
         }
+    }
+
+    fn in_use(&self, now: Time) -> SlotUse {
+        let free = self.by_time.range(..=(now + HOLD, Slot(u16::MAX))).count() + self.unused.len();
+        SlotUse { used: self.all.len().saturating_sub(free), slots: self.all.len() }
     }
 
     /// Removes the slot that can be used again first, if that is until `at`.
@@ -213,6 +228,21 @@ impl ScopeWriter {
 }
 
 impl Node {
+    /// How many slots for small values and for large ones this node uses in `scope`.
+    pub fn slots_in_use(&mut self, now: Now, scope: Scope) -> [SlotUse; 2] {
+        let me = self.id();
+        let now = Now { wall: self.mesh_time(now), ..now };
+        let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
+        let count = |slots: &Slots| [&slots.small, &slots.large].map(|pool| pool.in_use(now.mono));
+        // Only a search finds the keys that others deleted. It is worth its time when room is short.
+        let is_short = count(&writer.slots).iter().any(|pool| 4 * pool.used >= 3 * pool.slots);
+        let is_due = |last| now.mono.since(last) >= SEARCH_INTERVAL;
+        if is_short && writer.slots.searched.is_some_and(is_due) {
+            writer.search(store, me, now);
+        }
+        count(&writer.slots)
+    }
+
     /// Once an hour, removes the own values that other authors have overwritten or deleted, so that
     /// these authors can use the slots of their deletions again. Forgets unused proofs, too.
     pub(super) fn tidy_timeout(&mut self, now: Now, scope: Scope, sink: &mut impl Sink) {

@@ -67,8 +67,6 @@ pub(super) fn picture(survey: &Survey) -> Picture {
         }
         regions.push(region);
     }
-    let problem =
-        |one: &knhk_mesh::Problem| Problem { code: one.name().into(), message: one.to_string() };
     Picture {
         mesh: viewer.mesh_id().to_string(),
         mesh_version: survey.versions.mesh,
@@ -81,7 +79,7 @@ pub(super) fn picture(survey: &Survey) -> Picture {
         leader: leader_of(None),
         links: links(&places),
         updates: updates(&places),
-        problems: survey.problems.iter().map(problem).collect(),
+        problems: survey.problems.iter().map(Problem::from).collect(),
         faults: survey.faults.clone(),
     }
 }

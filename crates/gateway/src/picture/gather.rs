@@ -37,9 +37,9 @@ pub(super) async fn survey(nodes: &Nodes, faults: Option<InForce>) -> Result<Sur
         let running = nodes.running();
         let first = running.iter().min_by_key(|(i, _)| is_cut_off(faults.as_ref(), *i));
         let (number, viewer) = first.cloned().ok_or(Stopped)?;
-        let seen = tokio::try_join!(viewer.census(), viewer.overview(), viewer.versions());
+        let seen = tokio::try_join!(viewer.census(), viewer.recent_health(), viewer.versions());
         let (members, problems, versions) = match seen {
-            Ok((members, overview, versions)) => (members, overview.problems, versions),
+            Ok((members, health, versions)) => (members, health.problems, versions),
             // It was killed in this moment, so the next node takes its place.
             Err(_) if nodes.get(number).is_none() => continue,
             Err(stopped) => return Err(stopped),

@@ -136,7 +136,7 @@ pub(super) fn public_key(certificate: &CertificateDer<'_>) -> Option<NodeId> {
 
 /// Returns when a certificate expires. webpki returns this time only in the error for an expired
 /// certificate, so the certificate is checked at the latest possible time.
-fn end_of_validity(certificate: &CertificateDer<'_>) -> Result<WallMs, Unproven> {
+pub(super) fn end_of_validity(certificate: &CertificateDer<'_>) -> Result<WallMs, Unproven> {
     let certificate = EndEntityCert::try_from(certificate).map_err(|_| Unproven::BadProof)?;
     let end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
     let usage = KeyUsage::client_auth();

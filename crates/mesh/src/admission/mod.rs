@@ -28,6 +28,7 @@
 pub mod authority;
 pub(crate) mod certificates;
 mod chain;
+mod ends;
 mod handle;
 mod invitations;
 mod join;

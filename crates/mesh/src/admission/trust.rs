@@ -70,6 +70,8 @@ pub(super) struct State {
     asked: Option<Instant>,
     /// The certificates that TLS shows.
     pub(super) chain: Bytes,
+    /// When the last of the roots ends.
+    pub(super) roots_end: Option<WallMs>,
     /// The valid passes that nodes showed.
     shown: HashMap<NodeId, Pass>,
     /// When denied nodes that dialled got the proof.
@@ -118,6 +120,7 @@ impl Trust {
                 state.invitations = trust.load_invitations()?;
             }
             Credentials::Certificate { roots, .. } => {
+                trust.note_end_of_roots(roots);
                 let roots = Anchors::Roots(trust.mesh, certificates::read_roots(roots)?);
                 *trust.anchors.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(roots);
             }
@@ -423,6 +426,7 @@ impl Trust {
     /// Reads the roots again and checks every link. Blocks on the disk.
     pub(crate) fn reload_roots(&self) -> Result<(), AdmissionError> {
         if let Credentials::Certificate { roots, .. } = &self.credentials {
+            self.note_end_of_roots(roots);
             let roots = Anchors::Roots(self.mesh, certificates::read_roots(roots)?);
             *self.anchors.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(roots);
             self.changes.send_modify(|count| *count += 1);

@@ -286,6 +286,10 @@ impl Agents {
         self.lock().len()
     }
 
+    pub(crate) fn quotas(&self) -> [crate::health::Quota; 3] {
+        self.lock().quotas()
+    }
+
     fn lock(&self) -> MutexGuard<'_, Table> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }

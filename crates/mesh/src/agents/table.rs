@@ -14,6 +14,7 @@ use knhk_mesh_core::frame::Slot;
 use knhk_mesh_core::summary::{MAX_KEYS, Summary};
 
 use super::{Agent, AgentError, AgentState, Filter};
+use crate::health::{Quota, QuotaKind};
 
 pub(super) const MAX_AGENTS: usize = 16_384;
 /// The most different skills at a node, so that their counts fit into the index.
@@ -77,6 +78,20 @@ impl Table {
         self.agents.len() - self.gone.len()
     }
 
+    pub(super) fn quotas(&self) -> [Quota; 3] {
+        // The skills of agents that have gone give way to new ones.
+        let gone = self.gone.iter().filter_map(|name| self.agents.get(name));
+        let of_gone = Vec::from_iter(gone.flat_map(|entry| &entry.skills));
+        let unneeded = |name| of_gone.iter().filter(|skill| Arc::ptr_eq(skill, name)).count();
+        let skills = self.skills.0.iter().filter(|s| Arc::strong_count(s) > 1 + unneeded(s));
+        let keys = self.keys.0.iter().filter(|key| Arc::strong_count(key) > 1);
+        [
+            Quota::new(QuotaKind::Agents, self.len(), MAX_AGENTS),
+            Quota::new(QuotaKind::Skills, skills.count(), MAX_SKILLS),
+            Quota::new(QuotaKind::ReportKeys, keys.count(), MAX_KEYS),
+        ]
+    }
+
     pub(super) fn attach(&mut self, agent: Agent) -> Result<Arc<str>, AgentError> {
         let Agent { name, mut skills, state, note } = agent;
         if self.attached(&name).is_ok() {
@@ -87,9 +102,16 @@ impl Table {
         }
         skills.sort_unstable();
         skills.dedup();
-        let skills: Option<_> = skills.iter().map(|s| self.skills.share(s, MAX_SKILLS)).collect();
-        let skills =
-            skills.ok_or(AgentError::TooMany { what: "skills at a node", most: MAX_SKILLS })?;
+        let skills = loop {
+            match skills.iter().map(|skill| self.skills.share(skill, MAX_SKILLS)).collect() {
+                Some(shared) => break shared,
+                None => {
+                    let full = AgentError::TooMany { what: "skills at a node", most: MAX_SKILLS };
+                    self.agents.remove(&self.gone.pop_front().ok_or(full)?);
+                    self.index_changed = true;
+                }
+            }
+        };
         let name: Arc<str> = name.into();
         self.gone.retain(|gone| *gone != name);
         let entry = Entry { skills, state, note: note.into(), numbers: Vec::new() };

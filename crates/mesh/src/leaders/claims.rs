@@ -201,7 +201,7 @@ impl Mesh {
 
 impl Context {
     /// Asks the leader that decides for `region`, and its successor if there is an election.
-    async fn ask(&self, region: &str, query: Query) -> Result<Answer, ClaimError> {
+    pub(super) async fn ask(&self, region: &str, query: Query) -> Result<Answer, ClaimError> {
         let mut groups = self.groups.subscribe();
         let leader = || {
             let known = self.announced(region).or_else(|| self.announced(""))?;
@@ -241,6 +241,7 @@ impl Context {
     ) -> Result<Option<u64>, ClaimError> {
         let begun = Instant::now();
         let result = self.ask_to_act(name, holder, action).await;
+        self.probes.note(&name.region, &result);
         let (copy, took) = (result.clone(), begun.elapsed());
         if let Some(node) = self.peers.0.upgrade() {
             // A claim does not wait to be counted.

@@ -15,6 +15,7 @@ mod duties;
 pub mod fuzzing;
 mod groups;
 mod log;
+pub(crate) mod probe;
 mod protocol;
 mod table;
 #[cfg(test)]
@@ -109,6 +110,7 @@ pub(crate) struct Context {
     /// The newest announcement of each group, by its region.
     groups: watch::Sender<BTreeMap<String, Announcement>>,
     rng: Mutex<Rng>,
+    probes: probe::Probes,
 }
 
 impl Context {
@@ -124,7 +126,8 @@ impl Context {
         let peers = Peers(commands.downgrade());
         let groups = watch::Sender::default();
         let me = node.id().0;
-        Context { me, node: Arc::clone(node.settings()), settings, clock, peers, groups, rng }
+        let (node, probes) = (Arc::clone(node.settings()), probe::Probes::default());
+        Context { me, node, settings, clock, peers, groups, rng, probes }
     }
 
     fn random(&self) -> u64 {
@@ -459,6 +462,7 @@ impl Leaders {
                 return false;
             }
             Query::Claim(name, ..) | Query::List(name, _) | Query::Changes(name, _) => name,
+            Query::Room(name, _) => name,
         };
         // The group of the mesh decides for regions without a group.
         let decides = name.region == region

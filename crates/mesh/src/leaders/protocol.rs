@@ -104,6 +104,8 @@ pub(super) enum Query {
     Changes(Name, Option<Position>),
     /// The voters that do not answer.
     Silent,
+    /// How much of its room for claims a node uses in the scope of a name. From version 2 on.
+    Room(Name, Key),
 }
 
 /// A group, and the number of its changes.
@@ -145,6 +147,8 @@ pub(super) enum Answer {
     Agents(Vec<Agent>),
     Totals(Vec<u8>),
     Survey(Report),
+    /// The claims of a node, and the number from which it gets no more.
+    Room(u32, u32),
 }
 
 /// The way to the own node and its links. It does not keep the node running.

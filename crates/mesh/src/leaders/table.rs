@@ -225,6 +225,12 @@ impl Table {
         Outcome::Granted(fence)
     }
 
+    /// The claims of `node`, and the number from which it gets no more.
+    pub(super) fn room_of(&self, node: &Key) -> (usize, usize) {
+        let used = self.by_node.get(node).copied().unwrap_or(0);
+        (used, MAX_CLAIMS.saturating_sub(self.leases.len() - used).div_ceil(2))
+    }
+
     fn insert(&mut self, mut lease: Lease) {
         self.remove(&lease.name);
         lease.left = lease.left.saturating_add(self.clock);

@@ -333,6 +333,10 @@ impl Voter {
                 let (page, next) = from.and_then(|(_, from)| table.changes(&prefix, from)).unzip();
                 Answer::Changes(page, (group, next.unwrap_or_else(|| table.changed())))
             }
+            Query::Room(name, node) if table.decides(&name.region) => {
+                let (used, limit) = table.room_of(&node);
+                Answer::Room(used as u32, limit as u32)
+            }
             Query::Silent => {
                 let members = self.members();
                 let silent = members.nodes().filter(|(id, _)| !self.answers(**id));

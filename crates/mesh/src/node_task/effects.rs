@@ -19,6 +19,7 @@ use tokio::sync::{Notify, oneshot};
 use super::dialler::Dialler;
 use super::requests::Requests;
 use crate::admission::AdmissionError;
+use crate::health::Writes;
 use crate::leaders::Leaders;
 use crate::network::LinkInfo;
 use crate::observer::Observer;
@@ -61,6 +62,7 @@ pub(crate) struct Effects {
     denials: Vec<(PersistId, DenialReply, bool)>,
     replies: HashMap<WriteId, Reply>,
     last_write: u64,
+    pub(crate) writes: Writes,
     /// Changes what the node sends, in a drill.
     pub(crate) lie: Option<fn(&Message) -> Message>,
     /// The observer, and the leaders that it is shown.
@@ -95,6 +97,7 @@ impl Effects {
             denials: Vec::new(),
             replies: HashMap::new(),
             last_write: 0,
+            writes: Writes::default(),
             lie: None,
             observer: None,
         }
@@ -145,6 +148,7 @@ impl Effects {
     /// The disk answered for all batches up to `id`.
     pub(super) fn disk_answered(&mut self, id: PersistId, result: &Result<(), StoreFault>) {
         self.storing.take_if(|last| *last <= id);
+        self.writes.disk_answered(self.storing.is_some());
         for (_, reply, is_new) in self.denials.extract_if(.., |(last, ..)| *last <= id) {
             let answer = result.clone().map(|()| is_new).map_err(AdmissionError::NotStored);
             // The caller may have stopped waiting.
@@ -177,7 +181,10 @@ impl Sink for Effects {
         let id = batch.id;
         match self.store.persist(batch) {
             Some(answer) => self.stored.push_back(answer),
-            None => self.storing = Some(id),
+            None => {
+                self.storing = Some(id);
+                self.writes.disk_asked();
+            }
         }
     }
 
@@ -195,6 +202,7 @@ impl Sink for Effects {
 
     fn done(&mut self, id: WriteId, result: Result<Receipt, WriteError>) {
         self.observe(|observer| observer.written(result.as_ref().map(|_| ())));
+        self.writes.ended(&result);
         if let Some(reply) = self.replies.remove(&id) {
             // The caller may have stopped waiting; the write is made all the same.
             let _ = reply.send(result);

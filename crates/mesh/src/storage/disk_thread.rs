@@ -29,8 +29,8 @@ use super::{Answer, StoreError};
 
 /// Most backups that wait.
 const MAX_BACKUPS: usize = 4;
-/// First pause after a failure. It is doubled up to [`LONGEST_PAUSE`]. An observer that looks every
-/// second sees the failure.
+/// The pause after a failure. An observer that looks every second sees the failure. If opening the
+/// file takes long, the pause is ten times as long as that, up to [`LONGEST_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
@@ -146,7 +146,7 @@ impl DiskThread {
 
 enum Disk {
     Good(StateFile),
-    Failed { kept: Changes, pause: Duration, retry: Instant },
+    Failed { kept: Changes, retry: Instant },
 }
 
 /// What the thread owns.
@@ -202,13 +202,14 @@ impl<O: Fn() -> Result<StateFile, StoreError>> Worker<O> {
     fn fail(&mut self, kept: Changes, fault: StoreFault) -> StoreFault {
         self.queue.lock().failure = Some(fault.clone());
         let retry = Instant::now() + FIRST_PAUSE;
-        self.disk = Disk::Failed { kept, pause: FIRST_PAUSE, retry };
+        self.disk = Disk::Failed { kept, retry };
         fault
     }
 
     /// After a failure, opens the file again and commits what was kept.
     fn retry(&mut self) {
-        let Disk::Failed { kept, pause, retry } = &mut self.disk else { return };
+        let Disk::Failed { kept, retry } = &mut self.disk else { return };
+        let begun = Instant::now();
         let stored = (self.open)().map_err(|error| error.to_string()).and_then(|file| {
             file.commit(kept).map_err(|error| error.to_string())?;
             Ok(file)
@@ -219,8 +220,7 @@ impl<O: Fn() -> Result<StateFile, StoreError>> Worker<O> {
                 self.queue.lock().failure = None;
             }
             Err(reason) => {
-                *pause = pause.saturating_mul(2).min(LONGEST_PAUSE);
-                *retry = Instant::now() + *pause;
+                *retry = Instant::now() + (10 * begun.elapsed()).clamp(FIRST_PAUSE, LONGEST_PAUSE);
                 self.queue.lock().failure = Some(StoreFault(reason));
             }
         }

@@ -4,6 +4,7 @@
 #[cfg(test)]
 mod cost;
 mod events;
+mod health;
 mod labels;
 mod state;
 mod traces;
@@ -13,6 +14,7 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use knhk_mesh::health::Health;
 use knhk_mesh::identity::{NodeId, Scope};
 use knhk_mesh::leaders::Group;
 use knhk_mesh::observer::{Handled, Observer, Shell};
@@ -80,6 +82,7 @@ pub(crate) struct Recorder {
     keys: BTreeSet<String>,
     /// The spans that each author has caused since the last flush.
     traced: BTreeMap<NodeId, usize>,
+    health: health::Gauges,
 }
 
 /// What happens too often for a table, since the start.
@@ -121,6 +124,7 @@ impl Recorder {
             peer_releases: BTreeSet::new(),
             keys: BTreeSet::new(),
             traced: BTreeMap::new(),
+            health: health::Gauges::default(),
         }
     }
 
@@ -258,6 +262,10 @@ impl Observer for Recorder {
     fn claimed(&mut self, result: &Result<Option<u64>, ClaimError>, took: Duration) {
         self.new.record(metric::claim_requests(labels::claim(result)), 1.0);
         self.new.record(metric::claim_duration(), took.as_secs_f64());
+    }
+
+    fn health(&mut self, health: &Health) {
+        self.health.set(health);
     }
 
     fn turn(&mut self, node: &mut Node, now: Now, shell: &Shell<'_>) {

@@ -55,6 +55,7 @@ impl Recorder {
         self.leaders(&mut gauges, node, now, shell);
         self.summaries(&mut gauges, node, now);
         self.versions(&mut gauges, node);
+        gauges.merge(&self.health.table);
         if self.flushes.is_multiple_of(LINKS_EVERY) {
             self.sample_links(node);
         }

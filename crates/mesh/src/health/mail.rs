@@ -1,0 +1,50 @@
+//! Whether direct messages arrive. Those for an absent member wait, which is no problem.
+
+use std::time::Duration;
+
+use knhk_mesh_core::identity::NodeId;
+
+use super::{Names, Problem, name_of};
+use crate::node_task::TaskContext;
+use crate::overview::{Presence, presence};
+
+/// Mail for a member that is here is stuck if nothing was delivered for this long.
+const STUCK_AFTER: Duration = Duration::from_secs(10);
+/// The most receivers that get a problem of their own.
+const MOST_NAMED: usize = 10;
+
+/// The direct messages that wait for one member.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Undelivered {
+    /// The member.
+    pub to: NodeId,
+    /// Its name.
+    pub name: String,
+    /// The number of messages.
+    pub messages: usize,
+    /// Whether the member is here.
+    pub is_here: bool,
+}
+
+pub(super) fn assess(
+    task: &TaskContext<'_>,
+    names: &Names<'_>,
+) -> (Vec<Undelivered>, Vec<Problem>) {
+    let (mut all, mut problems) = (Vec::new(), Vec::new());
+    for backlog in task.node.outbox().backlogs() {
+        let (to, name) = (backlog.to, name_of(names, &backlog.to));
+        let is_self = to == task.node.id();
+        let is_linked = is_self || task.effects.links.has(Some(&to));
+        let is_here = is_self || presence(task, &to, is_linked) == Presence::Here;
+        let since = task.now.mono.since(backlog.since);
+        if is_here && backlog.is_inbox_full {
+            problems.push(Problem::InboxFull(name.clone()));
+        } else if is_here && since >= STUCK_AFTER {
+            problems.push(Problem::MailStuck { to: name.clone(), since, is_linked });
+        }
+        all.push(Undelivered { to, name, messages: backlog.messages, is_here });
+    }
+    problems.truncate(MOST_NAMED);
+    (all, problems)
+}

@@ -1,0 +1,228 @@
+//! All that can be wrong with a running node. Each text gives the cause and one remedy, and
+//! docs/TROUBLESHOOTING.md lists each name.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use knhk_mesh_core::WIRE_VERSION;
+use knhk_mesh_core::error::{StoreFault, WriteError, in_words, wrong_clock};
+
+use super::{Credential, Quota};
+
+/// Something that is wrong, and what to do about it.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Problem {
+    /// Another node refused this one, and no other node has a link with it.
+    #[error(
+        "this node is not a member: {0} refused it. Ask a member for an invitation (`knhk-mesh \
+         invite`) and join with it"
+    )]
+    Refused(SocketAddr),
+    /// The operator removed this node.
+    #[error(
+        "this node was removed from the mesh. To come back, it needs a new data folder and a new \
+         invitation"
+    )]
+    Removed,
+    /// The key signed contradicting records.
+    #[error(
+        "two copies of this node's key wrote at once, so that the others refuse it. Move its \
+         data folder away, and join again with an invitation"
+    )]
+    Convicted,
+    /// Another process uses the key.
+    #[error("another process uses this node's key and folder. Stop one of the two")]
+    KeyInUse,
+    /// The clock is wrong.
+    #[error("{}", wrong_clock(*ahead_ms))]
+    Clock {
+        /// How many milliseconds it is ahead of the others; negative if it is behind.
+        ahead_ms: i64,
+    },
+    /// Too few members answer.
+    #[error(
+        "too few members answer: {reachable} with this node, instead of at least {required}. {}. \
+         Start the members that are asleep, or check the network of this node",
+        if *read_only {
+            "Until then, this node refuses writes"
+        } else {
+            "Writes still work, and the others get them when they are back"
+        }
+    )]
+    Partitioned {
+        /// How many members answer; this node counts.
+        reachable: u32,
+        /// How many are needed.
+        required: u32,
+        /// Whether this node refuses writes meanwhile.
+        read_only: bool,
+    },
+    /// No leader with a majority of the voters answers this node.
+    #[error(
+        "claims are stopped, because this node reaches no majority of the leaders. Start those that \
+         are asleep; `knhk-mesh leaders` names them"
+    )]
+    NoMajority,
+    /// A node speaks another version of the protocol, so that there can be no link with it.
+    #[error(
+        "{who} speaks version {theirs} of the protocol and this node {WIRE_VERSION}: upgrade \
+         knhk-mesh on {}",
+        if *theirs < WIRE_VERSION { who } else { "this machine" }
+    )]
+    OtherVersion {
+        /// The name of the node and its address, or only that.
+        who: String,
+        /// Its version.
+        theirs: u8,
+    },
+    /// The disk failed.
+    #[error(
+        "the disk of this node failed ({0}), so it refuses writes. Make room on the disk or repair \
+         it; the node then goes on by itself"
+    )]
+    Disk(StoreFault),
+    /// No seed answers, and the node knows no other member.
+    #[error(
+        "{seed} does not answer: {why}. Check that the node there runs, and that the firewalls let \
+         its UDP port through"
+    )]
+    Unreached {
+        /// The seed.
+        seed: String,
+        /// Why the last dial failed.
+        why: String,
+    },
+    /// The node waits for a peer to return its own records.
+    #[error(
+        "writes wait, because this node has lost its records or was restored, and a member may \
+         hold newer ones. {}",
+        if *is_alone {
+            "It knows no other member: if there is none, stop it, move state.redb away, and run \
+             `knhk-mesh restore BACKUP --newest`"
+        } else {
+            "Start another member, which sends them within seconds"
+        }
+    )]
+    #[non_exhaustive]
+    Recovering {
+        /// Whether it knows neither a member nor a seed.
+        is_alone: bool,
+    },
+    /// The node reaches its quorum again, and refuses writes until it has caught up.
+    #[error(
+        "writes are refused until this node has caught up with the members from which it was cut \
+         off. Wait a few seconds"
+    )]
+    CatchingUp,
+    /// The disk does not answer.
+    #[error(
+        "writes wait, because the disk of this node has not answered for {}. Find out what blocks \
+         the disk; the node then goes on by itself",
+        in_words(*.0)
+    )]
+    DiskStalled(Duration),
+    /// The last writes were refused for a reason that no other problem gives.
+    #[error("writes are refused: {0}")]
+    WritesRefused(WriteError),
+    /// Somebody asked for a claim, and the mesh has never had leaders.
+    #[error(
+        "claims fail, because this mesh has no leaders. Run `knhk-mesh leaders init` once, on one \
+         node"
+    )]
+    NoLeaders,
+    /// The leader answers, but its log takes no claims.
+    #[error(
+        "claims fail, because the leader {0} answers but cannot store them. Check the disks of the \
+         voters; `knhk-mesh leaders` names them"
+    )]
+    ClaimsNotStored(String),
+    /// Direct messages do not arrive at a member that is here.
+    #[error(
+        "mail for {to} has not been delivered for {}, although {to} is here. {}",
+        in_words(*since),
+        if *is_linked {
+            format!("It does not store the messages: follow what `knhk-mesh status` says on {to}")
+        } else {
+            format!("This node gets no link with it: let UDP through between this machine and {to}")
+        }
+    )]
+    #[non_exhaustive]
+    MailStuck {
+        /// The name of the receiver.
+        to: String,
+        /// For how long nothing was delivered.
+        since: Duration,
+        /// Whether there is a link with the receiver.
+        is_linked: bool,
+    },
+    /// A member takes no more direct messages of this node.
+    #[error(
+        "mail for {0} waits, because its inbox is full. Read the messages there: `knhk-mesh \
+         status` on {0} names the agent"
+    )]
+    InboxFull(String),
+    /// A quota is used to 80 % or more.
+    #[error("{}", .0.warning())]
+    Quota(Quota),
+    /// A pass or a certificate ends within two weeks.
+    #[error("{}", .0.warning())]
+    Ends(Credential),
+}
+
+impl Problem {
+    /// The name in JSON.
+    #[must_use]
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Problem::Refused(_) => "refused",
+            Problem::Removed => "removed",
+            Problem::Convicted => "convicted",
+            Problem::KeyInUse => "key_in_use",
+            Problem::Clock { .. } => "wrong_clock",
+            Problem::Partitioned { .. } => "partitioned",
+            Problem::NoMajority => "no_majority",
+            Problem::Disk(_) => "disk_failed",
+            Problem::OtherVersion { .. } => "other_version",
+            Problem::Unreached { .. } => "unreached",
+            Problem::Recovering { .. } => "recovering",
+            Problem::CatchingUp => "catching_up",
+            Problem::DiskStalled(_) => "disk_stalled",
+            Problem::WritesRefused(_) => "writes_refused",
+            Problem::NoLeaders => "no_leaders",
+            Problem::ClaimsNotStored(_) => "claims_not_stored",
+            Problem::MailStuck { .. } => "mail_stuck",
+            Problem::InboxFull(_) => "inbox_full",
+            Problem::Quota(_) => "quota",
+            Problem::Ends(credential) => credential.kind.problem(),
+        }
+    }
+
+    /// What tells this problem from others of the same name, and stays while its figures change.
+    #[must_use]
+    pub fn subject(&self) -> &str {
+        match self {
+            Problem::OtherVersion { who, .. } => who,
+            Problem::MailStuck { to, .. } | Problem::InboxFull(to) => to,
+            Problem::Quota(quota) => quota.kind.name(),
+            _ => "",
+        }
+    }
+
+    /// Whether writes fail or wait while this problem lasts.
+    pub(super) const fn stops_writes(&self) -> bool {
+        matches!(
+            self,
+            Problem::Removed
+                | Problem::Convicted
+                | Problem::KeyInUse
+                | Problem::Clock { .. }
+                | Problem::Partitioned { read_only: true, .. }
+                | Problem::Disk(_)
+                | Problem::Recovering { .. }
+                | Problem::CatchingUp
+                | Problem::DiskStalled(_)
+                | Problem::WritesRefused(_)
+        )
+    }
+}

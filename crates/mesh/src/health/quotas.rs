@@ -1,0 +1,177 @@
+//! How full everything is that refuses when it is full.
+
+use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::mail::Outbox;
+use knhk_mesh_core::node::SlotUse;
+
+use super::{Monitor, Undelivered};
+use crate::node_task::TaskContext;
+
+/// A quota is a problem from this share on.
+const WARN_AT_PERCENT: usize = 80;
+
+/// What a quota limits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum QuotaKind {
+    /// The keys of this node with values of up to 1 KiB.
+    SmallValues(Scope),
+    /// Those with longer values.
+    LargeValues(Scope),
+    /// The bytes that wait for the receiver with the most.
+    Outbox,
+    /// The unread bytes of the sender with the most.
+    Inbox,
+    /// The claims of this node that are held or done.
+    Claims(Scope),
+    /// The attached agents.
+    Agents,
+    /// Their different skills.
+    Skills,
+    /// The different keys under which they report numbers.
+    ReportKeys,
+    /// The watches and subscriptions of other programs.
+    Streams,
+}
+
+impl QuotaKind {
+    /// The name in JSON and in metrics.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            QuotaKind::SmallValues(Scope::Mesh) => "small_values",
+            QuotaKind::SmallValues(Scope::Region) => "region_small_values",
+            QuotaKind::LargeValues(Scope::Mesh) => "large_values",
+            QuotaKind::LargeValues(Scope::Region) => "region_large_values",
+            QuotaKind::Outbox => "outbox",
+            QuotaKind::Inbox => "inbox",
+            QuotaKind::Claims(Scope::Mesh) => "claims",
+            QuotaKind::Claims(Scope::Region) => "region_claims",
+            QuotaKind::Agents => "agents",
+            QuotaKind::Skills => "skills",
+            QuotaKind::ReportKeys => "report_keys",
+            QuotaKind::Streams => "streams",
+        }
+    }
+}
+
+/// Something that refuses when it is full.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Quota {
+    /// What it limits.
+    pub kind: QuotaKind,
+    /// How much is in use.
+    pub used: usize,
+    /// How much can be. For mail and claims, this falls as others take room.
+    pub limit: usize,
+    /// The receiver in the outbox, or the agent with the most messages in the inbox.
+    whose: String,
+}
+
+impl Quota {
+    pub(crate) const fn new(kind: QuotaKind, used: usize, limit: usize) -> Self {
+        Quota { kind, used, limit, whose: String::new() }
+    }
+
+    /// The share that is in use, from 0 to 1.
+    #[must_use]
+    pub fn share(&self) -> f64 {
+        if self.used >= self.limit { 1.0 } else { self.used as f64 / self.limit as f64 }
+    }
+
+    pub(super) const fn is_short(&self) -> bool {
+        self.used.saturating_mul(100) >= self.limit.saturating_mul(WARN_AT_PERCENT)
+    }
+
+    pub(super) fn warning(&self) -> String {
+        let Quota { kind, used, limit, whose } = self;
+        let scope = match kind {
+            QuotaKind::SmallValues(Scope::Region)
+            | QuotaKind::LargeValues(Scope::Region)
+            | QuotaKind::Claims(Scope::Region) => " in its region",
+            _ => "",
+        };
+        let delete = "Delete keys that it wrote and nobody needs; the room of a key that others \
+                      wrote too returns an hour later";
+        let (what, remedy) = match kind {
+            QuotaKind::SmallValues(_) => ("values of up to 1 KiB".into(), delete.into()),
+            QuotaKind::LargeValues(_) => ("values of more than 1 KiB".into(), delete.into()),
+            QuotaKind::Outbox => (
+                format!("bytes of mail that waits for {whose}"),
+                format!("Start {whose}, and read its inbox"),
+            ),
+            QuotaKind::Inbox => {
+                let flag = if whose.is_empty() { String::new() } else { format!(" --as {whose}") };
+                let remedy = format!("Read it: `knhk-mesh inbox{flag}`");
+                ("bytes of unread mail from one sender".into(), remedy)
+            }
+            QuotaKind::Claims(_) => (
+                "claims".into(),
+                "Release claims instead of marking them as done, which keeps them for 30 days"
+                    .into(),
+            ),
+            QuotaKind::Agents => ("agents".into(), "Detach agents that have ended".into()),
+            QuotaKind::Skills => ("skills".into(), "Detach agents with rare skills".into()),
+            QuotaKind::ReportKeys => {
+                ("keys of reports".into(), "Detach agents that report under rare keys".into())
+            }
+            QuotaKind::Streams => (
+                String::from("streams"),
+                String::from("End a `knhk-mesh watch` or `knhk-mesh sub`"),
+            ),
+        };
+        let percent = (100.0 * self.share()).floor();
+        format!(
+            "this node uses {percent} % of its room for {what}{scope} ({used} of {limit}), and \
+             takes no more when it is full. {remedy}"
+        )
+    }
+}
+
+pub(super) fn all(
+    task: &TaskContext<'_>,
+    slots: [[SlotUse; 2]; 2],
+    monitor: &Monitor,
+    undelivered: &[Undelivered],
+) -> Vec<Quota> {
+    let mut all = Vec::new();
+    for (scope, [small, large]) in Scope::ALL.into_iter().zip(slots) {
+        all.push(Quota::new(QuotaKind::SmallValues(scope), small.used, small.slots));
+        all.push(Quota::new(QuotaKind::LargeValues(scope), large.used, large.slots));
+    }
+    all.extend([outbox(task, undelivered), inbox(task)]);
+    for (scope, _) in monitor.leaders.led_scopes() {
+        let known = monitor.leaders.known(scope);
+        // A leader of protocol version 1 only tells when there is no room left.
+        let room = known.room.or(known.is_full.then_some((0, 0)));
+        let quota =
+            |(used, limit)| Quota::new(QuotaKind::Claims(scope), used as usize, limit as usize);
+        all.extend(room.map(quota));
+    }
+    all.extend(monitor.leaders.agents.quotas());
+    all.extend(monitor.streams.get().map(|(places, limit)| {
+        Quota::new(QuotaKind::Streams, limit.saturating_sub(places.available_permits()), *limit)
+    }));
+    all
+}
+
+fn outbox(task: &TaskContext<'_>, undelivered: &[Undelivered]) -> Quota {
+    let Some(most) = task.node.outbox().backlogs().max_by_key(|backlog| backlog.bytes) else {
+        return Quota::new(QuotaKind::Outbox, 0, Outbox::room_beside(0));
+    };
+    let whose = undelivered.iter().find(|one| one.to == most.to).map(|one| one.name.clone());
+    Quota {
+        whose: whose.unwrap_or_default(),
+        ..Quota::new(QuotaKind::Outbox, most.bytes, most.limit)
+    }
+}
+
+fn inbox(task: &TaskContext<'_>) -> Quota {
+    let (used, limit) = task.node.inbox().fullest();
+    let mut quota = Quota::new(QuotaKind::Inbox, used, limit);
+    if quota.is_short() {
+        quota.whose = task.node.inbox().fullest_agent().unwrap_or_default().into();
+    }
+    quota
+}

@@ -1,0 +1,113 @@
+//! Whether this node is a member and can write, and why not.
+
+use std::time::Duration;
+
+use knhk_mesh_core::config::Mode;
+use knhk_mesh_core::error::WriteError;
+use knhk_mesh_core::frame::header::MAX_AHEAD;
+use knhk_mesh_core::messages::Receipt;
+use knhk_mesh_core::node::{Phase, Status};
+use knhk_mesh_core::partition::PartitionStatus;
+use tokio::time::Instant;
+
+use super::{Claims, Names, Problem};
+use crate::node_task::TaskContext;
+use crate::storage;
+
+/// A disk that has not answered for this long is stalled.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
+/// For this long, a refused write counts, unless a later one succeeds.
+const REFUSAL_COUNTS: Duration = Duration::from_secs(5);
+
+/// What became of the last writes.
+#[derive(Default)]
+pub(crate) struct Writes {
+    /// Since when the disk owes an answer. It is a thread, for which tokio's clock does not count.
+    disk_silent: Option<std::time::Instant>,
+    refused: Option<(WriteError, Instant)>,
+}
+
+impl Writes {
+    pub(crate) fn disk_asked(&mut self) {
+        self.disk_silent.get_or_insert_with(std::time::Instant::now);
+    }
+
+    pub(crate) fn disk_answered(&mut self, owes_more: bool) {
+        self.disk_silent = owes_more.then(std::time::Instant::now);
+    }
+
+    pub(crate) fn ended(&mut self, result: &Result<Receipt, WriteError>) {
+        match result {
+            Ok(_) => self.refused = None,
+            // The other refusals are the caller's fault, or the state of the node shows them.
+            Err(why @ WriteError::WrongClock { .. }) => {
+                self.refused = Some((why.clone(), Instant::now()));
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+pub(super) fn problems(
+    task: &TaskContext<'_>,
+    status: &Status,
+    claims: Claims,
+    names: &Names<'_>,
+) -> Vec<Problem> {
+    let mut problems = Vec::from_iter(match status.phase {
+        Phase::Denied => Some(Problem::Removed),
+        Phase::Convicted => Some(Problem::Convicted),
+        Phase::KeyInUse => Some(Problem::KeyInUse),
+        Phase::Recovering | Phase::Starting | Phase::Ready | Phase::Left => None,
+    });
+    let takes_part = problems.is_empty();
+    let dialler = &task.effects.dialler;
+    let is_alone = || status.links == 0 && status.members == 1 && names.len() == 1;
+    if takes_part && status.links == 0 {
+        let unreached = dialler.seeds().into_iter().find_map(|seed| {
+            let why = seed.failure?.to_string();
+            Some(Problem::Unreached { seed: seed.seed, why })
+        });
+        let refused = dialler.refused_by().map(Problem::Refused);
+        problems.extend(refused.or(unreached.filter(|_| is_alone())));
+    }
+    problems.extend(dialler.other_versions().map(|(addr, other)| {
+        let name = other.node.and_then(|node| names.get(&node));
+        let who = name.map_or_else(|| addr.to_string(), |name| format!("{name} ({addr})"));
+        Problem::OtherVersion { who, theirs: other.version }
+    }));
+    let skew = task.node.clock_skew_ms(task.now).unwrap_or(0);
+    if u128::from(skew.unsigned_abs()) > MAX_AHEAD.as_millis() {
+        problems.push(Problem::Clock { ahead_ms: skew });
+    } else if let Some((why, at)) = &task.effects.writes.refused
+        && at.elapsed() < REFUSAL_COUNTS
+    {
+        problems.push(Problem::WritesRefused(why.clone()));
+    }
+    if status.phase == Phase::Recovering {
+        problems.push(Problem::Recovering { is_alone: is_alone() && dialler.seeds().is_empty() });
+    }
+    problems.extend(partition(status, claims).filter(|_| takes_part));
+    problems.extend(disk(task));
+    problems
+}
+
+fn partition(status: &Status, claims: Claims) -> Option<Problem> {
+    let read_only = status.mode == Mode::ReadOnly;
+    match status.partition {
+        // If writes and claims work, the others are merely absent.
+        PartitionStatus::Partitioned { reachable, required } => (read_only
+            || claims != Claims::Work)
+            .then_some(Problem::Partitioned { reachable, required, read_only }),
+        PartitionStatus::Recovering => read_only.then_some(Problem::CatchingUp),
+        PartitionStatus::Healthy => None,
+    }
+}
+
+fn disk(task: &TaskContext<'_>) -> Option<Problem> {
+    if let storage::Health::Failed(fault) = task.effects.health() {
+        return Some(Problem::Disk(fault));
+    }
+    let silence = task.effects.writes.disk_silent?.elapsed();
+    (silence >= STALLED_AFTER).then_some(Problem::DiskStalled(silence))
+}

@@ -1,0 +1,157 @@
+//! Finds out whether claims work at this node: from its last claims, and by asking the leader.
+//!
+//! A question needs no disk. So after a failure, the leader also gets a command without effect,
+//! which has to pass through its log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::protocol::{Answer, Query};
+use super::table::{Action, Holder, Name};
+use super::{ClaimError, Context, Leaders};
+
+/// The name of the claim that the probe releases. Nobody holds it with the probe's random nonce.
+const NOBODYS: &str = "health";
+/// The protocol version from which a leader tells how much room is left.
+const TELLS_ROOM: u8 = 2;
+
+/// What became of a request to the leader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Verdict {
+    Works,
+    /// No leader with a majority answered.
+    Silent,
+    /// The leader answered a question, but not a command.
+    NotStored,
+}
+
+/// What is known about the claims of one scope.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Known {
+    /// The last verdict, and when it was reached.
+    pub(crate) last: Option<(Verdict, Instant)>,
+    /// When a claim was last refused because there are no leaders.
+    pub(crate) wanted_leaders: Option<Instant>,
+    /// The claims of this node, and the number from which it gets no more.
+    pub(crate) room: Option<(u32, u32)>,
+    /// Whether the last claim was refused for lack of room.
+    pub(crate) is_full: bool,
+    /// When the last probe ended.
+    probed: Option<Instant>,
+    is_probing: bool,
+}
+
+impl Known {
+    pub(crate) fn fails(&self) -> bool {
+        self.last.is_some_and(|(verdict, _)| verdict != Verdict::Works)
+    }
+}
+
+/// By scope.
+#[derive(Default)]
+pub(super) struct Probes([watch::Sender<Known>; 2]);
+
+impl Probes {
+    fn of(&self, region: &str) -> &watch::Sender<Known> {
+        &self.0[usize::from(!region.is_empty())]
+    }
+
+    /// Notes the result of a claim.
+    pub(super) fn note(&self, region: &str, result: &Result<Option<u64>, ClaimError>) {
+        let now = Instant::now();
+        self.of(region).send_modify(|known| match result {
+            Ok(_) | Err(ClaimError::Taken(_) | ClaimError::Lost | ClaimError::Full) => {
+                known.last = Some((Verdict::Works, now));
+                known.is_full = *result == Err(ClaimError::Full);
+            }
+            Err(ClaimError::NoLeaders) => known.wanted_leaders = Some(now),
+            Err(ClaimError::Invalid(_) | ClaimError::Missed | ClaimError::Stopped(_)) => {}
+            // A probe has told the cause better.
+            Err(_) if known.fails() => {}
+            Err(_) => known.last = Some((Verdict::Silent, now)),
+        });
+    }
+}
+
+impl Leaders {
+    /// The scopes that have a group, each with its leader.
+    pub(crate) fn led_scopes(&self) -> impl Iterator<Item = (Scope, NodeId)> {
+        Scope::ALL.into_iter().filter_map(|scope| {
+            let announced = self.context.announced(self.context.region_of(scope))?;
+            Some((scope, NodeId(announced.leader)))
+        })
+    }
+
+    /// What is known about the claims of `scope`. Without a group of its own, a region has its
+    /// claims in that of the mesh, whose probe stands for both.
+    pub(crate) fn known(&self, scope: Scope) -> Known {
+        *self.context.probes.0[scope as usize].borrow()
+    }
+
+    /// Begins to ask each leader that was not asked within `fresh`.
+    pub(crate) fn probe(&self, fresh: Duration) {
+        for (scope, leader) in self.led_scopes() {
+            let begins = self.context.probes.0[scope as usize].send_if_modified(|known| {
+                let is_fresh =
+                    !known.fails() && known.probed.is_some_and(|at| at.elapsed() < fresh);
+                !is_fresh && !std::mem::replace(&mut known.is_probing, true)
+            });
+            if begins {
+                tokio::spawn(Arc::clone(&self.context).probe(scope, leader));
+            }
+        }
+    }
+
+    /// Waits until no probe is on its way.
+    pub(crate) async fn probed(&self) {
+        for known in &self.context.probes.0 {
+            // The sender is a part of `self`.
+            let _ = known.subscribe().wait_for(|known| !known.is_probing).await;
+        }
+    }
+}
+
+impl Context {
+    async fn probe(self: Arc<Self>, scope: Scope, leader: NodeId) {
+        let region = self.region_of(scope);
+        let known = self.probes.of(region);
+        let begun = Instant::now();
+        let name = Name { region: region.into(), text: NOBODYS.into() };
+        let version = self.peers.with_node(move |task| task.node.announced_by(&leader));
+        let question = match version.await.flatten().is_some_and(|of| of.protocol >= TELLS_ROOM) {
+            true => Query::Room(name.clone(), self.me),
+            false => Query::Changes(name.clone(), None),
+        };
+        let answer = self.ask(region, question).await;
+        let has_failed = known.borrow().fails();
+        let verdict = match answer {
+            Err(_) => Verdict::Silent,
+            Ok(_) if has_failed && !self.stores(name).await => Verdict::NotStored,
+            Ok(_) => Verdict::Works,
+        };
+        known.send_modify(|known| {
+            let now = Instant::now();
+            // A claim that has ended meanwhile is better evidence than a question.
+            if has_failed && verdict == Verdict::Works
+                || known.last.is_none_or(|(_, at)| at <= begun)
+            {
+                known.last = Some((verdict, now));
+            }
+            if let Ok(Answer::Room(used, limit)) = answer {
+                known.room = Some((used, limit));
+            }
+            (known.probed, known.is_probing) = (Some(now), false);
+        });
+    }
+
+    /// Whether a command passes through the log.
+    async fn stores(&self, name: Name) -> bool {
+        let holder = Holder { node: self.me, agent: String::new(), nonce: self.random() };
+        let region = name.region.clone();
+        self.ask(&region, Query::Claim(name, holder, Action::Release)).await.is_ok()
+    }
+}
