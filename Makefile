@@ -6,7 +6,7 @@ SHELL := bash
 .NOTPARALLEL:
 .PHONY: help test verify fmt-check unit docs deny fix coverage fuzz fuzz-keep bench bench-peers \
 	sim-check sim-accept sim-nightly help-accept kill-loop machines hostile attacker chaos leaders \
-	clients clients-python clients-test mypy ruff wheel binary \
+	clients clients-python clients-test mypy ruff wheel binary faults faults-rules \
 	compat compat-api compat-python compat-upgrade last-release
 
 CARGO ?= cargo
@@ -15,7 +15,6 @@ LOCKED := --locked
 # All crates except the fuzz targets, which are only tested with their seeds.
 SHIPPED := --workspace --exclude knhk-mesh-fuzz
 SECONDS_PER_TARGET ?= 60
-SEEDS ?= 1000
 ROUNDS ?= 200
 CHAOS_NODES ?= 50
 # Many tests wait for processes, so there are two for each core at a time.
@@ -94,6 +93,14 @@ chaos: ## Runs whole nodes with faults in virtual time; CHAOS_NODES (50, at most
 leaders: ## Checks 200 histories of claims under faults, and kills leaders 100 times; part of test with fewer.
 	HISTORIES=200 FAILOVERS=100 $(CARGO) test $(LOCKED) -p knhk-mesh --test all leaders:: -- --nocapture
 
+faults: SEEDS ?= 10
+faults: $(if $(BINARY),,binary) faults-rules ## Runs real nodes under faults; SEEDS (10) or SEED, BINARY, FAULTS_ARGS.
+	$(PYTHON) -B -m faults "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)" \
+		--seeds "$(if $(SEED),$(SEED)-$(SEED),$(SEEDS))" $(FAULTS_ARGS)
+
+faults-rules: ## Checks that each rule of `make faults` finds a breach.
+	$(PYTHON) -B -m unittest -q faults.test_rules
+
 hostile: ## Checks what a hostile node can make another one store, send and compute; HOSTILE_ARGS="-o json".
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh --example hostile -- $(HOSTILE_ARGS)
 attacker: hostile
@@ -112,8 +119,9 @@ clients-test: binary ## Checks HTTP, MCP, Python and the page from outside; CLIE
 	@[ -x target/clients/bin/pytest ] || { echo "clients-test: run 'make clients' first"; exit 1; }
 	target/clients/bin/pytest $(CLIENTS_FILES) $(CLIENTS_ARGS)
 
-mypy: clients-python ## Checks the types of the Python client.
+mypy: clients-python ## Checks the types of the Python client and of the fault test.
 	target/clients/bin/mypy --strict --cache-dir target/mypy clients/python/src/knhk_mesh
+	target/clients/bin/mypy --strict --cache-dir target/mypy --exclude test_rules faults
 
 ruff: clients-python ## Lints the Python files that ruff.toml does not leave out, and checks their format.
 	target/clients/bin/ruff check
@@ -229,5 +237,6 @@ bench: ## Measures the cost of a record; BENCH (hot_path), BENCH_ARGS (--json).
 bench-peers: ## Measures the mesh beside iroh-gossip and prints one table; PEERS_ARGS="--nodes 10".
 	cd bench/peers && $(CARGO) run $(LOCKED) --release -- $(PEERS_ARGS)
 
+sim-nightly: SEEDS ?= 1000
 sim-nightly: ## Runs all scenarios, and SEEDS (1000) random ones, on all cores.
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh-sim --example nightly -- --files --seeds $(SEEDS)

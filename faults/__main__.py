@@ -1,0 +1,109 @@
+"""Runs seeds side by side, each in namespaces that end with it."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from . import faults
+from .run import run
+
+PACKAGES = {"unshare": "util-linux", "nsenter": "util-linux", "ip": "iproute2", "nft": "nftables"}
+# A run takes about three minutes.
+LONGEST_RUN = 1200
+# The end of the first process ends all nodes, and with them the mounts and the network.
+UNSHARE = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child"]
+UNSHARE += ["--user", "--map-root-user"] if os.geteuid() else []
+
+
+def seeds(text: str) -> list[int]:
+    """`10` means the first ten; `4-6` and `3,7` name seeds."""
+    if text.isdigit():
+        text = f"1-{text}"
+    ranges = [part.split("-", 1) for part in text.replace(",", " ").split()]
+    chosen = [seed for ends in ranges for seed in range(int(ends[0]), int(ends[-1]) + 1)]
+    if not chosen:
+        raise ValueError(text)
+    return list(dict.fromkeys(chosen))
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python3 -m faults", description=__doc__)
+    parser.add_argument("binary", type=Path, help="the program knhk-mesh")
+    parser.add_argument("--seeds", type=seeds, default="10", help=seeds.__doc__)
+    cores = os.cpu_count() or 1
+    parser.add_argument("--jobs", type=int, default=cores + 1, help="seeds that run at a time")
+    names = [fault.__name__ for fault in faults.ALL]
+    parser.add_argument("--only", nargs="+", choices=names, default=[], help="only these faults")
+    parser.add_argument("--out", type=Path, default="target/faults", help="for logs and histories")
+    parser.add_argument("--inside", type=int, help=argparse.SUPPRESS)
+    return parser.parse_args()
+
+
+def obstacle(binary: Path) -> str | None:
+    """Why the test cannot run on this machine."""
+    if sys.platform != "linux":
+        return "it needs the namespaces of Linux"
+    if not (binary.is_file() and os.access(binary, os.X_OK)):
+        return f"{binary} is not a program"
+    for program, package in PACKAGES.items():
+        if not shutil.which(program):
+            return f"it needs `{program}`, which is in the package {package}"
+    trial = "mount -t tmpfs run /run && ip netns add trial && nft add table ip trial"
+    tried = subprocess.run([*UNSHARE, "sh", "-c", trial], capture_output=True, text=True)
+    if tried.returncode:
+        return f"it needs root or user namespaces, with mounts and nftables: {tried.stderr.strip()}"
+    return None
+
+
+def run_in_namespaces(options: argparse.Namespace, seed: int) -> bool:
+    folder = options.out / str(seed)
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    line = [*UNSHARE, sys.executable, "-B", "-m", "faults", *sys.argv[1:], "--inside", str(seed)]
+    log = folder / "run.log"
+    with open(log, "w") as out:
+        try:
+            ended = subprocess.run(line, stdout=out, stderr=out, timeout=LONGEST_RUN)
+            passed = ended.returncode == 0
+        except subprocess.TimeoutExpired:
+            passed = False
+            print(f"seed {seed}: no end within {LONGEST_RUN} s", file=out)
+    lines = log.read_text().splitlines()
+    print("\n".join(lines[-1:] if passed else [f"---- {log}", *lines]), flush=True)
+    return passed
+
+
+def main() -> int:
+    options = parse()
+    if options.inside is not None:
+        if os.getpid() != 1:
+            sys.exit("faults: --inside is only for the namespaces that this program makes")
+        only = [fault for fault in faults.ALL if fault.__name__ in options.only]
+        folder = options.out.resolve() / str(options.inside)
+        return 0 if run(options.binary.resolve(), options.inside, only, folder) else 1
+    # The PATH of a user often lacks the folders of `ip` and `nft`.
+    os.environ["PATH"] += ":/usr/sbin:/sbin"
+    if why := obstacle(options.binary):
+        print(f"faults: the test cannot run here: {why}", file=sys.stderr)
+        return 2
+    jobs = max(1, min(options.jobs, len(options.seeds)))
+    print(f"faults: {len(options.seeds)} seeds of about 3 minutes, {jobs} at a time", flush=True)
+    with ThreadPoolExecutor(jobs) as pool:
+        try:
+            passed = list(pool.map(lambda seed: run_in_namespaces(options, seed), options.seeds))
+        except KeyboardInterrupt:
+            pool.shutdown(cancel_futures=True)
+            return 130
+    failed = [str(seed) for seed, ok in zip(options.seeds, passed, strict=True) if not ok]
+    print(f"faults: FAILED with the seeds {','.join(failed)}" if failed else "faults: all passed")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,110 @@
+"""What the clients asked and got, and what was done to the nodes. Times are seconds of a run."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass, field
+from typing import Any
+
+# After these errors, nothing has happened. After any other, the request may still take effect.
+REFUSALS = frozenset(
+    "off busy conflict disk_failed done left lost not_found partitioned quota_exceeded taken "
+    "wrong_clock".split()
+)
+
+_BEGUN = time.monotonic()
+
+
+def now() -> float:
+    return time.monotonic() - _BEGUN
+
+
+@dataclass
+class Call:
+    """A request to a node."""
+
+    op: str
+    node: str
+    began: float
+    ended: float
+    # `ok`, the code of an error, `off` if no node listens, or `no_answer`.
+    code: str
+    answer: Any = None
+    # The key, the claim, or the receiver.
+    name: str = ""
+    # What tells this request from all others: its value, member, message, bit or nonce.
+    token: int = 0
+    ttl: float = 0
+
+    @property
+    def ok(self) -> bool:
+        return self.code == "ok"
+
+    @property
+    def may_count(self) -> bool:
+        return self.code not in REFUSALS
+
+    @property
+    def effective_by(self) -> float:
+        """The time after which the request cannot take effect any more."""
+        return self.ended if self.ok else float("inf")
+
+
+@dataclass
+class Letter:
+    """A direct message in the answer to a request that began at `asked`."""
+
+    node: str
+    asked: float
+    id: str
+    token: int
+    # When the node confirmed its removal.
+    removed: float | None = None
+
+
+@dataclass
+class Subscription:
+    """The events of one stream: the sender, and the message or `None` for a notice of a gap."""
+
+    node: str
+    began: float
+    events: list[tuple[str | None, int | None]] = field(default_factory=list)
+
+
+@dataclass
+class Span:
+    """A fault, or a time in which a process did not run."""
+
+    kind: str
+    nodes: list[str]
+    began: float
+    ended: float = float("inf")
+
+    def overlaps(self, began: float, ended: float) -> bool:
+        return self.began <= ended and began <= self.ended
+
+
+@dataclass
+class FinalState:
+    """What a node shows after all faults: its keys, and the fences of the claims that are done."""
+
+    node: str
+    keys: dict[str, Any]
+    done: dict[str, int]
+
+
+@dataclass
+class History:
+    calls: list[Call] = field(default_factory=list)
+    letters: list[Letter] = field(default_factory=list)
+    subscriptions: list[Subscription] = field(default_factory=list)
+    faults: list[Span] = field(default_factory=list)
+    outages: list[Span] = field(default_factory=list)
+    finals: list[FinalState] = field(default_factory=list)
+    # The members that have gone for good.
+    gone: list[str] = field(default_factory=list)
+    # Commands that failed, processes that ended by themselves, and what did not recover.
+    mishaps: list[str] = field(default_factory=list)
+
+    def of(self, *ops: str) -> list[Call]:
+        return [call for call in self.calls if call.op in ops]

@@ -1,0 +1,59 @@
+"""A node at which writes or claims have failed for 10 s shows a problem, and shows none 10 s after
+all faults have ended."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+
+from ..history import Call, History
+from .common import Violations, grouped
+
+WITHIN = 10.0
+
+
+def _failures(history: History) -> Iterator[list[Call]]:
+    """The series of probes of one kind that all failed at a process that ran."""
+    probes = history.of("probe_write", "probe_claim")
+    for (node, _), calls in grouped(probes, lambda call: (call.node, call.op)).items():
+        outages = [span for span in history.outages if node in span.nodes]
+        failed = [
+            not call.ok and not any(span.overlaps(call.began, call.ended) for span in outages)
+            for call in calls
+        ]
+        for has_failed, series in itertools.groupby(
+            zip(failed, calls, strict=True), lambda p: p[0]
+        ):
+            if has_failed:
+                yield [call for _, call in series]
+
+
+def while_failing(history: History) -> Iterator[tuple[Call, Call]]:
+    """Each status that has to show a problem, with the probe that failed first."""
+    statuses = grouped(history.of("status"), lambda call: call.node)
+    for series in _failures(history):
+        first, last = series[0], series[-1]
+        for status in statuses.get(first.node, []):
+            if first.began + WITHIN <= status.began and status.ended <= last.began:
+                yield status, first
+
+
+def while_calm(history: History) -> list[Call]:
+    """Each status that must not show a problem."""
+    return [
+        status
+        for status in history.of("status")
+        if not any(fault.overlaps(status.began - WITHIN, status.ended) for fault in history.faults)
+    ]
+
+
+def check(history: History) -> Violations:
+    for status, first in while_failing(history):
+        if not status.ok or not status.answer:
+            shown = "no problem" if status.ok else status.code
+            failure = f"{first.op} has failed since {first.began:.1f} s ({first.code})"
+            yield "failure_shows", f"{status.node} at {status.began:.1f} s: {shown}, but {failure}"
+    for status in while_calm(history):
+        if not status.ok or status.answer:
+            shown = status.answer[0]["message"] if status.ok else status.code
+            yield "problem_ends", f"{status.node} at {status.began:.1f} s: {shown}"

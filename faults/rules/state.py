@@ -1,0 +1,71 @@
+"""All members end with the same state, which has each acknowledged write and no refused one."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ..clients import SET
+from ..history import Call, History
+from .common import Violations, grouped, told
+
+# Writes that are closer than this count as concurrent, because nodes correct their clocks.
+CLOCK_TOLERANCE = 0.05
+
+
+def check(history: History) -> Violations:
+    if not history.finals:
+        return
+    first, *others = history.finals
+    for other in others:
+        keys = sorted(
+            k for k in {*first.keys, *other.keys} if first.keys.get(k) != other.keys.get(k)
+        )
+        if keys:
+            yield "members_agree", f"{first.node} and {other.node} differ in {', '.join(keys[:5])}"
+    yield from _counters(history, first.keys)
+    yield from _set(history, {int(member) for member in first.keys.get(SET, [])})
+    for key, calls in grouped(history.of("set", "delete"), lambda call: call.name).items():
+        value = int(first.keys[key]) if key in first.keys else None
+        yield from _value(key, value, [call for call in calls if call.may_count])
+
+
+def _counters(history: History, keys: dict[str, Any]) -> Violations:
+    for key, calls in grouped(history.of("increment"), lambda call: call.name).items():
+        total = int(keys.get(key, 0))
+        for call in calls:
+            if call.ok and not total >> call.token & 1:
+                yield "increments_count_once", f"the sum lacks {told(call)}"
+        if total & ~sum(1 << call.token for call in calls if call.may_count):
+            yield "increments_count_once", f"{key} is {total:#x}, with a bit that nobody added"
+
+
+def _set(history: History, members: set[int]) -> Violations:
+    changes = [call for call in history.of("add", "remove") if call.may_count]
+    for token, calls in grouped(changes, lambda call: call.token).items():
+        may_be_removed = any(call.op == "remove" for call in calls)
+        for call in (call for call in calls if call.ok):
+            if call.op == "add" and not may_be_removed and token not in members:
+                yield "added_stays", f"the set lacks {told(call)}"
+            if call.op == "remove" and token in members:
+                yield "removed_stays_away", f"the set has the member of {told(call)}"
+    for token in members - {call.token for call in changes}:
+        yield "refused_is_not_written", f"the set has #{token}"
+
+
+def _value(key: str, value: int | None, calls: list[Call]) -> Violations:
+    sets = [call for call in calls if call.op == "set"]
+    deletions = [call for call in calls if call.op == "delete"]
+    causes = deletions if value is None else [call for call in sets if call.token == value]
+    if value is not None and not causes:
+        yield "refused_is_not_written", f"{key} is #{value}"
+        return
+    for deletion in deletions:
+        if deletion.ok and deletion.token == value:
+            yield "deleted_stays_away", f"the value is back after {told(deletion)}"
+    if value is not None and deletions:
+        # A deletion removes only what its node has seen, so an older value may be left.
+        return
+    settled = max((call.effective_by for call in causes), default=float("-inf"))
+    for call in sets:
+        if call.ok and call.began > settled + CLOCK_TOLERANCE:
+            yield "newest_value_wins", f"{key} is {value} after {told(call)}"

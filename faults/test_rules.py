@@ -1,0 +1,113 @@
+"""Each rule objects to a history that breaks it, and to no other. These tests start no node."""
+
+import unittest
+
+from . import rules
+from .history import Call, FinalState, History, Letter, Span, Subscription
+
+PROBLEM = [{"code": "disk_failed", "message": "the disk is full"}]
+
+
+def call(op, at, code="ok", answer=None, node="ada", **more):
+    return Call(op, node, at, at + 0.1, code, answer, **more)
+
+
+def good():
+    origin = {"author": "id-of-ada", "incarnation": 1}
+    calls = [
+        call("take", 1, answer={"fence": 1}, name="task", token=1, ttl=2),
+        call("renew", 4, "lost", name="task", token=1, ttl=2),
+        call("take", 5, answer={"fence": 2}, name="task", token=2, ttl=2),
+        call("done", 6, name="task", token=2),
+        call("increment", 1, name="counter", token=0),
+        call("increment", 2, "no_answer", name="counter", token=1),
+        call("increment", 3, "disk_failed", name="counter", token=2),
+        call("add", 1, token=3),
+        call("add", 2, token=4),
+        call("remove", 3, token=4),
+        call("set", 1, name="kept", token=5),
+        call("set", 2, name="kept", token=6),
+        call("set", 3, "partitioned", name="kept", token=7),
+        call("set", 1, name="deleted", token=8),
+        call("delete", 2, name="deleted", token=8),
+        call("send", 1, name="bob", token=9),
+        call("send", 2, name="bob", token=10),
+        call("send", 3, name="guest", token=11),
+        *(call("publish", token, answer=origin, token=token) for token in (12, 13, 14)),
+        *(call("probe_write", second, "disk_failed") for second in range(20, 35)),
+        call("status", 25, answer=[]),
+        call("status", 31, answer=PROBLEM),
+        call("status", 44, answer=PROBLEM),
+        call("status", 46, answer=[]),
+    ]
+    keys = {"counter": 3, "members": ["3"], "kept": "6  "}
+    return History(
+        calls=calls,
+        letters=[Letter("bob", 3, "1-1", 9, removed=4), Letter("bob", 3, "1-2", 10, removed=4)],
+        subscriptions=[Subscription("bob", 0, [("id-of-ada", n) for n in (12, None, 14)])],
+        faults=[Span("full_disk", ["ada"], 20, 35)],
+        # Both share their keys, so that a change is made at both.
+        finals=[FinalState(node, keys, {"task": 2}) for node in ("ada", "bob")],
+        gone=["guest"],
+    )
+
+
+def find(history, op, began):
+    return next(one for one in history.of(op) if one.began == began)
+
+
+def grant(history, at, fence, name):
+    history.calls.append(call("take", at, answer={"fence": fence}, name=name, token=99, ttl=1))
+
+
+def keys(history):
+    return history.finals[0].keys
+
+
+BREACHES = [
+    ("keeps_running", lambda h: h.mishaps.append("ada ended by itself")),
+    ("fences_rise", lambda h: grant(h, 9, 0, "other")),
+    ("fences_rise", lambda h: grant(h, 5, 2, "other")),
+    ("lease_lasts", lambda h: setattr(find(h, "take", 1), "ttl", 3.5)),
+    ("one_holder", lambda h: h.calls.append(call("renew", 4.5, name="task", token=1, ttl=2))),
+    ("done_once", lambda h: grant(h, 9, 3, "task")),
+    ("done_stays", lambda h: h.finals[1].done.clear()),
+    ("members_agree", lambda h: setattr(h.finals[1], "keys", {})),
+    ("increments_count_once", lambda h: keys(h).update(counter=2)),
+    ("increments_count_once", lambda h: keys(h).update(counter=7)),
+    ("added_stays", lambda h: keys(h).update(members=[])),
+    ("removed_stays_away", lambda h: keys(h).update(members=["3", "4"])),
+    ("refused_is_not_written", lambda h: keys(h).update(kept="7")),
+    ("refused_is_not_written", lambda h: keys(h).update(members=["3", "77"])),
+    ("deleted_stays_away", lambda h: keys(h).update(deleted="8")),
+    ("newest_value_wins", lambda h: keys(h).update(kept="5")),
+    ("newest_value_wins", lambda h: keys(h).pop("kept")),
+    ("mail_was_sent", lambda h: h.letters.append(Letter("bob", 5, "1-3", 77))),
+    ("mail_arrives_once", lambda h: h.letters.append(Letter("bob", 5, "1-2", 10))),
+    ("mail_arrives_once", lambda h: h.letters.append(Letter("bob", 3, "2-1", 10))),
+    ("mail_keeps_order", lambda h: h.letters.reverse()),
+    ("mail_arrives", lambda h: h.letters.pop()),
+    ("topic_keeps_order", lambda h: h.subscriptions[0].events.append(("id-of-ada", 13))),
+    ("topic_tells_gaps", lambda h: h.subscriptions[0].events.pop(1)),
+    ("failure_shows", lambda h: setattr(find(h, "status", 31), "answer", [])),
+    ("failure_shows", lambda h: setattr(find(h, "status", 31), "code", "no_answer")),
+    ("problem_ends", lambda h: setattr(find(h, "status", 46), "answer", PROBLEM)),
+]
+
+
+class Rules(unittest.TestCase):
+    def test_a_good_history_passes(self):
+        self.assertEqual(rules.check(good()), {})
+
+    def test_each_breach_is_found(self):
+        for rule, breach in BREACHES:
+            with self.subTest(rule):
+                history = good()
+                breach(history)
+                self.assertIn(rule, rules.check(history))
+
+    def test_the_time_in_which_a_process_was_paused_is_no_failure_that_it_has_to_show(self):
+        history = good()
+        find(history, "status", 31).answer = []
+        history.outages.append(Span("outage", ["ada"], 20, 28))
+        self.assertEqual(rules.check(history), {})
