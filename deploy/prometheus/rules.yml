@@ -55,6 +55,13 @@ groups:
         annotations:
           summary: A peer sent forged, malformed or contradicting messages.
 
+      - alert: MeshNodeProblem
+        expr: sum by (mesh_region, mesh_problem_code) (mesh_health_problems) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A node has a problem. Its status says what to do.
+
       - alert: MeshMemberFailed
         expr: max by (mesh_region) (mesh_peer_failed) > 0
         for: 5m

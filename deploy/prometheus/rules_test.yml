@@ -69,6 +69,21 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: mesh_health_problems{mesh_region="eu", mesh_problem_code="pass_ends"}
+        values: "1x20"
+      - series: mesh_health_problems{mesh_region="eu", mesh_problem_code="no_majority"}
+        values: "1 1 0x18"
+    alert_rule_test:
+      - {alertname: MeshNodeProblem, eval_time: 4m}
+      - alertname: MeshNodeProblem
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu, mesh_problem_code: pass_ends}
+            exp_annotations:
+              summary: A node has a problem. Its status says what to do.
+
+  - interval: 1m
+    input_series:
       - series: mesh_disk_failed{mesh_region="eu"}
         values: "1x20"
       - series: mesh_disk_failed{mesh_region="us"}

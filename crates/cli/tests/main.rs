@@ -20,6 +20,7 @@ mod docs;
 mod doctor;
 mod explain;
 mod former;
+mod health;
 mod identity;
 mod joining;
 mod kill_loop;

@@ -44,10 +44,14 @@ async fn watches_leave_room_for_requests_and_end_with_their_clients() {
         }
     };
     assert_eq!((refused.code.as_str(), watches.len()), ("busy", 128));
-    ask(&mut node.client().await, status()).await.unwrap();
+    let problems =
+        async || ask(&mut node.client().await, status()).await.unwrap()["problems"].take();
+    assert!(problems().await[0]["message"].as_str().unwrap().contains("streams (128 of 128)"));
+    let ready = ask(&mut node.client().await, Request::new(Method::GET, "/v1/ready")).await;
+    assert_eq!(ready.unwrap()["problems"][0]["code"], "quota", "a warning leaves it ready");
     drop(watches);
     let again = async {
-        while node.client().await.events(watch()).await.is_err() {
+        while !problems().await[0].is_null() || node.client().await.events(watch()).await.is_err() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };

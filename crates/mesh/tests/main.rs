@@ -13,6 +13,7 @@ mod common;
 #[cfg(feature = "config-file")]
 mod config_file;
 mod durability;
+mod health;
 mod hostile;
 mod joining;
 mod leaders;

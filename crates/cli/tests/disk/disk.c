@@ -1,4 +1,5 @@
-/* Lies before the C library of a node: a disk that stalls, and a kill at a chosen operation. */
+/* Lies before the C library of a node: a disk that stalls or is full, and a kill at an operation. */
+#include <errno.h>
 #include <fcntl.h>
 #include <signal.h>
 #include <stdatomic.h>
@@ -14,6 +15,13 @@ static void operate(void) {
 }
 
 /* Nothing here loses its power, so nothing has to be synced. */
-int fsync(int file) { (void)file; operate(); return 0; }
-int fdatasync(int file) { (void)file; operate(); return 0; }
+int fsync(int file) {
+    const char *full = getenv("DISK_FULL_WHILE_THERE_IS");
+    (void)file;
+    operate();
+    if (!full || access(full, F_OK) != 0) return 0;
+    errno = ENOSPC;
+    return -1;
+}
+int fdatasync(int file) { return fsync(file); }
 int unlink(const char *path) { operate(); return unlinkat(AT_FDCWD, path, 0); }

@@ -354,6 +354,19 @@ mod tests {
     }
 
     #[test]
+    fn a_node_gets_as_many_claims_as_its_room_says() {
+        let mut table = open();
+        let mut take = |node: u8, number: usize| {
+            let name = Name { region: String::new(), text: format!("{node}-{number}") };
+            let holder = Holder { node: [node; 32], agent: String::new(), nonce: 0 };
+            table.claim(name, holder, Action::Take(TTL)) != Outcome::Full
+        };
+        assert!((0..3).all(|number| take(1, number)));
+        let granted = (0..).take_while(|number| take(2, *number)).count();
+        assert_eq!(table.room_of(&[2; 32]), (granted, granted));
+    }
+
+    #[test]
     fn time_that_a_leader_measured_before_it_knew_a_lease_does_not_shorten_it() {
         let mut table = open();
         after(&mut table, TTL, 1, Action::Take(TTL));

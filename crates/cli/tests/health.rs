@@ -1,0 +1,110 @@
+//! The problems of real processes in `status`, `doctor`, the log and the route for probes.
+#![cfg(target_os = "linux")]
+
+use knhk_mesh_gateway::{Method, Request};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::common::{Folder, Node, PATIENCE, Wire, command, json, text, until};
+use crate::disk::faulty_disk;
+
+/// Waits for the problem with this code, and returns its text.
+fn shows(node: &Node, code: &str) -> String {
+    until(code, || {
+        let status = node.json(&["status"]);
+        let problem = status["problems"].as_array()?.iter().find(|one| one["code"] == code)?;
+        Some(problem["message"].as_str()?.to_owned())
+    })
+}
+
+fn is_well(node: &Node) {
+    until("no problems", || node.ask(&["status", "--check"]).status.success().then_some(()));
+}
+
+fn ready(node: &Node) -> Result<Value, String> {
+    Wire::open(&node.data).unwrap().ask(Request::new(Method::GET, "/v1/ready"), PATIENCE)
+}
+
+#[test]
+fn a_full_disk_shows_everywhere_until_it_has_room() {
+    let folder = Folder::new();
+    let full = folder.path("full");
+    let mut run = command();
+    run.env("LD_PRELOAD", faulty_disk(&folder)).env("DISK_FULL_WHILE_THERE_IS", &full);
+    let node = Node::start_with(&folder.path("a"), &[], &mut run);
+    node.tell(&["set", "k", "stored"]);
+    assert_eq!(ready(&node).unwrap()["can_write"], true);
+    assert!(node.tell(&["status", "--explain"]).contains("\nsmall_values "));
+
+    std::fs::write(&full, "").unwrap();
+    assert!(!node.ask(&["set", "k", "refused"]).status.success());
+    let message = shows(&node, "disk_failed");
+    assert!(message.contains("No space left") && message.contains("Make room"), "{message}");
+    let checked = node.ask(&["status", "--check", "-o", "json"]);
+    assert_eq!(checked.status.code(), Some(1));
+    assert_eq!(json(&checked.stdout)["health"]["can_write"], false);
+    assert_eq!(json(&checked.stderr)["error"]["code"], "unhealthy");
+    assert_eq!(ready(&node), Err("not_ready".into()));
+    let doctor = node.ask(&["doctor"]);
+    assert!(text(&doctor.stdout).contains("FAIL  health: the disk of this node failed"));
+    assert_eq!(doctor.status.code(), Some(1));
+    assert_eq!(node.logged("problem")["code"], "disk_failed");
+
+    std::fs::remove_file(&full).unwrap();
+    assert_eq!(node.logged("problem ended")["code"], "disk_failed");
+    is_well(&node);
+    node.tell(&["set", "k", "stored again"]);
+}
+
+#[test]
+fn a_stalled_disk_shows_at_its_node_and_in_the_claims_and_mail_of_another() {
+    let folder = Folder::new();
+    let stalled = folder.path("stalled");
+    let mut up = command();
+    up.env("LD_PRELOAD", faulty_disk(&folder)).env("DISK_STALLED_WHILE_THERE_IS", &stalled);
+    let start = |name, verb: &[&str], command: &mut _| {
+        let args = [verb, &["--name", name, "--bind", "127.0.0.1:0"]].concat();
+        Node::member(&folder.path(name), &args, command).0
+    };
+    let ada = start("ada", &["up"], &mut up);
+    let bob = start("bob", &["join", ada.tell(&["invite"]).trim()], &mut command());
+    is_well(&bob);
+
+    std::fs::write(&stalled, "").unwrap();
+    bob.tell(&["send", "ada", "hello"]);
+    assert!(!bob.ask(&["claim", "task", "--", "true"]).status.success());
+    assert!(shows(&bob, "claims_not_stored").contains("the leader ada"));
+    assert!(shows(&bob, "mail_stuck").contains("`knhk-mesh status` says on ada"));
+    shows(&ada, "disk_stalled");
+
+    std::fs::remove_file(&stalled).unwrap();
+    is_well(&ada);
+    is_well(&bob);
+    assert!(ada.tell(&["inbox"]).contains("hello"));
+    bob.tell(&["claim", "other", "--wait", "--", "true"]);
+}
+
+#[test]
+fn a_lone_node_that_waits_for_its_records_says_how_to_go_on() {
+    let folder = Folder::new();
+    let (data, backup) = (folder.path("a"), folder.at("backup"));
+    let stop = |node: Node| {
+        node.signal(Signal::TERM);
+        assert_eq!(node.exit_code(), Some(0));
+        std::fs::remove_file(data.join("state.redb")).unwrap();
+    };
+    let node = Node::start(&data, &[]);
+    node.tell(&["set", "k", "v"]);
+    node.tell(&["backup", &backup]);
+    stop(node);
+    let node = Node::start(&data, &[]);
+    assert!(shows(&node, "recovering").contains("`knhk-mesh restore BACKUP --newest`"));
+    stop(node);
+    let mut restore = command();
+    let restored = restore.args(["restore", &backup, "--newest", "--data-dir"]).arg(&data).output();
+    assert!(restored.unwrap().status.success());
+    let node = Node::start(&data, &[]);
+    is_well(&node);
+    node.tell(&["incr", "n"]);
+    assert_eq!(node.get("k").as_deref(), Some("v"));
+}

@@ -1,0 +1,77 @@
+//! Passes and certificates warn two weeks before they end.
+
+use std::time::Duration;
+
+use knhk_mesh::clock::{WallClock, WallMs};
+use knhk_mesh::health::CredentialKind;
+use knhk_mesh::transport::quic::faults::Network;
+
+use super::{START, is_well, join, names, node, shows};
+use crate::common::{Folder, started};
+
+const DAY: Duration = Duration::from_secs(24 * 3_600);
+
+fn on_day(day: u32) -> WallClock {
+    WallClock::virtual_from(WallMs(START.0 + (DAY * day).as_millis() as u64))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pass_that_nobody_renews_is_a_problem_until_an_inviter_runs() {
+    let net = Network::in_memory(1);
+    let folder = Folder::new("health-pass");
+    let at = |i, day| node(&net, i).data_dir(folder.0.join(i.to_string())).clock(on_day(day));
+    let ada = started(at(0, 0).found().join().await.unwrap()).await;
+    let bob = join(&ada, at(1, 0)).await;
+    assert_eq!(ada.health().await.unwrap().credentials, [], "that of an inviter never ends");
+    bob.close().await;
+    ada.close().await;
+
+    let bob = started(at(1, 75).join().await.unwrap()).await;
+    assert!(!names(&bob).await.contains(&"pass_ends"));
+    bob.close().await;
+    let bob = started(at(1, 77).join().await.unwrap()).await;
+    let text = shows(&bob, "pass_ends").await;
+    assert!(text.contains("ends in 13 days") && text.contains("Start ada"), "{text}");
+    let _ada = started(at(0, 77).join().await.unwrap()).await;
+    is_well(&bob).await;
+    let [pass] = &bob.health().await.unwrap().credentials[..] else { panic!() };
+    assert!(pass.kind == CredentialKind::Pass && pass.left > 89 * DAY, "{pass:?}");
+}
+
+#[cfg(feature = "authority")]
+#[tokio::test(start_paused = true)]
+async fn a_certificate_and_its_authority_are_problems_until_newer_ones_are_loaded() {
+    use knhk_mesh::Identity;
+    use knhk_mesh::admission::Credentials;
+    use knhk_mesh::admission::authority::Authority;
+    use knhk_mesh::config::Config;
+    use knhk_mesh::identity::{Keypair, Signer};
+
+    let folder = Folder::new("health-certificate");
+    std::fs::create_dir_all(&folder.0).unwrap();
+    let [roots, certificate] = ["ca.crt", "node.crt"].map(|name| folder.0.join(name));
+    let key = Keypair::from_secret(&[1; 32]);
+    let (id, mesh) = (key.node_id(), Config::default().genesis.mesh_id());
+    let authority = |secret, days| {
+        let name = format!("authority {secret}");
+        Authority::create(Keypair::from_secret(&[secret; 32]), &name, START, DAY * days).unwrap()
+    };
+    let (old, new) = (authority(8, 10), authority(9, 365));
+    let issue = |by: &Authority, days| {
+        std::fs::write(&certificate, by.issue(&mesh, &id, START, DAY * days).unwrap()).unwrap();
+    };
+    std::fs::write(&roots, old.pem()).unwrap();
+    issue(&old, 5);
+    let files = Credentials::Certificate { roots: roots.clone(), certificate: certificate.clone() };
+    let ada = node(&Network::in_memory(1), 0).identity(Identity::New(key)).credentials(files);
+    let ada = ada.clock(on_day(0)).join().await.unwrap();
+    assert!(shows(&ada, "certificate_ends").await.contains("ends in 5 days"));
+    assert!(shows(&ada, "authority_ends").await.contains("ends in 10 days"));
+
+    issue(&old, 30);
+    ada.reload_certificates().await.unwrap();
+    assert_eq!(names(&ada).await, ["authority_ends"]);
+    std::fs::write(&roots, old.pem() + &new.pem()).unwrap();
+    ada.reload_certificates().await.unwrap();
+    is_well(&ada).await;
+}

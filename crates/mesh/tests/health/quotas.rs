@@ -1,0 +1,122 @@
+//! Quotas warn at 80 %, refuse at 100 %, and have room again after their remedies.
+
+use std::time::Duration;
+
+use knhk_mesh::health::{Quota, QuotaKind};
+use knhk_mesh::identity::Scope;
+use knhk_mesh::transport::memory::MemoryHub;
+use knhk_mesh::{Agent, Mesh, SendError, WriteError};
+use tokio::time::sleep;
+
+use super::{TTL, is_well, names, shows};
+use crate::common::{agree, eventually, on};
+
+async fn quota(node: &Mesh, kind: QuotaKind) -> Quota {
+    node.health().await.unwrap().quotas.into_iter().find(|quota| quota.kind == kind).unwrap()
+}
+
+async fn pair() -> [Mesh; 2] {
+    let hub = MemoryHub::new();
+    let ada = on(&hub, 1).name("ada").join().await.unwrap();
+    let bob = on(&hub, 2).name("bob").seed(ada.local_addr()).join().await.unwrap();
+    eventually(|| async { ada.find_node("bob").await.is_ok() }).await;
+    [ada, bob]
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_values_warn_at_four_fifths_and_keys_that_any_node_deletes_make_room() {
+    let [ada, bob] = pair().await;
+    let set = async |n: usize| ada.set(format!("key-{n}"), [7; 2_000]).await;
+    for n in 0..256 {
+        assert_eq!(names(&ada).await.contains(&"quota"), n >= 205, "{n}");
+        set(n).await.unwrap();
+    }
+    assert!(matches!(set(256).await, Err(WriteError::QuotaExceeded { .. })));
+    assert!(shows(&ada, "quota").await.contains("100 % of its room for values of more than 1 KiB"));
+    agree(&[ada.clone(), bob.clone()]).await;
+    for n in 0..60 {
+        [&ada, &bob][n % 2].delete(format!("key-{n}")).await.unwrap();
+    }
+    is_well(&ada).await;
+    assert_eq!(quota(&ada, QuotaKind::LargeValues(Scope::Mesh)).await.used, 196);
+    set(256).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_values_count_in_their_scope_until_they_expire() {
+    let ada = on(&MemoryHub::new(), 1).join().await.unwrap();
+    for n in 0..13_200 {
+        ada.region().set_with_ttl(format!("key-{n}"), "value", TTL).await.unwrap();
+    }
+    assert!(shows(&ada, "quota").await.contains("in its region (13200 of 16384)"));
+    assert_eq!(quota(&ada, QuotaKind::SmallValues(Scope::Mesh)).await.used, 0);
+    sleep(TTL).await;
+    is_well(&ada).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn mail_that_nobody_reads_shows_at_both_ends_until_it_is_read() {
+    let [ada, bob] = pair().await;
+    let mut sent = 0;
+    let refusal = loop {
+        match ada.send("eve@bob", vec![7; 64_000]).await {
+            Ok(_) => sent += 1,
+            Err(refusal) => break refusal,
+        }
+    };
+    assert!(matches!(refusal, SendError::Write(WriteError::OutboxFull { .. })));
+    assert!(quota(&ada, QuotaKind::Outbox).await.share() > 0.99);
+    assert!(shows(&ada, "quota").await.contains("mail that waits for bob"));
+    assert!(shows(&ada, "inbox_full").await.contains("mail for bob"));
+    assert!(quota(&bob, QuotaKind::Inbox).await.share() > 0.98);
+    assert!(shows(&bob, "quota").await.contains("`knhk-mesh inbox --as eve`"));
+    let mut inbox = bob.named("eve").inbox();
+    for _ in 0..sent {
+        inbox.next().await.unwrap();
+    }
+    is_well(&ada).await;
+    is_well(&bob).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn agents_their_skills_and_their_keys_have_room_again_when_they_are_detached() {
+    let ada = on(&MemoryHub::new(), 1).join().await.unwrap();
+    let attach = |n: usize, skills: &[&str]| ada.attach(Agent::new(format!("a{n}"), skills));
+    let many = Vec::from_iter((0..13_108).map(|n| attach(n, &[]).unwrap()));
+    assert!(shows(&ada, "quota").await.contains("agents (13108 of 16384)"));
+    drop(many);
+    is_well(&ada).await;
+
+    let with_skills = |n: usize| {
+        let skills = Vec::from_iter((0..16).map(|skill| format!("s{n}-{skill}")));
+        attach(n, &Vec::from_iter(skills.iter().map(String::as_str)))
+    };
+    let skilled = Vec::from_iter((0..8).map(|n| with_skills(n).unwrap()));
+    assert!(with_skills(8).is_err());
+    assert!(shows(&ada, "quota").await.contains("skills (128 of 128)"));
+    drop(skilled);
+    is_well(&ada).await;
+
+    let reporter = with_skills(8).unwrap();
+    (0..26).for_each(|n| reporter.report(&format!("key{n}"), 1).unwrap());
+    assert!(shows(&ada, "quota").await.contains("keys of reports (26 of 32)"));
+    drop(reporter);
+    is_well(&ada).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_leader_tells_each_node_its_room_for_claims_which_released_ones_give_back() {
+    let [ada, bob] = pair().await;
+    ada.init_leaders(None).await.unwrap();
+    eventually(|| async { !bob.leaders().is_empty() }).await;
+    let room = async |node: &Mesh| {
+        sleep(Duration::from_secs(1)).await;
+        let Quota { used, limit, .. } = quota(node, QuotaKind::Claims(Scope::Mesh)).await;
+        (used, limit)
+    };
+    bob.claim("done", TTL).await.unwrap().done().await.unwrap();
+    let held = bob.claim("held", TTL).await.unwrap();
+    assert_eq!([room(&ada).await, room(&bob).await], [(0, 131_071), (2, 131_072)]);
+    held.release().await.unwrap();
+    assert_eq!(room(&bob).await, (1, 131_072));
+}
