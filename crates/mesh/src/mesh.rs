@@ -136,8 +136,7 @@ impl Mesh {
         operator: Option<Arc<Keypair>>,
         open_store: OpenStore,
     ) -> Result<Mesh, JoinError> {
-        let folder = options.data_dir.clone();
-        let mesh = options.config.genesis.mesh_id();
+        let (folder, mesh) = (options.data_dir.clone(), options.config.genesis.mesh_id());
         let settings = Settings { operator, ..options.transport_settings(&keypair, mesh) };
         let opened = open_in(folder.clone(), Arc::clone(&keypair), mesh, open_store).await?;
         let (event, events) = mpsc::channel(transport::EVENT_CAPACITY);

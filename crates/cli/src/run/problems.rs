@@ -23,7 +23,7 @@ impl Problems {
             let known = before.remove(&key);
             match known {
                 Some((_, false)) if log.is_for_a_person() => {
-                    log.say(&format!("PROBLEM: {problem}"))
+                    log.say(&format!("PROBLEM: {problem}"));
                 }
                 Some((_, false)) => {
                     log.warn("problem", &[("code", key.0.into()), ("message", text(problem))]);
