@@ -149,11 +149,11 @@ async fn a_read_only_node_shows_a_problem_for_as_long_as_it_refuses_writes() {
     let mut seen = Vec::new();
     loop {
         let health = bob.recent_health().await.unwrap();
-        assert_eq!(bob.set("key", "value").await.is_ok(), health.can_write, "{health:?}");
         seen.extend(health.problems.iter().map(knhk_mesh::Problem::name));
-        if health.can_write {
-            break;
+        if bob.set("key", "value").await.is_ok() {
+            break assert!(bob.recent_health().await.unwrap().can_write);
         }
+        assert!(!health.can_write, "{health:?}");
         sleep(Duration::from_millis(10)).await;
     }
     assert!(seen.contains(&"catching_up"));
