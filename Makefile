@@ -91,7 +91,7 @@ chaos: ## Runs whole nodes with faults in virtual time; CHAOS_NODES (50, at most
 	CHAOS_NODES=$(CHAOS_NODES) $(CARGO) test $(LOCKED) -p knhk-mesh --test all chaos -- --nocapture
 
 leaders: ## Checks 200 histories of claims under faults, and kills leaders 100 times; part of test with fewer.
-	HISTORIES=200 FAILOVERS=100 $(CARGO) test $(LOCKED) -p knhk-mesh --test all leaders:: -- --nocapture
+	HISTORIES=200 FAILOVERS=100 RESTARTS=20 $(CARGO) test $(LOCKED) -p knhk-mesh --test all leaders:: -- --nocapture
 
 faults: SEEDS ?= 10
 faults: $(if $(BINARY),,binary) faults-rules ## Runs real nodes under faults; SEEDS (10) or SEED, BINARY, FAULTS_ARGS.

@@ -7,7 +7,9 @@ use std::time::Duration;
 use axum::Json;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::key_file;
-use knhk_mesh::leaders::{self, Action, ClaimError, ClaimInfo, ClaimState, FoundError};
+use knhk_mesh::leaders::{
+    self, Action, ClaimError, ClaimInfo, ClaimState, FoundError, ObstacleKind,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -136,6 +138,19 @@ impl From<ClaimError> for Error {
     }
 }
 
+/// The error of a request that has just failed, with the reason why no leader answered.
+async fn explained(call: &Call, error: ClaimError) -> Error {
+    let is_stopped = matches!(error, ClaimError::Unavailable | ClaimError::NoLeaders);
+    let plain = Error::from(error);
+    if is_stopped
+        && let Ok(obstacle) = call.node.claims_obstacle().await
+        && obstacle.kind != ObstacleKind::NoLeaders
+    {
+        return Error { message: obstacle.cause, help: obstacle.remedy, ..plain };
+    }
+    plain
+}
+
 fn taken(claim: &Claim) -> Error {
     let Claim { name, holder, .. } = claim;
     let left = knhk_mesh::in_words(Duration::from_millis(claim.left_ms));
@@ -166,13 +181,17 @@ pub(crate) async fn act(call: Call, body: Body) -> Answer<Acted> {
     };
     match call.node.act_on_claim(&name, nonce, action).await {
         Err(ClaimError::Taken(by)) => Err(taken(&describe(*by, &call.node.names().await?))),
-        fence => Ok(Json(Acted { fence: fence? })),
+        Err(error) => Err(explained(&call, error).await),
+        Ok(fence) => Ok(Json(Acted { fence })),
     }
 }
 
 /// `GET /v1/claims?prefix=`.
 pub(crate) async fn list(call: Call) -> Answer<Vec<Claim>> {
-    let claims = call.node.claims(call.prefix()).await?;
+    let claims = match call.node.claims(call.prefix()).await {
+        Ok(claims) => claims,
+        Err(error) => return Err(explained(&call, error).await),
+    };
     let names = call.node.names().await?;
     Ok(Json(claims.into_iter().map(|claim| describe(claim, &names)).collect()))
 }
@@ -210,6 +229,11 @@ pub(crate) async fn found(call: Call, body: Body) -> Answer<Vec<Group>> {
             FoundError::Exists | FoundError::Works => {
                 ("conflict", "`knhk-mesh leaders` shows them")
             }
+            FoundError::WorksElsewhere { .. } => (
+                "conflict",
+                "nothing was changed. Check the network of this node; `knhk-mesh leaders` on that \
+                 member shows the leader",
+            ),
             FoundError::NoOperatorKey => ("denied", "name a copy of operator.key: --key FILE"),
             FoundError::MayNotLead => ("denied", "run the command on another node"),
             _ => ("failed", "check the node and its disk, and try again"),

@@ -338,6 +338,7 @@ impl Mesh {
     }
 
     async fn stop(&self, farewell: Farewell) {
+        self.inner.leaders.hand_over(farewell != Farewell::Silent).await;
         let (reply, stopped) = oneshot::channel();
         if self.inner.commands.send(Command::Stop { farewell, reply }).await.is_ok() {
             // If another handle stopped the node first, there is no reply.

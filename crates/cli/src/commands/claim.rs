@@ -152,6 +152,10 @@ impl Holder {
             }
             if !std::mem::replace(&mut is_quiet, true) {
                 print::eprint(&format!("waiting: {}\n", escaped(&why.to_string())));
+                // Stopped leaders may need somebody to act, and the wait would never end.
+                if why.exit_code == exit::PARTITIONED {
+                    print::eprint(&format!("  help: {}\n", escaped(why.help())));
+                }
             }
             sleep(RETRY).await;
         }

@@ -74,8 +74,9 @@ fn group(group: &Group) -> String {
     }
     if group.leader.is_none() {
         text += &format!(
-            "  Claims of {scope} are stopped until {} of these run and can be reached.\n  If they \
-             are gone for good, see `knhk-mesh leaders recover`.\n",
+            "  Claims of {scope} are stopped until {} of these vote and can be reached.\n  \
+             `knhk-mesh status` tells why. If they are gone for good, see `knhk-mesh leaders \
+             recover`.\n",
             voters.len() / 2 + 1
         );
     } else if let [only] = &voters[..] {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use knhk_mesh_core::identity::Scope;
 
 use super::{Names, Problem, name_of};
-use crate::leaders::Leaders;
 use crate::leaders::probe::Verdict;
+use crate::leaders::{Leaders, ObstacleKind};
 use crate::node_task::TaskContext;
 
 /// For this long, a claim that found no leaders makes their absence a problem.
@@ -56,11 +56,19 @@ pub(super) fn assess(
     leaders: &Leaders,
     names: &Names<'_>,
 ) -> (Claims, Vec<Problem>) {
+    let explained = |scope| {
+        let obstacle = leaders.obstacle(task, scope);
+        let is_plain =
+            matches!(obstacle.kind, ObstacleKind::VotersAbsent | ObstacleKind::NoLeaders);
+        (!is_plain).then_some(Problem::Voters(obstacle))
+    };
     if leaders.led_scopes().next().is_none() {
         let mut wanted =
             Scope::ALL.into_iter().filter_map(|scope| leaders.known(scope).wanted_leaders);
         // A mesh with passes has had leaders since it was founded, so this node has not met them.
-        return if task.transport.trust().uses_passes() {
+        return if let Some(problem) = explained(Scope::Mesh) {
+            (Claims::Fail, vec![problem])
+        } else if task.transport.trust().uses_passes() {
             (Claims::Fail, vec![Problem::NoMajority])
         } else if wanted.any(|at| at.elapsed() < WANTED_FOR) {
             (Claims::Off, vec![Problem::NoLeaders])
@@ -72,10 +80,13 @@ pub(super) fn assess(
         match leaders.known(scope).last.map(|(verdict, _)| verdict) {
             Some(Verdict::Works) => None,
             Some(Verdict::NotStored) => Some(Problem::ClaimsNotStored(name_of(names, &leader))),
-            Some(Verdict::Silent) => Some(Problem::NoMajority),
+            Some(Verdict::Silent) => Some(explained(scope).unwrap_or(Problem::NoMajority)),
             // The first question is on its way.
             None => lacks_majority(task, leaders).then_some(Problem::NoMajority),
         }
     });
-    (if failure.is_some() { Claims::Fail } else { Claims::Work }, Vec::from_iter(failure))
+    let claims = if failure.is_some() { Claims::Fail } else { Claims::Work };
+    // The others may vote without this node, but the next failure would stop them.
+    let own_disk = || Scope::ALL.into_iter().find_map(|scope| leaders.own_disk(scope));
+    (claims, Vec::from_iter(failure.or_else(|| own_disk().map(Problem::Voters))))
 }

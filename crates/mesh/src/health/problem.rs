@@ -8,6 +8,7 @@ use knhk_mesh_core::WIRE_VERSION;
 use knhk_mesh_core::error::{StoreFault, WriteError, in_words, wrong_clock};
 
 use super::{Credential, Quota};
+use crate::leaders::{Obstacle, ObstacleKind};
 
 /// Something that is wrong, and what to do about it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -137,6 +138,9 @@ pub enum Problem {
          voters; `knhk-mesh leaders` names them"
     )]
     ClaimsNotStored(String),
+    /// Voters run but cannot vote, or have no leader.
+    #[error("{}. {}", .0.cause, capitalised(&.0.remedy))]
+    Voters(Obstacle),
     /// Direct messages do not arrive at a member that is here.
     #[error(
         "mail for {to} has not been delivered for {}, although {to} is here. {}",
@@ -170,6 +174,11 @@ pub enum Problem {
     Ends(Credential),
 }
 
+fn capitalised(text: &str) -> String {
+    let mut chars = text.chars();
+    chars.next().map(|first| first.to_ascii_uppercase()).into_iter().chain(chars).collect()
+}
+
 impl Problem {
     /// The name in JSON.
     #[must_use]
@@ -191,6 +200,11 @@ impl Problem {
             Problem::WritesRefused(_) => "writes_refused",
             Problem::NoLeaders => "no_leaders",
             Problem::ClaimsNotStored(_) => "claims_not_stored",
+            Problem::Voters(obstacle) => match obstacle.kind {
+                ObstacleKind::Disk => "voter_disk",
+                ObstacleKind::CopiedFolder => "copied_folder",
+                _ => "no_majority",
+            },
             Problem::MailStuck { .. } => "mail_stuck",
             Problem::InboxFull(_) => "inbox_full",
             Problem::Quota(_) => "quota",

@@ -13,11 +13,11 @@ use knhk_mesh_core::error::in_words;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::time::WallMs;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::Context;
 use super::protocol::{Answer, Position, Query, Request};
 use super::table::{Action, ClaimState, Holder, Lease, Name, Outcome, PAGE};
+use super::{Context, lock};
 use crate::clock::WallClock;
 use crate::error::Stopped;
 use crate::mesh::Mesh;
@@ -204,7 +204,7 @@ impl Context {
     pub(super) async fn ask(&self, region: &str, query: Query) -> Result<Answer, ClaimError> {
         let mut groups = self.groups.subscribe();
         let leader = || {
-            let known = self.announced(region).or_else(|| self.announced(""))?;
+            let known = self.deciding(region)?;
             Some((known.group.region, known.leader))
         };
         let asked = async {
@@ -224,13 +224,34 @@ impl Context {
                         }
                         () = replaced => continue,
                     }
+                    self.leader_missed.notify_one();
                 }
                 sleep(RETRY).await;
             }
         };
-        timeout(self.settings.failover * 9 / 10, asked).await.unwrap_or_else(|_| {
-            Err(if leader().is_some() { ClaimError::Unavailable } else { ClaimError::NoLeaders })
-        })
+        tokio::select! {
+            biased;
+            answer = asked => answer,
+            () = self.until_out_of_patience() => {
+                Err(leader().map_or(ClaimError::NoLeaders, |_| ClaimError::Unavailable))
+            }
+        }
+    }
+
+    /// Waits for less than a failover, or for up to three while a leader hands over.
+    async fn until_out_of_patience(&self) {
+        let (began, failover) = (Instant::now(), self.settings.failover);
+        loop {
+            let patient_until = lock(&self.moments).patient_until;
+            let end = patient_until.clamp(began + failover * 9 / 10, began + 3 * failover);
+            if Instant::now() >= end {
+                return;
+            }
+            if began.elapsed() >= failover / 4 {
+                self.leader_missed.notify_one();
+            }
+            sleep_until(end.min(Instant::now() + failover / 4)).await;
+        }
     }
 
     async fn act(

@@ -9,7 +9,9 @@ use tokio::task::JoinSet;
 
 use super::duties::announcement;
 use super::log::Log;
+use super::members::label;
 use super::protocol::{Announcement, Answer, GroupId, Query, Request};
+use super::repair::Trouble;
 use super::table::Table;
 use super::{Context, Leaders};
 use crate::error::Stopped;
@@ -63,6 +65,13 @@ pub enum FoundError {
     /// The node stopped.
     #[error(transparent)]
     Stopped(#[from] Stopped),
+    /// Another member reaches a leader with a majority.
+    #[error("the leaders work for {member}, although this node does not reach them")]
+    #[non_exhaustive]
+    WorksElsewhere {
+        /// The name of that member.
+        member: String,
+    },
 }
 
 /// # Leaders
@@ -112,7 +121,8 @@ impl Mesh {
     ///
     /// Only the claims in the log of this node are kept, so call it on a voter if one is left.
     /// Other claims can be granted a second time, and so can all if the old majority still runs
-    /// somewhere. New fences are greater than all old ones.
+    /// somewhere, so this is refused while any member that answers has a working leader. New
+    /// fences are greater than all old ones.
     ///
     /// # Errors
     /// [`FoundError`].
@@ -130,6 +140,13 @@ impl Mesh {
         let others = self.with_node(move |task| task.node.registry().members_outside(&region));
         let has_regions = others.await? > 0 || self.leaders().len() > 1;
         let scope = if has_regions { self.scope } else { Scope::Mesh };
+        if let Some(member) = leaders.context.member_with_leader(scope).await {
+            if member == self.node_id().0 {
+                return Err(FoundError::Works);
+            }
+            let member = self.with_node(move |task| label(task.node, member)).await?;
+            return Err(FoundError::WorksElsewhere { member });
+        }
         let last = self.leaders().iter().map(|group| group.epoch).max();
         leaders.found(scope, last.unwrap_or(0).saturating_add(1), operator).await
     }
@@ -172,18 +189,24 @@ impl Leaders {
         if !may_lead {
             return Err(FoundError::MayNotLead);
         }
+        let mut table = self.last_table(scope).await?;
+        let mut source = scope;
+        if !table.is_open {
+            // The claims of a region may never have left the group of the mesh.
+            (table, source) = (self.last_table(Scope::Mesh).await?, Scope::Mesh);
+        }
+        // A restored log may be of a later epoch than all announcements that this node has.
+        let epoch = if table.is_open { epoch.max(table.epoch().saturating_add(1)) } else { epoch };
+        if matches!(self.trouble(source), Some(Trouble::Copy)) {
+            table.skip_fences(epoch, context.clock.now().0);
+        }
         let region = context.region_of(scope).to_owned();
-        let mut group = GroupId { epoch, random: context.random(), region, signature: Vec::new() };
+        let mut group = GroupId::new(epoch, region, context.me, context.random());
         if let Some(operator) = operator.or(own_key.as_deref()) {
             group.sign(&context.node.mesh, operator);
         }
         if !context.accepts(&group) {
             return Err(FoundError::NoOperatorKey);
-        }
-        let mut table = self.last_table(scope).await?;
-        if !table.is_open {
-            // The claims of a region may never have left the group of the mesh.
-            table = self.last_table(Scope::Mesh).await?;
         }
         let parts = table.export((scope == Scope::Region).then_some(&group.region), epoch);
         let voter = self.join(group, table).await?;
@@ -196,6 +219,8 @@ impl Leaders {
 
     /// What this node knows of the claims of `scope`, also from the copy of a log.
     async fn last_table(&self, scope: Scope) -> io::Result<Table> {
+        // Only one task at a time can open the file.
+        let _tasks = self.tasks[scope as usize].lock().await;
         let log = match (self.voter(scope), &self.folder) {
             (Some(voter), _) => Some(voter.log.clone()),
             (None, Some(folder)) => {

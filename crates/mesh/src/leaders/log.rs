@@ -72,6 +72,8 @@ pub(super) struct State {
     pub(super) table: Table,
     /// A moment at which the last batch of the table had been proposed already.
     pub(super) last_batch: Option<Instant>,
+    /// Why a write failed. The voter stops after that.
+    pub(super) last_error: Option<String>,
 }
 
 impl State {
@@ -254,7 +256,11 @@ impl Log {
             Some(database) => write_rows(database, remove, &insert).map_err(io::Error::other),
             None => Err(io::Error::other("the log is closed")),
         };
-        spawn_blocking(write).await?
+        let written = spawn_blocking(write).await?;
+        if let Err(why) = &written {
+            self.state().last_error.get_or_insert_with(|| why.to_string());
+        }
+        written
     }
 
     /// Waits until the file is free.

@@ -4,19 +4,26 @@
 //! ```text
 //!   Mesh::claim ─► the announced leader ─► voter ─► log, on a majority ─► table ─► Claim
 //!                          ▲                 │
-//!                          └──── gossip ◄─ duties: announce, replace voters, found regions
+//!                          └──── gossip ◄─ duties: announce; recruiter: replace voters
 //! ```
 //!
 //! Raft tolerates crashes, not liars, so only nodes whose pass allows it take part.
 
+mod check;
+mod choice;
 mod claims;
 mod duties;
 #[doc(hidden)]
 pub mod fuzzing;
 mod groups;
+mod hand_over;
+mod inquiry;
 mod log;
+mod members;
 pub(crate) mod probe;
 mod protocol;
+mod recruiter;
+mod repair;
 mod table;
 #[cfg(test)]
 mod vectors;
@@ -36,18 +43,21 @@ use knhk_mesh_core::rng::Rng;
 use knhk_mesh_core::summary::{Aggregate, Roles};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::agents::{Agent, Agents, Filter};
 use crate::clock::WallClock;
 use crate::node_task::Command;
 use crate::storage::StoreError;
 use crate::survey::{self, Report};
+pub use check::{ClaimsCheck, Obstacle, ObstacleKind};
 pub use claims::{Claim, ClaimChanges, ClaimError, ClaimInfo, Deadline};
 pub use groups::{FoundError, Group};
+pub use hand_over::{KeptSeat, WhyKept};
 use log::Log;
 pub(crate) use log::inspect as inspect_log;
 use protocol::{Announcement, Answer, GroupId, Peers, Query, Request};
+use repair::Trouble;
 pub use table::{Action, ClaimState};
 use table::{Key, PAGE, Table};
 use voter::Voter;
@@ -56,6 +66,8 @@ use voter::Voter;
 pub(crate) const MAX_REQUESTS: usize = 1_024;
 /// The most groups that a node knows.
 const MAX_GROUPS: usize = 1_024;
+/// The most voters that wait to tell their leader that they stop.
+const MAX_STOPS: usize = 16;
 /// The shortest time between two searches for announcements.
 const READ_EVERY: Duration = Duration::from_millis(20);
 /// A node deletes its log if it is not a voter, and no leader has spoken to it for this long.
@@ -111,6 +123,22 @@ pub(crate) struct Context {
     groups: watch::Sender<BTreeMap<String, Announcement>>,
     rng: Mutex<Rng>,
     probes: probe::Probes,
+    moments: Mutex<Moments>,
+    seats: Mutex<check::Seats>,
+    /// A request waits for a leader.
+    leader_missed: Notify,
+    /// A voter has stopped by itself.
+    voter_failed: Notify,
+}
+
+/// The ends of states that pass by themselves.
+struct Moments {
+    /// The node is about to stop, so it takes no seat.
+    stops_until: Instant,
+    /// A voter of this node takes part in a hand-over.
+    hands_over_until: Instant,
+    /// Requests wait for the end of a hand-over instead of failing.
+    patient_until: Instant,
 }
 
 impl Context {
@@ -125,9 +153,28 @@ impl Context {
         let rng = Mutex::new(Rng::new(random ^ knhk_mesh_core::rng::mix(clock.now().0)));
         let peers = Peers(commands.downgrade());
         let groups = watch::Sender::default();
-        let me = node.id().0;
-        let (node, probes) = (Arc::clone(node.settings()), probe::Probes::default());
-        Context { me, node, settings, clock, peers, groups, rng, probes }
+        let now = Instant::now();
+        let moments = Moments { stops_until: now, hands_over_until: now, patient_until: now };
+        Context {
+            me: node.id().0,
+            node: Arc::clone(node.settings()),
+            settings,
+            clock,
+            peers,
+            groups,
+            rng,
+            probes: probe::Probes::default(),
+            moments: Mutex::new(moments),
+            seats: Mutex::default(),
+            leader_missed: Notify::new(),
+            voter_failed: Notify::new(),
+        }
+    }
+
+    fn begin_hand_over(&self) {
+        let until = Instant::now() + 2 * self.settings.failover;
+        let mut moments = lock(&self.moments);
+        (moments.hands_over_until, moments.patient_until) = (until, until);
     }
 
     fn random(&self) -> u64 {
@@ -190,16 +237,15 @@ impl Context {
 #[derive(Default)]
 pub(crate) struct Logs {
     folder: Option<PathBuf>,
-    logs: Vec<Log>,
+    /// Each log, and whether it is the original.
+    logs: Vec<(Log, bool)>,
 }
 
 impl Logs {
     pub(crate) async fn open(folder: &Path) -> Result<Logs, StoreError> {
         let mut logs = Vec::new();
         for scope in Scope::ALL {
-            if let Some((log, true)) = Log::open(folder, scope).await? {
-                logs.push(log);
-            }
+            logs.extend(Log::open(folder, scope).await?);
         }
         Ok(Logs { folder: Some(folder.to_owned()), logs })
     }
@@ -212,6 +258,7 @@ pub(crate) struct Leaders {
     folder: Option<PathBuf>,
     /// By scope.
     voters: Mutex<[Option<Arc<Voter>>; 2]>,
+    troubles: Mutex<[Option<Trouble>; 2]>,
     /// The tasks of each voter. The lock is held while a voter starts or stops.
     tasks: [tokio::sync::Mutex<JoinSet<()>>; 2],
     has_stopped: watch::Sender<bool>,
@@ -230,16 +277,13 @@ impl Leaders {
             agents: Arc::default(),
             folder,
             voters: Mutex::default(),
+            troubles: Mutex::default(),
             tasks: Default::default(),
             has_stopped: watch::Sender::new(false),
         });
-        for log in logs {
-            let scope = log.owner.group.scope();
-            if log.owner.group.region == leaders.context.region_of(scope) {
-                let mut tasks = leaders.tasks[scope as usize].lock().await;
-                // The group replaces a voter whose log is of no use.
-                let _ = leaders.start_voter(log, &mut tasks).await;
-            }
+        for (log, is_original) in logs {
+            let mut tasks = leaders.tasks[log.owner.group.scope() as usize].lock().await;
+            leaders.resume(log, is_original, &mut tasks).await;
         }
         tokio::spawn(Arc::clone(&leaders).run(requests, announced));
         leaders
@@ -254,6 +298,8 @@ impl Leaders {
             biased;
             () = self.serve(requests) => {}
             () = self.follow_announcements(&announced) => {}
+            () = self.repair_voters() => {}
+            () = self.context.ask_voters() => {}
         }
         for scope in Scope::ALL {
             self.stop_voter(scope, &mut *self.tasks[scope as usize].lock().await).await;
@@ -314,11 +360,13 @@ impl Leaders {
 
     async fn start_voter(&self, log: Log, tasks: &mut JoinSet<()>) -> io::Result<Arc<Voter>> {
         let scope = log.owner.group.scope();
-        let (voter, proposed) = Voter::new(Arc::clone(&self.context), log).await?;
+        let (stop, stops) = mpsc::channel(MAX_STOPS);
+        let (voter, proposed) = Voter::new(Arc::clone(&self.context), log, stop).await?;
         tasks.spawn(Arc::clone(&voter).keep_time());
         tasks.spawn(Arc::clone(&voter).write_batches(proposed));
         tasks.spawn(duties::announce_and_tick(Arc::clone(&voter)));
-        tasks.spawn(duties::recruit(Arc::clone(&voter)));
+        tasks.spawn(recruiter::recruit(Arc::clone(&voter), stops));
+        tasks.spawn(repair::watch(Arc::clone(&voter)));
         lock(&self.voters)[scope as usize] = Some(Arc::clone(&voter));
         Ok(voter)
     }
@@ -336,13 +384,21 @@ impl Leaders {
     async fn join(&self, group: GroupId, inherited: Table) -> io::Result<Arc<Voter>> {
         let scope = group.scope();
         let mut tasks = self.tasks[scope as usize].lock().await;
-        let works = |voter: &Arc<Voter>| voter.raft.metrics().borrow().running_state.is_ok();
-        if let Some(voter) = self.voter(scope).filter(|v| v.log.owner.group == group && works(v)) {
+        let own = self.voter(scope).filter(|voter| voter.log.owner.group == group);
+        if let Some(voter) = own.clone().filter(|voter| voter.runs()) {
+            // A log that a leader asks for must not be deleted as unused.
+            voter.hear_leader();
             return Ok(voter);
+        }
+        if own.is_some() || matches!(self.trouble(scope), Some(Trouble::Disk(of, _)) if of == group)
+        {
+            // The group may need this log for its majority.
+            return Err(io::Error::other("the log waits for its disk"));
         }
         self.stop_voter(scope, &mut tasks).await;
         let log =
             Log::create(self.folder.as_deref(), group, self.context.random(), inherited).await?;
+        self.set_trouble(scope, None);
         self.start_voter(log, &mut tasks).await
     }
 
@@ -402,9 +458,9 @@ impl Leaders {
             // A node cannot queue more than one batch, and its claims do not displace its votes.
             rooms.retain(|_, room| room.available_permits() < PAGE);
             let kind = match request {
-                Request::Voter(..) => 0,
+                Request::Voter(..) | Request::Join(_) | Request::Stop { .. } => 0,
                 // A node also sends these for others, who must not displace its claims.
-                Request::Survey(_) => 1,
+                Request::Survey(_) | Request::HasLeader(_) => 1,
                 _ => 2,
             };
             let room = rooms.entry((from.node, kind));
@@ -439,13 +495,22 @@ impl Leaders {
                 Some(Answer::Totals(totals.await??.encode()))
             }
             Request::Survey(path) => self.survey(&path).await.map(Answer::Survey),
+            Request::Seat(region, id) => Some(Answer::Seat(self.seat(&region, id))),
+            Request::HasLeader(region) => {
+                self.context.has_leader(&region).await.then_some(Answer::Yes)
+            }
             _ if !from.may_lead => None,
+            Request::Stop { region, for_good } => {
+                let voter = voters.find(|voter| voter.log.owner.group.region == region)?;
+                voter.on_stop(from.node.0, for_good).await
+            }
             Request::Voter(id, rpc) => voters.find(|v| v.log.owner.id == id)?.on_rpc(*rpc).await,
             Request::Join(group) => {
                 let scope = group.scope();
                 let is_welcome = group.region == self.context.region_of(scope)
                     && self.voter(scope).is_none_or(|voter| voter.log.owner.group <= group)
-                    && self.context.accepts(&group);
+                    && self.context.accepts(&group)
+                    && Instant::now() >= lock(&self.context.moments).stops_until;
                 is_welcome.then_some(())?;
                 Some(Answer::Joined(self.join(group, Table::default()).await.ok()?.log.owner.id))
             }

@@ -40,6 +40,7 @@ pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(super) struct GroupId {
     pub(super) epoch: u16,
+    /// Its upper half is the start of the founder's key, except in groups of release 0.1.0.
     pub(super) random: u64,
     /// Empty for the group of the mesh.
     pub(super) region: String,
@@ -49,6 +50,21 @@ pub(super) struct GroupId {
 }
 
 impl GroupId {
+    /// The id of a new group, which is not signed yet.
+    pub(super) fn new(epoch: u16, region: String, founder: Key, random: u64) -> Self {
+        let random = Self::mark_of(founder) << 32 | random >> 32;
+        GroupId { epoch, random, region, signature: Vec::new() }
+    }
+
+    fn mark_of([a, b, c, d, ..]: Key) -> u64 {
+        u32::from_be_bytes([a, b, c, d]).into()
+    }
+
+    /// Whether `node` began this group, or the group of the mesh that founded it.
+    pub(super) fn was_founded_by(&self, node: Key) -> bool {
+        self.random >> 32 == Self::mark_of(node)
+    }
+
     pub(super) const fn scope(&self) -> Scope {
         if self.region.is_empty() { Scope::Mesh } else { Scope::Region }
     }
@@ -93,6 +109,16 @@ pub(super) enum Request {
     Totals,
     /// From any member to any other: its report, or that of the node at the end of this path.
     Survey(Vec<Key>),
+    /// From any member to a voter of the group of a region: how it is. Since version 2, like all
+    /// that follow.
+    Seat(String, VoterId),
+    /// From any member to any other: whether it reaches a working leader of this group.
+    HasLeader(String),
+    /// From a voter to its leader: it is about to stop.
+    Stop {
+        region: String,
+        for_good: bool,
+    },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -124,6 +150,8 @@ pub(super) enum Rpc {
     Snapshot(InstallSnapshotRequest<Types>),
     /// The log of the mesh names the receiver as the founder of its group.
     Found(Import),
+    /// The leader with this vote has resigned. Since version 2.
+    Campaign(Vote<VoterId>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -149,6 +177,39 @@ pub(super) enum Answer {
     Survey(Report),
     /// The claims of a node, and the number from which it gets no more.
     Room(u32, u32),
+    Seat(Seat),
+    Parting(Parting),
+}
+
+/// What a node says about one of its voters.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Seat {
+    pub(super) state: SeatState,
+    /// Whether it takes part in a hand-over, so that there will be a leader in a moment.
+    pub(super) is_handing_over: bool,
+    /// The newest announcement of the group that it knows.
+    pub(super) announced: Option<Announcement>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) enum SeatState {
+    Votes,
+    /// Its disk has failed.
+    Disk,
+    /// Its log is a copy.
+    Copy,
+    /// Its log does not exist any more.
+    Lost,
+}
+
+/// What became of the seat of a voter that stops.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) enum Parting {
+    Released,
+    /// It keeps the seat, and the others are a majority.
+    NoSpare,
+    /// It keeps the seat, and the others are no majority.
+    NoSuccessor,
 }
 
 /// The way to the own node and its links. It does not keep the node running.

@@ -301,6 +301,19 @@ impl Table {
         Some((page, next))
     }
 
+    /// The epoch of the last fence.
+    pub(super) const fn epoch(&self) -> u16 {
+        (self.last_fence >> 48) as u16
+    }
+
+    /// Lets the fences of `epoch` begin at a number that rises with the time. The same copy of a
+    /// table may be recovered twice, and nobody may be left to tell the second time of the first.
+    pub(super) fn skip_fences(&mut self, epoch: u16, unix_ms: u64) {
+        // 128 fences for each millisecond from late 2023 on, which lasts for 60 years.
+        let by_time = unix_ms.saturating_sub(1_700_000_000_000).min(0x1c0 << 32) << 7;
+        self.last_fence = self.last_fence.max(u64::from(epoch) << 48 | by_time);
+    }
+
     /// The claims of `region`, or all that this group decides about, for a new group of `epoch`.
     pub(super) fn export(&self, region: Option<&str>, epoch: u16) -> Vec<Import> {
         let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |region| of == region);

@@ -14,7 +14,9 @@ use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership, Stored
 
 use super::fuzzing;
 use super::log::{Meta, Owner};
-use super::protocol::{Announcement, Answer, GroupId, Query, Request, Rpc, Types, encode};
+use super::protocol::{
+    Announcement, Answer, GroupId, Parting, Query, Request, Rpc, Seat, SeatState, Types, encode,
+};
 use super::table::{Action, Batch, Command, Holder, Import, Key, Lease, Name, Outcome, Table};
 use crate::agents::{Agent, AgentState, Filter, index_of};
 use crate::survey::{Arrival, Report};
@@ -133,6 +135,10 @@ fn requests() -> Samples {
         ("agents", encode(&Request::Agents(filter, "ada".into()))),
         ("totals", encode(&Request::Totals)),
         ("survey", encode(&Request::Survey(vec![[3; 32]]))),
+        ("seat", encode(&Request::Seat("eu".into(), 8))),
+        ("has_leader", encode(&Request::HasLeader("eu".into()))),
+        ("stop", encode(&Request::Stop { region: "eu".into(), for_good: true })),
+        ("campaign", rpc(Rpc::Campaign(vote()))),
     ]
 }
 
@@ -149,6 +155,7 @@ fn answers() -> Samples {
     let report = Report { root: [1; 8], is_partitioned: true, links, arrivals: vec![arrival] };
     let mismatch = SnapshotMismatch { expect: ("a", 1).into(), got: ("b", 2).into() };
     let voted = VoteResponse { vote: vote(), vote_granted: false, last_log_id: Some(log_id(9)) };
+    let seat = |state, announced| Answer::Seat(Seat { state, is_handing_over: true, announced });
     let all = [
         ("no", Answer::No),
         ("yes", Answer::Yes),
@@ -174,6 +181,13 @@ fn answers() -> Samples {
         ("agents", Answer::Agents(agents())),
         ("totals", Answer::Totals(vec![1, 2])),
         ("survey", Answer::Survey(report)),
+        ("seat_votes", seat(SeatState::Votes, Some(announcement()))),
+        ("seat_disk", seat(SeatState::Disk, None)),
+        ("seat_copy", seat(SeatState::Copy, None)),
+        ("seat_lost", seat(SeatState::Lost, None)),
+        ("released", Answer::Parting(Parting::Released)),
+        ("no_spare", Answer::Parting(Parting::NoSpare)),
+        ("no_successor", Answer::Parting(Parting::NoSuccessor)),
     ];
     all.map(|(name, answer)| (name, encode(&answer))).into()
 }
@@ -191,16 +205,18 @@ fn entries() -> Samples {
     all.map(|(name, entry)| (name, encode(&entry))).into()
 }
 
-fn samples() -> BTreeSet<String> {
+fn announcement() -> Announcement {
     let voters = vec![(7, [1; 32]), (8, [2; 32])];
-    let announced =
-        Announcement { group: group(), term: (3, 7), index: 4, leader: [1; 32], voters };
+    Announcement { group: group(), term: (3, 7), index: 4, leader: [1; 32], voters }
+}
+
+fn samples() -> BTreeSet<String> {
     let created = Some(UNIX_EPOCH + Duration::new(1_800_000_000, 5));
     let many = (0..65).map(|number| Agent::new(number.to_string(), &["rust"])).collect();
     let kinds = [
         ("request", requests()),
         ("answer", answers()),
-        ("announcement", vec![("two_voters", encode(&announced))]),
+        ("announcement", vec![("two_voters", encode(&announcement()))]),
         ("index", vec![("few", index_of(agents())), ("many", index_of(many))]),
         ("entry", entries()),
         ("table", vec![("empty", encode(&Table::default())), ("each_state", encode(&table()))]),

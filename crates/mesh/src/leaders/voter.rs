@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::log::{BYTES_A_REQUEST, Log};
 use super::protocol::{Answer, Query, Remote, Rpc, Types};
+use super::recruiter::Stop;
 use super::table::{Batch, Command, Import, Key, Outcome, PAGE, VoterId};
 use super::{Context, lock};
 
@@ -31,6 +32,7 @@ pub(super) struct Voter {
     pub(super) raft: Raft<Types>,
     pub(super) log: Log,
     proposals: mpsc::Sender<Proposal>,
+    pub(super) stops: mpsc::Sender<Stop>,
     timers: Mutex<Timers>,
     /// Moves the timer of the campaign, so that an idle follower wakes up only for heartbeats.
     postponed: Notify,
@@ -44,6 +46,8 @@ struct Timers {
     answered: BTreeMap<VoterId, Instant>,
     /// The vote under which this process last committed a batch. Its table is current since then.
     committed: Option<Vote<VoterId>>,
+    /// The vote with which this voter has resigned, and when it goes on if no other one took over.
+    resigned: Option<(Vote<VoterId>, Instant)>,
     rng: Rng,
 }
 
@@ -52,6 +56,7 @@ impl Voter {
     pub(super) async fn new(
         context: Arc<Context>,
         log: Log,
+        stops: mpsc::Sender<Stop>,
     ) -> io::Result<(Arc<Voter>, mpsc::Receiver<Proposal>)> {
         let silence = context.settings.silence().as_millis() as u64;
         let config = Arc::new(Config {
@@ -74,15 +79,34 @@ impl Voter {
             campaign_at: Instant::now(),
             answered: BTreeMap::new(),
             committed: None,
+            resigned: None,
             rng: Rng::new(context.random()),
         });
-        let voter = Voter { context, raft, log, proposals, timers, postponed: Notify::new() };
+        let postponed = Notify::new();
+        let voter = Voter { context, raft, log, proposals, stops, timers, postponed };
         voter.postpone_campaign(voter.context.settings.silence());
         Ok((Arc::new(voter), proposed))
     }
 
     pub(super) fn members(&self) -> Arc<StoredMembership<VoterId, Key>> {
         Arc::clone(&self.raft.metrics().borrow().membership_config)
+    }
+
+    /// The voters; both the old and the new ones while they change.
+    pub(super) fn seats(&self) -> BTreeMap<VoterId, Key> {
+        let members = self.members();
+        let with_node = |id| Some((id, *members.membership().get_node(&id)?));
+        members.voter_ids().filter_map(with_node).collect()
+    }
+
+    pub(super) fn is_voter(&self) -> bool {
+        self.members().voter_ids().any(|id| id == self.log.owner.id)
+    }
+
+    /// Whether openraft runs. It stops after any error of the log.
+    pub(super) fn runs(&self) -> bool {
+        let metrics = self.raft.metrics();
+        metrics.has_changed().is_ok() && metrics.borrow().running_state.is_ok()
     }
 
     fn others(&self) -> Vec<Remote> {
@@ -93,9 +117,23 @@ impl Voter {
 
     /// The vote with which this voter leads, if it does.
     pub(super) fn leads(&self) -> Option<Vote<VoterId>> {
+        let has_resigned = self.has_resigned();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        (metrics.state.is_leader() && metrics.running_state.is_ok()).then_some(metrics.vote)
+        let leads = metrics.state.is_leader() && metrics.running_state.is_ok();
+        (leads && !has_resigned).then_some(metrics.vote)
+    }
+
+    /// Neither leads nor votes until another voter leads, or for two failovers.
+    pub(super) fn pause_leading(&self, vote: Vote<VoterId>) {
+        let until = Instant::now() + 2 * self.context.settings.failover;
+        self.hear_leader();
+        lock(&self.timers).resigned = Some((vote, until));
+    }
+
+    fn has_resigned(&self) -> bool {
+        let Some((vote, until)) = lock(&self.timers).resigned else { return false };
+        Instant::now() < until && self.raft.metrics().borrow().vote == vote
     }
 
     /// Whether this voter and those that `agree` are a majority, also while the voters change.
@@ -116,7 +154,8 @@ impl Voter {
     }
 
     pub(super) fn silence_of_leader(&self) -> Duration {
-        lock(&self.timers).leader_heard.elapsed()
+        // A leader without followers has no timer that would renew the time.
+        if self.has_quorum() { Duration::ZERO } else { lock(&self.timers).leader_heard.elapsed() }
     }
 
     /// Whether this voter leads, and a majority answers it.
@@ -138,7 +177,7 @@ impl Voter {
         self.postponed.notify_one();
     }
 
-    fn hear_leader(&self) {
+    pub(super) fn hear_leader(&self) {
         lock(&self.timers).leader_heard = Instant::now();
         self.postpone_campaign(self.context.settings.silence());
     }
@@ -170,7 +209,7 @@ impl Voter {
                 biased;
                 changed = changes.changed() => {
                     if changed.is_err() {
-                        // The disk has failed. The others replace this voter.
+                        // The disk has failed. A new voter goes on with the same log.
                         return;
                     }
                 }
@@ -199,7 +238,7 @@ impl Voter {
     /// not depose the leader when it returns.
     async fn campaign(&self) {
         let settings = self.context.settings;
-        if !self.members().voter_ids().any(|id| id == self.log.owner.id) {
+        if !self.is_voter() || self.has_resigned() {
             return self.postpone_campaign(settings.failover);
         }
         let last = self.log.state().last_log_id();
@@ -222,6 +261,18 @@ impl Voter {
             // An error also ends the loop that called this.
             let _ = self.raft.trigger().elect().await;
         }
+    }
+
+    /// Campaigns at once, because the leader with the vote `of_leader` has resigned.
+    async fn succeed(&self, of_leader: Vote<VoterId>) -> Option<()> {
+        let settings = self.context.settings;
+        (self.raft.metrics().borrow().vote == of_leader).then_some(())?;
+        self.context.begin_hand_over();
+        // If this election fails, the next one need not wait for the silence.
+        let long_ago = Instant::now().checked_sub(settings.silence());
+        lock(&self.timers).leader_heard = long_ago.unwrap_or_else(Instant::now);
+        self.postpone_campaign(settings.failover / 4);
+        self.raft.trigger().elect().await.ok()
     }
 
     /// Appends a command to the log, and returns its outcome.
@@ -290,6 +341,9 @@ impl Voter {
                 }
                 Answer::Heartbeat { vote: metrics.vote, applied: metrics.last_applied }
             }
+            // Its vote would let the first heir win, whom the second one is about to depose.
+            Rpc::PreVote(_) | Rpc::Vote(_) if self.has_resigned() => return None,
+            Rpc::Campaign(of_leader) => self.succeed(of_leader).await.map(|()| Answer::Yes)?,
             Rpc::PreVote(last) => {
                 let has_no_leader = self.silence_of_leader() >= self.context.settings.silence();
                 (has_no_leader && last >= self.log.state().last_log_id()).then_some(Answer::Yes)?
@@ -338,9 +392,8 @@ impl Voter {
                 Answer::Room(used as u32, limit as u32)
             }
             Query::Silent => {
-                let members = self.members();
-                let silent = members.nodes().filter(|(id, _)| !self.answers(**id));
-                Answer::Silent(silent.map(|(_, node)| *node).collect())
+                let silent = self.seats().into_iter().filter(|(id, _)| !self.answers(*id));
+                Answer::Silent(silent.map(|(_, node)| node).collect())
             }
             _ => Answer::No,
         }

@@ -16,11 +16,13 @@ use crate::common::{Folder, eventually, over, started};
 pub(super) struct Cluster {
     pub(super) net: Network,
     pub(super) nodes: Vec<Mesh>,
-    /// A letter for each node. There are 80 ms from one region to another.
+    /// A letter for each node, a capital one if it is always on. There are 80 ms from one region to
+    /// another.
     regions: &'static str,
     pub(super) folder: Folder,
     clock: WallClock,
     seed: u64,
+    has_disks: bool,
 }
 
 pub(super) fn address(i: usize) -> SocketAddr {
@@ -30,14 +32,25 @@ pub(super) fn address(i: usize) -> SocketAddr {
 impl Cluster {
     /// Starts the first `count` nodes. Node 0 is the founder.
     pub(super) async fn new(regions: &'static str, count: usize, seed: u64) -> Self {
+        Self::begin(regions, count, seed, true).await
+    }
+
+    /// Starts nodes whose stops can be timed. The paused clock runs on while one waits for a disk.
+    pub(super) async fn without_disks(regions: &'static str) -> Self {
+        Self::begin(regions, regions.len(), 1, false).await
+    }
+
+    async fn begin(regions: &'static str, count: usize, seed: u64, has_disks: bool) -> Self {
         static NEXT: AtomicUsize = AtomicUsize::new(0);
         let net = Network::in_memory(seed);
         net.set_one_way(move |a, b, _| {
-            Duration::from_millis(if regions[a..=a] == regions[b..=b] { 1 } else { 80 })
+            let is_near = regions[a..=a].eq_ignore_ascii_case(&regions[b..=b]);
+            Duration::from_millis(if is_near { 1 } else { 80 })
         });
         let folder = Folder::new(&format!("leaders-{}", NEXT.fetch_add(1, Ordering::Relaxed)));
         let clock = WallClock::virtual_from(WallMs(1_800_000_000_000));
-        let mut cluster = Cluster { net, nodes: Vec::new(), regions, folder, clock, seed };
+        let mut cluster =
+            Cluster { net, nodes: Vec::new(), regions, folder, clock, seed, has_disks };
         for _ in 0..count {
             cluster.add().await;
         }
@@ -54,11 +67,14 @@ impl Cluster {
         let node = over(&self.net, i as u64)
             .random_seed(mix(self.seed) ^ i as u64)
             .identity(identity(Keypair::from_secret(&[i as u8 + 1; 32])))
-            .region(&self.regions[i..=i])
+            .name(format!("n{i}"))
+            .region(self.regions[i..=i].to_lowercase())
+            .always_on(self.regions.as_bytes()[i].is_ascii_uppercase())
             .bind(address(i))
             .seeds((0..self.nodes.len()).filter(|&other| other != i).take(3).map(address))
-            .data_dir(self.folder.0.join(i.to_string()))
             .clock(self.clock.clone());
+        let folder = self.folder.0.join(i.to_string());
+        let node = if self.has_disks { node.data_dir(folder) } else { node };
         started(node.join().await.unwrap()).await
     }
 

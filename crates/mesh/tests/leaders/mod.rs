@@ -2,6 +2,8 @@
 
 mod cluster;
 mod histories;
+mod recovery;
+mod voters;
 
 use std::time::Duration;
 

@@ -1,0 +1,305 @@
+//! Whether claims work at this node, and if not, why. While a request waits for a leader, the node
+//! asks the voters how they are. Their answers also name a new leader before gossip does.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::members::{is_gone, label, reaches, reads_version_2};
+use super::protocol::{Announcement, Answer, Request, Seat, SeatState};
+use super::repair::Trouble;
+use super::table::{Key, VoterId};
+use super::{Context, Leaders, lock};
+use crate::error::Stopped;
+use crate::mesh::Mesh;
+use crate::node_task::TaskContext;
+
+/// A group has no more voters, even while all of them change. An announcement could name more.
+const MOST_VOTERS: usize = 10;
+
+/// The state of claims at one node: [`Mesh::check_claims`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ClaimsCheck {
+    /// The region of the group that decides; `None` for the group of the mesh.
+    pub region: Option<String>,
+    /// Why claims do not work; `None` if a leader with a majority has answered.
+    pub obstacle: Option<Obstacle>,
+    /// The name of the voter if there is only one. Claims stop while it is off or asleep.
+    pub only_voter: Option<String>,
+    /// The error of the disk that keeps this node from voting, even if claims work without it.
+    pub own_disk: Option<Obstacle>,
+}
+
+/// Why claims do not work, and what to do about it.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{cause}")]
+#[non_exhaustive]
+pub struct Obstacle {
+    /// Its kind.
+    pub kind: ObstacleKind,
+    /// What is wrong, with the names of the nodes.
+    pub cause: String,
+    /// What to do.
+    pub remedy: String,
+}
+
+/// The kinds of [`Obstacle`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum ObstacleKind {
+    /// This node knows no group of leaders.
+    NoLeaders,
+    /// Too many voters do not answer.
+    VotersAbsent,
+    /// Enough voters answer, but none of them leads.
+    NoLeader,
+    /// The disk of a voter has failed.
+    Disk,
+    /// The folder of a voter was copied, restored or moved to another disk.
+    CopiedFolder,
+    /// Too many voters have lost their logs or are no members any more.
+    VotersLost,
+}
+
+/// A voter as this node sees it. The state is `None` if it does not answer.
+struct Seen {
+    name: String,
+    is_self: bool,
+    state: Option<SeatState>,
+}
+
+impl Seen {
+    fn this_node(state: SeatState) -> Self {
+        Seen { name: "this node".into(), is_self: true, state: Some(state) }
+    }
+}
+
+impl Mesh {
+    /// Asks the leader that decides about the claims of the handle's scope whether it has a
+    /// majority. That takes as long as a claim, and changes nothing.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let mesh = knhk_mesh::Mesh::builder().name("ada").found().join().await?;
+    /// let check = mesh.check_claims().await?;
+    /// assert_eq!((check.obstacle, check.only_voter), (None, Some("ada".into())));
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn check_claims(&self) -> Result<ClaimsCheck, Stopped> {
+        let leaders = &self.inner.leaders;
+        let deciding = || leaders.context.deciding(leaders.context.region_of(self.scope));
+        let works = deciding().is_some() && self.claims_work().await;
+        let obstacle = if works { None } else { Some(self.claims_obstacle().await?) };
+        let known = deciding();
+        let only_voter = match known.as_ref().map(|known| &known.voters[..]) {
+            Some(&[(_, node)]) => Some(self.with_node(move |task| label(task.node, node)).await?),
+            _ => None,
+        };
+        let scope = known.as_ref().map_or(self.scope, |known| known.group.scope());
+        let region = known.map(|known| known.group.region).filter(|region| !region.is_empty());
+        Ok(ClaimsCheck { region, obstacle, only_voter, own_disk: leaders.own_disk(scope) })
+    }
+
+    /// Explains the [`Unavailable`](super::ClaimError::Unavailable) or
+    /// [`NoLeaders`](super::ClaimError::NoLeaders) that a request has just returned. It asks no
+    /// other node, and goes by what the voters answered during that request.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn claims_obstacle(&self) -> Result<Obstacle, Stopped> {
+        let (leaders, scope) = (Arc::clone(&self.inner.leaders), self.scope);
+        self.with_node(move |task| leaders.obstacle(task, scope)).await
+    }
+}
+
+/// What stops a group with these `voters`. `recover` gives the advice to recover it at one of them.
+fn obstacle(
+    voters: &[Seen],
+    own_disk: Option<Obstacle>,
+    recover: impl Fn(&Seen) -> String,
+) -> Obstacle {
+    use SeatState::{Copy, Disk, Lost, Votes};
+    let new = |kind, cause: String, remedy: String| Obstacle { kind, cause, remedy };
+    let with = |state| Vec::from_iter(voters.iter().filter(|voter| voter.state == state));
+    let names = |all: &[&Seen]| Vec::from_iter(all.iter().map(|v| &v.name[..])).join(", ");
+    let [votes, disk, copy, lost] = [Votes, Disk, Copy, Lost].map(|state| with(Some(state)));
+    let absent = with(None);
+    let missing = (voters.len() / 2 + 1).saturating_sub(votes.len());
+    let here = Seen::this_node(Lost);
+    // A log that still votes knows the most.
+    let best = votes.first().or(copy.first()).copied().unwrap_or(&here);
+    if voters.is_empty() {
+        let remedy = "in a mesh without a founder, run `knhk-mesh leaders init` once, on one node";
+        new(ObstacleKind::NoLeaders, "this node knows no leaders".into(), remedy.into())
+    } else if missing == 0 {
+        let cause = "claims are stopped, because this node reaches voters but no leader";
+        let remedy = "try again. If that lasts, check the network between the voters, and raise \
+            `leaders.failover_timeout_ms` if it or their disks are slow";
+        new(ObstacleKind::NoLeader, cause.into(), remedy.into())
+    } else if disk.len() >= missing {
+        let cause = format!("claims are stopped, because the disk of {} failed", names(&disk));
+        let there = new(ObstacleKind::Disk, cause, DISK_REMEDY.into());
+        let own =
+            own_disk.map(|own| Obstacle { cause: format!("claims are stopped: {own}"), ..own });
+        own.unwrap_or(there)
+    } else if disk.len() + absent.len() >= missing {
+        let waits = missing - disk.len();
+        let (cause, them) = match &absent[..] {
+            [one] => (format!("the voter {} does not answer", one.name), "it".to_owned()),
+            all if all.len() == waits => {
+                (format!("the voters {} do not answer", names(all)), "them".into())
+            }
+            all => (format!("the voters {} do not answer", names(all)), format!("{waits} of them")),
+        };
+        let remedy = format!(
+            "start {them}, or check the network. Only if that can never be done, {}",
+            recover(best)
+        );
+        new(ObstacleKind::VotersAbsent, format!("claims are stopped, because {cause}"), remedy)
+    } else if copy.is_empty() {
+        let cause = format!(
+            "claims are stopped, because too many voters have lost their logs or are no members \
+             any more: {}",
+            names(&lost)
+        );
+        new(ObstacleKind::VotersLost, cause, recover(best))
+    } else {
+        let cause = format!(
+            "claims are stopped, because the data folder of {} was moved, copied or restored, and \
+             may lack the latest claims",
+            names(&copy)
+        );
+        let remedy = format!("make sure that the original does not run, and {}", recover(best));
+        new(ObstacleKind::CopiedFolder, cause, remedy)
+    }
+}
+
+const DISK_REMEDY: &str = "make room on that disk, or repair it; the voter then goes on by itself";
+
+impl Leaders {
+    /// Why a request about the claims of `scope` has just found no leader.
+    pub(crate) fn obstacle(&self, task: &TaskContext<'_>, scope: Scope) -> Obstacle {
+        let known = self.context.deciding(self.context.region_of(scope));
+        let scope = known.as_ref().map_or(Scope::Mesh, |known| known.group.scope());
+        let see = |&(id, node): &(VoterId, Key)| match node == self.context.me {
+            true => Seen::this_node(self.seat_state(scope, id)),
+            false => {
+                let state = self.context.state_of(task, id, node);
+                Seen { name: label(task.node, node), is_self: false, state }
+            }
+        };
+        let mut voters = Vec::from_iter(known.iter().flat_map(|known| &known.voters).map(see));
+        if known.is_none() && matches!(self.trouble(scope), Some(Trouble::Copy)) {
+            voters.push(Seen::this_node(SeatState::Copy));
+        }
+        voters.sort_by(|a, b| (!a.is_self, &a.name).cmp(&(!b.is_self, &b.name)));
+        let recover = |at: &Seen| {
+            let scope = if scope == Scope::Region { " --scope region" } else { "" };
+            let key = match (self.context.node.genesis.admission_key, at.is_self) {
+                (Some(_), true) if task.transport.trust().operator.is_none() => {
+                    ", with `--key` and a copy of operator.key"
+                }
+                (Some(_), false) => ", with `--key` if operator.key is not in its folder",
+                _ => "",
+            };
+            format!("run `knhk-mesh leaders recover --yes{scope}` on {}{key}", at.name)
+        };
+        obstacle(&voters, self.own_disk(scope), recover)
+    }
+
+    /// The error of the disk that keeps this node from voting in the group of `scope`.
+    pub(crate) fn own_disk(&self, scope: Scope) -> Option<Obstacle> {
+        let Trouble::Disk(_, why) = self.trouble(scope)? else { return None };
+        let cause = format!("this node cannot write the log of claims to its disk ({why})");
+        Some(Obstacle { kind: ObstacleKind::Disk, cause, remedy: DISK_REMEDY.into() })
+    }
+
+    fn seat_state(&self, scope: Scope, id: VoterId) -> SeatState {
+        match (self.trouble(scope), self.voter(scope)) {
+            (Some(Trouble::Disk(..)), _) => SeatState::Disk,
+            (_, Some(voter)) if voter.log.owner.id == id => SeatState::Votes,
+            (Some(Trouble::Copy), _) => SeatState::Copy,
+            _ => SeatState::Lost,
+        }
+    }
+
+    /// Answers the question how the voter `id` of the group of `region` is.
+    pub(super) fn seat(&self, region: &str, id: VoterId) -> Seat {
+        let scope = if region.is_empty() { Scope::Mesh } else { Scope::Region };
+        Seat {
+            state: self.seat_state(scope, id),
+            is_handing_over: Instant::now() < lock(&self.context.moments).hands_over_until,
+            announced: self.context.announced(region),
+        }
+    }
+}
+
+impl Context {
+    /// The group that decides about the claims of `region`.
+    pub(super) fn deciding(&self, region: &str) -> Option<Announcement> {
+        self.announced(region).or_else(|| self.announced(""))
+    }
+
+    /// What the voter `id` on another node has answered; `None` if it has not.
+    fn state_of(&self, task: &TaskContext<'_>, id: VoterId, node: Key) -> Option<SeatState> {
+        match lock(&self.seats).get(&id) {
+            Some(state) => Some(*state),
+            None if is_gone(task.node, node) => Some(SeatState::Lost),
+            // An older release cannot be asked.
+            None => (!reads_version_2(task.node, node) && reaches(task, node) == Some(true))
+                .then_some(SeatState::Votes),
+        }
+    }
+
+    /// Asks the voters how they are whenever a request misses its leader, a few times a failover.
+    pub(super) async fn ask_voters(self: &Arc<Self>) {
+        let mut asked = JoinSet::new();
+        loop {
+            self.leader_missed.notified().await;
+            while asked.try_join_next().is_some() {}
+            let mut voters = BTreeMap::new();
+            for known in Scope::ALL.iter().filter_map(|s| self.announced(self.region_of(*s))) {
+                let of_group = known.voters.into_iter().take(MOST_VOTERS);
+                voters.extend(of_group.map(|(id, node)| (id, (known.group.region.clone(), node))));
+            }
+            lock(&self.seats).retain(|id, _| voters.contains_key(id));
+            for (id, (region, node)) in voters {
+                let context = Arc::clone(self);
+                asked.spawn(async move {
+                    match context.ask_voter(region, id, node).await {
+                        Some(state) => lock(&context.seats).insert(id, state),
+                        None => lock(&context.seats).remove(&id),
+                    }
+                });
+            }
+            sleep(self.settings.failover / 4).await;
+        }
+    }
+
+    async fn ask_voter(&self, region: String, id: VoterId, node: Key) -> Option<SeatState> {
+        let is_trusted = self.peers.with_node(move |task| {
+            reads_version_2(task.node, node) && task.node.may_lead(&NodeId(node))
+        });
+        (node != self.me && is_trusted.await?).then_some(())?;
+        let failover = self.settings.failover;
+        let answer = self.peers.ask(node, &Request::Seat(region, id), failover / 2).await?;
+        let Answer::Seat(Seat { state, is_handing_over, announced }) = answer else { return None };
+        if is_handing_over {
+            lock(&self.moments).patient_until = Instant::now() + failover;
+        }
+        announced.into_iter().for_each(|announced| self.learn(announced));
+        Some(state)
+    }
+}
+
+/// What the voters answered when they were last asked.
+pub(super) type Seats = BTreeMap<VoterId, SeatState>;

@@ -1,0 +1,229 @@
+//! What a voter does before its node stops.
+//!
+//! ```text
+//!   the node      refuses new seats, and tells the leader, which may be itself
+//!   the leader    gives the seat to a spare, or shrinks the group (recruiter.rs)
+//!   a leader      that stops or has no seat left asks a majority to campaign at once
+//! ```
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::members::{reaches, reads_version_2};
+use super::protocol::{Answer, Parting, Request, Rpc};
+use super::recruiter::{CHANGE, Stop};
+use super::table::{Command, Key, VoterId};
+use super::voter::Voter;
+use super::{Leaders, lock};
+use crate::node_task::TaskContext;
+
+/// The longest time for which a stop waits for the leaders.
+const LONGEST: Duration = Duration::from_secs(10);
+/// A node that leaves waits longer, because it cannot make up for it later.
+const LONGEST_FOR_GOOD: Duration = Duration::from_secs(20);
+/// The pause before a request is repeated.
+const RETRY: Duration = Duration::from_millis(25);
+
+/// A seat in a group of leaders that a node still had when it stopped.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct KeptSeat {
+    /// The region of the group; `None` for the mesh.
+    pub region: Option<String>,
+    /// Why the node could not give it up.
+    pub why: WhyKept,
+}
+
+/// Why a node could not give up its seat.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum WhyKept {
+    /// There is no spare. The other voters are a majority, so claims go on.
+    NoSpare,
+    /// No member that could take over is here, so claims stop with this node.
+    NoSuccessor,
+    /// The voters have no majority, so they cannot change.
+    NoMajority,
+    /// The leader runs a release that cannot be asked. It replaces the voter later.
+    OutdatedLeader,
+    /// The change took too long.
+    TimedOut,
+}
+
+impl fmt::Display for KeptSeat {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let group = self.region.as_ref().map_or("the mesh".into(), |name| format!("region {name}"));
+        let why = match self.why {
+            WhyKept::NoSpare => "there is no spare; the other voters go on",
+            WhyKept::NoSuccessor => "no member that could take over is here; claims stop with it",
+            WhyKept::NoMajority => "too few voters are here to change that; claims are stopped",
+            WhyKept::OutdatedLeader => "its leader runs an older release, which replaces it later",
+            WhyKept::TimedOut => "the other voters did not take over in time",
+        };
+        write!(f, "this node is still a voter of {group}, because {why}")
+    }
+}
+
+impl Leaders {
+    /// Lets the groups go on without this node, which is about to stop, and returns the seats that
+    /// it still has. If the node does not stop after all, it takes seats again a little later.
+    pub(crate) async fn hand_over(&self, for_good: bool) -> Vec<KeptSeat> {
+        let context = &self.context;
+        let usual = LONGEST.min(5 * context.settings.failover);
+        let limit = if for_good { LONGEST_FOR_GOOD } else { usual };
+        lock(&context.moments).stops_until = Instant::now() + limit + LONGEST;
+        let of = async |scope| {
+            let given_up = timeout(limit, self.give_up_seat(scope, for_good)).await;
+            let why = given_up.unwrap_or(Err(Some(WhyKept::TimedOut))).err()?;
+            let why = why.filter(|_| self.has_seat(scope))?;
+            let region = (scope == Scope::Region).then(|| context.region_of(scope).to_owned());
+            Some(KeptSeat { region, why })
+        };
+        let (mesh, region) = tokio::join!(of(Scope::Mesh), of(Scope::Region));
+        lock(&context.moments).stops_until = Instant::now() + LONGEST;
+        mesh.into_iter().chain(region).collect()
+    }
+
+    /// The voters of the group of `scope`, by the own log or the announcement, whichever is newer.
+    fn seats(&self, scope: Scope) -> BTreeMap<VoterId, Key> {
+        let known = self.context.announced(self.context.region_of(scope));
+        let is_newest = |voter: &Voter| {
+            let own = (&voter.log.owner.group, voter.members().log_id().map(|id| id.index));
+            known.as_ref().is_none_or(|known| own >= (&known.group, Some(known.index)))
+        };
+        match self.voter(scope).filter(|voter| is_newest(voter)) {
+            Some(voter) => voter.seats(),
+            None => known.into_iter().flat_map(|known| known.voters).collect(),
+        }
+    }
+
+    fn has_seat(&self, scope: Scope) -> bool {
+        self.seats(scope).values().any(|node| *node == self.context.me)
+    }
+
+    /// Asks the leader, and its successor if there is an election. The error is `None` if the node
+    /// has stopped.
+    async fn give_up_seat(&self, scope: Scope, for_good: bool) -> Result<(), Option<WhyKept>> {
+        let context = &self.context;
+        let (region, began) = (context.region_of(scope), Instant::now());
+        let patience = 2 * context.settings.failover;
+        // A node that was just invited may get a seat at any moment.
+        let is_invited = self.voter(scope).is_some_and(|v| v.silence_of_leader() < patience);
+        if !is_invited && !self.has_seat(scope) {
+            return Ok(());
+        }
+        let leader = || match self.voter(scope).and_then(|voter| voter.leads()) {
+            Some(_) => Some(context.me),
+            None => context.announced(region).map(|known| known.leader),
+        };
+        let asking = async {
+            loop {
+                let Some(before) = leader() else { return Err(Some(WhyKept::NoMajority)) };
+                let reads = context.peers.with_node(move |task| reads_version_2(task.node, before));
+                reads.await.ok_or(None)?.then_some(()).ok_or(WhyKept::OutdatedLeader)?;
+                let request = Request::Stop { region: region.into(), for_good };
+                let replaced = async {
+                    while leader() == Some(before) {
+                        sleep(RETRY).await;
+                    }
+                };
+                let answer = tokio::select! {
+                    biased;
+                    answer = context.peers.ask(before, &request, LONGEST_FOR_GOOD) => answer,
+                    () = replaced => continue,
+                };
+                match answer {
+                    Some(Answer::Parting(Parting::Released)) => return Ok(()),
+                    Some(Answer::Parting(Parting::NoSpare)) => Err(WhyKept::NoSpare)?,
+                    Some(Answer::Parting(Parting::NoSuccessor)) => Err(WhyKept::NoSuccessor)?,
+                    _ => sleep(RETRY).await,
+                }
+            }
+        };
+        let hopeless = async {
+            let silence = || self.voter(scope).map_or(began.elapsed(), |v| v.silence_of_leader());
+            while silence() < patience && self.may_have_majority(scope).await? {
+                sleep(RETRY).await;
+            }
+            Some(WhyKept::NoMajority)
+        };
+        tokio::select! {
+            biased;
+            result = asking => result,
+            why = hopeless => Err(why),
+        }
+    }
+
+    /// Whether fewer than half of the voters are known to be absent.
+    async fn may_have_majority(&self, scope: Scope) -> Option<bool> {
+        let seats = self.seats(scope);
+        let count = move |task: &mut TaskContext<'_>| {
+            // A new link does not count as reaching its peer yet.
+            let is_linked = |node: Key| task.effects.links.has(Some(&NodeId(node)));
+            let is_absent =
+                |node: &&Key| reaches(task, **node) == Some(false) && !is_linked(**node);
+            2 * seats.values().filter(is_absent).count() < seats.len()
+        };
+        self.context.peers.with_node(count).await
+    }
+}
+
+impl Voter {
+    /// Answers a node that is about to stop, if this voter leads.
+    pub(super) async fn on_stop(&self, node: Key, for_good: bool) -> Option<Answer> {
+        let (reply, parting) = oneshot::channel();
+        self.is_current().then_some(())?;
+        self.stops.try_send(Stop { node, for_good, reply }).ok()?;
+        timeout(CHANGE, parting).await.ok()?.ok().map(Answer::Parting)
+    }
+
+    /// Stops leading, and waits until another voter leads, preferably not one of `absent`.
+    ///
+    /// openraft cannot pass the lead on, and its followers refuse votes for a while after each
+    /// entry, unless they campaign themselves. So a majority campaigns, in the order of their ids,
+    /// and the last one gets the votes of those before it.
+    pub(super) async fn resign(&self, absent: &[Key]) -> Option<()> {
+        let context = &self.context;
+        let (vote, failover) = (self.leads()?, context.settings.failover);
+        let seats = self.seats();
+        let majority = seats.len() / 2 + 1;
+        let is_heir = |(id, _): &(VoterId, Key)| *id != self.log.owner.id && self.answers(*id);
+        let mut heirs = Vec::from_iter(seats.into_iter().filter(is_heir));
+        let heirs = context.peers.with_node(move |task| {
+            heirs.retain(|(_, node)| reads_version_2(task.node, *node));
+            heirs
+        });
+        let mut heirs = heirs.await?;
+        heirs.sort_by_key(|(_, node)| absent.contains(node));
+        // Voters of an older release elect a leader when the heartbeats end, as after a crash.
+        heirs.truncate(if heirs.len() < majority { 0 } else { majority });
+        heirs.sort_unstable();
+        context.begin_hand_over();
+        // After this entry, none but the last of the heirs can win.
+        self.propose(Command::Tick).await;
+        self.pause_leading(vote);
+        let wait = self.raft.wait(Some(failover / 2));
+        let have_all = wait.metrics(
+            |now| {
+                let matched = |id| now.replication.as_ref().and_then(|all| *all.get(id)?);
+                heirs.iter().all(|(id, _)| matched(id).map(|id| id.index) >= now.last_log_index)
+            },
+            "",
+        );
+        // An heir that lags only makes the election slower.
+        let _ = have_all.await;
+        for (id, node) in heirs {
+            context.peers.voter(id, node).ask(Rpc::Campaign(vote), failover / 2).await;
+        }
+        let mut groups = context.groups.subscribe();
+        let region = &self.log.owner.group.region;
+        let succeeded = groups
+            .wait_for(|all| all.get(region).is_some_and(|new| new.term.0 > vote.leader_id.term));
+        timeout(2 * failover, succeeded).await.ok()?.ok().map(drop)
+    }
+}

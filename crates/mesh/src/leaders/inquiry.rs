@@ -1,0 +1,84 @@
+//! Before a recovery, a node asks the members whether the group still works for any of them. Its
+//! own view does not show that: it may have missed an election, or lack a link with the leader.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use knhk_mesh_core::identity::Scope;
+use openraft::{CommittedLeaderId, LogId, Vote};
+use tokio::task::JoinSet;
+
+use super::Context;
+use super::members::{reaches, reads_version_2};
+use super::protocol::{Answer, Query, Request, Rpc};
+use super::table::{Key, VoterId};
+
+/// The most members without a link that are dialled for the question, besides the voters.
+const MOST_DIALLED: usize = 64;
+
+impl Context {
+    /// Whether this node reaches a leader with a majority in the group of `region`.
+    pub(super) async fn has_leader(&self, region: &str) -> bool {
+        self.announced(region).is_some() && self.ask(region, Query::Silent).await.is_ok()
+    }
+
+    /// A member for which the group of `scope` works. It may be this node.
+    pub(super) async fn member_with_leader(self: &Arc<Self>, scope: Scope) -> Option<Key> {
+        let region = self.region_of(scope).to_owned();
+        let voters = self.announced(&region).map(|known| known.voters).unwrap_or_default();
+        let mut nodes = BTreeSet::from_iter(voters.iter().map(|(_, node)| *node));
+        let nodes = self.peers.with_node(move |task| {
+            let registry = task.node.registry();
+            let members = registry.all().filter_map(|peer| Some(registry.get(peer)?.id.0));
+            let (here, others): (Vec<Key>, Vec<Key>) =
+                members.partition(|node| reaches(task, *node) == Some(true));
+            nodes.extend(here.into_iter().chain(others.into_iter().take(MOST_DIALLED)));
+            nodes.insert(task.node.id().0);
+            Vec::from_iter(nodes.into_iter().map(|node| (node, reads_version_2(task.node, node))))
+        });
+        let mut asked = JoinSet::new();
+        for (node, reads_version_2) in nodes.await? {
+            let (context, region) = (Arc::clone(self), region.clone());
+            let seat = voters.iter().find(|voter| voter.1 == node).map(|voter| voter.0);
+            asked.spawn(async move {
+                let has_leader = if reads_version_2 {
+                    let limit = context.settings.failover * 3 / 2;
+                    let answer = context.peers.ask(node, &Request::HasLeader(region), limit).await;
+                    matches!(answer, Some(Answer::Yes))
+                } else {
+                    context.outdated_has_leader(node, region, seat).await.unwrap_or(false)
+                };
+                has_leader.then_some(node)
+            });
+        }
+        while let Some(answer) = asked.join_next().await {
+            if let Ok(Some(node)) = answer {
+                return Some(node);
+            }
+        }
+        None
+    }
+
+    /// A node of protocol version 1 only shows whether it leads, or hears a leader as a voter.
+    async fn outdated_has_leader(
+        &self,
+        node: Key,
+        region: String,
+        seat: Option<VoterId>,
+    ) -> Option<bool> {
+        let limit = self.settings.failover;
+        let answer = self.peers.ask(node, &Request::Leader(region, Query::Silent), limit).await?;
+        if matches!(answer, Answer::Silent(_)) {
+            return Some(true);
+        }
+        let voter = self.peers.voter(seat?, node);
+        // Neither request changes anything. A voter that exists answers the first, and refuses the
+        // longest possible log only while it hears a leader.
+        let exists = voter.ask(Rpc::Heartbeat { vote: Vote::default(), has_quorum: false }, limit);
+        let longest = LogId::new(CommittedLeaderId::new(u64::MAX, VoterId::MAX), u64::MAX);
+        Some(
+            matches!(exists.await?, Answer::Heartbeat { .. })
+                && matches!(voter.ask(Rpc::PreVote(Some(longest)), limit).await?, Answer::No),
+        )
+    }
+}

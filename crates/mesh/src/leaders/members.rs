@@ -1,0 +1,55 @@
+//! What the own node knows about the machine behind a voter.
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::membership::Presence;
+use knhk_mesh_core::node::Node;
+
+use super::table::Key;
+use crate::names;
+use crate::node_task::TaskContext;
+
+/// Whether a node answers; `None` if there is no link with it, and it is not known to be absent.
+pub(super) fn reaches(task: &TaskContext<'_>, key: Key) -> Option<bool> {
+    let node = &*task.node;
+    if key == node.id().0 {
+        return Some(true);
+    }
+    let Some(peer) = node.peer(&NodeId(key)) else { return Some(false) };
+    match node.reaches(peer, task.now) {
+        Some(false) => Some(false),
+        _ => node.has_link(peer).then_some(true),
+    }
+}
+
+/// Whether a node has said that it stops.
+pub(super) fn has_stopped(node: &Node, key: Key) -> bool {
+    node.presence(&NodeId(key)) == Some(Presence::Stopped)
+}
+
+/// Whether a node has left, was retired, forgotten or denied, or may not lead any more. A node of
+/// which nothing is known is not gone, because its record may still arrive.
+pub(super) fn is_gone(node: &Node, key: Key) -> bool {
+    let id = NodeId(key);
+    let listed = node.peer(&id).and_then(|peer| node.registry().get(peer));
+    let is_forgotten =
+        node.store(Scope::Mesh).denial_of(&id).is_some() && node.member(&id).is_none();
+    is_forgotten
+        || node.presence(&id) == Some(Presence::Gone)
+        || (listed.is_some_and(|peer| peer.is_member()) && !node.may_lead(&id))
+}
+
+/// Whether a node reads the requests of protocol version 2.
+pub(super) fn reads_version_2(node: &Node, key: Key) -> bool {
+    key == node.id().0 || node.announced_by(&NodeId(key)).is_some_and(|told| told.protocol >= 2)
+}
+
+/// What to call a node: see [`Mesh::names`](crate::Mesh::names).
+pub(super) fn label(node: &Node, key: Key) -> String {
+    let id = NodeId(key);
+    let own = (id == node.id()).then(|| node.settings().name.clone());
+    let Some(name) = own.or_else(|| Some(node.member(&id)?.name)) else { return id.short() };
+    let mut alike = names::members(node);
+    alike.retain(|(other, theirs)| *other != id && *theirs == name);
+    alike.push((id, name));
+    names::labels(&alike).remove(&id).unwrap_or_default()
+}

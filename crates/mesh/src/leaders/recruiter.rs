@@ -1,0 +1,376 @@
+//! The leader keeps the voters of its group, and founds the groups of regions. One task makes all
+//! changes, so they never overlap. A step that fails is repeated.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh_core::admission::Pass;
+use knhk_mesh_core::config::Level;
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::node::Node;
+use openraft::{ChangeMembers, LogId};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::choice::{Candidate, State, plan};
+use super::duties::{CHECK_EVERY, announce, until_leading};
+use super::members::{has_stopped, is_gone, reaches};
+use super::protocol::{Answer, GroupId, Parting, Request, Rpc};
+use super::table::{Command, Import, Key, VoterId};
+use super::voter::Voter;
+use crate::node_task::TaskContext;
+
+/// A voter that was silent for this long is replaced.
+const REPLACE_AFTER: Duration = Duration::from_secs(30);
+/// A node that could not join is not asked again for this long.
+const PAUSE: Duration = Duration::from_secs(10);
+/// How long a change of the voters may take.
+pub(super) const CHANGE: Duration = Duration::from_secs(60);
+/// From this many candidates on, the group of the mesh has five voters instead of three.
+const FIVE_FROM: usize = 15;
+
+/// A node that is about to stop, and waits for what becomes of its seat.
+pub(super) struct Stop {
+    pub(super) node: Key,
+    pub(super) for_good: bool,
+    pub(super) reply: oneshot::Sender<Parting>,
+}
+
+/// Runs until the voter stops. A node that stops does not wait for what the leader was doing.
+pub(super) async fn recruit(voter: Arc<Voter>, mut stops: mpsc::Receiver<Stop>) {
+    let mut recruiter = Recruiter { voter, paused: BTreeMap::new(), imports: BTreeMap::new() };
+    loop {
+        let routine = async {
+            until_leading(&recruiter.voter).await?;
+            let _ = timeout(CHANGE, recruiter.check()).await;
+            sleep(CHECK_EVERY).await;
+            Some(())
+        };
+        let stop = tokio::select! {
+            biased;
+            Some(stop) = stops.recv() => stop,
+            goes_on = routine => if goes_on.is_some() { continue } else { return },
+        };
+        if let Ok(Some(parting)) = timeout(CHANGE, recruiter.let_go(stop.node, stop.for_good)).await
+        {
+            // The node may have stopped waiting.
+            let _ = stop.reply.send(parting);
+        }
+    }
+}
+
+struct Recruiter {
+    voter: Arc<Voter>,
+    /// The nodes that could not join, and when they may be asked again.
+    paused: BTreeMap<Key, Instant>,
+    /// What the founder of each region has not got yet.
+    imports: BTreeMap<String, VecDeque<Import>>,
+}
+
+impl Recruiter {
+    async fn check(&mut self) -> Option<()> {
+        self.settle().await?;
+        let (mut all, most) = self.candidates().await?;
+        self.find_new_logs(&mut all).await;
+        self.rearrange(&mut all, most, false).await;
+        self.settle().await?;
+        if !self.voter.is_voter() {
+            self.voter.resign(&[]).await;
+            return Some(());
+        }
+        all.retain(Candidate::is_awake);
+        let group = self.voter.log.owner.group.clone();
+        let regions: BTreeSet<&String> = all.iter().map(|candidate| &candidate.region).collect();
+        for &region in regions.iter().filter(|_| regions.len() > 1 && group.region.is_empty()) {
+            if self.voter.context.announced(region).is_none() {
+                let there = all.iter().filter(|candidate| candidate.region == *region);
+                let first =
+                    there.min_by_key(|c| (!c.is_always_on, c.rank(Level::Aggregator), c.state))?;
+                self.found(GroupId { region: region.clone(), ..group.clone() }, first.node).await;
+            }
+        }
+        Some(())
+    }
+
+    /// Arranges the group for the time without `node`.
+    async fn let_go(&mut self, node: Key, for_good: bool) -> Option<Parting> {
+        self.settle().await?;
+        let (mut all, most) = self.candidates().await?;
+        let is_seated = |voter: &Voter| voter.seats().values().any(|seated| *seated == node);
+        if is_seated(&self.voter) {
+            let state = if for_good { State::Gone } else { State::Stopping };
+            all.iter_mut().filter(|c| c.node == node).for_each(|c| c.state = state);
+            if all.iter().any(|c| c.seat.is_none() && c.state == State::Here) {
+                // There is no time to dial a better spare, which may not exist any more.
+                all.retain(|candidate| candidate.state != State::Unknown);
+            }
+            self.rearrange(&mut all, most, true).await?;
+        }
+        let seats = self.voter.seats();
+        let stays = |node: &Key| all.iter().any(|c| c.node == *node && c.is_awake());
+        let absent = Vec::from_iter(seats.values().copied().filter(|node| !stays(node)));
+        let goes_on = 2 * absent.len() < seats.len();
+        if !self.voter.is_voter() || (goes_on && node == self.voter.context.me) {
+            self.voter.resign(&absent).await;
+        }
+        Some(match (is_seated(&self.voter), goes_on) {
+            (false, _) => Parting::Released,
+            (true, true) => Parting::NoSpare,
+            (true, false) => Parting::NoSuccessor,
+        })
+    }
+
+    /// Finishes a change that was interrupted. Returns `None` unless this voter can make changes.
+    async fn settle(&self) -> Option<()> {
+        let voter = &self.voter;
+        (voter.is_current() && voter.log.state().table.is_open).then_some(())?;
+        let members = voter.members();
+        if let [_, .., last] = &members.membership().get_joint_config()[..] {
+            self.change(ChangeMembers::ReplaceAllVoters(last.clone())).await?;
+        }
+        Some(())
+    }
+
+    /// Former voters stay as learners at first. A leader that removes itself can then finish the
+    /// change after a crash, which nobody else could do if it alone has the last entry.
+    async fn change(&self, change: ChangeMembers<VoterId, Key>) -> Option<LogId<VoterId>> {
+        let written = self.voter.raft.change_membership(change, true).await.ok()?.log_id;
+        let wait = self.voter.raft.wait(Some(PAUSE));
+        wait.metrics(|now| *now.membership_config.log_id() >= Some(written), "").await.ok()?;
+        Some(written)
+    }
+
+    /// The voters and the members that could become one, and the size that the group should have.
+    async fn candidates(&mut self) -> Option<(Vec<Candidate>, usize)> {
+        let voter = Arc::clone(&self.voter);
+        let all = self.voter.context.peers.with_node(move |task| candidates(task, &voter));
+        let mut all = all.await?;
+        let most = match self.voter.log.owner.group.scope() {
+            Scope::Region => self.voter.context.settings.region_voters,
+            Scope::Mesh if all.iter().filter(|c| c.state <= State::Quiet).count() >= FIVE_FROM => 5,
+            Scope::Mesh => 3,
+        };
+        // Nodes that never failed come first, so that many dead ones do not hide a living one.
+        self.paused.retain(|_, until| until.elapsed() < 60 * PAUSE);
+        all.sort_by_key(|c| self.paused.get(&c.node).filter(|_| c.seat.is_none()).copied());
+        all.retain(|candidate| candidate.seat.is_some() || !self.is_paused(candidate.node));
+        Some((all, most))
+    }
+
+    fn is_paused(&self, node: Key) -> bool {
+        self.paused.get(&node).is_some_and(|until| Instant::now() < *until)
+    }
+
+    /// A node that is here while its voter is silent may have lost its log, or have a copy of it.
+    /// It then gets a new log without the wait for its old one.
+    async fn find_new_logs(&mut self, all: &mut [Candidate]) {
+        let is_silent = |c: &&Candidate| matches!(c.state, State::Quiet | State::Away);
+        let silent = all.iter().filter(is_silent).map(|candidate| candidate.node);
+        let mut nodes = Vec::from_iter(silent.filter(|node| !self.is_paused(*node)));
+        if nodes.is_empty() {
+            return;
+        }
+        let here = self.voter.context.peers.with_node(move |task| {
+            nodes.retain(|node| reaches(task, *node) == Some(true));
+            nodes
+        });
+        let nodes = here.await.unwrap_or_default();
+        let group = self.voter.log.owner.group.clone();
+        let joined = self.invite(&group, nodes, self.voter.context.settings.failover).await;
+        for candidate in all {
+            if let Some(id) = joined.get(&candidate.node) {
+                (candidate.seat, candidate.state) = (Some(*id), State::Here);
+            }
+        }
+    }
+
+    /// Asks `nodes` to keep a log for `group`, and returns the ids of those that do. A voter
+    /// answers with its id, and a node that is about to stop refuses.
+    async fn invite(
+        &mut self,
+        group: &GroupId,
+        nodes: Vec<Key>,
+        limit: Duration,
+    ) -> BTreeMap<Key, VoterId> {
+        let asked = JoinSet::from_iter(nodes.into_iter().map(|node| {
+            let (peers, request) = (self.voter.context.peers.clone(), Request::Join(group.clone()));
+            async move { (node, peers.ask(node, &request, limit).await) }
+        }));
+        let mut joined = BTreeMap::new();
+        for (node, answer) in asked.join_all().await {
+            match answer {
+                Some(Answer::Joined(id)) => drop(joined.insert(node, id)),
+                // It may not know this node yet.
+                Some(_) => drop(self.paused.insert(node, Instant::now())),
+                None => drop(self.paused.insert(node, Instant::now() + PAUSE)),
+            }
+        }
+        joined
+    }
+
+    /// Plans the voters until all that the plan counts on have agreed, and carries it out. Unless
+    /// it `must_ask`, it asks nobody while the voters stay the same.
+    async fn rearrange(
+        &mut self,
+        all: &mut [Candidate],
+        most: usize,
+        must_ask: bool,
+    ) -> Option<()> {
+        let group = self.voter.log.owner.group.clone();
+        let level = if group.region.is_empty() { Level::Coordinator } else { Level::Aggregator };
+        let limit = 2 * self.voter.context.settings.failover;
+        let seats = self.voter.seats();
+        let mut agreed: BTreeMap<Key, VoterId> = BTreeMap::new();
+        while let Some(chosen) = plan(all, most, level) {
+            let id_of = |c: &Candidate| agreed.get(&c.node).copied().or(c.seat);
+            let wanted: Option<BTreeMap<VoterId, Key>> =
+                chosen.iter().map(|c| Some((id_of(c)?, c.node))).collect();
+            let unasked = chosen.iter().filter(|c| c.is_awake() && !agreed.contains_key(&c.node));
+            let unasked = Vec::from_iter(unasked.map(|candidate| candidate.node));
+            let is_ready = |wanted: &_| unasked.is_empty() || (!must_ask && *wanted == seats);
+            if let Some(wanted) = wanted.filter(is_ready) {
+                return self.change_voters(wanted).await;
+            }
+            agreed.extend(self.invite(&group, unasked.clone(), limit).await);
+            self.voter.has_quorum().then_some(())?;
+            let failed = |c: &Candidate| unasked.contains(&c.node) && !agreed.contains_key(&c.node);
+            // Any number of unknown members may be dead, so the next one has to wait for its turn.
+            let no_unknown = all.iter().any(|c| c.state == State::Unknown && failed(c));
+            for candidate in all.iter_mut() {
+                if agreed.contains_key(&candidate.node) {
+                    candidate.state = State::Here;
+                } else if failed(candidate) || (no_unknown && candidate.state == State::Unknown) {
+                    candidate.state = State::Away;
+                }
+            }
+        }
+        Some(())
+    }
+
+    /// Lets the new ones among `wanted` catch up, and then makes them the voters in one change.
+    async fn change_voters(&mut self, wanted: BTreeMap<VoterId, Key>) -> Option<()> {
+        let old = self.voter.seats();
+        if old != wanted {
+            let added = self.change(ChangeMembers::AddNodes(wanted.clone())).await?;
+            self.until_caught_up(&wanted, &old, added).await?;
+            self.change(wanted.into_keys().into()).await?;
+            announce(&self.voter).await;
+        }
+        let members = self.voter.members();
+        let learners = members.membership().learner_ids();
+        let unwanted = BTreeSet::from_iter(learners.filter(|id| *id != self.voter.log.owner.id));
+        if !unwanted.is_empty() {
+            self.change(ChangeMembers::RemoveNodes(unwanted)).await?;
+        }
+        Some(())
+    }
+
+    /// Waits until a majority of `wanted`, and all that are not `old`, have the entry `added`.
+    async fn until_caught_up(
+        &mut self,
+        wanted: &BTreeMap<VoterId, Key>,
+        old: &BTreeMap<VoterId, Key>,
+        added: LogId<VoterId>,
+    ) -> Option<()> {
+        let voter = Arc::clone(&self.voter);
+        let new = || wanted.iter().filter(|(id, _)| !old.contains_key(id));
+        let began = Instant::now();
+        while began.elapsed() < PAUSE {
+            let wait = voter.raft.wait(Some(voter.context.settings.heartbeat));
+            let caught_up = wait.metrics(
+                |now| {
+                    let matched = |id| now.replication.as_ref().and_then(|all| *all.get(&id)?);
+                    let has_it = |id: &VoterId| *id == now.id || matched(*id) >= Some(added);
+                    new().all(|(id, _)| has_it(id))
+                        && 2 * wanted.keys().filter(|id| has_it(id)).count() > wanted.len()
+                },
+                "",
+            );
+            if caught_up.await.is_ok() {
+                return Some(());
+            }
+            voter.leads()?;
+            let limit = 2 * voter.context.settings.failover;
+            if let Some((_, node)) = new().find(|(id, _)| voter.silence_of(**id) >= limit) {
+                self.paused.insert(*node, Instant::now() + PAUSE);
+                break;
+            }
+        }
+        None
+    }
+
+    /// Appoints the founder of a region's group, and gives it the claims of the region.
+    async fn found(&mut self, group: GroupId, candidate: Key) -> Option<()> {
+        let voter = Arc::clone(&self.voter);
+        let limit = 2 * voter.context.settings.failover;
+        let founder = || voter.log.state().table.founders.get(&group.region).copied();
+        if founder().is_none() {
+            let id = self.invite(&group, vec![candidate], limit).await.remove(&candidate)?;
+            voter.propose(Command::Appoint(group.region.clone(), id, candidate)).await;
+        }
+        let (id, node) = founder()?;
+        let founder = voter.context.peers.voter(id, node);
+        let export = || voter.log.state().table.export(Some(&group.region), group.epoch).into();
+        let parts = self.imports.entry(group.region.clone()).or_insert_with(export);
+        while let Some(part) = parts.front().cloned() {
+            let answer = founder.ask(Rpc::Found(part), limit).await;
+            matches!(answer, Some(Answer::Yes)).then_some(())?;
+            parts.pop_front();
+        }
+        Some(())
+    }
+}
+
+/// The voters, and the members that may lead and are not known to be absent.
+fn candidates(task: &TaskContext<'_>, voter: &Voter) -> Vec<Candidate> {
+    let node = &*task.node;
+    let group = &voter.log.owner.group;
+    let seats = voter.seats();
+    let peers = node.registry().all().filter_map(|peer| node.registry().get(peer));
+    let peers = peers.filter(|peer| group.region.is_empty() || peer.region == group.region);
+    let spares = peers.filter(|peer| peer.is_member()).map(|peer| peer.id.0);
+    let spares = [node.id().0].into_iter().chain(spares).filter_map(|key| {
+        let is_spare = !seats.values().any(|seated| *seated == key) && node.may_lead(&NodeId(key));
+        match is_spare.then(|| reaches(task, key))? {
+            Some(true) => Some((key, None, State::Here)),
+            Some(false) => None,
+            None => Some((key, None, State::Unknown)),
+        }
+    });
+    let voters = seats.iter().map(|(&id, &key)| {
+        let state = if is_gone(node, key) {
+            State::Gone
+        } else if voter.answers(id) {
+            State::Here
+        } else if has_stopped(node, key) || voter.silence_of(id) >= REPLACE_AFTER {
+            State::Away
+        } else {
+            State::Quiet
+        };
+        (key, Some(id), state)
+    });
+    let names_founder = node.store(Scope::Mesh).authors().any(|id| group.was_founded_by(id.0));
+    let mut all = Vec::from_iter(voters.chain(spares).map(|(key, seat, state)| {
+        let member = node.member(&NodeId(key)).unwrap_or_default();
+        let is_founder = group.was_founded_by(key) || (!names_founder && invites(node, key));
+        let is_always_on = node.is_always_on(&NodeId(key));
+        let (region, zone, level) = (member.region, member.zone, member.level);
+        Candidate { node: key, region, zone, level, is_always_on, is_founder, seat, state }
+    }));
+    if let Some(own) = all.iter().position(|candidate| candidate.node == node.id().0) {
+        // Among equally good voters the leader stays, and its record may not be written yet.
+        all[..=own].rotate_right(1);
+        let settings = node.settings();
+        (all[0].region, all[0].zone) = (settings.region.clone(), settings.zone.clone());
+    }
+    all
+}
+
+/// Whether the pass of a member lets it invite. The ids of groups of release 0.1.0 name no founder,
+/// and this is the best sign of it.
+fn invites(node: &Node, key: Key) -> bool {
+    let pass = node.member(&NodeId(key)).and_then(|member| Pass::decode(&member.proof).ok());
+    pass.is_some_and(|pass| pass.terms().inviter)
+}

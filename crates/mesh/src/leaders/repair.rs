@@ -1,0 +1,220 @@
+//! Starts a voter again after an error of its disk. It goes on from what its file holds, as after a
+//! crash, so it keeps its seat and every promise that it has made.
+
+use std::io::{self, ErrorKind, Write};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::Scope;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::sleep;
+
+use super::log::{self, Log};
+use super::protocol::GroupId;
+use super::voter::Voter;
+use super::{Leaders, lock};
+use crate::new_file::NewFile;
+
+/// The time between two attempts, and for which a voter has to run until it counts as repaired.
+const TRY_EVERY: Duration = Duration::from_secs(1);
+/// A full disk has room again if it takes this many bytes.
+const ROOM: usize = 64 << 10;
+
+/// Why a log of this node does not vote.
+#[derive(Clone)]
+pub(super) enum Trouble {
+    /// It is a copy, which may lack votes and entries.
+    Copy,
+    /// The log of this group could not be written or opened, for this reason.
+    Disk(GroupId, String),
+    /// After such an error, its file was gone. It may return with its disk.
+    Missing(GroupId),
+}
+
+impl Trouble {
+    /// The group whose log may work again.
+    fn passing(self) -> Option<GroupId> {
+        match self {
+            Trouble::Copy => None,
+            Trouble::Disk(group, _) | Trouble::Missing(group) => Some(group),
+        }
+    }
+}
+
+/// Reports when the voter has stopped by itself.
+pub(super) async fn watch(voter: Arc<Voter>) {
+    // An error means the same.
+    let _ = voter.raft.metrics().wait_for(|now| now.running_state.is_err()).await.map(drop);
+    voter.context.voter_failed.notify_one();
+}
+
+impl Leaders {
+    pub(super) fn trouble(&self, scope: Scope) -> Option<Trouble> {
+        lock(&self.troubles)[scope as usize].clone()
+    }
+
+    pub(super) fn set_trouble(&self, scope: Scope, trouble: Option<Trouble>) {
+        lock(&self.troubles)[scope as usize] = trouble;
+    }
+
+    /// Starts the voter of a log that was found in the folder.
+    pub(super) async fn resume(&self, log: Log, is_original: bool, tasks: &mut JoinSet<()>) {
+        let group = log.owner.group.clone();
+        let scope = group.scope();
+        if group.region != self.context.region_of(scope) {
+            self.set_trouble(scope, None);
+        } else if !is_original {
+            self.set_trouble(scope, Some(Trouble::Copy));
+        } else if let Err(why) = self.start_voter(log, tasks).await {
+            self.set_trouble(scope, Some(Trouble::Disk(group, why.to_string())));
+        }
+    }
+
+    pub(super) async fn repair_voters(&self) {
+        loop {
+            for scope in Scope::ALL {
+                self.repair(scope).await;
+            }
+            if Scope::ALL.iter().any(|s| self.trouble(*s).and_then(Trouble::passing).is_some()) {
+                sleep(TRY_EVERY).await;
+            } else {
+                self.context.voter_failed.notified().await;
+            }
+        }
+    }
+
+    async fn repair(&self, scope: Scope) {
+        let mut tasks = self.tasks[scope as usize].lock().await;
+        if let Some(voter) = self.voter(scope) {
+            if voter.runs() {
+                return self.set_trouble(scope, None);
+            }
+            let why = voter.log.state().last_error.clone();
+            let why = why.unwrap_or_else(|| "its voter has stopped".into());
+            self.set_trouble(scope, Some(Trouble::Disk(voter.log.owner.group.clone(), why)));
+            // The next attempt waits, so that a disk that always fails is not kept busy.
+            return self.stop_voter(scope, &mut tasks).await;
+        }
+        let Some(group) = self.trouble(scope).and_then(Trouble::passing) else { return };
+        let Some(folder) = &self.folder else { return self.set_trouble(scope, None) };
+        match reopen(folder, scope).await {
+            Ok(Some((log, is_original))) => self.resume(log, is_original, &mut tasks).await,
+            Ok(None) => self.set_trouble(scope, Some(Trouble::Missing(group))),
+            Err(why) => self.set_trouble(scope, Some(Trouble::Disk(group, why.to_string()))),
+        }
+    }
+}
+
+async fn reopen(folder: &Path, scope: Scope) -> io::Result<Option<(Log, bool)>> {
+    let path = folder.join(log::FILES[scope as usize]);
+    spawn_blocking(move || check_room(&path)).await??;
+    Log::open(folder, scope).await.map_err(io::Error::other)
+}
+
+/// Fails while the disk is full. The log itself would open then, and fail again a few claims later.
+fn check_room(beside: &Path) -> io::Result<()> {
+    let written = NewFile::create(beside).and_then(|(_new, mut file)| {
+        file.write_all(&vec![1; ROOM])?;
+        file.sync_data()
+    });
+    match written {
+        Err(why) if matches!(why.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            Err(why)
+        }
+        // Opening the log shows whether another error concerns it.
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+
+    use super::*;
+    use crate::leaders::{ClaimError, ObstacleKind};
+    use crate::storage::database::Lock;
+    use crate::test_folder::Folder;
+    use crate::transport::memory::MemoryHub;
+    use crate::{Mesh, TransportKind};
+
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    async fn until(condition: impl AsyncFn() -> bool) {
+        for _ in 0..1_000 {
+            if condition().await {
+                return;
+            }
+            // The paused clock must not run far ahead of the disk.
+            std::thread::sleep(Duration::from_millis(1));
+            sleep(Duration::from_millis(50)).await;
+        }
+        panic!("it did not happen");
+    }
+
+    async fn nodes(folder: &Folder, count: usize) -> Vec<Mesh> {
+        let hub = MemoryHub::default();
+        let mut nodes: Vec<Mesh> = Vec::new();
+        for i in 0..count {
+            let node = Mesh::builder().transport(TransportKind::Memory(hub.clone()));
+            let node = node.name(format!("n{i}")).data_dir(folder.0.join(i.to_string()));
+            let node = node.seeds(nodes.first().map(Mesh::local_addr)).join().await.unwrap();
+            while node.status().await.unwrap().phase == crate::status::Phase::Starting {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            nodes.push(node);
+        }
+        nodes[0].init_leaders(None).await.unwrap();
+        let voters = if count < 3 { 1 } else { 3 };
+        let knows = |node: &Mesh| node.leaders().iter().any(|group| group.voters.len() == voters);
+        until(async || nodes.iter().all(knows)).await;
+        nodes
+    }
+
+    /// Lets every write and every attempt to open the log fail, until the result is dropped.
+    async fn break_disk(node: &Mesh) -> Lock {
+        let leaders = &node.inner.leaders;
+        leaders.voter(Scope::Mesh).unwrap().log.close().await;
+        let path = leaders.folder.as_ref().unwrap().join(log::FILES[0]);
+        Lock::take(&File::open(&path).unwrap(), &path, false).unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_only_voter_goes_on_with_its_claims_and_every_node_names_the_disk_until_then() {
+        let folder = Folder::new("repair-alone");
+        let nodes = nodes(&folder, 2).await;
+        let before = nodes[1].claim("before", HOUR).await.unwrap();
+        let broken = break_disk(&nodes[0]).await;
+        assert_eq!(nodes[1].claim("during", HOUR).await.err(), Some(ClaimError::Unavailable));
+        sleep(Duration::from_secs(5)).await;
+        for (node, told) in nodes.iter().zip(["this node cannot write", "the disk of n0 failed"]) {
+            let obstacle = node.check_claims().await.unwrap().obstacle.unwrap();
+            assert!(obstacle.kind == ObstacleKind::Disk && obstacle.cause.contains(told), "{told}");
+        }
+        drop(broken);
+        until(async || nodes[0].check_claims().await.unwrap().own_disk.is_none()).await;
+        assert!(matches!(nodes[0].claim("before", HOUR).await, Err(ClaimError::Taken(_))));
+        assert!(nodes[1].claim("after", HOUR).await.unwrap().fence() > before.fence());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_of_three_voters_keeps_its_seat_through_an_error_of_its_disk() {
+        let folder = Folder::new("repair-three");
+        let nodes = nodes(&folder, 3).await;
+        let seats = || nodes[0].inner.leaders.voter(Scope::Mesh).unwrap().seats();
+        let before = seats();
+        // Each round needs the voter that was repaired in the one before.
+        for (i, node) in nodes.iter().enumerate().rev() {
+            let broken = break_disk(node).await;
+            let name = i.to_string();
+            let done = async || node.claim(&name, HOUR).await?.done().await;
+            until(async || done().await.is_ok()).await;
+            until(async || node.check_claims().await.unwrap().own_disk.is_some()).await;
+            assert_eq!(node.check_claims().await.unwrap().obstacle, None);
+            drop(broken);
+            until(async || node.check_claims().await.unwrap().own_disk.is_none()).await;
+        }
+        assert_eq!(nodes[0].claims("").await.unwrap().len(), 3);
+        assert_eq!(seats(), before);
+    }
+}
