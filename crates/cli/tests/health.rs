@@ -72,7 +72,8 @@ fn a_stalled_disk_shows_at_its_node_and_in_the_claims_and_mail_of_another() {
 
     std::fs::write(&stalled, "").unwrap();
     bob.tell(&["send", "ada", "hello"]);
-    assert!(!bob.ask(&["claim", "task", "--", "true"]).status.success());
+    let claim = |name| bob.command(&["claim", name]).args(["--", "true"]).output().unwrap();
+    assert_eq!(claim("task").status.code(), Some(7));
     assert!(shows(&bob, "claims_not_stored").contains("the leader ada"));
     assert!(shows(&bob, "mail_stuck").contains("`knhk-mesh status` says on ada"));
     shows(&ada, "disk_stalled");
@@ -81,7 +82,7 @@ fn a_stalled_disk_shows_at_its_node_and_in_the_claims_and_mail_of_another() {
     is_well(&ada);
     is_well(&bob);
     assert!(ada.tell(&["inbox"]).contains("hello"));
-    bob.tell(&["claim", "other", "--wait", "--", "true"]);
+    until("a claim", || claim("other").status.success().then_some(()));
 }
 
 #[test]
