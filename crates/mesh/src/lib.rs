@@ -39,6 +39,7 @@ pub mod clock;
 #[cfg(feature = "config-file")]
 pub mod config_file;
 pub mod data_folder;
+mod duration;
 mod error;
 pub mod health;
 pub mod key_file;
@@ -68,6 +69,7 @@ pub use agents::{
     Agent, AgentError, AgentState, AggregateError, Attached, Filter, Found, FoundAgent,
 };
 pub use builder::{Identity, MeshBuilder, TransportKind};
+pub use duration::{NotADuration, parse_duration};
 pub use error::{JoinError, Stopped};
 pub use health::Problem;
 pub use knhk_mesh_core::crdt::{Entry, Key, Value, ValueKind};

@@ -225,7 +225,12 @@ impl Mesh {
     }
 
     /// Asks `node` for one page after the other, until `end`.
-    async fn agents_of(self, node: NodeId, filter: Filter, end: Instant) -> Option<Vec<Agent>> {
+    pub(super) async fn agents_of(
+        self,
+        node: NodeId,
+        filter: Filter,
+        end: Instant,
+    ) -> Option<Vec<Agent>> {
         let mut all: Vec<Agent> = Vec::new();
         loop {
             let after = all.last().map(|last| last.name.clone()).unwrap_or_default();

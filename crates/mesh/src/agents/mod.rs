@@ -6,6 +6,7 @@
 //! ```
 
 mod find;
+mod known;
 mod table;
 
 use std::mem::take;

@@ -123,7 +123,9 @@ pub(super) fn wrong_value(path: &str, found: &str, origin: Origin) -> Diagnostic
 /// A name that is not one of the `known` keys.
 pub(super) fn unknown_key<S: Borrow<str>>(name: &str, known: &[S], origin: Origin) -> Diagnostic {
     let elsewhere = keys::all().iter().find(|key| key.path.ends_with(&format!(".{name}")));
+    let is_at_top = keys::all().iter().any(|key| key.path == name);
     let help = match (similar(name, known), elsewhere) {
+        _ if is_at_top => format!("write `{name}` outside of all sections, without indentation"),
         (Some(names), _) => format!("did you mean {names}?"),
         (None, Some(key)) => format!("there is `{}`", key.path),
         (None, None) => format!("the keys here are {}", known.join(", ")),

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use super::diagnostics::{Diagnostic, Origin};
 use super::keys::{self, Key};
+use super::layers::Files;
 use super::report::{Note, Row};
 use super::sections::NodeConfig;
 use super::tree::Tree;
@@ -64,11 +65,12 @@ pub(super) struct Translated {
 
 /// Reads a configuration that was refused for `problems`.
 pub(super) fn read(
-    text: &str,
+    files: &Files,
     flags: &[FlagValue],
     mut environment: Vec<(String, String)>,
     problems: Vec<Diagnostic>,
 ) -> Result<NodeConfig, Vec<Diagnostic>> {
+    let text = &files.text;
     let (Ok(places), Some(mut tree)) = (read::places(text), Tree::parse(text)) else {
         return Err(problems);
     };
@@ -84,6 +86,7 @@ pub(super) fn read(
     let mut reader = read::Reader::default();
     reader.file(&tree.to_string());
     reader.config.origins = origins.clone();
+    files.extend(&mut reader);
     reader.environment(environment);
     reader.flags(flags);
     let read::Reader { mut config, problems: mut left } = reader;

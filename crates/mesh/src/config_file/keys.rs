@@ -2,6 +2,7 @@
 //! [`sections`](super::sections).
 
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use schemars::generate::SchemaSettings;
 use serde_json::Value;
@@ -39,7 +40,32 @@ pub fn all() -> &'static [Key] {
 pub fn schema() -> Value {
     let settings =
         SchemaSettings::draft2020_12().with(|settings| settings.inline_subschemas = true);
-    settings.into_generator().into_root_schema_for::<NodeConfig>().to_value()
+    let mut schema = settings.into_generator().into_root_schema_for::<NodeConfig>().to_value();
+    allow_durations(&mut schema);
+    schema
+}
+
+/// The unit of a key that takes a time, which ends its name.
+fn unit_of(name: &str) -> Option<Duration> {
+    match name.rsplit_once('_')?.1 {
+        "ms" => Some(Duration::from_millis(1)),
+        "sec" => Some(Duration::from_secs(1)),
+        "hours" => Some(Duration::from_secs(3_600)),
+        _ => None,
+    }
+}
+
+/// Tells editors that a time may be a text.
+fn allow_durations(schema: &mut Value) {
+    let properties = schema.get_mut("properties").and_then(Value::as_object_mut);
+    for (name, inner) in properties.into_iter().flatten() {
+        if unit_of(name).is_some() {
+            let types = inner["type"].as_array().cloned();
+            let types = types.unwrap_or_else(|| vec![inner["type"].clone()]);
+            inner["type"] = types.into_iter().chain(["string".into()]).collect();
+        }
+        allow_durations(inner);
+    }
 }
 
 fn collect(mut path: String, mut schema: Value, keys: &mut Vec<Key>) {
@@ -104,12 +130,22 @@ impl Key {
         only_in.is_empty() || only_in.contains(&topology.to_string().as_str())
     }
 
-    /// The environment variable that sets it. Those inside lists have none.
+    /// The environment variable that sets it. Those inside lists have none, nor has `extends`. The
+    /// command line itself reads the variables for `control_socket` and `log`.
     #[must_use]
     pub fn variable(&self) -> Option<String> {
         let path = self.path.strip_prefix("node.").unwrap_or(&self.path);
         let name = path.replace('.', "__").to_ascii_uppercase();
-        (!path.contains("[]")).then(|| format!("{PREFIX}{name}"))
+        let has_one = !path.contains("[]") && !matches!(path, "extends" | "control_socket" | "log");
+        has_one.then(|| format!("{PREFIX}{name}"))
+    }
+
+    /// The number that a duration such as `1.5s` stands for, if this key takes a time and the
+    /// duration is a whole number of its unit.
+    pub(super) fn time(&self, text: &str) -> Option<u64> {
+        let ns = crate::parse_duration(text).ok()?.as_nanos();
+        let unit = unit_of(&self.path)?.as_nanos();
+        u64::try_from(ns / unit).ok().filter(|_| ns % unit == 0)
     }
 
     /// What it may hold, in words.

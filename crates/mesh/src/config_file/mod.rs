@@ -10,8 +10,10 @@
 //! ```
 
 mod diagnostics;
+pub mod edit;
 mod former;
 pub mod keys;
+mod layers;
 mod options;
 mod read;
 mod report;
@@ -70,7 +72,8 @@ pub fn load(
     combine(Some((&file, &text)), flags, environment)
 }
 
-/// Does the same as [`load`] with the text of a file called `name`.
+/// Does the same as [`load`] with the text of a file called `name`. If it has the key `extends`,
+/// that file is read from the disk.
 ///
 /// # Errors
 /// All problems of the text, the variables and the flags.
@@ -89,8 +92,10 @@ fn combine(
     environment: impl IntoIterator<Item = (String, String)>,
 ) -> Result<NodeConfig, Diagnostics> {
     let (name, text) = file.unwrap_or(("-", ""));
+    let files = layers::Files::read(name, text)?;
     let mut reader = read::Reader::default();
-    reader.file(text);
+    reader.file(&files.text);
+    files.extend(&mut reader);
     let is_ours = |(name, _): &(String, String)| name.starts_with(keys::PREFIX);
     let environment: Vec<_> = environment.into_iter().filter(is_ours).collect();
     reader.environment(environment.clone());
@@ -101,11 +106,12 @@ fn combine(
         list = rules::check(&config);
     }
     let read =
-        if list.is_empty() { Ok(config) } else { former::read(text, flags, environment, list) };
-    let mut list = match read {
-        Ok(config) => return Ok(NodeConfig { file: file.map(|(name, _)| name.into()), ..config }),
-        Err(list) => list,
-    };
-    list.sort_by_key(|problem| (problem.origin.place().is_none(), problem.origin.place()));
-    Err(Diagnostics { file: name.to_owned(), text: text.to_owned(), list })
+        if list.is_empty() { Ok(config) } else { former::read(&files, flags, environment, list) };
+    match read {
+        Ok(mut config) => {
+            files.name_origins(&mut config);
+            Ok(NodeConfig { file: file.map(|(name, _)| name.into()), ..config })
+        }
+        Err(list) => Err(files.refuse(list)),
+    }
 }

@@ -219,6 +219,7 @@ impl NodeConfig {
             .seeds(self.seeds())
             .identity(identity)
             .credentials(self.credentials())
+            .always_on(self.always_on)
             .zero_rtt(self.network.zero_rtt)
             .insecure(self.network.insecure)
             .compression(self.network.compression == Compression::Zstd)

@@ -37,7 +37,13 @@ impl Reader {
             Ok(places) => places,
             Err(error) => return self.syntax(&error),
         };
-        self.values(text, &places);
+        let (rest, times) = without_times(text, &places);
+        self.values(text, rest, &places);
+        for (path, time) in times {
+            if let Some(config) = self.config.with(path, time.into()) {
+                self.config = config;
+            }
+        }
         let origins = places.into_iter().map(|(path, place)| (path, Origin::File(place)));
         self.config.origins.extend(origins);
         for row in self.config.rows() {
@@ -50,8 +56,7 @@ impl Reader {
 
     /// Reads the values. Serde stops at the first problem, so its lines are blanked and the rest is
     /// read again, until every problem is reported.
-    fn values(&mut self, text: &str, places: &[(String, Location)]) {
-        let mut rest = text.to_owned();
+    fn values(&mut self, text: &str, mut rest: String, places: &[(String, Location)]) {
         while self.problems.len() < MOST_PROBLEMS {
             let error = match parse::<NodeConfig>(&rest) {
                 Ok(config) => return self.config = config,
@@ -76,7 +81,9 @@ impl Reader {
 
     fn syntax(&mut self, error: &Error) {
         let help = match error {
-            Error::DuplicateMappingKey { .. } => "remove one of the two",
+            Error::DuplicateMappingKey { .. } => {
+                "remove one of the two; if they are sections, write the keys of both below one"
+            }
             _ => {
                 "write one `key: value` a line, with a space after the colon, and indent the keys \
                  of a section by two spaces; the mistake may be in the line above"
@@ -119,16 +126,17 @@ impl Reader {
     }
 
     /// Sets `key` to the first of these that it takes: `text` itself, the number or flag that it
-    /// stands for, or the list of its parts.
+    /// stands for, the list of its parts, or its time.
     fn set(&mut self, key: &Key, text: &str, origin: Origin) {
         let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
         let readings = [
             Some(Value::from(text)),
             serde_json::from_str(text).ok().filter(|value: &Value| !value.is_null()),
             Some(items.collect()),
+            key.time(text).map(Value::from),
         ];
         let allowed = readings.into_iter().flatten().filter(|value| key.allows(value));
-        match allowed.into_iter().find_map(|value| self.config.with(key, value)) {
+        match allowed.into_iter().find_map(|value| self.config.with(&key.path, value)) {
             Some(config) => {
                 self.config = config;
                 self.config.origins.insert(key.path.clone(), origin);
@@ -139,15 +147,37 @@ impl Reader {
 }
 
 impl NodeConfig {
-    /// This configuration with `value` for `key`, if `value` has the right type.
-    fn with(&self, key: &Key, value: Value) -> Option<Self> {
+    /// This configuration with `value` for the key at `path`, if `value` has the right type.
+    pub(super) fn with(&self, path: &str, value: Value) -> Option<Self> {
         let mut tree = serde_json::to_value(self).ok()?;
-        *tree.pointer_mut(&format!("/{}", key.path.replace('.', "/")))? = value;
+        *tree.pointer_mut(&format!("/{}", path.replace('.', "/")))? = value;
         let config: NodeConfig = serde_json::from_value(tree).ok()?;
         let origins = self.origins.clone();
         let strays = self.strays.clone();
         Some(NodeConfig { origins, strays, ..config })
     }
+}
+
+/// Replaces each duration such as `1.5s` by a number of the same length, so that everything else
+/// stays in its place. Also returns the keys and the numbers that they are to get.
+fn without_times<'a>(
+    text: &str,
+    places: &'a [(String, Location)],
+) -> (String, Vec<(&'a str, u64)>) {
+    let mut rest = text.to_owned();
+    let mut times = Vec::new();
+    for (path, place) in places {
+        let Some(key) = keys::find(path) else { continue };
+        let at = bytes(text, place);
+        let written = &text[at.clone()];
+        if written.is_ascii()
+            && let Some(time) = key.time(written.trim_matches(['"', '\'']))
+        {
+            rest.replace_range(at, &format!("{:<1$}", 0, written.len()));
+            times.push((path.as_str(), time));
+        }
+    }
+    (rest, times)
 }
 
 /// Replaces the entry that begins in `line` by spaces, so that everything else stays in its place.

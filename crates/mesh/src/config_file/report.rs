@@ -50,6 +50,14 @@ impl NodeConfig {
         self.origins.get(path).cloned().unwrap_or(Origin::Default)
     }
 
+    /// The name of the file that has set the key at `path`, if a file has. It differs from
+    /// [`NodeConfig::file`] if that file extends another one.
+    #[must_use]
+    pub fn file_of(&self, path: &str) -> Option<&str> {
+        self.origin(path).place()?;
+        self.files.get(path).or(self.file.as_ref()).map(String::as_str)
+    }
+
     pub(super) fn is_given(&self, path: &str) -> bool {
         self.origins.contains_key(path)
     }
@@ -94,7 +102,12 @@ impl NodeConfig {
             }
             let line = format!("{indent}{name}: {}", yaml(&row.value));
             out.push_str(&match with_origin {
-                true => format!("{line:ORIGIN_COLUMN$} # {}\n", row.origin),
+                true => match self.files.get(&row.path).zip(row.origin.place()) {
+                    Some((file, (at, _))) => {
+                        format!("{line:ORIGIN_COLUMN$} # {}:{at}\n", file.escape_debug())
+                    }
+                    None => format!("{line:ORIGIN_COLUMN$} # {}\n", row.origin),
+                },
                 false => format!("{line}\n"),
             });
             open = sections;

@@ -57,9 +57,22 @@ pub struct NodeConfig {
     pub partition: Partition,
     /// What this node is.
     pub node: Node,
+    /// Whether this node runs day and night. If any member does, only such members vote.
+    pub always_on: bool,
+    /// The socket for commands. The default is `control.sock` in the data folder.
+    pub control_socket: Option<PathBuf>,
+    /// The format of the log of the command line.
+    #[schemars(extend("enum" = ["text", "json"]))]
+    pub log: Option<String>,
+    /// Another file, whose keys apply unless this one sets them. A relative path begins at the
+    /// folder of this file.
+    pub extends: Option<PathBuf>,
     /// The name of the file, if there is one.
     #[serde(skip)]
     pub file: Option<String>,
+    /// The file that has set each key, if there are several files.
+    #[serde(skip)]
+    pub(super) files: BTreeMap<String, String>,
     /// Where each value was set, by the path of its key.
     #[serde(skip)]
     pub(super) origins: BTreeMap<String, Origin>,

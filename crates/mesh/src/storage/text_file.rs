@@ -48,29 +48,53 @@ pub fn write(path: &Path, content: &str) -> io::Result<()> {
     new_file::replace(path, text.as_bytes())
 }
 
+/// Returns `text` without the lines of the frame, wherever an editor has left them.
+#[must_use]
+pub fn content(text: &str) -> String {
+    let lines = text.split_inclusive('\n');
+    let mut content: String =
+        lines.filter(|line| !line.starts_with(HEAD) && !line.starts_with(END)).collect();
+    if !content.is_empty() && !content.ends_with('\n') {
+        content.push('\n');
+    }
+    content
+}
+
+/// In a file that is [`Condition::Flipped`], the place of the byte that differs and its old value.
+#[must_use]
+pub fn flipped_byte(bytes: &[u8]) -> Option<(usize, u8)> {
+    let (start, content) = framed(bytes).filter(|(_, content)| content.len() <= MAX_SEARCHED)?;
+    (0..8 * content.len()).find_map(|bit| {
+        let at = bit / 8;
+        let mut mended = content.to_vec();
+        mended[at] ^= 1 << (bit % 8);
+        let is_other_digit = content[at].is_ascii_digit() && mended[at].is_ascii_digit();
+        let fits = !is_other_digit && bytes.ends_with(end(&mended).as_bytes());
+        fits.then(|| (start + at, mended[at]))
+    })
+}
+
+fn end_at(bytes: &[u8]) -> Option<usize> {
+    bytes.windows(END.len()).rposition(|window| window == END.as_bytes())
+}
+
+/// What is between the first line and the check, and where it begins.
+fn framed(bytes: &[u8]) -> Option<(usize, &[u8])> {
+    let before = &bytes[..end_at(bytes)?];
+    let start = before.iter().position(|byte| *byte == b'\n')? + 1;
+    Some((start, &before[start..]))
+}
+
 /// Compares the bytes of a file with its frame.
 #[must_use]
 pub fn condition(bytes: &[u8]) -> Condition {
     let format = format_in(bytes);
-    let end_at = bytes.windows(END.len()).rposition(|window| window == END.as_bytes());
-    let content = end_at.and_then(|at| bytes[..at].splitn(2, |byte| *byte == b'\n').nth(1));
-    let fits = |content: &[u8]| bytes.ends_with(end(content).as_bytes());
-    let is_checked = content.is_some_and(fits);
-    let has_flipped_bit = |content: &[u8]| {
-        let mut bits = 0..8 * content.len();
-        content.len() <= MAX_SEARCHED
-            && bits.any(|bit| {
-                let mut mended = content.to_vec();
-                mended[bit / 8] ^= 1 << (bit % 8);
-                let is_other_digit =
-                    [content, &mended].iter().all(|it| it[bit / 8].is_ascii_digit());
-                !is_other_digit && fits(&mended)
-            })
-    };
+    let end_at = end_at(bytes);
+    let is_checked = framed(bytes).is_some_and(|(_, all)| bytes.ends_with(end(all).as_bytes()));
     match (format, end_at) {
         (Some(found), _) if is_newer(found, is_checked) => Condition::Newer(found),
         (Some(FORMAT), _) if is_checked => Condition::Intact,
-        (_, Some(_)) if content.is_some_and(has_flipped_bit) => Condition::Flipped,
+        (_, Some(_)) if flipped_byte(bytes).is_some() => Condition::Flipped,
         (_, Some(_)) => Condition::Changed,
         (Some(_), None) => Condition::Cut,
         (None, None) if HEAD.as_bytes().starts_with(bytes) => Condition::Cut,

@@ -164,6 +164,7 @@ fn of_members() -> Vec<Pair> {
             "mesh: {name: default}",
             &format!("mesh: {{admission_key: {key}}}"),
         ),
+        one("always_on", "always_on: false", "always_on: true"),
         one("node.name", "node: {name: a}", "node: {name: b}"),
         one("node.region", "node: {region: a}", "node: {region: b}"),
         one("node.zone", "node: {zone: a}", "node: {zone: b}"),
@@ -179,8 +180,12 @@ fn of_members() -> Vec<Pair> {
     ]
 }
 
-/// Keys that only label something, size `dev` or cause a refusal. Other tests cover them.
-const BY_REFUSAL: [&str; 13] = [
+/// Keys that only label something, size `dev`, cause a refusal, or concern files or the command
+/// line. Other tests cover them.
+const BY_REFUSAL: [&str; 16] = [
+    "control_socket",
+    "extends",
+    "log",
     "hierarchy.levels",
     "hierarchy.level1_global.coordinators",
     "hierarchy.level2_regional.agents_per_aggregator",

@@ -95,3 +95,48 @@ fn a_reload_lists_what_changes_now_and_what_needs_a_restart() {
     assert_eq!(change.now, ["bootstrap.seeds"]);
     assert_eq!(change.restart, ["gossip.interval_ms", "agent_count"]);
 }
+
+#[test]
+fn a_time_may_have_a_unit_of_its_own() {
+    let text = "gossip: {interval_ms: 1.5s, fanout: 4}\nnetwork:\n  cert_rotation_hours: '7d'\n";
+    let minute = variables(&[("KNHK_MESH_OBSERVABILITY__METRICS_INTERVAL_SEC", "1min")]);
+    let config = config_file::parse("mesh.yaml", text, &[], minute).unwrap();
+    assert_eq!((config.gossip.interval_ms, config.gossip.fanout), (1_500, 4));
+    assert_eq!(config.network.cert_rotation_hours, Some(168));
+    assert_eq!(config.observability.metrics_interval_sec, 60);
+    // One is too long, and the other is no whole number of hours.
+    for wrong in ["gossip: {interval_ms: 2min}", "network: {cert_rotation_hours: 90m}"] {
+        let refused = config_file::parse("mesh.yaml", wrong, &[], []).unwrap_err().to_string();
+        assert!(refused.contains("takes a whole number") && refused.contains(wrong), "{refused}");
+    }
+}
+
+#[test]
+fn a_file_overrides_the_one_that_it_extends_and_problems_name_their_file() {
+    let folder = std::env::temp_dir().join(format!("knhk-extends-{}", std::process::id()));
+    std::fs::create_dir_all(&folder).unwrap();
+    let load = |base: &str, own: &str| {
+        std::fs::write(folder.join("base.yaml"), base).unwrap();
+        std::fs::write(folder.join("own.yaml"), format!("extends: base.yaml\n{own}")).unwrap();
+        config_file::load(Some(&folder.join("own.yaml")), &[], [])
+    };
+    let base = "gossip: {fanout: 4, interval_ms: 50}\nnode: {name: given}\nalways_on: true\n";
+    let own = "gossip:\n  fanout: 5\nalways_on: false\nnode:\n  name: host # automatic\n";
+    let config = load(base, own).unwrap();
+    assert_eq!((config.gossip.fanout, config.gossip.interval_ms, config.always_on), (5, 50, false));
+    assert_eq!(config.core_config().name, "given");
+    assert!(config.file_of("gossip.fanout").unwrap().ends_with("own.yaml"));
+    assert!(config.file_of("gossip.interval_ms").unwrap().ends_with("base.yaml"));
+    assert_eq!(load("", own).unwrap().core_config().name, "host");
+    for (base, own, place) in [
+        ("gossip: {fanout: 0}", "", "base.yaml:1:"),
+        ("", "gossip: {fanout: 0}", "own.yaml:2:"),
+        ("topology: flat_mesh", "node: {level: edge}", "own.yaml:2:"),
+        ("extends: absent.yaml", "", "base.yaml:1:"),
+        ("extends: own.yaml", "", "a circle"),
+    ] {
+        let refused = load(base, own).unwrap_err().to_string();
+        assert!(refused.contains(place), "{refused}");
+    }
+    std::fs::remove_dir_all(folder).unwrap();
+}
