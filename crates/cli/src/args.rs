@@ -26,15 +26,21 @@ pub(crate) enum Command {
     /// Start the node of this machine; the first time, it founds a mesh
     ///
     /// Prints the command that adds another machine. Ctrl-C or `knhk-mesh down` stops the node, and
-    /// `knhk-mesh up` starts it again.
-    Up(crate::up::Up),
+    /// `knhk-mesh up` starts it again with the same options, which are kept in the file node.yaml
+    /// of the data folder. You may edit that file.
+    Up(Box<crate::up::Up>),
     /// Join a mesh by an invitation, and start the node of this machine
     ///
     /// `knhk-mesh up` and `knhk-mesh invite` print invitations. Afterwards, `knhk-mesh up` starts
     /// the node.
-    Join(crate::up::Join),
+    Join(Box<crate::up::Join>),
     /// Stop the node of this machine, which stays a member
     Down(crate::down::Down),
+    /// Start the node of this machine at boot, with systemd
+    ///
+    /// `service install` writes a unit for the node that `up`, `join` or `run` has started before,
+    /// and lets systemd run it from now on. `service uninstall` removes the unit.
+    Service(crate::service::Service),
     /// Give a coding agent the tools of the mesh: `claude mcp add mesh -- knhk-mesh mcp`
     ///
     /// Serves the Model Context Protocol on standard input and output, and starts the node if none
@@ -254,20 +260,13 @@ impl Dev {
     }
 }
 
-/// `500ms`, `90s`, `2m`, `1h`; a bare number is seconds.
+/// `500ms`, `1.5h`, `1h30m`, `7d`; a bare number is seconds.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let ms_per_unit = match unit {
-        "ms" => 1,
-        "" | "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => return Err("write a number and ms, s, m or h, such as 90s".into()),
-    };
-    let number: u64 = number.parse().map_err(|_| "write a number and a unit, such as 90s")?;
-    let ms = number.checked_mul(ms_per_unit).filter(|&ms| ms > 0 && ms <= 30 * 86_400_000);
-    ms.map(Duration::from_millis).ok_or_else(|| "from 1ms to 30 days".into())
+    let is_bare = text.trim().chars().all(|c| c.is_ascii_digit() || c == '.');
+    let time = knhk_mesh::parse_duration(&format!("{text}{}", if is_bare { "s" } else { "" }));
+    let time = time.map_err(|error| error.to_string())?;
+    let allowed = Duration::from_millis(1)..=Duration::from_secs(30 * 86_400);
+    allowed.contains(&time).then_some(time).ok_or_else(|| "from 1ms to 30 days".into())
 }
 
 #[cfg(test)]
@@ -282,7 +281,10 @@ mod tests {
         assert_eq!(ms("5"), Ok(5_000));
         assert_eq!(ms("250ms"), Ok(250));
         assert_eq!(ms("2m"), Ok(120_000));
-        for bad in ["", "s", "1d", "-1s", "1.5s", "0s", "99999999999999999999s", "999999h"] {
+        assert_eq!(ms("1.5"), Ok(1_500));
+        assert_eq!(ms("7d"), Ok(604_800_000));
+        assert_eq!(ms("1h30m"), ms("1.5h"));
+        for bad in ["", "s", "31d", "-1s", "1h30", "0s", "99999999999999999999s", "999999h"] {
             assert!(duration(bad).is_err(), "{bad}");
         }
     }

@@ -1,8 +1,10 @@
 //! `down`: stops the node of this machine. It gets the signal that a service manager would send.
 
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
+use indicatif::{ProgressBar, ProgressFinish};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
@@ -10,10 +12,11 @@ use crate::commands::Reach;
 use crate::control::{self, place};
 use crate::exit;
 use crate::failure::Failure;
+use crate::run::CLOSE_WITHIN;
 use crate::stdout;
 
-/// A node may take 5 s to send what waits.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// More than a node may take to stop.
+const PATIENCE: Duration = CLOSE_WITHIN.saturating_add(Duration::from_secs(10));
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// Options of `down`.
@@ -32,7 +35,15 @@ pub(crate) async fn run(Down { reach }: Down, json: bool) -> Result<(), Failure>
         let help = "name its folder: --data-dir DIR";
         return Err(Failure::new("usage", &"this user has no home folder", help));
     };
-    let process = control::connect(&socket).await?.process();
+    let number = stop(&socket, reach.timeout).await?;
+    if json { stdout::print_line(&json!({ "pid": number })) } else { Ok(()) }
+}
+
+/// Stops the node at `socket`, waits until its folder is free, and returns its process id.
+pub(crate) async fn stop(socket: &Path, timeout: Option<Duration>) -> Result<i32, Failure> {
+    let process = control::connect(socket).await?.process();
+    // A link to the socket may be removed before the process ends.
+    let socket = std::fs::read_link(socket).unwrap_or_else(|_| socket.to_owned());
     let process = process.and_then(Pid::from_raw).ok_or_else(|| {
         let help = "send SIGTERM to the process of the node";
         Failure::new("process", &"the system does not tell which process the node is", help)
@@ -42,7 +53,10 @@ pub(crate) async fn run(Down { reach }: Down, json: bool) -> Result<(), Failure>
         let message = format!("cannot stop process {number}: {error}");
         Failure::new("process", &message, "run the command as the user that runs the node")
     })?;
-    let patience = reach.timeout.unwrap_or(PATIENCE);
+    let patience = timeout.unwrap_or(PATIENCE);
+    let progress = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
+    progress.set_message("waiting for the node to hand over its work and stop");
+    progress.enable_steady_tick(Duration::from_millis(100));
     let stopped = tokio::time::timeout(patience, async {
         while !place::is_free(&socket) {
             tokio::time::sleep(CHECK_EVERY).await;
@@ -53,5 +67,5 @@ pub(crate) async fn run(Down { reach }: Down, json: bool) -> Result<(), Failure>
         let help = format!("its disk or its machine may be overloaded; `kill -9 {number}` ends it");
         Failure::new("timeout", &message, &help).ending_with(exit::TIMEOUT)
     })?;
-    if json { stdout::print_line(&json!({ "pid": number.get() })) } else { Ok(()) }
+    Ok(number.get())
 }

@@ -4,6 +4,7 @@
 //! ```text
 //!   usage ─> args ─┬─> up, join, down   the node of this machine
 //!                  ├─> run              one node as a service
+//!                  ├─> service          a unit of systemd, which starts it at boot
 //!                  ├─> commands         get, set ...: requests to a node over its control socket
 //!                  ├─> dev              many nodes in one process, and measurements of them
 //!                  ├─> chaos            faults between the nodes of dev
@@ -35,6 +36,7 @@ mod operator_key;
 mod process;
 mod restore;
 mod run;
+mod service;
 mod shell_words;
 mod sim;
 mod stdout;
@@ -61,6 +63,7 @@ fn main() -> ExitCode {
         Command::Up(up) => return up::up(&up, json),
         Command::Join(join) => return up::join(&join, json),
         Command::Down(down) => block_on(down::run(down, json)),
+        Command::Service(service) => block_on(service::run(service, json)),
         Command::Run(run) => return run::run(&run, json),
         Command::Claim(claim) => block_on(commands::claim::run(claim, json)),
         Command::Mcp(mcp) => commands::mcp::run(mcp),

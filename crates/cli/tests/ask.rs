@@ -388,7 +388,7 @@ fn failures_have_their_exit_codes() {
     let output = elsewhere(&["--data-dir", "/no/such/folder"]);
     assert_eq!(output.status.code(), Some(3));
     assert_eq!(json(&output.stderr)["error"]["code"], "unreachable");
-    let output = elsewhere(&["--control-socket", &"long/".repeat(40)]);
+    let output = elsewhere(&["--control-socket", &"long".repeat(40)]);
     assert_eq!(output.status.code(), Some(2));
     // This process accepts connections and never answers.
     let deaf = folder.path("deaf");

@@ -21,7 +21,7 @@ pub(crate) fn shell(folder: &Path, script: &str) -> Command {
     let path = format!("{}:{}", binary.display(), std::env::var("PATH").unwrap());
     let mut command = Command::new("sh");
     command.args(["-euc", script]).current_dir(folder).env("PATH", path);
-    command.env("XDG_RUNTIME_DIR", folder);
+    command.env("XDG_RUNTIME_DIR", folder).env("HOME", folder.join("no-home"));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("KNHK_MESH_")) {
         command.env_remove(name);
     }

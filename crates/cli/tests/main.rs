@@ -30,8 +30,11 @@ mod mcp;
 mod namespaces;
 #[cfg(feature = "telemetry")]
 mod operations;
+mod options;
 mod partition;
 mod run;
+#[cfg(target_os = "linux")]
+mod service;
 mod shell_words;
 mod sim;
 #[cfg(feature = "telemetry")]

@@ -255,6 +255,9 @@ const ROWS: &[Row] = &[
     row("watch", "", "", "watch --data-dir DIR/none", 3, "unreachable"),
     // tests/mail.rs shows success, because an empty inbox prints nothing.
     row("inbox", "", "", "inbox --data-dir DIR/none", 3, "unreachable"),
+    // tests/service.rs shows success, because this needs a service manager.
+    row("service-install", "", "", "service install --data-dir DIR/none", 5, "not_found"),
+    row("service-uninstall", "", "", "service uninstall --data-dir DIR/none", 5, "not_found"),
     row("mcp", "", "", "mcp --name a@b", 2, "usage"),
     row("sub", "", "", "sub t --data-dir DIR/none", 3, "unreachable"),
 ];
@@ -268,7 +271,9 @@ fn all_commands() -> Vec<String> {
         .filter_map(|name| Some(name.strip_suffix(".txt")?.strip_prefix("knhk-mesh-")?.to_owned()));
     // These only have subcommands.
     names
-        .filter(|name| !["config", "cert", "chaos", "sim-drill"].contains(&name.as_str()))
+        .filter(|name| {
+            !["config", "cert", "chaos", "service", "sim-drill"].contains(&name.as_str())
+        })
         .collect()
 }
 

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::common::{Folder, Node, PATIENCE, command, printed, until};
 use crate::docs::{Detached, Running};
 
-struct Client {
+pub(crate) struct Client {
     server: Running,
     lines: Receiver<String>,
     id: u64,
@@ -22,6 +22,10 @@ impl Client {
     fn start(data: &Path, more: &[&str]) -> Client {
         let mut mcp = command();
         mcp.arg("mcp").args(more).arg("--data-dir").arg(data).current_dir("/usr");
+        Client::of(mcp)
+    }
+
+    pub(crate) fn of(mut mcp: Command) -> Client {
         mcp.env("KNHK_MESH_BIND", "127.0.0.1:0");
         let mut server = Running(mcp.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
         let mut output = BufReader::new(server.0.stdout.take().unwrap()).lines();
@@ -72,7 +76,7 @@ impl Client {
         answer
     }
 
-    fn call(&mut self, tool: &str, arguments: Value) -> Value {
+    pub(crate) fn call(&mut self, tool: &str, arguments: Value) -> Value {
         self.begin(tool, arguments).answer()
     }
 
@@ -81,7 +85,7 @@ impl Client {
         self.write(json!({ "method": "notifications/cancelled", "params": params }));
     }
 
-    fn address(&mut self) -> String {
+    pub(crate) fn address(&mut self) -> String {
         let me = self.call("whoami", json!({}));
         me["address"].as_str().unwrap_or_else(|| panic!("{me}")).into()
     }

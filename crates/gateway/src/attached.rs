@@ -13,12 +13,14 @@ use tokio::time::Instant;
 use crate::agents::{Agent, Attach};
 use crate::error::Error;
 use crate::routes::{Answer, Body, Call};
+use crate::seen::Seen;
 use crate::server::Served;
 
 /// A node and the agents that clients attached to it. The node limits their number.
 #[derive(Debug)]
 pub(crate) struct Host {
     pub(crate) node: Mesh,
+    pub(crate) seen: Seen,
     agents: Mutex<BTreeMap<String, Entry>>,
 }
 
@@ -35,7 +37,7 @@ struct Entry {
 
 impl Host {
     pub(crate) fn new(node: Mesh) -> Arc<Self> {
-        Arc::new(Host { node, agents: Mutex::default() })
+        Arc::new(Host { node, seen: Seen::default(), agents: Mutex::default() })
     }
 
     fn agents(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
@@ -74,6 +76,7 @@ impl Host {
                 }
             }
         };
+        self.seen.add(self.node.node_id(), name);
         let renewed = Instant::now();
         let mut timer = JoinSet::new();
         if let Some(ttl) = wish.ttl_ms.map(Duration::from_millis) {

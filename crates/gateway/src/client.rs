@@ -15,6 +15,7 @@ use tokio::net::UnixStream;
 
 use crate::error::{Error, Failed};
 use crate::routes::MAX_BODY;
+use crate::short_path::ShortPath;
 
 /// The longest answer in bytes, and the longest event.
 const MAX_ANSWER: usize = 256 << 20;
@@ -79,7 +80,7 @@ impl Client {
     /// # Errors
     /// No node listens there, or this user may not open the socket.
     pub async fn connect(path: &Path) -> io::Result<Client> {
-        let stream = UnixStream::connect(path).await?;
+        let stream = UnixStream::connect(&ShortPath::to(path)?).await?;
         let process = stream.peer_cred().ok().and_then(|peer| peer.pid());
         let connected = http1::handshake(TokioIo::new(stream)).await;
         let (requests, connection) = connected.map_err(io::Error::other)?;

@@ -23,6 +23,20 @@ pub struct Queued {
     pub id: String,
 }
 
+/// The answer to a message that was sent.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Queued")]
+pub(crate) struct WholeQueued {
+    #[serde(flatten)]
+    queued: Queued,
+    /// Present if the node has not seen the agent. The message was sent all the same.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
+    /// With a warning, the most similar address at the receiver's node, if it has an agent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    nearest: Option<String>,
+}
+
 /// What became of a message that the node sent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Outcome {
@@ -86,10 +100,13 @@ fn named(agent: String) -> Option<String> {
 }
 
 /// `POST /v1/mail/{address}` with the content as the body.
-pub(crate) async fn send(call: Call, Body(content): Body) -> Answer<Queued> {
+pub(crate) async fn send(call: Call, Body(content): Body) -> Answer<WholeQueued> {
     let address = String::from_utf8_lossy(&call.rest("/v1/mail/")).into_owned();
     let id = call.node.send(&address, content).await?;
-    Ok(Json(Queued { id: id.to_string() }))
+    let unknown = call.host.seen.check(&call.node, &address).await;
+    let (warning, nearest) = unknown.map(|it| (it.warning, it.nearest)).unzip();
+    let queued = Queued { id: id.to_string() };
+    Ok(Json(WholeQueued { queued, warning, nearest: nearest.flatten() }))
 }
 
 /// `GET /v1/mail`.
@@ -114,6 +131,7 @@ pub(crate) async fn unread(State(served): State<Served>, call: Call) -> Answer<U
         tokio::time::timeout(call.patience, call.node.until_unread()).await.unwrap_or(Ok(()))?;
     }
     let (messages, left) = call.node.unread().await?;
+    messages.iter().for_each(|one| call.host.seen.add(one.sender, &one.sender_agent));
     let names = if messages.is_empty() { BTreeMap::new() } else { call.node.names().await? };
     let messages = messages.into_iter().map(|message| letter(message, &names)).collect();
     let mut others = call.node.unread_by_agent().await?;

@@ -1,5 +1,6 @@
 //! The router, and what every request has in common: a node, a scope and parameters.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{FromRequest, FromRequestParts, Query, Request};
@@ -8,14 +9,15 @@ use axum::http::{Method, StatusCode, Uri};
 use axum::{Json, Router, body::Bytes};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use knhk_mesh::config::is_name;
-use knhk_mesh::{AgentState, Mesh, SendError};
+use knhk_mesh::{AgentState, Mesh, NotADuration, SendError, Stopped, parse_duration};
 use percent_encoding::percent_decode_str;
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde::de::{self, DeserializeOwned};
+use serde::{Deserialize, Deserializer};
+use serde_json::{Map, Value};
 
 use crate::agents::StateName;
+use crate::attached::Host;
 use crate::error::Error;
 use crate::loopback::OverTcp;
 use crate::openapi::Operation;
@@ -63,6 +65,7 @@ pub(crate) struct Params {
     /// Whether a watch begins with the keys that exist.
     pub(crate) existing: bool,
     /// How old the messages may be with which a subscription begins.
+    #[serde(deserialize_with = "milliseconds")]
     #[schemars(with = "u64")]
     pub(crate) since_ms: Option<u64>,
     /// The type of the value.
@@ -70,6 +73,7 @@ pub(crate) struct Params {
     #[schemars(with = "String")]
     pub(crate) kind: Option<String>,
     /// The time after which a new value is no longer shown.
+    #[serde(deserialize_with = "milliseconds")]
     #[schemars(with = "u64")]
     pub(crate) ttl_ms: Option<u64>,
     /// The agent in whose name the request is made.
@@ -91,6 +95,16 @@ pub(crate) struct Params {
     /// The most agents to list.
     #[schemars(with = "usize")]
     pub(crate) limit: Option<usize>,
+}
+
+/// Reads a number of milliseconds, or a duration such as `7d`.
+fn milliseconds<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    let text = String::deserialize(from)?;
+    text.parse().or_else(|_| in_milliseconds(&text)).map(Some).map_err(de::Error::custom)
+}
+
+fn in_milliseconds(text: &str) -> Result<u64, NotADuration> {
+    parse_duration(text).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// The two scopes of a node.
@@ -122,6 +136,7 @@ impl Scope {
 pub(crate) struct Call {
     /// The node, for the scope that was asked for.
     pub(crate) node: Mesh,
+    pub(crate) host: Arc<Host>,
     pub(crate) params: Params,
     /// How long a stream lasts, or the inbox waits.
     pub(crate) patience: Duration,
@@ -152,7 +167,10 @@ impl FromRequestParts<Served> for Call {
             return Err(Error::usage(SendError::AgentName(bad.clone())));
         }
         let node = params.agent.iter().fold(node, |node, agent| node.named(agent));
-        Ok(Call { node, params, patience: patience(parts), path: parts.uri.path().to_owned() })
+        let host = served.nodes.host(params.node).ok_or(Stopped)?;
+        params.agent.iter().for_each(|agent| host.seen.add(node.node_id(), agent));
+        let path = parts.uri.path().to_owned();
+        Ok(Call { node, host, params, patience: patience(parts), path })
     }
 }
 
@@ -163,7 +181,10 @@ pub(crate) fn patience(parts: &Parts) -> Duration {
         let texts = parts.headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
         texts.flat_map(|text| text.split([',', ';'])).map(str::trim)
     };
-    let seconds = list("prefer").find_map(|wish| wish.strip_prefix("wait=")?.parse().ok());
+    let seconds = list("prefer").find_map(|wish| {
+        let time = wish.strip_prefix("wait=")?;
+        time.parse().ok().or_else(|| Some(in_milliseconds(time).ok()?.div_ceil(1_000)))
+    });
     let can_wait = parts.extensions.get::<OverTcp>().is_none()
         || list("accept").any(|accepted| accepted == "text/event-stream");
     Duration::from_secs(seconds.unwrap_or(if can_wait { u64::MAX } else { 1 }).min(u32::MAX.into()))
@@ -185,9 +206,21 @@ impl Body {
     pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
         // serde would also read a struct from a list.
         serde_json::from_slice(&self.0)
+            .and_then(with_durations)
             .and_then(|object| serde_json::from_value(with_integers(Value::Object(object))))
             .map_err(|error| Error::usage(format!("the body is not the expected JSON: {error}")))
     }
+}
+
+/// Replaces a duration such as `"7d"` by its number, in the fields that take milliseconds.
+fn with_durations(mut fields: Map<String, Value>) -> serde_json::Result<Map<String, Value>> {
+    for (name, value) in fields.iter_mut().filter(|(name, _)| name.ends_with("_ms")) {
+        if let Some(text) = value.as_str() {
+            let wrong = |why| de::Error::custom(format!("{name} is no whole number; or {why}"));
+            *value = in_milliseconds(text).map_err::<serde_json::Error, _>(wrong)?.into();
+        }
+    }
+    Ok(fields)
 }
 
 /// Replaces `5.0` by `5`. Both are integers in a JSON schema, but only one is for serde.

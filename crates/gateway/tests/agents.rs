@@ -39,3 +39,20 @@ async fn an_attached_agent_sleeps_until_it_is_renewed_and_survives_a_wrong_updat
     ask(client, Request::new(Method::DELETE, "/v1/agents/coder")).await.unwrap();
     assert_eq!(listed(client).await, Value::Null);
 }
+
+#[tokio::test]
+async fn a_time_may_be_a_text_with_units() {
+    let node = Node::start().await;
+    let mut client = node.client().await;
+    for (time, is_right) in [("1.5h", true), ("7d", true), ("soon", false), ("1h30", false)] {
+        let attach =
+            Request::named(Method::PUT, "/v1/agents", "a").json(&json!({ "ttl_ms": time }));
+        let set = Request::named(Method::PUT, "/v1/keys", "k").with("ttl_ms", time).body("v");
+        for request in [attach, set] {
+            let refused = ask(&mut client, request).await.err();
+            let advises =
+                refused.map(|error| error.code == "usage" && error.message.contains("7d"));
+            assert_eq!(advises, (!is_right).then_some(true), "{time}");
+        }
+    }
+}

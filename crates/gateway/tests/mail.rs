@@ -67,3 +67,25 @@ async fn who_waits_gets_the_next_message_and_errors_say_what_is_wrong() {
         assert_eq!(ask(&mut client, request).await.unwrap_err().code, code);
     }
 }
+
+#[tokio::test]
+async fn mail_to_an_agent_that_was_never_seen_is_sent_with_a_warning() {
+    let node = Node::start().await;
+    let mut client = node.client().await;
+    let alone = ask(&mut client, send("coder@node", "x")).await.unwrap();
+    assert!(alone["warning"].is_string() && alone.get("nearest").is_none(), "{alone}");
+    // One has only looked into its inbox, and the other has left again.
+    ask(&mut client, inbox().with("agent", "coder")).await.unwrap();
+    let agent = |method| Request::named(method, "/v1/agents", "reviewer");
+    ask(&mut client, agent(Method::PUT).json(&json!({ "ttl_ms": "1h30m" }))).await.unwrap();
+    ask(&mut client, agent(Method::DELETE)).await.unwrap();
+    for address in ["coder@node", "reviewer@NODE", "node"] {
+        let sent = ask(&mut client, send(address, "x")).await.unwrap();
+        assert_eq!(sent.get("warning"), None, "{address}");
+    }
+    for (address, nearest) in [("Coder@node", "coder@node"), ("reveiwer@node", "reviewer@node")] {
+        assert_eq!(ask(&mut client, send(address, "x")).await.unwrap()["nearest"], nearest);
+    }
+    let waiting = ask(&mut client, inbox().with("agent", "Coder").with("wait", true)).await;
+    assert_eq!(waiting.unwrap()["messages"][0]["message"], "x");
+}

@@ -141,7 +141,8 @@ struct Lie {
 }
 
 fn millis(text: &str) -> Result<u64, String> {
-    let ms = text.parse().ok().filter(|ms| *ms <= MAX_DELAY_MS);
+    let with_unit = || knhk_mesh::parse_duration(text).ok()?.as_millis().try_into().ok();
+    let ms = text.parse().ok().or_else(with_unit).filter(|ms| *ms <= MAX_DELAY_MS);
     ms.ok_or_else(|| format!("must be whole milliseconds up to {MAX_DELAY_MS}, such as 200"))
 }
 

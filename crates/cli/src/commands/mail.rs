@@ -10,13 +10,21 @@ use super::list::age;
 use super::print::{self, Reader, line_of, short};
 use super::to;
 use crate::failure::Failure;
-use crate::terminal::escaped_json;
+use crate::terminal::{escaped, escaped_json};
 
 /// For how many other agents `inbox` says that messages wait.
 const MOST_AGENTS: usize = 10;
 
 pub(super) fn as_agent(request: Request, agent: Option<&str>) -> Request {
     agent.iter().fold(request, |request, agent| request.with("agent", agent))
+}
+
+/// Prints the warning in the answer to `send`, if it has one.
+pub(super) fn warn(answer: &str) -> Result<(), Failure> {
+    if let Some(warning) = print::parse::<serde_json::Value>(answer)?["warning"].as_str() {
+        print::eprint(&format!("warning: {}\n", escaped(warning)));
+    }
+    Ok(())
 }
 
 /// Prints the unread messages and removes them.

@@ -103,6 +103,7 @@ async fn exchange(ask: &Ask, request: Request, json: bool) -> Result<(), Failure
     print::answer(ask, &answer, json)?;
     match ask {
         Ask::Status(status) if status.check => health::check(&print::parse(&answer)?),
+        Ask::Send(_) if !json => mail::warn(&answer),
         _ => Ok(()),
     }
 }

@@ -1,9 +1,10 @@
 //! The flags that describe this node, which `run`, `doctor` and `config show` share.
 
 use clap::Args;
+use clap::builder::BoolishValueParser;
 use knhk_mesh::config_file::FlagValue;
 
-/// Each overrides its `KNHK_MESH_*` variable and its key in the section `node:`.
+/// Each overrides its `KNHK_MESH_*` variable and its key in the file.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "This node")]
 pub(crate) struct NodeFlags {
@@ -22,7 +23,8 @@ pub(crate) struct NodeFlags {
     /// A first contact at the level above
     #[arg(long, value_name = "HOST:PORT")]
     parent: Option<String>,
-    /// Address to listen on
+    /// Address to listen on [default for a member: all interfaces, and port 9000; `up` and `join`
+    /// take the first free port from there]
     #[arg(long, value_name = "IP:PORT")]
     pub(crate) bind: Option<String>,
     /// Addresses at which others reach this node; up to four, separated by commas
@@ -31,9 +33,14 @@ pub(crate) struct NodeFlags {
     /// File of this node's key
     #[arg(long, value_name = "FILE")]
     identity: Option<String>,
-    /// Folder of this node's key and records
+    /// Folder of this node's key and records, one for each node [default for a member:
+    /// ~/.local/share/knhk-mesh]
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<String>,
+    /// This node runs day and night, so it should vote on claims; --always-on=false takes that back
+    #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new())]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    always_on: Option<bool>,
 }
 
 impl NodeFlags {
@@ -49,6 +56,7 @@ impl NodeFlags {
             ("node.advertise", "--advertise", &self.advertise),
             ("node.identity", "--identity", &self.identity),
             ("node.data_dir", "--data-dir", &self.data_dir),
+            ("always_on", "--always-on", &self.always_on.map(|is_on| is_on.to_string())),
         ];
         let given = all.into_iter().filter_map(|(key, flag, text)| {
             text.as_ref().map(|text| FlagValue::new(key, flag, text))

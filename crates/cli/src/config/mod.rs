@@ -86,10 +86,14 @@ pub(crate) fn load_with(
     flags: &NodeFlags,
     more: impl IntoIterator<Item = FlagValue>,
 ) -> Result<NodeConfig, Failure> {
-    let named = std::env::var_os(FILE_VARIABLE).filter(|name| !name.is_empty()).map(PathBuf::from);
-    let file = file.or(named.as_deref());
     let flags: Vec<FlagValue> = flags.values().into_iter().chain(more).collect();
-    config_file::load(file, &flags, environment()).map_err(|refused| refused.into())
+    config_file::load(named(file).as_deref(), &flags, environment()).map_err(Into::into)
+}
+
+/// `file`, else the file that `KNHK_MESH_CONFIG` names.
+pub(crate) fn named(file: Option<&Path>) -> Option<PathBuf> {
+    let variable = || std::env::var_os(FILE_VARIABLE).filter(|name| !name.is_empty());
+    file.map(Path::to_owned).or_else(|| variable().map(PathBuf::from))
 }
 
 /// The variables. Invalid UTF-8 is replaced; the library refuses such a value of a key.

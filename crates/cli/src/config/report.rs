@@ -49,8 +49,8 @@ pub(super) fn shown(config: &NodeConfig, origin: bool, json: bool) -> Result<(),
     let settings = rows.iter().map(|row| {
         let (line, column) = row.origin.place().unzip();
         let from = match &row.origin {
-            Origin::Environment(name) | Origin::Flag(name) => Some(name),
-            Origin::File(_) => config.file.as_ref(),
+            Origin::Environment(name) | Origin::Flag(name) => Some(name.as_str()),
+            Origin::File(_) => config.file_of(&row.path),
             Origin::Default => None,
         };
         json!({

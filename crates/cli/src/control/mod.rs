@@ -13,8 +13,10 @@ use tokio::task::JoinSet;
 use crate::exit;
 use crate::failure::Failure;
 use crate::run::log::{Log, text};
+use crate::service::Mark;
 use place::Socket;
 
+pub(crate) mod known;
 pub(crate) mod place;
 pub(crate) mod running;
 
@@ -39,6 +41,10 @@ impl Serving {
         let listener = socket.listener().map_err(|error| {
             Failure::new("control_socket", &error, "raise the limit of open files (ulimit -n)")
         })?;
+        if let Some(folder) = data_dir {
+            socket.link_from(folder);
+            known::add(folder);
+        }
         let mut listeners = JoinSet::new();
         // The mesh and the commands work without the port.
         let loopback = listen(data_dir).await.inspect_err(|error| {
@@ -101,9 +107,12 @@ fn unreachable(path: &Path, error: &io::Error) -> Failure {
             let flag = running::end_of_command(path);
             // In the folder of a mesh without invitations, `up` would found another one.
             let has = |name| path.with_file_name(name).exists();
-            let start = match has("state.redb") && !has("membership") {
-                true => format!("`knhk-mesh run{flag}` and the options that it had"),
-                false => format!("`knhk-mesh up{flag}`"),
+            let start = match path.parent().and_then(Mark::read) {
+                Some(mark) => format!("`{}`", mark.start),
+                None if has("state.redb") && !has("membership") => {
+                    format!("`knhk-mesh run{flag}` and the options that it had")
+                }
+                None => format!("`knhk-mesh up{flag}`"),
             };
             let help = format!(
                 "start it with {start}, or name the folder of a node that runs: --data-dir DIR"

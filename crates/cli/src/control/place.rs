@@ -14,7 +14,9 @@ use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt,
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
-use super::running::Kind;
+use knhk_mesh_gateway::ShortPath;
+
+use super::running::{Kind, has_ended};
 use crate::exit;
 use crate::failure::Failure;
 
@@ -22,10 +24,8 @@ use crate::failure::Failure;
 const PATH_VARIABLE: &str = "KNHK_MESH_CONTROL_SOCKET";
 const DATA_VARIABLE: &str = "KNHK_MESH_DATA_DIR";
 const NAME: &str = "control.sock";
-/// Longest path of a socket (Linux allows 108 bytes with a zero, other systems 104).
-const MAX_PATH: usize = 103;
 
-fn variable(name: &str) -> Option<PathBuf> {
+pub(super) fn variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
@@ -33,10 +33,17 @@ fn variable(name: &str) -> Option<PathBuf> {
 /// the one in the data folder (`data_dir`, else `KNHK_MESH_DATA_DIR`).
 pub(crate) fn named(flag: Option<&Path>, data_dir: Option<&Path>) -> Option<PathBuf> {
     let path = flag.map(Path::to_owned).or_else(|| variable(PATH_VARIABLE));
-    path.or_else(|| {
-        let folder = data_dir.map(Path::to_owned).or_else(|| variable(DATA_VARIABLE));
-        folder.map(|folder| in_folder(&folder))
-    })
+    path.or_else(|| named_folder(data_dir).map(|folder| in_folder(&folder)))
+}
+
+/// Whether `KNHK_MESH_CONTROL_SOCKET` names a socket.
+pub(crate) fn is_named_by_variable() -> bool {
+    variable(PATH_VARIABLE).is_some()
+}
+
+/// The data folder that `flag` or `KNHK_MESH_DATA_DIR` names.
+pub(crate) fn named_folder(flag: Option<&Path>) -> Option<PathBuf> {
+    flag.map(Path::to_owned).or_else(|| variable(DATA_VARIABLE))
 }
 
 /// The socket of the node with this data folder.
@@ -125,18 +132,22 @@ impl Socket {
             NoSocket::Unusable(message, "choose a folder that this user owns: --data-dir DIR")
         };
         let aside = aside(&path);
-        if path.as_os_str().len().max(aside.as_os_str().len()) > MAX_PATH {
-            let message = format!("the path {} is too long for a socket", path.display());
-            let help = "choose a folder with a shorter path: --data-dir DIR";
-            return Err(NoSocket::Unusable(message, help));
-        }
         let folder = path.parent().unwrap_or(Path::new("/"));
         DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed)?;
+        if ShortPath::to(&path).is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput) {
+            let message = format!("the path {} is too long for a socket", path.display());
+            return Err(NoSocket::Unusable(message, "choose a shorter one: --control-socket PATH"));
+        }
         if !lock(&path).map_err(failed)? {
             return Err(NoSocket::InUse(path));
         }
-        // A file that is not a socket is not replaced.
-        if fs::symlink_metadata(&path).is_ok_and(|found| !found.file_type().is_socket()) {
+        // A file that is not a socket is not replaced, except for a link that `link_from` has left.
+        let is_left = path.ends_with(NAME) && path.is_symlink() && has_ended(&path);
+        let is_other = |found: fs::Metadata| !found.file_type().is_socket() && !is_left;
+        if fs::symlink_metadata(&path).is_ok_and(is_other) {
+            if path.is_symlink() && path.ends_with(NAME) {
+                return Err(NoSocket::InUse(path));
+            }
             let message = format!("{} exists and is not a socket", path.display());
             return Err(NoSocket::Unusable(
                 message,
@@ -149,6 +160,19 @@ impl Socket {
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Lets commands that name the data folder find a socket that is elsewhere. The caller has to
+    /// hold the folder.
+    pub(super) fn link_from(&self, data_dir: &Path) {
+        let usual = in_folder(data_dir);
+        let is_stale = |found: fs::Metadata| found.is_symlink() || found.file_type().is_socket();
+        if has_ended(&usual) {
+            if fs::symlink_metadata(&usual).is_ok_and(is_stale) {
+                let _ = fs::remove_file(&usual);
+            }
+            let _ = std::os::unix::fs::symlink(&self.path, usual);
+        }
     }
 
     /// The listener for tokio.
@@ -197,7 +221,8 @@ fn lock(path: &Path) -> io::Result<bool> {
 
 /// Whether the process that listened at `path` has ended.
 pub(crate) fn is_free(path: &Path) -> bool {
-    File::open(lock_of(path)).map_or(true, |file| file.try_lock().is_ok())
+    let path = fs::read_link(path).unwrap_or_else(|_| path.to_owned());
+    File::open(lock_of(&path)).map_or(true, |file| file.try_lock().is_ok())
 }
 
 fn bind(path: &Path, aside: &Path) -> io::Result<UnixListener> {
@@ -205,7 +230,7 @@ fn bind(path: &Path, aside: &Path) -> io::Result<UnixListener> {
     // An earlier process with the same id may have left the folder.
     let _ = fs::remove_dir_all(folder);
     DirBuilder::new().mode(0o700).create(folder)?;
-    let bound = UnixListener::bind(aside).and_then(|listener| {
+    let bound = ShortPath::to(aside).and_then(UnixListener::bind).and_then(|listener| {
         fs::set_permissions(aside, fs::Permissions::from_mode(0o600))?;
         fs::rename(aside, path)?;
         Ok(listener)

@@ -11,8 +11,10 @@ use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
+use knhk_mesh_gateway::ShortPath;
 use serde_json::json;
 
+use super::known;
 use super::place::{self, NoSocket, check_private, lock_of, runtime_dir};
 use crate::exit;
 use crate::failure::Failure;
@@ -63,10 +65,18 @@ pub(crate) struct Running {
 fn flag_of(socket: &Path) -> String {
     match socket.parent() {
         Some(folder) if socket == place::in_folder(folder) => {
-            format!("--data-dir {}", folder.display())
+            format!("--data-dir {}", word(&folder.display()))
         }
-        _ => format!("--control-socket {}", socket.display()),
+        _ => format!("--control-socket {}", word(&socket.display())),
     }
+}
+
+/// `text` as one word of a shell.
+pub(crate) fn word(text: &impl ToString) -> String {
+    let text = text.to_string();
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@".contains(c);
+    let quoted = shlex::try_quote(&text).ok().filter(|_| !text.chars().all(is_plain));
+    quoted.map_or_else(|| text.clone(), String::from)
 }
 
 /// The end of a command that reaches the node at `socket`: a flag, if another node would answer
@@ -78,9 +88,13 @@ pub(crate) fn end_of_command(socket: &Path) -> String {
 
 /// Every process of this user that answers commands. Removes the sockets of those that ended.
 pub(crate) fn all() -> Result<Vec<Running>, NoSocket> {
-    let folder = runtime_dir();
-    let Ok(entries) = fs::read_dir(&folder) else { return Ok(Vec::new()) };
-    check_private(&folder)?;
+    listed_in(&runtime_dir())
+}
+
+/// Does the same as [`all`] in one runtime folder.
+pub(super) fn listed_in(folder: &Path) -> Result<Vec<Running>, NoSocket> {
+    let Ok(entries) = fs::read_dir(folder) else { return Ok(Vec::new()) };
+    check_private(folder)?;
     let names =
         entries.take(MAX_ENTRIES).filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let mut found: Vec<Running> = names
@@ -101,9 +115,10 @@ pub(crate) fn all() -> Result<Vec<Running>, NoSocket> {
 }
 
 /// Whether no process listens. A process listens before its socket gets its name.
-fn has_ended(socket: &Path) -> bool {
+pub(crate) fn has_ended(socket: &Path) -> bool {
     let gone = [ErrorKind::ConnectionRefused, ErrorKind::NotFound];
-    UnixStream::connect(socket).is_err_and(|error| gone.contains(&error.kind()))
+    let connected = ShortPath::to(socket).and_then(UnixStream::connect);
+    connected.is_err_and(|error| gone.contains(&error.kind()))
 }
 
 /// The socket that a command means: the one that a flag or variable names, else that of the node in
@@ -117,6 +132,14 @@ pub(crate) fn find(flag: Option<&Path>, data_dir: Option<&Path>) -> Result<PathB
         return Ok(usual);
     }
     let mut running = all()?;
+    if running.is_empty() {
+        running = known::out_of_sight();
+    }
+    only(running)
+}
+
+/// The socket of the only one.
+pub(super) fn only(mut running: Vec<Running>) -> Result<PathBuf, Failure> {
     match (running.pop(), running.is_empty()) {
         (Some(only), true) => Ok(only.socket),
         (Some(last), false) => {

@@ -32,7 +32,7 @@ pub(super) fn configuration(config: &NodeConfig) -> Check {
     Check::ok(CONFIGURATION, format!("{name}, topology {}{noted}", config.topology))
 }
 
-/// Checks the options that `up` has kept in `file`; `None` if they are as it wrote them.
+/// Checks the options that `up` has kept in `file`; `None` if nothing suggests damage.
 pub(super) fn kept_options(file: &Path) -> Option<Check> {
     match kept::check(file) {
         Ok(changed) => Some(Check::warn(FOLDER, changed?, kept::IF_CHANGED)),

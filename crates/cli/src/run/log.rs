@@ -58,8 +58,8 @@ impl Log {
     }
 
     /// The log of `up` and `join`. On a terminal, somebody reads it.
-    pub(crate) fn of_up(json: bool) -> Result<Log, Failure> {
-        let log = Log::new(None, json)?;
+    pub(crate) fn of_up(flag: Option<Form>, json: bool) -> Result<Log, Failure> {
+        let log = Log::new(flag, json)?;
         let for_a_person = !log.is_json() && std::io::stderr().is_terminal();
         Ok(Log { for_a_person, ..log })
     }

@@ -3,12 +3,13 @@
 //! ```text
 //!   load ─> check ─> control socket ─> join ─> ready ─┬─ SIGHUP: load, compare, apply
 //!                                                     ├─ seeds, members: log
-//!                                                     └─ SIGTERM, SIGINT: close (5 s); twice: exit
+//!                                                     └─ SIGTERM, SIGINT: close (15 s); twice: exit
 //! ```
 
 mod changes;
 pub(crate) mod log;
 mod notify;
+mod options;
 mod problems;
 pub(crate) mod start;
 
@@ -20,7 +21,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use knhk_mesh::Mesh;
 use knhk_mesh::admission::Invitation;
-use knhk_mesh::config_file::{FlagValue, NodeConfig, Note, Origin};
+use knhk_mesh::config_file::{NodeConfig, Note, Origin};
 use knhk_mesh::data_folder::{self, Verdict};
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::storage::Health;
@@ -29,17 +30,19 @@ use knhk_mesh_core::node::Phase;
 use knhk_mesh_core::partition::PartitionStatus;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::config::{self, NodeFlags};
+use crate::config::NodeFlags;
 use crate::control::running::{self, Kind};
 use crate::control::{Serving, place};
 use crate::exit;
 use crate::failure::Failure;
+use crate::service::Mark;
 use crate::telemetry::{Export, TelemetryFlags};
-use crate::up::{Greeter, invitation};
+use crate::up::{Greeter, invitation, kept};
 use log::{Form, Log, text};
+pub(crate) use options::load;
 
-/// How long the node may take to stop.
-const CLOSE_WITHIN: Duration = Duration::from_secs(5);
+/// How long the node may take to stop. A voter first hands over its seats.
+pub(crate) const CLOSE_WITHIN: Duration = Duration::from_secs(15);
 /// How often the state of the node is checked for changes to log.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
@@ -49,6 +52,9 @@ pub(crate) struct Run {
     /// The configuration [default: $KNHK_MESH_CONFIG, else defaults]
     #[arg(short, long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
+    /// What `up` is going to write into that file, which is read in its place.
+    #[arg(skip)]
+    pub(crate) text: Option<String>,
     /// Nodes to connect to first, separated by commas
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) seeds: Option<String>,
@@ -88,10 +94,12 @@ impl Entry {
 pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
     let log = Log::new(run.log, json);
     let json = log.as_ref().map_or(json, |log| log.is_json());
-    let result = log.and_then(|log| {
+    let result = log.and_then(|_| {
         let entry = invitation::from_environment()?.map_or(Entry::Member, Entry::Invited);
         let mut run = run.clone();
+        kept::refuse_if_damaged(run.config.as_deref())?;
         let config = load(&run)?;
+        let log = Log::new(run.log_form(&config), json)?;
         if config.node.data_dir.is_none() && start::needs_pass(&config) {
             // `join` without a flag has put the membership there.
             let folder = place::default_data_dir();
@@ -128,8 +136,7 @@ async fn serve(
 ) -> Result<ExitCode, Failure> {
     let config = load(run)?;
     config.check_runnable().map_err(|why| start::not_runnable(&why))?;
-    let named = place::named(run.control_socket.as_deref(), config.node.data_dir.as_deref());
-    let socket = place::Socket::open(named, Kind::Node)?;
+    let socket = place::Socket::open(run.socket(&config), Kind::Node)?;
     let mut signals = Signals {
         terminate: listen(SignalKind::terminate())?,
         interrupt: listen(SignalKind::interrupt())?,
@@ -152,7 +159,11 @@ async fn serve(
     let serving = Serving::start(socket, mesh.clone().into(), data_dir, log).await?;
     match greeter {
         Some(greeter) => greeter.greet(&mesh, &config, serving.page()).await?,
-        None => log_ready(log, &mesh, &config, &serving),
+        None => {
+            let marked = Mark::note_run(run, &config);
+            log_ready(log, &mesh, &config, &serving);
+            marked.unwrap_or_else(|why| log.warn(&why.to_string(), &[]));
+        }
     }
     warn_of_variables(log, &config);
     warn_of_files(log, &config, &mesh);
@@ -220,12 +231,6 @@ fn warn_of_files(log: Log, config: &NodeConfig, mesh: &Mesh) {
     for found in found.iter().filter(|found| found.verdict == Verdict::Mended) {
         log.warn(&found.problem, &[]);
     }
-}
-
-/// Reads the configuration.
-pub(crate) fn load(run: &Run) -> Result<NodeConfig, Failure> {
-    let seeds = run.seeds.as_ref().map(|text| FlagValue::new("bootstrap.seeds", "--seeds", text));
-    config::load_with(run.config.as_deref(), &run.node, run.telemetry.values().chain(seeds))
 }
 
 /// Why the node stops.

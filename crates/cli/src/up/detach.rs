@@ -29,6 +29,7 @@ pub(super) fn start(
     folder: &Path,
     entry: &Entry,
     greeter: &Greeter,
+    has_log_form: bool,
 ) -> Result<ExitCode, Failure> {
     let failed = |error: io::Error| {
         let message = format!("cannot start the node in the background: {error}");
@@ -41,9 +42,14 @@ pub(super) fn start(
     let mut file = options.open(&path).map_err(failed)?;
     let begin = file.metadata().map_err(failed)?.len();
     let mut command = up.command(entry, true).map_err(failed)?;
-    // The log is for people. In a group of its own, the process does not get the Ctrl-C of this
-    // terminal.
-    command.env(log::VARIABLE, "text").process_group(0);
+    if !has_log_form {
+        // The log is for people.
+        command.env(log::VARIABLE, "text");
+    }
+    // In a group of its own, the process does not get the Ctrl-C of this terminal.
+    command.process_group(0);
+    // Otherwise the node would hold the locks and pipes of whoever has started this process.
+    close_fds::set_fds_cloexec_threadsafe(3, &[]);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(file.try_clone().map_err(failed)?);
     let mut child = command.spawn().map_err(failed)?;
     let mut line = String::new();

@@ -8,10 +8,11 @@ use knhk_mesh::admission::{Grant, Invitation, InviteError};
 use knhk_mesh::config_file::NodeConfig;
 use serde::{Deserialize, Serialize};
 
-use super::kept;
+use super::options::Options;
 use crate::control::{place, running};
 use crate::exit;
 use crate::failure::Failure;
+use crate::service::Mark;
 use crate::stdout;
 
 /// The file with the operator's key, in the data folder of the node that founded the mesh.
@@ -41,6 +42,7 @@ pub(crate) struct Greeter {
     /// The invitation that it used, if others may use it as well.
     pub(super) joined_with: Option<Invitation>,
     pub(super) folder: PathBuf,
+    pub(super) options: Options,
     /// What is shown until then.
     pub(super) progress: ProgressBar,
 }
@@ -52,7 +54,8 @@ impl Greeter {
         config: &NodeConfig,
         page: Option<String>,
     ) -> Result<(), Failure> {
-        kept::write(&self.folder, config, mesh.local_addr().port()).map_err(|error| {
+        let kept = self.options.remember(config, mesh.local_addr().port());
+        kept.and_then(|()| Mark::note_up(&self.folder)).map_err(|error| {
             let message = format!("{}: {error}", self.folder.display());
             Failure::new("data_dir", &message, "make room on the disk, and start again")
         })?;

@@ -13,52 +13,45 @@ mod detach;
 mod greeting;
 pub(crate) mod invitation;
 pub(crate) mod kept;
+mod options;
 
 use std::io;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{self, ExitCode};
 use std::time::Duration;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish};
 use knhk_mesh::admission::{AdmissionError, Invitation, Membership};
+use knhk_mesh::config_file;
 
-use crate::config::NodeFlags;
+use crate::config;
 use crate::control::{place, running};
 use crate::exit;
 use crate::failure::Failure;
 use crate::process::host_name;
 use crate::run::log::Log;
 use crate::run::{self, Entry, Run};
+use crate::service::Mark;
 pub(crate) use greeting::Greeter;
+use options::Options;
 
 /// Options of `up`, which `join` shares.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Up {
-    /// Name of this node [default: the name of the host]
-    #[arg(long, value_name = "NAME")]
-    name: Option<String>,
-    /// Address to listen on [default: all interfaces, and the first free port from 9000]
-    #[arg(long, value_name = "IP:PORT")]
-    bind: Option<String>,
-    /// Folder of this node's key and records, one for each node [default:
-    /// ~/.local/share/knhk-mesh]
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<String>,
-    /// Region of this node
-    #[arg(long, value_name = "NAME")]
-    region: Option<String>,
     /// Leave the node running in the background, and return when it is a member
     #[arg(long)]
     detach: bool,
+    #[command(flatten)]
+    run: Run,
 }
 
 /// Options of `join`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Join {
     /// The line that begins with knhk1 [default: $KNHK_MESH_INVITATION, else standard input]
-    invitation: Option<String>,
+    invitation: Vec<String>,
     #[command(flatten)]
     up: Up,
 }
@@ -70,12 +63,14 @@ pub(crate) fn up(up: &Up, json: bool) -> ExitCode {
 
 /// Runs `join`.
 pub(crate) fn join(join: &Join, json: bool) -> ExitCode {
-    let invitation = match invitation::read(join.invitation.as_deref()) {
+    // The shell splits an invitation that was broken into lines.
+    let argument = Some(join.invitation.join(" ")).filter(|_| !join.invitation.is_empty());
+    let invitation = match invitation::read(argument.as_deref(), json) {
         Ok(invitation) => invitation,
         Err(failure) => return ended(Err(failure), json),
     };
     let entry = Entry::Invited(invitation);
-    if join.invitation.is_some()
+    if argument.is_some()
         && !join.up.detach
         && let Ok(mut command) = join.up.command(&entry, json)
     {
@@ -94,42 +89,51 @@ fn ended(result: Result<ExitCode, Failure>, json: bool) -> ExitCode {
 }
 
 fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
-    let mut run = Run { node: up.flags(), ..Run::default() };
-    let mut config = run::load(&run)?;
-    let folder = config.node.data_dir.clone().or_else(place::default_data_dir);
-    let folder = folder.ok_or_else(|| {
-        let help = "name a folder for the node's key and records: --data-dir DIR";
-        Failure::new("data_dir", &"this user has no home folder", help)
-    })?;
-    let folder = std::path::absolute(&folder).unwrap_or(folder);
-    run.node.data_dir = Some(folder.display().to_string());
-    if config.file.is_none()
-        && let Some(kept) = kept::find(&folder)
-    {
-        if let Some(changed) = kept::check(&kept)? {
-            Log::of_up(json)?.warn(&changed, &[("help", kept::IF_CHANGED.into())]);
-        }
-        run.config = Some(kept);
-    }
-    config = run::load(&run)?;
+    let log = Log::of_up(up.run.log, json)?;
+    let folder = folder(&up.run)?;
+    let options = Options::new(&up.run, &folder);
+    let mut run = options.for_this_start(log)?;
+    let config = run::load(&run)?;
     let is_new = is_new(&folder, entry)?;
     if is_new && config.is_from_5034089() && !folder.join("genesis-5034089").exists() {
         let leaves = "this folder comes from release 5034089, and takes its records into a mesh \
                       with invitations";
         let help = "the other nodes have to `join` it too. docs/UPGRADING-5034089.md says how to \
                     go back, and how to stay in the old mesh with `knhk-mesh run`";
-        Log::of_up(json)?.warn(leaves, &[("help", help.into())]);
+        log.warn(leaves, &[("help", help.into())]);
     }
     if config.node.name.is_none() {
         run.node.name = Some(host_name());
     }
+    if let Some(mark) =
+        Mark::read(&folder).filter(|_| running::has_ended(&place::in_folder(&folder)))
+    {
+        mark.warn_of_up(log);
+    }
     let joined_with = entry.invitation().filter(|invitation| invitation.for_many).cloned();
     let progress = progress(entry.invitation().filter(|_| is_new));
-    let greeter = Greeter { json, is_new, joined_with, folder: folder.clone(), progress };
+    let greeter = Greeter { json, is_new, joined_with, folder: folder.clone(), options, progress };
     if up.detach {
-        return detach::start(up, &folder, entry, &greeter);
+        return detach::start(up, &folder, entry, &greeter, run.log_form(&config).is_some());
     }
-    run::until_signal(&run, Log::of_up(json)?, entry, Some(greeter))
+    run::until_signal(&run, Log::of_up(run.log_form(&config), json)?, entry, Some(greeter))
+}
+
+/// The data folder. Its own options are not known yet, so only a file that is given can be read.
+fn folder(run: &Run) -> Result<PathBuf, Failure> {
+    let config = if config::named(run.config.as_deref()).is_some() {
+        kept::refuse_if_damaged(run.config.as_deref())?;
+        run::load(run)?
+    } else {
+        let flags = Vec::from_iter(run.flags().into_iter().filter(|it| it.key == "node.data_dir"));
+        let variable = config::environment().filter(|(name, _)| name == "KNHK_MESH_DATA_DIR");
+        config_file::load(None, &flags, variable)?
+    };
+    let folder = config.node.data_dir.or_else(place::default_data_dir).ok_or_else(|| {
+        let help = "name a folder for the node's key and records: --data-dir DIR";
+        Failure::new("data_dir", &"this user has no home folder", help)
+    })?;
+    Ok(std::path::absolute(&folder).unwrap_or(folder))
 }
 
 /// Shows on a terminal that the node waits for the one that made `invitation`.
@@ -181,18 +185,7 @@ impl Up {
                 command.arg("up");
             }
         }
-        let flags = self.flags().values();
-        command.args(flags.into_iter().flat_map(|given| [given.flag, given.text]));
-        command.args(["-o", if json { "json" } else { "text" }]);
+        command.args(self.run.arguments()).args(["-o", if json { "json" } else { "text" }]);
         Ok(command)
-    }
-
-    fn flags(&self) -> NodeFlags {
-        let mut flags = NodeFlags::default();
-        flags.name.clone_from(&self.name);
-        flags.bind.clone_from(&self.bind);
-        flags.data_dir.clone_from(&self.data_dir);
-        flags.region.clone_from(&self.region);
-        flags
     }
 }

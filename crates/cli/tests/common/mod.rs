@@ -1,6 +1,7 @@
 //! Starts the binary, and reads its output.
 #![allow(dead_code, reason = "not every test uses all of it")]
 
+pub(crate) mod home;
 #[cfg(target_os = "linux")]
 pub(crate) mod lab;
 
@@ -30,7 +31,7 @@ pub(crate) fn command() -> Command {
     }
     // The tests neither find the nodes of this machine nor leave theirs in its home.
     let home = std::env::temp_dir().join(format!("knhk-home-{}", std::process::id()));
-    command.env("XDG_RUNTIME_DIR", &home).env("XDG_DATA_HOME", home);
+    command.env("XDG_RUNTIME_DIR", &home).env("XDG_DATA_HOME", &home).env("HOME", home);
     command
 }
 

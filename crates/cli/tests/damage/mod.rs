@@ -308,7 +308,19 @@ fn options_that_somebody_edited_are_used() {
     let site = Site::new(false);
     let options = fs::read_to_string(site.path("node.yaml")).unwrap();
     fs::write(site.path("node.yaml"), options.replace("\"ada\"", "lovelace")).unwrap();
+    assert_eq!(site.doctor("node.yaml"), None);
     assert_eq!(site.up().unwrap().1["name"], "lovelace");
+    assert!(!site.said().contains("node.yaml"), "{}", site.said());
+
+    // In a copy of the folder, this could be a flipped bit.
+    let options = fs::read_to_string(site.path("node.yaml")).unwrap();
+    fs::write(site.path("node.yaml"), options.replace("lovelace", "Lovelace")).unwrap();
+    assert_eq!(site.up().unwrap().1["name"], "Lovelace");
     assert!(site.said().contains("node.yaml was changed"));
     assert_eq!(site.doctor("node.yaml"), None, "the warning is given once");
+
+    // This one would remove the address.
+    let options = fs::read_to_string(site.path("node.yaml")).unwrap();
+    fs::write(site.path("node.yaml"), options.replace("bind: \"", "bind: #")).unwrap();
+    assert!(site.up().err().unwrap().contains("node.yaml is damaged"));
 }

@@ -89,7 +89,13 @@ impl Site {
         for name in self.files().keys().filter(|name| !files.contains_key(*name)) {
             fs::remove_file(self.path(name)).unwrap();
         }
-        files.iter().for_each(|(name, bytes)| fs::write(self.path(name), bytes).unwrap());
+        for (name, bytes) in files {
+            // A failing disk does not change the time of a file.
+            let time = self.path(name).metadata().and_then(|file| file.modified());
+            fs::write(self.path(name), bytes).unwrap();
+            let file = File::open(self.path(name)).unwrap();
+            time.into_iter().for_each(|time| file.set_modified(time).unwrap());
+        }
     }
 
     pub(super) fn command(&self, args: &[&str]) -> Command {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use knhk_mesh_gateway::agents::{Agent, Found};
-use knhk_mesh_gateway::{Heard, Letter, Message, Method, Queued, Request, Unread, Written};
+use knhk_mesh_gateway::{Heard, Letter, Message, Method, Request, Unread, Written};
 use rmcp::model::RequestId;
 use serde_json::{Value as Json, json};
 use tokio::sync::{Mutex, Notify, watch};
@@ -67,6 +67,12 @@ impl Reading {
     }
 }
 
+/// The case of letters counts in the name of an agent, and not in that of a node.
+fn is_same_address(a: &str, b: &str) -> bool {
+    let both = a.split_once('@').zip(b.split_once('@'));
+    both.is_some_and(|(a, b)| a.0 == b.0 && a.1.eq_ignore_ascii_case(b.1))
+}
+
 fn end_of_wait(seconds: f64) -> Instant {
     Instant::now() + Duration::from_secs_f64(seconds.clamp(0.0, MAX_WAIT_SECONDS))
 }
@@ -77,9 +83,15 @@ impl Session {
         let Found { mut agents, total, .. } = self.link.ask(find).await?;
         let is_complete = agents.len() as u64 == total;
         let start = format!("{to}@");
-        agents.retain(|one| one.address == to || is_complete && one.address.starts_with(&start));
+        let is_meant = |one: &Agent| is_same_address(&one.address, &to);
+        if agents.iter().any(|one| one.address == to) {
+            agents.retain(|one| one.address == to);
+        }
+        agents.retain(|one| is_meant(one) || is_complete && one.address.starts_with(&start));
         let (to, state) = match &agents[..] {
             [] => (&to, None),
+            // The node decides whether a name in other letters is unambiguous.
+            [Agent { state, .. }] if to.contains('@') => (&to, Some(state)),
             [Agent { address, state, .. }] => (address, Some(state)),
             several => {
                 let message = format!("{} agents are called {to}", several.len());
@@ -87,15 +99,18 @@ impl Session {
             }
         };
         let send = Request::named(Method::POST, "/v1/mail", to).body(text);
-        let Queued { id } = self.link.act(send).await.map_err(|why| match why.exit_code {
+        let sent: Json = self.link.act(send).await.map_err(|why| match why.exit_code {
             exit::NOT_FOUND => Failure::new("not_found", &why, "use an address from `agents`"),
             _ => why,
         })?;
-        let mut answer = json!({ "id": id, "sent_to": to, "state_of_receiver": state });
+        let mut answer = json!({ "id": sent["id"], "sent_to": to, "state_of_receiver": state });
         if !to.contains('@') {
             answer["help"] = "This is a node: its user reads the message, and no agent.".into();
         } else if state.is_none() && is_complete {
             answer["help"] = "The message waits, but `agents` does not list this address.".into();
+        }
+        for name in ["warning", "nearest"].into_iter().filter(|name| !sent[name].is_null()) {
+            answer[name] = sent[name].clone();
         }
         Ok(answer)
     }

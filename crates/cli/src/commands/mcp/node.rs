@@ -9,9 +9,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use crate::commands::Reach;
-use crate::control::{self, place, running};
+use crate::control::{self, known, place, running};
 use crate::exit;
 use crate::failure::Failure;
+use crate::service::Mark;
 use crate::up::kept;
 
 /// The pause before something is tried again.
@@ -22,13 +23,11 @@ const STARTING: Duration = Duration::from_secs(3);
 /// The socket of the node that other commands would use, or else that of a new one.
 pub(super) async fn find_or_start(reach: &Reach) -> Result<PathBuf, Failure> {
     let socket = match running::find(reach.control_socket.as_deref(), reach.data_dir.as_deref()) {
-        Err(why) if why.exit_code == exit::UNREACHABLE => {
-            place::in_folder(&place::default_data_dir().ok_or(why)?)
-        }
+        Err(why) if why.exit_code == exit::UNREACHABLE => known::before_a_start()?,
         found => found?,
     };
     if control::connect(&socket).await.is_err() {
-        let is_new = |folder: &Path| !folder.join("node.key").exists();
+        let is_new = |folder: &Path| !folder.join("node.key").exists() && !known::has_node(folder);
         match folder_of(&socket).filter(|folder| is_new(folder) || belongs_to_up(folder)) {
             Some(folder) => start(folder).await?,
             None => until_it_listens(&socket).await?,
@@ -47,9 +46,10 @@ fn folder_of(socket: &Path) -> Option<&Path> {
     socket.parent().filter(|folder| place::in_folder(folder) == socket)
 }
 
-/// A node of `run` or `dev` has a configuration that `up` does not know.
+/// A node of `run` or `dev` has a configuration that `up` does not know, and a service could not
+/// start again while another process has its folder.
 fn belongs_to_up(folder: &Path) -> bool {
-    kept::find(folder).is_some()
+    kept::find(folder).is_some() && Mark::read(folder).is_none()
 }
 
 async fn until_it_listens(socket: &Path) -> Result<(), Failure> {
@@ -71,7 +71,9 @@ async fn start(folder: &Path) -> Result<(), Failure> {
     });
     let said = match up.await.unwrap_or_else(|error| Err(error.into())) {
         Ok(output) => {
-            let said: Json = serde_json::from_slice(&output.stderr).unwrap_or_default();
+            // Warnings may come before the error.
+            let last = output.stderr.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
+            let said: Json = serde_json::from_slice(last.unwrap_or_default()).unwrap_or_default();
             said["error"]["message"].as_str().unwrap_or("it stopped again").to_owned()
         }
         Err(error) => error.to_string(),

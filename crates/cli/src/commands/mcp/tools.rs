@@ -1,10 +1,11 @@
 //! The tools as a model sees them. Every word here takes room in its context, and so do the
 //! comments on the arguments.
 
+use knhk_mesh::parse_duration;
 use rmcp::handler::server::common::schema_for_input;
 use rmcp::model::{Tool, ToolAnnotations};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer, de};
 use serde_json::{Value as Json, json};
 
 pub(super) const INSTRUCTIONS: &str = "These tools connect you with other agents, on this machine \
@@ -128,7 +129,7 @@ pub(super) struct SendTo {
 #[serde(deny_unknown_fields)]
 pub(super) struct Inbox {
     /// How long to wait if there is no message, from 0 to 50.
-    #[serde(default = "usual_wait")]
+    #[serde(default = "usual_wait", deserialize_with = "seconds")]
     pub(super) wait_seconds: f64,
 }
 
@@ -147,8 +148,19 @@ pub(super) struct Read {
     /// A topic. A final * stands for any text.
     pub(super) topic: String,
     /// How long to wait if there is no message, from 0 to 50.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "seconds")]
     pub(super) wait_seconds: f64,
+}
+
+/// Reads a number of seconds. Models also write `"30"` and `"1min"`.
+fn seconds<'de, D: Deserializer<'de>>(from: D) -> Result<f64, D::Error> {
+    match Json::deserialize(from)? {
+        Json::String(text) => {
+            let time = parse_duration(&text).or_else(|_| parse_duration(&format!("{text}s")));
+            time.map(|time| time.as_secs_f64()).map_err(de::Error::custom)
+        }
+        other => f64::deserialize(other).map_err(de::Error::custom),
+    }
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -1,0 +1,129 @@
+//! What `up` and `join` remember, and the forms in which people type things.
+
+use std::io::Write;
+use std::process::Stdio;
+
+use crate::common::home::Home;
+use crate::common::{json, text};
+
+const KEPT: &str = "share/knhk-mesh/node.yaml";
+const UP: &str = "up --detach --bind 127.0.0.1:0";
+
+/// Starts the node again in another working directory, and returns its warnings.
+fn restart(home: &Home, more: &str) -> String {
+    home.tell("down");
+    let output = home.command(&format!("up --detach {more}")).current_dir("/").output().unwrap();
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    text(&output.stderr)
+}
+
+#[test]
+fn flags_and_the_file_are_remembered_and_later_changes_of_the_file_apply() {
+    let home = Home::new();
+    home.tell("keygen --identity key");
+    home.0.write("mesh.yaml", "partition: {mode: read_only}\nnode: {identity: key}\n");
+    let first = home.json(&format!("{UP} -c mesh.yaml --always-on --zone z --log json"));
+    assert_eq!(restart(&home, ""), "");
+    let status = home.json("status");
+    assert_eq!((&status["node"], &status["partition_mode"]), (&first["node"], &"read_only".into()));
+    assert!(home.read("share/knhk-mesh/log").lines().all(|line| line.starts_with('{')));
+    let shown = || home.tell(&format!("config show -c {KEPT}")).0;
+    assert!(shown().contains("always_on: true") && shown().contains("zone: z"), "{}", shown());
+
+    // The name of the host was nobody's wish, and the zone was.
+    home.0.write("mesh.yaml", "node: {identity: key, name: ada, zone: other}\n");
+    assert_eq!(restart(&home, "--always-on=false"), "");
+    let status = home.json("status");
+    assert_eq!((&status["name"], &status["partition_mode"]), (&"ada".into(), &"available".into()));
+    assert!(shown().contains("always_on: false") && shown().contains("zone: z"), "{}", shown());
+    let warned = restart(&home, &format!("-c {}", home.0.at("mesh.yaml")));
+    assert!(warned.contains("overrides") && warned.contains("node.zone"), "{warned}");
+
+    let other = home.0.write("other.yaml", "node: {zone: new}\n");
+    assert!(restart(&home, &format!("-c {other}")).contains("replaces"));
+    assert!(shown().contains("zone: new") && home.read(KEPT).contains("#   zone: \"z\""));
+    home.tell("down");
+    std::fs::remove_file(&other).unwrap();
+    let refused = home.run("up --detach");
+    assert_eq!(refused.status.code(), Some(78));
+    assert!(text(&refused.stderr).contains(&other), "it does not start without its file");
+}
+
+#[test]
+fn what_a_user_wrote_stays_and_causes_no_warning() {
+    let home = Home::new();
+    home.tell(&format!("{UP} --name ada"));
+    let added = "# Never write alone.\npartition:\n    mode: read_only # as agreed\n";
+    let edited = home.read(KEPT).replace("\"ada\"", "ada # the first") + added;
+    home.0.write(KEPT, &format!("\u{feff}{}", edited.replace('\n', "\r\n")));
+    for more in ["", "--name bob --seeds localhost:1", ""] {
+        assert_eq!(restart(&home, more), "");
+        assert_eq!(home.json("status")["partition_mode"], "read_only");
+    }
+    let kept = home.read(KEPT).replace('\r', "");
+    assert!(kept.contains(added) && kept.contains("name: \"bob\" # the first\n"), "{kept}");
+    assert!(kept.contains("seeds: [\"localhost:1\"]"), "{kept}");
+
+    home.tell("down");
+    assert_eq!(home.run("up --detach --bind nowhere").status.code(), Some(78));
+    assert_eq!(home.read(KEPT).replace('\r', ""), kept, "a start that fails changes nothing");
+}
+
+#[test]
+fn commands_find_a_node_whose_socket_is_elsewhere() {
+    let home = Home::new();
+    home.tell(&format!("{UP} --control-socket elsewhere.sock"));
+    restart(&home, "");
+    home.tell("status --control-socket elsewhere.sock");
+    home.tell("status --data-dir share/knhk-mesh");
+    restart(&home, &format!("--control-socket {}", home.0.at("share/knhk-mesh/control.sock")));
+    assert!(!home.0.path("elsewhere.sock").exists());
+    home.tell("status");
+}
+
+#[test]
+fn pasted_invitations_durations_and_names_are_understood() {
+    let home = Home::new();
+    home.tell(&format!("{UP} --name Ada"));
+    let line = home.json("invite --within 1h30m")["invitation"].as_str().unwrap().to_uppercase();
+    let (head, tail) = line.split_at(70);
+    let join = "join --detach --bind 127.0.0.1:0 -o json --data-dir";
+    home.tell(&format!("{join} bob knhk-mesh join {head} {tail}"));
+    let mut pasted = home.command(&format!("{join} eve"));
+    let pasted = pasted.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut pasted = pasted.spawn().unwrap();
+    let mut input = pasted.stdin.take().unwrap();
+    write!(input, "`$ knhk-mesh join {head}\n{tail}`").unwrap();
+    drop(input);
+    assert_eq!(json(&pasted.wait_with_output().unwrap().stdout)["inviters"], 1);
+
+    home.tell("attach reviewer --ttl 7d");
+    assert_eq!(home.tell("send reviewer@ADA one").1, "");
+    let warned = home.tell("send reveiwer@ada two").1;
+    assert!(warned.starts_with("warning:") && warned.contains("mean reviewer@ada?"), "{warned}");
+    crate::common::until("the index of the agents", || {
+        let sent = home.json("send Reviewer@ada three --data-dir bob");
+        (sent["nearest"] == "reviewer@ada").then_some(())
+    });
+    assert!(home.tell("inbox --as reveiwer --wait").0.contains("two"), "it was sent");
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_node_in_a_deep_folder_holds_no_descriptor_of_its_starter() {
+    let home = Home::new();
+    let deep = "project-folder/".repeat(12);
+    let up = home.command("");
+    let mut shell = std::process::Command::new("sh");
+    shell.envs(up.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    shell.args(["-c", &format!("\"$0\" {UP} --data-dir {deep} 7>held")]).arg(up.get_program());
+    assert!(shell.current_dir(&home.0.0).output().unwrap().status.success());
+    home.tell("set k v");
+    assert_eq!(home.tell(&format!("get k --data-dir {deep}")).0, "v\n");
+    let link = std::fs::read_dir(home.0.path("run/knhk-mesh")).unwrap().next().unwrap().unwrap();
+    let pid = link.file_name().into_string().unwrap().replace(|c: char| !c.is_ascii_digit(), "");
+    let open = std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten();
+    let open = Vec::from_iter(open.filter_map(|file| file.path().read_link().ok()));
+    assert!(open.iter().any(|file| file.ends_with("state.redb")), "{open:?}");
+    assert!(open.iter().all(|file| !file.ends_with("held")), "{open:?}");
+}

@@ -1,0 +1,137 @@
+//! `service`, with scripts in place of the programs of systemd, and what `mcp` does with services.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::PermissionsExt;
+use std::process::{Command, Output, Stdio};
+
+use serde_json::json;
+
+use crate::common::home::Home;
+use crate::common::{Node, json, text};
+use crate::docs::Running;
+use crate::mcp::Client;
+
+const UNIT: &str = ".config/systemd/user/knhk-mesh.service";
+const UP: &str = "up --detach --name ada --bind 127.0.0.1:0";
+
+/// Runs `service` with nothing but mocks on its path. They note their calls, and fail in the one
+/// that contains `failing`.
+fn service(home: &Home, line: &str, failing: &str) -> Output {
+    let script = "#!/bin/sh\necho \"$*\" >>\"$HOME/calls\"\n\
+                  case \"$*\" in *$FAILING*) echo refused >&2; exit 1 ;; esac\n";
+    fs::create_dir_all(home.0.path("bin")).unwrap();
+    for name in ["bin/systemctl", "bin/loginctl"].into_iter().filter(|it| !home.0.path(it).exists())
+    {
+        // Another process writes it, because a file that a fork holds open cannot be executed.
+        let mut write = Command::new("sh");
+        write.args(["-c", "printf %s \"$0\" >\"$1\"", script, &home.0.at(name)]).status().unwrap();
+        fs::set_permissions(home.0.path(name), fs::Permissions::from_mode(0o700)).unwrap();
+    }
+    home.0.write("calls", "");
+    let mut command = home.command(&format!("service {line} -o json"));
+    command.env("PATH", home.0.path("bin")).env("FAILING", failing).output().unwrap()
+}
+
+/// Starts the node as its unit says, and returns the first line of its log too.
+fn start_unit(home: &Home) -> (Running, String) {
+    let unit = home.read(UNIT);
+    let value = |name| unit.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+    let words = shlex::split(value("ExecStart=")).unwrap();
+    let mut command = Command::new(&words[0]);
+    let variables = home.command("");
+    command.envs(variables.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    command.args(&words[1..]).current_dir(value("WorkingDirectory=-"));
+    let mut node = Running(command.stderr(Stdio::piped()).spawn().unwrap());
+    let mut ready = String::new();
+    BufReader::new(node.0.stderr.take().unwrap()).read_line(&mut ready).unwrap();
+    assert!(ready.contains("ready"), "{ready}");
+    (node, ready)
+}
+
+/// An agent without the `XDG_*` variables.
+fn agent(home: &Home) -> Client {
+    let mut mcp = home.command("mcp");
+    mcp.env_remove("XDG_DATA_HOME").env_remove("XDG_RUNTIME_DIR");
+    Client::of(mcp)
+}
+
+#[test]
+fn a_unit_takes_over_a_detached_node_and_gives_it_back() {
+    let home = Home::new();
+    home.0.write("mesh.yaml", "partition: {mode: read_only}\n");
+    let first = home.json(&format!("{UP} -c mesh.yaml"));
+    let printed = home.tell("service install --print").0;
+    assert!(!home.0.path(".config").exists());
+
+    let done = json(&service(&home, "install", "linger").stdout);
+    assert_eq!((&done["unit"], &done["at_boot"]), (&"knhk-mesh.service".into(), &false.into()));
+    assert!(done["to_do"].as_str().unwrap().contains("enable-linger"), "{done}");
+    assert_eq!(home.read(UNIT), printed);
+    let calls = "--user daemon-reload\n--user enable knhk-mesh.service\n\
+                 --user restart knhk-mesh.service\n";
+    assert!(home.read("calls").contains(calls), "{}", home.read("calls"));
+    let refused = agent(&home).call("whoami", json!({}));
+    let help = refused["error"]["help"].as_str().unwrap();
+    assert!(help.contains("systemctl --user start knhk-mesh.service"), "{refused}");
+
+    let (mut node, ready) = start_unit(&home);
+    let status = home.json("status");
+    assert_eq!((&status["name"], &status["partition_mode"]), (&"ada".into(), &"read_only".into()));
+    assert!(ready.contains(first["addresses"][0].as_str().unwrap()), "{ready}");
+    assert_eq!(json(&service(&home, "install", "nothing").stdout)["at_boot"], true);
+    assert_eq!(node.0.wait().unwrap().code(), Some(0));
+    assert_eq!(home.read(UNIT), printed);
+
+    assert!(service(&home, "uninstall", "nothing").status.success());
+    assert!(home.read("calls").contains("disable --now") && !home.0.path(UNIT).exists());
+    assert!(agent(&home).address().ends_with("@ada"), "it starts the node of its user again");
+}
+
+#[test]
+fn an_installation_that_fails_leaves_the_node_running() {
+    let home = Home::new();
+    home.tell(UP);
+    let mut without = home.command("service install -o json");
+    let without = without.env("PATH", home.0.path("none")).output().unwrap();
+    assert_eq!(json(&without.stderr)["error"]["code"], "no_systemd");
+    for failing in ["show-environment", "enable", "restart"] {
+        let output = service(&home, "install", failing);
+        assert_eq!(output.status.code(), Some(1));
+        assert!(text(&output.stderr).contains("refused"), "{}", text(&output.stderr));
+        assert!(!home.0.path(UNIT).exists());
+        assert!(!home.0.path("share/knhk-mesh/service.json").exists());
+        home.tell("status");
+    }
+}
+
+#[test]
+fn an_agent_neither_founds_a_second_mesh_nor_starts_the_node_of_run() {
+    let home = Home::new();
+    home.tell(UP);
+    home.tell("set plan x");
+    let mut agent = agent(&home);
+    let note = agent.call("note_get", json!({ "key": "plan" }));
+    assert_eq!(note["note"]["untrusted"]["value"], "x", "{note}");
+    assert_eq!(agent.call("inbox", json!({ "wait_seconds": "10ms" }))["messages"], json!([]));
+    let name = agent.address().replace("@ada", "");
+    let sent = agent.call("send", json!({ "to": format!("{name}x@ADA"), "text": "hi" }));
+    assert_eq!(sent["nearest"], format!("{name}@ADA"), "{sent}");
+    home.tell("down");
+
+    home.0.write("mesh.yaml", "partition: {mode: read_only}\n");
+    let options = ["-c", "mesh.yaml", "--bind", "127.0.0.1:0"];
+    let folder = home.0.path("share/knhk-mesh");
+    Node::start_with(&folder, &options, &mut home.command("")).kill();
+    let refused = agent.call("whoami", json!({}));
+    let help = refused["error"]["help"].as_str().unwrap();
+    assert!(help.contains("knhk-mesh run --config=mesh.yaml"), "{refused}");
+    assert!(!home.0.path(".local/share").exists());
+
+    // The unit gets the options of `run`, and a person may still choose `up`.
+    assert!(service(&home, "install", "nothing").status.success());
+    let node = start_unit(&home);
+    assert_eq!(home.json("status")["partition_mode"], "read_only");
+    drop(node);
+    assert!(home.tell("up --detach").1.contains("does not use the options of `run`"));
+}

@@ -1,0 +1,47 @@
+//! The address of a Unix socket holds about a hundred bytes, and folders can be deeper than that.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+
+/// The longest path in an address (Linux allows 108 bytes with a zero, other systems 104).
+const MAX_PATH: usize = 103;
+/// Where Linux names the open files of a process.
+const OPEN_FILES: &str = "/proc/self/fd";
+
+/// A name for a socket that fits into an address. It is valid in this process, until it is dropped.
+#[derive(Debug)]
+pub struct ShortPath {
+    path: PathBuf,
+    _folder: Option<File>,
+}
+
+impl ShortPath {
+    /// Returns `path` itself if it is short, and otherwise a path through its open folder.
+    ///
+    /// # Errors
+    /// The folder cannot be opened. [`io::ErrorKind::InvalidInput`] if the name of the socket
+    /// itself is too long, or if the system has no `/proc`.
+    pub fn to(path: &Path) -> io::Result<ShortPath> {
+        if path.as_os_str().len() <= MAX_PATH {
+            return Ok(ShortPath { path: path.into(), _folder: None });
+        }
+        // Ten digits hold the number of any file.
+        let fits = |name: &&std::ffi::OsStr| OPEN_FILES.len() + 12 + name.len() <= MAX_PATH;
+        let name = path.file_name().filter(fits).filter(|_| Path::new(OPEN_FILES).is_dir());
+        let (folder, name) = path.parent().zip(name).ok_or_else(|| {
+            io::Error::new(io::ErrorKind::InvalidInput, "the path is too long for a socket")
+        })?;
+        // With the dot, anything but a folder is refused, and a pipe cannot block the call.
+        let folder = File::open(folder.join("."))?;
+        let path = Path::new(OPEN_FILES).join(folder.as_raw_fd().to_string()).join(name);
+        Ok(ShortPath { path, _folder: Some(folder) })
+    }
+}
+
+impl AsRef<Path> for ShortPath {
+    fn as_ref(&self) -> &Path {
+        &self.path
+    }
+}
