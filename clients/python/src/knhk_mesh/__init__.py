@@ -1,6 +1,7 @@
 """Shared state, messages and claims for AI agents.
 
-Begin with `connect`, or without asyncio with `knhk_mesh.sync.connect`. Durations are in seconds.
+Begin with `connect`, or without asyncio with `knhk_mesh.sync.connect`.
+A duration is a number of seconds, a `timedelta`, or a text such as `"1h30m"`.
 """
 
 from . import models, sync

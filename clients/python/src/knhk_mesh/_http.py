@@ -13,6 +13,7 @@ from pydantic import BaseModel
 
 from ._errors import MeshError, Missed, parse_error
 from ._tasks import in_background
+from ._time import Duration, seconds
 
 M = TypeVar("M", bound=BaseModel)
 
@@ -21,8 +22,8 @@ TIMEOUT = 10.0
 YEAR = 365 * 24 * 3600
 
 
-def ms(seconds: float | None) -> int | None:
-    return None if seconds is None else round(seconds * 1000)
+def ms(duration: Duration | None) -> int | None:
+    return None if duration is None else round(seconds(duration) * 1000)
 
 
 def escape(name: str | bytes) -> str:

@@ -1,6 +1,7 @@
 """The client. `sync` derives its methods from these."""
 
 import asyncio
+import logging
 import math
 from base64 import b64encode
 from collections.abc import AsyncIterator, Sequence
@@ -15,6 +16,7 @@ from ._claim import Claim
 from ._errors import MeshError
 from ._http import Http, escape, ms
 from ._tasks import in_background
+from ._time import Duration, seconds
 from .models import ClaimInfo, Data, Found, Item, Letter, Message, State, Status, Summary, Value
 
 # An agent counts as asleep if its program has been silent for this time.
@@ -36,20 +38,23 @@ async def connect(
 
     Without `agent`, the program acts in the name of the node. The node is found as the command
     line finds it, unless `url` and `token` name it. If none runs, `start` runs `knhk-mesh up`,
-    which founds a mesh the first time. That node runs until `knhk-mesh down`.
+    which founds a mesh the first time. That node runs until `knhk-mesh down`. A node that is a
+    service is not started, and the error says how to start it.
     """
     if isinstance(skills, str):
         raise TypeError(f"skills is a list, such as [{skills!r}]")
-    socket = None if url else str(await asyncio.to_thread(_node.find, data_dir, start))
-    # Streams keep their connections, and a renewal must not wait for one.
-    limits = httpx.Limits(max_connections=None, max_keepalive_connections=4)
-    client = httpx.AsyncClient(
-        base_url=httpx.URL(url or "http://localhost").copy_with(fragment=None),
-        headers={"Authorization": f"Bearer {token.strip()}"} if token else None,
-        # With a transport, httpx uses no proxy, which would see the token.
-        transport=httpx.AsyncHTTPTransport(uds=socket, limits=limits),
-    )
-    async with client, AsyncExitStack() as stack:
+    path = None if url else await asyncio.to_thread(_node.find, data_dir, start)
+    async with AsyncExitStack() as stack:
+        socket = stack.enter_context(_node.short(path)) if path else None
+        # Streams keep their connections, and a renewal must not wait for one.
+        limits = httpx.Limits(max_connections=None, max_keepalive_connections=4)
+        client = httpx.AsyncClient(
+            base_url=httpx.URL(url or "http://localhost").copy_with(fragment=None),
+            headers={"Authorization": f"Bearer {token.strip()}"} if token else None,
+            # With a transport, httpx uses no proxy, which would see the token.
+            transport=httpx.AsyncHTTPTransport(uds=socket, limits=limits),
+        )
+        await stack.enter_async_context(client)
         mesh = Mesh(Http(client, agent=agent, scope=scope), agent, skills)
         if agent is None:
             mesh.address = (await mesh.status()).name
@@ -84,7 +89,7 @@ class Mesh:
         """Returns the keys that begin with `prefix`, with their values and authors."""
         return list(map(Item.model_validate, await self._http.ask("GET", "keys", prefix=prefix)))
 
-    async def set(self, key: Data, value: Data, *, ttl: float | None = None) -> None:
+    async def set(self, key: Data, value: Data, *, ttl: Duration | None = None) -> None:
         """Sets a value, for good or for `ttl` seconds. Of two writes, the later one wins."""
         await self._http.ask("PUT", f"keys/{escape(key)}", value, ttl_ms=ms(ttl))
 
@@ -115,7 +120,7 @@ class Mesh:
         await self._http.ask("POST", f"topics/{escape(topic)}", message)
 
     def subscribe(
-        self, topic: str, *, since: float | None = None
+        self, topic: str, *, since: Duration | None = None
     ) -> AbstractAsyncContextManager[AsyncIterator[Message]]:
         """Opens the messages on a topic, or with `build/*` on all that begin with `build/`.
 
@@ -124,22 +129,29 @@ class Mesh:
         return self._http.events(Message, f"topics/{escape(topic)}", since_ms=ms(since))
 
     async def send(self, address: str, message: Data) -> None:
-        """Sends a message to `agent@node` or to a node, which gets it as soon as it is there."""
-        await self._http.ask("POST", f"mail/{escape(address)}", message)
+        """Sends a message to `agent@node` or to a node, which gets it as soon as it is there.
+
+        If the node has never seen that agent, the message waits for it, and the logger `knhk_mesh`
+        gets a warning with the nearest name.
+        """
+        sent = await self._http.ask("POST", f"mail/{escape(address)}", message)
+        if warning := sent.get("warning"):
+            # A filter could turn `warnings.warn` into an exception, although the message was sent.
+            logging.getLogger("knhk_mesh").warning("%s", warning)
 
     @asynccontextmanager
-    async def inbox(self, *, wait: float = math.inf) -> AsyncIterator[AsyncIterator[Letter]]:
+    async def inbox(self, *, wait: Duration = math.inf) -> AsyncIterator[AsyncIterator[Letter]]:
         """Opens the unread messages, which end when none has come for `wait` seconds.
 
         A message is removed when the next one is asked for, or when the block ends without an
         exception. So a program that fails gets it again.
         """
-        letters = _Inbox(self._http, wait)
+        letters = _Inbox(self._http, seconds(wait))
         yield letters
         await letters.remove_read()
 
     def claim(
-        self, name: str, *, ttl: float = 30, wait: float = 0, lock: bool = False
+        self, name: str, *, ttl: Duration = 30, wait: Duration = 0, lock: bool = False
     ) -> AbstractAsyncContextManager[Claim]:
         """Holds a claim during a block, and marks it as done at its end.
 
@@ -150,7 +162,7 @@ class Mesh:
         If the claim cannot be renewed, the block raises `Lost`. An `async with` block is cancelled
         for that. A `with` block cannot be, so it should call `Claim.check` between its steps.
         """
-        return Claim(self._http, name, ttl)._hold(wait, lock)
+        return Claim(self._http, name, seconds(ttl))._hold(seconds(wait), lock)
 
     async def claims(self, prefix: str = "") -> list[ClaimInfo]:
         """Returns the claims under `prefix` that are held or done."""
