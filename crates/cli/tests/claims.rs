@@ -74,3 +74,24 @@ fn a_command_ends_with_its_claim_and_the_operator_replaces_lost_leaders() {
     let fence = format!("{}\n", (1_u64 << 48) + 1);
     assert_eq!(claim(&bob, &["other"], "echo $KNHK_FENCE"), (0, fence));
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_claim_names_a_full_disk_and_works_again_when_it_has_room() {
+    let folder = Folder::new();
+    let full = folder.path("full");
+    let mut run = crate::common::command();
+    run.env("LD_PRELOAD", crate::disk::faulty_disk(&folder)).env("DISK_FULL_WHILE_THERE_IS", &full);
+    let ada = Node::start_with(&folder.path("ada"), &[], &mut run);
+    ada.tell(&["leaders", "init"]);
+    assert_eq!(claim(&ada, &["before", "--wait"], "true").0, 0);
+    std::fs::write(&full, "").unwrap();
+    until("the cause", || {
+        let (code, told) = claim(&ada, &["during"], "true");
+        assert_eq!(code, 7, "{told}");
+        (told.contains("No space left") && told.contains("make room")).then_some(())
+    });
+    std::fs::remove_file(&full).unwrap();
+    until("a claim", || (claim(&ada, &["after"], "true").0 == 0).then_some(()));
+    assert_eq!(claim(&ada, &["before"], "true").0, 10);
+}

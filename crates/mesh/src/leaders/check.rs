@@ -141,10 +141,14 @@ fn obstacle(
         let remedy = "in a mesh without a founder, run `knhk-mesh leaders init` once, on one node";
         new(ObstacleKind::NoLeaders, "this node knows no leaders".into(), remedy.into())
     } else if missing == 0 {
-        let cause = "claims are stopped, because this node reaches voters but no leader";
-        let remedy = "try again. If that lasts, check the network between the voters, and raise \
-            `leaders.failover_timeout_ms` if it or their disks are slow";
-        new(ObstacleKind::NoLeader, cause.into(), remedy.into())
+        let mut cause =
+            "claims are stopped, because this node reaches voters but no leader".to_owned();
+        if !absent.is_empty() {
+            cause = format!("{cause}; it gets no answer from {}", names(&absent));
+        }
+        let remedy = "try again. If that lasts, check the network between this node and the \
+            voters, and raise `leaders.failover_timeout_ms` if it or their disks are slow";
+        new(ObstacleKind::NoLeader, cause, remedy.into())
     } else if disk.len() >= missing {
         let cause = format!("claims are stopped, because the disk of {} failed", names(&disk));
         let there = new(ObstacleKind::Disk, cause, DISK_REMEDY.into());
@@ -268,7 +272,9 @@ impl Context {
             while asked.try_join_next().is_some() {}
             let mut voters = BTreeMap::new();
             for known in Scope::ALL.iter().filter_map(|s| self.announced(self.region_of(*s))) {
-                let of_group = known.voters.into_iter().take(MOST_VOTERS);
+                // A leader that hands over may have given up its seat already.
+                let leader = (known.term.1, known.leader);
+                let of_group = known.voters.into_iter().take(MOST_VOTERS).chain([leader]);
                 voters.extend(of_group.map(|(id, node)| (id, (known.group.region.clone(), node))));
             }
             lock(&self.seats).retain(|id, _| voters.contains_key(id));

@@ -238,12 +238,12 @@ impl Context {
         }
     }
 
-    /// Waits for less than a failover, or for up to three while a leader hands over.
+    /// Waits for less than a failover, or for up to four while a leader hands over.
     async fn until_out_of_patience(&self) {
         let (began, failover) = (Instant::now(), self.settings.failover);
         loop {
             let patient_until = lock(&self.moments).patient_until;
-            let end = patient_until.clamp(began + failover * 9 / 10, began + 3 * failover);
+            let end = patient_until.clamp(began + failover * 9 / 10, began + 4 * failover);
             if Instant::now() >= end {
                 return;
             }

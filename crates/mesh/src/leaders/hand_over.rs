@@ -18,7 +18,7 @@ use super::members::{reaches, reads_version_2};
 use super::protocol::{Answer, Parting, Request, Rpc};
 use super::recruiter::{CHANGE, Stop};
 use super::table::{Command, Key, VoterId};
-use super::voter::Voter;
+use super::voter::{Voter, has_entry};
 use super::{Leaders, lock};
 use crate::node_task::TaskContext;
 
@@ -208,13 +208,8 @@ impl Voter {
         self.propose(Command::Tick).await;
         self.pause_leading(vote);
         let wait = self.raft.wait(Some(failover / 2));
-        let have_all = wait.metrics(
-            |now| {
-                let matched = |id| now.replication.as_ref().and_then(|all| *all.get(id)?);
-                heirs.iter().all(|(id, _)| matched(id).map(|id| id.index) >= now.last_log_index)
-            },
-            "",
-        );
+        let last = || self.log.state().last_log_id();
+        let have_all = wait.metrics(|now| heirs.iter().all(|v| has_entry(now, v.0, last())), "");
         // An heir that lags only makes the election slower.
         let _ = have_all.await;
         for (id, node) in heirs {

@@ -19,7 +19,7 @@ use super::duties::{CHECK_EVERY, announce, until_leading};
 use super::members::{has_stopped, is_gone, reaches};
 use super::protocol::{Answer, GroupId, Parting, Request, Rpc};
 use super::table::{Command, Import, Key, VoterId};
-use super::voter::Voter;
+use super::voter::{Voter, has_entry};
 use crate::node_task::TaskContext;
 
 /// A voter that was silent for this long is replaced.
@@ -40,7 +40,8 @@ pub(super) struct Stop {
 
 /// Runs until the voter stops. A node that stops does not wait for what the leader was doing.
 pub(super) async fn recruit(voter: Arc<Voter>, mut stops: mpsc::Receiver<Stop>) {
-    let mut recruiter = Recruiter { voter, paused: BTreeMap::new(), imports: BTreeMap::new() };
+    let (paused, imports) = (BTreeMap::new(), BTreeMap::new());
+    let mut recruiter = Recruiter { voter, paused, imports, knows_founder: None };
     loop {
         let routine = async {
             until_leading(&recruiter.voter).await?;
@@ -67,6 +68,8 @@ struct Recruiter {
     paused: BTreeMap<Key, Instant>,
     /// What the founder of each region has not got yet.
     imports: BTreeMap<String, VecDeque<Import>>,
+    /// Whether the id of the group names a node. It is found out once, because there may be many.
+    knows_founder: Option<bool>,
 }
 
 impl Recruiter {
@@ -114,12 +117,31 @@ impl Recruiter {
         let goes_on = 2 * absent.len() < seats.len();
         if !self.voter.is_voter() || (goes_on && node == self.voter.context.me) {
             self.voter.resign(&absent).await;
+        } else if goes_on {
+            // In a rolling restart, the majority may now depend on a voter that has just returned.
+            self.until_majority_without(&absent).await;
         }
         Some(match (is_seated(&self.voter), goes_on) {
             (false, _) => Parting::Released,
             (true, true) => Parting::NoSpare,
             (true, false) => Parting::NoSuccessor,
         })
+    }
+
+    /// Waits a moment until a majority has the whole log without the voters at `absent`.
+    async fn until_majority_without(&self, absent: &[Key]) {
+        let seats = self.voter.seats();
+        let last = self.voter.log.state().last_log_id();
+        let wait = self.voter.raft.wait(Some(2 * self.voter.context.settings.failover));
+        let have_all = wait.metrics(
+            |now| {
+                let others = seats.iter().filter(|(_, node)| !absent.contains(node));
+                2 * others.filter(|(id, _)| has_entry(now, **id, last)).count() > seats.len()
+            },
+            "",
+        );
+        // The node stops in any case.
+        let _ = have_all.await;
     }
 
     /// Finishes a change that was interrupted. Returns `None` unless this voter can make changes.
@@ -144,9 +166,15 @@ impl Recruiter {
 
     /// The voters and the members that could become one, and the size that the group should have.
     async fn candidates(&mut self) -> Option<(Vec<Candidate>, usize)> {
-        let voter = Arc::clone(&self.voter);
-        let all = self.voter.context.peers.with_node(move |task| candidates(task, &voter));
-        let mut all = all.await?;
+        let (voter, knows_founder) = (Arc::clone(&self.voter), self.knows_founder);
+        let found = self.voter.context.peers.with_node(move |task| {
+            let mut nodes = task.node.store(Scope::Mesh).authors().copied().chain([task.node.id()]);
+            let group = &voter.log.owner.group;
+            let knows = knows_founder.unwrap_or_else(|| nodes.any(|id| group.was_founded_by(id.0)));
+            (candidates(task, &voter, knows), knows)
+        });
+        let (mut all, knows_founder) = found.await?;
+        self.knows_founder = Some(knows_founder);
         let most = match self.voter.log.owner.group.scope() {
             Scope::Region => self.voter.context.settings.region_voters,
             Scope::Mesh if all.iter().filter(|c| c.state <= State::Quiet).count() >= FIVE_FROM => 5,
@@ -210,13 +238,13 @@ impl Recruiter {
         joined
     }
 
-    /// Plans the voters until all that the plan counts on have agreed, and carries it out. Unless
-    /// it `must_ask`, it asks nobody while the voters stay the same.
+    /// Plans the voters until all that the plan counts on have agreed, and carries it out. Except
+    /// in a hand-over, it asks nobody while the voters stay the same.
     async fn rearrange(
         &mut self,
         all: &mut [Candidate],
         most: usize,
-        must_ask: bool,
+        is_hand_over: bool,
     ) -> Option<()> {
         let group = self.voter.log.owner.group.clone();
         let level = if group.region.is_empty() { Level::Coordinator } else { Level::Aggregator };
@@ -229,9 +257,9 @@ impl Recruiter {
                 chosen.iter().map(|c| Some((id_of(c)?, c.node))).collect();
             let unasked = chosen.iter().filter(|c| c.is_awake() && !agreed.contains_key(&c.node));
             let unasked = Vec::from_iter(unasked.map(|candidate| candidate.node));
-            let is_ready = |wanted: &_| unasked.is_empty() || (!must_ask && *wanted == seats);
+            let is_ready = |wanted: &_| unasked.is_empty() || (!is_hand_over && *wanted == seats);
             if let Some(wanted) = wanted.filter(is_ready) {
-                return self.change_voters(wanted).await;
+                return self.change_voters(wanted, is_hand_over).await;
             }
             agreed.extend(self.invite(&group, unasked.clone(), limit).await);
             self.voter.has_quorum().then_some(())?;
@@ -250,11 +278,20 @@ impl Recruiter {
     }
 
     /// Lets the new ones among `wanted` catch up, and then makes them the voters in one change.
-    async fn change_voters(&mut self, wanted: BTreeMap<VoterId, Key>) -> Option<()> {
+    async fn change_voters(
+        &mut self,
+        wanted: BTreeMap<VoterId, Key>,
+        is_hand_over: bool,
+    ) -> Option<()> {
         let old = self.voter.seats();
         if old != wanted {
+            // A new voter that catches up slows the group down, which must not fail claims.
+            let context = Arc::clone(&self.voter.context);
+            let ask_for_patience = || is_hand_over.then(|| context.begin_hand_over());
+            ask_for_patience();
             let added = self.change(ChangeMembers::AddNodes(wanted.clone())).await?;
             self.until_caught_up(&wanted, &old, added).await?;
+            ask_for_patience();
             self.change(wanted.into_keys().into()).await?;
             announce(&self.voter).await;
         }
@@ -281,8 +318,7 @@ impl Recruiter {
             let wait = voter.raft.wait(Some(voter.context.settings.heartbeat));
             let caught_up = wait.metrics(
                 |now| {
-                    let matched = |id| now.replication.as_ref().and_then(|all| *all.get(&id)?);
-                    let has_it = |id: &VoterId| *id == now.id || matched(*id) >= Some(added);
+                    let has_it = |id: &VoterId| has_entry(now, *id, Some(added));
                     new().all(|(id, _)| has_it(id))
                         && 2 * wanted.keys().filter(|id| has_it(id)).count() > wanted.len()
                 },
@@ -324,7 +360,7 @@ impl Recruiter {
 }
 
 /// The voters, and the members that may lead and are not known to be absent.
-fn candidates(task: &TaskContext<'_>, voter: &Voter) -> Vec<Candidate> {
+fn candidates(task: &TaskContext<'_>, voter: &Voter, knows_founder: bool) -> Vec<Candidate> {
     let node = &*task.node;
     let group = &voter.log.owner.group;
     let seats = voter.seats();
@@ -351,10 +387,9 @@ fn candidates(task: &TaskContext<'_>, voter: &Voter) -> Vec<Candidate> {
         };
         (key, Some(id), state)
     });
-    let names_founder = node.store(Scope::Mesh).authors().any(|id| group.was_founded_by(id.0));
     let mut all = Vec::from_iter(voters.chain(spares).map(|(key, seat, state)| {
         let member = node.member(&NodeId(key)).unwrap_or_default();
-        let is_founder = group.was_founded_by(key) || (!names_founder && invites(node, key));
+        let is_founder = group.was_founded_by(key) || (!knows_founder && invites(node, key));
         let is_always_on = node.is_always_on(&NodeId(key));
         let (region, zone, level) = (member.region, member.zone, member.level);
         Candidate { node: key, region, zone, level, is_always_on, is_founder, seat, state }

@@ -108,7 +108,7 @@ impl Leaders {
 
 async fn reopen(folder: &Path, scope: Scope) -> io::Result<Option<(Log, bool)>> {
     let path = folder.join(log::FILES[scope as usize]);
-    spawn_blocking(move || check_room(&path)).await??;
+    spawn_blocking(move || if path.exists() { check_room(&path) } else { Ok(()) }).await??;
     Log::open(folder, scope).await.map_err(io::Error::other)
 }
 
@@ -211,6 +211,8 @@ mod tests {
             until(async || done().await.is_ok()).await;
             until(async || node.check_claims().await.unwrap().own_disk.is_some()).await;
             assert_eq!(node.check_claims().await.unwrap().obstacle, None);
+            let problems = node.health().await.unwrap().problems;
+            assert!(problems.iter().any(|problem| problem.name() == "voter_disk"), "{problems:?}");
             drop(broken);
             until(async || node.check_claims().await.unwrap().own_disk.is_none()).await;
         }

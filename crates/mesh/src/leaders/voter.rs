@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use knhk_mesh_core::rng::Rng;
 use openraft::error::RaftError;
-use openraft::{Config, Raft, SnapshotPolicy, StoredMembership, Vote};
+use openraft::{Config, LogId, Raft, RaftMetrics, SnapshotPolicy, StoredMembership, Vote};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -49,6 +49,15 @@ struct Timers {
     /// The vote with which this voter has resigned, and when it goes on if no other one took over.
     resigned: Option<(Vote<VoterId>, Instant)>,
     rng: Rng,
+}
+
+/// Whether the voter `id` has the log up to `entry`, by the metrics of its leader.
+pub(super) fn has_entry(
+    leader: &RaftMetrics<VoterId, Key>,
+    id: VoterId,
+    entry: Option<LogId<VoterId>>,
+) -> bool {
+    id == leader.id || leader.replication.as_ref().and_then(|all| *all.get(&id)?) >= entry
 }
 
 impl Voter {

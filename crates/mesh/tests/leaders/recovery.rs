@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, address};
 use super::{claim, is_taken, seconds};
+use crate::common::eventually;
 
 /// Puts a copy of the file `from` at `to`. Returns false if the file system cannot tell them apart.
 fn copy(from: &Path, to: &Path) -> bool {
@@ -60,7 +61,13 @@ async fn a_copy_of_the_only_voter_names_its_remedy_and_no_fence_returns_if_it_is
         let obstacle = node.check_claims().await.unwrap().obstacle.unwrap();
         assert_eq!(obstacle.kind, ObstacleKind::CopiedFolder);
         assert!(obstacle.remedy.ends_with("`knhk-mesh leaders recover --yes` on this node"));
+        let shows = async || {
+            let problems = node.health().await.unwrap().problems;
+            problems.iter().any(|problem| problem.name() == "copied_folder")
+        };
+        eventually(shows).await;
         node.recover_leaders(None).await.unwrap();
+        eventually(|| async { !shows().await }).await;
         assert!(is_taken(node, "done").await);
         let new = claim(node, "new").await.unwrap().fence();
         assert!(new > std::mem::replace(&mut fence, new));
