@@ -77,6 +77,8 @@ pub(crate) enum Command {
     Claim(crate::commands::claim::Claim),
     #[command(flatten)]
     Ask(crate::commands::Ask),
+    #[command(flatten)]
+    Members(crate::commands::members::Members),
     /// Simulate a mesh of up to a million nodes, deterministically
     ///
     /// Runs the real protocol code in virtual time: one update, or a scenario.

@@ -1,6 +1,6 @@
 //! `down`: stops the node of this machine. It gets the signal that a service manager would send.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -26,16 +26,19 @@ pub(crate) struct Down {
     reach: Reach,
 }
 
-/// Runs `down`.
-pub(crate) async fn run(Down { reach }: Down, json: bool) -> Result<(), Failure> {
-    // Unlike other commands, this one never means a node only because no other one runs.
+/// The socket of the node that a command stops. Unlike other commands, such a one never means a
+/// node only because no other one runs.
+pub(crate) fn own_socket(reach: &Reach) -> Result<PathBuf, Failure> {
     let named = place::named(reach.control_socket.as_deref(), reach.data_dir.as_deref());
     let usual = || place::default_data_dir().map(|folder| place::in_folder(&folder));
-    let Some(socket) = named.or_else(usual) else {
-        let help = "name its folder: --data-dir DIR";
-        return Err(Failure::new("usage", &"this user has no home folder", help));
-    };
-    let number = stop(&socket, reach.timeout).await?;
+    named.or_else(usual).ok_or_else(|| {
+        Failure::new("usage", &"this user has no home folder", "name its folder: --data-dir DIR")
+    })
+}
+
+/// Runs `down`.
+pub(crate) async fn run(Down { reach }: Down, json: bool) -> Result<(), Failure> {
+    let number = stop(&own_socket(&reach)?, reach.timeout).await?;
     if json { stdout::print_line(&json!({ "pid": number })) } else { Ok(()) }
 }
 

@@ -68,6 +68,7 @@ fn main() -> ExitCode {
         Command::Claim(claim) => block_on(commands::claim::run(claim, json)),
         Command::Mcp(mcp) => commands::mcp::run(mcp),
         Command::Ask(ask) => commands::run(&ask, json),
+        Command::Members(members) => block_on(commands::members::run(members, json)),
         Command::Sim(sim) => sim::run(&sim, cli.output),
         Command::Config(config) => config::run(&config, json),
         Command::Keygen(keygen) => keygen::run(&keygen, json),

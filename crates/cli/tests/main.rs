@@ -24,6 +24,7 @@ mod health;
 mod identity;
 mod joining;
 mod kill_loop;
+mod life;
 mod mail;
 mod matrix;
 mod mcp;

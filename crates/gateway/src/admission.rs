@@ -29,6 +29,19 @@ pub struct Grant {
     pub no_lead: bool,
 }
 
+/// What an invitation grants.
+// Programs may build a `Grant` from its fields, so later fields stand beside it.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "Grant")]
+pub(crate) struct WholeGrant {
+    #[serde(flatten)]
+    grant: Grant,
+    /// Whether the nodes are ephemeral: they never count for a quorum, and are gone when they stop.
+    #[serde(default)]
+    ephemeral: bool,
+}
+
 /// An invitation.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Invited {
@@ -47,6 +60,8 @@ pub(crate) struct Denied {
     new: bool,
     /// Whether the invitations of this node ended.
     invitations_ended: bool,
+    /// The number of records of the node that this one has deleted.
+    records: usize,
 }
 
 /// A node that is denied or forgotten.
@@ -61,11 +76,15 @@ pub(crate) struct Excluded {
 }
 
 pub(crate) async fn invite(call: Call, body: Body) -> Answer<Invited> {
-    let Grant { uses, within_ms, region, inviter, no_lead } = body.json()?;
+    let WholeGrant { grant, ephemeral } = body.json()?;
+    let Grant { uses, within_ms, region, inviter, no_lead } = grant;
     let usual = admission::Grant::default();
     let within = within_ms.map_or(usual.within, Duration::from_millis);
     let grant = admission::Grant { uses, within, region, inviter, may_lead: !no_lead };
-    let made = call.node.invite(grant).await;
+    let made = match ephemeral {
+        true => call.node.invite_ephemeral(grant).await,
+        false => call.node.invite(grant).await,
+    };
     let made = made.map_err(|error| {
         let (code, help) = match error {
             InviteError::NotNeeded => {
@@ -77,6 +96,11 @@ pub(crate) async fn invite(call: Call, body: Body) -> Answer<Invited> {
             InviteError::Denied => ("denied", "run the command on a machine that is a member"),
             InviteError::Region(_) => ("denied", "name this region, or ask another inviter"),
             InviteError::OutOfRange => ("usage", "choose other limits"),
+            InviteError::EphemeralInviter => ("usage", "choose one of the two"),
+            InviteError::Version(_) => (
+                "conflict",
+                "upgrade every member, or retire those that are gone: `knhk-mesh retire NODE`",
+            ),
             _ => ("failed", "check the disk of the node, and try again"),
         };
         Error::new(code, error, help)
@@ -97,9 +121,12 @@ pub(crate) async fn deny(call: Call, Body(signed): Body) -> Answer<Denied> {
     }
     let denied = denial.node.to_string();
     let for_ever = denial.is_for_ever();
+    let node = denial.node;
+    let held = call.node.records_of(node).await?;
     let new = call.node.deny(denial).await.map_err(|error| failed(&error))?;
+    let records = held.saturating_sub(call.node.records_of(node).await?);
     let ended = for_ever && call.node.end_invitations().await.map_err(|error| failed(&error))?;
-    Ok(Json(Denied { node: denied, new, invitations_ended: ended }))
+    Ok(Json(Denied { node: denied, new, invitations_ended: ended, records }))
 }
 
 pub(crate) async fn list(call: Call) -> Answer<Vec<Excluded>> {

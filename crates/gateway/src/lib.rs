@@ -22,6 +22,7 @@ mod events;
 pub mod faults;
 pub mod health;
 mod keys;
+pub mod life;
 mod loopback;
 mod mail;
 mod nodes;

@@ -102,7 +102,10 @@ fn named(agent: String) -> Option<String> {
 /// `POST /v1/mail/{address}` with the content as the body.
 pub(crate) async fn send(call: Call, Body(content): Body) -> Answer<WholeQueued> {
     let address = String::from_utf8_lossy(&call.rest("/v1/mail/")).into_owned();
-    let id = call.node.send(&address, content).await?;
+    let id = match call.node.send(&address, content).await {
+        Err(SendError::Node(error)) => return Err(crate::life::not_found(&call.node, error).await),
+        sent => sent?,
+    };
     let unknown = call.host.seen.check(&call.node, &address).await;
     let (warning, nearest) = unknown.map(|it| (it.warning, it.nearest)).unzip();
     let queued = Queued { id: id.to_string() };

@@ -3,14 +3,16 @@
 use serde_json::{Value, json};
 
 use crate::openapi::{self, Operation, delete, get, post, put};
-use crate::{admission, agents, attached, backup, claims, faults, keys, loopback, mail};
+use crate::{admission, agents, attached, backup, claims, faults, keys, life, loopback, mail};
 use crate::{health, peers, picture, status, topics, watch};
 
 /// The names of agents, skills and summaries, as `is_name` accepts them.
 pub(crate) const NAME: &str = "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$";
 
 pub(crate) fn all() -> impl Iterator<Item = Operation> {
-    [of_keys(), of_messages(), of_agents(), of_nodes(), of_process()].into_iter().flatten()
+    [of_keys(), of_messages(), of_agents(), of_nodes(), of_lives(), of_process()]
+        .into_iter()
+        .flatten()
 }
 
 /// The schema of a key, a topic or the name of a claim.
@@ -145,13 +147,28 @@ fn of_nodes() -> Vec<Operation> {
             .socket_only(),
         post("/v1/invitations", admission::invite)
             .named("invite", "Makes an invitation.")
-            .json::<admission::Grant>()
+            .json::<admission::WholeGrant>()
             .socket_only(),
         get("/v1/denials", admission::list)
             .named("list_denials", "Lists the nodes that are denied or forgotten."),
         post("/v1/denials", admission::deny)
             .named("deny", "Passes the body, a denial that the operator signed, to the mesh.")
             .bytes()
+            .socket_only(),
+    ]
+}
+
+fn of_lives() -> Vec<Operation> {
+    vec![
+        get("/v1/authors/{name}", life::one)
+            .named("get_author", "Counts the records of the node with this name or id."),
+        post("/v1/leave", life::leave)
+            .named("leave", "Hands everything over, leaves the mesh for good, and stops the node.")
+            .json::<life::Leave>()
+            .socket_only(),
+        post("/v1/retirements", life::retire)
+            .named("retire", "Takes a member that is gone out of the mesh. Its records stay.")
+            .json::<life::Retire>()
             .socket_only(),
     ]
 }

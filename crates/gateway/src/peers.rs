@@ -139,7 +139,7 @@ pub(crate) async fn list(call: Call) -> Answer<Vec<PeerRow>> {
 /// long as anything of it is.
 pub(crate) async fn one(call: Call) -> Answer<PeerRow> {
     let wanted = String::from_utf8_lossy(&call.rest("/v1/nodes/")).into_owned();
-    let id = call.node.find_node(&wanted).await?;
+    let id = crate::life::find(&call.node, &wanted).await?;
     if id == call.node.node_id() {
         let help = "list the other nodes with `knhk-mesh peers`";
         return Err(Error::new("not_found", format!("{wanted} is this node itself"), help));

@@ -45,6 +45,7 @@ pub mod health;
 pub mod key_file;
 pub mod leaders;
 mod legacy;
+mod life;
 mod mail;
 mod mesh;
 mod names;
@@ -76,6 +77,7 @@ pub use knhk_mesh_core::crdt::{Entry, Key, Value, ValueKind};
 pub use knhk_mesh_core::error::{WriteError, in_words};
 pub use knhk_mesh_core::mail::{MailId, Sent, State as MailState};
 pub use knhk_mesh_core::messages::Receipt;
+pub use knhk_mesh_core::node::NotRetired;
 pub use knhk_mesh_core::summary::{Aggregate, Stats, Totals};
 pub use knhk_mesh_core::{PROTOCOL_VERSION, RELEASE};
 #[doc(inline)]
@@ -84,6 +86,7 @@ pub use leaders::{Claim, ClaimError};
 pub use legacy::UpgradeError;
 #[allow(deprecated, reason = "it is deprecated for its users")]
 pub use legacy::api::Options;
+pub use life::{Handover, LeaveError, RetireError};
 pub use mail::{DirectMessage, Inbox, SendError};
 pub use mesh::Mesh;
 pub use names::FindError;

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use knhk_mesh_core::config::{self, Admission};
@@ -18,6 +18,7 @@ use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Scope, Signer};
 use knhk_mesh_core::messages::Message;
 use knhk_mesh_core::node::{Node, Restored, Standing, Status};
 use knhk_mesh_core::rng::mix;
+use knhk_mesh_core::time::Now;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
@@ -71,8 +72,9 @@ pub(crate) struct Inner {
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) agents: Arc<Agents>,
     pub(crate) monitor: Arc<Monitor>,
-    /// The task that publishes the agents ends with the last handle.
-    _publisher: JoinSet<Option<()>>,
+    pub(crate) has_left: AtomicBool,
+    /// The tasks that publish the agents and carry parcels end with the last handle.
+    _tasks: JoinSet<Option<()>>,
 }
 
 impl Mesh {
@@ -157,14 +159,13 @@ impl Mesh {
         let clock = Clock::start(options.clock.clone());
         let addresses = OwnAddresses::new(&config.addresses, local_addr, clock.now().wall);
         config.addresses = addresses.all().to_vec();
-        let trust = transport.trust();
+        let (trust, now) = (transport.trust(), clock.now());
         config.admission = admission_by(&options.credentials, &trust);
         let config = config::Settings::new(config)?;
-        let now = clock.now();
         let new = move || Node::new(config, Box::new(keypair), &restored, mix(random ^ 1), now);
         // Without a folder there is nothing to restore.
         let mut node = if folder.is_some() { blocking(new).await } else { new() };
-        if let Err(why) = check_restored(&node, folder.as_deref()) {
+        if let Err(why) = check_restored(&node, now, folder.as_deref()) {
             release(opened.others, opened.store).await;
             return Err(why);
         }
@@ -196,7 +197,8 @@ impl Mesh {
         tokio::spawn(task.run());
         Ok(Mesh::new(Inner {
             seeds: Mutex::new(SeedResolver::start(&commands, local_addr, options.seeds)),
-            _publisher: JoinSet::from_iter([leaders.agents.clone().publish(commands.downgrade())]),
+            _tasks: tasks_beside(&leaders, &commands),
+            has_left: AtomicBool::new(false),
             commands,
             node: node_id,
             mesh,
@@ -320,27 +322,13 @@ impl Mesh {
         answer.await.unwrap_or(Err(BackupError::Stopped))
     }
 
-    /// Tells the mesh that this node leaves for good, then stops it like [`Mesh::close`].
-    pub async fn leave(&self) {
-        self.stop(Farewell::Goodbye).await;
-    }
-
-    /// Leaves the mesh like [`Mesh::leave`], and has all members delete this node's records.
-    pub async fn purge(&self) {
-        self.stop(Farewell::Purge).await;
-    }
-
-    /// Stops the node, which remains a member and can start again with its data folder. Queued
-    /// messages are sent for up to 1 s, and waiting writes are stored. Afterwards the address and
-    /// the folder are free. Does nothing if the node has stopped.
-    pub async fn close(&self) {
-        self.stop(Farewell::Silent).await;
-    }
-
-    async fn stop(&self, farewell: Farewell) {
-        self.inner.leaders.hand_over(farewell != Farewell::Silent).await;
+    /// Ends the node's task. The caller has handed over whatever has to be.
+    pub(crate) async fn stop(&self, farewell: Farewell) {
         let (reply, stopped) = oneshot::channel();
         if self.inner.commands.send(Command::Stop { farewell, reply }).await.is_ok() {
+            if matches!(farewell, Farewell::Goodbye | Farewell::Purge) {
+                self.inner.has_left.store(true, Ordering::Release);
+            }
             // If another handle stopped the node first, there is no reply.
             let _ = stopped.await;
         }
@@ -414,6 +402,13 @@ struct Key {
     unused: Option<PathBuf>,
 }
 
+fn tasks_beside(leaders: &Leaders, commands: &mpsc::Sender<Command>) -> JoinSet<Option<()>> {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(leaders.agents.clone().publish(commands.downgrade()));
+    tasks.spawn(crate::life::courier::run(commands.downgrade()));
+    tasks
+}
+
 fn admission_by(credentials: &Credentials, trust: &Arc<Trust>) -> Admission {
     match credentials {
         Credentials::None if trust.gate.restricts() => Admission::Proofs(trust.clone()),
@@ -424,12 +419,13 @@ fn admission_by(credentials: &Credentials, trust: &Arc<Trust>) -> Admission {
 }
 
 /// Refuses the records of a folder that is damaged, and of a node that left for good.
-fn check_restored(node: &Node, folder: Option<&Path>) -> Result<(), JoinError> {
+fn check_restored(node: &Node, now: Now, folder: Option<&Path>) -> Result<(), JoinError> {
     if let (1.., Some(folder)) = (node.counters().refused_total(), folder) {
         return Err(StoreError::not_as_signed(folder).into());
     }
     let denial = node.store(Scope::Mesh).denial_of(&node.id());
-    let left = denial.is_some_and(|denial| denial.is_of_itself());
+    let left =
+        denial.is_some_and(|denial| denial.is_of_itself()) || node.has_lapsed(now, &node.id());
     if left { Err(AdmissionError::Left.into()) } else { Ok(()) }
 }
 

@@ -4,8 +4,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::frame::Slot;
+use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::partition::WATCH_ALL_UP_TO;
+use knhk_mesh_core::time::WallMs;
 
 use crate::error::Stopped;
 use crate::health::Problem;
@@ -119,7 +121,13 @@ fn links_only_some(task: &TaskContext<'_>) -> bool {
 }
 
 pub(crate) fn presence(task: &TaskContext<'_>, id: &NodeId, is_linked: bool) -> Presence {
-    let Some(peer) = task.node.peer(id) else { return Presence::Asleep { since: None } };
+    let Some(peer) = task.node.peer(id) else {
+        let stopped = task.node.presence(id) == Some(knhk_mesh_core::membership::Presence::Stopped);
+        let record = task.node.store(Scope::Mesh).record(id, Slot::MEMBER).filter(|_| stopped);
+        let ago = |at: WallMs| task.node.mesh_time(task.now).0.saturating_sub(at.0);
+        let since = record.map(|live| Duration::from_millis(ago(live.record.head.hlc.wall())));
+        return Presence::Asleep { since };
+    };
     // A member that this process never heard was read from the disk or from another member.
     let heard = task.node.registry().get(peer).filter(|view| view.last_seen > view.registered);
     let since = heard.map(|view| task.now.mono.since(view.last_seen));

@@ -17,6 +17,7 @@ mod health;
 mod hostile;
 mod joining;
 mod leaders;
+mod life;
 mod links;
 mod mail;
 mod moving;

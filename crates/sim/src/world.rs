@@ -5,12 +5,14 @@
 //! ```text
 //!   World --step by step--> Engine --requests--> links: dials, closed links --> LinkUp, LinkDown
 //!     |-- machines     add, kill, restart, admit
+//!     |-- lives        stop, retire, ephemeral nodes
 //!     |-- links        dial, split, heal
 //!     `-- adversaries  corrupt, fork, suspect
 //! ```
 
 mod adversaries;
 mod links;
+mod lives;
 mod machines;
 
 use core::cmp::Reverse;

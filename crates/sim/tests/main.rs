@@ -20,6 +20,7 @@ mod ghosts;
 mod hierarchy;
 mod hostile;
 mod leaders;
+mod lives;
 mod mail;
 mod membership;
 mod recovery;

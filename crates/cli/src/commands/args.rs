@@ -99,18 +99,6 @@ pub(crate) enum Ask {
     ///
     /// It is a secret. This node has to run when it is used.
     Invite(Invite),
-    /// Exclude a node from the mesh for good
-    ///
-    /// Signs a denial with the admission key and passes it to a running node, which sends it to the
-    /// whole mesh. The denied node is disconnected, and its records are deleted. This cannot be
-    /// undone: the machine needs a new key to return.
-    Deny(Deny),
-    /// Remove a node that is gone from the mesh
-    ///
-    /// Signs with the admission key that everything the node wrote until now is void, and passes
-    /// this to a running node, which sends it to the whole mesh. The node no longer counts as a
-    /// member, and its records are deleted. If it starts again, it is a new member.
-    Forget(Deny),
     /// List the nodes that are denied or forgotten
     Denied(Plain),
 }
@@ -374,6 +362,9 @@ pub(crate) struct Invite {
     /// Never let the machines become leaders, which are trusted with claims
     #[arg(long, conflicts_with = "inviter")]
     pub(crate) no_lead: bool,
+    /// For short-lived machines: they never count for a quorum, and are gone when they stop
+    #[arg(long, conflicts_with = "inviter")]
+    pub(crate) ephemeral: bool,
     #[command(flatten)]
     pub(crate) reach: Reach,
 }
@@ -382,17 +373,6 @@ pub(crate) struct Invite {
 pub(crate) struct Ping {
     /// Name or id of the peer, or the first characters of its id
     pub(crate) node: String,
-    #[command(flatten)]
-    pub(crate) reach: Reach,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Deny {
-    /// Name or id of the node, or the first characters of its id
-    pub(crate) node: String,
-    /// File of the operator's key [default: operator.key in the data folder of the node]
-    #[arg(long, value_name = "FILE")]
-    pub(crate) key: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) reach: Reach,
 }
@@ -444,7 +424,6 @@ impl Ask {
             Ask::Backup(backup) => &backup.reach,
             Ask::Ping(ping) => &ping.reach,
             Ask::Invite(invite) => &invite.reach,
-            Ask::Deny(deny) | Ask::Forget(deny) => &deny.reach,
         }
     }
 }

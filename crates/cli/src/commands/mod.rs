@@ -15,6 +15,7 @@ mod link;
 mod list;
 mod mail;
 pub(crate) mod mcp;
+pub(crate) mod members;
 mod print;
 mod topology;
 mod wake;
@@ -23,18 +24,14 @@ use std::io::{IsTerminal as _, Read};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use knhk_mesh::admission::Denial;
-use knhk_mesh::identity::{Incarnation, NodeId};
-use knhk_mesh_gateway::peers::Peer;
-use knhk_mesh_gateway::{Change, Client, Data, Events, Grant, MAX_BODY, Method, Request, Status};
+use knhk_mesh_gateway::{Change, Data, Events, Grant, MAX_BODY, Method, Request};
 
 use crate::args::Of;
 use crate::control::{self, running};
 use crate::exit;
 use crate::failure::Failure;
-use crate::operator_key;
 pub(crate) use args::{Ask, Reach};
-use args::{Deny, Invite, State};
+use args::{Invite, State};
 use print::Reader;
 
 /// Runs one command.
@@ -91,58 +88,14 @@ async fn exchange(ask: &Ask, request: Request, json: bool) -> Result<(), Failure
             Err(if inbox.wait { no_message(patience) } else { too_late(patience) })
         });
     }
-    let answer = tokio::time::timeout(left, async {
-        let request = match ask {
-            Ask::Deny(deny) => signed(deny, true, &socket, &mut client, request).await?,
-            Ask::Forget(deny) => signed(deny, false, &socket, &mut client, request).await?,
-            _ => request,
-        };
-        client.ask(request).await.map_err(Failure::from)
-    });
-    let answer = answer.await.unwrap_or_else(|_| Err(too_late(patience)))?;
+    let answer = tokio::time::timeout(left, client.ask(request)).await;
+    let answer = answer.map_err(|_| too_late(patience))??;
     print::answer(ask, &answer, json)?;
     match ask {
         Ask::Status(status) if status.check => health::check(&print::parse(&answer)?),
         Ask::Send(_) if !json => mail::warn(&answer),
         _ => Ok(()),
     }
-}
-
-/// The signed denial, for ever or up to now. The node says which mesh it is for.
-async fn signed(
-    deny: &Deny,
-    for_ever: bool,
-    socket: &Path,
-    client: &mut Client,
-    request: Request,
-) -> Result<Request, Failure> {
-    let own_key = socket.with_file_name("operator.key");
-    if deny.key.is_none() && !own_key.exists() {
-        let help = "run the command on the machine that founded the mesh, or name a copy of its \
-                    operator.key: --key FILE";
-        let message = "only the operator's key removes nodes, and this node does not have it";
-        return Err(Failure::new("denied", &message, help).ending_with(exit::DENIED));
-    }
-    let key = operator_key::load(deny.key.as_ref().unwrap_or(&own_key))?;
-    let status = client.ask(to(&deny.reach, Request::new(Method::GET, "/v1/status"))).await?;
-    let status: Status = print::parse(&status)?;
-    let mesh = status.mesh.parse().map_err(|error| Failure::other_version(&error))?;
-    let node = node_id(deny, client).await?;
-    let now = operator_key::now();
-    // Incarnations follow the clock, so a later start of the node has a higher one.
-    let up_to = if for_ever { Denial::FOR_EVER } else { Incarnation::after(None, now) };
-    let denial = Denial::up_to(&key, &mesh, node, up_to, now);
-    Ok(request.body(denial.encode().to_vec()))
-}
-
-/// The id of the node to deny. A complete id need not be known to the running node.
-async fn node_id(deny: &Deny, client: &mut Client) -> Result<NodeId, Failure> {
-    if let Ok(id) = deny.node.parse() {
-        return Ok(id);
-    }
-    let find = Request::named(Method::GET, "/v1/nodes", &deny.node);
-    let found: Peer = print::parse(&client.ask(to(&deny.reach, find)).await?)?;
-    found.node.parse().map_err(|error| Failure::other_version(&error))
 }
 
 /// Prints changes or messages, until there were `count` of them or nobody reads standard output
@@ -233,10 +186,13 @@ fn request(ask: &Ask) -> Result<Request, Failure> {
             let within_ms = Some(u64::try_from(invite.within.as_millis()).unwrap_or(u64::MAX));
             let Invite { uses, inviter, no_lead, .. } = *invite;
             let grant = Grant { uses, within_ms, region: invite.region.clone(), inviter, no_lead };
+            let mut grant = serde_json::json!(grant);
+            // A node that was started before this command was upgraded refuses the field.
+            if invite.ephemeral {
+                grant["ephemeral"] = true.into();
+            }
             Request::new(Method::POST, "/v1/invitations").json(&grant)
         }
-        // Both are denials: one for ever, one up to now.
-        Ask::Deny(_) | Ask::Forget(_) => Request::new(Method::POST, "/v1/denials"),
         Ask::Denied(_) => get("/v1/denials"),
         Ask::Backup(backup) => {
             let file = absolute_path(&backup.file)?;

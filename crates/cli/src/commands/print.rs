@@ -85,13 +85,6 @@ pub(super) fn answer(ask: &Ask, answer: &str, json: bool) -> Result<Reader, Fail
         Ask::Sent(_) => mail::sent(&parse::<Vec<Outcome>>(answer)?),
         Ask::Denied(_) => denied(&parse(answer)?),
         Ask::Invite(_) => format!("{}\n", parse::<Invited>(answer)?.invitation),
-        Ask::Deny(_) if parse::<Json>(answer)?["invitations_ended"] == true => {
-            eprint(
-                "The invitations of this node ended, because the removed one could come back with \
-                 them.\n`knhk-mesh invite` makes a new one.\n",
-            );
-            return Ok(Reader::There);
-        }
         // A success prints nothing; the other two have printed their results.
         Ask::Backup(_)
         | Ask::Detach(_)
@@ -106,9 +99,7 @@ pub(super) fn answer(ask: &Ask, answer: &str, json: bool) -> Result<Reader, Fail
         | Ask::Sub(_)
         | Ask::Send(_)
         | Ask::Inbox(_)
-        | Ask::Ping(_)
-        | Ask::Deny(_)
-        | Ask::Forget(_) => return Ok(Reader::There),
+        | Ask::Ping(_) => return Ok(Reader::There),
     };
     write_out(text.as_bytes())
 }
@@ -327,23 +318,18 @@ fn status(status: &Status, versions: Option<&Versions>) -> String {
     if others.is_empty() {
         out.push_str("no other members\n");
     }
-    let states = others.iter().map(|other| {
-        let since = other.asleep_s.filter(|since| *since > 0).map(Duration::from_secs);
-        let since = since.map(|since| format!(" for {}", in_words(since))).unwrap_or_default();
-        format!("{}{since}", other.state)
-    });
-    let states: Vec<String> = states.collect();
-    let width = states.iter().map(String::len).max().unwrap_or_default();
-    let addresses = others.iter().filter_map(|other| other.address.as_ref());
+    let here = others.iter().filter(|other| other.state != "asleep");
+    let addresses = here.clone().filter_map(|other| other.address.as_ref());
     let address_width = addresses.map(String::len).max().unwrap_or_default();
-    for (other, state) in others.iter().zip(states) {
+    for other in here {
         let address = other.address.as_deref().unwrap_or("-");
         let member = versions.and_then(|versions| versions.releases.get(&other.name));
         let release = member.map_or("", |member| &member.release);
         let row =
-            format!("  {:<15} {state:<width$}  {address:<address_width$}  {release}", other.name);
+            format!("  {:<15} {}  {address:<address_width$}  {release}", other.name, other.state);
         let _ = writeln!(out, "{}", row.trim_end());
     }
+    out.push_str(&super::members::absent(status));
     out.push_str(&versions_in_words(name, versions));
     if let Some(only) = status.only_voter.as_ref().filter(|_| !others.is_empty()) {
         let why = "because it is the only leader";

@@ -34,12 +34,25 @@ impl Service<'_> {
             self.log_seeds(&network.seeds);
         }
         self.log_partition(&status);
+        self.log_retirement().await;
         self.log_phase(status.phase);
         self.log_storage(storage);
         self.log_others(others.and_then(|others| others.problem()));
         let Ok(health) = self.mesh.recent_health().await else { return false };
         self.problems.log(self.log, &health.problems);
         true
+    }
+
+    async fn log_retirement(&mut self) {
+        let Ok(is_retired) = self.mesh.is_retired().await else { return };
+        if self.is_retired.replace(is_retired) == Some(is_retired) {
+            return;
+        }
+        super::former_member::mark(self.started.node.data_dir.as_deref(), is_retired);
+        if is_retired {
+            let help = "stop it, and join with a new invitation: `knhk-mesh join INVITATION`";
+            self.log.warn("this node was retired", &[("help", help.into())]);
+        }
     }
 
     /// Says who comes and who goes.
@@ -121,6 +134,7 @@ impl Service<'_> {
                 self.log
                     .warn("the key is convicted, peers refuse this node", &[("help", help.into())]);
             }
+            Phase::Denied if self.is_retired == Some(true) => {}
             Phase::Denied => {
                 let help = "make a new key with keygen, and admit the node again";
                 self.log.warn("the operator denied this node", &[("help", help.into())]);

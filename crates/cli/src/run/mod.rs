@@ -7,6 +7,7 @@
 //! ```
 
 mod changes;
+mod former_member;
 pub(crate) mod log;
 mod notify;
 mod options;
@@ -43,6 +44,8 @@ pub(crate) use options::load;
 
 /// How long the node may take to stop. A voter first hands over its seats.
 pub(crate) const CLOSE_WITHIN: Duration = Duration::from_secs(15);
+/// How long the process stays after its node has left.
+const LAST_ANSWER: Duration = Duration::from_millis(250);
 /// How often the state of the node is checked for changes to log.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
@@ -178,7 +181,10 @@ async fn serve(
         ending = service.run(&mut reloads) => ending,
     };
     notify::notify("STOPPING=1");
-    if log.is_for_a_person() {
+    if ending == Ending::Left {
+        // The answer to `leave` is still on its way.
+        tokio::time::sleep(LAST_ANSWER).await;
+    } else if log.is_for_a_person() && !service.mesh.is_ephemeral().await.unwrap_or(false) {
         let flag = running::end_of_command(serving.path());
         log.say(&format!("stopping; `knhk-mesh up{flag}` starts the node again"));
     }
@@ -242,6 +248,8 @@ enum Ending {
     Stopped,
     /// Another process uses its key.
     KeyInUse,
+    /// It has left the mesh.
+    Left,
 }
 
 impl Ending {
@@ -249,13 +257,13 @@ impl Ending {
         match self {
             Ending::Terminated => "SIGTERM",
             Ending::Interrupted => "SIGINT",
-            Ending::Stopped | Ending::KeyInUse => "none",
+            Ending::Stopped | Ending::KeyInUse | Ending::Left => "none",
         }
     }
 
     fn exit_code(self) -> ExitCode {
         match self {
-            Ending::Terminated => ExitCode::SUCCESS,
+            Ending::Terminated | Ending::Left => ExitCode::SUCCESS,
             Ending::Interrupted => ExitCode::from(exit::INTERRUPTED),
             Ending::Stopped => ExitCode::FAILURE,
             Ending::KeyInUse => ExitCode::from(exit::KEY_IN_USE),
@@ -303,6 +311,8 @@ struct Service<'a> {
     /// What was wrong with the file of others.
     others: Option<String>,
     problems: problems::Problems,
+    /// Whether the node was retired; `None` before the first look.
+    is_retired: Option<bool>,
 }
 
 impl<'a> Service<'a> {
@@ -323,6 +333,7 @@ impl<'a> Service<'a> {
             storage: Health::Good,
             others: None,
             problems: problems::Problems::default(),
+            is_retired: None,
         }
     }
 
@@ -338,7 +349,7 @@ impl<'a> Service<'a> {
                 }
                 _ = check.tick() => {
                     if !self.log_changes().await {
-                        return Ending::Stopped;
+                        return if self.mesh.has_left() { Ending::Left } else { Ending::Stopped };
                     }
                     if self.phase == Phase::KeyInUse {
                         return Ending::KeyInUse;
@@ -387,11 +398,18 @@ impl<'a> Service<'a> {
         }
     }
 
-    /// Stops the node, which remains a member.
+    /// Stops the node, which remains a member unless it is ephemeral.
     async fn close(&self, serving: Serving) {
         // Removing the socket could wait for a stalled disk, so the node stops meanwhile.
         let removal = tokio::task::spawn_blocking(move || drop(serving));
-        self.mesh.close().await;
+        if let Err(why) = self.mesh.close_and_report().await {
+            let help = "start it again within ten minutes, while another member is here";
+            self.log.warn(&why.to_string(), &[("help", help.into())]);
+        }
+        if self.mesh.has_left() {
+            former_member::mark(self.started.node.data_dir.as_deref(), true);
+            self.log.say("this machine has left the mesh");
+        }
         let _ = removal.await;
     }
 }

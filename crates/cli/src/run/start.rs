@@ -9,6 +9,7 @@ use knhk_mesh::transport::BindError;
 use knhk_mesh::{JoinError, Mesh, MeshBuilder};
 
 use super::Entry;
+use super::former_member::{mark, set_aside};
 use crate::exit;
 use crate::failure::Failure;
 use crate::process;
@@ -68,14 +69,26 @@ pub(crate) async fn join(
     addresses: impl Iterator<Item = SocketAddr>,
 ) -> Result<Mesh, Failure> {
     let mut last = None;
+    let folder = config.node.data_dir.as_deref();
+    let begins_anew = || Ok::<_, Failure>(entry.invitation().is_some() && set_aside(folder)?);
+    begins_anew()?;
     for bind in addresses {
-        let node = node(config)?.bind(bind);
-        let node = match entry {
-            Entry::Member => node,
-            Entry::Found => node.found(),
-            Entry::Invited(invitation) => node.invitation(invitation.clone()),
+        let node = || {
+            let node = node(config)?.bind(bind);
+            Ok::<_, Failure>(match entry {
+                Entry::Member => node,
+                Entry::Found => node.found(),
+                Entry::Invited(invitation) => node.invitation(invitation.clone()),
+            })
         };
-        match node.join().await {
+        let mut joined = node()?.join().await;
+        if matches!(joined, Err(JoinError::Admission(AdmissionError::Left))) {
+            mark(folder, true);
+            if begins_anew()? {
+                joined = node()?.join().await;
+            }
+        }
+        match joined {
             Ok(mesh) => return Ok(mesh),
             Err(error) if is_taken(&error) => last = Some(error),
             Err(error) => {

@@ -31,6 +31,9 @@ pub(super) struct Greeting {
     inviters: usize,
     /// The address of the page, with the token.
     page: Option<String>,
+    /// What to call the absent members that have the name of this node.
+    #[serde(default)]
+    absent_namesakes: Vec<String>,
 }
 
 /// Prints the greeting, once.
@@ -62,6 +65,8 @@ impl Greeter {
         let invitation = match mesh.invite(Grant::default()).await {
             Ok(invitation) => Some(invitation),
             Err(InviteError::NotAnInviter | InviteError::NotNeeded) => self.joined_with.clone(),
+            // It keeps running for a moment, to hand over what it wrote last.
+            Err(InviteError::Denied) if mesh.is_retired().await == Ok(true) => None,
             Err(error @ InviteError::Denied) => {
                 let folder = self.folder.display();
                 let help = format!(
@@ -83,6 +88,7 @@ impl Greeter {
             invitation: invitation.map(|invitation| invitation.to_string()),
             inviters: mesh.inviters().await.map_or(0, |inviters| inviters.len()),
             page,
+            absent_namesakes: mesh.absent_namesakes(mesh.name()).await.unwrap_or_default(),
         };
         self.print(&greeting)
     }
@@ -107,6 +113,10 @@ impl Greeting {
             (false, true) => format!("{name} is now a member of the mesh.\n"),
             (false, false) => format!("{name} is up.\n"),
         };
+        if !self.absent_namesakes.is_empty() {
+            let advice = knhk_mesh_gateway::life::advice_about_namesakes(&self.absent_namesakes);
+            text.push_str(&format!("\nAnother member is called {name}, too. {advice}\n"));
+        }
         if let Some(page) = &self.page {
             text.push_str(&format!("\nTo see the mesh, open {page}\n"));
         }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use knhk_mesh_core::frame::Slot;
 use knhk_mesh_core::identity::{NodeId, Scope};
-use knhk_mesh_core::membership::Member;
-use knhk_mesh_core::node::{Node, Phase};
+use knhk_mesh_core::membership::{Member, Presence};
+use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::WallMs;
 use tokio::sync::oneshot;
 
@@ -35,15 +35,36 @@ impl Mesh {
     ///
     /// # Errors
     /// [`InviteError`] says which node can make it.
-    pub async fn invite(&self, mut grant: Grant) -> Result<Invitation, InviteError> {
-        let (trust, addresses, phase) = self
+    pub async fn invite(&self, grant: Grant) -> Result<Invitation, InviteError> {
+        self.invitation(grant, false).await
+    }
+
+    /// Makes an invitation for short-lived machines, such as those of CI. They never count for a
+    /// quorum and never vote. Such a member is gone when it is closed, or after ten minutes without
+    /// a sign of life. What it wrote stays.
+    ///
+    /// # Errors
+    /// [`InviteError`].
+    pub async fn invite_ephemeral(&self, grant: Grant) -> Result<Invitation, InviteError> {
+        if grant.inviter {
+            return Err(InviteError::EphemeralInviter);
+        }
+        self.invitation(grant, true).await
+    }
+
+    async fn invitation(
+        &self,
+        mut grant: Grant,
+        ephemeral: bool,
+    ) -> Result<Invitation, InviteError> {
+        let (trust, addresses, is_gone) = self
             .with_node(|task| {
-                let phase = task.node.status(task.now).phase;
-                (task.transport.trust(), task.node.addresses().to_vec(), phase)
+                let is_gone = task.node.presence(&task.node.id()) == Some(Presence::Gone);
+                (task.transport.trust(), task.node.addresses().to_vec(), is_gone)
             })
             .await
             .map_err(|_| AdmissionError::Stopped)?;
-        if phase == Phase::Denied {
+        if is_gone {
             return Err(InviteError::Denied);
         }
         let pass = trust.pass().ok_or(InviteError::NotNeeded)?;
@@ -65,6 +86,9 @@ impl Mesh {
         {
             return Err(InviteError::OutOfRange);
         }
+        if ephemeral {
+            self.versions().await.map_err(|_| AdmissionError::Stopped)?.require(2)?;
+        }
         let secret = key_file::fresh_id().map_err(InviteError::Randomness)?;
         let within = u64::try_from(grant.within.as_millis()).unwrap_or(u64::MAX);
         // The text has whole seconds, in 32 bits.
@@ -72,6 +96,9 @@ impl Mesh {
         let until = WallMs(seconds.min(u32::MAX.into()) * 1_000);
         let for_many = grant.uses.is_none();
         trust.lock().invitations.add(&secret, grant, until);
+        if ephemeral {
+            trust.lock().invitations.make_ephemeral(&secret);
+        }
         trust.save_invitations().await?;
         let mesh = self.mesh_id();
         let inviter = self.node_id();

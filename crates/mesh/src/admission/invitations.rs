@@ -59,6 +59,7 @@ struct Open {
     region: Option<String>,
     inviter: bool,
     may_lead: bool,
+    ephemeral: bool,
     /// The nodes that used it, if uses are counted.
     used_by: BTreeSet<NodeId>,
 }
@@ -69,6 +70,7 @@ pub(super) struct Granted {
     pub(super) region: Option<String>,
     pub(super) inviter: bool,
     pub(super) may_lead: bool,
+    pub(super) ephemeral: bool,
     /// Whether the use has to be on disk before the pass leaves.
     pub(super) counted: bool,
 }
@@ -121,10 +123,16 @@ impl Invitations {
         }
         let Grant { uses, region, inviter, may_lead, .. } = grant;
         let may_lead = may_lead || inviter;
-        self.0.insert(
-            id(secret),
-            Open { until, uses, region, inviter, may_lead, used_by: BTreeSet::new() },
-        );
+        let used_by = BTreeSet::new();
+        let open = Open { until, uses, region, inviter, may_lead, ephemeral: false, used_by };
+        self.0.insert(id(secret), open);
+    }
+
+    /// Makes the invitation with this secret one for ephemeral members.
+    pub(super) fn make_ephemeral(&mut self, secret: &[u8; 16]) {
+        if let Some(open) = self.0.get_mut(&id(secret)) {
+            (open.ephemeral, open.may_lead) = (true, false);
+        }
     }
 
     /// Counts a use by `node`, unless it used the invitation before.
@@ -143,11 +151,12 @@ impl Invitations {
             }
             open.used_by.insert(node);
         }
-        let Open { region, inviter, may_lead, uses, .. } = open;
+        let Open { region, inviter, may_lead, ephemeral, uses, .. } = open;
         Ok(Granted {
             region: region.clone(),
             inviter: *inviter,
             may_lead: *may_lead,
+            ephemeral: *ephemeral,
             counted: uses.is_some(),
         })
     }
@@ -156,7 +165,9 @@ impl Invitations {
         let mut w = Writer::default();
         for (id, open) in &self.0 {
             w.bytes(id).u64(open.until.0).u32(open.uses.unwrap_or(0));
-            w.u8(u8::from(open.inviter) | u8::from(!open.may_lead) << 1);
+            let [inviter, no_lead, ephemeral] =
+                [open.inviter, !open.may_lead, open.ephemeral].map(u8::from);
+            w.u8(inviter | no_lead << 1 | ephemeral << 2);
             let region = open.region.as_deref().unwrap_or_default();
             w.u8(region.len() as u8).bytes(region.as_bytes());
             w.u16(open.used_by.len() as u16);
@@ -177,12 +188,13 @@ impl Invitations {
             let flags = r.u8()?;
             let inviter = flags & 1 != 0;
             let may_lead = flags & 2 == 0;
+            let ephemeral = flags & 4 != 0;
             let region = usize::from(r.u8()?).min(Pass::MAX_REGION);
             let region = core::str::from_utf8(r.take(region)?).map_err(|_| Refused::Malformed)?;
             let region = Some(region.to_owned()).filter(|region| !region.is_empty());
             let count = r.count(MAX_USES as usize, 32)?;
             let used_by = (0..count).map(|_| r.array().map(NodeId)).collect::<Result<_, _>>()?;
-            all.insert(id, Open { until, uses, region, inviter, may_lead, used_by });
+            all.insert(id, Open { until, uses, region, inviter, may_lead, ephemeral, used_by });
         }
         Ok(Invitations(all))
     }
@@ -216,6 +228,7 @@ mod tests {
                     region: region.clone(),
                     inviter: true,
                     may_lead: true,
+                    ephemeral: false,
                     counted: true,
                 };
                 assert_eq!(granted, Ok(expected), "again: {again}");
@@ -237,6 +250,7 @@ mod tests {
         let mut all = Invitations::default();
         all.add(&[1; 16], Grant { uses: Some(1), ..Grant::default() }, WallMs(NOW.0 + 10));
         all.add(&[2; 16], Grant::default(), WallMs(NOW.0 + 5));
+        all.make_ephemeral(&[2; 16]);
         all.redeem(&[1; 16], node(1), NOW).unwrap();
         let whole = all.to_file();
         assert_eq!(Invitations::of_file(&[]), Ok((Invitations::default(), true)));

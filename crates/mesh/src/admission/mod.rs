@@ -103,8 +103,11 @@ pub enum AdmissionError {
     /// The pass of this node does not admit it any more.
     #[error("the pass of this node does not admit it: {0}. Join again with a new invitation")]
     OwnPass(NotAdmitted),
-    /// The node left the mesh for good, so its key is worth nothing.
-    #[error("this node left the mesh for good: join again with another data folder")]
+    /// The node left the mesh for good, or it is ephemeral and was off for ten minutes.
+    #[error(
+        "this node left the mesh for good, or was ephemeral. `knhk-mesh join INVITATION` makes the \
+         machine a new member, and a new mesh needs another data folder"
+    )]
     Left,
     /// The data folder belongs to another mesh than the invitation.
     #[error(
@@ -246,4 +249,10 @@ pub enum InviteError {
     /// The invitation could not be stored.
     #[error(transparent)]
     Admission(#[from] AdmissionError),
+    /// An ephemeral member cannot invite others.
+    #[error("an ephemeral member cannot invite others")]
+    EphemeralInviter,
+    /// Some members would not understand the invitation.
+    #[error(transparent)]
+    Version(#[from] crate::VersionError),
 }

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use webpki::KeyUsage;
 
 use super::chain::{self, Anchors};
-use super::invitations::{self, Invitations};
+use super::invitations::{self, Granted, Invitations};
 use super::{
     AdmissionError, Credentials, InvitationRefused, Membership, Proven, Unproven, certificates,
 };
@@ -36,7 +36,7 @@ const SEND_DENIAL_EVERY: Duration = Duration::from_secs(10);
 const RENEW_EVERY: Duration = Duration::from_secs(30);
 
 pub(crate) struct Trust {
-    pub(super) keypair: Arc<Keypair>,
+    pub(crate) keypair: Arc<Keypair>,
     own: NodeId,
     pub(super) mesh: MeshId,
     /// The id of the operator's key, if the mesh has one.
@@ -274,7 +274,7 @@ impl Trust {
         if granted.counted && self.save_invitations().await.is_err() {
             return Err(InvitationRefused::Busy);
         }
-        self.admit(node, granted.region, granted.inviter, granted.may_lead, None)
+        self.admit(node, granted, None)
     }
 
     /// Gives `node` a new pass for the valid one that it showed.
@@ -282,7 +282,12 @@ impl Trust {
         let valid = self.check_node(&node).and_then(|()| self.check_pass(&node, pass));
         valid.map_err(|_| InvitationRefused::Excluded)?;
         let Terms { region, inviter, .. } = pass.terms().clone();
-        self.admit(node, region, inviter, pass.may_lead(), Some(pass))
+        let (may_lead, ephemeral) = (pass.may_lead(), pass.is_ephemeral());
+        self.admit(
+            node,
+            Granted { region, inviter, may_lead, ephemeral, counted: false },
+            Some(pass),
+        )
     }
 
     /// Signs a pass, which may renew the pass `old`: with the operator's key if this node has it,
@@ -290,9 +295,7 @@ impl Trust {
     fn admit(
         &self,
         node: NodeId,
-        region: Option<String>,
-        inviter: bool,
-        may_lead: bool,
+        Granted { region, inviter, may_lead, ephemeral, .. }: Granted,
         old: Option<&Pass>,
     ) -> Result<Membership, InvitationRefused> {
         let (Credentials::Membership(Membership { genesis, .. }), Some(own)) =
@@ -300,7 +303,7 @@ impl Trust {
         else {
             return Err(InvitationRefused::Ended);
         };
-        let lasts = Pass::LASTS.as_millis() as u64;
+        let lasts = if ephemeral { Pass::LASTS_EPHEMERAL } else { Pass::LASTS }.as_millis() as u64;
         let until = if inviter { NEVER } else { WallMs(self.now().0.saturating_add(lasts)) };
         let terms = Terms { node, region, inviter, may_lead, until };
         let (signer, own) = match &self.operator {
@@ -308,6 +311,7 @@ impl Trust {
             None => (&self.keypair, Some(own)),
         };
         let pass = Pass::sign(&**signer, own, &self.mesh, terms, old);
+        let pass = if ephemeral { pass.into_ephemeral(&**signer, &self.mesh) } else { pass };
         let given = Membership { genesis: genesis.clone(), pass };
         // This node may not be an inviter, or not one for this region.
         given.check(&node, self.now()).map_err(|_| InvitationRefused::Ended)?;

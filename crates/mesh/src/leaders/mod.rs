@@ -47,6 +47,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::agents::{Agent, Agents, Filter};
 use crate::clock::WallClock;
+use crate::life;
 use crate::node_task::Command;
 use crate::storage::StoreError;
 use crate::survey::{self, Report};
@@ -339,6 +340,18 @@ impl Leaders {
         }
     }
 
+    /// Asks `node` what it holds of the records of this one.
+    pub(crate) async fn ask_for_holdings(
+        self: Arc<Self>,
+        node: NodeId,
+        limit: Duration,
+    ) -> Option<life::Holdings> {
+        match self.context.peers.ask(node.0, &Request::Holdings, limit).await? {
+            Answer::Holdings(held) => Some(held),
+            _ => None,
+        }
+    }
+
     /// The report of the node at the end of `path`. No node is dialled for it.
     pub(crate) async fn survey(&self, path: &[Key]) -> Option<Report> {
         let peers = &self.context.peers;
@@ -498,6 +511,11 @@ impl Leaders {
             Request::Seat(region, id) => Some(Answer::Seat(self.seat(&region, id))),
             Request::HasLeader(region) => {
                 self.context.has_leader(&region).await.then_some(Answer::Yes)
+            }
+            Request::Holdings => {
+                let author = from.node;
+                let held = self.context.peers.with_node(move |task| life::holdings(task, &author));
+                held.await?.map(Answer::Holdings)
             }
             _ if !from.may_lead => None,
             Request::Stop { region, for_good } => {

@@ -119,6 +119,8 @@ pub(super) enum Request {
         region: String,
         for_good: bool,
     },
+    /// From a member that leaves to any other: what that one holds of its records.
+    Holdings,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -179,6 +181,7 @@ pub(super) enum Answer {
     Room(u32, u32),
     Seat(Seat),
     Parting(Parting),
+    Holdings(crate::life::Holdings),
 }
 
 /// What a node says about one of its voters.

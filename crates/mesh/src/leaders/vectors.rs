@@ -139,6 +139,7 @@ fn requests() -> Samples {
         ("has_leader", encode(&Request::HasLeader("eu".into()))),
         ("stop", encode(&Request::Stop { region: "eu".into(), for_good: true })),
         ("campaign", rpc(Rpc::Campaign(vote()))),
+        ("holdings", encode(&Request::Holdings)),
     ]
 }
 
@@ -188,6 +189,7 @@ fn answers() -> Samples {
         ("released", Answer::Parting(Parting::Released)),
         ("no_spare", Answer::Parting(Parting::NoSpare)),
         ("no_successor", Answer::Parting(Parting::NoSuccessor)),
+        ("holdings", Answer::Holdings([[1; 32], [2; 32]])),
     ];
     all.map(|(name, answer)| (name, encode(&answer))).into()
 }

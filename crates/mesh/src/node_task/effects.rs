@@ -42,6 +42,8 @@ pub(crate) struct Effects {
     pub(crate) mail: Arc<Notify>,
     /// Wakes the task that reads the announcements of leaders.
     pub(crate) announced: Arc<Notify>,
+    /// The node is about to leave, so others must not hand their records to it.
+    pub(crate) is_leaving: bool,
     pub(super) requests: Requests,
     pub(crate) dialler: Dialler,
     hello_digest: Arc<HelloDigest>,
@@ -99,6 +101,7 @@ impl Effects {
             last_write: 0,
             writes: Writes::default(),
             lie: None,
+            is_leaving: false,
             observer: None,
         }
     }
@@ -137,7 +140,7 @@ impl Effects {
     }
 
     /// Replies to a denial as soon as everything up to now is on disk.
-    pub(super) fn reply_when_stored(&mut self, reply: DenialReply, is_new: bool) {
+    pub(crate) fn reply_when_stored(&mut self, reply: DenialReply, is_new: bool) {
         match self.storing {
             Some(last) => self.denials.push((last, reply, is_new)),
             // The caller may have stopped waiting.

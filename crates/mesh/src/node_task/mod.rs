@@ -31,7 +31,7 @@ use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::mail::{Draft, MailId};
 use knhk_mesh_core::messages::sink::Caller;
 use knhk_mesh_core::messages::{Call, Close, Input, Receipt};
-use knhk_mesh_core::node::{Contacts, Mark, Node};
+use knhk_mesh_core::node::{Contacts, Mark, Node, Phase};
 use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_core::time::Now;
 use tokio::sync::{mpsc, oneshot};
@@ -98,6 +98,8 @@ pub(crate) enum Command {
 /// What a node that stops tells the mesh.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Farewell {
+    /// Nothing.
+    None,
     /// That it stays a member, but does not count until it is back.
     Silent,
     /// That it is not a member any more.
@@ -347,10 +349,10 @@ impl NodeTask {
         match command {
             None => return Some(End::Dropped),
             Some(Command::Stop { farewell, reply }) => {
-                if farewell == Farewell::Silent {
-                    self.node.stop(self.clock.now(), &mut self.effects);
-                } else {
-                    self.input(Input::Leave { purge: farewell == Farewell::Purge });
+                match farewell {
+                    Farewell::None => self.node.sign_all(self.clock.now(), &mut self.effects),
+                    Farewell::Silent => self.node.stop(self.clock.now(), &mut self.effects),
+                    _ => self.input(Input::Leave { purge: farewell == Farewell::Purge }),
                 }
                 self.run_functions();
                 return Some(End::Stopped(reply));
@@ -537,6 +539,11 @@ impl NodeTask {
         if self.node.partition() != PartitionStatus::Healthy {
             // A seed may have links with the members on the other side.
             self.effects.dialler.retry_seeds(Instant::now());
+        }
+        if self.node.is_retired(&self.node.id())
+            && self.node.status(self.clock.now()).phase == Phase::Denied
+        {
+            self.effects.dialler.stop();
         }
         self.node.registry_mut().rebuild_near();
         self.peer_cache.update(&self.node, Instant::now());

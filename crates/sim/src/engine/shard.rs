@@ -12,11 +12,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use knhk_mesh_core::frame::{Tag, Unverified};
 use knhk_mesh_core::identity::{PeerIx, ScopeId};
-use knhk_mesh_core::membership::Suspicion;
 use knhk_mesh_core::messages::{Input, Lane, Message, Persist};
-use knhk_mesh_core::node::Checked;
+use knhk_mesh_core::node::{Checked, Node};
 use knhk_mesh_core::rng::{Rng, mix};
-use knhk_mesh_core::time::Time;
+use knhk_mesh_core::time::{Now, Time};
 
 use super::host::{Host, NEVER, Outcome, fingerprint};
 use super::{Ms, Routing, SHARDS, Shared};
@@ -236,18 +235,18 @@ impl Shard {
         self.carry_out(ms, local, shared);
     }
 
-    /// Makes machine `local` sign these suspicions.
-    pub(crate) fn suspect(
+    /// Calls a method of the node of machine `local`, and carries out its effects.
+    pub(crate) fn with_node<R>(
         &mut self,
         ms: Ms,
         local: usize,
         shared: &Shared,
-        suspicions: &[Suspicion],
-    ) {
+        method: impl FnOnce(&mut Node, Now, &mut Outcome) -> R,
+    ) -> R {
         let host = &mut self.hosts[local];
-        let now = shared.now(ms, host.clock_error);
-        host.node.suspect(now, suspicions, &mut self.outcome);
+        let result = method(&mut host.node, shared.now(ms, host.clock_error), &mut self.outcome);
         self.carry_out(ms, local, shared);
+        result
     }
 
     /// Sets the timer of machine `local` as its node wants it, but not before `earliest`.

@@ -96,7 +96,7 @@ impl World {
         suspicions.sort_unstable();
         let now = self.engine.now;
         let (shard, local, shared) = self.engine.place(i);
-        shard.suspect(now, local, shared, &suspicions);
+        shard.with_node(now, local, shared, |node, now, sink| node.suspect(now, &suspicions, sink));
         self.after_call(i);
     }
 

@@ -3,7 +3,7 @@
 
 use core::ops::Range;
 use core::time::Duration;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -41,8 +41,10 @@ pub(crate) fn secret_key(seed: u64, i: NodeIx) -> [u8; 32] {
 
 /// The operator of the mesh.
 pub(super) struct Operator {
-    key: Keypair,
+    pub(super) key: Keypair,
     mesh: MeshId,
+    /// The nodes that it admits as ephemeral members.
+    pub(super) ephemeral: BTreeSet<NodeIx>,
 }
 
 impl Operator {
@@ -51,12 +53,16 @@ impl Operator {
         let key = Keypair::from_secret(&[0xad; 32]);
         config.genesis.admission_key = Some(key.node_id());
         let mesh = config.genesis.mesh_id();
-        Operator { key, mesh }
+        Operator { key, mesh, ephemeral: BTreeSet::new() }
     }
 
-    fn admit(&self, node: NodeId) -> Bytes {
+    fn admit(&self, i: NodeIx, node: NodeId) -> Bytes {
         let terms = Terms { node, region: None, inviter: false, may_lead: true, until: NEVER_ENDS };
-        Pass::by_operator(&self.key, &self.mesh, terms).encode().into()
+        let mut pass = Pass::by_operator(&self.key, &self.mesh, terms);
+        if self.ephemeral.contains(&i) {
+            pass = pass.into_ephemeral(&self.key, &self.mesh);
+        }
+        pass.encode().into()
     }
 }
 
@@ -125,7 +131,7 @@ impl World {
         self.schedule(i);
     }
 
-    fn make_node(&self, i: NodeIx, restored: &Restored) -> Node {
+    pub(super) fn make_node(&self, i: NodeIx, restored: &Restored) -> Node {
         let mut config = (**self.settings).clone();
         let latency = &self.engine.shared.network.latency;
         if latency.regions().len() > 1 {
@@ -141,7 +147,7 @@ impl World {
     /// Gives node `i` a proof that it was admitted, if nodes need one.
     fn admit(&mut self, i: NodeIx) {
         if matches!(self.settings.admission, Admission::Passes) {
-            let proof = self.operator.admit(self.id(i));
+            let proof = self.operator.admit(i, self.id(i));
             self.handle(i, Input::Proof(proof));
         }
     }
@@ -149,7 +155,7 @@ impl World {
     /// The operator denies a node the mesh up to this incarnation, and gives the denial to node
     /// `i`.
     pub fn deny(&mut self, i: NodeIx, node: NodeId, up_to: Incarnation) {
-        let Operator { key, mesh } = &self.operator;
+        let Operator { key, mesh, .. } = &self.operator;
         let denial = Denial::up_to(key, mesh, node, up_to, self.clock().wall);
         self.handle(i, Input::Deny(&denial));
     }

@@ -49,6 +49,7 @@ impl Recorder {
                 event::peer_registered(id, &peer.to_string(), view.map_or("", |view| view.region))
             }
             Event::MemberFailed(peer) => removed(peer, PeerRemovalReason::Timeout),
+            Event::MemberStopped(peer) => removed(peer, PeerRemovalReason::Explicit),
             Event::MemberLeft(peer) => {
                 let denial = node.store(Scope::Mesh).denial_of(&peer);
                 match denial.is_some_and(|denial| !denial.is_of_itself()) {

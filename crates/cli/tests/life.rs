@@ -1,0 +1,174 @@
+//! `leave`, `retire`, `forget` and ephemeral machines, as processes.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::common::{Folder, Node, command, text, until};
+
+fn member(folder: &Folder, place: &str, name: &str, how: &[&str]) -> (Node, Value) {
+    let args = [how, &["--name", name, "--bind", "127.0.0.1:0"]].concat();
+    let mut command = command();
+    Node::member(&folder.path(place), &args, &mut command)
+}
+
+fn joined(folder: &Folder, place: &str, name: &str, by: &Node) -> (Node, Value) {
+    member(folder, place, name, &["join", by.tell(&["invite"]).trim()])
+}
+
+fn stop(node: Node) {
+    node.signal(Signal::TERM);
+    assert_eq!(node.exit_code(), Some(0));
+}
+
+#[test]
+fn a_machine_that_leaves_keeps_its_results_in_the_mesh_and_can_join_again() {
+    let folder = Folder::new();
+    let (ada, _) = member(&folder, "ada", "ada", &["up"]);
+    let (bob, first) = joined(&folder, "bob", "bob", &ada);
+    bob.tell(&["set", "result", "42"]);
+    let said = bob.tell(&["leave"]);
+    assert!(said.contains("bob has left") && said.contains("1 record."), "{said}");
+    assert_eq!(bob.exit_code(), Some(0));
+    assert_eq!(ada.get("result").as_deref(), Some("42"));
+    ada.await_members(1);
+
+    let (bob, second) = joined(&folder, "bob", "bob", &ada);
+    assert_ne!(first["node"], second["node"]);
+    stop(ada);
+    until("bob is alone", || (bob.json(&["status"])["links"] == 0).then_some(()));
+    bob.tell(&["set", "later", "43"]);
+    let refused = bob.ask(&["leave"]);
+    assert_eq!(refused.status.code(), Some(6));
+    assert!(text(&refused.stderr).contains("its 1 record"), "{}", text(&refused.stderr));
+    let left = bob.json(&["leave", "--force"]);
+    assert_eq!((&left["records_unconfirmed"], &left["unheard"]), (&1.into(), &true.into()));
+}
+
+#[test]
+fn the_line_that_join_and_send_give_frees_the_name_of_a_reinstalled_machine() {
+    let folder = Folder::new();
+    let (ada, _) = member(&folder, "ada", "ada", &["up"]);
+    let (old, _) = joined(&folder, "old", "bob", &ada);
+    old.tell(&["set", "result", "42"]);
+    ada.await_value("result", "42");
+    assert_eq!(ada.ask(&["retire", "bob"]).status.code(), Some(6), "it is here");
+    stop(old);
+    until("one line names who is absent", || {
+        ada.tell(&["status"]).lines().any(|line| line.starts_with("asleep: bob")).then_some(())
+    });
+    let (bob, greeting) = joined(&folder, "new", "bob", &ada);
+    let label = greeting["absent_namesakes"][0].as_str().unwrap();
+    let refused = text(&ada.ask(&["send", "bob", "hello"]).stderr);
+    assert!(refused.contains(&format!("knhk-mesh retire {label}")), "{refused}");
+    assert_eq!(bob.ask(&["retire", label]).status.code(), Some(8), "it is no inviter");
+    let key = folder.at("ada/operator.key");
+    assert_eq!(bob.json(&["retire", label, "--key", &key])["records"], 1);
+    until("the name is free", || ada.ask(&["send", "bob", "hello"]).status.success().then_some(()));
+    assert_eq!(bob.get("result").as_deref(), Some("42"));
+
+    // The old machine turns up after all, is told, and joins as a new member.
+    let (old, _) = member(&folder, "old", "bob", &["up"]);
+    old.logged("this node was retired");
+    assert_eq!(old.ask(&["set", "k", "v"]).status.code(), Some(8));
+    assert_eq!(old.json(&["status"])["problems"][0]["code"], "removed");
+    stop(old);
+    let (again, _) = joined(&folder, "old", "cy", &ada);
+    again.await_members(3);
+
+    let deleted = text(&ada.ask(&["forget", label]).stderr);
+    assert!(deleted.contains("Deleted 1 record"), "{deleted}");
+    assert_eq!(ada.get("result"), None);
+}
+
+/// One ephemeral machine writes, claims and ends. A third of them are killed.
+fn short_life(folder: &Folder, invitation: &str, life: usize, lasting: &str) {
+    let name = format!("job{life}");
+    let (job, _) = member(folder, &name, &name, &["join", invitation]);
+    let key = format!("result/{life}");
+    job.tell(&["set", &key, "done"]);
+    job.tell(&["claim", &key, "--wait", "--timeout", "60s", "--", "true"]);
+    if life.is_multiple_of(3) {
+        let mut get = command();
+        get.args(["get", &key, "--data-dir", lasting]);
+        until("the write reaches a peer", || get.output().unwrap().status.success().then_some(()));
+        job.kill();
+    } else {
+        stop(job);
+    }
+    std::fs::remove_dir_all(folder.path(&name)).unwrap();
+}
+
+/// Runs the lives, while the three lasting nodes write and claim in turn. Returns what was refused
+/// there, and the number of tries.
+fn lives(count: usize, at_a_time: usize) -> (Vec<String>, usize) {
+    let folder = Folder::new();
+    let start = |name: &str, how: &[&str]| {
+        let args = [how, &["--name", name, "--bind", "127.0.0.1:0"]].concat();
+        let mut command = command();
+        command.env("KNHK_MESH_PARTITION__MODE", "read_only");
+        Node::member(&folder.path(name), &args, &mut command).0
+    };
+    let ada = start("ada", &["up"]);
+    let [bob, cy] = ["bob", "cy"].map(|name| start(name, &["join", ada.tell(&["invite"]).trim()]));
+    let voters = || ada.json(&["leaders"])[0]["voters"].as_array().map_or(0, Vec::len);
+    until("three voters", || (voters() == 3).then_some(()));
+    let invitation = ada.tell(&["invite", "--ephemeral"]);
+    let (next, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let lasting = [ada, bob, cy];
+    let places = ["ada", "bob", "cy"].map(|name| folder.at(name));
+    let outcome = std::thread::scope(|threads| {
+        let trying = threads.spawn(|| {
+            let (mut refused, mut tries) = (Vec::new(), 0);
+            while !is_over.load(Ordering::Relaxed) {
+                let name = format!("own/{tries}");
+                for args in [&["set", &name, "v"][..], &["claim", &name, "--", "true"]] {
+                    let mut command = command();
+                    let command = command.env("KNHK_MESH_DATA_DIR", &places[tries % 3]);
+                    let output = command.args(args).output().unwrap();
+                    refused.extend((!output.status.success()).then(|| text(&output.stderr)));
+                }
+                tries += 1;
+                std::thread::sleep(Duration::from_millis(100));
+            }
+            (refused, 2 * tries)
+        });
+        let live = || {
+            let lives = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+            for life in lives.take_while(|life| *life < count) {
+                short_life(&folder, invitation.trim(), life, &places[life % 3]);
+            }
+        };
+        let living: Vec<_> = (0..at_a_time).map(|_| threads.spawn(live)).collect();
+        let ended: Vec<_> = living.into_iter().map(std::thread::ScopedJoinHandle::join).collect();
+        is_over.store(true, Ordering::Relaxed);
+        assert!(ended.iter().all(Result::is_ok), "a life has failed");
+        trying.join().unwrap()
+    });
+    for node in &lasting {
+        until("every result stays, and only the lasting nodes count", || {
+            let status = node.json(&["status"]);
+            let is_well = status["required"] == 2 && status["problems"] == Value::Array(Vec::new());
+            (is_well && node.tell(&["list", "result/"]).lines().count() == count).then_some(())
+        });
+    }
+    assert_eq!(lasting[0].json(&["leaders"])[0]["voters"].as_array().unwrap().len(), 3);
+    outcome
+}
+
+/// A busy machine can cause a refusal, so only the test below counts these.
+#[test]
+fn ephemeral_machines_leave_their_results_and_never_count() {
+    lives(6, 3);
+}
+
+#[test]
+#[ignore = "it needs an idle machine: make lives"]
+#[allow(clippy::print_stdout, reason = "it reports")]
+fn three_hundred_ephemeral_machines_disturb_no_lasting_one() {
+    let (refused, tries) = lives(300, 10);
+    println!("300 results stay; {} of {tries} writes and claims were refused", refused.len());
+    assert_eq!(refused, Vec::<String>::new());
+}

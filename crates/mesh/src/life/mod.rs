@@ -1,0 +1,139 @@
+//! The end of a membership: a node leaves, or is retired after it has gone (ADR 0057).
+//!
+//! ```text
+//!   depart ─► handing: records and mail reach others ─► the vote is given up ─► goodbye
+//!                         └─ the receiver is absent ─► courier: a lasting member brings the mail
+//!   retire ─► nobody reaches the node ─► it is put on this node's list
+//! ```
+
+pub(crate) mod courier;
+mod handing;
+mod parcel;
+mod retire;
+
+use std::sync::atomic::Ordering;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+
+use crate::error::Stopped;
+use crate::mesh::Mesh;
+use crate::node_task::Farewell;
+pub use handing::Handover;
+pub(crate) use handing::{Holdings, holdings};
+pub use retire::RetireError;
+
+/// Why a node has not left. It goes on as a member.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum LeaveError {
+    /// Something would be lost.
+    #[error("this node has not left, because {}", .0.losses().join(", and "))]
+    WouldLose(Box<Handover>),
+    /// The node stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+/// # Coming and going
+///
+/// What a member wrote belongs to the mesh, and stays when the member goes.
+impl Mesh {
+    /// Hands this node's records, its queued direct messages and its vote to other members, and
+    /// leaves the mesh for good. Unless `force` is set, it does not leave if something would be
+    /// lost. This takes a few seconds at most.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use knhk_mesh::{Mesh, admission::Grant};
+    /// let ada = Mesh::builder().name("ada").found().join().await?;
+    /// let job = Mesh::builder().invitation(ada.invite(Grant::default()).await?).join().await?;
+    /// job.set("result", "42").await?;
+    /// assert!(job.depart(false).await?.losses().is_empty());
+    /// assert!(ada.get("result").await?.is_some());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// If the call is cancelled, the node may go on as a member, or leave.
+    ///
+    /// # Errors
+    /// [`LeaveError`].
+    pub async fn depart(&self, force: bool) -> Result<Handover, LeaveError> {
+        let handover = self.hand_over().await?;
+        if !force && !handover.losses().is_empty() {
+            return Err(LeaveError::WouldLose(Box::new(handover)));
+        }
+        self.stop(Farewell::Goodbye).await;
+        Ok(handover)
+    }
+
+    /// Leaves the mesh for good like [`Mesh::depart`], also if something is lost by that.
+    pub async fn leave(&self) {
+        if self.depart(true).await.is_err() {
+            self.stop(Farewell::Goodbye).await;
+        }
+    }
+
+    /// Tells the mesh that this node leaves for good, and has all members delete its records.
+    pub async fn purge(&self) {
+        self.stop(Farewell::Purge).await;
+    }
+
+    /// Stops the node, which remains a member and can start again with its data folder. Until then
+    /// it does not count for the quorum. Queued messages are sent for up to 1 s, and waiting writes
+    /// are stored. Afterwards the address and the folder are free. Does nothing if the node has
+    /// stopped.
+    ///
+    /// An ephemeral node leaves instead, unless something would be lost by that.
+    pub async fn close(&self) {
+        // What could not be handed over is for the caller of the other method.
+        let _ = self.close_and_report().await;
+    }
+
+    /// Does the same as [`Mesh::close`].
+    ///
+    /// # Errors
+    /// [`LeaveError::WouldLose`] if the node is ephemeral, and has stopped without leaving. It can
+    /// start again within ten minutes, and hand over the rest.
+    pub async fn close_and_report(&self) -> Result<(), LeaveError> {
+        let left = match self.is_ephemeral().await {
+            Ok(true) => self.depart(false).await.map(drop),
+            Ok(false) | Err(Stopped) => Ok(()),
+        };
+        self.stop(Farewell::Silent).await;
+        left.or_else(|why| if matches!(why, LeaveError::Stopped(_)) { Ok(()) } else { Err(why) })
+    }
+
+    /// Stops the node without a word to the mesh, as a crash would. This is for tests and drills.
+    #[doc(hidden)]
+    pub async fn vanish(&self) {
+        self.stop(Farewell::None).await;
+    }
+
+    /// Whether this node has stopped because it left the mesh.
+    #[must_use]
+    pub fn has_left(&self) -> bool {
+        self.inner.has_left.load(Ordering::Acquire)
+    }
+
+    /// Whether this node joined with an invitation of [`Mesh::invite_ephemeral`].
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn is_ephemeral(&self) -> Result<bool, Stopped> {
+        self.with_node(|task| task.node.is_ephemeral(&task.node.id())).await
+    }
+
+    /// The number of records of applications that this node holds of `node`, deletions included.
+    /// [`Mesh::deny`] would delete them.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn records_of(&self, node: NodeId) -> Result<usize, Stopped> {
+        self.with_node(move |task| {
+            Scope::ALL.into_iter().map(|scope| task.node.holdings(scope, &node).0).sum()
+        })
+        .await
+    }
+}

@@ -1,0 +1,132 @@
+//! Nodes that leave, are retired or are ephemeral, over QUIC on loopback.
+
+use knhk_mesh::admission::{AdmissionError, Grant, InviteError};
+use knhk_mesh::identity::Keypair;
+use knhk_mesh::{FindError, JoinError, LeaveError, Mesh, MeshBuilder, NotRetired, RetireError};
+
+use crate::common::{Folder, eventually};
+
+async fn founder() -> Mesh {
+    Mesh::builder().name("ada").found().join().await.unwrap()
+}
+
+async fn invited(by: &Mesh, name: &str) -> MeshBuilder {
+    Mesh::builder().name(name).invitation(by.invite(Grant::default()).await.unwrap())
+}
+
+async fn knows(node: &Mesh, others: usize) {
+    eventually(|| async {
+        let members = node.overview().await.unwrap().members;
+        members.len() == others + 1
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_node_that_leaves_hands_its_records_and_its_mail_for_an_absent_member_to_another() {
+    let folder = Folder::new("life-bob");
+    let ada = founder().await;
+    let bob = invited(&ada, "bob").await.data_dir(&folder.0).join().await.unwrap();
+    let job = invited(&ada, "job").await.join().await.unwrap();
+    knows(&job, 2).await;
+    bob.close().await;
+    eventually(|| async { job.links().await.unwrap().len() == 1 }).await;
+    for i in 0..300 {
+        job.named("ci").send("coder@bob", format!("report {i}")).await.unwrap();
+        job.set(format!("result/{i}"), "done").await.unwrap();
+    }
+    job.region().set("near", "too").await.unwrap();
+    job.send("ada", "goodbye").await.unwrap();
+
+    let handover = job.depart(false).await.unwrap();
+    assert_eq!((handover.records, handover.mail_forwarded), (301, 300));
+    assert!(job.has_left() && ada.region().get("near").await.unwrap().is_some());
+    assert_eq!(ada.records_of(job.node_id()).await.unwrap(), 301);
+    assert_eq!(ada.inbox().next().await.unwrap().payload, "goodbye");
+    knows(&ada, 1).await;
+
+    let bob = Mesh::builder().name("bob").data_dir(&folder.0).join().await.unwrap();
+    let mut inbox = bob.named("coder").inbox();
+    for i in 0..300 {
+        let letter = inbox.next().await.unwrap();
+        assert_eq!((letter.sender, &*letter.sender_agent), (job.node_id(), "ci"));
+        assert_eq!(letter.payload, format!("report {i}"));
+    }
+    bob.close().await;
+}
+
+#[tokio::test]
+async fn a_node_stays_if_something_would_be_lost_unless_it_is_forced() {
+    let ada = founder().await;
+    let bob = invited(&ada, "bob").await.join().await.unwrap();
+    ada.vanish().await;
+    eventually(|| async { bob.links().await.unwrap().is_empty() }).await;
+    bob.set("result", "42").await.unwrap();
+    bob.send("ada", "done").await.unwrap();
+    let Err(LeaveError::WouldLose(handover)) = bob.depart(false).await else { panic!("it left") };
+    assert_eq!((handover.records_unconfirmed, handover.mail_undelivered["ada"]), (1, 1));
+    assert_eq!(handover.losses().len(), 3);
+    bob.set("still", "a member").await.unwrap();
+    assert_eq!(bob.depart(true).await.unwrap().records_unconfirmed, 2);
+    assert!(bob.has_left());
+}
+
+#[tokio::test]
+async fn retiring_an_absent_member_frees_its_name_and_returns_its_mail() {
+    let ada = founder().await;
+    let old = invited(&ada, "bob").await.join().await.unwrap();
+    old.set("result", "42").await.unwrap();
+    eventually(|| async { ada.get("result").await.unwrap().is_some() }).await;
+    for here in [&ada, &old] {
+        assert!(matches!(ada.retire(here.node_id(), None).await, Err(RetireError::Here(_))));
+    }
+    old.close().await;
+    ada.named("lead").send("coder@bob", "a secret").await.unwrap();
+    let new = invited(&ada, "bob").await.join().await.unwrap();
+    knows(&ada, 2).await;
+    assert!(matches!(ada.find_node("bob").await, Err(FindError::Ambiguous { .. })));
+    eventually(|| async { ada.absent_namesakes("bob").await.unwrap().len() == 1 }).await;
+    let label = ada.absent_namesakes("bob").await.unwrap().remove(0);
+    assert_eq!(ada.find_node(&label).await, Ok(old.node_id()));
+
+    for key in [None, Some(Keypair::from_secret(&[1; 32]))] {
+        assert_eq!(new.retire(old.node_id(), key).await, Err(NotRetired::NotAllowed.into()));
+    }
+    assert_eq!(ada.retire(old.node_id(), None).await, Ok(true));
+    assert_eq!(ada.retire(old.node_id(), None).await, Ok(false));
+    let notice = ada.named("lead").inbox().next().await.unwrap().payload;
+    assert!(notice.starts_with(b"Not delivered") && notice.ends_with(b"a secret"));
+    ada.send("coder@bob", "welcome").await.unwrap();
+    assert_eq!(new.named("coder").inbox().next().await.unwrap().payload, "welcome");
+    knows(&new, 1).await;
+    assert!(new.get("result").await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn an_inviter_retires_without_the_key_of_the_operator() {
+    let ada = founder().await;
+    let invitation = ada.invite(Grant { inviter: true, ..Grant::default() }).await.unwrap();
+    let bob = Mesh::builder().name("bob").invitation(invitation).join().await.unwrap();
+    let cy = invited(&ada, "cy").await.join().await.unwrap();
+    knows(&bob, 2).await;
+    cy.vanish().await;
+    assert_eq!(bob.retire(cy.node_id(), None).await, Ok(true));
+    knows(&ada, 1).await;
+}
+
+#[tokio::test]
+async fn an_ephemeral_node_leaves_when_it_is_closed_and_cannot_come_back() {
+    let folder = Folder::new("life-job");
+    let ada = founder().await;
+    let as_inviter = ada.invite_ephemeral(Grant { inviter: true, ..Grant::default() }).await;
+    assert!(matches!(as_inviter, Err(InviteError::EphemeralInviter)));
+    let invitation = ada.invite_ephemeral(Grant::default()).await.unwrap();
+    let job = Mesh::builder().data_dir(&folder.0).invitation(invitation).join().await.unwrap();
+    assert!(job.is_ephemeral().await.unwrap() && !ada.is_ephemeral().await.unwrap());
+    job.set("result", "42").await.unwrap();
+    job.close().await;
+    assert!(job.has_left() && ada.get("result").await.unwrap().is_some());
+    knows(&ada, 0).await;
+    let again = Mesh::builder().data_dir(&folder.0).join().await;
+    assert!(matches!(again, Err(JoinError::Admission(AdmissionError::Left))));
+}

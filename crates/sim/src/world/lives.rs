@@ -1,0 +1,91 @@
+//! Machines that stop in order, are retired, or join for a moment.
+
+use core::time::Duration;
+
+use knhk_mesh_core::crdt::{Key, Op};
+use knhk_mesh_core::identity::{Keypair, NodeId, Scope};
+use knhk_mesh_core::node::{Node, NotRetired, Restored};
+
+use super::{NodeIx, World};
+
+/// How long the last words of a node are under way.
+const LAST_WORDS: Duration = Duration::from_millis(20);
+/// How long a short life may wait until its write has reached a peer.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+impl World {
+    /// Adds an ephemeral node, which dials `seed`. The mesh has to use passes.
+    pub fn add_ephemeral(&mut self, seed: NodeIx) -> NodeIx {
+        self.operator.ephemeral.insert(self.len());
+        let i = self.add_alone();
+        self.dial(i, seed);
+        i
+    }
+
+    /// Node `i` says that it stops, and its process ends when its peers have heard that.
+    pub fn stop(&mut self, i: NodeIx) {
+        let now = self.engine.now;
+        let (shard, local, shared) = self.engine.place(i);
+        shard.with_node(now, local, shared, |node, now, sink| node.stop(now, sink));
+        self.after_call(i);
+        self.run_for(LAST_WORDS);
+        self.kill(i);
+    }
+
+    /// Node `i` retires `node`, with the operator's key or without.
+    ///
+    /// # Errors
+    /// [`NotRetired`].
+    pub fn retire(&mut self, i: NodeIx, node: NodeId, with_key: bool) -> Result<(), NotRetired> {
+        let key = Keypair::from_secret(&self.operator.key.secret());
+        let key = with_key.then_some(&key as _);
+        let now = self.engine.now;
+        let (shard, local, shared) = self.engine.place(i);
+        let retired =
+            shard.with_node(now, local, shared, |own, now, sink| own.retire(now, node, key, sink));
+        self.after_call(i);
+        retired
+    }
+
+    /// Lets `count` ephemeral nodes join at the same time, through the first `lasting` nodes. Each
+    /// sets the key `result/` with its index, and ends as soon as a peer has that: every third one
+    /// is killed, and the others leave. Returns false if a write has reached nobody.
+    pub fn live_briefly(&mut self, lasting: usize, count: usize) -> bool {
+        let mut alive = Vec::new();
+        for _ in 0..count {
+            let i = self.add_ephemeral(self.len() % lasting);
+            let Ok(key) = Key::new(format!("result/{i}")) else { return false };
+            self.write(i, &Op::Set { key: key.clone(), value: "done".into(), ttl: None });
+            alive.push((i, key));
+        }
+        let all_ended = self.run_until(self.now() + PATIENCE, |world| {
+            let wall = world.clock().wall;
+            alive.retain(|(i, key)| {
+                let has = |peer| world.node(peer).store(Scope::Mesh).get(key, wall).is_some();
+                let has_arrived = (0..lasting).any(has);
+                match has_arrived {
+                    true if i % 3 == 0 => world.end_life(*i),
+                    true => world.leave(*i),
+                    false => {}
+                }
+                !has_arrived
+            });
+            alive.is_empty()
+        });
+        self.run_for(LAST_WORDS);
+        for i in self.len() - count..self.len() {
+            self.end_life(i);
+        }
+        all_ended
+    }
+
+    /// Kills node `i` for good, and frees the memory of its state.
+    fn end_life(&mut self, i: NodeIx) {
+        if self.is_up(i) {
+            self.kill(i);
+            let empty: Node = self.make_node(i, &Restored::default());
+            let host = self.engine.host_mut(i);
+            (host.node, host.events) = (empty, Vec::new());
+        }
+    }
+}
