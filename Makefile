@@ -5,8 +5,8 @@ SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
 .PHONY: help test verify fmt-check unit docs deny fix coverage fuzz fuzz-keep bench bench-peers \
-	sim-check sim-accept sim-nightly help-accept kill-loop machines hostile attacker chaos leaders \
-	clients clients-python clients-test mypy ruff wheel binary faults faults-rules \
+	sim-check sim-accept sim-nightly help-accept kill-loop lives machines hostile attacker chaos \
+	leaders clients clients-python clients-test mypy ruff wheel binary faults faults-rules \
 	compat compat-api compat-python compat-upgrade last-release
 
 CARGO ?= cargo
@@ -83,6 +83,10 @@ sim-accept: ## Stores the current figures as the new baseline.
 
 kill-loop: ## Kills three processes ROUNDS (200) times while they write; part of test with fewer rounds.
 	KILL_ROUNDS=$(ROUNDS) $(CARGO) test $(LOCKED) -p knhk-mesh-cli --test all kill_loop -- --nocapture
+
+lives: ## Lets 300 ephemeral processes come and go, and 10,000 in virtual time; needs an idle machine.
+	$(CARGO) test $(LOCKED) -p knhk-mesh-cli --test all life::three_hundred -- --ignored --nocapture
+	$(CARGO) run $(LOCKED) --release -p knhk-mesh-sim --example lives
 
 machines: ## Runs the tests in network namespaces, which need root; TIMED=1 also enforces their time limits.
 	$(CARGO) test $(LOCKED) $(SHIPPED) --test all -- --include-ignored --nocapture three_machines:: namespaces::

@@ -10,8 +10,7 @@ use crate::common::{Folder, Node, command, text, until};
 
 fn member(folder: &Folder, place: &str, name: &str, how: &[&str]) -> (Node, Value) {
     let args = [how, &["--name", name, "--bind", "127.0.0.1:0"]].concat();
-    let mut command = command();
-    Node::member(&folder.path(place), &args, &mut command)
+    Node::member(&folder.path(place), &args, &mut command())
 }
 
 fn joined(folder: &Folder, place: &str, name: &str, by: &Node) -> (Node, Value) {
@@ -89,7 +88,8 @@ fn short_life(folder: &Folder, invitation: &str, life: usize, lasting: &str) {
     let (job, _) = member(folder, &name, &name, &["join", invitation]);
     let key = format!("result/{life}");
     job.tell(&["set", &key, "done"]);
-    job.tell(&["claim", &key, "--wait", "--timeout", "60s", "--", "true"]);
+    let mut claim = job.command(&["claim", &key, "--wait", "--timeout", "60s"]);
+    assert!(claim.args(["--", "true"]).status().unwrap().success());
     if life.is_multiple_of(3) {
         let mut get = command();
         get.args(["get", &key, "--data-dir", lasting]);

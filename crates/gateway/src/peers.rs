@@ -170,14 +170,18 @@ async fn peers(call: &Call) -> Result<Vec<Peer>, Stopped> {
     let links = call.node.links().await?;
     let peers = call.node.peers().await?;
     let members = call.node.member_states().await?;
-    let others = members.iter().filter(|member| !member.is_self).map(|member| {
+    let mut others = Vec::new();
+    for member in members.iter().filter(|member| !member.is_self) {
         let at = peers.binary_search_by_key(&member.id, |peer| peer.id).ok();
-        described(member, at.map(|at| &peers[at]), &links)
-    });
-    if !call.params.explain {
-        return Ok(others.collect());
+        let mut peer = described(member, at.map(|at| &peers[at]), &links);
+        if at.is_none() {
+            peer.region = call.node.region_of(member.id).await?.unwrap_or_default();
+        }
+        others.push(peer);
     }
-    let others: Vec<Peer> = others.collect();
+    if !call.params.explain {
+        return Ok(others);
+    }
     let names = call.node.names().await?;
     let one = |standing: &Standing| {
         let id = standing.node.to_string();

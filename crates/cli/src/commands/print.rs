@@ -3,10 +3,8 @@
 
 use std::fmt::Write as _;
 use std::io::{self, Write};
-use std::time::Duration;
 
 use knhk_mesh_core::RELEASE;
-use knhk_mesh_core::error::in_words;
 use knhk_mesh_gateway::agents::Agent;
 use knhk_mesh_gateway::peers::{Peer, PeerRow};
 use knhk_mesh_gateway::{

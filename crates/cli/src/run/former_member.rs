@@ -25,10 +25,15 @@ pub(super) fn mark(folder: Option<&Path>, is_gone: bool) {
     };
 }
 
+/// Whether the node of `folder` is known to be gone from its mesh.
+pub(crate) fn is_marked(folder: &Path) -> bool {
+    folder.join(MARK).exists()
+}
+
 /// Moves the files of a node that is gone out of the way. Returns whether there was one. The caller
 /// holds the lock of the folder.
 pub(super) fn set_aside(folder: Option<&Path>) -> Result<bool, Failure> {
-    let Some(folder) = folder.filter(|folder| folder.join(MARK).exists()) else { return Ok(false) };
+    let Some(folder) = folder.filter(|folder| is_marked(folder)) else { return Ok(false) };
     // The key moves last, so a move that was interrupted goes on into the same folder.
     let moved = match key_file::load(&folder.join(KEY_FILE)) {
         Ok(key) => move_files(folder, &folder.join(format!("former-{}", key.node_id().short()))),

@@ -7,7 +7,7 @@
 //! ```
 
 mod changes;
-mod former_member;
+pub(crate) mod former_member;
 pub(crate) mod log;
 mod notify;
 mod options;

@@ -34,6 +34,9 @@ pub(super) struct Greeting {
     /// What to call the absent members that have the name of this node.
     #[serde(default)]
     absent_namesakes: Vec<String>,
+    /// Whether the node knows already that it was retired.
+    #[serde(default)]
+    retired: bool,
 }
 
 /// Prints the greeting, once.
@@ -42,6 +45,8 @@ pub(crate) struct Greeter {
     pub(super) json: bool,
     /// Whether the node became a member just now.
     pub(super) is_new: bool,
+    /// Whether it was started with an invitation.
+    pub(super) is_invited: bool,
     /// The invitation that it used, if others may use it as well.
     pub(super) joined_with: Option<Invitation>,
     pub(super) folder: PathBuf,
@@ -88,6 +93,7 @@ impl Greeter {
             invitation: invitation.map(|invitation| invitation.to_string()),
             inviters: mesh.inviters().await.map_or(0, |inviters| inviters.len()),
             page,
+            retired: mesh.is_retired().await == Ok(true),
             absent_namesakes: mesh.absent_namesakes(mesh.name()).await.unwrap_or_default(),
         };
         self.print(&greeting)
@@ -99,15 +105,21 @@ impl Greeter {
             // A struct of texts and numbers can always be written as JSON.
             return stdout::print_line(&serde_json::to_string(greeting).unwrap_or_default());
         }
-        stdout::print(&greeting.text(self.is_new, &self.folder))
+        stdout::print(&greeting.text(self.is_new, self.is_new && !self.is_invited, &self.folder))
     }
 }
 
 impl Greeting {
-    fn text(&self, is_new: bool, folder: &Path) -> String {
+    fn text(&self, is_new: bool, founds: bool, folder: &Path) -> String {
         let Greeting { name, invitation, inviters, .. } = self;
         let flag = running::end_of_command(&place::in_folder(folder));
-        let founded = is_new && folder.join(OPERATOR_FILE).exists();
+        if self.retired {
+            return format!(
+                "{name} was retired, and is no member. To come back, run\n\n  knhk-mesh \
+                 down{flag}\n  knhk-mesh join INVITATION{flag}\n"
+            );
+        }
+        let founded = founds && folder.join(OPERATOR_FILE).exists();
         let mut text = match (founded, is_new) {
             (true, _) => format!("{name} is up, the first node of a new mesh.\n"),
             (false, true) => format!("{name} is now a member of the mesh.\n"),

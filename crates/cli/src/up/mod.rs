@@ -112,7 +112,8 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
     }
     let joined_with = entry.invitation().filter(|invitation| invitation.for_many).cloned();
     let progress = progress(entry.invitation().filter(|_| is_new));
-    let greeter = Greeter { json, is_new, joined_with, folder: folder.clone(), options, progress };
+    let is_invited = entry.invitation().is_some();
+    let greeter = Greeter { json, is_new, is_invited, joined_with, folder: folder.clone(), options, progress };
     if up.detach {
         return detach::start(up, &folder, entry, &greeter, run.log_form(&config).is_some());
     }
@@ -152,6 +153,9 @@ fn is_new(folder: &Path, entry: &Entry) -> Result<bool, Failure> {
         let error = error.into();
         Failure::new("membership", &error, "see the message").about_file(&error)
     };
+    if entry.invitation().is_some() && run::former_member::is_marked(folder) {
+        return Ok(true);
+    }
     let Some(kept) = Membership::read(folder).map_err(failed)? else { return Ok(true) };
     match entry {
         Entry::Invited(invitation) if invitation.mesh != kept.mesh_id() => {

@@ -32,7 +32,10 @@ pub const EPHEMERAL_SILENCE: Duration = Duration::from_secs(600);
 const RENEW_RECORD: Duration = Duration::from_secs(180);
 /// How often a node looks for silent ephemeral members, and dials one that stopped long ago.
 const SWEEP: Duration = Duration::from_secs(10);
-/// How often it dials a member that stopped within [`LATELY`].
+/// How long the member record of a linked peer may take, if the roots never agree because many nodes
+/// write.
+const NEWS: Duration = Duration::from_secs(2);
+/// How often a node dials a member that stopped within [`LATELY`].
 const DIAL: Duration = Duration::from_secs(1);
 const LATELY: Duration = Duration::from_secs(3_600);
 
@@ -42,6 +45,8 @@ pub(super) struct Presences {
     pub(super) own: Conduct,
     /// The members that said that they stop, and when. Some may be gone since.
     pub(super) stopped: BTreeMap<NodeId, WallMs>,
+    /// Since when a returning node has a link with a member that seems to count.
+    met: Option<Time>,
     next_sweep: Time,
     next_dial: Time,
 }
@@ -217,18 +222,21 @@ impl Node {
         self.is_returning() && self.partition() == PartitionStatus::Healthy
     }
 
-    fn is_counted_again(&self) -> bool {
+    fn is_counted_again(&mut self, now: Time) -> bool {
         let is_linked = |node: NodeId| self.peer(&node).is_some_and(|peer| self.has_link(peer));
-        // Until the node has caught up, a member that seems to count may have stopped as well.
-        self.counted_members().next().is_none()
-            || (!self.replicas[0].gossip.is_catching_up() && self.counted_members().any(is_linked))
+        if !self.counted_members().any(is_linked) {
+            self.presences.met = None;
+            return self.counted_members().next().is_none();
+        }
+        // A member that seems to count may have stopped as well, and its newer record be under way.
+        self.was_confirmed || now.since(*self.presences.met.get_or_insert(now)) >= NEWS
     }
 
     pub(super) fn presence_timeout(&mut self, now: Now, sink: &mut impl Sink) {
         if self.phase != Phase::Ready || self.presences.own.stopped {
             return;
         }
-        if self.is_returning() && self.is_counted_again() {
+        if self.is_returning() && self.is_counted_again(now.mono) {
             self.presences.own.returning = false;
             self.announce(now, Scope::Mesh, false, sink);
         }

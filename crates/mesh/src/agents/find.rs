@@ -115,9 +115,9 @@ impl Search {
                 self.read_index(node, peer.id, node.reaches(peer.ix, now) == Some(false));
             }
         }
-        for id in registry.failed() {
-            if node.member(id).is_some_and(|member| self.filter.includes(&member.region)) {
-                self.read_index(node, *id, true);
+        for id in registry.failed().copied().chain(node.stopped_members().map(|(id, _)| id)) {
+            if node.member(&id).is_some_and(|member| self.filter.includes(&member.region)) {
+                self.read_index(node, id, true);
             }
         }
     }

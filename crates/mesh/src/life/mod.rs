@@ -125,6 +125,14 @@ impl Mesh {
         self.with_node(|task| task.node.is_ephemeral(&task.node.id())).await
     }
 
+    /// The region in the member record of `node`, which may be absent or gone.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn region_of(&self, node: NodeId) -> Result<Option<String>, Stopped> {
+        self.with_node(move |task| task.node.member(&node).map(|member| member.region)).await
+    }
+
     /// The number of records of applications that this node holds of `node`, deletions included.
     /// [`Mesh::deny`] would delete them.
     ///
