@@ -72,7 +72,7 @@ fn the_line_that_join_and_send_give_frees_the_name_of_a_reinstalled_machine() {
     let (old, _) = member(&folder, "old", "bob", &["up"]);
     old.logged("this node was retired");
     assert_eq!(old.ask(&["set", "k", "v"]).status.code(), Some(8));
-    assert_eq!(old.json(&["status"])["problems"][0]["code"], "removed");
+    assert_eq!(old.json(&["status"])["problems"][0]["code"], "retired");
     stop(old);
     let (again, _) = joined(&folder, "old", "cy", &ada);
     again.await_members(3);

@@ -1,8 +1,10 @@
 //! Nodes that leave, are retired or are ephemeral, over QUIC on loopback.
 
 use knhk_mesh::admission::{AdmissionError, Grant, InviteError};
+use knhk_mesh::config::{Config, Detect, Mode};
 use knhk_mesh::identity::Keypair;
 use knhk_mesh::{FindError, JoinError, LeaveError, Mesh, MeshBuilder, NotRetired, RetireError};
+use knhk_mesh::{Problem, WriteError};
 
 use crate::common::{Folder, eventually};
 
@@ -16,7 +18,7 @@ async fn invited(by: &Mesh, name: &str) -> MeshBuilder {
 
 async fn knows(node: &Mesh, others: usize) {
     eventually(|| async {
-        let members = node.overview().await.unwrap().members;
+        let members = node.member_states().await.unwrap();
         members.len() == others + 1
     })
     .await;
@@ -129,4 +131,23 @@ async fn an_ephemeral_node_leaves_when_it_is_closed_and_cannot_come_back() {
     knows(&ada, 0).await;
     let again = Mesh::builder().data_dir(&folder.0).join().await;
     assert!(matches!(again, Err(JoinError::Admission(AdmissionError::Left))));
+}
+
+#[tokio::test]
+async fn a_node_that_comes_back_names_the_member_that_went_on_and_writes_when_that_is_retired() {
+    let folder = Folder::new("life-returning");
+    let config = Config { mode: Mode::ReadOnly, detect: Detect::Auto, ..Config::default() };
+    let start = || Mesh::builder().config(config.clone()).name("ada").data_dir(&folder.0);
+    let ada = start().found().join().await.unwrap();
+    let bob = invited(&ada, "bob").await.join().await.unwrap();
+    knows(&ada, 1).await;
+    ada.close().await;
+    bob.vanish().await;
+    let ada = start().join().await.unwrap();
+    assert!(matches!(ada.set("k", "v").await, Err(WriteError::Partitioned { .. })));
+    let problems = ada.health().await.unwrap().problems;
+    assert!(problems.contains(&Problem::NotCounted("bob".into())), "{problems:?}");
+    assert_eq!(ada.retire(bob.node_id(), None).await, Ok(true));
+    eventually(|| async { ada.set("k", "v").await.is_ok() }).await;
+    ada.close().await;
 }

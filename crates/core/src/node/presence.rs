@@ -206,8 +206,8 @@ impl Node {
             && self.counted_members().next().is_some();
     }
 
-    /// The other members of the region that may be writing.
-    fn counted_members(&self) -> impl Iterator<Item = NodeId> {
+    /// The other members of the region that may be writing. A returning node waits for one of them.
+    pub fn counted_members(&self) -> impl Iterator<Item = NodeId> {
         let listed = self.registry.all().filter(|peer| self.registry.is_counted(*peer));
         let listed = listed.filter_map(|peer| self.registry.get(peer)).map(|peer| peer.id);
         listed.chain(self.registry.failed().copied()).filter(|node| {

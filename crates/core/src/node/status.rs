@@ -146,7 +146,8 @@ impl Node {
         all.extend(self.registry.failed());
         all.extend(self.stopped_members().map(|(node, _)| node));
         all.extend(self.accounts.barred_at(now.mono));
-        all.extend(self.store(Scope::Mesh).denials().map(|denial| denial.node));
+        let denials = self.store(Scope::Mesh).denials().filter(|denial| !denial.is_of_itself());
+        all.extend(denials.map(|denial| denial.node));
         all.extend(self.store(Scope::Mesh).convicted());
         all.remove(&self.id());
         all.iter().map(|node| self.standing(node, now)).collect()

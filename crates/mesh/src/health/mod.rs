@@ -115,9 +115,10 @@ impl Monitor {
         let (claims, of_claims) = claims::assess(task, &self.leaders, &names);
         let mut problems = writes::problems(task, &status, claims, &names);
         let is_refused = problems.iter().any(|problem| matches!(problem, Problem::Refused(_)));
-        let takes_part = matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready);
+        let takes_part = matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready)
+            && !task.node.is_retired(&status.node);
         let can_write = takes_part && !problems.iter().any(Problem::stops_writes);
-        problems.extend(of_claims);
+        problems.extend(of_claims.into_iter().filter(|_| !task.node.is_retired(&status.node)));
         let (undelivered, of_mail) = mail::assess(task, &names);
         problems.extend(of_mail.into_iter().filter(|_| status.phase == Phase::Ready));
         let quotas = quotas::all(task, slots, self, &undelivered);

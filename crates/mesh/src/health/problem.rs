@@ -44,7 +44,8 @@ pub enum Problem {
     /// Too few members answer.
     #[error(
         "too few members answer: {reachable} with this node, instead of at least {required}. {}. \
-         Start the members that are asleep, or check the network of this node",
+         Start the members that are asleep, or check the network of this node; `knhk-mesh retire` \
+         removes those that are gone for good",
         if *read_only {
             "Until then, this node refuses writes"
         } else {
@@ -172,6 +173,18 @@ pub enum Problem {
     /// A pass or a certificate ends within two weeks.
     #[error("{}", .0.warning())]
     Ends(Credential),
+    /// An inviter or the operator has retired this node.
+    #[error(
+        "this node was retired, and is no member. To come back, stop it with `knhk-mesh down`, and \
+         run `knhk-mesh join` with a new invitation"
+    )]
+    Retired,
+    /// The node had stopped in order, and reaches none of the members that went on without it.
+    #[error(
+        "this node refuses writes until it reaches a member that ran when it stopped: {0}. Start \
+         one of them; if they are gone for good, run `knhk-mesh retire` for each"
+    )]
+    NotCounted(String),
 }
 
 fn capitalised(text: &str) -> String {
@@ -209,6 +222,8 @@ impl Problem {
             Problem::InboxFull(_) => "inbox_full",
             Problem::Quota(_) => "quota",
             Problem::Ends(credential) => credential.kind.problem(),
+            Problem::Retired => "retired",
+            Problem::NotCounted(_) => "not_counted",
         }
     }
 
@@ -228,6 +243,8 @@ impl Problem {
         matches!(
             self,
             Problem::Removed
+                | Problem::Retired
+                | Problem::NotCounted(_)
                 | Problem::Convicted
                 | Problem::KeyInUse
                 | Problem::Clock { .. }

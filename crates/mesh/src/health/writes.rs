@@ -10,7 +10,7 @@ use knhk_mesh_core::node::{Phase, Status};
 use knhk_mesh_core::partition::PartitionStatus;
 use tokio::time::Instant;
 
-use super::{Claims, Names, Problem};
+use super::{Claims, Names, Problem, name_of};
 use crate::node_task::TaskContext;
 use crate::storage;
 
@@ -18,6 +18,9 @@ use crate::storage;
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 /// For this long, a refused write counts, unless a later one succeeds.
 const REFUSAL_COUNTS: Duration = Duration::from_secs(5);
+
+/// How many members a problem names.
+const MOST_NAMED: usize = 10;
 
 /// What became of the last writes.
 #[derive(Default)]
@@ -55,6 +58,7 @@ pub(super) fn problems(
     names: &Names<'_>,
 ) -> Vec<Problem> {
     let mut problems = Vec::from_iter(match status.phase {
+        _ if task.node.is_retired(&status.node) => Some(Problem::Retired),
         Phase::Denied => Some(Problem::Removed),
         Phase::Convicted => Some(Problem::Convicted),
         Phase::KeyInUse => Some(Problem::KeyInUse),
@@ -87,9 +91,18 @@ pub(super) fn problems(
     if status.phase == Phase::Recovering {
         problems.push(Problem::Recovering { is_alone: is_alone() && dialler.seeds().is_empty() });
     }
-    problems.extend(partition(status, claims).filter(|_| takes_part));
+    problems.extend(
+        not_counted(task, status, names).or(partition(status, claims)).filter(|_| takes_part),
+    );
     problems.extend(disk(task));
     problems
+}
+
+fn not_counted(task: &TaskContext<'_>, status: &Status, names: &Names<'_>) -> Option<Problem> {
+    (task.node.is_returning() && status.partition != PartitionStatus::Healthy).then(|| {
+        let awaited = task.node.counted_members().take(MOST_NAMED);
+        Problem::NotCounted(Vec::from_iter(awaited.map(|id| name_of(names, &id))).join(", "))
+    })
 }
 
 fn partition(status: &Status, claims: Claims) -> Option<Problem> {

@@ -125,7 +125,7 @@ impl Mesh {
     /// An outdated member that is absent is no obstacle. Otherwise two that are gone would keep each
     /// other in the mesh, and the mesh at their version.
     async fn check_no_outdated_member_is_here(&self) -> Result<(), RetireError> {
-        let members = self.overview().await?.members;
+        let members = self.member_states().await?;
         let mut versions = self.versions().await?;
         let is_here =
             |id: &NodeId| members.iter().any(|m| m.id == *id && m.presence == Presence::Here);
@@ -142,7 +142,7 @@ impl Mesh {
     /// # Errors
     /// [`Stopped`].
     pub async fn absent_namesakes(&self, name: &str) -> Result<Vec<String>, Stopped> {
-        let mut members = self.overview().await?.members;
+        let mut members = self.member_states().await?;
         members.retain(|member| {
             member.name.split('~').next().is_some_and(|own| own.eq_ignore_ascii_case(name))
         });
