@@ -50,7 +50,7 @@ async fn a_member_without_room_for_links_does_not_count_as_failed() {
     }
     let id = member.node_id();
     let mesh = member.mesh_id();
-    member.close().await;
+    member.vanish().await;
     // From now on it refuses every link, because it has no room.
     let key = Arc::new(Keypair::from_secret(&secret));
     let settings = Settings { bind, max_links: 0, ..Settings::new(key, mesh, Profile::Normal) };

@@ -22,7 +22,7 @@ use crate::terminal::{escaped, escaped_json, escaped_lines};
 use crate::{exit, operator_key, stdout};
 
 /// How long a node may take to hand everything over, or to look for a member.
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(45);
 /// How many absent members `status` names.
 const MOST_NAMED: usize = 3;
 

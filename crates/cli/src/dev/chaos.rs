@@ -101,7 +101,7 @@ impl Chaos {
             // The network is silent first, so that nobody hears the node say goodbye.
             network.kill(self.known[i].1);
             if let Some(node) = self.nodes.replace(i, None) {
-                self.ending.spawn(async move { node.close().await });
+                self.ending.spawn(async move { node.vanish().await });
                 self.in_force.killed.push(i);
             }
         }

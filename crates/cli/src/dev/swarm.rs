@@ -116,7 +116,7 @@ impl Swarm {
         drop(self.control);
         let mut stopping = JoinSet::new();
         for (_, node) in self.nodes.running() {
-            stopping.spawn(async move { node.close().await });
+            stopping.spawn(async move { node.vanish().await });
         }
         stopping.join_all().await;
     }

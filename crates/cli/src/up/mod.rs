@@ -113,7 +113,15 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
     let joined_with = entry.invitation().filter(|invitation| invitation.for_many).cloned();
     let progress = progress(entry.invitation().filter(|_| is_new));
     let is_invited = entry.invitation().is_some();
-    let greeter = Greeter { json, is_new, is_invited, joined_with, folder: folder.clone(), options, progress };
+    let greeter = Greeter {
+        json,
+        is_new,
+        is_invited,
+        joined_with,
+        folder: folder.clone(),
+        options,
+        progress,
+    };
     if up.detach {
         return detach::start(up, &folder, entry, &greeter, run.log_form(&config).is_some());
     }

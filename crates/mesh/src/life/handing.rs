@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::courier::{self, TO_FORWARD};
 use super::parcel;
 use crate::error::Stopped;
+use crate::leaders::{KeptSeat, WhyKept};
 use crate::mesh::Mesh;
 use crate::node_task::TaskContext;
 
@@ -49,6 +50,10 @@ pub struct Handover {
     pub is_unheard: bool,
     /// Whether other members stay, and none of them can invite or renew passes.
     pub was_last_inviter: bool,
+    /// The groups of leaders in which it still votes.
+    pub kept_seats: Vec<KeptSeat>,
+    /// No other lasting member is left, so nobody needs its vote.
+    is_last: bool,
 }
 
 impl Handover {
@@ -67,6 +72,10 @@ impl Handover {
             1 => format!("1 message for {name} was not delivered"),
             _ => format!("{count} messages for {name} were not delivered"),
         }));
+        let stops_claims = |seat: &&KeptSeat| {
+            !self.is_last && !matches!(seat.why, WhyKept::NoSpare | WhyKept::OutdatedLeader)
+        };
+        losses.extend(self.kept_seats.iter().filter(stops_claims).map(ToString::to_string));
         losses
     }
 }
@@ -123,7 +132,7 @@ impl Mesh {
                 && inviters.contains(&node.id())
                 && !crate::names::members(node).into_iter().any(invites);
             handover.mail_unread = node.inbox().agents().values().sum();
-            task.effects.is_leaving = handover.losses().is_empty();
+            handover.is_last = !has_others;
             handover
         })
         .await

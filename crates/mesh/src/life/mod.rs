@@ -40,7 +40,7 @@ pub enum LeaveError {
 impl Mesh {
     /// Hands this node's records, its queued direct messages and its vote to other members, and
     /// leaves the mesh for good. Unless `force` is set, it does not leave if something would be
-    /// lost. This takes a few seconds at most.
+    /// lost. This takes a moment, and half a minute if other members do not answer.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -60,8 +60,12 @@ impl Mesh {
     /// # Errors
     /// [`LeaveError`].
     pub async fn depart(&self, force: bool) -> Result<Handover, LeaveError> {
-        let handover = self.hand_over().await?;
+        let mut handover = self.hand_over().await?;
+        if force || handover.losses().is_empty() {
+            handover.kept_seats = self.inner.leaders.hand_over(true).await;
+        }
         if !force && !handover.losses().is_empty() {
+            self.with_node(|task| task.effects.is_leaving = false).await?;
             return Err(LeaveError::WouldLose(Box::new(handover)));
         }
         self.stop(Farewell::Goodbye).await;
@@ -70,6 +74,7 @@ impl Mesh {
 
     /// Leaves the mesh for good like [`Mesh::depart`], also if something is lost by that.
     pub async fn leave(&self) {
+        // Another handle is stopping the node, and this waits until its folder is free.
         if self.depart(true).await.is_err() {
             self.stop(Farewell::Goodbye).await;
         }
@@ -77,6 +82,7 @@ impl Mesh {
 
     /// Tells the mesh that this node leaves for good, and has all members delete its records.
     pub async fn purge(&self) {
+        self.inner.leaders.hand_over(true).await;
         self.stop(Farewell::Purge).await;
     }
 
@@ -101,6 +107,7 @@ impl Mesh {
             Ok(true) => self.depart(false).await.map(drop),
             Ok(false) | Err(Stopped) => Ok(()),
         };
+        self.inner.leaders.hand_over(false).await;
         self.stop(Farewell::Silent).await;
         left.or_else(|why| if matches!(why, LeaveError::Stopped(_)) { Ok(()) } else { Err(why) })
     }

@@ -142,7 +142,7 @@ fn a_member_that_floods_is_held_to_its_budget_and_others_hardly_notice() {
             // First it is an ordinary member.
             let member = swarm.start(Identity::New(liar(kind)), 90 + kind as u64).await;
             sleep(Duration::from_secs(2)).await;
-            member.close().await;
+            member.vanish().await;
         }
         // Their goodbyes reach every node.
         sleep(Duration::from_secs(30)).await;
