@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::identity::Scope;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::members::{reaches, reads_version_2};
+use super::members::{is_linked, reaches, reads_version_2};
 use super::protocol::{Answer, Parting, Request, Rpc};
 use super::recruiter::{CHANGE, Stop};
 use super::table::{Command, Key, VoterId};
@@ -164,9 +164,8 @@ impl Leaders {
         let seats = self.seats(scope);
         let count = move |task: &mut TaskContext<'_>| {
             // A new link does not count as reaching its peer yet.
-            let is_linked = |node: Key| task.effects.links.has(Some(&NodeId(node)));
             let is_absent =
-                |node: &&Key| reaches(task, **node) == Some(false) && !is_linked(**node);
+                |node: &&Key| reaches(task, **node) == Some(false) && !is_linked(task, **node);
             2 * seats.values().filter(is_absent).count() < seats.len()
         };
         self.context.peers.with_node(count).await

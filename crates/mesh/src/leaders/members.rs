@@ -1,12 +1,29 @@
 //! What the own node knows about the machine behind a voter.
 
+use std::time::Duration;
+
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::Node;
 
+use super::protocol::Peers;
 use super::table::Key;
 use crate::names;
 use crate::node_task::TaskContext;
+
+/// How often a request looks whether its link still exists.
+const LOOK_EVERY: Duration = Duration::from_millis(25);
+
+/// Whether a node is this one, or has a link with it.
+pub(super) fn is_linked(task: &TaskContext<'_>, key: Key) -> bool {
+    key == task.node.id().0 || task.effects.links.has(Some(&NodeId(key)))
+}
+
+pub(super) async fn until_unlinked(peers: &Peers, key: Key) {
+    while peers.with_node(move |task| is_linked(task, key)).await == Some(true) {
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
 
 /// Whether a node answers; `None` if there is no link with it, and it is not known to be absent.
 pub(super) fn reaches(task: &TaskContext<'_>, key: Key) -> Option<bool> {

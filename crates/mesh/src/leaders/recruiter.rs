@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::choice::{Candidate, State, plan};
 use super::duties::{CHECK_EVERY, announce, until_leading};
-use super::members::{has_stopped, is_gone, reaches};
+use super::members::{has_stopped, is_gone, reaches, until_unlinked};
 use super::protocol::{Answer, GroupId, Parting, Request, Rpc};
 use super::table::{Command, Import, Key, VoterId};
 use super::voter::{Voter, has_entry};
@@ -100,6 +100,8 @@ impl Recruiter {
     /// Arranges the group for the time without `node`.
     async fn let_go(&mut self, node: Key, for_good: bool) -> Option<Parting> {
         self.settle().await?;
+        // A spare that did not answer may have restarted since.
+        self.paused.values_mut().for_each(|until| *until = Instant::now().min(*until));
         let (mut all, most) = self.candidates().await?;
         let is_seated = |voter: &Voter| voter.seats().values().any(|seated| *seated == node);
         if is_seated(&self.voter) {
@@ -202,7 +204,7 @@ impl Recruiter {
         }
         let here = self.voter.context.peers.with_node(move |task| {
             nodes.retain(|node| reaches(task, *node) == Some(true));
-            nodes
+            Vec::from_iter(nodes.into_iter().map(|node| (node, State::Here)))
         });
         let nodes = here.await.unwrap_or_default();
         let group = self.voter.log.owner.group.clone();
@@ -219,12 +221,21 @@ impl Recruiter {
     async fn invite(
         &mut self,
         group: &GroupId,
-        nodes: Vec<Key>,
+        nodes: Vec<(Key, State)>,
         limit: Duration,
     ) -> BTreeMap<Key, VoterId> {
-        let asked = JoinSet::from_iter(nodes.into_iter().map(|node| {
+        let asked = JoinSet::from_iter(nodes.into_iter().map(|(node, state)| {
             let (peers, request) = (self.voter.context.peers.clone(), Request::Join(group.clone()));
-            async move { (node, peers.ask(node, &request, limit).await) }
+            async move {
+                tokio::select! {
+                    biased;
+                    answer = peers.ask(node, &request, limit) => (node, answer),
+                    // Nodes that stop together must not wait for each other.
+                    () = until_unlinked(&peers, node), if state == State::Here => {
+                        (node, Some(Answer::No))
+                    }
+                }
+            }
         }));
         let mut joined = BTreeMap::new();
         for (node, answer) in asked.join_all().await {
@@ -256,14 +267,16 @@ impl Recruiter {
             let wanted: Option<BTreeMap<VoterId, Key>> =
                 chosen.iter().map(|c| Some((id_of(c)?, c.node))).collect();
             let unasked = chosen.iter().filter(|c| c.is_awake() && !agreed.contains_key(&c.node));
-            let unasked = Vec::from_iter(unasked.map(|candidate| candidate.node));
+            let unasked = Vec::from_iter(unasked.map(|c| (c.node, c.state)));
             let is_ready = |wanted: &_| unasked.is_empty() || (!is_hand_over && *wanted == seats);
             if let Some(wanted) = wanted.filter(is_ready) {
                 return self.change_voters(wanted, is_hand_over).await;
             }
             agreed.extend(self.invite(&group, unasked.clone(), limit).await);
             self.voter.has_quorum().then_some(())?;
-            let failed = |c: &Candidate| unasked.contains(&c.node) && !agreed.contains_key(&c.node);
+            let failed = |c: &Candidate| {
+                unasked.iter().any(|(node, _)| *node == c.node) && !agreed.contains_key(&c.node)
+            };
             // Any number of unknown members may be dead, so the next one has to wait for its turn.
             let no_unknown = all.iter().any(|c| c.state == State::Unknown && failed(c));
             for candidate in all.iter_mut() {
@@ -343,7 +356,10 @@ impl Recruiter {
         let limit = 2 * voter.context.settings.failover;
         let founder = || voter.log.state().table.founders.get(&group.region).copied();
         if founder().is_none() {
-            let id = self.invite(&group, vec![candidate], limit).await.remove(&candidate)?;
+            let id = self
+                .invite(&group, vec![(candidate, State::Unknown)], limit)
+                .await
+                .remove(&candidate)?;
             voter.propose(Command::Appoint(group.region.clone(), id, candidate)).await;
         }
         let (id, node) = founder()?;

@@ -81,7 +81,7 @@ impl Cluster {
     /// Stops a node without a word to the others.
     pub(super) async fn kill(&self, i: usize) {
         self.net.kill(address(i));
-        self.nodes[i].close().await;
+        self.nodes[i].vanish().await;
     }
 
     /// Starts a node again, and ends all cuts.

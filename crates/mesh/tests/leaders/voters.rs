@@ -8,7 +8,7 @@ use knhk_mesh::Mesh;
 use knhk_mesh::admission::{Denial, Grant};
 use knhk_mesh::clock::WallMs;
 use knhk_mesh::key_file;
-use knhk_mesh::leaders::ObstacleKind;
+use knhk_mesh::leaders::{ObstacleKind, WhyKept};
 use knhk_mesh::transport::quic::faults::Network;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -183,8 +183,7 @@ async fn all_nodes_stop_quickly_in_any_order_and_grant_claims_when_they_are_back
         timed.complete(0, None, 3).await;
         let began = Instant::now();
         timed.stop_all(order).await;
-        assert!(began.elapsed() < seconds(5), "{order:?}: {:?}", began.elapsed());
-        println!("{order:?}: {:?}", began.elapsed());
+        assert!(began.elapsed() < seconds(2), "{order:?}: {:?}", began.elapsed());
 
         cluster.complete(0, None, 3).await;
         claim(&cluster.nodes[1], &round.to_string()).await.unwrap().done().await.unwrap();
@@ -250,21 +249,41 @@ async fn a_voter_that_is_removed_is_replaced_at_once() {
     let ada = started(over(&net, 0).data_dir(&folder.0).found().join().await.unwrap()).await;
     let operator = key_file::load(&folder.0.join("operator.key")).unwrap();
     let mut others = Vec::new();
-    for i in 1..6 {
+    for i in 1..7 {
         let invitation = ada.invite(Grant::default()).await.unwrap();
         others.push(over(&net, i).invitation(invitation).join().await.unwrap());
     }
     let voters = || ada.leaders().remove(0).voters;
     eventually(|| async { voters().len() == 3 }).await;
-    for how in ["forget", "deny"] {
+    for how in ["forget", "deny", "retire"] {
         let gone = others.iter().find(|node| voters().contains(&node.node_id())).unwrap();
         let incarnation = gone.status().await.unwrap().incarnation;
         net.kill(gone.local_addr());
         sleep(seconds(5)).await;
         let up_to = if how == "forget" { incarnation } else { Denial::FOR_EVER };
         let denial = Denial::up_to(&operator, &ada.mesh_id(), gone.node_id(), up_to, WallMs(5));
-        ada.deny(denial).await.unwrap();
+        if how == "retire" {
+            eventually(|| async { ada.retire(gone.node_id(), None).await.is_ok() }).await;
+        } else {
+            ada.deny(denial).await.unwrap();
+        }
         sleep(seconds(2)).await;
         assert!(voters().len() == 3 && !voters().contains(&gone.node_id()), "{how}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ephemeral_members_get_no_seat_even_from_the_last_voter() {
+    let net = Network::in_memory(1);
+    let ada = over(&net, 0).found().join().await.unwrap();
+    let mut jobs = Vec::new();
+    for i in 1..4 {
+        let invitation = ada.invite_ephemeral(Grant::default()).await.unwrap();
+        jobs.push(over(&net, i).always_on(true).invitation(invitation).join().await.unwrap());
+    }
+    sleep(seconds(5)).await;
+    finish(&jobs[0], "task").await;
+    assert_eq!(jobs[0].leaders()[0].voters, [ada.node_id()]);
+    let kept = ada.depart(true).await.unwrap().kept_seats;
+    assert_eq!(Vec::from_iter(kept.iter().map(|seat| seat.why)), [WhyKept::NoSuccessor]);
 }
