@@ -436,7 +436,8 @@ fn the_environment_names_socket_and_folder_for_both_sides() {
     };
     assert!(ask(&["set", "k", "v"]).status.success());
     assert_eq!(ask(&["get", "k"]).stdout, b"v\n");
-    assert!(folder.path("d/node.key").exists() && !folder.path("d/control.sock").exists());
+    assert!(folder.path("d/node.key").exists());
+    assert_eq!(folder.path("d/control.sock").read_link().unwrap(), socket);
     child.kill().unwrap();
     child.wait().unwrap();
     let output = ask(&["get", "k"]);

@@ -64,9 +64,24 @@ fn what_a_user_wrote_stays_and_causes_no_warning() {
     assert!(kept.contains(added) && kept.contains("name: \"bob\" # the first\n"), "{kept}");
     assert!(kept.contains("seeds: [\"localhost:1\"]"), "{kept}");
 
+    home.0.write(KEPT, &format!("{kept}node:\n  name: eve\n").replace('\n', "\r"));
+    assert_eq!(restart(&home, ""), "", "a section may be appended twice");
+    assert_eq!(home.json("status")["name"], "eve");
+
     home.tell("down");
+    let kept = home.read(KEPT).replace('\r', "");
     assert_eq!(home.run("up --detach --bind nowhere").status.code(), Some(78));
     assert_eq!(home.read(KEPT).replace('\r', ""), kept, "a start that fails changes nothing");
+}
+
+#[test]
+fn a_port_that_somebody_has_chosen_is_not_given_up() {
+    let home = Home::new();
+    let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let port = taken.local_addr().unwrap().port();
+    home.0.write("mesh.yaml", &format!("network: {{port: {port}}}"));
+    let refused = home.run("up --detach -c mesh.yaml -o json");
+    assert_eq!(json(&refused.stderr)["error"]["code"], "bind");
 }
 
 #[test]

@@ -213,11 +213,13 @@ pub(crate) async fn document(State(served): State<Served>) -> Answer<Value> {
     }
     let token = "The file `token` in the node's data folder. The socket needs none.";
     let token = json!({ "type": "http", "scheme": "bearer", "description": token });
-    let times = "A parameter or field of a request that ends in `_ms` also takes a text with units, \
-                 such as `7d` or `1h30m`.";
+    let times = "A parameter or field of a request that ends in `_ms` also takes a text with \
+                 units, such as `7d` or `1h30m`.";
     Ok(Json(json!({
         "openapi": "3.1.0",
-        "info": { "title": "knhk-mesh", "version": env!("CARGO_PKG_VERSION"), "description": times },
+        "info": {
+            "title": "knhk-mesh", "version": env!("CARGO_PKG_VERSION"), "description": times,
+        },
         "security": [{ "token": [] }],
         "paths": paths,
         "components": {

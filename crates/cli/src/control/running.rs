@@ -18,6 +18,7 @@ use super::known;
 use super::place::{self, NoSocket, check_private, lock_of, runtime_dir};
 use crate::exit;
 use crate::failure::Failure;
+use crate::service::Mark;
 
 /// Most files of the folder that are searched.
 const MAX_ENTRIES: usize = 4_096;
@@ -147,8 +148,13 @@ pub(super) fn only(mut running: Vec<Running>) -> Result<PathBuf, Failure> {
             Err(ambiguous(&running))
         }
         (None, _) => {
-            let help = "start one with `knhk-mesh up`, or join a mesh with `knhk-mesh join`";
-            Err(Failure::new("unreachable", &"no node of this user runs on this machine", help)
+            let help = match place::default_data_dir().and_then(|folder| Mark::read(&folder)) {
+                Some(mark) => format!("start it with `{}`", mark.start),
+                None => {
+                    "start one with `knhk-mesh up`, or join a mesh with `knhk-mesh join`".into()
+                }
+            };
+            Err(Failure::new("unreachable", &"no node of this user runs on this machine", &help)
                 .ending_with(exit::UNREACHABLE))
         }
     }

@@ -3,7 +3,7 @@
 //! ```text
 //!   load ─> check ─> control socket ─> join ─> ready ─┬─ SIGHUP: load, compare, apply
 //!                                                     ├─ seeds, members: log
-//!                                                     └─ SIGTERM, SIGINT: close (15 s); twice: exit
+//!                                                     └─ SIGTERM, SIGINT: close; twice: exit
 //! ```
 
 mod changes;
@@ -40,6 +40,7 @@ use crate::service::Mark;
 use crate::telemetry::{Export, TelemetryFlags};
 use crate::up::{Greeter, invitation, kept};
 use log::{Form, Log, text};
+use options::has_own_port;
 pub(crate) use options::load;
 
 /// How long the node may take to stop. A voter first hands over its seats.
@@ -147,7 +148,7 @@ async fn serve(
     // The end of its terminal stops the node of `up`, unless `nohup` started it.
     let reloads = greeter.is_none().then(|| listen(SignalKind::hangup()));
     let mut reloads = reloads.transpose()?;
-    let addresses = start::addresses(&config, entry, greeter.is_some())?;
+    let addresses = start::addresses(&config, entry, greeter.is_some() && !has_own_port(&config))?;
     let export = Export::start(&config, log, !log.is_for_a_person()).await?;
     let mesh = tokio::select! {
         mesh = start::join(&config, entry, addresses) => mesh?,

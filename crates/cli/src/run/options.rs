@@ -3,13 +3,14 @@
 use std::path::PathBuf;
 
 use clap::ValueEnum;
-use knhk_mesh::config_file::{self, FlagValue, NodeConfig};
+use knhk_mesh::config_file::{self, FlagValue, NodeConfig, edit};
 
 use super::Run;
 use super::log::{self, Form};
 use crate::config;
 use crate::control::place;
 use crate::failure::Failure;
+use crate::up::kept;
 
 /// Reads the configuration.
 pub(crate) fn load(run: &Run) -> Result<NodeConfig, Failure> {
@@ -22,6 +23,17 @@ pub(crate) fn load(run: &Run) -> Result<NodeConfig, Failure> {
         None => config_file::load(file.as_deref(), &run.flags(), config::environment()),
     };
     Ok(loaded?)
+}
+
+/// Whether somebody has chosen the port in a file. Then `up` takes no other one, for which a
+/// firewall would not be open.
+pub(super) fn has_own_port(config: &NodeConfig) -> bool {
+    let is_automatic = |file| {
+        let text = std::fs::read_to_string(file).unwrap_or_default();
+        edit::is_automatic(&kept::upgraded(&edit::join_sections(&text)), "network.port")
+    };
+    config.file_of("network.port_range").is_some()
+        || config.file_of("network.port").is_some_and(|file| !is_automatic(file))
 }
 
 impl Run {

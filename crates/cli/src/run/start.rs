@@ -41,6 +41,11 @@ pub(super) fn addresses(
     any_port: bool,
 ) -> Result<Box<dyn Iterator<Item = SocketAddr>>, Failure> {
     let is_member = !matches!(entry, Entry::Member) || config.membership().is_some();
+    if !matches!(entry, Entry::Member) && config.network.transport == Transport::Tcp {
+        let message = "a mesh with invitations needs QUIC, and `network.transport` is TCP";
+        let help = "remove that key, or start the node with `knhk-mesh run` and no invitation";
+        return Err(Failure::new("admission", &message, help).ending_with(exit::BAD_CONFIGURATION));
+    }
     if needs_pass(config) && !is_member {
         if let Some(Err(error)) = config.node.data_dir.as_ref().map(Membership::read) {
             return Err(not_joined(&error.into()));

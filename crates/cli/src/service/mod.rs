@@ -31,7 +31,7 @@ use crate::up::kept;
 use crate::{down, exit, stdout};
 use mark::Invocation;
 pub(crate) use mark::Mark;
-use systemd::Manager;
+use systemd::Systemd;
 
 /// Options of `service`.
 #[derive(Debug, Args)]
@@ -76,7 +76,7 @@ struct Target {
 /// Runs `service`.
 pub(crate) async fn run(Service { action }: Service, json: bool) -> Result<(), Failure> {
     let (Action::Install { target, .. } | Action::Uninstall { target }) = &action;
-    let manager = if target.system { Manager::System } else { Manager::User };
+    let manager = if target.system { Systemd::System } else { Systemd::User };
     let folder = place::named_folder(target.data_dir.as_deref()).or_else(place::default_data_dir);
     let folder = folder.ok_or_else(|| {
         Failure::new("usage", &"this user has no home folder", "name the folder: --data-dir DIR")
@@ -100,7 +100,7 @@ fn whole(folder: &Path) -> PathBuf {
 
 struct Node {
     folder: PathBuf,
-    manager: Manager,
+    manager: Systemd,
 }
 
 impl Node {
@@ -133,7 +133,7 @@ impl Node {
         let run = self.invocation()?.unwrap_or_else(|| Invocation::of_up(&self.folder));
         let program = std::env::current_exe().map_err(|error| failed(&error))?;
         let owner = self.folder.metadata().map_err(|error| failed(&error))?;
-        let owner = (self.manager == Manager::System).then(|| (owner.uid(), owner.gid()));
+        let owner = (self.manager == Systemd::System).then(|| (owner.uid(), owner.gid()));
         Ok(unit::text(&program.display().to_string(), &self.folder, &run, owner))
     }
 
@@ -143,11 +143,11 @@ impl Node {
         let is_own = self.folder.metadata().map_or(true, |folder| folder.uid() == user.as_raw());
         let for_system = format!("run `sudo knhk-mesh service {verb} --system {}`", self.flag());
         let (message, help) = match self.manager {
-            Manager::System if !user.is_root() => {
+            Systemd::System if !user.is_root() => {
                 ("only root changes units of the system", for_system)
             }
-            Manager::User if !is_own => ("the folder belongs to another user", for_system),
-            Manager::User if Manager::System.find(&self.folder).is_some() => {
+            Systemd::User if !is_own => ("the folder belongs to another user", for_system),
+            Systemd::User if Systemd::System.find(&self.folder).is_some() => {
                 ("this node has a unit of the system", for_system)
             }
             _ => return self.manager.check(),
@@ -160,8 +160,8 @@ impl Node {
         self.check("install")?;
         let before = Mark::read(&self.folder);
         let has_other =
-            |mark: &Mark| mark.unit.is_some() && mark.start.starts_with(Manager::User.command());
-        if self.manager == Manager::System && before.as_ref().is_some_and(has_other) {
+            |mark: &Mark| mark.unit.is_some() && mark.start.starts_with(Systemd::User.command());
+        if self.manager == Systemd::System && before.as_ref().is_some_and(has_other) {
             let help = format!("let that user run `knhk-mesh service uninstall {}`", self.flag());
             let failure = Failure::new("conflict", &"this node has a unit of its user", &help);
             return Err(failure.ending_with(exit::CONFLICT));
@@ -189,7 +189,7 @@ impl Node {
             return Err(self.undo(&why, &file, is_new.then_some(before), was_running));
         }
         let user = rustix::process::getuid().as_raw().to_string();
-        let lingers = self.manager == Manager::System || systemd::linger(&user).is_ok();
+        let lingers = self.manager == Systemd::System || systemd::linger(&user).is_ok();
         let to_do = (!lingers).then(|| format!("sudo loginctl enable-linger {user}"));
         if json {
             let done = json!({ "unit": name, "file": file, "at_boot": lingers, "to_do": to_do });
@@ -207,7 +207,7 @@ impl Node {
     }
 
     fn log_command(&self, name: &str) -> String {
-        let whose = if self.manager == Manager::User { " --user" } else { "" };
+        let whose = if self.manager == Systemd::User { " --user" } else { "" };
         format!("journalctl{whose} -u {name}")
     }
 
@@ -241,7 +241,7 @@ impl Node {
             let _ = Mark::write(before.as_ref(), &self.folder);
             help.push_str(". The unit was removed again");
             let is_stopped = || running::has_ended(&place::in_folder(&self.folder));
-            if was_running && is_stopped() && before.is_none() && self.manager == Manager::User {
+            if was_running && is_stopped() && before.is_none() && self.manager == Systemd::User {
                 let _ = self.detach();
             }
             if is_stopped() {
@@ -265,7 +265,7 @@ impl Node {
     fn uninstall(&self, json: bool) -> Result<(), Failure> {
         let mark = Mark::read(&self.folder).filter(|mark| mark.unit.is_some());
         let file = self.manager.find(&self.folder);
-        if file.is_some() || Manager::System.find(&self.folder).is_some() {
+        if file.is_some() || Systemd::System.find(&self.folder).is_some() {
             self.check("uninstall")?;
         }
         // Somebody may have removed the unit by hand, which leaves the mark.

@@ -12,22 +12,22 @@ use crate::failure::Failure;
 const MOST_ALIKE: usize = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Manager {
+pub(super) enum Systemd {
     User,
     System,
 }
 
-impl Manager {
+impl Systemd {
     /// How a person calls it.
     pub(super) const fn command(self) -> &'static str {
         match self {
-            Manager::User => "systemctl --user",
-            Manager::System => "sudo systemctl",
+            Systemd::User => "systemctl --user",
+            Systemd::System => "sudo systemctl",
         }
     }
 
     fn units(self) -> Option<PathBuf> {
-        if self == Manager::System {
+        if self == Systemd::System {
             return Some("/etc/systemd/system".into());
         }
         let config = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
@@ -63,13 +63,13 @@ impl Manager {
     pub(super) fn check(self) -> Result<(), Failure> {
         let Err(why) = self.run(&["show-environment"]) else { return Ok(()) };
         let has_systemd = Path::new("/run/systemd/system").is_dir();
-        let (message, help) = if has_systemd && self == Manager::User {
+        let (message, help) = if has_systemd && self == Systemd::User {
             let help = "run this in a session of your own, without su or sudo; or let the system \
                         start the node: sudo knhk-mesh service install --system --data-dir DIR";
             (format!("the systemd of this user does not answer: {why}"), help)
         } else {
-            let help = "`knhk-mesh service install --print` shows the command that starts the node; \
-                        give that to the service manager of this machine";
+            let help = "`knhk-mesh service install --print` shows the command that starts the \
+                        node; give that to the service manager of this machine";
             (format!("systemd does not run on this machine: {why}"), help)
         };
         Err(Failure::new("no_systemd", &message, help))
@@ -77,7 +77,7 @@ impl Manager {
 
     /// Runs `systemctl`.
     pub(super) fn run(self, arguments: &[&str]) -> io::Result<()> {
-        let whose = if self == Manager::User { "--user" } else { "--system" };
+        let whose = if self == Systemd::User { "--user" } else { "--system" };
         run("systemctl", &[&[whose], arguments].concat())
     }
 }

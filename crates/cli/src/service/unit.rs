@@ -40,7 +40,7 @@ pub(super) fn text(
         ),
         None => (String::new(), "default", String::new()),
     };
-    // This setting takes no quotes. The last slash keeps a space or a backslash from ending its line.
+    // This setting takes no quotes. With the last slash, no space or backslash ends its line.
     let directory = run.directory.replace('%', "%%").replace(char::is_control, "?");
     let variables = run.environment.iter().map(|(name, text)| quoted(&format!("{name}={text}")));
     let variables = String::from_iter(variables.map(|one| format!("Environment={one}\n")));

@@ -90,7 +90,7 @@ fn is_untouched(file: &Path) -> bool {
 /// Whether a file without its last line ends with a whole line, and says where the node listens.
 fn is_complete(bytes: &[u8]) -> bool {
     let text = String::from_utf8_lossy(bytes);
-    let has = |path: &str| edit::get(&text, path).is_some();
+    let has = |path: &str| edit::get(&edit::join_sections(&text), path).is_some();
     let has_address = has("node.bind") || has("network.port");
     text.ends_with('\n') && (has("extends") || has("node.name") && has_address)
 }
@@ -104,12 +104,19 @@ fn is_in_comment(bytes: &[u8], at: usize) -> bool {
 pub(super) fn read(folder: &Path) -> io::Result<String> {
     match fs::read_to_string(path(folder)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(HEADING.into()),
-        text => text.map(|text| text.trim_start_matches('\u{feff}').into()),
+        text => text.map(|text| edit::join_sections(&with_usual_lines(&text))),
     }
 }
 
+/// Removes a byte order mark. YAML also ends a line at a lone carriage return, and the functions
+/// that change the text do not.
+fn with_usual_lines(text: &str) -> String {
+    let parts = text.trim_start_matches('\u{feff}').split("\r\n");
+    Vec::from_iter(parts.map(|part| part.replace('\r', "\n"))).join("\r\n")
+}
+
 /// Marks the port in a file of release dbad84a2 as one that nobody has asked for.
-pub(super) fn upgraded(text: &str) -> String {
+pub(crate) fn upgraded(text: &str) -> String {
     if !text.contains(FORMER_HEADING) {
         return text.into();
     }

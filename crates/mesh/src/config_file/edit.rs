@@ -62,19 +62,56 @@ pub fn is_automatic(text: &str, path: &str) -> bool {
     matches!(find(&lines, path), Ok(at) if comment(&lines[at.start]).trim() == AUTOMATIC)
 }
 
+/// Joins the sections that `text` has twice, which YAML does not allow. They arise when somebody
+/// appends to a file that a program has begun. The later value of a key counts, and the other one
+/// becomes a comment.
+#[must_use]
+pub fn join_sections(text: &str) -> String {
+    let mut text = text.to_owned();
+    while let Some(joined) = join_one(&text) {
+        text = joined;
+    }
+    text
+}
+
+fn join_one(text: &str) -> Option<String> {
+    let mut lines = lines_of(text);
+    let names = lines.iter().filter_map(|line| Some(line.split_once(':')?.0));
+    let mut names = names.filter(|name| name.starts_with(|c: char| c.is_ascii_lowercase()));
+    let (first, later) = names.find_map(|name| {
+        let first = find(&lines, name).ok()?;
+        let later = find(&lines[first.end..], name).ok()?;
+        Some((first.clone(), first.end + later.start..first.end + later.end))
+    })?;
+    let added = values(&lines[later.clone()].join("\n"))?;
+    let mut section = lines[first.clone()].join("\n");
+    for (path, value) in &added {
+        let without = unset(&section, path);
+        section = with(&without, path, Some(value), false);
+        values(&section).filter(|all| all.get(path) == Some(value))?;
+    }
+    comment_out(&mut lines[later]);
+    lines.splice(first, lines_of(&section));
+    Some(lines.join("\n") + "\n")
+}
+
 fn change(text: &str, path: &str, value: Option<&Value>, is_automatic: bool) -> String {
-    let Some(mut wanted) = values(text) else { return text.into() };
     // JSON is YAML.
     let new = value.and_then(|value| values(&format!("value: {value}"))?.remove("value"));
-    let old = match &new {
+    with(text, path, new.as_ref(), is_automatic)
+}
+
+fn with(text: &str, path: &str, new: Option<&String>, is_automatic: bool) -> String {
+    let Some(mut wanted) = values(text) else { return text.into() };
+    let old = match new {
         Some(new) => wanted.insert(path.into(), new.clone()),
         None => wanted.remove(path),
     };
-    if old == new && is_automatic == self::is_automatic(text, path) {
+    if old.as_ref() == new && is_automatic == self::is_automatic(text, path) {
         return text.into();
     }
     let lines = lines_of(text);
-    let in_place = |lines| in_place(lines, path, new.as_deref(), is_automatic);
+    let in_place = |lines| in_place(lines, path, new.map(String::as_str), is_automatic);
     let again = |at: Range<usize>, section: &str| {
         let is_inside =
             |other: &str| section.is_empty() || other.split('.').next() == Some(section);
@@ -231,6 +268,16 @@ mod tests {
             assert!(changed.contains(" # mine"), "{changed}");
             assert_eq!(get(&unset(&changed, "log"), "log"), None, "{changed}");
         }
+    }
+
+    #[test]
+    fn an_appended_section_joins_the_first_one() {
+        let first = "node:\n  name: a\n  zone: x\nlog: json\n";
+        let joined = join_sections(&format!("{first}node:\n    name: b # mine\nlog: text\n"));
+        let wanted = values("{node: {name: b, zone: x}, log: text}");
+        assert_eq!(values(&joined), wanted, "{joined}");
+        assert!(["name: a", "b # mine", "log: json"].iter().all(|old| joined.contains(old)));
+        assert_eq!(join_sections(first), first);
     }
 
     #[test]

@@ -14,6 +14,7 @@ use super::diagnostics::{Diagnostic, Diagnostics, Origin, wrong_value};
 use super::read::{self, Reader};
 use super::sections::NodeConfig;
 use super::{edit, keys};
+use crate::storage::text_file;
 
 /// The most files that extend each other. This also ends a circle.
 const MOST_LAYERS: usize = 8;
@@ -38,7 +39,10 @@ struct Layer {
 impl Files {
     /// Follows the key `extends` from the file `name` to its base.
     pub(super) fn read(name: &str, text: &str) -> Result<Files, Diagnostics> {
-        let mut files = Files { name: name.into(), text: text.into(), layers: Vec::new() };
+        // Whoever appends to a file that a node has written cannot know its sections.
+        let is_of_a_node = text_file::format_in(text.trim_start_matches('\u{feff}').as_bytes());
+        let text = is_of_a_node.map_or_else(|| text.into(), |_| edit::join_sections(text));
+        let mut files = Files { name: name.into(), text, layers: Vec::new() };
         while let Some(layer) = Layer::read(&files.name, &files.text)? {
             let base = Path::new(&layer.name).with_file_name("").join(&layer.extends);
             files.name = base.display().to_string();
