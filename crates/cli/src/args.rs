@@ -97,11 +97,11 @@ pub(crate) enum Command {
     /// The operator keeps the key of the authority. Each node gets the certificate of the authority
     /// and one of its own.
     Cert(crate::cert::Cert),
-    /// Restore the records of a node from a file that `knhk-mesh backup` wrote
+    /// Restore a node from a file that `knhk-mesh backup` wrote
     ///
-    /// Stop the node and put its key file back first. Existing records are not overwritten. When
-    /// the node starts, it takes the records that are newer than the backup from its peers, and
-    /// accepts writes afterwards.
+    /// If the backup has no keys, put node.key and membership back first. Existing records are not
+    /// overwritten. When the node starts, it takes the records that are newer than the backup from
+    /// its peers, and accepts writes afterwards.
     Restore(crate::restore::Restore),
     /// Print the mesh id and the values that determine it
     ///

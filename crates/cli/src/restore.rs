@@ -1,18 +1,20 @@
-//! `restore`: writes the records of a stopped node from a backup. The node takes newer records from
-//! its peers when it starts.
+//! `restore`: fills the data folder of a stopped node from a backup, and names the commands that
+//! follow. The node takes newer records from its peers when it starts.
 
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use knhk_mesh::config_file::FlagValue;
 use knhk_mesh::identity::Signer;
 use knhk_mesh::key_file::{self, KeyFileError};
 use knhk_mesh::storage::StoreError;
-use knhk_mesh::storage::backup::{RestoreError, Trust};
+use knhk_mesh::storage::backup::{self, Contents, RestoreError, Trust};
 use serde_json::json;
 
+use crate::commands::print::eprint;
 use crate::config::{self, NodeFlags};
+use crate::control::{place, running};
 use crate::exit;
 use crate::failure::Failure;
 use crate::stdout;
@@ -48,34 +50,74 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
     ];
     let flags = flags.into_iter().flatten();
     let config = config::load_with(restore.config.as_deref(), &NodeFlags::default(), flags)?;
-    let (Some(folder), Some(key)) = (&config.node.data_dir, config.key_file()) else {
+    // Whatever is wrong with the file is reported below, after what is wrong with the folder.
+    let contents = backup::inspect(&restore.file).ok().flatten();
+    let has_keys = contents.is_some_and(|contents| contents.has_keys);
+    let default = || place::default_data_dir().filter(|_| has_keys);
+    let Some(folder) = config.node.data_dir.clone().or_else(default) else {
         let message = "the data folder of the node is not known";
         let help = "give --data-dir DIR, or the node's configuration with -c FILE";
         return Err(Failure::new("usage", &message, help).ending_with(exit::WRONG_USAGE));
     };
-    let node = key_file::load(&key).map_err(|error| no_key(&error))?.node_id();
-
     let trust = if restore.newest { Trust::Newest } else { Trust::AskPeers };
-    let restored = config.restore(&restore.file, folder, node, trust);
-    let restored = restored.map_err(|error| refused(&error))?;
-    let records = restored.records;
-    let asks = !restore.newest;
+    let key = config.key_file().unwrap_or_else(|| folder.join(key_file::KEY_FILE));
+    let restored = if has_keys {
+        let whole = backup::restore_with_keys(&restore.file, &folder, trust);
+        whole.map(|contents| (contents.node, contents.own))
+    } else {
+        let node = key_file::load(&key).map_err(|error| no_key(&error, &restore.file))?.node_id();
+        config.restore(&restore.file, &folder, node, trust).map(|own| (node, own))
+    };
+    let (node, own) = restored.map_err(|error| refused(&error))?;
+    let flag = running::end_of_command(&place::in_folder(&folder));
+    let start = match &config.file {
+        Some(file) => format!("knhk-mesh run -c {file}{flag}"),
+        None => format!("knhk-mesh up{flag}"),
+    };
+    let recover = format!("knhk-mesh leaders recover --yes{flag}");
+    let (records, asks) = (own.records, !restore.newest);
     if json {
         return stdout::print_line(&json!({
             "node": node.to_string(),
             "records": records,
-            "incarnation": restored.incarnation.0,
+            "incarnation": own.incarnation.0,
             "asks_peers": asks,
+            "claims": contents.and_then(|contents| contents.claims),
+            "with_keys": has_keys,
+            "start": start,
+            "recover": recover,
         }));
     }
     let next = if asks { "; at its start, the node takes newer ones from its peers" } else { "" };
-    stdout::print_line(&format!("{records} records of node {node} restored{next}"))
+    stdout::print_line(&format!("{records} records of node {node} restored{next}"))?;
+    eprint(&what_is_next(contents, &start, &recover));
+    Ok(())
 }
 
-fn no_key(error: &KeyFileError) -> Failure {
+fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> String {
+    let claims = match contents.and_then(|contents| contents.claims) {
+        Some(count) => format!("Claims in the backup: {count}. Later tasks can run again."),
+        None => "The backup has no claims, so tasks that were done can run again.".into(),
+    };
+    let when = match contents.is_some_and(|contents| contents.was_alone) {
+        true => "It was the only member. Then start its claims again:",
+        false => {
+            "Only if most of the leaders were lost too, run this once, on the node that has \
+             operator.key:"
+        }
+    };
+    format!("\nStart the node:\n\n  {start}\n\n{when}\n\n  {recover}\n\n{claims}\n")
+}
+
+fn no_key(error: &KeyFileError, file: &Path) -> Failure {
+    // The keys may be in a backup that cannot be read.
+    if let Err(unreadable) = backup::inspect(file) {
+        return refused(&unreadable);
+    }
     match error {
         KeyFileError::Io { source, .. } if source.kind() == ErrorKind::NotFound => {
-            let help = "put the key file of the node back first: a backup does not contain it";
+            let help = "put the key file of the node back first: this backup was made without \
+                        --with-keys";
             Failure::new("not_found", error, help).ending_with(exit::NOT_FOUND)
         }
         _ => Failure::new("identity", error, "repair the key file of the node"),

@@ -84,7 +84,7 @@ const ROWS: &[Row] = &[
     row(
         "backup",
         "backup DIR/copy-N --data-dir A",
-        "file records incarnation",
+        "file records incarnation claims with_keys",
         "backup DIR/copy-1 --data-dir A",
         6,
         "conflict",
@@ -92,7 +92,7 @@ const ROWS: &[Row] = &[
     row(
         "restore",
         "restore DIR/copy-1 --data-dir DIR/back-N --identity A/node.key",
-        "node records incarnation asks_peers",
+        "node records incarnation asks_peers claims with_keys start recover",
         "restore DIR/no-copy --data-dir DIR/c --identity A/node.key",
         5,
         "not_found",

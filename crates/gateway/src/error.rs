@@ -130,7 +130,8 @@ impl From<WriteError> for Error {
             ),
             WriteError::KeyInUse => refused(
                 "key_in_use",
-                "run one process with this key, or make a new key with `knhk-mesh keygen`",
+                "write at the process that started later. To use both, give one of them an empty \
+                 data folder, and let it `knhk-mesh join` as a new member",
             ),
             WriteError::NotStored(_) => refused(
                 "not_stored",

@@ -142,7 +142,7 @@ fn of_nodes() -> Vec<Operation> {
             .json::<claims::Found>()
             .socket_only(),
         post("/v1/backup", backup::back_up)
-            .named("back_up", "Copies the node's records into a new file.")
+            .named("back_up", "Writes a backup into a new file.")
             .json::<backup::Wanted>()
             .socket_only(),
         post("/v1/invitations", admission::invite)

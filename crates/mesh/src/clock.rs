@@ -82,6 +82,30 @@ impl WallClock {
     }
 }
 
+/// A time for people, to the minute.
+pub(crate) fn in_utc(time: WallMs) -> String {
+    /// The end of the year 9999, after which dates cannot be written.
+    const LAST_MS: u64 = 253_402_300_799_000;
+    let time = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(time.0.min(LAST_MS));
+    format!("{} {:02}:{:02} UTC", time.date(), time.hour(), time.minute())
+}
+
+/// Says how far and in which direction a clock differs, such as "2 h ahead of".
+pub(crate) fn difference(ahead_ms: i64) -> String {
+    let span = knhk_mesh_core::error::in_words(Duration::from_millis(ahead_ms.unsigned_abs()));
+    format!("{span} {}", if ahead_ms < 0 { "behind" } else { "ahead of" })
+}
+
+/// Says that this machine's clock is so far from that of `whom` that they cannot link.
+pub(crate) fn far_off(ahead_ms: i64, shows: WallMs, whom: &str) -> String {
+    format!(
+        "this machine's clock shows {}, at least {} that of {whom}, so they refuse each other. Set \
+         it, for example with `timedatectl set-ntp true`",
+        in_utc(shows),
+        difference(ahead_ms)
+    )
+}
+
 /// Both clocks of one node.
 #[derive(Clone, Debug)]
 pub(crate) struct Clock {
@@ -97,6 +121,10 @@ impl Clock {
     pub(crate) fn now(&self) -> Now {
         let mono = Time::ZERO + self.start.elapsed();
         Now { mono, wall: self.wall.now() }
+    }
+
+    pub(crate) const fn is_system(&self) -> bool {
+        matches!(self.wall.0, Source::System)
     }
 
     /// Converts a time of the node for tokio's timers.

@@ -102,10 +102,7 @@ pub fn load_or_create(path: &Path) -> Result<Loaded, KeyFileError> {
         other => return other.map(Loaded::Loaded),
     }
     let keypair = fresh()?;
-    let mut secret = keypair.secret();
-    let written = create(path, &keypair, &secret);
-    wipe(&mut secret);
-    match written {
+    match create(path, &keypair) {
         Ok(()) => Ok(Loaded::Created(keypair)),
         Err(source) if source.kind() == io::ErrorKind::AlreadyExists => {
             load(path).map(Loaded::Loaded)
@@ -208,17 +205,25 @@ fn parse(text: &[u8]) -> Option<Keypair> {
     keypair.filter(|_| whole)
 }
 
-fn create(path: &Path, keypair: &Keypair, secret: &[u8; SECRET_BYTES]) -> io::Result<()> {
+/// The content of the file of `keypair`.
+pub(crate) fn text_of(keypair: &Keypair) -> Vec<u8> {
+    let (node, format) = (keypair.node_id(), text_file::head());
+    let head = format!("{IDENTITY}{node}\n{format}# Secret: whoever reads it is the node.\n");
+    let mut secret = keypair.secret();
+    let mut key = BASE32_NOPAD.encode(&secret).into_bytes();
+    key.make_ascii_lowercase();
+    let text = [head.as_bytes(), &key, b"\n"].concat();
+    wipe(&mut secret);
+    wipe(&mut key);
+    text
+}
+
+fn create(path: &Path, keypair: &Keypair) -> io::Result<()> {
     let node = keypair.node_id();
     let (new, mut file) = NewFile::create(path)?;
-    let mut key = BASE32_NOPAD.encode(secret).to_ascii_lowercase().into_bytes();
-    let format = text_file::head();
-    let head = format!("{IDENTITY}{node}\n{format}# Secret: whoever reads it is the node.\n");
-    let written = file
-        .write_all(head.as_bytes())
-        .and_then(|()| file.write_all(&key))
-        .and_then(|()| file.write_all(b"\n"));
-    wipe(&mut key);
+    let mut text = text_of(keypair);
+    let written = file.write_all(&text);
+    wipe(&mut text);
     written?;
     let mut mark = File::create(mark_path(path))?;
     mark.write_all(format!("{UNUSED_TEXT}{node}\n").as_bytes())?;

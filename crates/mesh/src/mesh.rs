@@ -34,9 +34,10 @@ use crate::leaders::{self, Leaders, Logs, MAX_REQUESTS};
 use crate::legacy::{self, Gate};
 use crate::node_task::{
     Command, Dialler, Effects, Farewell, MAX_COMMANDS, NodeTask, PeerCache, Requests, TaskContext,
+    Vigil,
 };
 use crate::seeds::SeedResolver;
-use crate::storage::backup::{BackupError, Summary};
+use crate::storage::backup::{BackupError, Keys, Summary};
 use crate::storage::{Health, OthersFile, OthersThread, Store, StoreError};
 use crate::transport::{self, Profile, Settings, Transport};
 
@@ -141,12 +142,13 @@ impl Mesh {
         let (folder, mesh) = (options.data_dir.clone(), options.config.genesis.mesh_id());
         let settings = Settings { operator, ..options.transport_settings(&keypair, mesh) };
         let opened = open_in(folder.clone(), Arc::clone(&keypair), mesh, open_store).await?;
+        let Opened { store, others, restored, logs, is_copy } = opened;
         let (event, events) = mpsc::channel(transport::EVENT_CAPACITY);
         let transport = match Transport::behind(gate, options.transport, settings, event) {
             Ok(transport) => transport,
             Err(error) => {
                 // The caller may try another address with the same folder, which has to be free.
-                release(opened.others, opened.store).await;
+                release(others, store).await;
                 return Err(error.into());
             }
         };
@@ -154,19 +156,18 @@ impl Mesh {
         let mut config = config::Config { has_disk: folder.is_some(), ..options.config };
         let (node_id, name) = (keypair.node_id(), config.name.clone());
         // A key in a read-only folder always looks new, but the store shows that the node has run.
-        let founder = founder.filter(|_| opened.restored.incarnation.is_none());
-        let restored = Restored { new_key, ..opened.restored };
-        let clock = Clock::start(options.clock.clone());
+        let founder = founder.filter(|_| restored.incarnation.is_none());
+        let restored = Restored { new_key, ..restored };
+        let (clock, trust) = (Clock::start(options.clock.clone()), transport.trust());
         let addresses = OwnAddresses::new(&config.addresses, local_addr, clock.now().wall);
         config.addresses = addresses.all().to_vec();
-        let (trust, now) = (transport.trust(), clock.now());
         config.admission = admission_by(&options.credentials, &trust);
-        let config = config::Settings::new(config)?;
+        let (config, now) = (config::Settings::new(config)?, clock.now());
         let new = move || Node::new(config, Box::new(keypair), &restored, mix(random ^ 1), now);
         // Without a folder there is nothing to restore.
         let mut node = if folder.is_some() { blocking(new).await } else { new() };
         if let Err(why) = check_restored(&node, now, folder.as_deref()) {
-            release(opened.others, opened.store).await;
+            release(others, store).await;
             return Err(why);
         }
         founder.iter().for_each(|operator| node.found_mesh(operator));
@@ -175,12 +176,12 @@ impl Mesh {
         let (commands, received) = mpsc::channel(MAX_COMMANDS);
         let (incoming, asked) = mpsc::channel(MAX_REQUESTS);
         let requests = Requests::new(mix(random ^ now.wall.0), incoming);
-        let hello = transport.hello_digest();
-        let effects = Effects::new(opened.store, opened.others, dialler, requests, hello);
+        let effects = Effects::new(store, others, dialler, requests, transport.hello_digest());
         let context =
             leaders::Context::new(&node, options.leaders, options.clock, &commands, random);
-        let leaders = Leaders::start(context, opened.logs, asked, effects.announced.clone()).await;
+        let leaders = Leaders::start(context, logs, asked, effects.announced.clone()).await;
         let task = NodeTask {
+            vigil: Vigil::begin(&mut node, &clock, is_copy),
             node,
             effects,
             trust,
@@ -309,17 +310,14 @@ impl Mesh {
         self.with_node(move |task| task.node.root(scope)).await
     }
 
-    /// Copies the node's records from its disk into the new file `to`, without the key. The copy
-    /// contains every write that was acknowledged before. [`crate::storage::backup::restore`]
-    /// restores it.
+    /// Writes the new file `to`, with the records of this node and of all others, its direct
+    /// messages and the claims, but without keys: see [`Mesh::back_up_with`]. It contains every
+    /// write that was acknowledged before. [`crate::storage::backup::restore`] restores it.
     ///
     /// # Errors
     /// [`BackupError`]; no file is left behind.
     pub async fn back_up(&self, to: impl Into<PathBuf>) -> Result<Summary, BackupError> {
-        let to = to.into();
-        let answer = self.with_node(move |task| task.effects.back_up(to)).await;
-        let answer = answer.map_err(|Stopped| BackupError::Stopped)?;
-        answer.await.unwrap_or(Err(BackupError::Stopped))
+        Ok(self.back_up_with(to, Keys::LeftOut).await?.own)
     }
 
     /// Ends the node's task. The caller has handed over whatever has to be.
@@ -381,6 +379,8 @@ struct Opened {
     others: Option<OthersThread>,
     restored: Restored,
     logs: Logs,
+    /// Whether the store was copied since the last start.
+    is_copy: bool,
 }
 
 /// The key with which a node starts, and the seed of its random choices.
@@ -465,6 +465,7 @@ async fn open_in(
             others: None,
             restored: Restored::default(),
             logs: Logs::default(),
+            is_copy: false,
         });
     };
     let path = folder.clone();
@@ -475,7 +476,8 @@ async fn open_in(
         Ok::<_, JoinError>((store, Some(thread), Restored { others, ..restored }))
     });
     let (store, others, restored) = opened.await?;
-    Ok(Opened { store, others, restored, logs: Logs::open(&path).await? })
+    let is_copy = crate::storage::is_copy(&path, &restored);
+    Ok(Opened { store, others, restored, is_copy, logs: Logs::open(&path).await? })
 }
 
 /// Runs what takes long, like the use of a disk, outside the workers of the runtime.

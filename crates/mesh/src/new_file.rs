@@ -15,15 +15,21 @@ pub(crate) struct NewFile {
 impl NewFile {
     /// Creates an empty file, readable by its owner only, that is going to be called `name`.
     pub(crate) fn create(name: &Path) -> io::Result<(NewFile, File)> {
-        let random = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
-        let mut temporary = name.as_os_str().to_owned();
-        temporary.push(format!(".{random:016x}.new"));
+        let new = NewFile::named(name)?;
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true);
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-        let file = options.open(&temporary)?;
-        Ok((NewFile { temporary: temporary.into(), name: name.into() }, file))
+        let file = options.open(&new.temporary)?;
+        Ok((new, file))
+    }
+
+    /// Chooses the temporary name of a file that the caller creates.
+    pub(crate) fn named(name: &Path) -> io::Result<NewFile> {
+        let random = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
+        let mut temporary = name.as_os_str().to_owned();
+        temporary.push(format!(".{random:016x}.new"));
+        Ok(NewFile { temporary: temporary.into(), name: name.into() })
     }
 
     pub(crate) fn temporary(&self) -> &Path {

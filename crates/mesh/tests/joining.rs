@@ -225,7 +225,7 @@ async fn passes_are_renewed_by_any_inviter_and_end_without_one() {
     // Away for too long.
     bob.close().await;
     clock.set(WallMs(BEGIN.0 + 400 * DAY));
-    let late = node(2, &of_bob).join().await.err().unwrap().to_string();
+    let late = node(2, &of_bob).seed(cat.local_addr()).join().await.err().unwrap().to_string();
     assert!(late.contains("new invitation"), "{late}");
     let again = cat.invite(Grant::default()).await.unwrap();
     let bob = node(2, &of_bob).invitation(again).join().await.unwrap();

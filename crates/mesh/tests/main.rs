@@ -8,7 +8,9 @@
 
 mod admission;
 mod agents;
+mod backups;
 mod chaos;
+mod clocks;
 mod common;
 #[cfg(feature = "config-file")]
 mod config_file;

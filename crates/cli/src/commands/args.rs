@@ -88,10 +88,10 @@ pub(crate) enum Ask {
     Page(Plain),
     /// Print a hash of a node's records, which is equal at nodes with equal records
     Digest(State),
-    /// Copy the records of a running node into a new file
+    /// Copy what a running node holds into a new file
     ///
-    /// The file does not contain the node's key: keep a copy of the key file in a safe place.
-    /// `knhk-mesh restore` reads the backup.
+    /// The file has the records of all members, the node's mail, and the claims. With --with-keys,
+    /// `knhk-mesh restore` needs nothing else to bring the node back.
     Backup(Backup),
     /// Print the round-trip time to a linked peer
     Ping(Ping),
@@ -341,6 +341,10 @@ pub(crate) struct Status {
 pub(crate) struct Backup {
     /// The new file; an existing one is not overwritten
     pub(crate) file: PathBuf,
+    /// Add the node's key, its membership, the operator's key and node.yaml. The file is then a
+    /// secret
+    #[arg(long)]
+    pub(crate) with_keys: bool,
     #[command(flatten)]
     pub(crate) reach: Reach,
 }

@@ -7,6 +7,7 @@
 
 mod agents;
 mod args;
+mod backup;
 pub(crate) mod claim;
 mod explain;
 pub(crate) mod health;
@@ -16,7 +17,7 @@ mod list;
 mod mail;
 pub(crate) mod mcp;
 pub(crate) mod members;
-mod print;
+pub(crate) mod print;
 mod topology;
 mod wake;
 
@@ -194,10 +195,7 @@ fn request(ask: &Ask) -> Result<Request, Failure> {
             Request::new(Method::POST, "/v1/invitations").json(&grant)
         }
         Ask::Denied(_) => get("/v1/denials"),
-        Ask::Backup(backup) => {
-            let file = absolute_path(&backup.file)?;
-            Request::new(Method::POST, "/v1/backup").json(&serde_json::json!({ "file": file }))
-        }
+        Ask::Backup(wanted) => backup::request(wanted)?,
         Ask::Ping(ping) => Request::named(Method::GET, "/v1/nodes", &ping.node),
     };
     let request = ask.state().iter().fold(request, |request, state| in_scope(state, request));

@@ -83,9 +83,12 @@ pub(super) fn answer(ask: &Ask, answer: &str, json: bool) -> Result<Reader, Fail
         Ask::Sent(_) => mail::sent(&parse::<Vec<Outcome>>(answer)?),
         Ask::Denied(_) => denied(&parse(answer)?),
         Ask::Invite(_) => format!("{}\n", parse::<Invited>(answer)?.invitation),
+        Ask::Backup(wanted) => {
+            eprint(&super::backup::remarks(wanted, &parse(answer)?));
+            return Ok(Reader::There);
+        }
         // A success prints nothing; the other two have printed their results.
-        Ask::Backup(_)
-        | Ask::Detach(_)
+        Ask::Detach(_)
         | Ask::Report(_)
         | Ask::Set(_)
         | Ask::Del(_)
@@ -159,7 +162,7 @@ fn tell_who_answered(item: &Item) {
     }
 }
 
-pub(super) fn eprint(text: &str) {
+pub(crate) fn eprint(text: &str) {
     // If standard error is closed, nothing can be reported.
     let _ = io::stderr().lock().write_all(text.as_bytes());
 }

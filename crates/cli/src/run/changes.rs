@@ -140,7 +140,8 @@ impl Service<'_> {
                 self.log.warn("the operator denied this node", &[("help", help.into())]);
             }
             Phase::KeyInUse => {
-                let help = "run one process with this key, or make a new key with keygen";
+                let help = "leave this one stopped. To use both, give one of them an empty data \
+                            folder, and let it `knhk-mesh join` as a new member";
                 let why = "another process started later with the same key";
                 let fields = [("why", why.into()), ("help", help.into())];
                 self.log.warn("stopping", &fields);

@@ -352,7 +352,7 @@ impl<'a> Service<'a> {
                     if !self.log_changes().await {
                         return if self.mesh.has_left() { Ending::Left } else { Ending::Stopped };
                     }
-                    if self.phase == Phase::KeyInUse {
+                    if self.phase == Phase::KeyInUse && !self.mesh.is_yielding().await {
                         return Ending::KeyInUse;
                     }
                 }

@@ -165,6 +165,10 @@ fn not_joined(error: &JoinError) -> Failure {
         JoinError::Admission(_) => {
             Failure::new("admission", error, "").ending_with(exit::BAD_CONFIGURATION)
         }
+        JoinError::Bind(BindError::Admission(AdmissionError::OwnPass(_))) => {
+            let help = "run `knhk-mesh invite` on a member, and `knhk-mesh join INVITATION` here";
+            Failure::new("admission", error, help).ending_with(exit::BAD_CONFIGURATION)
+        }
         JoinError::Bind(BindError::Admission(_)) => {
             let help = "`knhk-mesh cert issue` makes certificates";
             Failure::new("admission", error, help).ending_with(exit::BAD_CONFIGURATION)

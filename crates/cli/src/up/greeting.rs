@@ -37,6 +37,9 @@ pub(super) struct Greeting {
     /// Whether the node knows already that it was retired.
     #[serde(default)]
     retired: bool,
+    /// What keeps the node from its mesh.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 /// Prints the greeting, once.
@@ -95,6 +98,7 @@ impl Greeter {
             page,
             retired: mesh.is_retired().await == Ok(true),
             absent_namesakes: mesh.absent_namesakes(mesh.name()).await.unwrap_or_default(),
+            warnings: super::warnings::at_start(mesh).await,
         };
         self.print(&greeting)
     }
@@ -128,6 +132,9 @@ impl Greeting {
         if !self.absent_namesakes.is_empty() {
             let advice = knhk_mesh_gateway::life::advice_about_namesakes(&self.absent_namesakes);
             text.push_str(&format!("\nAnother member is called {name}, too. {advice}\n"));
+        }
+        for warning in &self.warnings {
+            text.push_str(&format!("\nBut {warning}.\n"));
         }
         if let Some(page) = &self.page {
             text.push_str(&format!("\nTo see the mesh, open {page}\n"));

@@ -14,6 +14,7 @@ mod greeting;
 pub(crate) mod invitation;
 pub(crate) mod kept;
 mod options;
+mod warnings;
 
 use std::io;
 use std::os::unix::process::CommandExt;

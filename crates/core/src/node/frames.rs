@@ -164,7 +164,7 @@ impl Node {
         let busy = (waiting >= most).then_some(WriteError::Busy { waiting });
         let bad_name = (!by.2.is_empty() && !is_name(&by.2)).then_some(WriteError::AgentName);
         let retired = self.is_retired(&self.id()).then_some(WriteError::Denied);
-        if let Some(why) = self.phase.refuses_writes().or(retired).or(busy).or(bad_name) {
+        if let Some(why) = self.shown_phase().refuses_writes().or(retired).or(busy).or(bad_name) {
             sink.done(by.0, Err(why));
             return;
         }
@@ -194,6 +194,7 @@ impl Node {
 
     /// The next request, if its frame has room.
     fn next_with_room(&mut self) -> Option<(By, Request)> {
+        (!self.writer.twin.holds_writes()).then_some(())?;
         let ((_, scope, _), request) = self.outgoing.waiting.front()?;
         let replica = &self.replicas[*scope as usize];
         let frame = match request {

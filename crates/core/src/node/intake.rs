@@ -201,6 +201,7 @@ impl Node {
     ) {
         let fields = &message.header().fields;
         let Some(scope) = self.settings.scope_of(fields.scope) else { return };
+        let displaced = self.displaced_by(now, scope, message, sink);
         let mut changed = Vec::with_capacity(message.leaves().len() + 1);
         let store = &mut self.replicas[scope as usize].store;
         sink.begin(Operation::Merge);
@@ -216,6 +217,7 @@ impl Node {
         let author = fields.author;
         if author == self.id() {
             self.on_own_record(now, via, lane, scope, message, sink);
+            self.rescue(now, scope, displaced);
         }
         if changed.is_empty() {
             self.on_duplicate_delta(now, via, lane, scope, &author, sink);

@@ -89,6 +89,7 @@ impl Node {
         if self.recovery.is_some() {
             self.request_own_records(now, peer, node, is_seed, sink);
         }
+        self.exchange_own_records(now, peer, sink);
         self.membership.check_soon(now.mono);
         let (membership, mut context) = self.membership_context(now, sink);
         if let Some(surplus) = membership.surplus(&mut context, Some(peer)) {

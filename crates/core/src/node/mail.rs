@@ -84,8 +84,11 @@ impl Node {
             && let Some((id, draft)) = self.mail.waiting.pop_front()
         {
             let retired = self.is_retired(&self.id()).then_some(WriteError::Denied);
-            let queued =
-                self.phase.refuses_writes().or(retired).map_or_else(|| self.queue(now, draft), Err);
+            let queued = self
+                .shown_phase()
+                .refuses_writes()
+                .or(retired)
+                .map_or_else(|| self.queue(now, draft), Err);
             match queued {
                 Ok((receipt, on_disk)) => {
                     self.persist(vec![(id, receipt)], to_store(vec![on_disk]), sink);
@@ -161,7 +164,7 @@ impl Node {
             _ => Reach::Away,
         };
         let mut on_disk = Vec::new();
-        let by_mesh_time = Now { wall: self.mesh_time(now), ..now };
+        let by_mesh_time = Now { wall: self.compared_time(now), ..now };
         let steps = outbox.due(by_mesh_time, reach, &mut on_disk);
         self.mail.outbox = outbox;
         self.store_mail(on_disk, sink);

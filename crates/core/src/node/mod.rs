@@ -39,6 +39,7 @@ mod status;
 mod summaries;
 mod topics;
 mod topology;
+mod twin;
 mod version;
 mod writer;
 
@@ -167,7 +168,7 @@ impl Node {
         restored.records.iter().for_each(|bytes| node.restore_own(now, bytes));
         let heads = node.replicas.iter().filter_map(|replica| replica.store.head(&me));
         let signed = heads.map(|head| head.fields.incarnation).max();
-        node.begin(Incarnation::after(restored.incarnation.max(signed), now.wall));
+        node.begin_process(now, restored, signed);
         node.phase = Phase::Starting;
         if lost || restored.outdated {
             node.phase = Phase::Recovering;
@@ -388,7 +389,8 @@ impl Node {
         let slots = ready.filter_map(|replica| replica.writer.slots.next_timeout());
         let delayed = self.delayed.iter().map(|delayed| delayed.due);
         let recovery = self.recovery.as_ref().and_then(Recovery::next_timeout);
-        let start = self.writer.next_timeout(self.phase);
+        let start = self.writer.next_timeout(self.phase).into_iter();
+        let start = start.chain(self.writer.twin.next_timeout());
         let others = self
             .replicas
             .iter()

@@ -26,7 +26,7 @@ use crate::error::WriteError;
 use crate::frame::{Slot, Verified};
 use crate::identity::{Incarnation, NodeId, PeerIx, ScopeId};
 use crate::messages::sink::Stored;
-use crate::messages::{Close, Lane, Message, Page, Recovered, Sink};
+use crate::messages::{Lane, Message, Page, Recovered, Sink};
 use crate::security::{RECOVERY, Request};
 use crate::telemetry::Event;
 use crate::time::Time;
@@ -216,6 +216,8 @@ impl Node {
         {
             asked.answer = Some(*answer);
             self.continue_recovery(now, sink);
+        } else if let Some(page) = answer.next.filter(|_| self.suspects_twin(now)) {
+            sink.send(&[from], Lane::Control, &Message::Recover(page));
         }
     }
 
@@ -234,25 +236,13 @@ impl Node {
         let now = Now { wall: self.mesh_time(now), ..now };
         let chain = &self.replicas[scope as usize].writer.next.chain;
         // The peer holds records that this process did not write.
-        if (fields.incarnation, fields.seq_end()) > (chain.incarnation, chain.next) {
-            match self.writer.is_of_other_process(fields.hlc_max, now) {
-                true => self.stop_for_newer_process(sink),
+        let is_ahead = (fields.incarnation, fields.seq_end()) > (chain.incarnation, chain.next);
+        if is_ahead && !self.is_yielding() {
+            match self.writer.is_of_other_process(fields, chain.incarnation, now) {
+                true => self.yield_to_twin(now, sink),
                 false => self.start_above(fields.incarnation),
             }
         }
-    }
-
-    /// Stops writing, because a newer process uses the same key. If both went on, each would start
-    /// higher incarnations than the other, and this could end in a fork.
-    fn stop_for_newer_process(&mut self, sink: &mut impl Sink) {
-        if !self.phase.takes_part() {
-            return;
-        }
-        self.recovery = None;
-        self.phase = Phase::KeyInUse;
-        self.refuse_waiting(&WriteError::KeyInUse, sink);
-        let links: Vec<_> = self.linked().collect();
-        links.into_iter().for_each(|peer| self.end_link(peer, Close::Duplicate, sink));
     }
 
     /// The node's own records among `entries`, as they are stored on disk.
@@ -301,9 +291,15 @@ impl Node {
             }
             return;
         }
+        self.end_recovery(sink);
+    }
+
+    /// Goes on with the own records that the node has, and does not wait for peers any longer. If
+    /// they hold newer ones, later writes can replace those.
+    pub fn end_recovery(&mut self, sink: &mut impl Sink) {
+        let Some(recovery) = self.recovery.take() else { return };
         let peers = recovery.done.len() as u32;
         let records = recovery.records;
-        self.recovery = None;
         self.phase = Phase::Starting;
         let me = self.id();
         let mut last = Incarnation::default();

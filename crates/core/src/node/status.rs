@@ -74,7 +74,7 @@ impl Node {
             mesh: settings.mesh,
             region: settings.region.clone(),
             incarnation: self.writer_incarnation(),
-            phase: self.phase,
+            phase: self.shown_phase(),
             members: self.registry.members() + self.stopped_members().count(),
             links: self.links.len(),
             partition,

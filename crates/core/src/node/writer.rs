@@ -17,13 +17,16 @@ use bytes::Bytes;
 
 use super::frames::{By, NextFrame, Unsigned};
 use super::slots::Slots;
-use super::{Node, NodeId, Now, Phase, Replica, Scope};
+use super::twin::Twin;
+use super::{Node, NodeId, Now, Phase, Replica, Restored, Scope};
 use crate::config::Mode;
 use crate::crdt::store::EntryIx;
 use crate::crdt::{Clock, Draft, Key, LiveRecord, Op, Store, ValueKind, draft, key_of};
 use crate::error::{StoreFault, WriteError};
 use crate::frame::header::MAX_AHEAD;
-use crate::frame::{Chain, Hash, Leaf, Record, RecordHead, Slot, Verified, merkle, write_proof};
+use crate::frame::{
+    Chain, Hash, Header, Leaf, Record, RecordHead, Slot, Verified, merkle, write_proof,
+};
 use crate::identity::{Incarnation, ScopeId, Seq};
 use crate::messages::sink::{PersistId, Stored, WriteId};
 use crate::messages::{Message, Persist, Receipt, Sink};
@@ -59,6 +62,9 @@ pub(super) struct Writer {
     pub(super) proof: Bytes,
     /// The start of this process.
     since: Time,
+    /// Whether the disk showed this process the incarnations of all earlier ones.
+    knows_past: bool,
+    pub(super) twin: Twin,
 }
 
 struct Storing {
@@ -139,6 +145,8 @@ impl Writer {
             recovered: Vec::new(),
             proof: Bytes::new(),
             since: now,
+            knows_past: false,
+            twin: Twin::default(),
         }
     }
 
@@ -151,11 +159,14 @@ impl Writer {
         now.since(self.since) < age
     }
 
-    /// Whether another process with this key signed at `stamp` while this process was running;
-    /// `now` is in mesh time. An earlier timestamp belongs to an earlier process of this node. So
-    /// does one ahead of mesh time: the clock was wrong then.
-    pub(super) fn is_of_other_process(&self, stamp: Hlc, now: Now) -> bool {
-        let up = now.mono.since(self.since).saturating_sub(CLOCK_TOLERANCE);
+    /// Whether another process with this key signed a header while this one, of the incarnation
+    /// `own`, was running; `now` is in mesh time. An earlier timestamp belongs to an earlier
+    /// process of this node. So does one ahead of mesh time: the clock was wrong then.
+    pub(super) fn is_of_other_process(&self, fields: &Header, own: Incarnation, now: Now) -> bool {
+        let stamp = fields.hlc_max;
+        let is_later = self.knows_past && fields.incarnation > own;
+        let tolerance = if is_later { Duration::ZERO } else { CLOCK_TOLERANCE };
+        let up = now.mono.since(self.since).saturating_sub(tolerance);
         let since = now.wall.0.saturating_sub(up.as_millis() as u64);
         stamp.wall().0 > since && stamp.ahead_of(now.wall) <= MAX_AHEAD && !up.is_zero()
     }
@@ -194,6 +205,23 @@ pub(super) fn check_stamp(stamp: Hlc, wall: WallMs, lead: Duration) -> Result<()
 impl Node {
     pub(super) const fn writer_incarnation(&self) -> Incarnation {
         self.replicas[0].writer.next.chain.incarnation
+    }
+
+    /// Chooses the first incarnation of this process. `signed` is the highest one of its records.
+    pub(super) fn begin_process(
+        &mut self,
+        now: Now,
+        restored: &Restored,
+        signed: Option<Incarnation>,
+    ) {
+        let is_first = restored.new_key && self.settings.has_disk;
+        self.writer.knows_past = (is_first || restored.incarnation.is_some()) && !restored.outdated;
+        // After a clock that was ahead, the disk decides the incarnation. Two copies of that disk
+        // must not get the same one, because their frames would be a fork.
+        let last = restored.incarnation.max(signed);
+        let is_ahead = last > Some(Incarnation::after(None, now.wall));
+        let apart = if is_ahead { now.wall.0 % (1 << 24) } else { 0 };
+        self.begin(Incarnation(Incarnation::after(last, now.wall).0.saturating_add(apart)));
     }
 
     /// Starts new chains in `incarnation`, which continue the floors and the clock of the newest
@@ -250,6 +278,13 @@ impl Node {
         Ok(())
     }
 
+    /// Mesh time if the clock of a peer was heard since the own one was set, and otherwise 1970.
+    /// What cannot be undone waits for this, because the own clock may be years ahead.
+    pub(super) fn compared_time(&self, now: Now) -> WallMs {
+        let is_compared = self.detector().is_none() || self.clock_skew_ms(now).is_some();
+        if is_compared { self.mesh_time(now) } else { WallMs(0) }
+    }
+
     /// Turns a write into a record of the next frame.
     pub(super) fn write(
         &mut self,
@@ -302,6 +337,7 @@ impl Node {
     }
 
     pub(super) fn write_timeout(&mut self, now: Now, sink: &mut impl Sink) {
+        self.twin_timeout(now, sink);
         if self.writer.next_timeout(self.phase).is_some_and(|at| at <= now.mono) {
             self.writer.incarnation_sent = true;
             let records = self.writer.recovered.clone();
@@ -405,7 +441,7 @@ impl Node {
 
     /// Starts a new incarnation if the timestamps of this one are in the future.
     pub(super) fn restart_if_stamps_ahead(&mut self, now: Now, sink: &mut impl Sink) {
-        if self.phase == Phase::Ready && self.stamps_in_the_future(now) {
+        if self.shown_phase() == Phase::Ready && self.stamps_in_the_future(now) {
             self.sign_all(now, sink);
             self.start_above(self.writer_incarnation());
         }

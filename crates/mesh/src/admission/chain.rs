@@ -134,6 +134,17 @@ pub(super) fn public_key(certificate: &CertificateDer<'_>) -> Option<NodeId> {
     key.try_into().ok().map(NodeId)
 }
 
+/// Returns when a certificate becomes valid, and when it expires.
+pub(super) fn validity(certificate: &CertificateDer<'_>) -> Result<(WallMs, WallMs), Unproven> {
+    let parsed = EndEntityCert::try_from(certificate).map_err(|_| Unproven::BadProof)?;
+    let (first, usage) = (UnixTime::since_unix_epoch(Duration::ZERO), KeyUsage::client_auth());
+    let from = match parsed.verify_for_usage(&[ED25519], &[], &[], first, usage, None, None) {
+        Err(webpki::Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
+        _ => 0,
+    };
+    Ok((WallMs(from.saturating_mul(1_000)), end_of_validity(certificate)?))
+}
+
 /// Returns when a certificate expires. webpki returns this time only in the error for an expired
 /// certificate, so the certificate is checked at the latest possible time.
 pub(super) fn end_of_validity(certificate: &CertificateDer<'_>) -> Result<WallMs, Unproven> {

@@ -135,6 +135,12 @@ impl Invitations {
         }
     }
 
+    /// Lets those that end after `since` end `by_ms` earlier. Returns whether there were any.
+    pub(super) fn set_back(&mut self, since: WallMs, by_ms: u64) -> bool {
+        let later = self.0.values_mut().filter(|open| open.until > since);
+        later.map(|open| open.until.0 = open.until.0.saturating_sub(by_ms)).count() > 0
+    }
+
     /// Counts a use by `node`, unless it used the invitation before.
     pub(super) fn redeem(
         &mut self,

@@ -74,7 +74,7 @@ pub(crate) async fn become_member(
     let now = options.clock.now();
     let membership = match (kept, invitation) {
         // A new invitation replaces a pass that has ended.
-        (Some(kept), None) => Some(kept),
+        (Some(kept), None) => Some(super::ended::unless_ended(kept, options, keypair).await?),
         (Some(kept), Some(_)) if kept.check(&own, now).is_ok() => Some(kept),
         (_, Some(invitation)) => {
             let settings = options.transport_settings(keypair, invitation.mesh);
@@ -173,9 +173,8 @@ async fn redeem(
     invitation: &Invitation,
     seeds: &[String],
 ) -> Result<Membership, JoinError> {
-    if settings.clock.now() >= invitation.until {
-        return Err(AdmissionError::from(InvitationRefused::Ended).into());
-    }
+    // It may only seem so, which the handshake with the inviter shows.
+    let has_ended = settings.clock.now() >= invitation.until;
     let mut addresses = invitation.addresses.clone();
     for seed in seeds {
         addresses.extend(lookup_host(seed).await.into_iter().flatten());
@@ -186,6 +185,13 @@ async fn redeem(
     let deadline = Instant::now() + PATIENCE;
     loop {
         let asked = ask_all(&asker, invitation, &addresses).await;
+        let asked = match (asked, asker.far_clock()) {
+            (Err(InvitationRefused::Away | InvitationRefused::NoAnswer(_)), Some(behind_ms)) => {
+                Err(InvitationRefused::Clock { ahead_ms: -behind_ms, shows: settings.clock.now() })
+            }
+            (Err(_), _) if has_ended => Err(InvitationRefused::Ended),
+            (asked, _) => asked,
+        };
         let again = matches!(
             asked,
             Err(InvitationRefused::Away | InvitationRefused::NoAnswer(_) | InvitationRefused::Busy)

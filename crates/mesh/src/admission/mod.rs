@@ -28,6 +28,8 @@
 pub mod authority;
 pub(crate) mod certificates;
 mod chain;
+mod doubts;
+mod ended;
 mod ends;
 mod handle;
 mod invitations;
@@ -52,6 +54,7 @@ use crate::storage::advice;
 use crate::storage::sealed::Unreadable;
 
 pub(crate) use chain::{Anchors, Proven, Unproven, names};
+pub(crate) use doubts::Doubt;
 pub(crate) use handle::{addresses_of_inviter, inviters};
 pub(crate) use invitations::Invitations;
 
@@ -101,7 +104,10 @@ pub enum AdmissionError {
     #[error("admission by pass or certificate needs QUIC")]
     NeedsQuic,
     /// The pass of this node does not admit it any more.
-    #[error("the pass of this node does not admit it: {0}. Join again with a new invitation")]
+    #[error(
+        "the pass of this node does not admit it: {0}. Join again with a new invitation and the \
+         same data folder, which keeps all data"
+    )]
     OwnPass(NotAdmitted),
     /// The node left the mesh for good, or it is ephemeral and was off for ten minutes.
     #[error(
@@ -214,6 +220,17 @@ pub enum InvitationRefused {
          or ask for a new invitation"
     )]
     OtherMesh(String),
+    /// The clocks of the two machines are so far apart that they refuse each other.
+    #[error(
+        "{}. If this machine's clock is right, set the other one. Then use the invitation again",
+        crate::clock::far_off(*ahead_ms, *shows, "the node that made the invitation")
+    )]
+    Clock {
+        /// This machine's clock is at least this many milliseconds ahead; negative if behind.
+        ahead_ms: i64,
+        /// What it shows.
+        shows: crate::clock::WallMs,
+    },
 }
 
 /// Why a node cannot invite others.

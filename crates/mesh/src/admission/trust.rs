@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use webpki::KeyUsage;
 
 use super::chain::{self, Anchors};
+use super::doubts::{Doubt, Doubts};
 use super::invitations::{self, Granted, Invitations};
 use super::{
     AdmissionError, Credentials, InvitationRefused, Membership, Proven, Unproven, certificates,
@@ -46,8 +47,9 @@ pub(crate) struct Trust {
     pub(super) credentials: Credentials,
     pub(crate) gate: Gate,
     clock: WallClock,
-    folder: Option<PathBuf>,
+    pub(crate) folder: Option<PathBuf>,
     state: Mutex<State>,
+    doubts: Mutex<Doubts>,
     anchors: RwLock<Arc<Anchors>>,
     /// Counts the changes after which every live link is checked again.
     changes: watch::Sender<u64>,
@@ -105,6 +107,7 @@ impl Trust {
             clock: settings.clock.clone(),
             folder: settings.folder.clone(),
             state: Mutex::default(),
+            doubts: Mutex::default(),
             anchors: RwLock::new(Arc::new(Anchors::Themselves)),
             changes: watch::Sender::new(0),
             update: Notify::new(),
@@ -114,7 +117,8 @@ impl Trust {
         match &trust.credentials {
             Credentials::None => {}
             Credentials::Membership(membership) => {
-                membership.check(&trust.own, trust.now()).map_err(AdmissionError::OwnPass)?;
+                // A pass that seems to have ended is shown as a problem. The clock may be wrong.
+                membership.check(&trust.own, WallMs(0)).map_err(AdmissionError::OwnPass)?;
                 let mut state = trust.lock();
                 state.pass = Some(membership.pass.clone());
                 state.invitations = trust.load_invitations()?;
@@ -150,6 +154,24 @@ impl Trust {
     ) -> Result<Proven, Unproven> {
         let wall = WallMs(now.as_secs().saturating_mul(1_000));
         self.gate.prove(&self.anchors(), chain, wall, |anchors| anchors.prove(chain, now, usage))
+    }
+
+    /// Does the same for a node in a handshake, and notes if its dates are wrong.
+    pub(crate) fn prove_peer(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+        usage: KeyUsage,
+    ) -> Result<Proven, Unproven> {
+        let proven = self.prove(chain, now, usage);
+        if proven == Err(Unproven::Expired) {
+            self.doubt_dates(chain, WallMs(now.as_secs().saturating_mul(1_000)));
+        }
+        proven
+    }
+
+    pub(crate) fn doubts(&self) -> MutexGuard<'_, Doubts> {
+        self.doubts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn anchors(&self) -> Arc<Anchors> {
@@ -219,7 +241,12 @@ impl Trust {
         if self.lock().is_of_denied(pass) {
             return Err(NotAdmitted::Denied);
         }
-        pass.check(node, key, &self.mesh, now)?;
+        let checked = pass.check(node, key, &self.mesh, now);
+        if checked == Err(NotAdmitted::Expired) {
+            pass.check(node, key, &self.mesh, WallMs(0))?;
+            self.doubts().note(*node, Doubt::Pass);
+        }
+        checked?;
         let mut state = self.lock();
         if state.shown.len() >= MAX_SHOWN {
             state.shown.retain(|_, shown| shown.terms().until > now);
@@ -388,6 +415,16 @@ impl Trust {
         self.update.notified().await;
     }
 
+    /// The clock was set back by `by_ms`. Invitations that were made since it showed `since` would
+    /// last so much longer than they were meant to.
+    pub(crate) fn set_invitations_back(self: &Arc<Self>, since: WallMs, by_ms: u64) {
+        if self.lock().invitations.set_back(since, by_ms) {
+            let trust = Arc::clone(self);
+            // After a failure they are written with the next invitation.
+            tokio::spawn(async move { trust.save_invitations().await });
+        }
+    }
+
     /// Writes the open invitations to the disk.
     pub(super) async fn save_invitations(self: &Arc<Self>) -> Result<(), AdmissionError> {
         let Some(folder) = &self.folder else { return Ok(()) };
@@ -418,6 +455,10 @@ impl Trust {
         let reason = match self.prove(chain, now, KeyUsage::client_auth()) {
             Ok(proven) if proven.node == self.own => return Ok(()),
             Ok(_) => "it is for another node".to_owned(),
+            Err(why @ Unproven::Expired) => format!(
+                "{why} by this machine's clock, which shows {}. Set the clock if that is wrong",
+                crate::clock::in_utc(self.now())
+            ),
             Err(why) => why.to_string(),
         };
         let path = match &self.credentials {

@@ -8,6 +8,7 @@
 //!   pass, certificates ──────────────────────> credentials.rs ─┘
 //! ```
 
+mod causes;
 mod claims;
 mod credentials;
 mod mail;
@@ -114,10 +115,6 @@ impl Monitor {
         let names: Names<'_> = LazyCell::new(Box::new(|| labels(&members(task.node))));
         let (claims, of_claims) = claims::assess(task, &self.leaders, &names);
         let mut problems = writes::problems(task, &status, claims, &names);
-        let is_refused = problems.iter().any(|problem| matches!(problem, Problem::Refused(_)));
-        let takes_part = matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready)
-            && !task.node.is_retired(&status.node);
-        let can_write = takes_part && !problems.iter().any(Problem::stops_writes);
         problems.extend(of_claims.into_iter().filter(|_| !task.node.is_retired(&status.node)));
         let (undelivered, of_mail) = mail::assess(task, &names);
         problems.extend(of_mail.into_iter().filter(|_| status.phase == Phase::Ready));
@@ -126,6 +123,13 @@ impl Monitor {
             .extend(quotas.iter().filter(|quota| quota.is_short()).cloned().map(Problem::Quota));
         let credentials = credentials::all(task, &names);
         problems.extend(credentials.iter().filter(|one| one.ends_soon).cloned().map(Problem::Ends));
+        causes::explain(task, &status, &self.leaders, &names, &mut problems);
+        let is_refused = problems
+            .iter()
+            .any(|problem| matches!(problem, Problem::Refused(_) | Problem::PassEnded { .. }));
+        let takes_part = matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready)
+            && !task.node.is_retired(&status.node);
+        let can_write = takes_part && !problems.iter().any(Problem::stops_writes);
         let is_member = takes_part && !is_refused;
         Health { is_member, can_write, claims, undelivered, quotas, credentials, problems }
     }

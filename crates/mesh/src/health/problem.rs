@@ -8,6 +8,7 @@ use knhk_mesh_core::WIRE_VERSION;
 use knhk_mesh_core::error::{StoreFault, WriteError, in_words, wrong_clock};
 
 use super::{Credential, Quota};
+use crate::clock::{WallMs, difference, far_off, in_utc};
 use crate::leaders::{Obstacle, ObstacleKind};
 
 /// Something that is wrong, and what to do about it.
@@ -33,7 +34,10 @@ pub enum Problem {
     )]
     Convicted,
     /// Another process uses the key.
-    #[error("another process uses this node's key and folder. Stop one of the two")]
+    #[error(
+        "a process that started later uses this node's key, so this one refuses writes. Stop it. \
+         To use both, give one an empty data folder, and let it `knhk-mesh join` as a new member"
+    )]
     KeyInUse,
     /// The clock is wrong.
     #[error("{}", wrong_clock(*ahead_ms))]
@@ -185,6 +189,95 @@ pub enum Problem {
          one of them; if they are gone for good, run `knhk-mesh retire` for each"
     )]
     NotCounted(String),
+    /// The clock is so far from that of another member that there can be no link.
+    #[error("{}. If it is right, set that of {from}", far_off(*ahead_ms, *shows, from))]
+    #[non_exhaustive]
+    FarClock {
+        /// It is at least this many milliseconds ahead; negative if it is behind.
+        ahead_ms: i64,
+        /// What it shows.
+        shows: WallMs,
+        /// The name of the other member.
+        from: String,
+    },
+    /// The clock of another member is wrong.
+    #[error(
+        "the clock of {who} is {}{} this machine's, so {}. Set the clock on {who}; its node then \
+         goes on by itself",
+        if *is_exact { "" } else { "at least " },
+        difference(*ahead_ms),
+        if !*is_exact {
+            "there is no link with it"
+        } else if *stops_writes {
+            "this node refuses writes, which it would not accept"
+        } else {
+            "it cannot take part"
+        }
+    )]
+    #[non_exhaustive]
+    PeerClock {
+        /// The name of the member.
+        who: String,
+        /// How many milliseconds its clock is ahead; negative if it is behind.
+        ahead_ms: i64,
+        /// Whether that was measured over a link. Otherwise the difference may be greater.
+        is_exact: bool,
+        /// Whether this node refuses writes, because too few other clocks agree with its own.
+        stops_writes: bool,
+    },
+    /// The pass of this node has ended.
+    #[error(
+        "the pass of this node ended on {}, so the others refuse it. Get an invitation from a \
+         member (`knhk-mesh invite`), and run `knhk-mesh down` and `knhk-mesh join INVITATION` \
+         with the same data folder, which keeps all data. If it is not {} now, set the clock \
+         instead",
+        in_utc(*at),
+        in_utc(*shows)
+    )]
+    #[non_exhaustive]
+    PassEnded {
+        /// When it ended.
+        at: WallMs,
+        /// What the clock shows.
+        shows: WallMs,
+    },
+    /// The pass or the certificate of another member has ended.
+    #[error(
+        "{}",
+        if *has_pass {
+            format!(
+                "the pass of {who} has ended, so it is refused. Make an invitation (`knhk-mesh \
+                 invite`), with which {who} joins again and keeps its data"
+            )
+        } else {
+            format!(
+                "the certificate of {who} is outside its dates, so it is refused. Renew it on \
+                 {who} with `knhk-mesh cert rotate`"
+            )
+        }
+    )]
+    #[non_exhaustive]
+    PeerNotAdmitted {
+        /// The name of the member.
+        who: String,
+        /// Whether it is a pass.
+        has_pass: bool,
+    },
+    /// The node was restored from a backup, and no leader has answered since.
+    #[error(
+        "this node was restored from a backup, and {}. Start the other members. If most of the \
+         leaders were lost too, run `knhk-mesh leaders recover --yes{}` once, on the node that has \
+         operator.key",
+        if *writes_wait { "writes and claims wait for others" } else { "no leader answers it" },
+        if *is_of_region { " --scope region" } else { "" }
+    )]
+    #[non_exhaustive]
+    Restored {
+        /// Whether it also waits for a peer to return its newer records.
+        writes_wait: bool,
+        /// Whether only the leaders of its region are missing.
+        is_of_region: bool,
+    },
 }
 
 fn capitalised(text: &str) -> String {
@@ -201,7 +294,11 @@ impl Problem {
             Problem::Removed => "removed",
             Problem::Convicted => "convicted",
             Problem::KeyInUse => "key_in_use",
-            Problem::Clock { .. } => "wrong_clock",
+            Problem::Clock { .. } | Problem::FarClock { .. } => "wrong_clock",
+            Problem::PeerClock { .. } => "peer_clock",
+            Problem::PassEnded { .. } => "pass_ended",
+            Problem::PeerNotAdmitted { .. } => "peer_not_admitted",
+            Problem::Restored { .. } => "restored",
             Problem::Partitioned { .. } => "partitioned",
             Problem::NoMajority => "no_majority",
             Problem::Disk(_) => "disk_failed",
@@ -231,7 +328,9 @@ impl Problem {
     #[must_use]
     pub fn subject(&self) -> &str {
         match self {
-            Problem::OtherVersion { who, .. } => who,
+            Problem::OtherVersion { who, .. }
+            | Problem::PeerClock { who, .. }
+            | Problem::PeerNotAdmitted { who, .. } => who,
             Problem::MailStuck { to, .. } | Problem::InboxFull(to) => to,
             Problem::Quota(quota) => quota.kind.name(),
             _ => "",
@@ -251,6 +350,8 @@ impl Problem {
                 | Problem::Partitioned { read_only: true, .. }
                 | Problem::Disk(_)
                 | Problem::Recovering { .. }
+                | Problem::Restored { writes_wait: true, .. }
+                | Problem::PeerClock { stops_writes: true, .. }
                 | Problem::CatchingUp
                 | Problem::DiskStalled(_)
                 | Problem::WritesRefused(_)

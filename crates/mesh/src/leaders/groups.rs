@@ -197,7 +197,8 @@ impl Leaders {
         }
         // A restored log may be of a later epoch than all announcements that this node has.
         let epoch = if table.is_open { epoch.max(table.epoch().saturating_add(1)) } else { epoch };
-        if matches!(self.trouble(source), Some(Trouble::Copy)) {
+        let epoch = self.epoch_after_backup(epoch);
+        if self.is_restored() || matches!(self.trouble(source), Some(Trouble::Copy)) {
             table.skip_fences(epoch, context.clock.now().0);
         }
         let region = context.region_of(scope).to_owned();
@@ -208,6 +209,7 @@ impl Leaders {
         if !context.accepts(&group) {
             return Err(FoundError::NoOperatorKey);
         }
+        self.add_backup_to(&mut table).await?;
         let parts = table.export((scope == Scope::Region).then_some(&group.region), epoch);
         let voter = self.join(group, table).await?;
         for part in parts {
@@ -218,7 +220,7 @@ impl Leaders {
     }
 
     /// What this node knows of the claims of `scope`, also from the copy of a log.
-    async fn last_table(&self, scope: Scope) -> io::Result<Table> {
+    pub(super) async fn last_table(&self, scope: Scope) -> io::Result<Table> {
         // Only one task at a time can open the file.
         let _tasks = self.tasks[scope as usize].lock().await;
         let log = match (self.voter(scope), &self.folder) {

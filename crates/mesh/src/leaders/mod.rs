@@ -24,6 +24,7 @@ pub(crate) mod probe;
 mod protocol;
 mod recruiter;
 mod repair;
+mod saved;
 mod table;
 #[cfg(test)]
 mod vectors;
@@ -59,6 +60,7 @@ use log::Log;
 pub(crate) use log::inspect as inspect_log;
 use protocol::{Announcement, Answer, GroupId, Peers, Query, Request};
 use repair::Trouble;
+pub(crate) use saved::SavedClaims;
 pub use table::{Action, ClaimState};
 use table::{Key, PAGE, Table};
 use voter::Voter;
@@ -240,6 +242,7 @@ pub(crate) struct Logs {
     folder: Option<PathBuf>,
     /// Each log, and whether it is the original.
     logs: Vec<(Log, bool)>,
+    restored: Option<crate::storage::restored::Note>,
 }
 
 impl Logs {
@@ -248,7 +251,8 @@ impl Logs {
         for scope in Scope::ALL {
             logs.extend(Log::open(folder, scope).await?);
         }
-        Ok(Logs { folder: Some(folder.to_owned()), logs })
+        let restored = crate::storage::restored::Note::read(folder)?;
+        Ok(Logs { folder: Some(folder.to_owned()), logs, restored })
     }
 }
 
@@ -263,13 +267,14 @@ pub(crate) struct Leaders {
     /// The tasks of each voter. The lock is held while a voter starts or stops.
     tasks: [tokio::sync::Mutex<JoinSet<()>>; 2],
     has_stopped: watch::Sender<bool>,
+    is_restored: std::sync::atomic::AtomicBool,
 }
 
 impl Leaders {
     /// Runs until the node stops, which closes `requests`.
     pub(crate) async fn start(
         context: Context,
-        Logs { folder, logs }: Logs,
+        Logs { folder, logs, restored }: Logs,
         requests: mpsc::Receiver<(Caller, Call)>,
         announced: Arc<Notify>,
     ) -> Arc<Leaders> {
@@ -281,12 +286,16 @@ impl Leaders {
             troubles: Mutex::default(),
             tasks: Default::default(),
             has_stopped: watch::Sender::new(false),
+            is_restored: restored.is_some().into(),
         });
         for (log, is_original) in logs {
             let mut tasks = leaders.tasks[log.owner.group.scope() as usize].lock().await;
             leaders.resume(log, is_original, &mut tasks).await;
         }
         tokio::spawn(Arc::clone(&leaders).run(requests, announced));
+        if let Some(note) = restored {
+            tokio::spawn(Arc::clone(&leaders).return_from_backup(note));
+        }
         leaders
     }
 

@@ -314,6 +314,16 @@ impl Table {
         self.last_fence = self.last_fence.max(u64::from(epoch) << 48 | by_time);
     }
 
+    pub(super) fn leases_of(&self, region: &str) -> Vec<Lease> {
+        let leases = self.leases.values().filter(|lease| lease.name.region == region);
+        leases.map(|lease| lease.seen_at(self.clock)).collect()
+    }
+
+    /// Opens the table with the claims of a backup. An open one knows better, and stays as it is.
+    pub(super) fn open_with(&mut self, leases: Vec<Lease>) {
+        self.execute(Command::Import(Import { leases, last_fence: 0, is_last: true }));
+    }
+
     /// The claims of `region`, or all that this group decides about, for a new group of `epoch`.
     pub(super) fn export(&self, region: Option<&str>, epoch: u16) -> Vec<Import> {
         let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |region| of == region);

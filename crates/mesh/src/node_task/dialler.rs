@@ -44,6 +44,8 @@ pub(crate) struct Dialler {
     refused_by: Option<SocketAddr>,
     /// The versions of nodes that speak another one, by address; at most [`MAX_SEEDS`].
     other_versions: BTreeMap<SocketAddr, OtherVersion>,
+    /// The members that are not dialled before these times, however urgent it is.
+    left_alone: BTreeMap<NodeId, Instant>,
     random: u64,
     stopped: bool,
 }
@@ -95,6 +97,7 @@ impl Dialler {
             members: BTreeMap::new(),
             refused_by: None,
             other_versions: BTreeMap::new(),
+            left_alone: BTreeMap::new(),
             random,
             stopped: false,
         }
@@ -163,6 +166,7 @@ impl Dialler {
             state: State::Idle(now),
         });
         let State::Idle(not_before) = member.state else { return };
+        let not_before = self.left_alone.get(&node).map_or(not_before, |at| not_before.max(*at));
         member.addresses = addresses.to_vec();
         if not_before > now || member.addresses.is_empty() {
             member.state = State::Due(not_before.max(now));
@@ -234,11 +238,23 @@ impl Dialler {
     /// A link came up, whichever end dialled.
     pub(crate) fn link_up(&mut self, link: &Link) {
         self.members.remove(&link.node());
+        self.left_alone.remove(&link.node());
         self.refused_by = None;
         self.other_versions.remove(&link.addr());
         if let Some(seed) = self.seeds.iter_mut().find(|seed| seed.addr == link.addr()) {
             seed.reached();
             seed.link = Some(link.id());
+        }
+    }
+
+    /// Does not dial the peer of `link`, which has ended, before `until`.
+    pub(crate) fn leave_alone(&mut self, link: &Link, now: Instant, until: Instant) {
+        self.left_alone.retain(|_, until| *until > now);
+        self.left_alone.insert(link.node(), until);
+        for seed in self.seeds.iter_mut().filter(|seed| seed.addr == link.addr()) {
+            if seed.state != State::Dialling {
+                seed.state = State::Due(until);
+            }
         }
     }
 

@@ -302,7 +302,7 @@ impl Links {
         }
     }
 
-    fn get(&self, peer: PeerIx) -> Option<&Link> {
+    pub(super) fn get(&self, peer: PeerIx) -> Option<&Link> {
         let (held, link) = self.by_peer.get(peer.index())?.as_ref()?;
         (*held == peer).then_some(link)
     }

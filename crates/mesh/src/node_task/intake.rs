@@ -19,6 +19,11 @@ impl NodeTask {
         match Message::decode(bytes) {
             Ok(message) => {
                 self.effects.observe(|observer| observer.received(lane, &message));
+                if let (Message::Digest(digest), Some(link)) =
+                    (&message, self.effects.links.get(via))
+                {
+                    self.trust.doubts().hear_clock(link.node(), digest.wall, self.trust.now());
+                }
                 self.input(Input::Control(via, &message));
             }
             Err(why) => self.input(Input::Refused(via, why)),

@@ -16,6 +16,7 @@ mod effects;
 mod intake;
 mod peer_cache;
 mod requests;
+mod vigil;
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -41,6 +42,7 @@ pub(crate) use dialler::Dialler;
 pub(crate) use effects::Effects;
 pub(crate) use peer_cache::PeerCache;
 pub(crate) use requests::Requests;
+pub(crate) use vigil::Vigil;
 
 use crate::addresses::OwnAddresses;
 use crate::admission::{self, AdmissionError, Denial, Trust};
@@ -133,6 +135,7 @@ pub(crate) struct NodeTask {
     pub(crate) functions: VecDeque<(Mark, Function)>,
     pub(crate) trust: Arc<Trust>,
     pub(crate) peer_cache: PeerCache,
+    pub(crate) vigil: Vigil,
     /// The key file, if the key has never been used. It is marked as used with the first commit.
     pub(crate) unused_key: Option<PathBuf>,
     /// The living records that the file of others still lacks while it is rewritten.
@@ -215,6 +218,7 @@ impl NodeTask {
                 next_refresh = Instant::now() + REFRESH_EVERY;
                 self.refresh_links();
             }
+            self.check_clock();
             self.check_addresses();
             self.fire_timers();
             self.run_functions();
@@ -290,6 +294,7 @@ impl NodeTask {
                 }
                 let dialled = link.dialled();
                 self.effects.dialler.link_up(&link);
+                self.notice_link(&link);
                 if let Some(took) = link.handshake() {
                     self.effects.observe(|observer| observer.connected(took));
                 }
@@ -304,6 +309,7 @@ impl NodeTask {
             }
             Event::Down { link, why, .. } => {
                 self.effects.dialler.link_down(link, why, Instant::now());
+                self.suspect_twin(link, why);
                 if let Some(peer) = self.effects.links.remove(link) {
                     self.input(Input::LinkDown(peer));
                 }

@@ -37,6 +37,9 @@ pub(crate) fn for_damage(path: &Path) -> String {
             made then admit nobody, so make new ones. Do not put a copy back: used ones would \
             admit again"
             .into(),
+        "restored" => "restore the backup again, in an empty folder. Or move it away: the claims \
+            of the backup are then lost, and fences can repeat"
+            .into(),
         "operator.key" => "put a copy of it back. Or move it away: the node then runs without it, \
             and cannot remove nodes, make inviters or recover the leaders"
             .into(),

@@ -1,7 +1,8 @@
-//! Backups of a store, and how to restore them. A backup holds everything but the key, and a mark
-//! that it is outdated. A node that starts with a marked store gets its newest records back from
-//! its peers before it writes, like a node that lost its data folder. So an old backup can neither
-//! fork the node's chain nor reset a counter.
+//! Backups, and how to restore them. A backup holds the records of its node and of all others, the
+//! node's direct messages, the claims, and on request the keys. Its store is marked as outdated. A
+//! node that starts with a marked store gets its newest records back from its peers before it
+//! writes, like a node that lost its data folder. So an old backup can neither fork the node's
+//! chain nor reset a counter.
 //!
 //! ```text
 //!   running node ──back_up──> FILE (marked) ──restore──> DIR/state.redb (marked) ──start──> peers
@@ -19,10 +20,14 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use knhk_mesh_core::identity::{Incarnation, MeshId, NodeId};
+use knhk_mesh_core::identity::{Incarnation, MeshId, NodeId, Signer};
 
-use super::StoreError;
 use super::file::{self, FILE_NAME, StateFile};
+use super::parcel::Parcel;
+use super::restored::Note;
+use super::{StoreError, database};
+use crate::admission::Membership;
+use crate::key_file::{self, KEY_FILE};
 use crate::legacy;
 use crate::new_file::NewFile;
 
@@ -33,6 +38,42 @@ pub struct Summary {
     pub records: u64,
     /// The highest incarnation.
     pub incarnation: Incarnation,
+}
+
+/// Whether a backup holds the secrets of its node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Keys {
+    /// It does not, so they have to be kept elsewhere.
+    LeftOut,
+    /// It holds the node's key, and from its data folder the membership or certificate, the
+    /// operator's key and the options. Whoever reads the file can act as the node and the operator.
+    Included,
+}
+
+/// All that a backup holds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Contents {
+    /// The node.
+    pub node: NodeId,
+    /// Its mesh.
+    pub mesh: MeshId,
+    /// Its own records.
+    pub own: Summary,
+    /// Whether it was the only member, so that it waits for no peers when it is restored.
+    pub was_alone: bool,
+    /// The number of claims; `None` if no leader answered and the node had no log of them.
+    pub claims: Option<u64>,
+    /// Whether it holds the keys.
+    pub has_keys: bool,
+}
+
+impl Contents {
+    pub(super) fn new(node: NodeId, mesh: MeshId, own: Summary, note: &Note, keys: bool) -> Self {
+        let claims = note.claims.as_ref().map(crate::leaders::SavedClaims::count);
+        Contents { node, mesh, own, was_alone: note.was_alone, claims, has_keys: keys }
+    }
 }
 
 /// Why there is no backup. No file was left behind.
@@ -104,7 +145,8 @@ pub(super) fn write(store: &StateFile, to: &Path) -> Result<Summary, BackupError
     let failed = |reason: String| BackupError::Io { path: to.into(), reason };
     let found = store.read().map_err(|error| failed(error.to_string()))?;
     let (copy, file) = NewFile::create(to).map_err(|error| failed(error.to_string()))?;
-    let records = store.copy_to(file).map_err(|error| failed(error.to_string()))?;
+    let records =
+        store.copy_to(file, Trust::AskPeers).map_err(|error| failed(error.to_string()))?;
     copy.finish().map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => BackupError::Exists { path: to.into() },
         _ => failed(error.to_string()),
@@ -127,6 +169,53 @@ pub fn restore(
     restore_for(from, folder, node, (mesh, None), trust)
 }
 
+/// Verifies the backup `from`, and says what it holds; `None` for one of release 5034089.
+///
+/// # Errors
+/// [`RestoreError::Copy`].
+pub fn inspect(from: &Path) -> Result<Option<Contents>, RestoreError> {
+    if legacy::is_format_2(from) {
+        return Ok(None);
+    }
+    let contents = database::look(from, file::FORMAT_KNOWN, |copy| {
+        let read = || Ok((file::owner(copy)?, file::read(copy)?, Parcel::read(copy)?));
+        let (owner, found, parcel) =
+            read().map_err(|why: redb::Error| file::damaged(from, &why))?;
+        let Some(((node, mesh), incarnation)) = owner.zip(found.incarnation) else {
+            return Err(file::damaged(from, &"it was never used"));
+        };
+        let own = Summary { records: found.records.len() as u64, incarnation };
+        Ok(Contents::new(node, mesh, own, &parcel.note(from)?, parcel.has_keys()))
+    });
+    let missing = || database::unusable(from, io::ErrorKind::NotFound.into());
+    contents.and_then(|found| found.ok_or_else(missing)).map(Some).map_err(RestoreError::Copy)
+}
+
+/// Restores a backup that has [`Keys::Included`] in `folder`, which need not exist. Keys that are
+/// there already have to be those of the same node and mesh.
+///
+/// # Errors
+/// [`RestoreError`].
+pub fn restore_with_keys(
+    from: &Path,
+    folder: &Path,
+    trust: Trust,
+) -> Result<Contents, RestoreError> {
+    let key_file = folder.join(KEY_FILE);
+    let Some(contents) = inspect(from)?.filter(|contents| contents.has_keys) else {
+        let reason = io::Error::new(io::ErrorKind::InvalidInput, "the backup holds no keys");
+        return Err(RestoreError::Copy(database::unusable(from, reason)));
+    };
+    let in_the_way = |path| RestoreError::Exists { path };
+    let node = match key_file.symlink_metadata() {
+        Ok(_) => key_file::load(&key_file).map_err(|_| in_the_way(key_file.clone()))?.node_id(),
+        Err(_) => contents.node,
+    };
+    let membership = Membership::read(folder).map_err(|_| in_the_way(folder.join("membership")))?;
+    let mesh = membership.map_or(contents.mesh, |kept| kept.mesh_id());
+    restore(from, folder, node, mesh, trust).map(|_| contents)
+}
+
 /// Restores a backup of `mesh`, whose id in release 5034089 was `former`, if that is known.
 pub(crate) fn restore_for(
     from: &Path,
@@ -144,27 +233,31 @@ pub(crate) fn restore_for(
     if legacy::is_format_2(from) {
         return legacy::restore(from, &to, node, former, trust);
     }
-    let (new, mut file) = NewFile::create(&to).map_err(|error| failed(error.to_string()))?;
+    let (copy, mut file) = NewFile::create(&to).map_err(|error| failed(error.to_string()))?;
     // The check writes to the file. The backup itself may be on a read-only medium.
     File::open(from)
-        .and_then(|mut copy| io::copy(&mut copy, &mut file))
+        .and_then(|mut backup| io::copy(&mut backup, &mut file))
         .map_err(|reason| RestoreError::Copy(StoreError::Unusable { path: from.into(), reason }))?;
     drop(file);
     let read = file::catch_panic(from, || {
-        let store = file::open_existing(new.temporary(), from)?;
+        let store = file::open_existing(copy.temporary(), from)?;
         let store = StateFile::check(store, from, node, mesh)?;
-        match store.read()? {
-            found if found.incarnation.is_some() => Ok((store, found)),
-            _ => Err(file::damaged(from, &"it was never used")),
-        }
+        let incarnation = store.read()?.incarnation;
+        let incarnation = incarnation.ok_or_else(|| file::damaged(from, &"it was never used"))?;
+        let parcel = store.parcel()?;
+        Ok((store, incarnation, parcel.note(from)?, parcel))
     });
-    let (store, found) = read.map_err(RestoreError::Copy)?;
-    store.set_outdated(trust == Trust::AskPeers).map_err(|error| failed(error.to_string()))?;
-    drop(store);
+    let (store, incarnation, note, parcel) = read.map_err(RestoreError::Copy)?;
+    // A new file, because the free pages of the copy would still hold the keys.
+    let (new, file) = NewFile::create(&to).map_err(|error| failed(error.to_string()))?;
+    let records = store.copy_to(file, trust).map_err(|error| failed(error.to_string()))?;
+    // The store comes last, so that the same command completes a restore that was interrupted.
+    let unpacked = parcel.unpack(folder).and_then(|()| note.write(folder));
+    unpacked
+        .map_err(|error| RestoreError::Io { path: folder.into(), reason: error.to_string() })?;
     new.finish().map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => RestoreError::Exists { path: to.clone() },
         _ => failed(error.to_string()),
     })?;
-    let records = found.records.len() as u64;
-    Ok(Summary { records, incarnation: found.incarnation.unwrap_or_default() })
+    Ok(Summary { records, incarnation })
 }

@@ -9,11 +9,14 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use knhk_mesh_core::identity::{Incarnation, MeshId, NodeId};
 use knhk_mesh_core::node::Restored;
+use knhk_mesh_core::time::WallMs;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::StoreError;
+use super::backup::Trust;
 pub(super) use super::database::catch_panic;
 use super::database::{self, CACHE_BYTES, FORMAT, META};
+use super::parcel::Parcel;
 
 /// Own records, denials and direct messages, under keys that the node chooses.
 const OWN: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("own");
@@ -24,7 +27,7 @@ const NODE: &str = "node";
 const OUTDATED: &str = "outdated";
 
 /// The format of this version. It also changes with the signatures of the wire (docs/adr/0018).
-const FORMAT_KNOWN: u64 = 3;
+pub(super) const FORMAT_KNOWN: u64 = 3;
 /// The format of a file that does not name one.
 const FORMAT_FIRST: u64 = 1;
 /// The oldest format that a release wrote. It is migrated before the store is opened.
@@ -116,9 +119,9 @@ impl StateFile {
         read(&self.database).map_err(|error| damaged(&self.path, &error))
     }
 
-    /// Copies everything into the empty file `to` and marks the copy as outdated. Returns the
-    /// number of records.
-    pub(super) fn copy_to(&self, to: File) -> Result<u64, redb::Error> {
+    /// Copies the store into the empty file `to`, and marks the copy as outdated unless it is the
+    /// newest. Returns the number of records.
+    pub(super) fn copy_to(&self, to: File, trust: Trust) -> Result<u64, redb::Error> {
         let copy = Database::builder().set_cache_size(CACHE_BYTES).create_file(to)?;
         let source = self.database.begin_read()?;
         let mut transaction = copy.begin_write()?;
@@ -130,7 +133,10 @@ impl StateFile {
                 let (name, value) = entry?;
                 meta.insert(name.value(), value.value())?;
             }
-            meta.insert(OUTDATED, [1].as_slice())?;
+            match trust {
+                Trust::AskPeers => drop(meta.insert(OUTDATED, [1].as_slice())?),
+                Trust::Newest => drop(meta.remove(OUTDATED)?),
+            }
             let mut own = transaction.open_table(OWN)?;
             for entry in source.open_table(OWN)?.iter()? {
                 let (key, bytes) = entry?;
@@ -142,19 +148,9 @@ impl StateFile {
         Ok(records)
     }
 
-    /// Notes whether peers may hold newer records.
-    pub(super) fn set_outdated(&self, outdated: bool) -> Result<(), redb::Error> {
-        let transaction = self.begin_write()?;
-        {
-            let mut meta = transaction.open_table(META)?;
-            if outdated {
-                meta.insert(OUTDATED, [1].as_slice())?;
-            } else {
-                meta.remove(OUTDATED)?;
-            }
-        }
-        transaction.commit()?;
-        Ok(())
+    /// The files that a backup holds besides the store.
+    pub(super) fn parcel(&self) -> Result<Parcel, StoreError> {
+        Parcel::read(&self.database).map_err(|error| damaged(&self.path, &error))
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -215,7 +211,7 @@ fn number(
     Ok(Some(u64::from_le_bytes(bytes.map_err(wrong)?)))
 }
 
-fn read(database: &Database) -> Result<Restored, redb::Error> {
+pub(super) fn read(database: &Database) -> Result<Restored, redb::Error> {
     let transaction = database.begin_read()?;
     let meta = transaction.open_table(META)?;
     let incarnation = number(&meta, INCARNATION)?.map(Incarnation);
@@ -225,6 +221,22 @@ fn read(database: &Database) -> Result<Restored, redb::Error> {
         records.push(Bytes::copy_from_slice(entry?.1.value()));
     }
     Ok(Restored { incarnation, outdated, records, ..Restored::default() })
+}
+
+/// The node and the mesh to which a store belongs, if it was ever opened.
+pub(super) fn owner(database: &Database) -> Result<Option<(NodeId, MeshId)>, redb::Error> {
+    let meta = database.begin_read()?.open_table(META)?;
+    let id = |name| meta.get(name).map(|held| held.and_then(|id| id.value().try_into().ok()));
+    Ok(id(NODE)?.map(NodeId).zip(id(MESH)?.map(MeshId)))
+}
+
+/// Whether the store in `folder` was created after the last start that it holds, as a copy is. A
+/// copy of a whole disk is not recognised.
+pub(crate) fn is_copy(folder: &Path, restored: &Restored) -> bool {
+    let created = folder.join(FILE_NAME).metadata().and_then(|file| file.created()).ok();
+    let created = created.and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
+    let created = created.map(|at| Incarnation::after(None, WallMs(at.as_millis() as u64)));
+    !restored.outdated && restored.incarnation.is_some_and(|last| Some(last) < created)
 }
 
 /// Opens or creates the file in `folder`. One of another node or mesh is left untouched.

@@ -18,6 +18,8 @@ mod disk_thread;
 mod file;
 mod others;
 mod others_thread;
+mod parcel;
+pub(crate) mod restored;
 pub(crate) mod sealed;
 #[doc(hidden)]
 pub mod text_file;
@@ -35,7 +37,7 @@ use tokio::sync::oneshot;
 pub use database::CHECK_THREAD;
 use disk_thread::DiskThread;
 pub use file::inspect;
-pub(crate) use file::{Age, age_of_state, create_folder, damaged};
+pub(crate) use file::{Age, age_of_state, create_folder, damaged, is_copy};
 pub(crate) use others::inspect as inspect_others;
 pub use others_thread::OthersFile;
 pub(crate) use others_thread::{OthersThread, Request};

@@ -147,8 +147,7 @@ impl Log {
     pub(super) fn append(&mut self, messages: &[Bytes]) -> io::Result<()> {
         for message in messages {
             let size = batch::body_bytes(std::slice::from_ref(message));
-            let is_full = batch::body_bytes(&self.last) + size > ENTRY_BYTES;
-            if is_full || self.last.len() == MAX_MESSAGES {
+            if !has_room(&self.last, size) {
                 self.write_last()?;
                 self.last.clear();
                 self.begin = self.bytes;
@@ -163,8 +162,7 @@ impl Log {
         if self.last.is_empty() {
             return Ok(());
         }
-        let batch = batch::encode(Lane::Bulk, &self.last, true);
-        let entry = [hmac::sign(&self.key, &batch).as_ref(), &batch].concat();
+        let entry = entry_of(&self.key, &self.last);
         self.file.seek(SeekFrom::Start(self.begin))?;
         self.file.write_all(&entry)?;
         let end = self.begin + entry.len() as u64;
@@ -175,6 +173,27 @@ impl Log {
         self.bytes = end;
         Ok(())
     }
+}
+
+fn has_room(entry: &[Bytes], size: usize) -> bool {
+    batch::body_bytes(entry) + size <= ENTRY_BYTES && entry.len() < MAX_MESSAGES
+}
+
+fn entry_of(key: &hmac::Key, messages: &[Bytes]) -> Vec<u8> {
+    let batch = batch::encode(Lane::Bulk, messages, true);
+    [hmac::sign(key, &batch).as_ref(), &batch].concat()
+}
+
+/// The content of a file with these messages.
+pub(super) fn encode(key: &hmac::Key, mut messages: &[Bytes]) -> Vec<u8> {
+    let mut file = Vec::new();
+    while !messages.is_empty() {
+        let fits = |n: &usize| has_room(&messages[..*n], batch::body_bytes(&messages[*n..=*n]));
+        let count = (1..messages.len()).take_while(fits).count() + 1;
+        file.extend(entry_of(key, &messages[..count]));
+        messages = &messages[count..];
+    }
+    file
 }
 
 /// Removes what is left of a replacement that was not completed. It may fill the disk.

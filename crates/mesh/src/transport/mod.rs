@@ -316,6 +316,12 @@ pub enum DialError {
     /// The address cannot be dialled from here.
     #[error("address cannot be reached: {0}")]
     Unreachable(String),
+    /// One end refused the dates of the other's certificates.
+    #[error("the clocks of the two machines are more than an hour apart, or a certificate ended")]
+    Dates,
+    /// The pass of the target has ended.
+    #[error("its pass has ended")]
+    PassEnded,
 }
 
 /// Says which of two nodes to upgrade, if the other one speaks `theirs`.
@@ -462,6 +468,13 @@ impl Transport {
     pub(crate) fn dial_again(&self, node: NodeId, addresses: &[SocketAddr]) {
         if let Transport::Quic(quic) = self {
             quic.dial_all(Some(node), addresses, true);
+        }
+    }
+
+    /// Makes the next handshake with each peer a whole one.
+    pub(crate) fn forget_sessions(&self) {
+        if let Transport::Quic(quic) = self {
+            quic.forget_sessions();
         }
     }
 

@@ -161,13 +161,13 @@ impl TransportState {
     pub(crate) fn count_failure(&self, why: &DialError) {
         let reason = match why {
             DialError::WrongKey => Refusal::WrongKey,
-            DialError::NotAdmitted => Refusal::NotAdmitted,
+            DialError::NotAdmitted | DialError::PassEnded => Refusal::NotAdmitted,
             DialError::OtherMesh | DialError::OtherVersion(_) => Refusal::OtherMesh,
             DialError::Myself => Refusal::Myself,
             DialError::Full => Refusal::Full,
             DialError::Busy => Refusal::Busy,
             DialError::TimedOut => Refusal::TimedOut,
-            DialError::Handshake(_) => Refusal::BadProof,
+            DialError::Handshake(_) | DialError::Dates => Refusal::BadProof,
             DialError::AlreadyLinked
             | DialError::AlreadyDialling
             | DialError::NoRoom

@@ -14,6 +14,7 @@
 mod certificate;
 
 use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -43,7 +44,7 @@ use webpki::ring::ED25519;
 
 use super::{BindError, Settings};
 use crate::admission::{AdmissionError, Trust, Unproven};
-use crate::clock::WallClock;
+use crate::clock::{WallClock, WallMs};
 use certificate::IdentityCertificate;
 
 /// Version of the handshake and of batches, as part of the application protocol's name.
@@ -56,6 +57,8 @@ const SEED_NAME: &str = "seed.mesh.invalid";
 const LEAF_TTL_IN_ROTATIONS: u32 = 2;
 /// Sessions that are kept for each link, in each direction.
 const SESSIONS_PER_LINK: usize = 2;
+/// A leaf that was made this much later than now was made with a wrong clock.
+const FROM_THE_FUTURE_MS: u64 = 5_000;
 
 /// The name under which a node is dialled. It tells the verifier which key to expect, and is never
 /// sent.
@@ -75,6 +78,8 @@ pub(crate) struct Tls {
     leaf_ttl: Duration,
     identity: Mutex<IdentityCertificate>,
     leaf: Arc<Leaf>,
+    /// When the leaf was made, by the wall clock.
+    made_ms: AtomicU64,
     sessions: Option<(Arc<ServerSessions>, Arc<ClientSessions>)>,
 }
 
@@ -84,7 +89,8 @@ impl Tls {
         let leaf_ttl = LEAF_TTL_IN_ROTATIONS * settings.rotate_every;
         let issued = trust.certificate()?;
         let identity = IdentityCertificate::new(keypair.clone(), leaf_ttl, issued.as_ref())?;
-        let leaf = identity.issue_leaf(trust.now())?;
+        let now = trust.now();
+        let leaf = identity.issue_leaf(now)?;
         trust.check_own(&leaf.cert)?;
         trust.certificates_changed(&leaf.cert);
         let leaf = Arc::new(Leaf(RwLock::new(leaf)));
@@ -145,15 +151,27 @@ impl Tls {
             leaf_ttl,
             identity,
             leaf,
+            made_ms: AtomicU64::new(now.0),
             sessions,
         })
     }
 
     /// Uses a new leaf for new connections.
     pub(crate) fn rotate(&self) -> Result<(), TlsError> {
-        let leaf = self.identity().issue_leaf(self.trust.now())?;
-        self.set_leaf(leaf);
+        let now = self.trust.now();
+        let leaf = self.identity().issue_leaf(now)?;
+        self.set_leaf(leaf, now);
         Ok(())
+    }
+
+    /// Replaces the leaf before a handshake, if the clock was set so that its dates do not fit.
+    pub(crate) fn follow_clock(&self) {
+        let (now, made) = (self.trust.now().0, self.made_ms.load(Ordering::Relaxed));
+        let is_overdue = Duration::from_millis(now.saturating_sub(made)) > self.leaf_ttl / 5 * 3;
+        if is_overdue || made.saturating_sub(now) > FROM_THE_FUTURE_MS {
+            // After a failure the peer refuses the old leaf, and the next handshake tries again.
+            let _ = self.rotate();
+        }
     }
 
     /// Reads the identity certificate again if an authority issues it.
@@ -161,14 +179,16 @@ impl Tls {
         let issued = self.trust.certificate()?;
         let identity =
             IdentityCertificate::new(self.keypair.clone(), self.leaf_ttl, issued.as_ref())?;
-        let leaf = identity.issue_leaf(self.trust.now())?;
+        let now = self.trust.now();
+        let leaf = identity.issue_leaf(now)?;
         self.trust.check_own(&leaf.cert)?;
         *self.identity() = identity;
-        self.set_leaf(leaf);
+        self.set_leaf(leaf, now);
         Ok(())
     }
 
-    fn set_leaf(&self, leaf: Arc<CertifiedKey>) {
+    fn set_leaf(&self, leaf: Arc<CertifiedKey>, made: WallMs) {
+        self.made_ms.store(made.0, Ordering::Relaxed);
         self.trust.certificates_changed(&leaf.cert);
         *self.leaf.0.write().unwrap_or_else(PoisonError::into_inner) = leaf;
         if let Some((_, dialled)) = &self.sessions {
@@ -289,7 +309,7 @@ impl Verifier {
     ) -> Result<NodeId, Error> {
         let [identity] = rest else { return Err(alert(Unproven::BadProof)) };
         let chain = [leaf.clone(), identity.clone()];
-        self.0.prove(&chain, now, usage).map(|proven| proven.node).map_err(alert)
+        self.0.prove_peer(&chain, now, usage).map(|proven| proven.node).map_err(alert)
     }
 }
 

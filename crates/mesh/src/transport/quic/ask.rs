@@ -30,7 +30,7 @@ use super::close::{code, dial_error, malformed};
 use super::hello::Hello;
 use super::streams::write_stream;
 use super::{Quic, Shared, certificates_of, endpoint};
-use crate::admission::{InvitationRefused, Membership, Trust};
+use crate::admission::{Doubt, InvitationRefused, Membership, Trust};
 
 const MEMBERSHIP: u8 = 0;
 const ADDRESSES: u8 = 1;
@@ -143,6 +143,15 @@ impl Asker {
         answer.unwrap_or(Err(DialError::TimedOut))
     }
 
+    /// How many milliseconds the clock of a node that was asked is ahead at least, or behind, if
+    /// the handshake failed for that.
+    pub(crate) fn far_clock(&self) -> Option<i64> {
+        self.trust.doubts().recent().into_iter().find_map(|(_, doubt)| match doubt {
+            Doubt::FarClock(ahead_ms) => Some(ahead_ms),
+            _ => None,
+        })
+    }
+
     async fn exchange(
         &self,
         target: Target,
@@ -157,8 +166,13 @@ impl Asker {
         let peer = self.trust.identify(&chain).map_err(|_| DialError::NotAdmitted)?;
         let question = question(peer.node);
         let pass = self.trust.pass().filter(|_| question == Question::Renew);
-        Hello { pass, question: Some(question), digest: None }.send(&connection).await?;
-        let mut stream = connection.accept_uni().await.map_err(|error| dial_error(&error))?;
+        let sent = Hello { pass, question: Some(question), digest: None }.send(&connection).await;
+        let stream = connection.accept_uni().await.map_err(|error| dial_error(&error));
+        if matches!(stream, Err(DialError::Dates)) {
+            self.trust.dates_refused_by(peer.node);
+        }
+        let mut stream = stream?;
+        sent?;
         let read = stream.read_to_end(MAX_ANSWER).await;
         let bytes = Bytes::from(read.map_err(|_| malformed(&BatchError::Truncated))?);
         connection.close(code(Close::Leaving), b"");

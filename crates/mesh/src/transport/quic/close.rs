@@ -64,13 +64,13 @@ pub(super) fn link_error(connection: &Connection) -> Down {
 /// The reason for which a handshake that failed at this end is closed.
 pub(super) fn close_for(why: &DialError) -> Close {
     match why {
-        DialError::NotAdmitted => Close::Denied,
+        DialError::NotAdmitted | DialError::PassEnded => Close::Denied,
         DialError::OtherVersion(_) => Close::Version,
         DialError::AlreadyLinked | DialError::AlreadyDialling | DialError::Myself => {
             Close::Duplicate
         }
         DialError::NoRoom | DialError::Full => Close::Full,
-        DialError::Handshake(_) => Close::Protocol,
+        DialError::Handshake(_) | DialError::Dates => Close::Protocol,
         _ => Close::Leaving,
     }
 }
@@ -116,6 +116,7 @@ fn handshake_error(error: TransportErrorCode, text: impl Fn() -> String) -> Dial
     match AlertDescription::from((number & 0xff) as u8) {
         AlertDescription::BadCertificate => DialError::WrongKey,
         AlertDescription::AccessDenied => DialError::NotAdmitted,
+        AlertDescription::CertificateExpired => DialError::Dates,
         AlertDescription::NoApplicationProtocol => DialError::OtherMesh,
         _ => DialError::Handshake(text()),
     }

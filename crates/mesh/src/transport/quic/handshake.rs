@@ -77,6 +77,7 @@ pub(super) async fn accept_loop(shared: Arc<Shared>) {
 async fn accept(shared: Arc<Shared>, half_open: HalfOpen, incoming: Incoming) {
     let local = &shared.local;
     let begun = Instant::now();
+    shared.tls.follow_clock();
     let connection = match incoming.accept() {
         Ok(connecting) => connecting.into_0rtt(),
         Err(error) => return local.count_failure(&dial_error(&error)),
@@ -181,7 +182,10 @@ fn check_pass(shared: &Shared, node: NodeId, hello: &Hello) -> Result<(), DialEr
         return Ok(());
     }
     let shown = hello.pass.as_ref().ok_or(NotAdmitted::Malformed);
-    shown.and_then(|pass| trust.check_pass(&node, pass)).map_err(|_| DialError::NotAdmitted)
+    shown.and_then(|pass| trust.check_pass(&node, pass)).map_err(|why| match why {
+        NotAdmitted::Expired => DialError::PassEnded,
+        _ => DialError::NotAdmitted,
+    })
 }
 
 /// Dials a target and reads from it until the link ends. A dial that `renews` a link reports no
@@ -223,6 +227,7 @@ async fn connect(
     resumes: bool,
 ) -> Result<(Connection, Admitted), DialError> {
     let limit = shared.local.settings.handshake_timeout;
+    shared.tls.follow_clock();
     // All seeds have the same name, so a session found under it could be that of another node.
     let mut resumed = target.node.is_some() && resumes;
     let connected = timeout(limit, connect_once(shared, target, dial, &mut resumed)).await;
@@ -297,7 +302,11 @@ async fn exchange_hellos(
     let peer = shared.identify(connection).map_err(|_| DialError::NotAdmitted)?;
     dial.set_node(peer.node)?;
     let sent = whole_hello(&shared.local, false).send(connection).await;
-    let hello = Hello::receive(connection).await?;
+    let hello = Hello::receive(connection).await;
+    if matches!(hello, Err(DialError::Dates)) {
+        shared.local.trust.dates_refused_by(peer.node);
+    }
+    let hello = hello?;
     sent?;
     check_pass(shared, peer.node, &hello)?;
     let peer = shared.admitted(connection).map_err(|_| DialError::NotAdmitted)?;

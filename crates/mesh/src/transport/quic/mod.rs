@@ -123,6 +123,10 @@ impl Quic {
         }
     }
 
+    pub(super) fn forget_sessions(&self) {
+        self.shared.tls.forget_sessions();
+    }
+
     pub(super) fn rotate(&self) -> Result<(), BindError> {
         Ok(self.shared.tls.rotate()?)
     }

@@ -78,7 +78,9 @@ async fn get_session(a: &mut Node, b: &mut Node) {
 async fn not_admitted(a: &mut Node, b: &Node) {
     a.0.dial(target(&b.0));
     let why = refused(&mut a.1).await;
-    assert!(matches!(why, DialError::NotAdmitted | DialError::Handshake(_)), "{why}");
+    let is_refusal =
+        matches!(why, DialError::NotAdmitted | DialError::Handshake(_) | DialError::Dates);
+    assert!(is_refusal, "{why}");
     assert!(b.1.is_empty() && a.1.is_empty());
 }
 
@@ -257,7 +259,7 @@ async fn a_pass_admits_on_new_and_resumed_connections_until_it_ends() {
     not_admitted(&mut b, &a).await;
     // The dialler refuses the pass that it gets, and reports no link.
     a.0.dial(target(&b.0));
-    assert_eq!(refused(&mut a.1).await, DialError::NotAdmitted);
+    assert_eq!(refused(&mut a.1).await, DialError::PassEnded);
 }
 
 #[tokio::test]

@@ -1,0 +1,195 @@
+//! The claims in a backup, and how they return.
+//!
+//! ```text
+//!   leader, or the own log ──backup, restore──> file `restored` ──`leaders recover`──> new group
+//!                                                    └── a leader ──> done claims that it lacks
+//! ```
+//!
+//! The mesh may have gone on after the backup, with fences that nobody remembers. So a group that
+//! starts from a backup skips some epochs, and takes the rest of its first fence from the clock.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::node::Phase;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use super::protocol::{Answer, Query};
+use super::table::{Action, ClaimState, Holder, Lease, Name, Outcome, PAGE, Table};
+use super::{ClaimError, Context, Leaders};
+use crate::mesh::{Mesh, blocking};
+use crate::storage::restored::{self, Note};
+
+/// How many recoveries there may have been since the backup. Each one more would bring fences
+/// closer to 2^53, beyond which JavaScript rounds them.
+const UNKNOWN_EPOCHS: u16 = 4;
+/// How often a restored node looks for leaders.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// How long a node that was the only member waits for members that joined after its backup.
+const WAIT_ALONE: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SavedClaims {
+    /// When they were read, in milliseconds since 1970.
+    taken: u64,
+    leases: Vec<Lease>,
+}
+
+impl SavedClaims {
+    pub(crate) fn count(&self) -> u64 {
+        self.leases.len() as u64
+    }
+}
+
+impl Mesh {
+    /// The claims of the mesh and of the own region; `None` if some of them are not known here.
+    pub(crate) async fn save_claims(&self) -> Option<SavedClaims> {
+        let leaders = &self.inner.leaders;
+        let mut saved = SavedClaims { taken: leaders.context.clock.now().0, leases: Vec::new() };
+        for scope in Scope::ALL {
+            let region = leaders.context.region_of(scope);
+            let leases = match leaders.context.leases_of(region).await {
+                Ok(leases) => Some(leases),
+                Err(_) => leaders.known_leases(scope).await,
+            };
+            // The claims of the mesh are worth more than nothing.
+            saved.leases.extend(leases.or_else(|| (scope == Scope::Region).then(Vec::new))?);
+        }
+        Some(saved)
+    }
+}
+
+impl Context {
+    async fn leases_of(&self, region: &str) -> Result<Vec<Lease>, ClaimError> {
+        let prefix = Name { region: region.into(), text: String::new() };
+        let mut all: Vec<Lease> = Vec::new();
+        loop {
+            let query = Query::List(prefix.clone(), all.last().map(|last| last.name.clone()));
+            let Answer::Leases(page) = self.ask(region, query).await? else {
+                return Err(ClaimError::Unavailable);
+            };
+            let is_last = page.len() < PAGE;
+            all.extend(page);
+            if is_last {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Marks the claims of `region` as done again that the leaders have forgotten, because they
+    /// were recovered from an older backup.
+    async fn repeat_done(&self, region: &str, saved: &SavedClaims) -> Result<(), ClaimError> {
+        let known = self.leases_of(region).await?.into_iter();
+        // A claim that an older backup has as held is done all the same, once it is free.
+        let known: BTreeSet<Name> =
+            known.filter(|lease| lease.state == ClaimState::Done).map(|lease| lease.name).collect();
+        let age = Duration::from_millis(self.clock.now().0.saturating_sub(saved.taken));
+        let mut result = Ok(());
+        for Lease { name, holder, state, left, .. } in &saved.leases {
+            let is_done = name.region == region && *state == ClaimState::Done && *left > age;
+            if !is_done || known.contains(name) {
+                continue;
+            }
+            let holder = Holder { node: self.me, ..holder.clone() };
+            for action in [Action::Take(Duration::from_secs(60)), Action::Done] {
+                let query = Query::Claim(name.clone(), holder.clone(), action);
+                if let Answer::Outcome(Outcome::Taken(_)) = self.ask(region, query).await? {
+                    result = Err(ClaimError::Unavailable);
+                    break;
+                }
+            }
+        }
+        result
+    }
+}
+
+impl Leaders {
+    async fn note(&self) -> io::Result<Option<Note>> {
+        let Some(folder) = self.folder.clone() else { return Ok(None) };
+        blocking(move || Note::read(&folder)).await.map_err(io::Error::other)
+    }
+
+    /// Whether the folder was restored, and no leader has answered since.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.is_restored.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
+    /// The claims of `scope` in this node's log, or in the backup that it was restored from.
+    async fn known_leases(&self, scope: Scope) -> Option<Vec<Lease>> {
+        let region = self.context.region_of(scope);
+        for of in [scope, Scope::Mesh] {
+            if let Some(table) = self.last_table(of).await.ok().filter(|t| t.decides(region)) {
+                return Some(table.leases_of(region));
+            }
+        }
+        let leases = self.note().await.ok()??.claims?.leases.into_iter();
+        Some(leases.filter(|lease| lease.name.region == region).collect())
+    }
+
+    /// The epoch of a new group, where `next` follows the last one that is known.
+    pub(super) fn epoch_after_backup(&self, next: u16) -> u16 {
+        if self.is_restored() { next.max(1).saturating_add(UNKNOWN_EPOCHS - 1) } else { next }
+    }
+
+    /// Completes the table with which a new group begins, if the folder was restored.
+    pub(super) async fn add_backup_to(&self, table: &mut Table) -> io::Result<()> {
+        let Some(note) = self.note().await?.filter(|_| self.is_restored()) else { return Ok(()) };
+        // Whoever recovers the leaders says that the others are gone.
+        let alone = self.context.peers.with_node(|task| {
+            if task.effects.links.is_empty() {
+                task.node.end_recovery(task.effects);
+            }
+        });
+        alone.await;
+        table.open_with(note.claims.map(|saved| saved.leases).unwrap_or_default());
+        Ok(())
+    }
+
+    /// Completes the start of a node whose folder was restored, and then deletes `note`.
+    pub(crate) async fn return_from_backup(self: Arc<Self>, note: Note) {
+        let alone = async {
+            sleep(WAIT_ALONE).await;
+            let end = self.context.peers.with_node(move |task| {
+                let has_contacts =
+                    !task.effects.links.is_empty() || !task.effects.dialler.seeds().is_empty();
+                if note.was_alone && !has_contacts && task.node.status(task.now).members == 1 {
+                    task.node.end_recovery(task.effects);
+                }
+            });
+            end.await;
+        };
+        let both = async { tokio::join!(alone, self.hand_in(note.claims.as_ref())) };
+        tokio::select! {
+            _ = both => {}
+            () = self.stopped() => {}
+        }
+    }
+
+    async fn hand_in(&self, saved: Option<&SavedClaims>) -> Option<()> {
+        let context = &self.context;
+        for scope in Scope::ALL {
+            while context.leases_of(context.region_of(scope)).await.is_err() {
+                sleep(LOOK_EVERY).await;
+            }
+            if scope == Scope::Region {
+                self.is_restored.store(false, std::sync::atomic::Ordering::Relaxed);
+            }
+            while let Some(saved) = saved
+                && context.repeat_done(context.region_of(scope), saved).await.is_err()
+            {
+                sleep(4 * LOOK_EVERY).await;
+            }
+        }
+        let phase = || context.peers.with_node(|task| task.node.status(task.now).phase);
+        while phase().await? == Phase::Recovering {
+            sleep(LOOK_EVERY).await;
+        }
+        let file = self.folder.as_ref()?.join(restored::FILE);
+        // If this fails, the next start finds nothing to hand in, and tries again.
+        blocking(move || std::fs::remove_file(file)).await.ok()
+    }
+}

@@ -1,0 +1,226 @@
+//! A backup brings a mesh back, and a copy of a folder loses no write.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use knhk_mesh::admission::Grant;
+use knhk_mesh::clock::{WallClock, WallMs};
+use knhk_mesh::leaders::ClaimState;
+use knhk_mesh::status::Phase;
+use knhk_mesh::storage::backup::{self, Keys, RestoreError, Trust};
+use knhk_mesh::transport::quic::faults::Network;
+use knhk_mesh::{ClaimError, Mesh, MeshBuilder, WriteError};
+use tokio::time::{Instant, sleep};
+
+use crate::common::{Folder, agree, eventually, over, started};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// The folders and the network of one test.
+struct Site {
+    root: Folder,
+    net: Network,
+    clock: WallClock,
+}
+
+impl Site {
+    fn new(name: &str) -> Self {
+        let root = Folder::new(name);
+        std::fs::create_dir_all(&root.0).unwrap();
+        let clock = WallClock::virtual_from(WallMs(1_800_000_000_000));
+        Site { root, net: Network::in_memory(1), clock }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.root.0.join(name)
+    }
+
+    fn node(&self, number: u64, folder: &str) -> MeshBuilder {
+        let node = over(&self.net, number).bind(([10, 0, 0, number as u8], 9_000));
+        node.clock(self.clock.clone()).data_dir(self.path(folder))
+    }
+
+    /// A founder, which is the only voter, and a member.
+    async fn two(&self) -> [Mesh; 2] {
+        let ada = started(self.node(1, "ada").found().join().await.unwrap()).await;
+        let invitation = ada.invite(Grant::default()).await.unwrap();
+        let bob = started(self.node(2, "bob").invitation(invitation).join().await.unwrap()).await;
+        agree(&[ada.clone(), bob.clone()]).await;
+        [ada, bob]
+    }
+
+    async fn restored(&self, number: u64, file: &str, folder: &str) -> Mesh {
+        backup::restore_with_keys(&self.path(file), &self.path(folder), Trust::AskPeers).unwrap();
+        self.node(number, folder).join().await.unwrap()
+    }
+}
+
+/// Does the task `name`, and returns its fence.
+async fn finish(node: &Mesh, name: &str) -> u64 {
+    eventually(|| async { node.claims("").await.is_ok() }).await;
+    let claim = node.claim(name, HOUR).await.unwrap();
+    let fence = claim.fence();
+    claim.done().await.unwrap();
+    fence
+}
+
+async fn is_done(node: &Mesh, name: &str) -> bool {
+    let all = node.claims(name).await.unwrap_or_default();
+    all.iter().any(|claim| claim.state == ClaimState::Done)
+}
+
+async fn problems(node: &Mesh) -> Vec<&'static str> {
+    node.health().await.unwrap().problems.iter().map(knhk_mesh::Problem::name).collect()
+}
+
+fn holds(file: &Path, text: &[u8]) -> bool {
+    std::fs::read(file).unwrap().windows(text.len()).any(|window| window == text)
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_backup_brings_back_all_results_and_done_tasks_and_no_fence_twice() {
+    let site = Site::new("backup-one");
+    let [ada, bob] = site.two().await;
+    bob.set("result", "of bob").await.unwrap();
+    finish(&bob, "before").await;
+    agree(&[ada.clone(), bob.clone()]).await;
+    let contents = ada.back_up_with(site.path("monday"), Keys::Included).await.unwrap();
+    assert_eq!((contents.claims, contents.was_alone), (Some(1), false));
+    assert_eq!(backup::inspect(&site.path("monday")).unwrap(), Some(contents));
+    bob.close().await;
+    ada.close().await;
+    // The mesh goes on after the backup, and its leaders are recovered four times.
+    let mut last = 0;
+    for round in 0..4 {
+        std::fs::remove_file(site.path("ada/leaders.redb")).unwrap();
+        let ada = started(site.node(1, "ada").join().await.unwrap()).await;
+        ada.recover_leaders(None).await.unwrap();
+        last = finish(&ada, &format!("after-{round}")).await;
+        ada.close().await;
+    }
+    for folder in ["first", "second"] {
+        let ada = site.restored(1, "monday", folder).await;
+        assert_eq!(ada.get("result").await.unwrap().unwrap().value, "of bob");
+        sleep(Duration::from_secs(20)).await;
+        assert_eq!(ada.status().await.unwrap().phase, Phase::Recovering);
+        assert_eq!(problems(&ada).await, ["restored"]);
+        ada.recover_leaders(None).await.unwrap();
+        ada.set("works", "again").await.unwrap();
+        let fence = finish(&ada, "new").await;
+        assert!(fence > last && fence < 1 << 53, "{fence} after {last}");
+        last = fence;
+        assert!(matches!(ada.claim("before", HOUR).await, Err(ClaimError::Taken(_))));
+        eventually(|| async { !site.path(folder).join("restored").exists() }).await;
+        assert!(!problems(&ada).await.contains(&"restored"));
+        ada.close().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_that_only_the_newest_backup_knows_stays_done() {
+    let site = Site::new("backup-all");
+    let [ada, bob] = site.two().await;
+    ada.back_up_with(site.path("older"), Keys::Included).await.unwrap();
+    finish(&ada, "between").await;
+    // A node that is no voter asks the leader.
+    let newer = bob.back_up_with(site.path("newer"), Keys::Included).await.unwrap();
+    assert_eq!(newer.claims, Some(1));
+    // It ends as in a crash, without handing the lead over.
+    drop(ada);
+    sleep(Duration::from_secs(5)).await;
+    let without = bob.back_up_with(site.path("without"), Keys::LeftOut).await.unwrap();
+    assert_eq!(without.claims, None);
+    bob.close().await;
+    let nodes = [site.restored(1, "older", "a").await, site.restored(2, "newer", "b").await];
+    for node in &nodes {
+        node.set("ready", "yes").await.unwrap();
+    }
+    nodes[0].recover_leaders(None).await.unwrap();
+    eventually(|| is_done(&nodes[0], "between")).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_is_restored_beside_its_leader_needs_no_command() {
+    let site = Site::new("backup-member");
+    let [ada, bob] = site.two().await;
+    bob.back_up_with(site.path("file"), Keys::Included).await.unwrap();
+    bob.incr("n", 2).await.unwrap();
+    agree(&[ada.clone(), bob.clone()]).await;
+    bob.close().await;
+    let bob = site.restored(2, "file", "again").await;
+    bob.incr("n", 1).await.unwrap();
+    assert_eq!(bob.counter("n").await.unwrap(), Some(3));
+    assert_eq!(finish(&bob, "task").await, 1);
+    eventually(|| async { problems(&bob).await.is_empty() }).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_are_in_a_backup_only_on_request_and_replace_no_others() {
+    let site = Site::new("backup-keys");
+    let [ada, bob] = site.two().await;
+    ada.back_up(site.path("plain")).await.unwrap();
+    ada.back_up_with(site.path("secret"), Keys::Included).await.unwrap();
+    bob.close().await;
+    let restore = |file, folder| {
+        backup::restore_with_keys(&site.path(file), &site.path(folder), Trust::Newest)
+    };
+    restore("secret", "new").unwrap();
+    for name in ["node.key", "operator.key"] {
+        let text = std::fs::read_to_string(site.path("ada").join(name)).unwrap();
+        let secret = text.lines().last().unwrap().as_bytes();
+        assert!(holds(&site.path("secret"), secret) && holds(&site.path("new").join(name), secret));
+        assert!(
+            !holds(&site.path("plain"), secret) && !holds(&site.path("new/state.redb"), secret)
+        );
+    }
+    assert!(restore("plain", "other").unwrap_err().to_string().contains("no keys"));
+    std::fs::remove_file(site.path("bob/state.redb")).unwrap();
+    assert!(matches!(restore("secret", "bob"), Err(RestoreError::Copy(_))));
+    assert!(!site.path("bob/operator.key").exists());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_only_member_waits_for_nobody() {
+    let site = Site::new("backup-alone");
+    let ada = started(site.node(1, "ada").found().join().await.unwrap()).await;
+    ada.incr("n", 1).await.unwrap();
+    assert!(ada.back_up_with(site.path("file"), Keys::Included).await.unwrap().was_alone);
+    ada.close().await;
+    let ada = site.restored(1, "file", "again").await;
+    eventually(|| async { ada.status().await.unwrap().phase != Phase::Recovering }).await;
+    ada.incr("n", 1).await.unwrap();
+    assert_eq!(ada.counter("n").await.unwrap(), Some(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_clone_and_its_original_lose_no_write_that_they_acknowledged() {
+    let site = Site::new("backup-clone");
+    let [ada, bob] = site.two().await;
+    bob.close().await;
+    std::fs::create_dir(site.path("clone")).unwrap();
+    for file in std::fs::read_dir(site.path("bob")).unwrap().map(Result::unwrap) {
+        std::fs::copy(file.path(), site.path("clone").join(file.file_name())).unwrap();
+    }
+    let bob = started(site.node(2, "bob").join().await.unwrap()).await;
+    let mut acknowledged = vec!["since the copy".to_owned()];
+    bob.set(&acknowledged[0], "v").await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+    let clone = site.node(3, "clone").join().await.unwrap();
+    let end = Instant::now() + Duration::from_secs(8);
+    for round in (0..).take_while(|round| *round < 10 || Instant::now() < end) {
+        for (name, node) in [("clone", &clone), ("bob", &bob)] {
+            let key = format!("{name}/{round}");
+            match node.set(&key, "v").await {
+                Ok(_) => acknowledged.push(key),
+                Err(why) => assert_eq!((name, why), ("bob", WriteError::KeyInUse)),
+            }
+        }
+        sleep(Duration::from_millis(200)).await;
+    }
+    eventually(|| async { !bob.is_yielding().await }).await;
+    assert_eq!(problems(&bob).await.first(), Some(&"key_in_use"));
+    agree(&[ada.clone(), clone]).await;
+    for key in acknowledged {
+        assert!(ada.get(&key).await.unwrap().is_some(), "{key} is lost");
+    }
+}
