@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::Phase;
+use knhk_mesh_core::partition::WATCH_ALL_UP_TO;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
@@ -104,7 +105,11 @@ impl Monitor {
         let members = u32::try_from(task.node.registry().members()).unwrap_or(u32::MAX);
         let is_in_doubt = claims::lacks_majority(task, &self.leaders);
         let fresh = if is_in_doubt { ASK_EVERY } else { ASK_EVERY_PER_MEMBER * members };
-        self.leaders.probe(fresh.max(ASK_EVERY));
+        // A leader has no room for a link with each node of a large mesh.
+        let may_dial = is_in_doubt || members as usize <= WATCH_ALL_UP_TO;
+        self.leaders.probe(fresh.max(ASK_EVERY), |leader| {
+            may_dial || *leader == task.node.id() || task.effects.links.has(Some(leader))
+        });
         self.assess(task)
     }
 
@@ -157,7 +162,7 @@ impl Mesh {
         let leaders = &self.inner.leaders;
         let patience =
             if claims::have_just_failed(leaders) { PATIENCE_AFTER_FAILURE } else { PATIENCE };
-        leaders.probe(FRESH);
+        leaders.probe(FRESH, |_| true);
         // Without an answer in time, the last one counts.
         let _ = timeout(patience, leaders.probed()).await;
         let monitor = Arc::clone(&self.inner.monitor);
@@ -165,8 +170,8 @@ impl Mesh {
     }
 
     /// Does the same as [`Mesh::health`] for a caller that looks every second. It never waits for
-    /// the leaders. While claims work, it asks them every five seconds, and less often in a mesh
-    /// of more than 50 members.
+    /// the leaders. While claims work, it asks them every five seconds. In a large mesh it asks
+    /// less often, and only over links that exist.
     ///
     /// # Errors
     /// [`Stopped`].

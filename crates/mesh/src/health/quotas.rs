@@ -32,6 +32,8 @@ pub enum QuotaKind {
     ReportKeys,
     /// The watches and subscriptions of other programs.
     Streams,
+    /// The links with ephemeral members, each of which needs one.
+    EphemeralLinks,
 }
 
 impl QuotaKind {
@@ -51,6 +53,7 @@ impl QuotaKind {
             QuotaKind::Skills => "skills",
             QuotaKind::ReportKeys => "report_keys",
             QuotaKind::Streams => "streams",
+            QuotaKind::EphemeralLinks => "ephemeral_links",
         }
     }
 }
@@ -116,6 +119,10 @@ impl Quota {
             QuotaKind::ReportKeys => {
                 ("keys of reports".into(), "Detach agents that report under rare keys".into())
             }
+            QuotaKind::EphemeralLinks => (
+                "links with ephemeral members".into(),
+                "Stop some of them, or raise `links.max` on this node".into(),
+            ),
             QuotaKind::Streams => (
                 String::from("streams"),
                 String::from("End a `knhk-mesh watch` or `knhk-mesh sub`"),
@@ -153,7 +160,17 @@ pub(super) fn all(
     all.extend(monitor.streams.get().map(|(places, limit)| {
         Quota::new(QuotaKind::Streams, limit.saturating_sub(places.available_permits()), *limit)
     }));
+    all.extend(ephemeral_links(task));
     all
+}
+
+/// Lasting members find other peers if this node has no room for them, so they only lower the limit.
+fn ephemeral_links(task: &TaskContext<'_>) -> Option<Quota> {
+    let peers = task.node.linked().filter_map(|peer| task.node.registry().get(peer));
+    let (ephemeral, lasting): (Vec<_>, Vec<_>) =
+        peers.partition(|peer| task.node.is_ephemeral(&peer.id));
+    let limit = task.node.settings().most_links().saturating_sub(lasting.len());
+    (!ephemeral.is_empty()).then(|| Quota::new(QuotaKind::EphemeralLinks, ephemeral.len(), limit))
 }
 
 fn outbox(task: &TaskContext<'_>, undelivered: &[Undelivered]) -> Quota {

@@ -92,13 +92,14 @@ impl Leaders {
         *self.context.probes.0[scope as usize].borrow()
     }
 
-    /// Begins to ask each leader that was not asked within `fresh`.
-    pub(crate) fn probe(&self, fresh: Duration) {
+    /// Begins to ask each leader at which claims fail, and each one that `may_ask` allows and that
+    /// was not asked within `fresh`.
+    pub(crate) fn probe(&self, fresh: Duration, may_ask: impl Fn(&NodeId) -> bool) {
         for (scope, leader) in self.led_scopes() {
             let begins = self.context.probes.0[scope as usize].send_if_modified(|known| {
-                let is_fresh =
-                    !known.fails() && known.probed.is_some_and(|at| at.elapsed() < fresh);
-                !is_fresh && !std::mem::replace(&mut known.is_probing, true)
+                let is_due =
+                    known.probed.is_none_or(|at| at.elapsed() >= fresh) && may_ask(&leader);
+                (is_due || known.fails()) && !std::mem::replace(&mut known.is_probing, true)
             });
             if begins {
                 tokio::spawn(Arc::clone(&self.context).probe(scope, leader));

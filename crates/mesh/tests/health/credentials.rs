@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use knhk_mesh::admission::Grant;
 use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::health::CredentialKind;
 use knhk_mesh::transport::quic::faults::Network;
@@ -36,6 +37,21 @@ async fn a_pass_that_nobody_renews_is_a_problem_until_an_inviter_runs() {
     is_well(&bob).await;
     let [pass] = &bob.health().await.unwrap().credentials[..] else { panic!() };
     assert!(pass.kind == CredentialKind::Pass && pass.left > 89 * DAY, "{pass:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_short_pass_of_an_ephemeral_node_is_a_problem_only_if_its_renewal_is_overdue() {
+    let net = Network::in_memory(1);
+    let clock = WallClock::manual(START);
+    let ada = node(&net, 0).clock(on_day(0)).found().join().await.unwrap();
+    let invitation = ada.invite_ephemeral(Grant::default()).await.unwrap();
+    let bob = node(&net, 1).clock(clock.clone()).invitation(invitation).join().await.unwrap();
+    assert!(!names(&bob).await.contains(&"pass_ends"));
+    net.cut([ada.local_addr()], false);
+    for (hours, is_overdue) in [(90, false), (100, true)] {
+        clock.set(WallMs(START.0 + hours * 3_600_000));
+        assert_eq!(names(&bob).await.contains(&"pass_ends"), is_overdue, "{hours}");
+    }
 }
 
 #[cfg(feature = "authority")]

@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
+use knhk_mesh::admission::Grant;
+use knhk_mesh::config::Config;
 use knhk_mesh::health::{Quota, QuotaKind};
 use knhk_mesh::identity::Scope;
 use knhk_mesh::transport::memory::MemoryHub;
+use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Agent, Mesh, SendError, WriteError};
 use tokio::time::sleep;
 
-use super::{TTL, is_well, names, shows};
+use super::{TTL, is_well, names, node, node_with, shows};
 use crate::common::{agree, eventually, on};
 
 async fn quota(node: &Mesh, kind: QuotaKind) -> Quota {
@@ -119,4 +122,20 @@ async fn the_leader_tells_each_node_its_room_for_claims_which_released_ones_give
     assert_eq!([room(&ada).await, room(&bob).await], [(0, 131_071), (2, 131_072)]);
     held.release().await.unwrap();
     assert_eq!(room(&bob).await, (1, 131_072));
+}
+
+#[tokio::test(start_paused = true)]
+async fn ephemeral_members_take_links_until_they_stop() {
+    let net = Network::in_memory(1);
+    let ada = node_with(&net, 0, Config { max_links: 2, ..Config::default() });
+    let ada = ada.found().join().await.unwrap();
+    let mut guests = Vec::new();
+    for i in 1..3 {
+        assert_eq!(names(&ada).await, [""; 0]);
+        let invitation = ada.invite_ephemeral(Grant::default()).await.unwrap();
+        guests.push(node(&net, i).invitation(invitation).join().await.unwrap());
+    }
+    assert!(shows(&ada, "quota").await.contains("ephemeral members (2 of 2)"));
+    guests[0].close().await;
+    is_well(&ada).await;
 }
