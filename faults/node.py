@@ -63,8 +63,14 @@ class Node:
         verb = ["join", invitation] if invitation else ["up"]
         line = self._command(*verb, "--name", self.name, "--bind", f"{self.machine.address}:{PORT}")
         with open(self.setting.logs / f"{self.name}.log", "ab") as log:
+            # Linux shares the processor among sessions, and a node stands for a machine.
             self._process = subprocess.Popen(
-                line, env=self.setting.environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                line,
+                env=self.setting.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
             )
 
     def await_start(self) -> None:

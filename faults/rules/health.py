@@ -5,16 +5,24 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator
+from dataclasses import replace
 
 from ..history import Call, History
 from .common import Violations, grouped
 
 WITHIN = 10.0
+DECIDED = ("ok", "taken", "done", "lost")
 
 
 def _failures(history: History) -> Iterator[list[Call]]:
     """The series of probes of one kind that all failed at a process that ran."""
     probes = history.of("probe_write", "probe_claim")
+    # A claim of another client that the leaders decided also ends a series.
+    decided = (
+        call for call in history.of("take", "renew", "release", "done") if call.code in DECIDED
+    )
+    probes += [replace(call, op="probe_claim", code="ok") for call in decided]
+    probes.sort(key=lambda call: call.began)
     for (node, _), calls in grouped(probes, lambda call: (call.node, call.op)).items():
         outages = [span for span in history.outages if node in span.nodes]
         failed = [
