@@ -139,8 +139,8 @@ pub enum Problem {
     NoLeaders,
     /// The leader answers, but its log takes no claims.
     #[error(
-        "claims fail, because the leader {0} answers but cannot store them. Check the disks of the \
-         voters; `knhk-mesh leaders` names them"
+        "claims fail, because the leader {0} answers but does not store them in time. Check the \
+         disks and the load of the voters; `knhk-mesh leaders` names them"
     )]
     ClaimsNotStored(String),
     /// Voters run but cannot vote, or have no leader.

@@ -262,7 +262,7 @@ impl Context {
     ) -> Result<Option<u64>, ClaimError> {
         let begun = Instant::now();
         let result = self.ask_to_act(name, holder, action).await;
-        self.probes.note(&name.region, &result);
+        self.note_result(&name.region, &result);
         let (copy, took) = (result.clone(), begun.elapsed());
         if let Some(node) = self.peers.0.upgrade() {
             // A claim does not wait to be counted.

@@ -18,6 +18,12 @@ use super::{ClaimError, Context, Leaders};
 const NOBODYS: &str = "health";
 /// The protocol version from which a leader tells how much room is left.
 const TELLS_ROOM: u8 = 2;
+/// For this long, a claim that failed counts more than a probe that the same leader answers. An
+/// overloaded leader answers some requests, and the problem should not come and go with these.
+const FAILURE_COUNTS: Duration = Duration::from_secs(2);
+
+/// The epoch of a group and its term.
+type Reign = Option<(u16, u64)>;
 
 /// What became of a request to the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,6 +46,8 @@ pub(crate) struct Known {
     pub(crate) room: Option<(u32, u32)>,
     /// Whether the last claim was refused for lack of room.
     pub(crate) is_full: bool,
+    /// When the last claim ended and who led then, if it failed.
+    claim_failed: Option<(Instant, Reign)>,
     /// When the last probe ended.
     probed: Option<Instant>,
     is_probing: bool,
@@ -59,20 +67,30 @@ impl Probes {
     fn of(&self, region: &str) -> &watch::Sender<Known> {
         &self.0[usize::from(!region.is_empty())]
     }
+}
+
+impl Context {
+    fn reign(&self, region: &str) -> Reign {
+        self.deciding(region).map(|announced| (announced.group.epoch, announced.term.0))
+    }
 
     /// Notes the result of a claim.
-    pub(super) fn note(&self, region: &str, result: &Result<Option<u64>, ClaimError>) {
+    pub(super) fn note_result(&self, region: &str, result: &Result<Option<u64>, ClaimError>) {
         let now = Instant::now();
-        self.of(region).send_modify(|known| match result {
+        self.probes.of(region).send_modify(|known| match result {
             Ok(_) | Err(ClaimError::Taken(_) | ClaimError::Lost | ClaimError::Full) => {
-                known.last = Some((Verdict::Works, now));
+                (known.last, known.claim_failed) = (Some((Verdict::Works, now)), None);
                 known.is_full = *result == Err(ClaimError::Full);
             }
             Err(ClaimError::NoLeaders) => known.wanted_leaders = Some(now),
             Err(ClaimError::Invalid(_) | ClaimError::Missed | ClaimError::Stopped(_)) => {}
-            // A probe has told the cause better.
-            Err(_) if known.fails() => {}
-            Err(_) => known.last = Some((Verdict::Silent, now)),
+            Err(_) => {
+                known.claim_failed = Some((now, self.reign(region)));
+                // Otherwise a probe has told the cause better.
+                if !known.fails() {
+                    known.last = Some((Verdict::Silent, now));
+                }
+            }
         });
     }
 }
@@ -137,9 +155,15 @@ impl Context {
         known.send_modify(|known| {
             let now = Instant::now();
             // A claim that has ended meanwhile is better evidence than a question.
-            if has_failed && verdict == Verdict::Works
-                || known.last.is_none_or(|(_, at)| at <= begun)
-            {
+            let is_newest = known.last.is_none_or(|(_, at)| at <= begun);
+            let has_just_failed = known.claim_failed.is_some_and(|(at, reign)| {
+                now < at + FAILURE_COUNTS && reign == self.reign(region)
+            });
+            let counts = match verdict {
+                Verdict::Works => (is_newest || has_failed) && !has_just_failed,
+                Verdict::Silent | Verdict::NotStored => is_newest,
+            };
+            if counts {
                 known.last = Some((verdict, now));
             }
             if let Ok(Answer::Room(used, limit)) = answer {

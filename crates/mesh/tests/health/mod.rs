@@ -99,6 +99,25 @@ async fn claims_without_a_majority_show_within_a_second_and_work_when_the_voters
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_claim_that_failed_counts_for_two_seconds_unless_another_one_succeeds() {
+    let net = Network::in_memory(1);
+    let ada = node(&net, 0).found().join().await.unwrap();
+    let bob = join(&ada, node(&net, 1)).await;
+    for claims_again in [false, true] {
+        is_well(&bob).await;
+        net.cut([bob.local_addr()], false);
+        assert_eq!(bob.claim("lost", TTL).await.unwrap_err(), ClaimError::Unavailable);
+        net.heal();
+        if claims_again {
+            eventually(|| async { bob.claim("task", TTL).await.is_ok() }).await;
+            assert_eq!(bob.health().await.unwrap().claims, Claims::Work);
+        } else {
+            assert_eq!(bob.health().await.unwrap().claims, Claims::Fail);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_caller_that_looks_every_second_never_waits_and_sees_claims_stop_and_return() {
     let net = Network::in_memory(1);
     let [bob, ..] = &three(&net, Mode::Available).await;
