@@ -109,5 +109,6 @@ class Rules(unittest.TestCase):
     def test_the_time_in_which_a_process_was_paused_is_no_failure_that_it_has_to_show(self):
         history = good()
         find(history, "status", 31).answer = []
-        history.outages.append(Span("outage", ["ada"], 20, 28))
-        self.assertEqual(rules.check(history), {})
+        for began, ended in [(20, 28), (30.5, 30.9)]:
+            history.outages = [Span("outage", ["ada"], began, ended)]
+            self.assertEqual(rules.check(history), {})

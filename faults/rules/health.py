@@ -41,8 +41,11 @@ def while_failing(history: History) -> Iterator[tuple[Call, Call]]:
     statuses = grouped(history.of("status"), lambda call: call.node)
     for series in _failures(history):
         first, last = series[0], series[-1]
+        outages = [span for span in history.outages if first.node in span.nodes]
         for status in statuses.get(first.node, []):
-            if first.began + WITHIN <= status.began and status.ended <= last.began:
+            # A restart can be over between two probes.
+            ran = not any(span.overlaps(status.began - WITHIN, status.ended) for span in outages)
+            if ran and first.began + WITHIN <= status.began and status.ended <= last.began:
                 yield status, first
 
 
