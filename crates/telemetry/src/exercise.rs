@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use knhk_mesh::Mesh;
 use knhk_mesh::status::PartitionStatus;
 use knhk_mesh::transport::quic::faults::Network;
+use knhk_mesh::{Agent, AgentError, Attached, Mesh};
 use knhk_mesh_core::messages::Message;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -35,6 +35,9 @@ pub async fn run(
     let _load = JoinSet::from_iter([load(nodes.to_vec())]);
     until(async || Ok(first.leaders().iter().all(|group| group.voters.len() >= 3))).await?;
 
+    let _skilled = fill_quota(last)?;
+    done("a quota that is nearly full");
+
     // Its length is refused.
     let _ = first.set("exercise/large", vec![0; 1 << 20]).await;
     first.send(last.name(), "hello").await?;
@@ -63,6 +66,15 @@ pub async fn run(
     lie(last, nodes).await?;
     done("a liar");
     Ok(())
+}
+
+/// Attaches agents with so many skills that the node has a problem until they are dropped.
+fn fill_quota(node: &Mesh) -> Result<Vec<Attached>, AgentError> {
+    let attach = |agent| {
+        let skills = (0..15).map(|skill| format!("exercise-{agent}-{skill}")).collect();
+        node.attach(Agent { skills, ..Agent::new(format!("exercise-{agent}"), &[]) })
+    };
+    (0..7).map(attach).collect()
 }
 
 async fn until(condition: impl AsyncFn() -> Result<bool, Error>) -> Result<(), Error> {

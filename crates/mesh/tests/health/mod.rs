@@ -106,7 +106,9 @@ async fn a_claim_that_failed_counts_for_two_seconds_unless_another_one_succeeds(
     for claims_again in [false, true] {
         is_well(&bob).await;
         net.cut([bob.local_addr()], false);
-        assert_eq!(bob.claim("lost", TTL).await.unwrap_err(), ClaimError::Unavailable);
+        // A `Claim` that failed would go on to release itself.
+        let failed = bob.act_on_claim("lost", 1, knhk_mesh::leaders::Action::Take(TTL)).await;
+        assert_eq!(failed, Err(ClaimError::Unavailable));
         net.heal();
         if claims_again {
             eventually(|| async { bob.claim("task", TTL).await.is_ok() }).await;
