@@ -161,6 +161,21 @@ async fn absent_members_and_the_mail_that_waits_for_them_are_no_problem() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn mail_for_an_ephemeral_member_that_was_killed_is_never_a_problem() {
+    let net = Network::in_memory(1);
+    let ada = node(&net, 0).found().join().await.unwrap();
+    let invitation = ada.invite_ephemeral(Grant::default()).await.unwrap();
+    let bob = node(&net, 1).invitation(invitation).join().await.unwrap();
+    net.kill(bob.local_addr());
+    ada.send("bob", "hello").await.unwrap();
+    for second in 0..120 {
+        assert_eq!(names(&ada).await, [""; 0], "{second}");
+        sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(ada.health().await.unwrap().undelivered.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_read_only_node_shows_a_problem_for_as_long_as_it_refuses_writes() {
     let net = Network::in_memory(1);
     let [bob, ..] = &three(&net, Mode::ReadOnly).await;
