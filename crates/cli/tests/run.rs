@@ -408,7 +408,7 @@ fn a_second_process_with_the_same_key_ends_the_first_with_a_code_of_its_own() {
     let seeds = nodes[1].address.clone();
     let again = Node::start(&folder.path("again"), &["--seeds", seeds.as_str()]);
     let stops = nodes[0].logged("stopping");
-    assert!(stops["help"].as_str().is_some_and(|help| help.contains("keygen")), "{stops}");
+    assert!(stops["help"].as_str().is_some_and(|help| help.contains("knhk-mesh join")), "{stops}");
     assert_eq!(nodes[0].child.wait().unwrap().code(), Some(79));
     again.tell(&["set", "mine", "new", "--timeout", "60s"]);
     for node in [&nodes[1], &nodes[2], &again] {

@@ -19,7 +19,8 @@ const HOLD: Duration = Duration::from_secs(3);
 const TURN: Duration = Duration::from_secs(1);
 /// A peer can make writes wait no more often than this.
 const HOLD_EVERY: Duration = Duration::from_secs(60);
-/// A younger link may have lost against one that was dialled at the same moment.
+/// A younger link may have lost against one that was dialled at the same moment, so its end
+/// counts only if there is another sign.
 const SETTLED: Duration = Duration::from_millis(500);
 /// If the wall clock moves this much more or less than time does, somebody has set it.
 const STEP_MS: u64 = 5_000;
@@ -30,6 +31,8 @@ pub(crate) struct Vigil {
     steady_since: WallMs,
     /// The last peer that gave the link with this key to another connection, and when.
     replaced: Option<(NodeId, Time)>,
+    /// Until then writes wait because the folder is a copy, so that a twin is likely.
+    copy_until: Time,
 }
 
 impl Vigil {
@@ -37,10 +40,12 @@ impl Vigil {
     /// write over. A file's time says nothing about that if the node has a clock of its own.
     pub(crate) fn begin(node: &mut Node, clock: &Clock, is_copy: bool) -> Self {
         let now = clock.now();
+        let mut copy_until = Time::ZERO;
         if is_copy && clock.is_system() && node.status(now).members > 1 {
-            node.hold_writes(Some(now.mono + HOLD));
+            copy_until = now.mono + HOLD;
+            node.hold_writes(Some(copy_until));
         }
-        Vigil { last: now, steady_since: now.wall, replaced: None }
+        Vigil { last: now, steady_since: now.wall, replaced: None, copy_until }
     }
 }
 
@@ -69,7 +74,9 @@ impl NodeTask {
         let now = self.clock.now().mono;
         let links = &self.effects.links;
         let Some(link) = links.peer(link).and_then(|peer| links.get(peer)) else { return };
-        if why != Down::ClosedByPeer(Some(Close::Duplicate)) || link.age() < SETTLED {
+        let is_last = self.node.links().len() == 1;
+        let is_telling = link.age() >= SETTLED || is_last || now < self.vigil.copy_until;
+        if why != Down::ClosedByPeer(Some(Close::Duplicate)) || !is_telling {
             return;
         }
         self.effects.dialler.leave_alone(link, Instant::now(), Instant::now() + TURN);
@@ -85,15 +92,16 @@ impl NodeTask {
     pub(super) fn notice_link(&mut self, link: &Link) {
         self.trust.doubts().forget(&link.node());
         let now = self.clock.now().mono;
-        let had_begun =
-            |at| link.handshake().is_some_and(|took| took + link.age() >= now.since(at));
+        // Only a dialler knows when its handshake began.
+        let took = link.handshake().map_or(SETTLED, |took| took + link.age());
+        let had_begun = |at| took >= now.since(at);
         if self
             .vigil
             .replaced
             .take_if(|(node, at)| *node == link.node() && had_begun(*at))
             .is_some()
         {
-            self.node.hold_writes(None);
+            self.node.hold_writes(Some(self.vigil.copy_until).filter(|until| now < *until));
         }
     }
 }
