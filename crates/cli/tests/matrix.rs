@@ -43,7 +43,7 @@ const DRILL: &str = "agents minority runs detection_ms recovery_ms agreement_ms 
                      majority_writes_refused undetected unrecovered";
 const LIARS: &str = "share converged rounds honest_convicted honest_evicted \
                      equivocators_unconvicted forged_accepted kinds";
-const MEMBER: &str = "name node mesh addresses invitation inviters page";
+const MEMBER: &str = "name node mesh addresses invitation inviters page absent_namesakes retired";
 const PEER: &str =
     "name node address region state rtt_ms reputation link release protocol mesh_version";
 const AGENT: &str = "address node region skills state note";
