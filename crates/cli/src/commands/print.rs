@@ -410,7 +410,7 @@ mod tests {
             },
         });
         let lines = "ada is a member of the mesh mesh-id- (region local)\n  \
-                     bob             here  10.0.0.2:9000  0.1.0\n  \
+                     bob             here  10.0.0.2:9000  0.1.0\n\
                      asleep: cat for 10 min\n\
                      ada runs 0.2.0, and the mesh speaks protocol version 1\n\
                      upgrade bob\n\
