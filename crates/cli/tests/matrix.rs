@@ -150,6 +150,9 @@ const ROWS: &[Row] = &[
     // tests/admission.rs shows success, because this mesh has no admission key.
     row("deny", "", "", "deny B --key DIR/ca-1/ca.key --data-dir A", 1, "no_admission_key"),
     row("forget", "", "", "forget B --key DIR/ca-1/ca.key --data-dir A", 1, "no_admission_key"),
+    // tests/life.rs shows success, which ends a membership.
+    row("leave", "", "", "leave --data-dir DIR/none", 3, "unreachable"),
+    row("retire", "", "", "retire B --data-dir A", 1, "no_admission_key"),
     row("denied", "denied --data-dir A", "", "denied --data-dir DIR/none", 3, "unreachable"),
     row("genesis", "genesis", "", "genesis -c DIR/broken.yaml", 78, "bad_configuration"),
     row(

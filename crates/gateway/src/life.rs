@@ -84,6 +84,8 @@ pub struct Retired {
     pub author: Author,
     /// False if it was no member any more.
     pub new: bool,
+    /// Whether too few voters are left, so that claims need `leaders recover`.
+    pub majority_lost: bool,
 }
 
 /// What the node holds of one author.
@@ -145,7 +147,7 @@ pub(crate) async fn retire(call: Call, body: Body) -> Answer<Retired> {
         };
         Error::new(code, error, help)
     })?;
-    Ok(Json(Retired { author, new }))
+    Ok(Json(Retired { author, new, majority_lost: call.node.has_lost_majority().await? }))
 }
 
 /// `GET /v1/authors/{name}`

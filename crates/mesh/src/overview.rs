@@ -131,6 +131,20 @@ pub(crate) fn presence(task: &TaskContext<'_>, id: &NodeId, is_linked: bool) -> 
     // A member that this process never heard was read from the disk or from another member.
     let heard = task.node.registry().get(peer).filter(|view| view.last_seen > view.registered);
     let since = heard.map(|view| task.now.mono.since(view.last_seen));
+    if task.node.is_ephemeral(id) {
+        // It keeps links only with lasting members, so only those of its region can miss it.
+        let node = &*task.node;
+        let is_near =
+            node.registry().get(peer).is_some_and(|it| it.region == node.settings().region);
+        let lasting =
+            node.registry().members() - node.registry().uncounted_in(&node.settings().region);
+        let expects_link = is_near && !node.is_ephemeral(&node.id()) && lasting <= WATCH_ALL_UP_TO;
+        return if is_linked || !expects_link {
+            Presence::Here
+        } else {
+            Presence::Asleep { since }
+        };
+    }
     let is_suspected = task.node.standing(id, task.now).suspected.is_some();
     if links_only_some(task) && !is_suspected && task.node.reaches(peer, task.now).is_none() {
         return Presence::Here;

@@ -96,6 +96,7 @@ async fn retiring_an_absent_member_frees_its_name_and_returns_its_mail() {
     }
     assert_eq!(ada.retire(old.node_id(), None).await, Ok(true));
     assert_eq!(ada.retire(old.node_id(), None).await, Ok(false));
+    assert_eq!(ada.has_lost_majority().await, Ok(false));
     let notice = ada.named("lead").inbox().next().await.unwrap().payload;
     assert!(notice.starts_with(b"Not delivered") && notice.ends_with(b"a secret"));
     ada.send("coder@bob", "welcome").await.unwrap();
@@ -150,4 +151,31 @@ async fn a_node_that_comes_back_names_the_member_that_went_on_and_writes_when_th
     assert_eq!(ada.retire(bob.node_id(), None).await, Ok(true));
     eventually(|| async { ada.set("k", "v").await.is_ok() }).await;
     ada.close().await;
+}
+
+#[tokio::test]
+async fn mail_survives_the_leaving_of_its_courier_and_nothing_is_written_behind_the_hand_over() {
+    let folder = Folder::new("life-courier");
+    let ada = founder().await;
+    let bob = invited(&ada, "bob").await.data_dir(&folder.0).join().await.unwrap();
+    let courier = invited(&ada, "cy").await.always_on(true).join().await.unwrap();
+    let job = invited(&ada, "job").await.join().await.unwrap();
+    eventually(|| async { job.links().await.unwrap().len() == 3 }).await;
+    bob.close().await;
+    eventually(|| async { job.links().await.unwrap().len() == 2 }).await;
+    job.send("bob", "twice forwarded").await.unwrap();
+    let writing = async {
+        let mut acknowledged = 0;
+        while job.set(format!("late/{acknowledged}"), "v").await.is_ok() {
+            acknowledged += 1;
+        }
+        acknowledged
+    };
+    let (handover, acknowledged) = tokio::join!(job.depart(false), writing);
+    assert_eq!(handover.unwrap().records, acknowledged);
+    assert_eq!(courier.depart(false).await.unwrap().mail_forwarded, 1);
+    let bob = Mesh::builder().name("bob").data_dir(&folder.0).join().await.unwrap();
+    let letter = bob.inbox().next().await.unwrap();
+    assert_eq!((letter.sender, &letter.payload[..]), (job.node_id(), &b"twice forwarded"[..]));
+    bob.close().await;
 }

@@ -77,6 +77,34 @@ fn members_that_come_back_do_not_write_beside_one_that_went_on_without_them() {
 }
 
 #[test]
+fn members_that_come_back_do_not_make_a_quorum_of_one_that_is_cut_off() {
+    let mut world = mesh(6, 8);
+    (3..6).for_each(|i| world.stop(i));
+    world.split(2);
+    (3..6).for_each(|i| world.restart(i, true, &[2]));
+    world.run_for(seconds(60));
+    assert_eq!(Vec::from_iter((0..6).filter(|i| writes(&mut world, *i))), [0, 1]);
+    world.heal(0);
+    world.run_for(seconds(15));
+    assert!((0..6).all(|i| writes(&mut world, i)));
+    assert_eq!(status(&mut world, 0).reachable, Some((6, 4)));
+}
+
+#[test]
+fn an_ephemeral_member_that_only_stops_keeps_its_mail_for_ten_minutes() {
+    let mut world = mesh(3, 9);
+    let job = world.add_ephemeral(0);
+    world.run_for(seconds(5));
+    world.stop(job);
+    world.send_mail(0, world.id(job), "hello");
+    world.run_for(EPHEMERAL_SILENCE - seconds(10));
+    assert_eq!(world.node(0).inbox().unread("").count(), 0);
+    world.run_for(seconds(60));
+    assert_eq!(world.node(0).inbox().unread("").count(), 1, "it has come back");
+    assert_eq!(status(&mut world, 0).members, 3);
+}
+
+#[test]
 fn a_write_right_after_an_orderly_restart_waits_and_succeeds() {
     let mut world = mesh(5, 1);
     for i in 0..5 {

@@ -214,11 +214,16 @@ async fn retire(ask: &Retire, json: bool) -> Result<(), Failure> {
     let body = json!({ "node": ask.node, "key": key });
     let request = Request::new(Method::POST, "/v1/retirements").json(&body);
     let answer: Value = link(&patient(&ask.reach))?.ask(request).await?;
-    let Retired { author: Author { name, records, .. }, new, .. } =
+    let Retired { author: Author { name, records, .. }, new, majority_lost, .. } =
         print::parse(&answer.to_string())?;
     let state = if new { "is retired" } else { "was no member any more" };
     let kept = counted(records, "record");
-    show(&answer, &format!("{name} {state}. The mesh keeps what it wrote: {kept}.\n"), json)
+    let mut text = format!("{name} {state}. The mesh keeps what it wrote: {kept}.\n");
+    if majority_lost {
+        text +=
+            "Too few voters are left, so claims are stopped: see `knhk-mesh leaders recover`.\n";
+    }
+    show(&answer, &text, json)
 }
 
 /// Signs a denial, for ever or up to now. The node says which mesh it is for.

@@ -24,6 +24,11 @@ pub(crate) struct Conduct {
 }
 
 impl Conduct {
+    /// Whether the member has stopped, and is not counted again yet.
+    pub(crate) const fn is_out(self) -> bool {
+        self.stopped || self.returning
+    }
+
     pub(super) fn to_byte(self) -> u8 {
         u8::from(self.always_on) | u8::from(self.stopped) << 1 | u8::from(self.returning) << 2
     }

@@ -68,7 +68,9 @@ impl Announced {
             None => w.u8(0),
             Some(founded) => w.u8(founded.version).bytes(&founded.signature),
         };
-        w.u8(self.conduct.to_byte());
+        if self.conduct != Conduct::default() {
+            w.u8(self.conduct.to_byte());
+        }
         w.into_vec()
     }
 

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! The others may go on writing without a node that has stopped. So in mode `read_only` it writes
-//! again only when it has met a member that never ceased to count, or knows that there is none.
+//! again, and counts, only when it has met so many of those that count that the rest is no quorum.
 
 use core::time::Duration;
 use std::collections::BTreeMap;
@@ -22,7 +22,8 @@ use crate::frame::Slot;
 use crate::identity::PeerIx;
 use crate::membership::{Announced, Conduct, Presence};
 use crate::messages::{Close, Sink};
-use crate::partition::{OwnVoice, PartitionStatus};
+use crate::partition::{OwnVoice, PartitionStatus, WATCH_ALL_UP_TO};
+use crate::peer_registry::quorum;
 use crate::telemetry::Event;
 use crate::time::{Time, WallMs};
 
@@ -45,7 +46,7 @@ pub(super) struct Presences {
     pub(super) own: Conduct,
     /// The members that said that they stop, and when. Some may be gone since.
     pub(super) stopped: BTreeMap<NodeId, WallMs>,
-    /// Since when a returning node has a link with a member that seems to count.
+    /// Since when a returning node has links with enough members that seem to count.
     met: Option<Time>,
     next_sweep: Time,
     next_dial: Time,
@@ -91,10 +92,12 @@ impl Node {
             return listed.is_some_and(|peer| peer.is_member()).then_some(Presence::Running);
         };
         let (member, announced) = Announced::decode_with_member(live.record.payload).ok()?;
-        let has_ended = |pass: Pass| (pass.is_ephemeral() && !is_known) || self.is_of_denied(&pass);
+        let has_lapsed = !is_known && !self.presences.stopped.contains_key(node);
+        let has_ended =
+            |pass: Pass| (pass.is_ephemeral() && has_lapsed) || self.is_of_denied(&pass);
         Some(if member.left || self.pass_of(node).is_some_and(has_ended) {
             Presence::Gone
-        } else if announced.conduct.stopped {
+        } else if announced.conduct.stopped || (announced.conduct.returning && !is_known) {
             Presence::Stopped
         } else {
             Presence::Running
@@ -161,7 +164,7 @@ impl Node {
 
     /// Sets whether a member that was just listed counts for the quorum.
     pub(super) fn count_member(&mut self, peer: PeerIx, node: &NodeId) {
-        let has_stopped = self.conduct_of(node).is_some_and(|said| said.stopped);
+        let has_stopped = self.conduct_of(node).is_some_and(Conduct::is_out);
         let counts = !has_stopped && !self.is_ephemeral(node);
         self.registry.set_counted(peer, counts);
     }
@@ -174,14 +177,15 @@ impl Node {
         let (Some((member, announced)), Some(at)) = (said, self.announced_at(node)) else {
             return false;
         };
-        let has_stopped = announced.conduct.stopped && !member.left;
+        let has_lapsed = self.has_lapsed(now, node);
+        let has_stopped = announced.conduct.is_out() && !member.left && !has_lapsed;
         if has_stopped && (self.registry.is_known(node) || self.admits(node, &member, at)) {
             self.presences.stopped.insert(*node, at);
         } else if !has_stopped {
             self.presences.stopped.remove(node);
         }
         let is_linked = self.peer(node).is_some_and(|peer| self.has_link(peer));
-        let is_absent = !is_linked && (has_stopped || self.has_lapsed(now, node));
+        let is_absent = !is_linked && (has_stopped || has_lapsed);
         if is_absent && self.registry.forget(node) {
             self.membership.suspicions_changed();
             self.membership.check_soon(now.mono);
@@ -200,20 +204,19 @@ impl Node {
     /// Reads from the records that were on disk how the last process of this node ended.
     pub(super) fn restore_presence(&mut self) {
         let last = self.announced_by(&self.id()).map(|last| last.conduct).unwrap_or_default();
-        self.presences.own.returning = (last.stopped || last.returning)
+        self.presences.own.returning = last.is_out()
             && self.settings.mode == Mode::ReadOnly
             && self.membership.detector().is_some()
             && self.counted_members().next().is_some();
     }
 
-    /// The other members of the region that may be writing. A returning node waits for one of them.
+    /// The other members of the region that may be writing. A returning node waits for them.
     pub fn counted_members(&self) -> impl Iterator<Item = NodeId> {
         let listed = self.registry.all().filter(|peer| self.registry.is_counted(*peer));
         let listed = listed.filter_map(|peer| self.registry.get(peer)).map(|peer| peer.id);
-        listed.chain(self.registry.failed().copied()).filter(|node| {
-            self.member(node).is_some_and(|member| member.region == self.settings.region)
-                && self.conduct_of(node).is_some_and(|said| !said.returning)
-        })
+        let is_near =
+            |node: &NodeId| self.member(node).is_some_and(|it| it.region == self.settings.region);
+        listed.chain(self.registry.failed().copied()).filter(is_near)
     }
 
     /// Whether writes wait because the node may be counted again in a moment. If that takes long,
@@ -223,10 +226,14 @@ impl Node {
     }
 
     fn is_counted_again(&mut self, now: Time) -> bool {
-        let is_linked = |node: NodeId| self.peer(&node).is_some_and(|peer| self.has_link(peer));
-        if !self.counted_members().any(is_linked) {
+        let is_linked = |node: &NodeId| self.peer(node).is_some_and(|peer| self.has_link(peer));
+        let counted: Vec<NodeId> = self.counted_members().collect();
+        // The rest must be no quorum. In a large region, the verdict of the witnesses stands for that.
+        let all = counted.len();
+        let needed = if all < WATCH_ALL_UP_TO { all - quorum(all) + 1 } else { 1 };
+        if counted.into_iter().filter(is_linked).count() < needed {
             self.presences.met = None;
-            return self.counted_members().next().is_none();
+            return all == 0;
         }
         // A member that seems to count may have stopped as well, and its newer record be under way.
         self.was_confirmed || now.since(*self.presences.met.get_or_insert(now)) >= NEWS
@@ -285,7 +292,8 @@ impl Node {
         due.sort_unstable_by_key(|(node, at)| (core::cmp::Reverse(*at), *node));
         let among = self.rng.below(due.len() as u32) + 1;
         let (node, _) = due[self.rng.below(among) as usize];
-        if self.presence(&node) != Some(Presence::Stopped) {
+        let is_gone = self.presence(&node).is_none_or(|presence| presence == Presence::Gone);
+        if is_gone || self.has_lapsed(now, &node) {
             self.presences.stopped.remove(&node);
         } else if !self.registry.is_known(&node) {
             let (membership, mut context) = self.membership_context(now, sink);

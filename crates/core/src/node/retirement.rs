@@ -103,7 +103,11 @@ impl Node {
         let operator =
             operator.filter(|key| Some(key.node_id()) == self.settings.genesis.admission_key);
         let region = self.member(&node).map(|member| member.region);
-        let may = self.may_retire_in(&me).is_some_and(|only| only.is_none() || only == region);
+        let own = self.retirements.by_author.get(&me);
+        // Without the signature, a list that has it would stop counting for other regions.
+        let is_signed = own.is_some_and(|list| list.region.is_none());
+        let may = |only: Option<String>| only.is_none() || (only == region && !is_signed);
+        let may = self.may_retire_in(&me).is_some_and(may);
         if !may && operator.is_none() {
             return Err(NotRetired::NotAllowed);
         }
@@ -112,7 +116,6 @@ impl Node {
             let retired = self.is_retired(&me).then_some(WriteError::Denied);
             return Err(self.phase.refuses_writes().or(retired).unwrap_or(busy).into());
         }
-        let own = self.retirements.by_author.get(&me);
         let mut nodes = own.map(|list| list.nodes.clone()).unwrap_or_default();
         nodes.insert(node);
         if nodes.len() > MAX_RETIRED {

@@ -183,10 +183,10 @@ pub enum Problem {
          run `knhk-mesh join` with a new invitation"
     )]
     Retired,
-    /// The node had stopped in order, and reaches none of the members that went on without it.
+    /// The node had stopped in order, and reaches too few of the members that went on without it.
     #[error(
-        "this node refuses writes until it reaches a member that ran when it stopped: {0}. Start \
-         one of them; if they are gone for good, run `knhk-mesh retire` for each"
+        "this node refuses writes until it reaches the members that ran when it stopped: {0}. \
+         Start them; if they are gone for good, run `knhk-mesh retire` for each"
     )]
     NotCounted(String),
     /// The clock is so far from that of another member that there can be no link.

@@ -189,7 +189,7 @@ fn answers() -> Samples {
         ("released", Answer::Parting(Parting::Released)),
         ("no_spare", Answer::Parting(Parting::NoSpare)),
         ("no_successor", Answer::Parting(Parting::NoSuccessor)),
-        ("holdings", Answer::Holdings([[1; 32], [2; 32]])),
+        ("holdings", Answer::Holdings([([1; 32], 5), ([2; 32], 6)])),
     ];
     all.map(|(name, answer)| (name, encode(&answer))).into()
 }

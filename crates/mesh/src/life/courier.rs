@@ -13,6 +13,7 @@ use bytes::Bytes;
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::mail::{Draft, MailId};
+use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::Node;
 use tokio::sync::mpsc::{Sender, WeakSender};
 use tokio::sync::{Notify, oneshot};
@@ -29,8 +30,8 @@ const TO_OPEN: &str = "knhk-mesh.parcel";
 const MOST_QUEUED: usize = 8 << 20;
 /// The least time between two searches of the inbox, and between two tries.
 const PAUSE: Duration = Duration::from_millis(200);
-/// How long a parcel waits for the member record of the node that it names.
-const UNKNOWN_FOR: Duration = Duration::from_secs(30);
+/// How long parcels that may be of no use hold up the others, all of them together.
+const IN_DOUBT_FOR: Duration = Duration::from_secs(30);
 
 /// A parcel in the inbox.
 #[derive(Clone)]
@@ -49,8 +50,13 @@ enum Tried {
     /// The parcel has reached its next place, or never will.
     Done,
     Again,
-    /// Nothing is known of the node that it names.
-    Unknown,
+    /// Nothing is known of the node that it names, or that node can send the messages itself.
+    InDoubt,
+}
+
+/// Whether a message carries a parcel.
+pub(crate) fn is_parcel(draft: &Draft) -> bool {
+    draft.from_agent == TO_FORWARD
 }
 
 /// Runs until the node stops.
@@ -76,21 +82,24 @@ pub(super) async fn send(commands: &Sender<Command>, draft: Draft) -> Result<(),
 /// Handles the parcels for `agent` in order. Each leaves the inbox when its next place has it.
 async fn serve(node: &WeakSender<Command>, agent: &'static str) -> Result<(), WriteError> {
     let mail: Arc<Notify> = ask(node, |task| Arc::clone(&task.effects.mail)).await?;
+    let mut doubts_since = None;
     loop {
         let arrived = mail.notified();
         let Some(parcel) = ask(node, move |task| first(task.node, agent)).await? else {
+            doubts_since = None;
             arrived.await;
             sleep(PAUSE).await;
             continue;
         };
-        let give_up = Instant::now() + UNKNOWN_FOR;
         loop {
             let again = parcel.clone();
             let tried = match agent {
                 TO_OPEN => ask(node, move |task| open(task, &again)).await?,
                 _ => forward(node, again).await?,
             };
-            if tried == Tried::Done || (tried == Tried::Unknown && Instant::now() >= give_up) {
+            let mut is_overdue =
+                || doubts_since.get_or_insert_with(Instant::now).elapsed() >= IN_DOUBT_FOR;
+            if tried == Tried::Done || (tried == Tried::InDoubt && is_overdue()) {
                 break;
             }
             sleep(PAUSE).await;
@@ -118,7 +127,7 @@ async fn forward(node: &WeakSender<Command>, parcel: Parcel) -> Result<Tried, Wr
         let queued = task.node.outbox().queued().map(|(_, mail)| mail.wire_len() + 256);
         match task.node.presence(&to) {
             _ if to == task.node.id() => Some(Tried::Done),
-            None => Some(Tried::Unknown),
+            None => Some(Tried::InDoubt),
             Some(_) => (queued.sum::<usize>() >= MOST_QUEUED).then_some(Tried::Again),
         }
     });
@@ -147,8 +156,13 @@ fn open(task: &mut TaskContext<'_>, parcel: &Parcel) -> Tried {
     }
     // Anybody can make up a key, but only an admitted node has a member record.
     if task.node.member(&sender).is_none() {
-        return Tried::Unknown;
+        return Tried::InDoubt;
     }
     task.node.take_forwarded(task.now, sender, &mails, task.effects);
-    Tried::Again
+    let is_member = task.node.presence(&sender) != Some(Presence::Gone);
+    if is_member && task.node.inbox().status(&sender).is_full {
+        Tried::InDoubt
+    } else {
+        Tried::Again
+    }
 }

@@ -2,20 +2,23 @@
 //! direct messages are with their receivers or with a member that brings them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
-use knhk_mesh_core::mail::{Draft, Mail};
+use knhk_mesh_core::mail::{Draft, Mail, MailId};
 use knhk_mesh_core::membership::Presence;
-use knhk_mesh_core::node::Node;
+use knhk_mesh_core::node::{Node, Phase};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::courier::{self, TO_FORWARD};
 use super::parcel;
+use crate::admission::addresses_of_inviter;
 use crate::error::Stopped;
 use crate::leaders::{KeptSeat, WhyKept};
 use crate::mesh::Mesh;
+use crate::names::members;
 use crate::node_task::TaskContext;
 
 /// How long each step may take: the records, the mail for members that are here, and the rest.
@@ -26,11 +29,9 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// How many members are asked at a time.
 const ASKED: usize = 3;
 
-/// What a node holds of one author, by scope.
-pub(crate) type Holdings = [[u8; 32]; 2];
-
-/// The number of records in one scope, and what stands for them in [`Holdings`].
-type Counted = (usize, [u8; 32]);
+/// By scope: what stands for the records that a node holds of one author, and how many entries it
+/// holds in all.
+pub(crate) type Holdings = [([u8; 32], u64); 2];
 
 /// What became of the things of a node that leaves: [`Mesh::depart`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -46,12 +47,14 @@ pub struct Handover {
     pub mail_undelivered: BTreeMap<String, usize>,
     /// The number of direct messages to this node that nobody has read.
     pub mail_unread: usize,
-    /// Whether there are other members, and none of them has a link with this node.
+    /// Whether there are other lasting members, and this node cannot tell any of them.
     pub is_unheard: bool,
     /// Whether other members stay, and none of them can invite or renew passes.
     pub was_last_inviter: bool,
     /// The groups of leaders in which it still votes.
     pub kept_seats: Vec<KeptSeat>,
+    /// The lasting members that are here hold fewer records than this node.
+    is_ahead: bool,
     /// No other lasting member is left, so nobody needs its vote.
     is_last: bool,
 }
@@ -67,6 +70,8 @@ impl Handover {
         if let count @ 1.. = self.records_unconfirmed {
             let records = if count == 1 { "1 record".into() } else { format!("{count} records") };
             losses.push(format!("no lasting member has confirmed that it holds its {records}"));
+        } else if self.is_ahead {
+            losses.push("no lasting member has confirmed that it has caught up with it".into());
         }
         losses.extend(self.mail_undelivered.iter().map(|(name, count)| match count {
             1 => format!("1 message for {name} was not delivered"),
@@ -82,8 +87,8 @@ impl Handover {
 
 /// What this node holds of `author`, unless it is about to leave itself.
 pub(crate) fn holdings(task: &TaskContext<'_>, author: &NodeId) -> Option<Holdings> {
-    let held = Scope::ALL.map(|scope| task.node.holdings(scope, author).1);
-    Some(held).filter(|_| !task.effects.is_leaving)
+    let held = |scope| (task.node.holdings(scope, author).1, task.node.store(scope).len() as u64);
+    (!task.effects.is_leaving.load(Ordering::Relaxed)).then(|| Scope::ALL.map(held))
 }
 
 /// The lasting members with a link: those of the own region first, then the always-on ones.
@@ -114,77 +119,64 @@ impl Mesh {
     /// Hands over as much as possible. The node can go on afterwards: a receiver takes a message
     /// once, also if it comes both ways.
     pub(super) async fn hand_over(&self) -> Result<Handover, Stopped> {
-        self.with_node(|task| task.effects.is_leaving = true).await?;
         let mut handover = Handover::default();
         self.hand_records(&mut handover).await?;
         self.hand_mail(&mut handover).await?;
         let inviters = self.inviters().await?;
         self.with_node(move |task| {
+            let is_ready = task.node.status(task.now).phase == Phase::Ready;
             let node = &*task.node;
-            let others = crate::names::members(node).into_iter().skip(1);
-            let has_others = { others }.any(|(other, _)| !node.is_ephemeral(&other));
-            let is_member = node.presence(&node.id()) != Some(Presence::Gone);
-            handover.is_unheard = is_member && has_others && node.links().is_empty();
-            let invites = |(other, _): (NodeId, _)| {
-                other != node.id() && crate::admission::addresses_of_inviter(node, &other).is_some()
-            };
-            handover.was_last_inviter = has_others
-                && inviters.contains(&node.id())
-                && !crate::names::members(node).into_iter().any(invites);
+            let me = node.id();
+            let others = Vec::from_iter(members(node).into_iter().skip(1).map(|(id, _)| id));
+            handover.is_last = others.iter().all(|other| node.is_ephemeral(other));
+            let is_needed = !handover.is_last && node.presence(&me) != Some(Presence::Gone);
+            handover.is_unheard = is_needed && (!is_ready || keepers(node).is_empty());
+            handover.was_last_inviter = !handover.is_last
+                && inviters.contains(&me)
+                && others.iter().all(|other| addresses_of_inviter(node, other).is_none());
             handover.mail_unread = node.inbox().agents().values().sum();
-            handover.is_last = !has_others;
             handover
         })
         .await
     }
 
-    /// Waits until lasting members hold what this node holds of itself.
+    /// Waits until lasting members hold what this node holds.
     async fn hand_records(&self, handover: &mut Handover) -> Result<(), Stopped> {
         let deadline = Instant::now() + STEP;
-        let mut held: [BTreeSet<[u8; 32]>; 2] = Default::default();
+        let mut own = self.with_node(Own::of).await?;
         for round in 0.. {
-            let (own, asked, agree) = self.with_node(move |task| look(task, round)).await?;
-            handover.records = own.iter().map(|(count, _)| count).sum();
-            let unconfirmed = |held: &[BTreeSet<_>; 2]| -> Vec<usize> {
-                let open = own
-                    .iter()
-                    .zip(held)
-                    .filter(|((_, sum), held)| *sum != [0; 32] && !agree && !held.contains(sum));
-                open.map(|((count, _), _)| *count).collect()
-            };
+            let (asked, has_keepers, agree) = self.with_node(move |task| look(task, round)).await?;
+            if agree {
+                own.confirm_all();
+            }
             let mut answers = JoinSet::new();
-            for peer in asked.iter().copied().filter(|_| !unconfirmed(&held).is_empty()) {
+            for peer in asked.into_iter().filter(|_| !own.is_confirmed()) {
                 answers.spawn(self.inner.leaders.clone().ask_for_holdings(peer, ANSWER));
             }
-            while !unconfirmed(&held).is_empty()
+            while !own.is_confirmed()
                 && let Some(answer) = answers.join_next().await
             {
-                for (held, sum) in held.iter_mut().zip(answer.ok().flatten().into_iter().flatten())
-                {
-                    held.insert(sum);
-                }
+                answer.ok().flatten().iter().for_each(|held| own.confirm(held));
             }
-            let open = unconfirmed(&held);
-            handover.records_unconfirmed = open.iter().sum();
-            let has_keepers = self.with_node(|task| !keepers(task.node).is_empty()).await?;
-            if open.is_empty() || !has_keepers || Instant::now() >= deadline {
+            handover.is_ahead = has_keepers && own.entries.iter().any(|entries| *entries > 0);
+            if own.is_confirmed() || !has_keepers || Instant::now() >= deadline {
                 break;
             }
             sleep(PAUSE).await;
         }
+        handover.records = own.records.iter().sum();
+        let open = own.records.iter().zip(own.sums).filter(|(_, sum)| sum.is_some());
+        handover.records_unconfirmed = open.map(|(records, _)| records).sum();
         Ok(())
     }
 
-    /// Waits while messages are queued for a receiver for which `counts` holds.
-    async fn until_delivered(
+    /// Waits for a while as long as `waits` holds. Returns whether that has ended.
+    async fn wait_while(
         &self,
-        counts: impl Fn(&Node, &NodeId) -> bool + Copy + Send + 'static,
+        waits: impl Fn(&Node) -> bool + Copy + Send + 'static,
     ) -> Result<bool, Stopped> {
         let deadline = Instant::now() + STEP;
-        let waits = move |task: &mut TaskContext<'_>| {
-            task.node.outbox().queued().any(|(to, _)| counts(task.node, to))
-        };
-        while self.with_node(waits).await? {
+        while self.with_node(move |task| waits(task.node)).await? {
             if Instant::now() >= deadline {
                 return Ok(false);
             }
@@ -194,40 +186,19 @@ impl Mesh {
     }
 
     async fn hand_mail(&self, handover: &mut Handover) -> Result<(), Stopped> {
-        let is_linked = |node: &Node, to: &NodeId| node.peer(to).is_some_and(|p| node.has_link(p));
-        self.until_delivered(is_linked).await?;
-        let (waiting, courier, key) = self
-            .with_node(|task| {
-                let node = &*task.node;
-                let mut waiting = queued(node);
-                waiting.retain(|to, _| is_current(node, to));
-                // A member for which messages still wait does not answer, or has no room.
-                let takes =
-                    |peer: &NodeId| is_current(node, peer) && !node.outbox().waits_for(peer);
-                let mut couriers: Vec<NodeId> = keepers(node).into_iter().filter(takes).collect();
-                couriers.sort_by_key(|peer| !node.is_always_on(peer));
-                (waiting, couriers.first().copied(), task.transport.trust().keypair.clone())
-            })
-            .await?;
-        let mut forwarded = BTreeSet::new();
-        if let Some(courier) = courier {
-            for (to, mails) in &waiting {
-                for (ids, sealed) in parcel::pack(&key, &self.mesh_id(), to, mails) {
-                    let payload = [&to.0[..], &sealed].concat().into();
-                    let (to_agent, from_agent) = (TO_FORWARD.into(), TO_FORWARD.into());
-                    let draft = Draft { to: courier, to_agent, from_agent, payload };
-                    if courier::send(&self.inner.commands, draft).await.is_err() {
-                        break;
-                    }
-                    forwarded.extend(ids);
-                }
-            }
-            if !self.until_delivered(move |_, to| *to == courier).await? {
-                forwarded.clear();
-            }
-        }
-        let names = self.names().await?;
-        for (to, mails) in self.with_node(|task| queued(task.node)).await? {
+        // The parcels of others become messages of this node first.
+        let carried = |node: &Node| node.inbox().unread(TO_FORWARD).count();
+        self.wait_while(move |node| {
+            let is_linked = |to| node.peer(to).is_some_and(|peer| node.has_link(peer));
+            carried(node) > 0 || node.outbox().queued().any(|(to, _)| is_linked(to))
+        })
+        .await?;
+        let forwarded = self.forward_mail().await?;
+        let (left, parcels) =
+            self.with_node(move |task| (queued(task.node), carried(task.node))).await?;
+        handover.mail_undelivered.extend((parcels > 0).then(|| ("other members".into(), parcels)));
+        let names = if left.is_empty() { BTreeMap::new() } else { self.names().await? };
+        for (to, mails) in left {
             for mail in mails.iter().filter(|mail| mail.to_agent != TO_FORWARD) {
                 if forwarded.contains(&mail.id) {
                     handover.mail_forwarded += 1;
@@ -239,20 +210,106 @@ impl Mesh {
         }
         Ok(())
     }
+
+    /// Gives the queued messages to a member that stays. Returns those that it has taken.
+    async fn forward_mail(&self) -> Result<BTreeSet<MailId>, Stopped> {
+        let (waiting, couriers, key) = self
+            .with_node(|task| {
+                let node = &*task.node;
+                let mut waiting = queued(node);
+                waiting.retain(|to, _| is_current(node, to));
+                // A member for which messages still wait does not answer, or has no room.
+                let takes =
+                    |peer: &NodeId| is_current(node, peer) && !node.outbox().waits_for(peer);
+                let mut couriers: Vec<NodeId> = keepers(node).into_iter().filter(takes).collect();
+                couriers.sort_by_key(|peer| !node.is_always_on(peer));
+                (waiting, couriers, task.transport.trust().keypair.clone())
+            })
+            .await?;
+        let stays = async |peer| self.inner.leaders.clone().ask_for_holdings(peer, ANSWER).await;
+        for courier in couriers.into_iter().filter(|_| !waiting.is_empty()).take(ASKED) {
+            if stays(courier).await.is_none() {
+                continue;
+            }
+            let mut forwarded = BTreeSet::new();
+            for (to, mails) in &waiting {
+                for (ids, sealed) in parcel::pack(&key, &self.mesh_id(), to, mails) {
+                    let payload = [&to.0[..], &sealed].concat().into();
+                    let (to_agent, from_agent) = (TO_FORWARD.into(), TO_FORWARD.into());
+                    let draft = Draft { to: courier, to_agent, from_agent, payload };
+                    if courier::send(&self.inner.commands, draft).await.is_err() {
+                        break;
+                    }
+                    forwarded.extend(ids);
+                }
+            }
+            // One that begins to leave after it has the parcels passes them on.
+            let has_them = self.wait_while(move |node| node.outbox().waits_for(&courier)).await?;
+            if has_them && stays(courier).await.is_some() {
+                return Ok(forwarded);
+            }
+        }
+        Ok(BTreeSet::new())
+    }
 }
 
-/// This node's own holdings, whom to ask about them in this round, and whether its peers are known
-/// to hold the same without being asked.
-fn look(task: &mut TaskContext<'_>, round: usize) -> ([Counted; 2], Vec<NodeId>, bool) {
-    let me = task.node.id();
-    task.node.sign_all(task.now, task.effects);
-    let own = Scope::ALL.map(|scope| task.node.holdings(scope, &me));
+/// What this node holds, by scope, as far as no lasting member has confirmed it.
+struct Own {
+    records: [usize; 2],
+    sums: [Option<[u8; 32]>; 2],
+    /// Its entries of all authors. It may be the only holder of what a member wrote that is gone.
+    /// Roots would show that exactly, but they rarely agree while many nodes write.
+    entries: [u64; 2],
+}
+
+impl Own {
+    fn of(task: &mut TaskContext<'_>) -> Self {
+        task.node.sign_all(task.now, task.effects);
+        let node = &*task.node;
+        let own = Scope::ALL.map(|scope| node.holdings(scope, &node.id()));
+        let region = &node.settings().region;
+        let is_near = |id: &NodeId| node.member(id).is_some_and(|it| it.region == *region);
+        // Nobody hands anything to an ephemeral node.
+        let counts = |scope| {
+            !node.is_ephemeral(&node.id())
+                && (scope == Scope::Mesh || keepers(node).iter().any(is_near))
+        };
+        Own {
+            records: own.map(|(records, _)| records),
+            sums: own.map(|(_, sum)| Some(sum).filter(|sum| *sum != [0; 32])),
+            entries: Scope::ALL
+                .map(|scope| u64::from(counts(scope)) * node.store(scope).len() as u64),
+        }
+    }
+
+    fn confirm(&mut self, held: &Holdings) {
+        for (at, (sum, entries)) in held.iter().enumerate() {
+            self.sums[at].take_if(|own| own == sum);
+            if *entries >= self.entries[at] {
+                self.entries[at] = 0;
+            }
+        }
+    }
+
+    const fn confirm_all(&mut self) {
+        (self.sums, self.entries) = ([None; 2], [0; 2]);
+    }
+
+    fn is_confirmed(&self) -> bool {
+        self.sums == [None; 2] && self.entries == [0; 2]
+    }
+}
+
+/// Whom to ask in this round, whether there is any lasting peer, and whether the peers are known to
+/// hold the same without being asked.
+fn look(task: &mut TaskContext<'_>, round: usize) -> (Vec<NodeId>, bool, bool) {
     let mut keepers = keepers(task.node);
-    if round > 0 && !keepers.is_empty() {
+    let has_keepers = !keepers.is_empty();
+    if round > 0 && has_keepers {
         let by = round % keepers.len();
         keepers.rotate_left(by);
         // A frame may have been lost, and the next round of gossip can be seconds away.
-        if round % 4 == 1 {
+        if round % 5 == 1 {
             task.node.compare_with(task.now, &keepers[0], task.effects);
         }
     }
@@ -261,5 +318,5 @@ fn look(task: &mut TaskContext<'_>, round: usize) -> ([Counted; 2], Vec<NodeId>,
     let agree = has_old && round > 0 && task.node.status(task.now).converged;
     keepers.retain(|peer| is_current(task.node, peer));
     keepers.truncate(ASKED);
-    (own, keepers, agree)
+    (keepers, has_keepers, agree)
 }

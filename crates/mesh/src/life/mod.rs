@@ -11,7 +11,8 @@ mod handing;
 mod parcel;
 mod retire;
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use knhk_mesh_core::identity::{NodeId, Scope};
 
@@ -34,13 +35,30 @@ pub enum LeaveError {
     Stopped(#[from] Stopped),
 }
 
+/// While this exists, the node refuses writes and direct messages, and takes nothing over.
+struct Leaving(Arc<AtomicBool>);
+
+impl Leaving {
+    fn begin(flag: Arc<AtomicBool>) -> Self {
+        flag.store(true, Ordering::Relaxed);
+        Leaving(flag)
+    }
+}
+
+impl Drop for Leaving {
+    fn drop(&mut self) {
+        self.0.store(false, Ordering::Relaxed);
+    }
+}
+
 /// # Coming and going
 ///
 /// What a member wrote belongs to the mesh, and stays when the member goes.
 impl Mesh {
     /// Hands this node's records, its queued direct messages and its vote to other members, and
     /// leaves the mesh for good. Unless `force` is set, it does not leave if something would be
-    /// lost. This takes a moment, and half a minute if other members do not answer.
+    /// lost. This takes a moment, and half a minute if other members do not answer. Writes and
+    /// direct messages are refused meanwhile.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -60,12 +78,13 @@ impl Mesh {
     /// # Errors
     /// [`LeaveError`].
     pub async fn depart(&self, force: bool) -> Result<Handover, LeaveError> {
+        let _leaving =
+            Leaving::begin(self.with_node(|task| task.effects.is_leaving.clone()).await?);
         let mut handover = self.hand_over().await?;
         if force || handover.losses().is_empty() {
             handover.kept_seats = self.inner.leaders.hand_over(true).await;
         }
         if !force && !handover.losses().is_empty() {
-            self.with_node(|task| task.effects.is_leaving = false).await?;
             return Err(LeaveError::WouldLose(Box::new(handover)));
         }
         self.stop(Farewell::Goodbye).await;

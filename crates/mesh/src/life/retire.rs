@@ -94,6 +94,20 @@ impl Mesh {
         }
     }
 
+    /// Whether so many voters of a group are gone for good that its claims need
+    /// [`Mesh::recover_leaders`].
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn has_lost_majority(&self) -> Result<bool, Stopped> {
+        let groups = self.leaders();
+        self.with_node(move |task| {
+            let stays = |id: &&NodeId| task.node.presence(id) != Some(Said::Gone);
+            groups.iter().any(|it| 2 * it.voters.iter().filter(stays).count() <= it.voters.len())
+        })
+        .await
+    }
+
     /// Whether this node has heard that it was retired. It refuses writes from then on.
     ///
     /// # Errors

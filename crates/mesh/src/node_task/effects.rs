@@ -4,6 +4,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -42,8 +43,8 @@ pub(crate) struct Effects {
     pub(crate) mail: Arc<Notify>,
     /// Wakes the task that reads the announcements of leaders.
     pub(crate) announced: Arc<Notify>,
-    /// The node is about to leave, so others must not hand their records to it.
-    pub(crate) is_leaving: bool,
+    /// The node is about to leave, so it takes nothing that it would have to hand over.
+    pub(crate) is_leaving: Arc<AtomicBool>,
     pub(super) requests: Requests,
     pub(crate) dialler: Dialler,
     hello_digest: Arc<HelloDigest>,
@@ -101,7 +102,7 @@ impl Effects {
             last_write: 0,
             writes: Writes::default(),
             lie: None,
-            is_leaving: false,
+            is_leaving: Arc::default(),
             observer: None,
         }
     }
@@ -122,8 +123,12 @@ impl Effects {
     }
 
     /// The same for a write that has to be stored. It is not sent to peers if the disk has failed.
-    pub(super) fn expect_stored(&mut self, reply: Reply) -> Option<WriteId> {
+    pub(super) fn expect_stored(&mut self, reply: Reply, is_parcel: bool) -> Option<WriteId> {
         let id = self.expect_reply(reply);
+        if !is_parcel && self.is_leaving.load(Ordering::Relaxed) {
+            self.done(id, Err(WriteError::Left));
+            return None;
+        }
         if let Health::Failed(fault) = self.health() {
             self.done(id, Err(WriteError::DiskFailed(fault)));
             return None;

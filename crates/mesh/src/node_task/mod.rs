@@ -48,6 +48,7 @@ use crate::addresses::OwnAddresses;
 use crate::admission::{self, AdmissionError, Denial, Trust};
 use crate::clock::Clock;
 use crate::key_file;
+use crate::life::courier::is_parcel;
 use crate::observer::Shell;
 use crate::storage::{Answer, OthersThread, Request};
 use crate::transport::{Event, Transport};
@@ -364,12 +365,12 @@ impl NodeTask {
                 return Some(End::Stopped(reply));
             }
             Some(Command::Write { op, scope, agent, reply }) => {
-                if let Some(id) = self.effects.expect_stored(reply) {
+                if let Some(id) = self.effects.expect_stored(reply, false) {
                     self.input(Input::Write(id, scope, &agent, &op));
                 }
             }
             Some(Command::Send { draft, reply }) => {
-                if let Some(id) = self.effects.expect_stored(reply) {
+                if let Some(id) = self.effects.expect_stored(reply, is_parcel(&draft)) {
                     self.input(Input::Send(id, &draft));
                 }
             }
