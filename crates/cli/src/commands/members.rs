@@ -1,5 +1,5 @@
-//! The commands that end a membership: `leave` and `retire` keep what the member wrote, and `forget`
-//! and `deny` delete it.
+//! The commands that end a membership: `leave` and `retire` keep what the member wrote, and
+//! `forget` and `deny` delete it.
 
 use std::io::{BufRead as _, IsTerminal as _};
 use std::path::PathBuf;

@@ -1,5 +1,6 @@
-//! What a member record says about versions and its author's [`Conduct`]. Protocol version 1 has only the highest version that
-//! the member reads. The rest follows the fields of [`Member`], where older nodes ignore it.
+//! What a member record says about versions and its author's [`Conduct`]. Protocol version 1 has
+//! only the highest version that the member reads. The rest follows the fields of [`Member`], where
+//! older nodes ignore it.
 
 use super::{Conduct, Member};
 use crate::codec::{Reader, Writer};

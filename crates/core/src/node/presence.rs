@@ -33,9 +33,10 @@ pub const EPHEMERAL_SILENCE: Duration = Duration::from_secs(600);
 const RENEW_RECORD: Duration = Duration::from_secs(180);
 /// How often a node looks for silent ephemeral members, and dials one that stopped long ago.
 const SWEEP: Duration = Duration::from_secs(10);
-/// How long the member record of a linked peer may take, if the roots never agree because many nodes
-/// write.
-const NEWS: Duration = Duration::from_secs(2);
+/// How long the member record of a linked peer may take when the node has agreed with some peer,
+/// and when it has not, because many nodes write.
+const NEWS: Duration = Duration::from_millis(250);
+const NEWS_UNDER_LOAD: Duration = Duration::from_secs(2);
 /// How often a node dials a member that stopped within [`LATELY`].
 const DIAL: Duration = Duration::from_secs(1);
 const LATELY: Duration = Duration::from_secs(3_600);
@@ -228,7 +229,7 @@ impl Node {
     fn is_counted_again(&mut self, now: Time) -> bool {
         let is_linked = |node: &NodeId| self.peer(node).is_some_and(|peer| self.has_link(peer));
         let counted: Vec<NodeId> = self.counted_members().collect();
-        // The rest must be no quorum. In a large region, the verdict of the witnesses stands for that.
+        // The rest must be no quorum. In a large region, the witnesses stand for that.
         let all = counted.len();
         let needed = if all < WATCH_ALL_UP_TO { all - quorum(all) + 1 } else { 1 };
         if counted.into_iter().filter(is_linked).count() < needed {
@@ -236,7 +237,8 @@ impl Node {
             return all == 0;
         }
         // A member that seems to count may have stopped as well, and its newer record be under way.
-        self.was_confirmed || now.since(*self.presences.met.get_or_insert(now)) >= NEWS
+        let patience = if self.was_confirmed { NEWS } else { NEWS_UNDER_LOAD };
+        now.since(*self.presences.met.get_or_insert(now)) >= patience
     }
 
     pub(super) fn presence_timeout(&mut self, now: Now, sink: &mut impl Sink) {

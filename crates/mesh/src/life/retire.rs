@@ -136,8 +136,8 @@ impl Mesh {
         Ok(false)
     }
 
-    /// An outdated member that is absent is no obstacle. Otherwise two that are gone would keep each
-    /// other in the mesh, and the mesh at their version.
+    /// An outdated member that is absent is no obstacle. Otherwise two that are gone would keep
+    /// each other in the mesh, and the mesh at their version.
     async fn check_no_outdated_member_is_here(&self) -> Result<(), RetireError> {
         let members = self.member_states().await?;
         let mut versions = self.versions().await?;
