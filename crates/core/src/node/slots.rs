@@ -234,7 +234,7 @@ impl Node {
         let now = Now { wall: self.mesh_time(now), ..now };
         let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
         let count = |slots: &Slots| [&slots.small, &slots.large].map(|pool| pool.in_use(now.mono));
-        // Only a search finds the keys that others deleted. It is worth its time when room is short.
+        // Only a search finds the keys that others deleted. It pays when room is short.
         let is_short = count(&writer.slots).iter().any(|pool| 4 * pool.used >= 3 * pool.slots);
         let is_due = |last| now.mono.since(last) >= SEARCH_INTERVAL;
         if is_short && writer.slots.searched.is_some_and(is_due) {

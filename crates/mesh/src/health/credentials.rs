@@ -85,8 +85,8 @@ impl Credential {
                  one. Renew it with `knhk-mesh cert rotate`, and send the node SIGHUP"
             ),
             CredentialKind::Authority => format!(
-                "the certificate of the authority {ends}. Add a newer one to the file of roots, and \
-                 send the node SIGHUP"
+                "the certificate of the authority {ends}. Add a newer one to the file of roots, \
+                 and send the node SIGHUP"
             ),
         }
     }

@@ -3,7 +3,7 @@
 //! ```text
 //!   the state of the node, its last writes ──> writes.rs ──────┐
 //!   its last claims, the leader's answer ────> claims.rs ──────┤
-//!   the outbox ──────────────────────────────> mail.rs ────────┼─> Health, with one list of problems
+//!   the outbox ──────────────────────────────> mail.rs ────────┼─> Health, with its problems
 //!   slots, mail, claims, agents ─────────────> quotas.rs ──────┤
 //!   pass, certificates ──────────────────────> credentials.rs ─┘
 //! ```

@@ -164,7 +164,7 @@ pub(super) fn all(
     all
 }
 
-/// Lasting members find other peers if this node has no room for them, so they only lower the limit.
+/// Lasting members find other peers if this node has no room for them, and only lower the limit.
 fn ephemeral_links(task: &TaskContext<'_>) -> Option<Quota> {
     let peers = task.node.linked().filter_map(|peer| task.node.registry().get(peer));
     let (ephemeral, lasting): (Vec<_>, Vec<_>) =
