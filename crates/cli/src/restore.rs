@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use knhk_mesh::config_file::FlagValue;
+use knhk_mesh::config_file::{FlagValue, edit};
 use knhk_mesh::identity::Signer;
 use knhk_mesh::key_file::{self, KeyFileError};
 use knhk_mesh::storage::StoreError;
@@ -18,6 +18,7 @@ use crate::control::{place, running};
 use crate::exit;
 use crate::failure::Failure;
 use crate::stdout;
+use crate::up::kept;
 
 /// Options of `restore`.
 #[derive(Debug, Args)]
@@ -91,6 +92,9 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
     let next = if asks { "; at its start, the node takes newer ones from its peers" } else { "" };
     stdout::print_line(&format!("{records} records of node {node} restored{next}"))?;
     eprint(&what_is_next(contents, &start, &recover));
+    if has_keys && config.file.is_none() {
+        eprint(&what_is_missing(&folder).unwrap_or_default());
+    }
     Ok(())
 }
 
@@ -100,13 +104,34 @@ fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> Strin
         None => "The backup has no claims, so tasks that were done can run again.".into(),
     };
     let when = match contents.is_some_and(|contents| contents.was_alone) {
-        true => "It was the only member. Then start its claims again:",
+        true => {
+            "It was the only member. Only if no other has joined since the backup, let it write \
+             and claim again:"
+        }
         false => {
             "Only if most of the leaders were lost too, run this once, on the node that has \
              operator.key:"
         }
     };
     format!("\nStart the node:\n\n  {start}\n\n{when}\n\n  {recover}\n\n{claims}\n")
+}
+
+/// Names the files outside the data folder that the node had, and that no backup holds.
+fn what_is_missing(folder: &Path) -> Option<String> {
+    let Some(Ok(options)) = kept::find(folder).map(std::fs::read_to_string) else {
+        return Some("If the node ran with a configuration, add it to the start: -c FILE\n".into());
+    };
+    let missing = |key| {
+        let file = folder.join(edit::get(&options, key)?.as_str()?);
+        (!file.exists()).then(|| file.display().to_string())
+    };
+    let key = missing("node.identity").map(|file| {
+        let restored = folder.join(key_file::KEY_FILE);
+        format!("Before the start, copy {} to {file}.\n", restored.display())
+    });
+    let others = ["extends", "node.certificate", "mesh.ca_file"].into_iter().filter_map(missing);
+    let others = others.map(|file| format!("Before the start, put {file} back.\n"));
+    Some(key.into_iter().chain(others).collect())
 }
 
 fn no_key(error: &KeyFileError, file: &Path) -> Failure {

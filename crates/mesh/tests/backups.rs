@@ -180,14 +180,16 @@ async fn keys_are_in_a_backup_only_on_request_and_replace_no_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_only_member_waits_for_nobody() {
+async fn the_only_member_waits_for_members_that_joined_later_until_its_leaders_are_recovered() {
     let site = Site::new("backup-alone");
     let ada = started(site.node(1, "ada").found().join().await.unwrap()).await;
     ada.incr("n", 1).await.unwrap();
     assert!(ada.back_up_with(site.path("file"), Keys::Included).await.unwrap().was_alone);
     ada.close().await;
     let ada = site.restored(1, "file", "again").await;
-    eventually(|| async { ada.status().await.unwrap().phase != Phase::Recovering }).await;
+    tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+    assert_eq!(ada.status().await.unwrap().phase, Phase::Recovering);
+    ada.recover_leaders(None).await.unwrap();
     ada.incr("n", 1).await.unwrap();
     assert_eq!(ada.counter("n").await.unwrap(), Some(2));
 }

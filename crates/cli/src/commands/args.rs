@@ -91,7 +91,7 @@ pub(crate) enum Ask {
     /// Copy what a running node holds into a new file
     ///
     /// The file has the records of all members, the node's mail, and the claims. With --with-keys,
-    /// `knhk-mesh restore` needs nothing else to bring the node back.
+    /// `knhk-mesh restore` needs no other file of the data folder.
     Backup(Backup),
     /// Print the round-trip time to a linked peer
     Ping(Ping),

@@ -99,7 +99,7 @@ impl Options {
     fn warn_of_differences(&self, text: &str, log: Log) {
         let flags = self.run.flags();
         let is_open = |path: &str| !PATHS.contains(&path) && flags.iter().all(|it| it.key != path);
-        let both = self.in_both(text).into_iter();
+        let both = self.in_both(text).into_iter().filter(|_| self.run.config.is_some());
         let both = both.filter(|(path, differs)| *differs && is_open(path));
         let paths = Vec::from_iter(both.map(|(path, _)| path));
         let Some(file) = self.file.as_ref().filter(|_| !paths.is_empty()) else { return };
@@ -115,7 +115,10 @@ impl Options {
     /// Writes the options of a node that has started with `config`, and listens on `port`.
     pub(super) fn remember(&self, config: &NodeConfig, port: u16) -> io::Result<()> {
         // Somebody may have edited the file while the node was joining.
-        let mut text = self.with_file(&kept::read(&self.folder)?);
+        let text = kept::read(&self.folder)?;
+        // The variable may be meant for another node, so its file counts only for this start.
+        let is_given = self.run.config.is_some();
+        let mut text = if is_given { self.with_file(&text) } else { kept::upgraded(&text) };
         let mut values = serde_json::to_value(config)?;
         let bind = config.node.bind.map(|bind| SocketAddr::new(bind.ip(), port));
         values["node"]["bind"] = json!(bind);

@@ -82,11 +82,11 @@ impl Credential {
             }
             CredentialKind::Certificate => format!(
                 "the certificate of this node {ends}, and the others refuse a node without a valid \
-                 one. Renew it with `knhk-mesh cert rotate`, and send the node SIGHUP"
+                 one. Renew it with `knhk-mesh cert rotate`, and restart the node"
             ),
             CredentialKind::Authority => format!(
                 "the certificate of the authority {ends}. Add a newer one to the file of roots, \
-                 and send the node SIGHUP"
+                 and restart the node"
             ),
         }
     }

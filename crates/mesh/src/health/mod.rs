@@ -128,13 +128,15 @@ impl Monitor {
             .extend(quotas.iter().filter(|quota| quota.is_short()).cloned().map(Problem::Quota));
         let credentials = credentials::all(task, &names);
         problems.extend(credentials.iter().filter(|one| one.ends_soon).cloned().map(Problem::Ends));
+        // A cause may replace the problems that it explains.
+        let writes_stop = problems.iter().any(Problem::stops_writes);
         causes::explain(task, &status, &self.leaders, &names, &mut problems);
         let is_refused = problems
             .iter()
             .any(|problem| matches!(problem, Problem::Refused(_) | Problem::PassEnded { .. }));
         let takes_part = matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready)
             && !task.node.is_retired(&status.node);
-        let can_write = takes_part && !problems.iter().any(Problem::stops_writes);
+        let can_write = takes_part && !writes_stop && !problems.iter().any(Problem::stops_writes);
         let is_member = takes_part && !is_refused;
         Health { is_member, can_write, claims, undelivered, quotas, credentials, problems }
     }

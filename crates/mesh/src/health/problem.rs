@@ -104,7 +104,8 @@ pub enum Problem {
         "writes wait, because this node has lost its records or was restored, and a member may \
          hold newer ones. {}",
         if *is_alone {
-            "It knows no other member: if there is none, stop it, move state.redb away, and run \
+            "It knows no other member. If there is none, run `knhk-mesh leaders recover --yes` \
+             where `restore` has named that; otherwise stop it, move state.redb away, and run \
              `knhk-mesh restore BACKUP --newest`"
         } else {
             "Start another member, which sends them within seconds"

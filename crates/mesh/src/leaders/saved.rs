@@ -29,8 +29,6 @@ use crate::storage::restored::{self, Note};
 const UNKNOWN_EPOCHS: u16 = 4;
 /// How often a restored node looks for leaders.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// How long a node that was the only member waits for members that joined after its backup.
-const WAIT_ALONE: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SavedClaims {
@@ -151,20 +149,8 @@ impl Leaders {
 
     /// Completes the start of a node whose folder was restored, and then deletes `note`.
     pub(crate) async fn return_from_backup(self: Arc<Self>, note: Note) {
-        let alone = async {
-            sleep(WAIT_ALONE).await;
-            let end = self.context.peers.with_node(move |task| {
-                let has_contacts =
-                    !task.effects.links.is_empty() || !task.effects.dialler.seeds().is_empty();
-                if note.was_alone && !has_contacts && task.node.status(task.now).members == 1 {
-                    task.node.end_recovery(task.effects);
-                }
-            });
-            end.await;
-        };
-        let both = async { tokio::join!(alone, self.hand_in(note.claims.as_ref())) };
         tokio::select! {
-            _ = both => {}
+            _ = self.hand_in(note.claims.as_ref()) => {}
             () = self.stopped() => {}
         }
     }
