@@ -38,7 +38,9 @@ pub(crate) fn own_socket(reach: &Reach) -> Result<PathBuf, Failure> {
 
 /// Runs `down`.
 pub(crate) async fn run(Down { reach }: Down, json: bool) -> Result<(), Failure> {
-    let number = stop(&own_socket(&reach)?, reach.timeout).await?;
+    let socket = own_socket(&reach)?;
+    let number = stop(&socket, reach.timeout).await?;
+    socket.parent().map_or(Ok(()), crate::run::former_member::check_nothing_is_kept)?;
     if json { stdout::print_line(&json!({ "pid": number })) } else { Ok(()) }
 }
 

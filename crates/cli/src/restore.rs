@@ -69,7 +69,16 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
         let node = key_file::load(&key).map_err(|error| no_key(&error, &restore.file))?.node_id();
         config.restore(&restore.file, &folder, node, trust).map(|own| (node, own))
     };
-    let (node, own) = restored.map_err(|error| refused(&error))?;
+    let (node, own) = restored.map_err(|error| match error {
+        RestoreError::Exists { .. } | RestoreError::Copy(StoreError::Foreign { .. })
+            if has_keys =>
+        {
+            let message = format!("{} holds a node already", folder.display());
+            let help = "restore into an empty folder: --data-dir DIR; nothing was changed";
+            Failure::new("conflict", &message, help).ending_with(exit::CONFLICT)
+        }
+        _ => refused(&error),
+    })?;
     let flag = running::end_of_command(&place::in_folder(&folder));
     let start = match &config.file {
         Some(file) => format!("knhk-mesh run -c {file}{flag}"),

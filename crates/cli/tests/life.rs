@@ -82,6 +82,29 @@ fn the_line_that_join_and_send_give_frees_the_name_of_a_reinstalled_machine() {
     assert_eq!(ada.get("result"), None);
 }
 
+#[test]
+fn down_fails_for_an_ephemeral_machine_that_holds_the_only_copy_and_a_restart_hands_it_over() {
+    let folder = Folder::new();
+    let (ada, _) = member(&folder, "ada", "ada", &["up"]);
+    let invitation = ada.tell(&["invite", "--ephemeral"]);
+    let (job, _) = member(&folder, "job", "job", &["join", invitation.trim()]);
+    stop(ada);
+    job.tell(&["set", "result", "42"]);
+    let down = job.ask(&["down"]);
+    assert_eq!(down.status.code(), Some(1));
+    assert!(text(&down.stderr).contains("its 1 record"), "{}", text(&down.stderr));
+    assert_eq!(job.exit_code(), Some(0));
+
+    let (ada, _) = member(&folder, "ada", "ada", &["up"]);
+    let (job, _) = member(&folder, "job", "job", &["up", "--seeds", &ada.address]);
+    ada.await_value("result", "42");
+    until("job knows that ada is back", || {
+        (job.json(&["status"])["others"][0]["state"] == "here").then_some(())
+    });
+    job.tell(&["down"]);
+    ada.await_members(1);
+}
+
 /// One ephemeral machine writes, claims and ends. A third of them are killed.
 fn short_life(folder: &Folder, invitation: &str, life: usize, lasting: &str) {
     let name = format!("job{life}");

@@ -90,9 +90,11 @@ pub(crate) async fn invite(call: Call, body: Body) -> Answer<Invited> {
             InviteError::NotNeeded => {
                 ("open_mesh", "start other nodes with `knhk-mesh run --seeds ADDRESS`")
             }
-            InviteError::NotAnInviter | InviteError::NoOperatorKey => {
-                ("denied", "run the command on that machine")
-            }
+            InviteError::NotAnInviter | InviteError::NoOperatorKey => (
+                "denied",
+                "run the command on that machine. If it is gone, copy operator.key into the data \
+                 folder of this node, and restart it",
+            ),
             InviteError::Denied => ("denied", "run the command on a machine that is a member"),
             InviteError::Region(_) => ("denied", "name this region, or ask another inviter"),
             InviteError::OutOfRange => ("usage", "choose other limits"),

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use axum::Json;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::{
-    FindError, Handover, LeaveError, Mesh, NotRetired, RetireError, Stopped, key_file,
+    FindError, Handover, LeaveError, Mesh, NotRetired, RetireError, Stopped, WriteError, key_file,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -126,6 +126,10 @@ pub(crate) async fn retire(call: Call, body: Body) -> Answer<Retired> {
     let new = call.node.retire(id, key).await.map_err(|error| {
         let (code, help) = match error {
             RetireError::Stopped(stopped) => return stopped.into(),
+            RetireError::Refused(NotRetired::Write(WriteError::Busy { .. })) => {
+                let message = "this node cannot write yet, so it cannot retire a member";
+                return Error::new("busy", message, "`knhk-mesh status` says what it waits for");
+            }
             RetireError::Refused(NotRetired::Write(error)) => return error.into(),
             RetireError::Here(_) => ("conflict", "run `knhk-mesh leave` on that machine"),
             RetireError::Unknown(_) => ("not_found", "list the nodes with `knhk-mesh peers`"),

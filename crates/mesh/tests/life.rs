@@ -106,6 +106,17 @@ async fn retiring_an_absent_member_frees_its_name_and_returns_its_mail() {
 }
 
 #[tokio::test]
+async fn the_member_that_stays_when_the_founder_leaves_has_its_claims_and_no_problem() {
+    let ada = founder().await;
+    let bob = invited(&ada, "bob").await.join().await.unwrap();
+    knows(&ada, 1).await;
+    assert!(ada.depart(false).await.unwrap().was_last_inviter);
+    eventually(|| async { bob.network().await.unwrap().seeds[0].failure.is_some() }).await;
+    eventually(|| async { bob.health().await.unwrap().problems.is_empty() }).await;
+    assert_eq!(bob.leaders()[0].voters, [bob.node_id()]);
+}
+
+#[tokio::test]
 async fn an_inviter_retires_without_the_key_of_the_operator() {
     let ada = founder().await;
     let invitation = ada.invite(Grant { inviter: true, ..Grant::default() }).await.unwrap();

@@ -147,7 +147,7 @@ pub(super) fn absent(status: &Status) -> String {
     let mut absent: Vec<_> = status.others.iter().filter(|one| one.state == "asleep").collect();
     absent.sort_by_key(|one| one.asleep_s.unwrap_or(u64::MAX));
     let named = absent.iter().take(MOST_NAMED).map(|one| match one.asleep_s {
-        Some(since @ 1..) => format!("{} for {}", one.name, in_words(Duration::from_secs(since))),
+        Some(since @ 2..) => format!("{} for {}", one.name, in_words(Duration::from_secs(since))),
         _ => one.name.clone(),
     });
     let named = named.collect::<Vec<_>>().join(", ");
@@ -162,7 +162,10 @@ async fn leave(ask: &Leave, json: bool) -> Result<(), Failure> {
     let socket = crate::down::own_socket(&ask.reach)?;
     let link = Link { socket, reach: patient(&ask.reach), agent: None };
     let Status { name, .. } = link.ask(status()).await?;
-    confirm(&format!("{name} leaves the mesh for good. What it wrote stays. Go on?"), ask.yes)?;
+    let has_key = link.socket.with_file_name("operator.key").exists();
+    let key = if has_key { " The mesh still needs the operator.key in its folder." } else { "" };
+    let question = format!("{name} leaves the mesh for good. What it wrote stays.{key} Go on?");
+    confirm(&question, ask.yes)?;
     let progress = indicatif::ProgressBar::new_spinner().with_message("handing over");
     progress.enable_steady_tick(Duration::from_millis(100));
     let request = Request::new(Method::POST, "/v1/leave").json(&json!({ "force": ask.force }));

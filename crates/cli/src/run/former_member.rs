@@ -11,6 +11,10 @@ use crate::failure::Failure;
 
 /// A file that says that the node of its folder is no member any more.
 const MARK: &str = "left";
+/// A file with the reason why an ephemeral node has stopped without leaving.
+const KEPT: &str = "not-handed-over";
+pub(super) const START_AGAIN: &str =
+    "start it again within ten minutes, while another member is here";
 /// The beginnings of the names of the files that belong to one key.
 const OF_ONE_KEY: [&str; 7] =
     ["state.", "others.", "leaders", "peers", "invitations", "membership", KEY_FILE];
@@ -23,6 +27,21 @@ pub(super) fn mark(folder: Option<&Path>, is_gone: bool) {
         true => std::fs::write(mark, "This node has left its mesh, or was retired.\n"),
         false => std::fs::remove_file(mark),
     };
+}
+
+/// Notes why an ephemeral node has stopped without leaving, or that it has started again.
+pub(super) fn note_kept(folder: Option<&Path>, why: Option<&str>) {
+    let Some(note) = folder.map(|folder| folder.join(KEPT)) else { return };
+    // The log has the same text.
+    let _ = why.map_or_else(|| std::fs::remove_file(&note), |why| std::fs::write(&note, why));
+}
+
+/// Fails if the node that has just stopped in `folder` holds what no other member has.
+pub(crate) fn check_nothing_is_kept(folder: &Path) -> Result<(), Failure> {
+    match std::fs::read_to_string(folder.join(KEPT)) {
+        Ok(why) => Err(Failure::new("not_handed_over", &why, START_AGAIN)),
+        Err(_) => Ok(()),
+    }
 }
 
 /// Whether the node of `folder` is known to be gone from its mesh.

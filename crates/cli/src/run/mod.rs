@@ -20,13 +20,13 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use knhk_mesh::Mesh;
 use knhk_mesh::admission::Invitation;
 use knhk_mesh::config_file::{NodeConfig, Note, Origin};
 use knhk_mesh::data_folder::{self, Verdict};
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::storage::Health;
 use knhk_mesh::transport::{BindError, DialError};
+use knhk_mesh::{LeaveError, Mesh};
 use knhk_mesh_core::node::Phase;
 use knhk_mesh_core::partition::PartitionStatus;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -318,6 +318,7 @@ struct Service<'a> {
 
 impl<'a> Service<'a> {
     fn new(run: &'a Run, log: Log, mesh: Mesh, config: NodeConfig) -> Self {
+        former_member::note_kept(config.node.data_dir.as_deref(), None);
         let started = config.clone();
         let current = config;
         Service {
@@ -403,13 +404,22 @@ impl<'a> Service<'a> {
     async fn close(&self, serving: Serving) {
         // Removing the socket could wait for a stalled disk, so the node stops meanwhile.
         let removal = tokio::task::spawn_blocking(move || drop(serving));
-        if let Err(why) = self.mesh.close_and_report().await {
-            let help = "start it again within ten minutes, while another member is here";
-            self.log.warn(&why.to_string(), &[("help", help.into())]);
+        // `down` reads the note when the folder is free, so it is written while the node runs.
+        if self.mesh.is_ephemeral().await == Ok(true)
+            && let Err(why @ LeaveError::WouldLose(_)) = self.mesh.depart(false).await
+        {
+            let why = why.to_string();
+            self.log.warn(&why, &[("help", former_member::START_AGAIN.into())]);
+            former_member::note_kept(self.started.node.data_dir.as_deref(), Some(&why));
         }
+        self.mesh.close().await;
         if self.mesh.has_left() {
+            former_member::note_kept(self.started.node.data_dir.as_deref(), None);
             former_member::mark(self.started.node.data_dir.as_deref(), true);
-            self.log.say("this machine has left the mesh");
+            match self.log.is_for_a_person() {
+                true => self.log.say("this machine has left the mesh"),
+                false => self.log.info("left the mesh", &[]),
+            }
         }
         let _ = removal.await;
     }

@@ -63,9 +63,8 @@ impl Node {
             for mail in self.mail.outbox.give_up(&to, &mut on_disk) {
                 let at = if mail.to_agent.is_empty() { "" } else { "@" };
                 let mut text = format!(
-                    "Not delivered: {} is gone for good, and never got this message for \
-                     {}{at}{}:\n",
-                    member.name, mail.to_agent, member.name,
+                    "Not delivered to {}{at}{}, which is gone for good: ",
+                    mail.to_agent, member.name,
                 )
                 .into_bytes();
                 text.extend_from_slice(&mail.payload);

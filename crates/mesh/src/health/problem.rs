@@ -108,7 +108,8 @@ pub enum Problem {
              where `restore` has named that; otherwise stop it, move state.redb away, and run \
              `knhk-mesh restore BACKUP --newest`"
         } else {
-            "Start another member, which sends them within seconds"
+            "Start another member, which sends them within seconds. If all are gone for good, stop \
+             it, move state.redb away, and run `knhk-mesh restore BACKUP --newest`"
         }
     )]
     #[non_exhaustive]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use knhk_mesh_core::config::Mode;
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::frame::header::MAX_AHEAD;
+use knhk_mesh_core::identity::Scope;
 use knhk_mesh_core::messages::Receipt;
 use knhk_mesh_core::node::{Phase, Status};
 use knhk_mesh_core::partition::PartitionStatus;
@@ -67,13 +68,15 @@ pub(super) fn problems(
     let takes_part = problems.is_empty();
     let dialler = &task.effects.dialler;
     let is_alone = || status.links == 0 && status.members == 1 && names.len() == 1;
+    // The seed of a node whose other members have all left is one of them.
+    let has_met_others = task.node.store(Scope::Mesh).author_count() > 1;
     if takes_part && status.links == 0 {
         let unreached = dialler.seeds().into_iter().find_map(|seed| {
             let why = seed.failure?.to_string();
             Some(Problem::Unreached { seed: seed.seed, why })
         });
         let refused = dialler.refused_by().map(Problem::Refused);
-        problems.extend(refused.or(unreached.filter(|_| is_alone())));
+        problems.extend(refused.or(unreached.filter(|_| is_alone() && !has_met_others)));
     }
     problems.extend(dialler.other_versions().map(|(addr, other)| {
         let name = other.node.and_then(|node| names.get(&node));

@@ -110,25 +110,13 @@ impl Mesh {
     /// are stored. Afterwards the address and the folder are free. Does nothing if the node has
     /// stopped.
     ///
-    /// An ephemeral node leaves instead, unless something would be lost by that.
+    /// An ephemeral node leaves instead, unless something would be lost by that. Then it can start
+    /// again within ten minutes. Call [`Mesh::depart`] first to learn which it is.
     pub async fn close(&self) {
-        // What could not be handed over is for the caller of the other method.
-        let _ = self.close_and_report().await;
-    }
-
-    /// Does the same as [`Mesh::close`].
-    ///
-    /// # Errors
-    /// [`LeaveError::WouldLose`] if the node is ephemeral, and has stopped without leaving. It can
-    /// start again within ten minutes, and hand over the rest.
-    pub async fn close_and_report(&self) -> Result<(), LeaveError> {
-        let left = match self.is_ephemeral().await {
-            Ok(true) => self.depart(false).await.map(drop),
-            Ok(false) | Err(Stopped) => Ok(()),
-        };
-        self.inner.leaders.hand_over(false).await;
+        if self.is_ephemeral().await != Ok(true) || self.depart(false).await.is_err() {
+            self.inner.leaders.hand_over(false).await;
+        }
         self.stop(Farewell::Silent).await;
-        left.or_else(|why| if matches!(why, LeaveError::Stopped(_)) { Ok(()) } else { Err(why) })
     }
 
     /// Stops the node without a word to the mesh, as a crash would. This is for tests and drills.
