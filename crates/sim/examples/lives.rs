@@ -44,8 +44,11 @@ fn main() -> ExitCode {
     world.run_for(Duration::from_secs(60));
     let before = idle(&mut world);
     for lived in (0..lives).step_by(AT_A_TIME) {
-        world.live_briefly(LASTING, AT_A_TIME.min(lives - lived));
-        world.run_for(Duration::from_secs(2));
+        if !world.live_briefly(LASTING, AT_A_TIME.min(lives - lived)) {
+            eprintln!("after {lived} lives, a write or a goodbye has reached nobody");
+            return ExitCode::FAILURE;
+        }
+        world.run_for(Duration::from_secs(10));
         if lived % 1_000 == 0 {
             eprintln!("{lived} of {lives} lives");
         }

@@ -58,6 +58,8 @@ pub(crate) struct Host {
     pub(crate) uplink_busy: u64,
     /// How often it moved to another address.
     pub(crate) moves: u8,
+    /// Whether repair never reaches it, so that its cost does not grow with the state.
+    pub(crate) is_brief: bool,
     /// Bytes sent.
     pub(crate) sent: u64,
     /// A fingerprint of each record that it signed in the scope of the mesh.
@@ -94,6 +96,7 @@ impl Host {
             conduct: None,
             uplink_busy: 0,
             moves: 0,
+            is_brief: false,
             sent: 0,
             signed: HashMap::default(),
         }

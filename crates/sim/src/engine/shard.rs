@@ -205,11 +205,15 @@ impl Shard {
         bytes: &Bytes,
         shared: &Shared,
     ) {
+        let skips = lane == Lane::Bulk && self.hosts[local].is_brief;
         if Tag::of(bytes).is_none() {
             match Message::decode(bytes) {
+                Ok(Message::Proofs(_) | Message::Denial(_)) if skips => {}
                 Ok(message) => self.call(ms, local, shared, Input::Control(via, &message)),
                 Err(why) => self.call(ms, local, shared, Input::Refused(via, why)),
             }
+            return;
+        } else if skips {
             return;
         }
         let host = &self.hosts[local];

@@ -49,43 +49,47 @@ impl World {
 
     /// Lets `count` ephemeral nodes join at the same time, through the first `lasting` nodes. Each
     /// sets the key `result/` with its index, and ends as soon as a peer has that: every third one
-    /// is killed, and the others leave. Returns false if a write has reached nobody.
+    /// is killed, and the others leave. Returns false if a write or a goodbye has reached nobody.
+    ///
+    /// The results of earlier lives are sent to these nodes, but do not arrive: verifying them
+    /// would make the run quadratic.
     pub fn live_briefly(&mut self, lasting: usize, count: usize) -> bool {
         let mut alive = Vec::new();
         for _ in 0..count {
             let i = self.add_ephemeral(self.len() % lasting);
+            self.engine.host_mut(i).is_brief = true;
             let Ok(key) = Key::new(format!("result/{i}")) else { return false };
             self.write(i, &Op::Set { key: key.clone(), value: "done".into(), ttl: None });
             alive.push((i, key));
         }
-        let all_ended = self.run_until(self.now() + PATIENCE, |world| {
+        let mut leaving: Vec<NodeIx> = Vec::new();
+        self.run_until(self.now() + PATIENCE, |world| {
             let wall = world.clock().wall;
-            alive.retain(|(i, key)| {
-                let has = |peer| world.node(peer).store(Scope::Mesh).get(key, wall).is_some();
-                let has_arrived = (0..lasting).any(has);
-                match has_arrived {
-                    true if i % 3 == 0 => world.end_life(*i),
-                    true => world.leave(*i),
-                    false => {}
-                }
-                !has_arrived
-            });
-            alive.is_empty()
-        });
-        self.run_for(LAST_WORDS);
-        for i in self.len() - count..self.len() {
-            self.end_life(i);
-        }
-        all_ended
+            let at_a_peer = |world: &World, holds: &dyn Fn(&Node) -> bool| {
+                (0..lasting).any(|peer| holds(world.node(peer)))
+            };
+            let has = |key: &Key| {
+                at_a_peer(world, &|node| node.store(Scope::Mesh).get(key, wall).is_some())
+            };
+            let written = Vec::from_iter(alive.extract_if(.., |(_, key)| has(key)).map(|(i, _)| i));
+            let has_left = |i: &mut NodeIx| {
+                let id = world.id(*i);
+                at_a_peer(world, &|node| node.member(&id).is_some_and(|member| member.left))
+            };
+            let left = Vec::from_iter(leaving.extract_if(.., has_left));
+            let (killed, orderly): (Vec<_>, Vec<_>) = written.into_iter().partition(|i| i % 3 == 0);
+            killed.into_iter().chain(left).for_each(|i| world.end_life(i));
+            orderly.iter().for_each(|i| world.leave(*i));
+            leaving.extend(orderly);
+            alive.is_empty() && leaving.is_empty()
+        })
     }
 
     /// Kills node `i` for good, and frees the memory of its state.
     fn end_life(&mut self, i: NodeIx) {
-        if self.is_up(i) {
-            self.kill(i);
-            let empty: Node = self.make_node(i, &Restored::default());
-            let host = self.engine.host_mut(i);
-            (host.node, host.events) = (empty, Vec::new());
-        }
+        self.kill(i);
+        let empty = self.make_node(i, &Restored::default());
+        let host = self.engine.host_mut(i);
+        (host.node, host.events) = (empty, Vec::new());
     }
 }
