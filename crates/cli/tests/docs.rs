@@ -114,8 +114,8 @@ fn the_two_nodes_of_the_readme_exchange_a_key_and_the_examples_work_against_them
     }
     // These use curl, which not every machine has.
     if Command::new("curl").arg("--version").output().is_ok() {
-        for block in blocks(&read("docs/CLI.md"), "The interface") {
-            follow(&folder.0, &block);
+        for section in ["On the socket", "On loopback"] {
+            follow(&folder.0, &blocks(&read("docs/HTTP.md"), section)[0]);
         }
     }
     for file in ["list.txt", "peers.txt", "status.json", "digest.txt", "ping.txt"] {

@@ -9,7 +9,7 @@ fn of(values: &[f64]) -> Summary {
 }
 
 #[test]
-fn the_example_of_the_specification_adds_up() {
+fn weighted_rates_add_up_over_three_levels() {
     let edge = |executions: f64, rate| {
         let share = executions / 2_000.0;
         let agent = [("executions", share, 1.0), ("completion_rate", rate, share)];
