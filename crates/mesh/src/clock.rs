@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use jiff::Timestamp;
 pub use knhk_mesh_core::time::{Hlc, WallMs};
 use knhk_mesh_core::time::{Now, Time};
 use tokio::time::Instant;
@@ -84,10 +85,8 @@ impl WallClock {
 
 /// A time for people, to the minute.
 pub(crate) fn in_utc(time: WallMs) -> String {
-    /// The end of the year 9999, after which dates cannot be written.
-    const LAST_MS: u64 = 253_402_300_799_000;
-    let time = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(time.0.min(LAST_MS));
-    format!("{} {:02}:{:02} UTC", time.date(), time.hour(), time.minute())
+    let time = i64::try_from(time.0).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    time.unwrap_or(Timestamp::MAX).strftime("%F %R UTC").to_string()
 }
 
 /// Says how far and in which direction a clock differs, such as "2 h ahead of".
@@ -150,6 +149,12 @@ mod tests {
         assert_eq!(clock.now(), Now { mono: Time::from_ms(250), wall: WallMs(90) });
         assert_eq!(clock.instant(Time::from_ms(250)), Instant::now());
         assert!(clock.instant(Time(u64::MAX)) > Instant::now());
+    }
+
+    #[test]
+    fn every_time_has_a_date() {
+        assert_eq!(in_utc(WallMs(1_800_000_059_999)), "2027-01-15 08:00 UTC");
+        assert!(in_utc(WallMs(u64::MAX)).starts_with("9999-12-3"));
     }
 
     #[tokio::test(start_paused = true)]

@@ -44,6 +44,8 @@ mod error;
 pub mod health;
 pub mod key_file;
 pub mod leaders;
+#[doc(hidden)]
+pub mod lease;
 mod legacy;
 mod life;
 mod mail;

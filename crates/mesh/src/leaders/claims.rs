@@ -11,22 +11,21 @@ use futures_core::Stream;
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::error::in_words;
 use knhk_mesh_core::identity::NodeId;
-use knhk_mesh_core::time::WallMs;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::protocol::{Answer, Position, Query, Request};
 use super::table::{Action, ClaimState, Holder, Lease, Name, Outcome, PAGE};
 use super::{Context, lock};
-use crate::clock::WallClock;
 use crate::error::Stopped;
+use crate::lease::{self, Deadline, Loss, Renewal};
 use crate::mesh::Mesh;
 use crate::node_task::Command;
 
 const TTLS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
 /// The pause before a request is repeated.
 const RETRY: Duration = Duration::from_millis(50);
-/// How often a holder looks at the wall clock, and a watcher asks for changes.
+/// How often a watcher asks for changes.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// How long a node tries to free a claim that nobody wants any more.
 const CLEAN_UP: Duration = Duration::from_secs(60);
@@ -334,39 +333,6 @@ const fn is_final(answer: &Answer) -> bool {
     !matches!(answer, Answer::No | Answer::Outcome(Outcome::Elsewhere))
 }
 
-/// The end of a lease as its holder has to count it: from before the request, with a margin of 1 %
-/// for the drift of clocks, and including the time in which the machine slept.
-#[derive(Clone, Debug)]
-pub struct Deadline {
-    ttl: Duration,
-    clock: WallClock,
-    began: (Instant, WallMs),
-}
-
-impl Deadline {
-    /// The end of a lease of `ttl` that is requested after this call.
-    #[must_use]
-    pub fn after(ttl: Duration, clock: WallClock) -> Self {
-        Deadline { ttl, began: (Instant::now(), clock.now()), clock }
-    }
-
-    /// The time that is left.
-    #[must_use]
-    pub fn left(&self) -> Duration {
-        // The monotonic clock stands still during sleep, and the wall clock can be set back.
-        let (instant, wall) = self.began;
-        let by_wall = Duration::from_millis(self.clock.now().0.saturating_sub(wall.0));
-        (self.ttl - self.ttl / 100).saturating_sub(by_wall.max(instant.elapsed()))
-    }
-
-    /// Waits until at most `rest` is left.
-    pub async fn until_left(&self, rest: Duration) {
-        while self.left() > rest {
-            sleep(self.left().saturating_sub(rest).min(LOOK_EVERY)).await;
-        }
-    }
-}
-
 /// A claim that was granted. It expires unless it is [renewed](Claim::keep). Dropping it frees it.
 #[must_use = "dropping a claim frees it"]
 pub struct Claim {
@@ -404,26 +370,30 @@ impl Claim {
     /// [`ClaimError::Lost`] is final. After [`ClaimError::Unavailable`], the rest of the time
     /// remains.
     pub async fn renew(&mut self) -> Result<(), ClaimError> {
-        let deadline = Deadline::after(self.deadline.ttl, self.context.clock.clone());
-        let fence = self.act(Action::Renew(deadline.ttl)).await?;
+        let deadline = self.deadline.renewed();
+        let fence = self.act(Action::Renew(deadline.ttl())).await?;
         // A delayed copy of the first request may have taken the claim again after another holder.
         self.may_be_held &= fence == Some(self.fence);
         self.deadline = deadline;
         if self.may_be_held { Ok(()) } else { Err(ClaimError::Lost) }
     }
 
-    /// Renews the claim whenever half of its time is over, and returns when it is lost. Cancel
+    /// Renews the claim whenever a third of its time is over, and returns when it is lost. Cancel
     /// safe.
     pub async fn keep(&mut self) {
-        while !self.left().is_zero() {
-            let deadline = self.deadline.clone();
-            deadline.until_left(deadline.ttl / 2).await;
-            tokio::select! {
-                biased;
-                () = deadline.until_left(Duration::ZERO) => {}
-                _ = self.renew() => {}
+        let Claim { context, name, holder, fence, deadline, may_be_held: true } = self else {
+            return;
+        };
+        let (context, name, holder, fence) = (&*context, &*name, &*holder, *fence);
+        let renew = |next: Deadline| async move {
+            match context.act(name, holder, Action::Renew(next.ttl())).await {
+                Ok(granted) if granted == Some(fence) => Renewal::Granted,
+                Err(ClaimError::Unavailable) => Renewal::Failed,
+                _ => Renewal::Refused,
             }
-        }
+        };
+        let loss = lease::keep(deadline, Duration::ZERO, renew).await;
+        self.may_be_held = loss != Loss::Refused;
     }
 
     /// Marks the work as done, so that nobody gets the claim for 30 days. If the leaders do not

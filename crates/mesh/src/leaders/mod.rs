@@ -48,12 +48,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::agents::{Agent, Agents, Filter};
 use crate::clock::WallClock;
+#[doc(inline)]
+pub use crate::lease::Deadline;
 use crate::life;
 use crate::node_task::Command;
 use crate::storage::StoreError;
 use crate::survey::{self, Report};
 pub use check::{ClaimsCheck, Obstacle, ObstacleKind};
-pub use claims::{Claim, ClaimChanges, ClaimError, ClaimInfo, Deadline};
+pub use claims::{Claim, ClaimChanges, ClaimError, ClaimInfo};
 pub use groups::{FoundError, Group};
 pub use hand_over::{KeptSeat, WhyKept};
 use log::Log;
