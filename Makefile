@@ -4,8 +4,8 @@
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
-.PHONY: help test verify fmt-check unit docs deny fix coverage fuzz fuzz-keep bench bench-peers \
-	sim-check sim-accept sim-nightly help-accept kill-loop lives machines hostile attacker chaos \
+.PHONY: help test verify fmt-check unit docs deny fix coverage fuzz fuzz-keep fuzz-unpack bench \
+	bench-peers sim-check sim-accept sim-nightly help-accept kill-loop lives machines hostile attacker chaos \
 	leaders clients clients-python clients-test mypy ruff wheel binary faults faults-rules \
 	compat compat-api compat-python compat-upgrade last-release
 
@@ -217,7 +217,7 @@ coverage: ## Prints the line coverage of each crate.
 
 # The report of a crash needs the symbols.
 fuzz fuzz-keep: export CARGO_PROFILE_RELEASE_STRIP := false
-fuzz: ## Runs every fuzz target for SECONDS_PER_TARGET (60) seconds.
+fuzz: fuzz-unpack ## Runs every fuzz target for SECONDS_PER_TARGET (60) seconds.
 	@if ! command -v cargo-fuzz >/dev/null; then \
 		echo "fuzz: cargo-fuzz is missing; to install: cargo install cargo-fuzz --locked"; exit 1; \
 	fi
@@ -229,10 +229,21 @@ fuzz: ## Runs every fuzz target for SECONDS_PER_TARGET (60) seconds.
 			-max_total_time=$(SECONDS_PER_TARGET) -max_len=4096 -print_final_stats=1 || exit 1; \
 	done
 
-fuzz-keep: ## Moves new inputs of `make fuzz` to fuzz/corpus.
+fuzz-unpack: ## Unpacks the archives of fuzz/corpus into folders beside them.
+	@for archive in fuzz/corpus/*.tar.gz; do tar -xzf "$$archive" -C fuzz/corpus; done
+
+# The name of an input is its hash, so an archive with the same names is left as it is.
+fuzz-keep: fuzz-unpack ## Adds the inputs of `make fuzz` that reach new code to the archives of fuzz/corpus.
 	@for target in $$($(CARGO) fuzz list); do \
 		mkdir -p "fuzz/found/$$target" "fuzz/corpus/$$target"; \
 		$(CARGO) fuzz run -s none --features engine "$$target" "fuzz/corpus/$$target" "fuzz/found/$$target" "fuzz/seeds/$$target" -- -merge=1 || exit 1; \
+		archive="fuzz/corpus/$$target.tar.gz"; \
+		inputs=$$(cd fuzz/corpus && find "$$target" -type f | LC_ALL=C sort); \
+		if [ -f "$$archive" ] && [ "$$inputs" = "$$(tar -tzf "$$archive")" ]; then continue; fi; \
+		[ -n "$$inputs" ] || continue; \
+		tar -czf "$$archive.new" --owner=0 --group=0 --numeric-owner -C fuzz/corpus -T - <<<"$$inputs"; \
+		mv "$$archive.new" "$$archive"; \
+		echo "fuzz-keep: renewed $$archive"; \
 	done
 
 bench: ## Measures the cost of a record; BENCH (hot_path), BENCH_ARGS (--json).
