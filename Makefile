@@ -191,7 +191,7 @@ wheel: ## Builds the Python package into target/wheels, with a release build or 
 	$(PYTHON) -m pip wheel --no-deps -w target/wheels ./clients/python
 
 help-accept: ## Stores the current help texts of the command line as the expected ones.
-	HELP_ACCEPT=1 $(CARGO) test $(LOCKED) -p knhk-mesh-cli every_help_text
+	UPDATE_EXPECTED=1 $(CARGO) test $(LOCKED) -p knhk-mesh-cli every_help_text
 	@git diff --stat -- crates/cli/tests/help
 
 # Debian's llvm-19 and newer read the profiles of current compilers; rustup's llvm-tools do as well.

@@ -1,8 +1,33 @@
-//! CPU time, memory and limits of this process, and the name of its host.
+//! This process: its runtime, CPU time, memory and limits, and the name of its host.
 
 use std::time::Duration;
 
 use knhk_mesh::config::is_name;
+use tokio::runtime::Builder;
+
+use crate::failure::Failure;
+
+/// Runs `work` on all cores.
+pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    run(Builder::new_multi_thread(), work, "raise the limit of threads (ulimit -u)")
+}
+
+/// Runs `work` on this thread, which starts faster.
+pub(crate) fn block_here<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    run(Builder::new_current_thread(), work, "raise the limit of open files (ulimit -n)")
+}
+
+fn run<T>(
+    mut builder: Builder,
+    work: impl Future<Output = Result<T, Failure>>,
+    help: &str,
+) -> Result<T, Failure> {
+    let runtime = builder.enable_all().build().map_err(|e| Failure::new("runtime", &e, help))?;
+    let result = runtime.block_on(work);
+    // A thread may still wait for a stalled disk or for a child.
+    runtime.shutdown_background();
+    result
+}
 
 /// The name of this host without its domain, as the name of a node.
 pub(crate) fn host_name() -> String {

@@ -180,7 +180,7 @@ fn latencies_come_from_files_too() {
 }
 
 #[test]
-fn the_matrix_compares_runs_with_the_specification() {
+fn the_matrix_compares_runs_with_their_bounds() {
     let output = run("sim matrix --max 100 --seeds 2 -o json");
     let matrix: Value = serde_json::from_slice(&output.stdout).unwrap();
     let lines = matrix["lines"].as_array().unwrap();

@@ -3,16 +3,42 @@
 use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
-use clap::{Args, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 use knhk_mesh::AgentState;
-use knhk_mesh_gateway::agents::{self, Found, Summary, Totals};
+use knhk_mesh_gateway::agents::{self, Agent, Found, Summary, Totals};
 use knhk_mesh_gateway::{Method, Request};
 
-use super::args::Reach;
-use super::mail::as_agent;
-use super::print::eprint;
-use crate::args::duration;
-use crate::terminal::escaped;
+use super::{show, show_nothing};
+use crate::control::link::Link;
+use crate::failure::Failure;
+use crate::flags::{Reach, duration};
+use crate::output::eprint;
+use crate::output::terminal::escaped;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List the agents of the whole mesh
+    Agents(Agents),
+    /// Attach an agent to this node, so that others find it
+    ///
+    /// For example: `knhk-mesh attach coder`. Repeat the command to update the agent.
+    ///
+    /// Prints its address. It stays until `detach`, or until the node stops. Other commands act in
+    /// its name with --as.
+    Attach(Attach),
+    /// Detach an agent from this node; its messages and claims stay
+    Detach(Detach),
+    /// Set the number that this node or an agent adds to `aggregate`
+    ///
+    /// It counts until it is replaced or the node stops.
+    Report(Report),
+    /// Print the total of what all agents report
+    ///
+    /// For example: `knhk-mesh aggregate sum active_tasks`
+    ///
+    /// Coverage is the share of the reporting nodes that is included. Quantiles are estimates.
+    Aggregate(Aggregate),
+}
 
 #[derive(Debug, Args)]
 pub(crate) struct Agents {
@@ -29,7 +55,7 @@ pub(crate) struct Agents {
     #[arg(long, value_name = "N", default_value_t = 50)]
     limit: usize,
     #[command(flatten)]
-    pub(super) reach: Reach,
+    reach: Reach,
 }
 
 #[derive(Debug, Args)]
@@ -49,15 +75,15 @@ pub(crate) struct Attach {
     #[arg(long, value_name = "D", value_parser = duration)]
     ttl: Option<Duration>,
     #[command(flatten)]
-    pub(super) reach: Reach,
+    reach: Reach,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Detach {
     /// Name of the agent
-    pub(super) name: String,
+    name: String,
     #[command(flatten)]
-    pub(super) reach: Reach,
+    reach: Reach,
 }
 
 #[derive(Debug, Args)]
@@ -74,7 +100,7 @@ pub(crate) struct Report {
     #[arg(long = "as", value_name = "AGENT")]
     as_agent: Option<String>,
     #[command(flatten)]
-    pub(super) reach: Reach,
+    reach: Reach,
 }
 
 fn finite(text: &str) -> Result<f64, &'static str> {
@@ -92,7 +118,7 @@ pub(crate) struct Aggregate {
     #[arg(long, value_parser = ["region"])]
     by: Option<String>,
     #[command(flatten)]
-    pub(super) reach: Reach,
+    reach: Reach,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -107,43 +133,42 @@ enum Function {
     Count,
 }
 
-impl Agents {
-    pub(super) fn request(&self) -> Request {
-        let mut request = Request::new(Method::GET, "/v1/agents").with("limit", self.limit);
-        for (name, value) in
-            [("skill", &self.skill), ("state", &self.state), ("region", &self.region)]
-        {
-            request = value.iter().fold(request, |request, value| request.with(name, value));
+pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
+    match command {
+        Command::Agents(Agents { skill, state, region, limit, reach }) => {
+            let mut find = Request::new(Method::GET, "/v1/agents").with("limit", limit);
+            for (name, value) in [("skill", skill), ("state", state), ("region", region)] {
+                find = value.iter().fold(find, |find, value| find.with(name, value));
+            }
+            show(&Link::to(&reach)?, find, json, list).await
         }
-        request
+        Command::Attach(Attach { name, skills, state, note, ttl, reach }) => {
+            let ttl_ms = ttl.map(|ttl| ttl.as_millis() as u64);
+            let attach = agents::Attach { skills, state: state_named(state), note, ttl_ms };
+            let attach = Request::named(Method::PUT, "/v1/agents", &name).json(&attach);
+            show(&Link::to(&reach)?, attach, json, |agent: Agent| agent.address + "\n").await
+        }
+        Command::Detach(Detach { name, reach }) => {
+            let detach = Request::named(Method::DELETE, "/v1/agents", &name);
+            show_nothing(&Link::to(&reach)?, detach, json).await
+        }
+        Command::Report(Report { key, value, weight, as_agent, reach }) => {
+            let report = Request::named(Method::PUT, "/v1/summaries", &key);
+            let report = report.json(&agents::Report { value, weight });
+            show_nothing(&Link::to(&reach)?.for_agent(as_agent), report, json).await
+        }
+        Command::Aggregate(aggregate) => {
+            let get = Request::named(Method::GET, "/v1/summaries", &aggregate.key);
+            show(&Link::to(&aggregate.reach)?, get, json, |summary| aggregate.text(&summary)).await
+        }
     }
 }
 
-impl Attach {
-    pub(super) fn request(&self) -> Request {
-        let is_named = |state: &AgentState| self.state.as_deref() == Some(state.name());
-        Request::named(Method::PUT, "/v1/agents", &self.name).json(&agents::Attach {
-            skills: self.skills.clone(),
-            state: AgentState::ALL.into_iter().find(is_named),
-            note: self.note.clone(),
-            ttl_ms: self.ttl.map(|ttl| ttl.as_millis() as u64),
-        })
-    }
-}
-
-impl Report {
-    pub(super) fn request(&self) -> Request {
-        let request = Request::named(Method::PUT, "/v1/summaries", &self.key);
-        let report = agents::Report { value: self.value, weight: self.weight };
-        as_agent(request, self.as_agent.as_deref()).json(&report)
-    }
+fn state_named(name: Option<String>) -> Option<AgentState> {
+    name.and_then(|name| AgentState::ALL.into_iter().find(|state| state.name() == name))
 }
 
 impl Aggregate {
-    pub(super) fn request(&self) -> Request {
-        Request::named(Method::GET, "/v1/summaries", &self.key)
-    }
-
     fn value(&self, totals: &Totals) -> String {
         let value = match self.function {
             Function::Sum => totals.sum,
@@ -159,7 +184,7 @@ impl Aggregate {
     }
 
     /// Returns the value alone, so that scripts can use it. Coverage and age go to standard error.
-    pub(super) fn text(&self, summary: &Summary) -> String {
+    fn text(&self, summary: &Summary) -> String {
         let row = |name: &str, totals: &Totals| {
             let coverage = format!("{} %", (totals.coverage * 1_000.0).floor() / 10.0);
             let age = format!("{:.1} s", totals.age_ms as f64 / 1_000.0);
@@ -179,7 +204,7 @@ impl Aggregate {
     }
 }
 
-pub(super) fn list(Found { total, agents, unanswered, .. }: Found) -> String {
+fn list(Found { total, agents, unanswered, .. }: Found) -> String {
     let listed = agents.len() as u64;
     let rows = agents.into_iter().map(|agent| {
         [agent.address, agent.state.name().into(), agent.region, agent.skills.join(","), agent.note]

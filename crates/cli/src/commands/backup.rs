@@ -1,25 +1,55 @@
-//! `backup`.
+//! `backup`: lets a running node copy what it holds into a file.
 
 use std::fmt::Write as _;
+use std::path::PathBuf;
 
+use clap::{Args, Subcommand};
 use knhk_mesh_gateway::{Method, Request};
 use serde_json::{Value as Json, json};
 
-use super::absolute_path;
-use super::args::Backup;
+use super::{absolute_path, show};
+use crate::control::link::Link;
 use crate::failure::Failure;
+use crate::flags::Reach;
+use crate::output::eprint;
 
-pub(super) fn request(backup: &Backup) -> Result<Request, Failure> {
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Copy what a running node holds into a new file
+    ///
+    /// The file has the records of all members, the node's mail, and the claims. With --with-keys,
+    /// `knhk-mesh restore` needs no other file of the data folder.
+    Backup(Backup),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Backup {
+    /// The new file; an existing one is not overwritten
+    file: PathBuf,
+    /// Add the node's key, its membership, the operator's key and node.yaml. The file is then a
+    /// secret
+    #[arg(long)]
+    with_keys: bool,
+    #[command(flatten)]
+    reach: Reach,
+}
+
+pub(crate) async fn run(Command::Backup(backup): Command, json: bool) -> Result<(), Failure> {
     let mut wanted = json!({ "file": absolute_path(&backup.file)? });
     // A node of an older release refuses the field, also if it is false.
     if backup.with_keys {
         wanted["with_keys"] = true.into();
     }
-    Ok(Request::new(Method::POST, "/v1/backup").json(&wanted))
+    let request = Request::new(Method::POST, "/v1/backup").json(&wanted);
+    show(&Link::to(&backup.reach)?, request, json, |answer| {
+        eprint(&remarks(&backup, &answer));
+        String::new()
+    })
+    .await
 }
 
 /// What a person has to know about the file.
-pub(super) fn remarks(backup: &Backup, answer: &Json) -> String {
+fn remarks(backup: &Backup, answer: &Json) -> String {
     let mut text = String::new();
     // Writing to a string cannot fail.
     if backup.with_keys {

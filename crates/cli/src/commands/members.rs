@@ -1,5 +1,5 @@
-//! The commands that end a membership: `leave` and `retire` keep what the member wrote, and
-//! `forget` and `deny` delete it.
+//! The commands that begin and end a membership. `leave` and `retire` keep what the member wrote,
+//! and `forget` and `deny` delete it.
 
 use std::io::{BufRead as _, IsTerminal as _};
 use std::path::PathBuf;
@@ -8,26 +8,33 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use knhk_mesh::admission::Denial;
 use knhk_mesh::identity::{Incarnation, NodeId};
-use knhk_mesh::in_words;
 use knhk_mesh_gateway::life::{Author, Left, Retired};
 use knhk_mesh_gateway::peers::Peer;
-use knhk_mesh_gateway::{Method, Request, Status};
+use knhk_mesh_gateway::{Grant, Invited, Method, Request, Status};
 use serde_json::{Value, json};
 
-use super::link::Link;
-use super::{Reach, absolute_path, print};
-use crate::control::{place, running};
-use crate::failure::Failure;
-use crate::terminal::{escaped, escaped_json, escaped_lines};
-use crate::{exit, operator_key, stdout};
+use super::{absolute_path, print_json, show, until_interrupted, without_controls};
+use crate::control::link::{Link, parse};
+use crate::control::place;
+use crate::failure::{Failure, exit};
+use crate::flags::{Reach, duration};
+use crate::operator;
+use crate::output::terminal::{escaped, escaped_lines};
+use crate::output::words::{counted, short};
+use crate::output::{eprint, stdout};
+use crate::process::block_here;
 
 /// How long a node may take to hand everything over, or to look for a member.
 const PATIENCE: Duration = Duration::from_secs(45);
-/// How many absent members `status` names.
-const MOST_NAMED: usize = 3;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Members {
+pub(crate) enum Command {
+    /// Print an invitation, with which other machines join
+    ///
+    /// They run `knhk-mesh join INVITATION`.
+    ///
+    /// It is a secret. This node has to run when it is used.
+    Invite(Invite),
     /// Take this machine out of the mesh for good; what it wrote stays
     ///
     /// The node first hands its records, its queued messages and its vote to other members, and
@@ -50,6 +57,8 @@ pub(crate) enum Members {
     /// this to a running node, which sends it to the whole mesh. The node no longer counts as a
     /// member. If it starts again, it is a new member. `retire` keeps what a node wrote.
     Forget(Deny),
+    /// List the nodes that are denied or forgotten
+    Denied(Reach),
 }
 
 #[derive(Debug, Args)]
@@ -92,19 +101,65 @@ pub(crate) struct Deny {
     reach: Reach,
 }
 
-/// Runs one of the commands.
-pub(crate) async fn run(command: Members, json: bool) -> Result<(), Failure> {
+#[derive(Debug, Args)]
+pub(crate) struct Invite {
+    /// How many machines can use it [default: any number]
+    #[arg(long, value_name = "N")]
+    uses: Option<u32>,
+    /// How long it can be used, such as 30m or 1h
+    #[arg(long, value_name = "D", value_parser = duration, default_value = "24h")]
+    within: Duration,
+    /// The only region in which the machines become members [default: any]
+    #[arg(long, value_name = "NAME")]
+    region: Option<String>,
+    /// Let the machines invite others, too
+    #[arg(long)]
+    inviter: bool,
+    /// Never let the machines become leaders, which are trusted with claims
+    #[arg(long, conflicts_with = "inviter")]
+    no_lead: bool,
+    /// For short-lived machines: they never count for a quorum, and are gone when they stop
+    #[arg(long, conflicts_with = "inviter")]
+    ephemeral: bool,
+    #[command(flatten)]
+    reach: Reach,
+}
+
+pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
-        Members::Leave(ask) => leave(&ask, json).await,
-        Members::Retire(ask) => retire(&ask, json).await,
-        Members::Deny(ask) => deny(&ask, true, json).await,
-        Members::Forget(ask) => deny(&ask, false, json).await,
+        Command::Invite(options) => until_interrupted(invite(options, json)),
+        Command::Denied(reach) => until_interrupted(list_denied(&reach, json)),
+        Command::Retire(options) => until_interrupted(retire(&options, json)),
+        // These wait for an answer on the terminal, which a handler of Ctrl-C would not end.
+        Command::Leave(options) => block_here(leave(&options, json)),
+        Command::Deny(options) => block_here(deny(&options, true, json)),
+        Command::Forget(options) => block_here(deny(&options, false, json)),
     }
 }
 
-fn link(reach: &Reach) -> Result<Link, Failure> {
-    let socket = running::find(reach.control_socket.as_deref(), reach.data_dir.as_deref())?;
-    Ok(Link { socket, reach: reach.clone(), agent: None })
+async fn invite(options: Invite, json: bool) -> Result<(), Failure> {
+    let Invite { uses, within, region, inviter, no_lead, ephemeral, reach } = options;
+    let within_ms = Some(within.as_millis() as u64);
+    let mut grant = json!(Grant { uses, within_ms, region, inviter, no_lead });
+    // A node that was started before this command was upgraded refuses the field.
+    if ephemeral {
+        grant["ephemeral"] = true.into();
+    }
+    let invite = Request::new(Method::POST, "/v1/invitations").json(&grant);
+    show(&Link::to(&reach)?, invite, json, |invited: Invited| invited.invitation + "\n").await
+}
+
+async fn list_denied(reach: &Reach, json: bool) -> Result<(), Failure> {
+    let list = Request::new(Method::GET, "/v1/denials");
+    show(&Link::to(reach)?, list, json, |all| denied(&all)).await
+}
+
+fn denied(denials: &Value) -> String {
+    let line = |one: &Value| {
+        let what = if one["up_to"].is_null() { "denied" } else { "forgotten" };
+        format!("{what:<9}  {}\n", one["node"].as_str().unwrap_or("-"))
+    };
+    denials.as_array().into_iter().flatten().map(line).collect()
 }
 
 fn patient(reach: &Reach) -> Reach {
@@ -115,20 +170,12 @@ fn status() -> Request {
     Request::new(Method::GET, "/v1/status")
 }
 
-/// Prints the answer of the node, or else `text`.
-fn show(answer: &Value, text: &str, json: bool) -> Result<(), Failure> {
-    match json {
-        true => stdout::print_line(&escaped_json(&answer.to_string())),
-        false => stdout::print(&escaped_lines(text)),
-    }
-}
-
 /// Asks a person before something that cannot be undone. A program is not asked.
 fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     if yes || !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
         return Ok(());
     }
-    print::eprint(&format!("{} [y/N] ", escaped_lines(question)));
+    eprint(&format!("{} [y/N] ", escaped_lines(question)));
     let mut answer = String::new();
     // An answer that cannot be read is no consent.
     let _ = std::io::stdin().lock().read_line(&mut answer);
@@ -138,38 +185,18 @@ fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     Err(Failure::new("declined", &"nothing was changed", ""))
 }
 
-fn counted(count: usize, thing: &str) -> String {
-    format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
-}
-
-/// The line of `status` about the members that are absent; empty if there are none.
-pub(super) fn absent(status: &Status) -> String {
-    let mut absent: Vec<_> = status.others.iter().filter(|one| one.state == "asleep").collect();
-    absent.sort_by_key(|one| one.asleep_s.unwrap_or(u64::MAX));
-    let named = absent.iter().take(MOST_NAMED).map(|one| match one.asleep_s {
-        Some(since @ 2..) => format!("{} for {}", one.name, in_words(Duration::from_secs(since))),
-        _ => one.name.clone(),
-    });
-    let named = named.collect::<Vec<_>>().join(", ");
-    match absent.len().checked_sub(MOST_NAMED) {
-        _ if absent.is_empty() => String::new(),
-        Some(more @ 1..) => format!("asleep: {named} and {more} more, see `knhk-mesh peers`\n"),
-        _ => format!("asleep: {named}\n"),
-    }
-}
-
-async fn leave(ask: &Leave, json: bool) -> Result<(), Failure> {
-    let socket = crate::down::own_socket(&ask.reach)?;
-    let link = Link { socket, reach: patient(&ask.reach), agent: None };
-    let Status { name, .. } = link.ask(status()).await?;
+async fn leave(options: &Leave, json: bool) -> Result<(), Failure> {
+    let socket = place::of_own_node(&options.reach)?;
+    let link = Link::at(socket, &patient(&options.reach));
+    let Status { name, .. } = link.call(status()).await?;
     let has_key = link.socket.with_file_name("operator.key").exists();
     let key = if has_key { " The mesh still needs the operator.key in its folder." } else { "" };
     let question = format!("{name} leaves the mesh for good. What it wrote stays.{key} Go on?");
-    confirm(&question, ask.yes)?;
+    confirm(&question, options.yes)?;
     let progress = indicatif::ProgressBar::new_spinner().with_message("handing over");
     progress.enable_steady_tick(Duration::from_millis(100));
-    let request = Request::new(Method::POST, "/v1/leave").json(&json!({ "force": ask.force }));
-    let answer: Result<Value, Failure> = link.ask(request).await;
+    let request = Request::new(Method::POST, "/v1/leave").json(&json!({ "force": options.force }));
+    let answer = link.json(request).await;
     // The next command may be `join`, which needs the folder. The other nodes of `dev` go on.
     let ended = async {
         while answer.is_ok() && !place::is_free(&link.socket) {
@@ -179,7 +206,7 @@ async fn leave(ask: &Leave, json: bool) -> Result<(), Failure> {
     let _ = tokio::time::timeout(Duration::from_secs(5), ended).await;
     progress.finish_and_clear();
     let answer = answer?;
-    show(&answer, &left(&print::parse(&answer.to_string())?), json)
+    if json { print_json(&answer) } else { stdout::print(&left(&without_controls(&answer)?)) }
 }
 
 fn left(left: &Left) -> String {
@@ -197,7 +224,7 @@ fn left(left: &Left) -> String {
     }
     lines.extend(left.losses.iter().map(|loss| format!("NOT HANDED OVER: {loss}.")));
     if left.unheard {
-        let start = node.get(..8).unwrap_or(node);
+        let start = short(node);
         lines.push(format!(
             "Tell the others, on a machine that can invite: knhk-mesh retire {start}"
         ));
@@ -212,13 +239,15 @@ fn left(left: &Left) -> String {
     lines.join("\n") + "\n"
 }
 
-async fn retire(ask: &Retire, json: bool) -> Result<(), Failure> {
-    let key = ask.key.as_deref().map(absolute_path).transpose()?;
-    let body = json!({ "node": ask.node, "key": key });
+async fn retire(options: &Retire, json: bool) -> Result<(), Failure> {
+    let key = options.key.as_deref().map(absolute_path).transpose()?;
+    let body = json!({ "node": options.node, "key": key });
     let request = Request::new(Method::POST, "/v1/retirements").json(&body);
-    let answer: Value = link(&patient(&ask.reach))?.ask(request).await?;
-    let Retired { author: Author { name, records, .. }, new, majority_lost, .. } =
-        print::parse(&answer.to_string())?;
+    show(&Link::to(&patient(&options.reach))?, request, json, retired).await
+}
+
+fn retired(retired: Retired) -> String {
+    let Retired { author: Author { name, records, .. }, new, majority_lost, .. } = retired;
     let state = if new { "is retired" } else { "was no member any more" };
     let kept = counted(records, "record");
     let mut text = format!("{name} {state}. The mesh keeps what it wrote: {kept}.\n");
@@ -226,48 +255,48 @@ async fn retire(ask: &Retire, json: bool) -> Result<(), Failure> {
         text +=
             "Too few voters are left, so claims are stopped: see `knhk-mesh leaders recover`.\n";
     }
-    show(&answer, &text, json)
+    text
 }
 
 /// Signs a denial, for ever or up to now. The node says which mesh it is for.
-async fn deny(ask: &Deny, for_ever: bool, json: bool) -> Result<(), Failure> {
-    let link = link(&ask.reach)?;
+async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure> {
+    let link = Link::to(&options.reach)?;
     let own_key = link.socket.with_file_name("operator.key");
-    if ask.key.is_none() && !own_key.exists() {
+    if options.key.is_none() && !own_key.exists() {
         // Without a node, that is what to report.
-        link.ask::<Value>(status()).await?;
+        link.json(status()).await?;
         let help = "run the command on the machine that founded the mesh, or name a copy of its \
                     operator.key: --key FILE";
         let message = "only the operator's key removes nodes, and this node does not have it";
         return Err(Failure::new("denied", &message, help).ending_with(exit::DENIED));
     }
-    let Status { mesh, node: own, .. } = link.ask(status()).await?;
-    let key = operator_key::load(ask.key.as_ref().unwrap_or(&own_key))?;
+    let Status { mesh, node: own, .. } = link.call(status()).await?;
+    let key = operator::key::load(options.key.as_ref().unwrap_or(&own_key))?;
     let mesh = mesh.parse().map_err(|error| Failure::other_version(&error))?;
-    let node = node_id(&link, &ask.node).await?;
+    let node = node_id(&link, &options.node).await?;
     // A node that was started before this command was upgraded cannot count.
     let author = Request::named(Method::GET, "/v1/authors", &node.to_string());
-    let records = link.ask::<Author>(author).await.ok().map(|author| author.records);
+    let records = link.call::<Author>(author).await.ok().map(|author| author.records);
     let records = records.map_or("the records".into(), |count| counted(count, "record"));
-    let what = format!("{records} of {}", escaped(&ask.node));
+    let what = format!("{records} of {}", escaped(&options.node));
     let question = format!(
         "This deletes {what} on all machines, and cannot be undone. Values that they replaced or \
          deleted can come back.\n`knhk-mesh retire` removes a machine that is gone, and keeps what \
          it wrote.\nDelete them?"
     );
-    // The node refuses to remove itself, so there is nothing to ask.
-    confirm(&question, ask.yes || own == node.to_string())?;
-    let now = operator_key::now();
+    // The node refuses to remove itself, so there is nothing to options.
+    confirm(&question, options.yes || own == node.to_string())?;
+    let now = operator::key::now();
     // Incarnations follow the clock, so a later start of the node has a higher one.
     let up_to = if for_ever { Denial::FOR_EVER } else { Incarnation::after(None, now) };
     let denial = Denial::up_to(&key, &mesh, node, up_to, now).encode();
-    let answer: Value = link.ask(Request::new(Method::POST, "/v1/denials").body(denial)).await?;
+    let answer = link.json(Request::new(Method::POST, "/v1/denials").body(denial)).await?;
     if json {
-        return show(&answer, "", json);
+        return print_json(&answer);
     }
-    print::eprint(&format!("Deleted {what}.\n"));
-    if answer["invitations_ended"] == true {
-        print::eprint(
+    eprint(&format!("Deleted {what}.\n"));
+    if parse::<Value>(&answer)?["invitations_ended"] == true {
+        eprint(
             "The invitations of this node ended, because the removed one could come back with \
              them.\n`knhk-mesh invite` makes a new one.\n",
         );
@@ -280,6 +309,6 @@ async fn node_id(link: &Link, text: &str) -> Result<NodeId, Failure> {
     if let Ok(id) = text.parse() {
         return Ok(id);
     }
-    let found: Peer = link.ask(Request::named(Method::GET, "/v1/nodes", text)).await?;
+    let found: Peer = link.call(Request::named(Method::GET, "/v1/nodes", text)).await?;
     found.node.parse().map_err(|error| Failure::other_version(&error))
 }

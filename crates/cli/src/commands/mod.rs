@@ -1,224 +1,134 @@
-//! Commands that need a running node. Each sends a request to it, and prints the answer as it is
-//! (`-o json`) or as text.
+//! The commands that need a running node. Each family has one file or folder with its arguments,
+//! its requests and its texts. With `-o json`, the answer of the node is printed as it is.
 //!
 //! ```text
-//!   arguments ─> Request ─> the node's interface ─> answer ─> print
+//!   arguments ─> Link ─> the node's interface ─> answer ─> show
 //! ```
 
-mod agents;
-mod args;
-mod backup;
-pub(crate) mod claim;
-mod explain;
-pub(crate) mod health;
-mod leaders;
-mod link;
-mod list;
-mod mail;
-pub(crate) mod mcp;
+pub(crate) mod agents;
+pub(crate) mod backup;
+pub(crate) mod claims;
+pub(crate) mod keys;
+pub(crate) mod mail;
 pub(crate) mod members;
-pub(crate) mod print;
-mod topology;
-mod wake;
+pub(crate) mod peers;
+pub(crate) mod status;
+pub(crate) mod topics;
 
 use std::io::{IsTerminal as _, Read};
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use knhk_mesh_gateway::{Change, Data, Events, Grant, MAX_BODY, Method, Request};
+use knhk_mesh_gateway::{MAX_BODY, Request};
+use serde::de::DeserializeOwned;
+use serde_json::Value as Json;
 
-use crate::args::Of;
-use crate::control::{self, running};
-use crate::exit;
-use crate::failure::Failure;
-pub(crate) use args::{Ask, Reach};
-use args::{Invite, State};
-use print::Reader;
-
-/// Runs one command.
-pub(crate) fn run(ask: &Ask, json: bool) -> Result<(), Failure> {
-    if let Ask::Inbox(inbox) = ask
-        && inbox.wake.is_wanted()
-    {
-        return until_interrupted(wake::run(inbox));
-    }
-    // Standard input is read before the runtime starts, which would wait for it at its end.
-    let request = request(ask)?;
-    until_interrupted(exchange(ask, request, json))
-}
+use crate::control::link::{Link, parse};
+use crate::failure::{Failure, exit};
+use crate::output::eprint;
+use crate::output::stdout::{self, Reader};
+use crate::output::terminal::{escaped, escaped_json};
+use crate::process::block_here;
 
 /// Runs `command` until it ends or Ctrl-C interrupts it.
-fn until_interrupted<T>(command: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime
-        .map_err(|e| Failure::new("runtime", &e, "raise the limit of open files (ulimit -n)"))?;
-    runtime.block_on(async {
+pub(crate) fn until_interrupted(
+    command: impl Future<Output = Result<(), Failure>>,
+) -> Result<(), Failure> {
+    block_here(async {
         tokio::select! {
+            // A command reads standard input before its first request. Ctrl-C ends that read only
+            // while the signal has no handler, so the command has to begin first.
+            biased;
             result = command => result,
             _ = tokio::signal::ctrl_c() => Err(Failure::interrupted()),
         }
     })
 }
 
-async fn exchange(ask: &Ask, request: Request, json: bool) -> Result<(), Failure> {
-    let reach = ask.reach();
-    let patience = reach.patience();
-    let begin = Instant::now();
-    let socket = running::find(reach.control_socket.as_deref(), reach.data_dir.as_deref())?;
-    let client = tokio::time::timeout(patience, control::connect(&socket)).await;
-    let mut client = client.unwrap_or_else(|_| Err(too_late(patience)))?;
-    let left = patience.saturating_sub(begin.elapsed());
-    let count = match ask {
-        Ask::Watch(watch) => Some(watch.count),
-        Ask::Sub(subscribe) => Some(subscribe.count),
-        _ => None,
-    };
-    if let Some(count) = count {
-        let events = tokio::time::timeout(left, client.events(request)).await;
-        let events = events.map_err(|_| too_late(patience))??;
-        let following = follow(events, count, json);
-        let Some(limit) = reach.timeout else { return following.await };
-        let left = limit.saturating_sub(begin.elapsed());
-        let followed = tokio::time::timeout(left, following).await;
-        return followed.unwrap_or_else(|_| Err(watch_ended(limit)));
-    }
-    if let Ask::Inbox(inbox) = ask {
-        let left = if inbox.wait && reach.timeout.is_none() { Duration::MAX } else { left };
-        let read = tokio::time::timeout(left, mail::read(inbox, &mut client, request, json)).await;
-        return read.unwrap_or_else(|_| {
-            Err(if inbox.wait { no_message(patience) } else { too_late(patience) })
-        });
-    }
-    let answer = tokio::time::timeout(left, client.ask(request)).await;
-    let answer = answer.map_err(|_| too_late(patience))??;
-    print::answer(ask, &answer, json)?;
-    match ask {
-        Ask::Status(status) if status.check => health::check(&print::parse(&answer)?),
-        Ask::Send(_) if !json => mail::warn(&answer),
-        _ => Ok(()),
-    }
+/// Runs a command that does not end by itself, until `--timeout` is over.
+async fn until_timeout(
+    link: &Link,
+    command: impl Future<Output = Result<(), Failure>>,
+) -> Result<(), Failure> {
+    let limit = link.reach.timeout.unwrap_or(Duration::MAX);
+    tokio::time::timeout(limit, command).await.unwrap_or_else(|_| {
+        let message = format!("the command ended after {limit:?}");
+        let help = "use a longer --timeout, or none to go on until Ctrl-C";
+        Err(Failure::new("timeout", &message, help).ending_with(exit::TIMEOUT))
+    })
 }
 
-/// Prints changes or messages, until there were `count` of them or nobody reads standard output
-/// any more.
-async fn follow(mut events: Events, count: Option<u64>, json: bool) -> Result<(), Failure> {
-    let mut seen = 0;
-    while count.is_none_or(|count| seen < count) {
-        if print::event(&events.next().await?, json)? == Reader::Gone {
-            return Ok(());
-        }
-        seen += 1;
-    }
-    Ok(())
+/// Sends `request` and prints the answer: as it is if `json`, else as `text` puts it. All strings
+/// in the argument of `text` are escaped for a terminal.
+async fn show<T: DeserializeOwned>(
+    link: &Link,
+    request: Request,
+    json: bool,
+    text: impl FnOnce(T) -> String,
+) -> Result<(), Failure> {
+    let answer = link.json(request).await?;
+    if json { print_json(&answer) } else { stdout::print(&text(without_controls(&answer)?)) }
 }
 
-fn too_late(timeout: Duration) -> Failure {
-    let message = format!("no answer within {} s", timeout.as_secs_f32());
-    let help = "a write may still happen: read the value before you repeat it; `knhk-mesh status` \
-                shows whether the node is ready, and --timeout waits longer";
-    Failure::new("timeout", &message, help).ending_with(exit::TIMEOUT)
+/// Does the same as [`show`] for a command that has no text when it succeeds.
+async fn show_nothing(link: &Link, request: Request, json: bool) -> Result<(), Failure> {
+    let answer = link.json(request).await?;
+    if json { print_json(&answer) } else { Ok(()) }
 }
 
-fn no_message(timeout: Duration) -> Failure {
-    let message = format!("no message within {} s", timeout.as_secs_f32());
-    Failure::new("timeout", &message, "without --timeout, the command waits until there is one")
-        .ending_with(exit::TIMEOUT)
+fn print_json(answer: &str) -> Result<(), Failure> {
+    stdout::print_line(&escaped_json(answer))
 }
 
-fn watch_ended(timeout: Duration) -> Failure {
-    let message = format!("the command ended after {timeout:?}");
-    let help = "use a longer --timeout, or none to go on until Ctrl-C";
-    Failure::new("timeout", &message, help).ending_with(exit::TIMEOUT)
-}
-
-fn request(ask: &Ask) -> Result<Request, Failure> {
-    let get = |path| Request::new(Method::GET, path);
-    let key = |method, key: &str| Request::named(method, "/v1/keys", key);
-    let change = |of: &str, change: &Change| key(Method::POST, of).json(change);
-    let request = match ask {
-        Ask::Get(get) => {
-            let request = key(Method::GET, &get.key);
-            get.kind.iter().fold(request, |request, kind| request.with("type", kind.name()))
-        }
-        Ask::List(list) => get("/v1/keys").with("prefix", list.prefix.as_deref().unwrap_or("")),
-        Ask::Set(set) => {
-            let request = key(Method::PUT, &set.key).body(bytes_of(&set.value)?);
-            set.ttl.iter().fold(request, |request, ttl| request.with("ttl_ms", ttl.as_millis()))
-        }
-        Ask::Del(del) => key(Method::DELETE, &del.key),
-        Ask::Incr(incr) => change(&incr.key, &Change::Increment(incr.by)),
-        Ask::Add(set) => change(&set.key, &Change::Add(Data::from(&bytes_of(&set.member)?[..]))),
-        Ask::Remove(set) => {
-            change(&set.key, &Change::Remove(Data::from(&bytes_of(&set.member)?[..])))
-        }
-        Ask::Watch(watch) => get("/v1/watch")
-            .with("prefix", watch.prefix.as_deref().unwrap_or(""))
-            .with("existing", watch.existing),
-        Ask::Pub(publish) => {
-            let request = Request::named(Method::POST, "/v1/topics", &publish.topic);
-            request.body(bytes_of(&publish.text)?)
-        }
-        Ask::Sub(subscribe) => {
-            let request = Request::named(Method::GET, "/v1/topics", &subscribe.topic);
-            let since = subscribe.since.iter();
-            since.fold(request, |request, since| request.with("since_ms", since.as_millis()))
-        }
-        Ask::Send(send) => {
-            let request = Request::named(Method::POST, "/v1/mail", &send.address);
-            mail::as_agent(request, send.as_agent.as_deref()).body(bytes_of(&send.text)?)
-        }
-        Ask::Inbox(inbox) => {
-            let request = mail::as_agent(get("/v1/inbox"), inbox.as_agent.as_deref());
-            if inbox.wait { request.with("wait", true) } else { request }
-        }
-        Ask::Claims(list) => get("/v1/claims").with("prefix", list.prefix.as_deref().unwrap_or("")),
-        Ask::Leaders(ask) => leaders::request(ask)?,
-        Ask::Agents(agents) => agents.request(),
-        Ask::Attach(attach) => attach.request(),
-        Ask::Detach(detach) => Request::named(Method::DELETE, "/v1/agents", &detach.name),
-        Ask::Page(_) => get("/v1/page"),
-        Ask::Report(report) => report.request(),
-        Ask::Aggregate(aggregate) => aggregate.request(),
-        Ask::Sent(_) => get("/v1/mail"),
-        Ask::Peers(peers) => get("/v1/nodes").with("explain", peers.explain),
-        Ask::Status(status) => get("/v1/status").with("explain", status.explain),
-        Ask::Digest(_) => get("/v1/digest"),
-        Ask::Invite(invite) => {
-            let within_ms = Some(u64::try_from(invite.within.as_millis()).unwrap_or(u64::MAX));
-            let Invite { uses, inviter, no_lead, .. } = *invite;
-            let grant = Grant { uses, within_ms, region: invite.region.clone(), inviter, no_lead };
-            let mut grant = serde_json::json!(grant);
-            // A node that was started before this command was upgraded refuses the field.
-            if invite.ephemeral {
-                grant["ephemeral"] = true.into();
+/// Prints the events of a watch or a subscription, until there were `count` of them or nobody reads
+/// standard output any more. `text` returns a line of the result, or one for standard error.
+async fn follow<T: DeserializeOwned>(
+    link: &Link,
+    request: Request,
+    count: Option<u64>,
+    json: bool,
+    text: fn(T) -> Result<String, String>,
+) -> Result<(), Failure> {
+    until_timeout(link, async {
+        let mut events = link.events(request).await?;
+        for _ in 0..count.unwrap_or(u64::MAX) {
+            let event = events.next().await?;
+            match if json { Ok(escaped_json(&event)) } else { text(parse(&event)?) } {
+                Ok(line) if stdout::write(format!("{line}\n").as_bytes())? == Reader::Gone => break,
+                Ok(_) => {}
+                Err(remark) => eprint(&format!("{remark}\n")),
             }
-            Request::new(Method::POST, "/v1/invitations").json(&grant)
         }
-        Ask::Denied(_) => get("/v1/denials"),
-        Ask::Backup(wanted) => backup::request(wanted)?,
-        Ask::Ping(ping) => Request::named(Method::GET, "/v1/nodes", &ping.node),
-    };
-    let request = ask.state().iter().fold(request, |request, state| in_scope(state, request));
-    Ok(to(ask.reach(), request))
+        Ok(())
+    })
+    .await
 }
 
-fn in_scope(state: &State, request: Request) -> Request {
-    if state.scope == Of::Region { request.with("scope", "region") } else { request }
+/// Reads the JSON of a node, and escapes all texts for a terminal.
+fn without_controls<T: DeserializeOwned>(json: &str) -> Result<T, Failure> {
+    let escaped = all_escaped(parse(json)?);
+    serde_json::from_value(escaped).map_err(|error| Failure::other_version(&error))
 }
 
-/// The request with the number of the node in `dev`.
-fn to(reach: &Reach, request: Request) -> Request {
-    if reach.number == 0 { request } else { request.with("node", reach.number) }
+fn all_escaped(object: Json) -> Json {
+    match object {
+        Json::String(text) => escaped(&text).into(),
+        Json::Array(all) => all.into_iter().map(all_escaped).collect(),
+        Json::Object(all) => {
+            all.into_iter().map(|(name, value)| (name, all_escaped(value))).collect()
+        }
+        other => other,
+    }
 }
 
 /// The absolute path, because the node has another working directory.
-fn absolute_path(file: &Path) -> Result<String, Failure> {
+fn absolute_path(file: &Path) -> Result<PathBuf, Failure> {
     let wrong = |why: &dyn std::fmt::Display| {
         let message = format!("{}: {why}", file.display());
         Failure::new("usage", &message, "name a new file").ending_with(exit::WRONG_USAGE)
     };
     let whole = std::path::absolute(file).map_err(|error| wrong(&error))?;
-    whole.into_os_string().into_string().map_err(|_| wrong(&"the name is not UTF-8"))
+    whole.to_str().map(PathBuf::from).ok_or_else(|| wrong(&"the name is not UTF-8"))
 }
 
 /// The bytes of an argument, or all of standard input if it is `-`.
@@ -227,7 +137,7 @@ fn bytes_of(argument: &str) -> Result<Vec<u8>, Failure> {
         return Ok(argument.as_bytes().to_vec());
     }
     if std::io::stdin().is_terminal() {
-        print::eprint("(reading from the terminal; Ctrl-D ends the text)\n");
+        eprint("(reading from the terminal; Ctrl-D ends the text)\n");
     }
     let mut value = Vec::new();
     // The client refuses what is longer.

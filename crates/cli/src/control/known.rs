@@ -13,9 +13,8 @@ use std::path::{Path, PathBuf};
 
 use super::place::{self, variable};
 use super::running::{self, Kind, Running};
-use crate::exit;
-use crate::failure::Failure;
-use crate::service::Mark;
+use crate::control::service_mark::ServiceMark;
+use crate::failure::{Failure, exit};
 
 const DEFAULT: &str = "default";
 /// Most links that are read.
@@ -29,7 +28,7 @@ fn list() -> Option<PathBuf> {
 }
 
 /// Adds the folder of a running node. If that fails, only programs in its environment find it.
-pub(super) fn add(folder: &Path) -> Option<()> {
+pub(crate) fn add(folder: &Path) -> Option<()> {
     let list = list()?;
     let folder = std::path::absolute(folder).ok()?;
     DirBuilder::new().recursive(true).mode(0o700).create(&list).ok()?;
@@ -80,7 +79,7 @@ fn pid_of(socket: &Path) -> u32 {
 }
 
 fn has_unit(folder: &Path) -> bool {
-    Mark::read(folder).is_some_and(|mark| mark.unit.is_some())
+    ServiceMark::read(folder).is_some_and(|mark| mark.unit.is_some())
 }
 
 /// The nodes that are missing from the runtime folder, because they or this process lack its

@@ -1,88 +1,21 @@
-//! The socket of a node on this machine, through which commands use its interface
-//! (`knhk_mesh_gateway`). Whoever can open the socket can do everything, so only its owner can.
-//! Browsers and other programs use a port on loopback, with a token.
+//! Finds the nodes of this machine and reaches them. Each has a control socket, through which
+//! commands use its interface. Whoever can open it can do everything, so only its owner can.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
-
-use knhk_mesh_gateway::{Access, Client, Loopback, Served, serve};
-use tokio::task::JoinSet;
-
-use crate::exit;
-use crate::failure::Failure;
-use crate::run::log::{Log, text};
-use crate::service::Mark;
-use place::Socket;
-
+pub(crate) mod claimant;
+pub(crate) mod former_member;
 pub(crate) mod known;
+pub(crate) mod link;
 pub(crate) mod place;
 pub(crate) mod running;
+pub(crate) mod service_mark;
 
-/// The file in the data folder with the token for loopback.
-const TOKEN_FILE: &str = "token";
+use std::io;
+use std::path::Path;
 
-/// The running server. Dropping it stops the server and removes the socket.
-pub(crate) struct Serving {
-    _listeners: JoinSet<()>,
-    socket: Socket,
-    /// `None` if the server could not listen on loopback.
-    pub(crate) access: Option<Access>,
-}
+use knhk_mesh_gateway::Client;
 
-impl Serving {
-    pub(crate) async fn start(
-        socket: Socket,
-        mut served: Served,
-        data_dir: Option<&Path>,
-        log: Log,
-    ) -> Result<Self, Failure> {
-        let listener = socket.listener().map_err(|error| {
-            Failure::new("control_socket", &error, "raise the limit of open files (ulimit -n)")
-        })?;
-        if let Some(folder) = data_dir {
-            socket.link_from(folder);
-            known::add(folder);
-        }
-        let mut listeners = JoinSet::new();
-        // The mesh and the commands work without the port.
-        let loopback = listen(data_dir).await.inspect_err(|error| {
-            log.warn("cannot serve HTTP and the page on loopback", &[("why", text(error))]);
-        });
-        let access = loopback.as_ref().ok().map(|loopback| loopback.access().clone());
-        if let Ok(loopback) = loopback {
-            served = served.with_access(loopback.access().clone());
-            listeners.spawn(loopback.serve(served.clone()));
-        }
-        listeners.spawn(serve(listener, served));
-        Ok(Serving { _listeners: listeners, socket, access })
-    }
-
-    pub(crate) fn path(&self) -> &Path {
-        self.socket.path()
-    }
-
-    /// The address of the page. It contains the token, so it must not be logged.
-    pub(crate) fn page(&self) -> Option<String> {
-        self.access.as_ref().map(|access| access.url.clone())
-    }
-}
-
-/// Opens the port, and writes its token into the data folder.
-async fn listen(data_dir: Option<&Path>) -> io::Result<Loopback> {
-    // Other users can open 256 connections, which is all that some systems allow by default.
-    let _ = crate::process::allow_open_files(8_192);
-    let loopback = Loopback::bind().await?;
-    if let Some(path) = data_dir.map(|folder| folder.join(TOKEN_FILE)) {
-        // An existing file could be a link, or readable by others.
-        let _ = fs::remove_file(&path);
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
-        file.and_then(|mut file| file.write_all(loopback.access().token.as_bytes()))
-            .map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?;
-    }
-    Ok(loopback)
-}
+use crate::failure::{Failure, exit};
+use service_mark::ServiceMark;
 
 /// Connects to the node whose socket is at `path`.
 pub(crate) async fn connect(path: &Path) -> Result<Client, Failure> {
@@ -104,20 +37,28 @@ fn unreachable(path: &Path, error: &io::Error) -> Failure {
         }
         _ => {
             let message = format!("no node answers at {at}: {error}");
-            let flag = running::end_of_command(path);
-            // In the folder of a mesh without invitations, `up` would found another one.
-            let has = |name| path.with_file_name(name).exists();
-            let start = match path.parent().and_then(Mark::read) {
-                Some(mark) => format!("`{}`", mark.start),
-                None if has("state.redb") && !has("membership") => {
-                    format!("`knhk-mesh run{flag}` and the options that it had")
-                }
-                None => format!("`knhk-mesh up{flag}`"),
-            };
-            let help = format!(
-                "start it with {start}, or name the folder of a node that runs: --data-dir DIR"
-            );
+            let start = how_to_start(path, &running::end_of_command(path));
+            let help = format!("{start}, or name the folder of a node that runs: --data-dir DIR");
             Failure::new("unreachable", &message, &help).ending_with(exit::UNREACHABLE)
         }
+    }
+}
+
+/// Says how to get a node at `socket` again. `flag` ends the commands that this names.
+fn how_to_start(socket: &Path, flag: &str) -> String {
+    let folder = socket.parent().unwrap_or(socket);
+    if former_member::is_marked(folder) {
+        return format!(
+            "this machine is no member any more: join again with `knhk-mesh join INVITATION{flag}`"
+        );
+    }
+    let has = |name| folder.join(name).exists();
+    match ServiceMark::read(folder) {
+        Some(mark) => format!("start it with `{}`", mark.start),
+        // In the folder of a mesh without invitations, `up` would found another one.
+        None if has("state.redb") && !has("membership") => {
+            format!("start it with `knhk-mesh run{flag}` and the options that it had")
+        }
+        None => format!("start it with `knhk-mesh up{flag}`"),
     }
 }

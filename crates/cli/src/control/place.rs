@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 use knhk_mesh_gateway::ShortPath;
 
 use super::running::{Kind, has_ended};
-use crate::exit;
-use crate::failure::Failure;
+use crate::failure::{Failure, exit};
+use crate::flags::Reach;
 
 /// The variable with the path of the socket.
 const PATH_VARIABLE: &str = "KNHK_MESH_CONTROL_SOCKET";
@@ -34,6 +34,20 @@ pub(super) fn variable(name: &str) -> Option<PathBuf> {
 pub(crate) fn named(flag: Option<&Path>, data_dir: Option<&Path>) -> Option<PathBuf> {
     let path = flag.map(Path::to_owned).or_else(|| variable(PATH_VARIABLE));
     path.or_else(|| named_folder(data_dir).map(|folder| in_folder(&folder)))
+}
+
+/// The socket that the flags of a command or a variable name.
+pub(crate) fn named_by(reach: &Reach) -> Option<PathBuf> {
+    named(reach.control_socket.as_deref(), reach.data_dir.as_deref())
+}
+
+/// The socket of the node that a command stops. It is the named one or that of the default data
+/// folder, and never another one that happens to run.
+pub(crate) fn of_own_node(reach: &Reach) -> Result<PathBuf, Failure> {
+    let usual = || default_data_dir().map(|folder| in_folder(&folder));
+    named_by(reach).or_else(usual).ok_or_else(|| {
+        Failure::new("usage", &"this user has no home folder", "name its folder: --data-dir DIR")
+    })
 }
 
 /// Whether `KNHK_MESH_CONTROL_SOCKET` names a socket.
@@ -164,7 +178,7 @@ impl Socket {
 
     /// Lets commands that name the data folder find a socket that is elsewhere. The caller has to
     /// hold the folder.
-    pub(super) fn link_from(&self, data_dir: &Path) {
+    pub(crate) fn link_from(&self, data_dir: &Path) {
         let usual = in_folder(data_dir);
         let is_stale = |found: fs::Metadata| found.is_symlink() || found.file_type().is_socket();
         if has_ended(&usual) {

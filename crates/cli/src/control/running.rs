@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 use knhk_mesh_gateway::ShortPath;
 use serde_json::json;
 
-use super::known;
 use super::place::{self, NoSocket, check_private, lock_of, runtime_dir};
-use crate::exit;
-use crate::failure::Failure;
-use crate::service::Mark;
+use super::{former_member, known};
+use crate::control::service_mark::ServiceMark;
+use crate::failure::{Failure, exit};
+use crate::flags::Reach;
 
 /// Most files of the folder that are searched.
 const MAX_ENTRIES: usize = 4_096;
@@ -83,7 +83,7 @@ pub(crate) fn word(text: &impl ToString) -> String {
 /// The end of a command that reaches the node at `socket`: a flag, if another node would answer
 /// without it.
 pub(crate) fn end_of_command(socket: &Path) -> String {
-    let is_usual = find(None, None).is_ok_and(|usual| usual == socket);
+    let is_usual = find(&Reach::default()).is_ok_and(|usual| usual == socket);
     if is_usual { String::new() } else { format!(" {}", flag_of(socket)) }
 }
 
@@ -124,8 +124,8 @@ pub(crate) fn has_ended(socket: &Path) -> bool {
 
 /// The socket that a command means: the one that a flag or variable names, else that of the node in
 /// the default data folder, else that of the only process that runs.
-pub(crate) fn find(flag: Option<&Path>, data_dir: Option<&Path>) -> Result<PathBuf, Failure> {
-    if let Some(named) = place::named(flag, data_dir) {
+pub(crate) fn find(reach: &Reach) -> Result<PathBuf, Failure> {
+    if let Some(named) = place::named_by(reach) {
         return Ok(named);
     }
     let usual = place::default_data_dir().map(|folder| place::in_folder(&folder));
@@ -148,8 +148,11 @@ pub(super) fn only(mut running: Vec<Running>) -> Result<PathBuf, Failure> {
             Err(ambiguous(&running))
         }
         (None, _) => {
-            let help = match place::default_data_dir().and_then(|folder| Mark::read(&folder)) {
-                Some(mark) => format!("start it with `{}`", mark.start),
+            let is_used = |folder: &PathBuf| {
+                former_member::is_marked(folder) || ServiceMark::read(folder).is_some()
+            };
+            let help = match place::default_data_dir().filter(is_used) {
+                Some(folder) => super::how_to_start(&place::in_folder(&folder), ""),
                 None => {
                     "start one with `knhk-mesh up`, or join a mesh with `knhk-mesh join`".into()
                 }

@@ -74,8 +74,12 @@ fn flags(binary: Binary) -> Value {
     while let Some(name) = waiting.pop() {
         let args = Vec::from_iter(name.split(' ').skip(1).chain(["--help"]));
         let help = stdout(binary, &args);
-        let listed = help.split("\nCommands:\n").nth(1).unwrap_or_default().lines();
-        let listed = listed.take_while(|line| !line.is_empty());
+        // The main help has a heading for each group of commands.
+        let is_list = |part: &&str| match name.as_str() {
+            "knhk-mesh" => !part.starts_with("Options:") && !part.starts_with(' '),
+            _ => part.starts_with("Commands:\n"),
+        };
+        let listed = help.split("\n\n").filter(is_list).flat_map(|part| part.lines().skip(1));
         let below = listed.filter_map(|line| line.get(2..)?.split(' ').next());
         let below = below.filter(|word| !["", "help"].contains(word));
         waiting.extend(below.map(|word| format!("{name} {word}")));

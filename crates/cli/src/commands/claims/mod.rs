@@ -1,0 +1,145 @@
+//! `claim`, `claims` and `leaders`.
+
+mod claim;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+use knhk_mesh::in_words;
+use knhk_mesh_gateway::claims::{Claim, Found, Group};
+use knhk_mesh_gateway::{Method, Request};
+
+use super::{absolute_path, show, until_interrupted};
+use crate::control::link::Link;
+use crate::failure::{Failure, exit};
+use crate::flags::InScope;
+use crate::process::block_on;
+
+const RISKS: &str = "recovering replaces the leaders by this node, and risks that work is done \
+    twice:\n  - Claims that this node does not know are forgotten, done ones too. A voter knows \
+    the most.\n  - If the old majority still runs somewhere, it grants claims until it meets this \
+    node.";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Run a command unless somebody else does or did
+    ///
+    /// For example: `knhk-mesh claim issue-42 -- ./fix-it`
+    ///
+    /// The claim is renewed while the command runs, and the command is ended if the claim is lost.
+    /// KNHK_FENCE holds a number that is greater than that of every earlier holder. If the command
+    /// succeeds, the claim is done, and nobody gets it for 30 days. Otherwise it is free at once.
+    ///
+    /// The exit code is that of the command, or 9 (held by somebody else), 10 (done), 11 (lost) or
+    /// 7 (too few leaders answer).
+    Claim(claim::Claim),
+    /// List the claims that are held or done
+    Claims(Claims),
+    /// Show the nodes that decide about claims, or replace lost ones
+    Leaders(Leaders),
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("scope", |arg| arg.help("The claims of the mesh, or those of the region")))]
+pub(crate) struct Claims {
+    /// Prefix of the names [default: all claims]
+    prefix: Option<String>,
+    #[command(flatten)]
+    at: InScope,
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("scope", |arg| arg.help("The group to recover")))]
+pub(crate) struct Leaders {
+    /// Start a group of leaders at this node
+    #[arg(value_enum)]
+    action: Option<Action>,
+    /// File of the operator's key [default: operator.key in the data folder of the node]
+    #[arg(long, value_name = "FILE", requires = "action")]
+    key: Option<PathBuf>,
+    /// Accept the risks of recovering
+    #[arg(long, requires = "action")]
+    yes: bool,
+    #[command(flatten)]
+    at: InScope,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+enum Action {
+    /// The first one of a mesh that was not founded by `up`; run it once, on one node
+    Init,
+    /// A new one, because more than half of the voters are gone for good
+    Recover,
+}
+
+pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
+    match command {
+        // It passes signals on to its command.
+        Command::Claim(options) => block_on(claim::run(options, json)),
+        Command::Claims(options) => until_interrupted(list(options, json)),
+        Command::Leaders(options) => until_interrupted(leaders(options, json)),
+    }
+}
+
+async fn list(Claims { prefix, at }: Claims, json: bool) -> Result<(), Failure> {
+    let list = Request::new(Method::GET, "/v1/claims").with("prefix", prefix.unwrap_or_default());
+    show(&Link::in_scope(&at)?, list, json, |all: Vec<Claim>| claims(&all)).await
+}
+
+async fn leaders(Leaders { action, key, yes, at }: Leaders, json: bool) -> Result<(), Failure> {
+    let text = |all: Vec<Group>| groups(&all);
+    let Some(action) = action else {
+        let list = Request::new(Method::GET, "/v1/leaders");
+        return show(&Link::in_scope(&at)?, list, json, text).await;
+    };
+    let recover = action == Action::Recover;
+    if recover && !yes {
+        let help = "if more than half of the voters are gone for good, add --yes";
+        return Err(Failure::new("usage", &RISKS, help).ending_with(exit::WRONG_USAGE));
+    }
+    let key = key.as_deref().map(absolute_path).transpose()?;
+    let found = Request::new(Method::POST, "/v1/leaders").json(&Found { recover, key });
+    show(&Link::in_scope(&at)?, found, json, text).await
+}
+
+fn groups(groups: &[Group]) -> String {
+    if groups.is_empty() {
+        return "no leaders are known; `knhk-mesh leaders init` starts the first one\n".into();
+    }
+    groups.iter().map(group).collect()
+}
+
+fn group(group: &Group) -> String {
+    let Group { epoch, term, voters, .. } = group;
+    let scope = group.region.as_ref().map_or("the mesh".into(), |name| format!("region {name}"));
+    let mut text = format!("{scope} (epoch {epoch}, term {term})\n");
+    for voter in voters {
+        let role = match &group.leader {
+            Some(leader) if leader == voter => "leader",
+            _ if group.silent.contains(voter) => "voter, silent",
+            _ => "voter",
+        };
+        text += &format!("  {voter:<15} {role}\n");
+    }
+    if group.leader.is_none() {
+        text += &format!(
+            "  Claims of {scope} are stopped until {} of these vote and can be reached.\n  \
+             `knhk-mesh status` tells why. If they are gone for good, see `knhk-mesh leaders \
+             recover`.\n",
+            voters.len() / 2 + 1
+        );
+    } else if let [only] = &voters[..] {
+        text += &format!("  Claims of {scope} stop while {only} is off or asleep.\n");
+    }
+    text
+}
+
+fn claims(claims: &[Claim]) -> String {
+    let width = claims.iter().map(|claim| claim.name.chars().count()).max().unwrap_or(0);
+    let row = |Claim { name, state, holder, fence, left_ms, .. }: &Claim| {
+        let left = in_words(Duration::from_millis(*left_ms));
+        format!("{name:<width$}  {state} by {holder}, fence {fence}, {left} left\n")
+    };
+    claims.iter().map(row).collect()
+}

@@ -1,0 +1,357 @@
+//! The commands for values, counters and sets. A value is printed as it is, a text with a newline
+//! at the end, and escaped on a terminal.
+
+use std::borrow::Cow;
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+use knhk_mesh_gateway::{Change, Content, Data, Event, Item, Method, Request};
+
+use super::{bytes_of, follow, print_json, show, show_nothing};
+use crate::control::link::Link;
+use crate::control::{place, running};
+use crate::failure::Failure;
+use crate::flags::{InScope, duration};
+use crate::output::terminal::escaped_lines;
+use crate::output::words::{address, age, bytes, short, shown};
+use crate::output::{eprint, stdout};
+
+/// The widest column of keys. Longer keys move the rest of their row.
+const WIDEST_KEY: usize = 40;
+/// The fewest characters of a long value on a terminal, even if it is too narrow for them.
+const FEWEST_ON_TERMINAL: usize = 20;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Print the value of a key
+    ///
+    /// A counter is printed as an integer, and a set with one member a line.
+    Get(Get),
+    /// List the keys that begin with a prefix
+    ///
+    /// Each has its value, its last author and its age.
+    List(List),
+    /// Set a key to a value
+    Set(Set),
+    /// Delete the value of a key
+    Del(Del),
+    /// Add to a counter
+    Incr(Incr),
+    /// Add a member to a set
+    Add(Member),
+    /// Remove a member from a set
+    Remove(Member),
+    /// Print each change of the keys with a prefix, until Ctrl-C
+    ///
+    /// With --timeout, the command ends after that time, with exit code 4.
+    Watch(Watch),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Get {
+    /// The key
+    key: String,
+    /// Type of the value [default: the first in this order that exists]
+    #[arg(long = "type", value_enum)]
+    kind: Option<Type>,
+    #[command(flatten)]
+    at: InScope,
+}
+
+/// The types of values.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+enum Type {
+    /// One value; the newest one wins
+    Lww,
+    /// Sum of increments
+    Counter,
+    /// Members of a set
+    Set,
+    /// All values that were written at the same time
+    Multi,
+    /// Greatest number offered
+    Max,
+    /// Least number offered
+    Min,
+}
+
+impl Type {
+    fn name(self) -> &'static str {
+        match self {
+            Type::Lww => "lww",
+            Type::Counter => "counter",
+            Type::Set => "set",
+            Type::Multi => "multi",
+            Type::Max => "max",
+            Type::Min => "min",
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct List {
+    /// Prefix of the keys [default: all keys]
+    prefix: Option<String>,
+    #[command(flatten)]
+    at: InScope,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Set {
+    /// The key
+    key: String,
+    /// The value; - reads standard input to its end
+    #[arg(allow_hyphen_values = true)]
+    value: String,
+    /// Stop showing the value after this time, such as 30s
+    #[arg(long, value_name = "D", value_parser = duration)]
+    ttl: Option<Duration>,
+    #[command(flatten)]
+    at: InScope,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Del {
+    /// The key
+    key: String,
+    #[command(flatten)]
+    at: InScope,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Incr {
+    /// The counter's key
+    key: String,
+    /// What to add; may be negative
+    #[arg(default_value_t = 1, allow_negative_numbers = true, value_parser = whole_number)]
+    by: i64,
+    #[command(flatten)]
+    at: InScope,
+}
+
+fn whole_number(text: &str) -> Result<i64, &'static str> {
+    text.parse().map_err(|_| "must be a whole number, such as 5 or -2")
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Member {
+    /// The set's key
+    key: String,
+    /// The member; - reads standard input to its end
+    #[arg(allow_hyphen_values = true)]
+    member: String,
+    #[command(flatten)]
+    at: InScope,
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("timeout", |arg| arg.help("End after this time, such as 500ms or 2m")))]
+pub(crate) struct Watch {
+    /// Prefix of the keys [default: all keys]
+    prefix: Option<String>,
+    /// Begin with the keys that exist
+    #[arg(long)]
+    existing: bool,
+    /// Exit after this many changes
+    #[arg(long, value_name = "N")]
+    count: Option<u64>,
+    #[command(flatten)]
+    at: InScope,
+}
+
+pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
+    let change = |key, change| Request::named(Method::POST, "/v1/keys", key).json(&change);
+    let data = |member| bytes_of(member).map(|bytes| Data::from(&bytes[..]));
+    let (request, at) = match &command {
+        Command::Get(options) => return get(options, json).await,
+        Command::List(List { prefix, at }) => {
+            let list = Request::new(Method::GET, "/v1/keys")
+                .with("prefix", prefix.as_deref().unwrap_or(""));
+            let text = |items: Vec<Item>| rows(&items, stdout::columns());
+            return show(&Link::in_scope(at)?, list, json, text).await;
+        }
+        Command::Watch(Watch { prefix, existing, count, at }) => {
+            let watch = Request::new(Method::GET, "/v1/watch")
+                .with("prefix", prefix.as_deref().unwrap_or(""));
+            let watch = watch.with("existing", existing);
+            return follow(&Link::in_scope(at)?, watch, *count, json, changed).await;
+        }
+        Command::Set(Set { key, value, ttl, at }) => {
+            let set = Request::named(Method::PUT, "/v1/keys", key).body(bytes_of(value)?);
+            (ttl.iter().fold(set, |set, ttl| set.with("ttl_ms", ttl.as_millis())), at)
+        }
+        Command::Del(Del { key, at }) => (Request::named(Method::DELETE, "/v1/keys", key), at),
+        Command::Incr(Incr { key, by, at }) => (change(key, Change::Increment(*by)), at),
+        Command::Add(Member { key, member, at }) => (change(key, Change::Add(data(member)?)), at),
+        Command::Remove(Member { key, member, at }) => {
+            (change(key, Change::Remove(data(member)?)), at)
+        }
+    };
+    show_nothing(&Link::in_scope(at)?, request, json).await
+}
+
+async fn get(Get { key, kind, at }: &Get, json: bool) -> Result<(), Failure> {
+    let link = Link::in_scope(at)?;
+    let get = Request::named(Method::GET, "/v1/keys", key);
+    let get = kind.iter().fold(get, |get, kind| get.with("type", kind.name()));
+    if json {
+        return print_json(&link.json(get).await?);
+    }
+    let item: Item = link.call(get).await?;
+    if place::named_by(&at.reach).is_none() {
+        tell_who_answered(&item);
+    }
+    stdout::write(&whole_value(&item, stdout::is_terminal())).map(drop)
+}
+
+/// Names the node on standard error if another one might have been meant.
+fn tell_who_answered(item: &Item) {
+    let several_run = running::all().is_ok_and(|running| running.len() > 1);
+    if let (Some(name), Some(id), true) = (&item.node_name, &item.node, several_run) {
+        // Nodes on one machine mostly have the same name.
+        eprint(&format!("(answered by {name}~{})\n", short(id)));
+    }
+}
+
+/// What `get` prints. The lines of a single value remain lines, and a text gets a newline at the
+/// end if it has none. Other bytes stay exactly as they are. A set has one member a line.
+fn whole_value(item: &Item, on_terminal: bool) -> Vec<u8> {
+    let mut out = Vec::new();
+    match &item.value {
+        Some(Content::Many(all)) => {
+            for one in all {
+                let one = if on_terminal { shown(one).into_bytes() } else { bytes(one) };
+                out.extend([&one[..], b"\n"].concat());
+            }
+            return out;
+        }
+        Some(Content::One(one)) if on_terminal => {
+            out.extend(escaped_lines(&String::from_utf8_lossy(&bytes(one))).into_bytes());
+        }
+        Some(Content::One(one @ Data::Binary { .. })) => return bytes(one),
+        Some(Content::One(one)) => out.extend(bytes(one)),
+        Some(Content::Integer(number)) => out.extend(number.to_string().into_bytes()),
+        None => {}
+    }
+    if !out.ends_with(b"\n") {
+        out.push(b'\n');
+    }
+    out
+}
+
+/// The value, escaped, so that it is one line.
+fn in_one_line(item: &Item) -> String {
+    match &item.value {
+        Some(Content::Many(all)) => all.iter().map(shown).collect::<Vec<_>>().join(", "),
+        Some(Content::One(one)) => shown(one),
+        Some(Content::Integer(number)) => number.to_string(),
+        None => String::new(),
+    }
+}
+
+/// The line of `watch` for an event, or the remark about those that were missed.
+fn changed(event: Event) -> Result<String, String> {
+    match event {
+        Event::Changed(item) if item.value.is_none() => Ok(format!("{} deleted", shown(&item.key))),
+        Event::Changed(item) => Ok(format!("{} = {}", shown(&item.key), in_one_line(&item))),
+        Event::Lagged { lagged } => {
+            Err(format!("{lagged} changes were missed: list the keys again"))
+        }
+    }
+}
+
+/// The rows of `list`. On a terminal, which has `columns`, they have a title, and long values are cut.
+fn rows(items: &[Item], columns: Option<usize>) -> String {
+    let title = ["key", "author", "age", "value"].map(String::from);
+    let mut rows = Vec::from_iter(Some(title).filter(|_| columns.is_some() && !items.is_empty()));
+    rows.extend(items.iter().map(|item| {
+        let id = item.author.as_deref().unwrap_or("-");
+        let author = address(item.agent.as_deref(), item.author_name.as_deref(), id);
+        let age = item.at_ms.map_or("-".into(), age);
+        [shown(&item.key), author, age, in_one_line(item)]
+    }));
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let [keys, authors, ages] = [0, 1, 2].map(|column| width(column).unwrap_or_default());
+    let keys = keys.min(WIDEST_KEY);
+    let mut out = String::new();
+    for [key, author, age, value] in &rows {
+        let row = format!("{key:<keys$}  {author:<authors$}  {age:>ages$}  ");
+        let room = columns.map(|columns| columns.saturating_sub(row.chars().count()));
+        let _ = writeln!(out, "{row}{}", cut(value, room));
+    }
+    out
+}
+
+fn cut(value: &str, room: Option<usize>) -> Cow<'_, str> {
+    let room = room.map_or(usize::MAX, |room| room.max(FEWEST_ON_TERMINAL));
+    if value.chars().count() <= room {
+        return value.into();
+    }
+    let kept: String = value.chars().take(room - 3).collect();
+    format!("{kept}...").into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value as Json, from_value, json};
+    use std::time::{SystemTime, UNIX_EPOCH};
+
+    fn item(value: &Json) -> Item {
+        let item = json!({
+            "key": "k", "type": "lww", "value": value, "author": null, "at_ms": null,
+            "concurrent": false,
+        });
+        from_value(item).unwrap()
+    }
+
+    #[test]
+    fn values_are_escaped_on_a_terminal_only() {
+        let hostile = "\u{1b}[2J\nforged";
+        let text = item(&json!(hostile));
+        assert_eq!(whole_value(&text, false), format!("{hostile}\n").as_bytes());
+        assert_eq!(whole_value(&text, true), b"\\u{1b}[2J\nforged\n");
+        assert_eq!(in_one_line(&text), r"\u{1b}[2J\nforged");
+        let set = item(&json!([hostile, { "base64": "/xs=" }]));
+        assert_eq!(whole_value(&set, false), b"\x1b[2J\nforged\n\xff\x1b\n");
+        assert_eq!(whole_value(&set, true), "\\u{1b}[2J\\nforged\n\u{fffd}\\u{1b}\n".as_bytes());
+    }
+
+    #[test]
+    fn a_text_ends_with_one_newline_and_other_bytes_stay_as_they_are() {
+        for (value, shown) in [("", "\n"), ("a\tb", "a\tb\n"), ("a\nb\n", "a\nb\n")] {
+            let item = item(&json!(value));
+            assert_eq!([true, false].map(|to| whole_value(&item, to)), [shown.as_bytes(); 2]);
+        }
+        assert_eq!(whole_value(&item(&json!({ "base64": "/w==" })), false), b"\xff");
+    }
+
+    #[test]
+    fn a_row_has_the_key_its_last_author_its_age_and_its_value() {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
+        let item = |key: &str, value, at_ms| -> Item {
+            let author = "aebagbafaydqqcikbmga2dqpcaireeyuculbogazdinryhi6d4qa";
+            from_value(json!({
+                "key": key, "type": "lww", "value": value, "author": author, "at_ms": at_ms,
+                "concurrent": false,
+            }))
+            .unwrap()
+        };
+        let items = [
+            item("a", json!("two\nlines"), now - 125_000),
+            item("team", json!(["ada", { "base64": "/w==" }]), now + 9_000),
+            item("long", json!("x".repeat(300)), now),
+        ];
+        let piped = rows(&items, None);
+        let lines: Vec<&str> = piped.lines().collect();
+        assert_eq!(lines[0], "a     aebagbaf  2 min  two\\nlines");
+        assert_eq!(lines[1], "team  aebagbaf    0 s  ada, \u{fffd}");
+        assert!(lines[2].ends_with(&"x".repeat(300)));
+        let seen = rows(&items, Some(80));
+        assert!(seen.starts_with("key   author      age  value\na     "), "{seen}");
+        assert!(seen.ends_with("xxx...\n"));
+        assert_eq!(seen.lines().map(str::len).max(), Some(80));
+        assert_eq!(rows(&[], Some(80)), "");
+    }
+}

@@ -1,0 +1,205 @@
+//! `peers` and `ping`: the other nodes, as one node sees them.
+
+use std::fmt::Write as _;
+
+use clap::{Args, Subcommand};
+use knhk_mesh_gateway::peers::{Explained, Peer, PeerRow};
+use knhk_mesh_gateway::{Method, Request};
+
+use super::{print_json, show};
+use crate::control::link::{Link, parse};
+use crate::failure::{Failure, exit};
+use crate::flags::Reach;
+use crate::output::stdout;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List the peers that a node knows
+    ///
+    /// With --explain, also list the failed, denied, barred and convicted ones, and show how the
+    /// reputation of each was made.
+    Peers(Peers),
+    /// Print the round-trip time to a linked peer
+    Ping(Ping),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Peers {
+    /// Show how the reputation of each peer was made
+    #[arg(long)]
+    explain: bool,
+    #[command(flatten)]
+    reach: Reach,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Ping {
+    /// Name or id of the peer, or the first characters of its id
+    node: String,
+    #[command(flatten)]
+    reach: Reach,
+}
+
+pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
+    match command {
+        Command::Peers(Peers { explain, reach }) => {
+            let list = Request::new(Method::GET, "/v1/nodes").with("explain", explain);
+            let text = |rows: Vec<PeerRow>| match explain {
+                true => explained(&Vec::from_iter(rows.into_iter().map(|row| row.peer))),
+                false => peers(&rows, stdout::is_terminal()),
+            };
+            show(&Link::to(&reach)?, list, json, text).await
+        }
+        Command::Ping(Ping { node, reach }) => {
+            let get = Request::named(Method::GET, "/v1/nodes", &node);
+            let answer = Link::to(&reach)?.json(get).await?;
+            // Without a link it fails, also with JSON output.
+            let text = round_trip(&parse(&answer)?)?;
+            if json { print_json(&answer) } else { stdout::print(&text) }
+        }
+    }
+}
+
+/// The round trip to a peer, if there is a link that measures it.
+fn round_trip(peer: &Peer) -> Result<String, Failure> {
+    let id = &peer.node;
+    let Some(address) = peer.address.as_ref().filter(|_| peer.link.is_some()) else {
+        let message = format!("this node has no link with {id}");
+        let help = "run the command at a node that has a link with it";
+        return Err(Failure::new("unreachable", &message, help).ending_with(exit::UNREACHABLE));
+    };
+    let Some(ms) = peer.rtt_ms else {
+        let message = format!("the link with {id} uses TCP, which does not measure round trips");
+        return Err(Failure::new("failed", &message, "use QUIC: `network.transport: QUIC`"));
+    };
+    Ok(format!("{id} at {address}: {ms} ms\n"))
+}
+
+/// A table of the peers. Only programs need the ids, so that a row fits into a terminal.
+fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
+    let mut out = String::new();
+    let width = if on_terminal { 9 } else { 12 };
+    let row = |out: &mut String, cells: [&str; 9]| {
+        let [name, state, address, region, rtt, link, id, release, mesh] = cells;
+        let _ = write!(out, "{name:<15} {state:<6} {address:<21} {region:<width$} {rtt:>8} ");
+        let _ = match on_terminal {
+            true => writeln!(out, "{link:<8} {release}"),
+            false => writeln!(out, "{link:<8} {release:<7} {mesh:<12} {id}"),
+        };
+    };
+    let titles =
+        ["name", "state", "address", "region", "rtt_ms", "link", "node", "release", "mesh_version"];
+    row(&mut out, titles);
+    for PeerRow { peer, release, mesh_version, .. } in peers {
+        let cells = [
+            &peer.name,
+            &peer.state,
+            peer.address.as_deref().unwrap_or("-"),
+            &peer.region,
+            &peer.rtt_ms.map_or("-".into(), |ms| ms.to_string()),
+            peer.link.as_deref().unwrap_or("-"),
+            &peer.node,
+            release.as_deref().unwrap_or("-"),
+            &mesh_version.map_or("-".into(), |version| version.to_string()),
+        ];
+        row(&mut out, cells);
+    }
+    if let Some(version) = peers.first().and_then(|row| row.mesh_version).filter(|_| on_terminal) {
+        let _ = writeln!(out, "the mesh speaks protocol version {version}");
+    }
+    out
+}
+
+/// A line for each node, and below it what changed its reputation.
+fn explained(peers: &[Peer]) -> String {
+    let mut out = String::new();
+    for Peer { name, node, state, link, reputation, explained, .. } in peers {
+        let Some(explained) = explained else { continue };
+        let link = link.as_ref().map(|link| format!(", {link}")).unwrap_or_default();
+        let trust = trust(explained);
+        let _ = writeln!(out, "{name} {node}  {state}{link}, reputation {reputation:.3}{trust}");
+        let reasons = reasons(*reputation, explained);
+        if reasons.is_empty() {
+            out.push_str("  no complaints\n");
+        }
+        for reason in reasons {
+            let _ = writeln!(out, "  {reason}");
+        }
+    }
+    out
+}
+
+fn trust(peer: &Explained) -> String {
+    let threshold = peer.threshold;
+    if peer.trusted {
+        return format!(" (trusted from {threshold:.3} on)");
+    }
+    let seconds = peer.trusted_in_s;
+    format!(" (NOT trusted, below {threshold:.3}; trusted again in {seconds} s)")
+}
+
+fn reasons(reputation: f64, peer: &Explained) -> Vec<String> {
+    let mut all = Vec::new();
+    for part in &peer.taken {
+        all.push(format!(
+            "-{:.3}  {}: {} ({} times, last {} s ago)",
+            part.amount, part.reason, part.means, part.times, part.last_s,
+        ));
+    }
+    let back = peer.given_back;
+    if back != 0.0 {
+        let whose = if back > 0.0 { "restored by time" } else { "subtracted by the application" };
+        all.push(format!("{back:+.3}  {whose}"));
+    }
+    if reputation < 1.0 {
+        all.push(format!("completely restored in {} s", peer.whole_in_s));
+    }
+    if let Some(seconds) = peer.barred_s {
+        all.push(format!("barred: this node refuses links with it for {seconds} s more"));
+    }
+    if let Some(suspected) = peer.suspected.filter(|suspected| suspected.observers > 0) {
+        let verdict = if suspected.confirmed { "failed" } else { "suspected" };
+        let observers = suspected.observers;
+        let quorum = suspected.quorum;
+        all.push(format!("{verdict}: {observers} observers cannot reach it, {quorum} are needed"));
+    }
+    if peer.suspected.is_some_and(|suspected| suspected.by_this_node) {
+        all.push("suspected: this node cannot reach it".into());
+    }
+    if peer.convicted > 0 {
+        let key = if peer.key_convicted { ", and so is its key" } else { "" };
+        let starts = peer.convicted;
+        all.push(format!(
+            "convicted: it signed contradicting records after {starts} of its starts{key}"
+        ));
+    }
+    if peer.denied {
+        all.push("denied by the operator".into());
+    } else if let Some(up_to) = peer.void_up_to {
+        all.push(format!("forgotten by the operator: records up to incarnation {up_to} are void"));
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{from_value, json};
+
+    #[test]
+    fn a_row_of_peers_fits_into_a_terminal_and_has_the_id_elsewhere() {
+        let id = "aebagbafaydqqcikbmga2dqpcaireeyuculbogazdinryhi6d4qa";
+        let peer = json!({
+            "name": "adas-macbook-2", "node": id, "address": "203.0.113.250:65535",
+            "region": "us-east-1", "state": "asleep",
+            "rtt_ms": 1234.567, "reputation": 0.987, "link": "accepted",
+            "release": "0.1.1", "protocol": 2, "mesh_version": 1,
+        });
+        let all = [from_value(peer).unwrap()];
+        let shown = peers(&all, true);
+        assert!(shown.lines().all(|line| line.len() <= 80), "{shown}");
+        assert!(shown.contains("\nadas-macbook-2  asleep 203.0.113.250:65535 "), "{shown}");
+        assert!(shown.ends_with(" 0.1.1\nthe mesh speaks protocol version 1\n"), "{shown}");
+        assert!(peers(&all, false).ends_with(&format!(" 0.1.1   1            {id}\n")));
+    }
+}

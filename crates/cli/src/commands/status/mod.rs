@@ -1,0 +1,225 @@
+//! `status`, `page` and `digest`: the state of one node.
+
+mod topology;
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use knhk_mesh::in_words;
+use knhk_mesh_core::RELEASE;
+use knhk_mesh_gateway::health::Health;
+use knhk_mesh_gateway::{Access, Digest, Method, Request, Status, Versions};
+use serde::Deserialize;
+
+use super::{print_json, show, without_controls};
+use crate::control::link::{Link, parse};
+use crate::failure::Failure;
+use crate::flags::{InScope, Reach};
+use crate::output::stdout;
+use crate::output::words::short;
+
+/// How many absent members `status` names.
+const MOST_NAMED: usize = 3;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Print the state of a node
+    Status(Options),
+    /// Print the address of the page that shows the mesh
+    ///
+    /// It contains the token for HTTP, which is a secret, and works until the node stops.
+    Page(Reach),
+    /// Print a hash of a node's records
+    ///
+    /// It is equal at nodes with equal records.
+    Digest(InScope),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Also show the quotas, when the pass ends, how far the peers are, and which gossip prefers
+    #[arg(long)]
+    explain: bool,
+    /// Exit with code 1 if there is a problem
+    #[arg(long)]
+    check: bool,
+    #[command(flatten)]
+    reach: Reach,
+}
+
+pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
+    match command {
+        Command::Status(options) => {
+            let get = Request::new(Method::GET, "/v1/status").with("explain", options.explain);
+            let answer = Link::to(&options.reach)?.json(get).await?;
+            match json {
+                true => print_json(&answer)?,
+                false => stdout::print(&whole_status(&answer, options.explain)?)?,
+            }
+            if options.check { check(&parse(&answer)?) } else { Ok(()) }
+        }
+        Command::Page(reach) => {
+            let get = Request::new(Method::GET, "/v1/page");
+            show(&Link::to(&reach)?, get, json, |access: Access| access.url + "\n").await
+        }
+        Command::Digest(at) => {
+            let text = |Digest { scope, root, count }| format!("{scope} {root} {count}\n");
+            show(&Link::in_scope(&at)?, Request::new(Method::GET, "/v1/digest"), json, text).await
+        }
+    }
+}
+
+/// The part of a status that a node of release 0.1.0 does not send.
+#[derive(Default, Deserialize)]
+struct WithHealth {
+    health: Option<Health>,
+}
+
+fn whole_status(answer: &str, explain: bool) -> Result<String, Failure> {
+    let versions: Option<Versions> = without_controls(answer).ok();
+    let WithHealth { health } = without_controls(answer)?;
+    let answer: Status = without_controls(answer)?;
+    Ok(status(&answer, versions.as_ref())
+        + &health.as_ref().filter(|_| explain).map(details).unwrap_or_default()
+        + &answer.topology.as_ref().map(topology::text).unwrap_or_default())
+}
+
+/// The state of a node for people: whether it is a member, who is here or asleep, and what is
+/// wrong.
+fn status(status: &Status, versions: Option<&Versions>) -> String {
+    let Status { name, mesh, region, state, others, problems, .. } = status;
+    let mesh = short(mesh);
+    let mut out = match &**state {
+        "ready" => format!("{name} is a member of the mesh {mesh} (region {region})\n"),
+        "starting" | "recovering" => format!("{name} is {state}, and writes wait\n"),
+        _ => format!("{name} is NOT a member of the mesh {mesh}: {state}\n"),
+    };
+    if others.is_empty() {
+        out.push_str("no other members\n");
+    }
+    let here = others.iter().filter(|other| other.state != "asleep");
+    let addresses = here.clone().filter_map(|other| other.address.as_ref());
+    let address_width = addresses.map(String::len).max().unwrap_or_default();
+    for other in here {
+        let address = other.address.as_deref().unwrap_or("-");
+        let member = versions.and_then(|versions| versions.releases.get(&other.name));
+        let release = member.map_or("", |member| &member.release);
+        let row =
+            format!("  {:<15} {}  {address:<address_width$}  {release}", other.name, other.state);
+        let _ = writeln!(out, "{}", row.trim_end());
+    }
+    out.push_str(&absent(status));
+    out.push_str(&versions_in_words(name, versions));
+    if let Some(only) = status.only_voter.as_ref().filter(|_| !others.is_empty()) {
+        let why = "because it is the only leader";
+        let _ = writeln!(out, "claims stop while {only} is off or asleep, {why}");
+    }
+    for problem in problems {
+        let _ = writeln!(out, "PROBLEM: {}", problem.message);
+    }
+    if problems.is_empty() {
+        out.push_str("no problems\n");
+    }
+    out
+}
+
+/// A node that sends no versions was started before this command was upgraded.
+fn versions_in_words(name: &str, versions: Option<&Versions>) -> String {
+    let Some(Versions { release, mesh_version, upgrade, .. }) = versions else {
+        return format!("{name} runs an older release: restart it to run {RELEASE}\n");
+    };
+    let upgrade = upgrade.as_ref().map(|text| format!("{text}\n")).unwrap_or_default();
+    format!("{name} runs {release}, and the mesh speaks protocol version {mesh_version}\n{upgrade}")
+}
+
+/// The line of `status` about the members that are absent; empty if there are none.
+fn absent(status: &Status) -> String {
+    let mut absent: Vec<_> = status.others.iter().filter(|one| one.state == "asleep").collect();
+    absent.sort_by_key(|one| one.asleep_s.unwrap_or(u64::MAX));
+    let named = absent.iter().take(MOST_NAMED).map(|one| match one.asleep_s {
+        Some(since @ 2..) => format!("{} for {}", one.name, in_words(Duration::from_secs(since))),
+        _ => one.name.clone(),
+    });
+    let named = named.collect::<Vec<_>>().join(", ");
+    match absent.len().checked_sub(MOST_NAMED) {
+        _ if absent.is_empty() => String::new(),
+        Some(more @ 1..) => format!("asleep: {named} and {more} more, see `knhk-mesh peers`\n"),
+        _ => format!("asleep: {named}\n"),
+    }
+}
+
+/// Fails if the node has a problem.
+fn check(status: &Status) -> Result<(), Failure> {
+    let codes = Vec::from_iter(status.problems.iter().map(|problem| &problem.code[..]));
+    let message = match codes[..] {
+        [] => return Ok(()),
+        [code] => format!("the node has a problem: {code}"),
+        _ => format!("the node has {} problems: {}", codes.len(), codes.join(", ")),
+    };
+    Err(Failure::new("unhealthy", &message, "the text of each problem says what to do"))
+}
+
+/// What works, how full the quotas are, and when the credentials end.
+fn details(health: &Health) -> String {
+    let writes = if health.can_write { "work" } else { "fail" };
+    let claims = match &health.claims[..] {
+        "off" => "are off, because the mesh has no leaders",
+        other => other,
+    };
+    let mut out = format!("\nwrites {writes}, and claims {claims}\n");
+    for waiting in &health.undelivered {
+        let state = if waiting.here { "here" } else { "absent" };
+        let _ = writeln!(out, "mail for {} ({state}): {} waiting", waiting.to, waiting.messages);
+    }
+    for credential in &health.credentials {
+        let left = in_words(Duration::from_secs(credential.left_s));
+        let _ = writeln!(out, "time left of the {}: {left}", credential.kind);
+    }
+    let _ = writeln!(out, "{:<20} {:>9} {:>9}", "QUOTA", "USED", "LIMIT");
+    for quota in &health.quotas {
+        let _ = writeln!(out, "{:<20} {:>9} {:>9}", quota.name, quota.used, quota.limit);
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{from_value, json};
+
+    #[test]
+    fn the_status_says_who_is_here_what_is_wrong_and_what_to_do() {
+        let whole = json!({
+            "name": "ada", "node": "n", "incarnation": 1, "mesh": "mesh-id-of-52",
+            "region": "local",
+            "state": "ready", "members": 3, "links": 1, "converged": true, "lag_ms": 0, "root": "",
+            "records": 0, "clock_skew_ms": null, "partition": "healthy",
+            "partition_mode": "available", "reachable": null, "required": null, "recovery_ms": null,
+            "storage": "ok", "storage_error": null, "seeds": [],
+            "refused": { "links": {}, "messages": {} },
+            "others": [
+                { "name": "bob", "state": "here", "asleep_s": null, "address": "10.0.0.2:9000" },
+                { "name": "cat", "state": "asleep", "asleep_s": 600, "address": null },
+            ],
+            "problems": [{ "code": "wrong_clock", "message": "the clock is wrong: set it" }],
+            "release": "0.2.0", "protocol": 2, "mesh_version": 1, "upgrade": "upgrade bob",
+            "releases": {
+                "bob": { "release": "0.1.0", "protocol": 1 },
+                "cat": { "release": "0.1.1", "protocol": 2 },
+            },
+        });
+        let lines = "ada is a member of the mesh mesh-id- (region local)\n  \
+                     bob             here  10.0.0.2:9000  0.1.0\n\
+                     asleep: cat for 10 min\n\
+                     ada runs 0.2.0, and the mesh speaks protocol version 1\n\
+                     upgrade bob\n\
+                     PROBLEM: the clock is wrong: set it\n";
+        let versions = from_value(whole.clone()).unwrap();
+        assert_eq!(status(&from_value(whole.clone()).unwrap(), Some(&versions)), lines);
+        assert!(status(&from_value(whole.clone()).unwrap(), None).contains("an older release"));
+        let mut refused = whole;
+        refused["state"] = "refused".into();
+        assert!(status(&from_value(refused).unwrap(), None).starts_with("ada is NOT a member"));
+    }
+}

@@ -1,0 +1,48 @@
+//! The requests of one holder about one claim, which `claim` and the tools of `mcp` share.
+
+use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
+
+use knhk_mesh::clock::WallClock;
+use knhk_mesh::lease::{Deadline, Renewal};
+use knhk_mesh_gateway::claims::{Act, Acted, Verb};
+use knhk_mesh_gateway::{Method, Request};
+
+use super::link::Link;
+use crate::failure::{Failure, exit};
+
+/// Somebody who wants the claim `name`, or holds it.
+#[derive(Clone)]
+pub(crate) struct Claimant {
+    pub(crate) link: Link,
+    pub(crate) name: String,
+    /// Tells this holder from others with the same agent and node.
+    pub(crate) nonce: u64,
+    /// How long the claim lasts without a renewal.
+    pub(crate) ttl: Duration,
+}
+
+/// A nonce that no other process has.
+pub(crate) fn random_nonce() -> u64 {
+    RandomState::new().hash_one(std::process::id())
+}
+
+impl Claimant {
+    /// Sends one request. Returns the fence, and the deadline of a claim that was granted.
+    pub(crate) async fn act(&self, action: Verb) -> Result<(Option<u64>, Deadline), Failure> {
+        let act = Act { action, nonce: self.nonce, ttl_ms: self.ttl.as_millis() as u64 };
+        let deadline = Deadline::after(self.ttl, WallClock::system());
+        let request = Request::named(Method::POST, "/v1/claims", &self.name).json(&act);
+        let Acted { fence } = self.link.call(request).await?;
+        Ok((fence, deadline))
+    }
+
+    /// Asks once to extend the claim that was granted under `fence`.
+    pub(crate) async fn renew(&self, fence: Option<u64>) -> Renewal {
+        match self.act(Verb::Renew).await {
+            Ok((now, _)) if now == fence => Renewal::Granted,
+            Err(why) if why.exit_code != exit::LOST => Renewal::Failed,
+            _ => Renewal::Refused,
+        }
+    }
+}

@@ -1,0 +1,280 @@
+//! `knhk-mesh chaos`: makes faults in a running `knhk-mesh dev`. If several run, the error lists
+//! them, and `--pid` selects one.
+
+pub(crate) mod words;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use knhk_mesh_gateway::faults::{InForce, MAX_DELAY_MS, Order, Whom};
+use knhk_mesh_gateway::{Method, Request};
+
+use crate::control;
+use crate::control::place;
+use crate::control::running::{self, Kind, Running};
+use crate::failure::{Failure, exit};
+use crate::flags::duration;
+use crate::output::stdout;
+
+/// The arguments of `chaos`.
+#[derive(Debug, Args)]
+pub(crate) struct Chaos {
+    #[command(subcommand)]
+    what: What,
+}
+
+#[derive(Debug, Subcommand)]
+enum What {
+    /// Stop nodes without a goodbye, as kill -9 would
+    Kill(Kill),
+    /// Drop everything between some nodes and all others
+    ///
+    /// A new partition replaces the previous one.
+    Partition(Partition),
+    /// Delay or drop what nodes send and receive
+    ///
+    /// Without node numbers, this applies to all nodes. A new delay replaces the previous one, and
+    /// a delay of 0 ends it.
+    Delay(Delay),
+    /// Make aggregators report doubled numbers
+    Lie(Lie),
+    /// End all faults, and restart the killed nodes with their keys
+    ///
+    /// If `dev` has no --data-dir, restarted nodes take their records back from the others.
+    Heal(Plain),
+    /// Print the faults in force
+    Show(Plain),
+}
+
+/// Selects the `dev` process.
+#[derive(Clone, Debug, Args)]
+struct At {
+    /// Process id of the `dev`, if several run
+    #[arg(long, conflicts_with_all = ["control_socket", "data_dir"])]
+    pid: Option<u32>,
+    /// Control socket of the `dev` [default: that of the only one]
+    #[arg(long, value_name = "PATH")]
+    control_socket: Option<PathBuf>,
+    /// Data folder of the `dev`, which contains its socket
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Give up after this time, such as 500ms or 2m
+    #[arg(long, value_name = "D", value_parser = duration, default_value = "30s")]
+    timeout: Duration,
+}
+
+#[derive(Debug, Args)]
+struct Plain {
+    #[command(flatten)]
+    at: At,
+}
+
+#[derive(Debug, Args)]
+#[group(id = "whom", required = true, multiple = false)]
+#[group(args = ["nodes", "count", "share", "region"])]
+struct Kill {
+    /// Nodes, by their numbers in the table of `dev`, their names, or the first characters of
+    /// their ids
+    #[arg(value_name = "NODE")]
+    nodes: Vec<String>,
+    /// This many random nodes
+    #[arg(long, value_name = "K")]
+    count: Option<usize>,
+    /// This share of the running nodes at random, such as 0.3
+    #[arg(long, value_name = "P", value_parser = share)]
+    share: Option<f64>,
+    /// All nodes of this region
+    #[arg(long, value_name = "NAME")]
+    region: Option<String>,
+    #[command(flatten)]
+    at: At,
+}
+
+#[derive(Debug, Args)]
+#[group(id = "side", required = true, multiple = false, args = ["nodes", "minority", "region"])]
+struct Partition {
+    /// Nodes on one side, by their numbers in the table of `dev`, their names, or the first
+    /// characters of their ids
+    #[arg(value_name = "NODE")]
+    nodes: Vec<String>,
+    /// This many random nodes on one side
+    #[arg(long, value_name = "K")]
+    minority: Option<usize>,
+    /// All nodes of this region on one side
+    #[arg(long, value_name = "NAME")]
+    region: Option<String>,
+    /// Drop only what these nodes send; they still receive
+    #[arg(long)]
+    one_way: bool,
+    #[command(flatten)]
+    at: At,
+}
+
+#[derive(Debug, Args)]
+struct Delay {
+    /// Delay in milliseconds
+    #[arg(value_name = "MS", value_parser = millis)]
+    ms: u64,
+    /// Nodes, by their numbers in the table of `dev`, their names, or the first characters of
+    /// their ids
+    #[arg(value_name = "NODE")]
+    nodes: Vec<String>,
+    /// Delay each datagram by up to this many milliseconds more
+    #[arg(long, value_name = "MS", value_parser = millis, default_value_t = 0)]
+    jitter: u64,
+    /// Share of the datagrams to drop, such as 0.05
+    #[arg(long, value_name = "P", value_parser = share, default_value_t = 0.0)]
+    loss: f64,
+    #[command(flatten)]
+    at: At,
+}
+
+#[derive(Debug, Args)]
+struct Lie {
+    /// How many aggregators of each region lie
+    #[arg(value_name = "K")]
+    aggregators: usize,
+    #[command(flatten)]
+    at: At,
+}
+
+fn millis(text: &str) -> Result<u64, String> {
+    let with_unit = || knhk_mesh::parse_duration(text).ok()?.as_millis().try_into().ok();
+    let ms = text.parse().ok().or_else(with_unit).filter(|ms| *ms <= MAX_DELAY_MS);
+    ms.ok_or_else(|| format!("must be whole milliseconds up to {MAX_DELAY_MS}, such as 200"))
+}
+
+fn share(text: &str) -> Result<f64, String> {
+    let share = text.parse().ok().filter(|share| (0.0..=1.0).contains(share));
+    share.ok_or_else(|| "must be from 0 to 1, such as 0.3".into())
+}
+
+impl What {
+    fn at(&self) -> &At {
+        match self {
+            What::Kill(kill) => &kill.at,
+            What::Partition(partition) => &partition.at,
+            What::Delay(delay) => &delay.at,
+            What::Lie(lie) => &lie.at,
+            What::Heal(plain) | What::Show(plain) => &plain.at,
+        }
+    }
+
+    fn order(&self) -> Order {
+        match self {
+            What::Kill(kill) => Order::Kill(match (kill.count, kill.share) {
+                (Some(count), _) => Whom::Count(count),
+                (_, Some(share)) => Whom::Share(share),
+                _ => kill.region.clone().map_or(Whom::Nodes(kill.nodes.clone()), Whom::Region),
+            }),
+            What::Partition(partition) => Order::Partition {
+                whom: match (partition.minority, &partition.region) {
+                    (Some(count), _) => Whom::Count(count),
+                    (_, Some(region)) => Whom::Region(region.clone()),
+                    _ => Whom::Nodes(partition.nodes.clone()),
+                },
+                one_way: partition.one_way,
+            },
+            What::Delay(delay) => Order::Delay {
+                ms: delay.ms,
+                jitter_ms: delay.jitter,
+                loss: delay.loss,
+                nodes: delay.nodes.clone(),
+            },
+            What::Lie(lie) => Order::Lie(lie.aggregators),
+            What::Heal(_) => Order::Heal,
+            What::Show(_) => Order::Show,
+        }
+    }
+}
+
+/// Runs the command.
+pub(crate) async fn run(chaos: Chaos, json: bool) -> Result<(), Failure> {
+    let at = chaos.what.at().clone();
+    let order = chaos.what.order();
+    let limit = at.timeout;
+    let reply = tokio::select! {
+        reply = tokio::time::timeout(limit, async {
+            let socket = find(&at).await?;
+            ask(&socket, &order).await
+        }) => reply,
+        _ = tokio::signal::ctrl_c() => return Err(Failure::interrupted()),
+    };
+    let in_force = reply.unwrap_or_else(|_| {
+        let message = format!("no answer within {} s", limit.as_secs_f32());
+        let help =
+            "run `knhk-mesh chaos show` to see the faults in force, or use a longer --timeout";
+        Err(Failure::new("timeout", &message, help).ending_with(exit::TIMEOUT))
+    })?;
+    if json {
+        // A struct of numbers and names always serialises.
+        return stdout::print_line(&serde_json::to_string(&in_force).unwrap_or_default());
+    }
+    stdout::print_line(&words::text(&in_force))?;
+    if in_force.partition.is_some() && !in_force.detects {
+        stdout::print_line(&"the nodes do not detect partitions: start dev with --detect fast")?;
+    }
+    if words::any(&in_force) {
+        stdout::print_line(&"to end all faults: knhk-mesh chaos heal")
+    } else {
+        Ok(())
+    }
+}
+
+async fn ask(socket: &Path, order: &Order) -> Result<InForce, Failure> {
+    let request = |method| Request::new(method, "/v1/faults");
+    let request = match order {
+        Order::Show => request(Method::GET),
+        Order::Heal => request(Method::DELETE),
+        fault => request(Method::POST).json(fault),
+    };
+    let answer = control::connect(socket).await?.ask(request).await?;
+    serde_json::from_str(&answer).map_err(|error| Failure::other_version(&error))
+}
+
+/// The `dev` that the options name, else the only one that runs.
+async fn find(at: &At) -> Result<PathBuf, Failure> {
+    if let Some(pid) = at.pid {
+        return Ok(Kind::Dev.socket_of(pid));
+    }
+    if let Some(named) = place::named(at.control_socket.as_deref(), at.data_dir.as_deref()) {
+        return Ok(named);
+    }
+    let mut swarms = running::all()?;
+    swarms.retain(|one| one.kind == Kind::Dev);
+    match swarms.as_slice() {
+        [only] => Ok(only.socket.clone()),
+        [] => {
+            let help = "start `knhk-mesh dev` in another terminal";
+            Err(Failure::new("unreachable", &"no `knhk-mesh dev` of this user is running", help)
+                .ending_with(exit::UNREACHABLE))
+        }
+        several => Err(ambiguous(several).await),
+    }
+}
+
+async fn ambiguous(several: &[Running]) -> Failure {
+    let mut found = Vec::new();
+    for one in several {
+        // A process that ends in this moment is left out.
+        let asked = tokio::time::timeout(Duration::from_secs(1), ask(&one.socket, &Order::Show));
+        if let Ok(Ok(swarm)) = asked.await {
+            found.push(swarm);
+        }
+    }
+    let line = |swarm: &InForce| {
+        format!("--pid {} ({} nodes over {})", swarm.pid, swarm.agents, swarm.transport)
+    };
+    let lines: Vec<String> = found.iter().map(line).collect();
+    let message = format!("{} `knhk-mesh dev` are running", several.len());
+    let swarms = found.iter().map(|swarm| {
+        serde_json::json!({
+            "pid": swarm.pid, "agents": swarm.agents, "transport": swarm.transport,
+        })
+    });
+    let details = [("swarms".to_owned(), swarms.collect::<serde_json::Value>())];
+    Failure::new("ambiguous", &message, &format!("select one with {}", lines.join(", ")))
+        .ending_with(exit::WRONG_USAGE)
+        .with_details(details.into_iter().collect())
+}

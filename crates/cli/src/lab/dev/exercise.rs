@@ -1,0 +1,46 @@
+//! `dev --exercise`: causes every signal of the telemetry.
+
+use knhk_mesh::transport::quic::faults::Network;
+use tokio::time::{Instant, timeout_at};
+
+use super::plan::Plan;
+use super::swarm::Swarm;
+use crate::failure::{Failure, exit};
+use crate::flags::Output;
+use crate::node::telemetry;
+use crate::output::stdout;
+
+/// The network for the faults, if the plan allows an exercise.
+pub(super) fn network(plan: &Plan) -> Result<&Network, Failure> {
+    let regions = plan.shape.regions.len();
+    plan.network.as_ref().filter(|_| regions > 1 && plan.shape.nodes() >= 3 * regions).ok_or_else(
+        || {
+            let message = "an exercise needs QUIC, and several regions with three nodes each";
+            let help = "run `knhk-mesh dev --agents 10 --exercise`";
+            Failure::new("usage", &message, help).ending_with(exit::WRONG_USAGE)
+        },
+    )
+}
+
+pub(super) async fn run(
+    plan: &Plan,
+    swarm: &Swarm,
+    output: Output,
+    end: Instant,
+) -> Result<(), Failure> {
+    let nodes = Vec::from_iter(swarm.nodes.running().into_iter().map(|(_, node)| node));
+    let guest = plan.start(nodes.len(), 0).await?;
+    let start = Instant::now();
+    let done = |what: &str| {
+        if output == Output::Text {
+            let seconds = start.elapsed().as_secs_f64();
+            // The run ends by itself when nobody reads.
+            let _ = stdout::print_line(&format!("{seconds:7.2} s  staged {what}"));
+        }
+    };
+    let result = timeout_at(end, telemetry::exercise(&nodes, &guest, network(plan)?, done)).await;
+    let message = "the time is over: the exercise has not ended";
+    let result =
+        result.map_err(|_| Failure::new("time", &message, "allow more time with --for"))?;
+    result.map_err(|error| Failure::new("exercise", &error, ""))
+}

@@ -1,0 +1,34 @@
+//! The commands that try and measure a mesh on one machine: `dev`, `chaos` and `sim`.
+
+pub(crate) mod chaos;
+pub(crate) mod dev;
+mod latency;
+pub(crate) mod sim;
+
+use clap::ValueEnum;
+use knhk_mesh::config::Detect;
+
+/// How fast partitions are detected, and at what cost: docs/PARTITIONS.md.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub(crate) enum Detection {
+    /// Within a second, with many heartbeats
+    Fast,
+    /// Within ten seconds, with a tenth of the heartbeats
+    Thrifty,
+}
+
+impl Detection {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Detection::Fast => "fast",
+            Detection::Thrifty => "thrifty",
+        }
+    }
+
+    pub(crate) fn of_core(self) -> Detect {
+        match self {
+            Detection::Fast => Detect::Fast,
+            Detection::Thrifty => Detect::Thrifty,
+        }
+    }
+}

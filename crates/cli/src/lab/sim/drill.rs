@@ -1,0 +1,180 @@
+//! `sim drill`: repeats a fault with many seeds, and prints the figures.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use knhk_mesh::config::{Config, Detect, Mode};
+use knhk_mesh::config_file::Topology;
+use knhk_mesh_sim::drill::hierarchy::{Hierarchy, Minute};
+use knhk_mesh_sim::drill::{Byzantine, Figures, Measure, Partition, byzantine};
+
+use super::args::{ByzantineDrill, Drill, HierarchyDrill, ModeArg, PartitionDrill};
+use super::progress::Count;
+use super::{cannot, json};
+use crate::failure::Failure;
+use crate::flags::Output;
+use crate::lab::latency;
+use crate::node::config::{self, NodeFlags};
+use crate::output::stdout::print_line;
+
+pub(super) fn run(drill: &Drill, output: Output) -> Result<(), Failure> {
+    match drill {
+        Drill::Partition(args) => run_partition(args, output),
+        Drill::Byzantine(args) => run_byzantine(args, output),
+        Drill::Hierarchy(args) => run_hierarchy(args, output),
+    }
+}
+
+fn run_hierarchy(args: &HierarchyDrill, output: Output) -> Result<(), Failure> {
+    let file = config::load(Some(&args.config), &NodeFlags::default())?;
+    if file.topology != Topology::Hierarchical {
+        return Err(cannot("drill", &"the file has no hierarchy", "try deploy/hierarchical.yaml"));
+    }
+    let shape = config::hierarchy(&file).scaled(args.agents.map(|agents| agents as usize), None);
+    let mut config = Config { region: shape.region(0).into(), ..file.core_config() };
+    config.max_links = config.max_links.max(shape.nodes().min(4_096));
+    if config.detect == Detect::Auto {
+        config.detect = Detect::Thrifty;
+    }
+    let say = |line: &str| if output == Output::Text { print_line(&line) } else { Ok(()) };
+    say(&format!("{} agents on {} nodes", shape.agents, shape.nodes()))?;
+    say("fault               agents  message_ms  exact_ms  healed_ms")?;
+    let latency = latency::named(latency::BETWEEN_REGIONS)?;
+    let mut drill = Hierarchy::new(shape, config, &latency, args.seed);
+    let mut minutes = Vec::new();
+    for minute in (0..args.minutes).map(|_| drill.minute()) {
+        let fault = json(&minute.fault)?.replace('"', "");
+        let times = [minute.message_ms, minute.exact_ms, minute.healed_ms];
+        let [message, exact, healed] = times.map(|ms| ms.map_or("-".into(), |ms| ms.to_string()));
+        say(&format!("{fault:<17} {:>8} {message:>11} {exact:>9} {healed:>10}", minute.agents))?;
+        minutes.push(minute);
+    }
+    if output == Output::Json {
+        print_line(&json(&minutes)?)?;
+    }
+    let late = || Failure::new("verdict", &"a time exceeds 10 s", "the same seed repeats it");
+    minutes.iter().all(Minute::held).then_some(()).ok_or_else(late)
+}
+
+fn run_partition(args: &PartitionDrill, output: Output) -> Result<(), Failure> {
+    let figures = partition(args)?
+        .run(&|_| ())
+        .map_err(|e| cannot("drill", &e, "see `knhk-mesh sim drill partition --help`"))?;
+    match output {
+        Output::Json => print_line(&json(&figures)?),
+        Output::Text => print_line(&text(&figures).trim_end()),
+    }
+}
+
+fn run_byzantine(args: &ByzantineDrill, output: Output) -> Result<(), Failure> {
+    let bar = Count::new();
+    let figures = byzantine(args)?
+        .run(&|over, all| bar.show(over, all))
+        .map_err(|e| cannot("drill", &e, "see `knhk-mesh sim drill byzantine --help`"))?;
+    bar.done();
+    match output {
+        Output::Json => print_line(&json(&figures)?)?,
+        Output::Text => print_line(&table(&figures).trim_end())?,
+    }
+    let help = "the same seed repeats it, and --kind NAME runs one kind alone";
+    figures.broken().map_or(Ok(()), |why| Err(Failure::new("verdict", &why, help)))
+}
+
+fn byzantine(args: &ByzantineDrill) -> Result<Byzantine, Failure> {
+    let usual = Byzantine::default();
+    let mut kinds = args.kind.clone();
+    kinds.sort_unstable();
+    kinds.dedup();
+    Ok(Byzantine {
+        agents: args.agents,
+        share: args.share,
+        kinds: if kinds.is_empty() { usual.kinds.clone() } else { kinds },
+        runs: args.runs,
+        seed: args.seed,
+        loss: args.loss,
+        latency: args.distance.latency()?.unwrap_or_default(),
+        threads: args.threads.into(),
+        ..usual
+    })
+}
+
+/// A table with a line for each kind of malicious nodes.
+fn table(figures: &byzantine::Figures) -> String {
+    let heads = [
+        "malicious",
+        "rounds",
+        "bound",
+        "convicted",
+        "evicted",
+        "unconvicted",
+        "forged",
+        "lost",
+        "proof",
+    ];
+    let mut out = format!("{:<12}", "kind");
+    out.extend(heads.map(|head| format!(" {head:>11}")));
+    for of in &figures.kinds {
+        let _ = write!(out, "\n{:<12}", of.kind);
+        let cells = [
+            of.liars.into(),
+            of.rounds,
+            of.bound,
+            of.honest_convicted,
+            of.honest_evicted,
+            of.equivocators_unconvicted,
+            of.forged_accepted,
+            of.lost_writes,
+        ];
+        out.extend(cells.map(|cell: u64| format!(" {cell:>11}")));
+        let proof = of.conviction_rounds.map_or("-".into(), |rounds| rounds.to_string());
+        let _ = write!(out, " {proof:>11}");
+        out.push_str(if of.converged { "" } else { "  NOT CONVERGED" });
+    }
+    let verdict =
+        if figures.broken().is_none() { "all guarantees held" } else { "a guarantee was BROKEN" };
+    let (agents, runs) = figures.kinds.first().map_or((0, 0), |of| (of.agents, of.runs));
+    let _ = write!(out, "\n{agents} agents, {runs} runs of each kind: {verdict}");
+    out
+}
+
+fn partition(args: &PartitionDrill) -> Result<Partition, Failure> {
+    Ok(Partition {
+        agents: args.agents,
+        minority: args.minority,
+        runs: args.runs,
+        seed: args.seed,
+        loss: args.loss,
+        silent: args.silent,
+        split: Duration::from_millis(args.split_ms),
+        detect: args.detect.of_core(),
+        mode: match args.mode {
+            ModeArg::Available => Mode::Available,
+            ModeArg::ReadOnly => Mode::ReadOnly,
+        },
+        latency: args.distance.latency()?.unwrap_or_default(),
+        threads: args.threads.into(),
+    })
+}
+
+fn text(figures: &Figures) -> String {
+    let mut out = String::new();
+    let mut line = |name: &str, value: String| {
+        let _ = writeln!(out, "{name:<24} {value}");
+    };
+    let measure = |m: Measure| format!("p50 {:>6}   p99 {:>6}   max {:>6}", m.p50, m.p99, m.max);
+    line("agents", figures.agents.to_string());
+    line("minority", figures.minority.to_string());
+    line("runs", figures.runs.to_string());
+    line("detection_ms", measure(figures.detection_ms));
+    line("agreement_ms", measure(figures.agreement_ms));
+    line("recovery_ms", measure(figures.recovery_ms));
+    line("false_alarms", figures.false_alarms.to_string());
+    line("node_seconds", format!("{:.0}", figures.node_seconds));
+    line("lost_writes", figures.lost_writes.to_string());
+    line("acknowledged_writes", figures.acknowledged_writes.to_string());
+    line("writes_not_refused", figures.writes_not_refused.to_string());
+    line("majority_writes_refused", figures.majority_writes_refused.to_string());
+    line("undetected", figures.undetected.to_string());
+    line("unrecovered", figures.unrecovered.to_string());
+    out
+}

@@ -1,0 +1,69 @@
+//! The tools `whoami` and `agents`.
+
+use knhk_mesh_gateway::agents::{Agent, Found};
+use knhk_mesh_gateway::{Method, Request, Status};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::answer::{Answer, WARNING};
+use super::session::Session;
+use super::tool::{Call, Tool};
+use crate::failure::Failure;
+
+pub(super) fn tools() -> Vec<Tool> {
+    let own = "Your address and claims. Use it to see what you hold, or what is wrong.";
+    let others = "Lists the agents and what they do. Use it to find whom to ask.";
+    vec![
+        Tool::new("whoami", own, whoami).only_reading(),
+        Tool::new("agents", others, agents).only_reading(),
+    ]
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Whoami {}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Agents {
+    /// Only agents with this skill.
+    #[serde(default)]
+    skill: String,
+}
+
+async fn whoami(Call { session, .. }: Call, Whoami {}: Whoami) -> Answer {
+    let address = address(&session).await?;
+    let status: Status = session.link.call(Request::new(Method::GET, "/v1/status")).await?;
+    let mut problems = Vec::from_iter(status.problems.into_iter().map(|one| one.message));
+    if session.name != session.wanted {
+        problems.push(format!("another session had the name {} and its inbox", session.wanted));
+    }
+    Ok(json!({
+        "address": address, "skills": session.skills, "claims": session.claims.held(),
+        "nodes": status.members, "problems": problems,
+    }))
+}
+
+async fn agents(Call { session, .. }: Call, Agents { skill }: Agents) -> Answer {
+    let you = address(&session).await?;
+    let request = Request::new(Method::GET, "/v1/agents");
+    let request = if skill.is_empty() { request } else { request.with("skill", skill) };
+    let Found { total, agents, .. } = session.link.call(request).await?;
+    let agents = agents.into_iter().map(|Agent { address, state, skills, note, .. }| {
+        let untrusted = json!({ "skills": skills, "note": note });
+        json!({ "address": address, "state": state, "untrusted": untrusted })
+    });
+    let agents = Vec::from_iter(agents);
+    Ok(json!({ "agents": agents, "total": total, "you": you, "warning": WARNING }))
+}
+
+/// The address of this agent. The list of agents has the one that others can use even if two nodes
+/// have the same name.
+async fn address(session: &Session) -> Result<String, Failure> {
+    let me = session.attach().await?;
+    let Found { agents, .. } = session.link.call(Request::new(Method::GET, "/v1/agents")).await?;
+    let is_me = |one: &Agent| one.node == me.node && one.address.starts_with(&me.address);
+    let listed = agents.into_iter().find(is_me);
+    Ok(listed.unwrap_or(me).address)
+}

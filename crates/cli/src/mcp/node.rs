@@ -1,0 +1,85 @@
+//! Finds the node of a session, and starts it if it does not run.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::Value as Json;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+use crate::control::service_mark::ServiceMark;
+use crate::control::{self, known, place, running};
+use crate::failure::{Failure, exit};
+use crate::flags::Reach;
+use crate::node::kept;
+
+/// The pause before something is tried again.
+pub(super) const RETRY: Duration = Duration::from_millis(100);
+/// How long a node gets that somebody else may be starting.
+const STARTING: Duration = Duration::from_secs(3);
+
+/// The socket of the node that other commands would use, or else that of a new one.
+pub(super) async fn find_or_start(reach: &Reach) -> Result<PathBuf, Failure> {
+    let socket = match running::find(reach) {
+        Err(why) if why.exit_code == exit::UNREACHABLE => known::before_a_start()?,
+        found => found?,
+    };
+    if control::connect(&socket).await.is_err() {
+        let is_new = |folder: &Path| !folder.join("node.key").exists() && !known::has_node(folder);
+        match folder_of(&socket).filter(|folder| is_new(folder) || belongs_to_up(folder)) {
+            Some(folder) => start(folder).await?,
+            None => until_it_listens(&socket).await?,
+        }
+    }
+    Ok(socket)
+}
+
+/// Starts the node again if it has stopped and does not come back.
+pub(super) async fn revive(socket: &Path) -> Result<(), Failure> {
+    let Err(why) = until_it_listens(socket).await else { return Ok(()) };
+    start(folder_of(socket).filter(|folder| belongs_to_up(folder)).ok_or(why)?).await
+}
+
+fn folder_of(socket: &Path) -> Option<&Path> {
+    socket.parent().filter(|folder| place::in_folder(folder) == socket)
+}
+
+/// A node of `run` or `dev` has a configuration that `up` does not know, and a service could not
+/// start again while another process has its folder.
+fn belongs_to_up(folder: &Path) -> bool {
+    kept::find(folder).is_some() && ServiceMark::read(folder).is_none()
+}
+
+async fn until_it_listens(socket: &Path) -> Result<(), Failure> {
+    let began = Instant::now();
+    loop {
+        match control::connect(socket).await {
+            Err(_) if began.elapsed() < STARTING => sleep(RETRY).await,
+            result => return result.map(drop),
+        }
+    }
+}
+
+/// Runs `up --detach`. Its output has secrets, and is dropped.
+async fn start(folder: &Path) -> Result<(), Failure> {
+    let data_dir = folder.to_owned();
+    let up = spawn_blocking(move || {
+        let mut up = Command::new(std::env::current_exe()?);
+        up.args(["up", "--detach", "-o", "json", "--data-dir"]).arg(data_dir).output()
+    });
+    let said = match up.await.unwrap_or_else(|error| Err(error.into())) {
+        Ok(output) => {
+            // Warnings may come before the error.
+            let last = output.stderr.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
+            let said: Json = serde_json::from_slice(last.unwrap_or_default()).unwrap_or_default();
+            said["error"]["message"].as_str().unwrap_or("it stopped again").to_owned()
+        }
+        Err(error) => error.to_string(),
+    };
+    // If several sessions start the node at once, one succeeds, and all use that node.
+    until_it_listens(&place::in_folder(folder)).await.map_err(|_| {
+        let help = format!("run `knhk-mesh up --data-dir {}` to see more", folder.display());
+        Failure::new("unreachable", &format!("the node did not start: {said}"), &help)
+    })
+}

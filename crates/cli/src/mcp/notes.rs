@@ -1,0 +1,100 @@
+//! The tools for notes, which are the keys of `get`, `set` and `list`.
+
+use knhk_mesh_gateway::peers::Peer;
+use knhk_mesh_gateway::{Item, Method, Request, Written};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::{Value as Json, json};
+
+use super::answer::{Answer, Page, WARNING};
+use super::tool::{Call, Tool};
+use crate::failure::exit;
+use crate::output::words::{address, age};
+
+/// The most characters of a value in a list.
+const PREVIEW: usize = 200;
+
+pub(super) fn tools() -> Vec<Tool> {
+    let get = "Returns a shared note. Use it to read a plan, task or result in full.";
+    let set = "Writes a lasting note for all agents. Use it for plans, tasks and results. The last \
+               write wins.";
+    let list = "Lists shared notes with the start of each. Use it to find tasks. If there are \
+                `more`, use a longer prefix.";
+    vec![
+        Tool::new("note_get", get, note_get).only_reading(),
+        Tool::new("note_set", set, note_set),
+        Tool::new("note_list", list, note_list).only_reading(),
+    ]
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct NoteGet {
+    /// The key of the note.
+    key: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct NoteSet {
+    /// Any name, such as task/3.
+    key: String,
+    /// The text, up to 64,000 bytes. An empty one deletes the note.
+    value: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct NoteList {
+    /// Only keys that begin with this, such as task/.
+    #[serde(default)]
+    prefix: String,
+}
+
+async fn note_get(Call { session, .. }: Call, NoteGet { key }: NoteGet) -> Answer {
+    let get = Request::named(Method::GET, "/v1/keys", &key);
+    let mut item: Item = match session.link.call(get).await {
+        Err(why) if why.exit_code == exit::NOT_FOUND => return Ok(json!({ "note": null })),
+        result => result?,
+    };
+    if item.author == item.node {
+        item.author_name = item.node_name.take();
+    } else if let Some(author) = &item.author {
+        let peer = session.link.call::<Peer>(Request::named(Method::GET, "/v1/nodes", author));
+        item.author_name = peer.await.ok().map(|peer| peer.name);
+    }
+    Ok(json!({ "note": describe(&item), "warning": WARNING }))
+}
+
+async fn note_set(Call { session, .. }: Call, NoteSet { key, value }: NoteSet) -> Answer {
+    let (method, result) =
+        if value.is_empty() { (Method::DELETE, "deleted") } else { (Method::PUT, "saved") };
+    match session.link.call::<Written>(Request::named(method, "/v1/keys", &key).body(value)).await {
+        Err(why) if why.exit_code != exit::NOT_FOUND => Err(why),
+        written => Ok(json!({ result: written.is_ok() })),
+    }
+}
+
+async fn note_list(Call { session, .. }: Call, NoteList { prefix }: NoteList) -> Answer {
+    let list = Request::new(Method::GET, "/v1/keys").with("prefix", prefix);
+    let items: Vec<Item> = session.link.call(list).await?;
+    let mut page = Page::default();
+    for mut note in items.iter().map(describe) {
+        let value = &mut note["untrusted"]["value"];
+        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        if let Some((end, _)) = text.char_indices().nth(PREVIEW) {
+            *value = text[..end].into();
+            note["cut"] = true.into();
+        }
+        if !page.add(note) {
+            break;
+        }
+    }
+    Ok(page.into_answer("notes"))
+}
+
+fn describe(item: &Item) -> Json {
+    let Item { key, value, agent, author, author_name, at_ms, .. } = item;
+    let from = author.as_ref().map(|id| address(agent.as_deref(), author_name.as_deref(), id));
+    json!({ "from": from, "age": at_ms.map(age), "untrusted": { "key": key, "value": value } })
+}

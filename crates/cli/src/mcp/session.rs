@@ -1,0 +1,155 @@
+//! The agent of one `mcp`: its name, its state at the node, and its end.
+
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh::AgentState;
+use knhk_mesh_gateway::agents::{Agent, Attach};
+use knhk_mesh_gateway::{Method, Request};
+use serde_json::{Value as Json, json};
+use tokio::sync::{Mutex, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Mcp;
+use super::claims::Claims;
+use super::mail::Inbox;
+use super::node::{self, RETRY};
+use super::topics::Cursors;
+use crate::control::link::Link;
+use crate::failure::Failure;
+
+/// How often a session tells the node that it lives.
+const BEAT: Duration = Duration::from_secs(1);
+/// After this time, the agent of a session that was killed is asleep.
+const ALIVE_MS: u64 = 10_000;
+/// How long a session waits for its name, which one that is ending may still have.
+const HANDOVER: Duration = Duration::from_secs(1);
+
+pub(super) struct Session {
+    pub(super) link: Link,
+    pub(super) claims: Claims,
+    pub(super) inbox: Inbox,
+    pub(super) cursors: Cursors,
+    /// Closes when the client has ended.
+    pub(super) input: watch::Receiver<()>,
+    pub(super) name: String,
+    /// The name that the agent would have if no other session had it.
+    pub(super) wanted: String,
+    pub(super) skills: Vec<String>,
+    background: Mutex<JoinSet<()>>,
+    _lock_of_name: File,
+}
+
+impl Session {
+    pub(super) async fn open(
+        options: &Mcp,
+        client: &str,
+        input: watch::Receiver<()>,
+    ) -> Result<Arc<Session>, Failure> {
+        let socket = node::find_or_start(&options.reach).await?;
+        let folder = std::env::current_dir().unwrap_or_default();
+        let wanted = options.name.clone().unwrap_or_else(|| default_name(client, &folder));
+        let locks = socket.with_extension("agents").join(options.reach.number.to_string());
+        let (name, lock) = free_name(&locks, &wanted).await.map_err(|error| {
+            let message = format!("{}: {error}", locks.display());
+            Failure::new("data_dir", &message, "run the command as the user that runs the node")
+        })?;
+        let session = Arc::new(Session {
+            link: Link::at(socket, &options.reach).for_agent(Some(name.clone())),
+            claims: Claims::new(),
+            inbox: Inbox::default(),
+            cursors: Cursors::default(),
+            input,
+            name,
+            wanted,
+            skills: options.skills.clone(),
+            background: Mutex::default(),
+            _lock_of_name: lock,
+        });
+        session.attach().await?;
+        session.background.lock().await.spawn(Arc::clone(&session).keep_alive());
+        Ok(session)
+    }
+
+    /// Keeps the agent attached. What fails is repeated at the next beat. This never starts the
+    /// node, so that it stays stopped after `down`.
+    async fn keep_alive(self: Arc<Self>) {
+        loop {
+            sleep(BEAT).await;
+            let _ = self.attach().await;
+            let _ = self.remove_read(BEAT).await;
+        }
+    }
+
+    /// Frees the claims and marks the agent as asleep. If a request fails, the claims expire, and
+    /// the last messages are delivered again.
+    pub(super) async fn close(&self) {
+        self.background.lock().await.shutdown().await;
+        let asleep = async {
+            // An agent that sleeps is woken for the messages that are left.
+            let _ = self.remove_read(Duration::ZERO).await;
+            let _ = self.set_state(AgentState::Asleep, String::new()).await;
+        };
+        tokio::join!(asleep, self.claims.release_all());
+    }
+
+    /// Attaches the agent, also to a node that has restarted. While it holds claims, its state is
+    /// `working`.
+    pub(super) async fn attach(&self) -> Result<Agent, Failure> {
+        let note: String = self.claims.held().join(", ").chars().take(64).collect();
+        let state = if note.is_empty() { AgentState::Idle } else { AgentState::Working };
+        self.set_state(state, note).await
+    }
+
+    async fn set_state(&self, state: AgentState, note: String) -> Result<Agent, Failure> {
+        let attach = Attach {
+            skills: Some(self.skills.clone()),
+            state: Some(state),
+            note: Some(note),
+            ttl_ms: Some(ALIVE_MS),
+        };
+        self.link.call(Request::named(Method::PUT, "/v1/agents", &self.name).json(&attach)).await
+    }
+
+    /// Adds what the agent has not asked for, because a model sees nothing but answers.
+    pub(super) async fn add_news(&self, answer: &mut Json) {
+        if let Ok(Ok(unread @ 1..)) = timeout(BEAT, self.count_unread()).await {
+            answer["unread"] = unread.into();
+        }
+        let lost = self.claims.report_lost();
+        if !lost.is_empty() {
+            let help = "Others may do these tasks now. Stop, and claim them again or release them.";
+            answer["lost_claims"] = json!({ "names": lost, "help": help });
+        }
+    }
+}
+
+fn default_name(client: &str, folder: &Path) -> String {
+    let client = client.trim_end_matches("-mcp-client");
+    let both = format!("{client} {}", folder.file_name().unwrap_or_default().display());
+    let words = both.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+    let name = Vec::from_iter(words).join("-").to_ascii_lowercase();
+    if name.is_empty() { "agent".into() } else { format!("{name:.64}") }
+}
+
+/// The first of `wanted`, `wanted-2` and so on that no session has, because two with one name would
+/// take each other's messages. The system frees the lock however the process ends.
+async fn free_name(locks: &Path, wanted: &str) -> io::Result<(String, File)> {
+    fs::create_dir_all(locks)?;
+    let began = Instant::now();
+    let mut number = 1;
+    loop {
+        let name = if number == 1 { wanted.into() } else { format!("{wanted:.58}-{number}") };
+        let file = File::create(locks.join(&name))?;
+        match file.try_lock() {
+            Ok(()) => return Ok((name, file)),
+            Err(TryLockError::WouldBlock) if began.elapsed() < HANDOVER => sleep(RETRY).await,
+            Err(TryLockError::WouldBlock) => number += 1,
+            Err(TryLockError::Error(error)) => return Err(error),
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! A tool: what a model sees of it, and the function that answers it. Every word of a description
+//! takes room in the context of the model, and so do the comments on the arguments.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh::parse_duration;
+use rmcp::handler::server::common::schema_for_input;
+use rmcp::model::{self, RequestId, ToolAnnotations};
+use schemars::JsonSchema;
+use serde::de::{self, DeserializeOwned};
+use serde::{Deserialize, Deserializer};
+use serde_json::{Value as Json, json};
+use tokio::time::Instant;
+
+use super::answer::Answer;
+use super::session::Session;
+
+/// Clients give up on a call after a minute, and some do so without telling the server.
+const MAX_WAIT_SECONDS: f64 = 50.0;
+
+/// One call of a tool.
+pub(super) struct Call {
+    pub(super) session: Arc<Session>,
+    /// The id by which the client may cancel the call.
+    pub(super) id: RequestId,
+}
+
+/// A handler with its arguments, which is ready to be called.
+pub(super) type Prepared =
+    Box<dyn FnOnce(Call) -> Pin<Box<dyn Future<Output = Answer> + Send>> + Send>;
+
+pub(super) struct Tool {
+    pub(super) declaration: model::Tool,
+    /// Reads the arguments of a call.
+    pub(super) prepare: Box<dyn Fn(Json) -> serde_json::Result<Prepared> + Send + Sync>,
+    pub(super) may_be_cancelled: bool,
+}
+
+impl Tool {
+    /// A tool whose arguments are the fields of `A`.
+    pub(super) fn new<A, F>(
+        name: &'static str,
+        text: &'static str,
+        handler: fn(Call, A) -> F,
+    ) -> Tool
+    where
+        A: DeserializeOwned + JsonSchema + Send + 'static,
+        F: Future<Output = Answer> + Send + 'static,
+    {
+        // The schema of a struct is always valid.
+        let mut schema = (*schema_for_input::<A>().unwrap_or_default()).clone();
+        // Some clients refuse a schema with the former, or without the latter.
+        schema.remove("$schema");
+        schema.entry("properties").or_insert(json!({}));
+        let prepare = move |arguments| -> serde_json::Result<Prepared> {
+            let arguments = serde_json::from_value(arguments)?;
+            Ok(Box::new(move |call| Box::pin(handler(call, arguments))))
+        };
+        let declaration = model::Tool::new(name, text, schema);
+        Tool { declaration, prepare: Box::new(prepare), may_be_cancelled: true }
+    }
+
+    /// Tells clients that the tool changes nothing.
+    pub(super) fn only_reading(mut self) -> Tool {
+        self.declaration.annotations = Some(ToolAnnotations::new().read_only(true));
+        self
+    }
+
+    /// Tells clients that the tool overwrites and deletes nothing.
+    pub(super) fn only_adding(mut self) -> Tool {
+        self.declaration.annotations = Some(ToolAnnotations::new().destructive(false));
+        self
+    }
+
+    /// Lets a call run to its end even if the client cancels it.
+    pub(super) fn never_cancelled(self) -> Tool {
+        Tool { may_be_cancelled: false, ..self }
+    }
+}
+
+/// Reads a number of seconds. Models also write `"30"` and `"1min"`.
+pub(super) fn seconds<'de, D: Deserializer<'de>>(from: D) -> Result<f64, D::Error> {
+    match Json::deserialize(from)? {
+        Json::String(text) => {
+            let time = parse_duration(&text).or_else(|_| parse_duration(&format!("{text}s")));
+            time.map(|time| time.as_secs_f64()).map_err(de::Error::custom)
+        }
+        other => f64::deserialize(other).map_err(de::Error::custom),
+    }
+}
+
+/// When a call that may wait for `seconds` has to return.
+pub(super) fn end_of_wait(seconds: f64) -> Instant {
+    Instant::now() + Duration::from_secs_f64(seconds.clamp(0.0, MAX_WAIT_SECONDS))
+}

@@ -1,0 +1,143 @@
+//! The tools `publish` and `read`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use knhk_mesh_gateway::{Heard, Message, Method, Request, Written};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::{Value as Json, json};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::answer::{Answer, Page};
+use super::node::RETRY;
+use super::session::Session;
+use super::tool::{Call, Tool, end_of_wait, seconds};
+use crate::control::link::parse;
+use crate::failure::{Failure, exit};
+use crate::output::words::{address, age};
+
+/// The age of the messages with which reading a topic begins.
+const HISTORY: Duration = Duration::from_secs(3_600);
+/// A subscription that is quiet for this time has delivered what the node keeps.
+const QUIET: Duration = Duration::from_millis(150);
+/// For how many topics a session remembers what it has read.
+const MAX_TOPICS: usize = 256;
+
+pub(super) fn tools() -> Vec<Tool> {
+    let publishes = "Publishes a message on a topic. Use it for news that concerns several agents.";
+    let reads = "Returns what is new on a topic, at first from the last hour. Use it to catch up.";
+    vec![
+        Tool::new("publish", publishes, publish).only_adding(),
+        Tool::new("read", reads, read).only_reading(),
+    ]
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Publish {
+    /// Any name, such as build/done.
+    topic: String,
+    /// The message, up to 64,000 bytes.
+    text: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Read {
+    /// A topic. A final * stands for any text.
+    topic: String,
+    /// How long to wait if there is no message, from 0 to 50.
+    #[serde(default, deserialize_with = "seconds")]
+    wait_seconds: f64,
+}
+
+/// How far a session has read each topic.
+pub(super) type Cursors = Mutex<BTreeMap<String, Cursor>>;
+
+/// How far a topic was read. It outlasts a restart of the node, which a subscription would not.
+#[derive(Clone)]
+pub(super) struct Cursor {
+    /// When nothing was left to read.
+    current: Instant,
+    /// The last message of each node: its time, and its number among those with that time.
+    last: BTreeMap<String, (u64, usize)>,
+}
+
+async fn publish(Call { session, .. }: Call, Publish { topic, text }: Publish) -> Answer {
+    let publish = Request::named(Method::POST, "/v1/topics", &topic).body(text);
+    session.link.call::<Written>(publish).await?;
+    Ok(json!({ "published": true }))
+}
+
+async fn read(Call { session, .. }: Call, Read { topic, wait_seconds }: Read) -> Answer {
+    let end = end_of_wait(wait_seconds);
+    let known = session.cursors.lock().await.get(&topic).cloned();
+    let new = Cursor { current: Instant::now(), last: BTreeMap::new() };
+    let cursor = known.unwrap_or(new);
+    let (answer, cursor) = loop {
+        match read_after(&session, &topic, cursor.clone(), end).await {
+            Err(why) if why.exit_code == exit::UNREACHABLE && Instant::now() < end => {}
+            result => break result?,
+        }
+        sleep(RETRY).await;
+    };
+    let mut cursors = session.cursors.lock().await;
+    cursors.insert(topic, cursor);
+    if cursors.len() > MAX_TOPICS {
+        let oldest = cursors.values().map(|cursor| cursor.current).min();
+        cursors.retain(|_, cursor| Some(cursor.current) != oldest);
+    }
+    Ok(answer)
+}
+
+/// Subscribes to `topic`, and returns the messages that `cursor` has not seen, with a new cursor.
+async fn read_after(
+    session: &Session,
+    topic: &str,
+    mut cursor: Cursor,
+    end: Instant,
+) -> Result<(Json, Cursor), Failure> {
+    // A node that was away brings messages that are older than those already read.
+    let since = (cursor.current.elapsed() + HISTORY).as_millis();
+    let subscribe = Request::named(Method::GET, "/v1/topics", topic).with("since_ms", since);
+    let mut events = session.link.events(subscribe).await?;
+    let mut places = BTreeMap::new();
+    let mut page = Page::default();
+    let mut all_missed = 0_u64;
+    loop {
+        let Ok(event) = timeout(QUIET, events.next()).await else {
+            let has_client = session.input.has_changed().is_ok();
+            if page.is_empty() && has_client && Instant::now() < end {
+                continue;
+            }
+            cursor.current = Instant::now();
+            break;
+        };
+        let Message { topic, message, sender, sender_name, sender_agent, at_ms } =
+            match parse(&event?)? {
+                Heard::Message(message) => *message,
+                Heard::Missed { missed, .. } => {
+                    all_missed = all_missed.saturating_add(missed);
+                    continue;
+                }
+            };
+        let place = places.entry(sender.clone()).or_insert((at_ms, 0));
+        *place = (at_ms, if place.0 == at_ms { place.1 + 1 } else { 1 });
+        if cursor.last.get(&sender).is_some_and(|last| *place <= *last) {
+            continue;
+        }
+        let from = address(sender_agent.as_deref(), sender_name.as_deref(), &sender);
+        let untrusted = json!({ "topic": topic, "text": message });
+        if !page.add(json!({ "from": from, "age": age(at_ms), "untrusted": untrusted })) {
+            break;
+        }
+        cursor.last.insert(sender, *place);
+    }
+    let mut answer = page.into_answer("messages");
+    if all_missed > 0 {
+        answer["missed"] = all_missed.into();
+    }
+    Ok((answer, cursor))
+}

@@ -1,0 +1,162 @@
+//! `doctor`: finds what would keep a node from running on this machine. It binds the port, reads
+//! the records and connects to the seeds, but starts no node and changes nothing.
+//!
+//! ```text
+//!   flags, file ─> NodeConfig ─┬─> files    configuration, key, data folder
+//!                              ├─> port     can it be bound, which process uses it
+//!                              ├─> limits   open files, buffers
+//!                              ├─> seeds ─┬─ do they answer
+//!                              │          └─ their clocks ─> clock
+//!                              └─> Check, Check, ... ─> lines or JSON, exit code
+//! ```
+
+mod clock;
+mod files;
+mod holder;
+mod limits;
+mod port;
+mod running;
+mod seeds;
+
+use std::path::PathBuf;
+
+use clap::Args;
+use knhk_mesh::config_file::NodeConfig;
+use serde::Serialize;
+
+use crate::control::place;
+use crate::failure::Failure;
+use crate::node::config::{self, NodeFlags};
+use crate::node::kept;
+use crate::output::stdout;
+use crate::output::terminal::escaped;
+
+/// Options of `doctor`.
+#[derive(Debug, Args)]
+pub(crate) struct Doctor {
+    /// The configuration [default: $KNHK_MESH_CONFIG, else none]
+    #[arg(short, long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Time of a trusted clock, in milliseconds since 1970: "$(ssh HOST date +%s%3N)"
+    #[arg(long, value_name = "MS")]
+    clock_reference: Option<u64>,
+    #[command(flatten)]
+    node: NodeFlags,
+}
+
+/// The result of a check.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum State {
+    Ok,
+    Warn,
+    Fail,
+}
+
+/// The result of one check, as JSON shows it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+struct Check {
+    check: &'static str,
+    state: State,
+    detail: String,
+    /// What to do; `null` if nothing is wrong.
+    help: Option<String>,
+}
+
+impl Check {
+    fn ok(check: &'static str, detail: impl Into<String>) -> Self {
+        Check { check, state: State::Ok, detail: detail.into(), help: None }
+    }
+
+    fn warn(check: &'static str, detail: impl Into<String>, help: impl Into<String>) -> Self {
+        Check { check, state: State::Warn, detail: detail.into(), help: Some(help.into()) }
+    }
+
+    fn fail(check: &'static str, detail: impl Into<String>, help: impl Into<String>) -> Self {
+        Check { check, state: State::Fail, detail: detail.into(), help: Some(help.into()) }
+    }
+
+    fn line(&self) -> String {
+        let state = match self.state {
+            State::Ok => "ok",
+            State::Warn => "warn",
+            State::Fail => "FAIL",
+        };
+        let help = self.help.as_ref().map(|help| format!("\n        help: {help}"));
+        let detail = escaped(&self.detail);
+        format!("{state:<4}  {}: {detail}{}\n", self.check, help.unwrap_or_default())
+    }
+}
+
+/// Runs `doctor`.
+pub(crate) async fn run(doctor: Doctor, json: bool) -> Result<(), Failure> {
+    // The reference is compared first, because it ages.
+    let reference = doctor.clock_reference.map(clock::Reading::reference);
+    let (config, options) = load(doctor)?;
+    let mut checks = examine(&config, reference).await;
+    checks.extend(options);
+    if json {
+        stdout::print_line(&serde_json::to_string(&checks).unwrap_or_default())?;
+    } else {
+        stdout::print(&checks.iter().map(Check::line).collect::<String>())?;
+    }
+    let failed = checks.iter().filter(|check| check.state == State::Fail).count();
+    if failed == 0 {
+        return Ok(());
+    }
+    let message = format!("{failed} of {} checks failed", checks.len());
+    Err(Failure::new("unhealthy", &message, "follow the help of each failed check"))
+}
+
+/// The configuration, or without one, that of the node which `up` starts, and what is wrong
+/// with its kept options.
+fn load(mut doctor: Doctor) -> Result<(NodeConfig, Option<Check>), Failure> {
+    let config = config::load(doctor.config.as_deref(), &doctor.node)?;
+    if config.file.is_some() {
+        return Ok((config, None));
+    }
+    let usual = || place::default_data_dir().filter(|folder| folder.exists());
+    let Some(folder) = config.node.data_dir.clone().or_else(usual) else {
+        return Ok((config, None));
+    };
+    doctor.node.data_dir = Some(folder.display().to_string());
+    let file = kept::find(&folder);
+    let check = file.as_deref().and_then(files::kept_options);
+    let is_usable = check.as_ref().is_none_or(|check| check.state != State::Fail);
+    Ok((config::load(file.as_deref().filter(|_| is_usable), &doctor.node)?, check))
+}
+
+async fn examine(config: &NodeConfig, reference: Option<clock::Reading>) -> Vec<Check> {
+    let key = files::key(config);
+    let folder = files::data_folder(config, key.keypair.as_ref());
+    let port = port::check(config);
+    let running = running::check(config, key.keypair.as_ref()).await;
+    let mut readings: Vec<_> = reference.into_iter().collect();
+    let seeds = seeds::check(config, key.keypair, folder.in_use, &port).await;
+    readings.extend(seeds.readings);
+    let mut checks = vec![files::configuration(config), key.check];
+    match running {
+        Some(running) => checks.extend(running),
+        None => checks.extend(folder.check.into_iter().chain([port.check])),
+    }
+    checks.extend(folder.files);
+    checks.extend(limits::check(config));
+    checks.push(clock::check(config, &readings));
+    checks.extend(seeds.checks);
+    checks
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_check_prints_its_help() {
+        assert_eq!(Check::ok("port", "free").line(), "ok    port: free\n");
+        let failed = Check::fail("port", "taken", "take another").line();
+        assert_eq!(failed, "FAIL  port: taken\n        help: take another\n");
+        let json = serde_json::to_string(&Check::warn("key", "none", "make one"));
+        let wanted = r#"{"check":"key","state":"warn","detail":"none","help":"make one"}"#;
+        assert_eq!(json.unwrap(), wanted);
+    }
+}

@@ -1,0 +1,41 @@
+//! Finds out whether the node runs already. Then its data folder and port are in use by itself,
+//! and it tells its problems.
+
+use std::time::Duration;
+
+use knhk_mesh::config_file::NodeConfig;
+use knhk_mesh::identity::{Keypair, Signer};
+use knhk_mesh_gateway::{Method, Request, Status};
+
+use super::Check;
+use crate::control::{self, place};
+
+/// How long the node may take to answer.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Returns checks if a node with this key answers at the socket of this node.
+pub(super) async fn check(config: &NodeConfig, keypair: Option<&Keypair>) -> Option<Vec<Check>> {
+    let node = keypair?.node_id().to_string();
+    let socket = place::named(None, config.node.data_dir.as_deref())?;
+    let asked = tokio::time::timeout(PATIENCE, async {
+        let mut client = control::connect(&socket).await.ok()?;
+        let status = client.ask(Request::new(Method::GET, "/v1/status")).await.ok()?;
+        let ready =
+            serde_json::from_str::<serde_json::Value>(&status).ok()?["health"]["ready"].as_bool();
+        Some((serde_json::from_str::<Status>(&status).ok()?, ready, client.process()))
+    });
+    let (status, ready, process) = asked.await.ok()??;
+    let process = process.map_or_else(String::new, |id| format!(" as process {id}"));
+    (status.node == node).then_some(())?;
+    let mut checks = vec![Check::ok("running", format!("this node runs{process}"))];
+    let is_ready = ready.unwrap_or(true);
+    checks.extend(status.problems.iter().map(|problem| {
+        let help = format!("docs/TROUBLESHOOTING.md has more about `{}`", problem.code);
+        match is_ready {
+            true => Check::warn("health", &problem.message, help),
+            false => Check::fail("health", &problem.message, help),
+        }
+    }));
+    checks.extend(status.problems.is_empty().then(|| Check::ok("health", "no problems")));
+    Some(checks)
+}

@@ -1,0 +1,190 @@
+//! The log of a node on standard error: one event a line, as text or JSON. It contains no secrets.
+
+use std::fmt::Display;
+use std::io::{IsTerminal, Write};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use clap::ValueEnum;
+use serde_json::Value as Json;
+
+use crate::failure::{Failure, exit};
+use crate::output::terminal::escaped;
+
+/// The format, if no flag sets it.
+pub(crate) const VARIABLE: &str = "KNHK_MESH_LOG";
+
+/// How events are printed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub(crate) enum Form {
+    /// A line of text
+    Text,
+    /// A JSON object
+    Json,
+}
+
+/// A field of an event. JSON keeps its type.
+pub(crate) type Field<'a> = (&'a str, Json);
+
+/// A value as text.
+pub(crate) fn text(value: &impl Display) -> Json {
+    Json::from(value.to_string())
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Log {
+    form: Form,
+    for_a_person: bool,
+}
+
+impl Log {
+    /// `flag`, else `KNHK_MESH_LOG`, else the form of the other output.
+    pub(crate) fn new(flag: Option<Form>, json: bool) -> Result<Log, Failure> {
+        if let Some(form) = flag {
+            return Ok(Log::of(form));
+        }
+        match std::env::var_os(VARIABLE).as_deref().and_then(|value| value.to_str()) {
+            None | Some("") => Ok(Log::of(if json { Form::Json } else { Form::Text })),
+            Some(value) => Form::from_str(value, true).map(Log::of).map_err(|_| {
+                let message = format!("{VARIABLE} is {value:?}");
+                Failure::new("bad_configuration", &message, "set it to text or json")
+                    .ending_with(exit::BAD_CONFIGURATION)
+            }),
+        }
+    }
+
+    fn of(form: Form) -> Log {
+        Log { form, for_a_person: false }
+    }
+
+    /// The log of `up` and `join`. On a terminal, somebody reads it.
+    pub(crate) fn of_up(flag: Option<Form>, json: bool) -> Result<Log, Failure> {
+        let log = Log::new(flag, json)?;
+        let for_a_person = !log.is_json() && std::io::stderr().is_terminal();
+        Ok(Log { for_a_person, ..log })
+    }
+
+    pub(crate) fn is_json(self) -> bool {
+        self.form == Form::Json
+    }
+
+    pub(crate) fn is_for_a_person(self) -> bool {
+        self.for_a_person
+    }
+
+    /// Tells a person what happened, without time and fields.
+    pub(crate) fn say(self, what: &str) {
+        // If standard error is closed, nobody can be told.
+        let _ = writeln!(std::io::stderr(), "{}", escaped(what));
+    }
+
+    pub(crate) fn info(self, event: &str, fields: &[Field<'_>]) {
+        if !self.for_a_person {
+            self.write("info", event, fields);
+        }
+    }
+
+    pub(crate) fn warn(self, event: &str, fields: &[Field<'_>]) {
+        self.write("warn", event, fields);
+    }
+
+    fn write(self, level: &str, event: &str, fields: &[Field<'_>]) {
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let line = line(self.form, since.as_millis() as u64, level, event, fields);
+        // If standard error is closed, nothing can be reported.
+        let _ = std::io::stderr().lock().write_all(line.as_bytes());
+    }
+}
+
+fn line(form: Form, ms: u64, level: &str, event: &str, fields: &[Field<'_>]) -> String {
+    let time = timestamp(ms);
+    if form == Form::Text {
+        let mut line = format!("{time} {level:<4} {event}");
+        for (name, value) in fields {
+            let text = plain_text(value);
+            let is_word =
+                !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c == '"');
+            let plain = is_word && text == escaped(&text);
+            let text = if plain { text } else { format!("{text:?}") };
+            line.push_str(&format!(" {name}={text}"));
+        }
+        line.push('\n');
+        return line;
+    }
+    let mut object = serde_json::Map::new();
+    object.insert("time".into(), Json::from(time));
+    object.insert("level".into(), Json::from(level));
+    object.insert("event".into(), Json::from(event));
+    for (name, value) in fields {
+        object.insert((*name).into(), value.clone());
+    }
+    format!("{}\n", Json::Object(object))
+}
+
+fn plain_text(value: &Json) -> String {
+    match value {
+        Json::String(text) => text.clone(),
+        Json::Array(many) if many.is_empty() => "-".into(),
+        Json::Array(many) => many.iter().map(plain_text).collect::<Vec<_>>().join(","),
+        other => other.to_string(),
+    }
+}
+
+/// RFC 3339 in UTC. Years begin in March here, so that the leap day is the last day of its year.
+fn timestamp(ms: u64) -> String {
+    let days = ms / 86_400_000;
+    let of_day = ms % 86_400_000;
+    let shifted = days + 719_468;
+    let era = shifted / 146_097;
+    let day = shifted % 146_097;
+    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
+    let day = day - (365 * year + year / 4 - year / 100);
+    let month = (5 * day + 2) / 153;
+    let day = day - (153 * month + 2) / 5 + 1;
+    let month = if month < 10 { month + 3 } else { month - 9 };
+    let year = era * 400 + year + u64::from(month <= 2);
+    let s = of_day / 1_000;
+    let ms = of_day % 1_000;
+    let h = s / 3_600;
+    let m = s / 60 % 60;
+    let s = s % 60;
+    format!("{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}.{ms:03}Z")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timestamps_are_calendar_times() {
+        for (ms, text) in [
+            (0, "1970-01-01T00:00:00.000Z"),
+            (951_827_696_789, "2000-02-29T12:34:56.789Z"),
+            (951_868_800_000, "2000-03-01T00:00:00.000Z"),
+            (1_767_225_599_999, "2025-12-31T23:59:59.999Z"),
+            (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
+        ] {
+            assert_eq!(timestamp(ms), text);
+        }
+    }
+
+    #[test]
+    fn text_fields_are_quoted_if_needed_and_json_fields_keep_their_type() {
+        let fields: [Field<'_>; 4] = [
+            ("node", "abc".into()),
+            ("why", "a \"b\"\nc".into()),
+            ("links", 3.into()),
+            ("keys", vec!["a", "b"].into()),
+        ];
+        let hostile = line(Form::Text, 0, "warn", "lost", &[("of", "\u{1b}[2J\u{202e}".into())]);
+        assert!(hostile.ends_with(" of=\"\\u{1b}[2J\\u{202e}\"\n"), "{hostile}");
+        let text = line(Form::Text, 0, "warn", "lost", &fields);
+        assert_eq!(
+            text,
+            "1970-01-01T00:00:00.000Z warn lost node=abc why=\"a \\\"b\\\"\\nc\" links=3 keys=a,b\n"
+        );
+        let object: Json =
+            serde_json::from_str(&line(Form::Json, 0, "info", "x", &fields)).unwrap();
+        assert_eq!((&object["event"], &object["why"]), (&"x".into(), &"a \"b\"\nc".into()));
+        assert_eq!((&object["links"], &object["keys"][1]), (&3.into(), &"b".into()));
+    }
+}

@@ -1,0 +1,12 @@
+//! The node of this machine: its configuration, its start and stop, its log, and `doctor`.
+
+pub(crate) mod config;
+pub(crate) mod doctor;
+pub(crate) mod down;
+pub(crate) mod kept;
+pub(crate) mod log;
+pub(crate) mod run;
+pub(crate) mod service;
+pub(crate) mod serving;
+pub(crate) mod telemetry;
+pub(crate) mod up;

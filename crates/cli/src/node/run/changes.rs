@@ -1,0 +1,189 @@
+//! Logs each change of the node's state once.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use knhk_mesh::identity::NodeId;
+use knhk_mesh::storage::Health;
+use knhk_mesh::transport::DialError;
+use knhk_mesh::{LinkInfo, SeedStatus};
+use knhk_mesh_core::node::{Phase, Status};
+use knhk_mesh_core::partition::PartitionStatus;
+
+use super::Service;
+use crate::control::former_member;
+use crate::node::log::text;
+
+/// The result of one seed is logged at most this often.
+const SAME_SEED_EVERY: Duration = Duration::from_secs(10);
+
+impl Service<'_> {
+    /// Logs what changed; returns `false` if the node stopped.
+    pub(super) async fn log_changes(&mut self) -> bool {
+        let Ok(status) = self.mesh.status().await else { return false };
+        let Ok(network) = self.mesh.network().await else { return false };
+        let Ok(storage) = self.mesh.storage().await else { return false };
+        let Ok(others) = self.mesh.others_file().await else { return false };
+        let counts = (status.members, status.links);
+        if self.log.is_for_a_person() {
+            self.tell_who_is_here().await;
+        } else if counts != self.counts {
+            self.counts = counts;
+            self.log.info("peers", &[("members", counts.0.into()), ("links", counts.1.into())]);
+        }
+        if status.phase != Phase::Denied {
+            self.log_seeds(&network.seeds);
+        }
+        self.log_partition(&status);
+        self.log_retirement().await;
+        self.log_phase(status.phase);
+        self.log_storage(storage);
+        self.log_others(others.and_then(|others| others.problem()));
+        let Ok(health) = self.mesh.recent_health().await else { return false };
+        self.problems.log(self.log, &health.problems);
+        true
+    }
+
+    async fn log_retirement(&mut self) {
+        let Ok(is_retired) = self.mesh.is_retired().await else { return };
+        if self.is_retired.replace(is_retired) == Some(is_retired) {
+            return;
+        }
+        former_member::mark(self.started.node.data_dir.as_deref(), is_retired);
+        if is_retired {
+            let help = "stop it, and join with a new invitation: `knhk-mesh join INVITATION`";
+            self.log.warn("this node was retired", &[("help", help.into())]);
+        }
+    }
+
+    /// Says who comes and who goes.
+    async fn tell_who_is_here(&mut self) {
+        let names = self.mesh.names().await.unwrap_or_default();
+        let links = self.mesh.links().await.unwrap_or_default();
+        let name = |link: &LinkInfo| Some((link.node, names.get(&link.node)?.clone()));
+        let here: BTreeMap<NodeId, String> = links.iter().filter_map(name).collect();
+        let before = std::mem::replace(&mut self.here, here);
+        for (_, name) in self.here.iter().filter(|(node, _)| !before.contains_key(node)) {
+            self.log.say(&format!("{name} is connected"));
+        }
+        for (_, name) in before.iter().filter(|(node, _)| !self.here.contains_key(node)) {
+            self.log.say(&format!("{name} is not connected any more"));
+        }
+    }
+
+    fn log_seeds(&mut self, now: &[SeedStatus]) {
+        self.seeds_logged.retain(|seed, _| now.iter().any(|now| now.seed == *seed));
+        for SeedStatus { seed, failure } in now {
+            let last = self.seeds_logged.get(seed);
+            if last.map_or(failure.is_none(), |(before, _)| before == failure)
+                || last.is_some_and(|(_, at)| at.elapsed() < SAME_SEED_EVERY)
+            {
+                continue;
+            }
+            let mut fields = vec![("seed", text(seed))];
+            match failure {
+                None => self.log.info("seed reached", &fields),
+                Some(why) => {
+                    fields.push(("why", text(why)));
+                    fields.extend(help(why).map(|help| ("help", help.into())));
+                    let event = match why {
+                        DialError::NotFound(_) => "seed not resolved, trying again",
+                        _ => "seed not reached, trying again",
+                    };
+                    self.log.warn(event, &fields);
+                }
+            }
+            self.seeds_logged.insert(seed.clone(), (failure.clone(), Instant::now()));
+        }
+    }
+
+    fn log_partition(&mut self, now: &Status) {
+        let before = std::mem::replace(&mut self.partition, now.partition);
+        if before.name() == self.partition.name() {
+            return;
+        }
+        let event = self.partition.name();
+        match self.partition {
+            PartitionStatus::Partitioned { reachable, required } => {
+                let fields = [
+                    ("reachable", reachable.into()),
+                    ("required", required.into()),
+                    ("mode", now.mode.name().into()),
+                ];
+                self.log.warn(event, &fields);
+            }
+            PartitionStatus::Recovering => self.log.info(event, &[]),
+            PartitionStatus::Healthy => {
+                let took = now.recovery.map(|took| took.as_millis() as u64);
+                self.log.info(event, &[("recovery_ms", took.into())]);
+            }
+        }
+    }
+
+    fn log_phase(&mut self, now: Phase) {
+        let before = std::mem::replace(&mut self.phase, now);
+        if before == now {
+            return;
+        }
+        match now {
+            Phase::Recovering => {
+                let why = "they may have newer records of this node";
+                self.log.warn("writes wait for peers", &[("why", why.into())]);
+            }
+            Phase::Convicted => {
+                let help = "start the node with a new key, and run one process for each key";
+                self.log
+                    .warn("the key is convicted, peers refuse this node", &[("help", help.into())]);
+            }
+            Phase::Denied if self.is_retired == Some(true) => {}
+            Phase::Denied => {
+                let help = "make a new key with keygen, and admit the node again";
+                self.log.warn("the operator denied this node", &[("help", help.into())]);
+            }
+            Phase::KeyInUse => {
+                let help = "leave this one stopped. To use both, give one of them an empty data \
+                            folder, and let it `knhk-mesh join` as a new member";
+                let why = "another process started later with the same key";
+                let fields = [("why", why.into()), ("help", help.into())];
+                self.log.warn("stopping", &fields);
+            }
+            Phase::Ready if before == Phase::Recovering => {
+                self.log.info("own records recovered, writing again", &[]);
+            }
+            Phase::Ready | Phase::Starting | Phase::Left => {}
+        }
+    }
+
+    fn log_others(&mut self, now: Option<String>) {
+        if let Some(why) = now.as_ref().filter(|_| self.others != now) {
+            self.log.warn("the records of others are not safe on disk", &[("why", text(why))]);
+        }
+        self.others = now;
+    }
+
+    fn log_storage(&mut self, now: Health) {
+        let before = std::mem::replace(&mut self.storage, now);
+        match (&before, &self.storage) {
+            (Health::Failed(_), Health::Good) => self.log.info("the disk works again", &[]),
+            (Health::Good, Health::Failed(why)) => {
+                let why = text(&why.0);
+                self.log.warn("the disk failed, writes are refused", &[("why", why)]);
+            }
+            _ => {}
+        }
+    }
+}
+
+/// What to do when a seed is not reached.
+fn help(why: &DialError) -> Option<&'static str> {
+    Some(match why {
+        DialError::NotAdmitted => {
+            "one of the two nodes does not admit the other: invite the other one again"
+        }
+        DialError::OtherMesh => "compare the output of `knhk-mesh genesis` on both machines",
+        DialError::TimedOut => {
+            "check that a node runs there and that firewalls allow UDP, or run `knhk-mesh doctor`"
+        }
+        _ => return None,
+    })
+}

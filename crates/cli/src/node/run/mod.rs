@@ -1,0 +1,411 @@
+//! Runs one node until a signal ends it: `run` as a service, `up` and `join` for a person.
+//!
+//! ```text
+//!   load ─> check ─> control socket ─> join ─> ready ─┬─ SIGHUP: load, compare, apply
+//!                                                     ├─ seeds, members: log
+//!                                                     └─ SIGTERM, SIGINT: close; twice: exit
+//! ```
+
+mod changes;
+mod notify;
+mod options;
+mod problems;
+pub(crate) mod start;
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use knhk_mesh::admission::Invitation;
+use knhk_mesh::config_file::{NodeConfig, Note, Origin};
+use knhk_mesh::data_folder::{self, Verdict};
+use knhk_mesh::identity::NodeId;
+use knhk_mesh::storage::Health;
+use knhk_mesh::transport::{BindError, DialError};
+use knhk_mesh::{LeaveError, Mesh};
+use knhk_mesh_core::node::Phase;
+use knhk_mesh_core::partition::PartitionStatus;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::control::running::{self, Kind};
+use crate::control::{former_member, place};
+use crate::failure::{Failure, exit};
+use crate::node::config::NodeFlags;
+use crate::node::kept;
+use crate::node::log::{Form, Log, text};
+use crate::node::service::marking;
+use crate::node::serving::Serving;
+use crate::node::telemetry::{Export, TelemetryFlags};
+use crate::node::up::Greeter;
+use crate::node::up::invitation;
+use crate::output;
+use crate::process::block_on;
+use options::has_own_port;
+pub(crate) use options::load;
+
+/// How long the node may take to stop. A voter first hands over its seats.
+pub(crate) const CLOSE_WITHIN: Duration = Duration::from_secs(15);
+/// How long the process stays after its node has left.
+const LAST_ANSWER: Duration = Duration::from_millis(250);
+/// How often the state of the node is checked for changes to log.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// Options of `run`.
+#[derive(Clone, Debug, Default, Args)]
+pub(crate) struct Run {
+    /// The configuration [default: $KNHK_MESH_CONFIG, else defaults]
+    #[arg(short, long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// What `up` is going to write into that file, which is read in its place.
+    #[arg(skip)]
+    pub(crate) text: Option<String>,
+    /// Nodes to connect to first, separated by commas
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(crate) seeds: Option<String>,
+    /// Socket for commands [default: $KNHK_MESH_CONTROL_SOCKET, else in the data folder]
+    #[arg(long, value_name = "PATH")]
+    pub(crate) control_socket: Option<PathBuf>,
+    /// Format of the log on standard error [default: $KNHK_MESH_LOG, else that of -o]
+    #[arg(long, value_enum, value_name = "FORM")]
+    pub(crate) log: Option<Form>,
+    #[command(flatten)]
+    pub(crate) telemetry: TelemetryFlags,
+    #[command(flatten)]
+    pub(crate) node: NodeFlags,
+}
+
+/// How a node becomes a member if its data folder holds no membership.
+#[derive(Clone, Debug)]
+pub(crate) enum Entry {
+    /// Not at all. The configuration may admit it in another way.
+    Member,
+    /// It founds a mesh.
+    Found,
+    /// By an invitation.
+    Invited(Invitation),
+}
+
+impl Entry {
+    pub(crate) fn invitation(&self) -> Option<&Invitation> {
+        match self {
+            Entry::Invited(invitation) => Some(invitation),
+            Entry::Member | Entry::Found => None,
+        }
+    }
+}
+
+/// Runs `run`.
+pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
+    let log = Log::new(run.log, json);
+    let json = log.as_ref().map_or(json, |log| log.is_json());
+    let result = log.and_then(|_| {
+        let entry = invitation::from_environment()?.map_or(Entry::Member, Entry::Invited);
+        let mut run = run.clone();
+        kept::refuse_if_damaged(run.config.as_deref())?;
+        let config = load(&run)?;
+        let log = Log::new(run.log_form(&config), json)?;
+        if config.node.data_dir.is_none() && start::needs_pass(&config) {
+            // `join` without a flag has put the membership there.
+            let folder = place::default_data_dir();
+            run.node.data_dir = folder.map(|folder| folder.display().to_string());
+        }
+        block_on(serve(&run, log, &entry, None))
+    });
+    result.unwrap_or_else(|failure| output::failed(&failure, json))
+}
+
+/// Runs a node until a signal ends it.
+pub(crate) async fn serve(
+    run: &Run,
+    log: Log,
+    entry: &Entry,
+    greeter: Option<Greeter>,
+) -> Result<ExitCode, Failure> {
+    let config = load(run)?;
+    config.check_runnable().map_err(|why| start::not_runnable(&why))?;
+    let socket = place::Socket::open(run.socket(&config), Kind::Node)?;
+    let mut signals = Signals {
+        terminate: listen(SignalKind::terminate())?,
+        interrupt: listen(SignalKind::interrupt())?,
+    };
+    // The end of its terminal stops the node of `up`, unless `nohup` started it.
+    let reloads = greeter.is_none().then(|| listen(SignalKind::hangup()));
+    let mut reloads = reloads.transpose()?;
+    let addresses = start::addresses(&config, entry, greeter.is_some() && !has_own_port(&config))?;
+    let export = Export::start(&config, log, !log.is_for_a_person()).await?;
+    let mesh = tokio::select! {
+        mesh = start::join(&config, entry, addresses) => mesh?,
+        ending = signals.ending() => {
+            // Removing it could wait for a stalled disk. The next start replaces it.
+            std::mem::forget(socket);
+            return Ok(ending.exit_code());
+        }
+    };
+    export.observe(&mesh).await;
+    let data_dir = config.node.data_dir.as_deref();
+    let serving = Serving::start(socket, mesh.clone().into(), data_dir, log).await?;
+    match greeter {
+        Some(greeter) => greeter.greet(&mesh, &config, serving.page()).await?,
+        None => {
+            let marked = marking::note_run(run, &config);
+            log_ready(log, &mesh, &config, &serving);
+            marked.unwrap_or_else(|why| log.warn(&why.to_string(), &[]));
+        }
+    }
+    warn_of_variables(log, &config);
+    warn_of_files(log, &config, &mesh);
+    for Note { path, message, .. } in config.replaced() {
+        log.warn("a key of release 5034089", &[("key", path.into()), ("help", message.into())]);
+    }
+    notify::notify("READY=1");
+    let mut service = Service::new(run, log, mesh, config);
+    // A signal ends the process even if the service is waiting.
+    let ending = tokio::select! {
+        ending = signals.ending() => ending,
+        ending = service.run(&mut reloads) => ending,
+    };
+    notify::notify("STOPPING=1");
+    if ending == Ending::Left {
+        // The answer to `leave` is still on its way.
+        tokio::time::sleep(LAST_ANSWER).await;
+    } else if log.is_for_a_person() && !service.mesh.is_ephemeral().await.unwrap_or(false) {
+        let flag = running::end_of_command(serving.path());
+        log.say(&format!("stopping; `knhk-mesh up{flag}` starts the node again"));
+    }
+    log.info("stopping", &[("signal", text(&ending.name()))]);
+    let stopped = tokio::select! {
+        () = service.close(serving) => true,
+        () = tokio::time::sleep(CLOSE_WITHIN) => false,
+        _ = signals.ending() => return Ok(ExitCode::from(exit::INTERRUPTED)),
+    };
+    export.stop().await;
+    if stopped {
+        log.info("stopped", &[]);
+    } else {
+        log.warn(
+            "stopped before everything was sent and stored",
+            &[("waited_s", CLOSE_WITHIN.as_secs().into())],
+        );
+    }
+    Ok(ending.exit_code())
+}
+
+fn log_ready(log: Log, mesh: &Mesh, config: &NodeConfig, serving: &Serving) {
+    let fields = [
+        ("node", text(&mesh.node_id())),
+        ("address", text(&mesh.local_addr())),
+        ("mesh", text(&config.mesh.name)),
+        ("mesh_id", text(&mesh.mesh_id())),
+        ("control_socket", text(&serving.path().display())),
+        ("http", serving.access.as_ref().map(|access| &*access.address).into()),
+    ];
+    log.info("ready", &fields);
+}
+
+/// Logs the variables that look like ours and set no key, because their names may be mistyped.
+fn warn_of_variables(log: Log, config: &NodeConfig) {
+    let stray = |note: Note| match (note.path, note.origin) {
+        (None, Origin::Environment(name)) => Some(name),
+        _ => None,
+    };
+    let names: Vec<String> = config.notes().into_iter().filter_map(stray).collect();
+    if !names.is_empty() {
+        log.warn("environment variables set no key", &[("names", names.into())]);
+    }
+}
+
+/// Logs the damaged files without which the node has started.
+fn warn_of_files(log: Log, config: &NodeConfig, mesh: &Mesh) {
+    let Some(folder) = &config.node.data_dir else { return };
+    let found = data_folder::examine(folder, None, mesh.mesh_id());
+    for found in found.iter().filter(|found| found.verdict == Verdict::Mended) {
+        log.warn(&found.problem, &[]);
+    }
+}
+
+/// Why the node stops.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Ending {
+    Terminated,
+    Interrupted,
+    /// The node stopped by itself.
+    Stopped,
+    /// Another process uses its key.
+    KeyInUse,
+    /// It has left the mesh.
+    Left,
+}
+
+impl Ending {
+    fn name(self) -> &'static str {
+        match self {
+            Ending::Terminated => "SIGTERM",
+            Ending::Interrupted => "SIGINT",
+            Ending::Stopped | Ending::KeyInUse | Ending::Left => "none",
+        }
+    }
+
+    fn exit_code(self) -> ExitCode {
+        match self {
+            Ending::Terminated | Ending::Left => ExitCode::SUCCESS,
+            Ending::Interrupted => ExitCode::from(exit::INTERRUPTED),
+            Ending::Stopped => ExitCode::FAILURE,
+            Ending::KeyInUse => ExitCode::from(exit::KEY_IN_USE),
+        }
+    }
+}
+
+fn listen(kind: SignalKind) -> Result<Signal, Failure> {
+    signal(kind).map_err(|e| Failure::new("signals", &e, "this is a bug: please report it"))
+}
+
+/// The signals that stop the node.
+struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl Signals {
+    async fn ending(&mut self) -> Ending {
+        tokio::select! {
+            _ = self.terminate.recv() => Ending::Terminated,
+            _ = self.interrupt.recv() => Ending::Interrupted,
+        }
+    }
+}
+
+/// The running node, and what was logged about it.
+struct Service<'a> {
+    run: &'a Run,
+    log: Log,
+    mesh: Mesh,
+    /// The configuration at the start.
+    started: NodeConfig,
+    /// The configuration after the last reload.
+    current: NodeConfig,
+    /// The last logged result of each seed, and when it was logged.
+    seeds_logged: HashMap<String, (Option<DialError>, Instant)>,
+    /// The last logged numbers of members and links.
+    counts: (usize, usize),
+    /// The connected nodes and their names, if a person is told of them.
+    here: BTreeMap<NodeId, String>,
+    phase: Phase,
+    partition: PartitionStatus,
+    storage: Health,
+    /// What was wrong with the file of others.
+    others: Option<String>,
+    problems: problems::Problems,
+    /// Whether the node was retired; `None` before the first look.
+    is_retired: Option<bool>,
+}
+
+impl<'a> Service<'a> {
+    fn new(run: &'a Run, log: Log, mesh: Mesh, config: NodeConfig) -> Self {
+        former_member::note_kept(config.node.data_dir.as_deref(), None);
+        let started = config.clone();
+        let current = config;
+        Service {
+            run,
+            log,
+            mesh,
+            started,
+            current,
+            seeds_logged: HashMap::new(),
+            counts: (1, 0),
+            here: BTreeMap::new(),
+            phase: Phase::Ready,
+            partition: PartitionStatus::Healthy,
+            storage: Health::Good,
+            others: None,
+            problems: problems::Problems::default(),
+            is_retired: None,
+        }
+    }
+
+    /// Logs changes and reloads the configuration, until the node stops by itself.
+    async fn run(&mut self, reloads: &mut Option<Signal>) -> Ending {
+        let mut check = tokio::time::interval(CHECK_EVERY);
+        check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                Some(()) = async { reloads.as_mut()?.recv().await } => {
+                    self.reload();
+                    self.reload_certificates().await;
+                }
+                _ = check.tick() => {
+                    if !self.log_changes().await {
+                        return if self.mesh.has_left() { Ending::Left } else { Ending::Stopped };
+                    }
+                    if self.phase == Phase::KeyInUse && !self.mesh.is_yielding().await {
+                        return Ending::KeyInUse;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Reads the configuration again. An invalid one changes nothing.
+    fn reload(&mut self) {
+        notify::send_reloading();
+        match load(self.run) {
+            Err(refused) => {
+                self.log.warn(
+                    "configuration is invalid, keeping the old one",
+                    &[("why", text(&refused))],
+                );
+            }
+            Ok(new) => {
+                let now = self.current.compare(&new).now;
+                let restart = self.started.compare(&new).restart;
+                if now.iter().any(|key| key == "bootstrap.seeds") {
+                    // A node that stopped is noticed at the next look.
+                    let _ = self.mesh.set_seeds(new.seeds());
+                }
+                self.current = new;
+                self.log.info(
+                    "reloaded",
+                    &[("applied", now.into()), ("needs_restart", restart.into())],
+                );
+            }
+        }
+        notify::notify("READY=1");
+    }
+
+    /// Reads the certificate files again, which may have new contents under the same names.
+    async fn reload_certificates(&self) {
+        if let Err(refused) = self.mesh.reload_certificates().await
+            && !matches!(refused, BindError::Stopped(_))
+        {
+            self.log.warn(
+                "certificates are invalid, keeping the old ones",
+                &[("why", refused.to_string().into())],
+            );
+        }
+    }
+
+    /// Stops the node, which remains a member unless it is ephemeral.
+    async fn close(&self, serving: Serving) {
+        // Removing the socket could wait for a stalled disk, so the node stops meanwhile.
+        let removal = tokio::task::spawn_blocking(move || drop(serving));
+        // `down` reads the note when the folder is free, so it is written while the node runs.
+        if self.mesh.is_ephemeral().await == Ok(true)
+            && let Err(why @ LeaveError::WouldLose(_)) = self.mesh.depart(false).await
+        {
+            let why = why.to_string();
+            self.log.warn(&why, &[("help", former_member::START_AGAIN.into())]);
+            former_member::note_kept(self.started.node.data_dir.as_deref(), Some(&why));
+        }
+        self.mesh.close().await;
+        if self.mesh.has_left() {
+            former_member::note_kept(self.started.node.data_dir.as_deref(), None);
+            former_member::mark(self.started.node.data_dir.as_deref(), true);
+            match self.log.is_for_a_person() {
+                true => self.log.say("this machine has left the mesh"),
+                false => self.log.info("left the mesh", &[]),
+            }
+        }
+        let _ = removal.await;
+    }
+}

@@ -1,0 +1,73 @@
+//! What the options of `run`, `up` and `join` amount to.
+
+use std::path::PathBuf;
+
+use clap::ValueEnum;
+use knhk_mesh::config_file::{self, FlagValue, NodeConfig, edit};
+
+use super::Run;
+use crate::control::place;
+use crate::failure::Failure;
+use crate::node::config;
+use crate::node::kept;
+use crate::node::log::{self, Form};
+
+/// Reads the configuration.
+pub(crate) fn load(run: &Run) -> Result<NodeConfig, Failure> {
+    let file = config::named(run.config.as_deref());
+    let loaded = match file.as_ref().zip(run.text.as_ref()) {
+        Some((file, text)) => {
+            let name = file.display().to_string();
+            config_file::parse(&name, text, &run.flags(), config::environment())
+        }
+        None => config_file::load(file.as_deref(), &run.flags(), config::environment()),
+    };
+    Ok(loaded?)
+}
+
+/// Whether somebody has chosen the port in a file. Then `up` takes no other one, for which a
+/// firewall would not be open.
+pub(super) fn has_own_port(config: &NodeConfig) -> bool {
+    let is_automatic = |file| {
+        let text = std::fs::read_to_string(file).unwrap_or_default();
+        edit::is_automatic(&kept::upgraded(&edit::join_sections(&text)), "network.port")
+    };
+    config.file_of("network.port_range").is_some()
+        || config.file_of("network.port").is_some_and(|file| !is_automatic(file))
+}
+
+impl Run {
+    /// The flags that were given, except for `--config`.
+    pub(crate) fn flags(&self) -> Vec<FlagValue> {
+        let form = self.log.and_then(|form| form.to_possible_value());
+        let socket = self.control_socket.as_ref().map(|path| path.display().to_string());
+        let own = [
+            ("bootstrap.seeds", "--seeds", self.seeds.clone()),
+            ("control_socket", "--control-socket", socket),
+            ("log", "--log", form.map(|form| form.get_name().to_owned())),
+        ];
+        let own =
+            own.into_iter().filter_map(|(key, flag, text)| Some(FlagValue::new(key, flag, text?)));
+        self.node.values().into_iter().chain(self.telemetry.values()).chain(own).collect()
+    }
+
+    /// The arguments that give these options to another process.
+    pub(crate) fn arguments(&self) -> Vec<String> {
+        let file = self.config.iter().map(|file| format!("--config={}", file.display()));
+        file.chain(self.flags().into_iter().map(|it| format!("{}={}", it.flag, it.text))).collect()
+    }
+
+    /// The socket that a flag, a variable or the file names, else that of the data folder.
+    pub(super) fn socket(&self, config: &NodeConfig) -> Option<PathBuf> {
+        let flag = self.control_socket.as_deref();
+        let of_file = config.control_socket.clone().filter(|_| !place::is_named_by_variable());
+        place::named(flag.or(of_file.as_deref()), config.node.data_dir.as_deref())
+    }
+
+    /// The format of the log that the flag names, or the file unless the variable does.
+    pub(crate) fn log_form(&self, config: &NodeConfig) -> Option<Form> {
+        let has_variable = std::env::var_os(log::VARIABLE).is_some_and(|form| !form.is_empty());
+        let of_file = config.log.as_ref().filter(|_| !has_variable);
+        self.log.or_else(|| Form::from_str(of_file?, true).ok())
+    }
+}

@@ -1,0 +1,207 @@
+//! Starts a node from its configuration.
+
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+
+use knhk_mesh::admission::{AdmissionError, InvitationRefused, Membership};
+use knhk_mesh::config_file::{Diagnostic, NodeConfig, Origin, Transport};
+use knhk_mesh::storage::StoreError;
+use knhk_mesh::transport::BindError;
+use knhk_mesh::{JoinError, Mesh, MeshBuilder};
+
+use super::Entry;
+use crate::control::former_member::{mark, set_aside};
+use crate::failure::{Failure, exit};
+use crate::process;
+
+/// The first port that `up` tries.
+const FIRST_PORT: u16 = 9_000;
+
+pub(crate) fn not_runnable(why: &Diagnostic) -> Failure {
+    Failure::new("not_runnable", &why.message, &why.help).ending_with(exit::BAD_CONFIGURATION)
+}
+
+/// Whether the node starts only as a member: a service with a file and TLS does, unless the file
+/// says who is admitted, or release 5034089 has used its data folder.
+pub(super) fn needs_pass(config: &NodeConfig) -> bool {
+    config.file.is_some()
+        && config.network.transport == Transport::Quic
+        && config.origin("mesh.admission") == Origin::Default
+        && !config.is_from_5034089()
+}
+
+/// The addresses of which the node takes the first free one. A member listens on all interfaces,
+/// any other node on loopback. `any_port` adds the ports from 9000.
+///
+/// # Errors
+/// The node is not a member, and has to be one.
+pub(super) fn addresses(
+    config: &NodeConfig,
+    entry: &Entry,
+    any_port: bool,
+) -> Result<Box<dyn Iterator<Item = SocketAddr>>, Failure> {
+    let is_member = !matches!(entry, Entry::Member) || config.membership().is_some();
+    if !matches!(entry, Entry::Member) && config.network.transport == Transport::Tcp {
+        let message = "a mesh with invitations needs QUIC, and `network.transport` is TCP";
+        let help = "remove that key, or start the node with `knhk-mesh run` and no invitation";
+        return Err(Failure::new("admission", &message, help).ending_with(exit::BAD_CONFIGURATION));
+    }
+    if needs_pass(config) && !is_member {
+        if let Some(Err(error)) = config.node.data_dir.as_ref().map(Membership::read) {
+            return Err(not_joined(&error.into()));
+        }
+        let help = "join a mesh with `knhk-mesh join INVITATION` and the same --data-dir, or set \
+                    KNHK_MESH_INVITATION; `mesh.admission: open` admits every node on this machine";
+        let message = "this node is not a member of a mesh";
+        return Err(
+            Failure::new("not_a_member", &message, help).ending_with(exit::BAD_CONFIGURATION)
+        );
+    }
+    if config.node.bind.is_some() || !is_member {
+        return Ok(Box::new(config.bind_candidates()));
+    }
+    let more = any_port.then_some(FIRST_PORT..=u16::MAX).into_iter().flatten();
+    let ports = config.bind_candidates().map(|address| address.port()).chain(more);
+    let all = ports.map(|port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)));
+    // A port in use would cost a whole start.
+    Ok(Box::new(all.filter(move |address| !any_port || UdpSocket::bind(address).is_ok())))
+}
+
+/// Starts the node at the first free one of `addresses`.
+pub(crate) async fn join(
+    config: &NodeConfig,
+    entry: &Entry,
+    addresses: impl Iterator<Item = SocketAddr>,
+) -> Result<Mesh, Failure> {
+    let mut last = None;
+    let folder = config.node.data_dir.as_deref();
+    let begins_anew = || Ok::<_, Failure>(entry.invitation().is_some() && set_aside(folder)?);
+    begins_anew()?;
+    for bind in addresses {
+        let node = || {
+            let node = node(config)?.bind(bind);
+            Ok::<_, Failure>(match entry {
+                Entry::Member => node,
+                Entry::Found => node.found(),
+                Entry::Invited(invitation) => node.invitation(invitation.clone()),
+            })
+        };
+        let mut joined = node()?.join().await;
+        if matches!(joined, Err(JoinError::Admission(AdmissionError::Left))) {
+            mark(folder, true);
+            if begins_anew()? {
+                joined = node()?.join().await;
+            }
+        }
+        match joined {
+            Ok(mesh) => return Ok(mesh),
+            Err(error) if is_taken(&error) => last = Some(error),
+            Err(error) => {
+                return Err(not_invited(&error, entry).unwrap_or_else(|| not_joined(&error)));
+            }
+        }
+    }
+    Err(match last {
+        Some(error) => not_joined(&error),
+        None => Failure::new(
+            "bind",
+            &"the configuration has no address to listen on",
+            "give one: --bind IP:PORT",
+        ),
+    })
+}
+
+/// The node as the configuration describes it.
+pub(crate) fn node(config: &NodeConfig) -> Result<MeshBuilder, Failure> {
+    let node = config.builder().map_err(|error| {
+        let help = "make a key with `knhk-mesh keygen`; only its owner may be able to read it";
+        Failure::new("identity", &error, help).ending_with(exit::BAD_CONFIGURATION)
+    })?;
+    Ok(match &config.node.name {
+        Some(_) => node,
+        None => node.name(process::host_name()),
+    })
+}
+
+pub(crate) fn is_taken(error: &JoinError) -> bool {
+    matches!(error, JoinError::Bind(BindError::Socket { source, .. })
+        if source.kind() == std::io::ErrorKind::AddrInUse)
+}
+
+/// Says why an invitation did not make the node a member.
+fn not_invited(error: &JoinError, entry: &Entry) -> Option<Failure> {
+    let (JoinError::Admission(AdmissionError::Invitation(why)), Entry::Invited(invitation)) =
+        (error, entry)
+    else {
+        return None;
+    };
+    if !matches!(why, InvitationRefused::NoAnswer(_)) {
+        return Some(Failure::new("invitation", error, "").ending_with(exit::DENIED));
+    }
+    let all: Vec<String> = invitation.addresses.iter().map(ToString::to_string).collect();
+    let port = invitation.addresses.first().map_or(0, |address| address.port());
+    let message =
+        format!("no answer from the node that made the invitation, at {}", all.join(", "));
+    let help = format!(
+        "on that machine, start it with `knhk-mesh up`, and let UDP port {port} through the \
+         firewall. If a router with NAT is between the machines, connect both with a VPN first, \
+         such as WireGuard or Tailscale"
+    );
+    Some(Failure::new("unreachable", &message, &help).ending_with(exit::UNREACHABLE))
+}
+
+fn not_joined(error: &JoinError) -> Failure {
+    let failure = match error {
+        JoinError::Bind(BindError::Socket { source, .. })
+            if source.kind() == std::io::ErrorKind::AddrInUse =>
+        {
+            let help = "another program uses this port: choose another one with --bind IP:PORT \
+                        (port 0: any free one)";
+            Failure::new("bind", error, help)
+        }
+        JoinError::Bind(BindError::Socket { .. }) => {
+            Failure::new("bind", error, "give an address of this host: --bind IP:PORT")
+        }
+        JoinError::Admission(_) => {
+            Failure::new("admission", error, "").ending_with(exit::BAD_CONFIGURATION)
+        }
+        JoinError::Bind(BindError::Admission(AdmissionError::OwnPass(_))) => {
+            let help = "run `knhk-mesh invite` on a member, and `knhk-mesh join INVITATION` here";
+            Failure::new("admission", error, help).ending_with(exit::BAD_CONFIGURATION)
+        }
+        JoinError::Bind(BindError::Admission(_)) => {
+            let help = "`knhk-mesh cert issue` makes certificates";
+            Failure::new("admission", error, help).ending_with(exit::BAD_CONFIGURATION)
+        }
+        JoinError::Bind(_) => {
+            let help = "join a mesh with an invitation, or listen on 127.0.0.1";
+            Failure::new("bind", error, help).ending_with(exit::BAD_CONFIGURATION)
+        }
+        JoinError::Config(_) => {
+            let help = "see where the value was set: knhk-mesh config show --origin";
+            Failure::new("bad_configuration", error, help).ending_with(exit::BAD_CONFIGURATION)
+        }
+        JoinError::Upgrade(_) => {
+            Failure::new("upgrade", error, "").ending_with(exit::BAD_CONFIGURATION)
+        }
+        JoinError::Key(_) => {
+            Failure::new("identity", error, "repair the key file in the data folder")
+        }
+        JoinError::Store(why) => Failure::new("data_dir", error, store_help(why)),
+        _ => Failure::new("start", error, "see the message"),
+    };
+    failure.about_file(error)
+}
+
+fn store_help(why: &StoreError) -> &'static str {
+    match why {
+        StoreError::InUse { .. } => "stop that node, or use another --data-dir",
+        StoreError::Foreign { .. } => {
+            "check --data-dir, --identity and the section `mesh:`, whose name and limits determine \
+             the mesh"
+        }
+        StoreError::Version { .. } => {
+            "use the version of knhk-mesh that wrote it, or another folder"
+        }
+        _ => "choose a folder that this user can write to: --data-dir DIR",
+    }
+}

@@ -1,0 +1,301 @@
+//! `service install` and `service uninstall`: a unit of systemd that starts a node at boot.
+//!
+//! ```text
+//!   install:  write the unit ─> enable ─> mark the folder ─> stop the node ─> start the unit
+//! ```
+//!
+//! The unit calls `run`, which never founds a mesh and logs no secret. It gives it `node.yaml`, or
+//! the options that `run` had when it last started the node.
+
+pub(crate) mod marking;
+mod systemd;
+mod unit;
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use indicatif::{ProgressBar, ProgressFinish};
+use knhk_mesh::config_file::{self, FlagValue};
+use serde_json::json;
+
+use crate::control::running::{self, word};
+use crate::control::service_mark::{Invocation, ServiceMark};
+use crate::control::{known, place};
+use crate::failure::{Failure, exit};
+use crate::node::down;
+use crate::node::kept;
+use crate::output::stdout;
+use crate::output::terminal::escaped_lines;
+use systemd::Systemd;
+
+/// Options of `service`.
+#[derive(Debug, Args)]
+pub(crate) struct Service {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Let systemd run the node, now and after each boot
+    ///
+    /// The node keeps the options with which `up`, `join` or `run` last started it. If it runs, it
+    /// is stopped, and systemd starts it again.
+    Install {
+        #[command(flatten)]
+        target: Target,
+        /// Only print the unit
+        #[arg(long)]
+        print: bool,
+    },
+    /// Stop the node and remove its unit; it keeps its data and stays a member
+    Uninstall {
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+#[derive(Debug, Args)]
+struct Target {
+    /// Data folder of the node [default: $KNHK_MESH_DATA_DIR, else ~/.local/share/knhk-mesh]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// A unit of this user (the default)
+    #[arg(long, conflicts_with = "system")]
+    user: bool,
+    /// A unit of the system, which needs root and runs the node as the owner of its folder
+    #[arg(long)]
+    system: bool,
+}
+
+/// Runs `service`.
+pub(crate) async fn run(Service { action }: Service, json: bool) -> Result<(), Failure> {
+    let (Action::Install { target, .. } | Action::Uninstall { target }) = &action;
+    let manager = if target.system { Systemd::System } else { Systemd::User };
+    let folder = place::named_folder(target.data_dir.as_deref()).or_else(place::default_data_dir);
+    let folder = folder.ok_or_else(|| {
+        Failure::new("usage", &"this user has no home folder", "name the folder: --data-dir DIR")
+    })?;
+    let node = Node { folder: whole(&folder), manager };
+    match action {
+        Action::Install { print: true, .. } => {
+            let text = node.unit()?;
+            if json { stdout::print_line(&json!({ "text": text })) } else { stdout::print(&text) }
+        }
+        Action::Install { .. } => node.install(json).await,
+        Action::Uninstall { .. } => node.uninstall(json),
+    }
+}
+
+/// One name for a folder, however it was written.
+fn whole(folder: &Path) -> PathBuf {
+    let whole = folder.canonicalize().or_else(|_| std::path::absolute(folder));
+    whole.unwrap_or_else(|_| folder.into())
+}
+
+struct Node {
+    folder: PathBuf,
+    manager: Systemd,
+}
+
+impl Node {
+    fn flag(&self) -> String {
+        format!("--data-dir {}", word(&self.folder.display()))
+    }
+
+    /// How `run` last started the node; `None` if `node.yaml` has its options.
+    fn invocation(&self) -> Result<Option<Invocation>, Failure> {
+        let mark = ServiceMark::read(&self.folder);
+        if let Some(run) = mark.as_ref().and_then(|mark| mark.run.clone()) {
+            return Ok(Some(run));
+        }
+        let is_known = known::has_node(&self.folder) && mark.is_none_or(|mark| mark.is_readable());
+        let Some(file) = kept::find(&self.folder).filter(|_| is_known) else {
+            let message =
+                format!("{} holds no node whose options are known", self.folder.display());
+            let help = "start it once with `knhk-mesh up --detach`, `join` or `run`, or name its \
+                        folder: --data-dir DIR";
+            return Err(Failure::new("not_found", &message, help).ending_with(exit::NOT_FOUND));
+        };
+        kept::check(&file)?;
+        let folder =
+            FlagValue::new("node.data_dir", "--data-dir", self.folder.display().to_string());
+        config_file::load(Some(&file), &[folder], [])?;
+        Ok(None)
+    }
+
+    fn unit(&self) -> Result<String, Failure> {
+        let run = self.invocation()?.unwrap_or_else(|| marking::invocation_of_up(&self.folder));
+        let program = std::env::current_exe().map_err(|error| failed(&error))?;
+        let owner = self.folder.metadata().map_err(|error| failed(&error))?;
+        let owner = (self.manager == Systemd::System).then(|| (owner.uid(), owner.gid()));
+        Ok(unit::text(&program.display().to_string(), &self.folder, &run, owner))
+    }
+
+    /// Refuses what would leave the node with two units, or with files of another user.
+    fn check(&self, verb: &str) -> Result<(), Failure> {
+        let user = rustix::process::geteuid();
+        let is_own = self.folder.metadata().map_or(true, |folder| folder.uid() == user.as_raw());
+        let for_system = format!("run `sudo knhk-mesh service {verb} --system {}`", self.flag());
+        let (message, help) = match self.manager {
+            Systemd::System if !user.is_root() => {
+                ("only root changes units of the system", for_system)
+            }
+            Systemd::User if !is_own => ("the folder belongs to another user", for_system),
+            Systemd::User if Systemd::System.find(&self.folder).is_some() => {
+                ("this node has a unit of the system", for_system)
+            }
+            _ => return self.manager.check(),
+        };
+        Err(Failure::new("denied", &message, &help).ending_with(exit::DENIED))
+    }
+
+    async fn install(&self, json: bool) -> Result<(), Failure> {
+        let text = self.unit()?;
+        self.check("install")?;
+        let before = ServiceMark::read(&self.folder);
+        let has_other = |mark: &ServiceMark| {
+            mark.unit.is_some() && mark.start.starts_with(Systemd::User.command())
+        };
+        if self.manager == Systemd::System && before.as_ref().is_some_and(has_other) {
+            let help = format!("let that user run `knhk-mesh service uninstall {}`", self.flag());
+            let failure = Failure::new("conflict", &"this node has a unit of its user", &help);
+            return Err(failure.ending_with(exit::CONFLICT));
+        }
+        let is_default = place::default_data_dir().is_some_and(|it| whole(&it) == self.folder);
+        let file = self.manager.file_for(&self.folder, is_default);
+        let file = file.ok_or_else(|| failed(&"there is no place for the unit"))?;
+        let name = systemd::name(&file);
+        let is_new = !file.exists();
+        let socket = place::in_folder(&self.folder);
+        let was_running = !running::has_ended(&socket);
+        let progress = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
+        let started = async {
+            self.enable(&file, &text).map_err(|error| failed(&error))?;
+            if !running::has_ended(&socket) {
+                down::stop(&socket, None).await?;
+            }
+            progress.set_message(format!("waiting for {name} to start"));
+            progress.enable_steady_tick(Duration::from_millis(100));
+            self.manager.run(&["restart", &name]).map_err(|error| failed(&error))
+        };
+        let started = started.await;
+        drop(progress);
+        if let Err(why) = started {
+            return Err(self.undo(&why, &file, is_new.then_some(before), was_running));
+        }
+        let user = rustix::process::getuid().as_raw().to_string();
+        let lingers = self.manager == Systemd::System || systemd::linger(&user).is_ok();
+        let to_do = (!lingers).then(|| format!("sudo loginctl enable-linger {user}"));
+        if json {
+            let done = json!({ "unit": name, "file": file, "at_boot": lingers, "to_do": to_do });
+            return stdout::print_line(&done);
+        }
+        let when = match to_do {
+            None => "It starts at boot.".into(),
+            Some(to_do) => {
+                format!("It runs only while you are logged in, until you run `{to_do}`.")
+            }
+        };
+        let (file, log) = (file.display(), self.log_command(&name));
+        let said = format!("The node runs as {file}.\n{when}\n`{log}` shows its log.");
+        stdout::print_line(&escaped_lines(&said))
+    }
+
+    fn log_command(&self, name: &str) -> String {
+        let whose = if self.manager == Systemd::User { " --user" } else { "" };
+        format!("journalctl{whose} -u {name}")
+    }
+
+    fn enable(&self, file: &Path, text: &str) -> io::Result<()> {
+        let name = systemd::name(file);
+        let written = file.parent().map_or(Ok(()), fs::create_dir_all);
+        let written = written.and_then(|()| fs::write(file, text));
+        written.map_err(|error| io::Error::other(format!("{}: {error}", file.display())))?;
+        self.manager.run(&["daemon-reload"])?;
+        self.manager.run(&["enable", &name])?;
+        // From here on, no agent starts the node while it is stopped.
+        let start = format!("{} start {name}", self.manager.command());
+        let run = ServiceMark::read(&self.folder).and_then(|mark| mark.run);
+        ServiceMark::write(Some(&ServiceMark::of_unit(name, start, run)), &self.folder)
+    }
+
+    /// Takes back a first installation that has failed, to the mark that was there `before` it.
+    fn undo(
+        &self,
+        why: &Failure,
+        file: &Path,
+        before: Option<Option<ServiceMark>>,
+        was_running: bool,
+    ) -> Failure {
+        let name = systemd::name(file);
+        let mut help = format!("`{}` may say why", self.log_command(&name));
+        if let Some(before) = before {
+            let _ = self.manager.run(&["disable", "--now", &name]);
+            let _ = fs::remove_file(file);
+            let _ = self.manager.run(&["daemon-reload"]);
+            let _ = ServiceMark::write(before.as_ref(), &self.folder);
+            help.push_str(". The unit was removed again");
+            let is_stopped = || running::has_ended(&place::in_folder(&self.folder));
+            if was_running && is_stopped() && before.is_none() && self.manager == Systemd::User {
+                let _ = self.detach();
+            }
+            if is_stopped() {
+                let start = before.map_or_else(|| self.up(), |mark| mark.start);
+                help.push_str(&format!("; `{start}` starts the node without it"));
+            }
+        }
+        Failure::new("service", why, &help)
+    }
+
+    fn up(&self) -> String {
+        format!("knhk-mesh up --detach {}", self.flag())
+    }
+
+    fn detach(&self) -> io::Result<()> {
+        let mut up = Command::new(std::env::current_exe()?);
+        up.args(["up", "--detach", "--data-dir"]).arg(&self.folder);
+        up.stdin(Stdio::null()).output().map(drop)
+    }
+
+    fn uninstall(&self, json: bool) -> Result<(), Failure> {
+        let mark = ServiceMark::read(&self.folder).filter(|mark| mark.unit.is_some());
+        let file = self.manager.find(&self.folder);
+        if file.is_some() || Systemd::System.find(&self.folder).is_some() {
+            self.check("uninstall")?;
+        }
+        // Somebody may have removed the unit by hand, which leaves the mark.
+        let is_ours = |mark: &ServiceMark| mark.start.starts_with(self.manager.command());
+        if file.is_none() && !mark.as_ref().is_some_and(is_ours) {
+            let message = format!("the node in {} has no such unit", self.folder.display());
+            let help = "give the same --data-dir, and --user or --system, as to `service install`";
+            return Err(Failure::new("not_found", &message, help).ending_with(exit::NOT_FOUND));
+        }
+        let left = mark.and_then(|mark| mark.run).map(|run| ServiceMark::of_run(run, &self.folder));
+        let remove = || {
+            if let Some(file) = &file {
+                self.manager.run(&["disable", "--now", &systemd::name(file)])?;
+                fs::remove_file(file)?;
+                self.manager.run(&["daemon-reload"])?;
+            }
+            ServiceMark::write(left.as_ref(), &self.folder)
+        };
+        remove().map_err(|error| failed(&error))?;
+        let start = left.map_or_else(|| self.up(), |mark| mark.start);
+        if json {
+            return stdout::print_line(&json!({ "file": file, "start": start }));
+        }
+        stdout::print_line(&escaped_lines(&format!(
+            "The unit is removed. `{start}` starts the node."
+        )))
+    }
+}
+
+fn failed(why: &dyn std::fmt::Display) -> Failure {
+    Failure::new("service", why, "remove the cause, and run this command again")
+}

@@ -1,0 +1,104 @@
+//! The text of a unit, as systemd.service(5) and systemd.syntax(7) describe it.
+
+use std::path::Path;
+
+use super::mark::Invocation;
+use crate::failure::exit;
+use crate::node::run::CLOSE_WITHIN;
+
+/// A restart repairs none of these.
+const FINAL: [u8; 4] = [exit::CONFLICT, exit::DENIED, exit::BAD_CONFIGURATION, exit::KEY_IN_USE];
+
+/// The first line, by which the unit of a folder is found again.
+pub(super) fn heading(folder: &Path) -> String {
+    let folder = serde_json::Value::from(folder.display().to_string());
+    format!("# `knhk-mesh service install` wrote this for the node in {folder}.\n")
+}
+
+/// The unit that lets `program` run the node in `folder`. A unit of the system has an `owner`: the
+/// numbers of a user and a group.
+pub(super) fn text(
+    program: &str,
+    folder: &Path,
+    run: &Invocation,
+    owner: Option<(u32, u32)>,
+) -> String {
+    // systemd refuses these characters in the name of a program, but not in an argument.
+    let is_plain = !program.contains(|c: char| c.is_control() || "\"'\\$*?[".contains(c));
+    let through = (!is_plain).then(|| "/usr/bin/env".to_owned());
+    let words = through.into_iter().chain([program.into()]).chain(run.words(folder));
+    let command = Vec::from_iter(words.map(|word| quoted(&word).replace('$', "$$"))).join(" ");
+    let (needs, target, user) = match owner {
+        Some((user, group)) => (
+            format!(
+                "Wants=network-online.target\nAfter=network-online.target time-sync.target\n\
+                 RequiresMountsFor={}\n",
+                quoted(&folder.display().to_string())
+            ),
+            "multi-user",
+            format!("User={user}\nGroup={group}\n"),
+        ),
+        None => (String::new(), "default", String::new()),
+    };
+    // This setting takes no quotes. With the last slash, no space or backslash ends its line.
+    let directory = run.directory.replace('%', "%%").replace(char::is_control, "?");
+    let variables = run.environment.iter().map(|(name, text)| quoted(&format!("{name}={text}")));
+    let variables = String::from_iter(variables.map(|one| format!("Environment={one}\n")));
+    let codes = FINAL.map(|code| code.to_string()).join(" ");
+    format!(
+        "{heading}\
+         [Unit]\n\
+         Description=knhk-mesh node\n\
+         {needs}\
+         # An address may come late at boot, so the node is tried for as long as it takes.\n\
+         StartLimitIntervalSec=0\n\
+         \n\
+         [Service]\n\
+         Type=notify\n\
+         {user}\
+         WorkingDirectory=-{directory}/\n\
+         {variables}\
+         ExecStart={command}\n\
+         ExecReload=/bin/kill -HUP $MAINPID\n\
+         # `knhk-mesh down` and `knhk-mesh leave` end the node with 0, and it stays stopped.\n\
+         Restart=on-failure\n\
+         RestartSec=5\n\
+         RestartPreventExitStatus={codes}\n\
+         TimeoutStopSec={stop}\n\
+         NoNewPrivileges=yes\n\
+         \n\
+         [Install]\n\
+         WantedBy={target}.target\n",
+        heading = heading(folder),
+        stop = 4 * CLOSE_WITHIN.as_secs(),
+    )
+}
+
+fn quoted(text: &str) -> String {
+    let escaped = text.chars().map(|c| match c {
+        '"' | '\\' => format!("\\{c}"),
+        '%' => "%%".into(),
+        _ if c.is_ascii_control() => format!("\\x{:02x}", u32::from(c)),
+        _ => c.into(),
+    });
+    format!("\"{}\"", String::from_iter(escaped))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_character_of_a_path_has_a_meaning_for_systemd() {
+        let folder = Path::new("/a b/100%h/$HOME/\"\\\nUser=root");
+        let unit = text("/my bin/mesh", folder, &Invocation::of_up(folder), None);
+        let path = r#"/a b/100%%h/$$HOME/\"\\\x0aUser=root"#;
+        let start =
+            format!(r#""/my bin/mesh" "run" "--config={path}/node.yaml" "--data-dir={path}""#);
+        assert!(unit.contains(&format!("\nExecStart={start}\n")), "{unit}");
+        assert!(!unit.contains("\nUser="), "{unit}");
+        let unit = text("/it's/mesh", folder, &Invocation::of_up(folder), Some((7, 8)));
+        assert!(unit.contains("\nExecStart=\"/usr/bin/env\" \"/it's/mesh\" \"run\" "), "{unit}");
+        assert_eq!(Vec::from_iter(unit.lines().filter(|it| it.starts_with("User="))), ["User=7"]);
+    }
+}

@@ -1,0 +1,34 @@
+//! Stands in for the export in a build without the feature `telemetry`.
+
+use knhk_mesh::Mesh;
+use knhk_mesh::config_file::NodeConfig;
+use knhk_mesh::transport::quic::faults::Network;
+
+use crate::failure::Failure;
+use crate::node::log::Log;
+
+const ABSENT: &str = "this program was built without the feature `telemetry`";
+
+pub(crate) struct Export;
+
+impl Export {
+    pub(crate) async fn start(config: &NodeConfig, log: Log, _: bool) -> Result<Self, Failure> {
+        if super::is_wanted(config) {
+            log.warn("nothing is exported", &[("why", ABSENT.into())]);
+        }
+        Ok(Export)
+    }
+
+    pub(crate) async fn observe(&self, _: &Mesh) {}
+
+    pub(crate) async fn stop(&self) {}
+}
+
+pub(crate) async fn exercise(
+    _: &[Mesh],
+    _: &Mesh,
+    _: &Network,
+    _: impl Fn(&str),
+) -> Result<(), &'static str> {
+    Err(ABSENT)
+}

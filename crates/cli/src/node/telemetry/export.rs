@@ -1,0 +1,74 @@
+//! Starts the export if the configuration asks for it, and logs its notices.
+
+use std::sync::Arc;
+
+use knhk_mesh::Mesh;
+use knhk_mesh::config_file::NodeConfig;
+use knhk_mesh_telemetry::{Event, Notice, Telemetry, Value};
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
+
+use crate::failure::Failure;
+use crate::node::log::{Log, text};
+
+pub(crate) struct Export(Option<Arc<Telemetry>>);
+
+impl Export {
+    /// The log gets the state of the collector, and the events of the nodes if `logs_events`.
+    pub(crate) async fn start(
+        config: &NodeConfig,
+        log: Log,
+        logs_events: bool,
+    ) -> Result<Self, Failure> {
+        if !super::is_wanted(config) {
+            return Ok(Export(None));
+        }
+        let started = Telemetry::start(config.observability.clone(), config.topology).await;
+        let help = "choose another port with --metrics 127.0.0.1:PORT";
+        let telemetry = started.map_err(|error| Failure::new("bind", &error, help))?;
+        let notices = telemetry.notices();
+        // Standard error may block.
+        tokio::task::spawn_blocking(move || log_notices(notices, log, logs_events));
+        Ok(Export(Some(telemetry)))
+    }
+
+    pub(crate) async fn observe(&self, node: &Mesh) {
+        if let Some(telemetry) = &self.0 {
+            // A node that stopped has nothing to export.
+            let _ = telemetry.observe(node).await;
+        }
+    }
+
+    pub(crate) async fn stop(&self) {
+        if let Some(telemetry) = &self.0 {
+            telemetry.stop().await;
+        }
+    }
+}
+
+fn log_notices(mut notices: Receiver<Notice>, log: Log, logs_events: bool) {
+    loop {
+        match notices.blocking_recv() {
+            Ok(Notice::CollectorDown(collector, why)) => {
+                let fields = [("collector", collector.into()), ("why", why.into())];
+                log.warn("collector not reached, telemetry is dropped", &fields);
+            }
+            Ok(Notice::CollectorUp(collector)) => {
+                log.info("collector reached again", &[("collector", collector.into())]);
+            }
+            Ok(Notice::Event(event)) if logs_events => log_event(&event, log),
+            Ok(Notice::Event(_)) | Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => return,
+        }
+    }
+}
+
+fn log_event(event: &Event, log: Log) {
+    let fields = Vec::from_iter(event.attributes.iter().map(|(key, value)| match value {
+        Value::Text(value) => (*key, text(value)),
+        Value::Int(value) => (*key, (*value).into()),
+        Value::Double(value) => (*key, (*value).into()),
+    }));
+    let write = if event.is_warning() { Log::warn } else { Log::info };
+    write(log, event.name, &fields);
+}

@@ -1,0 +1,81 @@
+//! `--detach`: runs the same command in another process, and returns when its node is a member.
+//!
+//! ```text
+//!   up --detach ──starts──> up -o json ──events and errors──> the file `log` in the data folder
+//!        <── the greeting ──┘
+//! ```
+
+use std::fs::{DirBuilder, OpenOptions};
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{ExitCode, Stdio};
+
+use serde_json::Value as Json;
+
+use super::Up;
+use super::greeting::{Greeter, Greeting};
+use crate::failure::{Failure, exit};
+use crate::node::log;
+use crate::node::run::Entry;
+
+/// The file in the data folder with the log of a node in the background.
+const LOG_FILE: &str = "log";
+
+/// Starts the node and prints what it says.
+pub(super) fn start(
+    up: &Up,
+    folder: &Path,
+    entry: &Entry,
+    greeter: &Greeter,
+    has_log_form: bool,
+) -> Result<ExitCode, Failure> {
+    let failed = |error: io::Error| {
+        let message = format!("cannot start the node in the background: {error}");
+        Failure::new("detach", &message, "run the command without --detach to see more")
+    };
+    DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed)?;
+    let path = folder.join(LOG_FILE);
+    let mut options = OpenOptions::new();
+    options.read(true).append(true).create(true).mode(0o600);
+    let mut file = options.open(&path).map_err(failed)?;
+    let begin = file.metadata().map_err(failed)?.len();
+    let mut command = up.command(entry, true).map_err(failed)?;
+    if !has_log_form {
+        // The log is for people.
+        command.env(log::VARIABLE, "text");
+    }
+    // In a group of its own, the process does not get the Ctrl-C of this terminal.
+    command.process_group(0);
+    // Otherwise the node would hold the locks and pipes of whoever has started this process.
+    close_fds::set_fds_cloexec_threadsafe(3, &[]);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(file.try_clone().map_err(failed)?);
+    let mut child = command.spawn().map_err(failed)?;
+    let mut line = String::new();
+    if let Some(output) = child.stdout.take() {
+        BufReader::new(output).read_line(&mut line).map_err(failed)?;
+    }
+    match serde_json::from_str::<Greeting>(&line) {
+        Ok(greeting) => greeter.print(&greeting).map(|()| ExitCode::SUCCESS),
+        Err(_) => {
+            let code = child.wait().map_err(failed)?.code().unwrap_or_default();
+            let mut said = String::new();
+            file.seek(SeekFrom::Start(begin)).map_err(failed)?;
+            file.read_to_string(&mut said).map_err(failed)?;
+            Err(why_it_ended(&said, &path, code))
+        }
+    }
+}
+
+/// The error that a process with the exit code `code` left in its log.
+fn why_it_ended(said: &str, log: &Path, code: i32) -> Failure {
+    let mut errors = said.lines().filter_map(|line| serde_json::from_str::<Json>(line).ok());
+    let error = errors.next_back().map(|line| line["error"].clone()).unwrap_or_default();
+    let text = |name: &str| error[name].as_str().map(str::to_owned);
+    let help = text("help").unwrap_or_else(|| format!("see {}", log.display()));
+    let message = text("message").unwrap_or_else(|| "the node stopped again".into());
+    let code_of_error = text("code").unwrap_or_else(|| "stopped".into());
+    let exit_code = u8::try_from(code).ok().filter(|code| *code != 0).unwrap_or(exit::FAILED);
+    Failure::new(code_of_error, &message, &help).ending_with(exit_code)
+}

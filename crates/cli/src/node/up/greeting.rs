@@ -1,0 +1,168 @@
+//! What `up` and `join` print as soon as the node is a member.
+
+use std::path::{Path, PathBuf};
+
+use indicatif::ProgressBar;
+use knhk_mesh::Mesh;
+use knhk_mesh::admission::{Grant, Invitation, InviteError};
+use knhk_mesh::config_file::NodeConfig;
+use serde::{Deserialize, Serialize};
+
+use super::options::Options;
+use crate::control::service_mark::ServiceMark;
+use crate::control::{place, running};
+use crate::failure::{Failure, exit};
+use crate::output::stdout;
+
+/// The file with the operator's key, in the data folder of the node that founded the mesh.
+const OPERATOR_FILE: &str = "operator.key";
+
+/// The node, as the one line of JSON describes it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Greeting {
+    name: String,
+    node: String,
+    mesh: String,
+    addresses: Vec<String>,
+    /// For further machines. Null if this node does not know one.
+    invitation: Option<String>,
+    /// The number of members that may invite others.
+    inviters: usize,
+    /// The address of the page, with the token.
+    page: Option<String>,
+    /// What to call the absent members that have the name of this node.
+    #[serde(default)]
+    absent_namesakes: Vec<String>,
+    /// Whether the node knows already that it was retired.
+    #[serde(default)]
+    retired: bool,
+    /// What keeps the node from its mesh.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
+}
+
+/// Prints the greeting, once.
+#[derive(Clone, Debug)]
+pub(crate) struct Greeter {
+    pub(super) json: bool,
+    /// Whether the node became a member just now.
+    pub(super) is_new: bool,
+    /// Whether it was started with an invitation.
+    pub(super) is_invited: bool,
+    /// The invitation that it used, if others may use it as well.
+    pub(super) joined_with: Option<Invitation>,
+    pub(super) folder: PathBuf,
+    pub(super) options: Options,
+    /// What is shown until then.
+    pub(super) progress: ProgressBar,
+}
+
+impl Greeter {
+    pub(crate) async fn greet(
+        &self,
+        mesh: &Mesh,
+        config: &NodeConfig,
+        page: Option<String>,
+    ) -> Result<(), Failure> {
+        let kept = self.options.remember(config, mesh.local_addr().port());
+        kept.and_then(|()| ServiceMark::note_up(&self.folder)).map_err(|error| {
+            let message = format!("{}: {error}", self.folder.display());
+            Failure::new("data_dir", &message, "make room on the disk, and start again")
+        })?;
+        let invitation = match mesh.invite(Grant::default()).await {
+            Ok(invitation) => Some(invitation),
+            Err(InviteError::NotAnInviter | InviteError::NotNeeded) => self.joined_with.clone(),
+            // It keeps running for a moment, to hand over what it wrote last.
+            Err(InviteError::Denied) if mesh.is_retired().await == Ok(true) => None,
+            Err(error @ InviteError::Denied) => {
+                let folder = self.folder.display();
+                let help = format!(
+                    "to come back, ask a member for a new invitation, and run\n    mv {folder} \
+                     {folder}.old\n    knhk-mesh join INVITATION"
+                );
+                return Err(Failure::new("denied", &error, &help).ending_with(exit::DENIED));
+            }
+            Err(error) => {
+                return Err(Failure::new("invite", &error, "check the disk of the node"));
+            }
+        };
+        let addresses = mesh.addresses().await.unwrap_or_default();
+        let greeting = Greeting {
+            name: config.core_config().name,
+            node: mesh.node_id().to_string(),
+            mesh: mesh.mesh_id().to_string(),
+            addresses: addresses.iter().map(ToString::to_string).collect(),
+            invitation: invitation.map(|invitation| invitation.to_string()),
+            inviters: mesh.inviters().await.map_or(0, |inviters| inviters.len()),
+            page,
+            retired: mesh.is_retired().await == Ok(true),
+            absent_namesakes: mesh.absent_namesakes(mesh.name()).await.unwrap_or_default(),
+            warnings: super::warnings::at_start(mesh).await,
+        };
+        self.print(&greeting)
+    }
+
+    pub(super) fn print(&self, greeting: &Greeting) -> Result<(), Failure> {
+        self.progress.finish_and_clear();
+        if self.json {
+            // A struct of texts and numbers can always be written as JSON.
+            return stdout::print_line(&serde_json::to_string(greeting).unwrap_or_default());
+        }
+        stdout::print(&greeting.text(self.is_new, self.is_new && !self.is_invited, &self.folder))
+    }
+}
+
+impl Greeting {
+    fn text(&self, is_new: bool, founds: bool, folder: &Path) -> String {
+        let Greeting { name, invitation, inviters, .. } = self;
+        let flag = running::end_of_command(&place::in_folder(folder));
+        if self.retired {
+            return format!(
+                "{name} was retired, and is no member. To come back, run\n\n  knhk-mesh \
+                 down{flag}\n  knhk-mesh join INVITATION{flag}\n"
+            );
+        }
+        let founded = founds && folder.join(OPERATOR_FILE).exists();
+        let mut text = match (founded, is_new) {
+            (true, _) => format!("{name} is up, the first node of a new mesh.\n"),
+            (false, true) => format!("{name} is now a member of the mesh.\n"),
+            (false, false) => format!("{name} is up.\n"),
+        };
+        if !self.absent_namesakes.is_empty() {
+            let advice = knhk_mesh_gateway::life::advice_about_namesakes(&self.absent_namesakes);
+            text.push_str(&format!("\nAnother member is called {name}, too. {advice}\n"));
+        }
+        for warning in &self.warnings {
+            text.push_str(&format!("\nBut {warning}.\n"));
+        }
+        if let Some(page) = &self.page {
+            text.push_str(&format!("\nTo see the mesh, open {page}\n"));
+        }
+        if let Some(invitation) = invitation {
+            text.push_str(&format!(
+                "\nTo add a machine, run there within 24 hours:\n\n  knhk-mesh join {invitation}\n"
+            ));
+        }
+        if founded {
+            let key = folder.join(OPERATOR_FILE);
+            text.push_str(&format!(
+                "\nPlease copy {} to a safe place.\nWhoever has this key can remove nodes from the \
+                 mesh; if it is lost, nobody can.\n",
+                key.display()
+            ));
+        }
+        if *inviters == 1 && folder.join(OPERATOR_FILE).exists() {
+            text.push_str(&format!(
+                "\nOnly {name} can add machines so far. `knhk-mesh invite --inviter{flag}` lets \
+                 another one do so, too.\n"
+            ));
+        }
+        if is_new && !founded {
+            text.push_str(&format!(
+                "\nTry it: `knhk-mesh set greeting hello{flag}` here, and `knhk-mesh get greeting` \
+                 on another machine.\n"
+            ));
+        }
+        text
+    }
+}

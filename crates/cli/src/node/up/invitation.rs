@@ -1,0 +1,75 @@
+//! Where `join` and `run` find an invitation. It is a secret, so it should not stay among the
+//! arguments of a process, which every user of the machine can list.
+
+use std::io::{BufRead, IsTerminal, Read, Write};
+
+use knhk_mesh::admission::Invitation;
+use knhk_mesh::config::is_name;
+
+use crate::failure::{Failure, exit};
+use crate::node::log::Log;
+
+/// The variable with an invitation.
+pub(crate) const VARIABLE: &str = "KNHK_MESH_INVITATION";
+/// The most that is read, which may be a whole mail.
+const MAX_BYTES: u64 = 65_536;
+
+/// The invitation in the argument, else in the variable, else on standard input.
+pub(super) fn read(argument: Option<&str>, json: bool) -> Result<Invitation, Failure> {
+    if argument.is_none()
+        && let Some(invitation) = from_environment()?
+    {
+        return Ok(invitation);
+    }
+    let text = argument.filter(|text| *text != "-").map_or_else(from_input, |it| Ok(it.into()))?;
+    let invitation = parse(&text)?;
+    let options = options_in(&text);
+    if !options.is_empty() {
+        let help = ("help", "to use them, write them behind `knhk-mesh join` itself".into());
+        let fields = [("options", options.into()), help];
+        Log::of_up(None, json)?.warn("the options beside the invitation are not used", &fields);
+    }
+    Ok(invitation)
+}
+
+/// The names of the options in the line of a pasted command.
+fn options_in(text: &str) -> Vec<&str> {
+    let lines = text.lines().filter(|line| line.to_ascii_lowercase().contains("knhk1"));
+    let words = lines.flat_map(str::split_whitespace).filter_map(|word| word.split('=').next());
+    let is_option = |word: &&str| word.strip_prefix("--").is_some_and(is_name);
+    words.filter(is_option).collect()
+}
+
+/// The invitation in the environment, if there is one.
+pub(crate) fn from_environment() -> Result<Option<Invitation>, Failure> {
+    let text = std::env::var_os(VARIABLE).filter(|text| !text.is_empty());
+    text.map(|text| parse(&text.to_string_lossy())).transpose()
+}
+
+fn from_input() -> Result<String, Failure> {
+    let is_terminal = std::io::stdin().is_terminal();
+    let mut input = std::io::stdin().lock().take(MAX_BYTES);
+    let mut bytes = Vec::new();
+    let failed = |error| Failure::new("input", &error, "give the invitation as an argument");
+    if !is_terminal {
+        input.read_to_end(&mut bytes).map_err(failed)?;
+        return Ok(String::from_utf8_lossy(&bytes).into());
+    }
+    let _ = write!(std::io::stderr(), "Paste the invitation and press Enter: ");
+    loop {
+        let line = input.read_until(b'\n', &mut bytes).map_err(failed)?;
+        let text = String::from_utf8_lossy(&bytes);
+        if line <= 1 || parse(&text).is_ok() {
+            return Ok(text.into());
+        }
+        let _ = write!(std::io::stderr(), "Paste the rest of it, or press Enter to give up: ");
+    }
+}
+
+/// Finds the invitation in `text`, which may be all that `up` prints.
+fn parse(text: &str) -> Result<Invitation, Failure> {
+    text.parse().map_err(|error| {
+        let help = "`knhk-mesh up` and `knhk-mesh invite` print invitations; give only one";
+        Failure::new("invitation", &error, help).ending_with(exit::WRONG_USAGE)
+    })
+}

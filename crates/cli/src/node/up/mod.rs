@@ -1,0 +1,192 @@
+//! `up` and `join`: the commands with which a person starts a node. They are `run` with defaults
+//! that need no file, and they print what the next machine needs.
+//!
+//! ```text
+//!   up ──── founds a mesh, once ───┐
+//!                                  ├─> run::serve ─> member ─> greeting ─> ... until a signal
+//!   join ── redeems an invitation ─┘
+//! ```
+//!
+//! With `--detach`, the same command runs again in the background: [`detach`].
+
+mod detach;
+mod greeting;
+pub(crate) mod invitation;
+mod options;
+mod warnings;
+
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{self, ExitCode};
+use std::time::Duration;
+
+use clap::Args;
+use indicatif::{ProgressBar, ProgressFinish};
+use knhk_mesh::admission::{AdmissionError, Invitation, Membership};
+use knhk_mesh::config_file;
+
+use crate::control::service_mark::ServiceMark;
+use crate::control::{former_member, place, running};
+use crate::failure::{Failure, exit};
+use crate::node::config;
+use crate::node::log::Log;
+use crate::node::run::{self, Entry, Run};
+use crate::node::service::marking;
+use crate::process::{block_on, host_name};
+pub(crate) use greeting::Greeter;
+use options::Options;
+
+/// Options of `up`, which `join` shares.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Up {
+    /// Leave the node running in the background, and return when it is a member
+    #[arg(long)]
+    detach: bool,
+    #[command(flatten)]
+    run: Run,
+}
+
+/// Options of `join`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Join {
+    /// The line that begins with knhk1 [default: $KNHK_MESH_INVITATION, else standard input]
+    invitation: Vec<String>,
+    #[command(flatten)]
+    up: Up,
+}
+
+/// Runs `up`.
+pub(crate) fn up(up: &Up, json: bool) -> Result<ExitCode, Failure> {
+    start(up, &Entry::Found, json)
+}
+
+/// Runs `join`.
+pub(crate) fn join(join: &Join, json: bool) -> Result<ExitCode, Failure> {
+    // The shell splits an invitation that was broken into lines.
+    let argument = Some(join.invitation.join(" ")).filter(|_| !join.invitation.is_empty());
+    let entry = Entry::Invited(invitation::read(argument.as_deref(), json)?);
+    if argument.is_some()
+        && !join.up.detach
+        && let Ok(mut command) = join.up.command(&entry, json)
+    {
+        // All users of this machine can list the arguments of a process. This one gets others, and
+        // goes on if the system does not allow that.
+        let _ = command.exec();
+    }
+    start(&join.up, &entry, json)
+}
+
+fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
+    let log = Log::of_up(up.run.log, json)?;
+    let folder = folder(&up.run)?;
+    let options = Options::new(&up.run, &folder);
+    let mut run = options.for_this_start(log)?;
+    let config = run::load(&run)?;
+    let is_new = is_new(&folder, entry)?;
+    if is_new && config.is_from_5034089() && !folder.join("genesis-5034089").exists() {
+        let leaves = "this folder comes from release 5034089, and takes its records into a mesh \
+                      with invitations";
+        let help = "the other nodes have to `join` it too. docs/UPGRADING-5034089.md says how to \
+                    go back, and how to stay in the old mesh with `knhk-mesh run`";
+        log.warn(leaves, &[("help", help.into())]);
+    }
+    if config.node.name.is_none() {
+        run.node.name = Some(host_name());
+    }
+    if let Some(mark) =
+        ServiceMark::read(&folder).filter(|_| running::has_ended(&place::in_folder(&folder)))
+    {
+        marking::warn_of_up(&mark, log);
+    }
+    let joined_with = entry.invitation().filter(|invitation| invitation.for_many).cloned();
+    let progress = progress(entry.invitation().filter(|_| is_new));
+    let is_invited = entry.invitation().is_some();
+    let greeter = Greeter {
+        json,
+        is_new,
+        is_invited,
+        joined_with,
+        folder: folder.clone(),
+        options,
+        progress,
+    };
+    if up.detach {
+        return detach::start(up, &folder, entry, &greeter, run.log_form(&config).is_some());
+    }
+    block_on(run::serve(&run, Log::of_up(run.log_form(&config), json)?, entry, Some(greeter)))
+}
+
+/// The data folder. Its own options are not known yet, so only a file that is given can be read.
+fn folder(run: &Run) -> Result<PathBuf, Failure> {
+    let config = if config::named(run.config.as_deref()).is_some() {
+        kept::refuse_if_damaged(run.config.as_deref())?;
+        run::load(run)?
+    } else {
+        let flags = Vec::from_iter(run.flags().into_iter().filter(|it| it.key == "node.data_dir"));
+        let variable = config::environment().filter(|(name, _)| name == "KNHK_MESH_DATA_DIR");
+        config_file::load(None, &flags, variable)?
+    };
+    let folder = config.node.data_dir.or_else(place::default_data_dir).ok_or_else(|| {
+        let help = "name a folder for the node's key and records: --data-dir DIR";
+        Failure::new("data_dir", &"this user has no home folder", help)
+    })?;
+    Ok(std::path::absolute(&folder).unwrap_or(folder))
+}
+
+/// Shows on a terminal that the node waits for the one that made `invitation`.
+fn progress(invitation: Option<&Invitation>) -> ProgressBar {
+    let Some(invitation) = invitation else { return ProgressBar::hidden() };
+    let addresses: Vec<String> = invitation.addresses.iter().map(ToString::to_string).collect();
+    let bar = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
+    bar.set_message(format!("waiting for an answer from {}", addresses.join(", ")));
+    bar.enable_steady_tick(Duration::from_millis(100));
+    bar
+}
+
+/// Whether the node is not a member yet.
+fn is_new(folder: &Path, entry: &Entry) -> Result<bool, Failure> {
+    let failed = |error: AdmissionError| {
+        let error = error.into();
+        Failure::new("membership", &error, "see the message").about_file(&error)
+    };
+    if entry.invitation().is_some() && former_member::is_marked(folder) {
+        return Ok(true);
+    }
+    let Some(kept) = Membership::read(folder).map_err(failed)? else { return Ok(true) };
+    match entry {
+        Entry::Invited(invitation) if invitation.mesh != kept.mesh_id() => {
+            let socket = place::in_folder(folder);
+            let down = if place::is_free(&socket) {
+                String::new()
+            } else {
+                format!("\n    knhk-mesh down{}", running::end_of_command(&socket))
+            };
+            let folder = folder.display();
+            let message = format!("{folder} belongs to another mesh");
+            let help = format!(
+                "to leave that mesh and join this one, run{down}\n    mv {folder} {folder}.old\n\
+                 and then this command again. To be in both, choose another folder: --data-dir DIR"
+            );
+            Err(Failure::new("conflict", &message, &help).ending_with(exit::CONFLICT))
+        }
+        _ => Ok(false),
+    }
+}
+
+impl Up {
+    /// The command of this process without `--detach`, and with the invitation in its environment.
+    fn command(&self, entry: &Entry, json: bool) -> io::Result<process::Command> {
+        let mut command = process::Command::new(std::env::current_exe()?);
+        match entry {
+            Entry::Invited(invitation) => {
+                command.arg("join").env(invitation::VARIABLE, invitation.to_string());
+            }
+            Entry::Found | Entry::Member => {
+                command.arg("up");
+            }
+        }
+        command.args(self.run.arguments()).args(["-o", if json { "json" } else { "text" }]);
+        Ok(command)
+    }
+}

@@ -1,0 +1,173 @@
+//! The options of `up` and `join`, and how they get into `node.yaml`.
+//!
+//! ```text
+//!   flags > variables > node.yaml > the file of -c > automatic values > defaults
+//! ```
+//!
+//! A flag changes its key in `node.yaml`, and `-c` changes the key `extends`. The name of the host
+//! and the port that the node has found are automatic values. Nothing is written unless the node
+//! has started.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use knhk_mesh::config_file::{FlagValue, NodeConfig, Origin, edit, keys};
+use serde_json::{Value as Json, json};
+
+use crate::failure::{Failure, exit};
+use crate::node::config;
+use crate::node::kept;
+use crate::node::log::Log;
+use crate::node::run::Run;
+
+/// The keys with paths. They are kept as absolute ones, because the next start may be elsewhere.
+const PATHS: [&str; 4] = ["node.identity", "node.certificate", "mesh.ca_file", "control_socket"];
+
+#[derive(Clone, Debug)]
+pub(crate) struct Options {
+    run: Run,
+    folder: PathBuf,
+    /// The file of `-c`, unless that is `node.yaml` itself.
+    file: Option<PathBuf>,
+}
+
+impl Options {
+    pub(super) fn new(run: &Run, folder: &Path) -> Options {
+        let own = kept::path(folder).canonicalize().ok();
+        let file = config::named(run.config.as_deref());
+        let file = file.filter(|file| own.is_none() || file.canonicalize().ok() != own);
+        let file = file.map(|file| std::path::absolute(&file).unwrap_or(file));
+        Options { run: run.clone(), folder: folder.into(), file }
+    }
+
+    /// The options together with those that were kept.
+    pub(super) fn for_this_start(&self, log: Log) -> Result<Run, Failure> {
+        let path = kept::path(&self.folder);
+        if let Some(changed) = kept::check(&path)? {
+            log.warn(&changed, &[("help", kept::IF_CHANGED.into())]);
+        }
+        if let Some(file) = self.file.as_ref().filter(|file| !is_lasting(file)) {
+            let message = format!("{} is not a file that the next start can read", file.display());
+            let help = "save the configuration in a file, and give that to -c";
+            let failure = Failure::new("bad_configuration", &message, help);
+            return Err(failure.ending_with(exit::BAD_CONFIGURATION));
+        }
+        // Without a text, the file itself is loaded, which tells why it cannot be read.
+        let text = kept::read(&self.folder).ok().map(|old| {
+            self.warn_of_differences(&old, log);
+            self.with_file(&old)
+        });
+        let mut run = Run { config: Some(path), text, ..self.run.clone() };
+        run.node.data_dir = Some(self.folder.display().to_string());
+        Ok(run)
+    }
+
+    fn is_new_file(&self, text: &str) -> bool {
+        let before = edit::get(text, "extends");
+        let before = before.as_ref().and_then(Json::as_str).map(|file| self.folder.join(file));
+        self.file.as_ref().is_some_and(|file| {
+            before.is_none_or(|before| before.canonicalize().ok() != file.canonicalize().ok())
+        })
+    }
+
+    /// The keys to which both `text` and the file of `-c` give values, and whether these differ.
+    fn in_both(&self, text: &str) -> Vec<(&'static str, bool)> {
+        let Some(file) = self.file.as_ref().and_then(|file| std::fs::read_to_string(file).ok())
+        else {
+            return Vec::new();
+        };
+        let paths = keys::all().iter().map(|key| key.path.as_str());
+        let paths = paths.filter(|path| *path != "extends" && !edit::is_automatic(text, path));
+        paths
+            .filter_map(|path| Some((path, edit::get(text, path)? != edit::get(&file, path)?)))
+            .collect()
+    }
+
+    /// A file that is given for the first time is newer than what was kept, and so it counts.
+    fn with_file(&self, text: &str) -> String {
+        let text = kept::upgraded(text);
+        let Some(file) = self.file.as_ref().filter(|_| self.is_new_file(&text)) else {
+            return text;
+        };
+        let both = self.in_both(&text);
+        let text = both.into_iter().fold(text, |text, (path, _)| edit::unset(&text, path));
+        edit::set(&text, "extends", &file.display().to_string().into())
+    }
+
+    fn warn_of_differences(&self, text: &str, log: Log) {
+        let flags = self.run.flags();
+        let is_open = |path: &str| !PATHS.contains(&path) && flags.iter().all(|it| it.key != path);
+        let both = self.in_both(text).into_iter().filter(|_| self.run.config.is_some());
+        let both = both.filter(|(path, differs)| *differs && is_open(path));
+        let paths = Vec::from_iter(both.map(|(path, _)| path));
+        let Some(file) = self.file.as_ref().filter(|_| !paths.is_empty()) else { return };
+        let (file, own) = (file.display(), kept::path(&self.folder));
+        let own = own.display();
+        let (what, help) = match self.is_new_file(text) {
+            true => (format!("{file} replaces values of {own}"), "they stay there as comments"),
+            false => (format!("{own} overrides values of {file}"), "remove them there to end that"),
+        };
+        log.warn(&what, &[("keys", paths.into()), ("help", help.into())]);
+    }
+
+    /// Writes the options of a node that has started with `config`, and listens on `port`.
+    pub(super) fn remember(&self, config: &NodeConfig, port: u16) -> io::Result<()> {
+        // Somebody may have edited the file while the node was joining.
+        let text = kept::read(&self.folder)?;
+        // The variable may be meant for another node, so its file counts only for this start.
+        let is_given = self.run.config.is_some();
+        let mut text = if is_given { self.with_file(&text) } else { kept::upgraded(&text) };
+        let mut values = serde_json::to_value(config)?;
+        let bind = config.node.bind.map(|bind| SocketAddr::new(bind.ip(), port));
+        values["node"]["bind"] = json!(bind);
+        let value = |path: &str| {
+            let value = values.pointer(&format!("/{}", path.replace('.', "/")));
+            let value = value.cloned().unwrap_or_default();
+            let file = value.as_str().filter(|_| PATHS.contains(&path));
+            let whole = file.and_then(|file| std::path::absolute(file).ok());
+            whole.map_or(value, |whole| whole.display().to_string().into())
+        };
+        let flags = self.run.flags();
+        let is_flag = |path: &str| flags.iter().any(|flag| flag.key == path);
+        let mut automatic = Vec::from_iter(bind.is_none().then(|| ("network.port", port.into())));
+        for path in ["node.name", "node.region", "node.bind"] {
+            // The name of the host is passed on like a flag.
+            let is_set = matches!(config.origin(path), Origin::Environment(_) | Origin::Flag(_));
+            automatic.extend((is_set && !is_flag(path)).then(|| (path, value(path))));
+        }
+        for (path, value) in automatic {
+            if edit::get(&text, path).is_none() || edit::is_automatic(&text, path) {
+                text = edit::set_automatic(&text, path, &value);
+            }
+        }
+        let own = kept::path(&self.folder).display().to_string();
+        let is_relative = |path: &&str| {
+            let file = values.pointer(&format!("/{}", path.replace('.', "/")));
+            let file = file.and_then(Json::as_str).filter(|file| Path::new(file).is_relative());
+            file.is_some() && config.file_of(path).is_some_and(|file| file != own)
+        };
+        let given = flags.iter().map(|flag| flag.key).filter(|path| *path != "node.data_dir");
+        for path in
+            given.chain(PATHS.into_iter().filter(is_relative)).chain(replaced(&flags, config))
+        {
+            text = edit::set(&text, path, &value(path));
+        }
+        kept::write(&self.folder, &text)
+    }
+}
+
+/// The keys that `--otel` has overridden besides its own.
+fn replaced<'a>(
+    flags: &[FlagValue],
+    config: &'a NodeConfig,
+) -> impl Iterator<Item = &'static str> + 'a {
+    let has_flag = flags.iter().any(|flag| flag.key == "observability.otel_endpoint");
+    let paths = ["observability.otel_endpoints", "observability.otel_collector_per_region"];
+    paths.into_iter().filter(move |path| has_flag && config.origin(path) != Origin::Default)
+}
+
+/// Whether `file` is more than a pipe or a descriptor of this process.
+fn is_lasting(file: &Path) -> bool {
+    file.is_file() && !file.starts_with("/dev/fd") && !file.starts_with("/dev/stdin")
+}

@@ -1,0 +1,7 @@
+//! The commands that work on keys, certificates and backups, and need no running node.
+
+pub(crate) mod cert;
+pub(crate) mod genesis;
+pub(crate) mod key;
+pub(crate) mod keygen;
+pub(crate) mod restore;

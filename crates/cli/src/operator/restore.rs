@@ -1,0 +1,186 @@
+//! `restore`: fills the data folder of a stopped node from a backup, and names the commands that
+//! follow. The node takes newer records from its peers when it starts.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use knhk_mesh::config_file::{FlagValue, edit};
+use knhk_mesh::identity::Signer;
+use knhk_mesh::key_file::{self, KeyFileError};
+use knhk_mesh::storage::StoreError;
+use knhk_mesh::storage::backup::{self, Contents, RestoreError, Trust};
+use serde_json::json;
+
+use crate::control::{place, running};
+use crate::failure::{Failure, exit};
+use crate::node::config::{self, NodeFlags};
+use crate::node::kept;
+use crate::output::eprint;
+use crate::output::stdout;
+
+/// Options of `restore`.
+#[derive(Debug, Args)]
+pub(crate) struct Restore {
+    /// The backup file
+    file: PathBuf,
+    /// Data folder of the node [default: $KNHK_MESH_DATA_DIR, else from the configuration]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<String>,
+    /// Key file of the node [default: DIR/node.key]
+    #[arg(long, value_name = "FILE")]
+    identity: Option<String>,
+    /// The node's configuration [default: $KNHK_MESH_CONFIG, else none]
+    #[arg(short, long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Let the node write at once. Use it only if no peer has newer records of this node: they
+    /// would be lost
+    #[arg(long)]
+    newest: bool,
+}
+
+/// Runs `restore`.
+pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
+    let flag = |key, flag, text: &Option<String>| {
+        text.as_ref().map(|text| FlagValue::new(key, flag, text))
+    };
+    let flags = [
+        flag("node.data_dir", "--data-dir", &restore.data_dir),
+        flag("node.identity", "--identity", &restore.identity),
+    ];
+    let flags = flags.into_iter().flatten();
+    let config = config::load_with(restore.config.as_deref(), &NodeFlags::default(), flags)?;
+    // Whatever is wrong with the file is reported below, after what is wrong with the folder.
+    let contents = backup::inspect(&restore.file).ok().flatten();
+    let has_keys = contents.is_some_and(|contents| contents.has_keys);
+    let default = || place::default_data_dir().filter(|_| has_keys);
+    let Some(folder) = config.node.data_dir.clone().or_else(default) else {
+        let message = "the data folder of the node is not known";
+        let help = "give --data-dir DIR, or the node's configuration with -c FILE";
+        return Err(Failure::new("usage", &message, help).ending_with(exit::WRONG_USAGE));
+    };
+    let trust = if restore.newest { Trust::Newest } else { Trust::AskPeers };
+    let key = config.key_file().unwrap_or_else(|| folder.join(key_file::KEY_FILE));
+    let restored = if has_keys {
+        let whole = backup::restore_with_keys(&restore.file, &folder, trust);
+        whole.map(|contents| (contents.node, contents.own))
+    } else {
+        let node = key_file::load(&key).map_err(|error| no_key(&error, &restore.file))?.node_id();
+        config.restore(&restore.file, &folder, node, trust).map(|own| (node, own))
+    };
+    let (node, own) = restored.map_err(|error| match error {
+        RestoreError::Exists { .. } | RestoreError::Copy(StoreError::Foreign { .. })
+            if has_keys =>
+        {
+            let message = format!("{} holds a node already", folder.display());
+            let help = "restore into an empty folder: --data-dir DIR; nothing was changed";
+            Failure::new("conflict", &message, help).ending_with(exit::CONFLICT)
+        }
+        _ => refused(&error),
+    })?;
+    let flag = running::end_of_command(&place::in_folder(&folder));
+    let start = match &config.file {
+        Some(file) => format!("knhk-mesh run -c {file}{flag}"),
+        None => format!("knhk-mesh up{flag}"),
+    };
+    let recover = format!("knhk-mesh leaders recover --yes{flag}");
+    let (records, asks) = (own.records, !restore.newest);
+    if json {
+        return stdout::print_line(&json!({
+            "node": node.to_string(),
+            "records": records,
+            "incarnation": own.incarnation.0,
+            "asks_peers": asks,
+            "claims": contents.and_then(|contents| contents.claims),
+            "with_keys": has_keys,
+            "start": start,
+            "recover": recover,
+        }));
+    }
+    let next = if asks { "; at its start, the node takes newer ones from its peers" } else { "" };
+    stdout::print_line(&format!("{records} records of node {node} restored{next}"))?;
+    eprint(&what_is_next(contents, &start, &recover));
+    if has_keys && config.file.is_none() {
+        eprint(&what_is_missing(&folder).unwrap_or_default());
+    }
+    Ok(())
+}
+
+fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> String {
+    let claims = match contents.and_then(|contents| contents.claims) {
+        Some(count) => format!("Claims in the backup: {count}. Later tasks can run again."),
+        None => "The backup has no claims, so tasks that were done can run again.".into(),
+    };
+    let when = match contents.is_some_and(|contents| contents.was_alone) {
+        true => {
+            "It was the only member. Only if no other has joined since the backup, let it write \
+             and claim again:"
+        }
+        false => {
+            "Only if most of the leaders were lost too, run this once, on the node that has \
+             operator.key:"
+        }
+    };
+    format!("\nStart the node:\n\n  {start}\n\n{when}\n\n  {recover}\n\n{claims}\n")
+}
+
+/// Names the files outside the data folder that the node had, and that no backup holds.
+fn what_is_missing(folder: &Path) -> Option<String> {
+    let Some(Ok(options)) = kept::find(folder).map(std::fs::read_to_string) else {
+        return Some("If the node ran with a configuration, add it to the start: -c FILE\n".into());
+    };
+    let missing = |key| {
+        let file = folder.join(edit::get(&options, key)?.as_str()?);
+        (!file.exists()).then(|| file.display().to_string())
+    };
+    let key = missing("node.identity").map(|file| {
+        let restored = folder.join(key_file::KEY_FILE);
+        format!("Before the start, copy {} to {file}.\n", restored.display())
+    });
+    let others = ["extends", "node.certificate", "mesh.ca_file"].into_iter().filter_map(missing);
+    let others = others.map(|file| format!("Before the start, put {file} back.\n"));
+    Some(key.into_iter().chain(others).collect())
+}
+
+fn no_key(error: &KeyFileError, file: &Path) -> Failure {
+    // The keys may be in a backup that cannot be read.
+    if let Err(unreadable) = backup::inspect(file) {
+        return refused(&unreadable);
+    }
+    match error {
+        KeyFileError::Io { source, .. } if source.kind() == ErrorKind::NotFound => {
+            let help = "put the key file of the node back first: this backup was made without \
+                        --with-keys";
+            Failure::new("not_found", error, help).ending_with(exit::NOT_FOUND)
+        }
+        _ => Failure::new("identity", error, "repair the key file of the node"),
+    }
+}
+
+fn refused(error: &RestoreError) -> Failure {
+    match error {
+        RestoreError::Exists { .. } => {
+            let help = "stop the node and move the file away, then try again; nothing was changed";
+            Failure::new("conflict", error, help).ending_with(exit::CONFLICT)
+        }
+        RestoreError::Copy(StoreError::Unusable { reason, .. })
+            if reason.kind() == ErrorKind::NotFound =>
+        {
+            let help = "give a file that `knhk-mesh backup` wrote";
+            Failure::new("not_found", error, help).ending_with(exit::NOT_FOUND)
+        }
+        RestoreError::Copy(StoreError::Foreign { .. }) => {
+            let help = "the backup is of another node or mesh: give the key (--identity) and the \
+                        configuration (-c) of that node";
+            Failure::new("conflict", error, help).ending_with(exit::CONFLICT)
+        }
+        RestoreError::Copy(StoreError::Damaged { reason, .. }) => {
+            let message = format!("the file is damaged or is not a backup: {reason}");
+            let help = "use another backup; without one, a node that has its key takes its records \
+                        back from its peers";
+            Failure::new("damaged", &message, help)
+        }
+        RestoreError::Copy(_) => Failure::new("backup", error, "nothing was changed"),
+        _ => Failure::new("data_dir", error, "choose a folder that this user can write to"),
+    }
+}

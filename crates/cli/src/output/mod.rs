@@ -1,0 +1,36 @@
+//! What commands print. Results go to standard output, and everything else to standard error.
+
+pub(crate) mod stdout;
+pub(crate) mod terminal;
+pub(crate) mod words;
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use serde_json::json;
+
+use crate::failure::{Failure, exit};
+use terminal::escaped_lines;
+
+/// Writes to standard error.
+pub(crate) fn eprint(text: &str) {
+    // If standard error is closed, nothing can be reported.
+    let _ = io::stderr().lock().write_all(text.as_bytes());
+}
+
+/// Prints why a command failed, and returns the exit code for that.
+pub(crate) fn failed(failure: &Failure, json: bool) -> ExitCode {
+    match &failure.text {
+        _ if failure.exit_code == exit::INTERRUPTED => {}
+        _ if json => eprint(&format!("{}\n", json!({ "error": failure.to_json() }))),
+        Some(text) => eprint(text),
+        None => {
+            // The message may contain lines of a file.
+            let [message, help] = [&failure.message, &failure.help].map(|it| escaped_lines(it));
+            // Some messages of the library say what to do.
+            let help = if help.is_empty() { help } else { format!("\n  help: {help}") };
+            eprint(&format!("error: {message}{help}\n"));
+        }
+    }
+    ExitCode::from(failure.exit_code)
+}

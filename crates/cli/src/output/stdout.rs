@@ -1,0 +1,78 @@
+//! Writes results to standard output. It is no error if nobody reads them any more, as with
+//! `| head -1`.
+
+use std::fmt::Display;
+use std::io::{self, ErrorKind, IsTerminal, Write};
+use std::time::Duration;
+
+use crate::failure::Failure;
+
+/// How often [`reader_gone`] checks.
+const CHECK_EVERY: Duration = Duration::from_millis(250);
+
+/// Whether standard output is a terminal.
+pub(crate) fn is_terminal() -> bool {
+    io::stdout().is_terminal()
+}
+
+/// The width of the terminal; `None` if standard output is none.
+pub(crate) fn columns() -> Option<usize> {
+    if !is_terminal() {
+        return None;
+    }
+    let size = rustix::termios::tcgetwinsize(io::stdout()).ok();
+    // Some terminals do not tell it.
+    Some(size.map(|size| size.ws_col.into()).filter(|columns| *columns > 0).unwrap_or(80))
+}
+
+/// Writes a result.
+pub(crate) fn print(text: &str) -> Result<(), Failure> {
+    write(text.as_bytes()).map(drop)
+}
+
+/// Whether anybody still reads standard output.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Reader {
+    There,
+    /// The command ends without an error, as with `| head -1`.
+    Gone,
+}
+
+/// Writes a result that may not be UTF-8, and returns whether anybody reads it.
+pub(crate) fn write(bytes: &[u8]) -> Result<Reader, Failure> {
+    let mut out = io::stdout().lock();
+    match out.write_all(bytes).and_then(|()| out.flush()) {
+        Ok(()) => Ok(Reader::There),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(Reader::Gone),
+        Err(error) => {
+            Err(Failure::new("output", &error, "check where standard output is written to"))
+        }
+    }
+}
+
+/// Writes a result and a newline.
+pub(crate) fn print_line(line: &dyn Display) -> Result<(), Failure> {
+    print(&format!("{line}\n"))
+}
+
+/// Completes when nobody reads standard output any more. Systems without `poll` never tell.
+pub(crate) async fn reader_gone() {
+    while is_read() {
+        tokio::time::sleep(CHECK_EVERY).await;
+    }
+}
+
+#[cfg(unix)]
+fn is_read() -> bool {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+    let out = io::stdout();
+    let mut polled = [PollFd::new(&out, PollFlags::empty())];
+    let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
+    let answered = poll(&mut polled, Some(&at_once)).is_ok();
+    !answered || !polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
+}
+
+#[cfg(not(unix))]
+fn is_read() -> bool {
+    true
+}

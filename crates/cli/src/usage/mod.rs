@@ -1,0 +1,111 @@
+//! Parses the command line. With `-o json`, wrong usage and the version are printed as JSON too.
+
+mod commands;
+mod shell_words;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use clap::FromArgMatches;
+use clap::error::{ContextKind, ErrorKind};
+use serde_json::json;
+
+use crate::failure::{Failure, exit};
+use crate::output::{failed, stdout};
+use commands::Cli;
+
+/// Runs the command that `arguments` name, and returns the exit code.
+pub(crate) fn run(arguments: Vec<OsString>) -> ExitCode {
+    let json = asks_for_json(&arguments);
+    let matches = commands::definition().try_get_matches_from(arguments);
+    let error = match matches.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
+        Ok(cli) => return cli.run(),
+        Err(error) => error,
+    };
+    if let Some(replaced) = replacement(&error) {
+        return failed(&replaced, json);
+    }
+    match error.kind() {
+        ErrorKind::DisplayVersion if json => match stdout::print_line(&version()) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(failure) => failed(&failure, json),
+        },
+        _ if json && error.use_stderr() => failed(&wrong(&error.render().to_string()), json),
+        _ => {
+            // If nobody reads the text, this is no failure.
+            let _ = error.print();
+            ExitCode::from(if error.use_stderr() { exit::WRONG_USAGE } else { 0 })
+        }
+    }
+}
+
+/// Says what replaces a command of release 5034089.
+fn replacement(error: &clap::Error) -> Option<Failure> {
+    (error.kind() == ErrorKind::InvalidSubcommand).then_some(())?;
+    let command = error.get(ContextKind::InvalidSubcommand)?.to_string();
+    let help = match command.as_str() {
+        "ticket" => {
+            "invitations replace tokens: `knhk-mesh invite` makes one, and `knhk-mesh join` uses \
+             it. Nodes that have a pass keep it; docs/UPGRADING-5034089.md shows how their mesh \
+             changes to invitations"
+        }
+        "fact" => {
+            "`knhk-mesh deny` and `knhk-mesh forget` with the operator's key replace the votes of \
+             a committee, `knhk-mesh claim` decides who does something, and `knhk-mesh set` \
+             shares a signed value; see docs/UPGRADING-5034089.md"
+        }
+        _ => return None,
+    };
+    let message = format!("`{command}` was a command of release 5034089");
+    Some(Failure::new("usage", &message, help).ending_with(exit::WRONG_USAGE))
+}
+
+/// Whether the arguments ask for JSON. clap cannot tell if they are wrong anywhere else.
+fn asks_for_json(arguments: &[OsString]) -> bool {
+    let texts: Vec<&str> = arguments.iter().map(|text| text.to_str().unwrap_or_default()).collect();
+    let end = texts.iter().position(|text| *text == "--").unwrap_or(texts.len());
+    let joined = ["-ojson", "-o=json", "--output=json"];
+    let apart = texts[..end].windows(2).any(|two| matches!(two, ["-o" | "--output", "json"]));
+    apart || texts[..end].iter().any(|text| joined.contains(text))
+}
+
+fn version() -> serde_json::Value {
+    json!({
+        "name": "knhk-mesh",
+        "version": env!("CARGO_PKG_VERSION"),
+        "wire_version": knhk_mesh_core::WIRE_VERSION,
+        "protocol": knhk_mesh_core::PROTOCOL_VERSION,
+        "os": std::env::consts::OS,
+        "arch": std::env::consts::ARCH,
+    })
+}
+
+/// Splits the text of clap at its first empty line: the error is in front of it, the help behind.
+fn wrong(text: &str) -> Failure {
+    let text = text.strip_prefix("error: ").unwrap_or(text);
+    let (message, help) = text.split_once("\n\n").unwrap_or((text, ""));
+    let one_line = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let help = help.split("\n\n").map(one_line).filter(|part| !part.is_empty());
+    let help = help.collect::<Vec<_>>().join("; ");
+    let help = if help.is_empty() { "see `knhk-mesh --help`".into() } else { help };
+    Failure::new("usage", &one_line(message), &help).ending_with(exit::WRONG_USAGE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_form_of_the_json_option_is_recognised() {
+        let asks =
+            |line: &str| asks_for_json(&line.split(' ').map(OsString::from).collect::<Vec<_>>());
+        for line in
+            ["m dev -o json", "m -o=json x", "m -ojson", "m --output json", "m --output=json"]
+        {
+            assert!(asks(line), "{line}");
+        }
+        for line in ["m dev -o text", "m json", "m set k -- -o json"] {
+            assert!(!asks(line), "{line}");
+        }
+    }
+}
