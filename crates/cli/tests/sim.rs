@@ -1,25 +1,14 @@
 //! `sim`: its output and exit codes.
 
 use std::fs;
-use std::path::PathBuf;
 use std::process::{Command, Output};
 
 use serde_json::Value;
 
+use crate::common::{Folder, text};
+
 fn run(args: &str) -> Output {
     Command::new(env!("CARGO_BIN_EXE_knhk-mesh")).args(args.split(' ')).output().unwrap()
-}
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8(bytes.to_vec()).unwrap()
-}
-
-/// A new folder for one test.
-fn folder(name: &str) -> PathBuf {
-    let path = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name);
-    let _ = fs::remove_dir_all(&path);
-    fs::create_dir_all(&path).unwrap();
-    path
 }
 
 #[test]
@@ -43,7 +32,7 @@ fn a_run_is_one_object_and_the_same_with_more_threads() {
 
 #[test]
 fn reports_are_written_and_compared() {
-    let folder = folder("sim-reports");
+    let Folder(folder, ..) = &Folder::new();
     let at = |name: &str| folder.join(name).display().to_string();
     let page = at("run.html");
     let csv = at("run.csv");
@@ -79,7 +68,8 @@ fn a_run_that_fails_still_prints_its_report() {
 
 #[test]
 fn the_printed_command_gives_the_same_run() {
-    let ways = folder("sim-again").join("two regions, it's $5.toml");
+    let folder = Folder::new();
+    let ways = folder.path("two regions, it's $5.toml");
     fs::write(&ways, "regions = [\"a\", \"b\"]\none_way_ms = [[1, 9], [9, 1]]\n").unwrap();
     let sets: [&[&str]; 4] = [
         &["--adversary", "forge=0.1", "--adversary", "silent=0.2"],
@@ -111,7 +101,8 @@ fn the_printed_command_gives_the_same_run() {
         assert_eq!(one["trace_hash"], two["trace_hash"], "{words:?} {command:?}");
         assert_eq!(one["reproduce"], two["reproduce"]);
     }
-    let file = folder("sim-again-scenario").join("a scenario.toml");
+    let folder = Folder::new();
+    let file = folder.path("a scenario.toml");
     let scenario = "name = 'two words'\nsource = 'made up'\nagents = 4\nseconds = 3\n";
     fs::write(&file, scenario).unwrap();
     let words = ["sim", "--scenario", file.to_str().unwrap(), "--seed", "9"];
@@ -156,7 +147,7 @@ fn topology_files_set_what_flags_do_not() {
 
 #[test]
 fn a_run_that_is_refused_leaves_no_file_and_no_half_of_one() {
-    let folder = folder("sim-files");
+    let Folder(folder, ..) = &Folder::new();
     let at = |name: &str| folder.join(name).display().to_string();
     fs::write(at("old.html"), "old").unwrap();
     run(&format!("sim --latency nowhere --report {} --csv {}", at("new.html"), at("new.csv")));
@@ -172,7 +163,8 @@ fn a_run_that_is_refused_leaves_no_file_and_no_half_of_one() {
 
 #[test]
 fn latencies_come_from_files_too() {
-    let path = folder("sim-latency").join("two.toml");
+    let folder = Folder::new();
+    let path = folder.path("two.toml");
     fs::write(&path, "regions = [\"a\", \"b\"]\none_way_ms = [[1, 20], [20, 1]]\n").unwrap();
     let output = run(&format!("sim --agents 20 --latency {} -o json", path.display()));
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();

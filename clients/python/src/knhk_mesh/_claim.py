@@ -1,4 +1,9 @@
-"""Takes, renews and ends a claim. The client renews it, so that it expires if the client dies."""
+"""Takes, renews and ends a claim. The client renews it, so that it expires if the client dies.
+
+The rule is that of `knhk_mesh::lease` in Rust: renew when a third of the time is over, and try
+again 200 ms after a failure. The claim is lost when the leader says so, or when only a reserve of
+its time is left, even if a request is still under way.
+"""
 
 import asyncio
 import secrets
@@ -35,7 +40,7 @@ class Claim:
     @property
     def lost(self) -> bool:
         """Whether the work has to stop. This is true a fifth of `ttl` before the claim expires."""
-        if self._age() > self._ttl * 4 / 5:
+        if self._left() <= self._ttl / 5:
             self._lost = True
         return self._lost
 
@@ -45,10 +50,11 @@ class Claim:
             help = "somebody else may do the work now, and `knhk-mesh claims` shows who"
             raise Lost("lost", f"the claim {self.name} could not be kept", help) from None
 
-    def _age(self) -> float:
+    def _left(self) -> float:
+        """The time of the claim that is left, with a margin of 1 % for the drift of clocks."""
         # The first clock stops while the machine sleeps, and the second one can be set back.
         monotonic, wall = self._renewed
-        return max(time.monotonic() - monotonic, time.time() - wall)
+        return self._ttl * 0.99 - max(time.monotonic() - monotonic, time.time() - wall)
 
     async def _act(self, action: str) -> None:
         asked = (time.monotonic(), time.time())
@@ -56,6 +62,8 @@ class Claim:
         answer = await self._http.ask("POST", f"claims/{escape(self.name)}", body)
         if action == "take":
             self.fence = answer["fence"]
+        elif action == "renew" and answer["fence"] != self.fence:
+            self._lost = True
         self._renewed = asked
 
     async def _take(self, wait: float) -> None:
@@ -63,7 +71,7 @@ class Claim:
         while True:
             try:
                 await self._act("take")
-                if self._age() < self._ttl / 2:
+                if self._left() > self._ttl / 2:
                     return
                 raise MeshError("timeout", "the claim was granted too late", "choose a longer ttl")
             except MeshError as error:
@@ -88,8 +96,10 @@ class Claim:
     async def _keep(self, owner: asyncio.Task[object]) -> None:
         async def renew() -> None:
             while not self.lost:
-                await asyncio.sleep(min(1, self._ttl / 12))
-                if self._age() > self._ttl / 3:
+                early = self._left() - self._ttl * 2 / 3
+                if early > 0:
+                    await asyncio.sleep(min(early, RETRY))
+                else:
                     await self._repeat("renew")
 
         # A renewal may hang for longer than the claim lasts.
@@ -122,4 +132,4 @@ class Claim:
             if not is_done:
                 # If this fails, the claim expires.
                 with suppress(MeshError, asyncio.TimeoutError):
-                    await asyncio.wait_for(self._act("release"), self._ttl - self._age())
+                    await asyncio.wait_for(self._act("release"), self._left())

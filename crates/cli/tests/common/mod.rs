@@ -8,12 +8,12 @@ pub(crate) mod lab;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use knhk_mesh_gateway::{Client, Method, Request};
 use serde_json::Value;
+use tempfile::TempDir;
 
 /// The time limit for waiting, which is generous because machines may be busy.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
@@ -61,16 +61,12 @@ pub(crate) fn json(bytes: &[u8]) -> Value {
 }
 
 /// A folder that is deleted when dropped. Its path is short enough for a socket.
-pub(crate) struct Folder(pub(crate) PathBuf);
+pub(crate) struct Folder(pub(crate) PathBuf, TempDir);
 
 impl Folder {
     pub(crate) fn new() -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let n = NEXT.fetch_add(1, Ordering::Relaxed);
-        let path = std::env::temp_dir().join(format!("knhk-{}-{n}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&path);
-        std::fs::create_dir_all(&path).unwrap();
-        Folder(path)
+        let folder = TempDir::with_prefix("knhk-").unwrap();
+        Folder(folder.path().into(), folder)
     }
 
     /// A path inside, as text.
@@ -85,12 +81,6 @@ impl Folder {
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) fn configuration(config: &NodeConfig) -> Check {
 pub(super) fn kept_options(file: &Path) -> Option<Check> {
     match kept::check(file) {
         Ok(changed) => Some(Check::warn(FOLDER, changed?, kept::IF_CHANGED)),
-        Err(failure) => Some(Check::fail(FOLDER, failure.to_string(), failure.help())),
+        Err(failure) => Some(Check::fail(FOLDER, failure.to_string(), failure.help)),
     }
 }
 

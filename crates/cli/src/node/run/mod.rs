@@ -34,7 +34,7 @@ use crate::control::{former_member, place};
 use crate::failure::{Failure, exit};
 use crate::node::config::NodeFlags;
 use crate::node::kept;
-use crate::node::log::{Form, Log, text};
+use crate::node::log::{Form, Log, include_library, text};
 use crate::node::service::marking;
 use crate::node::serving::Serving;
 use crate::node::telemetry::{Export, TelemetryFlags};
@@ -123,6 +123,7 @@ pub(crate) async fn serve(
     entry: &Entry,
     greeter: Option<Greeter>,
 ) -> Result<ExitCode, Failure> {
+    include_library(log);
     let config = load(run)?;
     config.check_runnable().map_err(|why| start::not_runnable(&why))?;
     let socket = place::Socket::open(run.socket(&config), Kind::Node)?;

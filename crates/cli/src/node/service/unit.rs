@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::mark::Invocation;
+use crate::control::service_mark::Invocation;
 use crate::failure::exit;
 use crate::node::run::CLOSE_WITHIN;
 
@@ -86,18 +86,19 @@ fn quoted(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::super::marking::invocation_of_up;
     use super::*;
 
     #[test]
     fn no_character_of_a_path_has_a_meaning_for_systemd() {
         let folder = Path::new("/a b/100%h/$HOME/\"\\\nUser=root");
-        let unit = text("/my bin/mesh", folder, &Invocation::of_up(folder), None);
+        let unit = text("/my bin/mesh", folder, &invocation_of_up(folder), None);
         let path = r#"/a b/100%%h/$$HOME/\"\\\x0aUser=root"#;
         let start =
             format!(r#""/my bin/mesh" "run" "--config={path}/node.yaml" "--data-dir={path}""#);
         assert!(unit.contains(&format!("\nExecStart={start}\n")), "{unit}");
         assert!(!unit.contains("\nUser="), "{unit}");
-        let unit = text("/it's/mesh", folder, &Invocation::of_up(folder), Some((7, 8)));
+        let unit = text("/it's/mesh", folder, &invocation_of_up(folder), Some((7, 8)));
         assert!(unit.contains("\nExecStart=\"/usr/bin/env\" \"/it's/mesh\" \"run\" "), "{unit}");
         assert_eq!(Vec::from_iter(unit.lines().filter(|it| it.starts_with("User="))), ["User=7"]);
     }

@@ -36,6 +36,9 @@ pub(super) struct Greeting {
     /// Whether the node knows already that it was retired.
     #[serde(default)]
     retired: bool,
+    /// Whether the node leaves the mesh when it stops.
+    #[serde(default)]
+    ephemeral: bool,
     /// What keeps the node from its mesh.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
@@ -96,6 +99,7 @@ impl Greeter {
             inviters: mesh.inviters().await.map_or(0, |inviters| inviters.len()),
             page,
             retired: mesh.is_retired().await == Ok(true),
+            ephemeral: mesh.is_ephemeral().await == Ok(true),
             absent_namesakes: mesh.absent_namesakes(mesh.name()).await.unwrap_or_default(),
             warnings: super::warnings::at_start(mesh).await,
         };
@@ -128,6 +132,9 @@ impl Greeting {
             (false, true) => format!("{name} is now a member of the mesh.\n"),
             (false, false) => format!("{name} is up.\n"),
         };
+        if self.ephemeral {
+            text.push_str("It is ephemeral: it leaves the mesh for good when it stops.\n");
+        }
         if !self.absent_namesakes.is_empty() {
             let advice = knhk_mesh_gateway::life::advice_about_namesakes(&self.absent_namesakes);
             text.push_str(&format!("\nAnother member is called {name}, too. {advice}\n"));

@@ -30,6 +30,7 @@ use crate::control::service_mark::ServiceMark;
 use crate::control::{former_member, place, running};
 use crate::failure::{Failure, exit};
 use crate::node::config;
+use crate::node::kept;
 use crate::node::log::Log;
 use crate::node::run::{self, Entry, Run};
 use crate::node::service::marking;

@@ -1,14 +1,18 @@
 //! The log of a node on standard error: one event a line, as text or JSON. It contains no secrets.
 
+mod library;
+
 use std::fmt::Display;
-use std::io::{IsTerminal, Write};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::io::IsTerminal;
 
 use clap::ValueEnum;
+use jiff::Timestamp;
 use serde_json::Value as Json;
 
 use crate::failure::{Failure, exit};
-use crate::output::terminal::escaped;
+use crate::output::eprint;
+use crate::output::terminal::{escaped, escaped_json};
+pub(crate) use library::include_library;
 
 /// The format, if no flag sets it.
 pub(crate) const VARIABLE: &str = "KNHK_MESH_LOG";
@@ -73,8 +77,7 @@ impl Log {
 
     /// Tells a person what happened, without time and fields.
     pub(crate) fn say(self, what: &str) {
-        // If standard error is closed, nobody can be told.
-        let _ = writeln!(std::io::stderr(), "{}", escaped(what));
+        eprint(&format!("{}\n", escaped(what)));
     }
 
     pub(crate) fn info(self, event: &str, fields: &[Field<'_>]) {
@@ -88,17 +91,14 @@ impl Log {
     }
 
     fn write(self, level: &str, event: &str, fields: &[Field<'_>]) {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let line = line(self.form, since.as_millis() as u64, level, event, fields);
-        // If standard error is closed, nothing can be reported.
-        let _ = std::io::stderr().lock().write_all(line.as_bytes());
+        eprint(&line(self.form, Timestamp::now(), level, event, fields));
     }
 }
 
-fn line(form: Form, ms: u64, level: &str, event: &str, fields: &[Field<'_>]) -> String {
-    let time = timestamp(ms);
+fn line(form: Form, time: Timestamp, level: &str, event: &str, fields: &[Field<'_>]) -> String {
+    let time = format!("{time:.3}");
     if form == Form::Text {
-        let mut line = format!("{time} {level:<4} {event}");
+        let mut line = format!("{time} {level:<4} {}", escaped(event));
         for (name, value) in fields {
             let text = plain_text(value);
             let is_word =
@@ -117,7 +117,7 @@ fn line(form: Form, ms: u64, level: &str, event: &str, fields: &[Field<'_>]) -> 
     for (name, value) in fields {
         object.insert((*name).into(), value.clone());
     }
-    format!("{}\n", Json::Object(object))
+    format!("{}\n", escaped_json(&Json::Object(object).to_string()))
 }
 
 fn plain_text(value: &Json) -> String {
@@ -127,27 +127,6 @@ fn plain_text(value: &Json) -> String {
         Json::Array(many) => many.iter().map(plain_text).collect::<Vec<_>>().join(","),
         other => other.to_string(),
     }
-}
-
-/// RFC 3339 in UTC. Years begin in March here, so that the leap day is the last day of its year.
-fn timestamp(ms: u64) -> String {
-    let days = ms / 86_400_000;
-    let of_day = ms % 86_400_000;
-    let shifted = days + 719_468;
-    let era = shifted / 146_097;
-    let day = shifted % 146_097;
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let day = day - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    let year = era * 400 + year + u64::from(month <= 2);
-    let s = of_day / 1_000;
-    let ms = of_day % 1_000;
-    let h = s / 3_600;
-    let m = s / 60 % 60;
-    let s = s % 60;
-    format!("{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}.{ms:03}Z")
 }
 
 #[cfg(test)]
@@ -163,7 +142,8 @@ mod tests {
             (1_767_225_599_999, "2025-12-31T23:59:59.999Z"),
             (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
         ] {
-            assert_eq!(timestamp(ms), text);
+            let time = Timestamp::from_millisecond(ms).unwrap();
+            assert_eq!(line(Form::Text, time, "info", "x", &[]), format!("{text} info x\n"));
         }
     }
 
@@ -175,15 +155,22 @@ mod tests {
             ("links", 3.into()),
             ("keys", vec!["a", "b"].into()),
         ];
-        let hostile = line(Form::Text, 0, "warn", "lost", &[("of", "\u{1b}[2J\u{202e}".into())]);
+        let hostile = line(
+            Form::Text,
+            Timestamp::UNIX_EPOCH,
+            "warn",
+            "lost",
+            &[("of", "\u{1b}[2J\u{202e}".into())],
+        );
         assert!(hostile.ends_with(" of=\"\\u{1b}[2J\\u{202e}\"\n"), "{hostile}");
-        let text = line(Form::Text, 0, "warn", "lost", &fields);
+        let text = line(Form::Text, Timestamp::UNIX_EPOCH, "warn", "lost", &fields);
         assert_eq!(
             text,
             "1970-01-01T00:00:00.000Z warn lost node=abc why=\"a \\\"b\\\"\\nc\" links=3 keys=a,b\n"
         );
         let object: Json =
-            serde_json::from_str(&line(Form::Json, 0, "info", "x", &fields)).unwrap();
+            serde_json::from_str(&line(Form::Json, Timestamp::UNIX_EPOCH, "info", "x", &fields))
+                .unwrap();
         assert_eq!((&object["event"], &object["why"]), (&"x".into(), &"a \"b\"\nc".into()));
         assert_eq!((&object["links"], &object["keys"][1]), (&3.into(), &"b".into()));
     }
