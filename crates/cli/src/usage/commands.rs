@@ -232,7 +232,9 @@ mod tests {
 
     #[test]
     fn the_list_of_commands_fits_into_80_columns() {
-        for help in [definition().render_help(), definition().render_long_help()] {
+        // clap wraps the options to the width of the terminal, and leaves the groups as they are.
+        let mut root = definition().term_width(80);
+        for help in [root.render_help(), root.render_long_help()] {
             for line in help.to_string().lines() {
                 assert!(line.chars().count() <= 80, "shorten this: {line}");
             }
