@@ -78,7 +78,7 @@ sim-check: ## Compares small simulations with their baseline; part of test.
 	$(CARGO) test $(LOCKED) -p knhk-mesh-sim --test all baseline
 
 sim-accept: ## Stores the current figures as the new baseline.
-	SIM_ACCEPT=1 $(CARGO) test $(LOCKED) -p knhk-mesh-sim --test all baseline
+	UPDATE_EXPECTED=1 $(CARGO) test $(LOCKED) -p knhk-mesh-sim --test all baseline
 	@git diff --stat -- crates/sim/tests/baseline.json
 
 kill-loop: ## Kills three processes ROUNDS (200) times while they write; part of test with fewer rounds.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use foldhash::fast::FixedState;
 use hashbrown::HashMap;
-use knhk_mesh_core::config::{Config, Settings};
+use knhk_mesh_core::config::{Config, OutOfRange, Settings};
 use knhk_mesh_core::crdt::Op;
 use knhk_mesh_core::identity::{Incarnation, Keypair, NodeId, PeerIx, Scope, Signer};
 use knhk_mesh_core::messages::sink::WriteId;
@@ -20,7 +20,6 @@ use crate::adversary::{Conduct, Kind, forked};
 use crate::engine::host::{Host, NEVER};
 use crate::engine::{Engine, Ms, Routing};
 use crate::network::Network;
-use crate::spread::SpreadError;
 use crate::world::{NodeIx, secret_key};
 
 /// In larger crowds only the nodes that sign have a key, because making a million keys takes long.
@@ -38,6 +37,41 @@ pub(crate) struct Part {
     /// The share of all nodes that was asked for, 0-1.
     pub(crate) share: f64,
     pub(crate) nodes: u32,
+}
+
+/// The largest number of nodes, which is the capacity of a directory.
+pub const MAX_AGENTS: u32 = 1 << 20;
+
+/// Why a run with these options is not possible.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum SpreadError {
+    /// There are too few or too many nodes.
+    #[error("cannot run {0} agents; use 2-{MAX_AGENTS}")]
+    Agents(u32),
+    /// A share is not in the range 0-1.
+    #[error("{0} is not a share; use a number from 0 to 1, such as 0.33")]
+    Share(String),
+    /// A share is less than half a node.
+    #[error("{kind}={share} of {agents} agents is less than one node; use a larger share or none")]
+    NoNode {
+        /// The kind of adversary.
+        kind: Kind,
+        /// Its share.
+        share: String,
+        /// How many nodes there are.
+        agents: u32,
+    },
+    /// Every node is an adversary.
+    #[error("{liars} of {agents} agents break the protocol; at least one has to be honest")]
+    NobodyHonest {
+        /// Adversaries of all kinds.
+        liars: u32,
+        /// How many nodes there are.
+        agents: u32,
+    },
+    /// A setting of the nodes is out of range.
+    #[error(transparent)]
+    Setting(#[from] OutOfRange),
 }
 
 /// How many of `agents` nodes are adversaries of each kind. Shares of the same kind are added up,

@@ -11,7 +11,7 @@ use core::str::FromStr;
 use knhk_mesh_core::rng::{Rng, mix};
 use serde::Deserialize;
 
-use crate::world::NodeIx;
+use crate::units::NodeIx;
 
 /// Most regions of a world.
 const MAX_REGIONS: usize = 256;

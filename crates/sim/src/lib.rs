@@ -25,6 +25,7 @@ pub mod report;
 pub mod scenario;
 pub mod shape;
 pub mod spread;
+mod units;
 pub mod world;
 
 pub use network::Network;

@@ -5,9 +5,8 @@ use core::time::Duration;
 
 use knhk_mesh_core::rng::Rng;
 
-use crate::engine::Ms;
 use crate::latency::Latency;
-use crate::world::NodeIx;
+use crate::units::{Ms, NodeIx};
 
 /// The network and its faults. They can change while a world runs.
 #[derive(Clone, Debug, Default)]

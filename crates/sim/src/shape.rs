@@ -2,7 +2,7 @@
 
 use knhk_mesh_core::config::Level;
 
-use crate::world::NodeIx;
+use crate::units::NodeIx;
 
 /// The nodes of a mesh: first the coordinators, then the aggregators, then the edge nodes. They
 /// belong to the regions in turn.

@@ -22,14 +22,13 @@ use knhk_mesh_core::rng::mix;
 use crate::adversary::Kind;
 use crate::checkers;
 use crate::crowd::{self, Crowd, Part, Plan};
+pub use crate::crowd::{MAX_AGENTS, SpreadError};
 use crate::engine::{Ms, Tally};
 use crate::latency::Latency;
 use crate::network::Network;
 use crate::report::{Report, RoundRow, count};
 use crate::world::NodeIx;
 
-/// The largest number of nodes, which is the capacity of a directory.
-pub const MAX_AGENTS: u32 = 1 << 20;
 /// Rounds in which an update has to reach every honest node.
 const MAX_ROUNDS: u64 = 100;
 /// Rounds in which the honest nodes have to agree at the end.
@@ -94,38 +93,6 @@ impl Default for Spread {
     }
 }
 
-/// Why a run with these options is not possible.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum SpreadError {
-    /// There are too few or too many nodes.
-    #[error("cannot run {0} agents; use 2-{MAX_AGENTS}")]
-    Agents(u32),
-    /// A share is not in the range 0-1.
-    #[error("{0} is not a share; use a number from 0 to 1, such as 0.33")]
-    Share(String),
-    /// A share is less than half a node.
-    #[error("{kind}={share} of {agents} agents is less than one node; use a larger share or none")]
-    NoNode {
-        /// The kind of adversary.
-        kind: Kind,
-        /// Its share.
-        share: String,
-        /// How many nodes there are.
-        agents: u32,
-    },
-    /// Every node is an adversary.
-    #[error("{liars} of {agents} agents break the protocol; at least one has to be honest")]
-    NobodyHonest {
-        /// Adversaries of all kinds.
-        liars: u32,
-        /// How many nodes there are.
-        agents: u32,
-    },
-    /// A setting of the nodes is out of range.
-    #[error(transparent)]
-    Setting(#[from] OutOfRange),
-}
-
 /// The progress of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Progress {
@@ -155,7 +122,7 @@ impl Spread {
         }
     }
 
-    /// The rounds within which the specification requires an update to be everywhere: log2 n + 3,
+    /// The rounds within which an update has to be everywhere: log2 n + 3,
     /// rounded up.
     #[must_use]
     pub fn bound(&self) -> u32 {

@@ -39,12 +39,10 @@ use knhk_mesh_core::topics::Delivery;
 pub use crate::engine::host::Change;
 use crate::engine::{Engine, Ms, Routing, Tally};
 use crate::network::Network;
+pub use crate::units::NodeIx;
 use links::Dial;
 use machines::Operator;
 pub(crate) use machines::secret_key;
-
-/// The index of a node in its world.
-pub type NodeIx = usize;
 
 /// A world of nodes.
 pub struct World {

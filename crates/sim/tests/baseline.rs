@@ -62,7 +62,7 @@ fn the_figures_are_those_of_the_baseline() {
         };
         now.insert(name, figures);
     }
-    if std::env::var_os("SIM_ACCEPT").is_some() {
+    if std::env::var_os("UPDATE_EXPECTED").is_some() {
         std::fs::write(&path, serde_json::to_string_pretty(&now).unwrap() + "\n").unwrap();
         return;
     }

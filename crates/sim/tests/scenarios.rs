@@ -1,4 +1,4 @@
-//! The scenarios of the specification on the in-memory driver: many real nodes, virtual time.
+//! The basic scenarios of a mesh on the in-memory driver: many real nodes, virtual time.
 
 use crate::common::{incr, key, seconds, set, settled, settled_over};
 use knhk_mesh_core::config::{Config, Delivery};

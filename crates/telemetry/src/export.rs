@@ -16,10 +16,10 @@ use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
 use trace::v1::trace_service_client::TraceServiceClient;
 
-use crate::region::{Finished, Region};
+use crate::otlp;
+use crate::region::{Finished, Notice, Region, lock};
 use crate::registry::{Event, TelemetrySignal};
 use crate::table::Table;
-use crate::{Notice, lock, otlp};
 
 /// The pause between two exports of spans and events.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -16,15 +16,15 @@ mod region;
 mod registry;
 mod table;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use knhk_mesh::config_file::Topology;
 use knhk_mesh::config_file::sections::Observability;
 use knhk_mesh::{Mesh, Stopped};
 use knhk_mesh_core::node::Node;
+use knhk_mesh_core::time::Now;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, watch};
@@ -32,15 +32,14 @@ use tokio::task::JoinSet;
 
 use export::Exporter;
 use recorder::Recorder;
-use region::Region;
+pub use region::Notice;
+use region::{Region, Regions, lock, unix_nanos};
 pub use registry::{Event, Value};
 
 /// How long the last export may take.
 const LAST_EXPORT: Duration = Duration::from_secs(1);
 /// The most notices that wait for a reader.
 const MAX_NOTICES: usize = 1_024;
-
-type Regions = Arc<Mutex<BTreeMap<String, Arc<Region>>>>;
 
 /// The telemetry of the nodes of a process. Dropping it ends the export.
 pub struct Telemetry {
@@ -52,17 +51,6 @@ pub struct Telemetry {
     /// Tells the exporters to end.
     stop: watch::Sender<()>,
     notices: broadcast::Sender<Notice>,
-}
-
-/// Something for the log of the process.
-#[derive(Clone, Debug)]
-pub enum Notice {
-    /// Exports to this collector have begun to fail, for this reason.
-    CollectorDown(String, String),
-    /// They succeed again.
-    CollectorUp(String),
-    /// Something rare happened in a node.
-    Event(Event),
 }
 
 /// The address for `/metrics` is in use or not allowed.
@@ -102,7 +90,7 @@ impl Telemetry {
     /// [`Stopped`].
     pub async fn observe(self: &Arc<Self>, mesh: &Mesh) -> Result<(), Stopped> {
         let this = Arc::clone(self);
-        mesh.observe(move |node, now| Box::new(Recorder::new(&this, node, now))).await
+        mesh.observe(move |node, now| Box::new(this.recorder(node, now))).await
     }
 
     /// The notices from now on. A slow reader misses some.
@@ -123,6 +111,10 @@ impl Telemetry {
         // A slow collector must not keep the process alive.
         let _ = tokio::time::timeout(LAST_EXPORT, self.stop.closed()).await;
         lock(&self.tasks).abort_all();
+    }
+
+    fn recorder(&self, node: &Node, now: Now) -> Recorder {
+        Recorder::new(self.region(node), &self.keys, self.notices.clone(), node, now)
     }
 
     /// The region of `node`. The first node of a region starts its exporter.
@@ -152,12 +144,4 @@ impl Telemetry {
         };
         lock(&self.regions).entry(name.clone()).or_insert_with(start).clone()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn unix_nanos() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as u64)
 }

@@ -13,7 +13,7 @@ use opentelemetry_proto::tonic::metrics::v1::{
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span};
 
-use crate::region::{Finished, Region};
+use crate::region::{Finished, Region, unix_nanos};
 use crate::registry::{Event, Instrument, Series, Value};
 use crate::table::{Point, Table};
 
@@ -22,7 +22,7 @@ const SAMPLED: u32 = 1;
 
 pub(crate) fn metrics(region: &Region, table: &Table) -> ExportMetricsServiceRequest {
     let all = Vec::from_iter(&table.0);
-    let now = crate::unix_nanos();
+    let now = unix_nanos();
     let by_metric = all.chunk_by(|a, b| a.0.metric().name == b.0.metric().name);
     let metrics = by_metric.map(|points| metric(points, region.start, now)).collect();
     let scope_metrics = vec![ScopeMetrics { scope: scope(), metrics, ..Default::default() }];

@@ -14,9 +14,9 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::region::{Regions, lock};
 use crate::registry::{Instrument, Metric, Series};
 use crate::table::{Point, Table};
-use crate::{Regions, lock};
 
 /// From this many series on, the histograms of all regions are added up.
 const MANY_SERIES: usize = 2_000;

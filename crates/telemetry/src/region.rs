@@ -1,11 +1,11 @@
 //! What the nodes of this process in one region have recorded, until it is exported.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use knhk_mesh::identity::NodeId;
 
-use crate::lock;
 use crate::registry::{Entity, Event, Span, TelemetrySignal, metric};
 use crate::table::Table;
 
@@ -75,4 +75,26 @@ impl Region {
             state.count_dropped(TelemetrySignal::Events, 1);
         }
     }
+}
+
+/// The regions of the nodes of this process, by name.
+pub(crate) type Regions = Arc<Mutex<BTreeMap<String, Arc<Region>>>>;
+
+/// Something for the log of the process.
+#[derive(Clone, Debug)]
+pub enum Notice {
+    /// Exports to this collector have begun to fail, for this reason.
+    CollectorDown(String, String),
+    /// They succeed again.
+    CollectorUp(String),
+    /// Something rare happened in a node.
+    Event(Event),
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(crate) fn unix_nanos() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as u64)
 }

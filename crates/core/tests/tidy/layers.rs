@@ -1,119 +1,176 @@
-//! Core has seven layers; a module uses only layers below its own. On the three lowest layers a few
-//! modules also stand on each other, and the table says which.
+//! The top-level modules of each crate stand in layers, and a module uses only layers below its
+//! own. So there is no import cycle. A name that the crate root re-exports counts as the module
+//! that it comes from. The root itself is above all layers, and only its constants are for
+//! everybody.
 
+use std::collections::BTreeMap;
+
+use super::source::{CodePath, Source};
 use super::tree::Tree;
 use super::{Violation, found, holds};
 
-struct Module {
-    name: &'static str,
-    layer: u8,
-    /// Modules of the same layer that it may use.
-    beside: &'static [&'static str],
+struct Crate {
+    /// Its root file.
+    root: &'static str,
+    /// The modules of each layer, from the lowest one up.
+    layers: &'static [&'static [&'static str]],
+    /// A module, and one of the same layer that it may use.
+    beside: &'static [(&'static str, &'static str)],
 }
 
-const fn module(name: &'static str, layer: u8) -> Module {
-    Module { name, layer, beside: &[] }
-}
+const CORE: Crate = Crate {
+    root: "crates/core/src/lib.rs",
+    layers: &[
+        &["error", "time", "rng", "codec", "hash", "digest"],
+        &["identity", "config", "telemetry"],
+        &["admission", "frame", "peer_registry"],
+        &["crdt", "topics", "mail", "topology", "partition", "summary"],
+        &["links", "messages", "security"],
+        &["gossip", "membership", "hierarchy"],
+        &["node"],
+    ],
+    beside: &[
+        ("codec", "error"),
+        ("digest", "rng"),
+        ("digest", "codec"),
+        ("digest", "error"),
+        ("digest", "hash"),
+        ("config", "identity"),
+        ("telemetry", "identity"),
+    ],
+};
 
-const MODULES: [Module; 27] = [
-    module("error", 1),
-    module("time", 1),
-    module("rng", 1),
-    Module { name: "codec", layer: 1, beside: &["error"] },
-    module("hash", 1),
-    Module { name: "digest", layer: 1, beside: &["rng", "codec", "error", "hash"] },
-    module("identity", 2),
-    Module { name: "config", layer: 2, beside: &["identity"] },
-    Module { name: "telemetry", layer: 2, beside: &["identity"] },
-    Module { name: "admission", layer: 3, beside: &[] },
-    module("frame", 3),
-    module("peer_registry", 3),
-    module("crdt", 4),
-    module("topics", 4),
-    module("mail", 4),
-    module("topology", 4),
-    module("partition", 4),
-    module("summary", 4),
-    module("links", 5),
-    module("messages", 5),
-    module("security", 5),
-    module("gossip", 6),
-    module("membership", 6),
-    module("regional", 6),
-    module("hierarchy", 6),
-    module("node", 7),
-    // The root holds constants and the list of modules.
-    module("lib", 8),
-];
+const SIM: Crate = Crate {
+    root: "crates/sim/src/lib.rs",
+    layers: &[
+        &["units", "report"],
+        &["adversary", "latency", "shape"],
+        &["network"],
+        &["engine"],
+        &["world"],
+        &["checkers", "crowd"],
+        &["spread"],
+        &["scenario", "drill"],
+        &["chaos"],
+    ],
+    beside: &[],
+};
 
-fn known(name: &str) -> Option<&'static Module> {
-    MODULES.iter().find(|module| module.name == name)
-}
+const TELEMETRY: Crate = Crate {
+    root: "crates/telemetry/src/lib.rs",
+    layers: &[
+        &["registry"],
+        &["table"],
+        &["region"],
+        &["recorder", "otlp", "prometheus"],
+        &["export", "exercise"],
+    ],
+    beside: &[],
+};
 
-impl Module {
-    fn may_use(&self, other: &Module) -> bool {
-        self.name == other.name || other.layer < self.layer || self.beside.contains(&other.name)
+const CRATES: &[Crate] = &[CORE, SIM, TELEMETRY];
+
+impl Crate {
+    /// The folder of its sources, with the final `/`.
+    fn folder(&self) -> &'static str {
+        self.root.trim_end_matches(|c| c != '/')
     }
-}
 
-/// `crates/core/src/gossip/eager.rs` is `["gossip", "eager"]`.
-fn module_of(path: &str) -> Vec<&str> {
-    let inside = path.strip_prefix("crates/core/src/").unwrap_or(path);
-    let stem = inside.strip_suffix(".rs").unwrap_or(inside);
-    stem.strip_suffix("/mod").unwrap_or(stem).split('/').collect()
-}
-
-/// The module that a path written in `module` leads to, if it leads to one.
-fn target(module: &[&str], segments: &[String]) -> Option<&'static Module> {
-    let (first, rest) = segments.split_first()?;
-    match first.as_str() {
-        "crate" => known(rest.first()?),
-        "super" => {
-            let ups = 1 + rest.iter().take_while(|segment| *segment == "super").count();
-            // From inside an inline module the climb ends lower; then the name is no module.
-            (ups == module.len()).then(|| known(rest.get(ups - 1)?)).flatten()
-        }
-        _ => None,
+    /// The number of the layer of `module`, from 1.
+    fn layer(&self, module: &str) -> Option<usize> {
+        self.layers.iter().position(|layer| layer.contains(&module)).map(|below| below + 1)
     }
-}
 
-fn modules_use_lower_layers(tree: &Tree) -> Vec<Violation> {
-    let mut out = Vec::new();
-    for file in tree.shipped("crates/core/src/") {
-        let path_of_file = module_of(&file.path);
-        let Some(module) = known(path_of_file[0]) else {
-            let say = format!("`{}` has no layer; give it one in layers.rs", path_of_file[0]);
-            out.push(Violation::new(&file.path, 1, say));
-            continue;
-        };
-        for path in file.paths() {
-            let Some(other) = target(&path_of_file, &path.segments) else { continue };
-            if !module.may_use(other) {
+    /// `crates/core/src/gossip/tree.rs` is `["gossip", "tree"]`.
+    fn module_of<'a>(&self, file: &'a Source) -> Vec<&'a str> {
+        let stem = file.path[self.folder().len()..].trim_end_matches(".rs");
+        stem.strip_suffix("/mod").unwrap_or(stem).split('/').collect()
+    }
+
+    /// The names that the root imports or defines as constants, each with the module of this crate
+    /// that it comes from, if there is one.
+    fn names_in(&self, root: &Source) -> BTreeMap<String, Option<String>> {
+        let imports = root.paths().into_iter().filter(|path| root.depth_at(path.line) == 0);
+        let imports = imports.filter_map(|CodePath { segments, imported_as, .. }| {
+            let first = segments.into_iter().find(|first| first != "crate" && first != "self");
+            Some((imported_as?, first.filter(|first| self.layer(first).is_some())))
+        });
+        let constants = root.tokens.windows(2).filter(|pair| pair[0].text == "const");
+        let names = imports.chain(constants.map(|pair| (pair[1].text.clone(), None)));
+        names.filter(|(name, _)| name != "*" && self.layer(name).is_none()).collect()
+    }
+
+    fn violations(&self, tree: &Tree) -> Vec<Violation> {
+        let Some(root) = tree.get(self.root) else { return Vec::new() };
+        let names = self.names_in(root);
+        let mut out = Vec::new();
+        for file in tree.shipped(self.folder()).filter(|file| file.path != self.root) {
+            let module = self.module_of(file);
+            let user = module[0];
+            let Some(own) = self.layer(user) else {
+                let say = format!("`{user}` has no layer; give it one in tests/tidy/layers.rs");
+                out.push(Violation::new(&file.path, 1, say));
+                continue;
+            };
+            for path in file.paths() {
+                let depth = module.len() + file.depth_at(path.line);
+                let Some(name) = name_in_root(depth, &path.segments) else { continue };
+                let Some(used) = names.get(name).map_or(Some(name), Option::as_deref) else {
+                    continue;
+                };
+                let what = match self.layer(used) {
+                    _ if used == user || self.beside.contains(&(user, used)) => continue,
+                    Some(layer) if layer < own => continue,
+                    Some(layer) => format!("{used} (layer {layer})"),
+                    None => format!("`{used}` of the crate root"),
+                };
                 let say = format!(
-                    "{} (layer {}) uses {} (layer {}); move what both need below, or pass it in",
-                    module.name, module.layer, other.name, other.layer
+                    "{user} (layer {own}) uses {what}; move what both need below, or pass it in"
                 );
                 out.push(Violation::new(&file.path, path.line, say));
             }
         }
+        out
     }
-    out
+}
+
+/// The name in the crate root through which a path leads, if it is written `depth` modules below.
+fn name_in_root(depth: usize, segments: &[String]) -> Option<&str> {
+    let segments = Vec::from_iter(segments.iter().map(String::as_str).skip_while(|s| *s == "self"));
+    let ups = segments.iter().take_while(|segment| **segment == "super").count();
+    match segments[..] {
+        ["crate", name, ..] => Some(name),
+        _ => segments.get(ups).copied().filter(|_| ups == depth),
+    }
+}
+
+fn modules_use_lower_layers(tree: &Tree) -> Vec<Violation> {
+    CRATES.iter().flat_map(|one| one.violations(tree)).collect()
 }
 
 #[test]
-fn a_room_uses_only_floors_below() {
+fn a_module_uses_only_layers_below() {
     holds(modules_use_lower_layers);
     let files = [
-        ("crates/core/src/lib.rs", "pub mod codec; pub mod crdt; pub mod gossip; pub mod oops;"),
+        (
+            "crates/core/src/lib.rs",
+            "pub mod codec; pub mod crdt; pub mod gossip; pub mod oops;\n\
+             pub const WIRE_VERSION: u8 = 1;\npub use bytes::Bytes;\npub struct Everything;\n",
+        ),
         ("crates/core/src/codec.rs", "use crate::error::Refused;\nuse crate::time::Time;\n"),
         ("crates/core/src/crdt/mod.rs", "mod slots;\nuse crate::{codec, frame::Header};\n"),
         (
             "crates/core/src/crdt/slots.rs",
             "use super::View;\nuse super::super::gossip::Round;\nfn a() { crate::node::x() }\n\
-             use crate::topology::T;\nuse crate::WIRE_VERSION;\nuse crate::crdt::Other;\n\
-             #[cfg(test)]\nmod tests { use crate::node::Node; }\n",
+             use crate::topology::T;\nuse crate::{Bytes, WIRE_VERSION};\nuse crate::crdt::Other;\n\
+             #[cfg(test)]\nmod tests { use crate::node::Node; }\n\
+             #[cfg(doc)]\nuse crate::node::Node;\nuse crate::Everything;\nuse crate::*;\n",
         ),
-        ("crates/core/src/gossip.rs", "use super::membership::M;\nuse crate::messages::Lane;\n"),
+        (
+            "crates/core/src/gossip.rs",
+            "use super::membership::M;\nuse crate::messages::Lane;\n\
+             mod inner {\nuse super::node;\nuse super::super::node;\n}\n",
+        ),
         ("crates/core/src/oops.rs", ""),
     ];
     assert_eq!(
@@ -123,19 +180,55 @@ fn a_room_uses_only_floors_below() {
             "crates/core/src/crdt/slots.rs:2",
             "crates/core/src/crdt/slots.rs:3",
             "crates/core/src/crdt/slots.rs:4",
+            "crates/core/src/crdt/slots.rs:11",
+            "crates/core/src/crdt/slots.rs:12",
             "crates/core/src/gossip.rs:1",
+            "crates/core/src/gossip.rs:5",
             "crates/core/src/oops.rs:1"
         ]
     );
 }
 
 #[test]
-fn the_floors_have_no_way_round() {
-    for module in &MODULES {
-        for name in module.beside {
-            let other = known(name).expect("a module beside is a module");
-            assert_eq!(module.layer, other.layer, "{name} is below {} anyway", module.name);
-            assert!(!other.may_use(module), "{name} and {} use each other", module.name);
+fn a_planted_cycle_is_found_in_every_crate() {
+    for one in CRATES {
+        let (low, high) = (one.layers[0][0], one.layers[one.layers.len() - 1][0]);
+        let [low_file, high_file] = [low, high].map(|name| format!("{}{name}.rs", one.folder()));
+        let root = format!("mod {low}; mod {high};\npub use {high}::{{High, Other as Renamed}};");
+        let down = format!("use crate::{low}::Low;");
+        let with = |text: &str| {
+            let files = [(one.root, &*root), (&*high_file, &*down), (&*low_file, text)];
+            found(modules_use_lower_layers, &files)
+        };
+        assert_eq!(with(""), [""; 0]);
+        for up in [
+            format!("use crate::{high}::High;"),
+            format!("use super::{high}::High;"),
+            format!("use crate::{{{low}, {high}::{{inner::{{High}}}}}};"),
+            format!("fn f() {{ crate::{high}::g() }}"),
+            "use crate::High;".into(),
+            "use super::Renamed;".into(),
+        ] {
+            assert_eq!(with(&up), [format!("{low_file}:1")], "{up}");
+        }
+    }
+}
+
+#[test]
+fn the_tables_allow_no_cycle() {
+    let tree = Tree::of_repository();
+    for one in CRATES {
+        assert!(tree.get(one.root).is_some(), "{} does not exist", one.root);
+        let all = one.layers.concat();
+        let place = |name| all.iter().position(|other| *other == name).expect("a listed module");
+        for (at, name) in all.iter().enumerate() {
+            assert_eq!(place(*name), at, "{name} is listed twice");
+            let exists = |file: &Source| one.module_of(file)[0] == *name;
+            assert!(tree.shipped(one.folder()).any(exists), "{name} is listed, but does not exist");
+        }
+        for &(user, used) in one.beside {
+            assert_eq!(one.layer(user), one.layer(used), "{user} and {used} are in two layers");
+            assert!(place(used) < place(user), "list {used} before {user}, which uses it");
         }
     }
 }

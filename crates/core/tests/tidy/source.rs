@@ -7,8 +7,10 @@ pub(crate) struct Source {
     pub(crate) text: String,
     /// Identifiers, numbers, `::` and single punctuation marks; empty if this is no Rust.
     pub(crate) tokens: Vec<Token>,
-    /// Line ranges that only a test build compiles, both ends included.
+    /// Line ranges that only tests or rustdoc compile, both ends included.
     test: Vec<(usize, usize)>,
+    /// The lines of the braces of each `mod name { .. }`.
+    modules: Vec<(usize, usize)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,6 +22,8 @@ pub(crate) struct Token {
 /// A path of the code, as written or with its `use` group resolved: `["crate", "codec", "Reader"]`.
 pub(crate) struct CodePath {
     pub(crate) segments: Vec<String>,
+    /// The name that a `use` gives it.
+    pub(crate) imported_as: Option<String>,
     pub(crate) line: usize,
 }
 
@@ -28,7 +32,8 @@ impl Source {
         let is_rust = path.ends_with(".rs");
         let tokens = if is_rust { tokens(&blank(text)) } else { Vec::new() };
         let test = test_ranges(&tokens);
-        Source { path: path.into(), text: text.into(), tokens, test }
+        let modules = module_ranges(&tokens);
+        Source { path: path.into(), text: text.into(), tokens, test, modules }
     }
 
     pub(crate) fn is_rust(&self) -> bool {
@@ -42,6 +47,11 @@ impl Source {
 
     pub(crate) fn is_test_line(&self, line: usize) -> bool {
         self.test.iter().any(|&(first, last)| (first..=last).contains(&line))
+    }
+
+    /// How many modules that are written out in this file enclose `line`.
+    pub(crate) fn depth_at(&self, line: usize) -> usize {
+        self.modules.iter().filter(|&&(first, last)| (first..=last).contains(&line)).count()
     }
 
     /// Every path outside `#[cfg(test)]`, imports and uses alike.
@@ -77,6 +87,7 @@ fn tree_at(
     found: &mut Vec<CodePath>,
 ) -> usize {
     let mut segments = prefix.to_vec();
+    let mut alias = None;
     let line = tokens.get(at).map_or(0, |token| token.line);
     while let Some(token) = tokens.get(at) {
         match token.text.as_str() {
@@ -90,6 +101,7 @@ fn tree_at(
                 return at + 1;
             }
             "as" if groups => {
+                alias = tokens.get(at + 1).map(|name| name.text.clone());
                 at += 2;
                 break;
             }
@@ -107,7 +119,9 @@ fn tree_at(
             break;
         }
     }
-    found.push(CodePath { segments, line });
+    let last = || segments.iter().rfind(|segment| *segment != "self").cloned();
+    let imported_as = alias.or_else(last).filter(|_| groups);
+    found.push(CodePath { segments, imported_as, line });
     at
 }
 
@@ -142,13 +156,20 @@ fn closing(tokens: &[Token], open: usize) -> Option<usize> {
     None
 }
 
-/// The lines of items under `#[cfg(test)]` or `#[cfg(all(test, ..))]`.
+fn module_ranges(tokens: &[Token]) -> Vec<(usize, usize)> {
+    let opens =
+        (2..tokens.len()).filter(|&at| tokens[at - 2].text == "mod" && tokens[at].text == "{");
+    opens.filter_map(|at| Some((tokens[at].line, tokens[closing(tokens, at)?].line))).collect()
+}
+
+/// The lines of items under `#[cfg(test)]`, `#[cfg(doc)]` or `#[cfg(all(test, ..))]`.
 fn test_ranges(tokens: &[Token]) -> Vec<(usize, usize)> {
     let is = |at: usize, words: &[&str]| {
         words.iter().enumerate().all(|(i, w)| tokens.get(at + i).is_some_and(|t| t.text == *w))
     };
     let only_tests = |at| {
         is(at, &["#", "[", "cfg", "(", "test", ")", "]"])
+            || is(at, &["#", "[", "cfg", "(", "doc", ")", "]"])
             || is(at, &["#", "[", "cfg", "(", "all", "(", "test"])
     };
     let range = |at: usize| {

@@ -19,7 +19,7 @@ use knhk_mesh_core::identity::{MeshId, NodeId, PeerIx};
 use knhk_mesh_core::messages::{Lane, Message, Recovered};
 use knhk_mesh_core::rng::Rng;
 
-use crate::engine::Ms;
+use crate::units::Ms;
 pub(crate) use forgery::{FORKED, forked};
 use forgery::{Tampering, altered, author_of, withdraws_suspicions};
 

@@ -30,9 +30,7 @@ pub use shard::Tally;
 use shard::{Request, Shard};
 
 use crate::network::Network;
-
-/// Milliseconds of virtual time since the start.
-pub type Ms = u64;
+pub use crate::units::Ms;
 
 pub(crate) const SHARDS: usize = 8;
 /// Events of a step from which on several threads are faster than one. Unit tests start threads for

@@ -1,4 +1,4 @@
-//! The report of a run: what the measured update cost, beside the bounds of the specification.
+//! The report of a run: what the measured update cost, beside its targets.
 
 use knhk_mesh_core::config::Delivery;
 use knhk_mesh_core::identity::Scope;
@@ -13,7 +13,7 @@ use crate::report::{
 
 /// The largest number of points of a curve.
 const MAX_POINTS: usize = 200;
-/// Sizes of the specification, and the loosest and the strictest of its bounds in milliseconds.
+/// Sizes of meshes, each with its loosest and its strictest target in milliseconds.
 const TIMES_MS: [(u32, f64, f64); 6] = [
     (10, 100.0, 50.0),
     (100, 500.0, 50.0),
@@ -164,7 +164,7 @@ impl Run<'_> {
     }
 }
 
-/// The bounds of the specification beside what was measured.
+/// The targets beside what was measured.
 ///
 /// The bound on rounds assumes that an exchange ends within its round. If it takes longer than an
 /// interval, the bound counts exchanges, and intervals are a goal.

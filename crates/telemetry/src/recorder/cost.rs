@@ -9,6 +9,7 @@ use knhk_mesh_core::time::Hlc;
 use tokio::task::JoinSet;
 
 use super::*;
+use crate::Telemetry;
 
 #[tokio::test]
 #[ignore = "a measurement"]
@@ -28,7 +29,7 @@ async fn latency_under_load_and_the_cost_of_measuring_it() {
         println!("{line}");
     }
     let measured = reader.observe(move |node, now| {
-        let mut recorder = Box::new(Recorder::new(&telemetry, node, now));
+        let mut recorder = Box::new(telemetry.recorder(node, now));
         let mut times = [(); 21].map(|()| cost_of_frame(&mut *recorder, node, now));
         times.sort();
         println!("observing a frame costs {:?}", times[10]);

@@ -11,7 +11,7 @@ use knhk_mesh_core::telemetry::Event;
 use knhk_mesh_core::time::{Now, Time};
 
 use super::Recorder;
-use crate::Notice;
+use crate::region::Notice;
 use crate::registry::{self, ByzantineType, PeerRemovalReason, event, metric};
 
 /// The shortest time between two events about convergence.

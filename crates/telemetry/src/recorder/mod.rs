@@ -14,6 +14,7 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use knhk_mesh::config_file::sections::Observability;
 use knhk_mesh::health::Health;
 use knhk_mesh::identity::{NodeId, Scope};
 use knhk_mesh::leaders::Group;
@@ -30,10 +31,9 @@ use knhk_mesh_core::time::{Now, Time};
 use knhk_mesh_core::topics::Delivery;
 use tokio::sync::broadcast;
 
-use crate::region::Region;
+use crate::region::{Notice, Region, lock, unix_nanos};
 use crate::registry::{FrameSize, HierarchyLevel, MessageType, TransportType, metric, span};
 use crate::table::Table;
-use crate::{Notice, Telemetry, lock, unix_nanos};
 
 /// One verified frame in so many is timed.
 const TIME_EVERY: u64 = 16;
@@ -97,15 +97,20 @@ struct Counts {
 }
 
 impl Recorder {
-    pub(crate) fn new(telemetry: &Telemetry, node: &Node, now: Now) -> Self {
-        let region = telemetry.region(node);
+    pub(crate) fn new(
+        region: Arc<Region>,
+        keys: &Observability,
+        notices: broadcast::Sender<Notice>,
+        node: &Node,
+        now: Now,
+    ) -> Self {
         Recorder {
             node: node.id(),
             id: node.id().to_string(),
-            sample_rate: if region.has_collector { telemetry.keys.trace_sample_rate } else { 0.0 },
+            sample_rate: if region.has_collector { keys.trace_sample_rate } else { 0.0 },
             region,
-            notices: telemetry.notices.clone(),
-            aggregation: telemetry.keys.aggregation,
+            notices,
+            aggregation: keys.aggregation,
             rng: Rng::new(unix_nanos() ^ Reader::new(&node.id().0).u64().unwrap_or(0)),
             counts: Counts::default(),
             new: state::zeros(),

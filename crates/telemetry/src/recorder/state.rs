@@ -15,7 +15,7 @@ use knhk_mesh_core::summary::{Stage, Summary};
 use knhk_mesh_core::time::{Now, Time};
 
 use super::{FLUSH_EVERY, Recorder, labels};
-use crate::lock;
+use crate::region::lock;
 use crate::registry::{
     self, ByzantineType, ClaimResult, MessageType, MessageValidationType, PartitionStatus,
     QueueType, TelemetrySignal, TopicResult, WriteRefusal, metric,

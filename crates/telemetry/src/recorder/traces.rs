@@ -11,9 +11,8 @@ use knhk_mesh_core::telemetry::Operation;
 use knhk_mesh_core::time::Now;
 
 use super::{Recorder, labels, state};
-use crate::region::Finished;
+use crate::region::{Finished, lock, unix_nanos};
 use crate::registry::{Span, TelemetrySignal, span};
-use crate::{lock, unix_nanos};
 
 /// Older records make no spans, because each node that joins receives all of them.
 const MAX_AGE_MS: u64 = 600_000;

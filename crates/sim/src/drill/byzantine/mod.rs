@@ -101,7 +101,7 @@ pub struct KindFigures {
     pub converged: bool,
     /// Whole rounds that the slowest write of all runs took to reach the last honest node.
     pub rounds: u64,
-    /// The largest number of rounds that the specification allows.
+    /// The largest number of rounds with which the drill passes.
     pub bound: u64,
     /// Honest nodes that another one convicted, in all runs.
     pub honest_convicted: u64,
