@@ -1,59 +1,58 @@
 //! The interface of a node for other programs on its machine: HTTP, JSON and server-sent events on
-//! a Unix socket, and with a token on loopback. docs/CLI.md lists the paths. The command line is
-//! the first client.
+//! a Unix socket, and with a token on loopback. docs/HTTP.md describes it.
 //!
-//! ```text
-//!   Client ──GET /v1/keys/greeting──> [socket] ──> server ──> routes ──> keys, peers ... ──> Mesh
-//!          <────── JSON or events ───
+//! Each of the [`operations`] is declared once. Its route, its part of the OpenAPI document and its
+//! call through a [`Client`] follow from that declaration.
+//!
+//! ```no_run
+//! use knhk_mesh_gateway::operations::{GetKey, SetKey};
+//! use knhk_mesh_gateway::{Client, Code};
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let mut client = Client::connect("data/control.sock".as_ref()).await?;
+//! client.call(SetKey::new("greeting", "hello").ttl_ms(60_000)).await?;
+//! match client.call(GetKey::new("greeting")).await {
+//!     Ok(item) => println!("{:?}", item.value),
+//!     Err(error) if error.kind() == Code::NotFound => println!("it has expired"),
+//!     Err(error) => return Err(error.into()),
+//! }
+//! # Ok(())
+//! # }
 //! ```
 //!
-//! The types of the JSON are here once; server and client share them.
+//! Each module uses only those in the lines below it:
+//!
+//! ```text
+//! server                 listeners, and the translation between HTTP and operations
+//! operations  client     all operations, each with its handler | a connection to a node
+//! operation              what an operation is, whichever way its request arrives
+//! state                  the nodes that are served, and what is remembered for their clients
+//! types                  JSON that the state or several operations need
+//! error                  the form and the codes of errors
+//! ```
 #![forbid(unsafe_code)]
 
-mod admission;
-pub mod agents;
-mod attached;
-mod backup;
-pub mod claims;
 mod client;
-mod data;
 mod error;
-mod events;
-pub mod faults;
-pub mod health;
-mod keys;
-pub mod life;
-mod loopback;
-mod mail;
-mod nodes;
-mod openapi;
-mod operations;
-mod page;
-pub mod peers;
-mod picture;
-mod routes;
-mod seen;
+mod operation;
+pub mod operations;
 mod server;
-mod short_path;
-mod status;
-mod topics;
-pub mod topology;
-mod versions;
-mod watch;
+mod state;
+mod types;
 
-pub use admission::{Grant, Invited};
-pub use client::{Client, Events, Request};
-pub use data::{Content, Data};
-pub use error::Error;
+pub use client::{Client, EventStream, Events, Json, Request, ShortPath};
+pub use error::{Code, Error, MAX_BODY};
 pub use hyper::Method;
-pub use keys::{Change, Item, Written};
-pub use loopback::{Access, Loopback};
-pub use mail::{Letter, Outcome, Queued, Unread};
-pub use nodes::Nodes;
-pub use routes::MAX_BODY;
-pub use server::{Served, serve};
-pub use short_path::ShortPath;
-pub use status::{Digest, Status};
-pub use topics::{Heard, Message};
-pub use versions::{Release, Versions};
-pub use watch::Event;
+pub use operation::{Operation, Scope, Streamed};
+pub use operations::admission::{Denied, Excluded, Grant, Invited, WholeGrant};
+pub use operations::backup::{BackedUp, Backup};
+pub use operations::keys::{Change, Item, Written};
+pub use operations::mail::{Letter, Outcome, Queued, Unread, WholeQueued};
+pub use operations::status::{Digest, Status, WholeStatus};
+pub use operations::topics::{Heard, Message};
+pub use operations::versions::{Release, Versions};
+pub use operations::watch::Event;
+pub use operations::{agents, claims, health, life, peers, topology};
+pub use server::{Loopback, serve};
+pub use state::{Nodes, Served};
+pub use types::{Access, Content, Data, Problem, faults};

@@ -7,6 +7,7 @@ mod loopback;
 mod mail;
 mod picture;
 mod topics;
+mod typed;
 mod values;
 
 use std::path::PathBuf;

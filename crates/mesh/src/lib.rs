@@ -98,6 +98,7 @@ pub use peer_registry::Peer;
 pub use seeds::SeedStatus;
 pub use topics::{Message, SubscribeError, Subscription};
 pub use versions::{MemberVersion, VersionError, Versions};
+pub use views::{Update, UpdateError};
 pub use watch::{Change, Watch, WatchError};
 
 // The paths at which release 5034089 had what still exists.

@@ -1,0 +1,161 @@
+//! The one form of all errors: `{"error":{"code":"not_found","message":"...","help":"..."}}`.
+
+mod code;
+
+use std::fmt;
+
+use axum::http::StatusCode;
+use axum::http::header::WWW_AUTHENTICATE;
+use axum::response::{IntoResponse, Response};
+use knhk_mesh::{Stopped, WriteError};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value as Json, json};
+
+pub use code::Code;
+
+/// The longest body of a request in bytes: a member of a set with 64,000 bytes, each escaped in
+/// JSON.
+pub const MAX_BODY: usize = 512 * 1024;
+
+/// Why a request failed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Error {
+    /// A name for programs, which does not change.
+    pub code: String,
+    /// What happened.
+    pub message: String,
+    /// What to do next.
+    pub help: String,
+    /// Further fields for programs.
+    #[serde(flatten)]
+    pub details: Map<String, Json>,
+}
+
+/// The body of an answer with an error.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct Failed {
+    pub(crate) error: Error,
+}
+
+#[allow(clippy::needless_pass_by_value, reason = "a message is a text or an error, as it comes")]
+impl Error {
+    /// An error whose code is given by its name.
+    #[must_use]
+    pub fn new(code: &str, message: impl ToString, help: &str) -> Self {
+        let message = message.to_string();
+        Error { code: code.into(), message, help: help.into(), details: Map::new() }
+    }
+
+    /// An error without further fields.
+    #[must_use]
+    pub fn with_code(code: Code, message: impl ToString, help: &str) -> Self {
+        Error::new(code.name(), message, help)
+    }
+
+    /// The request is wrong.
+    #[must_use]
+    pub fn usage(message: impl ToString) -> Self {
+        Error::with_code(Code::Usage, message, "docs/HTTP.md describes the interface")
+    }
+
+    pub(crate) fn body_too_large() -> Self {
+        let message = format!("the request has more than {MAX_BODY} bytes");
+        Error::with_code(
+            Code::TooLarge,
+            message,
+            "store the value elsewhere, and its location here",
+        )
+    }
+
+    /// Returns the code as a type. A code that this release does not know is [`Code::Failed`].
+    #[must_use]
+    pub fn kind(&self) -> Code {
+        Code::named(&self.code).unwrap_or(Code::Failed)
+    }
+
+    pub(crate) fn with(mut self, details: &Json) -> Self {
+        self.details = details.as_object().cloned().unwrap_or_default();
+        self
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl IntoResponse for Error {
+    fn into_response(self) -> Response {
+        let status = self.kind().status();
+        let challenge =
+            (status == StatusCode::UNAUTHORIZED).then_some([(WWW_AUTHENTICATE, "Bearer")]);
+        (status, challenge, axum::Json(Failed { error: self })).into_response()
+    }
+}
+
+impl From<Stopped> for Error {
+    fn from(_: Stopped) -> Self {
+        Error::with_code(Code::Unreachable, "the node stopped", "start it again")
+    }
+}
+
+impl From<WriteError> for Error {
+    fn from(error: WriteError) -> Self {
+        let refused = |code, help| Error::with_code(code, &error, help);
+        match &error {
+            WriteError::KeyLength { .. } => {
+                refused(Code::KeyLength, "choose one of 1 to 255 bytes")
+            }
+            WriteError::TooLarge { .. } => refused(Code::TooLarge, "nothing was written"),
+            WriteError::QuotaExceeded { .. } => refused(Code::QuotaExceeded, "nothing was written"),
+            WriteError::Busy { .. } => refused(Code::Busy, "nothing was written: try again"),
+            WriteError::Overflow => refused(Code::Overflow, "nothing was written"),
+            WriteError::Partitioned { recovering, reachable, required, retry_after_ms } => {
+                let help = "try again when `knhk-mesh status` shows `no problems`, or set \
+                            `partition.mode: available`; see docs/PARTITIONS.md";
+                refused(Code::Partitioned, help).with(&json!({
+                    "kind": if *recovering { "recovering" } else { "partitioned" },
+                    "reachable": reachable,
+                    "required": required,
+                    "retry_after_ms": retry_after_ms,
+                }))
+            }
+            WriteError::WrongClock { ahead_ms } => {
+                let help = "try again when the clocks agree";
+                refused(Code::WrongClock, help).with(&json!({ "ahead_ms": ahead_ms }))
+            }
+            WriteError::NoReceiver => {
+                refused(Code::NotFound, "list the nodes with `knhk-mesh peers`")
+            }
+            WriteError::OutboxFull { .. } => {
+                refused(Code::Busy, "nothing was sent: try again later")
+            }
+            WriteError::Left => refused(Code::Left, "start the node again"),
+            WriteError::Convicted | WriteError::Denied => refused(
+                Code::Denied,
+                "stop the node, move its data folder away, and join with a new invitation: \
+                 `knhk-mesh join`",
+            ),
+            WriteError::KeyInUse => refused(
+                Code::KeyInUse,
+                "write at the process that started later. To use both, give one of them an empty \
+                 data folder, and let it `knhk-mesh join` as a new member",
+            ),
+            WriteError::NotStored(_) => refused(
+                Code::NotStored,
+                "peers may have the write: check the disk of the node, and read the value before \
+                 you repeat it",
+            ),
+            WriteError::DiskFailed(_) => refused(
+                Code::DiskFailed,
+                "nothing was written: check the disk of the node, which tries it again by itself",
+            ),
+            WriteError::Stopped => Stopped.into(),
+            _ => refused(Code::Failed, "see the message and the log of the node"),
+        }
+    }
+}

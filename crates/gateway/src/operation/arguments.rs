@@ -1,0 +1,239 @@
+//! The parameters and the body of a request, as texts and bytes and as types.
+
+use hyper::body::Bytes;
+use knhk_mesh::{AgentState, NotADuration, parse_duration};
+use schemars::generate::SchemaSettings;
+use schemars::transform::RecursiveTransform;
+use schemars::{JsonSchema, Schema};
+use serde::Serialize;
+use serde::de::{self, DeserializeOwned};
+use serde_json::{Map, Value, json};
+
+use crate::error::{Code, Error};
+
+/// The parameters that release 0.1.0 accepted in every request. They are still ignored where they
+/// have no meaning.
+const TOLERATED: [&str; 10] = [
+    "prefix", "existing", "since_ms", "type", "wait", "explain", "skill", "state", "region",
+    "limit",
+];
+
+/// The parameters and the body of a request, before they have types.
+#[derive(Debug, Default)]
+pub struct Arguments {
+    /// The last part of the path, not escaped.
+    pub(crate) name: Vec<u8>,
+    pub(crate) query: Vec<(String, String)>,
+    pub(crate) body: Bytes,
+}
+
+impl Arguments {
+    /// Adds a parameter, unless it has its default. An older node may not know it.
+    pub(crate) fn put<T: Parameter>(&mut self, name: &str, value: &T) {
+        if *value != T::default() {
+            self.query.push((name.into(), value.text()));
+        }
+    }
+
+    /// Removes a parameter and returns its value, or the default if it is absent.
+    pub(crate) fn take<T: Parameter>(&mut self, name: &str) -> Result<T, Error> {
+        let mut given = self.query.extract_if(.., |(key, _)| key == name);
+        let Some((_, text)) = given.next() else { return Ok(T::default()) };
+        if given.next().is_some() {
+            return Err(Error::usage(format!("the parameter {name} is given twice")));
+        }
+        let wrong = |why: String| Error::usage(format!("{text:?} is no value for {name}: {why}"));
+        if name.ends_with("_ms") && text.parse::<u64>().is_err() {
+            let time = in_milliseconds(&text).map_err(|why| wrong(why.to_string()))?;
+            return T::parse(&time.to_string()).map_err(wrong);
+        }
+        T::parse(&text).map_err(wrong)
+    }
+
+    /// Refuses the parameters that nobody has taken.
+    pub(crate) fn refuse_others(&self) -> Result<(), Error> {
+        match self.query.iter().find(|(name, _)| !TOLERATED.contains(&name.as_str())) {
+            None => Ok(()),
+            Some((name, _)) if name == "ttl_ms" => Err(Error::with_code(
+                Code::Usage,
+                "the parameter ttl_ms has no effect on this request",
+                "only a value that is set with PUT can expire; claims and agents take ttl_ms in \
+                 the body",
+            )),
+            Some((name, _)) => Err(Error::usage(format!("this request has no parameter {name:?}"))),
+        }
+    }
+}
+
+/// Reads a duration such as `7d`.
+pub(crate) fn in_milliseconds(text: &str) -> Result<u64, NotADuration> {
+    parse_duration(text).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+}
+
+/// The type of the last part of a path.
+pub(crate) trait Name: Sized {
+    fn decode(bytes: Vec<u8>) -> Result<Self, Error>;
+}
+
+impl Name for Vec<u8> {
+    fn decode(bytes: Vec<u8>) -> Result<Self, Error> {
+        Ok(bytes)
+    }
+}
+
+impl Name for String {
+    fn decode(bytes: Vec<u8>) -> Result<Self, Error> {
+        String::from_utf8(bytes).map_err(|_| Error::usage("the name in the path is not UTF-8"))
+    }
+}
+
+/// The type of a parameter in the query.
+pub(crate) trait Parameter: Default + PartialEq {
+    fn parse(text: &str) -> Result<Self, String>;
+    fn text(&self) -> String;
+    fn schema() -> Value;
+}
+
+macro_rules! plain_parameters {
+    ($($plain:ty),+) => {$(
+        impl Parameter for $plain {
+            fn parse(text: &str) -> Result<Self, String> {
+                text.parse::<Self>().map_err(|why| why.to_string())
+            }
+
+            fn text(&self) -> String {
+                self.to_string()
+            }
+
+            fn schema() -> Value {
+                let mut schema = input_schema::<Self>();
+                schema.as_object_mut().map(|keywords| keywords.remove("title"));
+                schema["default"] = Self::default().into();
+                schema
+            }
+        }
+    )+};
+}
+
+plain_parameters!(String, bool, u64, usize);
+
+impl Parameter for AgentState {
+    fn parse(text: &str) -> Result<Self, String> {
+        serde_json::from_value(text.into()).map_err(|why| why.to_string())
+    }
+
+    fn text(&self) -> String {
+        self.name().into()
+    }
+
+    fn schema() -> Value {
+        json!({ "type": "string", "enum": AgentState::ALL })
+    }
+}
+
+impl<T: Parameter> Parameter for Option<T> {
+    fn parse(text: &str) -> Result<Self, String> {
+        T::parse(text).map(Some)
+    }
+
+    fn text(&self) -> String {
+        self.as_ref().map(T::text).unwrap_or_default()
+    }
+
+    fn schema() -> Value {
+        let mut schema = T::schema();
+        schema.as_object_mut().map(|keywords| keywords.remove("default"));
+        schema
+    }
+}
+
+/// The type of the body of a request.
+pub(crate) trait Body: Sized {
+    fn encode(self) -> Bytes;
+    fn decode(bytes: Bytes) -> Result<Self, Error>;
+    /// Returns the `requestBody` for the OpenAPI document.
+    fn describe() -> Value;
+}
+
+impl Body for Bytes {
+    fn encode(self) -> Bytes {
+        self
+    }
+
+    fn decode(bytes: Bytes) -> Result<Self, Error> {
+        Ok(bytes)
+    }
+
+    fn describe() -> Value {
+        let schema = json!({ "type": "string", "format": "binary" });
+        let content = json!({ "application/octet-stream": { "schema": schema } });
+        json!({ "description": "Up to 64,000 bytes.", "content": content })
+    }
+}
+
+/// A body that is a JSON object, whatever content type the request names.
+pub(crate) trait JsonBody: Serialize + DeserializeOwned + JsonSchema {}
+
+impl<T: JsonBody> Body for T {
+    fn encode(self) -> Bytes {
+        // Only a path that is not UTF-8 cannot be written. The node refuses what is sent instead.
+        serde_json::to_vec(&self).map_or_else(|_| "null".into(), Bytes::from)
+    }
+
+    fn decode(bytes: Bytes) -> Result<Self, Error> {
+        // serde would also read a struct from a list.
+        serde_json::from_slice(&bytes)
+            .and_then(with_durations)
+            .and_then(|object| serde_json::from_value(with_integers(Value::Object(object))))
+            .map_err(|error| Error::usage(format!("the body is not the expected JSON: {error}")))
+    }
+
+    fn describe() -> Value {
+        let content = json!({ "application/json": { "schema": input_schema::<T>() } });
+        json!({ "required": true, "content": content })
+    }
+}
+
+/// Replaces a duration such as `"7d"` by its number, in the fields that take milliseconds.
+fn with_durations(mut fields: Map<String, Value>) -> serde_json::Result<Map<String, Value>> {
+    for (name, value) in fields.iter_mut().filter(|(name, _)| name.ends_with("_ms")) {
+        if let Some(text) = value.as_str() {
+            let wrong = |why| de::Error::custom(format!("{name} is no whole number; or {why}"));
+            *value = in_milliseconds(text).map_err::<serde_json::Error, _>(wrong)?.into();
+        }
+    }
+    Ok(fields)
+}
+
+/// Replaces `5.0` by `5`. Both are integers in a JSON schema, but only one is for serde.
+fn with_integers(value: Value) -> Value {
+    if let Value::Object(fields) = value {
+        return fields.into_iter().map(|(name, value)| (name, with_integers(value))).collect();
+    }
+    // Beyond this, the number may have been rounded.
+    let exact = 2_f64.powi(53);
+    let whole = value.as_f64().filter(|x| value.is_f64() && x.fract() == 0.0 && x.abs() <= exact);
+    whole.map_or(value, |x| (x as i64).into())
+}
+
+/// Returns the schema of something that a client sends. It has no references, because a type may
+/// have another schema in an answer.
+fn input_schema<T: JsonSchema>() -> Value {
+    let mut settings = SchemaSettings::draft2020_12();
+    settings.inline_subschemas = true;
+    settings.meta_schema = None;
+    let schemas = settings.with_transform(RecursiveTransform(limit_integers)).into_generator();
+    schemas.into_root_schema_for::<T>().into()
+}
+
+/// Adds the limits of an integer's type, for which schemars only has a `format`.
+fn limit_integers(schema: &mut Schema) {
+    let (least, most) = match schema.get("format").and_then(Value::as_str) {
+        Some("int64") => (i64::MIN, i64::MAX.unsigned_abs()),
+        Some("uint64" | "uint") => (0, u64::MAX),
+        Some("uint32") => (0, u32::MAX.into()),
+        _ => return,
+    };
+    schema.ensure_object().entry("minimum").or_insert(least.into());
+    schema.ensure_object().entry("maximum").or_insert(most.into());
+}

@@ -1,0 +1,144 @@
+//! What every request has in common: a node, a scope, and the agent in whose name it is made.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh::config::is_name;
+use knhk_mesh::{Mesh, SendError, Stopped};
+use serde_json::{Value, json};
+
+use super::arguments::{Arguments, Parameter};
+use super::route::{Route, describe_parameter};
+use crate::error::Error;
+use crate::state::{Host, Served};
+use crate::types::NAME;
+
+/// One of the two states that a node holds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Scope {
+    /// The state of the whole mesh.
+    #[default]
+    Mesh,
+    /// The state of the node's region.
+    Region,
+}
+
+impl Scope {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Scope::Mesh => "mesh",
+            Scope::Region => "region",
+        }
+    }
+
+    pub(crate) fn other(self) -> Scope {
+        match self {
+            Scope::Mesh => Scope::Region,
+            Scope::Region => Scope::Mesh,
+        }
+    }
+}
+
+impl Parameter for Scope {
+    fn parse(text: &str) -> Result<Self, String> {
+        let found = [Scope::Mesh, Scope::Region].into_iter().find(|scope| scope.name() == text);
+        found.ok_or_else(|| "expected `mesh` or `region`".into())
+    }
+
+    fn text(&self) -> String {
+        self.name().into()
+    }
+
+    fn schema() -> Value {
+        json!({ "type": "string", "enum": ["mesh", "region"] })
+    }
+}
+
+/// Who makes a request, and at which node. Every request to a node accepts these parameters, also
+/// where they have no effect, so that a client can always send them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Caller {
+    pub(crate) node: usize,
+    pub(crate) scope: Scope,
+    pub(crate) agent: Option<String>,
+}
+
+impl Caller {
+    pub(crate) fn put(&self, arguments: &mut Arguments) {
+        arguments.put("node", &self.node);
+        arguments.put("scope", &self.scope);
+        arguments.put("agent", &self.agent);
+    }
+
+    pub(super) fn take(arguments: &mut Arguments) -> Result<Self, Error> {
+        Ok(Caller {
+            node: arguments.take("node")?,
+            scope: arguments.take("scope")?,
+            agent: arguments.take("agent")?,
+        })
+    }
+
+    /// Describes the parameters that have an effect on `route`, in a process with so many `nodes`.
+    pub(crate) fn describe(route: &Route, nodes: usize) -> impl Iterator<Item = Value> {
+        let last = [json!({ "maximum": nodes.saturating_sub(1) })];
+        let name = [json!({ "pattern": NAME })];
+        let node = "The number of the node in `knhk-mesh dev`.";
+        let scope = "The state of the whole mesh, or that of the node's region.";
+        let agent = "The agent in whose name the request is made.";
+        let all = [
+            route.has_node.then(|| describe_parameter::<usize>("node", node, &last)),
+            route.has_scope.then(|| describe_parameter::<Scope>("scope", scope, &[])),
+            route.has_agent.then(|| describe_parameter::<Option<String>>("agent", agent, &name)),
+        ];
+        all.into_iter().flatten()
+    }
+}
+
+/// All that a handler can know besides its operation.
+pub struct Context {
+    pub(super) served: Served,
+    pub(super) caller: Caller,
+    pub(super) patience: Duration,
+}
+
+/// The second argument of a handler.
+pub(crate) trait FromContext: Sized {
+    fn from_context(context: Context) -> Result<Self, Error>;
+}
+
+impl FromContext for Served {
+    fn from_context(context: Context) -> Result<Self, Error> {
+        Ok(context.served)
+    }
+}
+
+/// The node that a request is for.
+pub(crate) struct Call {
+    /// The node, for the scope and the agent that the request names.
+    pub(crate) node: Mesh,
+    pub(crate) host: Arc<Host>,
+    pub(crate) served: Served,
+    pub(crate) scope: Scope,
+    pub(crate) agent: Option<String>,
+    /// How long the client wants to wait, if the operation waits.
+    pub(crate) patience: Duration,
+}
+
+impl FromContext for Call {
+    fn from_context(Context { served, caller, patience }: Context) -> Result<Self, Error> {
+        let Caller { node: number, scope, agent } = caller;
+        let mut node = served.node(number)?;
+        let host = served.nodes.host(number).ok_or(Stopped)?;
+        if scope == Scope::Region {
+            node = node.region();
+        }
+        if let Some(agent) = &agent {
+            if !is_name(agent) {
+                return Err(Error::usage(SendError::AgentName(agent.clone())));
+            }
+            node = node.named(agent);
+            host.seen.add(node.node_id(), agent);
+        }
+        Ok(Call { node, host, served, scope, agent, patience })
+    }
+}

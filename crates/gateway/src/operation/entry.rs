@@ -1,0 +1,95 @@
+//! An operation without its type, so that one table can hold all of them.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use schemars::SchemaGenerator;
+use serde_json::Value;
+
+use super::{Answer, Arguments, Caller, Context, Operation, Reply, Route};
+use crate::error::{Code, Error};
+use crate::state::Served;
+
+/// A request for an operation, whichever way it arrived.
+pub(crate) struct Incoming {
+    pub(crate) arguments: Arguments,
+    /// How long the client wants to wait, if the operation waits.
+    pub(crate) patience: Duration,
+    /// Whether it arrived on the socket, which only the owner of the node can open.
+    pub(crate) is_from_owner: bool,
+}
+
+/// An error, and the status with which it is answered.
+pub(crate) struct Refusal {
+    pub(crate) status: StatusCode,
+    pub(crate) error: Error,
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Self {
+        Refusal { status: error.kind().status(), error }
+    }
+}
+
+type Running = Pin<Box<dyn Future<Output = Result<Reply, Refusal>> + Send>>;
+
+/// A row in the table of operations.
+#[derive(Clone)]
+pub(crate) struct Entry {
+    pub(crate) route: Route,
+    pub(crate) run: fn(Served, Incoming) -> Running,
+    pub(crate) errors: fn() -> Vec<Code>,
+    pub(crate) describe_request: fn() -> Value,
+    pub(crate) describe_answer: fn(&mut SchemaGenerator) -> Value,
+}
+
+impl Entry {
+    pub(crate) fn of<O: Operation>() -> Self {
+        Entry {
+            route: O::ROUTE,
+            run: |served, incoming| Box::pin(run::<O>(served, incoming)),
+            errors: O::errors,
+            describe_request: O::describe,
+            describe_answer: O::Answer::describe,
+        }
+    }
+}
+
+async fn run<O: Operation>(served: Served, incoming: Incoming) -> Result<Reply, Refusal> {
+    let route = O::ROUTE;
+    let Incoming { mut arguments, patience, is_from_owner } = incoming;
+    let caller = admit(&route, &mut arguments, is_from_owner)?;
+    let operation = O::decode(&mut arguments)?;
+    arguments.refuse_others()?;
+    let error = match operation.run(Context { served, caller, patience }).await {
+        Ok(answer) => return Ok(answer.into_reply()),
+        Err(error) => error,
+    };
+    let code = error.kind();
+    // This lets every test check that the declaration is true.
+    debug_assert!(
+        Code::OF_ANY_REQUEST.contains(&code) || O::errors().contains(&code),
+        "{} does not declare the error {code}",
+        route.id
+    );
+    let is_conflict = route.selects_nodes && code == Code::Usage;
+    Err(Refusal { status: if is_conflict { StatusCode::CONFLICT } else { code.status() }, error })
+}
+
+/// Checks that the client may use `route`, and takes the parameters that all routes have.
+fn admit(route: &Route, arguments: &mut Arguments, is_from_owner: bool) -> Result<Caller, Error> {
+    if route.is_socket_only && !is_from_owner {
+        let message = "this operation is only available on the node's socket";
+        let help = "use the command line, or control.sock in the data folder";
+        return Err(Error::with_code(Code::Denied, message, help));
+    }
+    if route.has_optional_body && arguments.body.is_empty() {
+        arguments.body = "{}".into();
+    }
+    if !route.has_node {
+        // These operations have always ignored their query.
+        arguments.query.clear();
+    }
+    Caller::take(arguments)
+}

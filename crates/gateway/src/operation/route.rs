@@ -1,0 +1,137 @@
+//! Where an operation is found, who may use it, and how its parameters are described.
+
+use hyper::Method;
+use serde_json::{Map, Value, json};
+
+use super::arguments::Parameter;
+
+/// A method on a path, and what the server has to know about it.
+#[derive(Clone, Debug)]
+pub struct Route {
+    pub(crate) method: Method,
+    /// The path in the syntax of axum. Only its last part can be a parameter.
+    pub(crate) path: &'static str,
+    pub(crate) id: &'static str,
+    pub(crate) summary: &'static str,
+    pub(crate) has_node: bool,
+    pub(crate) has_scope: bool,
+    pub(crate) has_agent: bool,
+    pub(crate) waits: bool,
+    pub(crate) is_socket_only: bool,
+    pub(crate) has_optional_body: bool,
+    pub(crate) selects_nodes: bool,
+}
+
+impl Route {
+    const fn new(method: Method, path: &'static str) -> Self {
+        Route {
+            method,
+            path,
+            id: "",
+            summary: "",
+            has_node: true,
+            has_scope: false,
+            has_agent: false,
+            waits: false,
+            is_socket_only: false,
+            has_optional_body: false,
+            selects_nodes: false,
+        }
+    }
+
+    pub(crate) const fn get(path: &'static str) -> Self {
+        Route::new(Method::GET, path)
+    }
+
+    pub(crate) const fn put(path: &'static str) -> Self {
+        Route::new(Method::PUT, path)
+    }
+
+    pub(crate) const fn post(path: &'static str) -> Self {
+        Route::new(Method::POST, path)
+    }
+
+    pub(crate) const fn delete(path: &'static str) -> Self {
+        Route::new(Method::DELETE, path)
+    }
+
+    pub(crate) const fn named(mut self, id: &'static str, summary: &'static str) -> Self {
+        self.id = id;
+        self.summary = summary.trim_ascii();
+        self
+    }
+
+    /// The operation is about the whole process, and not about one of its nodes.
+    pub(crate) const fn without_node(mut self) -> Self {
+        self.has_node = false;
+        self
+    }
+
+    /// The parameter `scope` has an effect.
+    pub(crate) const fn in_scope(mut self) -> Self {
+        self.has_scope = true;
+        self
+    }
+
+    /// The parameter `agent` has an effect.
+    pub(crate) const fn by_agent(mut self) -> Self {
+        self.has_agent = true;
+        self
+    }
+
+    /// The operation waits for as long as the client asks it to.
+    pub(crate) const fn waits(mut self) -> Self {
+        self.waits = true;
+        self
+    }
+
+    /// The token is not enough: the operation names files, returns a secret or removes members.
+    pub(crate) const fn socket_only(mut self) -> Self {
+        self.is_socket_only = true;
+        self
+    }
+
+    /// An empty body counts as `{}`.
+    pub(crate) const fn optional_body(mut self) -> Self {
+        self.has_optional_body = true;
+        self
+    }
+
+    /// It depends on the running nodes whether a request is right. So if the handler refuses it as
+    /// wrong, the status is that of a conflict.
+    pub(crate) const fn selects_nodes(mut self) -> Self {
+        self.selects_nodes = true;
+        self
+    }
+
+    /// Returns the path up to its parameter, or all of it.
+    pub(crate) fn start(&self) -> &'static str {
+        self.path.split_once('{').map_or(self.path, |(start, _)| start)
+    }
+
+    /// Describes the parameter in the path.
+    pub(crate) fn describe_name(&self, name: &str, keywords: &[Value]) -> Value {
+        debug_assert_eq!(self.path[self.start().len()..].trim_matches(['{', '*', '}']), name);
+        let mut schema = merged(&json!({ "type": "string", "minLength": 1 }), keywords);
+        let about = schema.remove("description");
+        let mut described = json!({ "name": name, "in": "path", "required": true });
+        described["schema"] = schema.into();
+        about.into_iter().for_each(|about| described["description"] = about);
+        described
+    }
+}
+
+/// Describes a parameter in the query.
+pub(crate) fn describe_parameter<T: Parameter>(name: &str, about: &str, more: &[Value]) -> Value {
+    json!({
+        "name": name,
+        "in": "query",
+        "required": false,
+        "description": about.trim(),
+        "schema": merged(&T::schema(), more),
+    })
+}
+
+fn merged(schema: &Value, keywords: &[Value]) -> Map<String, Value> {
+    [schema].into_iter().chain(keywords).filter_map(Value::as_object).flat_map(Map::clone).collect()
+}

@@ -1,0 +1,204 @@
+//! `/v1/invitations` makes invitations. `/v1/denials` has the nodes that the operator denied or
+//! removed.
+
+use std::time::Duration;
+
+use hyper::body::Bytes;
+use knhk_mesh::admission::{self, AdmissionError, Denial, InviteError, NotAdmitted};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Code, Error};
+use crate::operation::{Call, JsonBody, operation};
+
+/// What an invitation grants.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Grant {
+    /// How many nodes may use it; any number if absent.
+    #[schemars(range(min = 1, max = 1_000))]
+    pub uses: Option<u32>,
+    /// How long it can be used; 24 hours if absent.
+    #[schemars(range(min = 1_000))]
+    pub within_ms: Option<u64>,
+    /// The only region in which the nodes become members; any if absent.
+    pub region: Option<String>,
+    /// Whether the nodes may invite others.
+    pub inviter: bool,
+    /// Whether the nodes may not become leaders.
+    pub no_lead: bool,
+}
+
+/// What an invitation grants.
+// Programs may build a `Grant` from its fields, so later fields stand beside it.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "Grant")]
+#[non_exhaustive]
+pub struct WholeGrant {
+    /// What every release can grant.
+    #[serde(flatten)]
+    pub grant: Grant,
+    /// Whether the nodes are ephemeral: they never count for a quorum, and are gone when they stop.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ephemeral: bool,
+}
+
+/// An invitation.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Invited {
+    /// The line of text. It is a secret.
+    pub invitation: String,
+    /// When it ends.
+    pub until_ms: u64,
+}
+
+/// The effect of a denial.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Denied {
+    /// The id of the node.
+    pub node: String,
+    /// False if the denial was in force already.
+    pub new: bool,
+    /// Whether the invitations of this node ended.
+    pub invitations_ended: bool,
+    /// The number of records of the node that this one has deleted.
+    #[serde(default)]
+    pub records: usize,
+}
+
+/// A node that is denied or forgotten.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Excluded {
+    /// Its id.
+    pub node: String,
+    /// When the operator decided it, in milliseconds since 1970.
+    pub at_ms: u64,
+    /// The last incarnation that was forgotten; null if the node is denied.
+    pub up_to: Option<u64>,
+}
+
+impl WholeGrant {
+    /// Returns a grant for lasting nodes, or for `ephemeral` ones.
+    #[must_use]
+    pub fn new(grant: Grant, ephemeral: bool) -> Self {
+        WholeGrant { grant, ephemeral }
+    }
+}
+
+impl JsonBody for WholeGrant {}
+
+operation! {
+    /// Makes an invitation.
+    Invite {
+        route: post("/v1/invitations").socket_only(),
+        body: { grant: WholeGrant },
+        answer: Invited,
+        errors: [OpenMesh, Conflict],
+        handler: invite,
+    }
+}
+
+async fn invite(Invite { grant }: Invite, call: Call) -> Result<Invited, Error> {
+    let WholeGrant { grant, ephemeral } = grant;
+    let Grant { uses, within_ms, region, inviter, no_lead } = grant;
+    let usual = admission::Grant::default();
+    let within = within_ms.map_or(usual.within, Duration::from_millis);
+    let grant = admission::Grant { uses, within, region, inviter, may_lead: !no_lead };
+    let made = match ephemeral {
+        true => call.node.invite_ephemeral(grant).await,
+        false => call.node.invite(grant).await,
+    };
+    let made = made.map_err(|error| {
+        let (code, help) = match error {
+            InviteError::NotNeeded => {
+                (Code::OpenMesh, "start other nodes with `knhk-mesh run --seeds ADDRESS`")
+            }
+            InviteError::NotAnInviter | InviteError::NoOperatorKey => (
+                Code::Denied,
+                "run the command on that machine. If it is gone, copy operator.key into the data \
+                 folder of this node, and restart it",
+            ),
+            InviteError::Denied => (Code::Denied, "run the command on a machine that is a member"),
+            InviteError::Region(_) => (Code::Denied, "name this region, or ask another inviter"),
+            InviteError::OutOfRange => (Code::Usage, "choose other limits"),
+            InviteError::EphemeralInviter => (Code::Usage, "choose one of the two"),
+            InviteError::Version(_) => (
+                Code::Conflict,
+                "upgrade every member, or retire those that are gone: `knhk-mesh retire NODE`",
+            ),
+            _ => (Code::Failed, "check the disk of the node, and try again"),
+        };
+        Error::with_code(code, error, help)
+    })?;
+    Ok(Invited { invitation: made.to_string(), until_ms: made.until.0 })
+}
+
+operation! {
+    /// Passes the body, a denial that the operator signed, to the mesh.
+    Deny {
+        route: post("/v1/denials").socket_only(),
+        body: { signed: Bytes },
+        answer: Denied,
+        errors: [Conflict, NoAdmissionKey, NotStored],
+        handler: deny,
+    }
+}
+
+/// A denial for ever also ends the invitations of this node, because the denied one may know them.
+async fn deny(Deny { signed }: Deny, call: Call) -> Result<Denied, Error> {
+    let denial =
+        Denial::decode(&signed).map_err(|_| Error::usage("the body is not a signed denial"))?;
+    if denial.node == call.node.node_id() {
+        let help = "run the command on another machine, with a copy of the operator's key: --key \
+                    FILE";
+        let message = "a node does not remove itself: everything that it wrote would be deleted";
+        return Err(Error::with_code(Code::Conflict, message, help));
+    }
+    let denied = denial.node.to_string();
+    let for_ever = denial.is_for_ever();
+    let node = denial.node;
+    let held = call.node.records_of(node).await?;
+    let new = call.node.deny(denial).await.map_err(|error| failed(&error))?;
+    let records = held.saturating_sub(call.node.records_of(node).await?);
+    let ended = for_ever && call.node.end_invitations().await.map_err(|error| failed(&error))?;
+    Ok(Denied { node: denied, new, invitations_ended: ended, records })
+}
+
+operation! {
+    /// Lists the nodes that are denied or forgotten.
+    ListDenials {
+        route: get("/v1/denials"),
+        answer: Vec<Excluded>,
+        errors: [],
+        handler: list_denials,
+    }
+}
+
+async fn list_denials(_: ListDenials, call: Call) -> Result<Vec<Excluded>, Error> {
+    let all = call.node.denials().await?;
+    let one = |denial: &Denial| {
+        let up_to = (!denial.is_for_ever()).then_some(denial.up_to.0);
+        Excluded { node: denial.node.to_string(), at_ms: denial.at.0, up_to }
+    };
+    Ok(all.iter().map(one).collect())
+}
+
+fn failed(error: &AdmissionError) -> Error {
+    let failed = |code, help| Error::with_code(code, error, help);
+    match error {
+        AdmissionError::NoKey => failed(
+            Code::NoAdmissionKey,
+            "a mesh can deny nodes only if mesh.admission_key was set when it was founded",
+        ),
+        AdmissionError::Refused(NotAdmitted::Signature) => {
+            failed(Code::Denied, "use the key whose id is mesh.admission_key")
+        }
+        AdmissionError::Io { .. } | AdmissionError::NotStored(_) => {
+            failed(Code::NotStored, "check the disk of the node")
+        }
+        _ => failed(Code::Failed, "nothing was changed"),
+    }
+}

@@ -1,0 +1,276 @@
+//! Agents and their numbers: `/v1/agents` and `/v1/summaries/{key}`.
+
+use std::collections::BTreeMap;
+
+use knhk_mesh::{AgentError, AgentState, AggregateError, Filter, FoundAgent, Mesh};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::error::{Code, Error};
+use crate::operation::{Call, JsonBody, operation};
+pub use crate::types::Attach;
+use crate::types::{NAME, StateName};
+
+/// The most agents in one list.
+const MAX_LISTED: usize = 10_000;
+
+/// The agents that match.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Found {
+    /// How many they are.
+    pub total: u64,
+    /// Some or all of them.
+    pub agents: Vec<Agent>,
+    /// How many nodes were asked.
+    pub asked: usize,
+    /// How many of these did not answer.
+    pub unanswered: usize,
+    /// How long the search took.
+    pub took_us: u64,
+}
+
+/// An agent.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Agent {
+    /// Where to send messages: `name@node`.
+    pub address: String,
+    /// The id of its node.
+    pub node: String,
+    /// The region of its node.
+    pub region: String,
+    /// What it can do.
+    pub skills: Vec<String>,
+    /// Its state.
+    #[schemars(with = "StateName")]
+    pub state: AgentState,
+    /// What it says about its work.
+    pub note: String,
+}
+
+operation! {
+    /// Lists the agents of the mesh that match.
+    FindAgents {
+        route: get("/v1/agents"),
+        query: {
+            /// The skill of the agents to find.
+            skill: Option<String>,
+            /// The state of the agents to find.
+            state: Option<AgentState>,
+            /// The region of the agents to find.
+            region: Option<String>,
+            /// The most agents to list.
+            limit: Option<usize>,
+        },
+        answer: Found,
+        errors: [],
+        handler: find_agents,
+    }
+}
+
+async fn find_agents(wanted: FindAgents, Call { node, .. }: Call) -> Result<Found, Error> {
+    let FindAgents { skill, state, region, limit } = wanted;
+    let limit = limit.unwrap_or(Filter::default().limit).min(MAX_LISTED);
+    let filter = Filter { skill, state, region, limit };
+    let start = tokio::time::Instant::now();
+    let knhk_mesh::Found { total, agents, asked, unanswered } = node.find(filter).await?;
+    let took_us = start.elapsed().as_micros() as u64;
+    let agents = agents.into_iter().map(|FoundAgent { address, node, region, agent }| {
+        let knhk_mesh::Agent { skills, state, note, .. } = agent;
+        Agent { address, node: node.to_string(), region, skills, state, note }
+    });
+    Ok(Found { total, agents: agents.collect(), asked, unanswered, took_us })
+}
+
+impl JsonBody for Attach {}
+
+operation! {
+    /// Attaches an agent to the node, or updates and renews it.
+    AttachAgent {
+        route: put("/v1/agents/{name}"),
+        path: { name: String = json!({ "pattern": NAME }) },
+        body: { about: Attach },
+        answer: Agent,
+        errors: [Conflict, QuotaExceeded],
+        handler: attach_agent,
+    }
+}
+
+async fn attach_agent(
+    AttachAgent { name, about }: AttachAgent,
+    call: Call,
+) -> Result<Agent, Error> {
+    let region = call.node.status().await?.region;
+    Ok(describe(&call.node, call.host.attach(&name, about)?, region))
+}
+
+operation! {
+    /// Detaches an agent. Its messages and claims stay.
+    DetachAgent {
+        route: delete("/v1/agents/{name}"),
+        path: { name: String = json!({ "pattern": NAME }) },
+        answer: Agent,
+        errors: [],
+        handler: detach_agent,
+    }
+}
+
+async fn detach_agent(DetachAgent { name }: DetachAgent, call: Call) -> Result<Agent, Error> {
+    let region = call.node.status().await?.region;
+    let said = call.host.detach(&name).ok_or_else(|| {
+        let message = format!("no client has attached an agent called {name:?} to this node");
+        Error::with_code(Code::NotFound, message, "see `knhk-mesh agents`")
+    })?;
+    Ok(Agent { state: AgentState::Gone, ..describe(&call.node, said, region) })
+}
+
+fn describe(node: &Mesh, agent: knhk_mesh::Agent, region: String) -> Agent {
+    let knhk_mesh::Agent { name, skills, state, note } = agent;
+    let address = format!("{name}@{}", node.name());
+    Agent { address, node: node.node_id().to_string(), region, skills, state, note }
+}
+
+/// What all agents report under a key.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Summary {
+    /// The key.
+    pub key: String,
+    /// The totals of the mesh.
+    #[serde(flatten)]
+    pub mesh: Totals,
+    /// The regions of which no node is included.
+    pub lost_regions: Vec<String>,
+    /// The totals of each region.
+    pub regions: BTreeMap<String, Totals>,
+}
+
+/// The figures of the mesh or of a region. Most are null if no agent is included.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Totals {
+    /// The number of agents that reported.
+    pub count: u64,
+    /// The sum.
+    pub sum: Option<f64>,
+    /// The weighted average.
+    pub avg: Option<f64>,
+    /// The least number.
+    pub min: Option<f64>,
+    /// The greatest number.
+    pub max: Option<f64>,
+    /// An estimate of the median.
+    pub p50: Option<f64>,
+    /// An estimate of the 90th percentile.
+    pub p90: Option<f64>,
+    /// An estimate of the 99th percentile.
+    pub p99: Option<f64>,
+    /// The share of the reporting nodes that is included, 0-1.
+    pub coverage: f64,
+    /// The time since the oldest of these confirmed its numbers.
+    pub age_ms: u64,
+}
+
+impl Totals {
+    fn of(totals: &knhk_mesh::Totals, key: &str) -> Self {
+        let stats = totals.keys.get(key);
+        Totals {
+            count: stats.map_or(0, |stats| stats.count),
+            sum: stats.map(|stats| stats.sum),
+            avg: stats.map(|stats| stats.avg),
+            min: stats.map(|stats| stats.min),
+            max: stats.map(|stats| stats.max),
+            p50: stats.map(|stats| stats.p50),
+            p90: stats.map(|stats| stats.p90),
+            p99: stats.map(|stats| stats.p99),
+            coverage: totals.coverage(),
+            age_ms: totals.age.as_millis() as u64,
+        }
+    }
+}
+
+operation! {
+    /// Returns the totals of what all agents report under a key.
+    GetSummary {
+        route: get("/v1/summaries/{key}"),
+        path: { key: String },
+        answer: Summary,
+        errors: [NoLeaders, NoMajority],
+        handler: get_summary,
+    }
+}
+
+async fn get_summary(GetSummary { key }: GetSummary, call: Call) -> Result<Summary, Error> {
+    let all = call.node.aggregate().await.map_err(|error| match error {
+        AggregateError::NoLeaders => {
+            Error::with_code(Code::NoLeaders, error, "see `knhk-mesh leaders`")
+        }
+        AggregateError::NoMajority => {
+            Error::with_code(Code::NoMajority, error, "see `knhk-mesh leaders`")
+        }
+        AggregateError::Stopped(stopped) => stopped.into(),
+    })?;
+    // The nodes that are missing may have the key.
+    if !all.mesh.keys.contains_key(&key) && all.mesh.nodes == all.mesh.expected_nodes {
+        let keys = Vec::from_iter(all.mesh.keys.into_keys());
+        let help = format!("a report takes three seconds to arrive; the keys are {keys:?}");
+        return Err(Error::with_code(Code::NotFound, format!("no agent reports {key:?}"), &help));
+    }
+    let regions = all.regions.iter().map(|(name, totals)| (name.clone(), Totals::of(totals, &key)));
+    Ok(Summary {
+        mesh: Totals::of(&all.mesh, &key),
+        lost_regions: all.lost_regions().map(Into::into).collect(),
+        regions: regions.collect(),
+        key,
+    })
+}
+
+/// The number of an agent.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Report {
+    /// The number.
+    pub value: f64,
+    /// Its weight in the average (default 1).
+    #[schemars(range(min = 0))]
+    pub weight: Option<f64>,
+}
+
+impl JsonBody for Report {}
+
+operation! {
+    /// Sets the number that the node or an attached agent contributes.
+    ReportNumber {
+        route: put("/v1/summaries/{key}").by_agent(),
+        path: { key: String = json!({ "pattern": NAME }) },
+        body: { report: Report },
+        answer: Report,
+        errors: [Overflow, QuotaExceeded],
+        handler: report,
+    }
+}
+
+async fn report(ReportNumber { key, report }: ReportNumber, call: Call) -> Result<Report, Error> {
+    let weight = report.weight.unwrap_or(1.0);
+    if (report.value * weight).is_infinite() {
+        let message = "the product of the value and the weight is too large";
+        return Err(Error::with_code(Code::Overflow, message, "report smaller numbers"));
+    }
+    call.node.report_weighted(&key, report.value, weight)?;
+    Ok(report)
+}
+
+impl From<AgentError> for Error {
+    fn from(error: AgentError) -> Self {
+        match error {
+            AgentError::NotAttached(_) => {
+                Error::with_code(Code::NotFound, error, "attach it with `knhk-mesh attach NAME`")
+            }
+            AgentError::Taken(_) => {
+                Error::with_code(Code::Conflict, error, "see `knhk-mesh agents`")
+            }
+            AgentError::TooMany { .. } => {
+                Error::with_code(Code::QuotaExceeded, error, "use fewer of them")
+            }
+            _ => Error::usage(error),
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! `POST /v1/backup`: writes a backup into a new file on the machine of the node.
+
+use std::path::Path;
+
+use knhk_mesh::Stopped;
+use knhk_mesh::storage::backup::{BackupError, Keys};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Code, Error};
+use crate::operation::{Call, JsonBody, operation};
+
+/// The backup to write.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "Wanted")]
+#[non_exhaustive]
+pub struct Backup {
+    /// The absolute path, because a node and its clients have different working directories.
+    pub file: String,
+    /// Whether the file also holds the keys of the node and the operator, which are secrets.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub with_keys: bool,
+}
+
+impl Backup {
+    /// Returns a backup into `file`, with or without the keys.
+    #[must_use]
+    pub fn new(file: impl Into<String>, with_keys: bool) -> Self {
+        Backup { file: file.into(), with_keys }
+    }
+}
+
+impl JsonBody for Backup {}
+
+/// A backup that was written.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct BackedUp {
+    /// The path of the file.
+    pub file: String,
+    /// The number of the node's own records.
+    pub records: u64,
+    /// The start of the node at which it was written.
+    pub incarnation: u64,
+    /// The number of claims; null if no leader answered and the node has no log of them.
+    pub claims: Option<u64>,
+    /// Whether the file holds the keys.
+    #[serde(default)]
+    pub with_keys: bool,
+}
+
+operation! {
+    /// Writes a backup into a new file.
+    BackUp {
+        route: post("/v1/backup").socket_only(),
+        body: { backup: Backup },
+        answer: BackedUp,
+        errors: [Conflict, NoStore, Output, Busy, DiskFailed],
+        handler: back_up,
+    }
+}
+
+async fn back_up(BackUp { backup }: BackUp, call: Call) -> Result<BackedUp, Error> {
+    let Backup { file, with_keys } = backup;
+    if !Path::new(&file).is_absolute() {
+        return Err(Error::usage("file has to be the absolute path of the new file"));
+    }
+    let keys = if with_keys { Keys::Included } else { Keys::LeftOut };
+    let done = call.node.back_up_with(&file, keys).await.map_err(|error| failed(&error))?;
+    let (records, incarnation) = (done.own.records, done.own.incarnation.0);
+    Ok(BackedUp { file, records, incarnation, claims: done.claims, with_keys })
+}
+
+fn failed(error: &BackupError) -> Error {
+    let failed = |code, help| Error::with_code(code, error, help);
+    match error {
+        BackupError::Stopped => Stopped.into(),
+        BackupError::Exists { .. } => failed(Code::Conflict, "choose another file"),
+        BackupError::NoStore => failed(
+            Code::NoStore,
+            "start the node with --data-dir, so that it keeps its records on disk",
+        ),
+        BackupError::Failed => failed(Code::DiskFailed, "check the disk of the node"),
+        BackupError::Busy => failed(Code::Busy, "try again later"),
+        _ => failed(
+            Code::Output,
+            "choose a folder that the node can write to, on a disk with free space",
+        ),
+    }
+}

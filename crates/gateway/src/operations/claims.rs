@@ -1,0 +1,301 @@
+//! `/v1/claims` and `/v1/leaders`. The client renews its claims itself, so they expire if it dies.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use knhk_mesh::identity::NodeId;
+use knhk_mesh::key_file;
+use knhk_mesh::leaders::{
+    self, Action, ClaimError, ClaimInfo, ClaimState, FoundError, ObstacleKind,
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::error::{Code, Error};
+use crate::operation::{Call, JsonBody, operation};
+use crate::types::key_schema;
+
+type Names = BTreeMap<NodeId, String>;
+
+/// What to do with a claim.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Verb {
+    /// Gets the claim.
+    Take,
+    /// Keeps it.
+    Renew,
+    /// Frees it.
+    Release,
+    /// Marks it as done.
+    Done,
+}
+
+/// A request about one claim. It can be repeated.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(extend("anyOf" = [
+    { "properties": { "action": { "enum": ["release", "done"] } } },
+    {
+        "required": ["ttl_ms"],
+        "properties": { "ttl_ms": { "minimum": 1_000, "maximum": 86_400_000 } },
+    },
+]))]
+pub struct Act {
+    /// What to do.
+    pub action: Verb,
+    /// A random number that identifies the holder, the same in all its requests.
+    pub nonce: u64,
+    /// For how long to take or renew the claim.
+    #[serde(default)]
+    pub ttl_ms: u64,
+}
+
+/// The answer to a request about a claim.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Acted {
+    /// The fence, if the client holds the claim now.
+    pub fence: Option<u64>,
+}
+
+/// A claim that is held or done.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Claim {
+    /// Its name.
+    pub name: String,
+    /// `held` or `done`.
+    pub state: String,
+    /// The name of the holder's node, or `agent@node`.
+    pub holder: String,
+    /// The id of that node.
+    pub node: String,
+    /// The fence of the holder.
+    pub fence: u64,
+    /// The time until the claim is free, unless it is renewed.
+    pub left_ms: u64,
+}
+
+/// The leaders of the mesh or of a region.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Group {
+    /// The region; null for the mesh.
+    pub region: Option<String>,
+    /// It rises with each recovery.
+    pub epoch: u16,
+    /// It rises with each election.
+    pub term: u64,
+    /// The name of the leader; null if none with a majority answers.
+    pub leader: Option<String>,
+    /// The names of the voters.
+    pub voters: Vec<String>,
+    /// Those that do not answer the leader.
+    pub silent: Vec<String>,
+}
+
+/// Starts a group of leaders at this node.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Found {
+    /// Whether it replaces a group whose majority is gone.
+    pub recover: bool,
+    /// The absolute path of the operator's key, if the node does not hold it.
+    pub key: Option<PathBuf>,
+}
+
+fn name_of(node: &NodeId, names: &Names) -> String {
+    names.get(node).cloned().unwrap_or_else(|| node.short())
+}
+
+pub(super) fn describe(claim: ClaimInfo, names: &Names) -> Claim {
+    let node = name_of(&claim.node, names);
+    Claim {
+        name: claim.name,
+        state: if claim.state == ClaimState::Done { "done" } else { "held" }.into(),
+        holder: if claim.agent.is_empty() { node } else { format!("{}@{node}", claim.agent) },
+        node: claim.node.to_string(),
+        fence: claim.fence,
+        left_ms: claim.left.as_millis() as u64,
+    }
+}
+
+impl From<ClaimError> for Error {
+    fn from(error: ClaimError) -> Self {
+        let (code, help) = match error {
+            ClaimError::Stopped(stopped) => return stopped.into(),
+            ClaimError::Invalid(_) => (Code::Usage, "choose another value"),
+            ClaimError::Lost => (Code::Lost, "stop the work, and take the claim again"),
+            ClaimError::Unavailable => {
+                (Code::NoMajority, "`knhk-mesh leaders` shows which nodes have to be reachable")
+            }
+            ClaimError::NoLeaders => {
+                (Code::NoLeaders, "run `knhk-mesh leaders init` once, on one node")
+            }
+            _ => (
+                Code::QuotaExceeded,
+                "wait until claims expire, and free claims that need not stay",
+            ),
+        };
+        Error::with_code(code, error, help)
+    }
+}
+
+/// The error of a request that has just failed, with the reason why no leader answered.
+async fn explained(call: &Call, error: ClaimError) -> Error {
+    let is_stopped = matches!(error, ClaimError::Unavailable | ClaimError::NoLeaders);
+    let plain = Error::from(error);
+    if is_stopped
+        && let Ok(obstacle) = call.node.claims_obstacle().await
+        && obstacle.kind != ObstacleKind::NoLeaders
+    {
+        return Error { message: obstacle.cause, help: obstacle.remedy, ..plain };
+    }
+    plain
+}
+
+fn taken(claim: &Claim) -> Error {
+    let Claim { name, holder, .. } = claim;
+    let left = knhk_mesh::in_words(Duration::from_millis(claim.left_ms));
+    let error = if claim.state == "done" {
+        let message = format!("{name} was done by {holder}, and nobody gets it for another {left}");
+        Error::with_code(Code::Done, message, "use another name to do the work again")
+    } else {
+        let message =
+            format!("{name} is held by {holder} for another {left}, unless it is renewed");
+        Error::with_code(
+            Code::Taken,
+            message,
+            "take another task, or wait for this one with --wait",
+        )
+    };
+    error.with(&json!(claim))
+}
+
+impl JsonBody for Act {}
+
+operation! {
+    /// Takes, renews or releases a claim, or marks it as done.
+    ActOnClaim {
+        route: post("/v1/claims/{*name}").in_scope().by_agent(),
+        path: { name: String = key_schema() },
+        body: { act: Act },
+        answer: Acted,
+        errors: [KeyLength, Taken, Done, Lost, QuotaExceeded, NoMajority, NoLeaders],
+        handler: act_on_claim,
+    }
+}
+
+async fn act_on_claim(ActOnClaim { name, act }: ActOnClaim, call: Call) -> Result<Acted, Error> {
+    if name.len() > 255 {
+        let message = "the name of a claim has 1 to 255 bytes";
+        return Err(Error::with_code(Code::KeyLength, message, "choose a shorter name"));
+    }
+    let Act { action, nonce, ttl_ms } = act;
+    let action = match action {
+        Verb::Take => Action::Take(Duration::from_millis(ttl_ms)),
+        Verb::Renew => Action::Renew(Duration::from_millis(ttl_ms)),
+        Verb::Release => Action::Release,
+        Verb::Done => Action::Done,
+    };
+    match call.node.act_on_claim(&name, nonce, action).await {
+        Err(ClaimError::Taken(by)) => Err(taken(&describe(*by, &call.node.names().await?))),
+        Err(error) => Err(explained(&call, error).await),
+        Ok(fence) => Ok(Acted { fence }),
+    }
+}
+
+operation! {
+    /// Lists the claims that are held or done.
+    ListClaims {
+        route: get("/v1/claims").in_scope(),
+        query: {
+            /// The first characters of the names; without it, all claims.
+            prefix: String,
+        },
+        answer: Vec<Claim>,
+        errors: [NoMajority, NoLeaders],
+        handler: list_claims,
+    }
+}
+
+async fn list_claims(ListClaims { prefix }: ListClaims, call: Call) -> Result<Vec<Claim>, Error> {
+    let claims = match call.node.claims(&prefix).await {
+        Ok(claims) => claims,
+        Err(error) => return Err(explained(&call, error).await),
+    };
+    let names = call.node.names().await?;
+    Ok(claims.into_iter().map(|claim| describe(claim, &names)).collect())
+}
+
+operation! {
+    /// Lists the groups of leaders.
+    ListLeaders {
+        route: get("/v1/leaders"),
+        answer: Vec<Group>,
+        errors: [],
+        handler: list_leaders,
+    }
+}
+
+async fn list_leaders(_: ListLeaders, call: Call) -> Result<Vec<Group>, Error> {
+    let names = call.node.names().await?;
+    let sorted = |nodes: &[NodeId]| {
+        let mut all: Vec<String> = nodes.iter().map(|node| name_of(node, &names)).collect();
+        all.sort_unstable();
+        all
+    };
+    let describe = |(group, silent): (leaders::Group, Option<Vec<NodeId>>)| Group {
+        leader: silent.is_some().then(|| name_of(&group.leader, &names)),
+        voters: sorted(&group.voters),
+        silent: sorted(&silent.unwrap_or_default()),
+        region: group.region,
+        epoch: group.epoch,
+        term: group.term,
+    };
+    Ok(call.node.check_leaders().await.into_iter().map(describe).collect())
+}
+
+impl JsonBody for Found {}
+
+operation! {
+    /// Starts a group of leaders at this node.
+    StartLeaders {
+        route: post("/v1/leaders").in_scope().socket_only(),
+        body: { how: Found },
+        answer: Vec<Group>,
+        errors: [Conflict],
+        handler: start_leaders,
+    }
+}
+
+async fn start_leaders(
+    StartLeaders { how }: StartLeaders,
+    call: Call,
+) -> Result<Vec<Group>, Error> {
+    let Found { recover, key } = how;
+    let key = key.map(|file| key_file::load(&file)).transpose();
+    let key =
+        key.map_err(|error| Error::with_code(Code::Usage, error, "name a copy of operator.key"))?;
+    let founded = match recover {
+        true => call.node.recover_leaders(key.as_ref()).await,
+        false => call.node.init_leaders(key.as_ref()).await,
+    };
+    founded.map_err(|error| {
+        let (code, help) = match error {
+            FoundError::Exists | FoundError::Works => {
+                (Code::Conflict, "`knhk-mesh leaders` shows them")
+            }
+            FoundError::WorksElsewhere { .. } => (
+                Code::Conflict,
+                "nothing was changed. Check the network of this node; `knhk-mesh leaders` on that \
+                 member shows the leader",
+            ),
+            FoundError::NoOperatorKey => (Code::Denied, "name a copy of operator.key: --key FILE"),
+            FoundError::MayNotLead => (Code::Denied, "run the command on another node"),
+            _ => (Code::Failed, "check the node and its disk, and try again"),
+        };
+        Error::with_code(code, error, help)
+    })?;
+    list_leaders(ListLeaders::new(), call).await
+}

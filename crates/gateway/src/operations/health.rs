@@ -1,0 +1,123 @@
+//! What works at a node, as a part of `/v1/status`, and `/v1/ready` for probes.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::error::{Code, Error};
+use crate::operation::{Call, operation};
+use crate::types::Problem;
+
+/// What works at a node. A node of release 0.1.0 does not send it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Health {
+    /// Whether the node is a member, and neither writes nor claims fail.
+    pub ready: bool,
+    /// Whether writes are acknowledged, as far as there is room for them.
+    pub can_write: bool,
+    /// `work`, `fail`, or `off` in a mesh without leaders.
+    pub claims: String,
+    /// The members for which direct messages wait.
+    pub undelivered: Vec<Undelivered>,
+    /// How full everything is that refuses when it is full.
+    pub quotas: Vec<Quota>,
+    /// The pass and the certificates of the node, unless they never end.
+    pub credentials: Vec<Credential>,
+}
+
+/// The direct messages that wait for one member.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Undelivered {
+    /// The name of the member.
+    pub to: String,
+    /// The number of messages.
+    pub messages: usize,
+    /// Whether the member is here.
+    pub here: bool,
+}
+
+/// Something that refuses when it is full.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Quota {
+    /// A name for programs, which does not change.
+    pub name: String,
+    /// How much is in use: bytes for `outbox` and `inbox`, and otherwise a number.
+    pub used: usize,
+    /// How much can be.
+    pub limit: usize,
+}
+
+/// A pass or a certificate that ends.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Credential {
+    /// `pass`, `certificate` or `authority`.
+    pub kind: String,
+    /// When it ends, in milliseconds since 1970.
+    pub until_ms: u64,
+    /// The time until then; 0 if it has ended.
+    pub left_s: u64,
+}
+
+impl From<&knhk_mesh::health::Health> for Health {
+    fn from(health: &knhk_mesh::health::Health) -> Self {
+        let undelivered = health.undelivered.iter().map(|one| Undelivered {
+            to: one.name.clone(),
+            messages: one.messages,
+            here: one.is_here,
+        });
+        let quotas = health.quotas.iter().map(|one| Quota {
+            name: one.kind.name().into(),
+            used: one.used,
+            limit: one.limit,
+        });
+        let credentials = health.credentials.iter().map(|one| Credential {
+            kind: one.kind.name().into(),
+            until_ms: one.until.0,
+            left_s: one.left.as_secs(),
+        });
+        Health {
+            ready: health.is_ready(),
+            can_write: health.can_write,
+            claims: health.claims.name().into(),
+            undelivered: undelivered.collect(),
+            quotas: quotas.collect(),
+            credentials: credentials.collect(),
+        }
+    }
+}
+
+/// A node that is ready.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Ready {
+    /// What works.
+    #[serde(flatten)]
+    pub health: Health,
+    /// What is wrong or will be soon, but keeps neither writes nor claims from working.
+    pub problems: Vec<Problem>,
+}
+
+operation! {
+    /// Succeeds if the node is a member, and its writes and claims work.
+    GetReady {
+        route: get("/v1/ready"),
+        answer: Ready,
+        errors: [NotReady],
+        handler: get_ready,
+    }
+}
+
+async fn get_ready(_: GetReady, call: Call) -> Result<Ready, Error> {
+    let health = call.node.health().await?;
+    let problems = Vec::from_iter(health.problems.iter().map(Problem::from));
+    if health.is_ready() {
+        return Ok(Ready { health: Health::from(&health), problems });
+    }
+    let first = problems.first().map_or("the node has left the mesh", |first| &first.message);
+    let error = Error::with_code(Code::NotReady, first, "`knhk-mesh status` shows all problems");
+    Err(error.with(&json!({ "problems": problems })))
+}

@@ -1,0 +1,320 @@
+//! `/v1/keys`: keys and their values. A key shows one type, as [`Mesh::update`] describes.
+
+use std::time::Duration;
+
+use hyper::body::Bytes;
+use knhk_mesh::{Key, Mesh, Receipt, Update, UpdateError, Value, ValueKind};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::error::{Code, Error};
+use crate::operation::{Call, JsonBody, operation};
+use crate::types::{Content, Data, key_schema};
+
+/// The most bytes of keys and values that one list contains.
+const MAX_LIST: usize = 32 << 20;
+
+/// The names of the types.
+const TYPES: [(ValueKind, &str); 6] = [
+    (ValueKind::Lww, "lww"),
+    (ValueKind::Counter, "counter"),
+    (ValueKind::Set, "set"),
+    (ValueKind::Multi, "multi"),
+    (ValueKind::Max, "max"),
+    (ValueKind::Min, "min"),
+];
+
+/// A key and its value.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Item {
+    /// The key.
+    pub key: Data,
+    /// `lww`, `counter`, `set`, `multi`, `max` or `min`.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// The value; null after a deletion.
+    pub value: Option<Content>,
+    /// The node that wrote the key last, also if others contributed to the value.
+    pub author: Option<String>,
+    /// What to call the author; only in a list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub author_name: Option<String>,
+    /// The agent of the author that wrote a register.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub agent: Option<String>,
+    /// When it did, in milliseconds since 1970.
+    pub at_ms: Option<u64>,
+    /// Whether another node wrote at nearly the same time, so that the order is not certain.
+    pub concurrent: bool,
+    /// The node that answered; only in the answer for a single key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// Its name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_name: Option<String>,
+}
+
+impl From<&knhk_mesh::Change> for Item {
+    fn from(change: &knhk_mesh::Change) -> Self {
+        let newest = match &change.value {
+            Some(Value::Lww(entry)) => Some(entry),
+            Some(Value::Multi(entries)) => entries.first(),
+            _ => None,
+        };
+        let kind = TYPES.iter().find(|(kind, _)| *kind == change.kind);
+        Item {
+            key: change.key.as_bytes().into(),
+            kind: kind.map_or("", |(_, name)| name).into(),
+            value: change.value.as_ref().map(content),
+            author: change.last_write.map(|(author, _)| author.to_string()),
+            at_ms: change.last_write.map(|(_, clock)| clock.wall().0),
+            concurrent: newest.is_some_and(|entry| entry.concurrent),
+            agent: newest.map(|entry| entry.agent.clone()).filter(|agent| !agent.is_empty()),
+            author_name: None,
+            node: None,
+            node_name: None,
+        }
+    }
+}
+
+fn content(value: &Value) -> Content {
+    let many = |all: &[Bytes]| Content::Many(all.iter().map(|one| one[..].into()).collect());
+    match value {
+        Value::Lww(entry) => Content::One(entry.value[..].into()),
+        Value::Multi(entries) => {
+            Content::Many(entries.iter().map(|entry| entry.value[..].into()).collect())
+        }
+        Value::Set(members) => many(members),
+        Value::Counter(sum) => (*sum).into(),
+        Value::Max(number) | Value::Min(number) => Content::Integer(*number),
+    }
+}
+
+operation! {
+    /// Returns the value of a key.
+    GetKey {
+        route: get("/v1/keys/{*key}").in_scope(),
+        path: { key: Vec<u8> = key_schema() },
+        query: {
+            /// The type of the value; without it, the type that the key shows.
+            kind as "type": Option<String> = json!({ "enum": TYPES.map(|(_, name)| name) }),
+        },
+        answer: Item,
+        errors: [KeyLength],
+        handler: get_key,
+    }
+}
+
+async fn get_key(GetKey { key, kind }: GetKey, call: Call) -> Result<Item, Error> {
+    let key = Key::new(key)?;
+    let found = match kind {
+        None => call.node.shown(&key).await?,
+        Some(wanted) => {
+            let unknown = || Error::usage("type is one of lww, counter, set, multi, max, min");
+            let (kind, _) = TYPES.iter().find(|(_, name)| *name == wanted).ok_or_else(unknown)?;
+            call.node.read(&key, &[*kind]).await?
+        }
+    };
+    if let Some(found) = found {
+        let node = Some(call.node.node_id().to_string());
+        let node_name = Some(call.node.name().to_owned());
+        return Ok(Item { node, node_name, ..Item::from(&found) });
+    }
+    let message = format!("this node has no value for {:?}", key.to_string());
+    let other = call.scope.other().name();
+    let help = format!(
+        "if another node wrote it just now, try again, or look in the other scope with `--scope \
+         {other}`"
+    );
+    Err(Error::with_code(Code::NotFound, message, &help))
+}
+
+operation! {
+    /// Lists the keys that begin with a prefix, and their values.
+    ListKeys {
+        route: get("/v1/keys").in_scope(),
+        query: {
+            /// The first characters of the keys; without it, all keys.
+            prefix: String,
+        },
+        answer: Vec<Item>,
+        errors: [],
+        handler: list_keys,
+    }
+}
+
+async fn list_keys(ListKeys { prefix }: ListKeys, call: Call) -> Result<Vec<Item>, Error> {
+    let found = call.node.list(prefix).await?;
+    let size: usize = found.iter().map(size).sum();
+    if size > MAX_LIST {
+        let message = format!("the values have {} MiB, and a list at most 32", size >> 20);
+        return Err(Error::with_code(Code::TooLarge, message, "give a longer prefix"));
+    }
+    let names = call.node.names().await?;
+    let item = |change: &knhk_mesh::Change| {
+        let author_name = change.last_write.and_then(|(author, _)| names.get(&author).cloned());
+        Item { author_name, ..Item::from(change) }
+    };
+    Ok(found.iter().map(item).collect())
+}
+
+fn size(found: &knhk_mesh::Change) -> usize {
+    let value = match &found.value {
+        Some(Value::Lww(entry)) => entry.value.len(),
+        Some(Value::Multi(entries)) => entries.iter().map(|entry| entry.value.len()).sum(),
+        Some(Value::Set(members)) => members.iter().map(Bytes::len).sum(),
+        _ => 0,
+    };
+    found.key.as_bytes().len() + value
+}
+
+/// The place of a write among those of its author.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Written {
+    /// The key.
+    pub key: Data,
+    /// The node that wrote.
+    pub author: String,
+    /// Its start, and the number of the record since then.
+    pub incarnation: u64,
+    /// Null if nothing had to be written.
+    pub seq: Option<u64>,
+}
+
+pub(super) fn written(node: &Mesh, receipt: &Receipt) -> Written {
+    Written {
+        key: receipt.key.as_bytes().into(),
+        author: node.node_id().to_string(),
+        incarnation: receipt.incarnation.0,
+        seq: receipt.seq.map(|seq| seq.0),
+    }
+}
+
+operation! {
+    /// Sets a key to the body.
+    SetKey {
+        route: put("/v1/keys/{*key}").in_scope().by_agent(),
+        path: { key: Vec<u8> = key_schema() },
+        query: {
+            /// The type of the value.
+            kind as "type": Option<String> = json!({ "enum": ["lww", "multi"] }),
+            /// The time after which the value is no longer shown.
+            ttl_ms: Option<u64>,
+        },
+        body: { value: Bytes },
+        answer: Written,
+        errors: [Conflict; Code::OF_WRITES],
+        handler: set_key,
+    }
+}
+
+async fn set_key(set: SetKey, call: Call) -> Result<Written, Error> {
+    let SetKey { key, kind, ttl_ms, value } = set;
+    let update = match (kind.as_deref(), ttl_ms) {
+        (None | Some("lww"), _) => Update::Set { value, ttl: ttl_ms.map(Duration::from_millis) },
+        (Some("multi"), None) => Update::Put(value),
+        (Some("multi"), Some(_)) => {
+            let message = "a value of the type multi cannot expire";
+            return Err(Error::with_code(Code::Conflict, message, "leave out type or ttl_ms"));
+        }
+        _ => {
+            let message = "PUT writes the types lww and multi: change the others with POST";
+            return Err(Error::usage(message));
+        }
+    };
+    Ok(written(&call.node, &call.node.update(key, update).await?))
+}
+
+/// A change of a value that several nodes write together: `{"increment":5}`, `{"add":"ada"}`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Change {
+    /// Adds to a counter.
+    Increment(i64),
+    /// Adds a member to a set.
+    Add(Data),
+    /// Removes a member from a set.
+    Remove(Data),
+    /// Offers a number to a maximum.
+    Max(i64),
+    /// Offers a number to a minimum.
+    Min(i64),
+}
+
+impl JsonBody for Change {}
+
+operation! {
+    /// Changes a counter, a set, a maximum or a minimum.
+    ChangeKey {
+        route: post("/v1/keys/{*key}").in_scope().by_agent(),
+        path: { key: Vec<u8> = key_schema() },
+        body: { change: Change },
+        answer: Written,
+        errors: [Conflict; Code::OF_WRITES],
+        handler: change_key,
+    }
+}
+
+async fn change_key(ChangeKey { key, change }: ChangeKey, call: Call) -> Result<Written, Error> {
+    let bytes = |member: Data| {
+        member
+            .bytes()
+            .map(Bytes::from)
+            .ok_or_else(|| Error::usage("the member is not valid base64"))
+    };
+    let update = match change {
+        Change::Increment(by) => Update::Increment(by),
+        Change::Add(member) => Update::Add(bytes(member)?),
+        Change::Remove(member) => Update::Remove(bytes(member)?),
+        Change::Max(number) => Update::Max(number),
+        Change::Min(number) => Update::Min(number),
+    };
+    Ok(written(&call.node, &call.node.update(key, update).await?))
+}
+
+operation! {
+    /// Deletes a value, or every member of a set.
+    DeleteKey {
+        route: delete("/v1/keys/{*key}").in_scope().by_agent(),
+        path: { key: Vec<u8> = key_schema() },
+        answer: Written,
+        errors: [; Code::OF_WRITES],
+        handler: delete_key,
+    }
+}
+
+async fn delete_key(DeleteKey { key }: DeleteKey, call: Call) -> Result<Written, Error> {
+    Ok(written(&call.node, &call.node.clear(key).await?))
+}
+
+impl From<UpdateError> for Error {
+    fn from(error: UpdateError) -> Self {
+        let (code, help) = match error {
+            UpdateError::Write(error) => return error.into(),
+            UpdateError::OtherType { shown, .. } => (Code::Conflict, how_to_change(shown)),
+            UpdateError::NoMember(_) => {
+                (Code::NotFound, "list the members with `knhk-mesh get KEY`")
+            }
+            UpdateError::NoValue(_) => {
+                (Code::NotFound, "counters, maxima and minima cannot be deleted")
+            }
+            _ => (Code::Failed, "see the message and the log of the node"),
+        };
+        Error::with_code(code, error, help)
+    }
+}
+
+fn how_to_change(kind: ValueKind) -> &'static str {
+    match kind {
+        ValueKind::Counter => "change it with `knhk-mesh incr`, or use another key",
+        ValueKind::Set => {
+            "change it with `knhk-mesh add` and `remove`, delete it with `del`, or use another key"
+        }
+        ValueKind::Lww => {
+            "replace it with `knhk-mesh set`, delete it with `del`, or use another key"
+        }
+        ValueKind::Multi => "delete it, or use another key",
+        ValueKind::Max | ValueKind::Min => "use another key",
+    }
+}

@@ -1,0 +1,258 @@
+//! `/v1/leave` and `/v1/retirements` end a membership, and keep what the member wrote.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use knhk_mesh::identity::NodeId;
+use knhk_mesh::{
+    FindError, Handover, LeaveError, Mesh, NotRetired, RetireError, Stopped, WriteError, key_file,
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Code, Error};
+use crate::operation::{Call, JsonBody, operation};
+
+/// How a node leaves.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Departure {
+    /// Whether it leaves although something is lost by that.
+    pub force: bool,
+}
+
+impl Departure {
+    /// Returns a departure that is refused if something would be lost, unless `force` is set.
+    #[must_use]
+    pub fn new(force: bool) -> Self {
+        Departure { force }
+    }
+}
+
+/// What became of the things of a node that has left.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Left {
+    /// Its name.
+    pub name: String,
+    /// Its id.
+    pub node: String,
+    /// The number of its records, deletions included.
+    pub records: usize,
+    /// How many of them no lasting member has confirmed.
+    pub records_unconfirmed: usize,
+    /// The number of messages for absent members that another member brings them.
+    pub mail_forwarded: usize,
+    /// The numbers of messages that nobody has taken, by the name of their receiver.
+    pub mail_undelivered: BTreeMap<String, usize>,
+    /// The number of messages to the node that nobody has read.
+    pub mail_unread: usize,
+    /// Whether no other member has heard that it leaves.
+    pub unheard: bool,
+    /// Whether none of the members that stay can invite or renew passes.
+    pub was_last_inviter: bool,
+    /// What was lost, in words.
+    pub losses: Vec<String>,
+}
+
+impl Left {
+    fn new(node: &Mesh, handover: Handover) -> Self {
+        Left {
+            name: node.name().into(),
+            node: node.node_id().to_string(),
+            losses: handover.losses(),
+            records: handover.records,
+            records_unconfirmed: handover.records_unconfirmed,
+            mail_forwarded: handover.mail_forwarded,
+            mail_undelivered: handover.mail_undelivered,
+            mail_unread: handover.mail_unread,
+            unheard: handover.is_unheard,
+            was_last_inviter: handover.was_last_inviter,
+        }
+    }
+}
+
+/// The member to retire.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Retirement {
+    /// Its name, its id or the start of its id.
+    pub node: String,
+    /// The file of the operator's key, unless the node that is asked is an inviter.
+    pub key: Option<PathBuf>,
+}
+
+impl Retirement {
+    /// Returns the retirement of `node`, signed with the operator's `key` or by the node.
+    #[must_use]
+    pub fn new(node: impl Into<String>, key: Option<PathBuf>) -> Self {
+        Retirement { node: node.into(), key }
+    }
+}
+
+/// A member that was retired.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Retired {
+    /// Whose records stay.
+    #[serde(flatten)]
+    pub author: Author,
+    /// False if it was no member any more.
+    pub new: bool,
+    /// Whether too few voters are left, so that claims need `leaders recover`.
+    pub majority_lost: bool,
+}
+
+/// What the node holds of one author.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Author {
+    /// The name of the author; empty if it is not known.
+    pub name: String,
+    /// Its id.
+    pub node: String,
+    /// The number of its records, deletions included.
+    pub records: usize,
+}
+
+impl JsonBody for Departure {}
+
+operation! {
+    /// Hands everything over, leaves the mesh for good, and stops the node.
+    Leave {
+        route: post("/v1/leave").socket_only().optional_body(),
+        body: { departure: Departure },
+        answer: Left,
+        errors: [Conflict],
+        handler: leave,
+    }
+}
+
+async fn leave(Leave { departure }: Leave, call: Call) -> Result<Left, Error> {
+    let node = call.node.clone();
+    // A client that gives up must not leave the node half gone.
+    let departed = tokio::spawn(async move { node.depart(departure.force).await }).await;
+    match departed.unwrap_or(Err(Stopped.into())) {
+        Ok(handover) => Ok(Left::new(&call.node, handover)),
+        Err(error @ LeaveError::WouldLose(_)) => {
+            let help = "run it again when another member is here, or leave all the same: \
+                        `knhk-mesh leave --force`";
+            Err(Error::with_code(Code::Conflict, error, help))
+        }
+        Err(_) => Err(Stopped.into()),
+    }
+}
+
+impl JsonBody for Retirement {}
+
+operation! {
+    /// Takes a member that is gone out of the mesh. Its records stay.
+    Retire {
+        route: post("/v1/retirements").socket_only(),
+        body: { retirement: Retirement },
+        answer: Retired,
+        errors: [Ambiguous, Conflict, NoAdmissionKey; Code::OF_WRITES],
+        handler: retire,
+    }
+}
+
+async fn retire(Retire { retirement }: Retire, call: Call) -> Result<Retired, Error> {
+    let Retirement { node, key } = retirement;
+    let key = key.map(|file| key_file::load(&file)).transpose();
+    let key =
+        key.map_err(|error| Error::with_code(Code::Usage, error, "name a copy of operator.key"))?;
+    let (id, author) = author(&call.node, &node).await?;
+    let new = call.node.retire(id, key).await.map_err(|error| {
+        let (code, help) = match error {
+            RetireError::Stopped(stopped) => return stopped.into(),
+            RetireError::Refused(NotRetired::Write(WriteError::Busy { .. })) => {
+                let message = "this node cannot write yet, so it cannot retire a member";
+                return Error::with_code(
+                    Code::Busy,
+                    message,
+                    "`knhk-mesh status` says what it waits for",
+                );
+            }
+            RetireError::Refused(NotRetired::Write(error)) => return error.into(),
+            RetireError::Here(_) => (Code::Conflict, "run `knhk-mesh leave` on that machine"),
+            RetireError::Unknown(_) => (Code::NotFound, "list the nodes with `knhk-mesh peers`"),
+            RetireError::NoKey => (
+                Code::NoAdmissionKey,
+                "a member that has failed stops counting for the quorum after an hour",
+            ),
+            RetireError::Version(_) => (Code::Conflict, "upgrade these machines first"),
+            RetireError::Refused(NotRetired::Full) => (
+                Code::QuotaExceeded,
+                "use another inviter, and admit short-lived machines with `knhk-mesh invite \
+                 --ephemeral`",
+            ),
+            _ => (
+                Code::Denied,
+                "run the command on a machine that can invite, or name a copy of operator.key: \
+                 --key FILE",
+            ),
+        };
+        Error::with_code(code, error, help)
+    })?;
+    Ok(Retired { author, new, majority_lost: call.node.has_lost_majority().await? })
+}
+
+operation! {
+    /// Counts the records of the node with this name or id.
+    GetAuthor {
+        route: get("/v1/authors/{name}"),
+        path: { name: String },
+        answer: Author,
+        errors: [Ambiguous],
+        handler: get_author,
+    }
+}
+
+async fn get_author(GetAuthor { name }: GetAuthor, call: Call) -> Result<Author, Error> {
+    Ok(author(&call.node, &name).await?.1)
+}
+
+/// The node that `text` names.
+pub(super) async fn find(node: &Mesh, text: &str) -> Result<NodeId, Error> {
+    match node.find_node(text).await {
+        Ok(id) => Ok(id),
+        Err(error) => Err(not_found(node, error).await),
+    }
+}
+
+async fn author(node: &Mesh, text: &str) -> Result<(NodeId, Author), Error> {
+    let id = find(node, text).await?;
+    let name = node.names().await?.remove(&id).unwrap_or_default();
+    Ok((id, Author { name, node: id.to_string(), records: node.records_of(id).await? }))
+}
+
+/// The error for a text that names no node, or several. If an absent member has the name too, it
+/// says how to free the name.
+pub(super) async fn not_found(node: &Mesh, error: FindError) -> Error {
+    let absent = match &error {
+        FindError::Ambiguous { text, .. } => node.absent_namesakes(text).await.unwrap_or_default(),
+        _ => Vec::new(),
+    };
+    let mut error = Error::from(error);
+    if !absent.is_empty() {
+        error.help = advice_about_namesakes(&absent);
+    }
+    error
+}
+
+/// Says how to free a name from these absent members.
+#[must_use]
+pub fn advice_about_namesakes(absent: &[String]) -> String {
+    let lines = absent.iter().take(10).map(|name| format!("\n    knhk-mesh retire {name}"));
+    let who = match absent {
+        [one] => format!("{one} is absent. If it is"),
+        _ => format!("{} of them are absent. If they are", absent.len()),
+    };
+    format!(
+        "{who} gone for good, this frees the name and keeps the data; run it on a machine that can \
+         invite:{}",
+        lines.collect::<String>()
+    )
+}

@@ -1,0 +1,214 @@
+//! Direct messages. `POST /v1/mail/{address}` sends one, and `GET /v1/mail` tells what became of
+//! the last ones. `GET /v1/inbox` returns the unread ones, and `DELETE /v1/inbox/{id}` removes them
+//! up to this one, so that a client that fails in between gets them again.
+
+use std::collections::BTreeMap;
+
+use hyper::body::Bytes;
+use knhk_mesh::identity::NodeId;
+use knhk_mesh::{DirectMessage, MailId, SendError, Sent};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::error::{Code, Error};
+use crate::operation::{Call, operation};
+use crate::types::{Data, NAME};
+
+/// The answer to a message that was sent.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Queued {
+    /// The id of the message, as in the list of those that were sent.
+    pub id: String,
+}
+
+/// The answer to a message that was sent.
+// Programs may build a `Queued` from its fields, so later fields stand beside it.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Queued")]
+#[non_exhaustive]
+pub struct WholeQueued {
+    /// The id of the message.
+    #[serde(flatten)]
+    pub queued: Queued,
+    /// Present if the node has not seen the agent. The message was sent all the same.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+    /// With a warning, the most similar address at the receiver's node, if it has an agent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nearest: Option<String>,
+}
+
+/// What became of a message that the node sent.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Outcome {
+    /// The id of the message.
+    pub id: String,
+    /// The node that gets it.
+    pub to: String,
+    /// What to call it.
+    pub to_name: Option<String>,
+    /// The agent there; null if it is for the node itself.
+    pub agent: Option<String>,
+    /// When it was sent, in milliseconds since 1970.
+    pub at_ms: u64,
+    /// `queued`, `inbox_full`, `delivered`, `read` or `expired`.
+    pub state: String,
+}
+
+/// An unread message.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Letter {
+    /// Its place in the inbox.
+    pub id: String,
+    /// The node that sent it.
+    pub sender: String,
+    /// What to call it.
+    pub sender_name: Option<String>,
+    /// The agent of that node which sent it; null if it was the node itself.
+    pub sender_agent: Option<String>,
+    /// The agent for which it is; null if it is for the node itself.
+    pub agent: Option<String>,
+    /// The content.
+    pub message: Data,
+    /// When it was sent, in milliseconds since 1970.
+    pub at_ms: u64,
+}
+
+/// The oldest unread messages.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Unread {
+    /// The messages.
+    pub messages: Vec<Letter>,
+    /// How many there are besides.
+    pub left: usize,
+    /// How many messages wait for each other agent of the node. Those to the node itself are
+    /// under an empty name.
+    pub others: BTreeMap<String, usize>,
+}
+
+impl From<SendError> for Error {
+    fn from(error: SendError) -> Self {
+        match error {
+            SendError::Node(error) => error.into(),
+            SendError::Write(error) => error.into(),
+            error => Error::usage(error),
+        }
+    }
+}
+
+fn named(agent: String) -> Option<String> {
+    Some(agent).filter(|agent| !agent.is_empty())
+}
+
+fn address_schema() -> Value {
+    let pattern = format!("^({}@)?[^@]*$", NAME.trim_matches(['^', '$']));
+    json!({ "pattern": pattern, "examples": ["reviewer@ada"] })
+}
+
+operation! {
+    /// Sends the body to a node, or to `agent@node`.
+    SendMail {
+        route: post("/v1/mail/{address}").by_agent(),
+        path: { address: String = address_schema() },
+        body: { content: Bytes },
+        answer: WholeQueued,
+        errors: [Ambiguous; Code::OF_WRITES],
+        handler: send,
+    }
+}
+
+async fn send(SendMail { address, content }: SendMail, call: Call) -> Result<WholeQueued, Error> {
+    let id = match call.node.send(&address, content).await {
+        Err(SendError::Node(error)) => return Err(super::life::not_found(&call.node, error).await),
+        sent => sent?,
+    };
+    let unknown = call.host.seen.check(&call.node, &address).await;
+    let (warning, nearest) = unknown.map(|it| (it.warning, it.nearest)).unzip();
+    let queued = Queued { id: id.to_string() };
+    Ok(WholeQueued { queued, warning, nearest: nearest.flatten() })
+}
+
+operation! {
+    /// Lists the last messages that the node sent, and their states.
+    ListSent {
+        route: get("/v1/mail"),
+        answer: Vec<Outcome>,
+        errors: [],
+        handler: list_sent,
+    }
+}
+
+async fn list_sent(_: ListSent, call: Call) -> Result<Vec<Outcome>, Error> {
+    let sent = call.node.sent().await?;
+    let names = call.node.names().await?;
+    let outcome = |sent: Sent| Outcome {
+        id: sent.id.to_string(),
+        to: sent.to.to_string(),
+        to_name: names.get(&sent.to).cloned(),
+        agent: named(sent.to_agent),
+        at_ms: sent.time.0,
+        state: sent.state.name().into(),
+    };
+    Ok(sent.into_iter().map(outcome).collect())
+}
+
+operation! {
+    /// Returns the oldest unread messages.
+    GetInbox {
+        route: get("/v1/inbox").by_agent().waits(),
+        query: {
+            /// Whether to wait until there is one.
+            wait: bool,
+        },
+        answer: Unread,
+        errors: [Busy],
+        handler: get_inbox,
+    }
+}
+
+async fn get_inbox(GetInbox { wait }: GetInbox, call: Call) -> Result<Unread, Error> {
+    if wait {
+        let _place = call.served.place_for_events()?;
+        tokio::time::timeout(call.patience, call.node.until_unread()).await.unwrap_or(Ok(()))?;
+    }
+    let (messages, left) = call.node.unread().await?;
+    messages.iter().for_each(|one| call.host.seen.add(one.sender, &one.sender_agent));
+    let names = if messages.is_empty() { BTreeMap::new() } else { call.node.names().await? };
+    let messages = messages.into_iter().map(|message| letter(message, &names)).collect();
+    let mut others = call.node.unread_by_agent().await?;
+    others.remove(call.agent.as_deref().unwrap_or_default());
+    Ok(Unread { messages, left, others })
+}
+
+fn letter(message: DirectMessage, names: &BTreeMap<NodeId, String>) -> Letter {
+    Letter {
+        id: message.id.to_string(),
+        sender: message.sender.to_string(),
+        sender_name: names.get(&message.sender).cloned(),
+        sender_agent: named(message.sender_agent),
+        agent: named(message.agent),
+        message: message.payload[..].into(),
+        at_ms: message.time.0,
+    }
+}
+
+operation! {
+    /// Removes the messages up to this one from the inbox.
+    RemoveRead {
+        route: delete("/v1/inbox/{id}").by_agent(),
+        path: { id: String = json!({ "pattern": "^[0-9]+-[0-9]+$" }) },
+        answer: (),
+        errors: [; Code::OF_WRITES],
+        handler: remove_read,
+    }
+}
+
+async fn remove_read(RemoveRead { id }: RemoveRead, call: Call) -> Result<(), Error> {
+    let id: MailId = id.parse().map_err(|_| {
+        let help = "use the id of a message in the inbox";
+        Error::with_code(Code::NotFound, format!("{id:?} is not a message id"), help)
+    })?;
+    call.node.remove_read(id).await?;
+    Ok(())
+}

@@ -1,0 +1,53 @@
+//! All operations of the interface. [`Client::call`](crate::Client::call) sends one.
+//!
+//! Each file here has one subject: its operations, the JSON that they take and answer, and their
+//! handlers.
+
+pub(crate) mod admission;
+pub mod agents;
+pub(crate) mod backup;
+pub mod claims;
+mod faults;
+pub mod health;
+pub(crate) mod keys;
+pub mod life;
+pub(crate) mod mail;
+mod openapi;
+pub mod peers;
+mod picture;
+pub(crate) mod status;
+pub(crate) mod topics;
+pub mod topology;
+pub(crate) mod versions;
+pub(crate) mod watch;
+
+use crate::operation::Entry;
+
+/// Exports the operations, and lists them for the router and the OpenAPI document.
+macro_rules! table {
+    ($($subject:ident: $($operation:ident),+;)+) => {
+        $(#[doc(inline)] pub use $subject::{$($operation),+};)+
+
+        pub(crate) fn all() -> Vec<Entry> {
+            vec![$($(Entry::of::<$operation>(),)+)+]
+        }
+    };
+}
+
+table! {
+    keys: ListKeys, GetKey, SetKey, ChangeKey, DeleteKey;
+    watch: WatchKeys;
+    topics: Publish, Subscribe;
+    mail: SendMail, ListSent, GetInbox, RemoveRead;
+    agents: FindAgents, AttachAgent, DetachAgent, GetSummary, ReportNumber;
+    claims: ListClaims, ActOnClaim, ListLeaders, StartLeaders;
+    status: GetStatus, GetDigest;
+    health: GetReady;
+    peers: ListNodes, GetNode;
+    backup: BackUp;
+    admission: Invite, ListDenials, Deny;
+    life: GetAuthor, Leave, Retire;
+    picture: GetPage, GetPicture, GetPictureClaims;
+    faults: GetFaults, MakeFault, Heal;
+    openapi: GetOpenApi;
+}

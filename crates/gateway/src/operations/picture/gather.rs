@@ -1,0 +1,89 @@
+//! Collects the reports of the nodes: directly in `knhk-mesh dev`, and otherwise over links.
+
+use std::collections::BTreeMap;
+
+use knhk_mesh::identity::NodeId;
+use knhk_mesh::survey::{MAX_HOPS, Member, Report, short};
+use knhk_mesh::{Mesh, Problem, Stopped, Versions};
+use tokio::task::JoinSet;
+
+use super::MAX_NODES;
+use crate::state::Nodes;
+use crate::types::faults::InForce;
+
+/// How many nodes are asked at a time, and how many of a large mesh are asked at all.
+const AT_ONCE: usize = 32;
+
+/// The nodes that were asked, and their answers.
+type Reports = BTreeMap<NodeId, Option<Report>>;
+
+pub(super) struct Survey {
+    pub(super) viewer: Mesh,
+    pub(super) members: Vec<Member>,
+    /// The nodes that run in this process.
+    pub(super) numbers: BTreeMap<NodeId, usize>,
+    pub(super) reports: Reports,
+    pub(super) problems: Vec<Problem>,
+    pub(super) versions: Versions,
+    pub(super) faults: Option<InForce>,
+}
+
+pub(super) fn is_cut_off(faults: Option<&InForce>, number: usize) -> bool {
+    faults.and_then(|all| all.partition.as_ref()).is_some_and(|cut| cut.nodes.contains(&number))
+}
+
+pub(super) async fn survey(nodes: &Nodes, faults: Option<InForce>) -> Result<Survey, Stopped> {
+    loop {
+        let running = nodes.running();
+        let first = running.iter().min_by_key(|(i, _)| is_cut_off(faults.as_ref(), *i));
+        let (number, viewer) = first.cloned().ok_or(Stopped)?;
+        let seen = tokio::try_join!(viewer.census(), viewer.recent_health(), viewer.versions());
+        let (members, problems, versions) = match seen {
+            Ok((members, health, versions)) => (members, health.problems, versions),
+            // It was killed in this moment, so the next node takes its place.
+            Err(_) if nodes.get(number).is_none() => continue,
+            Err(stopped) => return Err(stopped),
+        };
+        let numbers = running.iter().map(|(i, node)| (node.node_id(), *i)).collect();
+        let reports = if nodes.len() > 1 {
+            let ask = |(_, one): (_, Mesh)| async move { (one.node_id(), one.survey(&[]).await) };
+            Reports::from_iter(JoinSet::from_iter(running.into_iter().map(ask)).join_all().await)
+        } else {
+            follow_links(&viewer, &members).await
+        };
+        return Ok(Survey { viewer, members, numbers, reports, problems, versions, faults });
+    }
+}
+
+/// Asks each member once, through a node that reported a link with it.
+async fn follow_links(viewer: &Mesh, members: &[Member]) -> Reports {
+    let most = if members.len() > MAX_NODES { AT_ONCE } else { MAX_NODES };
+    let others = members.iter().filter(|member| member.id != viewer.node_id());
+    let mut unseen: BTreeMap<_, _> = others.map(|one| (short(&one.id.0), one.id)).collect();
+    let mut paths: Vec<Vec<NodeId>> = vec![Vec::new()];
+    let mut reports = Reports::new();
+    let mut asked = JoinSet::new();
+    let mut next = 0;
+    let mut is_complete = members.len() <= MAX_NODES;
+    loop {
+        while asked.len() < AT_ONCE && next < paths.len().min(most) {
+            let (viewer, path) = (viewer.clone(), paths[next].clone());
+            asked.spawn(async move { (viewer.survey(&path).await, path) });
+            next += 1;
+        }
+        let Some(Ok((report, path))) = asked.join_next().await else { break };
+        if path.len() < MAX_HOPS {
+            let links = report.iter().flat_map(|report| &report.links);
+            let found = links.filter_map(|(peer, _)| unseen.remove(peer));
+            paths.extend(found.map(|peer| [&path[..], &[peer]].concat()));
+        } else {
+            is_complete = false;
+        }
+        reports.insert(path.last().copied().unwrap_or(viewer.node_id()), report);
+    }
+    if is_complete {
+        // Nobody has a link with these.
+        reports.extend(unseen.into_values().map(|id| (id, None)));
+    }
+    reports
+}

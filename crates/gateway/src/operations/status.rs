@@ -1,0 +1,279 @@
+//! `/v1/status` and `/v1/digest`: the state of the node, and a hash of its records.
+
+use std::collections::BTreeMap;
+
+use knhk_mesh::status::{Phase, Refused};
+use knhk_mesh::storage::Health;
+use knhk_mesh::{MemberStatus, Presence, SeedStatus};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::topology::{self, Topology};
+use super::versions::Versions;
+use crate::error::Error;
+use crate::operation::{Call, Scope, operation};
+use crate::types::Problem;
+
+/// The state of a node.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Status {
+    /// The name of the node.
+    pub name: String,
+    /// The id of the node.
+    pub node: String,
+    /// The number of its current start.
+    pub incarnation: u64,
+    /// The id of the mesh.
+    pub mesh: String,
+    /// The region of the node.
+    pub region: String,
+    /// `starting` or `recovering` (writes wait), `ready`, `refused` (it is not a member),
+    /// `convicted`, `denied`, `key_in_use` or `left`.
+    pub state: String,
+    /// What is wrong.
+    pub problems: Vec<Problem>,
+    /// The other members.
+    pub others: Vec<Member>,
+    /// The node without which the claims of the mesh stop, if there is only one voter.
+    pub only_voter: Option<String>,
+    /// The number of members, this node included.
+    pub members: usize,
+    /// The number of links.
+    pub links: usize,
+    /// Whether all peers hold the same records.
+    pub converged: bool,
+    /// How long the peers have differed.
+    pub lag_ms: u64,
+    /// A hash of the records of the mesh.
+    pub root: String,
+    /// The number of records.
+    pub records: usize,
+    /// How far the node's clock is ahead of those of the members that it watches.
+    pub clock_skew_ms: Option<i64>,
+    /// `healthy`, `partitioned` or `recovering`.
+    pub partition: String,
+    /// What the node does when it is cut off: `available` or `read_only`.
+    pub partition_mode: String,
+    /// The number of members that the node reaches.
+    pub reachable: Option<u32>,
+    /// The number that it has to reach.
+    pub required: Option<u32>,
+    /// How long the last recovery took.
+    pub recovery_ms: Option<u64>,
+    /// `ok`, `memory` (no data folder) or `failed`.
+    pub storage: String,
+    /// Why the disk failed.
+    pub storage_error: Option<String>,
+    /// The size of the file with the records of other nodes.
+    pub others_bytes: Option<u64>,
+    /// Why that file is not used, or why it had to be started anew.
+    pub others_error: Option<String>,
+    /// The seeds.
+    pub seeds: Vec<Seed>,
+    /// What was refused since the start.
+    pub refused: Refusals,
+    /// The latency groups, with `explain=true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub topology: Option<Topology>,
+}
+
+/// The state of a node.
+// Programs may build a `Status` from its fields, so later fields stand beside it.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Status")]
+#[non_exhaustive]
+pub struct WholeStatus {
+    /// What every release tells.
+    #[serde(flatten)]
+    pub status: Status,
+    /// The releases of the members. A node of release 0.1.0 does not tell them.
+    #[serde(flatten)]
+    #[schemars(with = "Versions")]
+    pub versions: Option<Versions>,
+    /// What works, how full the quotas are, and when the credentials end. A node of release 0.1.0
+    /// does not tell it.
+    #[schemars(with = "super::health::Health")]
+    pub health: Option<super::health::Health>,
+}
+
+/// Another member.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Member {
+    /// Its name, with the start of its id if another member has the same one.
+    pub name: String,
+    /// `here` or `asleep`.
+    pub state: String,
+    /// The time since it was heard, if it is asleep and this process heard it.
+    pub asleep_s: Option<u64>,
+    /// Its address.
+    pub address: Option<String>,
+}
+
+impl From<&MemberStatus> for Member {
+    fn from(member: &MemberStatus) -> Self {
+        let since = match member.presence {
+            Presence::Here => None,
+            Presence::Asleep { since } => since,
+        };
+        Member {
+            name: member.name.clone(),
+            state: member.presence.name().into(),
+            asleep_s: since.map(|since| since.as_secs()),
+            address: member.address.map(|address| address.to_string()),
+        }
+    }
+}
+
+/// An address at which the node joins the mesh.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Seed {
+    /// The address.
+    pub address: String,
+    /// Why the last attempt to connect failed; null if it succeeded or none has ended.
+    pub failure: Option<String>,
+}
+
+impl From<SeedStatus> for Seed {
+    fn from(seed: SeedStatus) -> Self {
+        let failure = seed.failure.map(|why| why.to_string());
+        Seed { address: seed.seed, failure }
+    }
+}
+
+/// Numbers of refused links and messages since the start, by reason.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Refusals {
+    /// Refused links.
+    pub links: BTreeMap<String, u64>,
+    /// Refused messages.
+    pub messages: BTreeMap<String, u64>,
+}
+
+fn only_voter(node: &knhk_mesh::Mesh, members: &[MemberStatus]) -> Option<String> {
+    let group = node.leaders().into_iter().find(|group| group.region.is_none())?;
+    members.iter().find(|member| group.voters == [member.id]).map(|member| member.name.clone())
+}
+
+operation! {
+    /// Returns the state of the node.
+    GetStatus {
+        route: get("/v1/status"),
+        query: {
+            /// Whether to add the round-trip times and the latency groups.
+            explain: bool,
+        },
+        answer: WholeStatus,
+        errors: [],
+        handler: get_status,
+    }
+}
+
+async fn get_status(GetStatus { explain }: GetStatus, call: Call) -> Result<WholeStatus, Error> {
+    let health = call.node.health().await?;
+    let status = state_of(&call, &health, explain).await?;
+    let versions = Some(call.node.versions().await?.into());
+    Ok(WholeStatus { status, versions, health: Some((&health).into()) })
+}
+
+async fn state_of(
+    call: &Call,
+    health: &knhk_mesh::health::Health,
+    explain: bool,
+) -> Result<Status, Error> {
+    let status = call.node.status().await?;
+    let network = call.node.network().await?;
+    let storage = call.node.storage().await?;
+    let others = call.node.others_file().await?;
+    let members = call.node.member_states().await?;
+    let (own, other_members): (Vec<_>, Vec<_>) = members.iter().partition(|one| one.is_self);
+    let state = match status.phase {
+        Phase::Recovering | Phase::Starting | Phase::Ready if !health.is_member => "refused",
+        Phase::Recovering => "recovering",
+        Phase::Starting => "starting",
+        Phase::Ready => "ready",
+        Phase::Convicted => "convicted",
+        Phase::Denied => "denied",
+        Phase::KeyInUse => "key_in_use",
+        Phase::Left => "left",
+    };
+    let (storage, storage_error) = match storage {
+        Health::Memory => ("memory", None),
+        Health::Good => ("ok", None),
+        Health::Failed(why) => ("failed", Some(why.0)),
+    };
+    Ok(Status {
+        name: own.first().map(|own| own.name.clone()).unwrap_or_default(),
+        problems: health.problems.iter().map(Problem::from).collect(),
+        others: other_members.into_iter().map(Member::from).collect(),
+        node: status.node.to_string(),
+        incarnation: status.incarnation.0,
+        mesh: status.mesh.to_string(),
+        region: status.region,
+        state: state.into(),
+        // The count in `status` includes linked nodes whose member record has not arrived yet.
+        members: members.len(),
+        only_voter: only_voter(&call.node, &members),
+        links: status.links,
+        converged: status.converged,
+        lag_ms: u64::try_from(status.lag.as_millis()).unwrap_or(u64::MAX),
+        root: data_encoding::HEXLOWER.encode(&status.root.0),
+        records: status.records.iter().sum(),
+        clock_skew_ms: network.clock_skew_ms,
+        partition: status.partition.name().into(),
+        partition_mode: status.mode.name().into(),
+        reachable: status.reachable.map(|(reachable, _)| reachable),
+        required: status.reachable.map(|(_, required)| required),
+        recovery_ms: status.recovery.map(|span| span.as_millis() as u64),
+        storage: storage.into(),
+        storage_error,
+        others_bytes: others.as_ref().map(|others| others.bytes),
+        others_error: others.and_then(|others| others.problem()),
+        seeds: network.seeds.into_iter().map(Seed::from).collect(),
+        topology: match explain {
+            true => Some(topology::of(&call.node, &status.counters).await?),
+            false => None,
+        },
+        refused: Refusals {
+            links: nonzero(network.refused.into_iter()),
+            messages: nonzero(
+                Refused::ALL
+                    .into_iter()
+                    .map(|reason| (reason.name(), status.counters.refused_for(reason).into())),
+            ),
+        },
+    })
+}
+
+fn nonzero(all: impl Iterator<Item = (&'static str, u64)>) -> BTreeMap<String, u64> {
+    all.filter(|(_, count)| *count > 0).map(|(name, count)| (name.into(), count)).collect()
+}
+
+/// A hash of the records of one scope, which is equal at nodes with equal records.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Digest {
+    /// `mesh` or `region`.
+    pub scope: String,
+    /// The hash.
+    pub root: String,
+    /// The number of records.
+    pub count: usize,
+}
+
+operation! {
+    /// Returns a hash of the node's records.
+    GetDigest {
+        route: get("/v1/digest").in_scope(),
+        answer: Digest,
+        errors: [],
+        handler: get_digest,
+    }
+}
+
+async fn get_digest(_: GetDigest, call: Call) -> Result<Digest, Error> {
+    let root = call.node.digest().await?;
+    let status = call.node.status().await?;
+    let scope = call.scope;
+    let count = status.records[usize::from(scope == Scope::Region)];
+    let root = data_encoding::HEXLOWER.encode(&root.0);
+    Ok(Digest { scope: scope.name().into(), root, count })
+}

@@ -1,0 +1,138 @@
+//! Messages on topics: `/v1/topics/{topic}`. POST publishes one, and GET subscribes with
+//! server-sent events. A slow client misses messages, is told how many, and holds up nobody.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::stream;
+use hyper::body::Bytes;
+use knhk_mesh::identity::NodeId;
+use knhk_mesh::{Key, Mesh, SubscribeError, Subscription};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::keys::{Written, written};
+use crate::error::{Code, Error};
+use crate::operation::{Call, Streamed, operation};
+use crate::types::{Data, key_schema};
+
+/// A message on a topic.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Message {
+    /// The topic.
+    pub topic: Data,
+    /// The content.
+    pub message: Data,
+    /// The node that signed the message.
+    pub sender: String,
+    /// What to call it.
+    pub sender_name: Option<String>,
+    /// The agent of the sender that published it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sender_agent: Option<String>,
+    /// When it was published, in milliseconds since 1970.
+    pub at_ms: u64,
+}
+
+/// What a subscription tells.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(untagged)]
+pub enum Heard {
+    /// A message was published.
+    Message(Box<Message>),
+    /// Messages are missing at this point.
+    Missed {
+        /// How many.
+        missed: u64,
+        /// Their sender, if no node had them; null if they were read too slowly.
+        sender: Option<String>,
+    },
+}
+
+/// Returns the schema of a topic that matches `pattern`.
+fn topic_schema(pattern: &str) -> Value {
+    let mut schema = key_schema();
+    schema["pattern"] = pattern.into();
+    schema
+}
+
+operation! {
+    /// Publishes the body on a topic.
+    Publish {
+        route: post("/v1/topics/{*topic}").in_scope().by_agent(),
+        path: { topic: Vec<u8> = topic_schema("^[^*]+$") },
+        body: { content: Bytes },
+        answer: Written,
+        errors: [TopicName; Code::OF_WRITES],
+        handler: publish,
+    }
+}
+
+async fn publish(Publish { topic, content }: Publish, call: Call) -> Result<Written, Error> {
+    if topic.contains(&b'*') {
+        let message = "the name of a topic has no `*`, which stands for any text in `sub`";
+        return Err(Error::with_code(Code::TopicName, message, "choose another name"));
+    }
+    let receipt = call.node.publish(topic, content).await?;
+    Ok(written(&call.node, &receipt))
+}
+
+operation! {
+    /// Streams the messages on a topic. A final `*` stands for any text.
+    Subscribe {
+        route: get("/v1/topics/{*topic}").in_scope().waits(),
+        path: { topic: Vec<u8> = topic_schema("^[^*]*[*]?$") },
+        query: {
+            /// How old the messages may be with which the subscription begins.
+            since_ms: Option<u64>,
+        },
+        answer: Streamed<Heard>,
+        errors: [KeyLength, TopicName, Busy],
+        handler: subscribe,
+    }
+}
+
+async fn subscribe(wanted: Subscribe, call: Call) -> Result<Streamed<Heard>, Error> {
+    let place = call.served.place_for_events()?;
+    let topics = Key::new(wanted.topic)?;
+    if topics.as_bytes().split_last().is_some_and(|(_, start)| start.contains(&b'*')) {
+        let message = "a `*` stands for any text only at the end";
+        return Err(Error::with_code(Code::TopicName, message, "use a prefix, such as 'build/*'"));
+    }
+    let subscription = match wanted.since_ms {
+        Some(ms) => call.node.subscribe_since(topics, Duration::from_millis(ms)).await?,
+        None => call.node.subscribe(topics).await?,
+    };
+    let source = Source { subscription, node: call.node, names: BTreeMap::new() };
+    Ok(Streamed::new(stream::unfold(source, next), place))
+}
+
+struct Source {
+    subscription: Subscription,
+    node: Mesh,
+    names: BTreeMap<NodeId, String>,
+}
+
+async fn next(mut source: Source) -> Option<(Heard, Source)> {
+    let message = match source.subscription.next().await? {
+        Ok(message) => message,
+        Err(SubscribeError::Missed { author, messages }) => {
+            let sender = author.map(|author| author.to_string());
+            return Some((Heard::Missed { missed: messages, sender }, source));
+        }
+        Err(SubscribeError::Stopped) => return None,
+    };
+    if !source.names.contains_key(&message.sender) {
+        source.names = source.node.names().await.ok()?;
+    }
+    let message = Message {
+        topic: message.topic.as_bytes().into(),
+        message: message.payload[..].into(),
+        sender: message.sender.to_string(),
+        sender_name: source.names.get(&message.sender).cloned(),
+        sender_agent: Some(message.agent).filter(|agent| !agent.is_empty()),
+        at_ms: message.time.wall().0,
+    };
+    Some((Heard::Message(Box::new(message)), source))
+}

@@ -1,0 +1,108 @@
+//! The agents that clients attach to a node. The server keeps their handles.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use knhk_mesh::{AgentError, AgentState, Attached, Mesh};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::seen::Seen;
+use crate::types::Attach;
+
+/// A node and the agents that clients attached to it. The node limits their number.
+#[derive(Debug)]
+pub(crate) struct Host {
+    pub(crate) node: Mesh,
+    pub(crate) seen: Seen,
+    agents: Mutex<BTreeMap<String, Entry>>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    handle: Attached,
+    /// What the client said last, which counts again when it renews an agent that fell asleep.
+    said: knhk_mesh::Agent,
+    is_asleep: bool,
+    renewed: Instant,
+    /// The task that lets the agent fall asleep. It ends with the entry.
+    _timer: JoinSet<Option<()>>,
+}
+
+impl Host {
+    pub(crate) fn new(node: Mesh) -> Arc<Self> {
+        Arc::new(Host { node, seen: Seen::default(), agents: Mutex::default() })
+    }
+
+    fn agents(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
+        self.agents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn attach(
+        self: &Arc<Self>,
+        name: &str,
+        wish: Attach,
+    ) -> Result<knhk_mesh::Agent, AgentError> {
+        let mut agents = self.agents();
+        let before = agents.get(name).map(|entry| entry.said.clone()).unwrap_or_default();
+        let mut said = knhk_mesh::Agent {
+            name: name.into(),
+            skills: wish.skills.unwrap_or(before.skills),
+            state: wish.state.unwrap_or(before.state),
+            note: wish.note.unwrap_or(before.note),
+        };
+        said.skills.sort_unstable();
+        if let Some(entry) = agents.get(name) {
+            entry.handle.set_state(said.state, &said.note)?;
+        }
+        let handle = match agents.remove(name) {
+            None => self.node.attach(said.clone())?,
+            Some(entry) if entry.said.skills == said.skills => entry.handle,
+            // A node takes skills only from a new agent.
+            Some(mut entry) => {
+                drop(entry.handle);
+                match self.node.attach(said.clone()) {
+                    Ok(handle) => handle,
+                    Err(error) => {
+                        entry.handle = self.node.attach(entry.said.clone())?;
+                        if entry.is_asleep {
+                            entry.handle.set_state(AgentState::Asleep, &entry.said.note)?;
+                        }
+                        agents.insert(name.into(), entry);
+                        return Err(error);
+                    }
+                }
+            }
+        };
+        self.seen.add(self.node.node_id(), name);
+        let renewed = Instant::now();
+        let mut timer = JoinSet::new();
+        if let Some(ttl) = wish.ttl_ms.map(Duration::from_millis) {
+            timer.spawn(fall_asleep(Arc::downgrade(self), name.into(), renewed, ttl));
+        }
+        let entry = Entry { handle, said: said.clone(), is_asleep: false, renewed, _timer: timer };
+        agents.insert(name.into(), entry);
+        Ok(said)
+    }
+
+    /// Returns what the agent said last, or `None` if no client has attached it.
+    pub(crate) fn detach(&self, name: &str) -> Option<knhk_mesh::Agent> {
+        self.agents().remove(name).map(|entry| entry.said)
+    }
+}
+
+async fn fall_asleep(
+    host: Weak<Host>,
+    name: String,
+    renewed: Instant,
+    ttl: Duration,
+) -> Option<()> {
+    tokio::time::sleep(ttl).await;
+    let host = host.upgrade()?;
+    let mut agents = host.agents();
+    // The agent may have been renewed while this task waited for the lock.
+    let entry = agents.get_mut(&name).filter(|entry| entry.renewed == renewed)?;
+    entry.is_asleep = true;
+    entry.handle.set_state(AgentState::Asleep, &entry.said.note).ok()
+}

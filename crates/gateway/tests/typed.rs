@@ -1,0 +1,102 @@
+//! The typed client, and the parameters that follow from the declaration of an operation.
+
+use knhk_mesh_gateway::operations::{
+    ChangeKey, DeleteKey, GetKey, GetOpenApi, GetStatus, ListKeys, SetKey, WatchKeys,
+};
+use knhk_mesh_gateway::{Change, Code, Content, Data, Event, Method, Request, Scope, WholeStatus};
+use serde_json::json;
+
+use crate::{Node, ask};
+
+fn text(text: &str) -> Data {
+    Data::Text(text.into())
+}
+
+#[tokio::test]
+async fn a_typed_call_carries_its_name_parameters_body_and_caller() {
+    let node = Node::start().await;
+    let mut client = node.client().await.in_scope(Scope::Region).as_agent(Some("ada"));
+    let key = b"a/?& \xff".to_vec();
+    let watch = node.client().await.in_scope(Scope::Region);
+    let mut changes = watch.stream(WatchKeys::new().prefix("a/?& ").existing(true)).await.unwrap();
+    client.call(SetKey::new(key.clone(), "one").kind("multi".to_owned())).await.unwrap();
+    client.call(SetKey::new("other", "two")).await.unwrap();
+
+    let item = client.call(GetKey::new(key.clone())).await.unwrap();
+    assert_eq!((item.kind.as_str(), item.agent.as_deref()), ("multi", Some("ada")));
+    assert_eq!(item.value, Some(Content::Many(vec![text("one")])));
+    assert_eq!(client.call(ListKeys::new().prefix("a/?& ")).await.unwrap().len(), 1);
+    let event = changes.next().await.unwrap().parse().unwrap();
+    assert!(matches!(event, Event::Changed(changed) if changed.key == key[..].into()));
+    let in_mesh = node.client().await.call(GetKey::new(key)).await;
+    assert_eq!(in_mesh.unwrap_err().kind(), Code::NotFound);
+    let elsewhere = node.client().await.at_node(1).call(GetStatus::new()).await;
+    assert_eq!(elsewhere.unwrap_err().message, "this process has no node 1");
+}
+
+#[tokio::test]
+async fn the_status_of_the_last_release_is_read_without_what_it_lacks() {
+    let node = Node::start().await;
+    let answer = node.client().await.call_json(GetStatus::new()).await.unwrap();
+    let whole = answer.parse().unwrap();
+    assert!(whole.health.is_some() && whole.versions.is_some(), "{}", answer.text());
+    let released: WholeStatus = serde_json::from_value(json!(whole.status)).unwrap();
+    assert_eq!((released.status, released.health, released.versions), (whole.status, None, None));
+}
+
+#[tokio::test]
+async fn a_time_to_live_is_refused_where_it_has_no_effect() {
+    let node = Node::start().await;
+    let mut client = node.client().await;
+    let increment = Request::new(Method::POST, "/v1/keys/n").body(r#"{"increment":1}"#);
+    for (name, value) in [("ttl_ms", "1000"), ("prefx", "a"), ("node", "one")] {
+        let refused = ask(&mut client, increment.clone().with(name, value)).await.unwrap_err();
+        assert!(refused.kind() == Code::Usage && refused.message.contains(name), "{refused:?}");
+    }
+    let twice = increment.clone().with("agent", "a").with("agent", "b");
+    assert_eq!(ask(&mut client, twice).await.unwrap_err().kind(), Code::Usage);
+    assert_eq!(node.mesh.counter("n").await.unwrap(), None);
+    // Released clients may send these with any request.
+    let status = Request::new(Method::GET, "/v1/status").with("agent", "a").with("scope", "mesh");
+    ask(&mut client, status.with("prefix", "").with("limit", 5)).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_large_set_is_deleted_whole() {
+    let node = Node::start().await;
+    let mut client = node.client().await;
+    for member in 0..600 {
+        node.mesh.add("set", member.to_string()).await.unwrap();
+    }
+    client.call(DeleteKey::new("set")).await.unwrap();
+    assert_eq!(node.mesh.members("set").await.unwrap().len(), 0);
+    assert_eq!(client.call(DeleteKey::new("set")).await.unwrap_err().kind(), Code::NotFound);
+}
+
+#[tokio::test]
+async fn a_key_with_two_types_takes_writes_of_the_one_that_it_shows() {
+    let node = Node::start().await;
+    let mut client = node.client().await;
+    node.mesh.add("k", "member").await.unwrap();
+    node.mesh.incr("k", 1).await.unwrap();
+    client.call(ChangeKey::new("k", Change::Increment(1))).await.unwrap();
+    for hidden in [Change::Add(text("another")), Change::Max(3)] {
+        let refused = client.call(ChangeKey::new("k", hidden)).await.unwrap_err();
+        assert_eq!((refused.kind(), &*refused.message), (Code::Conflict, "\"k\" is a counter"));
+    }
+    assert_eq!(client.call(GetKey::new("k")).await.unwrap().value, Some(Content::Integer(2)));
+}
+
+#[tokio::test]
+async fn the_document_has_the_parameters_and_errors_of_each_operation() {
+    let node = Node::start().await;
+    let document = node.client().await.call(GetOpenApi::new()).await.unwrap();
+    let set = &document["paths"]["/v1/keys/{key}"]["put"];
+    let names = set["parameters"].as_array().unwrap().iter().map(|one| one["name"].clone());
+    assert_eq!(Vec::from_iter(names), ["key", "type", "ttl_ms", "node", "scope", "agent"]);
+    let codes = set["x-error-codes"].as_array().unwrap();
+    assert!(codes.contains(&json!("partitioned")) && !codes.contains(&json!("taken")));
+    for code in Code::ALL {
+        assert_eq!(Code::named(code.name()), Some(*code), "two codes have one name");
+    }
+}
