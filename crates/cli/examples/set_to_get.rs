@@ -8,11 +8,13 @@
 #![allow(clippy::print_stdout, reason = "it prints its result")]
 
 use std::error::Error;
-use std::io::{BufRead, BufReader, Write};
-use std::os::unix::net::UnixStream;
+use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, ChildStderr, Command, Stdio};
 use std::time::{Duration, Instant};
+
+use knhk_mesh_gateway::operations::{GetKey, GetStatus, SetKey};
+use knhk_mesh_gateway::{Client, Code, Content, Data};
 
 const TRIES: usize = 100;
 
@@ -42,44 +44,32 @@ fn start(binary: &str, folder: &Path, seeds: &str) -> Result<Node, Box<dyn Error
     Ok(Node { child, address, _log: log })
 }
 
-struct Socket(BufReader<UnixStream>);
-
-impl Socket {
-    fn ask(&mut self, line: &str) -> Result<serde_json::Value, Box<dyn Error>> {
-        self.0.get_mut().write_all(line.as_bytes())?;
-        let mut answer = String::new();
-        self.0.read_line(&mut answer)?;
-        Ok(serde_json::from_str(&answer)?)
-    }
-}
-
-fn main() -> Result<(), Box<dyn Error>> {
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn Error>> {
     let binary = std::env::args().nth(1).ok_or("name the binary knhk-mesh")?;
-    let folder = std::env::temp_dir().join(format!("knhk-latency-{}", std::process::id()));
-    let a = folder.join("a");
-    let b = folder.join("b");
+    let folder = tempfile::tempdir()?;
+    let [a, b] = ["a", "b"].map(|name| folder.path().join(name));
     let first = start(&binary, &a, "")?;
     let _second = start(&binary, &b, &first.address)?;
-    let open = |folder: &Path| {
-        UnixStream::connect(folder.join("control.sock"))
-            .map(|stream| Socket(BufReader::new(stream)))
-    };
-    let mut writer = open(&a)?;
-    let mut reader = open(&b)?;
-    while reader.ask("{\"v\":1,\"op\":\"status\"}\n")?["ok"]["members"] != 2 {
-        std::thread::sleep(Duration::from_millis(10));
+    let mut writer = Client::connect(&a.join("control.sock")).await?;
+    let mut reader = Client::connect(&b.join("control.sock")).await?;
+    while reader.call(GetStatus::new()).await?.status.members != 2 {
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let mut times = Vec::with_capacity(TRIES);
     for i in 0..TRIES {
         let begin = Instant::now();
-        let wanted = i.to_string();
-        let set = format!("{{\"v\":1,\"op\":\"set\",\"key\":\"k\",\"value\":\"{wanted}\"}}\n");
-        assert!(writer.ask(&set)?["ok"]["seq"].is_u64(), "the write is acknowledged");
-        while reader.ask("{\"v\":1,\"op\":\"get\",\"key\":\"k\"}\n")?["ok"]["value"]
-            != wanted.as_str()
-        {}
+        writer.call(SetKey::new("k", i.to_string())).await?;
+        let wanted = Some(Content::One(Data::Text(i.to_string())));
+        loop {
+            match reader.call(GetKey::new("k")).await {
+                Ok(item) if item.value == wanted => break,
+                Err(error) if error.kind() != Code::NotFound => return Err(error.into()),
+                _ => {}
+            }
+        }
         times.push(begin.elapsed());
-        std::thread::sleep(Duration::from_millis(20));
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
     times.sort_unstable();
     let ms = |rank: usize| times[rank - 1].as_secs_f64() * 1_000.0;
@@ -89,6 +79,5 @@ fn main() -> Result<(), Box<dyn Error>> {
         ms(TRIES * 99 / 100),
         ms(TRIES)
     );
-    let _ = std::fs::remove_dir_all(folder);
     Ok(())
 }

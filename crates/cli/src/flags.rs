@@ -79,6 +79,11 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     allowed.contains(&time).then_some(time).ok_or_else(|| "from 1ms to 30 days".into())
 }
 
+/// A value of [`duration`] as requests carry it.
+pub(crate) fn millis(time: Duration) -> u64 {
+    time.as_millis() as u64
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use knhk_mesh::config::is_name;
 use tokio::runtime::Builder;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 
 /// Runs `work` on all cores.
 pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
@@ -22,7 +22,8 @@ fn run<T>(
     work: impl Future<Output = Result<T, Failure>>,
     help: &str,
 ) -> Result<T, Failure> {
-    let runtime = builder.enable_all().build().map_err(|e| Failure::new("runtime", &e, help))?;
+    let runtime =
+        builder.enable_all().build().map_err(|e| Failure::new(Local::Runtime, &e, help))?;
     let result = runtime.block_on(work);
     // A thread may still wait for a stalled disk or for a child.
     runtime.shutdown_background();

@@ -2,16 +2,18 @@
 
 use std::time::Duration;
 
-use clap::builder::PossibleValuesParser;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand, ValueEnum};
 use knhk_mesh::AgentState;
-use knhk_mesh_gateway::agents::{self, Agent, Found, Summary, Totals};
-use knhk_mesh_gateway::{Method, Request};
+use knhk_mesh_gateway::agents::{self, Found, Summary, Totals};
+use knhk_mesh_gateway::operations::{
+    AttachAgent, DetachAgent, FindAgents, GetSummary, ReportNumber,
+};
 
 use super::{show, show_nothing};
 use crate::control::link::Link;
 use crate::failure::Failure;
-use crate::flags::{Reach, duration};
+use crate::flags::{Reach, duration, millis};
 use crate::output::eprint;
 use crate::output::terminal::escaped;
 
@@ -46,8 +48,8 @@ pub(crate) struct Agents {
     #[arg(long)]
     skill: Option<String>,
     /// Only agents in this state [default: all but gone]
-    #[arg(long, value_parser = PossibleValuesParser::new(AgentState::ALL.map(AgentState::name)))]
-    state: Option<String>,
+    #[arg(long, value_parser = state())]
+    state: Option<AgentState>,
     /// Only agents in this region
     #[arg(long, value_name = "NAME")]
     region: Option<String>,
@@ -66,8 +68,8 @@ pub(crate) struct Attach {
     #[arg(long = "skill", value_name = "SKILL")]
     skills: Option<Vec<String>>,
     /// Its state [default: idle, or the one that it has]
-    #[arg(long, value_parser = PossibleValuesParser::new(AgentState::ALL.map(AgentState::name)))]
-    state: Option<String>,
+    #[arg(long, value_parser = state())]
+    state: Option<AgentState>,
     /// What it is doing
     #[arg(long, value_name = "TEXT")]
     note: Option<String>,
@@ -136,36 +138,32 @@ enum Function {
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         Command::Agents(Agents { skill, state, region, limit, reach }) => {
-            let mut find = Request::new(Method::GET, "/v1/agents").with("limit", limit);
-            for (name, value) in [("skill", skill), ("state", state), ("region", region)] {
-                find = value.iter().fold(find, |find, value| find.with(name, value));
-            }
+            let find = FindAgents::new().skill(skill).state(state).region(region).limit(limit);
             show(&Link::to(&reach)?, find, json, list).await
         }
         Command::Attach(Attach { name, skills, state, note, ttl, reach }) => {
-            let ttl_ms = ttl.map(|ttl| ttl.as_millis() as u64);
-            let attach = agents::Attach { skills, state: state_named(state), note, ttl_ms };
-            let attach = Request::named(Method::PUT, "/v1/agents", &name).json(&attach);
-            show(&Link::to(&reach)?, attach, json, |agent: Agent| agent.address + "\n").await
+            let about = agents::Attach { skills, state, note, ttl_ms: ttl.map(millis) };
+            let attach = AttachAgent::new(name, about);
+            show(&Link::to(&reach)?, attach, json, |agent| agent.address + "\n").await
         }
         Command::Detach(Detach { name, reach }) => {
-            let detach = Request::named(Method::DELETE, "/v1/agents", &name);
-            show_nothing(&Link::to(&reach)?, detach, json).await
+            show_nothing(&Link::to(&reach)?, DetachAgent::new(name), json).await
         }
         Command::Report(Report { key, value, weight, as_agent, reach }) => {
-            let report = Request::named(Method::PUT, "/v1/summaries", &key);
-            let report = report.json(&agents::Report { value, weight });
+            let report = ReportNumber::new(key, agents::Report { value, weight });
             show_nothing(&Link::to(&reach)?.for_agent(as_agent), report, json).await
         }
         Command::Aggregate(aggregate) => {
-            let get = Request::named(Method::GET, "/v1/summaries", &aggregate.key);
+            let get = GetSummary::new(&aggregate.key);
             show(&Link::to(&aggregate.reach)?, get, json, |summary| aggregate.text(&summary)).await
         }
     }
 }
 
-fn state_named(name: Option<String>) -> Option<AgentState> {
-    name.and_then(|name| AgentState::ALL.into_iter().find(|state| state.name() == name))
+fn state() -> impl TypedValueParser<Value = AgentState> {
+    PossibleValuesParser::new(AgentState::ALL.map(AgentState::name)).try_map(|name| {
+        AgentState::ALL.into_iter().find(|state| state.name() == name).ok_or("no such state")
+    })
 }
 
 impl Aggregate {

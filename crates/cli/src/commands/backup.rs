@@ -4,10 +4,9 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use knhk_mesh_gateway::{Method, Request};
-use serde_json::{Value as Json, json};
+use knhk_mesh_gateway::operations::BackUp;
 
-use super::{absolute_path, show};
+use super::{absolute_path, print_json};
 use crate::control::link::Link;
 use crate::failure::Failure;
 use crate::flags::Reach;
@@ -35,21 +34,20 @@ pub(crate) struct Backup {
 }
 
 pub(crate) async fn run(Command::Backup(backup): Command, json: bool) -> Result<(), Failure> {
-    let mut wanted = json!({ "file": absolute_path(&backup.file)? });
-    // A node of an older release refuses the field, also if it is false.
-    if backup.with_keys {
-        wanted["with_keys"] = true.into();
+    let file = absolute_path(&backup.file)?.display().to_string();
+    let request = BackUp::new(knhk_mesh_gateway::Backup::new(file, backup.with_keys));
+    let answer = Link::to(&backup.reach)?.json(request).await?;
+    if json {
+        return print_json(&answer);
     }
-    let request = Request::new(Method::POST, "/v1/backup").json(&wanted);
-    show(&Link::to(&backup.reach)?, request, json, |answer| {
-        eprint(&remarks(&backup, &answer));
-        String::new()
-    })
-    .await
+    // A node of release 0.1.0 never stores claims, and lacks the field.
+    let lacks_claims = answer.parse()?.claims.is_none() && answer.text().contains("\"claims\":");
+    eprint(&remarks(&backup, lacks_claims));
+    Ok(())
 }
 
 /// What a person has to know about the file.
-fn remarks(backup: &Backup, answer: &Json) -> String {
+fn remarks(backup: &Backup, lacks_claims: bool) -> String {
     let mut text = String::new();
     // Writing to a string cannot fail.
     if backup.with_keys {
@@ -60,7 +58,7 @@ fn remarks(backup: &Backup, answer: &Json) -> String {
             backup.file.display()
         );
     }
-    if answer.get("claims").is_some_and(Json::is_null) {
+    if lacks_claims {
         text += "The backup has no claims, because no leader answered. If this mesh uses claims, \
                  back up again when `knhk-mesh claims` works.\n";
     }

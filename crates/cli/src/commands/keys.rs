@@ -6,13 +6,14 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use knhk_mesh_gateway::{Change, Content, Data, Event, Item, Method, Request};
+use knhk_mesh_gateway::operations::{ChangeKey, DeleteKey, GetKey, ListKeys, SetKey, WatchKeys};
+use knhk_mesh_gateway::{Change, Content, Data, Event, Item};
 
 use super::{bytes_of, follow, print_json, show, show_nothing};
 use crate::control::link::Link;
 use crate::control::{place, running};
 use crate::failure::Failure;
-use crate::flags::{InScope, duration};
+use crate::flags::{InScope, duration, millis};
 use crate::output::terminal::escaped_lines;
 use crate::output::words::{address, age, bytes, short, shown};
 use crate::output::{eprint, stdout};
@@ -161,44 +162,39 @@ pub(crate) struct Watch {
 }
 
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
-    let change = |key, change| Request::named(Method::POST, "/v1/keys", key).json(&change);
-    let data = |member| bytes_of(member).map(|bytes| Data::from(&bytes[..]));
-    let (request, at) = match &command {
+    let data = |member: String| bytes_of(&member).map(|bytes| Data::from(&bytes[..]));
+    let (key, change, at) = match command {
         Command::Get(options) => return get(options, json).await,
         Command::List(List { prefix, at }) => {
-            let list = Request::new(Method::GET, "/v1/keys")
-                .with("prefix", prefix.as_deref().unwrap_or(""));
+            let list = ListKeys::new().prefix(prefix.unwrap_or_default());
             let text = |items: Vec<Item>| rows(&items, stdout::columns());
-            return show(&Link::in_scope(at)?, list, json, text).await;
+            return show(&Link::in_scope(&at)?, list, json, text).await;
         }
         Command::Watch(Watch { prefix, existing, count, at }) => {
-            let watch = Request::new(Method::GET, "/v1/watch")
-                .with("prefix", prefix.as_deref().unwrap_or(""));
-            let watch = watch.with("existing", existing);
-            return follow(&Link::in_scope(at)?, watch, *count, json, changed).await;
+            let watch = WatchKeys::new().prefix(prefix.unwrap_or_default()).existing(existing);
+            return follow(&Link::in_scope(&at)?, watch, count, json, changed).await;
         }
         Command::Set(Set { key, value, ttl, at }) => {
-            let set = Request::named(Method::PUT, "/v1/keys", key).body(bytes_of(value)?);
-            (ttl.iter().fold(set, |set, ttl| set.with("ttl_ms", ttl.as_millis())), at)
+            let set = SetKey::new(key, bytes_of(&value)?).ttl_ms(ttl.map(millis));
+            return show_nothing(&Link::in_scope(&at)?, set, json).await;
         }
-        Command::Del(Del { key, at }) => (Request::named(Method::DELETE, "/v1/keys", key), at),
-        Command::Incr(Incr { key, by, at }) => (change(key, Change::Increment(*by)), at),
-        Command::Add(Member { key, member, at }) => (change(key, Change::Add(data(member)?)), at),
-        Command::Remove(Member { key, member, at }) => {
-            (change(key, Change::Remove(data(member)?)), at)
+        Command::Del(Del { key, at }) => {
+            return show_nothing(&Link::in_scope(&at)?, DeleteKey::new(key), json).await;
         }
+        Command::Incr(Incr { key, by, at }) => (key, Change::Increment(by), at),
+        Command::Add(Member { key, member, at }) => (key, Change::Add(data(member)?), at),
+        Command::Remove(Member { key, member, at }) => (key, Change::Remove(data(member)?), at),
     };
-    show_nothing(&Link::in_scope(at)?, request, json).await
+    show_nothing(&Link::in_scope(&at)?, ChangeKey::new(key, change), json).await
 }
 
-async fn get(Get { key, kind, at }: &Get, json: bool) -> Result<(), Failure> {
-    let link = Link::in_scope(at)?;
-    let get = Request::named(Method::GET, "/v1/keys", key);
-    let get = kind.iter().fold(get, |get, kind| get.with("type", kind.name()));
+async fn get(Get { key, kind, at }: Get, json: bool) -> Result<(), Failure> {
+    let link = Link::in_scope(&at)?;
+    let get = GetKey::new(key).kind(kind.map(|kind| kind.name().into()));
     if json {
         return print_json(&link.json(get).await?);
     }
-    let item: Item = link.call(get).await?;
+    let item = link.call(get).await?;
     if place::named_by(&at.reach).is_none() {
         tell_who_answered(&item);
     }

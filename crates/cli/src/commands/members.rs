@@ -8,16 +8,15 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use knhk_mesh::admission::Denial;
 use knhk_mesh::identity::{Incarnation, NodeId};
-use knhk_mesh_gateway::life::{Author, Left, Retired};
-use knhk_mesh_gateway::peers::Peer;
-use knhk_mesh_gateway::{Grant, Invited, Method, Request, Status};
-use serde_json::{Value, json};
+use knhk_mesh_gateway::life::{Author, Departure, Left, Retired, Retirement};
+use knhk_mesh_gateway::operations::{self, GetAuthor, GetNode, GetStatus, ListDenials};
+use knhk_mesh_gateway::{Excluded, Grant, Status, WholeGrant};
 
 use super::{absolute_path, print_json, show, until_interrupted, without_controls};
-use crate::control::link::{Link, parse};
+use crate::control::link::Link;
 use crate::control::place;
-use crate::failure::{Failure, exit};
-use crate::flags::{Reach, duration};
+use crate::failure::{Code, Failure, Local};
+use crate::flags::{Reach, duration, millis};
 use crate::operator;
 use crate::output::terminal::{escaped, escaped_lines};
 use crate::output::words::{counted, short};
@@ -139,35 +138,22 @@ pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
 
 async fn invite(options: Invite, json: bool) -> Result<(), Failure> {
     let Invite { uses, within, region, inviter, no_lead, ephemeral, reach } = options;
-    let within_ms = Some(within.as_millis() as u64);
-    let mut grant = json!(Grant { uses, within_ms, region, inviter, no_lead });
-    // A node that was started before this command was upgraded refuses the field.
-    if ephemeral {
-        grant["ephemeral"] = true.into();
-    }
-    let invite = Request::new(Method::POST, "/v1/invitations").json(&grant);
-    show(&Link::to(&reach)?, invite, json, |invited: Invited| invited.invitation + "\n").await
+    let grant = Grant { uses, within_ms: Some(millis(within)), region, inviter, no_lead };
+    let invite = operations::Invite::new(WholeGrant::new(grant, ephemeral));
+    show(&Link::to(&reach)?, invite, json, |invited| invited.invitation + "\n").await
 }
 
 async fn list_denied(reach: &Reach, json: bool) -> Result<(), Failure> {
-    let list = Request::new(Method::GET, "/v1/denials");
-    show(&Link::to(reach)?, list, json, |all| denied(&all)).await
-}
-
-fn denied(denials: &Value) -> String {
-    let line = |one: &Value| {
-        let what = if one["up_to"].is_null() { "denied" } else { "forgotten" };
-        format!("{what:<9}  {}\n", one["node"].as_str().unwrap_or("-"))
+    let line = |one: Excluded| {
+        let what = if one.up_to.is_none() { "denied" } else { "forgotten" };
+        format!("{what:<9}  {}\n", one.node)
     };
-    denials.as_array().into_iter().flatten().map(line).collect()
+    let text = |all: Vec<Excluded>| all.into_iter().map(line).collect();
+    show(&Link::to(reach)?, ListDenials::new(), json, text).await
 }
 
 fn patient(reach: &Reach) -> Reach {
     Reach { timeout: reach.timeout.or(Some(PATIENCE)), ..reach.clone() }
-}
-
-fn status() -> Request {
-    Request::new(Method::GET, "/v1/status")
 }
 
 /// Asks a person before something that cannot be undone. A program is not asked.
@@ -182,20 +168,20 @@ fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     if ["y", "yes"].contains(&&*answer.trim().to_lowercase()) {
         return Ok(());
     }
-    Err(Failure::new("declined", &"nothing was changed", ""))
+    Err(Failure::new(Local::Declined, &"nothing was changed", ""))
 }
 
 async fn leave(options: &Leave, json: bool) -> Result<(), Failure> {
     let socket = place::of_own_node(&options.reach)?;
     let link = Link::at(socket, &patient(&options.reach));
-    let Status { name, .. } = link.call(status()).await?;
+    let Status { name, .. } = link.call(GetStatus::new()).await?.status;
     let has_key = link.socket.with_file_name("operator.key").exists();
     let key = if has_key { " The mesh still needs the operator.key in its folder." } else { "" };
     let question = format!("{name} leaves the mesh for good. What it wrote stays.{key} Go on?");
     confirm(&question, options.yes)?;
     let progress = indicatif::ProgressBar::new_spinner().with_message("handing over");
     progress.enable_steady_tick(Duration::from_millis(100));
-    let request = Request::new(Method::POST, "/v1/leave").json(&json!({ "force": options.force }));
+    let request = operations::Leave::new(Departure::new(options.force));
     let answer = link.json(request).await;
     // The next command may be `join`, which needs the folder. The other nodes of `dev` go on.
     let ended = async {
@@ -241,8 +227,7 @@ fn left(left: &Left) -> String {
 
 async fn retire(options: &Retire, json: bool) -> Result<(), Failure> {
     let key = options.key.as_deref().map(absolute_path).transpose()?;
-    let body = json!({ "node": options.node, "key": key });
-    let request = Request::new(Method::POST, "/v1/retirements").json(&body);
+    let request = operations::Retire::new(Retirement::new(&options.node, key));
     show(&Link::to(&patient(&options.reach))?, request, json, retired).await
 }
 
@@ -264,19 +249,19 @@ async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure>
     let own_key = link.socket.with_file_name("operator.key");
     if options.key.is_none() && !own_key.exists() {
         // Without a node, that is what to report.
-        link.json(status()).await?;
+        link.call(GetStatus::new()).await?;
         let help = "run the command on the machine that founded the mesh, or name a copy of its \
                     operator.key: --key FILE";
         let message = "only the operator's key removes nodes, and this node does not have it";
-        return Err(Failure::new("denied", &message, help).ending_with(exit::DENIED));
+        return Err(Failure::new(Code::Denied, &message, help));
     }
-    let Status { mesh, node: own, .. } = link.call(status()).await?;
+    let Status { mesh, node: own, .. } = link.call(GetStatus::new()).await?.status;
     let key = operator::key::load(options.key.as_ref().unwrap_or(&own_key))?;
     let mesh = mesh.parse().map_err(|error| Failure::other_version(&error))?;
     let node = node_id(&link, &options.node).await?;
     // A node that was started before this command was upgraded cannot count.
-    let author = Request::named(Method::GET, "/v1/authors", &node.to_string());
-    let records = link.call::<Author>(author).await.ok().map(|author| author.records);
+    let author = GetAuthor::new(node.to_string());
+    let records = link.call(author).await.ok().map(|author| author.records);
     let records = records.map_or("the records".into(), |count| counted(count, "record"));
     let what = format!("{records} of {}", escaped(&options.node));
     let question = format!(
@@ -290,12 +275,12 @@ async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure>
     // Incarnations follow the clock, so a later start of the node has a higher one.
     let up_to = if for_ever { Denial::FOR_EVER } else { Incarnation::after(None, now) };
     let denial = Denial::up_to(&key, &mesh, node, up_to, now).encode();
-    let answer = link.json(Request::new(Method::POST, "/v1/denials").body(denial)).await?;
+    let answer = link.json(operations::Deny::new(denial)).await?;
     if json {
         return print_json(&answer);
     }
     eprint(&format!("Deleted {what}.\n"));
-    if parse::<Value>(&answer)?["invitations_ended"] == true {
+    if answer.parse()?.invitations_ended {
         eprint(
             "The invitations of this node ended, because the removed one could come back with \
              them.\n`knhk-mesh invite` makes a new one.\n",
@@ -309,6 +294,6 @@ async fn node_id(link: &Link, text: &str) -> Result<NodeId, Failure> {
     if let Ok(id) = text.parse() {
         return Ok(id);
     }
-    let found: Peer = link.call(Request::named(Method::GET, "/v1/nodes", text)).await?;
+    let found = link.call(GetNode::new(text)).await?.peer;
     found.node.parse().map_err(|error| Failure::other_version(&error))
 }

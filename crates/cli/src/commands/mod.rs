@@ -19,12 +19,12 @@ use std::io::{IsTerminal as _, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use knhk_mesh_gateway::{MAX_BODY, Request};
+use knhk_mesh_gateway::{Json, MAX_BODY, Operation, Streamed};
 use serde::de::DeserializeOwned;
-use serde_json::Value as Json;
+use serde_json::Value;
 
-use crate::control::link::{Link, parse};
-use crate::failure::{Failure, exit};
+use crate::control::link::{Link, Question};
+use crate::failure::{Code, Failure, Local};
 use crate::output::eprint;
 use crate::output::stdout::{self, Reader};
 use crate::output::terminal::{escaped, escaped_json};
@@ -54,46 +54,46 @@ async fn until_timeout(
     tokio::time::timeout(limit, command).await.unwrap_or_else(|_| {
         let message = format!("the command ended after {limit:?}");
         let help = "use a longer --timeout, or none to go on until Ctrl-C";
-        Err(Failure::new("timeout", &message, help).ending_with(exit::TIMEOUT))
+        Err(Failure::new(Local::Timeout, &message, help))
     })
 }
 
-/// Sends `request` and prints the answer: as it is if `json`, else as `text` puts it. All strings
+/// Sends `operation` and prints the answer: as it is if `json`, else as `text` puts it. All strings
 /// in the argument of `text` are escaped for a terminal.
-async fn show<T: DeserializeOwned>(
+async fn show<O: Question>(
     link: &Link,
-    request: Request,
+    operation: O,
     json: bool,
-    text: impl FnOnce(T) -> String,
+    text: impl FnOnce(O::Answer) -> String,
 ) -> Result<(), Failure> {
-    let answer = link.json(request).await?;
+    let answer = link.json(operation).await?;
     if json { print_json(&answer) } else { stdout::print(&text(without_controls(&answer)?)) }
 }
 
 /// Does the same as [`show`] for a command that has no text when it succeeds.
-async fn show_nothing(link: &Link, request: Request, json: bool) -> Result<(), Failure> {
-    let answer = link.json(request).await?;
+async fn show_nothing(link: &Link, operation: impl Question, json: bool) -> Result<(), Failure> {
+    let answer = link.json(operation).await?;
     if json { print_json(&answer) } else { Ok(()) }
 }
 
-fn print_json(answer: &str) -> Result<(), Failure> {
-    stdout::print_line(&escaped_json(answer))
+fn print_json<T>(answer: &Json<T>) -> Result<(), Failure> {
+    stdout::print_line(&escaped_json(answer.text()))
 }
 
 /// Prints the events of a watch or a subscription, until there were `count` of them or nobody reads
 /// standard output any more. `text` returns a line of the result, or one for standard error.
 async fn follow<T: DeserializeOwned>(
     link: &Link,
-    request: Request,
+    operation: impl Operation<Answer = Streamed<T>>,
     count: Option<u64>,
     json: bool,
     text: fn(T) -> Result<String, String>,
 ) -> Result<(), Failure> {
     until_timeout(link, async {
-        let mut events = link.events(request).await?;
+        let mut events = link.stream(operation).await?;
         for _ in 0..count.unwrap_or(u64::MAX) {
             let event = events.next().await?;
-            match if json { Ok(escaped_json(&event)) } else { text(parse(&event)?) } {
+            match if json { Ok(escaped_json(event.text())) } else { text(event.parse()?) } {
                 Ok(line) if stdout::write(format!("{line}\n").as_bytes())? == Reader::Gone => break,
                 Ok(_) => {}
                 Err(remark) => eprint(&format!("{remark}\n")),
@@ -104,17 +104,17 @@ async fn follow<T: DeserializeOwned>(
     .await
 }
 
-/// Reads the JSON of a node, and escapes all texts for a terminal.
-fn without_controls<T: DeserializeOwned>(json: &str) -> Result<T, Failure> {
-    let escaped = all_escaped(parse(json)?);
-    serde_json::from_value(escaped).map_err(|error| Failure::other_version(&error))
+/// Reads the answer of a node, and escapes all its strings for a terminal.
+fn without_controls<T: DeserializeOwned>(answer: &Json<T>) -> Result<T, Failure> {
+    let escaped = serde_json::from_str(answer.text()).map(all_escaped);
+    escaped.and_then(serde_json::from_value).map_err(|error| Failure::other_version(&error))
 }
 
-fn all_escaped(object: Json) -> Json {
+fn all_escaped(object: Value) -> Value {
     match object {
-        Json::String(text) => escaped(&text).into(),
-        Json::Array(all) => all.into_iter().map(all_escaped).collect(),
-        Json::Object(all) => {
+        Value::String(text) => escaped(&text).into(),
+        Value::Array(all) => all.into_iter().map(all_escaped).collect(),
+        Value::Object(all) => {
             all.into_iter().map(|(name, value)| (name, all_escaped(value))).collect()
         }
         other => other,
@@ -125,7 +125,7 @@ fn all_escaped(object: Json) -> Json {
 fn absolute_path(file: &Path) -> Result<PathBuf, Failure> {
     let wrong = |why: &dyn std::fmt::Display| {
         let message = format!("{}: {why}", file.display());
-        Failure::new("usage", &message, "name a new file").ending_with(exit::WRONG_USAGE)
+        Failure::new(Code::Usage, &message, "name a new file")
     };
     let whole = std::path::absolute(file).map_err(|error| wrong(&error))?;
     whole.to_str().map(PathBuf::from).ok_or_else(|| wrong(&"the name is not UTF-8"))
@@ -142,6 +142,6 @@ fn bytes_of(argument: &str) -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
     // The client refuses what is longer.
     let read = std::io::stdin().lock().take(MAX_BODY as u64 + 1).read_to_end(&mut value);
-    read.map_err(|e| Failure::new("input", &e, "give the value as an argument"))?;
+    read.map_err(|e| Failure::new(Local::Input, &e, "give the value as an argument"))?;
     Ok(value)
 }

@@ -3,12 +3,12 @@
 use std::fmt::Write as _;
 
 use clap::{Args, Subcommand};
+use knhk_mesh_gateway::operations::{GetNode, ListNodes};
 use knhk_mesh_gateway::peers::{Explained, Peer, PeerRow};
-use knhk_mesh_gateway::{Method, Request};
 
 use super::{print_json, show};
-use crate::control::link::{Link, parse};
-use crate::failure::{Failure, exit};
+use crate::control::link::Link;
+use crate::failure::{Code, Failure};
 use crate::flags::Reach;
 use crate::output::stdout;
 
@@ -43,7 +43,7 @@ pub(crate) struct Ping {
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         Command::Peers(Peers { explain, reach }) => {
-            let list = Request::new(Method::GET, "/v1/nodes").with("explain", explain);
+            let list = ListNodes::new().explain(explain);
             let text = |rows: Vec<PeerRow>| match explain {
                 true => explained(&Vec::from_iter(rows.into_iter().map(|row| row.peer))),
                 false => peers(&rows, stdout::is_terminal()),
@@ -51,10 +51,9 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
             show(&Link::to(&reach)?, list, json, text).await
         }
         Command::Ping(Ping { node, reach }) => {
-            let get = Request::named(Method::GET, "/v1/nodes", &node);
-            let answer = Link::to(&reach)?.json(get).await?;
+            let answer = Link::to(&reach)?.json(GetNode::new(node)).await?;
             // Without a link it fails, also with JSON output.
-            let text = round_trip(&parse(&answer)?)?;
+            let text = round_trip(&answer.parse()?.peer)?;
             if json { print_json(&answer) } else { stdout::print(&text) }
         }
     }
@@ -66,11 +65,11 @@ fn round_trip(peer: &Peer) -> Result<String, Failure> {
     let Some(address) = peer.address.as_ref().filter(|_| peer.link.is_some()) else {
         let message = format!("this node has no link with {id}");
         let help = "run the command at a node that has a link with it";
-        return Err(Failure::new("unreachable", &message, help).ending_with(exit::UNREACHABLE));
+        return Err(Failure::new(Code::Unreachable, &message, help));
     };
     let Some(ms) = peer.rtt_ms else {
         let message = format!("the link with {id} uses TCP, which does not measure round trips");
-        return Err(Failure::new("failed", &message, "use QUIC: `network.transport: QUIC`"));
+        return Err(Failure::new(Code::Failed, &message, "use QUIC: `network.transport: QUIC`"));
     };
     Ok(format!("{id} at {address}: {ms} ms\n"))
 }

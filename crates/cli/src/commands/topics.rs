@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use knhk_mesh_gateway::{Heard, Message, Method, Request};
+use knhk_mesh_gateway::operations::{Publish, Subscribe};
+use knhk_mesh_gateway::{Heard, Message};
 
 use super::{bytes_of, follow, show_nothing};
 use crate::control::link::Link;
 use crate::failure::Failure;
-use crate::flags::{InScope, duration};
+use crate::flags::{InScope, duration, millis};
 use crate::output::words::{address, line_of, short, shown};
 
 #[derive(Debug, Subcommand)]
@@ -50,13 +51,11 @@ pub(crate) struct Sub {
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         Command::Pub(Pub { topic, text, at }) => {
-            let publish = Request::named(Method::POST, "/v1/topics", &topic).body(bytes_of(&text)?);
+            let publish = Publish::new(topic, bytes_of(&text)?);
             show_nothing(&Link::in_scope(&at)?, publish, json).await
         }
         Command::Sub(Sub { topic, since, count, at }) => {
-            let subscribe = Request::named(Method::GET, "/v1/topics", &topic);
-            let subscribe =
-                since.iter().fold(subscribe, |it, t| it.with("since_ms", t.as_millis()));
+            let subscribe = Subscribe::new(topic).since_ms(since.map(millis));
             follow(&Link::in_scope(&at)?, subscribe, count, json, heard).await
         }
     }

@@ -6,10 +6,13 @@ use std::time::Duration;
 use knhk_mesh::clock::WallClock;
 use knhk_mesh::lease::{Deadline, Renewal};
 use knhk_mesh_gateway::claims::{Act, Acted, Verb};
-use knhk_mesh_gateway::{Method, Request};
+use knhk_mesh_gateway::operations::ActOnClaim;
 
 use super::link::Link;
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure};
+
+/// The errors that may pass with an election, or when a partition ends.
+pub(crate) const NO_QUORUM: &[Code] = &[Code::Partitioned, Code::NoMajority, Code::NoLeaders];
 
 /// Somebody who wants the claim `name`, or holds it.
 #[derive(Clone)]
@@ -32,8 +35,7 @@ impl Claimant {
     pub(crate) async fn act(&self, action: Verb) -> Result<(Option<u64>, Deadline), Failure> {
         let act = Act { action, nonce: self.nonce, ttl_ms: self.ttl.as_millis() as u64 };
         let deadline = Deadline::after(self.ttl, WallClock::system());
-        let request = Request::named(Method::POST, "/v1/claims", &self.name).json(&act);
-        let Acted { fence } = self.link.call(request).await?;
+        let Acted { fence } = self.link.call(ActOnClaim::new(&self.name, act)).await?;
         Ok((fence, deadline))
     }
 
@@ -41,7 +43,7 @@ impl Claimant {
     pub(crate) async fn renew(&self, fence: Option<u64>) -> Renewal {
         match self.act(Verb::Renew).await {
             Ok((now, _)) if now == fence => Renewal::Granted,
-            Err(why) if why.exit_code != exit::LOST => Renewal::Failed,
+            Err(why) if !why.is(Code::Lost) => Renewal::Failed,
             _ => Renewal::Refused,
         }
     }

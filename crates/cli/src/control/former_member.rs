@@ -7,7 +7,7 @@ use std::path::Path;
 use knhk_mesh::identity::Signer as _;
 use knhk_mesh::key_file::{self, KEY_FILE};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 
 /// A file that says that the node of its folder is no member any more.
 const MARK: &str = "left";
@@ -39,7 +39,7 @@ pub(crate) fn note_kept(folder: Option<&Path>, why: Option<&str>) {
 /// Fails if the node that has just stopped in `folder` holds what no other member has.
 pub(crate) fn check_nothing_is_kept(folder: &Path) -> Result<(), Failure> {
     match std::fs::read_to_string(folder.join(KEPT)) {
-        Ok(why) => Err(Failure::new("not_handed_over", &why, START_AGAIN)),
+        Ok(why) => Err(Failure::new(Local::NotHandedOver, &why, START_AGAIN)),
         Err(_) => Ok(()),
     }
 }
@@ -60,7 +60,7 @@ pub(crate) fn set_aside(folder: Option<&Path>) -> Result<bool, Failure> {
     };
     moved.and_then(|moved| std::fs::remove_file(folder.join(MARK)).map(|()| moved)).map_err(|why| {
         let message = format!("{}: the files of the former node stay: {why}", folder.display());
-        Failure::new("data_dir", &message, "join with another folder: --data-dir DIR")
+        Failure::new(Local::DataDir, &message, "join with another folder: --data-dir DIR")
     })
 }
 

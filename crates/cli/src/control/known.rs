@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use super::place::{self, variable};
 use super::running::{self, Kind, Running};
 use crate::control::service_mark::ServiceMark;
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure};
 
 const DEFAULT: &str = "default";
 /// Most links that are read.
@@ -101,7 +101,7 @@ pub(super) fn out_of_sight() -> Vec<Running> {
 /// node which runs after all, else that of the node which its user has, else that of a new one.
 pub(crate) fn before_a_start() -> Result<PathBuf, Failure> {
     let none = match running::only(running_in(folders())) {
-        Err(none) if none.exit_code == exit::UNREACHABLE => none,
+        Err(none) if none.is(Code::Unreachable) => none,
         found => return found,
     };
     let usual = place::default_data_dir();

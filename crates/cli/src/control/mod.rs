@@ -14,7 +14,7 @@ use std::path::Path;
 
 use knhk_mesh_gateway::Client;
 
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure};
 use service_mark::ServiceMark;
 
 /// Connects to the node whose socket is at `path`.
@@ -27,19 +27,17 @@ fn unreachable(path: &Path, error: &io::Error) -> Failure {
     match error.kind() {
         io::ErrorKind::PermissionDenied => {
             let message = format!("this user may not open the control socket {at}");
-            Failure::new("denied", &message, "run the command as the user that runs the node")
-                .ending_with(exit::DENIED)
+            Failure::new(Code::Denied, &message, "run the command as the user that runs the node")
         }
         io::ErrorKind::InvalidInput => {
             let message = format!("{at} is not a valid path of a socket: {error}");
-            Failure::new("usage", &message, "choose a shorter path: --control-socket PATH")
-                .ending_with(exit::WRONG_USAGE)
+            Failure::new(Code::Usage, &message, "choose a shorter path: --control-socket PATH")
         }
         _ => {
             let message = format!("no node answers at {at}: {error}");
             let start = how_to_start(path, &running::end_of_command(path));
             let help = format!("{start}, or name the folder of a node that runs: --data-dir DIR");
-            Failure::new("unreachable", &message, &help).ending_with(exit::UNREACHABLE)
+            Failure::new(Code::Unreachable, &message, &help)
         }
     }
 }

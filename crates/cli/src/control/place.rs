@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use knhk_mesh_gateway::ShortPath;
 
 use super::running::{Kind, has_ended};
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure, Local};
 use crate::flags::Reach;
 
 /// The variable with the path of the socket.
@@ -46,7 +46,11 @@ pub(crate) fn named_by(reach: &Reach) -> Option<PathBuf> {
 pub(crate) fn of_own_node(reach: &Reach) -> Result<PathBuf, Failure> {
     let usual = || default_data_dir().map(|folder| in_folder(&folder));
     named_by(reach).or_else(usual).ok_or_else(|| {
-        Failure::new("usage", &"this user has no home folder", "name its folder: --data-dir DIR")
+        Failure::new(
+            Code::Usage,
+            &"this user has no home folder",
+            "name its folder: --data-dir DIR",
+        )
     })
 }
 
@@ -111,9 +115,9 @@ impl From<NoSocket> for Failure {
                 let message = format!("a node already runs in {}", folder.display());
                 let help = "`knhk-mesh status` shows it and `knhk-mesh down` stops it; a second \
                             node on this machine needs its own folder: --data-dir DIR";
-                Failure::new("in_use", &message, help).ending_with(exit::CONFLICT)
+                Failure::new(Local::InUse, &message, help)
             }
-            NoSocket::Unusable(message, help) => Failure::new("control_socket", &message, help),
+            NoSocket::Unusable(message, help) => Failure::new(Local::ControlSocket, &message, help),
         }
     }
 }

@@ -17,7 +17,7 @@ use serde_json::json;
 use super::place::{self, NoSocket, check_private, lock_of, runtime_dir};
 use super::{former_member, known};
 use crate::control::service_mark::ServiceMark;
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure};
 use crate::flags::Reach;
 
 /// Most files of the folder that are searched.
@@ -157,8 +157,11 @@ pub(super) fn only(mut running: Vec<Running>) -> Result<PathBuf, Failure> {
                     "start one with `knhk-mesh up`, or join a mesh with `knhk-mesh join`".into()
                 }
             };
-            Err(Failure::new("unreachable", &"no node of this user runs on this machine", &help)
-                .ending_with(exit::UNREACHABLE))
+            Err(Failure::new(
+                Code::Unreachable,
+                &"no node of this user runs on this machine",
+                &help,
+            ))
         }
     }
 }
@@ -169,7 +172,5 @@ fn ambiguous(running: &[Running]) -> Failure {
     let nodes = running.iter().map(|one| json!({ "pid": one.pid, "socket": one.socket }));
     let details = [("nodes".to_owned(), nodes.collect())];
     let help = format!("select one of them:\n    {}", flags.join("\n    "));
-    Failure::new("ambiguous", &message, &help)
-        .ending_with(exit::WRONG_USAGE)
-        .with_details(details.into_iter().collect())
+    Failure::new(Code::Ambiguous, &message, &help).with_details(details.into_iter().collect())
 }

@@ -30,20 +30,3 @@ pub(crate) const KEY_IN_USE: u8 = 79;
 pub(crate) const NOT_RUN: u8 = 127;
 /// A signal interrupted the command.
 pub(crate) const INTERRUPTED: u8 = 130;
-
-/// The exit code for an error that a node answered.
-pub(crate) fn of(code: &str) -> u8 {
-    match code {
-        "usage" | "key_length" | "topic_name" | "ambiguous" => WRONG_USAGE,
-        "unreachable" | "left" => UNREACHABLE,
-        "not_found" => NOT_FOUND,
-        "conflict" => CONFLICT,
-        "partitioned" | "no_majority" | "no_leaders" => PARTITIONED,
-        "taken" => TAKEN,
-        "done" => DONE,
-        "lost" => LOST,
-        "denied" => DENIED,
-        "key_in_use" => KEY_IN_USE,
-        _ => FAILED,
-    }
-}

@@ -1,19 +1,23 @@
 //! The error of a command: a code for programs, a message, and what to do.
 
+mod cause;
 pub(crate) mod exit;
 
-use std::borrow::Cow;
 use std::fmt::Display;
 
 use knhk_mesh::JoinError;
 use knhk_mesh::data_folder::Finding;
+pub(crate) use knhk_mesh_gateway::Code;
+
+use cause::Cause;
+pub(crate) use cause::Local;
 
 /// Why a command failed.
 #[derive(Debug)]
 pub(crate) struct Failure {
     /// One of [`exit`].
     pub(crate) exit_code: u8,
-    code: Cow<'static, str>,
+    cause: Cause,
     pub(crate) message: String,
     pub(crate) help: String,
     /// Printed as text, in place of message and help.
@@ -23,14 +27,11 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    pub(crate) fn new(
-        code: impl Into<Cow<'static, str>>,
-        message: &dyn Display,
-        help: &str,
-    ) -> Self {
+    pub(crate) fn new(cause: impl Into<Cause>, message: &dyn Display, help: &str) -> Self {
+        let cause = cause.into();
         Failure {
-            exit_code: exit::FAILED,
-            code: code.into(),
+            exit_code: cause.exit_code(),
+            cause,
             message: message.to_string(),
             help: help.into(),
             text: None,
@@ -38,6 +39,17 @@ impl Failure {
         }
     }
 
+    /// Whether this error has the code `cause`.
+    pub(crate) fn is(&self, cause: impl Into<Cause>) -> bool {
+        self.cause == cause.into()
+    }
+
+    /// Whether this error has one of `codes`.
+    pub(crate) fn is_any(&self, codes: &[Code]) -> bool {
+        codes.iter().any(|code| self.is(*code))
+    }
+
+    /// Replaces the exit code that follows from the code of the error.
     pub(crate) fn ending_with(self, exit_code: u8) -> Self {
         Failure { exit_code, ..self }
     }
@@ -65,18 +77,17 @@ impl Failure {
 
     /// The node answered something that this version does not know.
     pub(crate) fn other_version(error: &dyn Display) -> Self {
-        Failure::new("protocol", error, "use the same version of knhk-mesh as the node")
-            .ending_with(exit::UNREACHABLE)
+        Failure::new(Code::Protocol, error, "use the same version of knhk-mesh as the node")
     }
 
     /// The end by Ctrl-C, which prints nothing.
     pub(crate) fn interrupted() -> Self {
-        Failure::new("interrupted", &"", "").ending_with(exit::INTERRUPTED)
+        Failure::new(Local::Interrupted, &"", "")
     }
 
     pub(crate) fn to_json(&self) -> serde_json::Value {
         let mut error = serde_json::json!({
-            "code": self.code, "message": self.message, "help": self.help,
+            "code": self.cause.name(), "message": self.message, "help": self.help,
         });
         for (name, value) in &self.details {
             error[name] = value.clone();
@@ -87,10 +98,10 @@ impl Failure {
 
 impl From<knhk_mesh_gateway::Error> for Failure {
     fn from(error: knhk_mesh_gateway::Error) -> Self {
-        let exit_code = exit::of(&error.code);
-        Failure::new(error.code, &error.message, &error.help)
-            .ending_with(exit_code)
-            .with_details(error.details)
+        let (code, mut details) = (error.kind(), error.details);
+        // A code that this release does not know is passed on as it is.
+        details.insert("code".into(), error.code.into());
+        Failure::new(code, &error.message, &error.help).with_details(details)
     }
 }
 

@@ -5,7 +5,7 @@ use std::fs;
 
 use knhk_mesh_sim::latency::Latency;
 
-use crate::failure::{Failure, exit};
+use crate::failure::{Failure, Local};
 
 /// The delay between regions without `--latency`.
 pub(crate) const BETWEEN_REGIONS: &str = "50-100ms";
@@ -50,7 +50,7 @@ impl Distance {
 pub(crate) fn named(name: &str) -> Result<Latency, Failure> {
     let wrong = |why: &dyn Display| {
         let help = "docs/SIMULATION.md describes latencies and their files";
-        Failure::new("latency", why, help).ending_with(exit::WRONG_USAGE)
+        Failure::new(Local::Latency, why, help)
     };
     let unknown = match name.parse() {
         Ok(latency) => return Ok(latency),

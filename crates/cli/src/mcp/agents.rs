@@ -1,7 +1,7 @@
 //! The tools `whoami` and `agents`.
 
 use knhk_mesh_gateway::agents::{Agent, Found};
-use knhk_mesh_gateway::{Method, Request, Status};
+use knhk_mesh_gateway::operations::{FindAgents, GetStatus};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
@@ -34,7 +34,7 @@ struct Agents {
 
 async fn whoami(Call { session, .. }: Call, Whoami {}: Whoami) -> Answer {
     let address = address(&session).await?;
-    let status: Status = session.link.call(Request::new(Method::GET, "/v1/status")).await?;
+    let status = session.link.call(GetStatus::new()).await?.status;
     let mut problems = Vec::from_iter(status.problems.into_iter().map(|one| one.message));
     if session.name != session.wanted {
         problems.push(format!("another session had the name {} and its inbox", session.wanted));
@@ -47,8 +47,7 @@ async fn whoami(Call { session, .. }: Call, Whoami {}: Whoami) -> Answer {
 
 async fn agents(Call { session, .. }: Call, Agents { skill }: Agents) -> Answer {
     let you = address(&session).await?;
-    let request = Request::new(Method::GET, "/v1/agents");
-    let request = if skill.is_empty() { request } else { request.with("skill", skill) };
+    let request = FindAgents::new().skill(Some(skill).filter(|skill| !skill.is_empty()));
     let Found { total, agents, .. } = session.link.call(request).await?;
     let agents = agents.into_iter().map(|Agent { address, state, skills, note, .. }| {
         let untrusted = json!({ "skills": skills, "note": note });
@@ -62,7 +61,7 @@ async fn agents(Call { session, .. }: Call, Agents { skill }: Agents) -> Answer 
 /// have the same name.
 async fn address(session: &Session) -> Result<String, Failure> {
     let me = session.attach().await?;
-    let Found { agents, .. } = session.link.call(Request::new(Method::GET, "/v1/agents")).await?;
+    let Found { agents, .. } = session.link.call(FindAgents::new()).await?;
     let is_me = |one: &Agent| one.node == me.node && one.address.starts_with(&me.address);
     let listed = agents.into_iter().find(is_me);
     Ok(listed.unwrap_or(me).address)

@@ -18,8 +18,8 @@ use super::answer::Answer;
 use super::node::RETRY;
 use super::session::Session;
 use super::tool::{Call, Tool};
-use crate::control::claimant::{Claimant, random_nonce};
-use crate::failure::{Failure, exit};
+use crate::control::claimant::{Claimant, NO_QUORUM, random_nonce};
+use crate::failure::{Code, Failure};
 
 /// How long others wait for the claims of a session that was killed.
 const TTL: Duration = Duration::from_secs(30);
@@ -79,7 +79,7 @@ async fn claim(Call { session, .. }: Call, Claim { name }: Claim) -> Answer {
     let claims = &session.claims;
     if claims.lock().keys().filter(|other| **other != name).count() >= MAX_CLAIMS {
         let message = format!("an agent can have {MAX_CLAIMS} claims");
-        return Err(Failure::new("quota_exceeded", &message, "release one first"));
+        return Err(Failure::new(Code::QuotaExceeded, &message, "release one first"));
     }
     // With the same nonce, the leaders grant a claim again to the one who has it.
     let is_kept = |held: &&Held| held.ending.is_none();
@@ -87,7 +87,7 @@ async fn claim(Call { session, .. }: Call, Claim { name }: Claim) -> Answer {
     let nonce = nonce.unwrap_or_else(|| claims.nonce.load(Ordering::Relaxed));
     let claimant = Claimant { link: session.link.clone(), name: name.clone(), nonce, ttl: TTL };
     let (fence, deadline) = match insist(&claimant, Verb::Take).await {
-        Err(why) if [exit::TAKEN, exit::DONE].contains(&why.exit_code) => {
+        Err(why) if why.is_any(&[Code::Taken, Code::Done]) => {
             claims.lock().remove(&name);
             let it = why.to_json();
             return Ok(json!({ "claimed": false, "holder": it["holder"], "state": it["state"] }));
@@ -113,7 +113,7 @@ async fn release(Call { session, .. }: Call, Release { name, done }: Release) ->
     });
     let Some(claimant) = claimant else {
         let message = format!("you have no claim called {name:?}");
-        return Err(Failure::new("not_found", &message, "whoami lists your claims"));
+        return Err(Failure::new(Code::NotFound, &message, "whoami lists your claims"));
     };
     session.claims.end(&claimant, verb).await?;
     Ok(json!({ "released": true, "done": done }))
@@ -122,7 +122,7 @@ async fn release(Call { session, .. }: Call, Release { name, done }: Release) ->
 /// Sends a request, and repeats it during an election or a restart of the node.
 async fn insist(claimant: &Claimant, verb: Verb) -> Result<(Option<u64>, Deadline), Failure> {
     let end = Instant::now() + claimant.link.reach.patience();
-    let may_pass = |why: &Failure| [exit::PARTITIONED, exit::UNREACHABLE].contains(&why.exit_code);
+    let may_pass = |why: &Failure| why.is_any(NO_QUORUM) || why.is(Code::Unreachable);
     loop {
         match claimant.act(verb).await {
             Err(why) if may_pass(&why) && Instant::now() < end => sleep(RETRY).await,
@@ -190,7 +190,7 @@ impl Claims {
     /// Ends a claim, and forgets it unless the request has to be repeated.
     async fn end(&self, claimant: &Claimant, verb: Verb) -> Result<(), Failure> {
         let ended = insist(claimant, verb).await.map(drop);
-        if ended.as_ref().err().is_none_or(|why| why.exit_code == exit::LOST) {
+        if ended.as_ref().err().is_none_or(|why| why.is(Code::Lost)) {
             // The agent may have taken the claim again meanwhile.
             let Claimant { name, nonce, .. } = claimant;
             self.lock().retain(|other, held| other != name || held.claimant.nonce != *nonce);

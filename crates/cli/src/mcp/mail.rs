@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use knhk_mesh_gateway::agents::{Agent, Found};
-use knhk_mesh_gateway::{Letter, Method, Request, Unread};
+use knhk_mesh_gateway::operations::{FindAgents, RemoveRead, SendMail};
+use knhk_mesh_gateway::{Letter, Unread};
 use rmcp::model::RequestId;
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Value as Json, json};
+use serde_json::json;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -15,7 +16,7 @@ use super::answer::{Answer, Page};
 use super::node::RETRY;
 use super::session::Session;
 use super::tool::{Call, Tool, end_of_wait, seconds};
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure};
 use crate::output::words::{address, age};
 
 pub(super) fn tools() -> Vec<Tool> {
@@ -73,7 +74,7 @@ fn is_same_address(a: &str, b: &str) -> bool {
 }
 
 async fn send(Call { session, .. }: Call, SendTo { to, text }: SendTo) -> Answer {
-    let find = Request::new(Method::GET, "/v1/agents").with("limit", 1_000);
+    let find = FindAgents::new().limit(1_000);
     let Found { mut agents, total, .. } = session.link.call(find).await?;
     // A name without a node is looked up only if the list has all agents.
     let is_complete = agents.len() as u64 == total;
@@ -90,22 +91,24 @@ async fn send(Call { session, .. }: Call, SendTo { to, text }: SendTo) -> Answer
         [Agent { address, state, .. }] => (address, Some(state)),
         several => {
             let message = format!("{} agents are called {to}", several.len());
-            return Err(Failure::new("ambiguous", &message, "use an address from `agents`"));
+            return Err(Failure::new(Code::Ambiguous, &message, "use an address from `agents`"));
         }
     };
-    let send = Request::named(Method::POST, "/v1/mail", to).body(text);
-    let sent: Json = session.link.call(send).await.map_err(|why| match why.exit_code {
-        exit::NOT_FOUND => Failure::new("not_found", &why, "use an address from `agents`"),
-        _ => why,
+    let send = SendMail::new(to, text);
+    let sent = session.link.call(send).await.map_err(|why| match why.is(Code::NotFound) {
+        true => Failure::new(Code::NotFound, &why, "use an address from `agents`"),
+        false => why,
     })?;
-    let mut answer = json!({ "id": sent["id"], "sent_to": to, "state_of_receiver": state });
+    let mut answer = json!({ "id": sent.queued.id, "sent_to": to, "state_of_receiver": state });
     if !to.contains('@') {
         answer["help"] = "This is a node: its user reads the message, and no agent.".into();
     } else if state.is_none() && is_complete {
         answer["help"] = "The message waits, but `agents` does not list this address.".into();
     }
-    for name in ["warning", "nearest"].into_iter().filter(|name| !sent[name].is_null()) {
-        answer[name] = sent[name].clone();
+    for (name, text) in [("warning", sent.warning), ("nearest", sent.nearest)] {
+        if let Some(text) = text {
+            answer[name] = text.into();
+        }
     }
     Ok(answer)
 }
@@ -163,7 +166,7 @@ impl Session {
 
     async fn remove(&self, returned: &mut Option<Returned>) -> Result<(), Failure> {
         if let Some(Returned { last, .. }) = returned {
-            self.link.call::<Json>(Request::named(Method::DELETE, "/v1/inbox", last)).await?;
+            self.link.json(RemoveRead::new(&*last)).await?;
         }
         *returned = None;
         Ok(())

@@ -37,7 +37,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 
-use crate::failure::Failure;
+use crate::failure::{Code, Failure, Local};
 use crate::flags::Reach;
 use crate::output::eprint;
 use crate::output::terminal::escaped_json;
@@ -81,7 +81,7 @@ pub(crate) fn run(options: Mcp) -> Result<(), Failure> {
     // On one thread, a cancellation is handled before the call that follows it.
     block_here(async {
         let served = serve(options).await;
-        served.map_err(|error| Failure::new("mcp", &error, "see `knhk-mesh mcp --help`"))
+        served.map_err(|error| Failure::new(Local::Mcp, &error, "see `knhk-mesh mcp --help`"))
     })
 }
 
@@ -143,7 +143,7 @@ impl Server {
         context: &RequestContext<RoleServer>,
     ) -> Answer {
         let wrong =
-            |why: &dyn Display| Failure::new("usage", why, "correct the call, and repeat it");
+            |why: &dyn Display| Failure::new(Code::Usage, why, "correct the call, and repeat it");
         let tool = self.tools.iter().find(|tool| tool.declaration.name == request.name);
         let tool = tool.ok_or_else(|| {
             let names = Vec::from_iter(self.tools.iter().map(|tool| &*tool.declaration.name));

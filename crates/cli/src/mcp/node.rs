@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::control::service_mark::ServiceMark;
 use crate::control::{self, known, place, running};
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure};
 use crate::flags::Reach;
 use crate::node::kept;
 
@@ -22,7 +22,7 @@ const STARTING: Duration = Duration::from_secs(3);
 /// The socket of the node that other commands would use, or else that of a new one.
 pub(super) async fn find_or_start(reach: &Reach) -> Result<PathBuf, Failure> {
     let socket = match running::find(reach) {
-        Err(why) if why.exit_code == exit::UNREACHABLE => known::before_a_start()?,
+        Err(why) if why.is(Code::Unreachable) => known::before_a_start()?,
         found => found?,
     };
     if control::connect(&socket).await.is_err() {
@@ -80,6 +80,6 @@ async fn start(folder: &Path) -> Result<(), Failure> {
     // If several sessions start the node at once, one succeeds, and all use that node.
     until_it_listens(&place::in_folder(folder)).await.map_err(|_| {
         let help = format!("run `knhk-mesh up --data-dir {}` to see more", folder.display());
-        Failure::new("unreachable", &format!("the node did not start: {said}"), &help)
+        Failure::new(Code::Unreachable, &format!("the node did not start: {said}"), &help)
     })
 }

@@ -1,14 +1,14 @@
 //! The tools for notes, which are the keys of `get`, `set` and `list`.
 
-use knhk_mesh_gateway::peers::Peer;
-use knhk_mesh_gateway::{Item, Method, Request, Written};
+use knhk_mesh_gateway::Item;
+use knhk_mesh_gateway::operations::{DeleteKey, GetKey, GetNode, ListKeys, SetKey};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
 use super::answer::{Answer, Page, WARNING};
 use super::tool::{Call, Tool};
-use crate::failure::exit;
+use crate::failure::Code;
 use crate::output::words::{address, age};
 
 /// The most characters of a value in a list.
@@ -52,32 +52,32 @@ struct NoteList {
 }
 
 async fn note_get(Call { session, .. }: Call, NoteGet { key }: NoteGet) -> Answer {
-    let get = Request::named(Method::GET, "/v1/keys", &key);
-    let mut item: Item = match session.link.call(get).await {
-        Err(why) if why.exit_code == exit::NOT_FOUND => return Ok(json!({ "note": null })),
+    let mut item = match session.link.call(GetKey::new(key)).await {
+        Err(why) if why.is(Code::NotFound) => return Ok(json!({ "note": null })),
         result => result?,
     };
     if item.author == item.node {
         item.author_name = item.node_name.take();
     } else if let Some(author) = &item.author {
-        let peer = session.link.call::<Peer>(Request::named(Method::GET, "/v1/nodes", author));
-        item.author_name = peer.await.ok().map(|peer| peer.name);
+        let row = session.link.call(GetNode::new(author)).await;
+        item.author_name = row.ok().map(|row| row.peer.name);
     }
     Ok(json!({ "note": describe(&item), "warning": WARNING }))
 }
 
 async fn note_set(Call { session, .. }: Call, NoteSet { key, value }: NoteSet) -> Answer {
-    let (method, result) =
-        if value.is_empty() { (Method::DELETE, "deleted") } else { (Method::PUT, "saved") };
-    match session.link.call::<Written>(Request::named(method, "/v1/keys", &key).body(value)).await {
-        Err(why) if why.exit_code != exit::NOT_FOUND => Err(why),
+    let (result, written) = match value.is_empty() {
+        true => ("deleted", session.link.call(DeleteKey::new(key)).await),
+        false => ("saved", session.link.call(SetKey::new(key, value)).await),
+    };
+    match written {
+        Err(why) if !why.is(Code::NotFound) => Err(why),
         written => Ok(json!({ result: written.is_ok() })),
     }
 }
 
 async fn note_list(Call { session, .. }: Call, NoteList { prefix }: NoteList) -> Answer {
-    let list = Request::new(Method::GET, "/v1/keys").with("prefix", prefix);
-    let items: Vec<Item> = session.link.call(list).await?;
+    let items = session.link.call(ListKeys::new().prefix(prefix)).await?;
     let mut page = Page::default();
     for mut note in items.iter().map(describe) {
         let value = &mut note["untrusted"]["value"];

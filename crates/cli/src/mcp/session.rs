@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use knhk_mesh::AgentState;
 use knhk_mesh_gateway::agents::{Agent, Attach};
-use knhk_mesh_gateway::{Method, Request};
+use knhk_mesh_gateway::operations::AttachAgent;
 use serde_json::{Value as Json, json};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
@@ -20,7 +20,7 @@ use super::mail::Inbox;
 use super::node::{self, RETRY};
 use super::topics::Cursors;
 use crate::control::link::Link;
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 
 /// How often a session tells the node that it lives.
 const BEAT: Duration = Duration::from_secs(1);
@@ -56,7 +56,7 @@ impl Session {
         let locks = socket.with_extension("agents").join(options.reach.number.to_string());
         let (name, lock) = free_name(&locks, &wanted).await.map_err(|error| {
             let message = format!("{}: {error}", locks.display());
-            Failure::new("data_dir", &message, "run the command as the user that runs the node")
+            Failure::new(Local::DataDir, &message, "run the command as the user that runs the node")
         })?;
         let session = Arc::new(Session {
             link: Link::at(socket, &options.reach).for_agent(Some(name.clone())),
@@ -112,7 +112,7 @@ impl Session {
             note: Some(note),
             ttl_ms: Some(ALIVE_MS),
         };
-        self.link.call(Request::named(Method::PUT, "/v1/agents", &self.name).json(&attach)).await
+        self.link.call(AttachAgent::new(&self.name, attach)).await
     }
 
     /// Adds what the agent has not asked for, because a model sees nothing but answers.

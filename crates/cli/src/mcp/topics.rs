@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use knhk_mesh_gateway::{Heard, Message, Method, Request, Written};
+use knhk_mesh_gateway::operations::{self, Subscribe};
+use knhk_mesh_gateway::{Heard, Message};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
@@ -14,8 +15,8 @@ use super::answer::{Answer, Page};
 use super::node::RETRY;
 use super::session::Session;
 use super::tool::{Call, Tool, end_of_wait, seconds};
-use crate::control::link::parse;
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure};
+use crate::flags::millis;
 use crate::output::words::{address, age};
 
 /// The age of the messages with which reading a topic begins.
@@ -66,8 +67,7 @@ pub(super) struct Cursor {
 }
 
 async fn publish(Call { session, .. }: Call, Publish { topic, text }: Publish) -> Answer {
-    let publish = Request::named(Method::POST, "/v1/topics", &topic).body(text);
-    session.link.call::<Written>(publish).await?;
+    session.link.call(operations::Publish::new(topic, text)).await?;
     Ok(json!({ "published": true }))
 }
 
@@ -78,7 +78,7 @@ async fn read(Call { session, .. }: Call, Read { topic, wait_seconds }: Read) ->
     let cursor = known.unwrap_or(new);
     let (answer, cursor) = loop {
         match read_after(&session, &topic, cursor.clone(), end).await {
-            Err(why) if why.exit_code == exit::UNREACHABLE && Instant::now() < end => {}
+            Err(why) if why.is(Code::Unreachable) && Instant::now() < end => {}
             result => break result?,
         }
         sleep(RETRY).await;
@@ -100,9 +100,8 @@ async fn read_after(
     end: Instant,
 ) -> Result<(Json, Cursor), Failure> {
     // A node that was away brings messages that are older than those already read.
-    let since = (cursor.current.elapsed() + HISTORY).as_millis();
-    let subscribe = Request::named(Method::GET, "/v1/topics", topic).with("since_ms", since);
-    let mut events = session.link.events(subscribe).await?;
+    let subscribe = Subscribe::new(topic).since_ms(millis(cursor.current.elapsed() + HISTORY));
+    let mut events = session.link.stream(subscribe).await?;
     let mut places = BTreeMap::new();
     let mut page = Page::default();
     let mut all_missed = 0_u64;
@@ -116,7 +115,7 @@ async fn read_after(
             break;
         };
         let Message { topic, message, sender, sender_name, sender_agent, at_ms } =
-            match parse(&event?)? {
+            match event?.parse()? {
                 Heard::Message(message) => *message,
                 Heard::Missed { missed, .. } => {
                     all_missed = all_missed.saturating_add(missed);

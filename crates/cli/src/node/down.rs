@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::control::{self, former_member, place};
-use crate::failure::{Failure, exit};
+use crate::failure::{Failure, Local};
 use crate::flags::Reach;
 use crate::node::run::CLOSE_WITHIN;
 use crate::output::stdout;
@@ -40,12 +40,12 @@ pub(crate) async fn stop(socket: &Path, timeout: Option<Duration>) -> Result<i32
     let socket = std::fs::read_link(socket).unwrap_or_else(|_| socket.to_owned());
     let process = process.and_then(Pid::from_raw).ok_or_else(|| {
         let help = "send SIGTERM to the process of the node";
-        Failure::new("process", &"the system does not tell which process the node is", help)
+        Failure::new(Local::Process, &"the system does not tell which process the node is", help)
     })?;
     let number = process.as_raw_nonzero();
     kill_process(process, Signal::TERM).map_err(|error| {
         let message = format!("cannot stop process {number}: {error}");
-        Failure::new("process", &message, "run the command as the user that runs the node")
+        Failure::new(Local::Process, &message, "run the command as the user that runs the node")
     })?;
     let patience = timeout.unwrap_or(PATIENCE);
     let progress = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
@@ -59,7 +59,7 @@ pub(crate) async fn stop(socket: &Path, timeout: Option<Duration>) -> Result<i32
     stopped.await.map_err(|_| {
         let message = format!("process {number} still runs after {} s", patience.as_secs_f32());
         let help = format!("its disk or its machine may be overloaded; `kill -9 {number}` ends it");
-        Failure::new("timeout", &message, &help).ending_with(exit::TIMEOUT)
+        Failure::new(Local::Timeout, &message, &help)
     })?;
     Ok(number.get())
 }

@@ -15,7 +15,7 @@ use knhk_mesh::config_file::edit;
 use knhk_mesh::data_folder::Finding;
 use knhk_mesh::storage::text_file::{self, Condition};
 
-use crate::failure::{Failure, exit};
+use crate::failure::{Failure, Local};
 
 const FILE: &str = "node.yaml";
 /// The nanoseconds in the time of a file that nobody has written since the node.
@@ -72,7 +72,7 @@ pub(crate) fn check(file: &Path) -> Result<Option<String>, Failure> {
         },
         _ => return Ok(None),
     };
-    Err(Failure::new("bad_configuration", &message, &help).ending_with(exit::BAD_CONFIGURATION))
+    Err(Failure::new(Local::BadConfiguration, &message, &help))
 }
 
 /// Checks a configuration that was named, if it is the file of a data folder.

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use super::log::{Log, text};
 use crate::control::known;
 use crate::control::place::Socket;
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 
 /// The file in the data folder with the token for loopback.
 const TOKEN_FILE: &str = "token";
@@ -33,7 +33,7 @@ impl Serving {
         log: Log,
     ) -> Result<Self, Failure> {
         let listener = socket.listener().map_err(|error| {
-            Failure::new("control_socket", &error, "raise the limit of open files (ulimit -n)")
+            Failure::new(Local::ControlSocket, &error, "raise the limit of open files (ulimit -n)")
         })?;
         if let Some(folder) = data_dir {
             socket.link_from(folder);

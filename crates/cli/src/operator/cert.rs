@@ -13,7 +13,7 @@ use knhk_mesh::identity::{MeshId, NodeId, Signer};
 use knhk_mesh::key_file;
 use serde_json::{Value as Json, json};
 
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure, Local};
 use crate::operator::key::{self, WhichMesh, days, now};
 use crate::operator::keygen;
 use crate::output::stdout;
@@ -101,7 +101,7 @@ pub(crate) fn run(cert: &Cert, json: bool) -> Result<(), Failure> {
                 held.iter().find_map(|one| Some((one.mesh.as_ref()?.parse().ok()?, one.node?)));
             let (mesh, node) = ours.ok_or_else(|| {
                 let message = format!("{} is not the certificate of a node", file.display());
-                Failure::new("certificate", &message, "make one with `knhk-mesh cert issue`")
+                Failure::new(Local::Certificate, &message, "make one with `knhk-mesh cert issue`")
             })?;
             issue(dir, mesh, node, *days, file, true, json)
         }
@@ -201,19 +201,22 @@ fn as_text(one: &Description, now: i64) -> String {
 }
 
 fn failed(error: &CertificateError) -> Failure {
-    Failure::new("certificate", error, "this is a bug: please report it")
+    Failure::new(Local::Certificate, error, "this is a bug: please report it")
 }
 
 fn unreadable(error: &CertificateError) -> Failure {
     match error {
         CertificateError::Io { source, .. } if source.kind() == std::io::ErrorKind::NotFound => {
             Failure::new(
-                "not_found",
+                Code::NotFound,
                 error,
                 "check the path, or make an authority with `knhk-mesh cert ca`",
             )
-            .ending_with(exit::NOT_FOUND)
         }
-        _ => Failure::new("certificate", error, "give a PEM file, and the key that belongs to it"),
+        _ => Failure::new(
+            Local::Certificate,
+            error,
+            "give a PEM file, and the key that belongs to it",
+        ),
     }
 }

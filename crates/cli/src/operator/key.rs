@@ -11,7 +11,7 @@ use knhk_mesh::identity::{Keypair, MeshId};
 use knhk_mesh::key_file;
 use knhk_mesh_core::time::WallMs;
 
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure, Local};
 use crate::node::config::{self, NodeFlags};
 use crate::operator::keygen;
 
@@ -56,9 +56,9 @@ pub(crate) fn write(path: &Path, text: &str, mode: u32, replace: bool) -> Result
         let message = format!("{}: {error}", path.display());
         if error.kind() == io::ErrorKind::AlreadyExists {
             let help = "choose another file, or move this one away; it was not changed";
-            return Failure::new("conflict", &message, help).ending_with(exit::CONFLICT);
+            return Failure::new(Code::Conflict, &message, help);
         }
-        Failure::new("file", &message, "choose a file in a folder that this user can write to")
+        Failure::new(Local::File, &message, "choose a file in a folder that this user can write to")
     };
     let mut options = std::fs::OpenOptions::new();
     options.write(true).create_new(true);

@@ -9,7 +9,7 @@ use knhk_mesh::identity::Signer;
 use knhk_mesh::key_file::{self, KEY_FILE, KeyFileError, Loaded};
 use serde_json::json;
 
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure, Local};
 use crate::node::config;
 use crate::output::stdout;
 
@@ -59,7 +59,7 @@ fn path_of_key(keygen: &Keygen) -> Result<PathBuf, Failure> {
     config.key_file().ok_or_else(|| {
         let message = "the path of the key is not known";
         let help = "give --identity FILE, or --data-dir DIR for DIR/node.key";
-        Failure::new("usage", &message, help).ending_with(exit::WRONG_USAGE)
+        Failure::new(Code::Usage, &message, help)
     })
 }
 
@@ -71,7 +71,7 @@ pub(crate) fn make(file: &Path) -> Result<knhk_mesh::identity::Keypair, Failure>
     if let Some(folder) = file.parent().filter(|folder| !folder.as_os_str().is_empty()) {
         private_folder(folder).map_err(|error| {
             let message = format!("{}: {error}", folder.display());
-            Failure::new("folder", &message, "choose a folder that this user can write to")
+            Failure::new(Local::Folder, &message, "choose a folder that this user can write to")
         })?;
     }
     match key_file::load_or_create(file) {
@@ -85,23 +85,26 @@ fn taken(file: &Path) -> Failure {
     let message = format!("{} exists already, and keys are never overwritten", file.display());
     let help = "print its node id with --show, or choose another file. Keep this key: without it, \
                 nobody can change the records of its node";
-    Failure::new("conflict", &message, help).ending_with(exit::CONFLICT)
+    Failure::new(Code::Conflict, &message, help)
 }
 
 pub(crate) fn unusable(error: &KeyFileError) -> Failure {
     match error {
         KeyFileError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {
-            Failure::new("not_found", error, "run the same command without --show to make it")
-                .ending_with(exit::NOT_FOUND)
+            Failure::new(Code::NotFound, error, "run the same command without --show to make it")
         }
-        KeyFileError::Exposed { .. } => {
-            Failure::new("key", error, "run chmod 600; if others may have read it, make a new key")
-        }
-        KeyFileError::Malformed { .. } => {
-            Failure::new("key", error, "restore it from a copy, or make a new key in another file")
-        }
+        KeyFileError::Exposed { .. } => Failure::new(
+            Local::Key,
+            error,
+            "run chmod 600; if others may have read it, make a new key",
+        ),
+        KeyFileError::Malformed { .. } => Failure::new(
+            Local::Key,
+            error,
+            "restore it from a copy, or make a new key in another file",
+        ),
         _ => Failure::new(
-            "key",
+            Local::Key,
             error,
             "allow this user to read the file and to write to its folder",
         ),

@@ -13,7 +13,7 @@ use knhk_mesh::storage::backup::{self, Contents, RestoreError, Trust};
 use serde_json::json;
 
 use crate::control::{place, running};
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure, Local};
 use crate::node::config::{self, NodeFlags};
 use crate::node::kept;
 use crate::output::eprint;
@@ -57,7 +57,7 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
     let Some(folder) = config.node.data_dir.clone().or_else(default) else {
         let message = "the data folder of the node is not known";
         let help = "give --data-dir DIR, or the node's configuration with -c FILE";
-        return Err(Failure::new("usage", &message, help).ending_with(exit::WRONG_USAGE));
+        return Err(Failure::new(Code::Usage, &message, help));
     };
     let trust = if restore.newest { Trust::Newest } else { Trust::AskPeers };
     let key = config.key_file().unwrap_or_else(|| folder.join(key_file::KEY_FILE));
@@ -74,7 +74,7 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
         {
             let message = format!("{} holds a node already", folder.display());
             let help = "restore into an empty folder: --data-dir DIR; nothing was changed";
-            Failure::new("conflict", &message, help).ending_with(exit::CONFLICT)
+            Failure::new(Code::Conflict, &message, help)
         }
         _ => refused(&error),
     })?;
@@ -151,9 +151,9 @@ fn no_key(error: &KeyFileError, file: &Path) -> Failure {
         KeyFileError::Io { source, .. } if source.kind() == ErrorKind::NotFound => {
             let help = "put the key file of the node back first: this backup was made without \
                         --with-keys";
-            Failure::new("not_found", error, help).ending_with(exit::NOT_FOUND)
+            Failure::new(Code::NotFound, error, help)
         }
-        _ => Failure::new("identity", error, "repair the key file of the node"),
+        _ => Failure::new(Local::Identity, error, "repair the key file of the node"),
     }
 }
 
@@ -161,26 +161,26 @@ fn refused(error: &RestoreError) -> Failure {
     match error {
         RestoreError::Exists { .. } => {
             let help = "stop the node and move the file away, then try again; nothing was changed";
-            Failure::new("conflict", error, help).ending_with(exit::CONFLICT)
+            Failure::new(Code::Conflict, error, help)
         }
         RestoreError::Copy(StoreError::Unusable { reason, .. })
             if reason.kind() == ErrorKind::NotFound =>
         {
             let help = "give a file that `knhk-mesh backup` wrote";
-            Failure::new("not_found", error, help).ending_with(exit::NOT_FOUND)
+            Failure::new(Code::NotFound, error, help)
         }
         RestoreError::Copy(StoreError::Foreign { .. }) => {
             let help = "the backup is of another node or mesh: give the key (--identity) and the \
                         configuration (-c) of that node";
-            Failure::new("conflict", error, help).ending_with(exit::CONFLICT)
+            Failure::new(Code::Conflict, error, help)
         }
         RestoreError::Copy(StoreError::Damaged { reason, .. }) => {
             let message = format!("the file is damaged or is not a backup: {reason}");
             let help = "use another backup; without one, a node that has its key takes its records \
                         back from its peers";
-            Failure::new("damaged", &message, help)
+            Failure::new(Local::Damaged, &message, help)
         }
-        RestoreError::Copy(_) => Failure::new("backup", error, "nothing was changed"),
-        _ => Failure::new("data_dir", error, "choose a folder that this user can write to"),
+        RestoreError::Copy(_) => Failure::new(Local::Backup, error, "nothing was changed"),
+        _ => Failure::new(Local::DataDir, error, "choose a folder that this user can write to"),
     }
 }

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::time::Duration;
 
-use crate::failure::Failure;
+use crate::failure::{Code, Failure};
 
 /// How often [`reader_gone`] checks.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
@@ -45,7 +45,7 @@ pub(crate) fn write(bytes: &[u8]) -> Result<Reader, Failure> {
         Ok(()) => Ok(Reader::There),
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(Reader::Gone),
         Err(error) => {
-            Err(Failure::new("output", &error, "check where standard output is written to"))
+            Err(Failure::new(Code::Output, &error, "check where standard output is written to"))
         }
     }
 }

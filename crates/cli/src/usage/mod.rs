@@ -10,7 +10,7 @@ use clap::FromArgMatches;
 use clap::error::{ContextKind, ErrorKind};
 use serde_json::json;
 
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure, exit};
 use crate::output::{failed, stdout};
 use commands::Cli;
 
@@ -57,7 +57,7 @@ fn replacement(error: &clap::Error) -> Option<Failure> {
         _ => return None,
     };
     let message = format!("`{command}` was a command of release 5034089");
-    Some(Failure::new("usage", &message, help).ending_with(exit::WRONG_USAGE))
+    Some(Failure::new(Code::Usage, &message, help))
 }
 
 /// Whether the arguments ask for JSON. clap cannot tell if they are wrong anywhere else.
@@ -88,7 +88,7 @@ fn wrong(text: &str) -> Failure {
     let help = help.split("\n\n").map(one_line).filter(|part| !part.is_empty());
     let help = help.collect::<Vec<_>>().join("; ");
     let help = if help.is_empty() { "see `knhk-mesh --help`".into() } else { help };
-    Failure::new("usage", &one_line(message), &help).ending_with(exit::WRONG_USAGE)
+    Failure::new(Code::Usage, &one_line(message), &help)
 }
 
 #[cfg(test)]

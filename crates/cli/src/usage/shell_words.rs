@@ -8,7 +8,7 @@ use clap_mangen::Man;
 use serde_json::json;
 
 use super::commands::definition;
-use crate::failure::Failure;
+use crate::failure::{Code, Failure, Local};
 use crate::output::stdout;
 
 /// Options of `completions`.
@@ -68,13 +68,13 @@ pub(crate) fn man(args: &ManualPages, json: bool) -> Result<(), Failure> {
 fn page(command: &Command) -> Result<Vec<u8>, Failure> {
     let mut page = Vec::new();
     let written = Man::new(command.clone()).render(&mut page);
-    written.map_err(|error| Failure::new("man", &error, "this is a bug: please report it"))?;
+    written.map_err(|error| Failure::new(Local::Man, &error, "this is a bug: please report it"))?;
     Ok(page)
 }
 
 fn unwritable(path: &Path, error: &std::io::Error) -> Failure {
     let message = format!("{}: {error}", path.display());
-    Failure::new("output", &message, "choose a folder that this user can write to")
+    Failure::new(Code::Output, &message, "choose a folder that this user can write to")
 }
 
 /// `root` and all of its subcommands, except `help`.

@@ -14,9 +14,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use crate::control::claimant::{Claimant, random_nonce};
+use crate::control::claimant::{Claimant, NO_QUORUM, random_nonce};
 use crate::control::link::Link;
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure, Local, exit};
 use crate::flags::{InScope, duration};
 use crate::output::eprint;
 use crate::output::terminal::escaped;
@@ -102,12 +102,12 @@ pub(super) async fn run(claim: Claim, json: bool) -> Result<(), Failure> {
 
 fn too_late() -> Failure {
     let help = "check the node with `knhk-mesh status`; if it got the claim, that ends after --ttl";
-    Failure::new("timeout", &"the node did not answer in time", help).ending_with(exit::TIMEOUT)
+    Failure::new(Local::Timeout, &"the node did not answer in time", help)
 }
 
 fn lost(message: &str) -> Failure {
     let help = "somebody else may do the work now; `knhk-mesh claims` shows who";
-    Failure::new("lost", &message, help).ending_with(exit::LOST)
+    Failure::new(Code::Lost, &message, help)
 }
 
 impl Holder {
@@ -121,18 +121,18 @@ impl Holder {
                 // The answer took so long that the command might start after the claim ended.
                 Ok(_) if began.elapsed() < self.claim.at.reach.patience() => continue,
                 Ok(_) => too_late(),
-                Err(why) if why.exit_code == exit::TIMEOUT => too_late(),
+                Err(why) if why.is(Local::Timeout) => too_late(),
                 Err(why) => why,
             };
             let is_over = self.claim.at.reach.timeout.is_some_and(|t| began.elapsed() >= t);
-            let may_pass = [exit::TAKEN, exit::PARTITIONED, exit::TIMEOUT].contains(&why.exit_code);
+            let may_pass = why.is(Code::Taken) || why.is_any(NO_QUORUM) || why.is(Local::Timeout);
             if !self.claim.wait || !may_pass || is_over {
                 return Err(why);
             }
             if !std::mem::replace(&mut is_quiet, true) {
                 eprint(&format!("waiting: {}\n", escaped(&why.to_string())));
                 // Leaders that are gone do not return by themselves, so the user needs the advice.
-                if why.exit_code == exit::PARTITIONED {
+                if why.is_any(NO_QUORUM) {
                     eprint(&format!("  help: {}\n", escaped(&why.help)));
                 }
             }
@@ -143,7 +143,7 @@ impl Holder {
     async fn mark_done(&self, deadline: &Deadline, mut is_quiet: bool) -> Result<(), Failure> {
         while let Err(why) = self.claimant.act(Verb::Done).await {
             let message = format!("the command succeeded, but is not marked done: {why}");
-            if why.exit_code == exit::LOST || deadline.left().is_zero() {
+            if why.is(Code::Lost) || deadline.left().is_zero() {
                 return Err(lost(&message));
             }
             if !std::mem::replace(&mut is_quiet, true) {
@@ -163,7 +163,7 @@ impl Holder {
     async fn supervise(&self, fence: u64, deadline: &mut Deadline) -> Result<(), Failure> {
         let not_run = |error: io::Error| {
             let message = format!("{}: {error}", self.claim.command[0].display());
-            Failure::new("command", &message, "check the command after --")
+            Failure::new(Local::Command, &message, "check the command after --")
                 .ending_with(exit::NOT_RUN)
         };
         let mut interrupt = signal(SignalKind::interrupt()).map_err(not_run)?;
@@ -220,7 +220,8 @@ fn result_of(status: ExitStatus) -> Result<(), Failure> {
     match status.code().or_else(|| Some(128 + status.signal()?)) {
         Some(0) => Ok(()),
         code => {
-            let failure = Failure::new("command", &format!("the command failed ({status})"), "");
+            let failure =
+                Failure::new(Local::Command, &format!("the command failed ({status})"), "");
             Err(failure.told_as(String::new()).ending_with(code.map_or(exit::FAILED, |c| c as u8)))
         }
     }

@@ -8,11 +8,11 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use knhk_mesh::in_words;
 use knhk_mesh_gateway::claims::{Claim, Found, Group};
-use knhk_mesh_gateway::{Method, Request};
+use knhk_mesh_gateway::operations::{ListClaims, ListLeaders, StartLeaders};
 
 use super::{absolute_path, show, until_interrupted};
 use crate::control::link::Link;
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure};
 use crate::flags::InScope;
 use crate::process::block_on;
 
@@ -83,23 +83,22 @@ pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
 }
 
 async fn list(Claims { prefix, at }: Claims, json: bool) -> Result<(), Failure> {
-    let list = Request::new(Method::GET, "/v1/claims").with("prefix", prefix.unwrap_or_default());
-    show(&Link::in_scope(&at)?, list, json, |all: Vec<Claim>| claims(&all)).await
+    let list = ListClaims::new().prefix(prefix.unwrap_or_default());
+    show(&Link::in_scope(&at)?, list, json, |all| claims(&all)).await
 }
 
 async fn leaders(Leaders { action, key, yes, at }: Leaders, json: bool) -> Result<(), Failure> {
     let text = |all: Vec<Group>| groups(&all);
     let Some(action) = action else {
-        let list = Request::new(Method::GET, "/v1/leaders");
-        return show(&Link::in_scope(&at)?, list, json, text).await;
+        return show(&Link::in_scope(&at)?, ListLeaders::new(), json, text).await;
     };
     let recover = action == Action::Recover;
     if recover && !yes {
         let help = "if more than half of the voters are gone for good, add --yes";
-        return Err(Failure::new("usage", &RISKS, help).ending_with(exit::WRONG_USAGE));
+        return Err(Failure::new(Code::Usage, &RISKS, help));
     }
     let key = key.as_deref().map(absolute_path).transpose()?;
-    let found = Request::new(Method::POST, "/v1/leaders").json(&Found { recover, key });
+    let found = StartLeaders::new(Found { recover, key });
     show(&Link::in_scope(&at)?, found, json, text).await
 }
 

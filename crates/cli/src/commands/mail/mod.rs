@@ -7,13 +7,13 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use knhk_mesh_gateway::{Letter, Method, Outcome, Request, Unread};
-use serde_json::Value as Json;
+use knhk_mesh_gateway::operations::{ListSent, RemoveRead, SendMail};
+use knhk_mesh_gateway::{Letter, Outcome, Unread};
 use tokio::time::timeout;
 
 use super::{bytes_of, show, until_timeout};
 use crate::control::link::Link;
-use crate::failure::{Failure, exit};
+use crate::failure::{Failure, Local};
 use crate::flags::Reach;
 use crate::output::eprint;
 use crate::output::stdout::{self, Reader};
@@ -79,10 +79,10 @@ pub(crate) struct Inbox {
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         Command::Send(Outgoing { address, text, as_agent, reach }) => {
-            let send = Request::named(Method::POST, "/v1/mail", &address).body(bytes_of(&text)?);
+            let send = SendMail::new(address, bytes_of(&text)?);
             let link = Link::to(&reach)?.for_agent(as_agent);
-            show(&link, send, json, |sent: Json| {
-                sent["warning"].as_str().inspect(|it| eprint(&format!("warning: {it}\n")));
+            show(&link, send, json, |sent| {
+                sent.warning.inspect(|it| eprint(&format!("warning: {it}\n")));
                 String::new()
             })
             .await
@@ -95,8 +95,7 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
             read(&link, &inbox, json).await
         }
         Command::Sent(reach) => {
-            let list = Request::new(Method::GET, "/v1/mail");
-            show(&Link::to(&reach)?, list, json, |all: Vec<Outcome>| sent(&all)).await
+            show(&Link::to(&reach)?, ListSent::new(), json, |all| sent(&all)).await
         }
     }
 }
@@ -121,7 +120,7 @@ async fn read(link: &Link, inbox: &Inbox, json: bool) -> Result<(), Failure> {
         if stdout::write(text.as_bytes())? == Reader::Gone || inbox.keep {
             return Ok(());
         }
-        link.json(Request::named(Method::DELETE, "/v1/inbox", &last.id)).await?;
+        link.json(RemoveRead::new(&last.id)).await?;
         if left == 0 {
             return Ok(());
         }
@@ -131,8 +130,11 @@ async fn read(link: &Link, inbox: &Inbox, json: bool) -> Result<(), Failure> {
 
 fn no_message(timeout: Duration) -> Failure {
     let message = format!("no message within {} s", timeout.as_secs_f32());
-    Failure::new("timeout", &message, "without --timeout, the command waits until there is one")
-        .ending_with(exit::TIMEOUT)
+    Failure::new(
+        Local::Timeout,
+        &message,
+        "without --timeout, the command waits until there is one",
+    )
 }
 
 /// Says for which other agents of the node messages wait.

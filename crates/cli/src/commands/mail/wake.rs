@@ -11,7 +11,8 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use knhk_mesh::AgentState;
 use knhk_mesh_gateway::agents::Found;
-use knhk_mesh_gateway::{Method, Request, Status, Unread};
+use knhk_mesh_gateway::operations::{FindAgents, GetStatus};
+use knhk_mesh_gateway::{Status, Unread};
 use serde::Serialize;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -90,7 +91,7 @@ pub(super) async fn watch(link: &Link, wake: &Wake) -> Result<(), Failure> {
 }
 
 async fn status(link: &Link) -> Result<Status, Failure> {
-    link.call(Request::new(Method::GET, "/v1/status")).await
+    Ok(link.call(GetStatus::new()).await?.status)
 }
 
 /// Waits for messages, and returns an alarm if they are a reason for one.
@@ -121,8 +122,7 @@ async fn sleeps(link: &Link, node: &str) -> Result<bool, Failure> {
     let Some(start) = link.agent.as_ref().map(|name| format!("{name}@")) else { return Ok(true) };
     // A node lists its own agents first, and asks other nodes to fill a long list.
     for limit in [100, 10_000] {
-        let find = Request::new(Method::GET, "/v1/agents").with("limit", limit);
-        let Found { mut agents, .. } = link.call(find).await?;
+        let Found { mut agents, .. } = link.call(FindAgents::new().limit(limit)).await?;
         agents.retain(|agent| agent.node == node);
         if let Some(agent) = agents.iter().find(|agent| agent.address.starts_with(&start)) {
             return Ok(agent.state == AgentState::Asleep);

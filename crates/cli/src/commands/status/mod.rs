@@ -9,12 +9,12 @@ use clap::{Args, Subcommand};
 use knhk_mesh::in_words;
 use knhk_mesh_core::RELEASE;
 use knhk_mesh_gateway::health::Health;
-use knhk_mesh_gateway::{Access, Digest, Method, Request, Status, Versions};
-use serde::Deserialize;
+use knhk_mesh_gateway::operations::{GetDigest, GetPage, GetStatus};
+use knhk_mesh_gateway::{Digest, Status, Versions, WholeStatus};
 
 use super::{print_json, show, without_controls};
-use crate::control::link::{Link, parse};
-use crate::failure::Failure;
+use crate::control::link::Link;
+use crate::failure::{Failure, Local};
 use crate::flags::{InScope, Reach};
 use crate::output::stdout;
 use crate::output::words::short;
@@ -51,38 +51,30 @@ pub(crate) struct Options {
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         Command::Status(options) => {
-            let get = Request::new(Method::GET, "/v1/status").with("explain", options.explain);
+            let get = GetStatus::new().explain(options.explain);
             let answer = Link::to(&options.reach)?.json(get).await?;
             match json {
                 true => print_json(&answer)?,
-                false => stdout::print(&whole_status(&answer, options.explain)?)?,
+                false => {
+                    stdout::print(&whole_status(&without_controls(&answer)?, options.explain))?
+                }
             }
-            if options.check { check(&parse(&answer)?) } else { Ok(()) }
+            if options.check { check(&answer.parse()?.status) } else { Ok(()) }
         }
         Command::Page(reach) => {
-            let get = Request::new(Method::GET, "/v1/page");
-            show(&Link::to(&reach)?, get, json, |access: Access| access.url + "\n").await
+            show(&Link::to(&reach)?, GetPage::new(), json, |access| access.url + "\n").await
         }
         Command::Digest(at) => {
             let text = |Digest { scope, root, count }| format!("{scope} {root} {count}\n");
-            show(&Link::in_scope(&at)?, Request::new(Method::GET, "/v1/digest"), json, text).await
+            show(&Link::in_scope(&at)?, GetDigest::new(), json, text).await
         }
     }
 }
 
-/// The part of a status that a node of release 0.1.0 does not send.
-#[derive(Default, Deserialize)]
-struct WithHealth {
-    health: Option<Health>,
-}
-
-fn whole_status(answer: &str, explain: bool) -> Result<String, Failure> {
-    let versions: Option<Versions> = without_controls(answer).ok();
-    let WithHealth { health } = without_controls(answer)?;
-    let answer: Status = without_controls(answer)?;
-    Ok(status(&answer, versions.as_ref())
-        + &health.as_ref().filter(|_| explain).map(details).unwrap_or_default()
-        + &answer.topology.as_ref().map(topology::text).unwrap_or_default())
+fn whole_status(whole: &WholeStatus, explain: bool) -> String {
+    status(&whole.status, whole.versions.as_ref())
+        + &whole.health.as_ref().filter(|_| explain).map(details).unwrap_or_default()
+        + &whole.status.topology.as_ref().map(topology::text).unwrap_or_default()
 }
 
 /// The state of a node for people: whether it is a member, who is here or asleep, and what is
@@ -157,7 +149,7 @@ fn check(status: &Status) -> Result<(), Failure> {
         [code] => format!("the node has a problem: {code}"),
         _ => format!("the node has {} problems: {}", codes.len(), codes.join(", ")),
     };
-    Err(Failure::new("unhealthy", &message, "the text of each problem says what to do"))
+    Err(Failure::new(Local::Unhealthy, &message, "the text of each problem says what to do"))
 }
 
 /// What works, how full the quotas are, and when the credentials end.

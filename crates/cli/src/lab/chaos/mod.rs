@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use knhk_mesh_gateway::faults::{InForce, MAX_DELAY_MS, Order, Whom};
-use knhk_mesh_gateway::{Method, Request};
+use knhk_mesh_gateway::operations::{GetFaults, Heal, MakeFault};
 
 use crate::control;
 use crate::control::place;
 use crate::control::running::{self, Kind, Running};
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure, Local};
 use crate::flags::duration;
 use crate::output::stdout;
 
@@ -197,7 +197,7 @@ pub(crate) async fn run(chaos: Chaos, json: bool) -> Result<(), Failure> {
     let reply = tokio::select! {
         reply = tokio::time::timeout(limit, async {
             let socket = find(&at).await?;
-            ask(&socket, &order).await
+            ask(&socket, order).await
         }) => reply,
         _ = tokio::signal::ctrl_c() => return Err(Failure::interrupted()),
     };
@@ -205,7 +205,7 @@ pub(crate) async fn run(chaos: Chaos, json: bool) -> Result<(), Failure> {
         let message = format!("no answer within {} s", limit.as_secs_f32());
         let help =
             "run `knhk-mesh chaos show` to see the faults in force, or use a longer --timeout";
-        Err(Failure::new("timeout", &message, help).ending_with(exit::TIMEOUT))
+        Err(Failure::new(Local::Timeout, &message, help))
     })?;
     if json {
         // A struct of numbers and names always serialises.
@@ -222,15 +222,13 @@ pub(crate) async fn run(chaos: Chaos, json: bool) -> Result<(), Failure> {
     }
 }
 
-async fn ask(socket: &Path, order: &Order) -> Result<InForce, Failure> {
-    let request = |method| Request::new(method, "/v1/faults");
-    let request = match order {
-        Order::Show => request(Method::GET),
-        Order::Heal => request(Method::DELETE),
-        fault => request(Method::POST).json(fault),
-    };
-    let answer = control::connect(socket).await?.ask(request).await?;
-    serde_json::from_str(&answer).map_err(|error| Failure::other_version(&error))
+async fn ask(socket: &Path, order: Order) -> Result<InForce, Failure> {
+    let mut client = control::connect(socket).await?;
+    Ok(match order {
+        Order::Show => client.call(GetFaults::new()).await?,
+        Order::Heal => client.call(Heal::new()).await?,
+        fault => client.call(MakeFault::new(fault)).await?,
+    })
 }
 
 /// The `dev` that the options name, else the only one that runs.
@@ -247,8 +245,11 @@ async fn find(at: &At) -> Result<PathBuf, Failure> {
         [only] => Ok(only.socket.clone()),
         [] => {
             let help = "start `knhk-mesh dev` in another terminal";
-            Err(Failure::new("unreachable", &"no `knhk-mesh dev` of this user is running", help)
-                .ending_with(exit::UNREACHABLE))
+            Err(Failure::new(
+                Code::Unreachable,
+                &"no `knhk-mesh dev` of this user is running",
+                help,
+            ))
         }
         several => Err(ambiguous(several).await),
     }
@@ -274,7 +275,6 @@ async fn ambiguous(several: &[Running]) -> Failure {
         })
     });
     let details = [("swarms".to_owned(), swarms.collect::<serde_json::Value>())];
-    Failure::new("ambiguous", &message, &format!("select one with {}", lines.join(", ")))
-        .ending_with(exit::WRONG_USAGE)
+    Failure::new(Code::Ambiguous, &message, &format!("select one with {}", lines.join(", ")))
         .with_details(details.into_iter().collect())
 }

@@ -20,7 +20,7 @@ use knhk_mesh_gateway::{Error, Nodes};
 use tokio::task::JoinSet;
 
 use super::plan::Plan;
-use crate::failure::Failure;
+use crate::failure::{Code, Failure};
 
 /// Characters of a node id that are enough to name the node.
 const LEAST_PREFIX: usize = 4;
@@ -85,7 +85,7 @@ impl Chaos {
             let wire = self.plan.wire.name();
             let message = format!("faults need QUIC, and these nodes use {wire}");
             let help = "start them with `knhk-mesh dev --transport quic`";
-            Error::new("needs_quic", message, help)
+            Error::with_code(Code::NeedsQuic, message, help)
         })
     }
 
@@ -200,7 +200,7 @@ impl Chaos {
                 if !shape.regions.contains(name) {
                     let message = format!("there is no region {name:?}");
                     let help = format!("the regions are {}", shape.regions.join(", "));
-                    return Err(Error::new("not_found", message, &help));
+                    return Err(Error::with_code(Code::NotFound, message, &help));
                 }
                 return Ok((0..shape.nodes()).filter(|i| shape.region(*i) == name).collect());
             }
@@ -244,12 +244,12 @@ impl Chaos {
                     "name it by its number, 0 to {most}, or by {LEAST_PREFIX} or more characters \
                      of its id"
                 );
-                Err(Error::new("not_found", message, &help))
+                Err(Error::with_code(Code::NotFound, message, &help))
             }
             _ => {
                 let message = format!("the ids of several nodes begin with {name}");
                 let help = "give more characters of the id, or the number of the node";
-                Err(Error::new("ambiguous", message, help))
+                Err(Error::with_code(Code::Ambiguous, message, help))
             }
         }
     }
@@ -264,10 +264,10 @@ fn doubled(message: &Message) -> Message {
 
 fn usage(message: &str) -> Error {
     let help = "see `knhk-mesh chaos --help`";
-    Error::new("usage", message, help)
+    Error::with_code(Code::Usage, message, help)
 }
 
 fn not_back(i: usize, failure: &Failure) -> Error {
     let message = format!("cannot restart node {i}: {failure}");
-    Error::new("start", message, "remove the cause, and run `knhk-mesh chaos heal` again")
+    Error::with_code(Code::Start, message, "remove the cause, and run `knhk-mesh chaos heal` again")
 }

@@ -5,7 +5,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::plan::Plan;
 use super::swarm::Swarm;
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure, Local};
 use crate::flags::Output;
 use crate::node::telemetry;
 use crate::output::stdout;
@@ -17,7 +17,7 @@ pub(super) fn network(plan: &Plan) -> Result<&Network, Failure> {
         || {
             let message = "an exercise needs QUIC, and several regions with three nodes each";
             let help = "run `knhk-mesh dev --agents 10 --exercise`";
-            Failure::new("usage", &message, help).ending_with(exit::WRONG_USAGE)
+            Failure::new(Code::Usage, &message, help)
         },
     )
 }
@@ -41,6 +41,6 @@ pub(super) async fn run(
     let result = timeout_at(end, telemetry::exercise(&nodes, &guest, network(plan)?, done)).await;
     let message = "the time is over: the exercise has not ended";
     let result =
-        result.map_err(|_| Failure::new("time", &message, "allow more time with --for"))?;
-    result.map_err(|error| Failure::new("exercise", &error, ""))
+        result.map_err(|_| Failure::new(Local::Time, &message, "allow more time with --for"))?;
+    result.map_err(|error| Failure::new(Local::Exercise, &error, ""))
 }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::report::{Idle, progress, round};
 use super::swarm::{Swarm, stopped};
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 use crate::process;
 
 /// Time for the gossip rounds to back off before anything is measured.
@@ -27,7 +27,7 @@ type Sent = HashMap<(usize, SocketAddr), Option<Datagrams>>;
 pub(super) async fn measured(swarm: &Swarm, rest: Duration, end: Instant) -> Result<Idle, Failure> {
     if Instant::now() + SETTLE + rest > end {
         let message = "the time is too short for --idle, which begins 10 s after the start";
-        return Err(Failure::new("time", &message, "allow more time with --for"));
+        return Err(Failure::new(Local::Time, &message, "allow more time with --for"));
     }
     progress("settling");
     tokio::time::sleep(SETTLE).await;

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::swarm::{Swarm, stopped};
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 
 const PREFIX: &str = "dev/";
 /// Further updates reuse the keys, so that no author runs out of slots.
@@ -71,7 +71,7 @@ impl Board {
         *self.lock() = Underway { number, missing: receivers, last_seen: None };
         let start = Instant::now();
         let everywhere = async {
-            update.await.map_err(|e| Failure::new("write", &e, "see the message"))?;
+            update.await.map_err(|e| Failure::new(Local::Write, &e, "see the message"))?;
             while self.lock().missing > 0 {
                 self.everywhere.notified().await;
             }

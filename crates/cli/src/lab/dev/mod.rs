@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use crate::control::place::{self, NoSocket, Socket};
 use crate::control::running::{self, Kind};
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 use crate::flags::Output;
 use crate::node::log::Log;
 use crate::node::serving::Serving;
@@ -62,7 +62,7 @@ pub(crate) async fn run(mut args: Dev, output: Output) -> Result<(), Failure> {
     let needed = plan.shape.nodes() as u64 * if args.data_dir.is_some() { 4 } else { 2 } + 64;
     process::allow_open_files(needed).map_err(|limit| {
         let message = format!("{needed} open files are needed, {limit} are allowed");
-        Failure::new("open_files", &message, &format!("run `ulimit -n {needed}` first"))
+        Failure::new(Local::OpenFiles, &message, &format!("run `ulimit -n {needed}` first"))
     })?;
     let time = args.time.or_else(|| args.measured_updates().map(|_| DEFAULT_TIME));
     let deadline = time.map_or_else(far_away, |time| started + time);
@@ -105,7 +105,11 @@ impl Session<'_> {
         let Session { args, output, plan, deadline, .. } = self;
         let mut rng = Rng::new(self.seed);
         let too_late = |what: &str| {
-            Failure::new("time", &format!("the time is over: {what}"), "allow more time with --for")
+            Failure::new(
+                Local::Time,
+                &format!("the time is over: {what}"),
+                "allow more time with --for",
+            )
         };
         let end = *deadline - RESERVE;
         let swarm = tokio::time::timeout_at(end, Swarm::start(plan, &mut rng)).await;
@@ -159,7 +163,7 @@ impl Session<'_> {
         }
         if !report.converged {
             let message = report.missing(updates);
-            return Err(Failure::new("not_converged", &message, "allow more time with --for"));
+            return Err(Failure::new(Local::NotConverged, &message, "allow more time with --for"));
         }
         if args.measured_updates().is_some() {
             return Ok(());

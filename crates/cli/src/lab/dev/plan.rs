@@ -23,7 +23,7 @@ use knhk_mesh_sim::latency::Latency;
 use knhk_mesh_sim::shape::Shape;
 
 use super::agents::Agents;
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure, exit};
 use crate::lab::Detection;
 use crate::lab::dev::Dev;
 use crate::lab::dev::args::Wire;
@@ -88,7 +88,7 @@ impl Plan {
         }
         if latency.is_some() && wire != Wire::Quic {
             let message = format!("--regions and --latency need QUIC, not {}", wire.name());
-            return Err(Failure::new("needs_quic", &message, "remove --transport")
+            return Err(Failure::new(Code::NeedsQuic, &message, "remove --transport")
                 .ending_with(exit::WRONG_USAGE));
         }
         file.iter_mut().for_each(|file| share_machine(file, nodes));
@@ -154,7 +154,7 @@ impl Plan {
                 Err(error) => return Err(not_started(&error)),
             }
         }
-        Err(Failure::new("start", &"no port is free", "end other programs, and try again"))
+        Err(Failure::new(Code::Start, &"no port is free", "end other programs, and try again"))
     }
 
     async fn with_agents(&self, i: usize, node: Mesh) -> Result<Mesh, Failure> {
@@ -281,7 +281,7 @@ fn shape(args: &Dev, file: Option<&NodeConfig>) -> Result<Shape, Failure> {
     if shape.nodes() > MOST_NODES {
         let message = format!("that takes {} nodes, and the most is {MOST_NODES}", shape.nodes());
         let help = "put more agents on each node with --per-node";
-        return Err(Failure::new("usage", &message, help).ending_with(exit::WRONG_USAGE));
+        return Err(Failure::new(Code::Usage, &message, help));
     }
     Ok(shape)
 }
@@ -346,5 +346,5 @@ fn not_started(error: &JoinError) -> Failure {
         JoinError::Key(_) | JoinError::Store(_) => "check --data-dir, or choose another folder",
         _ => "start fewer nodes, or end other programs",
     };
-    Failure::new("start", error, help)
+    Failure::new(Code::Start, error, help)
 }

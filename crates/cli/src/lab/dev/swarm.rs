@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 
 use super::plan::Plan;
 use super::report::{progress, progress_bar};
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 use crate::node::serving::Serving;
 
 /// Nodes that start at a time.
@@ -190,5 +190,5 @@ pub(crate) async fn status(node: &Mesh) -> Result<Status, Failure> {
 }
 
 pub(crate) fn stopped(error: &dyn std::fmt::Display) -> Failure {
-    Failure::new("node_stopped", error, "this is a bug: please report it")
+    Failure::new(Local::NodeStopped, error, "this is a bug: please report it")
 }

@@ -6,7 +6,7 @@ use knhk_mesh_sim::report::{self, Report};
 
 use super::args::Compare;
 use super::{cannot, files, json};
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 use crate::flags::Output;
 use crate::output::stdout::print_line;
 
@@ -26,6 +26,6 @@ fn read(path: &Path) -> Result<Report, Failure> {
     let text = files::read(path, help)?;
     serde_json::from_str(&text).map_err(|e| {
         let message = format!("{} is not a report: {e}", path.display());
-        cannot("report", &message, help)
+        cannot(Local::Report, &message, help)
     })
 }

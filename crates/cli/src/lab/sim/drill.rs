@@ -11,7 +11,7 @@ use knhk_mesh_sim::drill::{Byzantine, Figures, Measure, Partition, byzantine};
 use super::args::{ByzantineDrill, Drill, HierarchyDrill, ModeArg, PartitionDrill};
 use super::progress::Count;
 use super::{cannot, json};
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 use crate::flags::Output;
 use crate::lab::latency;
 use crate::node::config::{self, NodeFlags};
@@ -28,7 +28,11 @@ pub(super) fn run(drill: &Drill, output: Output) -> Result<(), Failure> {
 fn run_hierarchy(args: &HierarchyDrill, output: Output) -> Result<(), Failure> {
     let file = config::load(Some(&args.config), &NodeFlags::default())?;
     if file.topology != Topology::Hierarchical {
-        return Err(cannot("drill", &"the file has no hierarchy", "try deploy/hierarchical.yaml"));
+        return Err(cannot(
+            Local::Drill,
+            &"the file has no hierarchy",
+            "try deploy/hierarchical.yaml",
+        ));
     }
     let shape = config::hierarchy(&file).scaled(args.agents.map(|agents| agents as usize), None);
     let mut config = Config { region: shape.region(0).into(), ..file.core_config() };
@@ -52,14 +56,14 @@ fn run_hierarchy(args: &HierarchyDrill, output: Output) -> Result<(), Failure> {
     if output == Output::Json {
         print_line(&json(&minutes)?)?;
     }
-    let late = || Failure::new("verdict", &"a time exceeds 10 s", "the same seed repeats it");
+    let late = || Failure::new(Local::Verdict, &"a time exceeds 10 s", "the same seed repeats it");
     minutes.iter().all(Minute::held).then_some(()).ok_or_else(late)
 }
 
 fn run_partition(args: &PartitionDrill, output: Output) -> Result<(), Failure> {
     let figures = partition(args)?
         .run(&|_| ())
-        .map_err(|e| cannot("drill", &e, "see `knhk-mesh sim drill partition --help`"))?;
+        .map_err(|e| cannot(Local::Drill, &e, "see `knhk-mesh sim drill partition --help`"))?;
     match output {
         Output::Json => print_line(&json(&figures)?),
         Output::Text => print_line(&text(&figures).trim_end()),
@@ -70,14 +74,14 @@ fn run_byzantine(args: &ByzantineDrill, output: Output) -> Result<(), Failure> {
     let bar = Count::new();
     let figures = byzantine(args)?
         .run(&|over, all| bar.show(over, all))
-        .map_err(|e| cannot("drill", &e, "see `knhk-mesh sim drill byzantine --help`"))?;
+        .map_err(|e| cannot(Local::Drill, &e, "see `knhk-mesh sim drill byzantine --help`"))?;
     bar.done();
     match output {
         Output::Json => print_line(&json(&figures)?)?,
         Output::Text => print_line(&table(&figures).trim_end())?,
     }
     let help = "the same seed repeats it, and --kind NAME runs one kind alone";
-    figures.broken().map_or(Ok(()), |why| Err(Failure::new("verdict", &why, help)))
+    figures.broken().map_or(Ok(()), |why| Err(Failure::new(Local::Verdict, &why, help)))
 }
 
 fn byzantine(args: &ByzantineDrill) -> Result<Byzantine, Failure> {

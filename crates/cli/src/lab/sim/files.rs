@@ -5,15 +5,16 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
 use super::cannot;
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 
 /// Largest file that is read, in bytes. A report of a thousand rounds and regions fits.
 const MOST_BYTES: u64 = 64 << 20;
 
 /// The text of a file. If it cannot be read, `help` says which file to give.
 pub(super) fn read(path: &Path, help: &str) -> Result<String, Failure> {
-    let wrong =
-        |e: &dyn std::fmt::Display| cannot("unreadable", &format!("{}: {e}", path.display()), help);
+    let wrong = |e: &dyn std::fmt::Display| {
+        cannot(Local::Unreadable, &format!("{}: {e}", path.display()), help)
+    };
     let mut text = String::new();
     let mut file = File::open(path).map_err(|e| wrong(&e))?.take(MOST_BYTES + 1);
     let read = file.read_to_string(&mut text).map_err(|e| wrong(&e))?;
@@ -35,7 +36,7 @@ impl OutputFile {
     pub(super) fn open(path: &Path) -> Result<Self, Failure> {
         let wrong = |e: &dyn std::fmt::Display| {
             let help = "choose a file in a folder that this user may write to";
-            cannot("unwritable", &format!("{}: {e}", path.display()), help)
+            cannot(Local::Unwritable, &format!("{}: {e}", path.display()), help)
         };
         let name = path.file_name().filter(|_| !path.is_dir());
         let mut beside = name.ok_or_else(|| wrong(&"not the name of a file"))?.to_owned();
@@ -51,7 +52,11 @@ impl OutputFile {
         let named = written.and_then(|()| fs::rename(&self.beside, &self.path));
         named.map_err(|e| {
             let message = format!("{}: {e}", self.path.display());
-            Failure::new("unwritable", &message, "free space on the disk, or choose another file")
+            Failure::new(
+                Local::Unwritable,
+                &message,
+                "free space on the disk, or choose another file",
+            )
         })
     }
 }

@@ -21,7 +21,7 @@ use std::time::Duration;
 use knhk_mesh_sim::report::{self, Report, Target};
 use knhk_mesh_sim::{scenario, spread};
 
-use crate::failure::{Failure, exit};
+use crate::failure::{Failure, Local, exit};
 use crate::flags::Output;
 use crate::output::stdout;
 use crate::process;
@@ -48,7 +48,7 @@ pub(crate) fn run(sim: &Sim, output: Output) -> Result<(), Failure> {
 fn one(args: &Run, output: Output) -> Result<(), Failure> {
     if args.report.is_some() && args.report == args.csv {
         let message = "--report and --csv name the same file";
-        return Err(cannot("unwritable", &message, "choose different files"));
+        return Err(cannot(Local::Unwritable, &message, "choose different files"));
     }
     // A run can take minutes, so files that cannot be written are reported before it.
     let page = args.report.as_deref().map(OutputFile::open).transpose()?;
@@ -66,7 +66,7 @@ fn one(args: &Run, output: Output) -> Result<(), Failure> {
     }
     report.failure().map_or(Ok(()), |why| {
         let help = format!("repeat the run: {}", report.reproduce);
-        Err(Failure::new("verdict", &why, &help))
+        Err(Failure::new(Local::Verdict, &why, &help))
     })
 }
 
@@ -78,14 +78,16 @@ fn simulated(args: &Run) -> Result<Report, Failure> {
                     crates/sim/scenarios/half-forgotten-split.toml";
         let text = files::read(path, help)?;
         let threads = args.threads.into();
-        let mut report = scenario::run(&text, args.seed, threads, &mut |at| bar.show(at))
-            .map_err(|e| cannot("scenario", &e, "docs/SIMULATION.md describes scenario files"))?;
+        let mut report =
+            scenario::run(&text, args.seed, threads, &mut |at| bar.show(at)).map_err(|e| {
+                cannot(Local::Scenario, &e, "docs/SIMULATION.md describes scenario files")
+            })?;
         report.reproduce = scenario::reproduce(&path.to_string_lossy(), report.setup.seed);
         report
     } else {
         let spread = plan::spread(args)?;
         spread::run(&spread, &mut |at| bar.show(at))
-            .map_err(|e| cannot("simulation", &e, "see `knhk-mesh sim --help`"))?
+            .map_err(|e| cannot(Local::Simulation, &e, "see `knhk-mesh sim --help`"))?
     };
     bar.done();
     cost(&mut report, before);
@@ -115,10 +117,10 @@ fn cost(report: &mut Report, before: Option<Duration>) {
 
 fn json(value: &impl serde::Serialize) -> Result<String, Failure> {
     serde_json::to_string(value)
-        .map_err(|e| Failure::new("json", &e, "this is a bug: please report it"))
+        .map_err(|e| Failure::new(Local::Json, &e, "this is a bug: please report it"))
 }
 
 /// An error before anything ran. The exit code is that of wrong usage.
-fn cannot(code: &'static str, message: &dyn std::fmt::Display, help: &str) -> Failure {
+fn cannot(code: Local, message: &dyn std::fmt::Display, help: &str) -> Failure {
     Failure::new(code, message, help).ending_with(exit::WRONG_USAGE)
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use knhk_mesh::config_file::{Diagnostic, Diagnostics, NodeConfig, Note, Origin};
 use serde_json::json;
 
-use crate::failure::{Failure, exit};
+use crate::failure::{Failure, Local};
 use crate::output::stdout::print;
 
 /// Prints the result of `config check`.
@@ -74,10 +74,7 @@ impl From<Diagnostics> for Failure {
                 (message, "correct each; `knhk-mesh config check FILE` shows their lines")
             }
         };
-        Failure::new("bad_configuration", &message, help)
-            .ending_with(exit::BAD_CONFIGURATION)
-            .told_as(text)
-            .with_diagnostics(each)
+        Failure::new(Local::BadConfiguration, &message, help).told_as(text).with_diagnostics(each)
     }
 }
 

@@ -25,7 +25,7 @@ use knhk_mesh::config_file::NodeConfig;
 use serde::Serialize;
 
 use crate::control::place;
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 use crate::node::config::{self, NodeFlags};
 use crate::node::kept;
 use crate::output::stdout;
@@ -105,7 +105,7 @@ pub(crate) async fn run(doctor: Doctor, json: bool) -> Result<(), Failure> {
         return Ok(());
     }
     let message = format!("{failed} of {} checks failed", checks.len());
-    Err(Failure::new("unhealthy", &message, "follow the help of each failed check"))
+    Err(Failure::new(Local::Unhealthy, &message, "follow the help of each failed check"))
 }
 
 /// The configuration, or without one, that of the node which `up` starts, and what is wrong

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use knhk_mesh::config_file::NodeConfig;
 use knhk_mesh::identity::{Keypair, Signer};
-use knhk_mesh_gateway::{Method, Request, Status};
+use knhk_mesh_gateway::WholeStatus;
+use knhk_mesh_gateway::operations::GetStatus;
 
 use super::Check;
 use crate::control::{self, place};
@@ -19,16 +20,13 @@ pub(super) async fn check(config: &NodeConfig, keypair: Option<&Keypair>) -> Opt
     let socket = place::named(None, config.node.data_dir.as_deref())?;
     let asked = tokio::time::timeout(PATIENCE, async {
         let mut client = control::connect(&socket).await.ok()?;
-        let status = client.ask(Request::new(Method::GET, "/v1/status")).await.ok()?;
-        let ready =
-            serde_json::from_str::<serde_json::Value>(&status).ok()?["health"]["ready"].as_bool();
-        Some((serde_json::from_str::<Status>(&status).ok()?, ready, client.process()))
+        Some((client.call(GetStatus::new()).await.ok()?, client.process()))
     });
-    let (status, ready, process) = asked.await.ok()??;
+    let (WholeStatus { status, health, .. }, process) = asked.await.ok()??;
     let process = process.map_or_else(String::new, |id| format!(" as process {id}"));
     (status.node == node).then_some(())?;
     let mut checks = vec![Check::ok("running", format!("this node runs{process}"))];
-    let is_ready = ready.unwrap_or(true);
+    let is_ready = health.is_none_or(|health| health.ready);
     checks.extend(status.problems.iter().map(|problem| {
         let help = format!("docs/TROUBLESHOOTING.md has more about `{}`", problem.code);
         match is_ready {

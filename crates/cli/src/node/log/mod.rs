@@ -9,7 +9,7 @@ use clap::ValueEnum;
 use jiff::Timestamp;
 use serde_json::Value as Json;
 
-use crate::failure::{Failure, exit};
+use crate::failure::{Failure, Local};
 use crate::output::eprint;
 use crate::output::terminal::{escaped, escaped_json};
 pub(crate) use library::include_library;
@@ -50,8 +50,7 @@ impl Log {
             None | Some("") => Ok(Log::of(if json { Form::Json } else { Form::Text })),
             Some(value) => Form::from_str(value, true).map(Log::of).map_err(|_| {
                 let message = format!("{VARIABLE} is {value:?}");
-                Failure::new("bad_configuration", &message, "set it to text or json")
-                    .ending_with(exit::BAD_CONFIGURATION)
+                Failure::new(Local::BadConfiguration, &message, "set it to text or json")
             }),
         }
     }

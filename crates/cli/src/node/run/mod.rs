@@ -31,7 +31,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::control::running::{self, Kind};
 use crate::control::{former_member, place};
-use crate::failure::{Failure, exit};
+use crate::failure::{Failure, Local, exit};
 use crate::node::config::NodeFlags;
 use crate::node::kept;
 use crate::node::log::{Form, Log, include_library, text};
@@ -259,7 +259,7 @@ impl Ending {
 }
 
 fn listen(kind: SignalKind) -> Result<Signal, Failure> {
-    signal(kind).map_err(|e| Failure::new("signals", &e, "this is a bug: please report it"))
+    signal(kind).map_err(|e| Failure::new(Local::Signals, &e, "this is a bug: please report it"))
 }
 
 /// The signals that stop the node.

@@ -10,14 +10,14 @@ use knhk_mesh::{JoinError, Mesh, MeshBuilder};
 
 use super::Entry;
 use crate::control::former_member::{mark, set_aside};
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure, Local, exit};
 use crate::process;
 
 /// The first port that `up` tries.
 const FIRST_PORT: u16 = 9_000;
 
 pub(crate) fn not_runnable(why: &Diagnostic) -> Failure {
-    Failure::new("not_runnable", &why.message, &why.help).ending_with(exit::BAD_CONFIGURATION)
+    Failure::new(Local::NotRunnable, &why.message, &why.help)
 }
 
 /// Whether the node starts only as a member: a service with a file and TLS does, unless the file
@@ -43,7 +43,7 @@ pub(super) fn addresses(
     if !matches!(entry, Entry::Member) && config.network.transport == Transport::Tcp {
         let message = "a mesh with invitations needs QUIC, and `network.transport` is TCP";
         let help = "remove that key, or start the node with `knhk-mesh run` and no invitation";
-        return Err(Failure::new("admission", &message, help).ending_with(exit::BAD_CONFIGURATION));
+        return Err(Failure::new(Local::Admission, &message, help));
     }
     if needs_pass(config) && !is_member {
         if let Some(Err(error)) = config.node.data_dir.as_ref().map(Membership::read) {
@@ -52,9 +52,7 @@ pub(super) fn addresses(
         let help = "join a mesh with `knhk-mesh join INVITATION` and the same --data-dir, or set \
                     KNHK_MESH_INVITATION; `mesh.admission: open` admits every node on this machine";
         let message = "this node is not a member of a mesh";
-        return Err(
-            Failure::new("not_a_member", &message, help).ending_with(exit::BAD_CONFIGURATION)
-        );
+        return Err(Failure::new(Local::NotAMember, &message, help));
     }
     if config.node.bind.is_some() || !is_member {
         return Ok(Box::new(config.bind_candidates()));
@@ -103,7 +101,7 @@ pub(crate) async fn join(
     Err(match last {
         Some(error) => not_joined(&error),
         None => Failure::new(
-            "bind",
+            Local::Bind,
             &"the configuration has no address to listen on",
             "give one: --bind IP:PORT",
         ),
@@ -114,7 +112,7 @@ pub(crate) async fn join(
 pub(crate) fn node(config: &NodeConfig) -> Result<MeshBuilder, Failure> {
     let node = config.builder().map_err(|error| {
         let help = "make a key with `knhk-mesh keygen`; only its owner may be able to read it";
-        Failure::new("identity", &error, help).ending_with(exit::BAD_CONFIGURATION)
+        Failure::new(Local::Identity, &error, help).ending_with(exit::BAD_CONFIGURATION)
     })?;
     Ok(match &config.node.name {
         Some(_) => node,
@@ -135,7 +133,7 @@ fn not_invited(error: &JoinError, entry: &Entry) -> Option<Failure> {
         return None;
     };
     if !matches!(why, InvitationRefused::NoAnswer(_)) {
-        return Some(Failure::new("invitation", error, "").ending_with(exit::DENIED));
+        return Some(Failure::new(Local::Invitation, error, "").ending_with(exit::DENIED));
     }
     let all: Vec<String> = invitation.addresses.iter().map(ToString::to_string).collect();
     let port = invitation.addresses.first().map_or(0, |address| address.port());
@@ -146,7 +144,7 @@ fn not_invited(error: &JoinError, entry: &Entry) -> Option<Failure> {
          firewall. If a router with NAT is between the machines, connect both with a VPN first, \
          such as WireGuard or Tailscale"
     );
-    Some(Failure::new("unreachable", &message, &help).ending_with(exit::UNREACHABLE))
+    Some(Failure::new(Code::Unreachable, &message, &help))
 }
 
 fn not_joined(error: &JoinError) -> Failure {
@@ -156,38 +154,34 @@ fn not_joined(error: &JoinError) -> Failure {
         {
             let help = "another program uses this port: choose another one with --bind IP:PORT \
                         (port 0: any free one)";
-            Failure::new("bind", error, help)
+            Failure::new(Local::Bind, error, help)
         }
         JoinError::Bind(BindError::Socket { .. }) => {
-            Failure::new("bind", error, "give an address of this host: --bind IP:PORT")
+            Failure::new(Local::Bind, error, "give an address of this host: --bind IP:PORT")
         }
-        JoinError::Admission(_) => {
-            Failure::new("admission", error, "").ending_with(exit::BAD_CONFIGURATION)
-        }
+        JoinError::Admission(_) => Failure::new(Local::Admission, error, ""),
         JoinError::Bind(BindError::Admission(AdmissionError::OwnPass(_))) => {
             let help = "run `knhk-mesh invite` on a member, and `knhk-mesh join INVITATION` here";
-            Failure::new("admission", error, help).ending_with(exit::BAD_CONFIGURATION)
+            Failure::new(Local::Admission, error, help)
         }
         JoinError::Bind(BindError::Admission(_)) => {
             let help = "`knhk-mesh cert issue` makes certificates";
-            Failure::new("admission", error, help).ending_with(exit::BAD_CONFIGURATION)
+            Failure::new(Local::Admission, error, help)
         }
         JoinError::Bind(_) => {
             let help = "join a mesh with an invitation, or listen on 127.0.0.1";
-            Failure::new("bind", error, help).ending_with(exit::BAD_CONFIGURATION)
+            Failure::new(Local::Bind, error, help).ending_with(exit::BAD_CONFIGURATION)
         }
         JoinError::Config(_) => {
             let help = "see where the value was set: knhk-mesh config show --origin";
-            Failure::new("bad_configuration", error, help).ending_with(exit::BAD_CONFIGURATION)
+            Failure::new(Local::BadConfiguration, error, help)
         }
-        JoinError::Upgrade(_) => {
-            Failure::new("upgrade", error, "").ending_with(exit::BAD_CONFIGURATION)
-        }
+        JoinError::Upgrade(_) => Failure::new(Local::Upgrade, error, ""),
         JoinError::Key(_) => {
-            Failure::new("identity", error, "repair the key file in the data folder")
+            Failure::new(Local::Identity, error, "repair the key file in the data folder")
         }
-        JoinError::Store(why) => Failure::new("data_dir", error, store_help(why)),
-        _ => Failure::new("start", error, "see the message"),
+        JoinError::Store(why) => Failure::new(Local::DataDir, error, store_help(why)),
+        _ => Failure::new(Code::Start, error, "see the message"),
     };
     failure.about_file(error)
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use knhk_mesh::config_file::{NodeConfig, keys};
 
 use crate::control::service_mark::{self, Invocation, ServiceMark};
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 use crate::node::log::Log;
 use crate::node::run::Run;
 use crate::node::{config, kept};
@@ -40,7 +40,7 @@ pub(crate) fn note_run(run: &Run, config: &NodeConfig) -> Result<(), Failure> {
     ServiceMark::write(Some(&mark), &folder).map_err(|error| {
         let message =
             format!("cannot write {}: {error}", folder.join(service_mark::FILE).display());
-        Failure::new("data_dir", &message, "make room on the disk")
+        Failure::new(Local::DataDir, &message, "make room on the disk")
     })
 }
 

@@ -26,7 +26,7 @@ use serde_json::json;
 use crate::control::running::{self, word};
 use crate::control::service_mark::{Invocation, ServiceMark};
 use crate::control::{known, place};
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure, Local};
 use crate::node::down;
 use crate::node::kept;
 use crate::output::stdout;
@@ -79,7 +79,11 @@ pub(crate) async fn run(Service { action }: Service, json: bool) -> Result<(), F
     let manager = if target.system { Systemd::System } else { Systemd::User };
     let folder = place::named_folder(target.data_dir.as_deref()).or_else(place::default_data_dir);
     let folder = folder.ok_or_else(|| {
-        Failure::new("usage", &"this user has no home folder", "name the folder: --data-dir DIR")
+        Failure::new(
+            Code::Usage,
+            &"this user has no home folder",
+            "name the folder: --data-dir DIR",
+        )
     })?;
     let node = Node { folder: whole(&folder), manager };
     match action {
@@ -120,7 +124,7 @@ impl Node {
                 format!("{} holds no node whose options are known", self.folder.display());
             let help = "start it once with `knhk-mesh up --detach`, `join` or `run`, or name its \
                         folder: --data-dir DIR";
-            return Err(Failure::new("not_found", &message, help).ending_with(exit::NOT_FOUND));
+            return Err(Failure::new(Code::NotFound, &message, help));
         };
         kept::check(&file)?;
         let folder =
@@ -152,7 +156,7 @@ impl Node {
             }
             _ => return self.manager.check(),
         };
-        Err(Failure::new("denied", &message, &help).ending_with(exit::DENIED))
+        Err(Failure::new(Code::Denied, &message, &help))
     }
 
     async fn install(&self, json: bool) -> Result<(), Failure> {
@@ -164,8 +168,7 @@ impl Node {
         };
         if self.manager == Systemd::System && before.as_ref().is_some_and(has_other) {
             let help = format!("let that user run `knhk-mesh service uninstall {}`", self.flag());
-            let failure = Failure::new("conflict", &"this node has a unit of its user", &help);
-            return Err(failure.ending_with(exit::CONFLICT));
+            return Err(Failure::new(Code::Conflict, &"this node has a unit of its user", &help));
         }
         let is_default = place::default_data_dir().is_some_and(|it| whole(&it) == self.folder);
         let file = self.manager.file_for(&self.folder, is_default);
@@ -250,7 +253,7 @@ impl Node {
                 help.push_str(&format!("; `{start}` starts the node without it"));
             }
         }
-        Failure::new("service", why, &help)
+        Failure::new(Local::Service, why, &help)
     }
 
     fn up(&self) -> String {
@@ -274,7 +277,7 @@ impl Node {
         if file.is_none() && !mark.as_ref().is_some_and(is_ours) {
             let message = format!("the node in {} has no such unit", self.folder.display());
             let help = "give the same --data-dir, and --user or --system, as to `service install`";
-            return Err(Failure::new("not_found", &message, help).ending_with(exit::NOT_FOUND));
+            return Err(Failure::new(Code::NotFound, &message, help));
         }
         let left = mark.and_then(|mark| mark.run).map(|run| ServiceMark::of_run(run, &self.folder));
         let remove = || {
@@ -297,5 +300,5 @@ impl Node {
 }
 
 fn failed(why: &dyn std::fmt::Display) -> Failure {
-    Failure::new("service", why, "remove the cause, and run this command again")
+    Failure::new(Local::Service, why, "remove the cause, and run this command again")
 }

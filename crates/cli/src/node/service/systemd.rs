@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::unit;
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 
 /// The most nodes whose folders have the same name.
 const MOST_ALIKE: usize = 100;
@@ -72,7 +72,7 @@ impl Systemd {
                         node; give that to the service manager of this machine";
             (format!("systemd does not run on this machine: {why}"), help)
         };
-        Err(Failure::new("no_systemd", &message, help))
+        Err(Failure::new(Local::NoSystemd, &message, help))
     }
 
     /// Runs `systemctl`.

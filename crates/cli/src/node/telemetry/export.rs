@@ -8,7 +8,7 @@ use knhk_mesh_telemetry::{Event, Notice, Telemetry, Value};
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 use crate::node::log::{Log, text};
 
 pub(crate) struct Export(Option<Arc<Telemetry>>);
@@ -25,7 +25,7 @@ impl Export {
         }
         let started = Telemetry::start(config.observability.clone(), config.topology).await;
         let help = "choose another port with --metrics 127.0.0.1:PORT";
-        let telemetry = started.map_err(|error| Failure::new("bind", &error, help))?;
+        let telemetry = started.map_err(|error| Failure::new(Local::Bind, &error, help))?;
         let notices = telemetry.notices();
         // Standard error may block.
         tokio::task::spawn_blocking(move || log_notices(notices, log, logs_events));

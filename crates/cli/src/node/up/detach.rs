@@ -16,7 +16,7 @@ use serde_json::Value as Json;
 
 use super::Up;
 use super::greeting::{Greeter, Greeting};
-use crate::failure::{Failure, exit};
+use crate::failure::{Failure, Local, exit};
 use crate::node::log;
 use crate::node::run::Entry;
 
@@ -33,7 +33,7 @@ pub(super) fn start(
 ) -> Result<ExitCode, Failure> {
     let failed = |error: io::Error| {
         let message = format!("cannot start the node in the background: {error}");
-        Failure::new("detach", &message, "run the command without --detach to see more")
+        Failure::new(Local::Detach, &message, "run the command without --detach to see more")
     };
     DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed)?;
     let path = folder.join(LOG_FILE);
@@ -77,5 +77,6 @@ fn why_it_ended(said: &str, log: &Path, code: i32) -> Failure {
     let message = text("message").unwrap_or_else(|| "the node stopped again".into());
     let code_of_error = text("code").unwrap_or_else(|| "stopped".into());
     let exit_code = u8::try_from(code).ok().filter(|code| *code != 0).unwrap_or(exit::FAILED);
-    Failure::new(code_of_error, &message, &help).ending_with(exit_code)
+    Failure::from(knhk_mesh_gateway::Error::new(&code_of_error, message, &help))
+        .ending_with(exit_code)
 }

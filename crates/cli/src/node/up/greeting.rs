@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::options::Options;
 use crate::control::service_mark::ServiceMark;
 use crate::control::{place, running};
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure, Local};
 use crate::output::stdout;
 
 /// The file with the operator's key, in the data folder of the node that founded the mesh.
@@ -70,7 +70,7 @@ impl Greeter {
         let kept = self.options.remember(config, mesh.local_addr().port());
         kept.and_then(|()| ServiceMark::note_up(&self.folder)).map_err(|error| {
             let message = format!("{}: {error}", self.folder.display());
-            Failure::new("data_dir", &message, "make room on the disk, and start again")
+            Failure::new(Local::DataDir, &message, "make room on the disk, and start again")
         })?;
         let invitation = match mesh.invite(Grant::default()).await {
             Ok(invitation) => Some(invitation),
@@ -83,10 +83,10 @@ impl Greeter {
                     "to come back, ask a member for a new invitation, and run\n    mv {folder} \
                      {folder}.old\n    knhk-mesh join INVITATION"
                 );
-                return Err(Failure::new("denied", &error, &help).ending_with(exit::DENIED));
+                return Err(Failure::new(Code::Denied, &error, &help));
             }
             Err(error) => {
-                return Err(Failure::new("invite", &error, "check the disk of the node"));
+                return Err(Failure::new(Local::Invite, &error, "check the disk of the node"));
             }
         };
         let addresses = mesh.addresses().await.unwrap_or_default();

@@ -6,7 +6,7 @@ use std::io::{BufRead, IsTerminal, Read, Write};
 use knhk_mesh::admission::Invitation;
 use knhk_mesh::config::is_name;
 
-use crate::failure::{Failure, exit};
+use crate::failure::{Failure, Local, exit};
 use crate::node::log::Log;
 
 /// The variable with an invitation.
@@ -50,7 +50,7 @@ fn from_input() -> Result<String, Failure> {
     let is_terminal = std::io::stdin().is_terminal();
     let mut input = std::io::stdin().lock().take(MAX_BYTES);
     let mut bytes = Vec::new();
-    let failed = |error| Failure::new("input", &error, "give the invitation as an argument");
+    let failed = |error| Failure::new(Local::Input, &error, "give the invitation as an argument");
     if !is_terminal {
         input.read_to_end(&mut bytes).map_err(failed)?;
         return Ok(String::from_utf8_lossy(&bytes).into());
@@ -70,6 +70,6 @@ fn from_input() -> Result<String, Failure> {
 fn parse(text: &str) -> Result<Invitation, Failure> {
     text.parse().map_err(|error| {
         let help = "`knhk-mesh up` and `knhk-mesh invite` print invitations; give only one";
-        Failure::new("invitation", &error, help).ending_with(exit::WRONG_USAGE)
+        Failure::new(Local::Invitation, &error, help).ending_with(exit::WRONG_USAGE)
     })
 }

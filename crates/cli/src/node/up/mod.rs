@@ -28,7 +28,7 @@ use knhk_mesh::config_file;
 
 use crate::control::service_mark::ServiceMark;
 use crate::control::{former_member, place, running};
-use crate::failure::{Failure, exit};
+use crate::failure::{Code, Failure, Local};
 use crate::node::config;
 use crate::node::kept;
 use crate::node::log::Log;
@@ -130,7 +130,7 @@ fn folder(run: &Run) -> Result<PathBuf, Failure> {
     };
     let folder = config.node.data_dir.or_else(place::default_data_dir).ok_or_else(|| {
         let help = "name a folder for the node's key and records: --data-dir DIR";
-        Failure::new("data_dir", &"this user has no home folder", help)
+        Failure::new(Local::DataDir, &"this user has no home folder", help)
     })?;
     Ok(std::path::absolute(&folder).unwrap_or(folder))
 }
@@ -149,7 +149,7 @@ fn progress(invitation: Option<&Invitation>) -> ProgressBar {
 fn is_new(folder: &Path, entry: &Entry) -> Result<bool, Failure> {
     let failed = |error: AdmissionError| {
         let error = error.into();
-        Failure::new("membership", &error, "see the message").about_file(&error)
+        Failure::new(Local::Membership, &error, "see the message").about_file(&error)
     };
     if entry.invitation().is_some() && former_member::is_marked(folder) {
         return Ok(true);
@@ -169,7 +169,7 @@ fn is_new(folder: &Path, entry: &Entry) -> Result<bool, Failure> {
                 "to leave that mesh and join this one, run{down}\n    mv {folder} {folder}.old\n\
                  and then this command again. To be in both, choose another folder: --data-dir DIR"
             );
-            Err(Failure::new("conflict", &message, &help).ending_with(exit::CONFLICT))
+            Err(Failure::new(Code::Conflict, &message, &help))
         }
         _ => Ok(false),
     }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use knhk_mesh::config_file::{FlagValue, NodeConfig, Origin, edit, keys};
 use serde_json::{Value as Json, json};
 
-use crate::failure::{Failure, exit};
+use crate::failure::{Failure, Local};
 use crate::node::config;
 use crate::node::kept;
 use crate::node::log::Log;
@@ -50,8 +50,7 @@ impl Options {
         if let Some(file) = self.file.as_ref().filter(|file| !is_lasting(file)) {
             let message = format!("{} is not a file that the next start can read", file.display());
             let help = "save the configuration in a file, and give that to -c";
-            let failure = Failure::new("bad_configuration", &message, help);
-            return Err(failure.ending_with(exit::BAD_CONFIGURATION));
+            return Err(Failure::new(Local::BadConfiguration, &message, help));
         }
         // Without a text, the file itself is loaded, which tells why it cannot be read.
         let text = kept::read(&self.folder).ok().map(|old| {

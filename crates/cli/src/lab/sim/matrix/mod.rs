@@ -19,7 +19,7 @@ use serde::Serialize;
 use super::args::Matrix;
 use super::progress::Bar;
 use super::{cannot, json, plan};
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 use crate::flags::Output;
 use crate::output::stdout::print_line;
 use bounds::{SIZES, Size, least_rounds};
@@ -116,7 +116,7 @@ pub(super) fn run(args: &Matrix, output: Output) -> Result<(), Failure> {
     }
     let message = format!("{failed} of {} lines failed", lines.len());
     let first = lines.iter().find_map(|line| line.failed.clone());
-    Err(Failure::new("verdict", &message, &first.unwrap_or_default()))
+    Err(Failure::new(Local::Verdict, &message, &first.unwrap_or_default()))
 }
 
 /// The fanout of the size and the common one.
@@ -201,7 +201,7 @@ fn line(
         let mut bar = Bar::labelled(label);
         let report = spread::run(&spread, &mut |at| bar.show(at));
         bar.done();
-        reports.push(report.map_err(|e| cannot("simulation", &e, "see `sim matrix --help`"))?);
+        reports.push(report.map_err(|e| cannot(Local::Simulation, &e, "see `sim matrix --help`"))?);
     }
     Ok(worst(&reports, size, fanout, faults))
 }
