@@ -68,7 +68,21 @@ const TELEMETRY: Crate = Crate {
     beside: &[],
 };
 
-const CRATES: &[Crate] = &[CORE, SIM, TELEMETRY];
+const CLI: Crate = Crate {
+    root: "crates/cli/src/main.rs",
+    layers: &[
+        &["failure"],
+        &["flags", "output", "process"],
+        &["control"],
+        &["node"],
+        &["operator"],
+        &["commands", "mcp", "lab"],
+        &["usage"],
+    ],
+    beside: &[],
+};
+
+const CRATES: &[Crate] = &[CORE, SIM, TELEMETRY, CLI];
 
 impl Crate {
     /// The folder of its sources, with the final `/`.
