@@ -31,6 +31,9 @@ fn a_machine_that_leaves_keeps_its_results_in_the_mesh_and_can_join_again() {
     let said = bob.tell(&["leave"]);
     assert!(said.contains("bob has left") && said.contains("1 record."), "{said}");
     assert_eq!(bob.exit_code(), Some(0));
+    let status = command().args(["status", "--data-dir", &folder.at("bob")]).output().unwrap();
+    let advice = text(&status.stderr);
+    assert!(advice.contains("`knhk-mesh join ") && !advice.contains("knhk-mesh up"), "{advice}");
     assert_eq!(ada.get("result").as_deref(), Some("42"));
     ada.await_members(1);
 
@@ -87,7 +90,8 @@ fn down_fails_for_an_ephemeral_machine_that_holds_the_only_copy_and_a_restart_ha
     let folder = Folder::new();
     let (ada, _) = member(&folder, "ada", "ada", &["up"]);
     let invitation = ada.tell(&["invite", "--ephemeral"]);
-    let (job, _) = member(&folder, "job", "job", &["join", invitation.trim()]);
+    let (job, greeting) = member(&folder, "job", "job", &["join", invitation.trim()]);
+    assert_eq!(greeting["ephemeral"], true);
     stop(ada);
     job.tell(&["set", "result", "42"]);
     let down = job.ask(&["down"]);

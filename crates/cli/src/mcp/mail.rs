@@ -73,17 +73,21 @@ fn is_same_address(a: &str, b: &str) -> bool {
     both.is_some_and(|(a, b)| a.0 == b.0 && a.1.eq_ignore_ascii_case(b.1))
 }
 
-async fn send(Call { session, .. }: Call, SendTo { to, text }: SendTo) -> Answer {
-    let find = FindAgents::new().limit(1_000);
-    let Found { mut agents, total, .. } = session.link.call(find).await?;
-    // A name without a node is looked up only if the list has all agents.
-    let is_complete = agents.len() as u64 == total;
-    let start = format!("{to}@");
-    let is_meant = |one: &Agent| is_same_address(&one.address, &to);
+/// The agents that `to` can mean: the one with exactly this address, else those whose node differs
+/// only in the case of letters. A name without a node counts only if the list `is_complete`.
+fn receivers(mut agents: Vec<Agent>, to: &str, is_complete: bool) -> Vec<Agent> {
     if agents.iter().any(|one| one.address == to) {
         agents.retain(|one| one.address == to);
     }
-    agents.retain(|one| is_meant(one) || is_complete && one.address.starts_with(&start));
+    let has_name = |one: &Agent| one.address.split_once('@').is_some_and(|(name, _)| name == to);
+    agents.retain(|one| is_same_address(&one.address, to) || is_complete && has_name(one));
+    agents
+}
+
+async fn send(Call { session, .. }: Call, SendTo { to, text }: SendTo) -> Answer {
+    let Found { agents, total, .. } = session.link.call(FindAgents::new().limit(1_000)).await?;
+    let is_complete = agents.len() as u64 == total;
+    let agents = receivers(agents, &to, is_complete);
     let (to, state) = match &agents[..] {
         [] => (&to, None),
         // The node decides whether a name in other letters is unambiguous.
