@@ -94,6 +94,9 @@ pub struct WholeStatus {
     /// does not tell it.
     #[schemars(with = "super::health::Health")]
     pub health: Option<super::health::Health>,
+    /// Whether the node leaves the mesh when it stops.
+    #[serde(default)]
+    pub ephemeral: bool,
 }
 
 /// Another member.
@@ -172,7 +175,8 @@ async fn get_status(GetStatus { explain }: GetStatus, call: Call) -> Result<Whol
     let health = call.node.health().await?;
     let status = state_of(&call, &health, explain).await?;
     let versions = Some(call.node.versions().await?.into());
-    Ok(WholeStatus { status, versions, health: Some((&health).into()) })
+    let ephemeral = call.node.is_ephemeral().await?;
+    Ok(WholeStatus { status, versions, health: Some((&health).into()), ephemeral })
 }
 
 async fn state_of(
