@@ -92,6 +92,8 @@ fn down_fails_for_an_ephemeral_machine_that_holds_the_only_copy_and_a_restart_ha
     let invitation = ada.tell(&["invite", "--ephemeral"]);
     let (job, greeting) = member(&folder, "job", "job", &["join", invitation.trim()]);
     assert_eq!(greeting["ephemeral"], true);
+    let is_ephemeral = |node: &Node| node.tell(&["status"]).contains("it is ephemeral");
+    assert!(is_ephemeral(&job) && !is_ephemeral(&ada));
     stop(ada);
     job.tell(&["set", "result", "42"]);
     let down = job.ask(&["down"]);

@@ -72,14 +72,15 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
 }
 
 fn whole_status(whole: &WholeStatus, explain: bool) -> String {
-    status(&whole.status, whole.versions.as_ref())
+    status(whole)
         + &whole.health.as_ref().filter(|_| explain).map(details).unwrap_or_default()
         + &whole.status.topology.as_ref().map(topology::text).unwrap_or_default()
 }
 
 /// The state of a node for people: whether it is a member, who is here or asleep, and what is
 /// wrong.
-fn status(status: &Status, versions: Option<&Versions>) -> String {
+fn status(WholeStatus { status, versions, ephemeral, .. }: &WholeStatus) -> String {
+    let versions = versions.as_ref();
     let Status { name, mesh, region, state, others, problems, .. } = status;
     let mesh = short(mesh);
     let mut out = match &**state {
@@ -87,6 +88,9 @@ fn status(status: &Status, versions: Option<&Versions>) -> String {
         "starting" | "recovering" => format!("{name} is {state}, and writes wait\n"),
         _ => format!("{name} is NOT a member of the mesh {mesh}: {state}\n"),
     };
+    if *ephemeral {
+        out.push_str("it is ephemeral: it leaves the mesh for good when it stops\n");
+    }
     if others.is_empty() {
         out.push_str("no other members\n");
     }
@@ -207,11 +211,13 @@ mod tests {
                      ada runs 0.2.0, and the mesh speaks protocol version 1\n\
                      upgrade bob\n\
                      PROBLEM: the clock is wrong: set it\n";
-        let versions = from_value(whole.clone()).unwrap();
-        assert_eq!(status(&from_value(whole.clone()).unwrap(), Some(&versions)), lines);
-        assert!(status(&from_value(whole.clone()).unwrap(), None).contains("an older release"));
+        assert_eq!(status(&from_value(whole.clone()).unwrap()), lines);
+        let mut older = whole.clone();
+        let newer = ["release", "protocol", "mesh_version", "upgrade", "releases"];
+        older.as_object_mut().unwrap().retain(|name, _| !newer.contains(&name.as_str()));
+        assert!(status(&from_value(older).unwrap()).contains("an older release"));
         let mut refused = whole;
         refused["state"] = "refused".into();
-        assert!(status(&from_value(refused).unwrap(), None).starts_with("ada is NOT a member"));
+        assert!(status(&from_value(refused).unwrap()).starts_with("ada is NOT a member"));
     }
 }

@@ -259,7 +259,7 @@ async fn ambiguous(several: &[Running]) -> Failure {
     let mut found = Vec::new();
     for one in several {
         // A process that ends in this moment is left out.
-        let asked = tokio::time::timeout(Duration::from_secs(1), ask(&one.socket, &Order::Show));
+        let asked = tokio::time::timeout(Duration::from_secs(1), ask(&one.socket, Order::Show));
         if let Ok(Ok(swarm)) = asked.await {
             found.push(swarm);
         }
