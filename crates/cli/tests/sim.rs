@@ -32,8 +32,8 @@ fn a_run_is_one_object_and_the_same_with_more_threads() {
 
 #[test]
 fn reports_are_written_and_compared() {
-    let Folder(folder, ..) = &Folder::new();
-    let at = |name: &str| folder.join(name).display().to_string();
+    let folder = Folder::new();
+    let at = |name: &str| folder.at(name);
     let page = at("run.html");
     let csv = at("run.csv");
     let output = run(&format!("sim --agents 20 --latency world --report {page} --csv {csv}"));
@@ -147,18 +147,18 @@ fn topology_files_set_what_flags_do_not() {
 
 #[test]
 fn a_run_that_is_refused_leaves_no_file_and_no_half_of_one() {
-    let Folder(folder, ..) = &Folder::new();
-    let at = |name: &str| folder.join(name).display().to_string();
+    let folder = Folder::new();
+    let at = |name: &str| folder.at(name);
     fs::write(at("old.html"), "old").unwrap();
     run(&format!("sim --latency nowhere --report {} --csv {}", at("new.html"), at("new.csv")));
     run(&format!("sim --latency nowhere --report {}", at("old.html")));
-    assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(&folder.0).unwrap().count(), 1);
     assert_eq!(fs::read_to_string(at("old.html")).unwrap(), "old");
     let one = run(&format!("sim --agents 4 --report {} --csv {}", at("a"), at("a")));
     assert_eq!(one.status.code(), Some(2));
     run(&format!("sim --agents 4 --report {}", at("old.html")));
     assert!(fs::read_to_string(at("old.html")).unwrap().ends_with("</html>\n"));
-    assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(&folder.0).unwrap().count(), 1);
 }
 
 #[test]

@@ -56,7 +56,7 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
             match json {
                 true => print_json(&answer)?,
                 false => {
-                    stdout::print(&whole_status(&without_controls(&answer)?, options.explain))?
+                    stdout::print(&whole_status(&without_controls(&answer)?, options.explain))?;
                 }
             }
             if options.check { check(&answer.parse()?.status) } else { Ok(()) }

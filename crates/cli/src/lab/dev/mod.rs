@@ -105,11 +105,8 @@ impl Session<'_> {
         let Session { args, output, plan, deadline, .. } = self;
         let mut rng = Rng::new(self.seed);
         let too_late = |what: &str| {
-            Failure::new(
-                Local::Time,
-                &format!("the time is over: {what}"),
-                "allow more time with --for",
-            )
+            let message = format!("the time is over: {what}");
+            Failure::new(Local::Time, &message, "allow more time with --for")
         };
         let end = *deadline - RESERVE;
         let swarm = tokio::time::timeout_at(end, Swarm::start(plan, &mut rng)).await;
