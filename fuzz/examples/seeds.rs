@@ -243,10 +243,10 @@ fn batches() -> Seeds {
 
 /// The pinned bytes of what postcard encodes.
 fn vectors() -> Seeds {
-    let lines = include_str!("../../crates/mesh/src/leaders/vectors.txt").lines();
+    let lines = include_str!("../../crates/mesh/src/fuzzing/vectors.txt").lines();
     let seed = |line: &str| {
         let [kind, name, hex] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
-        let first = knhk_mesh::leaders::fuzzing::KINDS.iter().position(|known| *known == kind)?;
+        let first = knhk_mesh::fuzzing::KINDS.iter().position(|known| *known == kind)?;
         let bytes = data_encoding::HEXLOWER.decode(hex.as_bytes()).ok()?;
         Some((format!("{kind}_{name}"), [vec![first as u8], bytes].concat()))
     };

@@ -31,49 +31,63 @@
 //! - `config-file` starts a node from a YAML file, environment variables and flags (`config_file`).
 #![forbid(unsafe_code)]
 
-mod addresses;
-pub mod admission;
-mod agents;
-mod builder;
-pub mod clock;
+// The layers, from the top. A module uses only those below its own (ARCHITECTURE.md).
 #[cfg(feature = "config-file")]
 pub mod config_file;
-pub mod data_folder;
-mod duration;
-mod error;
-pub mod health;
-pub mod key_file;
+
+mod api;
+#[doc(hidden)]
+pub mod fuzzing;
+
+mod start;
+
+mod dispatch;
+mod monitor;
+
+mod agents;
 pub mod leaders;
+mod life;
+#[doc(hidden)]
+pub mod survey;
+
+mod members;
+
+mod node_task;
+
+pub mod storage;
+#[doc(hidden)]
+pub mod transport;
+
+pub mod admission;
+
+mod files;
+pub mod health;
 #[doc(hidden)]
 pub mod lease;
-mod legacy;
-mod life;
-mod mail;
-mod mesh;
-mod names;
-mod network;
-mod new_file;
-mod node_task;
-pub mod observer;
-mod overview;
-pub mod peer_registry;
-mod seeds;
-pub mod storage;
-pub mod survey;
+mod protocol;
+
+pub mod clock;
+mod dropped;
+mod error;
 #[cfg(test)]
 mod test_folder;
-mod topics;
-pub mod transport;
-mod versions;
-mod views;
-mod watch;
 
-pub use agents::{
-    Agent, AgentError, AgentState, AggregateError, Attached, Filter, Found, FoundAgent,
-};
-pub use builder::{Identity, MeshBuilder, TransportKind};
-pub use duration::{NotADuration, parse_duration};
-pub use error::{JoinError, Stopped};
+pub use agents::{AgentError, Found, FoundAgent};
+pub use api::agents::{AggregateError, Attached};
+pub use api::health::Overview;
+pub use api::life::LeaveError;
+pub use api::mail::{DirectMessage, Inbox, SendError};
+pub use api::network::Network;
+#[allow(deprecated, reason = "it is deprecated for its users")]
+pub use api::options::Options;
+pub use api::peer_registry::Peer;
+pub use api::retire::RetireError;
+pub use api::values::{Update, UpdateError};
+pub use api::versions::{MemberVersion, Versions};
+pub use api::{Mesh, peer_registry};
+pub use clock::duration::{NotADuration, parse_duration};
+pub use error::{Stopped, UpgradeError, VersionError};
+pub use files::key_file;
 pub use health::Problem;
 pub use knhk_mesh_core::crdt::{Entry, Key, Value, ValueKind};
 pub use knhk_mesh_core::error::{WriteError, in_words};
@@ -85,21 +99,15 @@ pub use knhk_mesh_core::{PROTOCOL_VERSION, RELEASE};
 #[doc(inline)]
 pub use knhk_mesh_core::{config, identity};
 pub use leaders::{Claim, ClaimError};
-pub use legacy::UpgradeError;
-#[allow(deprecated, reason = "it is deprecated for its users")]
-pub use legacy::api::Options;
-pub use life::{Handover, LeaveError, RetireError};
-pub use mail::{DirectMessage, Inbox, SendError};
-pub use mesh::Mesh;
-pub use names::FindError;
-pub use network::{LinkInfo, Network};
-pub use overview::{MemberStatus, Overview, Presence};
-pub use peer_registry::Peer;
-pub use seeds::SeedStatus;
-pub use topics::{Message, SubscribeError, Subscription};
-pub use versions::{MemberVersion, VersionError, Versions};
-pub use views::{Update, UpdateError};
-pub use watch::{Change, Watch, WatchError};
+pub use life::Handover;
+pub use members::{FindError, MemberStatus, Presence};
+pub use node_task::seeds::SeedStatus;
+pub use node_task::topics::{Message, SubscribeError, Subscription};
+pub use node_task::watch::{Change, Watch, WatchError};
+pub use node_task::{LinkInfo, observer};
+pub use protocol::{Agent, AgentState, Filter};
+pub use start::{Identity, JoinError, MeshBuilder, data_folder};
+pub use transport::TransportKind;
 
 // The paths at which release 5034089 had what still exists.
 #[doc(hidden)]

@@ -40,6 +40,24 @@ const CORE: Crate = Crate {
     ],
 };
 
+const MESH: Crate = Crate {
+    root: "crates/mesh/src/lib.rs",
+    layers: &[
+        &["error", "dropped", "clock"],
+        &["files", "protocol", "health", "lease"],
+        &["admission"],
+        &["transport", "storage"],
+        &["node_task"],
+        &["members"],
+        &["agents", "leaders", "life", "survey"],
+        &["dispatch", "monitor"],
+        &["start"],
+        &["api", "fuzzing"],
+        &["config_file"],
+    ],
+    beside: &[("life", "leaders"), ("survey", "agents")],
+};
+
 const SIM: Crate = Crate {
     root: "crates/sim/src/lib.rs",
     layers: &[
@@ -82,7 +100,7 @@ const CLI: Crate = Crate {
     beside: &[],
 };
 
-const CRATES: &[Crate] = &[CORE, SIM, TELEMETRY, CLI];
+const CRATES: &[Crate] = &[CORE, MESH, SIM, TELEMETRY, CLI];
 
 impl Crate {
     /// The folder of its sources, with the final `/`.

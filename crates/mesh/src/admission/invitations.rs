@@ -14,17 +14,17 @@ use knhk_mesh_core::time::WallMs;
 use sha2::{Digest as _, Sha256};
 
 use super::{AdmissionError, InvitationRefused};
-use crate::new_file;
-use crate::storage::sealed::{self, Unreadable};
+use crate::files::new_file;
+use crate::files::sealed::{self, Unreadable};
 
 /// The name of the file.
-pub(super) const FILE: &str = "invitations";
+pub(crate) const FILE: &str = "invitations";
 /// It has the content of format 1, in a frame.
 const FORMAT: u32 = 2;
 /// Invitations that are kept. Another one replaces the one that ends first.
 const MAX_OPEN: usize = 256;
 /// The most uses that are counted.
-pub(super) const MAX_USES: u32 = 1_000;
+pub(crate) const MAX_USES: u32 = 1_000;
 /// More than the file ever has.
 const MAX_BYTES: u64 = 16 << 20;
 
@@ -66,13 +66,13 @@ struct Open {
 
 /// What a node gets for its invitation.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Granted {
-    pub(super) region: Option<String>,
-    pub(super) inviter: bool,
-    pub(super) may_lead: bool,
-    pub(super) ephemeral: bool,
+pub(crate) struct Granted {
+    pub(crate) region: Option<String>,
+    pub(crate) inviter: bool,
+    pub(crate) may_lead: bool,
+    pub(crate) ephemeral: bool,
     /// Whether the use has to be on disk before the pass leaves.
-    pub(super) counted: bool,
+    pub(crate) counted: bool,
 }
 
 /// All open invitations, by the hashes of their secrets.
@@ -94,7 +94,7 @@ impl Invitations {
     }
 
     /// Reads the file in `folder`, and migrates it.
-    pub(super) fn open(folder: &Path) -> Result<Self, AdmissionError> {
+    pub(crate) fn open(folder: &Path) -> Result<Self, AdmissionError> {
         let (all, is_older) = Self::read(folder)?;
         if is_older {
             // If the disk is full, the old file is still there, and the next start tries again.
@@ -112,11 +112,11 @@ impl Invitations {
         Ok((Self::decode(content).map_err(|_| Unreadable::Damaged)?, format < FORMAT))
     }
 
-    pub(super) fn to_file(&self) -> Vec<u8> {
+    pub(crate) fn to_file(&self) -> Vec<u8> {
         sealed::seal(FORMAT, &self.encode())
     }
 
-    pub(super) fn add(&mut self, secret: &[u8; 16], grant: Grant, until: WallMs) {
+    pub(crate) fn add(&mut self, secret: &[u8; 16], grant: Grant, until: WallMs) {
         let first = self.0.iter().min_by_key(|(_, open)| open.until).map(|(id, _)| *id);
         if let Some(first) = first.filter(|_| self.0.len() >= MAX_OPEN) {
             self.0.remove(&first);
@@ -129,20 +129,20 @@ impl Invitations {
     }
 
     /// Makes the invitation with this secret one for ephemeral members.
-    pub(super) fn make_ephemeral(&mut self, secret: &[u8; 16]) {
+    pub(crate) fn make_ephemeral(&mut self, secret: &[u8; 16]) {
         if let Some(open) = self.0.get_mut(&id(secret)) {
             (open.ephemeral, open.may_lead) = (true, false);
         }
     }
 
     /// Lets those that end after `since` end `by_ms` earlier. Returns whether there were any.
-    pub(super) fn set_back(&mut self, since: WallMs, by_ms: u64) -> bool {
+    pub(crate) fn set_back(&mut self, since: WallMs, by_ms: u64) -> bool {
         let later = self.0.values_mut().filter(|open| open.until > since);
         later.map(|open| open.until.0 = open.until.0.saturating_sub(by_ms)).count() > 0
     }
 
     /// Counts a use by `node`, unless it used the invitation before.
-    pub(super) fn redeem(
+    pub(crate) fn redeem(
         &mut self,
         secret: &[u8; 16],
         node: NodeId,

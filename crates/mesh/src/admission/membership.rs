@@ -12,8 +12,8 @@ use knhk_mesh_core::identity::{Genesis, MeshId, NodeId, Signer};
 use knhk_mesh_core::time::WallMs;
 
 use super::{AdmissionError, NotAdmitted};
-use crate::new_file;
-use crate::storage::sealed::{self, Unreadable};
+use crate::files::new_file;
+use crate::files::sealed::{self, Unreadable};
 
 const FILE: &str = "membership";
 const FORMAT: u32 = sealed::UNFRAMED;

@@ -29,37 +29,39 @@ pub mod authority;
 pub(crate) mod certificates;
 mod chain;
 mod doubts;
-mod ended;
 mod ends;
-mod handle;
 mod invitations;
-mod join;
+mod inviters;
+pub(crate) mod legacy;
 mod membership;
 mod proof;
 mod trust;
 
 use std::path::PathBuf;
 
+use knhk_mesh_core::error::StoreFault;
+use knhk_mesh_core::identity::MeshId;
+
+use crate::error::VersionError;
+use crate::files::advice;
+use crate::files::key_file::KeyFileError;
+use crate::files::sealed::Unreadable;
+
 pub use certificates::CertificateError;
 pub use invitations::Grant;
 pub use knhk_mesh_core::admission::{
     Denial, Invitation, NEVER, NotAdmitted, NotAnInvitation, Pass, Terms,
 };
-use knhk_mesh_core::error::StoreFault;
-use knhk_mesh_core::identity::MeshId;
 pub use membership::Membership;
-
-use crate::key_file::KeyFileError;
-use crate::storage::advice;
-use crate::storage::sealed::Unreadable;
 
 pub(crate) use chain::{Anchors, Proven, Unproven, names};
 pub(crate) use doubts::Doubt;
-pub(crate) use handle::{addresses_of_inviter, inviters};
-pub(crate) use invitations::Invitations;
+pub(crate) use invitations::{Invitations, MAX_USES};
+pub(crate) use inviters::{addresses_of_inviter, inviters};
+pub(crate) use trust::{Basis, Trust};
 
-pub(crate) use join::{Joined, OPERATOR_FILE, become_member, renew, until_member};
-pub(crate) use trust::Trust;
+/// The name of the operator's key in the data folder of the founder.
+pub(crate) const OPERATOR_FILE: &str = "operator.key";
 
 /// What proves that a node is admitted.
 #[derive(Clone, Debug, Default)]
@@ -271,5 +273,5 @@ pub enum InviteError {
     EphemeralInviter,
     /// Some members would not understand the invitation.
     #[error(transparent)]
-    Version(#[from] crate::VersionError),
+    Version(#[from] VersionError),
 }

@@ -20,14 +20,14 @@ use webpki::KeyUsage;
 
 use super::chain::{self, Anchors};
 use super::doubts::{Doubt, Doubts};
-use super::invitations::{self, Granted, Invitations};
+use super::invitations::{self, Granted};
+use super::legacy::Gate;
 use super::{
-    AdmissionError, Credentials, InvitationRefused, Membership, Proven, Unproven, certificates,
+    AdmissionError, Credentials, InvitationRefused, Invitations, Membership, Proven, Unproven,
+    certificates,
 };
 use crate::clock::WallClock;
-use crate::legacy::Gate;
-use crate::new_file;
-use crate::transport::Settings;
+use crate::files::new_file;
 
 /// Nodes whose passes are remembered for as long as their sessions may be resumed.
 const MAX_SHOWN: usize = 8_192;
@@ -39,12 +39,12 @@ const RENEW_EVERY: Duration = Duration::from_secs(30);
 pub(crate) struct Trust {
     pub(crate) keypair: Arc<Keypair>,
     own: NodeId,
-    pub(super) mesh: MeshId,
+    pub(crate) mesh: MeshId,
     /// The id of the operator's key, if the mesh has one.
     admission_key: Option<NodeId>,
     /// The operator's key, at the node that founded the mesh.
     pub(crate) operator: Option<Arc<Keypair>>,
-    pub(super) credentials: Credentials,
+    pub(crate) credentials: Credentials,
     pub(crate) gate: Gate,
     clock: WallClock,
     pub(crate) folder: Option<PathBuf>,
@@ -54,26 +54,26 @@ pub(crate) struct Trust {
     /// Counts the changes after which every live link is checked again.
     changes: watch::Sender<u64>,
     /// Notifies the node task of a new own proof or a denial of this node.
-    pub(super) update: Notify,
+    pub(crate) update: Notify,
     saving: Mutex<()>,
     /// Whether [`Trust::deny`] got the denials that were on disk.
     knows_denials: AtomicBool,
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(crate) struct State {
     /// The denials in the node's state.
     denials: HashMap<NodeId, Denial>,
     /// A denial of this node that a peer sent when it closed a connection.
     own_denial: Option<Denial>,
-    pub(super) invitations: Invitations,
+    pub(crate) invitations: Invitations,
     pass: Option<Pass>,
     /// When this node asked for a new pass.
     asked: Option<Instant>,
     /// The certificates that TLS shows.
-    pub(super) chain: Bytes,
+    pub(crate) chain: Bytes,
     /// When the last of the roots ends.
-    pub(super) roots_end: Option<WallMs>,
+    pub(crate) roots_end: Option<WallMs>,
     /// The valid passes that nodes showed.
     shown: HashMap<NodeId, Pass>,
     /// When denied nodes that dialled got the proof.
@@ -88,24 +88,31 @@ impl State {
     }
 }
 
+/// What a node knows about admission when it starts. The fields are those of [`Trust`].
+pub(crate) struct Basis {
+    pub(crate) keypair: Arc<Keypair>,
+    pub(crate) mesh: MeshId,
+    pub(crate) admission_key: Option<NodeId>,
+    pub(crate) operator: Option<Arc<Keypair>>,
+    pub(crate) credentials: Credentials,
+    pub(crate) clock: WallClock,
+    pub(crate) folder: Option<PathBuf>,
+}
+
 impl Trust {
     /// Reads the open invitations from the data folder. Blocks on the disk.
-    pub(crate) fn open(settings: &Settings) -> Result<Arc<Self>, AdmissionError> {
-        Self::behind(Gate::default(), settings)
-    }
-
-    /// Does the same as [`Trust::open`] for a node that also asks `gate`.
-    pub(crate) fn behind(gate: Gate, settings: &Settings) -> Result<Arc<Self>, AdmissionError> {
+    pub(crate) fn open(basis: Basis, gate: Gate) -> Result<Arc<Self>, AdmissionError> {
+        let Basis { keypair, mesh, admission_key, operator, credentials, clock, folder } = basis;
         let trust = Trust {
-            keypair: settings.keypair.clone(),
-            own: settings.keypair.node_id(),
-            mesh: settings.mesh,
-            admission_key: settings.admission_key,
-            operator: settings.operator.clone(),
-            credentials: settings.credentials.clone(),
+            own: keypair.node_id(),
+            keypair,
+            mesh,
+            admission_key,
+            operator,
+            credentials,
             gate,
-            clock: settings.clock.clone(),
-            folder: settings.folder.clone(),
+            clock,
+            folder,
             state: Mutex::default(),
             doubts: Mutex::default(),
             anchors: RwLock::new(Arc::new(Anchors::Themselves)),
@@ -426,7 +433,7 @@ impl Trust {
     }
 
     /// Writes the open invitations to the disk.
-    pub(super) async fn save_invitations(self: &Arc<Self>) -> Result<(), AdmissionError> {
+    pub(crate) async fn save_invitations(self: &Arc<Self>) -> Result<(), AdmissionError> {
         let Some(folder) = &self.folder else { return Ok(()) };
         let path = folder.join(invitations::FILE);
         let trust = Arc::clone(self);
@@ -479,7 +486,7 @@ impl Trust {
         Ok(())
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,21 +1,23 @@
 //! Finds agents in the indexes of all nodes, and asks the nodes whose indexes only have counts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::frame::Slot;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::Now;
-use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::table::{FEW, MAX_AGENTS, PAGE, read_index};
-use super::{Agent, AgentState, PATIENCE};
-use crate::error::Stopped;
-use crate::mesh::Mesh;
-use crate::names;
+use super::{Agents, PATIENCE};
+#[cfg(doc)]
+use crate::api::Mesh;
+use crate::members::{labels, members};
+use crate::node_task::NodeHandle;
+use crate::protocol::{Agent, AgentState, Answer, Filter, Request};
 
 /// After this time, no further nodes are asked.
 const ASK_FOR: Duration = Duration::from_secs(2);
@@ -23,25 +25,6 @@ const ASK_FOR: Duration = Duration::from_secs(2);
 const AT_ONCE: usize = 32;
 /// The most nodes that a search dials, because each takes the place of a link for a while.
 const MAX_DIALS: usize = 32;
-
-/// Which agents to find. The default is the first 100 of all that are not gone.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Filter {
-    /// Only agents with this skill.
-    pub skill: Option<String>,
-    /// Only agents in this state.
-    pub state: Option<AgentState>,
-    /// Only agents in this region.
-    pub region: Option<String>,
-    /// The most agents to list. With 0 they are only counted, and no node is asked.
-    pub limit: usize,
-}
-
-impl Default for Filter {
-    fn default() -> Self {
-        Filter { skill: None, state: None, region: None, limit: 100 }
-    }
-}
 
 impl Filter {
     fn wants(&self, state: AgentState) -> bool {
@@ -152,9 +135,9 @@ fn locate(node: &Node, agents: Vec<(NodeId, Agent)>) -> Vec<FoundAgent> {
         ids.into_iter().filter_map(|id| node.member(&id).map(|m| (id, (m.name, m.region))));
     let places: BTreeMap<_, _> = others.chain([own]).collect();
     let used: BTreeSet<&String> = places.values().map(|(name, _)| name).collect();
-    let mut namesakes = names::members(node);
+    let mut namesakes = members(node);
     namesakes.retain(|(_, name)| used.contains(name));
-    let labels = names::labels(&namesakes);
+    let labels = labels(&namesakes);
     let located = agents.into_iter().filter_map(|(node, agent)| {
         let address = format!("{}@{}", agent.name, labels.get(&node)?);
         Some(FoundAgent { address, node, region: places.get(&node)?.1.clone(), agent })
@@ -162,85 +145,78 @@ fn locate(node: &Node, agents: Vec<(NodeId, Agent)>) -> Vec<FoundAgent> {
     located.collect()
 }
 
-impl Mesh {
-    /// Finds [attached](Mesh::attach) agents in the whole mesh.
-    ///
-    /// Every node holds an index of every other one. It has the agents themselves if they are at
-    /// most 64, and otherwise counts. Such nodes are asked until the limit is reached, those with a
-    /// link first, and at most 32 others. If agents change all the time, an index lags by up to
-    /// 100 ms for each member of the mesh.
-    ///
-    /// # Errors
-    /// [`Stopped`].
-    pub async fn find(&self, filter: Filter) -> Result<Found, Stopped> {
-        let own = self.inner.agents.clone();
-        let search = self.with_node(move |task| {
-            let mut search = Search { filter, ..Search::default() };
-            if search.filter.includes(&task.node.settings().region) {
-                let own = own.lock();
-                let me = task.node.id();
-                search.total = own.count(&search.filter);
-                search.agents = own.list(&search.filter, "").map(|agent| (me, agent)).collect();
-            }
-            search.read_indexes(task.node, task.now);
-            search
-        });
-        let mut search = search.await?;
-        let mut found = self.ask_nodes(&mut search).await;
-        found.total = search.total.max(search.agents.len() as u64);
-        if !search.agents.is_empty() {
-            found.agents = self.with_node(|task| locate(task.node, search.agents)).await?;
+/// Does the work of [`Mesh::find`]. Returns `None` if the node has stopped.
+pub(crate) async fn find(own: &Arc<Agents>, handle: &NodeHandle, filter: Filter) -> Option<Found> {
+    let own = Arc::clone(own);
+    let search = handle.with_node(move |task| {
+        let mut search = Search { filter, ..Search::default() };
+        if search.filter.includes(&task.node.settings().region) {
+            let own = own.lock();
+            let me = task.node.id();
+            search.total = own.count(&search.filter);
+            search.agents = own.list(&search.filter, "").map(|agent| (me, agent)).collect();
         }
-        Ok(found)
+        search.read_indexes(task.node, task.now);
+        search
+    });
+    let mut search = search.await?;
+    let mut found = ask_nodes(handle, &mut search).await;
+    found.total = search.total.max(search.agents.len() as u64);
+    if !search.agents.is_empty() {
+        found.agents = handle.with_node(|task| locate(task.node, search.agents)).await?;
     }
+    Some(found)
+}
 
-    /// Asks as many nodes at a time as their counts suggest, and more if one has too few.
-    async fn ask_nodes(&self, search: &mut Search) -> Found {
-        let end = Instant::now() + ASK_FOR;
-        search.unlinked.truncate(MAX_DIALS);
-        let mut nodes = [&search.linked[..], &search.unlinked].concat().into_iter();
-        let mut found = Found::default();
-        let mut asked = JoinSet::new();
-        let mut awaited = 0;
-        let mut asks_all = false;
-        while search.missing() > 0 {
-            while (awaited < search.missing() || asks_all)
-                && asked.len() < AT_ONCE
-                && Instant::now() < end
-                && let Some((node, count)) = nodes.next()
-            {
-                let filter = Filter { limit: search.missing(), ..search.filter.clone() };
-                let answer = self.clone().agents_of(node, filter, end);
-                asked.spawn(async move { (node, count, answer.await) });
-                awaited += count;
-                found.asked += 1;
-            }
-            let Some(Ok((node, count, agents))) = asked.join_next().await else { break };
-            awaited -= count;
-            asks_all |= agents.as_ref().map_or(0, Vec::len) < count.min(search.missing());
-            found.unanswered += usize::from(agents.is_none());
-            search.add(node, agents.into_iter().flatten());
+/// Asks as many nodes at a time as their counts suggest, and more if one has too few.
+async fn ask_nodes(handle: &NodeHandle, search: &mut Search) -> Found {
+    let end = Instant::now() + ASK_FOR;
+    search.unlinked.truncate(MAX_DIALS);
+    let mut nodes = [&search.linked[..], &search.unlinked].concat().into_iter();
+    let mut found = Found::default();
+    let mut asked = JoinSet::new();
+    let mut awaited = 0;
+    let mut asks_all = false;
+    while search.missing() > 0 {
+        while (awaited < search.missing() || asks_all)
+            && asked.len() < AT_ONCE
+            && Instant::now() < end
+            && let Some((node, count)) = nodes.next()
+        {
+            let filter = Filter { limit: search.missing(), ..search.filter.clone() };
+            let answer = agents_of(handle.clone(), node, filter, end);
+            asked.spawn(async move { (node, count, answer.await) });
+            awaited += count;
+            found.asked += 1;
         }
-        found
+        let Some(Ok((node, count, agents))) = asked.join_next().await else { break };
+        awaited -= count;
+        asks_all |= agents.as_ref().map_or(0, Vec::len) < count.min(search.missing());
+        found.unanswered += usize::from(agents.is_none());
+        search.add(node, agents.into_iter().flatten());
     }
+    found
+}
 
-    /// Asks `node` for one page after the other, until `end`.
-    pub(super) async fn agents_of(
-        self,
-        node: NodeId,
-        filter: Filter,
-        end: Instant,
-    ) -> Option<Vec<Agent>> {
-        let mut all: Vec<Agent> = Vec::new();
-        loop {
-            let after = all.last().map(|last| last.name.clone()).unwrap_or_default();
-            let page = self.inner.leaders.ask_for_agents(node, filter.clone(), after, PATIENCE);
-            let page = page.await.filter(|page| page.iter().all(|agent| agent.check().is_ok()))?;
-            let is_last = page.len() != PAGE || Instant::now() >= end;
-            all.extend(page);
-            if is_last || all.len() >= filter.limit.min(MAX_AGENTS) {
-                return all.is_sorted_by(|a, b| a.name < b.name).then_some(all);
-            }
+/// Asks `node` for one page after the other, until `end`.
+pub(super) async fn agents_of(
+    handle: NodeHandle,
+    node: NodeId,
+    filter: Filter,
+    end: Instant,
+) -> Option<Vec<Agent>> {
+    let mut all: Vec<Agent> = Vec::new();
+    loop {
+        let after = all.last().map(|last| last.name.clone()).unwrap_or_default();
+        let request = Request::Agents(filter.clone(), after);
+        let Answer::Agents(page) = handle.ask(node.0, &request, PATIENCE).await? else {
+            return None;
+        };
+        page.iter().all(|agent| agent.check().is_ok()).then_some(())?;
+        let is_last = page.len() != PAGE || Instant::now() >= end;
+        all.extend(page);
+        if is_last || all.len() >= filter.limit.min(MAX_AGENTS) {
+            return all.is_sorted_by(|a, b| a.name < b.name).then_some(all);
         }
     }
 }

@@ -13,8 +13,9 @@ use knhk_mesh_core::codec::{Reader, Writer};
 use knhk_mesh_core::frame::Slot;
 use knhk_mesh_core::summary::{MAX_KEYS, Summary};
 
-use super::{Agent, AgentError, AgentState, Filter};
+use super::AgentError;
 use crate::health::{Quota, QuotaKind};
+use crate::protocol::{Agent, AgentState, Filter};
 
 pub(super) const MAX_AGENTS: usize = 16_384;
 /// The most different skills at a node, so that their counts fit into the index.
@@ -30,7 +31,7 @@ pub(super) const PAGE: usize = 128;
 pub(super) type Counts = [u32; AgentState::ALL.len()];
 
 #[derive(Default)]
-pub(super) struct Table {
+pub(crate) struct Table {
     agents: BTreeMap<Arc<str>, Entry>,
     gone: VecDeque<Arc<str>>,
     /// The numbers of the node itself.
@@ -92,7 +93,7 @@ impl Table {
         ]
     }
 
-    pub(super) fn attach(&mut self, agent: Agent) -> Result<Arc<str>, AgentError> {
+    pub(crate) fn attach(&mut self, agent: Agent) -> Result<Arc<str>, AgentError> {
         let Agent { name, mut skills, state, note } = agent;
         if self.attached(&name).is_ok() {
             return Err(AgentError::Taken(name));
@@ -126,7 +127,7 @@ impl Table {
         entry.ok_or_else(|| AgentError::NotAttached(name.into()))
     }
 
-    pub(super) fn detach(&mut self, name: &Arc<str>) {
+    pub(crate) fn detach(&mut self, name: &Arc<str>) {
         let Ok(entry) = self.attached(name) else { return };
         entry.state = AgentState::Gone;
         let numbers = std::mem::take(&mut entry.numbers);
@@ -140,7 +141,7 @@ impl Table {
         }
     }
 
-    pub(super) fn set_state(
+    pub(crate) fn set_state(
         &mut self,
         name: &str,
         state: AgentState,
@@ -153,7 +154,7 @@ impl Table {
         Ok(())
     }
 
-    pub(super) fn report(
+    pub(crate) fn report(
         &mut self,
         name: &str,
         key: &str,

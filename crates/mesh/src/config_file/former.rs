@@ -18,9 +18,8 @@ use super::sections::NodeConfig;
 use super::tree::Tree;
 use super::values::{Admission, Dashboard, Transport};
 use super::{FlagValue, read, rules};
-use crate::builder::MeshBuilder;
-use crate::error::JoinError;
-use crate::legacy::{self, Former, Found, TokenSource};
+use crate::start::legacy::{self, Former, OldFolder, TokenSource};
+use crate::start::{JoinError, MeshBuilder};
 use crate::storage::backup::{self, RestoreError, Summary, Trust};
 
 const TOKEN_VARIABLE: &str = "KNHK_MESH_TOKEN";
@@ -307,7 +306,7 @@ impl NodeConfig {
     /// The [`JoinError`] that a start would return.
     pub fn check_upgrade(&self, node: Option<NodeId>) -> Result<bool, JoinError> {
         let mut builder: MeshBuilder = self.builder()?;
-        Ok(Found::read(&mut builder, node)?.is_pending())
+        Ok(OldFolder::read(&mut builder, node)?.is_pending())
     }
 
     /// Restores a backup like [`backup::restore`], for the mesh of this configuration. That of a

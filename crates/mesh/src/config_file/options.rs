@@ -13,9 +13,10 @@ use super::values::{
     Admission, Compression, Detect, HostPort, Mode, Strategy, Topology, Transport,
 };
 use crate::admission::{Credentials, Membership};
-use crate::builder::{Identity, MeshBuilder, TransportKind};
-use crate::key_file::{self, KEY_FILE, KeyFileError};
+use crate::files::key_file::{self, KEY_FILE, KeyFileError};
 use crate::leaders::LeaderSettings;
+use crate::start::{Identity, MeshBuilder};
+use crate::transport::TransportKind;
 
 /// The name of the certificate in a data folder.
 const CERTIFICATE_FILE: &str = "node.crt";

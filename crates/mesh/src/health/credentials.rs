@@ -5,17 +5,6 @@ use std::time::Duration;
 use knhk_mesh_core::error::in_words;
 use knhk_mesh_core::time::WallMs;
 
-use super::Names;
-use crate::admission::addresses_of_inviter;
-use crate::node_task::TaskContext;
-
-/// A credential is a problem from this time before its end on.
-const WARN_AHEAD: Duration = Duration::from_secs(14 * 24 * 3_600);
-/// The same for the short pass of an ephemeral node, whose renewal is then half a day overdue.
-const WARN_AHEAD_EPHEMERAL: Duration = Duration::from_secs(3 * 24 * 3_600);
-/// The most inviters that a remedy names.
-const MOST_NAMED: usize = 3;
-
 /// What admits a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -58,9 +47,9 @@ pub struct Credential {
     pub until: WallMs,
     /// The time until then; zero if it has ended.
     pub left: Duration,
-    pub(super) ends_soon: bool,
+    pub(crate) ends_soon: bool,
     /// The members that can renew a pass that ends soon.
-    inviters: Vec<String>,
+    pub(crate) inviters: Vec<String>,
 }
 
 impl Credential {
@@ -90,20 +79,4 @@ impl Credential {
             ),
         }
     }
-}
-
-pub(super) fn all(task: &TaskContext<'_>, names: &Names<'_>) -> Vec<Credential> {
-    let is_ephemeral = task.transport.trust().pass().is_some_and(|pass| pass.is_ephemeral());
-    let ahead = if is_ephemeral { WARN_AHEAD_EPHEMERAL } else { WARN_AHEAD };
-    let describe = |(kind, until): (CredentialKind, WallMs)| {
-        let left = Duration::from_millis(until.0.saturating_sub(task.now.wall.0));
-        let ends_soon = left <= ahead;
-        let mut inviters = Vec::new();
-        if ends_soon && kind == CredentialKind::Pass {
-            let all = names.iter().filter(|(id, _)| addresses_of_inviter(task.node, id).is_some());
-            inviters.extend(all.take(MOST_NAMED).map(|(_, name)| name.clone()));
-        }
-        Credential { kind, until, left, ends_soon, inviters }
-    };
-    task.transport.trust().ends().into_iter().map(describe).collect()
 }

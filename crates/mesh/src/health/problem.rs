@@ -7,9 +7,9 @@ use std::time::Duration;
 use knhk_mesh_core::WIRE_VERSION;
 use knhk_mesh_core::error::{StoreFault, WriteError, in_words, wrong_clock};
 
+use super::obstacle::{Obstacle, ObstacleKind};
 use super::{Credential, Quota};
 use crate::clock::{WallMs, difference, far_off, in_utc};
-use crate::leaders::{Obstacle, ObstacleKind};
 
 /// Something that is wrong, and what to do about it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -340,7 +340,7 @@ impl Problem {
     }
 
     /// Whether writes fail or wait while this problem lasts.
-    pub(super) const fn stops_writes(&self) -> bool {
+    pub(crate) const fn stops_writes(&self) -> bool {
         matches!(
             self,
             Problem::Removed

@@ -1,11 +1,6 @@
 //! How full everything is that refuses when it is full.
 
 use knhk_mesh_core::identity::Scope;
-use knhk_mesh_core::mail::Outbox;
-use knhk_mesh_core::node::SlotUse;
-
-use super::{Monitor, Undelivered};
-use crate::node_task::TaskContext;
 
 /// A quota is a problem from this share on.
 const WARN_AT_PERCENT: usize = 80;
@@ -69,7 +64,7 @@ pub struct Quota {
     /// How much can be. For mail and claims, this falls as others take room.
     pub limit: usize,
     /// The receiver in the outbox, or the agent with the most messages in the inbox.
-    whose: String,
+    pub(crate) whose: String,
 }
 
 impl Quota {
@@ -83,7 +78,7 @@ impl Quota {
         if self.used >= self.limit { 1.0 } else { self.used as f64 / self.limit as f64 }
     }
 
-    pub(super) const fn is_short(&self) -> bool {
+    pub(crate) const fn is_short(&self) -> bool {
         self.used.saturating_mul(100) >= self.limit.saturating_mul(WARN_AT_PERCENT)
     }
 
@@ -134,61 +129,4 @@ impl Quota {
              takes no more when it is full. {remedy}"
         )
     }
-}
-
-pub(super) fn all(
-    task: &TaskContext<'_>,
-    slots: [[SlotUse; 2]; 2],
-    monitor: &Monitor,
-    undelivered: &[Undelivered],
-) -> Vec<Quota> {
-    let mut all = Vec::new();
-    for (scope, [small, large]) in Scope::ALL.into_iter().zip(slots) {
-        all.push(Quota::new(QuotaKind::SmallValues(scope), small.used, small.slots));
-        all.push(Quota::new(QuotaKind::LargeValues(scope), large.used, large.slots));
-    }
-    all.extend([outbox(task, undelivered), inbox(task)]);
-    for (scope, _) in monitor.leaders.led_scopes() {
-        let known = monitor.leaders.known(scope);
-        // A leader of protocol version 1 only tells when there is no room left.
-        let room = known.room.or(known.is_full.then_some((0, 0)));
-        let quota =
-            |(used, limit)| Quota::new(QuotaKind::Claims(scope), used as usize, limit as usize);
-        all.extend(room.map(quota));
-    }
-    all.extend(monitor.leaders.agents.quotas());
-    all.extend(monitor.streams.get().map(|(places, limit)| {
-        Quota::new(QuotaKind::Streams, limit.saturating_sub(places.available_permits()), *limit)
-    }));
-    all.extend(ephemeral_links(task));
-    all
-}
-
-/// Lasting members find other peers if this node has no room for them, and only lower the limit.
-fn ephemeral_links(task: &TaskContext<'_>) -> Option<Quota> {
-    let peers = task.node.linked().filter_map(|peer| task.node.registry().get(peer));
-    let (ephemeral, lasting): (Vec<_>, Vec<_>) =
-        peers.partition(|peer| task.node.is_ephemeral(&peer.id));
-    let limit = task.node.settings().most_links().saturating_sub(lasting.len());
-    (!ephemeral.is_empty()).then(|| Quota::new(QuotaKind::EphemeralLinks, ephemeral.len(), limit))
-}
-
-fn outbox(task: &TaskContext<'_>, undelivered: &[Undelivered]) -> Quota {
-    let Some(most) = task.node.outbox().backlogs().max_by_key(|backlog| backlog.bytes) else {
-        return Quota::new(QuotaKind::Outbox, 0, Outbox::room_beside(0));
-    };
-    let whose = undelivered.iter().find(|one| one.to == most.to).map(|one| one.name.clone());
-    Quota {
-        whose: whose.unwrap_or_default(),
-        ..Quota::new(QuotaKind::Outbox, most.bytes, most.limit)
-    }
-}
-
-fn inbox(task: &TaskContext<'_>) -> Quota {
-    let (used, limit) = task.node.inbox().fullest();
-    let mut quota = Quota::new(QuotaKind::Inbox, used, limit);
-    if quota.is_short() {
-        quota.whose = task.node.inbox().fullest_agent().unwrap_or_default().into();
-    }
-    quota
 }

@@ -9,13 +9,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::members::{is_gone, label, reaches, reads_version_2};
-use super::protocol::{Announcement, Answer, Request, Seat, SeatState};
 use super::repair::Trouble;
-use super::table::{Key, VoterId};
 use super::{Context, Leaders, lock};
-use crate::error::Stopped;
-use crate::mesh::Mesh;
+#[cfg(doc)]
+use crate::api::Mesh;
+use crate::health::obstacle::{Obstacle, ObstacleKind};
 use crate::node_task::TaskContext;
+use crate::protocol::{Announcement, Answer, NodeKey, Request, Seat, SeatState, VoterId};
 
 /// A group has no more voters, even while all of them change. An announcement could name more.
 const MOST_VOTERS: usize = 10;
@@ -34,37 +34,6 @@ pub struct ClaimsCheck {
     pub own_disk: Option<Obstacle>,
 }
 
-/// Why claims do not work, and what to do about it.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{cause}")]
-#[non_exhaustive]
-pub struct Obstacle {
-    /// Its kind.
-    pub kind: ObstacleKind,
-    /// What is wrong, with the names of the nodes.
-    pub cause: String,
-    /// What to do.
-    pub remedy: String,
-}
-
-/// The kinds of [`Obstacle`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub enum ObstacleKind {
-    /// This node knows no group of leaders.
-    NoLeaders,
-    /// Too many voters do not answer.
-    VotersAbsent,
-    /// Enough voters answer, but none of them leads.
-    NoLeader,
-    /// The disk of a voter has failed.
-    Disk,
-    /// The folder of a voter was copied, restored or moved to another disk.
-    CopiedFolder,
-    /// Too many voters have lost their logs or are no members any more.
-    VotersLost,
-}
-
 /// A voter as this node sees it. The state is `None` if it does not answer.
 struct Seen {
     name: String,
@@ -75,49 +44,6 @@ struct Seen {
 impl Seen {
     fn this_node(state: SeatState) -> Self {
         Seen { name: "this node".into(), is_self: true, state: Some(state) }
-    }
-}
-
-impl Mesh {
-    /// Asks the leader that decides about the claims of the handle's scope whether it has a
-    /// majority. That takes as long as a claim, and changes nothing.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// let mesh = knhk_mesh::Mesh::builder().name("ada").found().join().await?;
-    /// let check = mesh.check_claims().await?;
-    /// assert_eq!((check.obstacle, check.only_voter), (None, Some("ada".into())));
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// [`Stopped`].
-    pub async fn check_claims(&self) -> Result<ClaimsCheck, Stopped> {
-        let leaders = &self.inner.leaders;
-        let deciding = || leaders.context.deciding(leaders.context.region_of(self.scope));
-        let works = deciding().is_some() && self.claims_work().await;
-        let obstacle = if works { None } else { Some(self.claims_obstacle().await?) };
-        let known = deciding();
-        let only_voter = match known.as_ref().map(|known| &known.voters[..]) {
-            Some(&[(_, node)]) => Some(self.with_node(move |task| label(task.node, node)).await?),
-            _ => None,
-        };
-        let scope = known.as_ref().map_or(self.scope, |known| known.group.scope());
-        let region = known.map(|known| known.group.region).filter(|region| !region.is_empty());
-        Ok(ClaimsCheck { region, obstacle, only_voter, own_disk: leaders.own_disk(scope) })
-    }
-
-    /// Explains the [`Unavailable`](super::ClaimError::Unavailable) or
-    /// [`NoLeaders`](super::ClaimError::NoLeaders) that a request has just returned. It asks no
-    /// other node, and goes by what the voters answered during that request.
-    ///
-    /// # Errors
-    /// [`Stopped`].
-    pub async fn claims_obstacle(&self) -> Result<Obstacle, Stopped> {
-        let (leaders, scope) = (Arc::clone(&self.inner.leaders), self.scope);
-        self.with_node(move |task| leaders.obstacle(task, scope)).await
     }
 }
 
@@ -190,11 +116,34 @@ fn obstacle(
 const DISK_REMEDY: &str = "make room on that disk, or repair it; the voter then goes on by itself";
 
 impl Leaders {
+    /// Does the work of [`Mesh::check_claims`]. Returns `None` if the node has stopped.
+    pub(crate) async fn check(self: &Arc<Self>, scope: Scope) -> Option<ClaimsCheck> {
+        let deciding = || self.context.deciding(self.context.region_of(scope));
+        let works = deciding().is_some() && self.context.claims_work(scope).await;
+        let obstacle = if works { None } else { Some(self.explain(scope).await?) };
+        let known = deciding();
+        let only_voter = match known.as_ref().map(|known| &known.voters[..]) {
+            Some(&[(_, node)]) => {
+                Some(self.context.handle.with_node(move |task| label(task.node, node)).await?)
+            }
+            _ => None,
+        };
+        let scope = known.as_ref().map_or(scope, |known| known.group.scope());
+        let region = known.map(|known| known.group.region).filter(|region| !region.is_empty());
+        Some(ClaimsCheck { region, obstacle, only_voter, own_disk: self.own_disk(scope) })
+    }
+
+    /// Runs [`Leaders::obstacle`] in the node task.
+    pub(crate) async fn explain(self: &Arc<Self>, scope: Scope) -> Option<Obstacle> {
+        let leaders = Arc::clone(self);
+        self.context.handle.with_node(move |task| leaders.obstacle(task, scope)).await
+    }
+
     /// Why a request about the claims of `scope` has just found no leader.
     pub(crate) fn obstacle(&self, task: &TaskContext<'_>, scope: Scope) -> Obstacle {
         let known = self.context.deciding(self.context.region_of(scope));
         let scope = known.as_ref().map_or(Scope::Mesh, |known| known.group.scope());
-        let see = |&(id, node): &(VoterId, Key)| match node == self.context.me {
+        let see = |&(id, node): &(VoterId, NodeKey)| match node == self.context.me {
             true => Seen::this_node(self.seat_state(scope, id)),
             false => {
                 let state = self.context.state_of(task, id, node);
@@ -237,7 +186,7 @@ impl Leaders {
     }
 
     /// Answers the question how the voter `id` of the group of `region` is.
-    pub(super) fn seat(&self, region: &str, id: VoterId) -> Seat {
+    pub(crate) fn seat(&self, region: &str, id: VoterId) -> Seat {
         let scope = if region.is_empty() { Scope::Mesh } else { Scope::Region };
         Seat {
             state: self.seat_state(scope, id),
@@ -254,7 +203,7 @@ impl Context {
     }
 
     /// What the voter `id` on another node has answered; `None` if it has not.
-    fn state_of(&self, task: &TaskContext<'_>, id: VoterId, node: Key) -> Option<SeatState> {
+    fn state_of(&self, task: &TaskContext<'_>, id: VoterId, node: NodeKey) -> Option<SeatState> {
         match lock(&self.seats).get(&id) {
             Some(state) => Some(*state),
             None if is_gone(task.node, node) => Some(SeatState::Lost),
@@ -291,13 +240,13 @@ impl Context {
         }
     }
 
-    async fn ask_voter(&self, region: String, id: VoterId, node: Key) -> Option<SeatState> {
-        let is_trusted = self.peers.with_node(move |task| {
+    async fn ask_voter(&self, region: String, id: VoterId, node: NodeKey) -> Option<SeatState> {
+        let is_trusted = self.handle.with_node(move |task| {
             reads_version_2(task.node, node) && task.node.may_lead(&NodeId(node))
         });
         (node != self.me && is_trusted.await?).then_some(())?;
         let failover = self.settings.failover;
-        let answer = self.peers.ask(node, &Request::Seat(region, id), failover / 2).await?;
+        let answer = self.handle.ask(node, &Request::Seat(region, id), failover / 2).await?;
         let Answer::Seat(Seat { state, is_handing_over, announced }) = answer else { return None };
         if is_handing_over {
             lock(&self.moments).patient_until = Instant::now() + failover;

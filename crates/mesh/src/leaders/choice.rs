@@ -2,7 +2,7 @@
 
 use knhk_mesh_core::config::Level;
 
-use super::table::{Key, VoterId};
+use crate::protocol::{NodeKey, VoterId};
 
 /// Whether a candidate can vote now.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -25,7 +25,7 @@ pub(super) enum State {
 /// A member that may lead, or a voter.
 #[derive(Clone, Default)]
 pub(super) struct Candidate {
-    pub(super) node: Key,
+    pub(super) node: NodeKey,
     pub(super) region: String,
     pub(super) zone: String,
     pub(super) level: Level,

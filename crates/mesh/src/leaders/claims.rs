@@ -1,4 +1,4 @@
-//! Claims as an application sees them.
+//! The side of a claim's holder: it asks the leader, also through an election, and keeps its lease.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -9,18 +9,18 @@ use std::time::Duration;
 
 use futures_core::Stream;
 use knhk_mesh_core::config::is_name;
-use knhk_mesh_core::error::in_words;
-use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::identity::Scope;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::protocol::{Answer, Position, Query, Request};
-use super::table::{Action, ClaimState, Holder, Lease, Name, Outcome, PAGE};
 use super::{Context, lock};
 use crate::error::Stopped;
 use crate::lease::{self, Deadline, Loss, Renewal};
-use crate::mesh::Mesh;
 use crate::node_task::Command;
+use crate::protocol::{
+    Action, Answer, ClaimError, ClaimInfo, Holder, Lease, Name, Outcome, PAGE, Position, Query,
+    Request,
+};
 
 const TTLS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
 /// The pause before a request is repeated.
@@ -29,62 +29,6 @@ const RETRY: Duration = Duration::from_millis(50);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// How long a node tries to free a claim that nobody wants any more.
 const CLEAN_UP: Duration = Duration::from_secs(60);
-
-/// A claim as the leaders know it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ClaimInfo {
-    /// Its name.
-    pub name: String,
-    /// Its state.
-    pub state: ClaimState,
-    /// The node of its holder.
-    pub node: NodeId,
-    /// The agent that holds it; empty for the node itself.
-    pub agent: String,
-    /// The fence of its holder.
-    pub fence: u64,
-    /// The time until it is free, unless it is renewed.
-    pub left: Duration,
-}
-
-impl From<Lease> for ClaimInfo {
-    fn from(Lease { name, holder, fence, state, left }: Lease) -> Self {
-        let Holder { node, agent, .. } = holder;
-        // A leader must not put text of its own before a language model.
-        let agent = if is_name(&agent) { agent } else { String::new() };
-        ClaimInfo { name: name.text, state, node: NodeId(node), agent, fence, left }
-    }
-}
-
-/// Why a request about claims failed.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ClaimError {
-    /// Somebody else holds the claim, or it is done.
-    #[error("{} is taken by {} for {}", .0.name, .0.node.short(), in_words(.0.left))]
-    Taken(Box<ClaimInfo>),
-    /// The claim has expired.
-    #[error("the claim has expired, and somebody else may have it now")]
-    Lost,
-    /// No leader with a majority answered in time. The request may still take effect.
-    #[error("this node does not reach a majority of the leaders")]
-    Unavailable,
-    /// This node knows no leaders: see [`Mesh::init_leaders`].
-    #[error("this node knows no leaders; in a mesh without a founder, one node has to start them")]
-    NoLeaders,
-    /// There are too many claims, done ones included.
-    #[error("the leaders have no room for more claims of this node")]
-    Full,
-    /// A name or the time is out of range.
-    #[error("{0}")]
-    Invalid(&'static str),
-    /// A stream has missed changes. It continues, and [`Mesh::claims`] has the present state.
-    #[error("changes of claims were missed")]
-    Missed,
-    /// The node stopped.
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
 
 pub(super) fn check(name: &Name, holder: &Holder, action: Action) -> Result<(), ClaimError> {
     if !(1..=255).contains(&name.text.len()) {
@@ -98,106 +42,6 @@ pub(super) fn check(name: &Name, holder: &Holder, action: Action) -> Result<(), 
     }
 }
 
-/// # Claims
-///
-/// A claim has one holder at a time. It needs a majority of the [leaders](Mesh::leaders).
-impl Mesh {
-    /// Takes the claim `name` for `ttl`, which is between one second and one day.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn fix_it(_fence: u64) {}
-    /// let mesh = knhk_mesh::Mesh::builder().found().join().await?;
-    /// let mut claim = mesh.claim("issue-42", std::time::Duration::from_secs(30)).await?;
-    /// tokio::select! {
-    ///     () = fix_it(claim.fence()) => claim.done().await?,
-    ///     () = claim.keep() => println!("the claim is lost, so the work was stopped"),
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// [`ClaimError::Taken`] says who has it. After any error, the caller does not hold the claim.
-    pub async fn claim(&self, name: &str, ttl: Duration) -> Result<Claim, ClaimError> {
-        let context = Arc::clone(&self.inner.leaders.context);
-        // If the answer is lost or the caller stops waiting, dropping this frees the claim.
-        let mut claim = Claim {
-            name: self.name_of_claim(name),
-            holder: self.holder(context.random()),
-            deadline: Deadline::after(ttl, context.clock.clone()),
-            context,
-            fence: 0,
-            may_be_held: true,
-        };
-        claim.fence = claim.act(Action::Take(ttl)).await?.ok_or(ClaimError::Unavailable)?;
-        Ok(claim)
-    }
-
-    /// Acts on a claim for a holder in another process, which keeps its own [`Deadline`]. The
-    /// holder is identified by a random `nonce`, with which it can repeat each action. Returns the
-    /// fence if it holds the claim afterwards.
-    ///
-    /// # Errors
-    /// [`ClaimError`].
-    pub async fn act_on_claim(
-        &self,
-        name: &str,
-        nonce: u64,
-        action: Action,
-    ) -> Result<Option<u64>, ClaimError> {
-        let context = &self.inner.leaders.context;
-        context.act(&self.name_of_claim(name), &self.holder(nonce), action).await
-    }
-
-    /// The claims under `prefix` that are held or done, sorted by name.
-    ///
-    /// # Errors
-    /// [`ClaimError`].
-    pub async fn claims(&self, prefix: &str) -> Result<Vec<ClaimInfo>, ClaimError> {
-        let prefix = self.name_of_claim(prefix);
-        let mut all: Vec<Lease> = Vec::new();
-        loop {
-            let query = Query::List(prefix.clone(), all.last().map(|last| last.name.clone()));
-            let answer = self.inner.leaders.context.ask(&prefix.region, query).await?;
-            let Answer::Leases(page) = answer else { return Err(ClaimError::Unavailable) };
-            let is_last = page.len() < PAGE;
-            all.extend(page);
-            if is_last {
-                all.retain(|lease| !lease.left.is_zero());
-                return Ok(all.into_iter().map(ClaimInfo::from).collect());
-            }
-        }
-    }
-
-    /// The changes of the claims under `prefix` from now on. Renewals are not changes.
-    ///
-    /// # Errors
-    /// [`ClaimError`].
-    pub async fn watch_claims(&self, prefix: &str) -> Result<ClaimChanges, ClaimError> {
-        let context = Arc::clone(&self.inner.leaders.context);
-        let prefix = self.name_of_claim(prefix);
-        let (_, position) = context.changes(&prefix, None).await?;
-        let (changes, received) = mpsc::channel(PAGE);
-        tokio::spawn(async move { context.forward_changes(&prefix, position, &changes).await });
-        Ok(ClaimChanges(received))
-    }
-
-    /// Whether a leader with a majority decides about the claims of this handle's scope.
-    pub(super) async fn claims_work(&self) -> bool {
-        self.inner.leaders.context.changes(&self.name_of_claim(""), None).await.is_ok()
-    }
-
-    fn name_of_claim(&self, text: &str) -> Name {
-        Name { region: self.inner.leaders.context.region_of(self.scope).into(), text: text.into() }
-    }
-
-    fn holder(&self, nonce: u64) -> Holder {
-        Holder { node: self.node_id().0, agent: self.agent.to_string(), nonce }
-    }
-}
-
 impl Context {
     /// Asks the leader that decides for `region`, and its successor if there is an election.
     pub(super) async fn ask(&self, region: &str, query: Query) -> Result<Answer, ClaimError> {
@@ -208,7 +52,9 @@ impl Context {
         };
         let asked = async {
             loop {
-                self.peers.0.upgrade().filter(|node| !node.is_closed()).ok_or(Stopped)?;
+                if self.handle.has_stopped() {
+                    return Err(Stopped.into());
+                }
                 let before = leader();
                 if let Some((group, node)) = before.clone() {
                     let request = Request::Leader(group, query.clone());
@@ -216,7 +62,7 @@ impl Context {
                         async { while leader() == before && groups.changed().await.is_ok() {} };
                     tokio::select! {
                         biased;
-                        answer = self.peers.ask(node, &request, self.settings.failover) => {
+                        answer = self.handle.ask(node, &request, self.settings.failover) => {
                             if let Some(answer) = answer.filter(is_final) {
                                 return Ok(answer);
                             }
@@ -253,7 +99,8 @@ impl Context {
         }
     }
 
-    async fn act(
+    /// Has the leader carry out `action`. Returns the fence if `holder` has the claim afterwards.
+    pub(crate) async fn act(
         &self,
         name: &Name,
         holder: &Holder,
@@ -263,12 +110,10 @@ impl Context {
         let result = self.ask_to_act(name, holder, action).await;
         self.note_result(&name.region, &result);
         let (copy, took) = (result.clone(), begun.elapsed());
-        if let Some(node) = self.peers.0.upgrade() {
-            // A claim does not wait to be counted.
-            let _ = node.try_send(Command::Run(Box::new(move |task| {
-                task.effects.observe(|observer| observer.claimed(&copy, took));
-            })));
-        }
+        // The observer misses this claim if the node is busy, because a claim must not wait for it.
+        self.handle.try_send(Command::Run(Box::new(move |task| {
+            task.effects.observe(|observer| observer.claimed(&copy, took));
+        })));
         result
     }
 
@@ -287,6 +132,33 @@ impl Context {
             Answer::Outcome(Outcome::Full) => Err(ClaimError::Full),
             _ => Err(ClaimError::Unavailable),
         }
+    }
+
+    /// The claims of `region` under `prefix`, read page by page. Some may have just expired.
+    pub(crate) async fn leases(
+        &self,
+        region: &str,
+        prefix: &str,
+    ) -> Result<Vec<Lease>, ClaimError> {
+        let prefix = Name { region: region.into(), text: prefix.into() };
+        let mut all: Vec<Lease> = Vec::new();
+        loop {
+            let query = Query::List(prefix.clone(), all.last().map(|last| last.name.clone()));
+            let Answer::Leases(page) = self.ask(region, query).await? else {
+                return Err(ClaimError::Unavailable);
+            };
+            let is_last = page.len() < PAGE;
+            all.extend(page);
+            if is_last {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Whether a leader with a majority decides about the claims of `scope`.
+    pub(super) async fn claims_work(&self, scope: Scope) -> bool {
+        let all = Name { region: self.region_of(scope).into(), text: String::new() };
+        self.changes(&all, None).await.is_ok()
     }
 
     async fn changes(
@@ -345,6 +217,19 @@ pub struct Claim {
 }
 
 impl Claim {
+    pub(crate) async fn take(
+        context: Arc<Context>,
+        name: Name,
+        holder: Holder,
+        ttl: Duration,
+    ) -> Result<Self, ClaimError> {
+        let deadline = Deadline::after(ttl, context.clock.clone());
+        // If the answer is lost or the caller stops waiting, dropping this frees the claim.
+        let mut claim = Claim { context, name, holder, fence: 0, deadline, may_be_held: true };
+        claim.fence = claim.act(Action::Take(ttl)).await?.ok_or(ClaimError::Unavailable)?;
+        Ok(claim)
+    }
+
     /// A number that is greater than that of every earlier holder. A process can be paused at any
     /// moment, so a resource is safe only if it refuses fences below the greatest that it has seen.
     #[must_use]
@@ -446,6 +331,13 @@ impl fmt::Debug for Claim {
 pub struct ClaimChanges(mpsc::Receiver<Result<ClaimInfo, ClaimError>>);
 
 impl ClaimChanges {
+    pub(crate) async fn watch(context: Arc<Context>, prefix: Name) -> Result<Self, ClaimError> {
+        let (_, position) = context.changes(&prefix, None).await?;
+        let (changes, received) = mpsc::channel(PAGE);
+        tokio::spawn(async move { context.forward_changes(&prefix, position, &changes).await });
+        Ok(ClaimChanges(received))
+    }
+
     /// Waits for the next change. Cancel safe.
     pub async fn next(&mut self) -> Option<Result<ClaimInfo, ClaimError>> {
         self.0.recv().await

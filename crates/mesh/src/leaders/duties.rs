@@ -8,9 +8,8 @@ use knhk_mesh_core::config::Level;
 use knhk_mesh_core::identity::NodeId;
 use tokio::time::sleep;
 
-use super::protocol::{Announcement, encode};
-use super::table::{Command, Key, VoterId};
 use super::voter::Voter;
+use crate::protocol::{Announcement, Command, NodeKey, VoterId, encode};
 
 /// How often a leader looks at the members.
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -49,9 +48,9 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
 pub(super) async fn announce(voter: &Voter) -> Option<Announcement> {
     let new = announcement(voter)?;
     let mut told = new.clone();
-    let written = voter.context.peers.with_node(move |task| {
+    let written = voter.context.handle.with_node(move |task| {
         let member =
-            |voter: &(VoterId, Key)| task.node.member(&NodeId(voter.1)).unwrap_or_default();
+            |voter: &(VoterId, NodeKey)| task.node.member(&NodeId(voter.1)).unwrap_or_default();
         told.voters.sort_by_key(|voter| member(voter).level != Level::Coordinator);
         spread(&mut told.voters, |voter| member(voter).region);
         let scope = told.group.scope();

@@ -15,12 +15,12 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::members::{is_linked, reaches, reads_version_2};
-use super::protocol::{Answer, Parting, Request, Rpc};
 use super::recruiter::{CHANGE, Stop};
-use super::table::{Command, Key, VoterId};
+use super::remote::Remote;
 use super::voter::{Voter, has_entry};
 use super::{Leaders, lock};
 use crate::node_task::TaskContext;
+use crate::protocol::{Answer, Command, NodeKey, Parting, Request, Rpc, VoterId};
 
 /// The longest time for which a stop waits for the leaders.
 const LONGEST: Duration = Duration::from_secs(10);
@@ -90,7 +90,7 @@ impl Leaders {
     }
 
     /// The voters of the group of `scope`, by the own log or the announcement, whichever is newer.
-    fn seats(&self, scope: Scope) -> BTreeMap<VoterId, Key> {
+    fn seats(&self, scope: Scope) -> BTreeMap<VoterId, NodeKey> {
         let known = self.context.announced(self.context.region_of(scope));
         let is_newest = |voter: &Voter| {
             let own = (&voter.log.owner.group, voter.members().log_id().map(|id| id.index));
@@ -124,7 +124,8 @@ impl Leaders {
         let asking = async {
             loop {
                 let Some(before) = leader() else { return Err(Some(WhyKept::NoMajority)) };
-                let reads = context.peers.with_node(move |task| reads_version_2(task.node, before));
+                let reads =
+                    context.handle.with_node(move |task| reads_version_2(task.node, before));
                 reads.await.ok_or(None)?.then_some(()).ok_or(WhyKept::OutdatedLeader)?;
                 let request = Request::Stop { region: region.into(), for_good };
                 let replaced = async {
@@ -134,7 +135,7 @@ impl Leaders {
                 };
                 let answer = tokio::select! {
                     biased;
-                    answer = context.peers.ask(before, &request, LONGEST_FOR_GOOD) => answer,
+                    answer = context.handle.ask(before, &request, LONGEST_FOR_GOOD) => answer,
                     () = replaced => continue,
                 };
                 match answer {
@@ -165,16 +166,16 @@ impl Leaders {
         let count = move |task: &mut TaskContext<'_>| {
             // A new link does not count as reaching its peer yet.
             let is_absent =
-                |node: &&Key| reaches(task, **node) == Some(false) && !is_linked(task, **node);
+                |node: &&NodeKey| reaches(task, **node) == Some(false) && !is_linked(task, **node);
             2 * seats.values().filter(is_absent).count() < seats.len()
         };
-        self.context.peers.with_node(count).await
+        self.context.handle.with_node(count).await
     }
 }
 
 impl Voter {
     /// Answers a node that is about to stop, if this voter leads.
-    pub(super) async fn on_stop(&self, node: Key, for_good: bool) -> Option<Answer> {
+    pub(super) async fn on_stop(&self, node: NodeKey, for_good: bool) -> Option<Answer> {
         let (reply, parting) = oneshot::channel();
         self.is_current().then_some(())?;
         self.stops.try_send(Stop { node, for_good, reply }).ok()?;
@@ -186,14 +187,14 @@ impl Voter {
     /// openraft cannot pass the lead on, and its followers refuse votes for a while after each
     /// entry, unless they campaign themselves. So a majority campaigns, in the order of their ids,
     /// and the last one gets the votes of those before it.
-    pub(super) async fn resign(&self, absent: &[Key]) -> Option<()> {
+    pub(super) async fn resign(&self, absent: &[NodeKey]) -> Option<()> {
         let context = &self.context;
         let (vote, failover) = (self.leads()?, context.settings.failover);
         let seats = self.seats();
         let majority = seats.len() / 2 + 1;
-        let is_heir = |(id, _): &(VoterId, Key)| *id != self.log.owner.id && self.answers(*id);
+        let is_heir = |(id, _): &(VoterId, NodeKey)| *id != self.log.owner.id && self.answers(*id);
         let mut heirs = Vec::from_iter(seats.into_iter().filter(is_heir));
-        let heirs = context.peers.with_node(move |task| {
+        let heirs = context.handle.with_node(move |task| {
             heirs.retain(|(_, node)| reads_version_2(task.node, *node));
             heirs
         });
@@ -212,7 +213,7 @@ impl Voter {
         // An heir that lags only makes the election slower.
         let _ = have_all.await;
         for (id, node) in heirs {
-            context.peers.voter(id, node).ask(Rpc::Campaign(vote), failover / 2).await;
+            Remote::new(&context.handle, id, node).ask(Rpc::Campaign(vote), failover / 2).await;
         }
         let mut groups = context.groups.subscribe();
         let region = &self.log.owner.group.region;

@@ -10,27 +10,27 @@ use tokio::task::JoinSet;
 
 use super::Context;
 use super::members::{reaches, reads_version_2};
-use super::protocol::{Answer, Query, Request, Rpc};
-use super::table::{Key, VoterId};
+use super::remote::Remote;
+use crate::protocol::{Answer, NodeKey, Query, Request, Rpc, VoterId};
 
 /// The most members without a link that are dialled for the question, besides the voters.
 const MOST_DIALLED: usize = 64;
 
 impl Context {
     /// Whether this node reaches a leader with a majority in the group of `region`.
-    pub(super) async fn has_leader(&self, region: &str) -> bool {
+    pub(crate) async fn has_leader(&self, region: &str) -> bool {
         self.announced(region).is_some() && self.ask(region, Query::Silent).await.is_ok()
     }
 
     /// A member for which the group of `scope` works. It may be this node.
-    pub(super) async fn member_with_leader(self: &Arc<Self>, scope: Scope) -> Option<Key> {
+    pub(super) async fn member_with_leader(self: &Arc<Self>, scope: Scope) -> Option<NodeKey> {
         let region = self.region_of(scope).to_owned();
         let voters = self.announced(&region).map(|known| known.voters).unwrap_or_default();
         let mut nodes = BTreeSet::from_iter(voters.iter().map(|(_, node)| *node));
-        let nodes = self.peers.with_node(move |task| {
+        let nodes = self.handle.with_node(move |task| {
             let registry = task.node.registry();
             let members = registry.all().filter_map(|peer| Some(registry.get(peer)?.id.0));
-            let (here, others): (Vec<Key>, Vec<Key>) =
+            let (here, others): (Vec<NodeKey>, Vec<NodeKey>) =
                 members.partition(|node| reaches(task, *node) == Some(true));
             nodes.extend(here.into_iter().chain(others.into_iter().take(MOST_DIALLED)));
             nodes.insert(task.node.id().0);
@@ -43,7 +43,7 @@ impl Context {
             asked.spawn(async move {
                 let has_leader = if reads_version_2 {
                     let limit = context.settings.failover * 3 / 2;
-                    let answer = context.peers.ask(node, &Request::HasLeader(region), limit).await;
+                    let answer = context.handle.ask(node, &Request::HasLeader(region), limit).await;
                     matches!(answer, Some(Answer::Yes))
                 } else {
                     context.outdated_has_leader(node, region, seat).await.unwrap_or(false)
@@ -62,16 +62,16 @@ impl Context {
     /// A node of protocol version 1 only shows whether it leads, or hears a leader as a voter.
     async fn outdated_has_leader(
         &self,
-        node: Key,
+        node: NodeKey,
         region: String,
         seat: Option<VoterId>,
     ) -> Option<bool> {
         let limit = self.settings.failover;
-        let answer = self.peers.ask(node, &Request::Leader(region, Query::Silent), limit).await?;
+        let answer = self.handle.ask(node, &Request::Leader(region, Query::Silent), limit).await?;
         if matches!(answer, Answer::Silent(_)) {
             return Some(true);
         }
-        let voter = self.peers.voter(seat?, node);
+        let voter = Remote::new(&self.handle, seat?, node);
         // Neither request changes anything. A voter that exists answers the first, and refuses the
         // longest possible log only while it hears a leader.
         let exists = voter.ask(Rpc::Heartbeat { vote: Vote::default(), has_quorum: false }, limit);

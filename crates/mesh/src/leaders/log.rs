@@ -21,10 +21,11 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::lock;
-use super::protocol::{GroupId, Types, encode};
-use super::table::{Key, Outcome, Table, VoterId};
+use super::table::Table;
+use crate::files::StoreError;
+use crate::protocol::{GroupId, NodeKey, Outcome, Types, VoterId, encode};
+use crate::storage::damaged;
 use crate::storage::database::{self, FORMAT, META, OneSync};
-use crate::storage::{StoreError, damaged};
 
 /// The files in the data folder, by scope.
 pub(super) const FILES: [&str; 2] = ["leaders.redb", "leaders-region.redb"];
@@ -40,15 +41,15 @@ const SNAPSHOT: u64 = u64::MAX - 1;
 pub(super) const BYTES_A_REQUEST: usize = 64 << 10;
 
 type Stored<T> = Result<T, StorageError<VoterId>>;
-pub(super) type Meta = SnapshotMeta<VoterId, Key>;
+pub(crate) type Meta = SnapshotMeta<VoterId, NodeKey>;
 
 /// The voter to which a log belongs.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Owner {
-    pub(super) group: GroupId,
-    pub(super) id: VoterId,
+pub(crate) struct Owner {
+    pub(crate) group: GroupId,
+    pub(crate) id: VoterId,
     /// When the file was created. A copy has another time.
-    pub(super) created: Option<SystemTime>,
+    pub(crate) created: Option<SystemTime>,
 }
 
 #[derive(Clone)]
@@ -370,7 +371,7 @@ impl RaftStateMachine<Types> for Log {
 
     async fn applied_state(
         &mut self,
-    ) -> Stored<(Option<LogId<VoterId>>, StoredMembership<VoterId, Key>)> {
+    ) -> Stored<(Option<LogId<VoterId>>, StoredMembership<VoterId, NodeKey>)> {
         let applied = self.state().applied.clone();
         Ok((applied.last_log_id, applied.last_membership))
     }

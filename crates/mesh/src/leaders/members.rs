@@ -6,27 +6,26 @@ use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::Node;
 
-use super::protocol::Peers;
-use super::table::Key;
-use crate::names;
-use crate::node_task::TaskContext;
+use crate::members::{labels, members};
+use crate::node_task::{NodeHandle, TaskContext};
+use crate::protocol::NodeKey;
 
 /// How often a request looks whether its link still exists.
 const LOOK_EVERY: Duration = Duration::from_millis(25);
 
 /// Whether a node is this one, or has a link with it.
-pub(super) fn is_linked(task: &TaskContext<'_>, key: Key) -> bool {
+pub(super) fn is_linked(task: &TaskContext<'_>, key: NodeKey) -> bool {
     key == task.node.id().0 || task.effects.links.has(Some(&NodeId(key)))
 }
 
-pub(super) async fn until_unlinked(peers: &Peers, key: Key) {
-    while peers.with_node(move |task| is_linked(task, key)).await == Some(true) {
+pub(super) async fn until_unlinked(handle: &NodeHandle, key: NodeKey) {
+    while handle.with_node(move |task| is_linked(task, key)).await == Some(true) {
         tokio::time::sleep(LOOK_EVERY).await;
     }
 }
 
 /// Whether a node answers; `None` if there is no link with it, and it is not known to be absent.
-pub(super) fn reaches(task: &TaskContext<'_>, key: Key) -> Option<bool> {
+pub(super) fn reaches(task: &TaskContext<'_>, key: NodeKey) -> Option<bool> {
     let node = &*task.node;
     if key == node.id().0 {
         return Some(true);
@@ -39,13 +38,13 @@ pub(super) fn reaches(task: &TaskContext<'_>, key: Key) -> Option<bool> {
 }
 
 /// Whether a node has said that it stops.
-pub(super) fn has_stopped(node: &Node, key: Key) -> bool {
+pub(super) fn has_stopped(node: &Node, key: NodeKey) -> bool {
     node.presence(&NodeId(key)) == Some(Presence::Stopped)
 }
 
 /// Whether a node has left, was retired, forgotten or denied, or may not lead any more. A node of
 /// which nothing is known is not gone, because its record may still arrive.
-pub(super) fn is_gone(node: &Node, key: Key) -> bool {
+pub(super) fn is_gone(node: &Node, key: NodeKey) -> bool {
     let id = NodeId(key);
     let listed = node.peer(&id).and_then(|peer| node.registry().get(peer));
     let is_forgotten =
@@ -56,17 +55,17 @@ pub(super) fn is_gone(node: &Node, key: Key) -> bool {
 }
 
 /// Whether a node reads the requests of protocol version 2.
-pub(super) fn reads_version_2(node: &Node, key: Key) -> bool {
+pub(super) fn reads_version_2(node: &Node, key: NodeKey) -> bool {
     key == node.id().0 || node.announced_by(&NodeId(key)).is_some_and(|told| told.protocol >= 2)
 }
 
 /// What to call a node: see [`Mesh::names`](crate::Mesh::names).
-pub(super) fn label(node: &Node, key: Key) -> String {
+pub(super) fn label(node: &Node, key: NodeKey) -> String {
     let id = NodeId(key);
     let own = (id == node.id()).then(|| node.settings().name.clone());
     let Some(name) = own.or_else(|| Some(node.member(&id)?.name)) else { return id.short() };
-    let mut alike = names::members(node);
+    let mut alike = members(node);
     alike.retain(|(other, theirs)| *other != id && *theirs == name);
     alike.push((id, name));
-    names::labels(&alike).remove(&id).unwrap_or_default()
+    labels(&alike).remove(&id).unwrap_or_default()
 }

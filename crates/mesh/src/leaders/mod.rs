@@ -9,25 +9,22 @@
 //!
 //! Raft tolerates crashes, not liars, so only nodes whose pass allows it take part.
 
+mod answers;
 mod check;
 mod choice;
 mod claims;
 mod duties;
-#[doc(hidden)]
-pub mod fuzzing;
 mod groups;
 mod hand_over;
 mod inquiry;
-mod log;
+pub(crate) mod log;
 mod members;
 pub(crate) mod probe;
-mod protocol;
 mod recruiter;
+mod remote;
 mod repair;
 mod saved;
-mod table;
-#[cfg(test)]
-mod vectors;
+pub(crate) mod table;
 mod voter;
 
 use std::collections::BTreeMap;
@@ -38,37 +35,32 @@ use std::time::Duration;
 
 use knhk_mesh_core::config::{OutOfRange, Settings};
 use knhk_mesh_core::identity::{NodeId, Scope};
-use knhk_mesh_core::messages::sink::Caller;
-use knhk_mesh_core::messages::{Call, Input};
+use knhk_mesh_core::messages::Input;
 use knhk_mesh_core::rng::Rng;
-use knhk_mesh_core::summary::{Aggregate, Roles};
-use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use knhk_mesh_core::summary::Roles;
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::agents::{Agent, Agents, Filter};
 use crate::clock::WallClock;
-#[doc(inline)]
-pub use crate::lease::Deadline;
-use crate::life;
-use crate::node_task::Command;
-use crate::storage::StoreError;
-use crate::survey::{self, Report};
-pub use check::{ClaimsCheck, Obstacle, ObstacleKind};
-pub use claims::{Claim, ClaimChanges, ClaimError, ClaimInfo};
-pub use groups::{FoundError, Group};
-pub use hand_over::{KeptSeat, WhyKept};
+use crate::files::StoreError;
+use crate::node_task::NodeHandle;
+use crate::protocol::{Announcement, GroupId, NodeKey};
 use log::Log;
-pub(crate) use log::inspect as inspect_log;
-use protocol::{Announcement, Answer, GroupId, Peers, Query, Request};
 use repair::Trouble;
-pub(crate) use saved::SavedClaims;
-pub use table::{Action, ClaimState};
-use table::{Key, PAGE, Table};
+use table::Table;
 use voter::Voter;
 
-/// The most requests that wait until they are handled.
-pub(crate) const MAX_REQUESTS: usize = 1_024;
+pub use crate::health::obstacle::{Obstacle, ObstacleKind};
+#[doc(inline)]
+pub use crate::lease::Deadline;
+pub use crate::protocol::{Action, ClaimError, ClaimInfo, ClaimState, Group};
+pub use check::ClaimsCheck;
+pub use claims::{Claim, ClaimChanges};
+pub use groups::FoundError;
+pub use hand_over::{KeptSeat, WhyKept};
+pub(crate) use log::inspect as inspect_log;
+
 /// The most groups that a node knows.
 const MAX_GROUPS: usize = 1_024;
 /// The most voters that wait to tell their leader that they stop.
@@ -119,11 +111,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// What the voters and the claims of a node share.
 pub(crate) struct Context {
-    me: Key,
+    me: NodeKey,
     node: Arc<Settings>,
     settings: LeaderSettings,
     clock: WallClock,
-    peers: Peers,
+    handle: NodeHandle,
     /// The newest announcement of each group, by its region.
     groups: watch::Sender<BTreeMap<String, Announcement>>,
     rng: Mutex<Rng>,
@@ -151,12 +143,11 @@ impl Context {
         node: &knhk_mesh_core::node::Node,
         settings: LeaderSettings,
         clock: WallClock,
-        commands: &mpsc::Sender<Command>,
+        handle: NodeHandle,
         random: u64,
     ) -> Self {
         // A node that starts again with a fixed seed must not draw the same ids.
         let rng = Mutex::new(Rng::new(random ^ knhk_mesh_core::rng::mix(clock.now().0)));
-        let peers = Peers(commands.downgrade());
         let groups = watch::Sender::default();
         let now = Instant::now();
         let moments = Moments { stops_until: now, hands_over_until: now, patient_until: now };
@@ -165,7 +156,7 @@ impl Context {
             node: Arc::clone(node.settings()),
             settings,
             clock,
-            peers,
+            handle,
             groups,
             rng,
             probes: probe::Probes::default(),
@@ -182,12 +173,12 @@ impl Context {
         (moments.hands_over_until, moments.patient_until) = (until, until);
     }
 
-    fn random(&self) -> u64 {
+    pub(crate) fn random(&self) -> u64 {
         lock(&self.rng).next_u64()
     }
 
     /// The region that stands for `scope` in names and ids.
-    fn region_of(&self, scope: Scope) -> &str {
+    pub(crate) fn region_of(&self, scope: Scope) -> &str {
         if scope == Scope::Mesh { "" } else { &self.node.region }
     }
 
@@ -230,7 +221,7 @@ impl Context {
     }
 
     async fn read_announcements(&self) {
-        let all = self.peers.with_node(|task| {
+        let all = self.handle.with_node(|task| {
             let all = task.node.announced_groups();
             Vec::from_iter(all.filter_map(|bytes| postcard::from_bytes(bytes).ok()))
         });
@@ -258,10 +249,9 @@ impl Logs {
     }
 }
 
-/// The part of a node that answers requests, and its voters.
+/// The voters of a node, at most one in each scope, and what it knows of all groups.
 pub(crate) struct Leaders {
-    context: Arc<Context>,
-    pub(crate) agents: Arc<Agents>,
+    pub(crate) context: Arc<Context>,
     folder: Option<PathBuf>,
     /// By scope.
     voters: Mutex<[Option<Arc<Voter>>; 2]>,
@@ -273,16 +263,13 @@ pub(crate) struct Leaders {
 }
 
 impl Leaders {
-    /// Runs until the node stops, which closes `requests`.
+    /// Resumes the voters of the logs. Nothing else happens before [`Leaders::run`].
     pub(crate) async fn start(
         context: Context,
         Logs { folder, logs, restored }: Logs,
-        requests: mpsc::Receiver<(Caller, Call)>,
-        announced: Arc<Notify>,
     ) -> Arc<Leaders> {
         let leaders = Arc::new(Leaders {
             context: Arc::new(context),
-            agents: Arc::default(),
             folder,
             voters: Mutex::default(),
             troubles: Mutex::default(),
@@ -294,21 +281,22 @@ impl Leaders {
             let mut tasks = leaders.tasks[log.owner.group.scope() as usize].lock().await;
             leaders.resume(log, is_original, &mut tasks).await;
         }
-        tokio::spawn(Arc::clone(&leaders).run(requests, announced));
         if let Some(note) = restored {
             tokio::spawn(Arc::clone(&leaders).return_from_backup(note));
         }
         leaders
     }
 
-    async fn run(
+    /// Follows the groups until `serving` ends, and then stops the voters. `serving` answers the
+    /// requests of peers, so none of them finds a voter that is about to stop.
+    pub(crate) async fn run(
         self: Arc<Self>,
-        requests: mpsc::Receiver<(Caller, Call)>,
+        serving: impl Future<Output = ()>,
         announced: Arc<Notify>,
     ) {
         tokio::select! {
             biased;
-            () = self.serve(requests) => {}
+            () = serving => {}
             () = self.follow_announcements(&announced) => {}
             () = self.repair_voters() => {}
             () = self.context.ask_voters() => {}
@@ -323,59 +311,6 @@ impl Leaders {
     pub(crate) async fn stopped(&self) {
         // The sender is a part of `self`.
         let _ = self.has_stopped.subscribe().wait_for(|has_stopped| *has_stopped).await;
-    }
-
-    /// Asks `node` for a page of its agents.
-    pub(crate) async fn ask_for_agents(
-        &self,
-        node: NodeId,
-        filter: Filter,
-        after: String,
-        limit: Duration,
-    ) -> Option<Vec<Agent>> {
-        match self.context.peers.ask(node.0, &Request::Agents(filter, after), limit).await? {
-            Answer::Agents(page) => Some(page),
-            _ => None,
-        }
-    }
-
-    /// Asks a coordinator for its totals.
-    pub(crate) async fn ask_for_totals(
-        self: Arc<Self>,
-        node: NodeId,
-        limit: Duration,
-    ) -> Option<Aggregate> {
-        match self.context.peers.ask(node.0, &Request::Totals, limit).await? {
-            Answer::Totals(bytes) => Aggregate::decode(&bytes).ok(),
-            _ => None,
-        }
-    }
-
-    /// Asks `node` what it holds of the records of this one.
-    pub(crate) async fn ask_for_holdings(
-        self: Arc<Self>,
-        node: NodeId,
-        limit: Duration,
-    ) -> Option<life::Holdings> {
-        match self.context.peers.ask(node.0, &Request::Holdings, limit).await? {
-            Answer::Holdings(held) => Some(held),
-            _ => None,
-        }
-    }
-
-    /// The report of the node at the end of `path`. No node is dialled for it.
-    pub(crate) async fn survey(&self, path: &[Key]) -> Option<Report> {
-        let peers = &self.context.peers;
-        let Some((&next, rest)) = path.split_first() else {
-            return peers.with_node(Report::of).await;
-        };
-        let is_linked = peers.with_node(move |task| task.effects.links.has(Some(&NodeId(next))));
-        (path.len() <= survey::MAX_HOPS && is_linked.await?).then_some(())?;
-        let limit = survey::PATIENCE * path.len() as u32;
-        match peers.ask(next, &Request::Survey(rest.to_vec()), limit).await? {
-            Answer::Survey(report) if report.is_within_limits() => Some(report),
-            _ => None,
-        }
     }
 
     fn voter(&self, scope: Scope) -> Option<Arc<Voter>> {
@@ -437,7 +372,7 @@ impl Leaders {
             let roles = context.roles();
             if roles != told {
                 told.clone_from(&roles);
-                let telling = context.peers.with_node(move |task| {
+                let telling = context.handle.with_node(move |task| {
                     task.node.handle(task.now, Input::Roles(&roles), task.effects);
                 });
                 telling.await;
@@ -467,100 +402,5 @@ impl Leaders {
             std::fs::remove_file(self.folder.as_ref()?.join(log::FILES[scope as usize])).ok()?;
         }
         Some(())
-    }
-
-    async fn serve(self: &Arc<Self>, mut requests: mpsc::Receiver<(Caller, Call)>) {
-        let mut handlers = JoinSet::new();
-        let mut rooms: BTreeMap<(NodeId, u8), Arc<Semaphore>> = BTreeMap::new();
-        while let Some((from, Call { id, body, .. })) = requests.recv().await {
-            while handlers.try_join_next().is_some() {}
-            let Ok(request) = postcard::from_bytes(&body) else {
-                // A later version may have added it. Without an answer, its sender would wait.
-                self.context.peers.answer(from.node, id, &Answer::No).await;
-                continue;
-            };
-            // A node cannot queue more than one batch, and its claims do not displace its votes.
-            rooms.retain(|_, room| room.available_permits() < PAGE);
-            let kind = match request {
-                Request::Voter(..) | Request::Join(_) | Request::Stop { .. } => 0,
-                // A node also sends these for others, who must not displace its claims.
-                Request::Survey(_) | Request::HasLeader(_) => 1,
-                _ => 2,
-            };
-            let room = rooms.entry((from.node, kind));
-            let room = room.or_insert_with(|| Semaphore::new(PAGE).into());
-            let Ok(place) = Arc::clone(room).try_acquire_owned() else {
-                self.context.peers.answer(from.node, id, &Answer::No).await;
-                continue;
-            };
-            let leaders = Arc::clone(self);
-            handlers.spawn(async move {
-                let answer = leaders.answer(&from, request).await.unwrap_or(Answer::No);
-                leaders.context.peers.answer(from.node, id, &answer).await;
-                drop(place);
-            });
-        }
-        handlers.shutdown().await;
-    }
-
-    async fn answer(&self, from: &Caller, request: Request) -> Option<Answer> {
-        let mut voters = lock(&self.voters).clone().into_iter().flatten();
-        match request {
-            Request::Leader(region, query) => {
-                let voter = voters.find(|voter| voter.log.owner.group.region == region)?;
-                self.allows(from, &region, &query).then_some(())?;
-                Some(voter.on_query(query).await)
-            }
-            Request::Agents(filter, after) => {
-                Some(Answer::Agents(self.agents.page(&filter, &after).await))
-            }
-            Request::Totals => {
-                let totals = self.context.peers.with_node(|task| task.node.totals(task.now));
-                Some(Answer::Totals(totals.await??.encode()))
-            }
-            Request::Survey(path) => self.survey(&path).await.map(Answer::Survey),
-            Request::Seat(region, id) => Some(Answer::Seat(self.seat(&region, id))),
-            Request::HasLeader(region) => {
-                self.context.has_leader(&region).await.then_some(Answer::Yes)
-            }
-            Request::Holdings => {
-                let author = from.node;
-                let held = self.context.peers.with_node(move |task| life::holdings(task, &author));
-                held.await?.map(Answer::Holdings)
-            }
-            _ if !from.may_lead => None,
-            Request::Stop { region, for_good } => {
-                let voter = voters.find(|voter| voter.log.owner.group.region == region)?;
-                voter.on_stop(from.node.0, for_good).await
-            }
-            Request::Voter(id, rpc) => voters.find(|v| v.log.owner.id == id)?.on_rpc(*rpc).await,
-            Request::Join(group) => {
-                let scope = group.scope();
-                let is_welcome = group.region == self.context.region_of(scope)
-                    && self.voter(scope).is_none_or(|voter| voter.log.owner.group <= group)
-                    && self.context.accepts(&group)
-                    && Instant::now() >= lock(&self.context.moments).stops_until;
-                is_welcome.then_some(())?;
-                Some(Answer::Joined(self.join(group, Table::default()).await.ok()?.log.owner.id))
-            }
-        }
-    }
-
-    /// Whether `from` may put this query to the group of `region`.
-    fn allows(&self, from: &Caller, region: &str, query: &Query) -> bool {
-        let name = match query {
-            Query::Silent => return true,
-            Query::Claim(name, holder, action)
-                if holder.node != from.node.0 || claims::check(name, holder, *action).is_err() =>
-            {
-                return false;
-            }
-            Query::Claim(name, ..) | Query::List(name, _) | Query::Changes(name, _) => name,
-            Query::Room(name, _) => name,
-        };
-        // The group of the mesh decides for regions without a group.
-        let decides = name.region == region
-            || (region.is_empty() && self.context.announced(&name.region).is_none());
-        decides && (name.region.is_empty() || name.region == from.region)
     }
 }

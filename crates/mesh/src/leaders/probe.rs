@@ -10,9 +10,8 @@ use knhk_mesh_core::identity::{NodeId, Scope};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::protocol::{Answer, Query};
-use super::table::{Action, Holder, Name};
-use super::{ClaimError, Context, Leaders};
+use super::{Context, Leaders};
+use crate::protocol::{Action, Answer, ClaimError, Holder, Name, Query};
 
 /// The name of the claim that the probe releases. Nobody holds it with the probe's random nonce.
 const NOBODYS: &str = "health";
@@ -140,7 +139,7 @@ impl Context {
         let known = self.probes.of(region);
         let begun = Instant::now();
         let name = Name { region: region.into(), text: NOBODYS.into() };
-        let version = self.peers.with_node(move |task| task.node.announced_by(&leader));
+        let version = self.handle.with_node(move |task| task.node.announced_by(&leader));
         let question = match version.await.flatten().is_some_and(|of| of.protocol >= TELLS_ROOM) {
             true => Query::Room(name.clone(), self.me),
             false => Query::Changes(name.clone(), None),

@@ -17,10 +17,10 @@ use tokio::time::{Instant, sleep, timeout};
 use super::choice::{Candidate, State, plan};
 use super::duties::{CHECK_EVERY, announce, until_leading};
 use super::members::{has_stopped, is_gone, reaches, until_unlinked};
-use super::protocol::{Answer, GroupId, Parting, Request, Rpc};
-use super::table::{Command, Import, Key, VoterId};
+use super::remote::Remote;
 use super::voter::{Voter, has_entry};
 use crate::node_task::TaskContext;
+use crate::protocol::{Answer, Command, GroupId, Import, NodeKey, Parting, Request, Rpc, VoterId};
 
 /// A voter that was silent for this long is replaced.
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
@@ -33,7 +33,7 @@ const FIVE_FROM: usize = 15;
 
 /// A node that is about to stop, and waits for what becomes of its seat.
 pub(super) struct Stop {
-    pub(super) node: Key,
+    pub(super) node: NodeKey,
     pub(super) for_good: bool,
     pub(super) reply: oneshot::Sender<Parting>,
 }
@@ -65,7 +65,7 @@ pub(super) async fn recruit(voter: Arc<Voter>, mut stops: mpsc::Receiver<Stop>) 
 struct Recruiter {
     voter: Arc<Voter>,
     /// The nodes that could not join, and when they may be asked again.
-    paused: BTreeMap<Key, Instant>,
+    paused: BTreeMap<NodeKey, Instant>,
     /// What the founder of each region has not got yet.
     imports: BTreeMap<String, VecDeque<Import>>,
     /// Whether the id of the group names a node. It is found out once, because there may be many.
@@ -98,7 +98,7 @@ impl Recruiter {
     }
 
     /// Arranges the group for the time without `node`.
-    async fn let_go(&mut self, node: Key, for_good: bool) -> Option<Parting> {
+    async fn let_go(&mut self, node: NodeKey, for_good: bool) -> Option<Parting> {
         self.settle().await?;
         // A spare that did not answer may have restarted since.
         self.paused.values_mut().for_each(|until| *until = Instant::now().min(*until));
@@ -114,7 +114,7 @@ impl Recruiter {
             self.rearrange(&mut all, most, true).await?;
         }
         let seats = self.voter.seats();
-        let stays = |node: &Key| all.iter().any(|c| c.node == *node && c.is_awake());
+        let stays = |node: &NodeKey| all.iter().any(|c| c.node == *node && c.is_awake());
         let absent = Vec::from_iter(seats.values().copied().filter(|node| !stays(node)));
         let goes_on = 2 * absent.len() < seats.len();
         if !self.voter.is_voter() || (goes_on && node == self.voter.context.me) {
@@ -131,7 +131,7 @@ impl Recruiter {
     }
 
     /// Waits a moment until a majority has the whole log without the voters at `absent`.
-    async fn until_majority_without(&self, absent: &[Key]) {
+    async fn until_majority_without(&self, absent: &[NodeKey]) {
         let seats = self.voter.seats();
         let last = self.voter.log.state().last_log_id();
         let wait = self.voter.raft.wait(Some(2 * self.voter.context.settings.failover));
@@ -159,7 +159,7 @@ impl Recruiter {
 
     /// Former voters stay as learners at first. A leader that removes itself can then finish the
     /// change after a crash, which nobody else could do if it alone has the last entry.
-    async fn change(&self, change: ChangeMembers<VoterId, Key>) -> Option<LogId<VoterId>> {
+    async fn change(&self, change: ChangeMembers<VoterId, NodeKey>) -> Option<LogId<VoterId>> {
         let written = self.voter.raft.change_membership(change, true).await.ok()?.log_id;
         let wait = self.voter.raft.wait(Some(PAUSE));
         wait.metrics(|now| *now.membership_config.log_id() >= Some(written), "").await.ok()?;
@@ -169,7 +169,7 @@ impl Recruiter {
     /// The voters and the members that could become one, and the size that the group should have.
     async fn candidates(&mut self) -> Option<(Vec<Candidate>, usize)> {
         let (voter, knows_founder) = (Arc::clone(&self.voter), self.knows_founder);
-        let found = self.voter.context.peers.with_node(move |task| {
+        let found = self.voter.context.handle.with_node(move |task| {
             let mut nodes = task.node.store(Scope::Mesh).authors().copied().chain([task.node.id()]);
             let group = &voter.log.owner.group;
             let knows = knows_founder.unwrap_or_else(|| nodes.any(|id| group.was_founded_by(id.0)));
@@ -189,7 +189,7 @@ impl Recruiter {
         Some((all, most))
     }
 
-    fn is_paused(&self, node: Key) -> bool {
+    fn is_paused(&self, node: NodeKey) -> bool {
         self.paused.get(&node).is_some_and(|until| Instant::now() < *until)
     }
 
@@ -202,7 +202,7 @@ impl Recruiter {
         if nodes.is_empty() {
             return;
         }
-        let here = self.voter.context.peers.with_node(move |task| {
+        let here = self.voter.context.handle.with_node(move |task| {
             nodes.retain(|node| reaches(task, *node) == Some(true));
             Vec::from_iter(nodes.into_iter().map(|node| (node, State::Here)))
         });
@@ -221,17 +221,18 @@ impl Recruiter {
     async fn invite(
         &mut self,
         group: &GroupId,
-        nodes: Vec<(Key, State)>,
+        nodes: Vec<(NodeKey, State)>,
         limit: Duration,
-    ) -> BTreeMap<Key, VoterId> {
+    ) -> BTreeMap<NodeKey, VoterId> {
         let asked = JoinSet::from_iter(nodes.into_iter().map(|(node, state)| {
-            let (peers, request) = (self.voter.context.peers.clone(), Request::Join(group.clone()));
+            let (handle, request) =
+                (self.voter.context.handle.clone(), Request::Join(group.clone()));
             async move {
                 tokio::select! {
                     biased;
-                    answer = peers.ask(node, &request, limit) => (node, answer),
+                    answer = handle.ask(node, &request, limit) => (node, answer),
                     // Nodes that stop together must not wait for each other.
-                    () = until_unlinked(&peers, node), if state == State::Here => {
+                    () = until_unlinked(&handle, node), if state == State::Here => {
                         (node, Some(Answer::No))
                     }
                 }
@@ -261,10 +262,10 @@ impl Recruiter {
         let level = if group.region.is_empty() { Level::Coordinator } else { Level::Aggregator };
         let limit = 2 * self.voter.context.settings.failover;
         let seats = self.voter.seats();
-        let mut agreed: BTreeMap<Key, VoterId> = BTreeMap::new();
+        let mut agreed: BTreeMap<NodeKey, VoterId> = BTreeMap::new();
         while let Some(chosen) = plan(all, most, level) {
             let id_of = |c: &Candidate| agreed.get(&c.node).copied().or(c.seat);
-            let wanted: Option<BTreeMap<VoterId, Key>> =
+            let wanted: Option<BTreeMap<VoterId, NodeKey>> =
                 chosen.iter().map(|c| Some((id_of(c)?, c.node))).collect();
             let unasked = chosen.iter().filter(|c| c.is_awake() && !agreed.contains_key(&c.node));
             let unasked = Vec::from_iter(unasked.map(|c| (c.node, c.state)));
@@ -293,7 +294,7 @@ impl Recruiter {
     /// Lets the new ones among `wanted` catch up, and then makes them the voters in one change.
     async fn change_voters(
         &mut self,
-        wanted: BTreeMap<VoterId, Key>,
+        wanted: BTreeMap<VoterId, NodeKey>,
         is_hand_over: bool,
     ) -> Option<()> {
         let old = self.voter.seats();
@@ -320,8 +321,8 @@ impl Recruiter {
     /// Waits until a majority of `wanted`, and all that are not `old`, have the entry `added`.
     async fn until_caught_up(
         &mut self,
-        wanted: &BTreeMap<VoterId, Key>,
-        old: &BTreeMap<VoterId, Key>,
+        wanted: &BTreeMap<VoterId, NodeKey>,
+        old: &BTreeMap<VoterId, NodeKey>,
         added: LogId<VoterId>,
     ) -> Option<()> {
         let voter = Arc::clone(&self.voter);
@@ -351,7 +352,7 @@ impl Recruiter {
     }
 
     /// Appoints the founder of a region's group, and gives it the claims of the region.
-    async fn found(&mut self, group: GroupId, candidate: Key) -> Option<()> {
+    async fn found(&mut self, group: GroupId, candidate: NodeKey) -> Option<()> {
         let voter = Arc::clone(&self.voter);
         let limit = 2 * voter.context.settings.failover;
         let founder = || voter.log.state().table.founders.get(&group.region).copied();
@@ -363,11 +364,11 @@ impl Recruiter {
             voter.propose(Command::Appoint(group.region.clone(), id, candidate)).await;
         }
         let (id, node) = founder()?;
-        let founder = voter.context.peers.voter(id, node);
+        let founder = Remote::new(&voter.context.handle, id, node);
         let export = || voter.log.state().table.export(Some(&group.region), group.epoch).into();
         let parts = self.imports.entry(group.region.clone()).or_insert_with(export);
         while let Some(part) = parts.front().cloned() {
-            let answer = founder.ask(Rpc::Found(part), limit).await;
+            let answer = founder.ask(Rpc::FoundGroup(part), limit).await;
             matches!(answer, Some(Answer::Yes)).then_some(())?;
             parts.pop_front();
         }
@@ -421,7 +422,7 @@ fn candidates(task: &TaskContext<'_>, voter: &Voter, knows_founder: bool) -> Vec
 
 /// Whether the pass of a member lets it invite. The ids of groups of release 0.1.0 name no founder,
 /// and this is the best sign of it.
-fn invites(node: &Node, key: Key) -> bool {
+fn invites(node: &Node, key: NodeKey) -> bool {
     let pass = node.member(&NodeId(key)).and_then(|member| Pass::decode(&member.proof).ok());
     pass.is_some_and(|pass| pass.terms().inviter)
 }

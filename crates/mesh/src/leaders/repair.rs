@@ -11,10 +11,10 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
 use super::log::{self, Log};
-use super::protocol::GroupId;
 use super::voter::Voter;
 use super::{Leaders, lock};
-use crate::new_file::NewFile;
+use crate::files::new_file::NewFile;
+use crate::protocol::GroupId;
 
 /// The time between two attempts, and for which a voter has to run until it counts as repaired.
 const TRY_EVERY: Duration = Duration::from_secs(1);

@@ -15,13 +15,14 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_core::node::Phase;
-use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::protocol::{Answer, Query};
-use super::table::{Action, ClaimState, Holder, Lease, Name, Outcome, PAGE, Table};
-use super::{ClaimError, Context, Leaders};
-use crate::mesh::{Mesh, blocking};
+use super::table::Table;
+use super::{Context, Leaders};
+use crate::files::blocking;
+use crate::protocol::{
+    Action, Answer, ClaimError, ClaimState, Holder, Lease, Name, Outcome, Query, SavedClaims,
+};
 use crate::storage::restored::{self, Note};
 
 /// How many recoveries there may have been since the backup. Each one more would bring fences
@@ -30,58 +31,11 @@ const UNKNOWN_EPOCHS: u16 = 4;
 /// How often a restored node looks for leaders.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct SavedClaims {
-    /// When they were read, in milliseconds since 1970.
-    taken: u64,
-    leases: Vec<Lease>,
-}
-
-impl SavedClaims {
-    pub(crate) fn count(&self) -> u64 {
-        self.leases.len() as u64
-    }
-}
-
-impl Mesh {
-    /// The claims of the mesh and of the own region; `None` if some of them are not known here.
-    pub(crate) async fn save_claims(&self) -> Option<SavedClaims> {
-        let leaders = &self.inner.leaders;
-        let mut saved = SavedClaims { taken: leaders.context.clock.now().0, leases: Vec::new() };
-        for scope in Scope::ALL {
-            let region = leaders.context.region_of(scope);
-            let leases = match leaders.context.leases_of(region).await {
-                Ok(leases) => Some(leases),
-                Err(_) => leaders.known_leases(scope).await,
-            };
-            // The claims of the mesh are worth more than nothing.
-            saved.leases.extend(leases.or_else(|| (scope == Scope::Region).then(Vec::new))?);
-        }
-        Some(saved)
-    }
-}
-
 impl Context {
-    async fn leases_of(&self, region: &str) -> Result<Vec<Lease>, ClaimError> {
-        let prefix = Name { region: region.into(), text: String::new() };
-        let mut all: Vec<Lease> = Vec::new();
-        loop {
-            let query = Query::List(prefix.clone(), all.last().map(|last| last.name.clone()));
-            let Answer::Leases(page) = self.ask(region, query).await? else {
-                return Err(ClaimError::Unavailable);
-            };
-            let is_last = page.len() < PAGE;
-            all.extend(page);
-            if is_last {
-                return Ok(all);
-            }
-        }
-    }
-
     /// Marks the claims of `region` as done again that the leaders have forgotten, because they
     /// were recovered from an older backup.
     async fn repeat_done(&self, region: &str, saved: &SavedClaims) -> Result<(), ClaimError> {
-        let known = self.leases_of(region).await?.into_iter();
+        let known = self.leases(region, "").await?.into_iter();
         // A claim that an older backup has as held is done all the same, once it is free.
         let known: BTreeSet<Name> =
             known.filter(|lease| lease.state == ClaimState::Done).map(|lease| lease.name).collect();
@@ -106,6 +60,21 @@ impl Context {
 }
 
 impl Leaders {
+    /// The claims of the mesh and of the own region; `None` if some of them are not known here.
+    pub(crate) async fn save_claims(&self) -> Option<SavedClaims> {
+        let mut saved = SavedClaims { taken: self.context.clock.now().0, leases: Vec::new() };
+        for scope in Scope::ALL {
+            let region = self.context.region_of(scope);
+            let leases = match self.context.leases(region, "").await {
+                Ok(leases) => Some(leases),
+                Err(_) => self.known_leases(scope).await,
+            };
+            // The claims of the mesh are worth more than nothing.
+            saved.leases.extend(leases.or_else(|| (scope == Scope::Region).then(Vec::new))?);
+        }
+        Some(saved)
+    }
+
     async fn note(&self) -> io::Result<Option<Note>> {
         let Some(folder) = self.folder.clone() else { return Ok(None) };
         blocking(move || Note::read(&folder)).await.map_err(io::Error::other)
@@ -137,7 +106,7 @@ impl Leaders {
     pub(super) async fn add_backup_to(&self, table: &mut Table) -> io::Result<()> {
         let Some(note) = self.note().await?.filter(|_| self.is_restored()) else { return Ok(()) };
         // Whoever recovers the leaders says that the others are gone.
-        let alone = self.context.peers.with_node(|task| {
+        let alone = self.context.handle.with_node(|task| {
             if task.effects.links.is_empty() {
                 task.node.end_recovery(task.effects);
             }
@@ -158,7 +127,7 @@ impl Leaders {
     async fn hand_in(&self, saved: Option<&SavedClaims>) -> Option<()> {
         let context = &self.context;
         for scope in Scope::ALL {
-            while context.leases_of(context.region_of(scope)).await.is_err() {
+            while context.leases(context.region_of(scope), "").await.is_err() {
                 sleep(LOOK_EVERY).await;
             }
             if scope == Scope::Region {
@@ -170,7 +139,7 @@ impl Leaders {
                 sleep(4 * LOOK_EVERY).await;
             }
         }
-        let phase = || context.peers.with_node(|task| task.node.status(task.now).phase);
+        let phase = || context.handle.with_node(|task| task.node.status(task.now).phase);
         while phase().await? == Phase::Recovering {
             sleep(LOOK_EVERY).await;
         }

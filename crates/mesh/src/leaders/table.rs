@@ -10,6 +10,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::protocol::{
+    Action, Batch, ClaimState, Command, Holder, Import, Lease, Name, NodeKey, Outcome, PAGE,
+    VoterId,
+};
+
 /// How long nobody gets a claim that is done.
 const DONE_FOR: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// The most claims of a group, done ones included. One node gets at most half of what the others
@@ -17,139 +22,25 @@ const DONE_FOR: Duration = Duration::from_secs(30 * 24 * 3_600);
 const MAX_CLAIMS: usize = 1 << 18;
 /// The number of changes that are kept for watchers.
 const MAX_CHANGES: usize = 4_096;
-/// The most claims or changes in one answer.
-pub(super) const PAGE: usize = 128;
-
-/// The key of a node.
-pub(super) type Key = [u8; 32];
-/// The id of a voter, which is drawn when its log is created.
-pub(super) type VoterId = u64;
-
-/// What to do with a claim.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Action {
-    /// Gets the claim for this time, unless somebody else has it.
-    Take(Duration),
-    /// Keeps the claim for this time from now.
-    Renew(Duration),
-    /// Frees the claim.
-    Release,
-    /// Marks the claim as done, so that nobody gets it for 30 days.
-    Done,
-}
-
-/// The state of a claim.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum ClaimState {
-    /// Somebody holds it.
-    Held,
-    /// Its holder finished the work.
-    Done,
-    /// Its holder freed it. Only a stream of changes shows this.
-    Released,
-    /// Its time ran out. Only a stream of changes shows this.
-    Expired,
-}
-
-/// The name of a claim in its scope.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(super) struct Name {
-    /// Empty in the scope of the mesh.
-    pub(super) region: String,
-    pub(super) text: String,
-}
-
-impl Name {
-    fn starts_with(&self, prefix: &Name) -> bool {
-        self.region == prefix.region && self.text.starts_with(&prefix.text)
-    }
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Holder {
-    pub(super) node: Key,
-    pub(super) agent: String,
-    /// The holder chooses it, and repeats a request with the same one if the answer is lost.
-    pub(super) nonce: u64,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Lease {
-    pub(super) name: Name,
-    pub(super) holder: Holder,
-    pub(super) fence: u64,
-    pub(super) state: ClaimState,
-    /// The time that is left. In the table, it counts from the start of the table's clock.
-    pub(super) left: Duration,
-}
-
-impl Lease {
-    fn seen_at(&self, clock: Duration) -> Lease {
-        Lease { left: self.left.saturating_sub(clock), ..self.clone() }
-    }
-}
-
-/// A part of the claims with which a new group begins.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Import {
-    leases: Vec<Lease>,
-    last_fence: u64,
-    is_last: bool,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Command {
-    Claim(Name, Holder, Action),
-    /// Names the founder of a region's group, unless there is one. From then on, the claims of the
-    /// region do not change here.
-    Appoint(String, VoterId, Key),
-    Import(Import),
-    /// Only advances the clock.
-    Tick,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Outcome {
-    /// The caller holds the claim with this fence.
-    Granted(u64),
-    /// Any other command was carried out.
-    Applied,
-    Taken(Box<Lease>),
-    /// The caller does not hold the claim.
-    Lost,
-    Full,
-    /// This group does not decide about the claim, or not yet.
-    Elsewhere,
-}
-
-/// An entry of the log.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Batch {
-    /// The number of batches that the leader knew.
-    pub(super) after: u64,
-    /// The time since the last of them.
-    pub(super) elapsed: Duration,
-    pub(super) commands: Vec<Command>,
-}
 
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
-pub(super) struct Table {
-    pub(super) batches: u64,
+pub(crate) struct Table {
+    pub(crate) batches: u64,
     /// Whether the last import has arrived.
-    pub(super) is_open: bool,
-    pub(super) founders: BTreeMap<String, (VoterId, Key)>,
+    pub(crate) is_open: bool,
+    pub(crate) founders: BTreeMap<String, (VoterId, NodeKey)>,
     clock: Duration,
     last_fence: u64,
     leases: BTreeMap<Name, Lease>,
     by_end: BTreeSet<(Duration, Name)>,
-    by_node: BTreeMap<Key, usize>,
+    by_node: BTreeMap<NodeKey, usize>,
     changes: VecDeque<Lease>,
     /// The number of changes before those that are kept.
     forgotten: u64,
 }
 
 impl Table {
-    pub(super) fn apply(&mut self, batch: Batch) -> Vec<Outcome> {
+    pub(crate) fn apply(&mut self, batch: Batch) -> Vec<Outcome> {
         if batch.after == self.batches {
             self.clock = self.clock.saturating_add(batch.elapsed);
         }
@@ -179,7 +70,7 @@ impl Table {
     }
 
     /// Whether this group decides about the claims of `region`.
-    pub(super) fn decides(&self, region: &str) -> bool {
+    pub(crate) fn decides(&self, region: &str) -> bool {
         self.is_open && !self.founders.contains_key(region)
     }
 
@@ -226,7 +117,7 @@ impl Table {
     }
 
     /// The claims of `node`, and the number from which it gets no more.
-    pub(super) fn room_of(&self, node: &Key) -> (usize, usize) {
+    pub(crate) fn room_of(&self, node: &NodeKey) -> (usize, usize) {
         let used = self.by_node.get(node).copied().unwrap_or(0);
         (used, MAX_CLAIMS.saturating_sub(self.leases.len() - used).div_ceil(2))
     }
@@ -263,12 +154,12 @@ impl Table {
     }
 
     /// The time from the last batch until the next claim expires.
-    pub(super) fn next_expiry(&self) -> Option<Duration> {
+    pub(crate) fn next_expiry(&self) -> Option<Duration> {
         self.by_end.first().map(|(end, _)| end.saturating_sub(self.clock))
     }
 
     /// A page of the claims under `prefix` that follow `after`, `elapsed` after the last batch.
-    pub(super) fn list(
+    pub(crate) fn list(
         &self,
         prefix: &Name,
         after: Option<&Name>,
@@ -281,13 +172,13 @@ impl Table {
     }
 
     /// The number of all changes so far.
-    pub(super) fn changed(&self) -> u64 {
+    pub(crate) fn changed(&self) -> u64 {
         self.forgotten.saturating_add(self.changes.len() as u64)
     }
 
     /// A page of the changes under `prefix` from the number `from` on, and the number of the next
     /// one; `None` if they are not kept any more.
-    pub(super) fn changes(&self, prefix: &Name, from: u64) -> Option<(Vec<Lease>, u64)> {
+    pub(crate) fn changes(&self, prefix: &Name, from: u64) -> Option<(Vec<Lease>, u64)> {
         let skipped = usize::try_from(from.checked_sub(self.forgotten)?).ok()?;
         let mut page = Vec::new();
         let mut next = from;
@@ -302,30 +193,30 @@ impl Table {
     }
 
     /// The epoch of the last fence.
-    pub(super) const fn epoch(&self) -> u16 {
+    pub(crate) const fn epoch(&self) -> u16 {
         (self.last_fence >> 48) as u16
     }
 
     /// Lets the fences of `epoch` begin at a number that rises with the time. The same copy of a
     /// table may be recovered twice, and nobody may be left to tell the second time of the first.
-    pub(super) fn skip_fences(&mut self, epoch: u16, unix_ms: u64) {
+    pub(crate) fn skip_fences(&mut self, epoch: u16, unix_ms: u64) {
         // 128 fences for each millisecond from late 2023 on, which lasts for 60 years.
         let by_time = unix_ms.saturating_sub(1_700_000_000_000).min(0x1c0 << 32) << 7;
         self.last_fence = self.last_fence.max(u64::from(epoch) << 48 | by_time);
     }
 
-    pub(super) fn leases_of(&self, region: &str) -> Vec<Lease> {
+    pub(crate) fn leases_of(&self, region: &str) -> Vec<Lease> {
         let leases = self.leases.values().filter(|lease| lease.name.region == region);
         leases.map(|lease| lease.seen_at(self.clock)).collect()
     }
 
     /// Opens the table with the claims of a backup. An open one knows better, and stays as it is.
-    pub(super) fn open_with(&mut self, leases: Vec<Lease>) {
+    pub(crate) fn open_with(&mut self, leases: Vec<Lease>) {
         self.execute(Command::Import(Import { leases, last_fence: 0, is_last: true }));
     }
 
     /// The claims of `region`, or all that this group decides about, for a new group of `epoch`.
-    pub(super) fn export(&self, region: Option<&str>, epoch: u16) -> Vec<Import> {
+    pub(crate) fn export(&self, region: Option<&str>, epoch: u16) -> Vec<Import> {
         let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |region| of == region);
         let leases = self.leases.values().filter(|lease| is_wanted(&lease.name.region));
         let leases: Vec<Lease> = leases.map(|lease| lease.seen_at(self.clock)).collect();

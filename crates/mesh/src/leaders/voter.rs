@@ -15,10 +15,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::log::{BYTES_A_REQUEST, Log};
-use super::protocol::{Answer, Query, Remote, Rpc, Types};
 use super::recruiter::Stop;
-use super::table::{Batch, Command, Import, Key, Outcome, PAGE, VoterId};
+use super::remote::Remote;
 use super::{Context, lock};
+use crate::protocol::{
+    Answer, Batch, Command, Import, NodeKey, Outcome, PAGE, Query, Rpc, Types, VoterId,
+};
 
 /// The most commands that wait for the log.
 const MAX_PROPOSALS: usize = 4_096;
@@ -53,7 +55,7 @@ struct Timers {
 
 /// Whether the voter `id` has the log up to `entry`, by the metrics of its leader.
 pub(super) fn has_entry(
-    leader: &RaftMetrics<VoterId, Key>,
+    leader: &RaftMetrics<VoterId, NodeKey>,
     id: VoterId,
     entry: Option<LogId<VoterId>>,
 ) -> bool {
@@ -80,7 +82,8 @@ impl Voter {
             max_in_snapshot_log_to_keep: 200,
             ..Config::default()
         });
-        let raft = Raft::new(log.owner.id, config, context.peers.clone(), log.clone(), log.clone());
+        let raft =
+            Raft::new(log.owner.id, config, context.handle.clone(), log.clone(), log.clone());
         let raft = raft.await.map_err(io::Error::other)?;
         let (proposals, proposed) = mpsc::channel(MAX_PROPOSALS);
         let timers = Mutex::new(Timers {
@@ -97,12 +100,12 @@ impl Voter {
         Ok((Arc::new(voter), proposed))
     }
 
-    pub(super) fn members(&self) -> Arc<StoredMembership<VoterId, Key>> {
+    pub(super) fn members(&self) -> Arc<StoredMembership<VoterId, NodeKey>> {
         Arc::clone(&self.raft.metrics().borrow().membership_config)
     }
 
     /// The voters; both the old and the new ones while they change.
-    pub(super) fn seats(&self) -> BTreeMap<VoterId, Key> {
+    pub(super) fn seats(&self) -> BTreeMap<VoterId, NodeKey> {
         let members = self.members();
         let with_node = |id| Some((id, *members.membership().get_node(&id)?));
         members.voter_ids().filter_map(with_node).collect()
@@ -121,7 +124,7 @@ impl Voter {
     fn others(&self) -> Vec<Remote> {
         let members = self.members();
         let others = members.nodes().filter(|(id, _)| **id != self.log.owner.id);
-        others.map(|(id, node)| self.context.peers.voter(*id, *node)).collect()
+        others.map(|(id, node)| Remote::new(&self.context.handle, *id, *node)).collect()
     }
 
     /// The vote with which this voter leads, if it does.
@@ -371,7 +374,7 @@ impl Voter {
                 Err(RaftError::APIError(error)) => Answer::Snapshot(Err(error)),
                 Err(RaftError::Fatal(_)) => return None,
             },
-            Rpc::Found(import) => self.found(import).await.map(|()| Answer::Yes)?,
+            Rpc::FoundGroup(import) => self.found(import).await.map(|()| Answer::Yes)?,
         })
     }
 

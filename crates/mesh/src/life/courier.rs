@@ -15,15 +15,13 @@ use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::mail::{Draft, MailId};
 use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::Node;
-use tokio::sync::mpsc::{Sender, WeakSender};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::parcel;
-use crate::mesh::with_node;
-use crate::node_task::{Command, TaskContext};
+use crate::node_task::{NodeHandle, TaskContext};
+use crate::protocol::TO_FORWARD;
 
-pub(super) const TO_FORWARD: &str = "knhk-mesh.forward";
 const TO_OPEN: &str = "knhk-mesh.parcel";
 /// Parcels wait while the outbox holds this many bytes, so that they leave room for the node's own
 /// messages.
@@ -54,38 +52,18 @@ enum Tried {
     InDoubt,
 }
 
-/// Whether a message carries a parcel.
-pub(crate) fn is_parcel(draft: &Draft) -> bool {
-    draft.from_agent == TO_FORWARD
-}
-
 /// Runs until the node stops.
-pub(crate) async fn run(node: WeakSender<Command>) -> Option<()> {
-    tokio::try_join!(serve(&node, TO_FORWARD), serve(&node, TO_OPEN)).ok().map(drop)
-}
-
-async fn ask<R: Send + 'static>(
-    node: &WeakSender<Command>,
-    function: impl FnOnce(&mut TaskContext<'_>) -> R + Send + 'static,
-) -> Result<R, WriteError> {
-    let commands = node.upgrade().ok_or(WriteError::Stopped)?;
-    with_node(&commands, function).await.map_err(|_| WriteError::Stopped)
-}
-
-/// Queues a direct message, and waits until it is on disk.
-pub(super) async fn send(commands: &Sender<Command>, draft: Draft) -> Result<(), WriteError> {
-    let (reply, receipt) = oneshot::channel();
-    commands.send(Command::Send { draft, reply }).await.map_err(|_| WriteError::Stopped)?;
-    receipt.await.unwrap_or(Err(WriteError::Stopped)).map(drop)
+pub(crate) async fn run(handle: NodeHandle) -> Option<()> {
+    tokio::join!(serve(&handle, TO_FORWARD), serve(&handle, TO_OPEN)).0
 }
 
 /// Handles the parcels for `agent` in order. Each leaves the inbox when its next place has it.
-async fn serve(node: &WeakSender<Command>, agent: &'static str) -> Result<(), WriteError> {
-    let mail: Arc<Notify> = ask(node, |task| Arc::clone(&task.effects.mail)).await?;
+async fn serve(handle: &NodeHandle, agent: &'static str) -> Option<()> {
+    let mail: Arc<Notify> = handle.with_node(|task| Arc::clone(&task.effects.mail)).await?;
     let mut doubts_since = None;
     loop {
         let arrived = mail.notified();
-        let Some(parcel) = ask(node, move |task| first(task.node, agent)).await? else {
+        let Some(parcel) = handle.with_node(move |task| first(task.node, agent)).await? else {
             doubts_since = None;
             arrived.await;
             sleep(PAUSE).await;
@@ -94,8 +72,8 @@ async fn serve(node: &WeakSender<Command>, agent: &'static str) -> Result<(), Wr
         loop {
             let again = parcel.clone();
             let tried = match agent {
-                TO_OPEN => ask(node, move |task| open(task, &again)).await?,
-                _ => forward(node, again).await?,
+                TO_OPEN => handle.with_node(move |task| open(task, &again)).await?,
+                _ => forward(handle, again).await?,
             };
             let mut is_overdue =
                 || doubts_since.get_or_insert_with(Instant::now).elapsed() >= IN_DOUBT_FOR;
@@ -104,10 +82,7 @@ async fn serve(node: &WeakSender<Command>, agent: &'static str) -> Result<(), Wr
             }
             sleep(PAUSE).await;
         }
-        let (reply, _) = oneshot::channel();
-        let read = Command::Read { agent: agent.into(), up_to: parcel.place, reply };
-        let commands = node.upgrade().ok_or(WriteError::Stopped)?;
-        commands.send(read).await.map_err(|_| WriteError::Stopped)?;
+        handle.remove_mail(agent.into(), parcel.place).await?;
     }
 }
 
@@ -121,9 +96,9 @@ fn first(node: &Node, agent: &str) -> Option<Parcel> {
     Some(Parcel { place, via: received.sender, named, sealed })
 }
 
-async fn forward(node: &WeakSender<Command>, parcel: Parcel) -> Result<Tried, WriteError> {
+async fn forward(handle: &NodeHandle, parcel: Parcel) -> Option<Tried> {
     let Parcel { via, named: to, sealed, .. } = parcel;
-    let hindrance = ask(node, move |task| {
+    let hindrance = handle.with_node(move |task| {
         let queued = task.node.outbox().queued().map(|(_, mail)| mail.wire_len() + 256);
         match task.node.presence(&to) {
             _ if to == task.node.id() => Some(Tried::Done),
@@ -132,14 +107,14 @@ async fn forward(node: &WeakSender<Command>, parcel: Parcel) -> Result<Tried, Wr
         }
     });
     if let Some(tried) = hindrance.await? {
-        return Ok(tried);
+        return Some(tried);
     }
     let payload = [&via.0[..], &sealed].concat().into();
     let draft = Draft { to, to_agent: TO_OPEN.into(), from_agent: TO_FORWARD.into(), payload };
-    match send(&node.upgrade().ok_or(WriteError::Stopped)?, draft).await {
-        Ok(()) | Err(WriteError::NoReceiver) => Ok(Tried::Done),
-        Err(WriteError::Stopped) => Err(WriteError::Stopped),
-        Err(_) => Ok(Tried::Again),
+    match handle.send_mail(draft).await {
+        Ok(_) | Err(WriteError::NoReceiver) => Some(Tried::Done),
+        Err(WriteError::Stopped) => None,
+        Err(_) => Some(Tried::Again),
     }
 }
 

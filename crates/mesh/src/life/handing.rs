@@ -12,14 +12,14 @@ use knhk_mesh_core::node::{Node, Phase};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::courier::{self, TO_FORWARD};
 use super::parcel;
 use crate::admission::addresses_of_inviter;
-use crate::error::Stopped;
+#[cfg(doc)]
+use crate::api::Mesh;
 use crate::leaders::{KeptSeat, WhyKept};
-use crate::mesh::Mesh;
-use crate::names::members;
-use crate::node_task::TaskContext;
+use crate::members::{all_labels, members};
+use crate::node_task::{NodeHandle, TaskContext};
+use crate::protocol::{Answer, Holdings, Request, TO_FORWARD};
 
 /// How long each step may take: the records, the mail for members that are here, and the rest.
 const STEP: Duration = Duration::from_secs(3);
@@ -28,10 +28,6 @@ const ANSWER: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
 /// How many members are asked at a time.
 const ASKED: usize = 3;
-
-/// By scope: what stands for the records that a node holds of one author, and how many entries it
-/// holds in all.
-pub(crate) type Holdings = [([u8; 32], u64); 2];
 
 /// What became of the things of a node that leaves: [`Mesh::depart`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -115,15 +111,14 @@ fn queued(node: &Node) -> BTreeMap<NodeId, Vec<Mail>> {
     all
 }
 
-impl Mesh {
-    /// Hands over as much as possible. The node can go on afterwards: a receiver takes a message
-    /// once, also if it comes both ways.
-    pub(super) async fn hand_over(&self) -> Result<Handover, Stopped> {
-        let mut handover = Handover::default();
-        self.hand_records(&mut handover).await?;
-        self.hand_mail(&mut handover).await?;
-        let inviters = self.inviters().await?;
-        self.with_node(move |task| {
+/// Hands over as much as possible. The node can go on afterwards: a receiver takes a message
+/// once, also if it comes both ways. Returns `None` if the node has stopped.
+pub(crate) async fn hand_over(handle: &NodeHandle) -> Option<Handover> {
+    let mut handover = Handover::default();
+    hand_records(handle, &mut handover).await?;
+    hand_mail(handle, &mut handover).await?;
+    handle
+        .with_node(move |task| {
             let is_ready = task.node.status(task.now).phase == Phase::Ready;
             let node = &*task.node;
             let me = node.id();
@@ -132,124 +127,134 @@ impl Mesh {
             let is_needed = !handover.is_last && node.presence(&me) != Some(Presence::Gone);
             handover.is_unheard = is_needed && (!is_ready || keepers(node).is_empty());
             handover.was_last_inviter = !handover.is_last
-                && inviters.contains(&me)
+                && task.transport.trust().pass().is_some_and(|pass| pass.terms().inviter)
                 && others.iter().all(|other| addresses_of_inviter(node, other).is_none());
             handover.mail_unread = node.inbox().agents().values().sum();
             handover
         })
         .await
-    }
+}
 
-    /// Waits until lasting members hold what this node holds.
-    async fn hand_records(&self, handover: &mut Handover) -> Result<(), Stopped> {
-        let deadline = Instant::now() + STEP;
-        let mut own = self.with_node(Own::of).await?;
-        for round in 0.. {
-            let (asked, has_keepers, agree) = self.with_node(move |task| look(task, round)).await?;
-            if agree {
-                own.confirm_all();
-            }
-            let mut answers = JoinSet::new();
-            for peer in asked.into_iter().filter(|_| !own.is_confirmed()) {
-                answers.spawn(self.inner.leaders.clone().ask_for_holdings(peer, ANSWER));
-            }
-            while !own.is_confirmed()
-                && let Some(answer) = answers.join_next().await
-            {
-                answer.ok().flatten().iter().for_each(|held| own.confirm(held));
-            }
-            handover.is_ahead = has_keepers && own.entries.iter().any(|entries| *entries > 0);
-            if own.is_confirmed() || !has_keepers || Instant::now() >= deadline {
-                break;
-            }
-            sleep(PAUSE).await;
+/// Waits until lasting members hold what this node holds.
+async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Option<()> {
+    let deadline = Instant::now() + STEP;
+    let mut own = handle.with_node(Own::of).await?;
+    for round in 0.. {
+        let (asked, has_keepers, agree) = handle.with_node(move |task| look(task, round)).await?;
+        if agree {
+            own.confirm_all();
         }
-        handover.records = own.records.iter().sum();
-        let open = own.records.iter().zip(own.sums).filter(|(_, sum)| sum.is_some());
-        handover.records_unconfirmed = open.map(|(records, _)| records).sum();
-        Ok(())
-    }
-
-    /// Waits for a while as long as `waits` holds. Returns whether that has ended.
-    async fn wait_while(
-        &self,
-        waits: impl Fn(&Node) -> bool + Copy + Send + 'static,
-    ) -> Result<bool, Stopped> {
-        let deadline = Instant::now() + STEP;
-        while self.with_node(move |task| waits(task.node)).await? {
-            if Instant::now() >= deadline {
-                return Ok(false);
-            }
-            sleep(PAUSE).await;
+        let mut answers = JoinSet::new();
+        for peer in asked.into_iter().filter(|_| !own.is_confirmed()) {
+            answers.spawn(holdings_of(handle.clone(), peer));
         }
-        Ok(true)
+        while !own.is_confirmed()
+            && let Some(answer) = answers.join_next().await
+        {
+            answer.ok().flatten().iter().for_each(|held| own.confirm(held));
+        }
+        handover.is_ahead = has_keepers && own.entries.iter().any(|entries| *entries > 0);
+        if own.is_confirmed() || !has_keepers || Instant::now() >= deadline {
+            break;
+        }
+        sleep(PAUSE).await;
     }
+    handover.records = own.records.iter().sum();
+    let open = own.records.iter().zip(own.sums).filter(|(_, sum)| sum.is_some());
+    handover.records_unconfirmed = open.map(|(records, _)| records).sum();
+    Some(())
+}
 
-    async fn hand_mail(&self, handover: &mut Handover) -> Result<(), Stopped> {
-        // The parcels of others become messages of this node first.
-        let carried = |node: &Node| node.inbox().unread(TO_FORWARD).count();
-        self.wait_while(move |node| {
-            let is_linked = |to| node.peer(to).is_some_and(|peer| node.has_link(peer));
-            carried(node) > 0 || node.outbox().queued().any(|(to, _)| is_linked(to))
+/// Waits for a while as long as `waits` holds. Returns whether that has ended.
+async fn wait_while(
+    handle: &NodeHandle,
+    waits: impl Fn(&Node) -> bool + Copy + Send + 'static,
+) -> Option<bool> {
+    let deadline = Instant::now() + STEP;
+    while handle.with_node(move |task| waits(task.node)).await? {
+        if Instant::now() >= deadline {
+            return Some(false);
+        }
+        sleep(PAUSE).await;
+    }
+    Some(true)
+}
+
+async fn hand_mail(handle: &NodeHandle, handover: &mut Handover) -> Option<()> {
+    // The parcels of others become messages of this node first.
+    let carried = |node: &Node| node.inbox().unread(TO_FORWARD).count();
+    wait_while(handle, move |node| {
+        let is_linked = |to| node.peer(to).is_some_and(|peer| node.has_link(peer));
+        carried(node) > 0 || node.outbox().queued().any(|(to, _)| is_linked(to))
+    })
+    .await?;
+    let forwarded = forward_mail(handle).await?;
+    let (left, parcels) =
+        handle.with_node(move |task| (queued(task.node), carried(task.node))).await?;
+    handover.mail_undelivered.extend((parcels > 0).then(|| ("other members".into(), parcels)));
+    let names = if left.is_empty() {
+        BTreeMap::new()
+    } else {
+        handle.with_node(|task| all_labels(task.node)).await?
+    };
+    for (to, mails) in left {
+        for mail in mails.iter().filter(|mail| mail.to_agent != TO_FORWARD) {
+            if forwarded.contains(&mail.id) {
+                handover.mail_forwarded += 1;
+            } else {
+                let name = names.get(&to).cloned().unwrap_or_else(|| to.short());
+                *handover.mail_undelivered.entry(name).or_default() += 1;
+            }
+        }
+    }
+    Some(())
+}
+
+/// Gives the queued messages to a member that stays. Returns those that it has taken.
+async fn forward_mail(handle: &NodeHandle) -> Option<BTreeSet<MailId>> {
+    let (waiting, couriers, key, mesh) = handle
+        .with_node(|task| {
+            let node = &*task.node;
+            let mut waiting = queued(node);
+            waiting.retain(|to, _| is_current(node, to));
+            // A member for which messages still wait does not answer, or has no room.
+            let takes = |peer: &NodeId| is_current(node, peer) && !node.outbox().waits_for(peer);
+            let mut couriers: Vec<NodeId> = keepers(node).into_iter().filter(takes).collect();
+            couriers.sort_by_key(|peer| !node.is_always_on(peer));
+            (waiting, couriers, task.transport.trust().keypair.clone(), node.settings().mesh)
         })
         .await?;
-        let forwarded = self.forward_mail().await?;
-        let (left, parcels) =
-            self.with_node(move |task| (queued(task.node), carried(task.node))).await?;
-        handover.mail_undelivered.extend((parcels > 0).then(|| ("other members".into(), parcels)));
-        let names = if left.is_empty() { BTreeMap::new() } else { self.names().await? };
-        for (to, mails) in left {
-            for mail in mails.iter().filter(|mail| mail.to_agent != TO_FORWARD) {
-                if forwarded.contains(&mail.id) {
-                    handover.mail_forwarded += 1;
-                } else {
-                    let name = names.get(&to).cloned().unwrap_or_else(|| to.short());
-                    *handover.mail_undelivered.entry(name).or_default() += 1;
+    let stays = async |peer| holdings_of(handle.clone(), peer).await;
+    for courier in couriers.into_iter().filter(|_| !waiting.is_empty()).take(ASKED) {
+        if stays(courier).await.is_none() {
+            continue;
+        }
+        let mut forwarded = BTreeSet::new();
+        for (to, mails) in &waiting {
+            for (ids, sealed) in parcel::pack(&key, &mesh, to, mails) {
+                let payload = [&to.0[..], &sealed].concat().into();
+                let (to_agent, from_agent) = (TO_FORWARD.into(), TO_FORWARD.into());
+                let draft = Draft { to: courier, to_agent, from_agent, payload };
+                if handle.send_mail(draft).await.is_err() {
+                    break;
                 }
+                forwarded.extend(ids);
             }
         }
-        Ok(())
+        // One that begins to leave after it has the parcels passes them on.
+        let has_them = wait_while(handle, move |node| node.outbox().waits_for(&courier)).await?;
+        if has_them && stays(courier).await.is_some() {
+            return Some(forwarded);
+        }
     }
+    Some(BTreeSet::new())
+}
 
-    /// Gives the queued messages to a member that stays. Returns those that it has taken.
-    async fn forward_mail(&self) -> Result<BTreeSet<MailId>, Stopped> {
-        let (waiting, couriers, key) = self
-            .with_node(|task| {
-                let node = &*task.node;
-                let mut waiting = queued(node);
-                waiting.retain(|to, _| is_current(node, to));
-                // A member for which messages still wait does not answer, or has no room.
-                let takes =
-                    |peer: &NodeId| is_current(node, peer) && !node.outbox().waits_for(peer);
-                let mut couriers: Vec<NodeId> = keepers(node).into_iter().filter(takes).collect();
-                couriers.sort_by_key(|peer| !node.is_always_on(peer));
-                (waiting, couriers, task.transport.trust().keypair.clone())
-            })
-            .await?;
-        let stays = async |peer| self.inner.leaders.clone().ask_for_holdings(peer, ANSWER).await;
-        for courier in couriers.into_iter().filter(|_| !waiting.is_empty()).take(ASKED) {
-            if stays(courier).await.is_none() {
-                continue;
-            }
-            let mut forwarded = BTreeSet::new();
-            for (to, mails) in &waiting {
-                for (ids, sealed) in parcel::pack(&key, &self.mesh_id(), to, mails) {
-                    let payload = [&to.0[..], &sealed].concat().into();
-                    let (to_agent, from_agent) = (TO_FORWARD.into(), TO_FORWARD.into());
-                    let draft = Draft { to: courier, to_agent, from_agent, payload };
-                    if courier::send(&self.inner.commands, draft).await.is_err() {
-                        break;
-                    }
-                    forwarded.extend(ids);
-                }
-            }
-            // One that begins to leave after it has the parcels passes them on.
-            let has_them = self.wait_while(move |node| node.outbox().waits_for(&courier)).await?;
-            if has_them && stays(courier).await.is_some() {
-                return Ok(forwarded);
-            }
-        }
-        Ok(BTreeSet::new())
+/// Asks `peer` what it holds of the records of this node.
+async fn holdings_of(handle: NodeHandle, peer: NodeId) -> Option<Holdings> {
+    match handle.ask(peer.0, &Request::Holdings, ANSWER).await? {
+        Answer::Holdings(held) => Some(held),
+        _ => None,
     }
 }
 

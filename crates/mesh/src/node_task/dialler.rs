@@ -23,7 +23,7 @@ use knhk_mesh_core::node::Contacts;
 use knhk_mesh_core::rng::Rng;
 use tokio::time::Instant;
 
-use crate::seeds::SeedStatus;
+use super::seeds::SeedStatus;
 use crate::transport::{DialError, Down, Link, LinkId, Target, Transport};
 
 /// Most members whose pauses are remembered.

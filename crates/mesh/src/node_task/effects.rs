@@ -2,6 +2,7 @@
 //! back to the node as another input waits here until the node has returned.
 
 use std::collections::{HashMap, VecDeque};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,19 +18,17 @@ use knhk_mesh_core::telemetry::{Event, Operation};
 use knhk_mesh_core::topics::Delivery;
 use tokio::sync::{Notify, oneshot};
 
+use super::arrivals::Arrivals;
 use super::dialler::Dialler;
+use super::observer::{Observer, Services};
 use super::requests::Requests;
+use super::topics::Subscribers;
+use super::watch::Watchers;
+use super::writes::Writes;
 use crate::admission::AdmissionError;
-use crate::health::Writes;
-use crate::leaders::Leaders;
-use crate::network::LinkInfo;
-use crate::observer::Observer;
 use crate::storage::backup::{BackupError, Summary};
 use crate::storage::{Answer, Health, OthersThread, Store};
-use crate::survey::Arrivals;
-use crate::topics::Subscribers;
-use crate::transport::{HelloDigest, Link, LinkId, SendError, Traffic};
-use crate::watch::Watchers;
+use crate::transport::{Datagrams, HelloDigest, Link, LinkId, SendError, Traffic};
 
 type Reply = oneshot::Sender<Result<Receipt, WriteError>>;
 type DenialReply = oneshot::Sender<Result<bool, AdmissionError>>;
@@ -68,8 +67,8 @@ pub(crate) struct Effects {
     pub(crate) writes: Writes,
     /// Changes what the node sends, in a drill.
     pub(crate) lie: Option<fn(&Message) -> Message>,
-    /// The observer, and the leaders that it is shown.
-    pub(crate) observer: Option<(Box<dyn Observer>, Arc<Leaders>)>,
+    /// The observer, and what it is shown besides the node.
+    pub(crate) observer: Option<(Box<dyn Observer>, Arc<dyn Services>)>,
 }
 
 impl Effects {
@@ -269,6 +268,23 @@ impl Sink for Effects {
             self.denied.push(node);
         }
     }
+}
+
+/// A link that is up.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LinkInfo {
+    /// The authenticated key of the peer.
+    pub node: NodeId,
+    /// The peer's address at the time of the handshake.
+    pub address: SocketAddr,
+    /// Whether this node dialled; otherwise the peer did.
+    pub dialled: bool,
+    /// The smoothed round-trip time; `None` over TCP, where it is not measured.
+    pub rtt: Option<Duration>,
+    /// What the link has carried.
+    pub traffic: Traffic,
+    /// The UDP datagrams sent for it; `None` over TCP and in memory.
+    pub datagrams: Option<Datagrams>,
 }
 
 /// The links of the node. The node names a peer by an index, the transport names a link by its id.

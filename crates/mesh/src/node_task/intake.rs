@@ -8,7 +8,7 @@ use knhk_mesh_core::node::Checked;
 use knhk_mesh_core::telemetry::Operation;
 
 use super::NodeTask;
-use crate::observer::Handled;
+use super::observer::Handled;
 
 impl NodeTask {
     /// Checks and verifies a message, and gives it to the node.

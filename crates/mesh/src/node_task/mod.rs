@@ -11,12 +11,21 @@
 //! A received frame is checked, verified, merged and forwarded without another task in between. The
 //! task handles what is ready, up to a limit, and then yields to other tasks.
 
+pub(crate) mod addresses;
+mod admission;
+mod arrivals;
 mod dialler;
 mod effects;
+mod handle;
 mod intake;
+pub mod observer;
 mod peer_cache;
 mod requests;
+pub(crate) mod seeds;
+pub(crate) mod topics;
 mod vigil;
+pub(crate) mod watch;
+mod writes;
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -24,94 +33,43 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use knhk_mesh_core::crdt::store::EntryIx;
-use knhk_mesh_core::crdt::{Key, Op};
-use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::{NodeId, Scope};
-use knhk_mesh_core::mail::{Draft, MailId};
 use knhk_mesh_core::messages::sink::Caller;
-use knhk_mesh_core::messages::{Call, Close, Input, Receipt};
+use knhk_mesh_core::messages::{Call, Close, Input};
 use knhk_mesh_core::node::{Contacts, Mark, Node, Phase};
 use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_core::time::Now;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use crate::admission::{Trust, addresses_of_inviter};
+use crate::clock::Clock;
+use crate::dropped::Dropped;
+use crate::files::key_file;
+use crate::protocol::TO_FORWARD;
+use crate::storage::{Answer, OthersThread, Request};
+use crate::transport::{Event, Transport};
+use addresses::OwnAddresses;
+use handle::Function;
+use observer::Shell;
+
 pub(crate) use dialler::Dialler;
 pub(crate) use effects::Effects;
+pub use effects::LinkInfo;
+pub(crate) use handle::{Command, Farewell, MAX_COMMANDS, NodeHandle};
 pub(crate) use peer_cache::PeerCache;
 pub(crate) use requests::Requests;
 pub(crate) use vigil::Vigil;
 
-use crate::addresses::OwnAddresses;
-use crate::admission::{self, AdmissionError, Denial, Trust};
-use crate::clock::Clock;
-use crate::key_file;
-use crate::life::courier::is_parcel;
-use crate::observer::Shell;
-use crate::storage::{Answer, OthersThread, Request};
-use crate::transport::{Event, Transport};
-
-/// Most commands that wait for a node. Further callers wait for room.
-pub(crate) const MAX_COMMANDS: usize = 1_024;
 /// Most messages that are handled before other tasks run: about 2 ms of signature checks.
 const MESSAGES_PER_TURN: usize = 64;
 /// The number of records that are encoded at once when the file of others is rewritten.
 const RECORDS_PER_TURN: usize = 128;
 /// How often the node learns which links are up and their round-trip times.
 const REFRESH_EVERY: Duration = Duration::from_secs(5);
-/// The most inviters that a node asks for a new pass at a time.
-const MAX_INVITERS: usize = 8;
 /// How long a node that stops waits for the disk, and then for the links.
 const STOP_GRACE: Duration = Duration::from_secs(1);
-
-/// A command of a handle to the task.
-pub(crate) enum Command {
-    Write {
-        op: Op,
-        scope: Scope,
-        agent: Arc<str>,
-        reply: oneshot::Sender<Result<Receipt, WriteError>>,
-    },
-    Publish {
-        topic: Key,
-        payload: Bytes,
-        scope: Scope,
-        agent: Arc<str>,
-        reply: oneshot::Sender<Result<Receipt, WriteError>>,
-    },
-    /// Sends a direct message.
-    Send { draft: Draft, reply: oneshot::Sender<Result<Receipt, WriteError>> },
-    /// Removes the direct messages for an agent up to a place in the inbox.
-    Read { agent: Arc<str>, up_to: MailId, reply: oneshot::Sender<Result<Receipt, WriteError>> },
-    /// Sends a request to a node, which may be this one.
-    Request { to: NodeId, body: Bytes, reply: oneshot::Sender<Bytes> },
-    /// Answers a request.
-    Answer { to: NodeId, call: Call },
-    /// Denies a node. The reply comes when the denial is on disk, and tells whether it is new.
-    Deny { denial: Denial, reply: oneshot::Sender<Result<bool, AdmissionError>> },
-    /// Runs a function with access to the node, as soon as the state shows everything that was
-    /// acknowledged before. The function sends its result itself.
-    Run(Function),
-    /// Ends the task.
-    Stop { farewell: Farewell, reply: oneshot::Sender<()> },
-}
-
-/// What a node that stops tells the mesh.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Farewell {
-    /// Nothing.
-    None,
-    /// That it stays a member, but does not count until it is back.
-    Silent,
-    /// That it is not a member any more.
-    Goodbye,
-    /// That it is not a member any more, and that its records are to be deleted.
-    Purge,
-}
-
-type Function = Box<dyn FnOnce(&mut TaskContext<'_>) + Send>;
 
 /// What the function of [`Command::Run`] has access to.
 pub(crate) struct TaskContext<'a> {
@@ -335,7 +293,7 @@ impl NodeTask {
             }
             Event::Find { member, reply } => {
                 // Strangers ask this in order to join, so they only need inviters.
-                let found = admission::addresses_of_inviter(&self.node, &member);
+                let found = addresses_of_inviter(&self.node, &member);
                 // The node that asked may have given up.
                 let _ = reply.send(found.unwrap_or_default());
             }
@@ -344,11 +302,11 @@ impl NodeTask {
     }
 
     fn show_observer(&mut self) {
-        let Some((mut observer, leaders)) = self.effects.observer.take() else { return };
+        let Some((mut observer, services)) = self.effects.observer.take() else { return };
         let NodeTask { node, effects, transport, events, clock, .. } = self;
-        let shell = Shell { effects, leaders: &leaders, transport, unread: events.len() };
+        let shell = Shell { effects, services: &*services, transport, unread: events.len() };
         observer.turn(node, clock.now(), &shell);
-        self.effects.observer = Some((observer, leaders));
+        self.effects.observer = Some((observer, services));
     }
 
     /// Executes a command. Returns a value if the task has to end.
@@ -370,7 +328,8 @@ impl NodeTask {
                 }
             }
             Some(Command::Send { draft, reply }) => {
-                if let Some(id) = self.effects.expect_stored(reply, is_parcel(&draft)) {
+                if let Some(id) = self.effects.expect_stored(reply, draft.from_agent == TO_FORWARD)
+                {
                     self.input(Input::Send(id, &draft));
                 }
             }
@@ -465,7 +424,7 @@ impl NodeTask {
         {
             // This blocks on the disk, but only once for each key. In a read-only folder the mark
             // stays.
-            let _ = key_file::mark_used(&file);
+            key_file::mark_used(&file).or_warn("the key cannot be marked as used");
         }
     }
 
@@ -506,33 +465,6 @@ impl NodeTask {
         self.effects.dialler.dial_member(node, &addresses, now, &self.transport);
     }
 
-    /// Checks the operator's denial, gives it to the node, and replies when it is on disk.
-    fn deny(&mut self, denial: &Denial, reply: oneshot::Sender<Result<bool, AdmissionError>>) {
-        let genesis = &self.node.settings().genesis;
-        let checked = match &genesis.admission_key {
-            None => Err(AdmissionError::NoKey),
-            Some(key) => {
-                denial.check(key, &self.node.settings().mesh).map_err(AdmissionError::Refused)
-            }
-        };
-        if let Err(why) = checked {
-            // The caller may have stopped waiting.
-            let _ = reply.send(Err(why));
-            return;
-        }
-        let is_new = self.node.store(Scope::Mesh).is_news(denial);
-        self.input(Input::Deny(denial));
-        self.effects.reply_when_stored(reply, is_new);
-    }
-
-    /// This node has a new proof of its admission, or a peer proved that this node is denied.
-    fn admission_updated(&mut self) {
-        if let Some(denial) = self.trust.take_own_denial() {
-            self.input(Input::Deny(&denial));
-        }
-        self.input(Input::Proof(self.trust.own_proof()));
-    }
-
     /// Tells the node which peers are linked and their round-trip times. A link that is up counts
     /// as a contact, because a silent one ends by itself.
     fn refresh_links(&mut self) {
@@ -561,16 +493,6 @@ impl NodeTask {
                 self.effects.dialler.dial_member(node, &addresses, now, &self.transport);
             }
         }
-    }
-
-    /// Asks an inviter for a new pass if half of the time of the old one is over.
-    fn renew_pass(&self) {
-        let Some(asker) = self.transport.asker().filter(|_| self.trust.wants_renewal()) else {
-            return;
-        };
-        let inviters = admission::inviters(&self.node).take(MAX_INVITERS);
-        let each = inviters.flat_map(|(node, all)| all.into_iter().map(move |addr| (node, addr)));
-        tokio::spawn(admission::renew(asker, Arc::clone(&self.trust), each.collect()));
     }
 
     /// Waits a bounded time for the disk to answer.

@@ -21,8 +21,8 @@ use knhk_mesh_core::peer_registry::PeerRegistry;
 use knhk_mesh_core::rng::Rng;
 use tokio::time::Instant;
 
-use crate::new_file;
-use crate::storage::text_file::{self, Condition};
+use crate::files::new_file;
+use crate::files::text_file::{self, Condition};
 
 const FILE: &str = "peers";
 const MAX_PEERS: usize = 64;

@@ -105,11 +105,3 @@ impl NodeTask {
         }
     }
 }
-
-impl crate::Mesh {
-    /// Whether this process has met a later one with its key, and still gives it its records. That
-    /// takes five seconds or a little more, in which it should not be closed.
-    pub async fn is_yielding(&self) -> bool {
-        self.with_node(|task| task.node.is_yielding()).await.unwrap_or(false)
-    }
-}

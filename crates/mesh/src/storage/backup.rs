@@ -23,13 +23,14 @@ use std::path::{Path, PathBuf};
 use knhk_mesh_core::identity::{Incarnation, MeshId, NodeId, Signer};
 
 use super::file::{self, FILE_NAME, StateFile};
-use super::parcel::Parcel;
+use super::packed::PackedFiles;
 use super::restored::Note;
-use super::{StoreError, database};
+use super::{database, legacy};
 use crate::admission::Membership;
-use crate::key_file::{self, KEY_FILE};
-use crate::legacy;
-use crate::new_file::NewFile;
+use crate::files::StoreError;
+use crate::files::key_file::{self, KEY_FILE};
+use crate::files::new_file::NewFile;
+use crate::protocol::SavedClaims;
 
 /// What a backup holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -70,8 +71,8 @@ pub struct Contents {
 }
 
 impl Contents {
-    pub(super) fn new(node: NodeId, mesh: MeshId, own: Summary, note: &Note, keys: bool) -> Self {
-        let claims = note.claims.as_ref().map(crate::leaders::SavedClaims::count);
+    pub(crate) fn new(node: NodeId, mesh: MeshId, own: Summary, note: &Note, keys: bool) -> Self {
+        let claims = note.claims.as_ref().map(SavedClaims::count);
         Contents { node, mesh, own, was_alone: note.was_alone, claims, has_keys: keys }
     }
 }
@@ -178,14 +179,14 @@ pub fn inspect(from: &Path) -> Result<Option<Contents>, RestoreError> {
         return Ok(None);
     }
     let contents = database::look(from, file::FORMAT_KNOWN, |copy| {
-        let read = || Ok((file::owner(copy)?, file::read(copy)?, Parcel::read(copy)?));
-        let (owner, found, parcel) =
+        let read = || Ok((file::owner(copy)?, file::read(copy)?, PackedFiles::read(copy)?));
+        let (owner, found, packed) =
             read().map_err(|why: redb::Error| file::damaged(from, &why))?;
         let Some(((node, mesh), incarnation)) = owner.zip(found.incarnation) else {
             return Err(file::damaged(from, &"it was never used"));
         };
         let own = Summary { records: found.records.len() as u64, incarnation };
-        Ok(Contents::new(node, mesh, own, &parcel.note(from)?, parcel.has_keys()))
+        Ok(Contents::new(node, mesh, own, &packed.note(from)?, packed.has_keys()))
     });
     let missing = || database::unusable(from, io::ErrorKind::NotFound.into());
     contents.and_then(|found| found.ok_or_else(missing)).map(Some).map_err(RestoreError::Copy)
@@ -244,15 +245,15 @@ pub(crate) fn restore_for(
         let store = StateFile::check(store, from, node, mesh)?;
         let incarnation = store.read()?.incarnation;
         let incarnation = incarnation.ok_or_else(|| file::damaged(from, &"it was never used"))?;
-        let parcel = store.parcel()?;
-        Ok((store, incarnation, parcel.note(from)?, parcel))
+        let packed = store.packed_files()?;
+        Ok((store, incarnation, packed.note(from)?, packed))
     });
-    let (store, incarnation, note, parcel) = read.map_err(RestoreError::Copy)?;
+    let (store, incarnation, note, packed) = read.map_err(RestoreError::Copy)?;
     // A new file, because the free pages of the copy would still hold the keys.
     let (new, file) = NewFile::create(&to).map_err(|error| failed(error.to_string()))?;
     let records = store.copy_to(file, trust).map_err(|error| failed(error.to_string()))?;
     // The store comes last, so that the same command completes a restore that was interrupted.
-    let unpacked = parcel.unpack(folder).and_then(|()| note.write(folder));
+    let unpacked = packed.unpack(folder).and_then(|()| note.write(folder));
     unpacked
         .map_err(|error| RestoreError::Io { path: folder.into(), reason: error.to_string() })?;
     new.finish().map_err(|error| match error.kind() {

@@ -21,9 +21,9 @@ use redb::{
     TableError, WriteTransaction,
 };
 
-use super::StoreError;
 use super::file::{create_folder, damaged};
-use crate::new_file::NewFile;
+use crate::files::StoreError;
+use crate::files::new_file::NewFile;
 
 /// The name of the thread that reads files which may be damaged. A panic there is reported as
 /// damage, so a panic hook need not print it.

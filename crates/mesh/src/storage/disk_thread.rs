@@ -23,9 +23,10 @@ use knhk_mesh_core::messages::Persist;
 use knhk_mesh_core::messages::sink::PersistId;
 use tokio::sync::{mpsc, oneshot};
 
+use super::Answer;
 use super::backup::{self, BackupError, Summary};
 use super::file::{Changes, StateFile};
-use super::{Answer, StoreError};
+use crate::files::StoreError;
 
 /// Most backups that wait.
 const MAX_BACKUPS: usize = 4;

@@ -430,7 +430,7 @@ async fn node_on(disk: &FakeDisk, folder: &Folder) -> Mesh {
         .data_dir(&folder.0);
     let disk = disk.clone();
     let open = move |_: &Path, node, mesh| open_for(&disk, node, mesh);
-    Mesh::join_on(builder, Box::new(open)).await.unwrap()
+    Mesh::new(crate::start::node(builder, Box::new(open)).await.unwrap())
 }
 
 type Write = tokio::task::JoinHandle<Result<Receipt, WriteError>>;

@@ -12,11 +12,12 @@ use knhk_mesh_core::node::Restored;
 use knhk_mesh_core::time::WallMs;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
-use super::StoreError;
 use super::backup::Trust;
-pub(super) use super::database::catch_panic;
 use super::database::{self, CACHE_BYTES, FORMAT, META};
-use super::parcel::Parcel;
+use super::packed::PackedFiles;
+use crate::files::StoreError;
+
+pub(super) use super::database::catch_panic;
 
 /// Own records, denials and direct messages, under keys that the node chooses.
 const OWN: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("own");
@@ -149,8 +150,8 @@ impl StateFile {
     }
 
     /// The files that a backup holds besides the store.
-    pub(super) fn parcel(&self) -> Result<Parcel, StoreError> {
-        Parcel::read(&self.database).map_err(|error| damaged(&self.path, &error))
+    pub(super) fn packed_files(&self) -> Result<PackedFiles, StoreError> {
+        PackedFiles::read(&self.database).map_err(|error| damaged(&self.path, &error))
     }
 
     pub(super) fn path(&self) -> &Path {

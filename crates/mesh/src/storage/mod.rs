@@ -11,20 +11,16 @@
 //!   node task ──keep──> OthersThread ──> others.log
 //! ```
 
-pub(crate) mod advice;
 pub mod backup;
 pub(crate) mod database;
 mod disk_thread;
 mod file;
+pub(crate) mod legacy;
 mod others;
 mod others_thread;
-mod parcel;
+pub(crate) mod packed;
 pub(crate) mod restored;
-pub(crate) mod sealed;
-#[doc(hidden)]
-pub mod text_file;
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use knhk_mesh_core::error::StoreFault;
@@ -34,70 +30,18 @@ use knhk_mesh_core::messages::sink::PersistId;
 use knhk_mesh_core::node::Restored;
 use tokio::sync::oneshot;
 
-pub use database::CHECK_THREAD;
 use disk_thread::DiskThread;
+
+pub use crate::files::StoreError;
+#[doc(hidden)]
+pub use crate::files::text_file;
+#[doc(hidden)]
+pub use database::CHECK_THREAD;
 pub use file::inspect;
 pub(crate) use file::{Age, age_of_state, create_folder, damaged, is_copy};
 pub(crate) use others::inspect as inspect_others;
 pub use others_thread::OthersFile;
 pub(crate) use others_thread::{OthersThread, Request};
-
-/// Why a data folder could not be used. Nothing in it was changed.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum StoreError {
-    /// The folder or file could not be created or opened.
-    #[error("cannot open {path}: {reason}; check that the folder exists, is writable and has room")]
-    Unusable {
-        /// The file or folder.
-        path: PathBuf,
-        /// The system's error.
-        reason: io::Error,
-    },
-    /// Another node uses it, in this process or in another one.
-    #[error("{path} is in use by another node; give each node its own data folder")]
-    InUse {
-        /// The file.
-        path: PathBuf,
-    },
-    /// The file is damaged.
-    #[error("{path} is damaged ({reason}); {}", advice::for_damage(path))]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        reason: String,
-    },
-    /// A newer release wrote the file, or a version before the first release.
-    #[error("{}", other_version(path, *found, *known))]
-    Version {
-        /// The file.
-        path: PathBuf,
-        /// Its format.
-        found: u64,
-        /// The format of this version.
-        known: u64,
-    },
-    /// The file belongs to another key or to another mesh.
-    #[error("{path} belongs to another {what}; use the data folder of this node and mesh")]
-    Foreign {
-        /// The file.
-        path: PathBuf,
-        /// "node key" or "mesh".
-        what: &'static str,
-    },
-}
-
-fn other_version(path: &Path, found: u64, known: u64) -> String {
-    if found > known {
-        return format!("{}; {}", advice::newer(path, found, known), advice::FOR_NEWER);
-    }
-    format!(
-        "{} has the older format {found}, and this version reads {known}: start it with the \
-         version that wrote it; or move it away, and the node gets its records back from its peers",
-        path.display()
-    )
-}
 
 impl StoreError {
     /// The file in `folder` is intact, but the signatures of its records are not valid.

@@ -28,11 +28,11 @@ use knhk_mesh_core::identity::{Keypair, MeshId};
 use knhk_mesh_core::messages::Lane;
 use ring::hmac;
 
-use super::StoreError;
 use super::database::unusable;
-use super::sealed::{self, Unreadable};
-use crate::new_file::{self, sync_folder_of};
-use crate::transport::batch::{self, HEADER_BYTES, Header, MAX_MESSAGES};
+use crate::files::StoreError;
+use crate::files::new_file::{self, sync_folder_of};
+use crate::files::sealed::{self, Unreadable};
+use crate::protocol::batch::{self, HEADER_BYTES, Header, MAX_MESSAGES};
 
 /// The file inside the data folder.
 pub(super) const FILE_NAME: &str = "others.log";

@@ -20,8 +20,8 @@ use knhk_mesh_core::identity::{Keypair, MeshId};
 use ring::hmac;
 use tokio::sync::mpsc;
 
-use super::StoreError;
 use super::others::{FILE_NAME, Log, key_of, remove_next};
+use crate::files::StoreError;
 
 /// The most bytes that wait for a stalled disk. Further messages are dropped until the file is
 /// rewritten.

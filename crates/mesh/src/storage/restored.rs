@@ -6,11 +6,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::StoreError;
 use super::database::unusable;
-use super::sealed::{self, Unreadable};
-use crate::leaders::SavedClaims;
-use crate::new_file;
+use crate::files::sealed::{self, Unreadable};
+use crate::files::{StoreError, new_file};
+use crate::protocol::SavedClaims;
 
 pub(crate) const FILE: &str = "restored";
 const FORMAT: u32 = 2;

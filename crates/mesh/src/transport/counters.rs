@@ -3,7 +3,7 @@
 use std::ops::AddAssign;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::batch::BatchError;
+use crate::protocol::batch::BatchError;
 
 /// What a link carried so far, or all links of a node since it started. Bytes are those of batches
 /// as they were sent, without the overhead of QUIC, TLS, TCP and UDP.

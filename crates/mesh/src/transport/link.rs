@@ -26,10 +26,10 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::Down;
-use super::batch::{MAX_MESSAGE_BYTES, MAX_MESSAGES};
 use super::counters::{Datagrams, Traffic, TrafficCounters};
 use super::limits::ReadRate;
 use crate::admission::Trust;
+use crate::protocol::batch::{MAX_MESSAGE_BYTES, MAX_MESSAGES};
 
 /// A link of this process. Ids are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -26,11 +26,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::batch::body_bytes;
 use super::link::{Batch, Connection, Link};
 use super::state::TransportState;
 use super::{BindError, DialError, Down, Event, Settings, Target};
 use crate::admission::Trust;
+use crate::protocol::batch::body_bytes;
 
 /// Most batches under way in one direction. Then the writer waits, as it does for credit in QUIC.
 const UNDER_WAY: usize = 32;
@@ -104,7 +104,7 @@ impl Memory {
         events: mpsc::Sender<Event>,
         hub: MemoryHub,
     ) -> Result<Self, BindError> {
-        Self::bind_with(Trust::open(&settings)?, settings, events, hub)
+        Self::bind_with(settings.trust(Default::default())?, settings, events, hub)
     }
 
     pub(super) fn bind_with(

@@ -13,9 +13,8 @@
 //! [`Event`]s. If the owner does not keep up with its events, nothing more is read. The peers'
 //! credit runs out, their queues fill, and their owners get [`SendError::Full`].
 
-pub mod batch;
 mod counters;
-mod gated;
+mod kind;
 mod limits;
 mod link;
 pub mod memory;
@@ -40,7 +39,9 @@ use crate::clock::WallClock;
 use crate::error::Stopped;
 use state::TransportState;
 
+pub use crate::protocol::batch;
 pub use counters::{Counters, Datagrams, Refusal, Traffic};
+pub use kind::TransportKind;
 pub use limits::HandshakeLimits;
 pub use link::{Link, LinkId, SendError};
 pub(crate) use quic::HelloDigest;

@@ -25,11 +25,11 @@ use knhk_mesh_core::messages::{Close, Lane};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
-use super::batch::BatchError;
 use super::counters::{Counters, Refusal};
 use super::limits::{HalfOpen, HandshakeRefused, Handshakes};
 use super::{DialError, Down, Event, HelloDigest, Link, Profile, Settings, Target};
 use crate::admission::Trust;
+use crate::protocol::batch::BatchError;
 
 /// Links that a full node may still dial. The node then ends another one for each. Otherwise peers
 /// that take all of its links could cut it off from everybody else.
@@ -474,7 +474,7 @@ mod tests {
         use knhk_mesh_core::identity::{Keypair, MeshId};
         let keypair = Arc::new(Keypair::from_secret(&[1; 32]));
         let settings = Settings::new(keypair, MeshId([7; 32]), Profile::Normal);
-        let trust = Trust::open(&settings).unwrap();
+        let trust = settings.trust(Default::default()).unwrap();
         let (events, _received) = mpsc::channel(8);
         let local = TransportState::new(settings, trust, events);
         let busy = link(LARGE, true);

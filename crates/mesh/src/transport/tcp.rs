@@ -28,12 +28,12 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use super::batch::{self, BatchError, HEADER_BYTES, Header};
 use super::limits::HalfOpen;
 use super::link::{Connection, Link};
 use super::state::{Dial, TransportState};
 use super::{BindError, DialError, Down, Event, Settings, Target};
 use crate::admission::Trust;
+use crate::protocol::batch::{self, BatchError, HEADER_BYTES, Header};
 
 /// A link ends if its peer reads nothing for so long.
 const STALL: Duration = Duration::from_secs(10);
@@ -57,7 +57,7 @@ pub struct Tcp {
 
 impl Tcp {
     pub(super) fn bind(settings: Settings, events: mpsc::Sender<Event>) -> Result<Self, BindError> {
-        Self::bind_with(Trust::open(&settings)?, settings, events)
+        Self::bind_with(settings.trust(Default::default())?, settings, events)
     }
 
     pub(super) fn bind_with(
@@ -509,7 +509,7 @@ mod tests {
             (inside, BatchError::Truncated, Refusal::Truncated),
         ] {
             let (server, mut events) = bound();
-            let trust = Trust::open(&settings(2)).unwrap();
+            let trust = settings(2).trust(Default::default()).unwrap();
             let local = TransportState::new(settings(2), trust, channel(1).0);
             let target = Target { node: None, addr: server.local_addr() };
             let mut dial = local.links.begin_dial(target, false).unwrap();

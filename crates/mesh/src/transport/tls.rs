@@ -496,7 +496,7 @@ mod tests {
     fn both_ends_of_a_handshake_prefer_x25519() {
         let keypair = Arc::new(Keypair::from_secret(&[1; 32]));
         let settings = Settings::new(keypair, MeshId([7; 32]), Profile::Normal);
-        let tls = Tls::new(&settings, &Trust::open(&settings).unwrap()).unwrap();
+        let tls = Tls::new(&settings, &settings.trust(Default::default()).unwrap()).unwrap();
         let clients = [&tls.client, &tls.without_resumption].map(|config| config.crypto_provider());
         for provider in clients.into_iter().chain([tls.server.crypto_provider()]) {
             let groups = provider.kx_groups.iter().map(|group| group.name());

@@ -23,14 +23,14 @@ use quinn::{ClientConfig, Connection, Endpoint};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::super::batch::{self, BatchError};
-use super::super::tls::{Tls, server_name};
-use super::super::{BindError, DialError, Event, Settings, Target};
 use super::close::{code, dial_error, malformed};
 use super::hello::Hello;
 use super::streams::write_stream;
 use super::{Quic, Shared, certificates_of, endpoint};
 use crate::admission::{Doubt, InvitationRefused, Membership, Trust};
+use crate::protocol::batch::{self, BatchError};
+use crate::transport::tls::{Tls, server_name};
+use crate::transport::{BindError, DialError, Event, Settings, Target};
 
 const MEMBERSHIP: u8 = 0;
 const ADDRESSES: u8 = 1;
@@ -124,7 +124,7 @@ pub(crate) struct Asker {
 impl Asker {
     /// An endpoint that accepts no connections, for a node that is not a member yet.
     pub(crate) fn open(settings: &Settings) -> Result<Self, BindError> {
-        let trust = Trust::open(settings)?;
+        let trust = settings.trust(Default::default())?;
         let tls = Tls::new(settings, &trust)?;
         let opened = endpoint::open(settings, &tls)?;
         opened.endpoint.set_server_config(None);

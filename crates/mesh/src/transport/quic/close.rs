@@ -14,10 +14,10 @@ use knhk_mesh_core::messages::Close;
 use quinn::{Connection, ConnectionError, TransportErrorCode, VarInt};
 use rustls::AlertDescription;
 
-use super::super::batch::BatchError;
-use super::super::{DialError, Down};
 use super::certificates_of;
 use crate::admission::Trust;
+use crate::protocol::batch::BatchError;
+use crate::transport::{DialError, Down};
 
 /// The part of QUIC's error codes that carries TLS alerts (RFC 9001, 4.8).
 const ALERTS: std::ops::RangeInclusive<u64> = 0x100..=0x1ff;

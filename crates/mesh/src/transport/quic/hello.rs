@@ -18,11 +18,11 @@ use knhk_mesh_core::messages::{Digest, Lane, Message};
 use knhk_mesh_core::time::WallMs;
 use quinn::{Connection, RecvStream};
 
-use super::super::DialError;
-use super::super::batch::{self, BatchError};
 use super::ask::Question;
 use super::close::{dial_error, malformed};
 use super::streams::write_stream;
+use crate::protocol::batch::{self, BatchError};
+use crate::transport::DialError;
 
 const REDEEM: u8 = 33;
 const PASS: u8 = 34;

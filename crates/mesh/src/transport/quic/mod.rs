@@ -41,6 +41,7 @@ use super::{BindError, Datagrams, Event, Link, Settings, Target};
 use crate::admission::{Proven, Trust};
 use close::code;
 use endpoint::Opened;
+
 pub(crate) use hello::HelloDigest;
 
 /// Size of the socket's buffers that a node asks the system for. The usual default of 208 KiB loses
@@ -73,7 +74,7 @@ struct Shared {
 
 impl Quic {
     pub(super) fn bind(settings: Settings, events: mpsc::Sender<Event>) -> Result<Self, BindError> {
-        Self::bind_with(Trust::open(&settings)?, settings, events)
+        Self::bind_with(settings.trust(Default::default())?, settings, events)
     }
 
     pub(super) fn bind_with(

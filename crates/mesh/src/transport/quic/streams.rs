@@ -15,11 +15,11 @@ use knhk_mesh_core::messages::{Close, Lane};
 use quinn::{Connection, ReadError, RecvStream, SendStream, VarInt};
 use tokio::time::timeout;
 
-use super::super::batch::{self, BatchError, HEADER_BYTES, Header};
-use super::super::link::Batch;
-use super::super::state::TransportState;
-use super::super::{Down, Link};
 use super::endpoint::uni_streams;
+use crate::protocol::batch::{self, BatchError, HEADER_BYTES, Header};
+use crate::transport::link::Batch;
+use crate::transport::state::TransportState;
+use crate::transport::{Down, Link};
 
 /// First buffer of a stream. Most small batches fit.
 const FIRST_BYTES: usize = 1_024;

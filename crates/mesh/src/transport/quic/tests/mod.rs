@@ -9,11 +9,11 @@ use quinn::SendStream;
 use tokio::sync::mpsc::{Receiver, channel};
 use tokio::time::timeout;
 
-use super::super::batch::{self, BatchError, MAX_BODY_BYTES};
-use super::super::counters::Refusal;
-use super::super::tls::server_name;
-use super::super::{DialError, Down, HandshakeLimits, Link, Profile};
 use super::*;
+use crate::protocol::batch::{self, BatchError, MAX_BODY_BYTES};
+use crate::transport::counters::Refusal;
+use crate::transport::tls::server_name;
+use crate::transport::{DialError, Down, HandshakeLimits, Link, Profile};
 
 #[cfg(feature = "authority")]
 mod admission;
@@ -90,7 +90,7 @@ async fn linked(a: &mut Node, b: &mut Node) -> [Link; 2] {
 /// A connection with a valid certificate and without a hello.
 async fn raw_client(server: &Quic) -> (Endpoint, Connection) {
     let settings = settings(66);
-    let trust = Trust::open(&settings).unwrap();
+    let trust = settings.trust(Default::default()).unwrap();
     let tls = Tls::new(&settings, &trust).unwrap();
     let Opened { endpoint, client, .. } = endpoint::open(&settings, &tls).unwrap();
     let name = server_name(None);

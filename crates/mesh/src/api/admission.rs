@@ -1,0 +1,171 @@
+//! Invitations, denials and certificates of a running node.
+
+use std::time::Duration;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::membership::Presence;
+use knhk_mesh_core::time::WallMs;
+
+use super::Mesh;
+use crate::admission::{
+    AdmissionError, Denial, Grant, Invitation, Invitations, InviteError, MAX_USES, Pass, inviters,
+};
+use crate::error::Stopped;
+use crate::files::key_file;
+use crate::node_task::Command;
+use crate::transport::BindError;
+
+impl Mesh {
+    /// Makes an invitation, which this node exchanges for passes. So it works while this node runs,
+    /// also after a restart.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use knhk_mesh::{Mesh, admission::Grant};
+    /// let mesh = Mesh::builder().found().join().await?;
+    /// let for_one = Grant { uses: Some(1), ..Grant::default() };
+    /// println!("run on the next machine: knhk-mesh join {}", mesh.invite(for_one).await?);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`InviteError`] says which node can make it.
+    pub async fn invite(&self, grant: Grant) -> Result<Invitation, InviteError> {
+        self.invitation(grant, false).await
+    }
+
+    /// Makes an invitation for short-lived machines, such as those of CI. They never count for a
+    /// quorum and never vote. Such a member is gone when it is closed, or after ten minutes without
+    /// a sign of life. What it wrote stays.
+    ///
+    /// # Errors
+    /// [`InviteError`].
+    pub async fn invite_ephemeral(&self, grant: Grant) -> Result<Invitation, InviteError> {
+        if grant.inviter {
+            return Err(InviteError::EphemeralInviter);
+        }
+        self.invitation(grant, true).await
+    }
+
+    async fn invitation(
+        &self,
+        mut grant: Grant,
+        ephemeral: bool,
+    ) -> Result<Invitation, InviteError> {
+        let (trust, addresses, is_gone) = self
+            .with_node(|task| {
+                let is_gone = task.node.presence(&task.node.id()) == Some(Presence::Gone);
+                (task.transport.trust(), task.node.addresses().to_vec(), is_gone)
+            })
+            .await
+            .map_err(|_| AdmissionError::Stopped)?;
+        if is_gone {
+            return Err(InviteError::Denied);
+        }
+        let pass = trust.pass().ok_or(InviteError::NotNeeded)?;
+        if !pass.terms().inviter {
+            return Err(InviteError::NotAnInviter);
+        }
+        if grant.inviter && trust.operator.is_none() {
+            return Err(InviteError::NoOperatorKey);
+        }
+        if let Some(own) = &pass.terms().region
+            && *grant.region.get_or_insert_with(|| own.clone()) != *own
+        {
+            return Err(InviteError::Region(own.clone()));
+        }
+        let region = grant.region.as_ref().map_or(1, String::len);
+        if grant.uses.is_some_and(|uses| !(1..=MAX_USES).contains(&uses))
+            || grant.within < Duration::from_secs(1)
+            || !(1..=Pass::MAX_REGION).contains(&region)
+        {
+            return Err(InviteError::OutOfRange);
+        }
+        if ephemeral {
+            self.versions().await.map_err(|_| AdmissionError::Stopped)?.require(2)?;
+        }
+        let secret = key_file::fresh_id().map_err(InviteError::Randomness)?;
+        let within = u64::try_from(grant.within.as_millis()).unwrap_or(u64::MAX);
+        // The text has whole seconds, in 32 bits.
+        let seconds = trust.now().0.saturating_add(within) / 1_000;
+        let until = WallMs(seconds.min(u32::MAX.into()) * 1_000);
+        let for_many = grant.uses.is_none();
+        trust.lock().invitations.add(&secret, grant, until);
+        if ephemeral {
+            trust.lock().invitations.make_ephemeral(&secret);
+        }
+        trust.save_invitations().await?;
+        let mesh = self.mesh_id();
+        let inviter = self.node_id();
+        Ok(Invitation { mesh, inviter, secret, until, for_many, addresses })
+    }
+
+    /// The members that may invite others and renew passes, this node included. Without any, the
+    /// passes of the others end after 90 days.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn inviters(&self) -> Result<Vec<NodeId>, Stopped> {
+        self.with_node(|task| {
+            let own = task.transport.trust().pass();
+            let own = own.filter(|pass| pass.terms().inviter).map(|pass| pass.terms().node);
+            own.into_iter().chain(inviters(task.node).map(|(node, _)| node)).collect()
+        })
+        .await
+    }
+
+    /// Denies a node for ever, or its records up to an incarnation. All members delete the records
+    /// that become void. Returns when the denial is on this node's disk, with false if it was
+    /// known.
+    ///
+    /// # Errors
+    /// [`AdmissionError`]; nobody was denied.
+    pub async fn deny(&self, denial: Denial) -> Result<bool, AdmissionError> {
+        let denied = self.inner.handle.call(|reply| Command::Deny { denial, reply });
+        denied.await.ok_or(AdmissionError::Stopped)?
+    }
+
+    /// Ends every invitation that this node made, so that a denied node cannot come back with one
+    /// and a new key. Returns whether there were any.
+    ///
+    /// # Errors
+    /// [`AdmissionError`]; they may be open again after a restart.
+    pub async fn end_invitations(&self) -> Result<bool, AdmissionError> {
+        let trust = self.with_node(|task| task.transport.trust()).await;
+        let trust = trust.map_err(|_| AdmissionError::Stopped)?;
+        let ended = std::mem::take(&mut trust.lock().invitations);
+        trust.save_invitations().await?;
+        Ok(ended != Invitations::default())
+    }
+
+    /// The operator's denials that this node knows.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn denials(&self) -> Result<Vec<Denial>, Stopped> {
+        let by_operator = |denial: &Denial| !denial.is_of_itself();
+        self.with_node(move |task| {
+            task.node.store(Scope::Mesh).denials().filter(by_operator).collect()
+        })
+        .await
+    }
+
+    /// Reads roots and certificate again, where admission is by certificate.
+    ///
+    /// # Errors
+    /// [`BindError`] says what is wrong with them; the old ones stay in use.
+    pub async fn reload_certificates(&self) -> Result<(), BindError> {
+        self.with_node(|task| task.transport.reload_certificates()).await?
+    }
+
+    /// Uses a new TLS key for new connections. The node also does so by itself when the key has
+    /// reached its age.
+    ///
+    /// # Errors
+    /// [`BindError`]; the old key stays in use.
+    pub async fn rotate(&self) -> Result<(), BindError> {
+        self.with_node(|task| task.transport.rotate()).await?
+    }
+}

@@ -1,0 +1,109 @@
+//! Writes the backup of a running node.
+
+use std::io;
+use std::path::PathBuf;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::membership::Presence;
+
+use super::Mesh;
+use crate::error::Stopped;
+use crate::files::blocking;
+use crate::files::new_file::NewFile;
+use crate::storage::backup::{BackupError, Contents, Keys, Summary};
+use crate::storage::packed::PackedFiles;
+use crate::storage::restored::Note;
+
+/// The node task encodes about this many bytes of records before it does other work.
+const BYTES_A_TURN: usize = 256 << 10;
+
+impl Mesh {
+    /// Writes the new file `to`, with the records of this node and of all others, its direct
+    /// messages and the claims, but without keys: see [`Mesh::back_up_with`]. It contains every
+    /// write that was acknowledged before. [`crate::storage::backup::restore`] restores it.
+    ///
+    /// # Errors
+    /// [`BackupError`]; no file is left behind.
+    pub async fn back_up(&self, to: impl Into<PathBuf>) -> Result<Summary, BackupError> {
+        Ok(self.back_up_with(to, Keys::LeftOut).await?.own)
+    }
+
+    /// Does what [`Mesh::back_up`] does, with or without the keys, and says what the file holds.
+    /// The claims are those of the leader, or those in this node's log if no leader answers.
+    ///
+    /// # Errors
+    /// [`BackupError`]; no file is left behind.
+    pub async fn back_up_with(
+        &self,
+        to: impl Into<PathBuf>,
+        keys: Keys,
+    ) -> Result<Contents, BackupError> {
+        let (mesh, to) = (self.clone(), to.into());
+        // A caller that stops waiting must not leave a part of the file behind.
+        let written = tokio::spawn(async move { mesh.write_backup(to, keys).await });
+        written.await.unwrap_or(Err(BackupError::Stopped))
+    }
+
+    async fn write_backup(&self, to: PathBuf, keys: Keys) -> Result<Contents, BackupError> {
+        let stopped = |Stopped| BackupError::Stopped;
+        let trust = self.with_node(|task| task.transport.trust()).await.map_err(stopped)?;
+        let folder = trust.folder.clone().ok_or(BackupError::NoStore)?;
+        let failed = |reason: String| BackupError::Io { path: to.clone(), reason };
+        let new = NewFile::named(&to).map_err(|error| failed(error.to_string()))?;
+        let part = new.temporary().to_owned();
+        let own = self.with_node(move |task| task.effects.back_up(part)).await.map_err(stopped)?;
+        let summary = match own.await.unwrap_or(Err(BackupError::Stopped)) {
+            Err(BackupError::Io { reason, .. }) => return Err(failed(reason)),
+            own => own?,
+        };
+        let (messages, was_alone) = self.records_of_others().await.map_err(stopped)?;
+        let note = Note { was_alone, claims: self.inner.leaders.save_claims().await };
+        let (node, mesh) = (self.node_id(), self.mesh_id());
+        let contents = Contents::new(node, mesh, summary, &note, keys == Keys::Included);
+        let finish = move || {
+            let files = PackedFiles::gather(&folder, &trust.keypair, mesh, &messages, &note, keys)?;
+            files.add_to(new.temporary()).map_err(io::Error::other)?;
+            new.finish()
+        };
+        match blocking(finish).await {
+            Ok(()) => Ok(contents),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                Err(BackupError::Exists { path: to })
+            }
+            Err(error) => Err(failed(error.to_string())),
+        }
+    }
+
+    /// The messages with all that this node holds of others, and whether it is the only member.
+    async fn records_of_others(&self) -> Result<(Vec<bytes::Bytes>, bool), Stopped> {
+        let first = self.with_node(|task| {
+            let node = &*task.node;
+            let of = |scope| node.store(scope).authors().map(move |author| (scope, *author));
+            let others = Scope::ALL.into_iter().flat_map(of).filter(|one| one.1 != node.id());
+            let left: Vec<(Scope, NodeId)> = others.collect();
+            let is_member = |id| node.presence(id).is_some_and(|is| is != Presence::Gone);
+            let is_alone = !left.iter().any(|(_, author)| is_member(author));
+            (node.besides_records(), left, is_alone)
+        });
+        let (mut messages, mut left, is_alone) = first.await?;
+        while !left.is_empty() {
+            // The records of one author are read at once, because they move between slots.
+            let turn = self.with_node(move |task| {
+                let (mut part, mut bytes) = (Vec::new(), 0);
+                while bytes < BYTES_A_TURN
+                    && let Some((scope, author)) = left.pop()
+                {
+                    let store = task.node.store(scope);
+                    let exported = store.export(&store.entries_by(&author), usize::MAX);
+                    bytes += exported.len;
+                    part.extend(exported.messages);
+                }
+                (part, left)
+            });
+            let part;
+            (part, left) = turn.await?;
+            messages.extend(part);
+        }
+        Ok((messages, is_alone))
+    }
+}

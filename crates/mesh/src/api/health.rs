@@ -1,0 +1,97 @@
+//! Whether a node works, for people and for an observer.
+
+use std::sync::Arc;
+
+use knhk_mesh_core::node::Node;
+use knhk_mesh_core::time::Now;
+use tokio::sync::Semaphore;
+
+use super::Mesh;
+use crate::error::Stopped;
+use crate::health::{Health, Problem};
+use crate::members::MemberStatus;
+use crate::node_task::observer::Observer;
+
+/// The state of a node and its mesh: [`Mesh::overview`].
+#[derive(Clone, PartialEq, Debug)]
+pub struct Overview {
+    /// Whether this node is a member. If not, one of the problems says why.
+    pub is_member: bool,
+    /// This node and the other members, sorted by name.
+    pub members: Vec<MemberStatus>,
+    /// What is wrong. The text of each problem also says what to do.
+    pub problems: Vec<Problem>,
+}
+
+/// # Health
+impl Mesh {
+    /// Whether this node can write, claim and deliver mail, how full its quotas are, and when its
+    /// credentials end. This asks the leaders, and waits for them for a second at most.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let mesh = knhk_mesh::Mesh::builder().found().join().await?;
+    /// for problem in mesh.health().await?.problems {
+    ///     eprintln!("{}: {problem}", problem.name());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn health(&self) -> Result<Health, Stopped> {
+        self.inner.monitor.ask_leaders().await;
+        let monitor = Arc::clone(&self.inner.monitor);
+        self.with_node(move |task| monitor.assess(task)).await
+    }
+
+    /// Does the same as [`Mesh::health`] for a caller that looks every second. It never waits for
+    /// the leaders. While claims work, it asks them every five seconds. In a large mesh it asks
+    /// less often, and only over links that exist.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn recent_health(&self) -> Result<Health, Stopped> {
+        let monitor = Arc::clone(&self.inner.monitor);
+        self.with_node(move |task| monitor.recent(task)).await
+    }
+
+    /// Makes the `limit` places of a gateway for streams a quota of this node.
+    #[doc(hidden)]
+    pub fn count_streams(&self, places: Arc<Semaphore>, limit: usize) {
+        // The first gateway of a node counts.
+        let _ = self.inner.monitor.streams.set((places, limit));
+    }
+
+    /// Whether this node is a member, who else is here or asleep, and what is wrong. The problems
+    /// are those of [`Mesh::health`].
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn overview(&self) -> Result<Overview, Stopped> {
+        let health = self.health().await?;
+        let members = self.member_states().await?;
+        Ok(Overview { is_member: health.is_member, members, problems: health.problems })
+    }
+
+    /// Gives the node the observer that `make` returns, in place of any other. It is dropped when
+    /// the node stops.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn observe(
+        &self,
+        make: impl FnOnce(&Node, Now) -> Box<dyn Observer> + Send + 'static,
+    ) -> Result<(), Stopped> {
+        let monitor = Arc::clone(&self.inner.monitor);
+        let before = self.with_node(|task| {
+            task.effects.observer.replace((make(task.node, task.now), monitor)).is_some()
+        });
+        if !before.await? {
+            tokio::spawn(Arc::clone(&self.inner.monitor).tell_observer(self.inner.handle.clone()));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,106 @@
+//! The groups of leaders: listing them, checking them, and starting new ones.
+
+use knhk_mesh_core::identity::{Keypair, NodeId};
+use knhk_mesh_core::membership::Presence as Said;
+use tokio::task::JoinSet;
+
+use super::Mesh;
+use crate::error::Stopped;
+use crate::health::obstacle::Obstacle;
+use crate::leaders::{ClaimsCheck, FoundError};
+use crate::protocol::Group;
+
+/// # Leaders
+///
+/// Leaders decide about [claims](Mesh::claim). The node that [founds](crate::MeshBuilder::found) a
+/// mesh is its first leader, and others are added as they join.
+impl Mesh {
+    /// The groups as their leaders announced them last, that of the mesh first.
+    #[must_use]
+    pub fn leaders(&self) -> Vec<Group> {
+        self.inner.leaders.groups()
+    }
+
+    /// Asks the leader of each group which voters are silent. The result is `None` for a group
+    /// whose leader does not answer or has no majority.
+    pub async fn check_leaders(&self) -> Vec<(Group, Option<Vec<NodeId>>)> {
+        let mut asked = JoinSet::new();
+        for group in self.leaders() {
+            let context = self.inner.leaders.context.clone();
+            asked.spawn(async move {
+                let silent = context.silent_voters(group.region.as_deref().unwrap_or("")).await;
+                (group, silent)
+            });
+        }
+        let mut all = asked.join_all().await;
+        all.sort_by(|(a, _), (b, _)| a.region.cmp(&b.region));
+        all
+    }
+
+    /// Makes this node the first leader of a mesh without a founder: an open one, or one with
+    /// certificates. Call it once in the life of the mesh, on one node. `operator` is needed if the
+    /// mesh has an operator's key and this node does not hold it.
+    ///
+    /// # Errors
+    /// [`FoundError`].
+    pub async fn init_leaders(&self, operator: Option<&Keypair>) -> Result<(), FoundError> {
+        self.inner.leaders.init(operator).await
+    }
+
+    /// Replaces the group of the handle's scope, whose majority is gone for good, by a new one that
+    /// begins with this node.
+    ///
+    /// Only the claims in the log of this node are kept, so call it on a voter if one is left.
+    /// Other claims can be granted a second time, and so can all if the old majority still runs
+    /// somewhere, so this is refused while any member that answers has a working leader. New
+    /// fences are greater than all old ones.
+    ///
+    /// # Errors
+    /// [`FoundError`].
+    pub async fn recover_leaders(&self, operator: Option<&Keypair>) -> Result<(), FoundError> {
+        self.inner.leaders.recover(self.scope, operator).await
+    }
+
+    /// Asks the leader that decides about the claims of the handle's scope whether it has a
+    /// majority. That takes as long as a claim, and changes nothing.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let mesh = knhk_mesh::Mesh::builder().name("ada").found().join().await?;
+    /// let check = mesh.check_claims().await?;
+    /// assert_eq!((check.obstacle, check.only_voter), (None, Some("ada".into())));
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn check_claims(&self) -> Result<ClaimsCheck, Stopped> {
+        self.inner.leaders.check(self.scope).await.ok_or(Stopped)
+    }
+
+    /// Explains the [`Unavailable`](crate::ClaimError::Unavailable) or
+    /// [`NoLeaders`](crate::ClaimError::NoLeaders) that a request has just returned. It asks no
+    /// other node, and goes by what the voters answered during that request.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn claims_obstacle(&self) -> Result<Obstacle, Stopped> {
+        self.inner.leaders.explain(self.scope).await.ok_or(Stopped)
+    }
+
+    /// Whether so many voters of a group are gone for good that its claims need
+    /// [`Mesh::recover_leaders`].
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn has_lost_majority(&self) -> Result<bool, Stopped> {
+        let groups = self.leaders();
+        self.with_node(move |task| {
+            let stays = |id: &&NodeId| task.node.presence(id) != Some(Said::Gone);
+            groups.iter().any(|it| 2 * it.voters.iter().filter(stays).count() <= it.voters.len())
+        })
+        .await
+    }
+}

@@ -1,0 +1,148 @@
+//! Stopping a node, and leaving the mesh.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::sync::oneshot;
+
+use super::Mesh;
+use crate::error::Stopped;
+use crate::life::{Handover, hand_over};
+use crate::node_task::{Command, Farewell};
+
+/// Why a node has not left. It goes on as a member.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum LeaveError {
+    /// Something would be lost.
+    #[error("this node has not left, because {}", .0.losses().join(", and "))]
+    WouldLose(Box<Handover>),
+    /// The node stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+/// While this exists, the node refuses writes and direct messages, and takes nothing over.
+struct Leaving(Arc<AtomicBool>);
+
+impl Leaving {
+    fn begin(flag: Arc<AtomicBool>) -> Self {
+        flag.store(true, Ordering::Relaxed);
+        Leaving(flag)
+    }
+}
+
+impl Drop for Leaving {
+    fn drop(&mut self) {
+        self.0.store(false, Ordering::Relaxed);
+    }
+}
+
+/// # Coming and going
+///
+/// What a member wrote belongs to the mesh, and stays when the member goes.
+impl Mesh {
+    /// Hands this node's records, its queued direct messages and its vote to other members, and
+    /// leaves the mesh for good. Unless `force` is set, it does not leave if something would be
+    /// lost. This takes a moment, and half a minute if other members do not answer. Writes and
+    /// direct messages are refused meanwhile.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use knhk_mesh::{Mesh, admission::Grant};
+    /// let ada = Mesh::builder().name("ada").found().join().await?;
+    /// let job = Mesh::builder().invitation(ada.invite(Grant::default()).await?).join().await?;
+    /// job.set("result", "42").await?;
+    /// assert!(job.depart(false).await?.losses().is_empty());
+    /// assert!(ada.get("result").await?.is_some());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// If the call is cancelled, the node may go on as a member, or leave.
+    ///
+    /// # Errors
+    /// [`LeaveError`].
+    pub async fn depart(&self, force: bool) -> Result<Handover, LeaveError> {
+        let _leaving =
+            Leaving::begin(self.with_node(|task| task.effects.is_leaving.clone()).await?);
+        let mut handover = hand_over(&self.inner.handle).await.ok_or(Stopped)?;
+        if force || handover.losses().is_empty() {
+            handover.kept_seats = self.inner.leaders.hand_over(true).await;
+        }
+        if !force && !handover.losses().is_empty() {
+            return Err(LeaveError::WouldLose(Box::new(handover)));
+        }
+        self.stop(Farewell::Goodbye).await;
+        Ok(handover)
+    }
+
+    /// Leaves the mesh for good like [`Mesh::depart`], also if something is lost by that.
+    pub async fn leave(&self) {
+        // Another handle is stopping the node, and this waits until its folder is free.
+        if self.depart(true).await.is_err() {
+            self.stop(Farewell::Goodbye).await;
+        }
+    }
+
+    /// Tells the mesh that this node leaves for good, and has all members delete its records.
+    pub async fn purge(&self) {
+        self.inner.leaders.hand_over(true).await;
+        self.stop(Farewell::Purge).await;
+    }
+
+    /// Stops the node, which remains a member and can start again with its data folder. Until then
+    /// it does not count for the quorum. Queued messages are sent for up to 1 s, and waiting writes
+    /// are stored. Afterwards the address and the folder are free. Does nothing if the node has
+    /// stopped.
+    ///
+    /// An ephemeral node leaves instead, unless something would be lost by that. Then it can start
+    /// again within ten minutes. Call [`Mesh::depart`] first to learn which it is.
+    pub async fn close(&self) {
+        if self.is_ephemeral().await != Ok(true) || self.depart(false).await.is_err() {
+            self.inner.leaders.hand_over(false).await;
+        }
+        self.stop(Farewell::Silent).await;
+    }
+
+    /// Stops the node without a word to the mesh, as a crash would. This is for tests and drills.
+    #[doc(hidden)]
+    pub async fn vanish(&self) {
+        self.stop(Farewell::None).await;
+    }
+
+    /// Whether this node has stopped because it left the mesh.
+    #[must_use]
+    pub fn has_left(&self) -> bool {
+        self.inner.has_left.load(Ordering::Acquire)
+    }
+
+    /// Whether this node joined with an invitation of [`Mesh::invite_ephemeral`].
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn is_ephemeral(&self) -> Result<bool, Stopped> {
+        self.with_node(|task| task.node.is_ephemeral(&task.node.id())).await
+    }
+
+    /// Whether this process has met a later one with its key, and still gives it its records. That
+    /// takes five seconds or a little more, in which it should not be closed.
+    pub async fn is_yielding(&self) -> bool {
+        self.with_node(|task| task.node.is_yielding()).await.unwrap_or(false)
+    }
+
+    /// Ends the node's task. The caller has handed over whatever has to be.
+    async fn stop(&self, farewell: Farewell) {
+        let (reply, stopped) = oneshot::channel();
+        if self.inner.commands.send(Command::Stop { farewell, reply }).await.is_ok() {
+            if matches!(farewell, Farewell::Goodbye | Farewell::Purge) {
+                self.inner.has_left.store(true, Ordering::Release);
+            }
+            // If another handle stopped the node first, there is no reply.
+            let _ = stopped.await;
+        }
+        self.inner.commands.closed().await;
+        self.inner.leaders.stopped().await;
+    }
+}

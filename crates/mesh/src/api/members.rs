@@ -1,0 +1,101 @@
+//! The members of the mesh: their names, their regions, and whether they are here.
+
+use std::collections::BTreeMap;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::node::Standing;
+
+use super::Mesh;
+use crate::error::Stopped;
+use crate::members::{FindError, MemberStatus, all_labels, find, member_states};
+use crate::protocol::survey::Report;
+#[cfg(doc)]
+use crate::survey::MAX_HOPS;
+use crate::survey::{self, Member};
+
+impl Mesh {
+    /// The node with this name or id. Four characters of an id are enough if they are unique.
+    /// Nodes that left are found if no member matches. The case of letters counts only if some node
+    /// matches exactly.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let mesh = knhk_mesh::Mesh::builder().name("ada").join().await?;
+    /// assert_eq!(mesh.find_node("ada").await?, mesh.node_id());
+    /// assert_eq!(mesh.find_node(&mesh.node_id().short()).await?, mesh.node_id());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`FindError`].
+    pub async fn find_node(&self, text: &str) -> Result<NodeId, FindError> {
+        if let Ok(id) = text.parse() {
+            return Ok(id);
+        }
+        let text = text.to_owned();
+        self.with_node(move |task| find(task.node, text)).await?
+    }
+
+    /// What to call each node: its name, followed by the start of its id if another member has the
+    /// same name. Nodes that left are listed as long as anything of them is.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn names(&self) -> Result<BTreeMap<NodeId, String>, Stopped> {
+        self.with_node(|task| all_labels(task.node)).await
+    }
+
+    /// This node and the other members, sorted by name.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn member_states(&self) -> Result<Vec<MemberStatus>, Stopped> {
+        self.with_node(|task| member_states(task)).await
+    }
+
+    /// The region in the member record of `node`, which may be absent or gone.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn region_of(&self, node: NodeId) -> Result<Option<String>, Stopped> {
+        self.with_node(move |task| task.node.member(&node).map(|member| member.region)).await
+    }
+
+    /// The number of records of applications that this node holds of `node`, deletions included.
+    /// [`Mesh::deny`] would delete them.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn records_of(&self, node: NodeId) -> Result<usize, Stopped> {
+        self.with_node(move |task| {
+            Scope::ALL.into_iter().map(|scope| task.node.holdings(scope, &node).0).sum()
+        })
+        .await
+    }
+
+    /// What this node knows about each other node, sorted by id: reputation, limits, suspicions,
+    /// forks and denials.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn standings(&self) -> Result<Vec<Standing>, Stopped> {
+        self.with_node(|task| task.node.standings(task.now)).await
+    }
+
+    /// Asks the last node of `path` for its report, through the nodes before it. An empty path
+    /// means this node. Returns `None` if a link on the path is missing, if the path is longer than
+    /// [`MAX_HOPS`], or if no answer comes in time.
+    pub async fn survey(&self, path: &[NodeId]) -> Option<Report> {
+        survey::ask_along(&self.inner.handle, &Vec::from_iter(path.iter().map(|node| node.0))).await
+    }
+
+    /// All members with their regions and numbers of agents. No other node is asked.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn census(&self) -> Result<Vec<Member>, Stopped> {
+        self.with_node(|task| survey::census(task)).await
+    }
+}

@@ -1,0 +1,201 @@
+//! [`Mesh`], the handle of a node, with one file for each subject of its methods. They check their
+//! arguments and pass the work to the layers below.
+//!
+//! Writes and reads pass through the bounded queue of the node's task, so a handle never sees half
+//! of a merge, and its own acknowledged writes are in what it reads next.
+//!
+//! ```text
+//!   Mesh ──set, get, watch ...──> queue (1,024) ──> node task ──> reply
+//! ```
+
+mod admission;
+pub(crate) mod agents;
+mod backup;
+mod claims;
+pub(crate) mod health;
+mod leaders;
+pub(crate) mod life;
+pub(crate) mod mail;
+mod members;
+pub(crate) mod network;
+pub(crate) mod options;
+pub mod peer_registry;
+pub(crate) mod retire;
+mod topics;
+pub(crate) mod values;
+pub(crate) mod versions;
+mod watch;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use knhk_mesh_core::digest::Root;
+use knhk_mesh_core::identity::{MeshId, NodeId, Scope};
+use knhk_mesh_core::messages::Message;
+use knhk_mesh_core::node::Status;
+
+use crate::error::Stopped;
+use crate::node_task::TaskContext;
+use crate::start::{self, JoinError, MeshBuilder, Running};
+use crate::storage::{Health, OthersFile, OthersThread, Store};
+
+/// A node of a mesh. Clones are handles of the same node, and every method may be called from any
+/// task. [`Mesh::builder`] starts a node.
+///
+/// The types of values:
+///
+/// | job | calls | when two nodes write at once |
+/// |---|---|---|
+/// | one value, the newest wins | `set`, `get`, `delete` | the later clock wins |
+/// | no write may be lost | `put`, `siblings` | both stay until somebody writes again |
+/// | counting | `incr`, `counter` | the sum of both |
+/// | membership | `add`, `remove`, `members` | an add wins over a concurrent remove |
+/// | greatest, least | `offer_max`, `max`, `offer_min`, `min` | the greatest, the least |
+#[derive(Clone)]
+pub struct Mesh {
+    pub(crate) inner: Arc<Running>,
+    pub(crate) scope: Scope,
+    /// The name of the agent that acts; empty for the node itself.
+    pub(crate) agent: Arc<str>,
+}
+
+impl MeshBuilder {
+    /// Starts the node and returns as soon as it listens; it joins the mesh in the background. Must
+    /// be called inside a tokio runtime. The node runs until [`Mesh::leave`] or [`Mesh::close`] is
+    /// called, or its last handle is dropped.
+    ///
+    /// # Errors
+    /// [`JoinError`]; no node was started.
+    pub async fn join(self) -> Result<Mesh, JoinError> {
+        start::node(self, Box::new(Store::open)).await.map(Mesh::new)
+    }
+}
+
+impl Mesh {
+    /// Returns a builder. Without any setting, its node listens on loopback and keeps nothing on
+    /// disk.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use knhk_mesh::Mesh;
+    /// let mesh = Mesh::builder().join().await?;
+    /// mesh.set("greeting", "hello").await?;
+    /// let greeting = mesh.get("greeting").await?.ok_or("absent")?;
+    /// assert_eq!(greeting.value, "hello");
+    /// mesh.leave().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn builder() -> MeshBuilder {
+        MeshBuilder::new()
+    }
+
+    pub(crate) fn new(running: Running) -> Self {
+        Mesh { inner: Arc::new(running), scope: Scope::Mesh, agent: Arc::default() }
+    }
+
+    /// Returns a handle for the agent with this name. Its writes, messages and claims name it, and
+    /// [`Mesh::inbox`] has its messages. [`Mesh::attach`] also lets others find it.
+    #[must_use]
+    pub fn named(&self, agent: &str) -> Mesh {
+        Mesh { agent: agent.into(), ..self.clone() }
+    }
+
+    /// Returns a handle for the state of the node's region. Its writes reach only the nodes of that
+    /// region.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let mesh = knhk_mesh::Mesh::builder().join().await?;
+    /// mesh.region().set("cache", "warm").await?;
+    /// assert_eq!(mesh.get("cache").await?, None);
+    /// assert!(mesh.region().get("cache").await?.is_some());
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn region(&self) -> Mesh {
+        Mesh { scope: Scope::Region, ..self.clone() }
+    }
+
+    /// This node's public key.
+    #[must_use]
+    pub fn node_id(&self) -> NodeId {
+        self.inner.node
+    }
+
+    /// This node's own name. Other nodes may have the same one; [`Mesh::names`] tells them apart.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.inner.name
+    }
+
+    /// The mesh's id: the hash of its genesis.
+    #[must_use]
+    pub fn mesh_id(&self) -> MeshId {
+        self.inner.mesh
+    }
+
+    /// The address on which the node listens. Other nodes can use it as a seed.
+    #[must_use]
+    pub fn local_addr(&self) -> SocketAddr {
+        self.inner.local_addr
+    }
+
+    /// The status of the node.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn status(&self) -> Result<Status, Stopped> {
+        self.with_node(|task| task.node.status(task.now)).await
+    }
+
+    /// The state of the node's disk.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn storage(&self) -> Result<Health, Stopped> {
+        self.with_node(|task| task.effects.health()).await
+    }
+
+    /// The file with the records of other nodes; `None` if the node has no data folder.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn others_file(&self) -> Result<Option<OthersFile>, Stopped> {
+        let status = |others: &OthersThread| others.status();
+        self.with_node(move |task| task.effects.others.as_ref().map(status)).await
+    }
+
+    /// The root over all records of the handle's scope. Nodes with equal roots hold the same
+    /// records.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn digest(&self) -> Result<Root, Stopped> {
+        let scope = self.scope;
+        self.with_node(move |task| task.node.root(scope)).await
+    }
+
+    /// Makes the node lie, for drills: it sends what `lie` returns in place of each message.
+    #[doc(hidden)]
+    pub async fn set_lie(&self, lie: Option<fn(&Message) -> Message>) -> Result<(), Stopped> {
+        self.with_node(move |task| task.effects.lie = lie).await
+    }
+
+    /// Runs `function` in the node task, with access to the node, and returns its result.
+    pub(crate) async fn with_node<R: Send + 'static>(
+        &self,
+        function: impl FnOnce(&mut TaskContext<'_>) -> R + Send + 'static,
+    ) -> Result<R, Stopped> {
+        self.inner.handle.with_node(function).await.ok_or(Stopped)
+    }
+}
+
+impl std::fmt::Debug for Mesh {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Mesh({:?} at {})", self.inner.node, self.inner.local_addr)
+    }
+}

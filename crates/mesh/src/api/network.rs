@@ -1,0 +1,68 @@
+//! The links and the traffic of a node.
+
+use std::net::SocketAddr;
+
+use super::Mesh;
+use crate::error::Stopped;
+use crate::node_task::LinkInfo;
+use crate::node_task::seeds::{SeedResolver, SeedStatus};
+use crate::transport::Traffic;
+
+/// Traffic, refusals, clock and seeds of a node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Network {
+    /// What all links have carried since the start.
+    pub traffic: Traffic,
+    /// How many handshakes and batches were refused since the start, by reason.
+    pub refused: Vec<(&'static str, u64)>,
+    /// Milliseconds by which the node's clock is ahead of the median of the clocks of the peers
+    /// that it watches, their messages' latency included; `None` if it has heard none of them.
+    pub clock_skew_ms: Option<i64>,
+    /// The seeds, and which of them are not reached.
+    pub seeds: Vec<SeedStatus>,
+}
+
+impl Mesh {
+    /// Every link that is up, in no particular order.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn links(&self) -> Result<Vec<LinkInfo>, Stopped> {
+        self.with_node(|task| task.effects.links.describe()).await
+    }
+
+    /// Replaces the seeds (`host:port`). The node uses at most 64 addresses. It dials new ones at
+    /// once and keeps its links.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub fn set_seeds(&self, seeds: impl IntoIterator<Item = impl ToString>) -> Result<(), Stopped> {
+        let seeds = seeds.into_iter().map(|seed| seed.to_string()).collect();
+        let resolver = SeedResolver::start(self.inner.handle.clone(), self.local_addr(), seeds);
+        *self.inner.seeds.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = resolver;
+        if self.inner.commands.is_closed() { Err(Stopped) } else { Ok(()) }
+    }
+
+    /// The addresses at which other nodes dial this one, at most four. They change when the machine
+    /// moves to another network.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn addresses(&self) -> Result<Vec<SocketAddr>, Stopped> {
+        self.with_node(|task| task.node.addresses().to_vec()).await
+    }
+
+    /// Traffic, refusals, clock skew and seeds.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn network(&self) -> Result<Network, Stopped> {
+        self.with_node(|task| Network {
+            traffic: task.effects.links.traffic(),
+            refused: task.transport.counters().all(),
+            clock_skew_ms: task.node.clock_skew_ms(task.now),
+            seeds: task.effects.dialler.seeds(),
+        })
+        .await
+    }
+}

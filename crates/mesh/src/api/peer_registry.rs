@@ -1,0 +1,291 @@
+//! The directory of peers, from which applications choose peers, and their reputations.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let mesh = knhk_mesh::Mesh::builder().join().await?;
+//! for peer in mesh.peer_registry().get_nearest_peers(3).await? {
+//!     println!("{} in {} is {:?} away", peer.id.short(), peer.region, peer.latency);
+//! }
+//! # Ok(())
+//! # }
+//! ```
+
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::{Incarnation, NodeId, PeerIx};
+use knhk_mesh_core::node::TopologyStatus;
+use knhk_mesh_core::peer_registry as core;
+use knhk_mesh_core::peer_registry::PeerView;
+use knhk_mesh_core::rng::Rng;
+use tokio::time::Instant;
+
+use super::Mesh;
+use crate::clock::Clock;
+use crate::error::Stopped;
+
+pub use knhk_mesh_core::peer_registry::{PeerInfo, RegisterError};
+
+/// A peer counts as active if it was heard within this time.
+const ACTIVE: Duration = Duration::from_secs(30);
+
+/// What this node knows about a peer.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Peer {
+    /// The key of the peer.
+    pub id: NodeId,
+    /// Its own name, which others may have as well: see [`Mesh::names`].
+    pub name: String,
+    /// Where to dial it, at most 4 addresses.
+    pub addresses: Vec<SocketAddr>,
+    /// The region of the peer.
+    pub region: String,
+    /// The zone of the peer inside its region.
+    pub zone: String,
+    /// The newest start of its process that is known.
+    pub incarnation: Incarnation,
+    /// The reputation of the peer at this node, from 0.0 to 1.0. It is not shared with other nodes.
+    pub reputation: f32,
+    /// The last contact, or the registration if there was none.
+    pub last_seen: Instant,
+    /// The smoothed round-trip time; `None` if it was never measured.
+    pub latency: Option<Duration>,
+}
+
+impl Peer {
+    fn of(view: &PeerView<'_>, clock: &Clock) -> Self {
+        Peer {
+            id: view.id,
+            name: view.name.into(),
+            addresses: view.addresses.to_vec(),
+            region: view.region.into(),
+            zone: view.zone.into(),
+            incarnation: view.incarnation,
+            reputation: view.reputation,
+            last_seen: clock.instant(view.last_seen),
+            latency: view.latency,
+        }
+    }
+}
+
+/// Why an operation failed. Nothing has changed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RegistryError {
+    /// The peer cannot be registered.
+    #[error(transparent)]
+    Register(#[from] RegisterError),
+    /// There is no such peer; it may have left.
+    #[error("no such peer")]
+    UnknownPeer,
+    /// The node stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+/// The directory of the peers of one node. [`Mesh::peer_registry`] returns it.
+#[derive(Clone, Debug)]
+pub struct PeerRegistry(Mesh);
+
+impl Mesh {
+    /// Every peer, sorted by id.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn peers(&self) -> Result<Vec<Peer>, Stopped> {
+        let mut peers = self.peer_registry().get_all_peers().await?;
+        peers.sort_unstable_by_key(|peer| peer.id);
+        Ok(peers)
+    }
+
+    /// The round-trip times of the linked peers, their latency groups, and why these changed.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn topology(&self) -> Result<TopologyStatus, Stopped> {
+        self.with_node(|task| task.node.topology(task.now)).await
+    }
+
+    /// Returns the directory of peers.
+    #[must_use]
+    pub fn peer_registry(&self) -> PeerRegistry {
+        PeerRegistry(self.clone())
+    }
+}
+
+impl PeerRegistry {
+    /// Adds a peer or updates its addresses, region and zone; an older incarnation changes nothing.
+    ///
+    /// # Errors
+    /// [`RegistryError`].
+    pub async fn register_peer(&self, peer: PeerInfo) -> Result<(), RegistryError> {
+        let registered =
+            self.0.with_node(|task| task.node.registry_mut().register(peer, task.now.mono));
+        registered.await??;
+        Ok(())
+    }
+
+    /// Removes a peer from this node's directory until it is heard of again; until then it does
+    /// not count for the quorum. [`Mesh::deny`] keeps it out for good.
+    ///
+    /// # Errors
+    /// [`RegistryError`].
+    pub async fn deregister_peer(&self, id: &NodeId) -> Result<(), RegistryError> {
+        let id = *id;
+        let known = self.0.with_node(move |task| task.node.registry_mut().forget(&id)).await?;
+        known.then_some(()).ok_or(RegistryError::UnknownPeer)
+    }
+
+    /// Up to `k` peers, each equally likely, without those of low reputation.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn get_random_peers(&self, k: usize) -> Result<Vec<Peer>, Stopped> {
+        let mut rng = self.rng();
+        self.choose(move |registry, into| registry.random(k, &mut rng, into)).await
+    }
+
+    /// Up to `k` peers with the smallest measured latency, without those of low reputation.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn get_nearest_peers(&self, k: usize) -> Result<Vec<Peer>, Stopped> {
+        self.choose(move |registry, into| registry.nearest(k, into)).await
+    }
+
+    /// Up to `k` different peers, four fifths near and one fifth random.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn get_hybrid_peers(&self, k: usize) -> Result<Vec<Peer>, Stopped> {
+        let mut rng = self.rng();
+        self.choose(move |registry, into| registry.hybrid(k, &mut rng, into)).await
+    }
+
+    /// All peers of a region.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn get_peers_by_region(&self, region: &str) -> Result<Vec<Peer>, Stopped> {
+        let region = region.to_owned();
+        self.choose(move |registry, into| registry.by_region(&region, into)).await
+    }
+
+    /// Every peer, in no particular order.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn get_all_peers(&self) -> Result<Vec<Peer>, Stopped> {
+        self.choose(|registry, into| into.extend(registry.all())).await
+    }
+
+    /// One peer; `None` if it is not in the directory.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn get_peer(&self, id: &NodeId) -> Result<Option<Peer>, Stopped> {
+        let id = *id;
+        let found = self.choose(move |registry, into| into.extend(registry.by_id(&id))).await?;
+        Ok(found.into_iter().next())
+    }
+
+    /// Adds `delta` to the reputation of a peer. Returns the new reputation, from 0.0 to 1.0.
+    ///
+    /// # Errors
+    /// [`RegistryError`].
+    pub async fn update_reputation(&self, id: &NodeId, delta: f32) -> Result<f32, RegistryError> {
+        let id = *id;
+        let updated = self.0.with_node(move |task| {
+            let peer = task.node.peer(&id)?;
+            task.node.change_reputation(task.now, peer, delta)
+        });
+        updated.await?.ok_or(RegistryError::UnknownPeer)
+    }
+
+    /// Records a contact with a peer now.
+    ///
+    /// # Errors
+    /// [`RegistryError`].
+    pub async fn touch_peer(&self, id: &NodeId) -> Result<(), RegistryError> {
+        let id = *id;
+        let touched = self.0.with_node(move |task| {
+            let registry = task.node.registry_mut();
+            registry.by_id(&id).is_some_and(|peer| registry.touch(peer, task.now.mono))
+        });
+        touched.await?.then_some(()).ok_or(RegistryError::UnknownPeer)
+    }
+
+    /// Removes the peers that were not heard for `timeout`, and returns their number. They still
+    /// count for the quorum.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn prune_stale_peers(&self, timeout: Duration) -> Result<usize, Stopped> {
+        self.0.with_node(move |task| task.node.registry_mut().prune(task.now.mono - timeout)).await
+    }
+
+    /// How many members of the own region make a quorum: two thirds, rounded up.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn quorum_size(&self) -> Result<usize, Stopped> {
+        self.0
+            .with_node(|task| {
+                let region = &task.node.settings().region;
+                core::quorum(task.node.registry().members_in(region))
+            })
+            .await
+    }
+
+    /// The number of peers; the node itself is not one.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn peer_count(&self) -> Result<usize, Stopped> {
+        self.0.with_node(|task| task.node.registry().count()).await
+    }
+
+    /// The number of peers that were heard in the last 30 seconds.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn active_peer_count(&self) -> Result<usize, Stopped> {
+        self.0
+            .with_node(|task| {
+                let since = task.now.mono - ACTIVE;
+                let registry = task.node.registry();
+                let peers = registry.all().filter_map(|ix| registry.get(ix));
+                peers.filter(|peer| peer.last_seen >= since).count()
+            })
+            .await
+    }
+
+    /// The number of peers whose reputation is below the threshold.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn byzantine_peer_count(&self) -> Result<usize, Stopped> {
+        self.0.with_node(|task| task.node.registry().byzantine_count()).await
+    }
+
+    fn rng(&self) -> Rng {
+        Rng::new(self.0.inner.draws.fetch_add(1, Ordering::Relaxed))
+    }
+
+    async fn choose(
+        &self,
+        choose: impl FnOnce(&mut core::PeerRegistry, &mut Vec<PeerIx>) + Send + 'static,
+    ) -> Result<Vec<Peer>, Stopped> {
+        self.0
+            .with_node(move |task| {
+                let mut chosen = Vec::new();
+                choose(task.node.registry_mut(), &mut chosen);
+                let registry = task.node.registry();
+                let views = chosen.into_iter().filter_map(|ix| registry.get(ix));
+                views.map(|view| Peer::of(&view, task.clock)).collect()
+            })
+            .await
+    }
+}

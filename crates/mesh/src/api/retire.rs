@@ -1,0 +1,155 @@
+//! Retires a member that is gone for good, and finds absent members that keep a name from others.
+
+use std::time::Duration;
+
+use knhk_mesh_core::error::WriteError;
+use knhk_mesh_core::identity::{Keypair, NodeId, Signer};
+use knhk_mesh_core::membership::Presence as Said;
+use knhk_mesh_core::node::NotRetired;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+use super::Mesh;
+use crate::admission::AdmissionError;
+use crate::error::{Stopped, VersionError};
+use crate::members::Presence;
+use crate::protocol::{Answer, Filter, Request};
+
+/// How long a member has to answer, so that it counts as here.
+const ANSWER: Duration = Duration::from_millis(1_500);
+/// How many peers are asked whether they reach it.
+const ASKED: usize = 8;
+
+/// Why a member was not retired. Nothing was changed, unless a variant says otherwise.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RetireError {
+    /// The member answers, or it is this node.
+    #[error("{0} is here, and only a member that is gone can be retired")]
+    Here(String),
+    /// Nothing is known of the node.
+    #[error("this node knows no member with the id {0}")]
+    Unknown(NodeId),
+    /// The mesh has no operator, so nobody may retire members.
+    #[error("this mesh has no operator's key, so nobody can retire a member")]
+    NoKey,
+    /// Members that are here would go on counting the retired one.
+    #[error(transparent)]
+    Version(#[from] VersionError),
+    /// This node may not retire the member, or cannot write.
+    #[error(transparent)]
+    Refused(#[from] NotRetired),
+    /// The node stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+impl Mesh {
+    /// Takes a member that is gone for good out of the mesh. What it wrote stays. It no longer
+    /// counts for the quorum, votes or holds its name, and messages that wait for it go back to
+    /// their senders. Returns when that is on this node's disk, with false if it was no member.
+    ///
+    /// `operator` is needed unless this node is an inviter. To shut out a machine that somebody
+    /// else may control, use [`Mesh::deny`].
+    ///
+    /// # Errors
+    /// [`RetireError`].
+    pub async fn retire(
+        &self,
+        node: NodeId,
+        operator: Option<Keypair>,
+    ) -> Result<bool, RetireError> {
+        let known = self.with_node(move |task| {
+            (task.node.presence(&node), task.node.settings().genesis.admission_key.is_some())
+        });
+        match known.await? {
+            (None, _) => return Err(RetireError::Unknown(node)),
+            (Some(Said::Gone), _) => return Ok(false),
+            (_, false) => return Err(RetireError::NoKey),
+            (Some(_), true) => {}
+        }
+        if node == self.node_id() || self.answers(node).await? {
+            return Err(RetireError::Here(self.names().await?.remove(&node).unwrap_or_default()));
+        }
+        self.check_no_outdated_member_is_here().await?;
+        let (reply, stored) = oneshot::channel();
+        let written = self.with_node(move |task| {
+            if let crate::storage::Health::Failed(fault) = task.effects.health() {
+                return Err(WriteError::DiskFailed(fault).into());
+            }
+            let own = task.transport.trust().operator.clone();
+            let operator = operator.as_ref().or(own.as_deref()).map(|key| key as &dyn Signer);
+            task.node.retire(task.now, node, operator, task.effects)?;
+            task.effects.reply_when_stored(reply, true);
+            Ok::<_, NotRetired>(())
+        });
+        written.await??;
+        match stored.await {
+            Ok(Err(AdmissionError::NotStored(fault))) => {
+                Err(NotRetired::from(WriteError::NotStored(fault)).into())
+            }
+            Ok(Ok(_)) => Ok(true),
+            _ => Err(Stopped.into()),
+        }
+    }
+
+    /// Whether this node has heard that it was retired. It refuses writes from then on.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn is_retired(&self) -> Result<bool, Stopped> {
+        self.with_node(|task| task.node.is_retired(&task.node.id())).await
+    }
+
+    /// Whether `node` answers this node or one of its peers.
+    async fn answers(&self, node: NodeId) -> Result<bool, Stopped> {
+        let mut asking = JoinSet::new();
+        let handle = self.inner.handle.clone();
+        // Nodes of every release answer this request.
+        let request = Request::Agents(Filter::default(), String::new());
+        asking.spawn(async move {
+            matches!(handle.ask(node.0, &request, ANSWER).await, Some(Answer::Agents(_)))
+        });
+        for link in self.links().await?.into_iter().filter(|link| link.node != node).take(ASKED) {
+            let mesh = self.clone();
+            asking.spawn(async move { mesh.survey(&[link.node, node]).await.is_some() });
+        }
+        while let Some(answered) = asking.join_next().await {
+            if matches!(answered, Ok(true)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// An outdated member that is absent is no obstacle. Otherwise two that are gone would keep
+    /// each other in the mesh, and the mesh at their version.
+    async fn check_no_outdated_member_is_here(&self) -> Result<(), RetireError> {
+        let members = self.member_states().await?;
+        let mut versions = self.versions().await?;
+        let is_here =
+            |id: &NodeId| members.iter().any(|m| m.id == *id && m.presence == Presence::Here);
+        versions.members.retain(|id, _| is_here(id));
+        match versions.below(2) {
+            machines if machines.is_empty() => Ok(()),
+            machines => Err(VersionError::Outdated { needed: 2, machines }.into()),
+        }
+    }
+
+    /// What to call the absent members that have this name, in any letter case, if several members
+    /// have it. [`Mesh::retire`] frees the name.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn absent_namesakes(&self, name: &str) -> Result<Vec<String>, Stopped> {
+        let mut members = self.member_states().await?;
+        members.retain(|member| {
+            member.name.split('~').next().is_some_and(|own| own.eq_ignore_ascii_case(name))
+        });
+        if members.len() < 2 {
+            return Ok(Vec::new());
+        }
+        members.retain(|member| member.presence != Presence::Here);
+        Ok(members.into_iter().map(|member| member.name).collect())
+    }
+}

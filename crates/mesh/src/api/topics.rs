@@ -1,0 +1,84 @@
+//! Publishing on topics, and subscribing to them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use knhk_mesh_core::error::WriteError;
+use knhk_mesh_core::messages::Receipt;
+use tokio::sync::oneshot;
+
+use super::Mesh;
+use super::values::key_of;
+use crate::error::Stopped;
+use crate::node_task::Command;
+use crate::node_task::topics::Subscription;
+
+/// # Messages
+///
+/// Agents tell each other things on topics. A topic exists as soon as somebody uses it.
+impl Mesh {
+    /// Publishes a message of at most 64,000 bytes on `topic` (1-255 bytes). Returns when the
+    /// message has its place in the log of this node. If the links cannot keep up, that takes
+    /// longer. Every node keeps the newest messages in memory, up to 4 MiB for each author.
+    ///
+    /// # Errors
+    /// [`WriteError`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let mesh = knhk_mesh::Mesh::builder().join().await?;
+    /// let mut builds = mesh.subscribe("build/*").await?;
+    /// mesh.publish("build/done", "all green").await?;
+    /// if let Some(message) = builds.next().await {
+    ///     let message = message?;
+    ///     println!("{} on {}: {:?}", message.sender, message.topic, message.payload);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn publish(
+        &self,
+        topic: impl AsRef<[u8]>,
+        payload: impl AsRef<[u8]>,
+    ) -> Result<Receipt, WriteError> {
+        let topic = key_of(&topic)?;
+        let payload = Bytes::copy_from_slice(payload.as_ref());
+        let (reply, receipt) = oneshot::channel();
+        let (scope, agent) = (self.scope, self.agent.clone());
+        let command = Command::Publish { topic, payload, scope, agent, reply };
+        self.inner.commands.send(command).await.map_err(|_| WriteError::Stopped)?;
+        receipt.await.unwrap_or(Err(WriteError::Stopped))
+    }
+
+    /// Subscribes to a topic from now on, or to all topics that begin with the text before a final
+    /// `*`. The node's own messages are delivered as well.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn subscribe(&self, topics: impl AsRef<[u8]>) -> Result<Subscription, Stopped> {
+        self.subscribe_from(topics.as_ref(), None).await
+    }
+
+    /// Subscribes like [`Mesh::subscribe`], and first delivers the messages of the last `age` that
+    /// this node keeps, the newest 32 MiB of them at most.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn subscribe_since(
+        &self,
+        topics: impl AsRef<[u8]>,
+        age: Duration,
+    ) -> Result<Subscription, Stopped> {
+        self.subscribe_from(topics.as_ref(), Some(age)).await
+    }
+
+    async fn subscribe_from(
+        &self,
+        topics: &[u8],
+        age: Option<Duration>,
+    ) -> Result<Subscription, Stopped> {
+        let (topics, scope) = (topics.to_vec(), self.scope);
+        self.with_node(move |task| Subscription::begin(task, scope, &topics, age)).await
+    }
+}

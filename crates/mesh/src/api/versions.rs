@@ -1,0 +1,158 @@
+//! The release of each member, and the protocol version of the mesh.
+
+use std::collections::BTreeMap;
+
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::membership::Announced;
+use knhk_mesh_core::node::Node;
+
+use super::Mesh;
+use crate::error::{Stopped, VersionError};
+use crate::members::labels;
+
+/// The versions in a mesh, as one node sees them: [`Mesh::versions`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Versions {
+    /// The protocol version of the mesh. It rises when all members read a higher one, and then
+    /// never falls. A node without seeds and members assumes a new mesh, and so the newest version,
+    /// until it meets an outdated member.
+    pub mesh: u8,
+    /// The members, this node included.
+    pub members: BTreeMap<NodeId, MemberVersion>,
+}
+
+/// What a member runs.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct MemberVersion {
+    /// What to call it: see [`Mesh::names`].
+    pub name: String,
+    /// Its release, such as `0.1.1`.
+    pub release: String,
+    /// The highest protocol version that it reads.
+    pub protocol: u8,
+}
+
+impl Versions {
+    /// Checks that the mesh has moved to the protocol version `needed`. Whatever is replicated and
+    /// new in that version has to be refused until then.
+    ///
+    /// # Errors
+    /// [`VersionError`] names the machines to upgrade.
+    pub fn require(&self, needed: u8) -> Result<(), VersionError> {
+        if self.mesh >= needed {
+            return Ok(());
+        }
+        let machines = self.below(needed);
+        if machines.is_empty() {
+            return Err(VersionError::MeshNotSeen { needed });
+        }
+        Err(VersionError::Outdated { needed, machines })
+    }
+
+    /// The sorted names of the members that do not read the protocol version `version`.
+    #[must_use]
+    pub fn below(&self, version: u8) -> Vec<String> {
+        let outdated = self.members.values().filter(|member| member.protocol < version);
+        let mut names: Vec<String> = outdated.map(|member| member.name.clone()).collect();
+        names.sort_unstable();
+        names
+    }
+
+    /// What keeps the mesh or some of its members from the highest protocol version that any member
+    /// reads, if anything does.
+    #[must_use]
+    pub fn pending(&self) -> Option<VersionError> {
+        let needed = self.members.values().map(|member| member.protocol).max()?;
+        let machines = self.below(needed);
+        if machines.is_empty() {
+            return self.require(needed).err();
+        }
+        Some(VersionError::Outdated { needed, machines })
+    }
+
+    fn of(node: &Node) -> Self {
+        let own = (node.id(), Announced::new(node.mesh_version()));
+        let all: Vec<_> = node.announced_by_members().chain([own]).collect();
+        let name_of = |id: &NodeId| match node.member(id) {
+            Some(member) if *id != node.id() => member.name,
+            _ => node.settings().name.clone(),
+        };
+        let mut names = labels(&Vec::from_iter(all.iter().map(|(id, _)| (*id, name_of(id)))));
+        let members = all.into_iter().map(|(id, Announced { release, protocol, .. })| {
+            let name = names.remove(&id).unwrap_or_default();
+            (id, MemberVersion { name, release, protocol })
+        });
+        Versions { mesh: node.mesh_version(), members: members.collect() }
+    }
+}
+
+impl Mesh {
+    /// The protocol version of the mesh, and the release of each member.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let mesh = knhk_mesh::Mesh::builder().found().join().await?;
+    /// let versions = mesh.versions().await?;
+    /// assert_eq!(versions.mesh, knhk_mesh::PROTOCOL_VERSION);
+    /// assert_eq!(versions.members[&mesh.node_id()].release, knhk_mesh::RELEASE);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn versions(&self) -> Result<Versions, Stopped> {
+        self.with_node(|task| {
+            task.node.update_mesh_version(task.now, task.effects);
+            Versions::of(task.node)
+        })
+        .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+    use crate::node_task::Command;
+
+    fn versions(mesh: u8, protocols: &[u8]) -> Versions {
+        let member = |(i, &protocol): (usize, &u8)| {
+            let name = format!("n{i:02}");
+            (NodeId([i as u8; 32]), MemberVersion { name, release: String::new(), protocol })
+        };
+        Versions { mesh, members: protocols.iter().enumerate().map(member).collect() }
+    }
+
+    #[test]
+    fn what_needs_a_later_version_is_refused_with_the_machines_to_upgrade() {
+        let mixed = versions(1, &[2, 1, 2, 1]);
+        assert_eq!(mixed.require(1), Ok(()));
+        let refusal = mixed.require(2).unwrap_err().to_string();
+        assert_eq!(refusal, "protocol version 2 needs an upgrade of knhk-mesh on n01, n03");
+        let many = versions(1, &[1; 25]).require(2).unwrap_err().to_string();
+        assert!(many.ends_with("n09 and 15 more"), "{many}");
+        assert_eq!(versions(1, &[2, 2]).pending(), Some(VersionError::MeshNotSeen { needed: 2 }));
+        assert_eq!(versions(2, &[2, 2]).pending(), None);
+
+        let joined_later = versions(2, &[2, 1]);
+        assert_eq!(joined_later.require(2), Ok(()));
+        let machines = vec!["n01".into()];
+        assert_eq!(joined_later.pending(), Some(VersionError::Outdated { needed: 2, machines }));
+    }
+
+    #[tokio::test]
+    async fn a_request_of_a_later_version_is_answered() {
+        let ada = Mesh::builder().found().join().await.unwrap();
+        let invitation = ada.invite(Default::default()).await.unwrap();
+        let bob = Mesh::builder().invitation(invitation).join().await.unwrap();
+        let (reply, answer) = oneshot::channel();
+        let request = Command::Request { to: ada.node_id(), body: vec![100, 1, 2].into(), reply };
+        assert!(bob.inner.commands.send(request).await.is_ok());
+        assert_eq!(answer.await.unwrap(), [0][..], "the answer is `No`");
+    }
+}

@@ -1,0 +1,116 @@
+//! Answers the requests of peers, and those that a node sends to itself. Each request gets a task,
+//! in which the feature that it concerns makes the answer.
+//!
+//! ```text
+//!   link ─► node task ─► queue ─► room for this peer? ─► leaders, agents, survey, life ─► answer
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::messages::Call;
+use knhk_mesh_core::messages::sink::Caller;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinSet;
+
+use crate::agents::Agents;
+use crate::dropped::Dropped;
+use crate::leaders::Leaders;
+use crate::node_task::NodeHandle;
+use crate::protocol::{Answer, PAGE, Request};
+use crate::{life, survey};
+
+/// The most requests that wait until they are handled.
+pub(crate) const MAX_REQUESTS: usize = 1_024;
+
+/// A peer has room for one batch of claims in each class, so that no class displaces another.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Class {
+    /// Between voters.
+    Raft,
+    /// A node also sends these on behalf of others.
+    Relayed,
+    Other,
+}
+
+impl Class {
+    const fn of(request: &Request) -> Self {
+        match request {
+            Request::Voter(..) | Request::Join(_) | Request::Stop { .. } => Class::Raft,
+            Request::Survey(_) | Request::HasLeader(_) => Class::Relayed,
+            _ => Class::Other,
+        }
+    }
+}
+
+/// The parts of a node that answer.
+#[derive(Clone)]
+pub(crate) struct Dispatcher {
+    pub(crate) handle: NodeHandle,
+    pub(crate) leaders: Arc<Leaders>,
+    pub(crate) agents: Arc<Agents>,
+}
+
+impl Dispatcher {
+    /// Runs until the node stops, which closes `requests`.
+    pub(crate) async fn serve(self, mut requests: mpsc::Receiver<(Caller, Call)>) {
+        let mut answering = JoinSet::new();
+        let mut rooms: BTreeMap<(NodeId, Class), Arc<Semaphore>> = BTreeMap::new();
+        while let Some((from, Call { id, body, .. })) = requests.recv().await {
+            while answering.try_join_next().is_some() {}
+            rooms.retain(|_, room| room.available_permits() < PAGE);
+            // A later version may have added the request.
+            let request = postcard::from_bytes(&body).or_debug("the request of a peer is unknown");
+            let admitted = request.and_then(|request| {
+                let room = rooms.entry((from.node, Class::of(&request)));
+                let room = Arc::clone(room.or_insert_with(|| Semaphore::new(PAGE).into()));
+                Some((
+                    request,
+                    room.try_acquire_owned().or_debug("a peer has too many open requests")?,
+                ))
+            });
+            let Some((request, place)) = admitted else {
+                // Without an answer, its sender would wait.
+                self.handle.answer(from.node, id, &Answer::No).await;
+                continue;
+            };
+            let this = self.clone();
+            answering.spawn(async move {
+                let answer = this.answer(&from, request).await.unwrap_or(Answer::No);
+                this.handle.answer(from.node, id, &answer).await;
+                drop(place);
+            });
+        }
+        answering.shutdown().await;
+    }
+
+    async fn answer(&self, from: &Caller, request: Request) -> Option<Answer> {
+        let Dispatcher { handle, leaders, agents } = self;
+        let asker = from.node;
+        match request {
+            Request::Agents(filter, after) => {
+                Some(Answer::Agents(agents.page(&filter, &after).await))
+            }
+            Request::Totals => {
+                let totals = handle.with_node(|task| task.node.totals(task.now)).await??;
+                Some(Answer::Totals(totals.encode()))
+            }
+            Request::Survey(path) => survey::ask_along(handle, &path).await.map(Answer::Survey),
+            Request::Holdings => handle
+                .with_node(move |task| life::holdings(task, &asker))
+                .await?
+                .map(Answer::Holdings),
+            Request::Leader(region, query) => leaders.on_query(from, &region, query).await,
+            Request::Seat(region, id) => Some(Answer::Seat(leaders.seat(&region, id))),
+            Request::HasLeader(region) => {
+                leaders.context.has_leader(&region).await.then_some(Answer::Yes)
+            }
+            // Raft tolerates no liars, so the rest is for nodes whose pass allows them to lead.
+            _ if !from.may_lead => None,
+            Request::Join(group) => leaders.on_join(group).await,
+            Request::Voter(id, rpc) => leaders.on_rpc(id, *rpc).await,
+            Request::Stop { region, for_good } => leaders.on_stop(asker.0, &region, for_good).await,
+        }
+    }
+}

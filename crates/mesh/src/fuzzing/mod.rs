@@ -1,0 +1,79 @@
+//! What the fuzz target checks of everything that postcard encodes. It is here because these types
+//! are private.
+
+#[cfg(test)]
+mod vectors;
+
+use std::time::Duration;
+
+use openraft::{Entry, EntryPayload, Vote};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::agents::read_index;
+use crate::leaders::log::{Meta, Owner};
+use crate::leaders::table::Table;
+use crate::protocol::{
+    Agent, Announcement, Answer, Batch, Command, Name, Request, Types, VoterId, encode,
+};
+
+/// The kinds of input, as `vectors.txt` calls them.
+pub const KINDS: [&str; 9] =
+    ["request", "answer", "announcement", "index", "entry", "table", "snapshot", "owner", "vote"];
+
+/// Decodes `bytes` as one of the [`KINDS`], uses the value as a node would, and returns its
+/// encoding; `None` if the bytes are not valid.
+///
+/// # Panics
+/// If the value changes when it is encoded and decoded again.
+#[must_use]
+pub fn decode(kind: &str, bytes: &[u8]) -> Option<Vec<u8>> {
+    match kind {
+        "request" => stable::<Request>(bytes, drop),
+        "answer" => stable::<Answer>(bytes, drop),
+        "announcement" => stable::<Announcement>(bytes, drop),
+        "index" => {
+            let (_, agents) = read_index(bytes, "")?;
+            let counts = &bytes[..bytes.len() - agents.len()];
+            let agents =
+                if agents.is_empty() { Vec::new() } else { stable::<Vec<Agent>>(agents, drop)? };
+            Some([counts, &agents[..]].concat())
+        }
+        "entry" => stable::<Entry<Types>>(bytes, |entry| {
+            if let EntryPayload::Normal(batch) = entry.payload {
+                // A table that is open takes claims, and one that is not takes imports.
+                for is_open in [false, true] {
+                    let mut table = Table::default();
+                    table.is_open = is_open;
+                    table.apply(batch.clone());
+                    exercise(table);
+                }
+            }
+        }),
+        "table" => stable::<Table>(bytes, exercise),
+        "snapshot" => stable::<(Meta, Vec<u8>)>(bytes, drop),
+        "owner" => stable::<Owner>(bytes, drop),
+        "vote" => stable::<Vote<VoterId>>(bytes, drop),
+        _ => None,
+    }
+}
+
+fn stable<T: Serialize + DeserializeOwned>(bytes: &[u8], then: impl FnOnce(T)) -> Option<Vec<u8>> {
+    let value: T = postcard::from_bytes(bytes).ok()?;
+    let encoded = encode(&value);
+    let again = postcard::from_bytes::<T>(&encoded).ok().map(|again| encode(&again));
+    assert_eq!(again.as_ref(), Some(&encoded));
+    then(value);
+    Some(encoded)
+}
+
+/// Reads `table`, moves its claims to a new one, and lets them all expire.
+fn exercise(mut table: Table) {
+    let all = Name { region: String::new(), text: String::new() };
+    table.list(&all, None, Duration::MAX);
+    table.changes(&all, table.changed().saturating_sub(1));
+    let commands = table.export(None, 1).into_iter().map(Command::Import).collect();
+    Table::default().apply(Batch { after: 0, elapsed: Duration::ZERO, commands });
+    table.apply(Batch { after: table.batches, elapsed: Duration::MAX, commands: Vec::new() });
+    assert_eq!(table.next_expiry(), None);
+}

@@ -1,0 +1,265 @@
+//! Holds everything that postcard encodes against the bytes in `vectors.txt`. Postcard writes no
+//! names, so moving a field or a variant, here or in openraft, would change them unnoticed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, UNIX_EPOCH};
+
+use data_encoding::HEXLOWER;
+use openraft::error::{InstallSnapshotError, SnapshotMismatch};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
+    VoteRequest, VoteResponse,
+};
+use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership, StoredMembership, Vote};
+
+use super::decode;
+use crate::agents::index_of;
+use crate::leaders::log::{Meta, Owner};
+use crate::leaders::table::Table;
+use crate::protocol::survey::{Arrival, Report};
+use crate::protocol::{
+    Action, Agent, AgentState, Announcement, Answer, Batch, Command, Filter, GroupId, Holder,
+    Import, Lease, Name, NodeKey, Outcome, Parting, Query, Request, Rpc, Seat, SeatState, Types,
+    encode,
+};
+
+type Samples = Vec<(&'static str, Vec<u8>)>;
+
+const TTL: Duration = Duration::new(30, 500);
+
+fn group() -> GroupId {
+    GroupId { epoch: 2, random: 300, region: "eu".into(), signature: vec![5, 6] }
+}
+
+fn name(text: &str) -> Name {
+    Name { region: "eu".into(), text: text.into() }
+}
+
+fn holder() -> Holder {
+    Holder { node: [1; 32], agent: "ada".into(), nonce: 400 }
+}
+
+fn claim(text: &str, action: Action) -> Command {
+    Command::Claim(name(text), holder(), action)
+}
+
+fn vote() -> Vote<u64> {
+    Vote::new_committed(3, 7)
+}
+
+fn log_id(index: u64) -> LogId<u64> {
+    LogId::new(CommittedLeaderId::new(3, 7), index)
+}
+
+/// Voter 7 is being replaced by voter 8.
+fn members() -> Membership<u64, NodeKey> {
+    let voters = vec![BTreeSet::from([7]), BTreeSet::from([8])];
+    Membership::new(voters, BTreeMap::from([(7, [1; 32]), (8, [2; 32])]))
+}
+
+fn meta() -> Meta {
+    let last_membership = StoredMembership::new(Some(log_id(4)), members());
+    Meta { last_log_id: Some(log_id(9)), last_membership, snapshot_id: "id".into() }
+}
+
+fn entry(payload: EntryPayload<Types>) -> Entry<Types> {
+    Entry { log_id: log_id(10), payload }
+}
+
+fn batch(commands: Vec<Command>) -> Entry<Types> {
+    entry(EntryPayload::Normal(Batch { after: 5, elapsed: TTL, commands }))
+}
+
+/// It has a claim in each state. Voters of two releases have to compute the same table.
+fn table() -> Table {
+    let mut table = Table::default();
+    let first = vec![
+        Command::Import(table.export(None, 1).remove(0)),
+        Command::Appoint("us".into(), 8, [2; 32]),
+        claim("done", Action::Take(TTL)),
+        claim("done", Action::Done),
+        claim("expired", Action::Take(TTL)),
+        claim("released", Action::Take(TTL)),
+        claim("released", Action::Release),
+    ];
+    table.apply(Batch { after: 0, elapsed: TTL, commands: first });
+    table.apply(Batch { after: 1, elapsed: TTL, commands: vec![claim("held", Action::Take(TTL))] });
+    table
+}
+
+fn leases() -> Vec<Lease> {
+    table().list(&name(""), None, Duration::ZERO)
+}
+
+fn import() -> Import {
+    table().export(None, 2).remove(0)
+}
+
+fn agents() -> Vec<Agent> {
+    let agent = |state: AgentState| Agent {
+        state,
+        note: "n".into(),
+        ..Agent::new(state.name(), &["rust"])
+    };
+    AgentState::ALL.map(agent).into()
+}
+
+fn requests() -> Samples {
+    let query = |query| encode(&Request::Leader("eu".into(), query));
+    let rpc = |rpc| encode(&Request::Voter(8, Box::new(rpc)));
+    let append = AppendEntriesRequest {
+        vote: vote(),
+        prev_log_id: Some(log_id(9)),
+        entries: vec![batch(vec![Command::Tick])],
+        leader_commit: Some(log_id(8)),
+    };
+    let snapshot =
+        InstallSnapshotRequest { vote: vote(), meta: meta(), offset: 6, data: vec![9], done: true };
+    let filter = Filter {
+        skill: Some("rust".into()),
+        state: Some(AgentState::Working),
+        region: Some("eu".into()),
+        limit: 200,
+    };
+    vec![
+        ("claim", query(Query::Claim(name("a"), holder(), Action::Take(TTL)))),
+        ("list", query(Query::List(name("a"), Some(name("ab"))))),
+        ("changes", query(Query::Changes(name("a"), Some((group(), 11))))),
+        ("silent", query(Query::Silent)),
+        ("room", query(Query::Room(name(""), [2; 32]))),
+        ("join", encode(&Request::Join(group()))),
+        ("heartbeat", rpc(Rpc::Heartbeat { vote: vote(), has_quorum: false })),
+        ("pre_vote", rpc(Rpc::PreVote(Some(log_id(9))))),
+        ("vote", rpc(Rpc::Vote(VoteRequest::new(Vote::new(4, 7), Some(log_id(9)))))),
+        ("append", rpc(Rpc::Append(append))),
+        ("snapshot", rpc(Rpc::Snapshot(snapshot))),
+        ("found", rpc(Rpc::FoundGroup(import()))),
+        ("agents", encode(&Request::Agents(filter, "ada".into()))),
+        ("totals", encode(&Request::Totals)),
+        ("survey", encode(&Request::Survey(vec![[3; 32]]))),
+        ("seat", encode(&Request::Seat("eu".into(), 8))),
+        ("has_leader", encode(&Request::HasLeader("eu".into()))),
+        ("stop", encode(&Request::Stop { region: "eu".into(), for_good: true })),
+        ("campaign", rpc(Rpc::Campaign(vote()))),
+        ("holdings", encode(&Request::Holdings)),
+    ]
+}
+
+fn answers() -> Samples {
+    let arrival = Arrival {
+        frame: [3; 8],
+        author: [4; 8],
+        via: [5; 8],
+        is_message: true,
+        written_ms: 1_800_000_000_000,
+        after_ms: 12,
+    };
+    let links = vec![([2; 8], false)];
+    let report = Report { root: [1; 8], is_partitioned: true, links, arrivals: vec![arrival] };
+    let mismatch = SnapshotMismatch { expect: ("a", 1).into(), got: ("b", 2).into() };
+    let voted = VoteResponse { vote: vote(), vote_granted: false, last_log_id: Some(log_id(9)) };
+    let seat = |state, announced| Answer::Seat(Seat { state, is_handing_over: true, announced });
+    let all = [
+        ("no", Answer::No),
+        ("yes", Answer::Yes),
+        ("granted", Answer::Outcome(Outcome::Granted(500))),
+        ("applied", Answer::Outcome(Outcome::Applied)),
+        ("taken", Answer::Outcome(Outcome::Taken(Box::new(leases().remove(0))))),
+        ("lost", Answer::Outcome(Outcome::Lost)),
+        ("full", Answer::Outcome(Outcome::Full)),
+        ("elsewhere", Answer::Outcome(Outcome::Elsewhere)),
+        ("leases", Answer::Leases(leases())),
+        ("changes", Answer::Changes(Some(leases()), (group(), 11))),
+        ("silent", Answer::Silent(vec![[2; 32]])),
+        ("room", Answer::Room(3, 300)),
+        ("joined", Answer::Joined(8)),
+        ("heartbeat", Answer::Heartbeat { vote: vote(), applied: Some(log_id(9)) }),
+        ("vote", Answer::Vote(voted)),
+        ("appended", Answer::Append(AppendEntriesResponse::Success)),
+        ("partly", Answer::Append(AppendEntriesResponse::PartialSuccess(Some(log_id(9))))),
+        ("conflict", Answer::Append(AppendEntriesResponse::Conflict)),
+        ("higher_vote", Answer::Append(AppendEntriesResponse::HigherVote(vote()))),
+        ("snapshot", Answer::Snapshot(Ok(InstallSnapshotResponse { vote: vote() }))),
+        ("mismatch", Answer::Snapshot(Err(InstallSnapshotError::SnapshotMismatch(mismatch)))),
+        ("agents", Answer::Agents(agents())),
+        ("totals", Answer::Totals(vec![1, 2])),
+        ("survey", Answer::Survey(report)),
+        ("seat_votes", seat(SeatState::Votes, Some(announcement()))),
+        ("seat_disk", seat(SeatState::Disk, None)),
+        ("seat_copy", seat(SeatState::Copy, None)),
+        ("seat_lost", seat(SeatState::Lost, None)),
+        ("released", Answer::Parting(Parting::Released)),
+        ("no_spare", Answer::Parting(Parting::NoSpare)),
+        ("no_successor", Answer::Parting(Parting::NoSuccessor)),
+        ("holdings", Answer::Holdings([([1; 32], 5), ([2; 32], 6)])),
+    ];
+    all.map(|(name, answer)| (name, encode(&answer))).into()
+}
+
+fn entries() -> Samples {
+    let actions = [Action::Take(TTL), Action::Renew(TTL), Action::Done, Action::Release];
+    let all = [
+        ("blank", entry(EntryPayload::Blank)),
+        ("members", entry(EntryPayload::Membership(members()))),
+        ("claims", batch(actions.map(|action| claim("a", action)).into())),
+        ("appoint", batch(vec![Command::Appoint("us".into(), 8, [2; 32])])),
+        ("import", batch(vec![Command::Import(import())])),
+        ("tick", batch(vec![Command::Tick])),
+    ];
+    all.map(|(name, entry)| (name, encode(&entry))).into()
+}
+
+fn announcement() -> Announcement {
+    let voters = vec![(7, [1; 32]), (8, [2; 32])];
+    Announcement { group: group(), term: (3, 7), index: 4, leader: [1; 32], voters }
+}
+
+fn samples() -> BTreeSet<String> {
+    let created = Some(UNIX_EPOCH + Duration::new(1_800_000_000, 5));
+    let many = (0..65).map(|number| Agent::new(number.to_string(), &["rust"])).collect();
+    let kinds = [
+        ("request", requests()),
+        ("answer", answers()),
+        ("announcement", vec![("two_voters", encode(&announcement()))]),
+        ("index", vec![("few", index_of(agents())), ("many", index_of(many))]),
+        ("entry", entries()),
+        ("table", vec![("empty", encode(&Table::default())), ("each_state", encode(&table()))]),
+        ("snapshot", vec![("row", encode(&(meta(), &encode(&Table::default())[..])))]),
+        ("owner", vec![("row", encode(&Owner { group: group(), id: 7, created }))]),
+        ("vote", vec![("row", encode(&vote()))]),
+    ];
+    let mut lines = BTreeSet::new();
+    for (kind, samples) in kinds {
+        for (name, bytes) in samples {
+            lines.insert(format!("{kind} {name} {}", HEXLOWER.encode(&bytes)));
+        }
+    }
+    lines
+}
+
+fn pinned() -> impl Iterator<Item = &'static str> {
+    include_str!("vectors.txt").lines().filter(|line| !line.starts_with('#'))
+}
+
+#[test]
+fn the_pinned_bytes_are_written() {
+    let pinned: BTreeSet<String> = pinned().map(String::from).collect();
+    let samples = samples();
+    let new = Vec::from_iter(samples.difference(&pinned).map(String::as_str)).join("\n");
+    assert!(samples == pinned, "vectors.txt differs. It lacks these lines:\n{new}\n");
+}
+
+#[test]
+fn the_pinned_bytes_are_read_and_no_flipped_bit_or_cut_in_them_causes_a_panic() {
+    for line in pinned() {
+        let [kind, _, hex] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
+        let whole = HEXLOWER.decode(hex.as_bytes()).unwrap();
+        assert_eq!(decode(kind, &whole).as_ref(), Some(&whole), "{line}");
+        for at in 0..whole.len() {
+            let mut bytes = whole.clone();
+            bytes[at] ^= 1 << (at % 8);
+            assert_ne!(decode(kind, &whole[..at]).as_ref(), Some(&whole), "{line}");
+            let _ = decode(kind, &bytes);
+        }
+    }
+}

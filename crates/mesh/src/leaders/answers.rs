@@ -1,0 +1,76 @@
+//! What the voters of this node answer to the requests of peers. `None` refuses a request.
+
+use std::sync::Arc;
+
+use knhk_mesh_core::messages::sink::Caller;
+use tokio::time::Instant;
+
+use super::log::Owner;
+use super::table::Table;
+use super::voter::Voter;
+use super::{Leaders, claims, lock};
+use crate::dropped::Dropped;
+use crate::protocol::{Answer, GroupId, NodeKey, Query, Rpc, VoterId};
+
+impl Leaders {
+    /// A question of any member to the leader of the group of `region`.
+    pub(crate) async fn on_query(
+        &self,
+        from: &Caller,
+        region: &str,
+        query: Query,
+    ) -> Option<Answer> {
+        let voter = self.find_voter(|owner| owner.group.region == region)?;
+        self.allows(from, region, &query).then_some(())?;
+        Some(voter.on_query(query).await)
+    }
+
+    /// A voter of the group of `region` tells its leader that it is about to stop.
+    pub(crate) async fn on_stop(
+        &self,
+        from: NodeKey,
+        region: &str,
+        for_good: bool,
+    ) -> Option<Answer> {
+        self.find_voter(|owner| owner.group.region == region)?.on_stop(from, for_good).await
+    }
+
+    /// A message of Raft for the voter `id`.
+    pub(crate) async fn on_rpc(&self, id: VoterId, rpc: Rpc) -> Option<Answer> {
+        self.find_voter(|owner| owner.id == id)?.on_rpc(rpc).await
+    }
+
+    /// A leader asks this node to keep a log for `group`.
+    pub(crate) async fn on_join(&self, group: GroupId) -> Option<Answer> {
+        let scope = group.scope();
+        let is_welcome = group.region == self.context.region_of(scope)
+            && self.voter(scope).is_none_or(|voter| voter.log.owner.group <= group)
+            && self.context.accepts(&group)
+            && Instant::now() >= lock(&self.context.moments).stops_until;
+        is_welcome.then_some(())?;
+        let voter = self.join(group, Table::default()).await;
+        Some(Answer::Joined(voter.or_debug("this node cannot become a voter")?.log.owner.id))
+    }
+
+    fn find_voter(&self, wanted: impl Fn(&Owner) -> bool) -> Option<Arc<Voter>> {
+        lock(&self.voters).iter().flatten().find(|voter| wanted(&voter.log.owner)).cloned()
+    }
+
+    /// Whether `from` may put this query to the group of `region`.
+    fn allows(&self, from: &Caller, region: &str, query: &Query) -> bool {
+        let name = match query {
+            Query::Silent => return true,
+            Query::Claim(name, holder, action)
+                if holder.node != from.node.0 || claims::check(name, holder, *action).is_err() =>
+            {
+                return false;
+            }
+            Query::Claim(name, ..) | Query::List(name, _) | Query::Changes(name, _) => name,
+            Query::Room(name, _) => name,
+        };
+        // The group of the mesh decides for regions without a group.
+        let decides = name.region == region
+            || (region.is_empty() && self.context.announced(&name.region).is_none());
+        decides && (name.region.is_empty() || name.region == from.region)
+    }
+}

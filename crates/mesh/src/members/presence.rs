@@ -1,0 +1,126 @@
+//! Whether a member is here or asleep.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use knhk_mesh_core::frame::Slot;
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::partition::WATCH_ALL_UP_TO;
+use knhk_mesh_core::time::WallMs;
+
+use super::{labels, members};
+#[cfg(doc)]
+use crate::api::Mesh;
+use crate::node_task::TaskContext;
+
+/// A member that this node does not watch counts as asleep after this silence.
+const SILENT: Duration = Duration::from_secs(30);
+
+/// A member as this node sees it.
+#[derive(Clone, PartialEq, Debug)]
+pub struct MemberStatus {
+    /// Its key.
+    pub id: NodeId,
+    /// What to call it: see [`Mesh::names`].
+    pub name: String,
+    /// Whether it is this node.
+    pub is_self: bool,
+    /// Whether it answers.
+    pub presence: Presence,
+    /// The address of its link, or the first one at which others reach it.
+    pub address: Option<SocketAddr>,
+    /// The smoothed round-trip time, if it was measured.
+    pub rtt: Option<Duration>,
+}
+
+/// Whether a member answers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Presence {
+    /// It does, or other nodes watch it and do not suspect it.
+    Here,
+    /// It does not: it sleeps, was stopped, or is cut off.
+    Asleep {
+        /// The time since this process last heard it; `None` if that is not known.
+        since: Option<Duration>,
+    },
+}
+
+impl Presence {
+    /// The name in JSON.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Presence::Here => "here",
+            Presence::Asleep { .. } => "asleep",
+        }
+    }
+}
+
+pub(crate) fn member_states(task: &TaskContext<'_>) -> Vec<MemberStatus> {
+    let links = task.effects.links.describe();
+    let describe = |(id, name)| {
+        let is_self = id == task.node.id();
+        let link = links.iter().find(|link| link.node == id);
+        let address = link.map(|link| link.address);
+        let address = address.or_else(|| task.node.addresses_of(&id).first().copied());
+        MemberStatus {
+            id,
+            name,
+            is_self,
+            presence: if is_self { Presence::Here } else { presence(task, &id, link.is_some()) },
+            address: if is_self { task.node.addresses().first().copied() } else { address },
+            rtt: link.and_then(|link| link.rtt),
+        }
+    };
+    let mut members: Vec<MemberStatus> =
+        labels(&members(task.node)).into_iter().map(describe).collect();
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+    members
+}
+
+/// Whether members can be well and yet have no link with this node, which has links with others.
+fn links_only_some(task: &TaskContext<'_>) -> bool {
+    let registry = task.node.registry();
+    let region = &task.node.settings().region;
+    let has_regions = registry.members_in(region) > 1 && registry.members_outside(region) > 2;
+    (has_regions || registry.members() > WATCH_ALL_UP_TO) && !task.effects.links.is_empty()
+}
+
+pub(crate) fn presence(task: &TaskContext<'_>, id: &NodeId, is_linked: bool) -> Presence {
+    let Some(peer) = task.node.peer(id) else {
+        let stopped = task.node.presence(id) == Some(knhk_mesh_core::membership::Presence::Stopped);
+        let record = task.node.store(Scope::Mesh).record(id, Slot::MEMBER).filter(|_| stopped);
+        let ago = |at: WallMs| task.node.mesh_time(task.now).0.saturating_sub(at.0);
+        let since = record.map(|live| Duration::from_millis(ago(live.record.head.hlc.wall())));
+        return Presence::Asleep { since };
+    };
+    // A member that this process never heard was read from the disk or from another member.
+    let heard = task.node.registry().get(peer).filter(|view| view.last_seen > view.registered);
+    let since = heard.map(|view| task.now.mono.since(view.last_seen));
+    if task.node.is_ephemeral(id) {
+        // It keeps links only with lasting members, so only those of its region can miss it.
+        let node = &*task.node;
+        let is_near =
+            node.registry().get(peer).is_some_and(|it| it.region == node.settings().region);
+        let lasting =
+            node.registry().members() - node.registry().uncounted_in(&node.settings().region);
+        let expects_link = is_near && !node.is_ephemeral(&node.id()) && lasting <= WATCH_ALL_UP_TO;
+        return if is_linked || !expects_link {
+            Presence::Here
+        } else {
+            Presence::Asleep { since }
+        };
+    }
+    let is_suspected = task.node.standing(id, task.now).suspected.is_some();
+    if links_only_some(task) && !is_suspected && task.node.reaches(peer, task.now).is_none() {
+        return Presence::Here;
+    }
+    if !is_linked && since.is_none() {
+        return Presence::Asleep { since };
+    }
+    let recent = is_linked || (!is_suspected && since.is_some_and(|since| since <= SILENT));
+    match task.node.reaches(peer, task.now).unwrap_or(recent) {
+        true => Presence::Here,
+        false => Presence::Asleep { since },
+    }
+}

@@ -1,0 +1,105 @@
+//! The causes behind other problems: a wrong clock, an ended pass, a restored folder. Each takes
+//! the place of its symptoms, whose remedies would not help.
+//!
+//! Two clocks that differ do not show which one is wrong. A node takes its own for right if a peer
+//! has agreed with it since it was last set, unless two thirds of the members contradict it now.
+
+use knhk_mesh_core::frame::header::MAX_AHEAD;
+use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::node::{Phase, Status};
+
+use super::{Names, name_of};
+use crate::admission::Doubt;
+use crate::health::Problem;
+use crate::leaders::Leaders;
+use crate::node_task::TaskContext;
+
+/// The most other machines that are named.
+const MOST_NAMED: usize = 8;
+
+pub(super) fn explain(
+    task: &TaskContext<'_>,
+    status: &Status,
+    leaders: &Leaders,
+    names: &Names<'_>,
+    problems: &mut Vec<Problem>,
+) {
+    if !matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready) {
+        return;
+    }
+    let trust = task.transport.trust();
+    let (mut doubts, is_confirmed) = {
+        let doubts = trust.doubts();
+        (doubts.recent(), doubts.is_clock_confirmed)
+    };
+    // Any stranger can dial this node, and anybody can show the old certificates of a member.
+    doubts.retain(|(node, doubt)| {
+        matches!(doubt, Doubt::Clock(_)) == task.effects.links.has(Some(node))
+            && names.contains_key(node)
+    });
+    let correction = task.node.mesh_time(task.now).0.abs_diff(task.now.wall.0);
+    let is_right = is_confirmed && u128::from(correction) <= MAX_AHEAD.as_millis();
+    let own_clock = doubts.iter().filter(|_| !is_right).find_map(|(node, doubt)| match *doubt {
+        Doubt::Clock(ahead_ms) => Some(Problem::Clock { ahead_ms: ahead_ms.saturating_neg() }),
+        Doubt::FarClock(ahead_ms) => Some(Problem::FarClock {
+            ahead_ms: ahead_ms.saturating_neg(),
+            shows: task.now.wall,
+            from: name_of(names, node),
+        }),
+        Doubt::Pass | Doubt::Certificate => None,
+    });
+    let until = trust.pass().map(|pass| pass.terms().until).filter(|at| *at <= task.now.wall);
+    let ended = until.map(|at| Problem::PassEnded { at, shows: task.now.wall });
+    if let Some(cause) = own_clock.or(ended) {
+        problems.retain(|problem| !is_symptom(problem));
+        return problems.insert(0, cause);
+    }
+    let stops_writes = problems.iter().any(|one| matches!(one, Problem::Clock { ahead_ms: 1.. }));
+    if doubts.iter().any(|(_, doubt)| matches!(doubt, Doubt::Clock(_))) {
+        problems.retain(|problem| !matches!(problem, Problem::Clock { .. }));
+    }
+    if !doubts.is_empty() && status.links == 0 {
+        problems.retain(|problem| !matches!(problem, Problem::Refused(_)));
+    }
+    problems.extend(doubts.iter().take(MOST_NAMED).map(|(node, doubt)| {
+        let who = name_of(names, node);
+        match *doubt {
+            Doubt::Clock(ahead_ms) => {
+                Problem::PeerClock { who, ahead_ms, is_exact: true, stops_writes }
+            }
+            Doubt::FarClock(ahead_ms) => {
+                Problem::PeerClock { who, ahead_ms, is_exact: false, stops_writes: false }
+            }
+            Doubt::Pass => Problem::PeerNotAdmitted { who, has_pass: true },
+            Doubt::Certificate => Problem::PeerNotAdmitted { who, has_pass: false },
+        }
+    }));
+    if leaders.is_restored() && problems.iter().any(lacks_leader) {
+        let writes_wait = status.phase == Phase::Recovering;
+        problems.retain(|problem| match problem {
+            Problem::Partitioned { read_only, .. } => *read_only,
+            Problem::Recovering { .. } => false,
+            other => !lacks_leader(other),
+        });
+        let is_of_region = leaders.led_scopes().count() > 1 && !leaders.known(Scope::Mesh).fails();
+        problems.insert(0, Problem::Restored { writes_wait, is_of_region });
+    }
+}
+
+/// Whether the problem follows from being refused by all others.
+fn is_symptom(problem: &Problem) -> bool {
+    lacks_leader(problem)
+        || matches!(
+            problem,
+            Problem::Refused(_)
+                | Problem::Unreached { .. }
+                | Problem::Clock { .. }
+                | Problem::WritesRefused(_)
+                | Problem::Partitioned { read_only: false, .. }
+                | Problem::Ends(_)
+        )
+}
+
+fn lacks_leader(problem: &Problem) -> bool {
+    problem.name() == Problem::NoMajority.name()
+}

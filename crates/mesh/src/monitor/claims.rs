@@ -1,0 +1,70 @@
+//! Whether claims work at this node, and why not.
+
+use std::time::Duration;
+
+use knhk_mesh_core::identity::Scope;
+
+use super::{Names, name_of};
+use crate::health::obstacle::ObstacleKind;
+use crate::health::{Claims, Problem};
+use crate::leaders::Leaders;
+use crate::leaders::probe::Verdict;
+use crate::node_task::TaskContext;
+
+/// For this long, a claim that found no leaders makes their absence a problem.
+const WANTED_FOR: Duration = Duration::from_secs(600);
+/// A failure within this time is taken to last, unless the leader answers at once.
+const JUST: Duration = Duration::from_secs(2);
+
+pub(super) fn have_just_failed(leaders: &Leaders) -> bool {
+    let mut all = leaders.led_scopes().map(|(scope, _)| leaders.known(scope));
+    all.any(|known| known.fails() && known.last.is_some_and(|(_, at)| at.elapsed() < JUST))
+}
+
+/// Whether half of the voters that decide for this node seem to be asleep.
+pub(super) fn lacks_majority(task: &TaskContext<'_>, leaders: &Leaders) -> bool {
+    let own = &task.node.settings().region;
+    let mut groups = leaders.groups();
+    groups.retain(|group| group.region.as_ref().is_none_or(|region| region == own));
+    groups.iter().any(|group| group.lacks_majority(task.node, task.now))
+}
+
+pub(super) fn assess(
+    task: &TaskContext<'_>,
+    leaders: &Leaders,
+    names: &Names<'_>,
+) -> (Claims, Vec<Problem>) {
+    let explained = |scope| {
+        let obstacle = leaders.obstacle(task, scope);
+        let is_plain =
+            matches!(obstacle.kind, ObstacleKind::VotersAbsent | ObstacleKind::NoLeaders);
+        (!is_plain).then_some(Problem::Voters(obstacle))
+    };
+    if leaders.led_scopes().next().is_none() {
+        let mut wanted =
+            Scope::ALL.into_iter().filter_map(|scope| leaders.known(scope).wanted_leaders);
+        // A mesh with passes has had leaders since it was founded, so this node has not met them.
+        return if let Some(problem) = explained(Scope::Mesh) {
+            (Claims::Fail, vec![problem])
+        } else if task.transport.trust().uses_passes() {
+            (Claims::Fail, vec![Problem::NoMajority])
+        } else if wanted.any(|at| at.elapsed() < WANTED_FOR) {
+            (Claims::Off, vec![Problem::NoLeaders])
+        } else {
+            (Claims::Off, Vec::new())
+        };
+    }
+    let failure = leaders.led_scopes().find_map(|(scope, leader)| {
+        match leaders.known(scope).last.map(|(verdict, _)| verdict) {
+            Some(Verdict::Works) => None,
+            Some(Verdict::NotStored) => Some(Problem::ClaimsNotStored(name_of(names, &leader))),
+            Some(Verdict::Silent) => Some(explained(scope).unwrap_or(Problem::NoMajority)),
+            // The first question is on its way.
+            None => lacks_majority(task, leaders).then_some(Problem::NoMajority),
+        }
+    });
+    let claims = if failure.is_some() { Claims::Fail } else { Claims::Work };
+    // The others may vote without this node, but the next failure would stop them.
+    let own_disk = || Scope::ALL.into_iter().find_map(|scope| leaders.own_disk(scope));
+    (claims, Vec::from_iter(failure.or_else(|| own_disk().map(Problem::Voters))))
+}

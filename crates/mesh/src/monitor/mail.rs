@@ -1,0 +1,42 @@
+//! Whether direct messages arrive. Those for an absent member wait, which is no problem.
+
+use std::time::Duration;
+
+use super::{Names, name_of};
+use crate::health::{Problem, Undelivered};
+use crate::members::{Presence, presence};
+use crate::node_task::TaskContext;
+
+/// Mail for a member that is here is stuck if nothing was delivered for this long.
+const STUCK_AFTER: Duration = Duration::from_secs(10);
+/// The same if this node does not watch the member. By then, the link with one that crashed has
+/// ended, also with the longest idle timeout.
+const UNWATCHED_STUCK_AFTER: Duration = Duration::from_secs(65);
+/// The most receivers that get a problem of their own.
+const MOST_NAMED: usize = 10;
+
+pub(super) fn assess(
+    task: &TaskContext<'_>,
+    names: &Names<'_>,
+) -> (Vec<Undelivered>, Vec<Problem>) {
+    let (mut all, mut problems) = (Vec::new(), Vec::new());
+    for backlog in task.node.outbox().backlogs() {
+        let (to, name) = (backlog.to, name_of(names, &backlog.to));
+        let is_self = to == task.node.id();
+        let is_linked = is_self || task.effects.links.has(Some(&to));
+        // Nobody watches an ephemeral member, so only a link shows that it is here.
+        let may_be_here = is_linked || !task.node.is_ephemeral(&to);
+        let is_here = is_self || (may_be_here && presence(task, &to, is_linked) == Presence::Here);
+        let is_watched = task.node.peer(&to).and_then(|peer| task.node.reaches(peer, task.now));
+        let patience = if is_watched.is_some() { STUCK_AFTER } else { UNWATCHED_STUCK_AFTER };
+        let since = task.now.mono.since(backlog.since);
+        if is_here && backlog.is_inbox_full {
+            problems.push(Problem::InboxFull(name.clone()));
+        } else if is_here && since >= patience {
+            problems.push(Problem::MailStuck { to: name.clone(), since, is_linked });
+        }
+        all.push(Undelivered { to, name, messages: backlog.messages, is_here });
+    }
+    problems.truncate(MOST_NAMED);
+    (all, problems)
+}

@@ -1,0 +1,144 @@
+//! Finds out the health of a node from all its parts (ADR 0059).
+//!
+//! ```text
+//!   the state of the node, its last writes ──> writes.rs ──────┐
+//!   its last claims, the leader's answer ────> claims.rs ──────┤
+//!   the outbox ──────────────────────────────> mail.rs ────────┼─> Health, with its problems
+//!   slots, mail, claims, agents ─────────────> quotas.rs ──────┤
+//!   pass, certificates ──────────────────────> credentials.rs ─┘
+//! ```
+
+mod causes;
+mod claims;
+mod credentials;
+mod mail;
+mod quotas;
+mod writes;
+
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::node::Phase;
+use knhk_mesh_core::partition::WATCH_ALL_UP_TO;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+
+use crate::agents::Agents;
+#[cfg(doc)]
+use crate::api::Mesh;
+use crate::health::{Health, Problem};
+use crate::leaders::Leaders;
+use crate::members::{labels, members};
+use crate::node_task::observer::Services;
+use crate::node_task::{NodeHandle, TaskContext};
+use crate::protocol::Group;
+
+/// [`Mesh::health`] does not ask a leader that has answered within this time.
+const FRESH: Duration = Duration::from_millis(500);
+/// How long it waits for the leader, and how long if claims have just failed.
+const PATIENCE: Duration = Duration::from_secs(1);
+const PATIENCE_AFTER_FAILURE: Duration = Duration::from_millis(250);
+/// [`Mesh::recent_health`] asks a leader that works this often at most.
+const ASK_EVERY: Duration = Duration::from_secs(5);
+/// The same for each member of a large mesh, so that a leader gets ten questions a second.
+const ASK_EVERY_PER_MEMBER: Duration = Duration::from_millis(100);
+/// How often an observer is told.
+const TELL_EVERY: Duration = Duration::from_secs(1);
+
+/// The names of the members. There may be thousands, so they are listed only if one is needed.
+type Names<'a> =
+    LazyCell<BTreeMap<NodeId, String>, Box<dyn FnOnce() -> BTreeMap<NodeId, String> + 'a>>;
+
+fn name_of(names: &Names<'_>, node: &NodeId) -> String {
+    names.get(node).cloned().unwrap_or_else(|| node.short())
+}
+
+/// What the health of a node depends on, outside its task.
+pub(crate) struct Monitor {
+    leaders: Arc<Leaders>,
+    agents: Arc<Agents>,
+    /// The places for the streams of a gateway, and their number.
+    pub(crate) streams: OnceLock<(Arc<Semaphore>, usize)>,
+}
+
+impl Services for Monitor {
+    fn agents(&self) -> usize {
+        self.agents.count()
+    }
+
+    fn groups(&self) -> Vec<Group> {
+        self.leaders.groups()
+    }
+}
+
+impl Monitor {
+    pub(crate) fn new(leaders: Arc<Leaders>, agents: Arc<Agents>) -> Arc<Self> {
+        Arc::new(Monitor { leaders, agents, streams: OnceLock::new() })
+    }
+
+    /// Asks the leaders, and waits a short time for their answers.
+    pub(crate) async fn ask_leaders(&self) {
+        let has_failed = claims::have_just_failed(&self.leaders);
+        let patience = if has_failed { PATIENCE_AFTER_FAILURE } else { PATIENCE };
+        self.leaders.probe(FRESH, |_| true);
+        // Without an answer in time, the last one counts.
+        let _ = timeout(patience, self.leaders.probed()).await;
+    }
+
+    /// Tells the observer the health until the node stops.
+    pub(crate) async fn tell_observer(self: Arc<Self>, handle: NodeHandle) -> Option<()> {
+        loop {
+            let monitor = Arc::clone(&self);
+            let told = handle.with_node(move |task| {
+                let health = monitor.recent(task);
+                task.effects.observe(|observer| observer.health(&health));
+            });
+            told.await?;
+            sleep(TELL_EVERY).await;
+        }
+    }
+
+    /// Asks the leaders if that is due, and returns the health without their answers.
+    pub(crate) fn recent(&self, task: &mut TaskContext<'_>) -> Health {
+        let members = u32::try_from(task.node.registry().members()).unwrap_or(u32::MAX);
+        let is_in_doubt = claims::lacks_majority(task, &self.leaders);
+        let fresh = if is_in_doubt { ASK_EVERY } else { ASK_EVERY_PER_MEMBER * members };
+        // A leader has no room for a link with each node of a large mesh.
+        let may_dial = is_in_doubt || members as usize <= WATCH_ALL_UP_TO;
+        self.leaders.probe(fresh.max(ASK_EVERY), |leader| {
+            may_dial || *leader == task.node.id() || task.effects.links.has(Some(leader))
+        });
+        self.assess(task)
+    }
+
+    pub(crate) fn assess(&self, task: &mut TaskContext<'_>) -> Health {
+        let status = task.node.status(task.now);
+        let slots = Scope::ALL.map(|scope| task.node.slots_in_use(task.now, scope));
+        let task = &*task;
+        let names: Names<'_> = LazyCell::new(Box::new(|| labels(&members(task.node))));
+        let (claims, of_claims) = claims::assess(task, &self.leaders, &names);
+        let mut problems = writes::problems(task, &status, claims, &names);
+        problems.extend(of_claims.into_iter().filter(|_| !task.node.is_retired(&status.node)));
+        let (undelivered, of_mail) = mail::assess(task, &names);
+        problems.extend(of_mail.into_iter().filter(|_| status.phase == Phase::Ready));
+        let quotas = quotas::all(task, slots, self, &undelivered);
+        problems
+            .extend(quotas.iter().filter(|quota| quota.is_short()).cloned().map(Problem::Quota));
+        let credentials = credentials::all(task, &names);
+        problems.extend(credentials.iter().filter(|one| one.ends_soon).cloned().map(Problem::Ends));
+        // A cause may replace the problems that it explains.
+        let writes_stop = problems.iter().any(Problem::stops_writes);
+        causes::explain(task, &status, &self.leaders, &names, &mut problems);
+        let is_refused = problems
+            .iter()
+            .any(|problem| matches!(problem, Problem::Refused(_) | Problem::PassEnded { .. }));
+        let takes_part = matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready)
+            && !task.node.is_retired(&status.node);
+        let can_write = takes_part && !writes_stop && !problems.iter().any(Problem::stops_writes);
+        let is_member = takes_part && !is_refused;
+        Health { is_member, can_write, claims, undelivered, quotas, credentials, problems }
+    }
+}

@@ -1,0 +1,98 @@
+//! Whether this node is a member and can write, and why not.
+
+use std::time::Duration;
+
+use knhk_mesh_core::config::Mode;
+use knhk_mesh_core::frame::header::MAX_AHEAD;
+use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::node::{Phase, Status};
+use knhk_mesh_core::partition::PartitionStatus;
+
+use super::{Names, name_of};
+use crate::health::{Claims, Problem};
+use crate::node_task::TaskContext;
+use crate::storage;
+
+/// A disk that has not answered for this long is stalled.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
+/// For this long, a refused write counts, unless a later one succeeds.
+const REFUSAL_COUNTS: Duration = Duration::from_secs(5);
+
+/// How many members a problem names.
+const MOST_NAMED: usize = 10;
+
+pub(super) fn problems(
+    task: &TaskContext<'_>,
+    status: &Status,
+    claims: Claims,
+    names: &Names<'_>,
+) -> Vec<Problem> {
+    let mut problems = Vec::from_iter(match status.phase {
+        _ if task.node.is_retired(&status.node) => Some(Problem::Retired),
+        Phase::Denied => Some(Problem::Removed),
+        Phase::Convicted => Some(Problem::Convicted),
+        Phase::KeyInUse => Some(Problem::KeyInUse),
+        Phase::Recovering | Phase::Starting | Phase::Ready | Phase::Left => None,
+    });
+    let takes_part = problems.is_empty();
+    let dialler = &task.effects.dialler;
+    let is_alone = || status.links == 0 && status.members == 1 && names.len() == 1;
+    // The seed of a node whose other members have all left is one of them.
+    let has_met_others = task.node.store(Scope::Mesh).author_count() > 1;
+    if takes_part && status.links == 0 {
+        let unreached = dialler.seeds().into_iter().find_map(|seed| {
+            let why = seed.failure?.to_string();
+            Some(Problem::Unreached { seed: seed.seed, why })
+        });
+        let refused = dialler.refused_by().map(Problem::Refused);
+        problems.extend(refused.or(unreached.filter(|_| is_alone() && !has_met_others)));
+    }
+    problems.extend(dialler.other_versions().map(|(addr, other)| {
+        let name = other.node.and_then(|node| names.get(&node));
+        let who = name.map_or_else(|| addr.to_string(), |name| format!("{name} ({addr})"));
+        Problem::OtherVersion { who, theirs: other.version }
+    }));
+    let skew = task.node.clock_skew_ms(task.now).unwrap_or(0);
+    if u128::from(skew.unsigned_abs()) > MAX_AHEAD.as_millis() {
+        problems.push(Problem::Clock { ahead_ms: skew });
+    } else if let Some((why, at)) = &task.effects.writes.refused
+        && at.elapsed() < REFUSAL_COUNTS
+    {
+        problems.push(Problem::WritesRefused(why.clone()));
+    }
+    if status.phase == Phase::Recovering {
+        problems.push(Problem::Recovering { is_alone: is_alone() && dialler.seeds().is_empty() });
+    }
+    problems.extend(
+        not_counted(task, status, names).or(partition(status, claims)).filter(|_| takes_part),
+    );
+    problems.extend(disk(task));
+    problems
+}
+
+fn not_counted(task: &TaskContext<'_>, status: &Status, names: &Names<'_>) -> Option<Problem> {
+    (task.node.is_returning() && status.partition != PartitionStatus::Healthy).then(|| {
+        let awaited = task.node.counted_members().take(MOST_NAMED);
+        Problem::NotCounted(Vec::from_iter(awaited.map(|id| name_of(names, &id))).join(", "))
+    })
+}
+
+fn partition(status: &Status, claims: Claims) -> Option<Problem> {
+    let read_only = status.mode == Mode::ReadOnly;
+    match status.partition {
+        // If writes and claims work, the others are merely absent.
+        PartitionStatus::Partitioned { reachable, required } => (read_only
+            || claims != Claims::Work)
+            .then_some(Problem::Partitioned { reachable, required, read_only }),
+        PartitionStatus::Recovering => read_only.then_some(Problem::CatchingUp),
+        PartitionStatus::Healthy => None,
+    }
+}
+
+fn disk(task: &TaskContext<'_>) -> Option<Problem> {
+    if let storage::Health::Failed(fault) = task.effects.health() {
+        return Some(Problem::Disk(fault));
+    }
+    let silence = task.effects.writes.disk_silent?.elapsed();
+    (silence >= STALLED_AFTER).then_some(Problem::DiskStalled(silence))
+}

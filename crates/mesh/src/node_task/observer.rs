@@ -1,0 +1,122 @@
+//! What a node does, for those who export it. The crate `knhk-mesh-telemetry` has an [`Observer`]
+//! for OpenTelemetry and Prometheus. A node without one measures nothing.
+
+use std::time::Duration;
+
+use knhk_mesh_core::error::WriteError;
+use knhk_mesh_core::frame::Verified;
+use knhk_mesh_core::identity::{PeerIx, Scope};
+use knhk_mesh_core::messages::{Lane, Message};
+use knhk_mesh_core::node::Node;
+use knhk_mesh_core::telemetry::{Event, Operation};
+use knhk_mesh_core::time::Now;
+use knhk_mesh_core::topics::Delivery;
+
+use super::Effects;
+#[cfg(doc)]
+use crate::api::Mesh;
+use crate::protocol::{ClaimError, Group};
+use crate::storage::Health;
+use crate::transport::{Traffic, Transport};
+
+/// Follows one node. It is called in the node's task, so it has to return at once.
+pub trait Observer: Send + Sync {
+    /// The core reported an event.
+    fn event(&mut self, event: Event);
+    /// An operation begins.
+    fn begin(&mut self, operation: Operation);
+    /// The operation has ended.
+    fn end(&mut self, operation: Operation);
+    /// The trace id and span id for a new record with a payload of `len` bytes, if it is sampled.
+    fn trace(&mut self, scope: Scope, len: usize) -> Option<[u8; 24]>;
+    /// A message is sent to this many peers.
+    fn sent(&mut self, peers: usize, lane: Lane, message: &Message);
+    /// A control message has arrived.
+    fn received(&mut self, lane: Lane, message: &Message);
+    /// A signed message has arrived, and is checked next.
+    fn frame_arrived(&mut self, lane: Lane);
+    /// That message was verified, and the node has handled it.
+    fn frame_handled(&mut self, frame: &Handled<'_>);
+    /// A write or a message was acknowledged or refused.
+    fn written(&mut self, result: Result<(), &WriteError>);
+    /// Messages on topics were given to the subscribers.
+    fn delivered(&mut self, delivery: &Delivery);
+    /// A QUIC handshake that this node began has succeeded.
+    fn connected(&mut self, took: Duration);
+    /// A request about a claim has ended, as in [`Mesh::act_on_claim`].
+    fn claimed(&mut self, result: &Result<Option<u64>, ClaimError>, took: Duration);
+    /// The task has handled what was ready. Timers cause this about once a second at least.
+    fn turn(&mut self, node: &mut Node, now: Now, shell: &Shell<'_>);
+    /// The health of the node, once a second.
+    fn health(&mut self, _health: &crate::health::Health) {}
+}
+
+/// A signed message that a node has handled.
+pub struct Handled<'a> {
+    /// The node.
+    pub node: &'a Node,
+    /// When the message arrived.
+    pub now: Now,
+    /// The peer that sent it.
+    pub via: PeerIx,
+    /// Its lane.
+    pub lane: Lane,
+    /// The message.
+    pub message: &'a Verified,
+    /// Whether one of its records has a trace context.
+    pub is_traced: bool,
+}
+
+/// What an observer is shown of the layers above the node's task.
+pub(crate) trait Services: Send + Sync {
+    fn agents(&self) -> usize;
+    fn groups(&self) -> Vec<Group>;
+}
+
+/// The parts of a node outside the core.
+pub struct Shell<'a> {
+    pub(crate) effects: &'a Effects,
+    pub(crate) services: &'a dyn Services,
+    /// The transport.
+    pub transport: &'a Transport,
+    /// The number of received batches that wait for the node.
+    pub unread: usize,
+}
+
+impl Shell<'_> {
+    /// The traffic of all links since the start.
+    #[must_use]
+    pub fn traffic(&self) -> Traffic {
+        self.effects.links.traffic()
+    }
+
+    /// The number of messages that wait in the lanes of all links.
+    #[must_use]
+    pub fn unsent(&self) -> usize {
+        self.effects.links.unsent()
+    }
+
+    /// The state of the disk.
+    #[must_use]
+    pub fn disk(&self) -> Health {
+        self.effects.health()
+    }
+
+    /// The size of the file with the records of others.
+    #[must_use]
+    pub fn disk_bytes(&self) -> u64 {
+        self.effects.others.as_ref().map_or(0, |others| others.status().bytes)
+    }
+
+    /// The number of attached agents.
+    #[must_use]
+    pub fn agents(&self) -> usize {
+        self.services.agents()
+    }
+
+    /// The groups of leaders, as in [`Mesh::leaders`].
+    #[must_use]
+    pub fn groups(&self) -> Vec<Group> {
+        self.services.groups()
+    }
+}

@@ -1,0 +1,183 @@
+//! Seeds are the first addresses that a node dials. Names are resolved again while the node runs,
+//! because their addresses can change.
+//!
+//! ```text
+//!   "seed.example:9000" ── lookup ──> addresses ──> dialler
+//!                            ^── pause: 30 s, after a failure 0.5 s .. 30 s
+//! ```
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use knhk_mesh_core::config::OutOfRange;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use super::NodeHandle;
+use crate::transport::DialError;
+
+/// The pause after a successful lookup.
+const LOOK_AGAIN: Duration = Duration::from_secs(30);
+/// The first pause after a failed lookup. It is doubled up to [`LOOK_AGAIN`].
+const FIRST_PAUSE: Duration = Duration::from_millis(500);
+/// A lookup that takes longer has failed.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most addresses of one name.
+const MAX_OF_ONE: usize = 8;
+
+/// The state of a seed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SeedStatus {
+    /// The address; for a name that was not found, `host:port` as it was given.
+    pub seed: String,
+    /// Why the last dial failed; `None` if it succeeded or none has ended.
+    pub failure: Option<DialError>,
+}
+
+/// Whether `seed` is `host:port`.
+pub(crate) fn check(seed: &str) -> Result<(), OutOfRange> {
+    let parts = seed.rsplit_once(':');
+    if parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) {
+        return Ok(());
+    }
+    Err(OutOfRange { key: "seed", value: format!("{seed:?}"), allowed: "host:port" })
+}
+
+/// Resolves the seeds of a node until it is dropped.
+#[derive(Debug)]
+pub(crate) struct SeedResolver(JoinHandle<Option<()>>);
+
+impl SeedResolver {
+    /// Starts to resolve `seeds` for a node that listens at `local`.
+    pub(crate) fn start(handle: NodeHandle, local: SocketAddr, seeds: Vec<String>) -> Self {
+        SeedResolver(tokio::spawn(resolve(
+            handle,
+            local,
+            seeds.into_iter().map(Seed::new).collect(),
+        )))
+    }
+}
+
+impl Drop for SeedResolver {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+async fn resolve(handle: NodeHandle, local: SocketAddr, mut seeds: Vec<Seed>) -> Option<()> {
+    update_dialler(&handle, &seeds).await?;
+    loop {
+        for i in 0..seeds.len() {
+            if seeds[i].is_name && seeds[i].look_up(local).await {
+                update_dialler(&handle, &seeds).await?;
+            }
+        }
+        let names = seeds.iter().filter(|seed| seed.is_name);
+        tokio::time::sleep(names.map(Seed::pause).min()?).await;
+    }
+}
+
+/// Gives the dialler the current addresses.
+async fn update_dialler(handle: &NodeHandle, seeds: &[Seed]) -> Option<()> {
+    let addresses: Vec<SocketAddr> = seeds.iter().flat_map(|seed| seed.addresses.clone()).collect();
+    let unknown = seeds.iter().filter(|seed| seed.addresses.is_empty());
+    let unknown = unknown.map(|seed| SeedStatus {
+        seed: seed.text.clone(),
+        failure: seed.failure.clone().map(DialError::NotFound),
+    });
+    let unknown = unknown.collect();
+    handle
+        .with_node(move |task| {
+            task.effects.dialler.set_seeds(&addresses, Instant::now());
+            task.effects.dialler.unknown = unknown;
+        })
+        .await
+}
+
+struct Seed {
+    text: String,
+    is_name: bool,
+    /// The addresses of the last successful lookup.
+    addresses: Vec<SocketAddr>,
+    /// Why the last lookup failed.
+    failure: Option<String>,
+    failures: u32,
+}
+
+impl Seed {
+    fn new(text: String) -> Self {
+        let addresses: Vec<SocketAddr> = text.parse().into_iter().collect();
+        Seed { is_name: addresses.is_empty(), text, addresses, failure: None, failures: 0 }
+    }
+
+    /// Resolves the name for a node that listens at `local`. Returns whether the result changed.
+    async fn look_up(&mut self, local: SocketAddr) -> bool {
+        let before = (self.addresses.clone(), self.failure.take());
+        let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(&self.text)).await;
+        match found {
+            Ok(Ok(found)) => {
+                // An IPv4 socket cannot reach IPv6 addresses.
+                let reached = |address: &SocketAddr| address.is_ipv4() || local.is_ipv6();
+                let mut addresses: Vec<SocketAddr> = found.filter(reached).collect();
+                addresses.sort_unstable();
+                addresses.dedup();
+                addresses.truncate(MAX_OF_ONE);
+                if addresses.is_empty() {
+                    self.failure = Some("it has no address that this node reaches".into());
+                } else {
+                    self.addresses = addresses;
+                }
+            }
+            Ok(Err(error)) => self.failure = Some(error.to_string()),
+            Err(_) => {
+                self.failure = Some(format!("no answer within {} s", LOOKUP_TIMEOUT.as_secs()));
+            }
+        }
+        self.failures = if self.failure.is_some() { self.failures.saturating_add(1) } else { 0 };
+        (&self.addresses, &self.failure) != (&before.0, &before.1)
+    }
+
+    fn pause(&self) -> Duration {
+        match self.failures {
+            0 => LOOK_AGAIN,
+            failures => FIRST_PAUSE.saturating_mul(1 << (failures - 1).min(16)).min(LOOK_AGAIN),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Mesh;
+
+    #[tokio::test]
+    async fn a_name_is_resolved_and_an_unknown_one_is_reported() {
+        let ada = Mesh::builder().join().await.unwrap();
+        let good = format!("localhost:{}", ada.local_addr().port());
+        let bob = Mesh::builder().seed(good).seed("no-such-name.invalid:1").join().await.unwrap();
+        let seeds = loop {
+            let seeds = bob.network().await.unwrap().seeds;
+            if !bob.links().await.unwrap().is_empty() && seeds.iter().any(|s| s.failure.is_some()) {
+                break seeds;
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        };
+        assert_eq!(seeds[0], SeedStatus { seed: ada.local_addr().to_string(), failure: None });
+        assert_eq!(seeds[1].seed, "no-such-name.invalid:1");
+        assert!(matches!(seeds[1].failure, Some(DialError::NotFound(_))));
+        ada.close().await;
+        bob.close().await;
+    }
+
+    #[test]
+    fn failures_make_the_pause_longer_up_to_the_regular_one() {
+        let mut seed = Seed::new("a:1".into());
+        assert_eq!(seed.pause(), LOOK_AGAIN);
+        let mut pauses = (1..40).map(|failures| {
+            seed.failures = failures;
+            seed.pause()
+        });
+        assert_eq!(pauses.next(), Some(FIRST_PAUSE));
+        assert_eq!(pauses.last(), Some(LOOK_AGAIN));
+    }
+}

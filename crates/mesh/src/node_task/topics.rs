@@ -1,0 +1,338 @@
+//! Messages on topics. The node task copies each message once and puts it into the queues of the
+//! subscriptions that match. The memory of a subscription is bounded.
+//!
+//! ```text
+//!   node task ── frame ──> [ at most 32 MiB ] ── next() ──> Message
+//!                              '── overflow: the oldest are dropped, then `Missed`
+//! ```
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_core::Stream;
+use knhk_mesh_core::crdt::Key;
+use knhk_mesh_core::frame::header::MAX_AHEAD;
+use knhk_mesh_core::identity::{Incarnation, NodeId, Scope, Seq};
+use knhk_mesh_core::time::{Hlc, WallMs};
+use knhk_mesh_core::topics::{Delivery, Published, for_each};
+
+use super::TaskContext;
+
+/// The most bytes that wait for a subscriber. A node that was away gets the whole log of an author
+/// at once, and short messages take several times as much memory in the queue as in the log.
+const CAPACITY: usize = 32 << 20;
+/// What a waiting message takes besides its topic and content.
+const MESSAGE_COST: usize = 160;
+
+/// A message that an agent published on a topic. Its sender is verified. Its content is whatever
+/// the sender wrote, so a language model should treat it as untrusted input.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Message {
+    /// The topic.
+    pub topic: Key,
+    /// The content.
+    pub payload: Bytes,
+    /// The node that signed the message.
+    pub sender: NodeId,
+    /// The agent of that node which published it; empty if it was the node itself.
+    pub agent: String,
+    /// When it was published.
+    pub time: Hlc,
+    /// The start of the sender in which it was published.
+    pub incarnation: Incarnation,
+    /// The position among the messages that the sender published in this start and scope, on any
+    /// topic.
+    pub seq: Seq,
+}
+
+/// Why a subscription has no message to deliver.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum SubscribeError {
+    /// Messages are missing at this point. The subscription continues.
+    #[error("{messages} messages were missed{}", match author {
+        Some(author) => format!(": these messages of {author}, on any topic, did not arrive"),
+        None => ", because more than 32 MiB waited to be read".into(),
+    })]
+    Missed {
+        /// Their author, if they did not arrive in time. `None` if they were read too slowly.
+        author: Option<NodeId>,
+        /// Their number. It includes all topics if there is an author.
+        messages: u64,
+    },
+    /// The node stopped, and the subscription has ended.
+    #[error("the node stopped")]
+    Stopped,
+}
+
+impl Message {
+    /// Copies a message out of its frame, which may be much larger.
+    fn copy(message: &Published<'_>) -> Option<Self> {
+        let both = Bytes::from([message.topic, message.payload].concat());
+        Some(Message {
+            topic: Key::new(both.slice(..message.topic.len())).ok()?,
+            payload: both.slice(message.topic.len()..),
+            sender: message.author,
+            agent: message.agent.into(),
+            time: message.hlc,
+            incarnation: message.incarnation,
+            seq: message.seq,
+        })
+    }
+}
+
+/// Messages on some topics: a [`Stream`] that ends after [`SubscribeError::Stopped`]. What a node
+/// published since its start is delivered in order.
+///
+/// Dropping the subscription ends it; it does not keep the node running.
+pub struct Subscription(Arc<Queue>);
+
+impl Subscription {
+    /// Subscribes to `topics`. With an `age`, the messages of that time come first.
+    pub(crate) fn begin(
+        task: &mut TaskContext<'_>,
+        scope: Scope,
+        topics: &[u8],
+        age: Option<Duration>,
+    ) -> Self {
+        let pattern = Pattern::new(topics);
+        let replays = age.is_some();
+        // Repair brings a new node old messages, which are skipped. The clock of a sender may
+        // be behind by MAX_AHEAD.
+        let age = age.unwrap_or(MAX_AHEAD).as_millis();
+        let now = task.node.mesh_time(task.now).0;
+        let since = WallMs(now.saturating_sub(u64::try_from(age).unwrap_or(u64::MAX)));
+        let queue = Arc::new(Queue { since, state: Mutex::default() });
+        if replays {
+            queue.replay(&pattern, task.node.topics(scope).kept());
+        }
+        task.effects.subscribers.add(scope, pattern, &queue);
+        Subscription(queue)
+    }
+
+    /// Waits for the next message; `None` after [`SubscribeError::Stopped`]. Cancel safe: no
+    /// message is lost if the future is dropped.
+    pub async fn next(&mut self) -> Option<Result<Message, SubscribeError>> {
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+}
+
+impl Stream for Subscription {
+    type Item = Result<Message, SubscribeError>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let mut state = self.0.lock();
+        if state.dropped > 0 {
+            let messages = std::mem::take(&mut state.dropped);
+            return Poll::Ready(Some(Err(SubscribeError::Missed { author: None, messages })));
+        }
+        if let Some(item) = state.items.pop_front() {
+            state.size -= cost(&item);
+            return Poll::Ready(Some(Arc::unwrap_or_clone(item)));
+        }
+        if state.has_ended {
+            return Poll::Ready(None);
+        }
+        state.waker = Some(context.waker().clone());
+        Poll::Pending
+    }
+}
+
+impl fmt::Debug for Subscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Subscription({} waiting)", self.0.lock().items.len())
+    }
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Pattern {
+    Topic(Bytes),
+    Prefix(Bytes),
+}
+
+impl Pattern {
+    fn new(text: &[u8]) -> Self {
+        match text.strip_suffix(b"*") {
+            Some(prefix) => Pattern::Prefix(Bytes::copy_from_slice(prefix)),
+            None => Pattern::Topic(Bytes::copy_from_slice(text)),
+        }
+    }
+
+    fn matches(&self, topic: &[u8]) -> bool {
+        match self {
+            Pattern::Topic(only) => topic == only,
+            Pattern::Prefix(prefix) => topic.starts_with(prefix),
+        }
+    }
+}
+
+type Item = Result<Message, SubscribeError>;
+
+fn cost(item: &Item) -> usize {
+    let len = |message: &Message| message.topic.as_bytes().len() + message.payload.len();
+    MESSAGE_COST + item.as_ref().map_or(0, len)
+}
+
+/// The messages that wait for one subscriber.
+#[derive(Debug)]
+struct Queue {
+    /// Older messages are not delivered.
+    since: WallMs,
+    state: Mutex<Waiting>,
+}
+
+#[derive(Debug, Default)]
+struct Waiting {
+    /// Queues share their messages, but not their errors.
+    items: VecDeque<Arc<Item>>,
+    size: usize,
+    /// The number of messages that were dropped before the first item.
+    dropped: u64,
+    waker: Option<Waker>,
+    /// Nothing follows the items that wait.
+    has_ended: bool,
+}
+
+impl Waiting {
+    /// The number of missed messages of an author, if the last items report nothing else.
+    fn last_missed_of(&mut self, wanted: Option<NodeId>) -> Option<&mut u64> {
+        let missed = self.items.iter_mut().rev().map_while(|item| match Arc::get_mut(item)? {
+            Err(SubscribeError::Missed { author, messages }) => Some((author, messages)),
+            _ => None,
+        });
+        missed.into_iter().find(|(author, _)| **author == wanted).map(|(_, messages)| messages)
+    }
+
+    fn sort(&mut self) {
+        let time = |item: &Arc<Item>| (**item).as_ref().map_or(Hlc(0), |message| message.time);
+        self.items.make_contiguous().sort_by_key(time);
+    }
+
+    /// Drops the oldest items until the rest fits.
+    fn drop_oldest(&mut self) {
+        while self.size > CAPACITY
+            && let Some(oldest) = self.items.pop_front()
+        {
+            self.size -= cost(&oldest);
+            self.dropped = self.dropped.saturating_add(match *oldest {
+                Err(SubscribeError::Missed { messages, .. }) => messages,
+                _ => 1,
+            });
+        }
+    }
+}
+
+impl Queue {
+    fn lock(&self) -> MutexGuard<'_, Waiting> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn wants(&self, message: &Published<'_>) -> bool {
+        message.hlc.wall() >= self.since
+    }
+
+    fn push(&self, item: Arc<Item>) {
+        let mut state = self.lock();
+        if let Err(SubscribeError::Missed { author, messages }) = &*item
+            && let Some(reported) = state.last_missed_of(*author)
+        {
+            *reported = reported.saturating_add(*messages);
+            return;
+        }
+        state.has_ended = matches!(*item, Err(SubscribeError::Stopped));
+        state.size += cost(&item);
+        state.items.push_back(item);
+        state.drop_oldest();
+        let waker = state.waker.take();
+        drop(state);
+        waker.into_iter().for_each(Waker::wake);
+    }
+
+    /// Adds the messages in `frames`, sorted by their time.
+    fn replay<'a>(&self, pattern: &Pattern, frames: impl Iterator<Item = &'a Bytes>) {
+        let mut state = self.lock();
+        for frame in frames {
+            for_each(frame, |message| {
+                if self.wants(&message)
+                    && pattern.matches(message.topic)
+                    && let Some(message) = Message::copy(&message)
+                {
+                    let item = Arc::new(Ok(message));
+                    state.size += cost(&item);
+                    state.items.push_back(item);
+                }
+            });
+            // Only the newest are delivered in the end, so there is no need to hold all.
+            if state.size > 2 * CAPACITY {
+                state.sort();
+                state.drop_oldest();
+            }
+        }
+        state.sort();
+        state.drop_oldest();
+    }
+}
+
+/// The subscribers of one node, by scope and pattern; its task owns them.
+#[derive(Debug, Default)]
+pub(crate) struct Subscribers {
+    scopes: [BTreeMap<Pattern, Vec<Weak<Queue>>>; 2],
+    /// How many more are added before those that have ended are removed.
+    until_cleanup: usize,
+}
+
+impl Subscribers {
+    fn add(&mut self, scope: Scope, pattern: Pattern, queue: &Arc<Queue>) {
+        self.scopes[scope as usize].entry(pattern).or_default().push(Arc::downgrade(queue));
+        if self.until_cleanup > 0 {
+            self.until_cleanup -= 1;
+            return;
+        }
+        for patterns in &mut self.scopes {
+            patterns.retain(|_, queues| {
+                queues.retain(|queue| queue.strong_count() > 0);
+                self.until_cleanup += queues.len();
+                !queues.is_empty()
+            });
+        }
+    }
+
+    fn all(&self, scope: Scope) -> impl Iterator<Item = Arc<Queue>> {
+        self.scopes[scope as usize].values().flatten().filter_map(Weak::upgrade)
+    }
+
+    pub(crate) fn deliver(&self, scope: Scope, delivery: &Delivery) {
+        let patterns = &self.scopes[scope as usize];
+        match delivery {
+            _ if patterns.is_empty() => {}
+            Delivery::Frame(frame) => for_each(frame, |published| {
+                let matching = patterns.iter().filter(|(p, _)| p.matches(published.topic));
+                let queues = matching.flat_map(|(_, queues)| queues).filter_map(Weak::upgrade);
+                let copy = LazyCell::new(|| Message::copy(&published).map(Ok).map(Arc::new));
+                for queue in queues.filter(|queue| queue.wants(&published)) {
+                    copy.iter().for_each(|message| queue.push(Arc::clone(message)));
+                }
+            }),
+            Delivery::Missed { author, messages, before } => {
+                let missed = SubscribeError::Missed { author: Some(*author), messages: *messages };
+                for queue in self.all(scope).filter(|queue| before.wall() >= queue.since) {
+                    queue.push(Arc::new(Err(missed)));
+                }
+            }
+        }
+    }
+}
+
+impl Drop for Subscribers {
+    fn drop(&mut self) {
+        for queue in Scope::ALL.into_iter().flat_map(|scope| self.all(scope)) {
+            queue.push(Arc::new(Err(SubscribeError::Stopped)));
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! What became of the last writes, for the health of the node.
+
+use knhk_mesh_core::error::WriteError;
+use knhk_mesh_core::messages::Receipt;
+use tokio::time::Instant;
+
+/// What became of the last writes.
+#[derive(Default)]
+pub(crate) struct Writes {
+    /// Since when the disk owes an answer. It is a thread, for which tokio's clock does not count.
+    pub(crate) disk_silent: Option<std::time::Instant>,
+    pub(crate) refused: Option<(WriteError, Instant)>,
+}
+
+impl Writes {
+    pub(crate) fn disk_asked(&mut self) {
+        self.disk_silent.get_or_insert_with(std::time::Instant::now);
+    }
+
+    pub(crate) fn disk_answered(&mut self, owes_more: bool) {
+        self.disk_silent = owes_more.then(std::time::Instant::now);
+    }
+
+    pub(crate) fn ended(&mut self, result: &Result<Receipt, WriteError>) {
+        match result {
+            Ok(_) => self.refused = None,
+            // The other refusals are the caller's fault, or the state of the node shows them.
+            Err(why @ WriteError::WrongClock { .. }) => {
+                self.refused = Some((why.clone(), Instant::now()));
+            }
+            Err(_) => {}
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! Claims: what nodes ask a leader, what its log holds, and what the caller gets.
+
+use std::time::Duration;
+
+use knhk_mesh_core::config::is_name;
+use knhk_mesh_core::error::in_words;
+use knhk_mesh_core::identity::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::{GroupId, NodeKey, VoterId};
+#[cfg(doc)]
+use crate::api::Mesh;
+use crate::error::Stopped;
+
+/// The most claims or changes in one answer.
+pub(crate) const PAGE: usize = 128;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Query {
+    Claim(Name, Holder, Action),
+    /// The claims under a prefix that follow a name.
+    List(Name, Option<Name>),
+    /// The changes under a prefix since a position. Without one, only the present position.
+    Changes(Name, Option<Position>),
+    /// The voters that do not answer.
+    Silent,
+    /// How much of its room for claims a node uses in the scope of a name. From version 2 on.
+    Room(Name, NodeKey),
+}
+
+/// A group, and the number of its changes.
+pub(crate) type Position = (GroupId, u64);
+
+/// What to do with a claim.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Action {
+    /// Gets the claim for this time, unless somebody else has it.
+    Take(Duration),
+    /// Keeps the claim for this time from now.
+    Renew(Duration),
+    /// Frees the claim.
+    Release,
+    /// Marks the claim as done, so that nobody gets it for 30 days.
+    Done,
+}
+
+/// The state of a claim.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ClaimState {
+    /// Somebody holds it.
+    Held,
+    /// Its holder finished the work.
+    Done,
+    /// Its holder freed it. Only a stream of changes shows this.
+    Released,
+    /// Its time ran out. Only a stream of changes shows this.
+    Expired,
+}
+
+/// The name of a claim in its scope.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct Name {
+    /// Empty in the scope of the mesh.
+    pub(crate) region: String,
+    pub(crate) text: String,
+}
+
+impl Name {
+    pub(crate) fn starts_with(&self, prefix: &Name) -> bool {
+        self.region == prefix.region && self.text.starts_with(&prefix.text)
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Holder {
+    pub(crate) node: NodeKey,
+    pub(crate) agent: String,
+    /// The holder chooses it, and repeats a request with the same one if the answer is lost.
+    pub(crate) nonce: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Lease {
+    pub(crate) name: Name,
+    pub(crate) holder: Holder,
+    pub(crate) fence: u64,
+    pub(crate) state: ClaimState,
+    /// The time that is left. In the table, it counts from the start of the table's clock.
+    pub(crate) left: Duration,
+}
+
+impl Lease {
+    pub(crate) fn seen_at(&self, clock: Duration) -> Lease {
+        Lease { left: self.left.saturating_sub(clock), ..self.clone() }
+    }
+}
+
+/// A part of the claims with which a new group begins.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Import {
+    pub(crate) leases: Vec<Lease>,
+    pub(crate) last_fence: u64,
+    pub(crate) is_last: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Command {
+    Claim(Name, Holder, Action),
+    /// Names the founder of a region's group, unless there is one. From then on, the claims of the
+    /// region do not change here.
+    Appoint(String, VoterId, NodeKey),
+    Import(Import),
+    /// Only advances the clock.
+    Tick,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Outcome {
+    /// The caller holds the claim with this fence.
+    Granted(u64),
+    /// Any other command was carried out.
+    Applied,
+    Taken(Box<Lease>),
+    /// The caller does not hold the claim.
+    Lost,
+    Full,
+    /// This group does not decide about the claim, or not yet.
+    Elsewhere,
+}
+
+/// An entry of the log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Batch {
+    /// The number of batches that the leader knew.
+    pub(crate) after: u64,
+    /// The time since the last of them.
+    pub(crate) elapsed: Duration,
+    pub(crate) commands: Vec<Command>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SavedClaims {
+    /// When they were read, in milliseconds since 1970.
+    pub(crate) taken: u64,
+    pub(crate) leases: Vec<Lease>,
+}
+
+impl SavedClaims {
+    pub(crate) fn count(&self) -> u64 {
+        self.leases.len() as u64
+    }
+}
+
+/// A claim as the leaders know it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ClaimInfo {
+    /// Its name.
+    pub name: String,
+    /// Its state.
+    pub state: ClaimState,
+    /// The node of its holder.
+    pub node: NodeId,
+    /// The agent that holds it; empty for the node itself.
+    pub agent: String,
+    /// The fence of its holder.
+    pub fence: u64,
+    /// The time until it is free, unless it is renewed.
+    pub left: Duration,
+}
+
+impl From<Lease> for ClaimInfo {
+    fn from(Lease { name, holder, fence, state, left }: Lease) -> Self {
+        let Holder { node, agent, .. } = holder;
+        // A leader must not put text of its own before a language model.
+        let agent = if is_name(&agent) { agent } else { String::new() };
+        ClaimInfo { name: name.text, state, node: NodeId(node), agent, fence, left }
+    }
+}
+
+/// Why a request about claims failed.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ClaimError {
+    /// Somebody else holds the claim, or it is done.
+    #[error("{} is taken by {} for {}", .0.name, .0.node.short(), in_words(.0.left))]
+    Taken(Box<ClaimInfo>),
+    /// The claim has expired.
+    #[error("the claim has expired, and somebody else may have it now")]
+    Lost,
+    /// No leader with a majority answered in time. The request may still take effect.
+    #[error("this node does not reach a majority of the leaders")]
+    Unavailable,
+    /// This node knows no leaders: see [`Mesh::init_leaders`].
+    #[error("this node knows no leaders; in a mesh without a founder, one node has to start them")]
+    NoLeaders,
+    /// There are too many claims, done ones included.
+    #[error("the leaders have no room for more claims of this node")]
+    Full,
+    /// A name or the time is out of range.
+    #[error("{0}")]
+    Invalid(&'static str),
+    /// A stream has missed changes. It continues, and [`Mesh::claims`] has the present state.
+    #[error("changes of claims were missed")]
+    Missed,
+    /// The node stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}

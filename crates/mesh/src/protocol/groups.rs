@@ -1,0 +1,159 @@
+//! The groups of leaders: what they announce to the mesh, and what their voters ask each other.
+
+use std::io::Cursor;
+
+use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Scope, Signer};
+use knhk_mesh_core::node::Node;
+use knhk_mesh_core::time::Now;
+use openraft::raft::{AppendEntriesRequest, InstallSnapshotRequest, VoteRequest};
+use openraft::{LogId, Vote};
+use serde::{Deserialize, Serialize};
+
+use super::{Batch, Import, Outcome, encode};
+
+const DOMAIN: &[u8] = b"knhk-mesh group v1\0";
+
+/// The key of a node.
+pub(crate) type NodeKey = [u8; 32];
+
+/// The id of a voter, which is drawn when its log is created.
+pub(crate) type VoterId = u64;
+
+openraft::declare_raft_types!(
+    pub(crate) Types: D = Batch, R = Vec<Outcome>, NodeId = VoterId, Node = NodeKey,
+    SnapshotData = Cursor<Vec<u8>>
+);
+
+/// Identifies a group. Of two groups of one scope, the greater one replaces the other.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct GroupId {
+    pub(crate) epoch: u16,
+    /// Its upper half is the start of the founder's key, except in groups of release 0.1.0.
+    pub(crate) random: u64,
+    /// Empty for the group of the mesh.
+    pub(crate) region: String,
+    /// By the operator's key, if the mesh has one. The group of the mesh passes its own on to the
+    /// groups that it founds.
+    pub(crate) signature: Vec<u8>,
+}
+
+impl GroupId {
+    /// The id of a new group, which is not signed yet.
+    pub(crate) fn new(epoch: u16, region: String, founder: NodeKey, random: u64) -> Self {
+        let random = Self::mark_of(founder) << 32 | random >> 32;
+        GroupId { epoch, random, region, signature: Vec::new() }
+    }
+
+    fn mark_of([a, b, c, d, ..]: NodeKey) -> u64 {
+        u32::from_be_bytes([a, b, c, d]).into()
+    }
+
+    /// Whether `node` began this group, or the group of the mesh that founded it.
+    pub(crate) fn was_founded_by(&self, node: NodeKey) -> bool {
+        self.random >> 32 == Self::mark_of(node)
+    }
+
+    pub(crate) const fn scope(&self) -> Scope {
+        if self.region.is_empty() { Scope::Mesh } else { Scope::Region }
+    }
+
+    fn statement(&self, mesh: &MeshId, region: &str) -> Vec<u8> {
+        [DOMAIN, &encode(&(mesh.0, self.epoch, self.random, region))].concat()
+    }
+
+    pub(crate) fn sign(&mut self, mesh: &MeshId, operator: &Keypair) {
+        self.signature = operator.sign(&self.statement(mesh, &self.region)).to_vec();
+    }
+
+    pub(crate) fn is_signed(&self, mesh: &MeshId, operator: &NodeId) -> bool {
+        let Ok(signature) = self.signature[..].try_into() else { return false };
+        let covers = |region| operator.has_signed(&self.statement(mesh, region), signature);
+        covers("") || covers(&self.region)
+    }
+}
+
+/// What a leader tells the mesh about its group. A greater announcement is a newer one.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct Announcement {
+    pub(crate) group: GroupId,
+    /// The term and the voter that won it.
+    pub(crate) term: (u64, VoterId),
+    /// The index of the entry that names the voters.
+    pub(crate) index: u64,
+    pub(crate) leader: NodeKey,
+    pub(crate) voters: Vec<(VoterId, NodeKey)>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Rpc {
+    Heartbeat {
+        vote: Vote<VoterId>,
+        has_quorum: bool,
+    },
+    /// Asks whether the receiver would vote for a log that ends here.
+    PreVote(Option<LogId<VoterId>>),
+    Vote(VoteRequest<VoterId>),
+    Append(AppendEntriesRequest<Types>),
+    Snapshot(InstallSnapshotRequest<Types>),
+    /// The log of the mesh names the receiver as the founder of its group.
+    FoundGroup(Import),
+    /// The leader with this vote has resigned. Since version 2.
+    Campaign(Vote<VoterId>),
+}
+
+/// What a node says about one of its voters.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Seat {
+    pub(crate) state: SeatState,
+    /// Whether it takes part in a hand-over, so that there will be a leader in a moment.
+    pub(crate) is_handing_over: bool,
+    /// The newest announcement of the group that it knows.
+    pub(crate) announced: Option<Announcement>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum SeatState {
+    Votes,
+    /// Its disk has failed.
+    Disk,
+    /// Its log is a copy.
+    Copy,
+    /// Its log does not exist any more.
+    Lost,
+}
+
+/// What became of the seat of a voter that stops.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum Parting {
+    Released,
+    /// It keeps the seat, and the others are a majority.
+    NoSpare,
+    /// It keeps the seat, and the others are no majority.
+    NoSuccessor,
+}
+
+/// The leaders of the mesh or of a region.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Group {
+    /// The region; `None` for the mesh.
+    pub region: Option<String>,
+    /// It rises with each recovery, and is the upper 16 bits of a fence.
+    pub epoch: u16,
+    /// It rises with each election.
+    pub term: u64,
+    /// The voter that was elected last.
+    pub leader: NodeId,
+    /// The voters. Claims need more than half of them.
+    pub voters: Vec<NodeId>,
+}
+
+impl Group {
+    /// Whether at least half of the voters are asleep, as `node` sees it. Voters that it does not
+    /// watch count as awake, unless they are known to have failed.
+    #[must_use]
+    pub fn lacks_majority(&self, node: &Node, now: Now) -> bool {
+        let answers = |peer| node.reaches(peer, now) != Some(false);
+        let is_awake = |id: &&NodeId| **id == node.id() || node.peer(id).is_some_and(answers);
+        2 * self.voters.iter().filter(is_awake).count() <= self.voters.len()
+    }
+}

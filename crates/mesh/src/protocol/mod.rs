@@ -1,0 +1,95 @@
+//! What nodes ask each other outside the gossip of core, and how messages are packed for a link.
+//! These types hold data and no behaviour, so that the feature that asks and the one that answers
+//! need not know each other.
+//!
+//! Postcard encodes requests and answers without names, so the order of all fields and variants is
+//! part of the protocol. `fuzzing/vectors.txt` pins their bytes.
+
+mod agents;
+pub mod batch;
+mod claims;
+mod groups;
+pub(crate) mod survey;
+
+pub use agents::{Agent, AgentState, Filter};
+pub use claims::{Action, ClaimError, ClaimInfo, ClaimState};
+pub(crate) use claims::{
+    Batch, Command, Holder, Import, Lease, Name, Outcome, PAGE, Position, Query, SavedClaims,
+};
+pub use groups::Group;
+pub(crate) use groups::{
+    Announcement, GroupId, NodeKey, Parting, Rpc, Seat, SeatState, Types, VoterId,
+};
+use openraft::error::InstallSnapshotError;
+use openraft::raft::{AppendEntriesResponse, InstallSnapshotResponse, VoteResponse};
+use openraft::{LogId, Vote};
+use serde::{Deserialize, Serialize};
+
+use survey::Report;
+
+/// The agent of every node that carries the direct messages of a node that leaves.
+pub(crate) const TO_FORWARD: &str = "knhk-mesh.forward";
+
+/// By scope: what stands for the records that a node holds of one author, and how many entries it
+/// holds in all.
+pub(crate) type Holdings = [([u8; 32], u64); 2];
+
+pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
+    // Encoding fails only for sequences of unknown length, and these types have none.
+    postcard::to_allocvec(value).unwrap_or_default()
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Request {
+    /// From any member to the leader of the group of a region, or of the mesh if that is empty.
+    Leader(String, Query),
+    /// Asks a node to keep a log for this group.
+    Join(GroupId),
+    Voter(VoterId, Box<Rpc>),
+    /// From any member to any other: its agents that match, behind a name.
+    Agents(Filter, String),
+    /// From any member to a coordinator.
+    Totals,
+    /// From any member to any other: its report, or that of the node at the end of this path.
+    Survey(Vec<NodeKey>),
+    /// From any member to a voter of the group of a region: how it is. Since version 2, like all
+    /// that follow.
+    Seat(String, VoterId),
+    /// From any member to any other: whether it reaches a working leader of this group.
+    HasLeader(String),
+    /// From a voter to its leader: it is about to stop.
+    Stop {
+        region: String,
+        for_good: bool,
+    },
+    /// From a member that leaves to any other: what that one holds of its records.
+    Holdings,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Answer {
+    /// The request was refused, or its outcome is not known.
+    No,
+    Yes,
+    Outcome(Outcome),
+    Leases(Vec<Lease>),
+    /// `None` if changes were missed.
+    Changes(Option<Vec<Lease>>, Position),
+    Silent(Vec<NodeKey>),
+    Joined(VoterId),
+    Heartbeat {
+        vote: Vote<VoterId>,
+        applied: Option<LogId<VoterId>>,
+    },
+    Vote(VoteResponse<VoterId>),
+    Append(AppendEntriesResponse<VoterId>),
+    Snapshot(Result<InstallSnapshotResponse<VoterId>, InstallSnapshotError>),
+    Agents(Vec<Agent>),
+    Totals(Vec<u8>),
+    Survey(Report),
+    /// The claims of a node, and the number from which it gets no more.
+    Room(u32, u32),
+    Seat(Seat),
+    Parting(Parting),
+    Holdings(Holdings),
+}

@@ -1,0 +1,267 @@
+//! How a node becomes a member: it reads its membership, exchanges an invitation for one, or founds
+//! a mesh.
+//!
+//! ```text
+//!   data folder holds a membership ──────────────────────────────► that one
+//!   invitation ──► all its addresses at once ──► the inviter ────► pass, stored
+//!                                            └─► another member ─► addresses of the inviter ─► ...
+//!   found ───────► operator's key, pass of the founder ──────────► stored
+//! ```
+
+use std::collections::HashSet;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh_core::admission::Invitation;
+use knhk_mesh_core::identity::{Keypair, NodeId, Signer};
+use tokio::net::lookup_host;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::ended_pass::unless_ended;
+use super::{JoinError, MeshBuilder};
+use crate::admission::{AdmissionError, Credentials, InvitationRefused, Membership, OPERATOR_FILE};
+use crate::files::key_file;
+use crate::node_task::PeerCache;
+use crate::storage::{Age, age_of_state};
+use crate::transport::quic::ask::{Answer, Asker, Question};
+use crate::transport::{DialError, Settings, Target};
+
+/// How long a node tries to reach the inviter.
+const PATIENCE: Duration = Duration::from_secs(10);
+const PAUSE: Duration = Duration::from_millis(250);
+/// Addresses that are asked for one invitation.
+const MAX_ASKED: usize = 32;
+
+/// What a node needs besides its settings in order to be a member.
+#[derive(Default)]
+pub(crate) struct Joined {
+    pub(crate) operator: Option<Arc<Keypair>>,
+    /// Whether it has just got its pass, or has not run since.
+    pub(crate) is_new: bool,
+    /// Whether it has just founded the mesh, or has not run since.
+    pub(crate) has_founded: bool,
+}
+
+/// Completes the settings of a node with its membership, if it has one or gets one.
+pub(crate) async fn become_member(
+    options: &mut MeshBuilder,
+    keypair: &Arc<Keypair>,
+    is_new_key: bool,
+) -> Result<Joined, JoinError> {
+    if matches!(options.credentials, Credentials::Certificate { .. }) {
+        return Ok(Joined::default());
+    }
+    let folder = options.data_dir.clone();
+    let kept = match (&options.credentials, &folder) {
+        (Credentials::Membership(given), _) => Some(given.clone()),
+        (_, Some(folder)) => Membership::read(folder)?,
+        (_, None) => None,
+    };
+    let invitation = options.invitation.take();
+    if let (Some(kept), Some(invitation)) = (&kept, &invitation)
+        && kept.mesh_id() != invitation.mesh
+    {
+        return Err(AdmissionError::OtherMesh(kept.mesh_id()).into());
+    }
+    // An earlier start may have failed after it stored the membership, because its port was taken.
+    let mut joined = Joined { is_new: is_new_key && invitation.is_some(), ..Joined::default() };
+    let own = keypair.node_id();
+    let now = options.clock.now();
+    let membership = match (kept, invitation) {
+        // A new invitation replaces a pass that has ended.
+        (Some(kept), None) => Some(unless_ended(kept, options, keypair).await?),
+        (Some(kept), Some(_)) if kept.check(&own, now).is_ok() => Some(kept),
+        (_, Some(invitation)) => {
+            let settings = options.transport_settings(keypair, invitation.mesh);
+            let given = redeem(settings, &invitation, &options.seeds).await?;
+            if let Some(folder) = &folder {
+                PeerCache::begin(folder, invitation.inviter, &invitation.addresses);
+                given.write(folder)?;
+            }
+            options.seeds.extend(invitation.addresses.iter().map(ToString::to_string));
+            joined.is_new = true;
+            Some(given)
+        }
+        // Peers hold records of this key, and a new mesh has none from which the node would get
+        // them back.
+        (None, None) if options.found && !is_new_key => {
+            Some(sign_again(options, own)?.ok_or(AdmissionError::UsedKey)?)
+        }
+        (None, None) if options.found => {
+            let operator = operator_key(folder.as_deref())?;
+            let founded = Membership::found(&operator, options.config.genesis.clone(), own);
+            if let Some(folder) = &folder {
+                founded.write(folder)?;
+            }
+            joined.operator = Some(Arc::new(operator));
+            joined.has_founded = true;
+            Some(founded)
+        }
+        (None, None) if options.members_only => return Err(AdmissionError::NotAMember.into()),
+        (None, None) => None,
+    };
+    let Some(mut membership) = membership else { return Ok(joined) };
+    if let (None, Some(folder)) = (&joined.operator, &folder) {
+        joined.operator = operator_of(folder, &mut membership, own)?;
+        // A node that was invited has had a peer from the beginning.
+        let has_no_peers = || PeerCache::open(Some(folder.clone()), 0, 0).is_empty();
+        joined.has_founded =
+            options.found && is_new_key && joined.operator.is_some() && has_no_peers();
+    }
+    options.config.genesis = membership.genesis.clone();
+    if let Some(region) = &membership.pass.terms().region {
+        options.config.region.clone_from(region);
+    }
+    options.credentials = Credentials::Membership(membership);
+    Ok(joined)
+}
+
+/// The operator's key in `folder`, if it is that of the mesh. If somebody copied it there, because
+/// the founder is lost, it makes this node an inviter.
+fn operator_of(
+    folder: &Path,
+    membership: &mut Membership,
+    own: NodeId,
+) -> Result<Option<Arc<Keypair>>, JoinError> {
+    let path = folder.join(OPERATOR_FILE);
+    if !path.exists() {
+        return Ok(None);
+    }
+    let operator = key_file::load(&path)?;
+    if membership.genesis.admission_key != Some(operator.node_id()) {
+        return Ok(None);
+    }
+    if !membership.pass.terms().inviter {
+        *membership = Membership::found(&operator, membership.genesis.clone(), own);
+        membership.write(folder)?;
+    }
+    Ok(Some(Arc::new(operator)))
+}
+
+/// Replaces a lost membership, if the data folder has the operator's key of the mesh to which its
+/// records belong.
+fn sign_again(options: &MeshBuilder, own: NodeId) -> Result<Option<Membership>, JoinError> {
+    let has_key = |folder: &&Path| folder.join(OPERATOR_FILE).exists();
+    let Some(folder) = options.data_dir.as_deref().filter(has_key) else { return Ok(None) };
+    let operator = key_file::load(&folder.join(OPERATOR_FILE))?;
+    let membership = Membership::found(&operator, options.config.genesis.clone(), own);
+    if !matches!(age_of_state(folder, Some(own), Some(membership.mesh_id())), Ok(Age::Current)) {
+        return Ok(None);
+    }
+    membership.write(folder)?;
+    Ok(Some(membership))
+}
+
+/// The operator's key of a new mesh.
+fn operator_key(folder: Option<&Path>) -> Result<Keypair, JoinError> {
+    let Some(folder) = folder else { return Ok(key_file::fresh()?) };
+    let path = folder.join(OPERATOR_FILE);
+    let key = key_file::load_or_create(&path)?.into_keypair();
+    // The mark is for keys of nodes.
+    let _ = key_file::mark_used(&path);
+    Ok(key)
+}
+
+/// Exchanges `invitation` for a membership. `seeds` are asked as well.
+async fn redeem(
+    settings: Settings,
+    invitation: &Invitation,
+    seeds: &[String],
+) -> Result<Membership, JoinError> {
+    // It may only seem so, which the handshake with the inviter shows.
+    let has_ended = settings.clock.now() >= invitation.until;
+    let mut addresses = invitation.addresses.clone();
+    for seed in seeds {
+        addresses.extend(lookup_host(seed).await.into_iter().flatten());
+    }
+    let bind = SocketAddr::new(settings.bind.ip(), 0);
+    let settings = Settings { bind, folder: None, ..settings };
+    let asker = Arc::new(Asker::open(&settings)?);
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let asked = ask_all(&asker, invitation, &addresses).await;
+        let asked = match (asked, asker.far_clock()) {
+            (Err(InvitationRefused::Away | InvitationRefused::NoAnswer(_)), Some(behind_ms)) => {
+                Err(InvitationRefused::Clock { ahead_ms: -behind_ms, shows: settings.clock.now() })
+            }
+            (Err(_), _) if has_ended => Err(InvitationRefused::Ended),
+            (asked, _) => asked,
+        };
+        let again = matches!(
+            asked,
+            Err(InvitationRefused::Away | InvitationRefused::NoAnswer(_) | InvitationRefused::Busy)
+        );
+        if again && Instant::now() + PAUSE < deadline {
+            sleep(PAUSE).await;
+            continue;
+        }
+        let given = asked.map_err(AdmissionError::from)?;
+        // A wrong answer costs nobody anything: it is not stored.
+        if given.mesh_id() != invitation.mesh {
+            return Err(AdmissionError::from(InvitationRefused::Ended).into());
+        }
+        let checked = given.check(&settings.keypair.node_id(), settings.clock.now());
+        checked.map_err(AdmissionError::from)?;
+        return Ok(given);
+    }
+}
+
+/// Asks all addresses at once, and those that other members name for the inviter.
+async fn ask_all(
+    asker: &Arc<Asker>,
+    invitation: &Invitation,
+    addresses: &[SocketAddr],
+) -> Result<Membership, InvitationRefused> {
+    let Invitation { inviter, secret, .. } = *invitation;
+    let mut asked = HashSet::new();
+    let mut asking = JoinSet::new();
+    let mut ask = |asking: &mut JoinSet<_>, node: Option<NodeId>, addr: SocketAddr| {
+        if asked.len() < MAX_ASKED && asked.insert((node, addr)) {
+            let asker = Arc::clone(asker);
+            asking.spawn(async move {
+                let mut by_inviter = false;
+                let question = |peer| {
+                    by_inviter = peer == inviter;
+                    if by_inviter { Question::Redeem(secret) } else { Question::Find(inviter) }
+                };
+                let answer = asker.ask(Target { node, addr }, question).await;
+                // Other members only name addresses, so they cannot refuse in the inviter's place.
+                let fits = |answer: &Answer| by_inviter != matches!(answer, Answer::Addresses(_));
+                (addr, answer.map(|answer| Some(answer).filter(fits)))
+            });
+        }
+    };
+    addresses.iter().for_each(|addr| ask(&mut asking, None, *addr));
+    let mut why = None;
+    let mut failed = Vec::new();
+    while let Some(answered) = asking.join_next().await {
+        match answered {
+            Ok((_, Ok(Some(Answer::Membership(given))))) => return Ok(*given),
+            Ok((_, Ok(Some(Answer::Refused(why))))) => return Err(why),
+            Ok((_, Ok(Some(Answer::Addresses(found))))) => {
+                why = Some(InvitationRefused::Away);
+                found.into_iter().for_each(|addr| ask(&mut asking, Some(inviter), addr));
+            }
+            Ok((addr, Err(DialError::OtherMesh))) => {
+                why.get_or_insert(InvitationRefused::OtherMesh(addr.to_string()));
+            }
+            Ok((addr, Err(why))) => failed.push(format!("{addr} ({why})")),
+            Ok((_, Ok(None))) | Err(_) => {}
+        }
+    }
+    Err(why.unwrap_or_else(|| InvitationRefused::NoAnswer(failed.join(", "))))
+}
+
+/// Waits until `is_member` holds, for a few seconds at most: the node has its pass and goes on
+/// trying in any case.
+pub(crate) async fn until_member<F: Future<Output = bool>>(is_member: impl Fn() -> F) {
+    let waiting = async {
+        while !is_member().await {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let _ = timeout(PATIENCE / 2, waiting).await;
+}

@@ -1,0 +1,251 @@
+//! Starts a node from the settings of a [`MeshBuilder`]. This is the only module that puts the
+//! parts of a node together.
+//!
+//! ```text
+//!   open.rs   data_folder.rs   legacy/, membership.rs    open.rs
+//!   the key ─► check files ───► become a member ───────► open files ─► socket ─► tasks ─► Running
+//! ```
+
+mod builder;
+pub mod data_folder;
+mod ended_pass;
+mod error;
+pub(crate) mod legacy;
+mod membership;
+mod open;
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex};
+
+use knhk_mesh_core::config::{self, Admission, Config};
+use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Scope, Signer};
+use knhk_mesh_core::messages::Call;
+use knhk_mesh_core::messages::sink::Caller;
+use knhk_mesh_core::node::{Node, Restored};
+use knhk_mesh_core::rng::mix;
+use knhk_mesh_core::time::Now;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use crate::admission::legacy::Gate;
+use crate::admission::{AdmissionError, Credentials, Trust};
+use crate::agents::Agents;
+#[cfg(doc)]
+use crate::api::Mesh;
+use crate::clock::Clock;
+use crate::dispatch::{Dispatcher, MAX_REQUESTS};
+use crate::files::{StoreError, blocking};
+use crate::leaders::{Context, FoundError, Leaders};
+use crate::life::courier;
+use crate::monitor::Monitor;
+use crate::node_task::addresses::OwnAddresses;
+use crate::node_task::seeds::SeedResolver;
+use crate::node_task::{
+    Command, Dialler, Effects, MAX_COMMANDS, NodeHandle, NodeTask, PeerCache, Requests, Vigil,
+};
+use crate::transport::{self, Profile, Settings, Transport};
+use open::{OpenStore, Opened, open_in, open_key, release};
+
+pub use builder::{Identity, MeshBuilder};
+pub use error::JoinError;
+
+/// The parts of a node that runs. All clones of a [`Mesh`] share them, and the node stops when they
+/// are dropped.
+pub(crate) struct Running {
+    /// Keeps the node task running. Writes use it directly.
+    pub(crate) commands: mpsc::Sender<Command>,
+    pub(crate) handle: NodeHandle,
+    pub(crate) node: NodeId,
+    pub(crate) mesh: MeshId,
+    pub(crate) name: String,
+    pub(crate) local_addr: SocketAddr,
+    /// The seed of the next random choice that a handle makes.
+    pub(crate) draws: AtomicU64,
+    pub(crate) seeds: Mutex<SeedResolver>,
+    pub(crate) leaders: Arc<Leaders>,
+    pub(crate) agents: Arc<Agents>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) has_left: AtomicBool,
+    _tasks: JoinSet<Option<()>>,
+}
+
+/// The key with which a node starts, and the seed of its random choices.
+struct Start {
+    keypair: Arc<Keypair>,
+    new_key: bool,
+    unused_key: Option<PathBuf>,
+    random: u64,
+    /// The operator's key, if the node has just founded the mesh.
+    founder: Option<Arc<Keypair>>,
+    gate: Gate,
+}
+
+/// Starts a node. `open_store` opens its store if there is a data folder.
+pub(crate) async fn node(
+    mut options: MeshBuilder,
+    open_store: OpenStore,
+) -> Result<Running, JoinError> {
+    options.check()?;
+    let drawn = || getrandom::u64().map_err(|e| JoinError::Randomness(e.to_string()));
+    let random = options.random_seed.map_or_else(drawn, Ok)?;
+    let identity = std::mem::take(&mut options.identity);
+    let key = open_key(identity, options.data_dir.clone()).await?;
+    let keypair = Arc::new(key.keypair);
+    if let Some(folder) = options.data_dir.clone() {
+        let (keypair, mesh) = (Arc::clone(&keypair), options.config.genesis.mesh_id());
+        blocking(move || data_folder::check(&folder, &keypair, mesh)).await?;
+    }
+    let new_key = key.made || key.unused.is_some();
+    let (options, joined, gate) = legacy::become_member(options, &keypair, new_key).await?;
+    let founder = joined.operator.clone().filter(|_| joined.has_founded);
+    let start = Start { keypair, new_key, unused_key: key.unused, random, founder, gate };
+    let running = launch(options, start, joined.operator, open_store).await?;
+    if joined.has_founded {
+        match running.leaders.init(None).await {
+            Ok(()) | Err(FoundError::Exists) => {}
+            Err(why) => return Err(why.into()),
+        }
+    }
+    if joined.is_new {
+        let ask = || running.handle.with_node(|task| task.node.has_joined(task.now));
+        membership::until_member(|| async { ask().await.unwrap_or(true) }).await;
+    }
+    Ok(running)
+}
+
+/// Opens the files and the socket of a member, and starts its tasks.
+async fn launch(
+    options: MeshBuilder,
+    Start { keypair, new_key, unused_key, random, founder, gate }: Start,
+    operator: Option<Arc<Keypair>>,
+    open_store: OpenStore,
+) -> Result<Running, JoinError> {
+    let (folder, mesh) = (options.data_dir.clone(), options.config.genesis.mesh_id());
+    let settings = Settings { operator, ..options.transport_settings(&keypair, mesh) };
+    let opened = open_in(folder.clone(), Arc::clone(&keypair), mesh, open_store).await?;
+    let Opened { store, others, restored, logs, is_copy } = opened;
+    let (event, events) = mpsc::channel(transport::EVENT_CAPACITY);
+    let transport = match Transport::behind(gate, options.transport, settings, event) {
+        Ok(transport) => transport,
+        Err(error) => {
+            // The caller may try another address with the same folder, which has to be free.
+            release(others, store).await;
+            return Err(error.into());
+        }
+    };
+    let local_addr = transport.local_addr();
+    let (node_id, name) = (keypair.node_id(), options.config.name.clone());
+    // A key in a read-only folder always looks new, but the store shows that the node has run.
+    let founder = founder.filter(|_| restored.incarnation.is_none());
+    let restored = Restored { new_key, ..restored };
+    let (clock, trust) = (Clock::start(options.clock.clone()), transport.trust());
+    let addresses = OwnAddresses::new(&options.config.addresses, local_addr, clock.now().wall);
+    let config = complete(options.config, &addresses, &options.credentials, &trust);
+    let (config, now) = (config::Settings::new(config)?, clock.now());
+    let new = move || Node::new(config, Box::new(keypair), &restored, mix(random ^ 1), now);
+    // Without a folder there is nothing to restore.
+    let mut node = if folder.is_some() { blocking(new).await } else { new() };
+    if let Err(why) = check_restored(&node, now, folder.as_deref()) {
+        release(others, store).await;
+        return Err(why);
+    }
+    founder.iter().for_each(|operator| node.found_mesh(operator));
+    node.set_always_on(options.always_on);
+    let dialler = Dialler::new(mix(random ^ 2)).expecting(&options.seeds);
+    let (commands, received) = mpsc::channel(MAX_COMMANDS);
+    let handle = NodeHandle::new(&commands);
+    let (incoming, asked) = mpsc::channel(MAX_REQUESTS);
+    let requests = Requests::new(mix(random ^ now.wall.0), incoming);
+    let effects = Effects::new(store, others, dialler, requests, transport.hello_digest());
+    let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
+    let leaders = Leaders::start(context, logs).await;
+    let agents = serve_requests(&handle, &leaders, asked, &effects);
+    let task = NodeTask {
+        vigil: Vigil::begin(&mut node, &clock, is_copy),
+        node,
+        effects,
+        trust,
+        peer_cache: PeerCache::open(folder, options.seeds_per_region, mix(random ^ 4)),
+        clock,
+        addresses: (options.profile == Profile::Normal).then_some(addresses),
+        transport,
+        events,
+        commands: received,
+        functions: VecDeque::new(),
+        unused_key,
+        unwritten: Vec::new(),
+    };
+    tokio::spawn(task.run());
+    Ok(Running {
+        seeds: Mutex::new(SeedResolver::start(handle.clone(), local_addr, options.seeds)),
+        _tasks: tasks_beside(&agents, &handle),
+        has_left: AtomicBool::new(false),
+        commands,
+        node: node_id,
+        mesh,
+        name,
+        local_addr,
+        draws: AtomicU64::new(mix(random ^ 3)),
+        monitor: Monitor::new(leaders.clone(), agents.clone()),
+        handle,
+        agents,
+        leaders,
+    })
+}
+
+/// Starts the task that answers requests and follows the leaders. Returns the table of agents.
+fn serve_requests(
+    handle: &NodeHandle,
+    leaders: &Arc<Leaders>,
+    requests: mpsc::Receiver<(Caller, Call)>,
+    effects: &Effects,
+) -> Arc<Agents> {
+    let agents = Arc::<Agents>::default();
+    let dispatcher =
+        Dispatcher { handle: handle.clone(), leaders: leaders.clone(), agents: agents.clone() };
+    tokio::spawn(leaders.clone().run(dispatcher.serve(requests), effects.announced.clone()));
+    agents
+}
+
+/// The tasks that publish the agents and carry parcels.
+fn tasks_beside(agents: &Arc<Agents>, handle: &NodeHandle) -> JoinSet<Option<()>> {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(Arc::clone(agents).publish(handle.clone()));
+    tasks.spawn(courier::run(handle.clone()));
+    tasks
+}
+
+/// Adds to the settings of the protocol what only a start finds out.
+fn complete(
+    config: Config,
+    addresses: &OwnAddresses,
+    credentials: &Credentials,
+    trust: &Arc<Trust>,
+) -> Config {
+    let admission = match credentials {
+        Credentials::None if trust.gate.restricts() => Admission::Proofs(trust.clone()),
+        Credentials::None => Admission::Open,
+        Credentials::Membership(_) => Admission::Passes,
+        Credentials::Certificate { .. } => Admission::Proofs(trust.clone()),
+    };
+    Config {
+        has_disk: trust.folder.is_some(),
+        addresses: addresses.all().to_vec(),
+        admission,
+        ..config
+    }
+}
+
+/// Refuses the records of a folder that is damaged, and of a node that left for good.
+fn check_restored(node: &Node, now: Now, folder: Option<&Path>) -> Result<(), JoinError> {
+    if let (1.., Some(folder)) = (node.counters().refused_total(), folder) {
+        return Err(StoreError::not_as_signed(folder).into());
+    }
+    let denial = node.store(Scope::Mesh).denial_of(&node.id());
+    let left =
+        denial.is_some_and(|denial| denial.is_of_itself()) || node.has_lapsed(now, &node.id());
+    if left { Err(AdmissionError::Left.into()) } else { Ok(()) }
+}

@@ -1,0 +1,110 @@
+//! Opens the key and the files of a node that starts.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
+use knhk_mesh_core::node::Restored;
+
+use super::{Identity, JoinError, data_folder};
+use crate::files::key_file::{self, KEY_FILE, Loaded};
+use crate::files::{StoreError, blocking};
+use crate::leaders::Logs;
+use crate::storage::{OthersThread, Store};
+
+/// Opens the store of a node in a folder. Blocks on the disk.
+pub(crate) type OpenStore =
+    Box<dyn FnOnce(&Path, NodeId, MeshId) -> Result<(Store, Restored), StoreError> + Send>;
+
+/// The files of a node and their content at the start.
+pub(crate) struct Opened {
+    pub(crate) store: Store,
+    pub(crate) others: Option<OthersThread>,
+    pub(crate) restored: Restored,
+    pub(crate) logs: Logs,
+    /// Whether the store was copied since the last start.
+    pub(crate) is_copy: bool,
+}
+
+/// The key of the node.
+pub(crate) struct OwnKey {
+    pub(crate) keypair: Keypair,
+    /// Whether it was created in this start.
+    pub(crate) made: bool,
+    /// Its file, if the key has never been used.
+    pub(crate) unused: Option<PathBuf>,
+}
+
+/// Closes the files and waits until their folder is free.
+pub(crate) async fn release(others: Option<OthersThread>, mut store: Store) {
+    if let Some(others) = others {
+        others.close().await;
+    }
+    store.close();
+    while store.answer().await.is_some() {}
+}
+
+/// Reads or creates the key, and the folder if there is none.
+pub(crate) async fn open_key(
+    identity: Identity,
+    folder: Option<PathBuf>,
+) -> Result<OwnKey, JoinError> {
+    blocking(move || {
+        if let Some(folder) = &folder {
+            crate::storage::create_folder(folder)
+                .map_err(|reason| StoreError::Unusable { path: folder.clone(), reason })?;
+            if matches!(identity, Identity::Auto) {
+                data_folder::check_key_exists(folder)?;
+            }
+        }
+        read_key(identity, folder.as_deref())
+    })
+    .await
+}
+
+pub(crate) async fn open_in(
+    folder: Option<PathBuf>,
+    keypair: Arc<Keypair>,
+    mesh: MeshId,
+    open_store: OpenStore,
+) -> Result<Opened, JoinError> {
+    let Some(folder) = folder else {
+        return Ok(Opened {
+            store: Store::Memory,
+            others: None,
+            restored: Restored::default(),
+            logs: Logs::default(),
+            is_copy: false,
+        });
+    };
+    let path = folder.clone();
+    let opened = blocking(move || {
+        let (store, restored) = open_store(&folder, keypair.node_id(), mesh)?;
+        // The store is locked, so no other node writes to this file either.
+        let (thread, others) = OthersThread::open(&folder, &keypair, mesh)?;
+        Ok::<_, JoinError>((store, Some(thread), Restored { others, ..restored }))
+    });
+    let (store, others, restored) = opened.await?;
+    let is_copy = crate::storage::is_copy(&path, &restored);
+    Ok(Opened { store, others, restored, is_copy, logs: Logs::open(&path).await? })
+}
+
+fn read_key(identity: Identity, folder: Option<&Path>) -> Result<OwnKey, JoinError> {
+    Ok(match (identity, folder) {
+        (Identity::New(keypair), _) => OwnKey { keypair, made: true, unused: None },
+        (Identity::Existing(keypair), _) => OwnKey { keypair, made: false, unused: None },
+        (Identity::File(path), _) => key_of(Loaded::Loaded(key_file::load(&path)?), path),
+        (Identity::Auto, Some(folder)) => {
+            let path = folder.join(KEY_FILE);
+            key_of(key_file::load_or_create(&path)?, path)
+        }
+        (Identity::Auto, None) => OwnKey { keypair: key_file::fresh()?, made: true, unused: None },
+    })
+}
+
+fn key_of(loaded: Loaded, path: PathBuf) -> OwnKey {
+    let made = matches!(loaded, Loaded::Created(_));
+    let keypair = loaded.into_keypair();
+    let unused = Some(path).filter(|path| key_file::is_unused(path, &keypair.node_id()));
+    OwnKey { keypair, made, unused }
+}
