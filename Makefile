@@ -169,7 +169,8 @@ compat-python: binary clients-python | $(COMPAT)/source ## Runs today's node wit
 	KNHK_MESH_BIN=$${KNHK_MESH_BIN:-target/debug/knhk-mesh} target/clients/bin/pytest \
 		-o pythonpath=$(abspath $(COMPAT))/source/clients/python/src clients/checks/test_python.py
 
-# Left to itself, cargo-semver-checks would build all dependencies again for each crate.
+# Left to itself, cargo-semver-checks would build all dependencies again for each crate. It is shown
+# today's hidden items as public ones, so that hiding a released item passes and changing it does not.
 compat-api: export RUSTDOC := $(CURDIR)/.ci/rustdoc
 compat-api: export RUSTDOCFLAGS := -Zunstable-options --output-format=json --cap-lints=allow \
 	--document-private-items --document-hidden-items
@@ -182,8 +183,10 @@ compat-api: | $(COMPAT)/source ## Compares the Rust API with the released one.
 	$(CARGO) doc $(OF_THE_RELEASE) $(API)
 	status=0; for crate in $(LIBRARIES); do \
 		echo "$$crate:"; \
+		sed 's/"other":"#\[doc(hidden)\]"/"other":"#[doc(inline)]"/g' target/doc/$$crate.json \
+			> $(COMPAT)/current.json; \
 		cargo-semver-checks semver-checks --release-type minor \
-			--baseline-rustdoc $(COMPAT)/target/doc/$$crate.json --current-rustdoc target/doc/$$crate.json \
+			--baseline-rustdoc $(COMPAT)/target/doc/$$crate.json --current-rustdoc $(COMPAT)/current.json \
 			|| status=1; \
 	done; exit $$status
 

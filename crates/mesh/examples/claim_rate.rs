@@ -12,8 +12,8 @@ const CLAIMS_AN_AGENT: usize = 300;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let folder = std::env::temp_dir().join(format!("knhk-claim-rate-{}", std::process::id()));
-    let builder = |name: &str| Mesh::builder().data_dir(folder.join(name));
+    let folder = tempfile::tempdir()?;
+    let builder = |name: &str| Mesh::builder().data_dir(folder.path().join(name));
     let mut nodes = vec![builder("ada").found().join().await?];
     for name in ["bob", "cat"] {
         let invitation = nodes[0].invite(Grant::default()).await?;
@@ -36,5 +36,5 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     agents.join_all().await.into_iter().collect::<Result<(), _>>()?;
     let rate = (AGENTS * CLAIMS_AN_AGENT) as f64 / began.elapsed().as_secs_f64();
     println!("{rate:.0} claims a second were taken and marked done");
-    Ok(std::fs::remove_dir_all(folder)?)
+    Ok(folder.close()?)
 }

@@ -22,6 +22,11 @@
 //! when two nodes write at once. [`MeshBuilder`] has the settings of a node: its address, its
 //! seeds, the nodes that it admits and its data folder. A node needs a tokio runtime.
 //!
+//! # Logging
+//!
+//! Errors that no call can return are [`tracing`] events with the target `knhk_mesh`. Faults of
+//! this machine are warnings. What peers can cause has the level `debug`.
+//!
 //! # Features
 //!
 //! No feature is enabled by default, and none changes the protocol.
@@ -69,8 +74,6 @@ mod protocol;
 pub mod clock;
 mod dropped;
 mod error;
-#[cfg(test)]
-mod test_folder;
 
 pub use agents::{AgentError, Found, FoundAgent};
 pub use api::agents::{AggregateError, Attached};
@@ -90,7 +93,9 @@ pub use error::{Stopped, UpgradeError, VersionError};
 pub use files::key_file;
 pub use health::Problem;
 pub use knhk_mesh_core::crdt::{Entry, Key, Value, ValueKind};
-pub use knhk_mesh_core::error::{WriteError, in_words};
+pub use knhk_mesh_core::error::WriteError;
+#[doc(hidden)]
+pub use knhk_mesh_core::error::in_words;
 pub use knhk_mesh_core::mail::{MailId, Sent, State as MailState};
 pub use knhk_mesh_core::messages::Receipt;
 pub use knhk_mesh_core::node::NotRetired;
@@ -107,15 +112,16 @@ pub use node_task::watch::{Change, Watch, WatchError};
 pub use node_task::{LinkInfo, observer};
 pub use protocol::{Agent, AgentState, Filter};
 pub use start::{Identity, JoinError, MeshBuilder, data_folder};
-pub use transport::TransportKind;
+#[doc(inline)]
+pub use transport::{
+    BindError, Datagrams, DialError, Profile, Traffic, TransportKind, memory::MemoryHub,
+};
 
 // The paths at which release 5034089 had what still exists.
 #[doc(hidden)]
 pub use knhk_mesh_core::{
     self as core, codec, digest, frame, messages, node, partition, rng, telemetry, time,
 };
-#[doc(hidden)]
-pub use transport::{Datagrams, Profile, Traffic};
 #[doc(hidden)]
 pub mod options {
     #[allow(deprecated, reason = "it is deprecated for its users")]

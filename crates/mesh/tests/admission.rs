@@ -2,8 +2,9 @@
 use crate::common;
 
 use std::time::Duration;
+use tempfile::TempDir;
 
-use crate::common::{Folder, on, over};
+use crate::common::{on, over};
 use knhk_mesh::admission::{AdmissionError, Denial};
 use knhk_mesh::config::Config;
 use knhk_mesh::identity::{Keypair, NodeId, Signer};
@@ -15,11 +16,12 @@ use knhk_mesh_core::time::WallMs;
 
 #[tokio::test]
 async fn open_admission_beyond_loopback_is_refused_before_anything_is_created() {
-    let folder = Folder::new("open");
-    let open = Mesh::builder().bind(([0, 0, 0, 0], 0)).data_dir(&folder.0);
+    let parent = TempDir::new().unwrap();
+    let folder = parent.path().join("node");
+    let open = Mesh::builder().bind(([0, 0, 0, 0], 0)).data_dir(&folder);
     let refused = open.join().await.err().unwrap();
     assert!(matches!(refused, JoinError::Bind(BindError::OpenBeyondLoopback(_))), "{refused}");
-    assert!(!folder.0.exists());
+    assert!(!folder.exists());
 }
 
 #[tokio::test(start_paused = true)]

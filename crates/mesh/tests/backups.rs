@@ -10,29 +10,29 @@ use knhk_mesh::status::Phase;
 use knhk_mesh::storage::backup::{self, Keys, RestoreError, Trust};
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{ClaimError, Mesh, MeshBuilder, WriteError};
+use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
-use crate::common::{Folder, agree, eventually, over, started};
+use crate::common::{agree, eventually, over, started};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// The folders and the network of one test.
 struct Site {
-    root: Folder,
+    root: TempDir,
     net: Network,
     clock: WallClock,
 }
 
 impl Site {
-    fn new(name: &str) -> Self {
-        let root = Folder::new(name);
-        std::fs::create_dir_all(&root.0).unwrap();
+    fn new() -> Self {
+        let root = TempDir::new().unwrap();
         let clock = WallClock::virtual_from(WallMs(1_800_000_000_000));
         Site { root, net: Network::in_memory(1), clock }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.root.0.join(name)
+        self.root.path().join(name)
     }
 
     fn node(&self, number: u64, folder: &str) -> MeshBuilder {
@@ -79,7 +79,7 @@ fn holds(file: &Path, text: &[u8]) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn one_backup_brings_back_all_results_and_done_tasks_and_no_fence_twice() {
-    let site = Site::new("backup-one");
+    let site = Site::new();
     let [ada, bob] = site.two().await;
     bob.set("result", "of bob").await.unwrap();
     finish(&bob, "before").await;
@@ -118,7 +118,7 @@ async fn one_backup_brings_back_all_results_and_done_tasks_and_no_fence_twice() 
 
 #[tokio::test(start_paused = true)]
 async fn a_task_that_only_the_newest_backup_knows_stays_done() {
-    let site = Site::new("backup-all");
+    let site = Site::new();
     let [ada, bob] = site.two().await;
     ada.back_up_with(site.path("older"), Keys::Included).await.unwrap();
     finish(&ada, "between").await;
@@ -141,7 +141,7 @@ async fn a_task_that_only_the_newest_backup_knows_stays_done() {
 
 #[tokio::test(start_paused = true)]
 async fn a_member_that_is_restored_beside_its_leader_needs_no_command() {
-    let site = Site::new("backup-member");
+    let site = Site::new();
     let [ada, bob] = site.two().await;
     bob.back_up_with(site.path("file"), Keys::Included).await.unwrap();
     bob.incr("n", 2).await.unwrap();
@@ -156,7 +156,7 @@ async fn a_member_that_is_restored_beside_its_leader_needs_no_command() {
 
 #[tokio::test(start_paused = true)]
 async fn keys_are_in_a_backup_only_on_request_and_replace_no_others() {
-    let site = Site::new("backup-keys");
+    let site = Site::new();
     let [ada, bob] = site.two().await;
     ada.back_up(site.path("plain")).await.unwrap();
     ada.back_up_with(site.path("secret"), Keys::Included).await.unwrap();
@@ -181,7 +181,7 @@ async fn keys_are_in_a_backup_only_on_request_and_replace_no_others() {
 
 #[tokio::test(start_paused = true)]
 async fn the_only_member_waits_for_members_that_joined_later_until_its_leaders_are_recovered() {
-    let site = Site::new("backup-alone");
+    let site = Site::new();
     let ada = started(site.node(1, "ada").found().join().await.unwrap()).await;
     ada.incr("n", 1).await.unwrap();
     assert!(ada.back_up_with(site.path("file"), Keys::Included).await.unwrap().was_alone);
@@ -196,7 +196,7 @@ async fn the_only_member_waits_for_members_that_joined_later_until_its_leaders_a
 
 #[tokio::test(start_paused = true)]
 async fn a_clone_and_its_original_lose_no_write_that_they_acknowledged() {
-    let site = Site::new("backup-clone");
+    let site = Site::new();
     let [ada, bob] = site.two().await;
     bob.close().await;
     std::fs::create_dir(site.path("clone")).unwrap();

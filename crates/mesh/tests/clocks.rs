@@ -6,9 +6,10 @@ use knhk_mesh::admission::{AdmissionError, Grant, InvitationRefused};
 use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{JoinError, MailState, Mesh, MeshBuilder};
+use tempfile::TempDir;
 use tokio::time::sleep;
 
-use crate::common::{Folder, agree, eventually, over, started};
+use crate::common::{agree, eventually, over, started};
 
 const NOW: WallMs = WallMs(1_800_000_000_000);
 const HOUR: i64 = 3_600_000;
@@ -62,12 +63,13 @@ async fn work_again(ada: &Mesh, bob: &Mesh) {
 #[tokio::test(start_paused = true)]
 async fn a_node_that_starts_with_a_wrong_clock_is_told_and_works_when_it_is_set() {
     for error in ERRORS {
-        let (net, folder) = (Network::in_memory(1), Folder::new("clock-start"));
+        let (net, folder) = (Network::in_memory(1), TempDir::new().unwrap());
         let clock = WallClock::manual(NOW);
         let ada = node(&net, 1, &WallClock::manual(NOW)).found().join().await.unwrap();
-        joined(node(&net, 2, &clock).data_dir(&folder.0), &ada).await.close().await;
+        joined(node(&net, 2, &clock).data_dir(folder.path()), &ada).await.close().await;
         clock.set(off_by(error));
-        let bob = started(node(&net, 2, &clock).data_dir(&folder.0).join().await.unwrap()).await;
+        let bob =
+            started(node(&net, 2, &clock).data_dir(folder.path()).join().await.unwrap()).await;
         let side = if error > 0 { "ahead of" } else { "behind" };
         assert!(only_problem(&bob, "wrong_clock").await.contains(side), "{error}");
         let named = only_problem(&ada, "peer_clock").await;
@@ -128,10 +130,10 @@ async fn an_invitation_from_a_clock_that_was_ahead_lasts_no_longer_than_it_shoul
 
 #[tokio::test(start_paused = true)]
 async fn mail_outlasts_a_clock_that_is_years_ahead() {
-    let (net, folder) = (Network::in_memory(1), Folder::new("clock-mail"));
+    let (net, folder) = (Network::in_memory(1), TempDir::new().unwrap());
     let clock = WallClock::manual(NOW);
     let ada = node(&net, 1, &clock).found().join().await.unwrap();
-    let bob = joined(node(&net, 2, &clock).data_dir(&folder.0), &ada).await;
+    let bob = joined(node(&net, 2, &clock).data_dir(folder.path()), &ada).await;
     bob.close().await;
     ada.send("reader@bob", "hello").await.unwrap();
     clock.set(off_by(800 * DAY));
@@ -141,10 +143,10 @@ async fn mail_outlasts_a_clock_that_is_years_ahead() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_whose_pass_has_ended_is_told_and_joins_again_with_its_data() {
-    let (net, folder) = (Network::in_memory(1), Folder::new("clock-pass"));
+    let (net, folder) = (Network::in_memory(1), TempDir::new().unwrap());
     let clock = WallClock::manual(NOW);
     let ada = node(&net, 1, &clock).found().join().await.unwrap();
-    let again = || node(&net, 2, &clock).data_dir(&folder.0);
+    let again = || node(&net, 2, &clock).data_dir(folder.path());
     let bob = joined(again(), &ada).await;
     clock.set(off_by(100 * DAY));
     bob.set("written meanwhile", "kept").await.unwrap();

@@ -1,6 +1,8 @@
 //! Lost, outdated, damaged and inaccessible stores, and seeds that restart.
 
-use crate::common::{Folder, agree, eventually, on, over};
+use tempfile::TempDir;
+
+use crate::common::{agree, eventually, on, over};
 use knhk_mesh::identity::{Keypair, Signer};
 use knhk_mesh::key_file;
 use knhk_mesh::storage::backup::{BackupError, Trust, restore};
@@ -11,8 +13,8 @@ use knhk_mesh::{Identity, JoinError, Mesh, MeshBuilder};
 use knhk_mesh_core::node::Phase;
 use redb::ReadableTable;
 
-fn durable(hub: &MemoryHub, random: u64, folder: &Folder, seeds: &[&Mesh]) -> MeshBuilder {
-    on(hub, random).data_dir(&folder.0).seeds(seeds.iter().map(|mesh| mesh.local_addr()))
+fn durable(hub: &MemoryHub, random: u64, folder: &TempDir, seeds: &[&Mesh]) -> MeshBuilder {
+    on(hub, random).data_dir(folder.path()).seeds(seeds.iter().map(|mesh| mesh.local_addr()))
 }
 
 async fn members(node: &Mesh, wanted: usize) {
@@ -22,10 +24,9 @@ async fn members(node: &Mesh, wanted: usize) {
 #[tokio::test]
 async fn a_node_restored_from_a_backup_gets_newer_records_from_its_peers() {
     let hub = MemoryHub::new();
-    let folder = Folder::new("node");
-    let copies = Folder::new("copy");
-    std::fs::create_dir_all(&copies.0).unwrap();
-    let copy = copies.0.join("monday");
+    let folder = TempDir::new().unwrap();
+    let copies = TempDir::new().unwrap();
+    let copy = copies.path().join("monday");
     let ada = durable(&hub, 1, &folder, &[]).join().await.unwrap();
     let peer = |random| on(&hub, random).seed(ada.local_addr()).join();
     let bob = peer(2).await.unwrap();
@@ -42,9 +43,9 @@ async fn a_node_restored_from_a_backup_gets_newer_records_from_its_peers() {
     agree(&[ada.clone(), bob.clone(), others[0].clone(), others[1].clone()]).await;
     ada.close().await;
 
-    std::fs::remove_file(folder.0.join("state.redb")).unwrap();
-    let node = key_file::load(&folder.0.join(key_file::KEY_FILE)).unwrap().node_id();
-    restore(&copy, &folder.0, node, bob.mesh_id(), Trust::AskPeers).unwrap();
+    std::fs::remove_file(folder.path().join("state.redb")).unwrap();
+    let node = key_file::load(&folder.path().join(key_file::KEY_FILE)).unwrap().node_id();
+    restore(&copy, folder.path(), node, bob.mesh_id(), Trust::AskPeers).unwrap();
     let seeds = [&bob, &others[0], &others[1]];
     let ada = durable(&hub, 3, &folder, &seeds).join().await.unwrap();
     let phase = ada.status().await.unwrap().phase;
@@ -76,11 +77,11 @@ async fn a_node_without_a_folder_has_nothing_to_back_up() {
 #[tokio::test]
 async fn records_without_a_valid_signature_are_reported_as_damage() {
     let hub = MemoryHub::new();
-    let folder = Folder::new("forged");
+    let folder = TempDir::new().unwrap();
     let node = durable(&hub, 1, &folder, &[]).join().await.unwrap();
     node.set("k", "v").await.unwrap();
     node.close().await;
-    let database = redb::Database::open(folder.0.join("state.redb")).unwrap();
+    let database = redb::Database::open(folder.path().join("state.redb")).unwrap();
     let write = database.begin_write().unwrap();
     {
         let mut own = write.open_table(redb::TableDefinition::<&[u8], &[u8]>::new("own")).unwrap();

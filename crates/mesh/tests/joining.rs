@@ -2,8 +2,9 @@
 
 use std::path::Path;
 use std::time::Duration;
+use tempfile::TempDir;
 
-use crate::common::{Folder, eventually, over, started};
+use crate::common::{eventually, over, started};
 use knhk_mesh::admission::{
     AdmissionError, Denial, Grant, Invitation, InvitationRefused, InviteError, Membership,
 };
@@ -20,8 +21,8 @@ fn for_one() -> Grant {
 }
 
 /// Node `number` with its data folder.
-fn at(net: &Network, number: u64, folder: &Folder) -> MeshBuilder {
-    over(net, number).data_dir(&folder.0)
+fn at(net: &Network, number: u64, folder: &TempDir) -> MeshBuilder {
+    over(net, number).data_dir(folder.path())
 }
 
 async fn invited(node: MeshBuilder, by: &Mesh) -> Mesh {
@@ -43,7 +44,7 @@ async fn members(node: &Mesh) -> usize {
 #[tokio::test(start_paused = true)]
 async fn nodes_join_with_one_line_each_and_start_again_without_any_setting() {
     let net = Network::in_memory(1);
-    let folders = [1, 2, 3].map(|i| Folder::new(&format!("join-{i}")));
+    let folders = [(); 3].map(|()| TempDir::new().unwrap());
     let ada = at(&net, 1, &folders[0]).found().join().await.unwrap();
     ada.set("greeting", "hello").await.unwrap();
     let line = ada.invite(Grant::default()).await.unwrap().to_string();
@@ -101,7 +102,7 @@ async fn a_node_that_has_joined_has_the_latest_writes_of_its_inviter_and_is_know
 #[tokio::test]
 async fn founding_and_joining_are_completed_after_a_start_whose_port_was_taken() {
     let net = Network::over_udp(9);
-    let folders = [1, 2].map(|i| Folder::new(&format!("taken-{i}")));
+    let folders = [(); 2].map(|()| TempDir::new().unwrap());
     let other = over(&net, 9).join().await.unwrap();
     let failed = at(&net, 1, &folders[0]).found().bind(other.local_addr()).join().await;
     assert!(matches!(failed, Err(JoinError::Bind(_))), "{failed:?}");
@@ -138,7 +139,7 @@ async fn an_invitation_for_one_admits_one_of_two_that_redeem_it_at_once_through_
 #[tokio::test(start_paused = true)]
 async fn a_node_that_lost_its_pass_gets_it_again_and_nobody_else_does_also_after_a_restart() {
     let net = Network::in_memory(3);
-    let [of_ada, of_bob] = ["again-1", "again-2"].map(Folder::new);
+    let [of_ada, of_bob] = [(); 2].map(|()| TempDir::new().unwrap());
     let ada = at(&net, 1, &of_ada).found().join().await.unwrap();
     let addr = ada.local_addr();
     let invitation = ada.invite(for_one()).await.unwrap();
@@ -147,7 +148,7 @@ async fn a_node_that_lost_its_pass_gets_it_again_and_nobody_else_does_also_after
     ada.close().await;
     let ada = at(&net, 1, &of_ada).bind(addr).join().await.unwrap();
     // As if it had been killed before it stored the pass.
-    std::fs::remove_file(of_bob.0.join("membership")).unwrap();
+    std::fs::remove_file(of_bob.path().join("membership")).unwrap();
     let bob = bob().await.unwrap();
     let eve = over(&net, 3).invitation(invitation.clone()).join().await;
     assert_eq!(refusal(eve), InvitationRefused::Used);
@@ -188,7 +189,7 @@ async fn an_invitation_that_cannot_be_used_is_refused_with_the_reason() {
     let elsewhere = Invitation { addresses: vec![other.local_addr()], ..invitation.clone() };
     let elsewhere = refusal(join(elsewhere).join().await);
     assert!(matches!(elsewhere, InvitationRefused::OtherMesh(_)), "{elsewhere}");
-    let folder = Folder::new("other-mesh");
+    let folder = TempDir::new().unwrap();
     at(&net, 5, &folder).found().join().await.unwrap().close().await;
     let foreign = at(&net, 5, &folder).invitation(invitation.clone()).join().await;
     assert!(matches!(foreign, Err(JoinError::Admission(AdmissionError::OtherMesh(_)))));
@@ -204,15 +205,15 @@ async fn an_invitation_that_cannot_be_used_is_refused_with_the_reason() {
 async fn passes_are_renewed_by_any_inviter_and_end_without_one() {
     let net = Network::in_memory(5);
     let clock = WallClock::manual(BEGIN);
-    let [of_ada, of_bob] = ["renew-1", "renew-2"].map(Folder::new);
-    let node = |number, folder: &Folder| at(&net, number, folder).clock(clock.clone());
+    let [of_ada, of_bob] = [(); 2].map(|()| TempDir::new().unwrap());
+    let node = |number, folder: &TempDir| at(&net, number, folder).clock(clock.clone());
     let ada = node(1, &of_ada).found().join().await.unwrap();
     let grant = Grant { inviter: true, ..Grant::default() };
     let cat = ada.invite(grant).await.unwrap();
     let cat = over(&net, 3).clock(clock.clone()).invitation(cat).join().await.unwrap();
     let invitation = ada.invite(Grant::default()).await.unwrap();
     let bob = node(2, &of_bob).invitation(invitation).join().await.unwrap();
-    let until = || Membership::read(&of_bob.0).unwrap().unwrap().pass.terms().until;
+    let until = || Membership::read(of_bob.path()).unwrap().unwrap().pass.terms().until;
     assert_eq!(until(), WallMs(BEGIN.0 + 90 * DAY));
     eventually(|| async { members(&bob).await == 3 }).await;
     // The founder is gone for good, and another inviter renews the pass.
@@ -241,7 +242,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// Whether a node that starts with `folder` stays outside.
-async fn stays_outside(net: &Network, folder: &Folder, members: &[&Mesh], node: NodeId) {
+async fn stays_outside(net: &Network, folder: &TempDir, members: &[&Mesh], node: NodeId) {
     let back = at(net, 9, folder).join().await.unwrap();
     assert_eq!(back.node_id(), node);
     let _ = tokio::time::timeout(Duration::from_secs(1), back.set("by-thief", "1")).await;
@@ -257,7 +258,7 @@ async fn stays_outside(net: &Network, folder: &Folder, members: &[&Mesh], node: 
 #[tokio::test(start_paused = true)]
 async fn a_removed_node_stays_outside_and_so_do_those_that_it_invited() {
     let net = Network::in_memory(6);
-    let [of_ada, of_eve] = ["remove-1", "remove-2"].map(Folder::new);
+    let [of_ada, of_eve] = [(); 2].map(|()| TempDir::new().unwrap());
     let ada = at(&net, 1, &of_ada).found().join().await.unwrap();
     let bob = invited(over(&net, 2), &ada).await;
     let grant = Grant { inviter: true, ..Grant::default() };
@@ -265,7 +266,7 @@ async fn a_removed_node_stays_outside_and_so_do_those_that_it_invited() {
     let eve = at(&net, 3, &of_eve).invitation(invitation).join().await.unwrap();
     let friend = invited(over(&net, 4), &eve).await;
     eventually(|| async { members(&ada).await == 4 && members(&bob).await == 4 }).await;
-    let operator = key_file::load(&of_ada.0.join("operator.key")).unwrap();
+    let operator = key_file::load(&of_ada.path().join("operator.key")).unwrap();
     let denial = Denial::sign(&operator, &ada.mesh_id(), eve.node_id(), WallMs(1));
     assert!(ada.deny(denial).await.unwrap());
     eventually(|| async { members(&ada).await == 2 && members(&bob).await == 2 }).await;
@@ -279,7 +280,7 @@ async fn a_removed_node_stays_outside_and_so_do_those_that_it_invited() {
 async fn a_renewed_pass_still_depends_on_who_invited_the_node() {
     let net = Network::in_memory(8);
     let clock = WallClock::manual(BEGIN);
-    let [of_ada, of_friend] = ["invited-1", "invited-2"].map(Folder::new);
+    let [of_ada, of_friend] = [(); 2].map(|()| TempDir::new().unwrap());
     let ada = at(&net, 1, &of_ada).clock(clock.clone()).found().join().await.unwrap();
     let grant = Grant { inviter: true, ..Grant::default() };
     let invitation = ada.invite(grant).await.unwrap();
@@ -288,9 +289,9 @@ async fn a_renewed_pass_still_depends_on_who_invited_the_node() {
     eventually(|| async { members(&ada).await == 3 && members(&friend).await == 3 }).await;
     eve.close().await;
     clock.set(WallMs(BEGIN.0 + 46 * DAY));
-    let pass = || Membership::read(&of_friend.0).unwrap().unwrap().pass;
+    let pass = || Membership::read(of_friend.path()).unwrap().unwrap().pass;
     eventually(|| async { pass().inviter().is_none() }).await;
-    let operator = key_file::load(&of_ada.0.join("operator.key")).unwrap();
+    let operator = key_file::load(&of_ada.path().join("operator.key")).unwrap();
     let denial = Denial::sign(&operator, &ada.mesh_id(), eve.node_id(), WallMs(1));
     assert!(ada.deny(denial).await.unwrap());
     eventually(|| async { members(&ada).await == 1 }).await;
@@ -300,7 +301,7 @@ async fn a_renewed_pass_still_depends_on_who_invited_the_node() {
 #[tokio::test(start_paused = true)]
 async fn the_key_of_a_node_that_left_is_worth_nothing_also_in_a_copy_and_its_records_stay() {
     let net = Network::in_memory(7);
-    let [of_eve, copied] = ["leave-1", "leave-2"].map(Folder::new);
+    let [of_eve, copied] = [(); 2].map(|()| TempDir::new().unwrap());
     let ada = over(&net, 1).found().join().await.unwrap();
     let bob = invited(over(&net, 2), &ada).await;
     let invitation = ada.invite(Grant::default()).await.unwrap();
@@ -310,7 +311,7 @@ async fn the_key_of_a_node_that_left_is_worth_nothing_also_in_a_copy_and_its_rec
     let node = eve.node_id();
     let addr = eve.local_addr();
     eve.close().await;
-    copy(&of_eve.0, &copied.0);
+    copy(of_eve.path(), copied.path());
     let eve = started(at(&net, 3, &of_eve).bind(addr).join().await.unwrap()).await;
     eventually(|| async { eve.status().await.unwrap().links == 2 }).await;
     eve.leave().await;

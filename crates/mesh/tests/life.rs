@@ -5,8 +5,9 @@ use knhk_mesh::config::{Config, Detect, Mode};
 use knhk_mesh::identity::Keypair;
 use knhk_mesh::{FindError, JoinError, LeaveError, Mesh, MeshBuilder, NotRetired, RetireError};
 use knhk_mesh::{Problem, WriteError};
+use tempfile::TempDir;
 
-use crate::common::{Folder, eventually};
+use crate::common::eventually;
 
 async fn founder() -> Mesh {
     Mesh::builder().name("ada").found().join().await.unwrap()
@@ -26,9 +27,9 @@ async fn knows(node: &Mesh, others: usize) {
 
 #[tokio::test]
 async fn a_node_that_leaves_hands_its_records_and_its_mail_for_an_absent_member_to_another() {
-    let folder = Folder::new("life-bob");
+    let folder = TempDir::new().unwrap();
     let ada = founder().await;
-    let bob = invited(&ada, "bob").await.data_dir(&folder.0).join().await.unwrap();
+    let bob = invited(&ada, "bob").await.data_dir(folder.path()).join().await.unwrap();
     let job = invited(&ada, "job").await.join().await.unwrap();
     knows(&job, 2).await;
     bob.close().await;
@@ -47,7 +48,7 @@ async fn a_node_that_leaves_hands_its_records_and_its_mail_for_an_absent_member_
     assert_eq!(ada.inbox().next().await.unwrap().payload, "goodbye");
     knows(&ada, 1).await;
 
-    let bob = Mesh::builder().name("bob").data_dir(&folder.0).join().await.unwrap();
+    let bob = Mesh::builder().name("bob").data_dir(folder.path()).join().await.unwrap();
     let mut inbox = bob.named("coder").inbox();
     for i in 0..300 {
         let letter = inbox.next().await.unwrap();
@@ -130,26 +131,26 @@ async fn an_inviter_retires_without_the_key_of_the_operator() {
 
 #[tokio::test]
 async fn an_ephemeral_node_leaves_when_it_is_closed_and_cannot_come_back() {
-    let folder = Folder::new("life-job");
+    let folder = TempDir::new().unwrap();
     let ada = founder().await;
     let as_inviter = ada.invite_ephemeral(Grant { inviter: true, ..Grant::default() }).await;
     assert!(matches!(as_inviter, Err(InviteError::EphemeralInviter)));
     let invitation = ada.invite_ephemeral(Grant::default()).await.unwrap();
-    let job = Mesh::builder().data_dir(&folder.0).invitation(invitation).join().await.unwrap();
+    let job = Mesh::builder().data_dir(folder.path()).invitation(invitation).join().await.unwrap();
     assert!(job.is_ephemeral().await.unwrap() && !ada.is_ephemeral().await.unwrap());
     job.set("result", "42").await.unwrap();
     job.close().await;
     assert!(job.has_left() && ada.get("result").await.unwrap().is_some());
     knows(&ada, 0).await;
-    let again = Mesh::builder().data_dir(&folder.0).join().await;
+    let again = Mesh::builder().data_dir(folder.path()).join().await;
     assert!(matches!(again, Err(JoinError::Admission(AdmissionError::Left))));
 }
 
 #[tokio::test]
 async fn a_node_that_comes_back_names_the_member_that_went_on_and_writes_when_that_is_retired() {
-    let folder = Folder::new("life-returning");
+    let folder = TempDir::new().unwrap();
     let config = Config { mode: Mode::ReadOnly, detect: Detect::Auto, ..Config::default() };
-    let start = || Mesh::builder().config(config.clone()).name("ada").data_dir(&folder.0);
+    let start = || Mesh::builder().config(config.clone()).name("ada").data_dir(folder.path());
     let ada = start().found().join().await.unwrap();
     let bob = invited(&ada, "bob").await.join().await.unwrap();
     knows(&ada, 1).await;
@@ -166,9 +167,9 @@ async fn a_node_that_comes_back_names_the_member_that_went_on_and_writes_when_th
 
 #[tokio::test]
 async fn mail_survives_the_leaving_of_its_courier_and_nothing_is_written_behind_the_hand_over() {
-    let folder = Folder::new("life-courier");
+    let folder = TempDir::new().unwrap();
     let ada = founder().await;
-    let bob = invited(&ada, "bob").await.data_dir(&folder.0).join().await.unwrap();
+    let bob = invited(&ada, "bob").await.data_dir(folder.path()).join().await.unwrap();
     let courier = invited(&ada, "cy").await.always_on(true).join().await.unwrap();
     let job = invited(&ada, "job").await.join().await.unwrap();
     eventually(|| async { job.links().await.unwrap().len() == 3 }).await;
@@ -185,7 +186,7 @@ async fn mail_survives_the_leaving_of_its_courier_and_nothing_is_written_behind_
     let (handover, acknowledged) = tokio::join!(job.depart(false), writing);
     assert_eq!(handover.unwrap().records, acknowledged);
     assert_eq!(courier.depart(false).await.unwrap().mail_forwarded, 1);
-    let bob = Mesh::builder().name("bob").data_dir(&folder.0).join().await.unwrap();
+    let bob = Mesh::builder().name("bob").data_dir(folder.path()).join().await.unwrap();
     let letter = bob.inbox().next().await.unwrap();
     assert_eq!((letter.sender, &letter.payload[..]), (job.node_id(), &b"twice forwarded"[..]));
     bob.close().await;

@@ -1,6 +1,8 @@
 //! Direct messages between nodes with data folders.
 
-use crate::common::{Folder, eventually, on};
+use tempfile::TempDir;
+
+use crate::common::{eventually, on};
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::{Inbox, MailState, Mesh, SendError, WriteError};
 
@@ -15,21 +17,23 @@ async fn states(node: &Mesh) -> Vec<MailState> {
 #[tokio::test]
 async fn messages_survive_restarts_of_both_ends_and_one_that_was_not_finished_comes_again() {
     let hub = MemoryHub::new();
-    let folders = [Folder::new("mail-ada"), Folder::new("mail-bob")];
-    let ada = on(&hub, 1).name("ada").data_dir(&folders[0].0).join().await.unwrap();
+    let folders = [TempDir::new().unwrap(), TempDir::new().unwrap()];
+    let ada = on(&hub, 1).name("ada").data_dir(folders[0].path()).join().await.unwrap();
     let seed = ada.local_addr();
-    let start_bob = |random| on(&hub, random).name("bob").data_dir(&folders[1].0).seed(seed).join();
+    let start_bob =
+        |random| on(&hub, random).name("bob").data_dir(folders[1].path()).seed(seed).join();
     let bob = start_bob(2).await.unwrap();
     eventually(|| async { ada.find_node("bob").await.is_ok() }).await;
     bob.close().await;
     ada.send("bob", "one").await.unwrap();
     ada.named("adam").send("eve@bob", "two").await.unwrap();
     ada.close().await;
-    let ada = on(&hub, 3).name("ada").data_dir(&folders[0].0).join().await.unwrap();
+    let ada = on(&hub, 3).name("ada").data_dir(folders[0].path()).join().await.unwrap();
     ada.send("bob", "three").await.unwrap();
     assert_eq!(states(&ada).await, [MailState::Queued; 3]);
     let seed = ada.local_addr();
-    let start_bob = |random| on(&hub, random).name("bob").data_dir(&folders[1].0).seed(seed).join();
+    let start_bob =
+        |random| on(&hub, random).name("bob").data_dir(folders[1].path()).seed(seed).join();
     let bob = start_bob(4).await.unwrap();
     let mut inbox = bob.inbox();
     assert_eq!([next(&mut inbox).await, next(&mut inbox).await], ["one", "three"]);

@@ -1,6 +1,8 @@
 //! The disk of a node holds the records of all others as well.
 
-use crate::common::{Folder, agree, eventually, on};
+use tempfile::TempDir;
+
+use crate::common::{agree, eventually, on};
 use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::{Mesh, MeshBuilder};
@@ -12,20 +14,20 @@ const HOUR_MS: u64 = 3_600_000;
 struct Machines {
     hub: MemoryHub,
     clock: WallClock,
-    folders: Vec<Folder>,
+    folders: Vec<TempDir>,
     starts: u64,
 }
 
 impl Machines {
-    fn new(name: &str) -> Self {
-        let folders = (0..3).map(|i| Folder::new(&format!("{name}-{i}"))).collect();
+    fn new() -> Self {
+        let folders = (0..3).map(|_| TempDir::new().unwrap()).collect();
         let clock = WallClock::manual(START);
         Machines { hub: MemoryHub::new(), clock, folders, starts: 0 }
     }
 
     fn builder(&mut self, i: usize) -> MeshBuilder {
         self.starts += 1;
-        let node = on(&self.hub, self.starts).data_dir(&self.folders[i].0);
+        let node = on(&self.hub, self.starts).data_dir(self.folders[i].path());
         node.clock(self.clock.clone()).bind(([127, 0, 0, 1], 7_001 + i as u16))
     }
 
@@ -59,7 +61,7 @@ async fn shows(node: &Mesh, key: &str) -> bool {
 
 #[tokio::test]
 async fn what_a_destroyed_node_wrote_survives_the_restart_of_all_others() {
-    let mut machines = Machines::new("survives");
+    let mut machines = Machines::new();
     let [ada, bob, eve] = machines.start_all().await;
     for i in 0..200 {
         ada.set(format!("note/{i}"), "text").await.unwrap();
@@ -93,7 +95,7 @@ async fn what_a_destroyed_node_wrote_survives_the_restart_of_all_others() {
 #[tokio::test]
 async fn an_old_disk_brings_back_neither_deleted_values_nor_nodes_that_left() {
     for deleter in 0..2 {
-        let mut machines = Machines::new(&format!("old-{deleter}"));
+        let mut machines = Machines::new();
         let [ada, bob, eve] = machines.start_all().await;
         ada.set("deleted", "v").await.unwrap();
         ada.set("kept", "v").await.unwrap();
@@ -125,12 +127,12 @@ async fn an_old_disk_brings_back_neither_deleted_values_nor_nodes_that_left() {
 
 #[tokio::test]
 async fn a_damaged_file_is_reported_and_peers_send_the_records_again() {
-    let mut machines = Machines::new("damaged-others");
+    let mut machines = Machines::new();
     let [ada, bob, eve] = machines.start_all().await;
     ada.set("k", "v").await.unwrap();
     agree(&[ada.clone(), bob.clone()]).await;
     bob.close().await;
-    let path = machines.folders[1].0.join("others.log");
+    let path = machines.folders[1].path().join("others.log");
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[40] ^= 1;
     std::fs::write(&path, &bytes).unwrap();

@@ -8,18 +8,19 @@ use std::collections::HashMap;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::Duration;
+use tempfile::TempDir;
 
-use crate::common::{Folder, on};
+use crate::common::on;
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::{JoinError, Mesh, MeshBuilder};
 
-fn durable_node(folder: &Folder) -> MeshBuilder {
-    on(&MemoryHub::new(), 1).data_dir(&folder.0)
+fn durable_node(folder: &TempDir) -> MeshBuilder {
+    on(&MemoryHub::new(), 1).data_dir(folder.path())
 }
 
 #[tokio::test]
 async fn acknowledged_writes_survive_a_restart() {
-    let folder = Folder::new("restart");
+    let folder = TempDir::new().unwrap();
     let first = durable_node(&folder).join().await.unwrap();
     first.set("color", "red").await.unwrap();
     first.set("gone", "soon").await.unwrap();
@@ -45,12 +46,12 @@ async fn acknowledged_writes_survive_a_restart() {
 #[tokio::test(start_paused = true)]
 async fn former_peers_find_each_other_without_a_seed() {
     let hub = MemoryHub::new();
-    let folders = [Folder::new("found-1"), Folder::new("found-2")];
+    let folders = [TempDir::new().unwrap(), TempDir::new().unwrap()];
     let seed = on(&hub, 9).join().await.unwrap();
     let at = seed.local_addr();
     let mut nodes = Vec::new();
     let node = |i: usize| {
-        let node = on(&hub, 1 + i as u64).data_dir(&folders[i].0).seed(at);
+        let node = on(&hub, 1 + i as u64).data_dir(folders[i].path()).seed(at);
         node.bind(([127, 0, 0, 1], 7_001 + i as u16)).join()
     };
     for i in 0..2 {
@@ -60,7 +61,7 @@ async fn former_peers_find_each_other_without_a_seed() {
         common::eventually(|| async { node.status().await.unwrap().links == 2 }).await;
     }
     for folder in &folders {
-        common::eventually(|| async { folder.0.join("peers").exists() }).await;
+        common::eventually(|| async { folder.path().join("peers").exists() }).await;
     }
     seed.close().await;
     for node in nodes.drain(..) {
@@ -76,13 +77,12 @@ async fn former_peers_find_each_other_without_a_seed() {
 #[tokio::test]
 async fn a_node_without_a_seed_dials_its_former_peers_at_once() {
     let hub = MemoryHub::new();
-    let folder = Folder::new("at-once");
+    let folder = TempDir::new().unwrap();
     let peer = on(&hub, 1).join().await.unwrap();
     // A node writes this file after some seconds.
-    std::fs::create_dir(&folder.0).unwrap();
     let line = format!("{} {}\n", peer.node_id(), peer.local_addr());
-    std::fs::write(folder.0.join("peers"), line).unwrap();
-    let node = on(&hub, 2).data_dir(&folder.0).join().await.unwrap();
+    std::fs::write(folder.path().join("peers"), line).unwrap();
+    let node = on(&hub, 2).data_dir(folder.path()).join().await.unwrap();
     let linked = common::eventually(|| async { node.status().await.unwrap().links == 1 });
     // The next attempt would be after five seconds.
     tokio::time::timeout(Duration::from_secs(4), linked).await.unwrap();
@@ -90,7 +90,7 @@ async fn a_node_without_a_seed_dials_its_former_peers_at_once() {
 
 #[tokio::test]
 async fn a_folder_serves_one_node_at_a_time() {
-    let folder = Folder::new("one-at-a-time");
+    let folder = TempDir::new().unwrap();
     let first = durable_node(&folder).join().await.unwrap();
     let second = durable_node(&folder).join().await;
     assert!(matches!(second, Err(JoinError::Store(_))), "{second:?}");
@@ -110,10 +110,10 @@ async fn writer_to_be_killed() {
 }
 
 /// Runs the writer until `lines` writes are acknowledged, kills it, and gives what it printed.
-fn write_and_kill(folder: &Folder, lines: usize) -> Vec<String> {
+fn write_and_kill(folder: &TempDir, lines: usize) -> Vec<String> {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "restart::writer_to_be_killed", "--nocapture"])
-        .env(FOLDER, &folder.0)
+        .env(FOLDER, folder.path())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
@@ -129,7 +129,7 @@ fn write_and_kill(folder: &Folder, lines: usize) -> Vec<String> {
 
 #[tokio::test]
 async fn acknowledged_writes_survive_kill_9() {
-    let folder = Folder::new("kill");
+    let folder = TempDir::new().unwrap();
     let mut newest: HashMap<String, u64> = HashMap::new();
     let mut total = 0;
     let mut incarnation = None;

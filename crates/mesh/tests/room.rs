@@ -1,6 +1,8 @@
 //! How much one node can write, and that deleted keys take no room.
 
-use crate::common::{Folder, agree, eventually, on};
+use tempfile::TempDir;
+
+use crate::common::{agree, eventually, on};
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::{Mesh, WriteError};
 use tokio::task::JoinSet;
@@ -25,11 +27,11 @@ async fn write_all(node: &Mesh, keys: &[String], delete: bool) {
 #[tokio::test]
 async fn twenty_thousand_deleted_keys_leave_a_small_file() {
     let hub = MemoryHub::new();
-    let folder = Folder::new("room");
-    let node = on(&hub, 1).data_dir(&folder.0).join().await.unwrap();
+    let folder = TempDir::new().unwrap();
+    let node = on(&hub, 1).data_dir(folder.path()).join().await.unwrap();
     let peer = on(&hub, 2).seed(node.local_addr()).join().await.unwrap();
     eventually(|| async { peer.status().await.unwrap().members == 2 }).await;
-    let size = || std::fs::metadata(folder.0.join("state.redb")).unwrap().len();
+    let size = || std::fs::metadata(folder.path().join("state.redb")).unwrap().len();
     for turn in 0..40 {
         let keys: Vec<String> = (0..500).map(|n| format!("key-{turn}-{n}")).collect();
         write_all(&node, &keys, false).await;

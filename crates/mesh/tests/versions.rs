@@ -6,8 +6,9 @@ use std::time::Duration;
 use knhk_mesh::admission::Grant;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Mesh, PROTOCOL_VERSION, RELEASE, VersionError};
+use tempfile::TempDir;
 
-use crate::common::{Folder, eventually, over, started};
+use crate::common::{eventually, over, started};
 
 async fn version(node: &Mesh) -> u8 {
     node.versions().await.unwrap().mesh
@@ -22,11 +23,11 @@ fn the_id_of_an_open_mesh_does_not_depend_on_the_protocol_version() {
 #[tokio::test(start_paused = true)]
 async fn a_new_mesh_begins_at_the_newest_version_and_a_node_knows_that_after_a_restart() {
     let net = Network::in_memory(1);
-    let folder = Folder::new("versions");
+    let folder = TempDir::new().unwrap();
     let ada = over(&net, 1).name("ada").found().join().await.unwrap();
     assert_eq!(version(&ada).await, PROTOCOL_VERSION);
     let invitation = ada.invite(Grant::default()).await.unwrap();
-    let bob = || over(&net, 2).name("bob").data_dir(&folder.0);
+    let bob = || over(&net, 2).name("bob").data_dir(folder.path());
     let first = started(bob().invitation(invitation).join().await.unwrap()).await;
     let versions = first.versions().await.unwrap();
     assert_eq!((versions.mesh, versions.pending()), (PROTOCOL_VERSION, None));

@@ -47,7 +47,7 @@ impl Authority {
     /// Creates an authority with a self-signed certificate, which is valid for `valid`.
     ///
     /// # Errors
-    /// [`CertificateError::Failed`].
+    /// Fails if the certificate cannot be made or signed.
     pub fn create(
         keypair: Keypair,
         name: &str,
@@ -68,7 +68,7 @@ impl Authority {
     /// Opens the authority with this key and the first certificate of `file`.
     ///
     /// # Errors
-    /// [`CertificateError`].
+    /// Fails if the file cannot be read, or holds no certificate that fits.
     pub fn open(file: &Path, keypair: Keypair) -> Result<Self, CertificateError> {
         let malformed = || CertificateError::Malformed { path: file.into() };
         let certificate = read(file)?.into_iter().next().ok_or_else(malformed)?;
@@ -90,7 +90,7 @@ impl Authority {
     /// Issues a certificate for `node` in `mesh`, which is valid for `valid`. Returns it as PEM.
     ///
     /// # Errors
-    /// [`CertificateError::Failed`].
+    /// Fails if the certificate cannot be made or signed.
     pub fn issue(
         &self,
         mesh: &MeshId,
@@ -151,7 +151,7 @@ fn parts_of_uri(uri: &str) -> Option<(&str, &str)> {
 /// Describes each certificate of a PEM file.
 ///
 /// # Errors
-/// [`CertificateError`].
+/// Fails if the file cannot be read, or holds no certificate that fits.
 pub fn describe(path: &Path) -> Result<Vec<Description>, CertificateError> {
     let malformed = || CertificateError::Malformed { path: path.into() };
     let one = |der: &CertificateDer<'_>| {

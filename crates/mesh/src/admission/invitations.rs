@@ -14,6 +14,7 @@ use knhk_mesh_core::time::WallMs;
 use sha2::{Digest as _, Sha256};
 
 use super::{AdmissionError, InvitationRefused};
+use crate::dropped::Dropped;
 use crate::files::new_file;
 use crate::files::sealed::{self, Unreadable};
 
@@ -98,7 +99,8 @@ impl Invitations {
         let (all, is_older) = Self::read(folder)?;
         if is_older {
             // If the disk is full, the old file is still there, and the next start tries again.
-            let _ = new_file::replace(&folder.join(FILE), &all.to_file());
+            new_file::replace(&folder.join(FILE), &all.to_file())
+                .or_warn("the file of invitations cannot be migrated");
         }
         Ok(all)
     }

@@ -27,6 +27,7 @@ use super::{
     certificates,
 };
 use crate::clock::WallClock;
+use crate::dropped::Dropped;
 use crate::files::new_file;
 
 /// Nodes whose passes are remembered for as long as their sessions may be resumed.
@@ -305,7 +306,8 @@ impl Trust {
         self.check_node(&node).map_err(|_| InvitationRefused::Excluded)?;
         let granted = self.lock().invitations.redeem(secret, node, self.now())?;
         // After a failure the use stays with the node, which can ask again.
-        if granted.counted && self.save_invitations().await.is_err() {
+        let what = "the use of an invitation cannot be stored";
+        if granted.counted && self.save_invitations().await.or_debug(what).is_none() {
             return Err(InvitationRefused::Busy);
         }
         self.admit(node, granted, None)

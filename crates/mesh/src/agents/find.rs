@@ -11,7 +11,7 @@ use knhk_mesh_core::time::Now;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::table::{FEW, MAX_AGENTS, PAGE, read_index};
+use super::table::{MAX_AGENTS, PAGE, listed_in, read_index};
 use super::{Agents, PATIENCE};
 #[cfg(doc)]
 use crate::api::Mesh;
@@ -117,7 +117,7 @@ impl Search {
             return None;
         }
         if !agents.is_empty() {
-            let agents = postcard::from_bytes::<Vec<Agent>>(agents).ok()?.into_iter().take(FEW);
+            let agents = listed_in(agents)?;
             self.add(of, agents.map(|agent| Agent { state: shown(agent.state), ..agent }));
         } else if !is_off {
             let is_linked = node.has_link(node.peer(&of)?);

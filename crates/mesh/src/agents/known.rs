@@ -8,7 +8,7 @@ use knhk_mesh_core::node::Node;
 
 use super::Agents;
 use super::find::agents_of;
-use super::table::{FEW, MAX_AGENTS, read_index};
+use super::table::{MAX_AGENTS, listed_in, read_index};
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::error::Stopped;
@@ -52,6 +52,6 @@ fn in_index(node: &Node, of: NodeId) -> Option<Vec<Agent>> {
     if counts.iter().all(|count| *count == 0) {
         return Some(Vec::new());
     }
-    let agents = postcard::from_bytes::<Vec<Agent>>(agents).ok()?.into_iter().take(FEW);
+    let agents = listed_in(agents)?;
     Some(agents.filter(|agent| agent.check().is_ok()).collect())
 }

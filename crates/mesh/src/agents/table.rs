@@ -14,6 +14,7 @@ use knhk_mesh_core::frame::Slot;
 use knhk_mesh_core::summary::{MAX_KEYS, Summary};
 
 use super::AgentError;
+use crate::dropped::Dropped;
 use crate::health::{Quota, QuotaKind};
 use crate::protocol::{Agent, AgentState, Filter};
 
@@ -21,7 +22,7 @@ pub(super) const MAX_AGENTS: usize = 16_384;
 /// The most different skills at a node, so that their counts fit into the index.
 const MAX_SKILLS: usize = 128;
 /// Up to this many agents are in the index themselves.
-pub(super) const FEW: usize = 64;
+const FEW: usize = 64;
 /// How many agents are remembered as gone.
 const MAX_GONE: usize = 16;
 /// The most agents in an answer, which then has at most 175 KiB.
@@ -240,4 +241,11 @@ pub(crate) fn read_index<'a>(index: &'a [u8], skill: &str) -> Option<(Counts, &'
         }
     }
     Some((counts, r.rest()))
+}
+
+/// The agents in the part of an index that [`read_index`] leaves.
+pub(super) fn listed_in(bytes: &[u8]) -> Option<impl Iterator<Item = Agent>> {
+    let agents =
+        postcard::from_bytes::<Vec<Agent>>(bytes).or_debug("the index of a peer is not valid")?;
+    Some(agents.into_iter().take(FEW))
 }

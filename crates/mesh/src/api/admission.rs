@@ -41,7 +41,8 @@ impl Mesh {
     /// a sign of life. What it wrote stays.
     ///
     /// # Errors
-    /// [`InviteError`].
+    /// Fails like [`Mesh::invite`], and also if `grant` makes an inviter or a member is too old to
+    /// know such members.
     pub async fn invite_ephemeral(&self, grant: Grant) -> Result<Invitation, InviteError> {
         if grant.inviter {
             return Err(InviteError::EphemeralInviter);
@@ -106,7 +107,7 @@ impl Mesh {
     /// passes of the others end after 90 days.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn inviters(&self) -> Result<Vec<NodeId>, Stopped> {
         self.with_node(|task| {
             let own = task.transport.trust().pass();
@@ -143,7 +144,7 @@ impl Mesh {
     /// The operator's denials that this node knows.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn denials(&self) -> Result<Vec<Denial>, Stopped> {
         let by_operator = |denial: &Denial| !denial.is_of_itself();
         self.with_node(move |task| {

@@ -63,7 +63,7 @@ impl Mesh {
     /// Attaches an agent to this node.
     ///
     /// # Errors
-    /// [`AgentError`].
+    /// Fails if a name is not valid or is taken, or if a limit is reached. Nothing has changed.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -88,7 +88,7 @@ impl Mesh {
     /// Sets the state and the note of the handle's agent.
     ///
     /// # Errors
-    /// [`AgentError`].
+    /// Fails if the note is too long, or if the handle is not that of an attached agent.
     pub fn set_state(&self, state: AgentState, note: &str) -> Result<(), AgentError> {
         check_most(note.len(), MAX_NOTE, "bytes in a note")?;
         self.inner.agents.change(|table| table.set_state(&self.agent, state, note))
@@ -99,7 +99,8 @@ impl Mesh {
     /// not stored on disk.
     ///
     /// # Errors
-    /// [`AgentError`].
+    /// Fails if the key or the number is not valid, if there are too many keys, or if the agent of
+    /// the handle is not attached.
     pub fn report(&self, key: &str, value: impl Into<f64>) -> Result<(), AgentError> {
         self.report_weighted(key, value.into(), 1.0)
     }
@@ -107,7 +108,7 @@ impl Mesh {
     /// Does the same with a weight in the average, such as the number of tasks behind a rate.
     ///
     /// # Errors
-    /// [`AgentError`].
+    /// Fails like [`Mesh::report`], and if the weight is negative.
     pub fn report_weighted(&self, key: &str, value: f64, weight: f64) -> Result<(), AgentError> {
         check_name(key)?;
         if !(value * weight).is_finite() || weight < 0.0 {
@@ -120,7 +121,7 @@ impl Mesh {
     /// follow a report within three seconds. The coordinators are asked, and their median counts.
     ///
     /// # Errors
-    /// [`AggregateError`].
+    /// Fails if the mesh has no leaders, or if no majority of the coordinators answers.
     pub async fn aggregate(&self) -> Result<Aggregate, AggregateError> {
         let coordinators = self.with_node(|task| task.node.coordinators().to_vec()).await?;
         let voters = coordinators.len();
@@ -147,7 +148,7 @@ impl Mesh {
     /// 100 ms for each member of the mesh.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn find(&self, filter: Filter) -> Result<Found, Stopped> {
         find(&self.inner.agents, &self.inner.handle, filter).await.ok_or(Stopped)
     }
@@ -156,7 +157,7 @@ impl Mesh {
     /// Returns `None` if they are too many for its index, and the node does not list them in time.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn agent_names(&self, node: NodeId) -> Result<Option<Vec<String>>, Stopped> {
         names_at(&self.inner.agents, &self.inner.handle, self.node_id(), node).await
     }

@@ -42,7 +42,9 @@ impl Mesh {
     /// fence if it holds the claim afterwards.
     ///
     /// # Errors
-    /// [`ClaimError`].
+    /// [`ClaimError::Taken`] and [`ClaimError::Lost`] mean that the holder does not have the claim.
+    /// After [`ClaimError::Unavailable`] the action may have taken effect, so repeat it with the
+    /// same `nonce`.
     pub async fn act_on_claim(
         &self,
         name: &str,
@@ -56,7 +58,7 @@ impl Mesh {
     /// The claims under `prefix` that are held or done, sorted by name.
     ///
     /// # Errors
-    /// [`ClaimError`].
+    /// Fails if no leader with a majority answers in time. [`Mesh::claims_obstacle`] then says why.
     pub async fn claims(&self, prefix: &str) -> Result<Vec<ClaimInfo>, ClaimError> {
         let context = &self.inner.leaders.context;
         let all = context.leases(context.region_of(self.scope), prefix).await?.into_iter();
@@ -66,7 +68,7 @@ impl Mesh {
     /// The changes of the claims under `prefix` from now on. Renewals are not changes.
     ///
     /// # Errors
-    /// [`ClaimError`].
+    /// Fails if no leader with a majority answers in time. [`Mesh::claims_obstacle`] then says why.
     pub async fn watch_claims(&self, prefix: &str) -> Result<ClaimChanges, ClaimError> {
         ClaimChanges::watch(Arc::clone(&self.inner.leaders.context), self.name_of_claim(prefix))
             .await

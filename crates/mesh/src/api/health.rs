@@ -40,7 +40,7 @@ impl Mesh {
     /// ```
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn health(&self) -> Result<Health, Stopped> {
         self.inner.monitor.ask_leaders().await;
         let monitor = Arc::clone(&self.inner.monitor);
@@ -52,7 +52,7 @@ impl Mesh {
     /// less often, and only over links that exist.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn recent_health(&self) -> Result<Health, Stopped> {
         let monitor = Arc::clone(&self.inner.monitor);
         self.with_node(move |task| monitor.recent(task)).await
@@ -69,7 +69,7 @@ impl Mesh {
     /// are those of [`Mesh::health`].
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn overview(&self) -> Result<Overview, Stopped> {
         let health = self.health().await?;
         let members = self.member_states().await?;
@@ -80,7 +80,7 @@ impl Mesh {
     /// the node stops.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn observe(
         &self,
         make: impl FnOnce(&Node, Now) -> Box<dyn Observer> + Send + 'static,

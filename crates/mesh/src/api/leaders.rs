@@ -42,7 +42,8 @@ impl Mesh {
     /// mesh has an operator's key and this node does not hold it.
     ///
     /// # Errors
-    /// [`FoundError`].
+    /// Fails if the mesh has leaders already, if this node may not lead or lacks the key, or if its
+    /// disk fails.
     pub async fn init_leaders(&self, operator: Option<&Keypair>) -> Result<(), FoundError> {
         self.inner.leaders.init(operator).await
     }
@@ -56,7 +57,8 @@ impl Mesh {
     /// fences are greater than all old ones.
     ///
     /// # Errors
-    /// [`FoundError`].
+    /// Fails while the group works for any member, if this node may not lead or lacks the key, or
+    /// if its disk fails.
     pub async fn recover_leaders(&self, operator: Option<&Keypair>) -> Result<(), FoundError> {
         self.inner.leaders.recover(self.scope, operator).await
     }
@@ -75,7 +77,7 @@ impl Mesh {
     /// ```
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn check_claims(&self) -> Result<ClaimsCheck, Stopped> {
         self.inner.leaders.check(self.scope).await.ok_or(Stopped)
     }
@@ -85,7 +87,7 @@ impl Mesh {
     /// other node, and goes by what the voters answered during that request.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn claims_obstacle(&self) -> Result<Obstacle, Stopped> {
         self.inner.leaders.explain(self.scope).await.ok_or(Stopped)
     }
@@ -94,7 +96,7 @@ impl Mesh {
     /// [`Mesh::recover_leaders`].
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn has_lost_majority(&self) -> Result<bool, Stopped> {
         let groups = self.leaders();
         self.with_node(move |task| {

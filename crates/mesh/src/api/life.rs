@@ -63,7 +63,7 @@ impl Mesh {
     /// If the call is cancelled, the node may go on as a member, or leave.
     ///
     /// # Errors
-    /// [`LeaveError`].
+    /// [`LeaveError::WouldLose`] lists what would be lost. The node then goes on as a member.
     pub async fn depart(&self, force: bool) -> Result<Handover, LeaveError> {
         let _leaving =
             Leaving::begin(self.with_node(|task| task.effects.is_leaving.clone()).await?);
@@ -121,7 +121,7 @@ impl Mesh {
     /// Whether this node joined with an invitation of [`Mesh::invite_ephemeral`].
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn is_ephemeral(&self) -> Result<bool, Stopped> {
         self.with_node(|task| task.node.is_ephemeral(&task.node.id())).await
     }

@@ -19,6 +19,8 @@ use crate::node_task::Command;
 
 /// The most bytes that are copied from an inbox at a time, unless a single message is longer.
 const PAGE: usize = 256 * 1_024;
+/// What a message counts in a page besides its content, so that empty ones fill it too.
+const MESSAGE_COST: usize = 256;
 
 /// A direct message. Its sender is verified. Its content is whatever the sender wrote, so a
 /// language model should treat it as untrusted input.
@@ -83,7 +85,8 @@ impl Mesh {
     /// `nearest:REGION` the same in that region. [`Mesh::publish`] sends to all nodes of a scope.
     ///
     /// # Errors
-    /// [`SendError`].
+    /// Fails if `address` names no node or several, or if this node cannot queue the message. An
+    /// absent receiver is no error.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -107,11 +110,12 @@ impl Mesh {
     ) -> Result<MailId, SendError> {
         let (to_agent, node) = address.rsplit_once('@').unwrap_or(("", address));
         let from_agent = &*self.agent;
-        let to_given = Some(to_agent).filter(|_| address.contains('@'));
-        let from_given = Some(from_agent).filter(|name| !name.is_empty());
-        let mut given = to_given.into_iter().chain(from_given);
-        if let Some(bad) = given.find(|name| !is_name(name)) {
-            return Err(SendError::AgentName(bad.into()));
+        // An empty name means the node itself, but `@node` is a mistake.
+        if address.contains('@') && !is_name(to_agent) {
+            return Err(SendError::AgentName(to_agent.into()));
+        }
+        if !from_agent.is_empty() && !is_name(from_agent) {
+            return Err(SendError::AgentName(from_agent.into()));
         }
         let to = match node.strip_prefix("nearest:") {
             Some(region) => {
@@ -150,7 +154,7 @@ impl Mesh {
     /// them. After a restart, only those that still wait are known.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn sent(&self) -> Result<Vec<Sent>, Stopped> {
         self.with_node(|task| task.node.outbox().sent().cloned().collect()).await
     }
@@ -166,7 +170,7 @@ impl Mesh {
     /// returned at a time. They remain in the inbox until [`Mesh::remove_read`] is called.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn unread(&self) -> Result<(Vec<DirectMessage>, usize), Stopped> {
         let agent = self.agent.clone();
         self.with_node(move |task| {
@@ -176,7 +180,7 @@ impl Mesh {
             while len < PAGE
                 && let Some((id, received)) = unread.next()
             {
-                len += 256 + received.mail.payload.len();
+                len += MESSAGE_COST + received.mail.payload.len();
                 page.push(DirectMessage::copy(id, received));
             }
             (page, unread.count())
@@ -188,7 +192,7 @@ impl Mesh {
     /// itself belong to the agent without a name.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn unread_by_agent(&self) -> Result<BTreeMap<String, usize>, Stopped> {
         self.with_node(|task| {
             let agents = task.node.inbox().agents().into_iter();
@@ -200,11 +204,12 @@ impl Mesh {
     /// Waits until there are unread messages.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn until_unread(&self) -> Result<(), Stopped> {
         let agent = self.agent.clone();
         let notify = self.with_node(|task| Arc::clone(&task.effects.mail)).await?;
         loop {
+            // This comes before the look into the inbox, so that no message slips in between.
             let arrived = std::pin::pin!(Notify::notified(&notify));
             let agent = agent.clone();
             let has_some =
@@ -222,7 +227,8 @@ impl Mesh {
     /// Removes the messages up to this one from the inbox. Returns when that is on disk.
     ///
     /// # Errors
-    /// [`WriteError`].
+    /// Fails if the node has stopped or its disk has failed. The messages may then be read again
+    /// after a restart.
     pub async fn remove_read(&self, up_to: MailId) -> Result<(), WriteError> {
         let read = |reply| Command::Read { agent: self.agent.clone(), up_to, reply };
         self.inner.handle.call(read).await.ok_or(WriteError::Stopped)?.map(drop)
@@ -243,7 +249,7 @@ impl Inbox {
     /// application that ends while it handles a message gets this one again. Cancel safe.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn next(&mut self) -> Result<DirectMessage, Stopped> {
         if let Some(read) = self.read {
             self.mesh

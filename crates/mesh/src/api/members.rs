@@ -29,7 +29,7 @@ impl Mesh {
     /// ```
     ///
     /// # Errors
-    /// [`FindError`].
+    /// Fails if no node matches, or if several do. The error then says how to tell them apart.
     pub async fn find_node(&self, text: &str) -> Result<NodeId, FindError> {
         if let Ok(id) = text.parse() {
             return Ok(id);
@@ -42,7 +42,7 @@ impl Mesh {
     /// same name. Nodes that left are listed as long as anything of them is.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn names(&self) -> Result<BTreeMap<NodeId, String>, Stopped> {
         self.with_node(|task| all_labels(task.node)).await
     }
@@ -50,7 +50,7 @@ impl Mesh {
     /// This node and the other members, sorted by name.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn member_states(&self) -> Result<Vec<MemberStatus>, Stopped> {
         self.with_node(|task| member_states(task)).await
     }
@@ -58,7 +58,7 @@ impl Mesh {
     /// The region in the member record of `node`, which may be absent or gone.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn region_of(&self, node: NodeId) -> Result<Option<String>, Stopped> {
         self.with_node(move |task| task.node.member(&node).map(|member| member.region)).await
     }
@@ -67,7 +67,7 @@ impl Mesh {
     /// [`Mesh::deny`] would delete them.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn records_of(&self, node: NodeId) -> Result<usize, Stopped> {
         self.with_node(move |task| {
             Scope::ALL.into_iter().map(|scope| task.node.holdings(scope, &node).0).sum()
@@ -79,7 +79,7 @@ impl Mesh {
     /// forks and denials.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn standings(&self) -> Result<Vec<Standing>, Stopped> {
         self.with_node(|task| task.node.standings(task.now)).await
     }
@@ -87,6 +87,7 @@ impl Mesh {
     /// Asks the last node of `path` for its report, through the nodes before it. An empty path
     /// means this node. Returns `None` if a link on the path is missing, if the path is longer than
     /// [`MAX_HOPS`], or if no answer comes in time.
+    #[doc(hidden)]
     pub async fn survey(&self, path: &[NodeId]) -> Option<Report> {
         survey::ask_along(&self.inner.handle, &Vec::from_iter(path.iter().map(|node| node.0))).await
     }
@@ -94,7 +95,8 @@ impl Mesh {
     /// All members with their regions and numbers of agents. No other node is asked.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
+    #[doc(hidden)]
     pub async fn census(&self) -> Result<Vec<Member>, Stopped> {
         self.with_node(|task| survey::census(task)).await
     }

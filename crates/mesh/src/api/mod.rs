@@ -147,7 +147,7 @@ impl Mesh {
     /// The status of the node.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn status(&self) -> Result<Status, Stopped> {
         self.with_node(|task| task.node.status(task.now)).await
     }
@@ -155,7 +155,7 @@ impl Mesh {
     /// The state of the node's disk.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn storage(&self) -> Result<Health, Stopped> {
         self.with_node(|task| task.effects.health()).await
     }
@@ -163,7 +163,7 @@ impl Mesh {
     /// The file with the records of other nodes; `None` if the node has no data folder.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn others_file(&self) -> Result<Option<OthersFile>, Stopped> {
         let status = |others: &OthersThread| others.status();
         self.with_node(move |task| task.effects.others.as_ref().map(status)).await
@@ -173,7 +173,7 @@ impl Mesh {
     /// records.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn digest(&self) -> Result<Root, Stopped> {
         let scope = self.scope;
         self.with_node(move |task| task.node.root(scope)).await

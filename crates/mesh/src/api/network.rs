@@ -26,7 +26,7 @@ impl Mesh {
     /// Every link that is up, in no particular order.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn links(&self) -> Result<Vec<LinkInfo>, Stopped> {
         self.with_node(|task| task.effects.links.describe()).await
     }
@@ -35,7 +35,7 @@ impl Mesh {
     /// once and keeps its links.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub fn set_seeds(&self, seeds: impl IntoIterator<Item = impl ToString>) -> Result<(), Stopped> {
         let seeds = seeds.into_iter().map(|seed| seed.to_string()).collect();
         let resolver = SeedResolver::start(self.inner.handle.clone(), self.local_addr(), seeds);
@@ -47,7 +47,7 @@ impl Mesh {
     /// moves to another network.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn addresses(&self) -> Result<Vec<SocketAddr>, Stopped> {
         self.with_node(|task| task.node.addresses().to_vec()).await
     }
@@ -55,7 +55,7 @@ impl Mesh {
     /// Traffic, refusals, clock skew and seeds.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn network(&self) -> Result<Network, Stopped> {
         self.with_node(|task| Network {
             traffic: task.effects.links.traffic(),

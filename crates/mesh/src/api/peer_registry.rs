@@ -93,7 +93,7 @@ impl Mesh {
     /// Every peer, sorted by id.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn peers(&self) -> Result<Vec<Peer>, Stopped> {
         let mut peers = self.peer_registry().get_all_peers().await?;
         peers.sort_unstable_by_key(|peer| peer.id);
@@ -103,7 +103,7 @@ impl Mesh {
     /// The round-trip times of the linked peers, their latency groups, and why these changed.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn topology(&self) -> Result<TopologyStatus, Stopped> {
         self.with_node(|task| task.node.topology(task.now)).await
     }
@@ -119,7 +119,7 @@ impl PeerRegistry {
     /// Adds a peer or updates its addresses, region and zone; an older incarnation changes nothing.
     ///
     /// # Errors
-    /// [`RegistryError`].
+    /// Fails if the directory does not take the peer or the node has stopped. Nothing has changed.
     pub async fn register_peer(&self, peer: PeerInfo) -> Result<(), RegistryError> {
         let registered =
             self.0.with_node(|task| task.node.registry_mut().register(peer, task.now.mono));
@@ -131,7 +131,7 @@ impl PeerRegistry {
     /// not count for the quorum. [`Mesh::deny`] keeps it out for good.
     ///
     /// # Errors
-    /// [`RegistryError`].
+    /// Fails if the peer is unknown or the node has stopped. Nothing has changed.
     pub async fn deregister_peer(&self, id: &NodeId) -> Result<(), RegistryError> {
         let id = *id;
         let known = self.0.with_node(move |task| task.node.registry_mut().forget(&id)).await?;
@@ -141,7 +141,7 @@ impl PeerRegistry {
     /// Up to `k` peers, each equally likely, without those of low reputation.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn get_random_peers(&self, k: usize) -> Result<Vec<Peer>, Stopped> {
         let mut rng = self.rng();
         self.choose(move |registry, into| registry.random(k, &mut rng, into)).await
@@ -150,7 +150,7 @@ impl PeerRegistry {
     /// Up to `k` peers with the smallest measured latency, without those of low reputation.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn get_nearest_peers(&self, k: usize) -> Result<Vec<Peer>, Stopped> {
         self.choose(move |registry, into| registry.nearest(k, into)).await
     }
@@ -158,7 +158,7 @@ impl PeerRegistry {
     /// Up to `k` different peers, four fifths near and one fifth random.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn get_hybrid_peers(&self, k: usize) -> Result<Vec<Peer>, Stopped> {
         let mut rng = self.rng();
         self.choose(move |registry, into| registry.hybrid(k, &mut rng, into)).await
@@ -167,7 +167,7 @@ impl PeerRegistry {
     /// All peers of a region.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn get_peers_by_region(&self, region: &str) -> Result<Vec<Peer>, Stopped> {
         let region = region.to_owned();
         self.choose(move |registry, into| registry.by_region(&region, into)).await
@@ -176,7 +176,7 @@ impl PeerRegistry {
     /// Every peer, in no particular order.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn get_all_peers(&self) -> Result<Vec<Peer>, Stopped> {
         self.choose(|registry, into| into.extend(registry.all())).await
     }
@@ -184,7 +184,7 @@ impl PeerRegistry {
     /// One peer; `None` if it is not in the directory.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn get_peer(&self, id: &NodeId) -> Result<Option<Peer>, Stopped> {
         let id = *id;
         let found = self.choose(move |registry, into| into.extend(registry.by_id(&id))).await?;
@@ -194,7 +194,7 @@ impl PeerRegistry {
     /// Adds `delta` to the reputation of a peer. Returns the new reputation, from 0.0 to 1.0.
     ///
     /// # Errors
-    /// [`RegistryError`].
+    /// Fails if the peer is unknown or the node has stopped. Nothing has changed.
     pub async fn update_reputation(&self, id: &NodeId, delta: f32) -> Result<f32, RegistryError> {
         let id = *id;
         let updated = self.0.with_node(move |task| {
@@ -207,7 +207,7 @@ impl PeerRegistry {
     /// Records a contact with a peer now.
     ///
     /// # Errors
-    /// [`RegistryError`].
+    /// Fails if the peer is unknown or the node has stopped. Nothing has changed.
     pub async fn touch_peer(&self, id: &NodeId) -> Result<(), RegistryError> {
         let id = *id;
         let touched = self.0.with_node(move |task| {
@@ -221,7 +221,7 @@ impl PeerRegistry {
     /// count for the quorum.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn prune_stale_peers(&self, timeout: Duration) -> Result<usize, Stopped> {
         self.0.with_node(move |task| task.node.registry_mut().prune(task.now.mono - timeout)).await
     }
@@ -229,7 +229,7 @@ impl PeerRegistry {
     /// How many members of the own region make a quorum: two thirds, rounded up.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn quorum_size(&self) -> Result<usize, Stopped> {
         self.0
             .with_node(|task| {
@@ -242,7 +242,7 @@ impl PeerRegistry {
     /// The number of peers; the node itself is not one.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn peer_count(&self) -> Result<usize, Stopped> {
         self.0.with_node(|task| task.node.registry().count()).await
     }
@@ -250,7 +250,7 @@ impl PeerRegistry {
     /// The number of peers that were heard in the last 30 seconds.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn active_peer_count(&self) -> Result<usize, Stopped> {
         self.0
             .with_node(|task| {
@@ -265,7 +265,7 @@ impl PeerRegistry {
     /// The number of peers whose reputation is below the threshold.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn byzantine_peer_count(&self) -> Result<usize, Stopped> {
         self.0.with_node(|task| task.node.registry().byzantine_count()).await
     }

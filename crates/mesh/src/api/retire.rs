@@ -53,7 +53,8 @@ impl Mesh {
     /// else may control, use [`Mesh::deny`].
     ///
     /// # Errors
-    /// [`RetireError`].
+    /// Fails if the member is here or unknown, or if this node may not retire it. The member then
+    /// stays, unless the error says otherwise.
     pub async fn retire(
         &self,
         node: NodeId,
@@ -96,7 +97,7 @@ impl Mesh {
     /// Whether this node has heard that it was retired. It refuses writes from then on.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn is_retired(&self) -> Result<bool, Stopped> {
         self.with_node(|task| task.node.is_retired(&task.node.id())).await
     }
@@ -140,7 +141,7 @@ impl Mesh {
     /// have it. [`Mesh::retire`] frees the name.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn absent_namesakes(&self, name: &str) -> Result<Vec<String>, Stopped> {
         let mut members = self.member_states().await?;
         members.retain(|member| {

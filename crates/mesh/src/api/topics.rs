@@ -22,7 +22,7 @@ impl Mesh {
     /// longer. Every node keeps the newest messages in memory, up to 4 MiB for each author.
     ///
     /// # Errors
-    /// [`WriteError`].
+    /// Nothing was written, unless the [`WriteError`] says otherwise.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -55,7 +55,7 @@ impl Mesh {
     /// `*`. The node's own messages are delivered as well.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn subscribe(&self, topics: impl AsRef<[u8]>) -> Result<Subscription, Stopped> {
         self.subscribe_from(topics.as_ref(), None).await
     }
@@ -64,7 +64,7 @@ impl Mesh {
     /// this node keeps, the newest 32 MiB of them at most.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn subscribe_since(
         &self,
         topics: impl AsRef<[u8]>,

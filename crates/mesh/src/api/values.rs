@@ -23,7 +23,7 @@ impl Mesh {
     /// values of up to 1 KiB and 256 larger ones. Deleted keys take no room.
     ///
     /// # Errors
-    /// [`WriteError`].
+    /// Nothing was written, unless the [`WriteError`] says otherwise.
     pub async fn set(
         &self,
         key: impl AsRef<[u8]>,
@@ -36,7 +36,7 @@ impl Mesh {
     /// Sets `key` to a value that expires `ttl` after the write, in steps of 100 ms.
     ///
     /// # Errors
-    /// [`WriteError`].
+    /// Nothing was written, unless the [`WriteError`] says otherwise.
     pub async fn set_with_ttl(
         &self,
         key: impl AsRef<[u8]>,
@@ -50,7 +50,7 @@ impl Mesh {
     /// The value of `key` at this node; `None` if it was never set, was deleted or has expired.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>, Stopped> {
         self.look_up(&key, Store::get).await
     }
@@ -58,7 +58,7 @@ impl Mesh {
     /// Deletes `key` at every node. A node that was disconnected does not bring the value back.
     ///
     /// # Errors
-    /// [`WriteError`].
+    /// Nothing was written, unless the [`WriteError`] says otherwise.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Receipt, WriteError> {
         self.write(Op::Delete { key: key_of(&key)? }).await
     }
@@ -67,7 +67,7 @@ impl Mesh {
     /// Values written concurrently remain.
     ///
     /// # Errors
-    /// [`WriteError`].
+    /// Nothing was written, unless the [`WriteError`] says otherwise.
     pub async fn put(
         &self,
         key: impl AsRef<[u8]>,
@@ -80,7 +80,7 @@ impl Mesh {
     /// The values of a multi-value register that no other write has replaced, the newest first.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn siblings(&self, key: impl AsRef<[u8]>) -> Result<Vec<Entry>, Stopped> {
         self.look_up(&key, Store::siblings).await
     }
@@ -88,7 +88,7 @@ impl Mesh {
     /// Adds `by` to a counter; negative numbers count down.
     ///
     /// # Errors
-    /// [`WriteError`].
+    /// Nothing was written, unless the [`WriteError`] says otherwise.
     pub async fn incr(&self, key: impl AsRef<[u8]>, by: i64) -> Result<Receipt, WriteError> {
         self.write(Op::Incr { key: key_of(&key)?, by }).await
     }
@@ -96,7 +96,7 @@ impl Mesh {
     /// The sum of all increments that this node knows; `None` if there was none.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn counter(&self, key: impl AsRef<[u8]>) -> Result<Option<i128>, Stopped> {
         self.look_up(&key, Store::counter).await
     }
@@ -104,7 +104,7 @@ impl Mesh {
     /// Adds a member to a set.
     ///
     /// # Errors
-    /// [`WriteError`].
+    /// Nothing was written, unless the [`WriteError`] says otherwise.
     pub async fn add(
         &self,
         key: impl AsRef<[u8]>,
@@ -117,7 +117,7 @@ impl Mesh {
     /// Removes a member from a set. The member remains if another node adds it at the same time.
     ///
     /// # Errors
-    /// [`WriteError`].
+    /// Nothing was written, unless the [`WriteError`] says otherwise.
     pub async fn remove(
         &self,
         key: impl AsRef<[u8]>,
@@ -130,7 +130,7 @@ impl Mesh {
     /// The members of a set in ascending order; empty if it was never written.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn members(&self, key: impl AsRef<[u8]>) -> Result<Vec<Bytes>, Stopped> {
         match self.read(key, &[ValueKind::Set]).await?.and_then(|set| set.value) {
             Some(Value::Set(members)) => Ok(members),
@@ -141,7 +141,7 @@ impl Mesh {
     /// Offers `value` to a register that keeps the greatest.
     ///
     /// # Errors
-    /// [`WriteError`].
+    /// Nothing was written, unless the [`WriteError`] says otherwise.
     pub async fn offer_max(
         &self,
         key: impl AsRef<[u8]>,
@@ -153,7 +153,7 @@ impl Mesh {
     /// The greatest value that this node knows; `None` if there is none.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn max(&self, key: impl AsRef<[u8]>) -> Result<Option<i64>, Stopped> {
         self.look_up(&key, Store::max).await
     }
@@ -161,7 +161,7 @@ impl Mesh {
     /// Offers `value` to a register that keeps the smallest.
     ///
     /// # Errors
-    /// [`WriteError`].
+    /// Nothing was written, unless the [`WriteError`] says otherwise.
     pub async fn offer_min(
         &self,
         key: impl AsRef<[u8]>,
@@ -173,7 +173,7 @@ impl Mesh {
     /// The smallest value that this node knows; `None` if there is none.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn min(&self, key: impl AsRef<[u8]>) -> Result<Option<i64>, Stopped> {
         self.look_up(&key, Store::min).await
     }
@@ -197,7 +197,7 @@ impl Mesh {
     /// `None` if there is none.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn read(
         &self,
         key: impl AsRef<[u8]>,
@@ -214,7 +214,7 @@ impl Mesh {
     /// every record; to follow changes, use [`Mesh::watch_with_existing`].
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn list(&self, prefix: impl AsRef<[u8]>) -> Result<Vec<Change>, Stopped> {
         let prefix = prefix.as_ref().to_vec();
         let scope = self.scope;

@@ -103,7 +103,7 @@ impl Mesh {
     /// ```
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn versions(&self) -> Result<Versions, Stopped> {
         self.with_node(|task| {
             task.node.update_mesh_version(task.now, task.effects);

@@ -13,7 +13,7 @@ impl Mesh {
     /// writes are changes as well.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -35,7 +35,7 @@ impl Mesh {
     /// Watches like [`Mesh::watch`], and first delivers the keys that exist.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Fails only if the node has stopped.
     pub async fn watch_with_existing(&self, prefix: impl AsRef<[u8]>) -> Result<Watch, Stopped> {
         self.watch_from(prefix.as_ref(), true).await
     }

@@ -313,7 +313,8 @@ impl NodeConfig {
     /// backup of release 5034089 is checked as well.
     ///
     /// # Errors
-    /// [`RestoreError`].
+    /// Fails if the backup is damaged or of another node or mesh, if the folder has a store
+    /// already, or if it cannot be written.
     pub fn restore(
         &self,
         from: &Path,

@@ -95,7 +95,8 @@ pub enum KeyFileError {
 /// the same key. A crash leaves a complete file or none.
 ///
 /// # Errors
-/// [`KeyFileError`].
+/// Fails if the file cannot be read or created, is damaged, or is readable by others. An existing
+/// file is never changed.
 pub fn load_or_create(path: &Path) -> Result<Loaded, KeyFileError> {
     match load(path) {
         Err(KeyFileError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {}
@@ -114,7 +115,7 @@ pub fn load_or_create(path: &Path) -> Result<Loaded, KeyFileError> {
 /// Creates a key without a file.
 ///
 /// # Errors
-/// [`KeyFileError::Randomness`].
+/// Fails if the operating system returns no random numbers.
 pub fn fresh() -> Result<Keypair, KeyFileError> {
     let mut secret = [0; SECRET_BYTES];
     getrandom::fill(&mut secret).map_err(KeyFileError::Randomness)?;
@@ -126,7 +127,7 @@ pub fn fresh() -> Result<Keypair, KeyFileError> {
 /// Creates the random secret of an invitation.
 ///
 /// # Errors
-/// [`KeyFileError::Randomness`].
+/// Fails if the operating system returns no random numbers.
 pub fn fresh_id() -> Result<[u8; 16], KeyFileError> {
     let mut id = [0; 16];
     getrandom::fill(&mut id).map_err(KeyFileError::Randomness)?;
@@ -257,22 +258,16 @@ fn wipe(secret: &mut [u8]) {
 #[cfg(unix)]
 mod tests {
     use super::*;
-    use crate::test_folder::Folder;
     use std::os::unix::fs::PermissionsExt;
+    use tempfile::TempDir;
 
-    fn folder(name: &str) -> Folder {
-        let folder = Folder::new(name);
-        fs::create_dir(&folder.0).unwrap();
-        folder
-    }
-
-    fn key(folder: &Folder) -> PathBuf {
-        folder.0.join("node.key")
+    fn key(folder: &TempDir) -> PathBuf {
+        folder.path().join("node.key")
     }
 
     #[test]
     fn a_key_is_created_once_and_readable_by_its_owner_only() {
-        let folder = folder("created");
+        let folder = TempDir::new().unwrap();
         let Loaded::Created(created) = load_or_create(&key(&folder)).unwrap() else {
             panic!("it was not created");
         };
@@ -282,12 +277,12 @@ mod tests {
             panic!("it was created again");
         };
         assert_eq!(loaded.node_id(), created.node_id());
-        assert_eq!(fs::read_dir(&folder.0).unwrap().count(), 2, "no temporary file is left");
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2, "no temporary file is left");
     }
 
     #[test]
     fn a_key_is_unused_until_it_is_marked_as_used() {
-        let folder = folder("unused");
+        let folder = TempDir::new().unwrap();
         let node = load_or_create(&key(&folder)).unwrap().into_keypair().node_id();
         load_or_create(&key(&folder)).unwrap();
         assert!(is_unused(&key(&folder), &node), "loading does not count as use");
@@ -295,12 +290,12 @@ mod tests {
         mark_used(&key(&folder)).unwrap();
         load_or_create(&key(&folder)).unwrap();
         assert!(!is_unused(&key(&folder), &node));
-        assert_eq!(fs::read_dir(&folder.0).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
     }
 
     #[test]
     fn a_key_that_others_can_read_is_refused_and_the_error_names_the_remedy() {
-        let folder = folder("exposed");
+        let folder = TempDir::new().unwrap();
         load_or_create(&key(&folder)).unwrap();
         for mode in [0o640, 0o604, 0o660, 0o644] {
             fs::set_permissions(key(&folder), fs::Permissions::from_mode(mode)).unwrap();
@@ -312,7 +307,7 @@ mod tests {
 
     #[test]
     fn a_file_without_exactly_one_key_is_refused_and_not_changed() {
-        let folder = folder("malformed");
+        let folder = TempDir::new().unwrap();
         load_or_create(&key(&folder)).unwrap();
         let good = fs::read_to_string(key(&folder)).unwrap();
         let line = good.lines().last().unwrap().to_owned();
@@ -327,7 +322,7 @@ mod tests {
 
     #[test]
     fn no_flipped_bit_or_cut_gives_another_key_and_the_line_of_the_key_is_enough() {
-        let folder = folder("flipped");
+        let folder = TempDir::new().unwrap();
         let node = load_or_create(&key(&folder)).unwrap().into_keypair().node_id();
         let whole = fs::read_to_string(key(&folder)).unwrap();
         let read = |bytes: &[u8]| {
@@ -356,8 +351,8 @@ mod tests {
 
     #[test]
     fn a_missing_folder_is_an_error() {
-        let folder = folder("missing");
-        let missing = folder.0.join("none").join("node.key");
+        let folder = TempDir::new().unwrap();
+        let missing = folder.path().join("none").join("node.key");
         assert!(matches!(load_or_create(&missing), Err(KeyFileError::Io { .. })));
     }
 }

@@ -30,6 +30,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// How long a node tries to free a claim that nobody wants any more.
 const CLEAN_UP: Duration = Duration::from_secs(60);
 
+/// Checks a request about a claim. Its sender does so, and the leader does it again.
 pub(super) fn check(name: &Name, holder: &Holder, action: Action) -> Result<(), ClaimError> {
     if !(1..=255).contains(&name.text.len()) {
         Err(ClaimError::Invalid("the name of a claim has 1 to 255 bytes"))
@@ -83,7 +84,8 @@ impl Context {
         }
     }
 
-    /// Waits for less than a failover, or for up to four while a leader hands over.
+    /// Returns when a request has waited long enough: a little less than the failover time, or up
+    /// to four times that while a leader hands over to its successor.
     async fn until_out_of_patience(&self) {
         let (began, failover) = (Instant::now(), self.settings.failover);
         loop {
@@ -161,6 +163,7 @@ impl Context {
         self.changes(&all, None).await.is_ok()
     }
 
+    /// The changes after `since`, which are `None` if some were missed, and the next position.
     async fn changes(
         &self,
         prefix: &Name,
@@ -183,6 +186,7 @@ impl Context {
             let (page, next) = match self.changes(prefix, Some(position.clone())).await {
                 Ok(answer) => answer,
                 Err(ClaimError::Stopped(_)) => break,
+                // The position is kept, so nothing is lost during an election.
                 Err(_) => (Some(Vec::new()), position),
             };
             position = next;
@@ -201,6 +205,7 @@ impl Context {
     }
 }
 
+/// Whether an answer settles the request. Otherwise the node is not the leader, or not yet.
 const fn is_final(answer: &Answer) -> bool {
     !matches!(answer, Answer::No | Answer::Outcome(Outcome::Elsewhere))
 }
@@ -213,6 +218,7 @@ pub struct Claim {
     holder: Holder,
     fence: u64,
     deadline: Deadline,
+    /// False once the leader has said that this holder does not have the claim.
     may_be_held: bool,
 }
 
@@ -285,7 +291,7 @@ impl Claim {
     /// answer, this tries again for the time that is left.
     ///
     /// # Errors
-    /// [`ClaimError`]; somebody else may do the work again.
+    /// After any error, somebody else may do the work again.
     pub async fn done(mut self) -> Result<(), ClaimError> {
         loop {
             match self.act(Action::Done).await {
@@ -298,7 +304,7 @@ impl Claim {
     /// Frees the claim for others.
     ///
     /// # Errors
-    /// [`ClaimError`]; the claim is free when it expires, at the latest.
+    /// After an error, the claim is free when it expires, at the latest.
     pub async fn release(mut self) -> Result<(), ClaimError> {
         self.act(Action::Release).await.map(drop)
     }

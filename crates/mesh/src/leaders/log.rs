@@ -421,20 +421,18 @@ impl RaftStateMachine<Types> for Log {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU32, Ordering};
-
     use openraft::testing::{StoreBuilder, Suite};
 
     use super::*;
-    use crate::test_folder::Folder;
+    use tempfile::TempDir;
 
     /// Builds each log in a folder of its own.
-    struct OnDisk(AtomicU32);
+    struct OnDisk;
 
-    impl StoreBuilder<Types, Log, Log, Folder> for OnDisk {
-        async fn build(&self) -> Stored<(Folder, Log, Log)> {
-            let folder = Folder::new(&format!("suite-{}", self.0.fetch_add(1, Ordering::Relaxed)));
-            let log = Log::create(Some(&folder.0), group(), 7, Table::default()).await.unwrap();
+    impl StoreBuilder<Types, Log, Log, TempDir> for OnDisk {
+        async fn build(&self) -> Stored<(TempDir, Log, Log)> {
+            let folder = TempDir::new().unwrap();
+            let log = Log::create(Some(folder.path()), group(), 7, Table::default()).await.unwrap();
             Ok((folder, log.clone(), log))
         }
     }
@@ -445,26 +443,26 @@ mod tests {
 
     #[test]
     fn the_log_passes_the_storage_tests_of_openraft() {
-        Suite::test_all(OnDisk(AtomicU32::new(0))).unwrap();
+        Suite::test_all(OnDisk).unwrap();
     }
 
     #[tokio::test]
     async fn a_vote_survives_a_restart_and_a_copy_of_the_file_is_recognised() {
-        let folder = Folder::new("leaders-log");
+        let folder = TempDir::new().unwrap();
         let mut inherited = Table::default();
         inherited.batches = 5;
-        let mut log = Log::create(Some(&folder.0), group(), 7, inherited).await.unwrap();
+        let mut log = Log::create(Some(folder.path()), group(), 7, inherited).await.unwrap();
         log.save_vote(&Vote::new(3, 9)).await.unwrap();
         log.close().await;
-        let (mut log, is_original) = Log::open(&folder.0, Scope::Mesh).await.unwrap().unwrap();
+        let (mut log, is_original) = Log::open(folder.path(), Scope::Mesh).await.unwrap().unwrap();
         assert!(is_original && log.owner.id == 7);
         assert_eq!(log.state().newest_table().batches, 5, "a recovery can be repeated");
         assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 9)));
         log.close().await;
         // File systems take their times from a coarse clock.
         std::thread::sleep(std::time::Duration::from_millis(20));
-        std::fs::copy(folder.0.join(FILES[0]), folder.0.join(FILES[1])).unwrap();
-        let (copy, is_original) = Log::open(&folder.0, Scope::Region).await.unwrap().unwrap();
+        std::fs::copy(folder.path().join(FILES[0]), folder.path().join(FILES[1])).unwrap();
+        let (copy, is_original) = Log::open(folder.path(), Scope::Region).await.unwrap().unwrap();
         assert_eq!(is_original, copy.owner.created.is_none());
     }
 }

@@ -43,6 +43,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clock::WallClock;
+use crate::dropped::Dropped;
 use crate::files::StoreError;
 use crate::node_task::NodeHandle;
 use crate::protocol::{Announcement, GroupId, NodeKey};
@@ -112,6 +113,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// What the voters and the claims of a node share.
 pub(crate) struct Context {
     me: NodeKey,
+    /// The settings of the own node.
     node: Arc<Settings>,
     settings: LeaderSettings,
     clock: WallClock,
@@ -128,7 +130,7 @@ pub(crate) struct Context {
     voter_failed: Notify,
 }
 
-/// The ends of states that pass by themselves.
+/// When each state around a hand-over ends. A time in the past means that it does not hold.
 struct Moments {
     /// The node is about to stop, so it takes no seat.
     stops_until: Instant,
@@ -177,7 +179,7 @@ impl Context {
         lock(&self.rng).next_u64()
     }
 
-    /// The region that stands for `scope` in names and ids.
+    /// The region in the names of claims and groups of `scope`, which is empty for the mesh.
     pub(crate) fn region_of(&self, scope: Scope) -> &str {
         if scope == Scope::Mesh { "" } else { &self.node.region }
     }
@@ -223,7 +225,8 @@ impl Context {
     async fn read_announcements(&self) {
         let all = self.handle.with_node(|task| {
             let all = task.node.announced_groups();
-            Vec::from_iter(all.filter_map(|bytes| postcard::from_bytes(bytes).ok()))
+            let read = |bytes| postcard::from_bytes(bytes).or_debug("an announcement is not valid");
+            Vec::from_iter(all.filter_map(read))
         });
         all.await.into_iter().flatten().for_each(|announcement| self.learn(announcement));
     }
@@ -399,7 +402,8 @@ impl Leaders {
             && voter.silence_of_leader() >= RETIRE_AFTER;
         if is_replaced || known.group > owner.group {
             self.stop_voter(scope, &mut tasks).await;
-            std::fs::remove_file(self.folder.as_ref()?.join(log::FILES[scope as usize])).ok()?;
+            let file = self.folder.as_ref()?.join(log::FILES[scope as usize]);
+            std::fs::remove_file(file).or_warn("the log of a former voter cannot be deleted")?;
         }
         Some(())
     }

@@ -19,6 +19,7 @@ use super::duties::{CHECK_EVERY, announce, until_leading};
 use super::members::{has_stopped, is_gone, reaches, until_unlinked};
 use super::remote::Remote;
 use super::voter::{Voter, has_entry};
+use crate::dropped::Dropped;
 use crate::node_task::TaskContext;
 use crate::protocol::{Answer, Command, GroupId, Import, NodeKey, Parting, Request, Rpc, VoterId};
 
@@ -45,7 +46,7 @@ pub(super) async fn recruit(voter: Arc<Voter>, mut stops: mpsc::Receiver<Stop>) 
     loop {
         let routine = async {
             until_leading(&recruiter.voter).await?;
-            let _ = timeout(CHANGE, recruiter.check()).await;
+            timeout(CHANGE, recruiter.check()).await.or_debug("a change of voters was given up");
             sleep(CHECK_EVERY).await;
             Some(())
         };
@@ -160,7 +161,8 @@ impl Recruiter {
     /// Former voters stay as learners at first. A leader that removes itself can then finish the
     /// change after a crash, which nobody else could do if it alone has the last entry.
     async fn change(&self, change: ChangeMembers<VoterId, NodeKey>) -> Option<LogId<VoterId>> {
-        let written = self.voter.raft.change_membership(change, true).await.ok()?.log_id;
+        let written = self.voter.raft.change_membership(change, true).await;
+        let written = written.or_debug("the voters were not changed")?.log_id;
         let wait = self.voter.raft.wait(Some(PAUSE));
         wait.metrics(|now| *now.membership_config.log_id() >= Some(written), "").await.ok()?;
         Some(written)

@@ -134,9 +134,9 @@ mod tests {
     use super::*;
     use crate::leaders::{ClaimError, ObstacleKind};
     use crate::storage::database::Lock;
-    use crate::test_folder::Folder;
     use crate::transport::memory::MemoryHub;
     use crate::{Mesh, TransportKind};
+    use tempfile::TempDir;
 
     const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -152,12 +152,12 @@ mod tests {
         panic!("it did not happen");
     }
 
-    async fn nodes(folder: &Folder, count: usize) -> Vec<Mesh> {
+    async fn nodes(folder: &TempDir, count: usize) -> Vec<Mesh> {
         let hub = MemoryHub::default();
         let mut nodes: Vec<Mesh> = Vec::new();
         for i in 0..count {
             let node = Mesh::builder().transport(TransportKind::Memory(hub.clone()));
-            let node = node.name(format!("n{i}")).data_dir(folder.0.join(i.to_string()));
+            let node = node.name(format!("n{i}")).data_dir(folder.path().join(i.to_string()));
             let node = node.seeds(nodes.first().map(Mesh::local_addr)).join().await.unwrap();
             while node.status().await.unwrap().phase == crate::status::Phase::Starting {
                 std::thread::sleep(Duration::from_millis(1));
@@ -181,7 +181,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_only_voter_goes_on_with_its_claims_and_every_node_names_the_disk_until_then() {
-        let folder = Folder::new("repair-alone");
+        let folder = TempDir::new().unwrap();
         let nodes = nodes(&folder, 2).await;
         let before = nodes[1].claim("before", HOUR).await.unwrap();
         let broken = break_disk(&nodes[0]).await;
@@ -199,7 +199,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_of_three_voters_keeps_its_seat_through_an_error_of_its_disk() {
-        let folder = Folder::new("repair-three");
+        let folder = TempDir::new().unwrap();
         let nodes = nodes(&folder, 3).await;
         let seats = || nodes[0].inner.leaders.voter(Scope::Mesh).unwrap().seats();
         let before = seats();

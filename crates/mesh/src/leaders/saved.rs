@@ -19,6 +19,7 @@ use tokio::time::sleep;
 
 use super::table::Table;
 use super::{Context, Leaders};
+use crate::dropped::Dropped;
 use crate::files::blocking;
 use crate::protocol::{
     Action, Answer, ClaimError, ClaimState, Holder, Lease, Name, Outcome, Query, SavedClaims,
@@ -89,11 +90,13 @@ impl Leaders {
     async fn known_leases(&self, scope: Scope) -> Option<Vec<Lease>> {
         let region = self.context.region_of(scope);
         for of in [scope, Scope::Mesh] {
-            if let Some(table) = self.last_table(of).await.ok().filter(|t| t.decides(region)) {
+            let table = self.last_table(of).await.or_warn("the log of claims cannot be read");
+            if let Some(table) = table.filter(|table| table.decides(region)) {
                 return Some(table.leases_of(region));
             }
         }
-        let leases = self.note().await.ok()??.claims?.leases.into_iter();
+        let note = self.note().await.or_warn("the restored claims cannot be read")??;
+        let leases = note.claims?.leases.into_iter();
         Some(leases.filter(|lease| lease.name.region == region).collect())
     }
 
@@ -145,6 +148,7 @@ impl Leaders {
         }
         let file = self.folder.as_ref()?.join(restored::FILE);
         // If this fails, the next start finds nothing to hand in, and tries again.
-        blocking(move || std::fs::remove_file(file)).await.ok()
+        let removed = blocking(move || std::fs::remove_file(file)).await;
+        removed.or_warn("the file `restored` cannot be deleted")
     }
 }

@@ -18,6 +18,7 @@ use super::log::{BYTES_A_REQUEST, Log};
 use super::recruiter::Stop;
 use super::remote::Remote;
 use super::{Context, lock};
+use crate::dropped::Dropped;
 use crate::protocol::{
     Answer, Batch, Command, Import, NodeKey, Outcome, PAGE, Query, Rpc, Types, VoterId,
 };
@@ -322,7 +323,9 @@ impl Voter {
         let now = Instant::now();
         let elapsed = now - last_batch.unwrap_or(now);
         let written = self.raft.client_write(Batch { after, elapsed, commands });
-        let written = timeout(5 * self.context.settings.failover, written).await.ok()?.ok()?;
+        let written = timeout(5 * self.context.settings.failover, written).await;
+        let what = "a batch of claims was not committed";
+        let written = written.or_debug(what)?.or_debug(what)?;
         lock(&self.timers).committed = Some(vote);
         let mut state = self.log.state();
         if state.table.batches == after + 1 {
@@ -361,13 +364,16 @@ impl Voter {
                 (has_no_leader && last >= self.log.state().last_log_id()).then_some(Answer::Yes)?
             }
             Rpc::Vote(request) => {
-                let answer = self.raft.vote(request).await.ok()?;
+                let answer = self.raft.vote(request).await.or_debug("this voter cannot vote")?;
                 if answer.vote_granted {
                     self.hear_leader();
                 }
                 Answer::Vote(answer)
             }
-            Rpc::Append(request) => Answer::Append(self.raft.append_entries(request).await.ok()?),
+            Rpc::Append(request) => {
+                let answer = self.raft.append_entries(request).await;
+                Answer::Append(answer.or_debug("this voter cannot take entries")?)
+            }
             Rpc::Snapshot(request) if request.offset > MAX_SNAPSHOT => return None,
             Rpc::Snapshot(request) => match self.raft.install_snapshot(request).await {
                 Ok(answer) => Answer::Snapshot(Ok(answer)),

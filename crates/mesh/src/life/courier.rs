@@ -114,7 +114,10 @@ async fn forward(handle: &NodeHandle, parcel: Parcel) -> Option<Tried> {
     match handle.send_mail(draft).await {
         Ok(_) | Err(WriteError::NoReceiver) => Some(Tried::Done),
         Err(WriteError::Stopped) => None,
-        Err(_) => Some(Tried::Again),
+        Err(error) => {
+            tracing::debug!(%error, "a parcel cannot be forwarded yet");
+            Some(Tried::Again)
+        }
     }
 }
 

@@ -16,6 +16,7 @@ use super::parcel;
 use crate::admission::addresses_of_inviter;
 #[cfg(doc)]
 use crate::api::Mesh;
+use crate::dropped::Dropped;
 use crate::leaders::{KeptSeat, WhyKept};
 use crate::members::{all_labels, members};
 use crate::node_task::{NodeHandle, TaskContext};
@@ -235,7 +236,8 @@ async fn forward_mail(handle: &NodeHandle) -> Option<BTreeSet<MailId>> {
                 let payload = [&to.0[..], &sealed].concat().into();
                 let (to_agent, from_agent) = (TO_FORWARD.into(), TO_FORWARD.into());
                 let draft = Draft { to: courier, to_agent, from_agent, payload };
-                if handle.send_mail(draft).await.is_err() {
+                let sent = handle.send_mail(draft).await;
+                if sent.or_warn("direct messages cannot be handed over").is_none() {
                     break;
                 }
                 forwarded.extend(ids);

@@ -9,6 +9,8 @@ use knhk_mesh_core::messages::Message;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 
+use crate::dropped::Dropped;
+
 const DOMAIN: &[u8] = b"knhk-mesh parcel v1\0";
 /// The most bytes of messages in a parcel. It is itself the content of a message, behind the id of
 /// a node, and has a nonce, a tag and the head of a batch.
@@ -25,7 +27,7 @@ fn key(shared: &[u8; 32], mesh: &MeshId, from: &NodeId, to: &NodeId) -> Option<L
 fn seal(own: &Keypair, mesh: &MeshId, to: &NodeId, mails: &[Mail]) -> Option<Vec<u8>> {
     let key = key(&own.agree(to)?, mesh, &own.node_id(), to)?;
     let mut nonce = [0; NONCE_LEN];
-    getrandom::fill(&mut nonce).ok()?;
+    getrandom::fill(&mut nonce).or_warn("direct messages cannot be sealed")?;
     let mut sealed = Message::Mail(mails.to_vec()).encode().to_vec();
     let once = Nonce::assume_unique_for_key(nonce);
     key.seal_in_place_append_tag(once, Aad::empty(), &mut sealed).ok()?;
@@ -67,7 +69,8 @@ pub(super) fn open(
     let (nonce, sealed) = sealed.split_first_chunk()?;
     let mut sealed = sealed.to_vec();
     let nonce = Nonce::assume_unique_for_key(*nonce);
-    let plain = key.open_in_place(nonce, Aad::empty(), &mut sealed).ok()?;
+    let plain = key.open_in_place(nonce, Aad::empty(), &mut sealed);
+    let plain = plain.or_debug("a parcel cannot be opened")?;
     match Message::decode(&Bytes::copy_from_slice(plain)).ok()? {
         Message::Mail(mails) => Some(mails),
         _ => None,

@@ -9,6 +9,8 @@ use tokio::sync::oneshot;
 
 use super::NodeTask;
 use crate::admission::{AdmissionError, Denial, Trust, inviters};
+use crate::dropped::Dropped;
+use crate::files::blocking;
 use crate::transport::Target;
 use crate::transport::quic::ask::{Answer, Asker, Question};
 
@@ -62,12 +64,14 @@ impl NodeTask {
 async fn renew(asker: Asker, trust: Arc<Trust>, inviters: Vec<(NodeId, SocketAddr)>) {
     for (node, addr) in inviters {
         let target = Target { node: Some(node), addr };
-        let Ok(Answer::Membership(given)) = asker.ask(target, |_| Question::Renew).await else {
+        let answer = asker.ask(target, |_| Question::Renew).await;
+        let Some(Answer::Membership(given)) = answer.or_debug("an inviter is not reached") else {
             continue;
         };
         let trust = Arc::clone(&trust);
-        let stored = tokio::task::spawn_blocking(move || trust.store_pass(given.pass));
-        if matches!(stored.await, Ok(Ok(()))) {
+        let stored = blocking(move || trust.store_pass(given.pass)).await;
+        // A node asks at most twice a minute, so inviters cannot flood the log.
+        if stored.or_warn("the renewed pass is not valid or cannot be stored").is_some() {
             return;
         }
     }

@@ -121,7 +121,8 @@ impl Effects {
         id
     }
 
-    /// The same for a write that has to be stored. It is not sent to peers if the disk has failed.
+    /// Does the same for a write that has to be stored, or refuses it at once if the disk has
+    /// failed or the node is about to leave. It still sends the parcels that hand over its mail.
     pub(super) fn expect_stored(&mut self, reply: Reply, is_parcel: bool) -> Option<WriteId> {
         let id = self.expect_reply(reply);
         if !is_parcel && self.is_leaving.load(Ordering::Relaxed) {

@@ -21,9 +21,11 @@ use knhk_mesh_core::peer_registry::PeerRegistry;
 use knhk_mesh_core::rng::Rng;
 use tokio::time::Instant;
 
+use crate::dropped::Dropped;
 use crate::files::new_file;
 use crate::files::text_file::{self, Condition};
 
+const NOT_WRITTEN: &str = "the file `peers` cannot be written";
 const FILE: &str = "peers";
 const MAX_PEERS: usize = 64;
 const MAX_ADDRESSES: usize = 4;
@@ -47,7 +49,9 @@ impl PeerCache {
     /// Reads the cache in `folder`. Without a folder nothing is kept.
     pub(crate) fn open(folder: Option<PathBuf>, per_region: usize, random: u64) -> Self {
         let file = folder.map(|folder| folder.join(FILE));
-        let bytes = file.as_ref().and_then(|file| new_file::read(file, MAX_BYTES).ok()?);
+        let read =
+            |file| new_file::read(file, MAX_BYTES).or_warn("the file `peers` cannot be read");
+        let bytes = file.as_deref().and_then(read).flatten();
         let bytes = bytes.filter(|bytes| text_file::condition(bytes) == Condition::Intact);
         let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
         let peers = text.lines().filter_map(parse).take(MAX_PEERS).collect();
@@ -68,8 +72,8 @@ impl PeerCache {
     pub(crate) fn begin(folder: &Path, node: NodeId, addresses: &[SocketAddr]) {
         let addresses = addresses.iter().take(MAX_ADDRESSES).copied().collect();
         let text = line(&(node, addresses));
-        // The cache is a help, not a promise.
-        let _ = text_file::write(&folder.join(FILE), &text);
+        // Without the file, the node needs its seeds after a restart.
+        text_file::write(&folder.join(FILE), &text).or_warn(NOT_WRITTEN);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -101,8 +105,8 @@ impl PeerCache {
         }
         self.peers = peers;
         let text: String = self.peers.iter().map(line).collect();
-        // After a failure the next change is written. The cache is a help, not a promise.
-        drop(tokio::task::spawn_blocking(move || text_file::write(&file, &text)));
+        // After a failure the next change is written. Peers cause changes, so this is no warning.
+        tokio::task::spawn_blocking(move || text_file::write(&file, &text).or_debug(NOT_WRITTEN));
     }
 }
 
@@ -139,11 +143,11 @@ fn parse(line: &str) -> Option<Peer> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_folder::Folder;
     use knhk_mesh_core::config::Config;
     use knhk_mesh_core::identity::Incarnation;
     use knhk_mesh_core::peer_registry::PeerInfo;
     use knhk_mesh_core::time::Time;
+    use tempfile::TempDir;
 
     #[test]
     fn members_of_each_region_are_kept_also_without_a_link() {
@@ -171,13 +175,12 @@ mod tests {
         let id = NodeId([7; 32]);
         let peer = (id, vec!["127.0.0.1:9".parse().unwrap(), "[::1]:8".parse().unwrap()]);
         assert_eq!(parse(line(&peer).trim_end()), Some(peer.clone()));
-        let folder = Folder::new("peer-cache");
-        std::fs::create_dir_all(&folder.0).unwrap();
+        let folder = TempDir::new().unwrap();
         let text = format!("garbage\n{id}\n{id} nowhere\n{}{}", line(&peer), "x".repeat(99));
-        new_file::replace(&folder.0.join(FILE), text.as_bytes()).unwrap();
+        new_file::replace(&folder.path().join(FILE), text.as_bytes()).unwrap();
         let read = |folder| PeerCache::open(folder, 0, 1).draw();
-        assert_eq!(read(Some(folder.0.clone())), [peer]);
-        assert_eq!(read(Some(folder.0.join("none"))), []);
+        assert_eq!(read(Some(folder.path().to_owned())), [peer]);
+        assert_eq!(read(Some(folder.path().join("none"))), []);
         assert_eq!(read(None), []);
     }
 }

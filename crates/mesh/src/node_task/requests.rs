@@ -11,6 +11,8 @@ use knhk_mesh_core::messages::sink::Caller;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use crate::dropped::Dropped;
+
 /// The shortest time between two dials of a node for requests.
 const DIAL_EVERY: Duration = Duration::from_millis(500);
 
@@ -59,7 +61,7 @@ impl Requests {
     pub(super) fn receive(&mut self, from: Caller, call: &Call) {
         if !call.is_answer {
             // The peer asks again.
-            let _ = self.incoming.try_send((from, call.clone()));
+            self.incoming.try_send((from, call.clone())).or_debug("a request was dropped");
         } else if self.open.get(&call.id).is_some_and(|open| open.to == from.node)
             && let Some(open) = self.open.remove(&call.id)
         {

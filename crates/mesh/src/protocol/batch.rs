@@ -140,7 +140,7 @@ fn encode_plain(lane: Lane, messages: &[Bytes], body_bytes: usize) -> Vec<u8> {
 /// Decodes exactly one batch. Uncompressed messages are slices of `bytes`.
 ///
 /// # Errors
-/// [`BatchError`].
+/// Fails if `bytes` are not one whole batch within the limits.
 pub fn decode(bytes: &Bytes) -> Result<(Lane, Vec<Bytes>), BatchError> {
     let head = bytes.first_chunk::<HEADER_BYTES>().ok_or(BatchError::Truncated)?;
     let header = Header::parse(head)?;

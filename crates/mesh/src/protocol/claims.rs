@@ -15,8 +15,10 @@ use crate::error::Stopped;
 /// The most claims or changes in one answer.
 pub(crate) const PAGE: usize = 128;
 
+/// What any member may ask a leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Query {
+    /// Takes, renews or ends a claim. Only this query changes anything.
     Claim(Name, Holder, Action),
     /// The claims under a prefix that follow a name.
     List(Name, Option<Name>),
@@ -71,6 +73,7 @@ impl Name {
     }
 }
 
+/// Who has a claim. Two holders differ if any of the fields does.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Holder {
     pub(crate) node: NodeKey,
@@ -79,6 +82,7 @@ pub(crate) struct Holder {
     pub(crate) nonce: u64,
 }
 
+/// A claim with its holder, as the table of a group keeps it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Lease {
     pub(crate) name: Name,
@@ -103,6 +107,7 @@ pub(crate) struct Import {
     pub(crate) is_last: bool,
 }
 
+/// A change of the table, which all voters make in the order of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Command {
     Claim(Name, Holder, Action),
@@ -114,6 +119,7 @@ pub(crate) enum Command {
     Tick,
 }
 
+/// What the table makes of a [`Command`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Outcome {
     /// The caller holds the claim with this fence.
@@ -138,6 +144,7 @@ pub(crate) struct Batch {
     pub(crate) commands: Vec<Command>,
 }
 
+/// The claims in a backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SavedClaims {
     /// When they were read, in milliseconds since 1970.

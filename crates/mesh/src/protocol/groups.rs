@@ -84,6 +84,7 @@ pub(crate) struct Announcement {
     pub(crate) voters: Vec<(VoterId, NodeKey)>,
 }
 
+/// What the voters of one group ask each other.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Rpc {
     Heartbeat {

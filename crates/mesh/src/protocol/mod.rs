@@ -1,6 +1,5 @@
 //! What nodes ask each other outside the gossip of core, and how messages are packed for a link.
-//! These types hold data and no behaviour, so that the feature that asks and the one that answers
-//! need not know each other.
+//! The types are below the features, so that one enum can hold the requests of all of them.
 //!
 //! Postcard encodes requests and answers without names, so the order of all fields and variants is
 //! part of the protocol. `fuzzing/vectors.txt` pins their bytes.
@@ -39,14 +38,16 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_allocvec(value).unwrap_or_default()
 }
 
+/// What one node asks another. `dispatch.rs` answers it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     /// From any member to the leader of the group of a region, or of the mesh if that is empty.
     Leader(String, Query),
     /// Asks a node to keep a log for this group.
     Join(GroupId),
+    /// From a voter to another one of its group.
     Voter(VoterId, Box<Rpc>),
-    /// From any member to any other: its agents that match, behind a name.
+    /// From any member to any other: its agents that match and are sorted after this name.
     Agents(Filter, String),
     /// From any member to a coordinator.
     Totals,
@@ -58,14 +59,12 @@ pub(crate) enum Request {
     /// From any member to any other: whether it reaches a working leader of this group.
     HasLeader(String),
     /// From a voter to its leader: it is about to stop.
-    Stop {
-        region: String,
-        for_good: bool,
-    },
+    Stop { region: String, for_good: bool },
     /// From a member that leaves to any other: what that one holds of its records.
     Holdings,
 }
 
+/// The answer to a [`Request`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Answer {
     /// The request was refused, or its outcome is not known.

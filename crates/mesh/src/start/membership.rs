@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::ended_pass::unless_ended;
 use super::{JoinError, MeshBuilder};
 use crate::admission::{AdmissionError, Credentials, InvitationRefused, Membership, OPERATOR_FILE};
+use crate::dropped::Dropped;
 use crate::files::key_file;
 use crate::node_task::PeerCache;
 use crate::storage::{Age, age_of_state};
@@ -160,8 +161,8 @@ fn operator_key(folder: Option<&Path>) -> Result<Keypair, JoinError> {
     let Some(folder) = folder else { return Ok(key_file::fresh()?) };
     let path = folder.join(OPERATOR_FILE);
     let key = key_file::load_or_create(&path)?.into_keypair();
-    // The mark is for keys of nodes.
-    let _ = key_file::mark_used(&path);
+    // Only the key of a node needs the mark that it is new.
+    key_file::mark_used(&path).or_warn("the operator's key cannot be marked as used");
     Ok(key)
 }
 

@@ -159,7 +159,8 @@ pub(super) fn write(store: &StateFile, to: &Path) -> Result<Summary, BackupError
 /// release 5034089 is upgraded by the next start, which also checks its mesh.
 ///
 /// # Errors
-/// [`RestoreError`].
+/// Fails if the backup is damaged or of another node or mesh, if the folder has a store already, or
+/// if it cannot be written.
 pub fn restore(
     from: &Path,
     folder: &Path,
@@ -173,7 +174,7 @@ pub fn restore(
 /// Verifies the backup `from`, and says what it holds; `None` for one of release 5034089.
 ///
 /// # Errors
-/// [`RestoreError::Copy`].
+/// Fails if the file cannot be read or is damaged.
 pub fn inspect(from: &Path) -> Result<Option<Contents>, RestoreError> {
     if legacy::is_format_2(from) {
         return Ok(None);
@@ -196,7 +197,8 @@ pub fn inspect(from: &Path) -> Result<Option<Contents>, RestoreError> {
 /// there already have to be those of the same node and mesh.
 ///
 /// # Errors
-/// [`RestoreError`].
+/// Fails if the backup is damaged or of another node or mesh, if the folder has a store already, or
+/// if it cannot be written.
 pub fn restore_with_keys(
     from: &Path,
     folder: &Path,

@@ -328,7 +328,7 @@ pub(crate) fn unusable(path: &Path, reason: io::Error) -> StoreError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_folder::Folder;
+    use tempfile::TempDir;
 
     fn put(database: &Database, name: &str, value: u64) {
         let transaction = begin_write(database).unwrap();
@@ -354,8 +354,8 @@ mod tests {
 
     #[test]
     fn no_flipped_bit_in_the_header_brings_an_older_commit_back() {
-        let folder = Folder::new("database-header");
-        let path = folder.0.join("file");
+        let folder = TempDir::new().unwrap();
+        let path = folder.path().join("file");
         for whole in killed_and_stopped(&path, 1) {
             // All bits of the flags and the serial numbers, and one of each other byte.
             let places = [FLAGS, COMMITS[0].start + SERIAL, COMMITS[1].start + SERIAL];
@@ -377,8 +377,8 @@ mod tests {
 
     #[test]
     fn a_commit_with_one_sync_is_dropped_if_it_was_interrupted_and_not_if_it_is_damaged() {
-        let folder = Folder::new("database-one-sync");
-        let path = folder.0.join("file");
+        let folder = TempDir::new().unwrap();
+        let path = folder.path().join("file");
         killed_and_stopped(&path, 1);
         let (database, _) = open(&path, &path, 1, count).unwrap();
         let mut database = OneSync::new(database, &path).unwrap();
@@ -401,8 +401,8 @@ mod tests {
 
     #[test]
     fn a_newer_format_or_layout_and_a_cut_file_are_told_apart_and_left_untouched() {
-        let folder = Folder::new("database-newer");
-        let path = folder.0.join("file");
+        let folder = TempDir::new().unwrap();
+        let path = folder.path().join("file");
         let refused = |bytes: &[u8], known| {
             std::fs::write(&path, bytes).unwrap();
             let error = open(&path, &path, known, count).unwrap_err().to_string();

@@ -18,9 +18,9 @@ use super::backup::{BackupError, RestoreError, Trust, restore};
 use super::file::FILE_NAME;
 use super::tests::{answer, close};
 use super::*;
-use crate::test_folder::Folder;
 use crate::transport::memory::MemoryHub;
 use crate::{Identity, Mesh, TransportKind};
+use tempfile::TempDir;
 
 const NODE: NodeId = NodeId([1; 32]);
 const MESH: MeshId = MeshId([2; 32]);
@@ -345,33 +345,33 @@ fn a_store_of_another_version_is_refused() {
     close(open_on(&disk).unwrap().0);
 }
 
-fn on_disk(folder: &Folder) -> (Store, Restored) {
-    Store::open(&folder.0, NODE, MESH).unwrap()
+fn on_disk(folder: &TempDir) -> (Store, Restored) {
+    Store::open(folder.path(), NODE, MESH).unwrap()
 }
 
 #[test]
 fn a_restored_backup_is_outdated_until_its_node_has_written_again() {
-    let folder = Folder::new("backed-up");
-    let copies = Folder::new("copies");
-    file::create_folder(&copies.0).unwrap();
-    let copy = copies.0.join("copy");
+    let folder = TempDir::new().unwrap();
+    let copies = TempDir::new().unwrap();
+    file::create_folder(copies.path()).unwrap();
+    let copy = copies.path().join("copy");
     let (mut store, _) = on_disk(&folder);
     assert_eq!(stored(&mut store, batch(1, 16, b"then")), Ok(()));
     let summary = store.back_up(copy.clone()).blocking_recv().unwrap().unwrap();
     assert_eq!((summary.records, summary.incarnation), (1, Incarnation(40)));
     let again = store.back_up(copy.clone()).blocking_recv().unwrap();
     assert!(matches!(again, Err(BackupError::Exists { .. })), "{again:?}");
-    let nowhere = store.back_up(copies.0.join("no/such")).blocking_recv().unwrap();
+    let nowhere = store.back_up(copies.path().join("no/such")).blocking_recv().unwrap();
     assert!(matches!(nowhere, Err(BackupError::Io { .. })), "{nowhere:?}");
-    assert_eq!(std::fs::read_dir(&copies.0).unwrap().count(), 1, "nothing is left behind");
+    assert_eq!(std::fs::read_dir(copies.path()).unwrap().count(), 1, "nothing is left behind");
     assert_eq!(stored(&mut store, batch(2, 16, b"later")), Ok(()));
-    let there = restore(&copy, &folder.0, NODE, MESH, Trust::AskPeers);
+    let there = restore(&copy, folder.path(), NODE, MESH, Trust::AskPeers);
     assert!(matches!(there, Err(RestoreError::Exists { .. })), "{there:?}");
     close(store);
     assert!(!on_disk(&folder).1.outdated);
 
-    let back = Folder::new("restored");
-    let restored = restore(&copy, &back.0, NODE, MESH, Trust::AskPeers).unwrap();
+    let back = TempDir::new().unwrap();
+    let restored = restore(&copy, back.path(), NODE, MESH, Trust::AskPeers).unwrap();
     assert_eq!(restored, summary);
     for _ in 0..2 {
         let (store, found) = on_disk(&back);
@@ -384,36 +384,36 @@ fn a_restored_backup_is_outdated_until_its_node_has_written_again() {
     close(store);
     assert!(!on_disk(&back).1.outdated, "the node has written");
 
-    let trusted = Folder::new("trusted");
-    restore(&copy, &trusted.0, NODE, MESH, Trust::Newest).unwrap();
+    let trusted = TempDir::new().unwrap();
+    restore(&copy, trusted.path(), NODE, MESH, Trust::Newest).unwrap();
     assert!(!on_disk(&trusted).1.outdated);
     // The mark is in the file, so a copy made by hand has it too.
-    let copied = Folder::new("copied-by-hand");
-    file::create_folder(&copied.0).unwrap();
-    std::fs::copy(&copy, copied.0.join(FILE_NAME)).unwrap();
+    let copied = TempDir::new().unwrap();
+    file::create_folder(copied.path()).unwrap();
+    std::fs::copy(&copy, copied.path().join(FILE_NAME)).unwrap();
     assert!(on_disk(&copied).1.outdated);
 }
 
 #[test]
 fn a_backup_of_another_node_or_mesh_and_a_damaged_one_are_refused() {
     let (folder, copies, back) =
-        (Folder::new("of-one"), Folder::new("its-copies"), Folder::new("not-restored"));
-    file::create_folder(&copies.0).unwrap();
-    let copy = copies.0.join("copy");
+        (TempDir::new().unwrap(), TempDir::new().unwrap(), TempDir::new().unwrap());
+    file::create_folder(copies.path()).unwrap();
+    let copy = copies.path().join("copy");
     let (mut store, _) = on_disk(&folder);
     assert_eq!(stored(&mut store, batch(1, 16, b"mine")), Ok(()));
     store.back_up(copy.clone()).blocking_recv().unwrap().unwrap();
     close(store);
     let refused = |from: &Path, node, mesh| {
-        let refused = restore(from, &back.0, node, mesh, Trust::AskPeers).unwrap_err();
-        assert!(!back.0.join(FILE_NAME).exists(), "{refused}");
-        assert_eq!(std::fs::read_dir(&back.0).unwrap().count(), 0, "nothing is left behind");
+        let refused = restore(from, back.path(), node, mesh, Trust::AskPeers).unwrap_err();
+        assert!(!back.path().join(FILE_NAME).exists(), "{refused}");
+        assert_eq!(std::fs::read_dir(back.path()).unwrap().count(), 0, "nothing is left behind");
         refused.to_string()
     };
     assert!(refused(&copy, NodeId([9; 32]), MESH).contains("another node key"));
     assert!(refused(&copy, NODE, MeshId([9; 32])).contains("another mesh"));
-    assert!(refused(&copies.0.join("none"), NODE, MESH).contains("cannot open"));
-    let text = copies.0.join("text");
+    assert!(refused(&copies.path().join("none"), NODE, MESH).contains("cannot open"));
+    let text = copies.path().join("text");
     std::fs::write(&text, "hello").unwrap();
     assert!(refused(&text, NODE, MESH).contains("damaged"));
     let mut bytes = std::fs::read(&copy).unwrap();
@@ -423,11 +423,11 @@ fn a_backup_of_another_node_or_mesh_and_a_damaged_one_are_refused() {
     assert!(refused(&copy, NODE, MESH).contains("damaged"));
 }
 
-async fn node_on(disk: &FakeDisk, folder: &Folder) -> Mesh {
+async fn node_on(disk: &FakeDisk, folder: &TempDir) -> Mesh {
     let builder = Mesh::builder()
         .transport(TransportKind::Memory(MemoryHub::new()))
         .identity(Identity::New(Keypair::from_secret(&[1; 32])))
-        .data_dir(&folder.0);
+        .data_dir(folder.path());
     let disk = disk.clone();
     let open = move |_: &Path, node, mesh| open_for(&disk, node, mesh);
     Mesh::new(crate::start::node(builder, Box::new(open)).await.unwrap())
@@ -455,7 +455,7 @@ async fn write_while_it_stalls(disk: &FakeDisk, node: &Mesh) -> Vec<Write> {
 #[tokio::test]
 async fn a_stalled_disk_delays_writes_and_nothing_else() {
     let disk = FakeDisk::default();
-    let folder = Folder::new("stalled");
+    let folder = TempDir::new().unwrap();
     let node = node_on(&disk, &folder).await;
     let writes = write_while_it_stalls(&disk, &node).await;
     let asked = tokio::time::timeout(Duration::from_secs(60), async {
@@ -472,7 +472,7 @@ async fn a_stalled_disk_delays_writes_and_nothing_else() {
 #[tokio::test]
 async fn closing_waits_for_a_stalled_disk_and_acknowledges_the_writes() {
     let disk = FakeDisk::default();
-    let folder = Folder::new("closed-while-stalled");
+    let folder = TempDir::new().unwrap();
     let node = node_on(&disk, &folder).await;
     let writes = write_while_it_stalls(&disk, &node).await;
     let closing = tokio::spawn(async move { node.close().await });

@@ -3,7 +3,7 @@
 //! They survive the end of the process, and a loss of power may take the newest ones.
 //!
 //! ```text
-//!   entry   tag (32 bytes) | batch of messages (transport/batch.rs)
+//!   entry   tag (32 bytes) | batch of messages (protocol/batch.rs)
 //! ```
 //!
 //! The tag is an HMAC with a key that only this node can derive, so the signatures need not be
@@ -29,6 +29,7 @@ use knhk_mesh_core::messages::Lane;
 use ring::hmac;
 
 use super::database::unusable;
+use crate::dropped::Dropped;
 use crate::files::StoreError;
 use crate::files::new_file::{self, sync_folder_of};
 use crate::files::sealed::{self, Unreadable};
@@ -71,7 +72,7 @@ pub(super) struct Log {
 
 /// What a file held when it was opened.
 #[derive(Default)]
-pub(super) struct Found {
+pub(super) struct Contents {
     pub(super) messages: Vec<Bytes>,
     /// The number of bytes that were lost because of damage. An entry that a crash cut off is no
     /// damage.
@@ -84,7 +85,7 @@ impl Log {
     }
 
     /// Opens or creates the file in `folder` and cuts off what is not valid.
-    pub(super) fn open(folder: &Path, key: hmac::Key) -> Result<(Log, Found), StoreError> {
+    pub(super) fn open(folder: &Path, key: hmac::Key) -> Result<(Log, Contents), StoreError> {
         let path = folder.join(FILE_NAME);
         let failed = |reason| unusable(&path, reason);
         let Read { batches, valid, damaged } = read(folder, &key)?;
@@ -96,7 +97,7 @@ impl Log {
         let messages: Vec<Bytes> = batches.flat_map(|(_, messages)| messages).collect();
         let log = Log::new(file, key, valid, batch::body_bytes(&messages) as u64);
         log.note_size(folder);
-        Ok((log, Found { messages, damaged }))
+        Ok((log, Contents { messages, damaged }))
     }
 
     /// Notes that the file has at least its present size. Its last entry must not be written again.
@@ -106,9 +107,10 @@ impl Log {
         }
         let note = sealed::seal(SIZE_FORMAT, &self.bytes.to_le_bytes());
         let write = |()| new_file::replace(&folder.join(SIZE_FILE_NAME), &note);
-        if self.file.sync_data().and_then(write).is_err() {
+        let noted = self.file.sync_data().and_then(write);
+        if noted.or_warn("the size of others.log cannot be noted").is_none() {
             // The records are safe without the note, and an old one may be too great.
-            let _ = forget_size(folder);
+            forget_size(folder).or_warn("the old size of others.log cannot be deleted");
         }
     }
 
@@ -258,7 +260,7 @@ fn read(folder: &Path, key: &hmac::Key) -> Result<Read, StoreError> {
     };
     let size = file.metadata().map_err(|reason| unusable(&path, reason))?.len();
     let mut bytes = Vec::new();
-    let is_readable = file.read_to_end(&mut bytes).is_ok();
+    let is_readable = file.read_to_end(&mut bytes).or_warn("others.log cannot be read").is_some();
     let bytes = Bytes::from(bytes);
     let mut batches = Vec::new();
     let mut at = 0;

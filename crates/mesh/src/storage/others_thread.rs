@@ -310,41 +310,41 @@ impl Worker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_folder::Folder;
+    use tempfile::TempDir;
 
     const MESH: MeshId = MeshId([2; 32]);
 
-    fn open(folder: &Folder, key: u8) -> (OthersThread, Vec<Bytes>) {
-        super::super::create_folder(&folder.0).unwrap();
-        OthersThread::open(&folder.0, &Keypair::from_secret(&[key; 32]), MESH).unwrap()
+    fn open(folder: &TempDir, key: u8) -> (OthersThread, Vec<Bytes>) {
+        super::super::create_folder(folder.path()).unwrap();
+        OthersThread::open(folder.path(), &Keypair::from_secret(&[key; 32]), MESH).unwrap()
     }
 
     fn message(number: u32) -> Bytes {
         Bytes::from(number.to_le_bytes().repeat(50))
     }
 
-    fn size(folder: &Folder) -> u64 {
-        std::fs::metadata(folder.0.join(FILE_NAME)).unwrap().len()
+    fn size(folder: &TempDir) -> u64 {
+        std::fs::metadata(folder.path().join(FILE_NAME)).unwrap().len()
     }
 
     #[tokio::test]
     async fn kept_messages_are_in_the_file_soon_and_in_order() {
-        let folder = Folder::new("others-soon");
+        let folder = TempDir::new().unwrap();
         let (others, found) = open(&folder, 1);
         assert!(found.is_empty());
         (0..300).for_each(|number| others.keep(&message(number)));
         // A process that is killed now leaves this copy behind.
-        let copy = Folder::new("others-copy");
+        let copy = TempDir::new().unwrap();
         std::thread::sleep(Duration::from_millis(400));
-        super::super::create_folder(&copy.0).unwrap();
-        std::fs::copy(folder.0.join(FILE_NAME), copy.0.join(FILE_NAME)).unwrap();
+        super::super::create_folder(copy.path()).unwrap();
+        std::fs::copy(folder.path().join(FILE_NAME), copy.path().join(FILE_NAME)).unwrap();
         assert_eq!(open(&copy, 1).1, (0..300).map(message).collect::<Vec<_>>());
         others.close().await;
     }
 
     #[tokio::test]
     async fn a_cut_entry_is_normal_and_a_changed_one_is_damage() {
-        let folder = Folder::new("others-damage");
+        let folder = TempDir::new().unwrap();
         let (others, _) = open(&folder, 1);
         others.keep(&message(1));
         others.close().await;
@@ -352,7 +352,7 @@ mod tests {
         let (others, _) = open(&folder, 1);
         others.keep(&message(2));
         others.close().await;
-        let path = folder.0.join(FILE_NAME);
+        let path = folder.path().join(FILE_NAME);
         let whole = std::fs::read(&path).unwrap();
         let flipped = |at: usize| {
             let mut bytes = whole.clone();
@@ -373,7 +373,7 @@ mod tests {
         ] {
             std::fs::write(&path, &bytes).unwrap();
             // The node crashed in its first run.
-            std::fs::remove_file(folder.0.join("others.size")).unwrap();
+            std::fs::remove_file(folder.path().join("others.size")).unwrap();
             let (others, found) = open(&folder, key);
             assert_eq!((found.len(), others.status().damaged), (left, damaged as u64));
             others.keep(&message(3));
@@ -385,7 +385,7 @@ mod tests {
     }
 
     /// Returns the file, which has two entries, and the place of the second one.
-    async fn two_entries(folder: &Folder) -> (Vec<u8>, usize) {
+    async fn two_entries(folder: &TempDir) -> (Vec<u8>, usize) {
         let mut second = 0;
         for number in 0..2 {
             let (others, _) = open(folder, 1);
@@ -393,16 +393,17 @@ mod tests {
             others.keep(&message(number));
             others.close().await;
         }
-        (std::fs::read(folder.0.join(FILE_NAME)).unwrap(), second)
+        (std::fs::read(folder.path().join(FILE_NAME)).unwrap(), second)
     }
 
     #[tokio::test]
     async fn after_a_stop_every_cut_and_every_flipped_bit_is_damage() {
-        let folder = Folder::new("others-cut");
+        let folder = TempDir::new().unwrap();
         let (whole, _) = two_entries(&folder).await;
         let damaged = |bytes: &[u8]| {
-            std::fs::write(folder.0.join(FILE_NAME), bytes).unwrap();
-            super::super::inspect_others(&folder.0, &Keypair::from_secret(&[1; 32]), MESH).unwrap()
+            std::fs::write(folder.path().join(FILE_NAME), bytes).unwrap();
+            super::super::inspect_others(folder.path(), &Keypair::from_secret(&[1; 32]), MESH)
+                .unwrap()
         };
         assert_eq!(damaged(&whole), 0);
         for at in 0..whole.len() {
@@ -423,7 +424,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_file_with_an_entry_of_a_newer_format_is_not_cut() {
-        let folder = Folder::new("others-newer");
+        let folder = TempDir::new().unwrap();
         let (mut bytes, second) = two_entries(&folder).await;
         let keypair = Keypair::from_secret(&[1; 32]);
         for (format, has_our_tag) in [(2, false), (3, true)] {
@@ -432,10 +433,10 @@ mod tests {
                 let tag = hmac::sign(&key_of(&keypair, MESH), &bytes[second + 32..]);
                 bytes[second..second + 32].copy_from_slice(tag.as_ref());
             }
-            std::fs::write(folder.0.join(FILE_NAME), &bytes).unwrap();
-            let refused = OthersThread::open(&folder.0, &keypair, MESH).err().unwrap();
+            std::fs::write(folder.path().join(FILE_NAME), &bytes).unwrap();
+            let refused = OthersThread::open(folder.path(), &keypair, MESH).err().unwrap();
             assert!(refused.to_string().contains("newer release"), "{refused}");
-            assert_eq!(std::fs::read(folder.0.join(FILE_NAME)).unwrap(), bytes);
+            assert_eq!(std::fs::read(folder.path().join(FILE_NAME)).unwrap(), bytes);
         }
     }
 
@@ -447,7 +448,7 @@ mod tests {
 
     #[tokio::test]
     async fn messages_that_can_be_compressed_do_not_fill_the_memory_of_the_next_start() {
-        let folder = Folder::new("others-packed");
+        let folder = TempDir::new().unwrap();
         let (others, _) = open(&folder, 1);
         let message = Bytes::from([&large(0)[..10_000], &[0; 190_000]].concat());
         (0..MARGIN / 200_000 + 1).for_each(|_| others.keep(&message));
@@ -458,7 +459,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_long_file_is_replaced_by_the_living_records_and_what_comes_meanwhile() {
-        let folder = Folder::new("others-long");
+        let folder = TempDir::new().unwrap();
         let (others, _) = open(&folder, 1);
         let mut others = Some(others);
         let mut number = 0;

@@ -6,13 +6,13 @@ use knhk_mesh_core::messages::sink::Stored;
 
 use super::file::FILE_NAME;
 use super::*;
-use crate::test_folder::Folder;
+use tempfile::TempDir;
 
 const NODE_A: NodeId = NodeId([1; 32]);
 const MESH_A: MeshId = MeshId([2; 32]);
 
-fn open(folder: &Folder) -> Result<(Store, Restored), StoreError> {
-    Store::open(&folder.0, NODE_A, MESH_A)
+fn open(folder: impl AsRef<Path>) -> Result<(Store, Restored), StoreError> {
+    Store::open(folder.as_ref(), NODE_A, MESH_A)
 }
 
 /// Waits for the next answer.
@@ -37,7 +37,7 @@ fn batch(id: u64, slot: u16, bytes: &'static [u8]) -> Persist {
 
 #[test]
 fn acknowledged_batches_are_there_after_a_restart() {
-    let folder = Folder::new("restart");
+    let folder = TempDir::new().unwrap();
     let (mut store, found) = open(&folder).unwrap();
     assert!(found.incarnation.is_none() && found.records.is_empty());
     for one in [batch(1, 16, b"old"), batch(2, 17, b"other"), batch(3, 16, b"new")] {
@@ -52,7 +52,7 @@ fn acknowledged_batches_are_there_after_a_restart() {
 
 #[test]
 fn closing_commits_waiting_batches() {
-    let folder = Folder::new("closing");
+    let folder = TempDir::new().unwrap();
     let (store, _) = open(&folder).unwrap();
     (0..10).for_each(|id| drop(store.persist(batch(id, 16 + id as u16, b"x"))));
     close(store);
@@ -61,12 +61,12 @@ fn closing_commits_waiting_batches() {
 
 #[test]
 fn a_store_of_another_key_or_mesh_is_refused_and_not_changed() {
-    let folder = Folder::new("foreign");
+    let folder = TempDir::new().unwrap();
     close(open(&folder).unwrap().0);
     for (node, mesh, named) in
         [(NodeId([9; 32]), MESH_A, "node key"), (NODE_A, MeshId([9; 32]), "mesh")]
     {
-        let refused = Store::open(&folder.0, node, mesh).err();
+        let refused = Store::open(folder.path(), node, mesh).err();
         assert!(
             matches!(refused, Some(StoreError::Foreign { what, .. }) if what == named),
             "{refused:?}"
@@ -77,25 +77,25 @@ fn a_store_of_another_key_or_mesh_is_refused_and_not_changed() {
 
 #[test]
 fn a_store_in_use_is_refused() {
-    let folder = Folder::new("in-use");
+    let folder = TempDir::new().unwrap();
     let (_held, _) = open(&folder).unwrap();
     assert!(matches!(open(&folder).err(), Some(StoreError::InUse { .. })));
 }
 
 #[test]
 fn a_damaged_file_is_refused() {
-    let folder = Folder::new("damaged");
-    create_folder(&folder.0).unwrap();
-    std::fs::write(folder.0.join(FILE_NAME), vec![7; 20_000]).unwrap();
+    let folder = TempDir::new().unwrap();
+    create_folder(folder.path()).unwrap();
+    std::fs::write(folder.path().join(FILE_NAME), vec![7; 20_000]).unwrap();
     assert!(matches!(open(&folder).err(), Some(StoreError::Damaged { .. })));
 }
 
 #[test]
 fn a_folder_that_cannot_be_created_is_refused() {
-    let folder = Folder::new("file-in-the-way");
-    std::fs::write(&folder.0, "a file").unwrap();
+    let parent = TempDir::new().unwrap();
+    let folder = parent.path().join("node");
+    std::fs::write(&folder, "a file").unwrap();
     let refused = open(&folder).err();
-    std::fs::remove_file(&folder.0).unwrap();
     assert!(matches!(refused, Some(StoreError::Unusable { .. })), "{refused:?}");
 }
 
@@ -103,11 +103,12 @@ fn a_folder_that_cannot_be_created_is_refused() {
 #[test]
 fn folder_and_file_are_private() {
     use std::os::unix::fs::PermissionsExt;
-    let folder = Folder::new("private");
+    let parent = TempDir::new().unwrap();
+    let folder = parent.path().join("node");
     let (_store, _) = open(&folder).unwrap();
     let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    assert_eq!(mode(&folder.0), 0o700);
-    assert_eq!(mode(&folder.0.join(FILE_NAME)), 0o600);
+    assert_eq!(mode(&folder), 0o700);
+    assert_eq!(mode(&folder.join(FILE_NAME)), 0o600);
 }
 
 #[test]
@@ -117,22 +118,23 @@ fn without_a_disk_the_answer_comes_at_once() {
 
 #[test]
 fn an_inspection_returns_the_error_of_a_start_and_changes_nothing() {
-    let folder = Folder::new("inspected");
-    assert!(inspect(&folder.0, Some(NODE_A), MESH_A).is_ok());
-    assert!(!folder.0.exists(), "the folder was created");
+    let parent = TempDir::new().unwrap();
+    let folder = parent.path().join("node");
+    assert!(inspect(&folder, Some(NODE_A), MESH_A).is_ok());
+    assert!(!folder.exists(), "the folder was created");
     let (store, _) = open(&folder).unwrap();
-    let used = inspect(&folder.0, Some(NODE_A), MESH_A);
+    let used = inspect(&folder, Some(NODE_A), MESH_A);
     assert!(matches!(used, Err(StoreError::InUse { .. })), "{used:?}");
     close(store);
-    assert!(inspect(&folder.0, Some(NODE_A), MESH_A).is_ok());
-    assert!(inspect(&folder.0, None, MESH_A).is_ok());
-    let foreign = |node, mesh| match inspect(&folder.0, Some(node), mesh) {
+    assert!(inspect(&folder, Some(NODE_A), MESH_A).is_ok());
+    assert!(inspect(&folder, None, MESH_A).is_ok());
+    let foreign = |node, mesh| match inspect(&folder, Some(node), mesh) {
         Err(StoreError::Foreign { what, .. }) => what,
         other => panic!("{other:?}"),
     };
     assert_eq!(foreign(NodeId([9; 32]), MESH_A), "node key");
     assert_eq!(foreign(NODE_A, MeshId([9; 32])), "mesh");
-    std::fs::write(folder.0.join(FILE_NAME), b"no database at all").unwrap();
-    let damaged = inspect(&folder.0, Some(NODE_A), MESH_A);
+    std::fs::write(folder.join(FILE_NAME), b"no database at all").unwrap();
+    let damaged = inspect(&folder, Some(NODE_A), MESH_A);
     assert!(matches!(damaged, Err(StoreError::Damaged { .. })), "{damaged:?}");
 }

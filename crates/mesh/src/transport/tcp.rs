@@ -33,6 +33,7 @@ use super::link::{Connection, Link};
 use super::state::{Dial, TransportState};
 use super::{BindError, DialError, Down, Event, Settings, Target};
 use crate::admission::Trust;
+use crate::dropped::Dropped;
 use crate::protocol::batch::{self, BatchError, HEADER_BYTES, Header};
 
 /// A link ends if its peer reads nothing for so long.
@@ -125,7 +126,8 @@ fn listen(addr: SocketAddr) -> std::io::Result<TcpListener> {
 
 async fn accept_loop(local: Arc<TransportState>, listener: TcpListener) {
     loop {
-        let Ok((stream, addr)) = listener.accept().await else {
+        let Some((stream, addr)) = listener.accept().await.or_debug("no connection was accepted")
+        else {
             tokio::time::sleep(NO_SOCKET_PAUSE).await;
             continue;
         };

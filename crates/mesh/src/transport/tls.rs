@@ -45,6 +45,7 @@ use webpki::ring::ED25519;
 use super::{BindError, Settings};
 use crate::admission::{AdmissionError, Trust, Unproven};
 use crate::clock::{WallClock, WallMs};
+use crate::dropped::Dropped;
 use certificate::IdentityCertificate;
 
 /// Version of the handshake and of batches, as part of the application protocol's name.
@@ -170,7 +171,7 @@ impl Tls {
         let is_overdue = Duration::from_millis(now.saturating_sub(made)) > self.leaf_ttl / 5 * 3;
         if is_overdue || made.saturating_sub(now) > FROM_THE_FUTURE_MS {
             // After a failure the peer refuses the old leaf, and the next handshake tries again.
-            let _ = self.rotate();
+            self.rotate().or_debug("the TLS key cannot be renewed");
         }
     }
 

@@ -38,7 +38,7 @@ fn seed() -> u64 {
     number("CHAOS_SEED", 1) as u64
 }
 
-/// Rounds in which an update has to reach every node, by the specification.
+/// Rounds in which an update has to reach every node.
 fn bound(nodes: usize) -> u32 {
     nodes.next_power_of_two().ilog2() + 3
 }

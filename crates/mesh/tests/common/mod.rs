@@ -1,15 +1,11 @@
 //! Nodes for tests on a network in memory.
 #![allow(dead_code, unused_imports, reason = "each test file uses its part")]
 
-#[path = "../../src/test_folder.rs"]
-mod test_folder;
-
 use std::time::Duration;
 
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Mesh, MeshBuilder, TransportKind};
-pub(crate) use test_folder::Folder;
 
 /// A node on `hub`; `random` fixes its choices.
 pub(crate) fn on(hub: &MemoryHub, random: u64) -> MeshBuilder {

@@ -1,50 +1,50 @@
-//! The four files of the specification, and the output for valid configurations.
+//! The four files in deploy/, and the output for valid configurations.
 
 use std::time::Duration;
 
 use knhk_mesh::config::{Detect, Mode};
 use knhk_mesh::config_file::{Reload, Transport};
 
-use super::{TOPOLOGIES, parse, right, specification};
+use super::{TOPOLOGIES, parse, right, shipped};
 
 #[test]
-fn the_four_files_of_the_specification_are_accepted() {
+fn the_four_shipped_files_are_accepted() {
     for name in TOPOLOGIES {
-        let config = right(&specification(name));
+        let config = right(&shipped(name));
         assert_eq!(config.topology.to_string(), name);
     }
 }
 
 #[test]
 fn the_values_of_the_files_reach_the_settings() {
-    let flat = right(&specification("flat_mesh"));
+    let flat = right(&shipped("flat_mesh"));
     let config = flat.core_config();
     assert_eq!((flat.network.transport, flat.bind_candidates().count()), (Transport::Tcp, 101));
     assert_eq!((config.fanout, config.convergence_threshold), (5, 0.95));
     assert_eq!((config.region.as_str(), config.detect), ("local", Detect::Auto));
 
-    let single = right(&specification("single_region_mesh"));
+    let single = right(&shipped("single_region_mesh"));
     let binds: Vec<_> = single.bind_candidates().map(|address| address.port()).collect();
     assert_eq!((binds, single.core_config().mode), (vec![9_000], Mode::ReadOnly));
     assert_eq!((single.bootstrap.seeds.len(), single.regions[0].zones.len()), (3, 3));
 
-    let multi = right(&specification("multi_region_leaders"));
+    let multi = right(&shipped("multi_region_leaders"));
     assert_eq!(multi.rounds(), (20, Duration::from_millis(100)));
     assert!(multi.regions.iter().all(|region| region.leader_count == Some(3)));
 
-    let levels = right(&specification("hierarchical"));
+    let levels = right(&shipped("hierarchical"));
     assert_eq!(levels.core_config().batch_size, 100);
 }
 
 #[test]
 fn a_topology_that_cannot_run_yet_names_what_is_missing() {
     for name in ["flat_mesh", "single_region_mesh"] {
-        assert_eq!(right(&specification(name)).check_runnable(), Ok(()));
+        assert_eq!(right(&shipped(name)).check_runnable(), Ok(()));
     }
     for (name, needs) in
         [("multi_region_leaders", "several regions"), ("hierarchical", "several regions")]
     {
-        let config = right(&specification(name));
+        let config = right(&shipped(name));
         let why = config.check_runnable().unwrap_err();
         assert!(why.message.contains(needs) && !why.help.is_empty(), "{why:?}");
     }
@@ -65,7 +65,7 @@ fn a_topology_that_cannot_run_yet_names_what_is_missing() {
 #[test]
 fn a_printed_configuration_equals_the_original_when_it_is_read_again() {
     for name in TOPOLOGIES {
-        let config = right(&specification(name));
+        let config = right(&shipped(name));
         for origin in [false, true] {
             let shown = config.to_yaml(origin);
             let again = parse(&shown).unwrap_or_else(|refused| panic!("{refused}\n{shown}"));

@@ -254,14 +254,12 @@ fn zones_and_agents_of_regions_bound_what_a_node_may_be() {
 
 #[test]
 fn the_key_of_the_node_is_the_one_of_its_file() {
-    let folder = std::env::temp_dir().join(format!("knhk-config-{}", std::process::id()));
-    std::fs::create_dir_all(&folder).unwrap();
-    let path = folder.join("a.key");
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("a.key");
     let file = format!("node:\n  identity: {}\n", path.display());
     assert!(right(&file).builder().is_err(), "a key that is not there is not made up");
     knhk_mesh::key_file::load_or_create(&path).unwrap();
     assert!(format!("{:?}", right(&file).builder().unwrap()).contains("a.key"));
-    std::fs::remove_dir_all(&folder).unwrap();
 }
 
 /// A mesh of two nodes from two files: do they hear each other?

@@ -113,12 +113,12 @@ fn a_time_may_have_a_unit_of_its_own() {
 
 #[test]
 fn a_file_overrides_the_one_that_it_extends_and_problems_name_their_file() {
-    let folder = std::env::temp_dir().join(format!("knhk-extends-{}", std::process::id()));
-    std::fs::create_dir_all(&folder).unwrap();
+    let folder = tempfile::tempdir().unwrap();
     let load = |base: &str, own: &str| {
-        std::fs::write(folder.join("base.yaml"), base).unwrap();
-        std::fs::write(folder.join("own.yaml"), format!("extends: base.yaml\n{own}")).unwrap();
-        config_file::load(Some(&folder.join("own.yaml")), &[], [])
+        std::fs::write(folder.path().join("base.yaml"), base).unwrap();
+        std::fs::write(folder.path().join("own.yaml"), format!("extends: base.yaml\n{own}"))
+            .unwrap();
+        config_file::load(Some(&folder.path().join("own.yaml")), &[], [])
     };
     let base = "gossip: {fanout: 4, interval_ms: 50}\nnode: {name: given}\nalways_on: true\n";
     let own = "gossip:\n  fanout: 5\nalways_on: false\nnode:\n  name: host # automatic\n";
@@ -138,5 +138,4 @@ fn a_file_overrides_the_one_that_it_extends_and_problems_name_their_file() {
         let refused = load(base, own).unwrap_err().to_string();
         assert!(refused.contains(place), "{refused}");
     }
-    std::fs::remove_dir_all(folder).unwrap();
 }

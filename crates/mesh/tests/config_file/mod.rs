@@ -25,8 +25,8 @@ fn wrong(text: &str) -> Diagnostics {
 const TOPOLOGIES: [&str; 4] =
     ["flat_mesh", "single_region_mesh", "multi_region_leaders", "hierarchical"];
 
-/// The file of a topology, as the specification wrote it.
-fn specification(name: &str) -> String {
+/// The file of a topology in deploy/.
+fn shipped(name: &str) -> String {
     let path = format!("{}/../../deploy/{name}.yaml", env!("CARGO_MANIFEST_DIR"));
     std::fs::read_to_string(path).unwrap()
 }

@@ -5,7 +5,7 @@
 use knhk_mesh::config_file;
 use proptest::prelude::*;
 
-use super::{TOPOLOGIES, specification};
+use super::{TOPOLOGIES, shipped};
 
 #[test]
 fn each_problem_is_reported_with_its_line_and_a_remedy() {
@@ -63,7 +63,7 @@ proptest! {
         file in 0usize..4, line in any::<prop::sample::Index>(),
         slip in "[ -~\\t]{0,12}", at in any::<prop::sample::Index>(), replaces: bool,
     ) {
-        let text = specification(TOPOLOGIES[file]);
+        let text = shipped(TOPOLOGIES[file]);
         let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
         let line = line.index(lines.len());
         if replaces {

@@ -8,7 +8,9 @@ use knhk_mesh::health::CredentialKind;
 use knhk_mesh::transport::quic::faults::Network;
 
 use super::{START, is_well, join, names, node, shows};
-use crate::common::{Folder, started};
+use tempfile::TempDir;
+
+use crate::common::started;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
@@ -19,8 +21,8 @@ fn on_day(day: u32) -> WallClock {
 #[tokio::test(start_paused = true)]
 async fn a_pass_that_nobody_renews_is_a_problem_until_an_inviter_runs() {
     let net = Network::in_memory(1);
-    let folder = Folder::new("health-pass");
-    let at = |i, day| node(&net, i).data_dir(folder.0.join(i.to_string())).clock(on_day(day));
+    let folder = TempDir::new().unwrap();
+    let at = |i, day| node(&net, i).data_dir(folder.path().join(i.to_string())).clock(on_day(day));
     let ada = started(at(0, 0).found().join().await.unwrap()).await;
     let bob = join(&ada, at(1, 0)).await;
     assert_eq!(ada.health().await.unwrap().credentials, [], "that of an inviter never ends");
@@ -63,9 +65,8 @@ async fn a_certificate_and_its_authority_are_problems_until_newer_ones_are_loade
     use knhk_mesh::config::Config;
     use knhk_mesh::identity::{Keypair, Signer};
 
-    let folder = Folder::new("health-certificate");
-    std::fs::create_dir_all(&folder.0).unwrap();
-    let [roots, certificate] = ["ca.crt", "node.crt"].map(|name| folder.0.join(name));
+    let folder = TempDir::new().unwrap();
+    let [roots, certificate] = ["ca.crt", "node.crt"].map(|name| folder.path().join(name));
     let key = Keypair::from_secret(&[1; 32]);
     let (id, mesh) = (key.node_id(), Config::default().genesis.mesh_id());
     let authority = |secret, days| {

@@ -1,7 +1,6 @@
 //! Whole nodes with leaders on the network in memory, which can be killed and started again.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use knhk_mesh::clock::{WallClock, WallMs};
@@ -10,8 +9,9 @@ use knhk_mesh::leaders::Group;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Identity, Mesh};
 use knhk_mesh_core::rng::mix;
+use tempfile::TempDir;
 
-use crate::common::{Folder, eventually, over, started};
+use crate::common::{eventually, over, started};
 
 pub(super) struct Cluster {
     pub(super) net: Network,
@@ -19,7 +19,7 @@ pub(super) struct Cluster {
     /// A letter for each node, a capital one if it is always on. There are 80 ms from one region to
     /// another.
     regions: &'static str,
-    pub(super) folder: Folder,
+    pub(super) folder: TempDir,
     clock: WallClock,
     seed: u64,
     has_disks: bool,
@@ -41,13 +41,12 @@ impl Cluster {
     }
 
     async fn begin(regions: &'static str, count: usize, seed: u64, has_disks: bool) -> Self {
-        static NEXT: AtomicUsize = AtomicUsize::new(0);
         let net = Network::in_memory(seed);
         net.set_one_way(move |a, b, _| {
             let is_near = regions[a..=a].eq_ignore_ascii_case(&regions[b..=b]);
             Duration::from_millis(if is_near { 1 } else { 80 })
         });
-        let folder = Folder::new(&format!("leaders-{}", NEXT.fetch_add(1, Ordering::Relaxed)));
+        let folder = TempDir::new().unwrap();
         let clock = WallClock::virtual_from(WallMs(1_800_000_000_000));
         let mut cluster =
             Cluster { net, nodes: Vec::new(), regions, folder, clock, seed, has_disks };
@@ -73,7 +72,7 @@ impl Cluster {
             .bind(address(i))
             .seeds((0..self.nodes.len()).filter(|&other| other != i).take(3).map(address))
             .clock(self.clock.clone());
-        let folder = self.folder.0.join(i.to_string());
+        let folder = self.folder.path().join(i.to_string());
         let node = if self.has_disks { node.data_dir(folder) } else { node };
         started(node.join().await.unwrap()).await
     }
@@ -87,7 +86,7 @@ impl Cluster {
     /// Starts a node again, and ends all cuts.
     pub(super) async fn restart(&mut self, i: usize, with_disk: bool) {
         if !with_disk {
-            std::fs::remove_dir_all(self.folder.0.join(i.to_string())).unwrap();
+            std::fs::remove_dir_all(self.folder.path().join(i.to_string())).unwrap();
         }
         self.net.heal();
         self.nodes[i] = self.start(i, Identity::Existing).await;

@@ -99,7 +99,7 @@ async fn exchange_logs(cluster: &mut Cluster, older: &[Vec<u8>]) -> Vec<Vec<u8>>
     let mut logs = Vec::new();
     for i in 0..NODES {
         cluster.kill(i).await;
-        let file = cluster.folder.0.join(format!("{i}/leaders.redb"));
+        let file = cluster.folder.path().join(format!("{i}/leaders.redb"));
         logs.push(std::fs::read(&file).unwrap_or_default());
         if let Some(log) = older.get(i).filter(|log| !log.is_empty()) {
             std::fs::write(file, log).unwrap();

@@ -46,7 +46,7 @@ async fn a_copy_of_the_only_voter_names_its_remedy_and_no_fence_returns_if_it_is
     let mut fence = done.fence();
     done.done().await.unwrap();
     cluster.nodes[0].close().await;
-    let [folder, kept] = ["0", "kept"].map(|name| cluster.folder.0.join(name));
+    let [folder, kept] = ["0", "kept"].map(|name| cluster.folder.path().join(name));
     std::fs::rename(&folder, &kept).unwrap();
     for _ in 0..2 {
         let _ = std::fs::remove_dir_all(&folder);
@@ -82,7 +82,7 @@ async fn a_copy_of_one_of_three_voters_votes_again_at_once() {
     claim(&cluster.nodes[0], "task").await.unwrap().done().await.unwrap();
     for i in 0..3 {
         cluster.nodes[i].close().await;
-        let log = cluster.folder.0.join(format!("{i}/leaders.redb"));
+        let log = cluster.folder.path().join(format!("{i}/leaders.redb"));
         copy(&log, &log);
         sleep(seconds(1)).await;
         cluster.restart(i, true).await;

@@ -15,7 +15,9 @@ use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, address};
 use super::{HOUR, claim, is_taken, runs, seconds};
-use crate::common::{Folder, eventually, over, started};
+use tempfile::TempDir;
+
+use crate::common::{eventually, over, started};
 
 impl Cluster {
     /// The voters of the mesh, as node `at` sees them.
@@ -245,9 +247,9 @@ async fn without_a_majority_nothing_changes_by_itself() {
 #[tokio::test(start_paused = true)]
 async fn a_voter_that_is_removed_is_replaced_at_once() {
     let net = Network::in_memory(1);
-    let folder = Folder::new("leaders-removed");
-    let ada = started(over(&net, 0).data_dir(&folder.0).found().join().await.unwrap()).await;
-    let operator = key_file::load(&folder.0.join("operator.key")).unwrap();
+    let folder = TempDir::new().unwrap();
+    let ada = started(over(&net, 0).data_dir(folder.path()).found().join().await.unwrap()).await;
+    let operator = key_file::load(&folder.path().join("operator.key")).unwrap();
     let mut others = Vec::new();
     for i in 1..7 {
         let invitation = ada.invite(Grant::default()).await.unwrap();

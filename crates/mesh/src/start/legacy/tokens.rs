@@ -9,6 +9,7 @@ use knhk_mesh_core::time::WallMs;
 
 use super::genesis::OldGenesis;
 use crate::admission::legacy::{BY_TOKEN, Tokens};
+use crate::dropped::Dropped;
 use crate::error::UpgradeError;
 use crate::files::new_file;
 use crate::start::JoinError;
@@ -37,8 +38,10 @@ impl fmt::Debug for TokenSource {
 impl TokenSource {
     /// The token as a pass, which it is if it names a node.
     fn pass(&self) -> Option<Vec<u8>> {
-        let in_file =
-            || String::from_utf8(new_file::read(self.file.as_ref()?, MAX_BYTES).ok()??).ok();
+        let in_file = || {
+            let bytes = new_file::read(self.file.as_ref()?, MAX_BYTES);
+            String::from_utf8(bytes.or_warn("the file of the token cannot be read")??).ok()
+        };
         let text = self.text.clone().or_else(in_file)?;
         let text = text.trim().strip_prefix("knhk1")?.to_ascii_uppercase();
         Some([vec![BY_TOKEN], BASE32_NOPAD.decode(text.as_bytes()).ok()?].concat())

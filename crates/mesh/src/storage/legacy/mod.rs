@@ -24,6 +24,7 @@ use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use super::backup::{RestoreError, Summary, Trust};
 use super::damaged;
 use super::database::{self, Lock, META, unusable};
+use crate::dropped::Dropped;
 use crate::error::UpgradeError;
 use crate::files::StoreError;
 use crate::files::new_file::{NewFile, sync_folder_of};
@@ -192,7 +193,7 @@ impl Locked {
         });
         replaced.map_err(|reason| {
             // It may have filled the disk.
-            let _ = fs::remove_file(&next);
+            fs::remove_file(&next).or_debug("the unfinished store cannot be deleted");
             unusable(&next, reason)
         })
     }

@@ -22,6 +22,7 @@ use super::super::tls::Tls;
 use super::super::{BindError, Profile, Settings};
 use super::SOCKET_BUFFER_BYTES;
 use super::faults::Network;
+use crate::dropped::Dropped;
 
 /// Nothing else that a node signs begins like this.
 const RESET_DOMAIN: &[u8] = b"knhk-mesh 1 quic stateless reset";
@@ -122,8 +123,8 @@ pub(super) fn system_socket(
     let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
     if profile == Profile::Normal {
         // If the system allows less, the buffer gets as much as it allows.
-        let _ = socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES);
-        let _ = socket.set_send_buffer_size(SOCKET_BUFFER_BYTES);
+        socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES).or_debug("the receive buffer stays small");
+        socket.set_send_buffer_size(SOCKET_BUFFER_BYTES).or_debug("the send buffer stays small");
     }
     socket.set_nonblocking(true)?;
     socket.bind(&addr.into())?;

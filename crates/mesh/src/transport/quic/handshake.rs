@@ -213,7 +213,7 @@ pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resu
         Ok((connection, link, replaced, digest)) => {
             run(&shared, connection, link, replaced, digest).await;
         }
-        Err(_) if renews => {}
+        Err(error) if renews => tracing::debug!(%error, "a link cannot be renewed"),
         Err(why) => shared.local.dial_failed(target, why).await,
     }
 }

@@ -39,6 +39,7 @@ use super::state::TransportState;
 use super::tls::Tls;
 use super::{BindError, Datagrams, Event, Link, Settings, Target};
 use crate::admission::{Proven, Trust};
+use crate::dropped::Dropped;
 use close::code;
 use endpoint::Opened;
 
@@ -236,7 +237,7 @@ async fn rotate_keys(shared: Arc<Shared>) {
         let age = at.elapsed().max(Duration::from_millis(trust.now().0.saturating_sub(wall.0)));
         if age >= pause {
             // After a failure the old certificate stays in use. It is valid for one more interval.
-            let _ = shared.tls.rotate();
+            shared.tls.rotate().or_warn("the TLS key cannot be renewed");
             rotated = (Instant::now(), trust.now());
         }
     }

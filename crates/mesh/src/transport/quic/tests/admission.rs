@@ -11,7 +11,7 @@ use super::*;
 use crate::admission::authority::Authority;
 use crate::admission::{Credentials, InvitationRefused, Membership};
 use crate::clock::WallClock;
-use crate::test_folder::Folder;
+use tempfile::TempDir;
 
 const NOW: WallMs = WallMs(1_800_000_000_000);
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -26,32 +26,26 @@ fn settings_at(secret: u8, clock: &WallClock) -> Settings {
     Settings { admission_key, clock, ..settings(secret) }
 }
 
-fn folder(name: &str) -> Folder {
-    let folder = Folder::new(name);
-    std::fs::create_dir_all(&folder.0).unwrap();
-    folder
-}
-
 /// A folder with an authority's root and certificates for an hour.
 struct Operator {
-    folder: Folder,
+    folder: TempDir,
     authority: Authority,
 }
 
 impl Operator {
-    fn new(name: &str) -> Self {
-        Self::with_key(name, OPERATOR)
+    fn new() -> Self {
+        Self::with_key(OPERATOR)
     }
 
-    fn with_key(name: &str, secret: u8) -> Self {
-        let folder = folder(name);
+    fn with_key(secret: u8) -> Self {
+        let folder = TempDir::new().unwrap();
         let authority = Authority::create(pair(secret), "test", NOW, 1_000 * HOUR).unwrap();
-        std::fs::write(folder.0.join("ca.crt"), authority.pem()).unwrap();
+        std::fs::write(folder.path().join("ca.crt"), authority.pem()).unwrap();
         Operator { folder, authority }
     }
 
     fn issue(&self, mesh: MeshId, secret: u8, from: WallMs) -> PathBuf {
-        let path = self.folder.0.join(format!("{secret}.crt"));
+        let path = self.folder.path().join(format!("{secret}.crt"));
         let pem = self.authority.issue(&mesh, &node(secret), from, HOUR).unwrap();
         std::fs::write(&path, pem).unwrap();
         path
@@ -60,7 +54,7 @@ impl Operator {
     fn settings(&self, secret: u8, clock: &WallClock) -> Settings {
         let certificate = self.issue(MESH, secret, NOW);
         let credentials =
-            Credentials::Certificate { roots: self.folder.0.join("ca.crt"), certificate };
+            Credentials::Certificate { roots: self.folder.path().join("ca.crt"), certificate };
         Settings { credentials, ..settings_at(secret, clock) }
     }
 }
@@ -87,8 +81,8 @@ async fn not_admitted(a: &mut Node, b: &Node) {
 #[tokio::test]
 async fn an_authority_admits_its_members_and_nobody_else() {
     let clock = WallClock::manual(NOW);
-    let ours = Operator::new("ca-ours");
-    let theirs = Operator::with_key("ca-theirs", 201);
+    let ours = Operator::new();
+    let theirs = Operator::with_key(201);
     let mut members = [1, 2].map(|secret| bound_with(ours.settings(secret, &clock)));
     let [a, b] = &mut members;
     linked(a, b).await;
@@ -103,13 +97,13 @@ async fn an_authority_admits_its_members_and_nobody_else() {
 #[tokio::test]
 async fn a_certificate_for_another_mesh_or_another_node_admits_nobody_here() {
     let clock = WallClock::manual(NOW);
-    let operator = Operator::new("ca-mesh");
+    let operator = Operator::new();
     let bind = |settings| Quic::bind(settings, channel(1).0).err();
     let settings = operator.settings(1, &clock);
     operator.issue(MeshId([6; 32]), 1, NOW);
     let refused = bind(settings.clone()).unwrap();
     assert!(refused.to_string().contains("for this mesh"), "{refused}");
-    std::fs::copy(operator.issue(MESH, 2, NOW), operator.folder.0.join("1.crt")).unwrap();
+    std::fs::copy(operator.issue(MESH, 2, NOW), operator.folder.path().join("1.crt")).unwrap();
     assert!(bind(settings.clone()).is_some());
     operator.issue(MESH, 1, NOW);
     assert!(bind(settings).is_none());
@@ -118,11 +112,11 @@ async fn a_certificate_for_another_mesh_or_another_node_admits_nobody_here() {
 #[tokio::test]
 async fn two_meshes_under_one_authority_never_mix() {
     let clock = WallClock::manual(NOW);
-    let operator = Operator::new("ca-two");
+    let operator = Operator::new();
     let mut here = bound_with(operator.settings(1, &clock));
     let mesh = MeshId([6; 32]);
     let certificate = operator.issue(mesh, 2, NOW);
-    let roots = operator.folder.0.join("ca.crt");
+    let roots = operator.folder.path().join("ca.crt");
     let credentials = Credentials::Certificate { roots, certificate };
     let settings = operator.settings(3, &clock);
     let settings = Settings { keypair: Arc::new(pair(2)), mesh, credentials, ..settings };
@@ -137,7 +131,7 @@ async fn two_meshes_under_one_authority_never_mix() {
 #[tokio::test]
 async fn an_expired_certificate_ends_live_links_and_opens_no_new_or_resumed_ones() {
     let clock = WallClock::manual(NOW);
-    let operator = Operator::new("ca-expiry");
+    let operator = Operator::new();
     let mut a = bound_with(operator.settings(1, &clock));
     let mut b = bound_with(operator.settings(2, &clock));
     get_session(&mut a, &mut b).await;
@@ -167,7 +161,7 @@ async fn the_peer_of_a_resumed_session_is_checked_again() {
     // TLS does not verify the certificate again. Only the check after the handshake finds that it
     // has expired.
     let clock = WallClock::manual(NOW);
-    let operator = Operator::new("ca-resumed");
+    let operator = Operator::new();
     let mut a = bound_with(operator.settings(1, &clock));
     let mut b = bound_with(operator.settings(2, &clock));
     get_session(&mut a, &mut b).await;
@@ -189,8 +183,8 @@ async fn the_peer_of_a_resumed_session_is_checked_again() {
 #[tokio::test]
 async fn a_renewed_certificate_and_changed_roots_reach_live_links() {
     let clock = WallClock::manual(NOW);
-    let old = Operator::new("ca-old");
-    let new = Operator::with_key("ca-new", 201);
+    let old = Operator::new();
+    let new = Operator::with_key(201);
     let mut a = bound_with(old.settings(1, &clock));
     let mut b = bound_with(old.settings(2, &clock));
     let [at_a, at_b] = linked(&mut a, &mut b).await;
@@ -201,7 +195,7 @@ async fn a_renewed_certificate_and_changed_roots_reach_live_links() {
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert_eq!((at_a.ended(), at_b.ended()), (None, None));
     // The operator replaces the root. Nodes under the old one are not admitted any more.
-    std::fs::write(old.folder.0.join("ca.crt"), new.authority.pem()).unwrap();
+    std::fs::write(old.folder.path().join("ca.crt"), new.authority.pem()).unwrap();
     let refused = b.0.reload();
     assert!(refused.is_err(), "its own certificate is not under the new root");
     assert_eq!(down(&mut b.1).await, Down::ClosedHere(Close::Denied));
@@ -211,7 +205,7 @@ async fn a_renewed_certificate_and_changed_roots_reach_live_links() {
 #[tokio::test]
 async fn a_link_is_dialled_anew_before_its_peer_expires() {
     let clock = WallClock::manual(NOW);
-    let operator = Operator::new("ca-renewal");
+    let operator = Operator::new();
     let mut a = bound_with(operator.settings(1, &clock));
     let mut b = bound_with(operator.settings(2, &clock));
     let [first, _] = linked(&mut a, &mut b).await;
