@@ -14,24 +14,31 @@ use super::{Field, Log};
 /// How many events may wait for standard error. Further ones are dropped.
 const WAITING: usize = 256;
 
-/// Writes the events of the library to `log` from now on.
+/// Writes the events of the library to `log` from now on. `RUST_LOG=debug` adds the errors that
+/// peers can cause, of which there may be many.
 pub(crate) fn include_library(log: Log) {
     let (events, waiting) = sync_channel::<Entry>(WAITING);
     // Standard error may block, and the task of the node must not.
     let writer = std::thread::Builder::new().spawn(move || {
-        for Entry { is_warning, message, fields } in waiting {
-            let write = if is_warning { Log::warn } else { Log::info };
-            write(log, &message, &fields);
+        for Entry { level, message, fields } in waiting {
+            match level {
+                Level::ERROR | Level::WARN => log.warn(&message, &fields),
+                Level::INFO => log.info(&message, &fields),
+                _ => log.write("debug", &message, &fields),
+            }
         }
     });
-    if writer.is_err() || tracing::subscriber::set_global_default(Forwarder(events)).is_err() {
+    let is_verbose = std::env::var("RUST_LOG").is_ok_and(|it| it.eq_ignore_ascii_case("debug"));
+    let forwarder =
+        Forwarder { events, finest: if is_verbose { Level::DEBUG } else { Level::INFO } };
+    if writer.is_err() || tracing::subscriber::set_global_default(forwarder).is_err() {
         log.warn("the errors that the library drops are not logged", &[]);
     }
 }
 
-#[derive(Default, PartialEq, Debug)]
+#[derive(PartialEq, Debug)]
 struct Entry {
-    is_warning: bool,
+    level: Level,
     message: String,
     fields: Vec<Field<'static>>,
 }
@@ -61,22 +68,25 @@ impl Visit for Entry {
 }
 
 /// Takes the events of this project's crates, and ignores spans.
-struct Forwarder(SyncSender<Entry>);
+struct Forwarder {
+    events: SyncSender<Entry>,
+    finest: Level,
+}
 
 impl Subscriber for Forwarder {
     fn enabled(&self, of: &Metadata<'_>) -> bool {
-        of.is_event() && *of.level() <= Level::INFO && of.target().starts_with("knhk_mesh")
+        of.is_event() && *of.level() <= self.finest && of.target().starts_with("knhk_mesh")
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(LevelFilter::INFO)
+        Some(self.finest.into())
     }
 
     fn event(&self, event: &Event<'_>) {
-        let is_warning = *event.metadata().level() <= Level::WARN;
-        let mut entry = Entry { is_warning, ..Entry::default() };
+        let level = *event.metadata().level();
+        let mut entry = Entry { level, message: String::new(), fields: Vec::new() };
         event.record(&mut entry);
-        let _ = self.0.try_send(entry);
+        let _ = self.events.try_send(entry);
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {
@@ -101,7 +111,7 @@ mod tests {
     fn only_events_of_the_library_are_logged_and_each_is_one_line() {
         let (events, waiting) = sync_channel(2);
         let forged = "a\nwarn \u{1b}[2J";
-        tracing::subscriber::with_default(Forwarder(events), || {
+        tracing::subscriber::with_default(Forwarder { events, finest: Level::INFO }, || {
             tracing::warn!(target: "quinn", "of a dependency");
             tracing::debug!(target: "knhk_mesh::leaders", "a detail");
             tracing::warn!(target: "knhk_mesh::leaders", why = %forged, tries = 3, "no {forged}");
@@ -109,8 +119,8 @@ mod tests {
             tracing::error!(target: "knhk_mesh", "dropped, because the queue is full");
         });
         let [first, second] = Vec::from_iter(waiting).try_into().unwrap();
-        assert_eq!(second, Entry { message: "news".into(), ..Entry::default() });
-        assert!(first.is_warning);
+        assert_eq!(second, Entry { level: Level::INFO, message: "news".into(), fields: vec![] });
+        assert_eq!(first.level, Level::WARN);
         let text = line(Form::Text, jiff::Timestamp::MIN, "warn", &first.message, &first.fields);
         let end = r#" warn no a\nwarn \u{1b}[2J why="a\nwarn \u{1b}[2J" tries=3"#;
         assert!(text.ends_with(&format!("{end}\n")), "{text}");
