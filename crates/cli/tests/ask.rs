@@ -197,7 +197,7 @@ fn the_node_and_its_peers_are_described() {
     let names = "name node incarnation mesh region state members links converged lag_ms root \
                  records clock_skew_ms partition partition_mode reachable required \
                  recovery_ms storage storage_error others_bytes others_error seeds problems \
-                 only_voter others release protocol mesh_version releases upgrade health";
+                 only_voter others release protocol mesh_version releases upgrade health ephemeral";
     let status = until("a heard clock", || {
         let status = a.json(&["status"]);
         (status["clock_skew_ms"].is_i64() && status["converged"] == true).then_some(status)

@@ -101,7 +101,11 @@ impl From<knhk_mesh_gateway::Error> for Failure {
         let (code, mut details) = (error.kind(), error.details);
         // A code that this release does not know is passed on as it is.
         details.insert("code".into(), error.code.into());
-        Failure::new(code, &error.message, &error.help).with_details(details)
+        let help = match code {
+            Code::NoSuchPath => "the node runs an older release: restart it with this one",
+            _ => &error.help,
+        };
+        Failure::new(code, &error.message, help).with_details(details)
     }
 }
 

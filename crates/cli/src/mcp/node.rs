@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use crate::control::service_mark::ServiceMark;
-use crate::control::{self, known, place, running};
+use crate::control::{self, former_member, known, place, running};
 use crate::failure::{Code, Failure};
 use crate::flags::Reach;
 use crate::node::kept;
@@ -46,9 +46,11 @@ fn folder_of(socket: &Path) -> Option<&Path> {
 }
 
 /// A node of `run` or `dev` has a configuration that `up` does not know, and a service could not
-/// start again while another process has its folder.
+/// start again while another process has its folder. A node that has left needs an invitation.
 fn belongs_to_up(folder: &Path) -> bool {
-    kept::find(folder).is_some() && ServiceMark::read(folder).is_none()
+    kept::find(folder).is_some()
+        && ServiceMark::read(folder).is_none()
+        && !former_member::is_marked(folder)
 }
 
 async fn until_it_listens(socket: &Path) -> Result<(), Failure> {
