@@ -257,7 +257,8 @@ fn changed(event: Event) -> Result<String, String> {
     }
 }
 
-/// The rows of `list`. On a terminal, which has `columns`, they have a title, and long values are cut.
+/// The rows of `list`. On a terminal, which has `columns`, they have a title, and long values are
+/// cut.
 fn rows(items: &[Item], columns: Option<usize>) -> String {
     let title = ["key", "author", "age", "value"].map(String::from);
     let mut rows = Vec::from_iter(Some(title).filter(|_| columns.is_some() && !items.is_empty()));
