@@ -224,3 +224,17 @@ fn a_mesh_grows_to_three_regions_and_to_a_hierarchy_and_loses_nothing() {
         assert_eq!(shell(folder, &claim).output().unwrap().status.code(), Some(code));
     }
 }
+
+#[test]
+fn the_walk_through_an_operation_quotes_eight_files_as_they_are() {
+    let without_indent = |text: &str| Vec::from_iter(text.lines().map(str::trim)).join("\n");
+    let guide = read("CONTRIBUTING.md");
+    let steps = Vec::from_iter(guide.split(". **`").skip(1));
+    assert_eq!(steps.len(), 8);
+    for step in steps {
+        let (file, rest) = step.split_once("`**").unwrap();
+        let (_language, quoted) = rest.split("```").nth(1).unwrap().split_once('\n').unwrap();
+        let quoted = without_indent(quoted.trim());
+        assert!(without_indent(&read(file)).contains(&quoted), "{file} no longer has:\n{quoted}");
+    }
+}

@@ -85,7 +85,7 @@ pub use api::network::Network;
 pub use api::options::Options;
 pub use api::peer_registry::Peer;
 pub use api::retire::RetireError;
-pub use api::values::{Update, UpdateError};
+pub use api::update::{Update, UpdateError};
 pub use api::versions::{MemberVersion, Versions};
 pub use api::{Mesh, peer_registry};
 pub use clock::duration::{NotADuration, parse_duration};

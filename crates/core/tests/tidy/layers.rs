@@ -86,6 +86,19 @@ const TELEMETRY: Crate = Crate {
     beside: &[],
 };
 
+const GATEWAY: Crate = Crate {
+    root: "crates/gateway/src/lib.rs",
+    layers: &[
+        &["error"],
+        &["types"],
+        &["state"],
+        &["operation"],
+        &["operations", "client"],
+        &["server"],
+    ],
+    beside: &[],
+};
+
 const CLI: Crate = Crate {
     root: "crates/cli/src/main.rs",
     layers: &[
@@ -100,7 +113,7 @@ const CLI: Crate = Crate {
     beside: &[],
 };
 
-const CRATES: &[Crate] = &[CORE, MESH, SIM, TELEMETRY, CLI];
+const CRATES: &[Crate] = &[CORE, MESH, SIM, TELEMETRY, GATEWAY, CLI];
 
 impl Crate {
     /// The folder of its sources, with the final `/`.

@@ -3,23 +3,23 @@
 //! Each file here has one subject: its operations, the JSON that they take and answer, and their
 //! handlers.
 
-pub(crate) mod admission;
+pub mod admission;
 pub mod agents;
-pub(crate) mod backup;
+pub mod backup;
 pub mod claims;
 mod faults;
 pub mod health;
-pub(crate) mod keys;
+pub mod keys;
 pub mod life;
-pub(crate) mod mail;
+pub mod mail;
 mod openapi;
 pub mod peers;
 mod picture;
-pub(crate) mod status;
-pub(crate) mod topics;
+pub mod status;
+pub mod topics;
 pub mod topology;
-pub(crate) mod versions;
-pub(crate) mod watch;
+pub mod versions;
+pub mod watch;
 
 use crate::operation::Entry;
 

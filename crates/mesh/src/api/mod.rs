@@ -22,7 +22,8 @@ pub(crate) mod options;
 pub mod peer_registry;
 pub(crate) mod retire;
 mod topics;
-pub(crate) mod values;
+pub(crate) mod update;
+mod values;
 pub(crate) mod versions;
 mod watch;
 
