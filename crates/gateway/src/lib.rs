@@ -23,12 +23,12 @@
 //! Each module uses only those in the lines below it:
 //!
 //! ```text
-//! server                 listeners, and the translation between HTTP and operations
+//! server                 listeners, and the way from HTTP and the long connection to operations
 //! operations  client     all operations, each with its handler | a connection to a node
 //! operation              what an operation is, whichever way its request arrives
 //! state                  the nodes that are served, and what is remembered for their clients
 //! types                  JSON that the state or several operations need
-//! error                  the form and the codes of errors
+//! error  wire            the form and the codes of errors | the messages of the long connection
 //! ```
 #![forbid(unsafe_code)]
 
@@ -39,6 +39,7 @@ pub mod operations;
 mod server;
 mod state;
 mod types;
+mod wire;
 
 pub use client::{Client, EventStream, Events, Json, Request, ShortPath};
 pub use error::{Code, Error, MAX_BODY};
@@ -54,5 +55,5 @@ pub use operations::versions::{Release, Versions};
 pub use operations::watch::Event;
 pub use operations::{agents, claims, health, life, peers, topology};
 pub use server::{Loopback, serve};
-pub use state::{Nodes, Served};
+pub use state::{MAX_CONNECTIONS, Nodes, Served};
 pub use types::{Access, Content, Data, Problem, faults};

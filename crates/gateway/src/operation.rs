@@ -4,21 +4,23 @@
 //! decodes them and runs the handler. Nothing here knows how they travel.
 //!
 //! ```text
-//! GetKey ─encode─> Arguments ─ HTTP ─> Incoming ─decode─> GetKey ─handler─> Item ─> Reply
+//! GetKey ─encode─> Arguments ─ ... ─> Incoming ─decode─> GetKey ─handler─> Item ─> Reply
 //! ```
 
 mod arguments;
 mod call;
 mod entry;
+mod headers;
 mod reply;
 mod route;
 
 use serde_json::Value;
 
-pub(crate) use arguments::{Arguments, Body, JsonBody, Name, in_milliseconds};
+pub(crate) use arguments::{Arguments, Body, JsonBody, Name};
 pub use call::Scope;
 pub(crate) use call::{Call, Caller, Context, FromContext};
 pub(crate) use entry::{Entry, Incoming, Refusal};
+pub(crate) use headers::Headers;
 pub use reply::Streamed;
 pub(crate) use reply::{Answer, Reply};
 pub(crate) use route::{Route, describe_parameter};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use knhk_mesh_gateway::{Event, Method, Request};
+use knhk_mesh_gateway::{Client, Error, Event, Method, Request};
 
 use crate::{Node, ask};
 
@@ -35,10 +35,11 @@ async fn a_slow_watcher_holds_up_nobody_and_gets_the_newest_value() {
 
 #[tokio::test]
 async fn watches_leave_room_for_requests_and_end_with_their_clients() {
-    let node = Node::start().await;
+    let node = Node::with_limit(32).await;
+    let shared = node.long_client().await;
     let mut watches = Vec::new();
     let refused = loop {
-        match node.client().await.events(watch()).await {
+        match shared.share().unwrap().events(watch()).await {
             Ok(events) => watches.push(events),
             Err(error) => break error,
         }
@@ -59,7 +60,26 @@ async fn watches_leave_room_for_requests_and_end_with_their_clients() {
 }
 
 #[tokio::test]
-async fn connections_beyond_the_limit_wait_for_their_turn() {
+async fn waiting_connections_beyond_their_limit_are_refused_and_others_are_served() {
+    let node = Node::with_limit(300).await;
+    let mut held = vec![];
+    for _ in 0..299 {
+        held.push(node.client().await.events(watch()).await.unwrap());
+    }
+    let long = node.long_client().await;
+    let refused = node.client().await.events(watch()).await.unwrap_err();
+    assert_eq!(refused.message, "this node has reached its limit of 300 connections of agents");
+    let refused_long = Client::connect_long(&node.socket).await.unwrap_err();
+    assert_eq!(refused_long.downcast::<Error>().unwrap(), refused);
+    ask(&mut node.client().await, status()).await.unwrap();
+    drop(long);
+    while Client::connect_long(&node.socket).await.is_err() {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[tokio::test]
+async fn short_connections_beyond_the_limit_wait_for_their_turn() {
     let node = Node::start().await;
     let mut held = Vec::new();
     for _ in 0..256 {

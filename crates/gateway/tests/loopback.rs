@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use futures_util::{SinkExt, StreamExt};
 use knhk_mesh_gateway::{Access, Loopback};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+use tokio_tungstenite::client_async;
+use tokio_tungstenite::tungstenite::{self, client::IntoClientRequest};
 
 use crate::Node;
 
@@ -59,6 +62,34 @@ async fn the_token_gives_no_access_to_files_and_secrets() {
     for request in ["GET /v1/page", "POST /v1/backup", "POST /v1/leaders", "POST /v1/invitations"] {
         let answer = send(&access, request, &[HOST, TOKEN]).await;
         assert!(answer.starts_with("403") && answer.contains("socket"), "{request}: {answer}");
+    }
+}
+
+#[tokio::test]
+async fn the_long_connection_has_the_same_checks() {
+    let (_node, access) = start().await;
+    let open = async |headers: &[(&'static str, &str)]| {
+        let url = format!("ws://{}/v1/connection", access.address);
+        let mut request = url.into_client_request().unwrap();
+        for (name, value) in headers {
+            request.headers_mut().insert(*name, value.parse().unwrap());
+        }
+        match client_async(request, TcpStream::connect(&access.address).await.unwrap()).await {
+            Ok((socket, _)) => Ok(socket),
+            Err(tungstenite::Error::Http(answer)) => Err(answer.status().as_u16()),
+            Err(error) => panic!("{error}"),
+        }
+    };
+    let token = ("authorization", &*format!("Bearer {}", access.token));
+    assert_eq!(open(&[]).await.unwrap_err(), 401);
+    assert_eq!(open(&[token, ("origin", "http://example.org")]).await.unwrap_err(), 403);
+    assert_eq!(open(&[token, ("host", "example.org")]).await.unwrap_err(), 403);
+    let mut socket = open(&[token]).await.unwrap();
+    for (request, answer) in [("1 GET /v1/status", "1 200\n\n{"), ("2 GET /v1/page", "2 403\n\n{")]
+    {
+        socket.send(request.into()).await.unwrap();
+        let got = socket.next().await.unwrap().unwrap().into_text().unwrap();
+        assert!(got.starts_with(answer), "{got}");
     }
 }
 

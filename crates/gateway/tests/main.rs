@@ -3,6 +3,7 @@
 
 mod agents;
 mod limits;
+mod long;
 mod loopback;
 mod mail;
 mod picture;
@@ -15,7 +16,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use knhk_mesh::Mesh;
-use knhk_mesh_gateway::{Client, Error, Request, serve};
+use knhk_mesh_gateway::{Client, Error, MAX_CONNECTIONS, Nodes, Request, Served, serve};
 use serde_json::Value;
 use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
@@ -29,18 +30,27 @@ struct Node {
 
 impl Node {
     async fn start() -> Node {
+        Node::with_limit(MAX_CONNECTIONS).await
+    }
+
+    async fn with_limit(connections: usize) -> Node {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let n = NEXT.fetch_add(1, Ordering::Relaxed);
         let socket = std::env::temp_dir().join(format!("knhk-gate-{}-{n}", std::process::id()));
         let _ = std::fs::remove_file(&socket);
         let mesh = Mesh::builder().join().await.unwrap();
         let listener = UnixListener::bind(&socket).unwrap();
-        let server = tokio::spawn(serve(listener, mesh.clone().into()));
+        let served = Served::with_limit(Nodes::new(vec![mesh.clone()]), None, connections);
+        let server = tokio::spawn(serve(listener, served));
         Node { mesh, socket, server }
     }
 
     async fn client(&self) -> Client {
         Client::connect(&self.socket).await.unwrap()
+    }
+
+    async fn long_client(&self) -> Client {
+        Client::connect_long(&self.socket).await.unwrap()
     }
 }
 

@@ -1,5 +1,7 @@
 //! The client: one connection to a node, over its Unix socket.
 
+mod http;
+mod long;
 mod request;
 mod short_path;
 mod typed;
@@ -8,18 +10,15 @@ use std::fmt::Display;
 use std::io;
 use std::path::Path;
 
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::Response;
-use hyper::body::{Bytes, Incoming};
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
-use knhk_mesh::Stopped;
+use hyper::body::Bytes;
 use tokio::net::UnixStream;
 
 pub use request::Request;
 pub use short_path::ShortPath;
 pub use typed::{EventStream, Json};
 
+use self::http::{EventBody, Http};
+use self::long::Long;
 use crate::error::{Code, Error, Failed, MAX_BODY};
 use crate::operation::Caller;
 
@@ -29,24 +28,58 @@ const MAX_ANSWER: usize = 256 << 20;
 /// A connection to a node.
 #[derive(Debug)]
 pub struct Client {
-    requests: SendRequest<Full<Bytes>>,
+    connection: Connection,
     process: Option<i32>,
     caller: Caller,
 }
 
+#[derive(Debug)]
+enum Connection {
+    Http(Http),
+    Long(Long),
+}
+
+async fn open_socket(path: &Path) -> io::Result<(UnixStream, Option<i32>)> {
+    let stream = UnixStream::connect(&ShortPath::to(path)?).await?;
+    let process = stream.peer_cred().ok().and_then(|peer| peer.pid());
+    Ok((stream, process))
+}
+
 impl Client {
-    /// Connects to the node that listens at `path`.
+    /// Connects to the node that listens at `path`, for one request at a time.
     ///
     /// # Errors
     /// No node listens there, or this user may not open the socket.
     pub async fn connect(path: &Path) -> io::Result<Client> {
-        let stream = UnixStream::connect(&ShortPath::to(path)?).await?;
-        let process = stream.peer_cred().ok().and_then(|peer| peer.pid());
-        let connected = http1::handshake(TokioIo::new(stream)).await;
-        let (requests, connection) = connected.map_err(io::Error::other)?;
-        // An error of the connection is also one of the request that it interrupts.
-        tokio::spawn(async move { drop(connection.await) });
-        Ok(Client { requests, process, caller: Caller::default() })
+        let (stream, process) = open_socket(path).await?;
+        let connection = Connection::Http(Http::open(stream).await?);
+        Ok(Client { connection, process, caller: Caller::default() })
+    }
+
+    /// Opens a long connection, which any number of requests and streams can [share](Self::share).
+    /// With a node of release 0.1.0, this is the same as [`Client::connect`].
+    ///
+    /// # Errors
+    /// As [`Client::connect`]. If the node refuses the connection, the error contains an [`Error`].
+    pub async fn connect_long(path: &Path) -> io::Result<Client> {
+        let (stream, process) = open_socket(path).await?;
+        let Some(long) = Long::open(stream).await.map_err(io::Error::other)? else {
+            return Client::connect(path).await;
+        };
+        Ok(Client { connection: Connection::Long(long), process, caller: Caller::default() })
+    }
+
+    /// Returns another client on the same connection, if that is a long one and still open.
+    #[must_use]
+    pub fn share(&self) -> Option<Client> {
+        match &self.connection {
+            Connection::Long(long) if long.is_open() => Some(Client {
+                connection: Connection::Long(long.clone()),
+                process: self.process,
+                caller: self.caller.clone(),
+            }),
+            _ => None,
+        }
     }
 
     /// The process id of the node, if the system tells it.
@@ -60,10 +93,13 @@ impl Client {
     /// # Errors
     /// What the node answered instead, or `unreachable` if it did not answer.
     pub async fn ask(&mut self, request: Request) -> Result<String, Error> {
-        let answer = self.send(request).await?;
-        let body = Limited::new(answer.into_body(), MAX_ANSWER).collect().await;
-        let body = body.map_err(|error| lost(&error))?.to_bytes();
-        String::from_utf8(body.into()).map_err(|error| lost(&error))
+        check_size(&request)?;
+        text_of(match &mut self.connection {
+            Connection::Http(connection) => {
+                http::read_to_end(connection.send(request).await?).await?
+            }
+            Connection::Long(connection) => connection.send(&request).await?.1,
+        })
     }
 
     /// Sends a request whose answer is a stream of events, such as `/v1/watch`.
@@ -71,37 +107,27 @@ impl Client {
     /// # Errors
     /// As [`Client::ask`].
     pub async fn events(&mut self, request: Request) -> Result<Events, Error> {
-        let answer = self.send(request).await?;
-        Ok(Events { body: answer.into_body(), read: Vec::new() })
+        check_size(&request)?;
+        Ok(Events(match &mut self.connection {
+            Connection::Http(http) => Source::Http(EventBody::new(http.send(request).await?)),
+            Connection::Long(long) => Source::Long(long.send(&request).await?.0),
+        }))
     }
+}
 
-    async fn send(&mut self, request: Request) -> Result<Response<Incoming>, Error> {
-        let Request { method, target, body } = request;
-        if body.len() > MAX_BODY {
-            // The node would refuse it before all of it was sent, and close the connection.
-            return Err(Error::body_too_large());
-        }
-        let request = hyper::Request::builder().method(method).uri(target).header("host", "node");
-        let request = request.body(Full::new(body)).map_err(|error| lost(&error))?;
-        self.requests.ready().await.map_err(|error| lost(&error))?;
-        let answer = self.requests.send_request(request).await.map_err(|error| lost(&error))?;
-        if answer.status().is_success() {
-            return Ok(answer);
-        }
-        let status = answer.status();
-        let body = Limited::new(answer.into_body(), MAX_ANSWER).collect().await;
-        let body = body.map_err(|error| lost(&error))?.to_bytes();
-        let failed: Result<Failed, _> = serde_json::from_slice(&body);
-        Err(failed.map_or_else(|_| lost(&status), |failed| failed.error))
-    }
+/// The node would refuse a larger body before all of it was sent, and close the connection.
+fn check_size(request: &Request) -> Result<(), Error> {
+    if request.body.len() > MAX_BODY { Err(Error::body_too_large()) } else { Ok(()) }
 }
 
 /// The events of a watch. Dropping them ends it.
 #[derive(Debug)]
-pub struct Events {
-    body: Incoming,
-    /// What was read and not yet returned.
-    read: Vec<u8>,
+pub struct Events(Source);
+
+#[derive(Debug)]
+enum Source {
+    Http(EventBody),
+    Long(long::Call),
 }
 
 impl Events {
@@ -110,23 +136,20 @@ impl Events {
     /// # Errors
     /// `unreachable` if the node stopped.
     pub async fn next(&mut self) -> Result<String, Error> {
-        loop {
-            while let Some(end) = self.read.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.read.drain(..=end).collect();
-                if let Some(data) = line.strip_prefix(b"data: ") {
-                    return String::from_utf8(data.trim_ascii_end().into())
-                        .map_err(|error| lost(&error));
-                }
-            }
-            if self.read.len() > MAX_ANSWER {
-                return Err(lost(&"an event is too long"));
-            }
-            let Some(Ok(frame)) = self.body.frame().await else {
-                return Err(Stopped.into());
-            };
-            self.read.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
-        }
+        text_of(match &mut self.0 {
+            Source::Http(body) => body.next_event().await?,
+            Source::Long(call) => call.next_event().await?,
+        })
     }
+}
+
+fn text_of(json: Bytes) -> Result<String, Error> {
+    String::from_utf8(json.into()).map_err(|error| lost(&error))
+}
+
+/// Returns the error in the body of an answer, or else one that names its status.
+fn error_in(body: &[u8], status: &dyn Display) -> Error {
+    serde_json::from_slice(body).map_or_else(|_| lost(status), |Failed { error }| error)
 }
 
 fn lost(why: &dyn Display) -> Error {

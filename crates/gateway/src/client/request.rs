@@ -18,6 +18,8 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'
 pub struct Request {
     pub(super) method: Method,
     pub(super) target: String,
+    /// Their names are in lower case, and their values have no line breaks.
+    pub(super) headers: Vec<(&'static str, String)>,
     pub(super) body: Bytes,
 }
 
@@ -25,7 +27,7 @@ impl Request {
     /// A request for `path`, such as `/v1/status`.
     #[must_use]
     pub fn new(method: Method, path: &str) -> Self {
-        Request { method, target: path.into(), body: Bytes::new() }
+        Request { method, target: path.into(), headers: Vec::new(), body: Bytes::new() }
     }
 
     /// A request for something that is named by the last part of its path, such as a key.
@@ -38,7 +40,7 @@ impl Request {
         let mut arguments = operation.encode();
         caller.put(&mut arguments);
         let target = format!("{}{}", O::ROUTE.start(), percent_encode(&arguments.name, ESCAPED));
-        let request = Request { method: O::ROUTE.method, target, body: arguments.body };
+        let request = Request::new(O::ROUTE.method, &target).body(arguments.body);
         arguments.query.iter().fold(request, |request, (name, value)| request.with(name, value))
     }
 

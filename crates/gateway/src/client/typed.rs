@@ -13,8 +13,8 @@ use crate::operation::{Operation, Scope, Streamed};
 ///
 /// # Cancel safety
 ///
-/// If the future of a call is dropped, the node may still carry out the request, and the connection
-/// is closed.
+/// If the future of a call is dropped, the node may still carry out the request. A long
+/// connection stays open, and any other one is closed.
 impl Client {
     /// Sends later operations to the node with this number in `knhk-mesh dev`.
     #[must_use]
@@ -64,7 +64,7 @@ impl Client {
         self.ask(request).await.map(Json::new)
     }
 
-    /// Sends an operation that answers with events. The stream takes over the connection.
+    /// Sends an operation that answers with events. The stream takes over this client.
     ///
     /// # Errors
     ///

@@ -59,6 +59,15 @@ impl Error {
         Error::with_code(Code::Usage, message, "docs/HTTP.md describes the interface")
     }
 
+    pub(crate) fn no_such_path(path: &str) -> Self {
+        let message = format!("there is nothing at {path}");
+        Error::with_code(Code::NoSuchPath, message, "docs/HTTP.md lists the paths")
+    }
+
+    pub(crate) fn no_such_method(path: &str, method: &str) -> Self {
+        Error::usage(format!("{path} does not support {method}"))
+    }
+
     pub(crate) fn body_too_large() -> Self {
         let message = format!("the request has more than {MAX_BODY} bytes");
         Error::with_code(

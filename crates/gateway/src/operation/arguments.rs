@@ -2,6 +2,7 @@
 
 use hyper::body::Bytes;
 use knhk_mesh::{AgentState, NotADuration, parse_duration};
+use percent_encoding::percent_decode_str;
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema};
@@ -28,6 +29,12 @@ pub struct Arguments {
 }
 
 impl Arguments {
+    /// Reads the last part of a path and a query, as a URL writes them.
+    pub(crate) fn unescape(name: &str, query: &str, body: Bytes) -> Self {
+        let query = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
+        Arguments { name: percent_decode_str(name).collect(), query, body }
+    }
+
     /// Adds a parameter, unless it has its default. An older node may not know it.
     pub(crate) fn put<T: Parameter>(&mut self, name: &str, value: &T) {
         if *value != T::default() {
@@ -66,7 +73,7 @@ impl Arguments {
 }
 
 /// Reads a duration such as `7d`.
-pub(crate) fn in_milliseconds(text: &str) -> Result<u64, NotADuration> {
+pub(super) fn in_milliseconds(text: &str) -> Result<u64, NotADuration> {
     parse_duration(text).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }
 

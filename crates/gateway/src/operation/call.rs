@@ -1,13 +1,13 @@
 //! What every request has in common: a node, a scope, and the agent in whose name it is made.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use knhk_mesh::config::is_name;
 use knhk_mesh::{Mesh, SendError, Stopped};
 use serde_json::{Value, json};
 
 use super::arguments::{Arguments, Parameter};
+use super::headers::Headers;
 use super::route::{Route, describe_parameter};
 use crate::error::Error;
 use crate::state::{Host, Served};
@@ -98,7 +98,7 @@ impl Caller {
 pub struct Context {
     pub(super) served: Served,
     pub(super) caller: Caller,
-    pub(super) patience: Duration,
+    pub(super) headers: Headers,
 }
 
 /// The second argument of a handler.
@@ -120,12 +120,11 @@ pub(crate) struct Call {
     pub(crate) served: Served,
     pub(crate) scope: Scope,
     pub(crate) agent: Option<String>,
-    /// How long the client wants to wait, if the operation waits.
-    pub(crate) patience: Duration,
+    pub(crate) headers: Headers,
 }
 
 impl FromContext for Call {
-    fn from_context(Context { served, caller, patience }: Context) -> Result<Self, Error> {
+    fn from_context(Context { served, caller, headers }: Context) -> Result<Self, Error> {
         let Caller { node: number, scope, agent } = caller;
         let mut node = served.node(number)?;
         let host = served.nodes.host(number).ok_or(Stopped)?;
@@ -139,6 +138,6 @@ impl FromContext for Call {
             node = node.named(agent);
             host.seen.add(node.node_id(), agent);
         }
-        Ok(Call { node, host, served, scope, agent, patience })
+        Ok(Call { node, host, served, scope, agent, headers })
     }
 }

@@ -1,21 +1,19 @@
 //! An operation without its type, so that one table can hold all of them.
 
 use std::pin::Pin;
-use std::time::Duration;
 
 use hyper::StatusCode;
 use schemars::SchemaGenerator;
 use serde_json::Value;
 
-use super::{Answer, Arguments, Caller, Context, Operation, Reply, Route};
+use super::{Answer, Arguments, Caller, Context, Headers, Operation, Reply, Route};
 use crate::error::{Code, Error};
 use crate::state::Served;
 
 /// A request for an operation, whichever way it arrived.
 pub(crate) struct Incoming {
     pub(crate) arguments: Arguments,
-    /// How long the client wants to wait, if the operation waits.
-    pub(crate) patience: Duration,
+    pub(crate) headers: Headers,
     /// Whether it arrived on the socket, which only the owner of the node can open.
     pub(crate) is_from_owner: bool,
 }
@@ -58,11 +56,11 @@ impl Entry {
 
 async fn run<O: Operation>(served: Served, incoming: Incoming) -> Result<Reply, Refusal> {
     let route = O::ROUTE;
-    let Incoming { mut arguments, patience, is_from_owner } = incoming;
+    let Incoming { mut arguments, headers, is_from_owner } = incoming;
     let caller = admit(&route, &mut arguments, is_from_owner)?;
     let operation = O::decode(&mut arguments)?;
     arguments.refuse_others()?;
-    let error = match operation.run(Context { served, caller, patience }).await {
+    let error = match operation.run(Context { served, caller, headers }).await {
         Ok(answer) => return Ok(answer.into_reply()),
         Err(error) => error,
     };

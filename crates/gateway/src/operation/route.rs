@@ -109,6 +109,11 @@ impl Route {
         self.path.split_once('{').map_or(self.path, |(start, _)| start)
     }
 
+    /// Returns whether `path` leads to this route.
+    pub(crate) fn matches(&self, path: &str) -> bool {
+        path == self.path || self.path.ends_with('}') && path.starts_with(self.start())
+    }
+
     /// Describes the parameter in the path.
     pub(crate) fn describe_name(&self, name: &str, keywords: &[Value]) -> Value {
         debug_assert_eq!(self.path[self.start().len()..].trim_matches(['{', '*', '}']), name);

@@ -170,7 +170,9 @@ operation! {
 async fn get_inbox(GetInbox { wait }: GetInbox, call: Call) -> Result<Unread, Error> {
     if wait {
         let _place = call.served.place_for_events()?;
-        tokio::time::timeout(call.patience, call.node.until_unread()).await.unwrap_or(Ok(()))?;
+        tokio::time::timeout(call.headers.patience(), call.node.until_unread())
+            .await
+            .unwrap_or(Ok(()))?;
     }
     let (messages, left) = call.node.unread().await?;
     messages.iter().for_each(|one| call.host.seen.add(one.sender, &one.sender_agent));

@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::http::header::CONTENT_TYPE;
@@ -12,19 +11,17 @@ use axum::http::{Method, StatusCode, Uri};
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{self, MethodFilter};
+use axum::{Extension, Router};
 use futures_util::{Stream, StreamExt, stream};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
-use percent_encoding::percent_decode_str;
 use tokio::time::{Instant, timeout_at};
+use tokio_tungstenite::tungstenite::handshake::server::create_response;
 
-use crate::error::{Code, Error, MAX_BODY};
-use crate::operation::{Arguments, Entry, Incoming, Refusal, Reply, in_milliseconds};
-use crate::operations;
+use super::Connection;
+use crate::error::{Error, MAX_BODY};
+use crate::operation::{Arguments, Entry, Headers, Incoming, Refusal, Reply};
 use crate::state::Served;
-
-/// Marks the requests that did not arrive on the socket.
-#[derive(Clone, Copy)]
-pub(super) struct OverTcp;
+use crate::{operations, wire};
 
 pub(super) fn router(served: &Served) -> Router {
     let mut router = super::page::files();
@@ -32,41 +29,66 @@ pub(super) fn router(served: &Served) -> Router {
         let (path, start) = (entry.route.path, entry.route.start());
         let Ok(method) = MethodFilter::try_from(entry.route.method.clone()) else { continue };
         let served = served.clone();
-        let route = routing::on(method, move |request| answer(entry, served, request));
+        let handler =
+            move |Extension(connection), request| answer(entry, served, connection, request);
+        let route = routing::on(method, handler);
         // If the name at the end is empty, the handler says what is wrong with that.
         if start != path {
             router = router.route(start, route.clone());
         }
         router = router.route(path, route);
     }
+    let served = served.clone();
+    let upgrade =
+        move |Extension(connection), request| async move { upgrade(&connection, &served, request) };
+    let router = router.route(wire::PATH, routing::get(upgrade));
     router.fallback(no_such_path).method_not_allowed_fallback(no_such_method)
 }
 
 async fn no_such_path(uri: Uri) -> Error {
-    let message = format!("there is nothing at {}", uri.path());
-    Error::with_code(Code::NoSuchPath, message, "docs/HTTP.md lists the paths")
+    Error::no_such_path(uri.path())
 }
 
 async fn no_such_method(method: Method, uri: Uri) -> (StatusCode, Error) {
-    let message = format!("{} does not support {method}", uri.path());
-    (StatusCode::METHOD_NOT_ALLOWED, Error::usage(message))
+    (StatusCode::METHOD_NOT_ALLOWED, Error::no_such_method(uri.path(), method.as_str()))
 }
 
-async fn answer(entry: Entry, served: Served, request: Request) -> Result<Response, Refusal> {
+async fn answer(
+    entry: Entry,
+    served: Served,
+    connection: Connection,
+    request: Request,
+) -> Result<Response, Refusal> {
     let (parts, body) = request.into_parts();
     let name = parts.uri.path().strip_prefix(entry.route.start()).unwrap_or_default();
-    let query = form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes());
-    let arguments = Arguments {
-        name: percent_decode_str(name).collect(),
-        query: query.into_owned().collect(),
-        body: read_body(body).await?,
-    };
-    let patience = patience(&parts);
-    let is_from_owner = parts.extensions.get::<OverTcp>().is_none();
-    Ok(match (entry.run)(served, Incoming { arguments, patience, is_from_owner }).await? {
+    let query = parts.uri.query().unwrap_or_default();
+    let arguments = Arguments::unescape(name, query, read_body(body).await?);
+    if entry.route.waits {
+        connection.stay(&served)?;
+    }
+    let is_from_owner = connection.is_from_owner;
+    let headers = headers(&parts, is_from_owner);
+    let patience = headers.patience();
+    Ok(match (entry.run)(served, Incoming { arguments, headers, is_from_owner }).await? {
         Reply::One(json) => ([(CONTENT_TYPE, "application/json")], json).into_response(),
         Reply::Many(events) => Sse::new(events_until(events, patience)).into_response(),
     })
+}
+
+/// Answers the handshake of a WebSocket (RFC 6455, 4.2), after which the connection is a long one.
+fn upgrade(
+    connection: &Connection,
+    served: &Served,
+    mut request: Request,
+) -> Result<Response, Error> {
+    let mut head = hyper::Request::new(());
+    head.headers_mut().clone_from(request.headers());
+    let answer = create_response(&head).map_err(|error| {
+        Error::usage(format!("{} takes only the handshake of a WebSocket: {error}", wire::PATH))
+    })?;
+    connection.stay(served)?;
+    connection.state().upgrade = Some(hyper::upgrade::on(&mut request));
+    Ok(answer.map(|()| Body::empty()))
 }
 
 impl IntoResponse for Refusal {
@@ -95,20 +117,19 @@ fn events_until(
     })
 }
 
-/// How long a request is meant to wait. On loopback, a client that reads each answer to its end
-/// must not hang, so it has to ask for more than a second (RFC 7240).
-pub(super) fn patience(parts: &Parts) -> Duration {
-    let list = |name| {
-        let texts = parts.headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-        texts.flat_map(|text| text.split([',', ';'])).map(str::trim)
+/// Reads the headers of a request. On loopback, a client that reads each answer to its end must
+/// not hang, so it has to ask for a wait of more than a second.
+pub(super) fn headers(parts: &Parts, is_from_owner: bool) -> Headers {
+    let lines = || {
+        parts.headers.iter().filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)))
     };
-    let seconds = list("prefer").find_map(|wish| {
-        let time = wish.strip_prefix("wait=")?;
-        time.parse().ok().or_else(|| Some(in_milliseconds(time).ok()?.div_ceil(1_000)))
-    });
-    let can_wait = parts.extensions.get::<OverTcp>().is_none()
-        || list("accept").any(|accepted| accepted == "text/event-stream");
-    Duration::from_secs(seconds.unwrap_or(if can_wait { u64::MAX } else { 1 }).min(u32::MAX.into()))
+    let mut headers = Headers::read(lines());
+    let wants_events =
+        |(name, value): (_, &str)| name == "accept" && value.contains("text/event-stream");
+    if !is_from_owner && !lines().any(wants_events) {
+        headers.wait.get_or_insert(Duration::from_secs(1));
+    }
+    headers
 }
 
 pub(super) async fn read_body(body: Body) -> Result<Bytes, Error> {

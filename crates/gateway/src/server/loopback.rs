@@ -15,7 +15,7 @@ use subtle::ConstantTimeEq;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-use super::http::{self, OverTcp};
+use super::http;
 use crate::error::{Code, Error, MAX_BODY};
 use crate::state::Served;
 use crate::types::Access;
@@ -61,15 +61,14 @@ impl Loopback {
             let _ = stream.set_nodelay(true);
             Ok(stream)
         };
-        super::serve_connections(accept, router).await;
+        super::serve_connections(accept, router, served, false).await;
     }
 }
 
 async fn guard(State(access): State<Arc<Access>>, request: Request, next: Next) -> Response {
     let allowed = access.check(&request);
-    let (mut parts, body) = request.into_parts();
-    parts.extensions.insert(OverTcp);
-    let limit = http::patience(&parts).saturating_add(ANSWER_WITHIN);
+    let (parts, body) = request.into_parts();
+    let limit = http::headers(&parts, false).patience().saturating_add(ANSWER_WITHIN);
     // The body is always read. Otherwise TCP resets the connection, and the answer can get lost.
     let answer = if let Err(refusal) = allowed {
         let mut body = Limited::new(body, MAX_BODY);

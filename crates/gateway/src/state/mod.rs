@@ -18,8 +18,10 @@ use crate::types::Access;
 use crate::types::faults::Asked;
 use crate::types::picture::Picture;
 
-/// The most connections that watch keys or topics. The others are left for short requests.
-const MAX_WATCHES: usize = 128;
+/// The most connections that are long ones or wait, unless the process may open fewer files.
+pub const MAX_CONNECTIONS: usize = 16_384;
+/// How many streams and waiting requests there can be for each connection, on average.
+const STREAMS_A_CONNECTION: usize = 4;
 
 /// What the server gives access to.
 #[derive(Clone)]
@@ -27,21 +29,54 @@ pub struct Served {
     pub(crate) nodes: Nodes,
     /// The task that makes faults, in `knhk-mesh dev` only.
     pub(crate) faults: Option<mpsc::Sender<Asked>>,
-    watches: Arc<Semaphore>,
+    connections: Places,
+    streams: Places,
     pub(crate) access: Option<Arc<Access>>,
     /// The last picture, and when it becomes too old.
     pub(crate) picture: Arc<Mutex<Option<(Picture, Instant)>>>,
+}
+
+/// A limited number of something that clients can have at a time.
+#[derive(Clone)]
+struct Places {
+    free: Arc<Semaphore>,
+    limit: usize,
+}
+
+impl Places {
+    fn new(limit: usize) -> Self {
+        Places { free: Arc::new(Semaphore::new(limit)), limit }
+    }
+
+    fn take(&self, what: &str, help: &str) -> Result<OwnedSemaphorePermit, Error> {
+        Arc::clone(&self.free).try_acquire_owned().map_err(|_| {
+            let message = format!("this node has reached its limit of {} {what}", self.limit);
+            Error::with_code(Code::Busy, message, help)
+        })
+    }
 }
 
 impl Served {
     /// The nodes of a process, and the channel to the task that makes faults between them.
     #[must_use]
     pub fn new(nodes: Nodes, faults: Option<mpsc::Sender<Asked>>) -> Self {
-        let watches = Arc::new(Semaphore::new(MAX_WATCHES));
+        Served::with_limit(nodes, faults, MAX_CONNECTIONS)
+    }
+
+    /// Like [`Served::new`], for at most so many `connections` that are long ones or wait. Each
+    /// needs an open file, and each listener needs 256 more.
+    #[must_use]
+    pub fn with_limit(
+        nodes: Nodes,
+        faults: Option<mpsc::Sender<Asked>>,
+        connections: usize,
+    ) -> Self {
+        let connections = Places::new(connections.min(MAX_CONNECTIONS));
+        let streams = Places::new(connections.limit * STREAMS_A_CONNECTION);
         for (_, node) in nodes.running() {
-            node.count_streams(Arc::clone(&watches), MAX_WATCHES);
+            node.count_streams(Arc::clone(&streams.free), streams.limit);
         }
-        Served { nodes, faults, watches, access: None, picture: Arc::default() }
+        Served { nodes, faults, connections, streams, access: None, picture: Arc::default() }
     }
 
     /// Lets the clients of the socket ask for the address on loopback and its token.
@@ -50,12 +85,18 @@ impl Served {
         Served { access: Some(Arc::new(access)), ..self }
     }
 
-    /// A place among the connections that get events.
+    /// Returns a place for a stream, or for a request that waits.
     pub(crate) fn place_for_events(&self) -> Result<OwnedSemaphorePermit, Error> {
-        Arc::clone(&self.watches).try_acquire_owned().map_err(|_| {
-            let help = "end a `knhk-mesh watch` or `knhk-mesh sub`, or try again later";
-            Error::with_code(Code::Busy, "too many programs watch this node", help)
-        })
+        self.streams.take("streams and waiting requests", "end some of them, or try again later")
+    }
+
+    /// Returns a place for a connection that is a long one or waits.
+    pub(crate) fn place_to_stay(&self) -> Result<OwnedSemaphorePermit, Error> {
+        let help = match self.connections.limit {
+            MAX_CONNECTIONS => "end some agents, or connect further ones to another node",
+            _ => "end some agents, or raise the hard limit of open files and restart the node",
+        };
+        self.connections.take("connections of agents", help)
     }
 
     /// Node `i`.

@@ -1,0 +1,77 @@
+//! The client's end of a connection of HTTP, which carries one request at a time.
+
+use std::io;
+
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::{Bytes, Incoming};
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
+use knhk_mesh::Stopped;
+use tokio::net::UnixStream;
+
+use super::{MAX_ANSWER, Request, error_in, lost};
+use crate::error::Error;
+
+#[derive(Debug)]
+pub(super) struct Http(SendRequest<Full<Bytes>>);
+
+impl Http {
+    pub(super) async fn open(stream: UnixStream) -> io::Result<Http> {
+        let connected = http1::handshake(TokioIo::new(stream)).await;
+        let (requests, connection) = connected.map_err(io::Error::other)?;
+        // An error of the connection is also one of the request that it interrupts.
+        tokio::spawn(async move { drop(connection.await) });
+        Ok(Http(requests))
+    }
+
+    /// Sends a request, and returns the body of its answer if it succeeded.
+    pub(super) async fn send(&mut self, request: Request) -> Result<Incoming, Error> {
+        let Request { method, target, headers, body } = request;
+        let head = hyper::Request::builder().method(method).uri(target).header("host", "node");
+        let head = headers.into_iter().fold(head, |head, (name, value)| head.header(name, value));
+        let request = head.body(Full::new(body)).map_err(|error| lost(&error))?;
+        self.0.ready().await.map_err(|error| lost(&error))?;
+        let answer = self.0.send_request(request).await.map_err(|error| lost(&error))?;
+        let status = answer.status();
+        if status.is_success() {
+            return Ok(answer.into_body());
+        }
+        Err(error_in(&read_to_end(answer.into_body()).await?, &status))
+    }
+}
+
+pub(super) async fn read_to_end(body: Incoming) -> Result<Bytes, Error> {
+    let all = Limited::new(body, MAX_ANSWER).collect().await;
+    Ok(all.map_err(|error| lost(&error))?.to_bytes())
+}
+
+/// A body of server-sent events.
+#[derive(Debug)]
+pub(super) struct EventBody {
+    body: Incoming,
+    /// What was read and not yet returned.
+    read: Vec<u8>,
+}
+
+impl EventBody {
+    pub(super) fn new(body: Incoming) -> Self {
+        EventBody { body, read: Vec::new() }
+    }
+
+    /// Waits for the JSON of the next event.
+    pub(super) async fn next_event(&mut self) -> Result<Bytes, Error> {
+        loop {
+            while let Some(end) = self.read.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.read.drain(..=end).collect();
+                if let Some(data) = line.strip_prefix(b"data: ") {
+                    return Ok(Bytes::copy_from_slice(data.trim_ascii_end()));
+                }
+            }
+            if self.read.len() > MAX_ANSWER {
+                return Err(lost(&"an event is too long"));
+            }
+            let Some(Ok(frame)) = self.body.frame().await else { return Err(Stopped.into()) };
+            self.read.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! The client's end of a long connection. One task owns the WebSocket, and passes each answer to
+//! the call that waits for it.
+
+use std::collections::HashMap;
+use std::fmt::Write as _;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures_util::{SinkExt, StreamExt};
+use hyper::body::Bytes;
+use knhk_mesh::Stopped;
+use tokio::net::UnixStream;
+use tokio::sync::mpsc;
+use tokio_tungstenite::tungstenite::{self, Message};
+use tokio_tungstenite::{WebSocketStream, client_async_with_config};
+
+use super::{MAX_ANSWER, Request, error_in, lost};
+use crate::error::Error;
+use crate::wire;
+
+/// The calls that wait for messages. Each stream's queue is bounded by its window.
+#[derive(Debug, Default)]
+struct Calls {
+    last_id: u64,
+    waiting: HashMap<u64, mpsc::UnboundedSender<Bytes>>,
+}
+
+/// A long connection. It ends when its last clone and its last stream are dropped.
+#[derive(Clone, Debug)]
+pub(super) struct Long {
+    out: mpsc::UnboundedSender<Message>,
+    calls: Arc<Mutex<Calls>>,
+}
+
+fn lock(calls: &Mutex<Calls>) -> MutexGuard<'_, Calls> {
+    calls.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Long {
+    /// Makes the handshake. Returns `None` if the node is of a release without long connections.
+    pub(super) async fn open(stream: UnixStream) -> Result<Option<Long>, Error> {
+        let url = format!("ws://node{}", wire::PATH);
+        let opened = client_async_with_config(url, stream, Some(wire::settings(MAX_ANSWER))).await;
+        let socket = match opened {
+            Ok((socket, _)) => socket,
+            Err(tungstenite::Error::Http(answer)) if answer.status() == 404 => return Ok(None),
+            Err(tungstenite::Error::Http(answer)) => {
+                return Err(error_in(
+                    answer.body().as_deref().unwrap_or_default(),
+                    &answer.status(),
+                ));
+            }
+            Err(error) => return Err(lost(&error)),
+        };
+        let (out, queue) = mpsc::unbounded_channel();
+        let calls = Arc::<Mutex<Calls>>::default();
+        tokio::spawn(carry(socket, queue, Arc::clone(&calls)));
+        Ok(Some(Long { out, calls }))
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        !self.out.is_closed()
+    }
+
+    /// Sends a request, and returns the call and the body of its first answer.
+    pub(super) async fn send(&self, request: &Request) -> Result<(Call, Bytes), Error> {
+        let mut call = self.begin(request)?;
+        let message = call.messages.recv().await.ok_or_else(|| lost(&"the connection closed"))?;
+        let parts = wire::split(&message).ok_or_else(|| lost(&"its answer is malformed"))?;
+        call.has_ended = parts.verb != "OPEN";
+        match parts.verb {
+            "200" | "OPEN" => Ok((call, parts.body)),
+            status => Err(error_in(&parts.body, &status)),
+        }
+    }
+
+    fn begin(&self, request: &Request) -> Result<Call, Error> {
+        // The lock is held until the message is in the queue, because the ids have to rise.
+        let mut calls = lock(&self.calls);
+        calls.last_id += 1;
+        let id = calls.last_id;
+        let mut head = format!("{id} {} {}\n", request.method, request.target);
+        for (name, value) in &request.headers {
+            // Writing into a text cannot fail.
+            let _ = writeln!(head, "{name}: {value}");
+        }
+        if head.len() >= wire::MAX_HEAD {
+            return Err(Error::usage("the name or a parameter of the request is too long"));
+        }
+        let message = Message::binary([head.as_bytes(), b"\n", &request.body].concat());
+        self.out.send(message).map_err(|_| lost(&"the connection closed"))?;
+        let (sender, messages) = mpsc::unbounded_channel();
+        calls.waiting.insert(id, sender);
+        Ok(Call { id, connection: self.clone(), messages, read: 0, has_ended: false })
+    }
+
+    fn say(&self, line: String) {
+        // If the connection has ended, so has the request.
+        let _ = self.out.send(Message::text(line));
+    }
+}
+
+async fn carry(
+    socket: WebSocketStream<UnixStream>,
+    mut queue: mpsc::UnboundedReceiver<Message>,
+    calls: Arc<Mutex<Calls>>,
+) {
+    let (mut sink, mut source) = socket.split();
+    let write = async {
+        while let Some(message) = queue.recv().await
+            && sink.send(message).await.is_ok()
+        {}
+    };
+    let read = async {
+        while let Some(Ok(message)) = source.next().await {
+            let message = message.into_data();
+            let Some(id) = wire::split(&message).map(|parts| parts.id) else { continue };
+            if let Some(call) = lock(&calls).waiting.get(&id) {
+                // The call may have been dropped just now.
+                let _ = call.send(message);
+            }
+        }
+    };
+    tokio::select! {
+        () = write => {}
+        () = read => {}
+    }
+    // In this order, no call can begin after the others were told.
+    drop(queue);
+    lock(&calls).waiting.clear();
+}
+
+/// A request that the node may still be working on. Dropping it cancels the request.
+#[derive(Debug)]
+pub(super) struct Call {
+    id: u64,
+    connection: Long,
+    messages: mpsc::UnboundedReceiver<Bytes>,
+    /// The bytes of events that were read since the node was last allowed more.
+    read: u64,
+    has_ended: bool,
+}
+
+impl Call {
+    /// Waits for the JSON of the next event.
+    pub(super) async fn next_event(&mut self) -> Result<Bytes, Error> {
+        while !self.has_ended {
+            let message = self.messages.recv().await.ok_or(Stopped)?;
+            self.read += message.len() as u64;
+            if self.read >= wire::WINDOW / 2 {
+                self.connection.say(format!("{} MORE {}", self.id, self.read));
+                self.read = 0;
+            }
+            match wire::split(&message) {
+                Some(parts) if parts.verb != "EVENT" => self.has_ended = true,
+                Some(parts) if !parts.body.is_empty() => return Ok(parts.body),
+                _ => {}
+            }
+        }
+        Err(Stopped.into())
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        lock(&self.connection.calls).waiting.remove(&self.id);
+        if !self.has_ended {
+            self.connection.say(format!("{} CANCEL", self.id));
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The messages of the long connection, which docs/HTTP.md describes. Each is one WebSocket
+//! message: a line that begins with the id of a request, lines with headers, an empty line, and a
+//! body.
+//!
+//! ```text
+//! client: 7 PUT /v1/keys/k?agent=ada      client: 8 GET /v1/topics/build
+//!         idempotency-key: 5f1c           node:   8 OPEN
+//!                                         node:   8 EVENT
+//!         hello
+//! node:   7 200                                   {"topic":"build",...}
+//!                                         client: 8 MORE 131072
+//!         {"key":"k",...}                 client: 8 CANCEL
+//! ```
+
+use hyper::body::Bytes;
+use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
+
+/// The path at which a connection of HTTP becomes a long one.
+pub(crate) const PATH: &str = "/v1/connection";
+/// How many bytes of events a stream may send before the client allows more.
+pub(crate) const WINDOW: u64 = 256 << 10;
+/// The most bytes before the body.
+pub(crate) const MAX_HEAD: usize = 8 << 10;
+
+/// Returns the settings for an end that takes messages of up to `longest` bytes. The buffers are
+/// small, because thousands of connections may be idle.
+pub(crate) fn settings(longest: usize) -> WebSocketConfig {
+    WebSocketConfig::default()
+        .read_buffer_size(4 << 10)
+        .write_buffer_size(16 << 10)
+        .max_message_size(Some(longest))
+        .max_frame_size(Some(longest))
+}
+
+/// A message in its parts.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) struct Parts<'a> {
+    pub(crate) id: u64,
+    /// The word after the id: a method, a status, or a word such as `CANCEL`.
+    pub(crate) verb: &'a str,
+    /// The rest of the first line.
+    pub(crate) rest: &'a str,
+    /// The lines with headers.
+    pub(crate) headers: &'a str,
+    pub(crate) body: Bytes,
+}
+
+/// Returns `None` if the message does not begin with an id and a word, or its head is too long.
+pub(crate) fn split(message: &Bytes) -> Option<Parts<'_>> {
+    let end = message.windows(2).take(MAX_HEAD).position(|pair| pair == b"\n\n");
+    let (head, body) = match end {
+        Some(end) => (&message[..end], message.slice(end + 2..)),
+        None if message.len() <= MAX_HEAD => (&message[..], Bytes::new()),
+        None => return None,
+    };
+    let head = std::str::from_utf8(head).ok()?;
+    let (line, headers) = head.split_once('\n').unwrap_or((head, ""));
+    let (id, line) = line.split_once(' ')?;
+    let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
+    Some(Parts { id: id.parse().ok()?, verb, rest, headers, body })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_is_split_at_its_first_empty_line() {
+        let message = Bytes::from_static(b"7 PUT /v1/keys/k\na: 1\nb: 2\n\n\n\n\xff");
+        let body = Bytes::from_static(b"\n\n\xff");
+        let parts = Parts { id: 7, verb: "PUT", rest: "/v1/keys/k", headers: "a: 1\nb: 2", body };
+        assert_eq!(split(&message), Some(parts));
+        assert_eq!(split(&"8 CANCEL".into()).map(|parts| parts.verb), Some("CANCEL"));
+        let long = format!("9 GET /{}", "a".repeat(MAX_HEAD));
+        for wrong in [&b""[..], b"7", b"-7 GET /", b"x GET /", b"7 GET /\xff", long.as_bytes()] {
+            assert_eq!(split(&Bytes::copy_from_slice(wrong)), None);
+        }
+    }
+}
