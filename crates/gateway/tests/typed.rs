@@ -1,7 +1,8 @@
 //! The typed client, and the parameters that follow from the declaration of an operation.
 
 use knhk_mesh_gateway::operations::{
-    ChangeKey, DeleteKey, GetKey, GetOpenApi, GetStatus, ListKeys, SetKey, WatchKeys,
+    ChangeKey, DeleteKey, GetKey, GetOpenApi, GetStatus, ListKeys, PublishMany, SetKey, SetKeys,
+    WatchKeys,
 };
 use knhk_mesh_gateway::{Change, Code, Content, Data, Event, Method, Request, Scope, WholeStatus};
 use serde_json::json;
@@ -99,4 +100,34 @@ async fn the_document_has_the_parameters_and_errors_of_each_operation() {
     for code in Code::ALL {
         assert_eq!(Code::named(code.name()), Some(*code), "two codes have one name");
     }
+}
+
+#[tokio::test]
+async fn a_batch_is_written_in_order_or_refused_whole() {
+    let node = Node::start().await;
+    let mut client = node.client().await;
+    let entry = |name: &str, content: &str| (text(name), text(content));
+    let mut messages = node.mesh.subscribe("t").await.unwrap();
+    let numbered = |name| Vec::from_iter((0..256).map(|i| entry(name, &i.to_string())));
+    assert_eq!(client.call(PublishMany::new(numbered("t"))).await.unwrap().count, 256);
+    for i in 0..256 {
+        assert_eq!(messages.next().await.unwrap().unwrap().payload, i.to_string());
+    }
+    client.call(SetKeys::new(numbered("k"))).await.unwrap();
+    assert_eq!(node.mesh.get("k").await.unwrap().unwrap().value, "255");
+
+    node.mesh.incr("n", 1).await.unwrap();
+    let long = "v".repeat(64_001);
+    for (wrong, code) in [
+        (entry("n", "v"), Code::Conflict),
+        (entry("", "v"), Code::KeyLength),
+        (entry("b", &long), Code::TooLarge),
+    ] {
+        let refused = client.call(SetKeys::new(vec![entry("a", "v"), wrong])).await.unwrap_err();
+        assert_eq!((refused.kind(), &refused.details["index"]), (code, &json!(1)));
+        assert_eq!(refused.details["written"], json!([]));
+    }
+    assert_eq!(node.mesh.get("a").await.unwrap(), None);
+    let too_many = client.call(SetKeys::new(vec![entry("a", "v"); 257])).await;
+    assert_eq!(too_many.unwrap_err().kind(), Code::Usage);
 }

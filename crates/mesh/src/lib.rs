@@ -80,6 +80,7 @@ pub use api::agents::{AggregateError, Attached};
 pub use api::health::Overview;
 pub use api::life::LeaveError;
 pub use api::mail::{DirectMessage, Inbox, SendError};
+pub use api::many::{BatchError, MAX_BATCH};
 pub use api::network::Network;
 #[allow(deprecated, reason = "it is deprecated for its users")]
 pub use api::options::Options;

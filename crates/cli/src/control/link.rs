@@ -1,16 +1,18 @@
-//! The way from a command to its node. Each request has its own connection, so the node may restart
-//! between two of them.
+//! The way from a command to its node. A link connects when it needs to, so the node may restart
+//! between two requests.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_gateway::operations::GetInbox;
 use knhk_mesh_gateway::{Client, EventStream, Json, Operation, Scope, Streamed, Unread};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::{connect, running};
+use super::{connect, connect_long, running};
 use crate::failure::{Failure, Local};
 use crate::flags::{InScope, Reach, ScopeFlag};
 
@@ -27,12 +29,19 @@ pub(crate) struct Link {
     /// The agent in whose name the requests are made; `None` for the node itself.
     pub(crate) agent: Option<String>,
     scope: Scope,
+    /// The long connection, if the link has one. Otherwise each request has its own connection.
+    long: Option<Arc<Mutex<Option<Client>>>>,
 }
 
 impl Link {
     /// The link to the node at `socket`.
     pub(crate) fn at(socket: PathBuf, reach: &Reach) -> Link {
-        Link { socket, reach: reach.clone(), agent: None, scope: Scope::Mesh }
+        Link { socket, reach: reach.clone(), agent: None, scope: Scope::Mesh, long: None }
+    }
+
+    /// Lets all requests of this link and its clones share one long connection.
+    pub(crate) fn lasting(self) -> Link {
+        Link { long: Some(Arc::default()), ..self }
     }
 
     /// The link to the node that the flags name, or else to the one that runs.
@@ -79,8 +88,21 @@ impl Link {
     }
 
     async fn client(&self) -> Result<Client, Failure> {
-        let client = connect(&self.socket).await?.at_node(self.reach.number);
-        Ok(client.in_scope(self.scope).as_agent(self.agent.as_deref()))
+        let client = match &self.long {
+            Some(long) => self.share(&mut *long.lock().await).await?,
+            None => connect(&self.socket).await?,
+        };
+        Ok(client.at_node(self.reach.number).in_scope(self.scope).as_agent(self.agent.as_deref()))
+    }
+
+    /// Returns a client on the `kept` connection, which is replaced if it has ended.
+    async fn share(&self, kept: &mut Option<Client>) -> Result<Client, Failure> {
+        if let Some(client) = kept.as_ref().and_then(Client::share) {
+            return Ok(client);
+        }
+        let client = connect_long(&self.socket).await?;
+        *kept = client.share();
+        Ok(client)
     }
 
     async fn in_time<T>(

@@ -12,7 +12,7 @@ pub(crate) mod service_mark;
 use std::io;
 use std::path::Path;
 
-use knhk_mesh_gateway::Client;
+use knhk_mesh_gateway::{Client, Error};
 
 use crate::failure::{Code, Failure};
 use service_mark::ServiceMark;
@@ -20,6 +20,14 @@ use service_mark::ServiceMark;
 /// Connects to the node whose socket is at `path`.
 pub(crate) async fn connect(path: &Path) -> Result<Client, Failure> {
     Client::connect(path).await.map_err(|error| unreachable(path, &error))
+}
+
+/// Opens a long connection to that node.
+async fn connect_long(path: &Path) -> Result<Client, Failure> {
+    Client::connect_long(path).await.map_err(|error| match error.downcast::<Error>() {
+        Ok(refusal) => refusal.into(),
+        Err(error) => unreachable(path, &error),
+    })
 }
 
 fn unreachable(path: &Path, error: &io::Error) -> Failure {

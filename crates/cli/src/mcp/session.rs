@@ -59,7 +59,7 @@ impl Session {
             Failure::new(Local::DataDir, &message, "run the command as the user that runs the node")
         })?;
         let session = Arc::new(Session {
-            link: Link::at(socket, &options.reach).for_agent(Some(name.clone())),
+            link: Link::at(socket, &options.reach).lasting().for_agent(Some(name.clone())),
             claims: Claims::new(),
             inbox: Inbox::default(),
             cursors: Cursors::default(),

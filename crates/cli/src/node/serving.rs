@@ -6,7 +6,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use knhk_mesh_gateway::{Access, Loopback, Served, serve};
+use knhk_mesh_gateway::faults::Asked;
+use knhk_mesh_gateway::{Access, Loopback, MAX_CONNECTIONS, Nodes, Served, serve};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::log::{Log, text};
@@ -16,6 +18,10 @@ use crate::failure::{Failure, Local};
 
 /// The file in the data folder with the token for loopback.
 const TOKEN_FILE: &str = "token";
+/// The files for short connections on both listeners, for links over TCP and for the data folder.
+const OPEN_BESIDE_AGENTS: usize = 1_024;
+/// So many agents can connect, however low the limit of open files is.
+const FEWEST_AGENTS: usize = 128;
 
 /// The running server. Dropping it stops the server and removes the socket.
 pub(crate) struct Serving {
@@ -63,10 +69,17 @@ impl Serving {
     }
 }
 
+/// Prepares to serve `nodes`. The limit of open files is raised for the connections of agents, and
+/// if the system allows fewer, so many connections are refused that the nodes keep theirs.
+pub(crate) fn served(nodes: Nodes, faults: Option<mpsc::Sender<Asked>>) -> Served {
+    let reserved = OPEN_BESIDE_AGENTS + 4 * nodes.len();
+    let wanted = (MAX_CONNECTIONS + reserved) as u64;
+    let allowed = crate::process::allow_open_files(wanted).err().unwrap_or(wanted) as usize;
+    Served::with_limit(nodes, faults, allowed.saturating_sub(reserved).max(FEWEST_AGENTS))
+}
+
 /// Opens the port, and writes its token into the data folder.
 async fn listen(data_dir: Option<&Path>) -> io::Result<Loopback> {
-    // Other users can open 256 connections, which is all that some systems allow by default.
-    let _ = crate::process::allow_open_files(8_192);
     let loopback = Loopback::bind().await?;
     if let Some(path) = data_dir.map(|folder| folder.join(TOKEN_FILE)) {
         // An existing file could be a link, or readable by others.

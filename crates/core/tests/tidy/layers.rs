@@ -89,7 +89,7 @@ const TELEMETRY: Crate = Crate {
 const GATEWAY: Crate = Crate {
     root: "crates/gateway/src/lib.rs",
     layers: &[
-        &["error"],
+        &["error", "wire"],
         &["types"],
         &["state"],
         &["operation"],

@@ -12,6 +12,7 @@ pub mod health;
 pub mod keys;
 pub mod life;
 pub mod mail;
+pub mod many;
 mod openapi;
 pub mod peers;
 mod picture;
@@ -38,6 +39,7 @@ table! {
     keys: ListKeys, GetKey, SetKey, ChangeKey, DeleteKey;
     watch: WatchKeys;
     topics: Publish, Subscribe;
+    many: SetKeys, PublishMany;
     mail: SendMail, ListSent, GetInbox, RemoveRead;
     agents: FindAgents, AttachAgent, DetachAgent, GetSummary, ReportNumber;
     claims: ListClaims, ActOnClaim, ListLeaders, StartLeaders;

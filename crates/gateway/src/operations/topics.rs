@@ -50,6 +50,15 @@ pub enum Heard {
     },
 }
 
+/// Refuses a topic to which nobody could subscribe alone.
+pub(super) fn check_topic(topic: &[u8]) -> Result<(), Error> {
+    if topic.contains(&b'*') {
+        let message = "the name of a topic has no `*`, which stands for any text in `sub`";
+        return Err(Error::with_code(Code::TopicName, message, "choose another name"));
+    }
+    Ok(())
+}
+
 /// Returns the schema of a topic that matches `pattern`.
 fn topic_schema(pattern: &str) -> Value {
     let mut schema = key_schema();
@@ -70,10 +79,7 @@ operation! {
 }
 
 async fn publish(Publish { topic, content }: Publish, call: Call) -> Result<Written, Error> {
-    if topic.contains(&b'*') {
-        let message = "the name of a topic has no `*`, which stands for any text in `sub`";
-        return Err(Error::with_code(Code::TopicName, message, "choose another name"));
-    }
+    check_topic(&topic)?;
     let receipt = call.node.publish(topic, content).await?;
     Ok(written(&call.node, &receipt))
 }

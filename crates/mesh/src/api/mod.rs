@@ -16,6 +16,7 @@ pub(crate) mod health;
 mod leaders;
 pub(crate) mod life;
 pub(crate) mod mail;
+pub(crate) mod many;
 mod members;
 pub(crate) mod network;
 pub(crate) mod options;

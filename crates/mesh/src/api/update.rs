@@ -165,7 +165,12 @@ impl Mesh {
 }
 
 /// Returns the type that `key` shows, if that is not `wanted`.
-fn other_type(store: &Store, key: &Key, wanted: ValueKind, now: WallMs) -> Option<ValueKind> {
+pub(super) fn other_type(
+    store: &Store,
+    key: &Key,
+    wanted: ValueKind,
+    now: WallMs,
+) -> Option<ValueKind> {
     let has = |kind: &ValueKind| store.read(*kind, key, now).is_some();
     // The wanted type is read last and only if it matters, because it may be a large set.
     let other = SHOWN_FIRST.into_iter().filter(|kind| *kind != wanted).find(has)?;

@@ -35,6 +35,8 @@ pub(crate) enum Command {
         agent: Arc<str>,
         reply: oneshot::Sender<Result<Receipt, WriteError>>,
     },
+    /// Writes and messages. If the node is too busy for all of them, it refuses all.
+    Many(Vec<Command>),
     /// Sends a direct message.
     Send { draft: Draft, reply: oneshot::Sender<Result<Receipt, WriteError>> },
     /// Removes the direct messages for an agent up to a place in the inbox.

@@ -34,6 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::crdt::store::EntryIx;
+use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::messages::sink::Caller;
 use knhk_mesh_core::messages::{Call, Close, Input};
@@ -341,6 +342,7 @@ impl NodeTask {
                 let id = self.effects.expect_reply(reply);
                 self.input(Input::Publish(id, scope, &agent, &topic, &payload));
             }
+            Some(Command::Many(commands)) => self.write_many(commands),
             Some(Command::Request { to, body, reply }) => {
                 self.effects.requests.add(to, body, reply);
                 self.send_requests(to);
@@ -353,6 +355,19 @@ impl NodeTask {
             }
         }
         None
+    }
+
+    fn write_many(&mut self, commands: Vec<Command>) {
+        let (waiting, most) = self.node.waiting_writes();
+        let has_room = waiting + commands.len() <= most;
+        for command in commands {
+            if has_room {
+                self.command(Some(command));
+            } else if let Command::Write { reply, .. } | Command::Publish { reply, .. } = command {
+                // The caller may have stopped waiting.
+                let _ = reply.send(Err(WriteError::Busy { waiting }));
+            }
+        }
     }
 
     /// Sends the requests that wait for `node`, or dials it.

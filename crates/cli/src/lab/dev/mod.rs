@@ -27,7 +27,7 @@ use crate::control::running::{self, Kind};
 use crate::failure::{Failure, Local};
 use crate::flags::Output;
 use crate::node::log::Log;
-use crate::node::serving::Serving;
+use crate::node::serving::{self, Serving};
 use crate::output::stdout;
 use crate::process;
 pub(crate) use args::Dev;
@@ -128,7 +128,7 @@ impl Session<'_> {
         progress_done();
         let (order_sender, orders) = mpsc::channel(ORDERS);
         let stays = args.measured_updates().is_none();
-        let served = Served::new(swarm.nodes.clone(), stays.then_some(order_sender));
+        let served = serving::served(swarm.nodes.clone(), stays.then_some(order_sender));
         let control = serve(args, swarm, served, self.log).await?;
         let idle = match args.idle {
             Some(rest) => Some(idle::measured(swarm, rest, end).await?),

@@ -27,6 +27,7 @@ use knhk_mesh::transport::{BindError, DialError};
 use knhk_mesh::{LeaveError, Mesh};
 use knhk_mesh_core::node::Phase;
 use knhk_mesh_core::partition::PartitionStatus;
+use knhk_mesh_gateway::Nodes;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::control::running::{self, Kind};
@@ -146,7 +147,8 @@ pub(crate) async fn serve(
     };
     export.observe(&mesh).await;
     let data_dir = config.node.data_dir.as_deref();
-    let serving = Serving::start(socket, mesh.clone().into(), data_dir, log).await?;
+    let served = super::serving::served(Nodes::new(vec![mesh.clone()]), None);
+    let serving = Serving::start(socket, served, data_dir, log).await?;
     match greeter {
         Some(greeter) => greeter.greet(&mesh, &config, serving.page()).await?,
         None => {
