@@ -1,7 +1,7 @@
 //! Adds the `tracing` events of the library to the log. They report errors that it cannot return.
 
 use std::fmt::Debug;
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use serde_json::Value as Json;
 use tracing::field::{self, Visit};
@@ -9,30 +9,41 @@ use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-use super::{Field, Log};
+use super::{Field, Log, text};
 
 /// How many events may wait for standard error. Further ones are dropped.
 const WAITING: usize = 256;
 
-/// Writes the events of the library to `log` from now on. `RUST_LOG=debug` adds the errors that
-/// peers can cause, of which there may be many.
-pub(crate) fn include_library(log: Log) {
-    let (events, waiting) = sync_channel::<Entry>(WAITING);
-    // Standard error may block, and the task of the node must not.
-    let writer = std::thread::Builder::new().spawn(move || {
-        for Entry { level, message, fields } in waiting {
-            match level {
-                Level::ERROR | Level::WARN => log.warn(&message, &fields),
-                Level::INFO => log.info(&message, &fields),
-                _ => log.write("debug", &message, &fields),
+/// The events of the library that are not in the log yet.
+pub(crate) struct LibraryEvents(Receiver<Entry>);
+
+impl LibraryEvents {
+    /// Collects the events from now on. `RUST_LOG=debug` adds the errors that peers can cause, of
+    /// which there may be many.
+    pub(crate) fn collect() -> Self {
+        let (events, waiting) = sync_channel(WAITING);
+        let is_verbose = std::env::var("RUST_LOG").is_ok_and(|it| it.eq_ignore_ascii_case("debug"));
+        let finest = if is_verbose { Level::DEBUG } else { Level::INFO };
+        // A process runs one node, so it has no subscriber yet.
+        let _ = tracing::subscriber::set_global_default(Forwarder { events, finest });
+        LibraryEvents(waiting)
+    }
+
+    /// Writes the collected events and all later ones to `log`.
+    pub(crate) fn write_to(self, log: Log) {
+        // Standard error may block, and the task of the node must not.
+        let writer = std::thread::Builder::new().spawn(move || {
+            for Entry { level, message, fields } in self.0 {
+                match level {
+                    Level::ERROR | Level::WARN => log.warn(&message, &fields),
+                    Level::INFO => log.info(&message, &fields),
+                    _ => log.write("debug", &message, &fields),
+                }
             }
+        });
+        if let Err(why) = writer {
+            log.warn("the errors of the library are not logged", &[("why", text(&why))]);
         }
-    });
-    let is_verbose = std::env::var("RUST_LOG").is_ok_and(|it| it.eq_ignore_ascii_case("debug"));
-    let forwarder =
-        Forwarder { events, finest: if is_verbose { Level::DEBUG } else { Level::INFO } };
-    if writer.is_err() || tracing::subscriber::set_global_default(forwarder).is_err() {
-        log.warn("the errors that the library drops are not logged", &[]);
     }
 }
 
@@ -121,8 +132,8 @@ mod tests {
         let [first, second] = Vec::from_iter(waiting).try_into().unwrap();
         assert_eq!(second, Entry { level: Level::INFO, message: "news".into(), fields: vec![] });
         assert_eq!(first.level, Level::WARN);
-        let text = line(Form::Text, jiff::Timestamp::MIN, "warn", &first.message, &first.fields);
+        let written = line(Form::Text, jiff::Timestamp::MIN, "warn", &first.message, &first.fields);
         let end = r#" warn no a\nwarn \u{1b}[2J why="a\nwarn \u{1b}[2J" tries=3"#;
-        assert!(text.ends_with(&format!("{end}\n")), "{text}");
+        assert!(written.ends_with(&format!("{end}\n")), "{written}");
     }
 }

@@ -12,7 +12,7 @@ use serde_json::Value as Json;
 use crate::failure::{Failure, Local};
 use crate::output::eprint;
 use crate::output::terminal::{escaped, escaped_json};
-pub(crate) use library::include_library;
+pub(crate) use library::LibraryEvents;
 
 /// The format, if no flag sets it.
 pub(crate) const VARIABLE: &str = "KNHK_MESH_LOG";

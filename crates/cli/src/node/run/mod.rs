@@ -35,7 +35,7 @@ use crate::control::{former_member, place};
 use crate::failure::{Failure, Local, exit};
 use crate::node::config::NodeFlags;
 use crate::node::kept;
-use crate::node::log::{Form, Log, include_library, text};
+use crate::node::log::{Form, LibraryEvents, Log, text};
 use crate::node::service::marking;
 use crate::node::serving::Serving;
 use crate::node::telemetry::{Export, TelemetryFlags};
@@ -124,7 +124,7 @@ pub(crate) async fn serve(
     entry: &Entry,
     greeter: Option<Greeter>,
 ) -> Result<ExitCode, Failure> {
-    include_library(log);
+    let library_events = LibraryEvents::collect();
     let config = load(run)?;
     config.check_runnable().map_err(|why| start::not_runnable(&why))?;
     let socket = place::Socket::open(run.socket(&config), Kind::Node)?;
@@ -157,6 +157,8 @@ pub(crate) async fn serve(
             marked.unwrap_or_else(|why| log.warn(&why.to_string(), &[]));
         }
     }
+    // Programs expect `ready` as the first event.
+    library_events.write_to(log);
     warn_of_variables(log, &config);
     warn_of_files(log, &config, &mesh);
     for Note { path, message, .. } in config.replaced() {
