@@ -71,7 +71,8 @@ async fn waiting_connections_beyond_their_limit_are_refused_and_others_are_serve
     assert_eq!(refused.message, "this node has reached its limit of 300 connections of agents");
     let refused_long = Client::connect_long(&node.socket).await.unwrap_err();
     assert_eq!(refused_long.downcast::<Error>().unwrap(), refused);
-    ask(&mut node.client().await, status()).await.unwrap();
+    let problem = ask(&mut node.client().await, status()).await.unwrap()["problems"][0].take();
+    assert!(problem["message"].as_str().unwrap().contains("connections of agents (300 of 300)"));
     drop(long);
     while Client::connect_long(&node.socket).await.is_err() {
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -7,6 +7,7 @@ mod seen;
 use std::sync::Arc;
 
 use knhk_mesh::Mesh;
+use knhk_mesh::health::QuotaKind;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
 
@@ -74,7 +75,10 @@ impl Served {
         let connections = Places::new(connections.min(MAX_CONNECTIONS));
         let streams = Places::new(connections.limit * STREAMS_A_CONNECTION);
         for (_, node) in nodes.running() {
-            node.count_streams(Arc::clone(&streams.free), streams.limit);
+            node.count_places([
+                (QuotaKind::Connections, Arc::clone(&connections.free), connections.limit),
+                (QuotaKind::Streams, Arc::clone(&streams.free), streams.limit),
+            ]);
         }
         Served { nodes, faults, connections, streams, access: None, picture: Arc::default() }
     }

@@ -58,11 +58,11 @@ impl Mesh {
         self.with_node(move |task| monitor.recent(task)).await
     }
 
-    /// Makes the `limit` places of a gateway for streams a quota of this node.
+    /// Makes the places of a gateway quotas of this node. Each has its free places and its limit.
     #[doc(hidden)]
-    pub fn count_streams(&self, places: Arc<Semaphore>, limit: usize) {
+    pub fn count_places(&self, places: [(crate::health::QuotaKind, Arc<Semaphore>, usize); 2]) {
         // The first gateway of a node counts.
-        let _ = self.inner.monitor.streams.set((places, limit));
+        let _ = self.inner.monitor.places.set(places);
     }
 
     /// Whether this node is a member, who else is here or asleep, and what is wrong. The problems

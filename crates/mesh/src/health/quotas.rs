@@ -27,6 +27,8 @@ pub enum QuotaKind {
     ReportKeys,
     /// The watches and subscriptions of other programs.
     Streams,
+    /// The connections of other programs that are long ones or wait.
+    Connections,
     /// The links with ephemeral members, each of which needs one.
     EphemeralLinks,
 }
@@ -48,6 +50,7 @@ impl QuotaKind {
             QuotaKind::Skills => "skills",
             QuotaKind::ReportKeys => "report_keys",
             QuotaKind::Streams => "streams",
+            QuotaKind::Connections => "connections",
             QuotaKind::EphemeralLinks => "ephemeral_links",
         }
     }
@@ -116,7 +119,11 @@ impl Quota {
             }
             QuotaKind::EphemeralLinks => (
                 "links with ephemeral members".into(),
-                "Stop some of them, or raise `links.max` on this node".into(),
+                "Stop some of them, or raise `agent_count` on this node".into(),
+            ),
+            QuotaKind::Connections => (
+                "connections of agents".into(),
+                "End some agents, or connect them to another node".into(),
             ),
             QuotaKind::Streams => (
                 String::from("streams"),

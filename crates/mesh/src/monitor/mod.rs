@@ -60,8 +60,8 @@ fn name_of(names: &Names<'_>, node: &NodeId) -> String {
 pub(crate) struct Monitor {
     leaders: Arc<Leaders>,
     agents: Arc<Agents>,
-    /// The places for the streams of a gateway, and their number.
-    pub(crate) streams: OnceLock<(Arc<Semaphore>, usize)>,
+    /// The free places for the connections and streams of a gateway, and their limits.
+    pub(crate) places: OnceLock<[(crate::health::QuotaKind, Arc<Semaphore>, usize); 2]>,
 }
 
 impl Services for Monitor {
@@ -76,7 +76,7 @@ impl Services for Monitor {
 
 impl Monitor {
     pub(crate) fn new(leaders: Arc<Leaders>, agents: Arc<Agents>) -> Arc<Self> {
-        Arc::new(Monitor { leaders, agents, streams: OnceLock::new() })
+        Arc::new(Monitor { leaders, agents, places: OnceLock::new() })
     }
 
     /// Asks the leaders, and waits a short time for their answers.

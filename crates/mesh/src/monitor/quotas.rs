@@ -29,8 +29,8 @@ pub(super) fn all(
         all.extend(room.map(quota));
     }
     all.extend(monitor.agents.quotas());
-    all.extend(monitor.streams.get().map(|(places, limit)| {
-        Quota::new(QuotaKind::Streams, limit.saturating_sub(places.available_permits()), *limit)
+    all.extend(monitor.places.get().into_iter().flatten().map(|(kind, places, limit)| {
+        Quota::new(*kind, limit.saturating_sub(places.available_permits()), *limit)
     }));
     all.extend(ephemeral_links(task));
     all
