@@ -240,6 +240,7 @@ fn one_swarm_is_found_and_of_several_one_has_to_be_named() {
     assert_eq!(b.chaos(&format!("show {of_b}"))["agents"], 3);
     let error = fails(&folder, &format!("chaos delay 5 {of_b}"), 1, "needs_quic");
     assert!(error["message"].as_str().unwrap().contains("memory"), "{error}");
+    fails(&folder, &format!("chaos heal {of_b}"), 1, "needs_quic");
     // The socket of a killed `dev` is ignored.
     drop(b);
     assert_eq!(a.chaos("show")["pid"], a.child.id());

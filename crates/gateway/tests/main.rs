@@ -12,12 +12,12 @@ mod typed;
 mod values;
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use knhk_mesh::Mesh;
 use knhk_mesh_gateway::{Client, Error, MAX_CONNECTIONS, Nodes, Request, Served, serve};
 use serde_json::Value;
+use tempfile::TempDir;
 use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
 
@@ -26,6 +26,7 @@ struct Node {
     mesh: Mesh,
     socket: PathBuf,
     server: JoinHandle<()>,
+    _folder: TempDir,
 }
 
 impl Node {
@@ -34,15 +35,13 @@ impl Node {
     }
 
     async fn with_limit(connections: usize) -> Node {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let n = NEXT.fetch_add(1, Ordering::Relaxed);
-        let socket = std::env::temp_dir().join(format!("knhk-gate-{}-{n}", std::process::id()));
-        let _ = std::fs::remove_file(&socket);
+        let folder = TempDir::new().unwrap();
+        let socket = folder.path().join("control.sock");
         let mesh = Mesh::builder().join().await.unwrap();
         let listener = UnixListener::bind(&socket).unwrap();
         let served = Served::with_limit(Nodes::new(vec![mesh.clone()]), None, connections);
         let server = tokio::spawn(serve(listener, served));
-        Node { mesh, socket, server }
+        Node { mesh, socket, server, _folder: folder }
     }
 
     async fn client(&self) -> Client {
@@ -57,7 +56,6 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.server.abort();
-        let _ = std::fs::remove_file(&self.socket);
     }
 }
 

@@ -35,7 +35,7 @@ impl Claimant {
     pub(crate) async fn act(&self, action: Verb) -> Result<(Option<u64>, Deadline), Failure> {
         let act = Act { action, nonce: self.nonce, ttl_ms: self.ttl.as_millis() as u64 };
         let deadline = Deadline::after(self.ttl, WallClock::system());
-        let Acted { fence } = self.link.call(ActOnClaim::new(&self.name, act)).await?;
+        let Acted { fence } = self.link.call(ActOnClaim::new(self.name.as_str(), act)).await?;
         Ok((fence, deadline))
     }
 

@@ -65,6 +65,11 @@ fn how_to_start(socket: &Path, flag: &str) -> String {
         None if has("state.redb") && !has("membership") => {
             format!("start it with `knhk-mesh run{flag}` and the options that it had")
         }
+        // The name may be mistyped, and `up` would found a second mesh there.
+        None if !flag.is_empty() && !folder.exists() => format!(
+            "check the name, because the folder does not exist; `knhk-mesh up{flag}` would found \
+             a new mesh there"
+        ),
         None => format!("start it with `knhk-mesh up{flag}`"),
     }
 }

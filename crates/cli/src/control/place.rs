@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use knhk_mesh_gateway::ShortPath;
 
 use super::running::{Kind, has_ended};
-use crate::failure::{Code, Failure, Local};
+use crate::failure::{Code, Failure, Local, exit};
 use crate::flags::Reach;
 
 /// The variable with the path of the socket.
@@ -51,6 +51,7 @@ pub(crate) fn of_own_node(reach: &Reach) -> Result<PathBuf, Failure> {
             &"this user has no home folder",
             "name its folder: --data-dir DIR",
         )
+        .ending_with(exit::FAILED)
     })
 }
 

@@ -176,6 +176,7 @@ impl Claims {
         let held = self.lock().get(name).filter(|held| !held.is_lost).map(of);
         let Some((claimant, fence, ending)) = held else { return Renewal::Refused };
         if let Some(verb) = ending {
+            // When the claim has ended, `Refused` stops its keeper.
             return self.end(&claimant, verb).await.map_or(Renewal::Failed, |()| Renewal::Refused);
         }
         let renewal = claimant.renew(fence).await;

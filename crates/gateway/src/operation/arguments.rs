@@ -90,7 +90,8 @@ impl Name for Vec<u8> {
 
 impl Name for String {
     fn decode(bytes: Vec<u8>) -> Result<Self, Error> {
-        String::from_utf8(bytes).map_err(|_| Error::usage("the name in the path is not UTF-8"))
+        // A name that is not UTF-8 is one that nothing has.
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 }
 

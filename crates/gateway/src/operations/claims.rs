@@ -97,12 +97,17 @@ pub struct Group {
 /// Starts a group of leaders at this node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
-pub struct Found {
+#[schemars(rename = "Found")]
+pub struct Founding {
     /// Whether it replaces a group whose majority is gone.
     pub recover: bool,
     /// The absolute path of the operator's key, if the node does not hold it.
     pub key: Option<PathBuf>,
 }
+
+/// The name of [`Founding`] in release 0.1.0.
+#[doc(hidden)]
+pub use Founding as Found;
 
 fn name_of(node: &NodeId, names: &Names) -> String {
     names.get(node).cloned().unwrap_or_else(|| node.short())
@@ -178,7 +183,7 @@ operation! {
     /// Takes, renews or releases a claim, or marks it as done.
     ActOnClaim {
         route: post("/v1/claims/{*name}").in_scope().by_agent(),
-        path: { name: String = key_schema() },
+        path: { name: Vec<u8> = key_schema() },
         body: { act: Act },
         answer: Acted,
         errors: [KeyLength, Taken, Done, Lost, QuotaExceeded, NoMajority, NoLeaders],
@@ -187,11 +192,17 @@ operation! {
 }
 
 async fn act_on_claim(ActOnClaim { name, act }: ActOnClaim, call: Call) -> Result<Acted, Error> {
+    let name = String::from_utf8(name).map_err(Error::usage)?;
+    // The library refuses this too, but with an error that has another code.
     if name.len() > 255 {
         let message = "the name of a claim has 1 to 255 bytes";
         return Err(Error::with_code(Code::KeyLength, message, "choose a shorter name"));
     }
     let Act { action, nonce, ttl_ms } = act;
+    if ttl_ms == 0 && matches!(action, Verb::Take | Verb::Renew) {
+        let message = "taking or renewing a claim needs ttl_ms, from one second to one day";
+        return Err(Error::with_code(Code::Usage, message, "add \"ttl_ms\":30000 to the body"));
+    }
     let action = match action {
         Verb::Take => Action::Take(Duration::from_millis(ttl_ms)),
         Verb::Renew => Action::Renew(Duration::from_millis(ttl_ms)),
@@ -200,6 +211,10 @@ async fn act_on_claim(ActOnClaim { name, act }: ActOnClaim, call: Call) -> Resul
     };
     match call.node.act_on_claim(&name, nonce, action).await {
         Err(ClaimError::Taken(by)) => Err(taken(&describe(*by, &call.node.names().await?))),
+        Err(ClaimError::Lost) => {
+            let message = "the claim has expired, or was not taken by this agent with this nonce";
+            Err(Error { message: message.into(), ..ClaimError::Lost.into() })
+        }
         Err(error) => Err(explained(&call, error).await),
         Ok(fence) => Ok(Acted { fence }),
     }
@@ -256,13 +271,13 @@ async fn list_leaders(_: ListLeaders, call: Call) -> Result<Vec<Group>, Error> {
     Ok(call.node.check_leaders().await.into_iter().map(describe).collect())
 }
 
-impl JsonBody for Found {}
+impl JsonBody for Founding {}
 
 operation! {
     /// Starts a group of leaders at this node.
     StartLeaders {
         route: post("/v1/leaders").in_scope().socket_only(),
-        body: { how: Found },
+        body: { how: Founding },
         answer: Vec<Group>,
         errors: [Conflict],
         handler: start_leaders,
@@ -273,7 +288,7 @@ async fn start_leaders(
     StartLeaders { how }: StartLeaders,
     call: Call,
 ) -> Result<Vec<Group>, Error> {
-    let Found { recover, key } = how;
+    let Founding { recover, key } = how;
     let key = key.map(|file| key_file::load(&file)).transpose();
     let key =
         key.map_err(|error| Error::with_code(Code::Usage, error, "name a copy of operator.key"))?;

@@ -28,7 +28,7 @@ operation! {
         route: post("/v1/faults").without_node().selects_nodes(),
         body: { order: Order },
         answer: InForce,
-        errors: [NoChaos, NeedsQuic, Ambiguous, Conflict, Start],
+        errors: [NoChaos, NeedsQuic, Ambiguous],
         handler: make_fault,
     }
 }
@@ -44,7 +44,7 @@ operation! {
     Heal {
         route: delete("/v1/faults").without_node(),
         answer: InForce,
-        errors: [NoChaos, Start],
+        errors: [NoChaos, NeedsQuic, Start],
         handler: heal,
     }
 }

@@ -108,6 +108,7 @@ operation! {
 
 async fn get_key(GetKey { key, kind }: GetKey, call: Call) -> Result<Item, Error> {
     let key = Key::new(key)?;
+    let of_type = kind.as_ref().map(|kind| format!(" of the type {kind}")).unwrap_or_default();
     let found = match kind {
         None => call.node.shown(&key).await?,
         Some(wanted) => {
@@ -121,7 +122,7 @@ async fn get_key(GetKey { key, kind }: GetKey, call: Call) -> Result<Item, Error
         let node_name = Some(call.node.name().to_owned());
         return Ok(Item { node, node_name, ..Item::from(&found) });
     }
-    let message = format!("this node has no value for {:?}", key.to_string());
+    let message = format!("this node has no value{of_type} for {:?}", key.to_string());
     let other = call.scope.other().name();
     let help = format!(
         "if another node wrote it just now, try again, or look in the other scope with `--scope \

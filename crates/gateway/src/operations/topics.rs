@@ -50,7 +50,8 @@ pub enum Heard {
     },
 }
 
-/// Refuses a topic to which nobody could subscribe alone.
+/// Refuses a topic to which nobody could subscribe alone. The library cannot have this rule,
+/// because its releases accept such topics.
 pub(super) fn check_topic(topic: &[u8]) -> Result<(), Error> {
     if topic.contains(&b'*') {
         let message = "the name of a topic has no `*`, which stands for any text in `sub`";

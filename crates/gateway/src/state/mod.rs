@@ -107,7 +107,10 @@ impl Served {
     pub(crate) fn node(&self, i: usize) -> Result<Mesh, Error> {
         let all = self.nodes.len();
         if i >= all {
-            let help = format!("choose a number from 0 to {}", all.saturating_sub(1));
+            let help = match all {
+                0 | 1 => "leave out the number: only `knhk-mesh dev` has several nodes".into(),
+                _ => format!("choose a number from 0 to {}", all - 1),
+            };
             return Err(Error::with_code(
                 Code::NotFound,
                 format!("this process has no node {i}"),

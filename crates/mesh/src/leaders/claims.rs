@@ -251,7 +251,10 @@ impl Claim {
 
     async fn act(&mut self, action: Action) -> Result<Option<u64>, ClaimError> {
         let result = self.context.act(&self.name, &self.holder, action).await;
-        self.may_be_held &= matches!(result, Ok(Some(_)) | Err(ClaimError::Unavailable));
+        // Without leaders, a claim that was granted lasts, and one that was not stays free.
+        let is_undecided = matches!(result, Err(ClaimError::Unavailable))
+            || self.fence > 0 && matches!(result, Err(ClaimError::NoLeaders));
+        self.may_be_held &= is_undecided || matches!(result, Ok(Some(_)));
         result
     }
 
@@ -279,7 +282,7 @@ impl Claim {
         let renew = |next: Deadline| async move {
             match context.act(name, holder, Action::Renew(next.ttl())).await {
                 Ok(granted) if granted == Some(fence) => Renewal::Granted,
-                Err(ClaimError::Unavailable) => Renewal::Failed,
+                Err(ClaimError::Unavailable | ClaimError::NoLeaders) => Renewal::Failed,
                 _ => Renewal::Refused,
             }
         };

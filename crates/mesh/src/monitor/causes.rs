@@ -17,6 +17,8 @@ use crate::node_task::TaskContext;
 /// The most other machines that are named.
 const MOST_NAMED: usize = 8;
 
+/// Puts the causes that handshakes have shown, such as a wrong clock, into `problems`, in place of
+/// the symptoms that follow from them.
 pub(super) fn explain(
     task: &TaskContext<'_>,
     status: &Status,
@@ -33,6 +35,7 @@ pub(super) fn explain(
         (doubts.recent(), doubts.is_clock_confirmed)
     };
     // Any stranger can dial this node, and anybody can show the old certificates of a member.
+    // So a clock counts only if a link came of it, and a refusal only while there is none.
     doubts.retain(|(node, doubt)| {
         matches!(doubt, Doubt::Clock(_)) == task.effects.links.has(Some(node))
             && names.contains_key(node)

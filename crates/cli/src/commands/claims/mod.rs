@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use knhk_mesh::in_words;
-use knhk_mesh_gateway::claims::{Claim, Found, Group};
+use knhk_mesh_gateway::claims::{Claim, Founding, Group};
 use knhk_mesh_gateway::operations::{ListClaims, ListLeaders, StartLeaders};
 
 use super::{absolute_path, show, until_interrupted};
@@ -98,7 +98,7 @@ async fn leaders(Leaders { action, key, yes, at }: Leaders, json: bool) -> Resul
         return Err(Failure::new(Code::Usage, &RISKS, help));
     }
     let key = key.as_deref().map(absolute_path).transpose()?;
-    let found = StartLeaders::new(Found { recover, key });
+    let found = StartLeaders::new(Founding { recover, key });
     show(&Link::in_scope(&at)?, found, json, text).await
 }
 

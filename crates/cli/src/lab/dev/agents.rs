@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use super::measure::{Board, of_scope};
 use super::swarm::stopped;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, Failure, exit};
 
 /// The topic to which all agents subscribe.
 pub(super) const TOPIC: &str = "all";
@@ -48,7 +48,9 @@ impl Agents {
     ) -> Result<(), Failure> {
         let node = of_scope(node.clone(), self.scope);
         let handles: Result<Vec<_>, _> = numbers.map(|i| self.attach(&node, i)).collect();
-        let handles = handles.map_err(|e| Failure::new(Code::Usage, &e, "lower --per-node"))?;
+        let handles = handles.map_err(|e| {
+            Failure::new(Code::Usage, &e, "lower --per-node").ending_with(exit::FAILED)
+        })?;
         let mut all = Vec::with_capacity(handles.len());
         for handle in handles {
             let subscription = handle.subscribe(TOPIC).await.map_err(|e| stopped(&e))?;

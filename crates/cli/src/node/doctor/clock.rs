@@ -38,6 +38,11 @@ impl Reading {
         Reading::now("--clock-reference", shown)
     }
 
+    /// The reading of a running node, whose clock is `skew_ms` ahead of those of the members.
+    pub(super) fn of_members(skew_ms: i64) -> Self {
+        Reading { whose: "the clock of the members".into(), ahead_ms: skew_ms.saturating_neg() }
+    }
+
     fn off(&self) -> Duration {
         Duration::from_millis(self.ahead_ms.unsigned_abs())
     }
@@ -78,7 +83,7 @@ fn ms(time: Duration) -> i64 {
 
 fn judge(readings: &[Reading]) -> Check {
     let Some(worst) = readings.iter().max_by_key(|reading| reading.off()) else {
-        let help = "start a seed, or give --clock-reference";
+        let help = "run this again while another member or a seed runs, or give --clock-reference";
         return Check::warn(CLOCK, "there is no other clock to compare this one with", help);
     };
     if worst.off() > MAX_AHEAD {

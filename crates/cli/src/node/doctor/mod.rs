@@ -130,10 +130,11 @@ async fn examine(config: &NodeConfig, reference: Option<clock::Reading>) -> Vec<
     let key = files::key(config);
     let folder = files::data_folder(config, key.keypair.as_ref());
     let port = port::check(config);
-    let running = running::check(config, key.keypair.as_ref()).await;
+    let (running, members) = running::check(config, key.keypair.as_ref()).await.unzip();
     let mut readings: Vec<_> = reference.into_iter().collect();
     let seeds = seeds::check(config, key.keypair, folder.in_use, &port).await;
     readings.extend(seeds.readings);
+    readings.extend(members.flatten());
     let mut checks = vec![files::configuration(config), key.check];
     match running {
         Some(running) => checks.extend(running),

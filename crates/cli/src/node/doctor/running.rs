@@ -9,13 +9,18 @@ use knhk_mesh_gateway::WholeStatus;
 use knhk_mesh_gateway::operations::GetStatus;
 
 use super::Check;
+use super::clock::Reading;
 use crate::control::{self, place};
 
 /// How long the node may take to answer.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Returns checks if a node with this key answers at the socket of this node.
-pub(super) async fn check(config: &NodeConfig, keypair: Option<&Keypair>) -> Option<Vec<Check>> {
+/// Returns checks, and the clock of the members, if a node with this key answers at the socket of
+/// this node.
+pub(super) async fn check(
+    config: &NodeConfig,
+    keypair: Option<&Keypair>,
+) -> Option<(Vec<Check>, Option<Reading>)> {
     let node = keypair?.node_id().to_string();
     let socket = place::named(None, config.node.data_dir.as_deref())?;
     let asked = tokio::time::timeout(PATIENCE, async {
@@ -35,5 +40,5 @@ pub(super) async fn check(config: &NodeConfig, keypair: Option<&Keypair>) -> Opt
         }
     }));
     checks.extend(status.problems.is_empty().then(|| Check::ok("health", "no problems")));
-    Some(checks)
+    Some((checks, status.clock_skew_ms.map(Reading::of_members)))
 }

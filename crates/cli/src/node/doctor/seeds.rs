@@ -290,7 +290,7 @@ fn report(
 }
 
 fn none_named() -> Check {
-    Check::ok(SEED, "none are configured: other nodes need this one as a seed")
+    Check::ok(SEED, "none are configured, which is right for a node of `up` or `join`")
 }
 
 /// One address that answers is enough.
