@@ -47,8 +47,11 @@ pub use hyper::Method;
 pub use operation::{Operation, Scope, Streamed};
 pub use operations::admission::{Denied, Excluded, Grant, Invited, WholeGrant};
 pub use operations::backup::{BackedUp, Backup};
+pub use operations::inbox::Lent;
 pub use operations::keys::{Change, Item, Written};
-pub use operations::mail::{Letter, Outcome, Queued, Unread, WholeQueued};
+pub use operations::mail::{
+    Letter, Outcome, Queued, Unread, WholeLetter, WholeQueued, WholeUnread,
+};
 pub use operations::status::{Digest, Status, WholeStatus};
 pub use operations::topics::{Heard, Message};
 pub use operations::versions::{Release, Versions};

@@ -106,6 +106,8 @@ impl Dispatcher {
             Request::HasLeader(region) => {
                 leaders.context.has_leader(&region).await.then_some(Answer::Yes)
             }
+            // The node task answers these itself.
+            Request::Post(_) => None,
             // Raft tolerates no liars, so the rest is for nodes whose pass allows them to lead.
             _ if !from.may_lead => None,
             Request::Join(group) => leaders.on_join(group).await,

@@ -76,15 +76,18 @@ mod dropped;
 mod error;
 
 pub use agents::{AgentError, Found, FoundAgent};
+pub use api::address::Address;
 pub use api::agents::{AggregateError, Attached};
 pub use api::health::Overview;
+pub use api::inbox::{Consumer, Inbox};
 pub use api::life::LeaveError;
-pub use api::mail::{DirectMessage, Inbox, SendError};
+pub use api::mail::SendError;
 pub use api::many::{BatchError, MAX_BATCH};
 pub use api::network::Network;
 #[allow(deprecated, reason = "it is deprecated for its users")]
 pub use api::options::Options;
 pub use api::peer_registry::Peer;
+pub use api::questions::AskError;
 pub use api::retire::RetireError;
 pub use api::update::{Update, UpdateError};
 pub use api::versions::{MemberVersion, Versions};
@@ -107,11 +110,12 @@ pub use knhk_mesh_core::{config, identity};
 pub use leaders::{Claim, ClaimError};
 pub use life::Handover;
 pub use members::{FindError, MemberStatus, Presence};
+pub use node_task::post::{DirectMessage, ReplyError};
 pub use node_task::seeds::SeedStatus;
 pub use node_task::topics::{Message, SubscribeError, Subscription};
 pub use node_task::watch::{Change, Watch, WatchError};
 pub use node_task::{LinkInfo, observer};
-pub use protocol::{Agent, AgentState, Filter};
+pub use protocol::{Agent, AgentState, Filter, Unanswerable};
 pub use start::{Identity, JoinError, MeshBuilder, data_folder};
 #[doc(inline)]
 pub use transport::{

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_gateway::operations::GetInbox;
-use knhk_mesh_gateway::{Client, EventStream, Json, Operation, Scope, Streamed, Unread};
+use knhk_mesh_gateway::{Client, EventStream, Json, Operation, Scope, Streamed, WholeUnread};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
@@ -78,12 +78,12 @@ impl Link {
     }
 
     /// The messages in the inbox of the agent.
-    pub(crate) async fn unread(&self) -> Result<Unread, Failure> {
+    pub(crate) async fn unread(&self) -> Result<WholeUnread, Failure> {
         self.call(GetInbox::new()).await
     }
 
     /// Waits without a limit until the agent has a message.
-    pub(crate) async fn until_unread(&self) -> Result<Unread, Failure> {
+    pub(crate) async fn until_unread(&self) -> Result<WholeUnread, Failure> {
         Ok(self.client().await?.call(GetInbox::new().wait(true)).await?)
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use knhk_mesh_gateway::agents::{Agent, Found};
 use knhk_mesh_gateway::operations::{FindAgents, RemoveRead, SendMail};
-use knhk_mesh_gateway::{Letter, Unread};
+use knhk_mesh_gateway::{Letter, WholeUnread};
 use rmcp::model::RequestId;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -150,7 +150,8 @@ impl Session {
         self.remove(&mut returned).await?;
         let mut page = Page::default();
         for letter in self.link.unread().await?.messages {
-            let Letter { id, sender, sender_name, sender_agent, message, at_ms, .. } = letter;
+            let Letter { id, sender, sender_name, sender_agent, message, at_ms, .. } =
+                letter.letter;
             let from = address(sender_agent.as_deref(), sender_name.as_deref(), &sender);
             let untrusted = json!({ "text": message });
             if !page.add(json!({ "from": from, "age": age(at_ms), "untrusted": untrusted })) {
@@ -185,7 +186,7 @@ impl Session {
     pub(super) async fn count_unread(&self) -> Result<usize, Failure> {
         let returned = self.inbox.returned.lock().await;
         let last = returned.as_ref().map(|returned| &returned.last);
-        let Unread { messages, left, .. } = self.link.unread().await?;
-        Ok(left + messages.iter().rev().take_while(|letter| Some(&letter.id) != last).count())
+        let WholeUnread { messages, left, .. } = self.link.unread().await?;
+        Ok(left + messages.iter().rev().take_while(|it| Some(&it.letter.id) != last).count())
     }
 }

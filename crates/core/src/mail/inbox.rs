@@ -5,6 +5,8 @@
 //!                          '── the disk failed: written again when the sender repeats the batch
 //! ```
 
+use core::ops::Bound::{Excluded, Unbounded};
+use core::ops::RangeInclusive;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{CAPACITY, Entry, MAX_BATCH, MAX_UNREAD, Mail, MailId, OnDisk, RECEIVED, Status};
@@ -41,6 +43,10 @@ pub enum Taken {
 #[derive(Debug, Default)]
 pub struct Inbox {
     unread: BTreeMap<MailId, Received>,
+    /// The places of the unread messages for each agent that has some.
+    places: BTreeMap<String, BTreeSet<MailId>>,
+    /// The greatest place of a message that was stored since the start.
+    newest: MailId,
     senders: BTreeMap<NodeId, Sender>,
     size: usize,
     /// Senders whose last batch did not fit.
@@ -166,6 +172,8 @@ impl Inbox {
         for (place, mail) in sender.writing.drain(..) {
             sender.last = mail.id;
             sender.unread.insert(mail.id);
+            self.newest = self.newest.max(place);
+            self.places.entry(mail.to_agent.clone()).or_default().insert(place);
             self.unread.insert(place, Received { sender: *from, mail });
         }
     }
@@ -183,6 +191,7 @@ impl Inbox {
         sender.unread.insert(received.mail.id);
         sender.size += received.mail.size();
         self.size += received.mail.size();
+        self.places.entry(received.mail.to_agent.clone()).or_default().insert(place);
         self.unread.insert(place, received);
     }
 
@@ -205,31 +214,75 @@ impl Inbox {
     /// The unread messages for `agent` in the order of their arrival. Those for the node itself are
     /// for the agent without a name.
     pub fn unread<'a>(&'a self, agent: &'a str) -> impl Iterator<Item = (MailId, &'a Received)> {
-        let all = self.unread.iter().map(|(place, received)| (*place, received));
-        all.filter(move |(_, received)| received.mail.to_agent == agent)
+        self.unread_after(agent, None)
+    }
+
+    /// Does the same as [`Inbox::unread`] for the messages behind a place.
+    pub fn unread_after<'a>(
+        &'a self,
+        agent: &str,
+        after: Option<MailId>,
+    ) -> impl Iterator<Item = (MailId, &'a Received)> + use<'a> {
+        let rest = (after.map_or(Unbounded, Excluded), Unbounded);
+        let places = self.places.get(agent).into_iter().flat_map(move |all| all.range(rest));
+        places.filter_map(|place| Some((*place, self.unread.get(place)?)))
+    }
+
+    /// The unread messages for all agents behind a place. Messages arrive in the order of their
+    /// places.
+    pub fn arrived_after(&self, after: MailId) -> impl Iterator<Item = (MailId, &Received)> {
+        self.unread.range((Excluded(after), Unbounded)).map(|(place, received)| (*place, received))
+    }
+
+    /// The unread message at a place.
+    #[must_use]
+    pub fn get(&self, place: MailId) -> Option<&Received> {
+        self.unread.get(&place)
+    }
+
+    pub(crate) const fn newest(&self) -> MailId {
+        self.newest
+    }
+
+    /// The number of unread messages for `agent`.
+    #[must_use]
+    pub fn count(&self, agent: &str) -> usize {
+        self.places.get(agent).map_or(0, BTreeSet::len)
+    }
+
+    /// The agents with unread messages in the order of their names, and the number of these.
+    pub fn counts(&self) -> impl Iterator<Item = (&str, usize)> {
+        self.places.iter().map(|(agent, places)| (agent.as_str(), places.len()))
     }
 
     /// The agents with unread messages, and the number of these.
     #[must_use]
     pub fn agents(&self) -> BTreeMap<&str, usize> {
-        let mut agents = BTreeMap::new();
-        for received in self.unread.values() {
-            *agents.entry(received.mail.to_agent.as_str()).or_default() += 1;
-        }
-        agents
+        self.counts().collect()
     }
 
     /// Removes the messages for `agent` up to a place, because somebody has read them. Returns what
     /// changes on disk.
     pub fn remove(&mut self, agent: &str, up_to: MailId) -> Vec<OnDisk> {
-        let places = self.unread(agent).map(|(place, _)| place);
-        self.delete(places.take_while(|place| *place <= up_to).collect())
+        self.delete(self.places_in(agent, &(MailId::default()..=up_to)))
     }
 
-    fn delete(&mut self, places: Vec<MailId>) -> Vec<OnDisk> {
+    /// The places of the unread messages for `agent` in a range.
+    pub(crate) fn places_in(&self, agent: &str, range: &RangeInclusive<MailId>) -> Vec<MailId> {
+        let all = self.places.get(agent).filter(|_| !range.is_empty());
+        all.into_iter().flat_map(|all| all.range(range.clone())).copied().collect()
+    }
+
+    pub(crate) fn delete(&mut self, places: Vec<MailId>) -> Vec<OnDisk> {
         for place in &places {
             let Some(Received { sender: from, mail }) = self.unread.remove(place) else { continue };
             self.size -= mail.size();
+            if let Some(places) = self.places.get_mut(&mail.to_agent)
+                && places.remove(place)
+                && places.is_empty()
+            {
+                self.places.remove(&mail.to_agent);
+            }
             if let Some(sender) = self.senders.get_mut(&from) {
                 sender.size -= mail.size();
                 sender.unread.remove(&mail.id);

@@ -5,6 +5,7 @@ use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 
 use super::frames::MAX_WAITING;
+use super::reading::{self, Reading};
 use super::{Node, NodeId, Now, Phase};
 use crate::crdt::Key;
 use crate::crdt::op::MAX_VALUE;
@@ -30,12 +31,13 @@ const SPARE_SENDERS: usize = 1_024;
 #[derive(Default)]
 pub(super) struct Mailbox {
     pub(super) outbox: Outbox,
-    inbox: Inbox,
+    pub(super) inbox: Inbox,
+    pub(super) reading: Reading,
     pub(super) last_id: MailId,
     /// Messages that were sent before the node was ready.
     waiting: VecDeque<(WriteId, Draft)>,
     /// The senders whose messages are being written to disk.
-    writing: VecDeque<(PersistId, NodeId)>,
+    pub(super) writing: VecDeque<(PersistId, NodeId)>,
     /// When to tell senders what was read.
     tell_at: Option<Time>,
     /// The nodes that were dialled for direct messages, and when to end the links with them.
@@ -118,7 +120,7 @@ impl Node {
         Ok((receipt, self.mail.outbox.push(now.mono, to, mail)))
     }
 
-    fn mail_receipt(
+    pub(super) fn mail_receipt(
         &self,
         now: Now,
         to: &NodeId,
@@ -200,12 +202,13 @@ impl Node {
     fn end_mail_links(&mut self, now: Now, sink: &mut impl Sink) {
         let due = self.mail.dialled.iter().filter(|(_, at)| **at <= now.mono);
         for node in due.map(|(node, _)| *node).collect::<Vec<_>>() {
-            if self.mail.outbox.waits_for(&node) {
+            let link = self.linked_peer(&node).and_then(|peer| self.links.get(peer));
+            let is_used = link.is_some_and(|link| link.used_until > now.mono);
+            if is_used || self.mail.outbox.waits_for(&node) {
                 self.mail.dialled.insert(node, now.mono + LINGER);
                 continue;
             }
             self.mail.dialled.remove(&node);
-            let link = self.linked_peer(&node).and_then(|peer| self.links.get(peer));
             if let Some(link) = link.filter(|link| !link.chosen()) {
                 self.end_link(link.peer, Close::Rotated, sink);
             }
@@ -239,10 +242,7 @@ impl Node {
         let wall = self.mesh_time(now);
         let incarnation = self.writer_incarnation();
         let Mailbox { inbox, last_id, .. } = &mut self.mail;
-        let next = || {
-            *last_id = last_id.next(incarnation);
-            *last_id
-        };
+        let next = reading::places(last_id, incarnation);
         match inbox.take(wall, sender, batch, next) {
             Taken::Write(on_disk) => {
                 let id = self.persist(Vec::new(), to_store(on_disk), sink);
@@ -261,6 +261,7 @@ impl Node {
         is_stored: bool,
         sink: &mut impl Sink,
     ) {
+        self.mail.reading.persisted(id, is_stored);
         while self.mail.writing.front().is_some_and(|(first, _)| *first <= id)
             && let Some((_, sender)) = self.mail.writing.pop_front()
         {
@@ -329,23 +330,10 @@ impl Node {
         }
     }
 
-    pub(super) fn on_read(
-        &mut self,
-        now: Now,
-        id: WriteId,
-        agent: &str,
-        up_to: MailId,
-        sink: &mut impl Sink,
-    ) {
-        let me = self.id();
-        let receipt = match self.mail_receipt(now, &me, None) {
-            Ok(receipt) => receipt,
-            Err(why) => return sink.done(id, Err(why)),
-        };
-        let removed = self.mail.inbox.remove(agent, up_to);
+    /// Tells the senders soon what was read.
+    pub(super) fn tell_soon(&mut self, now: Now) {
         let soon = now.mono + COLLECT;
         self.mail.tell_at = Some(self.mail.tell_at.map_or(soon, |at| at.min(soon)));
-        self.persist(vec![(id, receipt)], to_store(removed), sink);
     }
 
     pub(super) fn store_mail(&mut self, on_disk: Vec<OnDisk>, sink: &mut impl Sink) {
@@ -365,6 +353,6 @@ impl Node {
     }
 }
 
-fn to_store(on_disk: Vec<OnDisk>) -> Vec<Stored> {
+pub(super) fn to_store(on_disk: Vec<OnDisk>) -> Vec<Stored> {
     on_disk.into_iter().map(|(key, bytes)| Stored { key, bytes }).collect()
 }

@@ -29,6 +29,7 @@ mod mail;
 mod phase;
 mod presence;
 mod publisher;
+mod reading;
 mod recovery;
 mod regional;
 mod requests;
@@ -274,7 +275,9 @@ impl Node {
                 self.on_request(now, (id, scope, agent.into()), request, sink);
             }
             Input::Send(id, draft) => self.on_send(now, id, draft, sink),
-            Input::Read(id, agent, up_to) => self.on_read(now, id, agent, up_to, sink),
+            Input::Read(id, agent, up_to) => {
+                self.remove_mail(now, id, agent, &(Default::default()..=up_to), sink);
+            }
             Input::Persisted(id, result) => {
                 self.on_persisted(now, id, &result, sink);
                 self.mail_persisted(now, id, result.is_ok(), sink);

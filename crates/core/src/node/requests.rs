@@ -9,6 +9,7 @@ use crate::frame::{Kind, RecordHead, Slot};
 use crate::identity::PeerIx;
 use crate::messages::sink::Caller;
 use crate::messages::{Call, Lane, Message, Sink};
+use crate::security::tokens_for;
 use crate::time::Hlc;
 
 /// A link is not replaced for this long after this node sent a request over it. Answers do not
@@ -34,6 +35,21 @@ impl Node {
         }
         let lane = if is_long { Lane::Bulk } else { Lane::Control };
         sink.send(&[peer], lane, &Message::Call(call));
+    }
+
+    /// Keeps the link with `node` from being replaced for a minute.
+    pub fn keep_link(&mut self, now: Now, node: &NodeId) {
+        if let Some(link) = self.registry.by_id(node).and_then(|peer| self.links.get_mut(peer)) {
+            link.used_until = now.mono + IN_USE;
+        }
+    }
+
+    /// For how long a request or an answer of `len` bytes uses up the rate that a peer with the
+    /// same settings allows this node.
+    #[must_use]
+    pub fn price_of_call(&self, len: usize) -> Duration {
+        let rate = self.settings.rate_limit_per_peer * CALLS_A_TOKEN;
+        tokens_for(len * CALLS_A_TOKEN as usize, rate)
     }
 
     pub(super) fn charge_call(&mut self, now: Now, peer: PeerIx, call: &Call) {

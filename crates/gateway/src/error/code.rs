@@ -63,7 +63,7 @@ codes! {
     CONFLICT {
         /// Something exists already, or is in a state that does not allow this.
         Conflict = "conflict",
-        /// Several nodes have this name.
+        /// Several nodes or agents have this name.
         Ambiguous = "ambiguous",
         /// Somebody else holds the claim.
         Taken = "taken",
@@ -105,6 +105,10 @@ codes! {
         Output = "output",
         /// The node is not a member, or its writes or claims fail.
         NotReady = "not_ready",
+        /// Nobody can answer the question. The field `cause` says why.
+        Unanswerable = "unanswerable",
+        /// Nobody waits for the answer any more.
+        TooLate = "too_late",
     }
     PAYLOAD_TOO_LARGE {
         /// The request or its answer is too large.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use knhk_mesh::{AgentError, AgentState, AggregateError, Filter, FoundAgent, Mesh};
+use knhk_mesh::{AgentError, AgentState, AggregateError, Filter, FindError, FoundAgent, Mesh};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -80,6 +80,43 @@ async fn find_agents(wanted: FindAgents, Call { node, .. }: Call) -> Result<Foun
         Agent { address, node: node.to_string(), region, skills, state, note }
     });
     Ok(Found { total, agents: agents.collect(), asked, unanswered, took_us })
+}
+
+/// Where an agent is.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Located {
+    /// Where to send messages: `name@node`.
+    pub address: String,
+    /// The id of its node.
+    pub node: String,
+    /// Its state; null if it is not attached, but reads its inbox.
+    #[schemars(with = "Option<StateName>")]
+    pub state: Option<AgentState>,
+}
+
+operation! {
+    /// Finds the one agent with this name, or that at `agent@node`.
+    GetAgent {
+        route: get("/v1/agents/{name}"),
+        path: { name: String = super::mail::address_schema() },
+        answer: Located,
+        errors: [Ambiguous],
+        handler: get_agent,
+    }
+}
+
+async fn get_agent(GetAgent { name }: GetAgent, call: Call) -> Result<Located, Error> {
+    let (found, state) = call.node.find_agent(&name).await.map_err(|error| match error {
+        FindError::UnknownAddress(_) => {
+            let message = format!("no agent is called {name:?}");
+            Error::with_code(Code::NotFound, message, "see `knhk-mesh agents`")
+        }
+        error => error.into(),
+    })?;
+    let node = found.node.to_string();
+    let label = call.node.names().await?.remove(&found.node).unwrap_or_else(|| node.clone());
+    Ok(Located { address: format!("{}@{label}", found.agent), node, state })
 }
 
 impl JsonBody for Attach {}

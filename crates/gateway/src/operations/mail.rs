@@ -1,12 +1,11 @@
 //! Direct messages. `POST /v1/mail/{address}` sends one, and `GET /v1/mail` tells what became of
 //! the last ones. `GET /v1/inbox` returns the unread ones, and `DELETE /v1/inbox/{id}` removes them
-//! up to this one, so that a client that fails in between gets them again.
+//! up to this one or only this one, so that a client that fails in between gets them again.
 
 use std::collections::BTreeMap;
 
 use hyper::body::Bytes;
-use knhk_mesh::identity::NodeId;
-use knhk_mesh::{DirectMessage, MailId, SendError, Sent};
+use knhk_mesh::{DirectMessage, MailId, Mesh, SendError, Sent};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -14,6 +13,10 @@ use serde_json::{Value, json};
 use crate::error::{Code, Error};
 use crate::operation::{Call, operation};
 use crate::types::{Data, NAME};
+
+/// For how many other agents a request that waits is told of messages. Thousands of agents may
+/// wait, and each answer would name them all.
+const MOST_OTHERS: usize = 128;
 
 /// The answer to a message that was sent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -75,6 +78,41 @@ pub struct Letter {
     pub at_ms: u64,
 }
 
+/// An unread message or question.
+// Programs may build a `Letter` from its fields, so later fields stand beside it.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Letter")]
+#[non_exhaustive]
+pub struct WholeLetter {
+    /// What every letter has.
+    #[serde(flatten)]
+    pub letter: Letter,
+    /// Present if it is a question: until when its sender waits, in milliseconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub answer_by_ms: Option<u64>,
+}
+
+impl WholeLetter {
+    pub(super) fn new(node: &Mesh, message: DirectMessage, sender_name: Option<String>) -> Self {
+        let answer_by_ms = node.answer_by(message.id).map(|time| time.0);
+        WholeLetter { letter: letter(message, sender_name), answer_by_ms }
+    }
+}
+
+/// The oldest unread messages and questions.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Unread")]
+#[non_exhaustive]
+pub struct WholeUnread {
+    /// The messages.
+    pub messages: Vec<WholeLetter>,
+    /// How many there are besides.
+    pub left: usize,
+    /// How many messages wait for each other agent of the node. Those to the node itself are
+    /// under an empty name.
+    pub others: BTreeMap<String, usize>,
+}
+
 /// The oldest unread messages.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Unread {
@@ -101,13 +139,31 @@ fn named(agent: String) -> Option<String> {
     Some(agent).filter(|agent| !agent.is_empty())
 }
 
-fn address_schema() -> Value {
+pub(super) fn address_schema() -> Value {
     let pattern = format!("^({}@)?[^@]*$", NAME.trim_matches(['^', '$']));
     json!({ "pattern": pattern, "examples": ["reviewer@ada"] })
 }
 
+pub(super) fn id_schema() -> Value {
+    json!({ "pattern": "^[0-9]+-[0-9]+$" })
+}
+
+pub(super) fn parse_id(id: &str) -> Result<MailId, Error> {
+    id.parse().map_err(|_| {
+        let help = "use the id of a message in the inbox";
+        Error::with_code(Code::NotFound, format!("{id:?} is not a message id"), help)
+    })
+}
+
+pub(super) async fn not_sent(node: &Mesh, error: SendError) -> Error {
+    match error {
+        SendError::Node(error) => super::life::not_found(node, error).await,
+        error => error.into(),
+    }
+}
+
 operation! {
-    /// Sends the body to a node, or to `agent@node`.
+    /// Sends the body to a node, to an agent, or to `agent@node`.
     SendMail {
         route: post("/v1/mail/{address}").by_agent(),
         path: { address: String = address_schema() },
@@ -119,11 +175,12 @@ operation! {
 }
 
 async fn send(SendMail { address, content }: SendMail, call: Call) -> Result<WholeQueued, Error> {
-    let id = match call.node.send(&address, content).await {
-        Err(SendError::Node(error)) => return Err(super::life::not_found(&call.node, error).await),
-        sent => sent?,
+    let to = match call.node.resolve(&address).await {
+        Ok(to) => to,
+        Err(error) => return Err(not_sent(&call.node, error).await),
     };
-    let unknown = call.host.seen.check(&call.node, &address).await;
+    let id = call.node.send_to(&to, content).await?;
+    let unknown = call.host.seen.check(&call.node, &address, &to).await;
     let (warning, nearest) = unknown.map(|it| (it.warning, it.nearest)).unzip();
     let queued = Queued { id: id.to_string() };
     Ok(WholeQueued { queued, warning, nearest: nearest.flatten() })
@@ -160,14 +217,16 @@ operation! {
         query: {
             /// Whether to wait until there is one.
             wait: bool,
+            /// Whether to leave `others` empty, which is faster if many agents have messages.
+            alone: bool,
         },
-        answer: Unread,
+        answer: WholeUnread,
         errors: [Busy],
         handler: get_inbox,
     }
 }
 
-async fn get_inbox(GetInbox { wait }: GetInbox, call: Call) -> Result<Unread, Error> {
+async fn get_inbox(GetInbox { wait, alone }: GetInbox, call: Call) -> Result<WholeUnread, Error> {
     if wait {
         let _place = call.served.place_for_events()?;
         tokio::time::timeout(call.headers.patience(), call.node.until_unread())
@@ -177,17 +236,25 @@ async fn get_inbox(GetInbox { wait }: GetInbox, call: Call) -> Result<Unread, Er
     let (messages, left) = call.node.unread().await?;
     messages.iter().for_each(|one| call.host.seen.add(one.sender, &one.sender_agent));
     let names = if messages.is_empty() { BTreeMap::new() } else { call.node.names().await? };
-    let messages = messages.into_iter().map(|message| letter(message, &names)).collect();
-    let mut others = call.node.unread_by_agent().await?;
+    let whole = |message: DirectMessage| {
+        let name = names.get(&message.sender).cloned();
+        WholeLetter::new(&call.node, message, name)
+    };
+    let messages = messages.into_iter().map(whole).collect();
+    let mut others = match (alone, wait) {
+        (true, _) => BTreeMap::new(),
+        (_, true) => call.node.unread_of_first(MOST_OTHERS).await?,
+        _ => call.node.unread_by_agent().await?,
+    };
     others.remove(call.agent.as_deref().unwrap_or_default());
-    Ok(Unread { messages, left, others })
+    Ok(WholeUnread { messages, left, others })
 }
 
-fn letter(message: DirectMessage, names: &BTreeMap<NodeId, String>) -> Letter {
+pub(super) fn letter(message: DirectMessage, sender_name: Option<String>) -> Letter {
     Letter {
         id: message.id.to_string(),
         sender: message.sender.to_string(),
-        sender_name: names.get(&message.sender).cloned(),
+        sender_name,
         sender_agent: named(message.sender_agent),
         agent: named(message.agent),
         message: message.payload[..].into(),
@@ -199,18 +266,19 @@ operation! {
     /// Removes the messages up to this one from the inbox.
     RemoveRead {
         route: delete("/v1/inbox/{id}").by_agent(),
-        path: { id: String = json!({ "pattern": "^[0-9]+-[0-9]+$" }) },
+        path: { id: String = id_schema() },
+        query: {
+            /// Whether to remove only this message, and no earlier ones.
+            only: bool,
+        },
         answer: (),
         errors: [; Code::OF_WRITES],
         handler: remove_read,
     }
 }
 
-async fn remove_read(RemoveRead { id }: RemoveRead, call: Call) -> Result<(), Error> {
-    let id: MailId = id.parse().map_err(|_| {
-        let help = "use the id of a message in the inbox";
-        Error::with_code(Code::NotFound, format!("{id:?} is not a message id"), help)
-    })?;
-    call.node.remove_read(id).await?;
+async fn remove_read(RemoveRead { id, only }: RemoveRead, call: Call) -> Result<(), Error> {
+    let id = parse_id(&id)?;
+    if only { call.node.remove_message(id).await } else { call.node.remove_read(id).await }?;
     Ok(())
 }

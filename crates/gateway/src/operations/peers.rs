@@ -191,6 +191,15 @@ impl From<FindError> for Error {
         let help = "list the nodes with `knhk-mesh peers`";
         match error {
             FindError::Ambiguous { .. } => Error::with_code(Code::Ambiguous, error, help),
+            FindError::AmbiguousAgent { ref addresses, .. } => {
+                let details = serde_json::json!({ "addresses": addresses });
+                Error::with_code(Code::Ambiguous, error, "see `knhk-mesh agents`").with(&details)
+            }
+            FindError::UnknownAddress(_) => {
+                let help = "list the nodes with `knhk-mesh peers`, and the agents with `knhk-mesh \
+                            agents`; a message to AGENT@NODE waits for an agent that starts later";
+                Error::with_code(Code::NotFound, error, help)
+            }
             FindError::Stopped(stopped) => stopped.into(),
             _ => Error::with_code(Code::NotFound, error, help),
         }

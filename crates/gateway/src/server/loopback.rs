@@ -17,6 +17,8 @@ use tokio::time::timeout;
 
 use super::http;
 use crate::error::{Code, Error, MAX_BODY};
+use crate::operation::Operation;
+use crate::operations::Ask;
 use crate::state::Served;
 use crate::types::Access;
 
@@ -69,6 +71,9 @@ async fn guard(State(access): State<Arc<Access>>, request: Request, next: Next) 
     let allowed = access.check(&request);
     let (parts, body) = request.into_parts();
     let limit = http::headers(&parts, false).patience().saturating_add(ANSWER_WITHIN);
+    // A question has a time limit of its own.
+    let is_question = Ask::ROUTE.matches(parts.uri.path());
+    let limit = if is_question { Duration::MAX } else { limit };
     // The body is always read. Otherwise TCP resets the connection, and the answer can get lost.
     let answer = if let Err(refusal) = allowed {
         let mut body = Limited::new(body, MAX_BODY);

@@ -4,12 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use knhk_mesh::{AgentError, AgentState, Attached, Mesh};
+use knhk_mesh::identity::NodeId;
+use knhk_mesh::{AgentError, AgentState, Attached, Mesh, Stopped};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::seen::Seen;
 use crate::types::Attach;
+
+/// How long the names of the nodes are used for letters before the node is asked again.
+const KEEP_NAMES: Duration = Duration::from_secs(1);
+
+type Names = BTreeMap<NodeId, String>;
 
 /// A node and the agents that clients attached to it. The node limits their number.
 #[derive(Debug)]
@@ -17,6 +23,7 @@ pub(crate) struct Host {
     pub(crate) node: Mesh,
     pub(crate) seen: Seen,
     agents: Mutex<BTreeMap<String, Entry>>,
+    names: Mutex<Option<(Instant, Names)>>,
 }
 
 #[derive(Debug)]
@@ -32,7 +39,21 @@ struct Entry {
 
 impl Host {
     pub(crate) fn new(node: Mesh) -> Arc<Self> {
-        Arc::new(Host { node, seen: Seen::default(), agents: Mutex::default() })
+        let (seen, agents, names) = Default::default();
+        Arc::new(Host { node, seen, agents, names })
+    }
+
+    /// What to call `node`.
+    pub(crate) async fn name_of(&self, node: NodeId) -> Result<Option<String>, Stopped> {
+        let kept = || self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_new = |(at, _): &&(Instant, Names)| at.elapsed() < KEEP_NAMES;
+        if let Some(name) = kept().as_ref().filter(is_new).and_then(|(_, all)| all.get(&node)) {
+            return Ok(Some(name.clone()));
+        }
+        let names = self.node.names().await?;
+        let name = names.get(&node).cloned();
+        *kept() = Some((Instant::now(), names));
+        Ok(name)
     }
 
     fn agents(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {

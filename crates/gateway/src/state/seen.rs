@@ -4,19 +4,31 @@
 //! An agent has been seen if it was attached, made a request here, sent mail here, or read mail
 //! from here.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use knhk_mesh::identity::NodeId;
-use knhk_mesh::{MailState, Mesh};
+use knhk_mesh::{Address, MailState, Mesh};
+use tokio::time::Instant;
 
 /// The most agents that are remembered. With more, the memory starts again.
-const MAX_SEEN: usize = 16_384;
+const MAX_SEEN: usize = 65_536;
+/// The most addresses whose check is remembered, and for how long. A check looks at every agent of
+/// the receiver's node, which is too much for each message.
+const MAX_CHECKED: usize = 1_024;
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+type Checked = BTreeMap<String, (Instant, Option<Unknown>)>;
 
 #[derive(Debug, Default)]
-pub(crate) struct Seen(Mutex<BTreeSet<(NodeId, String)>>);
+pub(crate) struct Seen {
+    all: Mutex<BTreeSet<(NodeId, String)>>,
+    checked: Mutex<Checked>,
+}
 
 /// An address at which no agent was seen.
+#[derive(Clone, Debug)]
 pub(crate) struct Unknown {
     pub(crate) warning: String,
     pub(crate) nearest: Option<String>,
@@ -24,7 +36,7 @@ pub(crate) struct Unknown {
 
 impl Seen {
     fn all(&self) -> MutexGuard<'_, BTreeSet<(NodeId, String)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn add(&self, node: NodeId, agent: &str) {
@@ -35,11 +47,29 @@ impl Seen {
         all.insert((node, agent.into()));
     }
 
-    /// `None` if `mesh` has seen the agent at `address`, or cannot tell.
-    pub(crate) async fn check(&self, mesh: &Mesh, address: &str) -> Option<Unknown> {
+    /// `None` if `mesh` has seen the agent at `address`, which means `to`, or cannot tell.
+    pub(crate) async fn check(&self, mesh: &Mesh, address: &str, to: &Address) -> Option<Unknown> {
         let (agent, name) = address.rsplit_once('@')?;
-        let node = mesh.find_node(name).await.ok()?;
-        if self.all().contains(&(node, agent.into())) {
+        if name.starts_with("nearest:") || self.all().contains(&(to.node, agent.into())) {
+            return None;
+        }
+        let checked = || self.checked.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, it)) = checked().get(address).filter(|it| it.0.elapsed() < CHECK_EVERY) {
+            return it.clone();
+        }
+        let unknown = self.look(mesh, agent, to.node, name).await;
+        let mut checked = checked();
+        if checked.len() >= MAX_CHECKED {
+            checked.clear();
+        }
+        checked.insert(address.into(), (Instant::now(), unknown.clone()));
+        unknown
+    }
+
+    async fn look(&self, mesh: &Mesh, agent: &str, node: NodeId, name: &str) -> Option<Unknown> {
+        // A single agent costs less to find than the list of all.
+        if mesh.find_agent(&format!("{agent}@{node}")).await.is_ok() {
+            self.add(node, agent);
             return None;
         }
         let mut there = mesh.agent_names(node).await.ok()??;

@@ -7,6 +7,7 @@
 
 mod find;
 mod known;
+mod locate;
 mod table;
 
 use std::mem::take;
@@ -23,14 +24,14 @@ use tokio::time::{Instant, sleep};
 use crate::dropped::Dropped;
 use crate::node_task::NodeHandle;
 use crate::protocol::{Agent, Answer, Filter, Request};
-use table::Table;
 
 pub(crate) use find::find;
 pub use find::{Found, FoundAgent};
 pub(crate) use known::names_at;
+pub(crate) use locate::{Located, Place, Search};
 #[cfg(test)]
 pub(crate) use table::index_of;
-pub(crate) use table::read_index;
+pub(crate) use table::{Table, read_index};
 
 const MAX_SKILLS_OF_AGENT: usize = 16;
 pub(crate) const MAX_NOTE: usize = 256;
@@ -97,6 +98,7 @@ pub enum AgentError {
 pub(crate) struct Agents {
     table: Mutex<Table>,
     changed: Notify,
+    located: Mutex<locate::Remembered>,
     /// Held while a question of another node is answered.
     answering: tokio::sync::Mutex<()>,
 }

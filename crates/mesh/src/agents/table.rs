@@ -149,10 +149,17 @@ impl Table {
         note: &str,
     ) -> Result<(), AgentError> {
         let entry = self.attached(name)?;
-        entry.state = state;
-        entry.note = note.into();
-        self.index_changed = true;
+        // Most calls only renew an agent, and making the index takes a look at every agent.
+        if entry.state != state || *entry.note != *note {
+            entry.state = state;
+            entry.note = note.into();
+            self.index_changed = true;
+        }
         Ok(())
+    }
+
+    pub(super) fn state(&self, name: &str) -> Option<AgentState> {
+        self.agents.get(name).map(|entry| entry.state)
     }
 
     pub(crate) fn report(

@@ -1,6 +1,7 @@
 //! Attaching agents, finding them, and adding up their numbers.
 
 use std::ops::Deref;
+use std::sync::Arc;
 
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::summary::Aggregate;
@@ -8,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::Mesh;
 use crate::agents::{
-    AgentError, Found, MAX_NOTE, check_most, check_name, find, names_at, totals_of,
+    AgentError, Found, MAX_NOTE, Table, check_most, check_name, find, names_at, totals_of,
 };
 use crate::error::Stopped;
 use crate::protocol::{Agent, AgentState, Filter};
@@ -51,7 +52,10 @@ impl Deref for Attached {
 
 impl Drop for Attached {
     fn drop(&mut self) {
-        self.inner.agents.change(|table| table.detach(&self.agent));
+        self.inner.agents.change(|table| {
+            table.detach(&self.agent);
+            self.tell_post(&self.agent, None);
+        });
     }
 }
 
@@ -81,7 +85,10 @@ impl Mesh {
     /// ```
     pub fn attach(&self, agent: Agent) -> Result<Attached, AgentError> {
         agent.check()?;
-        let agent = self.inner.agents.change(|table| table.attach(agent))?;
+        let state = Some(agent.state);
+        let attach =
+            |table: &mut Table| table.attach(agent).inspect(|it| self.tell_post(it, state));
+        let agent = self.inner.agents.change(attach)?;
         Ok(Attached(Mesh { agent, ..self.clone() }))
     }
 
@@ -91,7 +98,16 @@ impl Mesh {
     /// Fails if the note is too long, or if the handle is not that of an attached agent.
     pub fn set_state(&self, state: AgentState, note: &str) -> Result<(), AgentError> {
         check_most(note.len(), MAX_NOTE, "bytes in a note")?;
-        self.inner.agents.change(|table| table.set_state(&self.agent, state, note))
+        self.inner.agents.change(|table| {
+            table.set_state(&self.agent, state, note)?;
+            self.tell_post(&self.agent, Some(state));
+            Ok(())
+        })
+    }
+
+    /// The table has to be locked, so that both see the changes in the same order.
+    fn tell_post(&self, agent: &Arc<str>, state: Option<AgentState>) {
+        self.change_post(|post| post.set_state(agent, state));
     }
 
     /// Replaces the number that the handle's agent, or the node itself, contributes to `key` in

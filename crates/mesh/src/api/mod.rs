@@ -8,11 +8,13 @@
 //!   Mesh ──set, get, watch ...──> queue (1,024) ──> node task ──> reply
 //! ```
 
+pub(crate) mod address;
 mod admission;
 pub(crate) mod agents;
 mod backup;
 mod claims;
 pub(crate) mod health;
+pub(crate) mod inbox;
 mod leaders;
 pub(crate) mod life;
 pub(crate) mod mail;
@@ -21,6 +23,7 @@ mod members;
 pub(crate) mod network;
 pub(crate) mod options;
 pub mod peer_registry;
+pub(crate) mod questions;
 pub(crate) mod retire;
 mod topics;
 pub(crate) mod update;

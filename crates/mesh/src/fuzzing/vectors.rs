@@ -22,6 +22,7 @@ use crate::protocol::{
     Import, Lease, Name, NodeKey, Outcome, Parting, Query, Request, Rpc, Seat, SeatState, Types,
     encode,
 };
+use crate::protocol::{ForPost, Question, Standing, Unanswerable};
 
 type Samples = Vec<(&'static str, Vec<u8>)>;
 
@@ -106,6 +107,13 @@ fn agents() -> Vec<Agent> {
 
 fn requests() -> Samples {
     let query = |query| encode(&Request::Leader("eu".into(), query));
+    let post = |request| {
+        let bytes = encode(&Request::Post(request));
+        assert!(Request::is_for_post(&bytes));
+        bytes
+    };
+    let (from_agent, to_agent) = ("adam".into(), "eve".into());
+    let question = Question { from_agent, to_agent, within_ms: 30_000, payload: vec![1, 2] };
     let rpc = |rpc| encode(&Request::Voter(8, Box::new(rpc)));
     let append = AppendEntriesRequest {
         vote: vote(),
@@ -142,6 +150,9 @@ fn requests() -> Samples {
         ("stop", encode(&Request::Stop { region: "eu".into(), for_good: true })),
         ("campaign", rpc(Rpc::Campaign(vote()))),
         ("holdings", encode(&Request::Holdings)),
+        ("question", post(ForPost::Question(question))),
+        ("withdraw", post(ForPost::Withdraw(300))),
+        ("standing", post(ForPost::Standing("eve".into()))),
     ]
 }
 
@@ -193,7 +204,22 @@ fn answers() -> Samples {
         ("no_successor", Answer::Parting(Parting::NoSuccessor)),
         ("holdings", Answer::Holdings([([1; 32], 5), ([2; 32], 6)])),
     ];
-    all.map(|(name, answer)| (name, encode(&answer))).into()
+    all.into_iter().chain(answers_of_post()).map(|(name, answer)| (name, encode(&answer))).collect()
+}
+
+fn answers_of_post() -> [(&'static str, Answer); 9] {
+    let refused = |cause| Answer::Reply(Err(cause));
+    [
+        ("reply", Answer::Reply(Ok(vec![1, 2]))),
+        ("no_reader", refused(Unanswerable::NoReader)),
+        ("asleep", refused(Unanswerable::Asleep)),
+        ("detached", refused(Unanswerable::Detached)),
+        ("full", refused(Unanswerable::Full)),
+        ("node_stopped", refused(Unanswerable::NodeStopped)),
+        ("attached", Answer::Standing(Some(Standing::Attached(AgentState::Working)))),
+        ("reading", Answer::Standing(Some(Standing::Reading))),
+        ("no_standing", Answer::Standing(None)),
+    ]
 }
 
 fn entries() -> Samples {

@@ -15,7 +15,6 @@ use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::mail::{Draft, MailId};
 use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::Node;
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::parcel;
@@ -26,7 +25,7 @@ const TO_OPEN: &str = "knhk-mesh.parcel";
 /// Parcels wait while the outbox holds this many bytes, so that they leave room for the node's own
 /// messages.
 const MOST_QUEUED: usize = 8 << 20;
-/// The least time between two searches of the inbox, and between two tries.
+/// The time between two tries.
 const PAUSE: Duration = Duration::from_millis(200);
 /// How long parcels that may be of no use hold up the others, all of them together.
 const IN_DOUBT_FOR: Duration = Duration::from_secs(30);
@@ -59,14 +58,13 @@ pub(crate) async fn run(handle: NodeHandle) -> Option<()> {
 
 /// Handles the parcels for `agent` in order. Each leaves the inbox when its next place has it.
 async fn serve(handle: &NodeHandle, agent: &'static str) -> Option<()> {
-    let mail: Arc<Notify> = handle.with_node(|task| Arc::clone(&task.effects.mail)).await?;
+    let mail = handle.with_node(move |task| task.effects.post.lock().bell(agent)).await?;
     let mut doubts_since = None;
     loop {
         let arrived = mail.notified();
         let Some(parcel) = handle.with_node(move |task| first(task.node, agent)).await? else {
             doubts_since = None;
             arrived.await;
-            sleep(PAUSE).await;
             continue;
         };
         loop {

@@ -4,6 +4,6 @@ mod names;
 mod presence;
 
 pub use names::FindError;
-pub(crate) use names::{all_labels, find, labels, members};
+pub(crate) use names::{MOST_LISTED, all_labels, find, labels, members};
 pub use presence::{MemberStatus, Presence};
 pub(crate) use presence::{member_states, presence};

@@ -16,7 +16,7 @@ const LEAST_OF_ID: usize = 4;
 /// A text of this length may be the start of an id although a node has it as its name.
 const LIKELY_ID: usize = 8;
 /// How many nodes an error lists.
-const MOST_LISTED: usize = 10;
+pub(crate) const MOST_LISTED: usize = 10;
 
 /// A node and its own name.
 pub(crate) type Named = (NodeId, String);
@@ -35,6 +35,17 @@ pub enum FindError {
         text: String,
         /// What tells the nodes apart; at most ten of them.
         nodes: Vec<String>,
+    },
+    /// No node has this name, and no agent.
+    #[error("no node or agent is called {0:?}")]
+    UnknownAddress(String),
+    /// Agents at several nodes have this name.
+    #[error("the agent {text:?} can be {}: use one of these", addresses.join(" or "))]
+    AmbiguousAgent {
+        /// The name.
+        text: String,
+        /// Their addresses; at most ten of them.
+        addresses: Vec<String>,
     },
     /// The node stopped.
     #[error(transparent)]

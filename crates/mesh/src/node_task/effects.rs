@@ -21,6 +21,8 @@ use tokio::sync::{Notify, oneshot};
 use super::arrivals::Arrivals;
 use super::dialler::Dialler;
 use super::observer::{Observer, Services};
+use super::post::Post;
+use super::questions::Questions;
 use super::requests::Requests;
 use super::topics::Subscribers;
 use super::watch::Watchers;
@@ -38,8 +40,8 @@ pub(crate) struct Effects {
     pub(crate) watchers: Watchers,
     pub(crate) subscribers: Subscribers,
     pub(crate) arrivals: Arrivals,
-    /// Wakes those who wait for direct messages.
-    pub(crate) mail: Arc<Notify>,
+    pub(crate) post: Arc<Post>,
+    pub(super) questions: Questions,
     /// Wakes the task that reads the announcements of leaders.
     pub(crate) announced: Arc<Notify>,
     /// The node is about to leave, so it takes nothing that it would have to hand over.
@@ -84,7 +86,8 @@ impl Effects {
             watchers: Watchers::default(),
             subscribers: Subscribers::default(),
             arrivals: Arrivals::default(),
-            mail: Arc::default(),
+            post: Arc::default(),
+            questions: Questions::default(),
             announced: Arc::default(),
             requests,
             dialler,
@@ -226,12 +229,10 @@ impl Sink for Effects {
         self.subscribers.deliver(scope, delivery);
     }
 
-    fn mail(&mut self) {
-        self.mail.notify_waiters();
-    }
-
     fn call(&mut self, from: Caller, call: &Call) {
-        self.requests.receive(from, call);
+        if !self.questions.receive(from.node, call) {
+            self.requests.receive(from, call);
+        }
     }
 
     fn group_announced(&mut self) {

@@ -1,5 +1,6 @@
 //! How everything outside the node task reaches it: commands, and requests to other nodes.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,8 +40,12 @@ pub(crate) enum Command {
     Many(Vec<Command>),
     /// Sends a direct message.
     Send { draft: Draft, reply: oneshot::Sender<Result<Receipt, WriteError>> },
-    /// Removes the direct messages for an agent up to a place in the inbox.
-    Read { agent: Arc<str>, up_to: MailId, reply: oneshot::Sender<Result<Receipt, WriteError>> },
+    /// Removes the direct messages and questions for an agent at these places of the inbox.
+    Read {
+        agent: Arc<str>,
+        places: RangeInclusive<MailId>,
+        reply: oneshot::Sender<Result<Receipt, WriteError>>,
+    },
     /// Sends a request to a node, which may be this one.
     Request { to: NodeId, body: Bytes, reply: oneshot::Sender<Bytes> },
     /// Answers a request.
@@ -50,6 +55,8 @@ pub(crate) enum Command {
     /// Runs a function with access to the node, as soon as the state shows everything that was
     /// acknowledged before. The function sends its result itself.
     Run(Function),
+    /// Runs a function without waiting for the state.
+    RunNow(Function),
     /// Ends the task.
     Stop { farewell: Farewell, reply: oneshot::Sender<()> },
 }
@@ -112,14 +119,23 @@ impl NodeHandle {
         self.call(|reply| Command::Run(Box::new(|task| drop(reply.send(function(task)))))).await
     }
 
+    /// Does the same for a function that reads no records, and so need not wait for any.
+    pub(crate) async fn at_once<R: Send + 'static>(
+        &self,
+        function: impl FnOnce(&mut TaskContext<'_>) -> R + Send + 'static,
+    ) -> Option<R> {
+        // The caller may have stopped waiting.
+        self.call(|reply| Command::RunNow(Box::new(|task| drop(reply.send(function(task)))))).await
+    }
+
     /// Queues a direct message, and waits until it is on disk.
     pub(crate) async fn send_mail(&self, draft: Draft) -> Result<Receipt, WriteError> {
         self.call(|reply| Command::Send { draft, reply }).await.ok_or(WriteError::Stopped)?
     }
 
-    /// Removes the direct messages of `agent` up to this one, without waiting for the disk.
-    pub(crate) async fn remove_mail(&self, agent: Arc<str>, up_to: MailId) -> Option<()> {
-        self.send(Command::Read { agent, up_to, reply: oneshot::channel().0 }).await
+    /// Removes one direct message of `agent`, without waiting for the disk.
+    pub(crate) async fn remove_mail(&self, agent: Arc<str>, place: MailId) -> Option<()> {
+        self.send(Command::Read { agent, places: place..=place, reply: oneshot::channel().0 }).await
     }
 
     /// Sends a request to a node, which may be this one. Also returns `None` if no answer that this

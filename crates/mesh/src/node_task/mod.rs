@@ -20,6 +20,8 @@ mod handle;
 mod intake;
 pub mod observer;
 mod peer_cache;
+pub(crate) mod post;
+pub(crate) mod questions;
 mod requests;
 pub(crate) mod seeds;
 pub(crate) mod topics;
@@ -35,9 +37,9 @@ use std::time::Duration;
 
 use knhk_mesh_core::crdt::store::EntryIx;
 use knhk_mesh_core::error::WriteError;
-use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::identity::{NodeId, PeerIx, Scope};
 use knhk_mesh_core::messages::sink::Caller;
-use knhk_mesh_core::messages::{Call, Close, Input};
+use knhk_mesh_core::messages::{Call, Close, Input, Sink};
 use knhk_mesh_core::node::{Contacts, Mark, Node, Phase};
 use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_core::time::Now;
@@ -114,6 +116,7 @@ impl NodeTask {
     /// Runs until a handle stops the node or the last handle is dropped.
     pub(crate) async fn run(mut self) {
         let end = self.handle_inputs().await;
+        self.context().end_questions();
         let mut grace = Duration::ZERO;
         if matches!(end, End::Stopped(_)) {
             self.flush().await;
@@ -182,6 +185,7 @@ impl NodeTask {
             self.check_addresses();
             self.fire_timers();
             self.run_functions();
+            self.context().serve_post();
             self.show_observer();
             let deadline = self.next_timer();
             if timer.deadline() != deadline {
@@ -215,7 +219,7 @@ impl NodeTask {
     fn next_timer(&self) -> Instant {
         let dial = self.effects.dialler.next_due();
         let node = self.clock.instant(self.node.next_timeout());
-        dial.map_or(node, |dial| dial.min(node))
+        dial.into_iter().chain(self.effects.questions.next_due).fold(node, Instant::min)
     }
 
     /// If the addresses of this machine changed or it slept, announces them and dials again.
@@ -250,7 +254,7 @@ impl NodeTask {
             Event::Up(link) => {
                 let node = link.node();
                 if let Some(old) = self.effects.links.remove_node(&node) {
-                    self.input(Input::LinkDown(old));
+                    self.link_down(old);
                 }
                 let dialled = link.dialled();
                 self.effects.dialler.link_up(&link);
@@ -271,7 +275,7 @@ impl NodeTask {
                 self.effects.dialler.link_down(link, why, Instant::now());
                 self.suspect_twin(link, why);
                 if let Some(peer) = self.effects.links.remove(link) {
-                    self.input(Input::LinkDown(peer));
+                    self.link_down(peer);
                 }
                 if self.effects.links.is_empty() {
                     self.effects.dialler.retry_seeds(Instant::now());
@@ -300,6 +304,18 @@ impl NodeTask {
             }
         }
         1
+    }
+
+    fn link_down(&mut self, peer: PeerIx) {
+        if let Some(node) = self.node.registry().get(peer).map(|peer| peer.id) {
+            self.context().lose_questions(node);
+        }
+        self.input(Input::LinkDown(peer));
+    }
+
+    fn context(&mut self) -> TaskContext<'_> {
+        let NodeTask { node, effects, clock, transport, .. } = self;
+        TaskContext { node, effects, now: clock.now(), clock, transport }
     }
 
     fn show_observer(&mut self) {
@@ -334,9 +350,11 @@ impl NodeTask {
                     self.input(Input::Send(id, &draft));
                 }
             }
-            Some(Command::Read { agent, up_to, reply }) => {
+            Some(Command::Read { agent, places, reply }) => {
                 let id = self.effects.expect_reply(reply);
-                self.input(Input::Read(id, &agent, up_to));
+                self.effects.post.lock().remove(&agent, &places);
+                self.node.remove_mail(self.clock.now(), id, &agent, &places, &mut self.effects);
+                self.follow_up();
             }
             Some(Command::Publish { topic, payload, scope, agent, reply }) => {
                 let id = self.effects.expect_reply(reply);
@@ -349,6 +367,10 @@ impl NodeTask {
             }
             Some(Command::Answer { to, call }) => self.send_call(to, call),
             Some(Command::Deny { denial, reply }) => self.deny(&denial, reply),
+            Some(Command::RunNow(function)) => {
+                function(&mut self.context());
+                self.follow_up();
+            }
             Some(Command::Run(function)) => {
                 self.functions.push_back((self.node.mark(), function));
                 self.run_functions();
@@ -384,7 +406,7 @@ impl NodeTask {
     fn send_call(&mut self, node: NodeId, call: Call) {
         if node == self.node.id() {
             let region = self.node.settings().region.clone();
-            self.effects.requests.receive(Caller { node, region, may_lead: true }, &call);
+            self.effects.call(Caller { node, region, may_lead: true }, &call);
         } else {
             self.node.send_call(self.clock.now(), &node, call, &mut self.effects);
         }
@@ -395,9 +417,7 @@ impl NodeTask {
         while self.functions.front().is_some_and(|(mark, _)| self.node.shows(*mark))
             && let Some((_, function)) = self.functions.pop_front()
         {
-            let now = self.clock.now();
-            let NodeTask { node, effects, clock, transport, .. } = self;
-            function(&mut TaskContext { node, effects, now, clock, transport });
+            function(&mut self.context());
         }
     }
 
@@ -446,6 +466,10 @@ impl NodeTask {
     /// Gives an input to the node, and then everything that has to follow from its effects.
     fn input(&mut self, input: Input<'_>) {
         self.node.handle(self.clock.now(), input, &mut self.effects);
+        self.follow_up();
+    }
+
+    fn follow_up(&mut self) {
         while let Some((id, result)) = self.effects.stored.pop_front() {
             self.mark_key_used(&result);
             self.node.handle(self.clock.now(), Input::Persisted(id, result), &mut self.effects);

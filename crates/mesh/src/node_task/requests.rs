@@ -39,8 +39,13 @@ impl Requests {
 
     pub(super) fn add(&mut self, to: NodeId, body: Bytes, reply: oneshot::Sender<Bytes>) {
         self.open.retain(|_, open| !open.reply.is_closed());
+        let id = self.next_id();
+        self.open.insert(id, Open { to, unsent: Some(body), reply });
+    }
+
+    pub(super) const fn next_id(&mut self) -> u64 {
         self.last_id = self.last_id.wrapping_add(1);
-        self.open.insert(self.last_id, Open { to, unsent: Some(body), reply });
+        self.last_id
     }
 
     /// The requests for `node` that were not sent yet.

@@ -8,6 +8,7 @@ mod agents;
 pub mod batch;
 mod claims;
 mod groups;
+mod post;
 pub(crate) mod survey;
 
 pub use agents::{Agent, AgentState, Filter};
@@ -22,6 +23,8 @@ pub(crate) use groups::{
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{AppendEntriesResponse, InstallSnapshotResponse, VoteResponse};
 use openraft::{LogId, Vote};
+pub use post::Unanswerable;
+pub(crate) use post::{ForPost, Question, Standing};
 use serde::{Deserialize, Serialize};
 
 use survey::Report;
@@ -62,6 +65,15 @@ pub(crate) enum Request {
     Stop { region: String, for_good: bool },
     /// From a member that leaves to any other: what that one holds of its records.
     Holdings,
+    /// From any member to any other. The node task answers it.
+    Post(ForPost),
+}
+
+impl Request {
+    /// Whether these are the bytes of a [`Request::Post`].
+    pub(crate) fn is_for_post(bytes: &[u8]) -> bool {
+        bytes.first() == Some(&10)
+    }
 }
 
 /// The answer to a [`Request`].
@@ -91,4 +103,7 @@ pub(crate) enum Answer {
     Seat(Seat),
     Parting(Parting),
     Holdings(Holdings),
+    /// What an agent has answered to a question, or why none will.
+    Reply(Result<Vec<u8>, Unanswerable>),
+    Standing(Option<Standing>),
 }

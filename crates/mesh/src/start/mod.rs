@@ -42,6 +42,7 @@ use crate::leaders::{Context, FoundError, Leaders};
 use crate::life::courier;
 use crate::monitor::Monitor;
 use crate::node_task::addresses::OwnAddresses;
+use crate::node_task::post::Post;
 use crate::node_task::seeds::SeedResolver;
 use crate::node_task::{
     Command, Dialler, Effects, MAX_COMMANDS, NodeHandle, NodeTask, PeerCache, Requests, Vigil,
@@ -67,6 +68,7 @@ pub(crate) struct Running {
     pub(crate) seeds: Mutex<SeedResolver>,
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) agents: Arc<Agents>,
+    pub(crate) post: Arc<Post>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) has_left: AtomicBool,
     _tasks: JoinSet<Option<()>>,
@@ -156,13 +158,12 @@ async fn launch(
     node.set_always_on(options.always_on);
     let dialler = Dialler::new(mix(random ^ 2)).expecting(&options.seeds);
     let (commands, received) = mpsc::channel(MAX_COMMANDS);
-    let handle = NodeHandle::new(&commands);
-    let (incoming, asked) = mpsc::channel(MAX_REQUESTS);
+    let (handle, (incoming, asked)) = (NodeHandle::new(&commands), mpsc::channel(MAX_REQUESTS));
     let requests = Requests::new(mix(random ^ now.wall.0), incoming);
     let effects = Effects::new(store, others, dialler, requests, transport.hello_digest());
     let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
     let leaders = Leaders::start(context, logs).await;
-    let agents = serve_requests(&handle, &leaders, asked, &effects);
+    let (agents, post) = (serve_requests(&handle, &leaders, asked, &effects), effects.post.clone());
     let task = NodeTask {
         vigil: Vigil::begin(&mut node, &clock, is_copy),
         node,
@@ -192,6 +193,7 @@ async fn launch(
         monitor: Monitor::new(leaders.clone(), agents.clone()),
         handle,
         agents,
+        post,
         leaders,
     })
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use knhk_mesh_gateway::operations::{ListSent, RemoveRead, SendMail};
-use knhk_mesh_gateway::{Letter, Outcome, Unread};
+use knhk_mesh_gateway::{Letter, Outcome, WholeUnread};
 use tokio::time::timeout;
 
 use super::{bytes_of, show, until_timeout};
@@ -109,7 +109,8 @@ async fn read(link: &Link, inbox: &Inbox, json: bool) -> Result<(), Failure> {
         link.unread().await?
     };
     loop {
-        let Unread { messages, left, others } = unread;
+        let WholeUnread { messages, left, others, .. } = unread;
+        let messages = Vec::from_iter(messages.into_iter().map(|it| it.letter));
         let Some(last) = messages.last() else {
             if !json {
                 tell_of_others(&others);

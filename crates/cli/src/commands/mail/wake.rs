@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use knhk_mesh::AgentState;
 use knhk_mesh_gateway::agents::Found;
 use knhk_mesh_gateway::operations::{FindAgents, GetStatus};
-use knhk_mesh_gateway::{Status, Unread};
+use knhk_mesh_gateway::{Status, WholeUnread};
 use serde::Serialize;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -100,9 +100,9 @@ async fn next_alarm(
     last: Option<&Alarm>,
     incarnation: &mut u64,
 ) -> Result<Option<Alarm>, Failure> {
-    let Unread { messages, left, .. } = link.until_unread().await?;
+    let WholeUnread { messages, left, .. } = link.until_unread().await?;
     let count = messages.len() + left;
-    let ids = messages.into_iter().take(MAX_IDS).map(|letter| letter.id).collect();
+    let ids = messages.into_iter().take(MAX_IDS).map(|it| it.letter.id).collect();
     let alarm = Alarm { agent: link.agent.clone(), count, ids };
     if count == 0 || last == Some(&alarm) {
         return Ok(None);

@@ -1,0 +1,91 @@
+//! `GET /v1/inbox/stream`: each letter of an inbox goes to one of its streams. A stream has a letter
+//! until that is removed, or until the stream ends.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream;
+use knhk_mesh::{Consumer, Mesh};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::mail::WholeLetter;
+use crate::error::Error;
+use crate::operation::{Call, Streamed, operation};
+use crate::state::Host;
+
+/// The most letters that a stream has at a time.
+const MAX_LIMIT: usize = 1_024;
+
+/// What a stream of letters tells.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(untagged)]
+#[non_exhaustive]
+pub enum Lent {
+    /// The stream has this letter now.
+    Letter(Box<WholeLetter>),
+    /// No letter has come for `idle_ms`. This is the last event.
+    Idle {
+        /// Always true.
+        idle: bool,
+    },
+}
+
+operation! {
+    /// Streams the letters of the inbox that no other stream has, the oldest first.
+    BorrowLetters {
+        route: get("/v1/inbox/stream").by_agent().waits(),
+        query: {
+            /// How many letters that are not removed the stream has at a time (default 1).
+            limit: Option<usize> = json!({ "minimum": 1, "maximum": MAX_LIMIT }),
+            /// The stream ends when it has had room and no letter for so long.
+            idle_ms: Option<u64>,
+            /// After `idle_ms`, the stream ends only when its letters are removed.
+            hold: bool,
+        },
+        answer: Streamed<Lent>,
+        errors: [Busy],
+        handler: borrow_letters,
+    }
+}
+
+async fn borrow_letters(wanted: BorrowLetters, call: Call) -> Result<Streamed<Lent>, Error> {
+    let limit = wanted.limit.unwrap_or(1);
+    if !(1..=MAX_LIMIT).contains(&limit) {
+        return Err(Error::usage(format!("limit is from 1 to {MAX_LIMIT}")));
+    }
+    let place = call.served.place_for_events()?;
+    let source = Source {
+        consumer: call.node.consumer(limit),
+        node: call.node,
+        host: call.host,
+        idle: wanted.idle_ms.map_or(Duration::MAX, Duration::from_millis),
+        holds: wanted.hold,
+        is_idle: false,
+    };
+    Ok(Streamed::new(stream::unfold(source, next), place))
+}
+
+struct Source {
+    consumer: Consumer,
+    node: Mesh,
+    host: Arc<Host>,
+    idle: Duration,
+    holds: bool,
+    is_idle: bool,
+}
+
+async fn next(mut source: Source) -> Option<(Lent, Source)> {
+    if source.is_idle {
+        source.holds.then_some(())?;
+        source.consumer.until_empty().await.ok()?;
+        return None;
+    }
+    let Some(message) = source.consumer.next_within(source.idle).await.ok()? else {
+        return Some((Lent::Idle { idle: true }, Source { is_idle: true, ..source }));
+    };
+    source.host.seen.add(message.sender, &message.sender_agent);
+    let name = source.host.name_of(message.sender).await.ok()?;
+    Some((Lent::Letter(Box::new(WholeLetter::new(&source.node, message, name))), source))
+}

@@ -1,0 +1,193 @@
+//! Finds the nodes that have an agent with a certain name.
+//!
+//! The indexes name the agents of most nodes, and nodes with many agents are asked. If that finds
+//! no attached agent, other nodes are asked as well: the agent may be newer than the index, or may
+//! only read its inbox.
+
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use knhk_mesh_core::frame::Slot;
+use knhk_mesh_core::identity::{NodeId, Scope};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::table::{listed_in, read_index};
+use super::{Agents, PATIENCE};
+use crate::node_task::{NodeHandle, TaskContext};
+use crate::protocol::{AgentState, Answer, Filter, ForPost, Request, Standing};
+
+/// How long a result counts, unless an index changes. An index that has only counts may stay the
+/// same when agents come and go.
+const REMEMBER_FOR: Duration = Duration::from_secs(1);
+const MAX_REMEMBERED: usize = 16_384;
+/// The most nodes with a link that are asked although their index does not name the agent.
+const MAX_UNLIKELY: usize = 32;
+/// The most nodes without a link that are asked.
+const MAX_DIALS: usize = 32;
+
+/// A node with the agent, and how the agent is there.
+pub(crate) type Place = (NodeId, Standing);
+
+/// What the last searches have found at other nodes.
+#[derive(Default)]
+pub(super) struct Remembered {
+    /// Stands for the indexes from which the results come.
+    indexes: u64,
+    results: HashMap<String, (Instant, Vec<Place>)>,
+}
+
+pub(crate) enum Located {
+    At(Vec<Place>),
+    /// Other nodes have to be asked.
+    Unsure(Search),
+}
+
+pub(crate) struct Search {
+    name: String,
+    indexes: u64,
+    own: Option<Place>,
+    found: BTreeMap<NodeId, Standing>,
+    /// The nodes whose index has only counts, and whether each reads [`ForPost::Standing`].
+    large: Vec<(NodeId, bool)>,
+    unlikely: Vec<(NodeId, bool)>,
+}
+
+/// An attached agent counts before one that only reads, and that before one that has gone.
+const fn rank(standing: Standing) -> u8 {
+    match standing {
+        Standing::Attached(AgentState::Gone) => 0,
+        Standing::Reading => 1,
+        Standing::Attached(_) => 2,
+    }
+}
+
+fn best(own: Option<Place>, others: &[Place]) -> Vec<Place> {
+    let mut all = Vec::from_iter(own.into_iter().chain(others.iter().copied()));
+    let highest = all.iter().map(|(_, standing)| rank(*standing)).max();
+    all.retain(|(_, standing)| Some(rank(*standing)) == highest);
+    all
+}
+
+impl Agents {
+    /// How the agent `name` is at this node.
+    pub(crate) fn standing(&self, task: &TaskContext<'_>, name: &str) -> Option<Standing> {
+        let standing = task.effects.post.lock().standing(name);
+        standing.or_else(|| self.lock().state(name).map(Standing::Attached))
+    }
+
+    /// Looks for the agent `name` at `nodes`, which may include this one.
+    pub(crate) fn locate(&self, task: &TaskContext<'_>, name: &str, nodes: &[NodeId]) -> Located {
+        let (me, store) = (task.node.id(), task.node.store(Scope::Mesh));
+        let own = nodes.contains(&me).then(|| self.standing(task, name)).flatten();
+        let own = own.map(|standing| (me, standing));
+        let others = || nodes.iter().copied().filter(|node| *node != me);
+        let index = |node| store.record(&node, Slot::AGENTS).map(|live| live.record);
+        let mut hasher = DefaultHasher::new();
+        others().for_each(|node| (node, index(node).map(|it| it.head.hlc.0)).hash(&mut hasher));
+        let indexes = hasher.finish();
+        let remembered = self.located.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((at, places)) = remembered.results.get(name)
+            && remembered.indexes == indexes
+            && at.elapsed() < REMEMBER_FOR
+        {
+            return Located::At(best(own, places));
+        }
+        let (found, large, unlikely) = Default::default();
+        let mut search = Search { name: name.into(), indexes, own, found, large, unlikely };
+        let mut dials = 0;
+        for node in others() {
+            let is_off = task
+                .node
+                .peer(&node)
+                .is_none_or(|peer| task.node.reaches(peer, task.now) == Some(false));
+            let is_listed = search.read(node, index(node).map(|it| it.payload), is_off);
+            let is_linked = task.is_linked(&node);
+            let is_current = || task.node.announced_by(&node).is_some_and(|it| it.protocol >= 2);
+            if is_off {
+                continue;
+            } else if !is_listed && (is_linked || dials < MAX_DIALS) {
+                dials += usize::from(!is_linked);
+                search.large.push((node, is_current()));
+            } else if is_linked && search.unlikely.len() < MAX_UNLIKELY && is_current() {
+                search.unlikely.push((node, true));
+            }
+        }
+        Located::Unsure(search)
+    }
+}
+
+impl Search {
+    /// Reads the index of `node`. Returns false if it has only counts.
+    fn read(&mut self, node: NodeId, index: Option<&[u8]>, is_off: bool) -> bool {
+        let Some((_, agents)) = index.and_then(|index| read_index(index, "")) else { return true };
+        if agents.is_empty() {
+            return false;
+        }
+        if let Some(agent) =
+            listed_in(agents).and_then(|mut all| all.find(|it| it.name == self.name))
+        {
+            let sleeps = is_off && agent.state != AgentState::Gone;
+            let state = if sleeps { AgentState::Asleep } else { agent.state };
+            self.found.insert(node, Standing::Attached(state));
+        }
+        true
+    }
+
+    /// Asks the nodes that have to be asked. One that does not answer counts as not having the
+    /// agent.
+    pub(crate) async fn finish(mut self, agents: &Agents, handle: &NodeHandle) -> Vec<Place> {
+        let large = std::mem::take(&mut self.large);
+        self.ask(handle, large).await;
+        let mut all = self.found.values().chain(self.own.as_ref().map(|(_, standing)| standing));
+        if !all.any(|standing| rank(*standing) == 2) {
+            let unlikely = std::mem::take(&mut self.unlikely);
+            self.ask(handle, unlikely).await;
+        }
+        let others = Vec::from_iter(self.found);
+        let places = best(self.own, &others);
+        // An agent that is not there yet may be there in a moment.
+        if !places.is_empty() {
+            let mut remembered = agents.located.lock().unwrap_or_else(PoisonError::into_inner);
+            if remembered.indexes != self.indexes || remembered.results.len() >= MAX_REMEMBERED {
+                *remembered = Remembered { indexes: self.indexes, ..Remembered::default() };
+            }
+            remembered.results.insert(self.name, (Instant::now(), others));
+        }
+        places
+    }
+
+    async fn ask(&mut self, handle: &NodeHandle, nodes: Vec<(NodeId, bool)>) {
+        let ask =
+            |(node, is_current)| standing_at(handle.clone(), node, self.name.clone(), is_current);
+        let answers = JoinSet::from_iter(nodes.into_iter().map(ask)).join_all().await;
+        self.found.extend(answers.into_iter().flatten());
+    }
+}
+
+async fn standing_at(
+    handle: NodeHandle,
+    node: NodeId,
+    name: String,
+    is_current: bool,
+) -> Option<Place> {
+    let request = if is_current {
+        Request::Post(ForPost::Standing(name.clone()))
+    } else {
+        // A node of version 1 lists its agents behind a text. No name lies between these two.
+        let mut before = name.clone();
+        let last = before.pop()?;
+        before.extend([char::from(last as u8 - 1), '~']);
+        Request::Agents(Filter { limit: 1, ..Filter::default() }, before)
+    };
+    let standing = match handle.ask(node.0, &request, PATIENCE).await? {
+        Answer::Standing(standing) => standing,
+        Answer::Agents(first) => {
+            first.first().filter(|it| it.name == name).map(|it| Standing::Attached(it.state))
+        }
+        _ => None,
+    };
+    Some((node, standing?))
+}

@@ -1,0 +1,152 @@
+//! What an address means: a node, an agent at a node, or the one agent with a name.
+
+use std::time::Duration;
+
+use knhk_mesh_core::config::is_name;
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::node::Node;
+
+use super::Mesh;
+use super::mail::SendError;
+use crate::agents::{Agents, Located, Place, Search};
+use crate::error::Stopped;
+use crate::members::{FindError, MOST_LISTED, find, members};
+use crate::node_task::TaskContext;
+use crate::protocol::{AgentState, Standing};
+
+/// The receiver that an address means: [`Mesh::resolve`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Address {
+    /// The node.
+    pub node: NodeId,
+    /// The agent there; empty for the node itself.
+    pub agent: String,
+}
+
+/// How far the node task gets with an address.
+pub(super) enum Resolved {
+    To(Address),
+    /// It is the name of an agent, and no single node is known to have that.
+    Agent(Located),
+}
+
+impl Mesh {
+    /// Returns the receiver that `address` means for [`Mesh::send`] and [`Mesh::ask`].
+    ///
+    /// | address | receiver |
+    /// |---|---|
+    /// | a node, as in [`Mesh::find_node`] | that node itself |
+    /// | `nearest:`, `nearest:REGION` | the other member with the shortest round trip now |
+    /// | `agent@` and one of these | the agent there, which need not exist yet |
+    /// | a name that no node has | the one agent with this name, as in [`Mesh::find_agent`] |
+    ///
+    /// # Errors
+    /// Fails if `address` is not valid, or if it names no receiver or several.
+    pub async fn resolve(&self, address: &str) -> Result<Address, SendError> {
+        let (text, agents) = (address.to_owned(), self.inner.agents.clone());
+        let resolved = self.inner.handle.at_once(move |task| resolve(task, &agents, &text));
+        match resolved.await.ok_or(FindError::Stopped(Stopped))?? {
+            Resolved::To(address) => Ok(address),
+            Resolved::Agent(located) => Ok(self.the_one(address, located).await?.0),
+        }
+    }
+
+    /// Finds the agent with a name, or that at `agent@node`. Returns it with its state, which it
+    /// lacks if it only reads its inbox.
+    ///
+    /// Attached agents count first, then those that read their inbox, then those that were
+    /// detached last. The names come from the indexes of [`Mesh::find`], and from up to 32 nodes
+    /// with a link if these name no attached agent. A result counts for a second, or until an index
+    /// changes.
+    ///
+    /// # Errors
+    /// Fails if no agent has the name, or if agents at several nodes have it.
+    pub async fn find_agent(&self, text: &str) -> Result<(Address, Option<AgentState>), FindError> {
+        let (name, nodes) = match text.rsplit_once('@') {
+            Some((name, node)) => (name, Some(vec![self.find_node(node).await?])),
+            None => (text, None),
+        };
+        if !is_name(name) {
+            return Err(FindError::UnknownAddress(text.into()));
+        }
+        let (wanted, agents) = (name.to_owned(), self.inner.agents.clone());
+        let located = self.inner.handle.at_once(move |task| {
+            agents.locate(task, &wanted, &nodes.unwrap_or_else(|| member_ids(task.node)))
+        });
+        self.the_one(name, located.await.ok_or(Stopped)?).await
+    }
+
+    /// Ends the search for the agent `name`.
+    pub(super) async fn the_one(
+        &self,
+        name: &str,
+        located: Located,
+    ) -> Result<(Address, Option<AgentState>), FindError> {
+        let finish = |search: Search| search.finish(&self.inner.agents, &self.inner.handle);
+        let places: Vec<Place> = match located {
+            Located::At(places) => places,
+            Located::Unsure(search) => finish(search).await,
+        };
+        let address = |node| Address { node, agent: name.into() };
+        match places[..] {
+            [] => Err(FindError::UnknownAddress(name.into())),
+            [(node, Standing::Attached(state))] => Ok((address(node), Some(state))),
+            [(node, Standing::Reading)] => Ok((address(node), None)),
+            _ => {
+                let names = self.names().await?;
+                let nodes = places.iter().filter_map(|(node, _)| names.get(node));
+                let mut addresses = Vec::from_iter(nodes.map(|node| format!("{name}@{node}")));
+                addresses.sort_unstable();
+                addresses.truncate(MOST_LISTED);
+                Err(FindError::AmbiguousAgent { text: name.into(), addresses })
+            }
+        }
+    }
+}
+
+pub(super) fn resolve(
+    task: &TaskContext<'_>,
+    agents: &Agents,
+    address: &str,
+) -> Result<Resolved, SendError> {
+    let (agent, node) = address.rsplit_once('@').unwrap_or(("", address));
+    // An empty name means the node itself, but `@node` is a mistake.
+    if address.contains('@') && !is_name(agent) {
+        return Err(SendError::AgentName(agent.into()));
+    }
+    let found = match node.strip_prefix("nearest:") {
+        Some(region) => nearest(task.node, region).ok_or_else(|| FindError::Unknown(node.into())),
+        None => node.parse().or_else(|_| find(task.node, node.into())),
+    };
+    Ok(match found {
+        Err(FindError::Unknown(_)) if is_name(address) => {
+            match agents.locate(task, address, &member_ids(task.node)) {
+                Located::At(places) if places.len() == 1 => {
+                    Resolved::To(Address { node: places[0].0, agent: address.into() })
+                }
+                located => Resolved::Agent(located),
+            }
+        }
+        found => Resolved::To(Address { node: found?, agent: agent.into() }),
+    })
+}
+
+fn member_ids(node: &Node) -> Vec<NodeId> {
+    members(node).into_iter().map(|(id, _)| id).collect()
+}
+
+/// The nearest trusted member in `region`, or anywhere if that is empty. Members with a link come
+/// first, because the others may be gone.
+fn nearest(node: &Node, region: &str) -> Option<NodeId> {
+    let settings = node.settings();
+    let views = node.registry().all().filter_map(|peer| node.registry().get(peer));
+    let nearest = views
+        .filter(|view| view.is_member() && view.reputation >= settings.byzantine_threshold)
+        .filter(|view| region.is_empty() || view.region == region)
+        .min_by_key(|view| {
+            let rtt = view.latency.unwrap_or(Duration::MAX);
+            (!node.has_link(view.ix), rtt, view.region != settings.region)
+        });
+    nearest.map(|view| view.id)
+}

@@ -1,0 +1,292 @@
+//! Reading an inbox: one message after the other, or a page at a time.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh_core::error::WriteError;
+use knhk_mesh_core::mail::MailId;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
+
+use super::Mesh;
+use crate::error::Stopped;
+use crate::node_task::Command;
+use crate::node_task::post::{Desks, DirectMessage, Next};
+
+/// # The inbox
+///
+/// An inbox holds the direct messages and the [questions](Mesh::ask) to this node itself, or those
+/// to the agent of [`Mesh::named`], until they are removed.
+impl Mesh {
+    /// Returns a reader of the inbox. If there are several, each message goes to one of them.
+    #[must_use]
+    pub fn inbox(&self) -> Inbox {
+        Inbox { consumer: self.consumer(1), read: None }
+    }
+
+    /// Returns a reader that has up to `limit` messages at a time, at least one, and that removes
+    /// them itself with [`Mesh::remove_message`].
+    #[must_use]
+    pub fn consumer(&self, limit: usize) -> Consumer {
+        let (number, turn, room) = self.inner.post.lock().add_borrower(&self.agent, limit.max(1));
+        Consumer { mesh: self.clone(), number, turn, room }
+    }
+
+    /// The unread messages, the oldest first, and how many there are besides. Up to 256 KiB are
+    /// returned at a time, also those that a [`Consumer`] has. They remain in the inbox until
+    /// [`Mesh::remove_read`] is called.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn unread(&self) -> Result<(Vec<DirectMessage>, usize), Stopped> {
+        let (_reading, agent) = (Reading::begin(self), self.agent.clone());
+        let page = self
+            .inner
+            .handle
+            .at_once(move |task| task.effects.post.lock().page(&agent, task.node.inbox()));
+        page.await.ok_or(Stopped)
+    }
+
+    /// The agents of this node with unread messages, and how many these are. Those to the node
+    /// itself belong to the agent without a name.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn unread_by_agent(&self) -> Result<BTreeMap<String, usize>, Stopped> {
+        self.unread_of_first(usize::MAX).await
+    }
+
+    /// Does the same as [`Mesh::unread_by_agent`] in a time that `most` limits. If more agents have
+    /// messages or more questions wait, the result is incomplete.
+    #[doc(hidden)]
+    pub async fn unread_of_first(&self, most: usize) -> Result<BTreeMap<String, usize>, Stopped> {
+        let counts = self.inner.handle.at_once(move |task| {
+            let stored = task.node.inbox().counts().take(most);
+            let mut all = BTreeMap::from_iter(stored.map(|(agent, count)| (agent.into(), count)));
+            for agent in task.effects.post.lock().asked_agents(most) {
+                *all.entry(agent.into()).or_insert_with(|| task.node.inbox().count(agent)) += 1;
+            }
+            all
+        });
+        counts.await.ok_or(Stopped)
+    }
+
+    /// Waits until there are unread messages.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn until_unread(&self) -> Result<(), Stopped> {
+        let _reading = Reading::begin(self);
+        let bell = self.inner.post.lock().bell(&self.agent);
+        loop {
+            // This comes before the look into the inbox, so that no message slips in between.
+            let arrived = bell.notified();
+            let agent = self.agent.clone();
+            let has_some = self.inner.handle.at_once(move |task| {
+                task.effects.post.lock().has_unread(&agent, task.node.inbox())
+            });
+            if has_some.await.ok_or(Stopped)? {
+                return Ok(());
+            }
+            tokio::select! {
+                () = arrived => {}
+                () = self.inner.commands.closed() => return Err(Stopped),
+            }
+        }
+    }
+
+    /// Removes the messages up to this one from the inbox, also those that a [`Consumer`] has.
+    /// Returns when that is on disk.
+    ///
+    /// # Errors
+    /// Fails if the node has stopped or its disk has failed. The messages may then be read again
+    /// after a restart.
+    pub async fn remove_read(&self, up_to: MailId) -> Result<(), WriteError> {
+        self.remove_places(MailId::default()..=up_to).await
+    }
+
+    /// Removes this one message from the inbox, unless it is gone already. Returns when that is on
+    /// disk. Removals at the same time share a commit, and a question needs none.
+    ///
+    /// # Errors
+    /// Fails like [`Mesh::remove_read`].
+    pub async fn remove_message(&self, id: MailId) -> Result<(), WriteError> {
+        if self.remove_question(id) { Ok(()) } else { self.remove_places(id..=id).await }
+    }
+
+    /// Returns false if `id` is not known as that of a question.
+    fn remove_question(&self, id: MailId) -> bool {
+        let mut post = self.inner.post.lock();
+        let is_question = post.answer_by(id).is_some();
+        if is_question {
+            post.remove(&self.agent, &(id..=id));
+        }
+        is_question
+    }
+
+    async fn remove_places(&self, places: RangeInclusive<MailId>) -> Result<(), WriteError> {
+        let read = |reply| Command::Read { agent: self.agent.clone(), places, reply };
+        self.inner.handle.call(read).await.ok_or(WriteError::Stopped)?.map(drop)
+    }
+
+    /// Changes the post, and wakes the node task if that has to act on the change.
+    pub(super) fn change_post(&self, change: impl FnOnce(&mut Desks)) {
+        let mut post = self.inner.post.lock();
+        change(&mut post);
+        if post.needs_task() {
+            // If the queue is full, the task is awake.
+            self.inner.handle.try_send(Command::RunNow(Box::new(|_| ())));
+        }
+    }
+}
+
+/// While this exists, the agent of the handle counts as reading its inbox.
+struct Reading<'a>(&'a Mesh);
+
+impl<'a> Reading<'a> {
+    fn begin(mesh: &'a Mesh) -> Self {
+        mesh.inner.post.lock().begin_reading(&mesh.agent);
+        Reading(mesh)
+    }
+}
+
+impl Drop for Reading<'_> {
+    fn drop(&mut self) {
+        self.0.change_post(|post| post.end_reading(&self.0.agent));
+    }
+}
+
+/// One of the readers of an inbox. The node lends each message to one of them, the oldest first.
+/// When a consumer is dropped, the others get what it has not removed.
+#[derive(Debug)]
+pub struct Consumer {
+    mesh: Mesh,
+    number: u64,
+    turn: Arc<Notify>,
+    room: Arc<Notify>,
+}
+
+/// A message wakes only one consumer, which wakes the next one when it stops looking.
+struct Turn<'a>(&'a Mesh);
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.0.inner.post.lock().pass_turn(&self.0.agent);
+    }
+}
+
+impl Consumer {
+    /// Waits until the consumer has room and there is a message for it. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn next(&mut self) -> Result<DirectMessage, Stopped> {
+        self.next_within(Duration::MAX).await?.ok_or(Stopped)
+    }
+
+    /// Does the same as [`Consumer::next`], but returns `None` when the consumer has had room and
+    /// no message for the time `idle`, which may be zero.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn next_within(&mut self, idle: Duration) -> Result<Option<DirectMessage>, Stopped> {
+        let (mesh, number) = (&self.mesh, self.number);
+        let _turn = Turn(mesh);
+        let mut has_room_since = None;
+        loop {
+            if mesh.inner.commands.is_closed() {
+                return Err(Stopped);
+            }
+            let room = self.room.notified();
+            let mut turn = pin!(self.turn.notified());
+            let next = {
+                let mut post = mesh.inner.post.lock();
+                let next = post.next(&mesh.agent, number);
+                // Under the lock, so that two messages wake two consumers.
+                let _ = matches!(next, Next::WaitForTurn) && turn.as_mut().enable();
+                next
+            };
+            match next {
+                Next::Take(message) => return Ok(Some(message)),
+                Next::Fetch => self.fetch().await?,
+                Next::WaitForRoom => self.unless_stopped(room).await?,
+                Next::WaitForTurn => {
+                    let end = has_room_since.get_or_insert_with(Instant::now).checked_add(idle);
+                    if end.is_some_and(|end| end <= Instant::now()) {
+                        return Ok(None);
+                    }
+                    tokio::select! {
+                        woken = self.unless_stopped(turn) => woken?,
+                        () = sleep_until(end.unwrap_or_else(Instant::now)), if end.is_some() => {}
+                    }
+                }
+            }
+        }
+    }
+
+    /// Waits until all messages that the consumer has are removed.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn until_empty(&self) -> Result<(), Stopped> {
+        loop {
+            let room = self.room.notified();
+            if self.mesh.inner.post.lock().borrowed(&self.mesh.agent, self.number) == 0 {
+                return Ok(());
+            }
+            self.unless_stopped(room).await?;
+        }
+    }
+
+    async fn fetch(&self) -> Result<(), Stopped> {
+        let (agent, number) = (self.mesh.agent.clone(), self.number);
+        let lent = self.mesh.inner.handle.at_once(move |task| {
+            task.effects.post.lock().lend(&agent, number, task.node.inbox());
+        });
+        lent.await.ok_or(Stopped)
+    }
+
+    async fn unless_stopped(&self, event: impl Future<Output = ()>) -> Result<(), Stopped> {
+        tokio::select! {
+            biased;
+            () = event => Ok(()),
+            () = self.mesh.inner.commands.closed() => Err(Stopped),
+        }
+    }
+}
+
+impl Drop for Consumer {
+    fn drop(&mut self) {
+        self.mesh.change_post(|post| post.remove_borrower(&self.mesh.agent, self.number));
+    }
+}
+
+/// The direct messages to a node or agent, one after the other. Each goes to one of the readers of
+/// the inbox, and to another one if that reader is dropped before it has removed the message.
+#[derive(Debug)]
+pub struct Inbox {
+    consumer: Consumer,
+    /// The message that [`Inbox::next`] returned last.
+    read: Option<MailId>,
+}
+
+impl Inbox {
+    /// Waits for the next message. The message before it is removed from the inbox now, so an
+    /// application that ends while it handles a message gets this one again. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn next(&mut self) -> Result<DirectMessage, Stopped> {
+        let mesh = &self.consumer.mesh;
+        if let Some(read) = self.read.filter(|read| !mesh.remove_question(*read)) {
+            mesh.inner.handle.remove_mail(mesh.agent.clone(), read).await.ok_or(Stopped)?;
+        }
+        self.read = None;
+        let next = self.consumer.next().await?;
+        self.read = Some(next.id);
+        Ok(next)
+    }
+}

@@ -1,0 +1,264 @@
+//! Asking an agent and waiting for its answer.
+
+use std::time::Duration;
+
+use knhk_mesh_core::crdt::op::MAX_VALUE;
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::mail::MailId;
+use knhk_mesh_core::membership::Presence;
+use knhk_mesh_core::time::WallMs;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::Mesh;
+use super::address::{Address, Resolved, resolve};
+use super::mail::SendError;
+use crate::agents::Located;
+use crate::error::Stopped;
+use crate::members::FindError;
+use crate::node_task::TaskContext;
+use crate::node_task::post::{DirectMessage, ReplyError};
+use crate::node_task::questions::{Answered, LONGEST_WAIT, Outgoing, Tried};
+use crate::protocol::{Question, Unanswerable};
+
+/// A member that may be there counts as absent if there is no link with it after this time.
+const DIAL_FOR: Duration = Duration::from_secs(2);
+
+/// Why a question has no answer.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum AskError {
+    /// The address or the name of the asking agent is not valid, or names no receiver or several.
+    #[error(transparent)]
+    Address(SendError),
+    /// The question is too long.
+    #[error("a question has at most {max} bytes, and this one has {len}")]
+    TooLarge {
+        /// Its length.
+        len: usize,
+        /// The limit.
+        max: usize,
+    },
+    /// Nobody can answer. If this happens during the wait, the agent may have read the question.
+    #[error("{address} cannot answer: {cause}")]
+    Unanswerable {
+        /// The receiver, as `agent@node` or `node`.
+        address: String,
+        /// The reason.
+        cause: Unanswerable,
+    },
+    /// No answer came within this time. The question has left the inbox.
+    #[error("no answer within {0:?}")]
+    Timeout(Duration),
+    /// This node stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+impl From<SendError> for AskError {
+    fn from(error: SendError) -> Self {
+        match error {
+            SendError::Node(FindError::Stopped(stopped)) => stopped.into(),
+            error => AskError::Address(error),
+        }
+    }
+}
+
+/// A question that was sent. Dropping it takes the question out of the receiver's inbox.
+struct Waiting {
+    mesh: Mesh,
+    to: NodeId,
+    /// The id of the request, until it has an answer.
+    id: Option<u64>,
+    answered: oneshot::Receiver<Answered>,
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        if let Some(id) = self.id {
+            self.mesh.change_post(|post| post.withdraw(self.to, id));
+        }
+    }
+}
+
+type Sending = Result<Tried<Waiting>, Unanswerable>;
+
+/// How far the first trip to the node task gets.
+enum Begun {
+    Sending(Address, Sending),
+    /// Other nodes have to be asked for the agent.
+    Searching(Located, Question),
+}
+
+/// # Questions
+///
+/// A question is a direct message with a deadline, whose sender waits for the answer. Neither of
+/// them is stored, so both nodes have to be there.
+impl Mesh {
+    /// Asks the receiver at `address`, which is as in [`Mesh::resolve`], and returns its answer.
+    /// Both have at most 64,000 bytes, and `timeout` counts as at most seven days.
+    ///
+    /// The question arrives in the receiver's [inbox](Mesh::inbox), and leaves it when it is
+    /// answered, when the time is over, or when this future is dropped. The answer is in no inbox,
+    /// so its `id` means nothing.
+    ///
+    /// # Errors
+    /// Fails at once if nobody can answer, and as soon as that becomes so; [`Unanswerable`] lists
+    /// the causes. An agent that is attached and awake has time until `timeout`.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use std::time::Duration;
+    /// let mesh = knhk_mesh::Mesh::builder().join().await?;
+    /// let oracle = mesh.attach(knhk_mesh::Agent::new("oracle", &[]))?;
+    /// tokio::spawn(async move {
+    ///     let mut inbox = oracle.inbox();
+    ///     while let Ok(question) = inbox.next().await {
+    ///         let _ = oracle.reply(question.id, "42").await;
+    ///     }
+    /// });
+    /// let answer = mesh.ask("oracle", "six times seven?", Duration::from_secs(30)).await?;
+    /// assert_eq!(answer.payload, "42");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn ask(
+        &self,
+        address: &str,
+        payload: impl AsRef<[u8]>,
+        timeout: Duration,
+    ) -> Result<DirectMessage, AskError> {
+        let len = payload.as_ref().len();
+        if len > MAX_VALUE {
+            return Err(AskError::TooLarge { len, max: MAX_VALUE });
+        }
+        let question = Question {
+            from_agent: self.sending_agent()?.into(),
+            to_agent: String::new(),
+            within_ms: timeout.min(LONGEST_WAIT).as_millis() as u64,
+            payload: payload.as_ref().to_vec(),
+        };
+        drop(payload);
+        let deadline = Instant::now() + timeout.min(LONGEST_WAIT);
+        let asking = timeout_at(deadline, self.put_question(address, question)).await;
+        asking.unwrap_or(Err(AskError::Timeout(timeout)))
+    }
+
+    async fn put_question(&self, address: &str, it: Question) -> Result<DirectMessage, AskError> {
+        let (mesh, text) = (self.clone(), address.to_owned());
+        // An address that needs no other node costs no trip of its own.
+        let begun = self.inner.handle.at_once(move |task| {
+            let begun = match resolve(task, &mesh.inner.agents, &text)? {
+                Resolved::Agent(located) => Begun::Searching(located, it),
+                Resolved::To(to) => {
+                    let outgoing =
+                        Outgoing::question(Question { to_agent: to.agent.clone(), ..it });
+                    Begun::Sending(to.clone(), send(task, mesh, to.node, outgoing))
+                }
+            };
+            Ok::<_, SendError>((begun, task.now.wall, Instant::now()))
+        });
+        let (begun, wall, began) = begun.await.ok_or(Stopped)??;
+        let (to, mut sending) = match begun {
+            Begun::Sending(to, sending) => (to, sending),
+            Begun::Searching(located, it) => {
+                let (to, _) = self.the_one(address, located).await.map_err(SendError::from)?;
+                let outgoing = Outgoing::question(Question { to_agent: to.agent.clone(), ..it });
+                let sending = self.send_again(to.node, outgoing).await?;
+                (to, sending)
+            }
+        };
+        let answered = loop {
+            match sending {
+                Ok(Tried::Later(at, outgoing)) => {
+                    sleep_until(at).await;
+                    sending = self.send_again(to.node, outgoing).await?;
+                }
+                Ok(Tried::Sent(mut waiting)) => {
+                    let answered = (&mut waiting.answered).await.map_err(|_| Stopped)?;
+                    waiting.id = None;
+                    break answered;
+                }
+                Err(cause) => break Err(cause),
+            }
+        };
+        let payload = match answered {
+            Ok(payload) => payload,
+            Err(cause) => return Err(self.unanswerable(&to, cause).await?),
+        };
+        let time = WallMs(wall.0 + began.elapsed().as_millis() as u64);
+        let (id, agent) = (MailId::default(), self.agent.to_string());
+        Ok(DirectMessage { id, sender: to.node, sender_agent: to.agent, agent, time, payload })
+    }
+
+    async fn send_again(&self, to: NodeId, question: Outgoing) -> Result<Sending, Stopped> {
+        let mesh = self.clone();
+        self.inner.handle.at_once(move |task| send(task, mesh, to, question)).await.ok_or(Stopped)
+    }
+
+    async fn unanswerable(&self, to: &Address, cause: Unanswerable) -> Result<AskError, Stopped> {
+        let node = self.names().await?.remove(&to.node).unwrap_or_else(|| to.node.to_string());
+        let address = if to.agent.is_empty() { node } else { format!("{}@{node}", to.agent) };
+        Ok(AskError::Unanswerable { address, cause })
+    }
+
+    /// Answers the question with this `id` in the inbox of the handle's agent, before or after the
+    /// question was removed. Returns when the answer is on its way.
+    ///
+    /// # Errors
+    /// Fails if no such question waits for this agent, if it has an answer, or if its asker has
+    /// stopped waiting.
+    pub async fn reply(&self, id: MailId, payload: impl AsRef<[u8]>) -> Result<(), ReplyError> {
+        let len = payload.as_ref().len();
+        if len > MAX_VALUE {
+            return Err(ReplyError::TooLarge { len, max: MAX_VALUE });
+        }
+        let mut answer = Outgoing::answer(payload.as_ref().to_vec());
+        loop {
+            let agent = self.agent.clone();
+            let tried = self.inner.handle.at_once(move |task| task.send_answer(&agent, id, answer));
+            match tried.await.ok_or(Stopped)?? {
+                Tried::Sent(()) => return Ok(()),
+                Tried::Later(at, again) => {
+                    sleep_until(at).await;
+                    answer = again;
+                }
+            }
+        }
+    }
+
+    /// If the message with this `id` in an inbox is a question, returns until when its asker waits,
+    /// by this node's clock. That is also known of the last 4,096 questions that have ended.
+    #[must_use]
+    pub fn answer_by(&self, id: MailId) -> Option<WallMs> {
+        self.inner.post.lock().answer_by(id)
+    }
+}
+
+/// Sends a question unless its receiver's node cannot take it, or dials that node.
+fn send(task: &mut TaskContext<'_>, mesh: Mesh, to: NodeId, question: Outgoing) -> Sending {
+    if to != task.node.id() {
+        match task.node.presence(&to) {
+            Some(Presence::Gone) => return Err(Unanswerable::NodeLeft),
+            None => return Err(Unanswerable::NodeAbsent),
+            Some(_) if task.is_linked(&to) => {}
+            Some(presence) => {
+                let reaches = |peer| task.node.reaches(peer, task.now) != Some(false);
+                let may_be_there = presence == Presence::Running
+                    && task.node.peer(&to).is_some_and(reaches)
+                    && question.age() < DIAL_FOR;
+                let dial = may_be_there.then(|| task.dial_for(to, question));
+                return dial.ok_or(Unanswerable::NodeAbsent);
+            }
+        }
+        if task.node.announced_by(&to).is_some_and(|announced| announced.protocol < 2) {
+            return Err(Unanswerable::NodeOutdated);
+        }
+    }
+    Ok(match task.send_question(to, question)? {
+        // If the caller has gone meanwhile, this is dropped with the result.
+        Tried::Sent((id, answered)) => Tried::Sent(Waiting { mesh, to, id: Some(id), answered }),
+        Tried::Later(at, question) => Tried::Later(at, question),
+    })
+}

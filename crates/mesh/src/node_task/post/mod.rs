@@ -1,0 +1,253 @@
+//! Who reads each inbox, what is lent to whom, and the questions that wait for this node's agents
+//! (ADR 0066). Stored messages stay in the node, and only their places are known here.
+//!
+//! The node task and the handles share this under one lock. So a reader that is dropped gives back
+//! its loans at once, and a question reaches its reader without another trip to the node task.
+//! Nothing here looks at more than one agent.
+
+mod lending;
+mod open;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::mail::{MailId, Received};
+use knhk_mesh_core::time::WallMs;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::protocol::{AgentState, Standing, Unanswerable};
+use lending::Borrower;
+pub(crate) use lending::Next;
+pub use open::ReplyError;
+pub(super) use open::{Asker, Ending, OpenQuestions};
+
+/// An agent that is not attached counts as reading for so long after it did, because a script has
+/// pauses between its commands.
+const BETWEEN_READS: Duration = Duration::from_secs(1);
+/// The questions of an agent that has gone fail after this time. To change its skills, an agent is
+/// detached for a moment.
+const TO_COME_BACK: Duration = Duration::from_millis(20);
+
+/// A direct message. Its sender is verified. Its content is whatever the sender wrote, so a
+/// language model should treat it as untrusted input.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DirectMessage {
+    /// The place in the inbox. Later messages have greater ones.
+    pub id: MailId,
+    /// The node that sent it.
+    pub sender: NodeId,
+    /// The agent of that node which sent it; empty if it was the node itself.
+    pub sender_agent: String,
+    /// The agent for which it is; empty if it is for the node itself.
+    pub agent: String,
+    /// When it was sent, by the clock of the sender.
+    pub time: WallMs,
+    /// The content.
+    pub payload: Bytes,
+}
+
+impl DirectMessage {
+    fn copy(id: MailId, received: &Received) -> Self {
+        let mail = &received.mail;
+        DirectMessage {
+            id,
+            sender: received.sender,
+            sender_agent: mail.from_agent.clone(),
+            agent: mail.to_agent.clone(),
+            time: mail.time,
+            payload: mail.payload.clone(),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Post(Mutex<Desks>);
+
+impl Post {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Desks> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Desks {
+    /// An agent has a desk while it is attached, reads, or has questions.
+    desks: HashMap<Arc<str>, Desk>,
+    open: OpenQuestions,
+    /// When to see whether an agent is still there.
+    checks: BTreeSet<(Instant, Arc<str>)>,
+    /// The questions of this node's agents for whose answers nobody waits any more.
+    withdrawn: Vec<(NodeId, u64)>,
+    /// Whether the node task has something to do before its next timer.
+    needs_task: bool,
+    last_borrower: u64,
+}
+
+#[derive(Default)]
+struct Desk {
+    /// `None` if the agent is not attached.
+    state: Option<AgentState>,
+    /// Whether it was detached or fell asleep, and has not begun to read since.
+    has_gone: bool,
+    /// The borrowers, and the calls that wait for something unread.
+    readers: usize,
+    check_at: Option<Instant>,
+    /// Wakes all who wait for something unread.
+    bell: Arc<Notify>,
+    /// Wakes one of the borrowers that have room.
+    turn: Arc<Notify>,
+    borrowers: HashMap<u64, Borrower>,
+    lent: BTreeMap<MailId, u64>,
+    /// The questions that are not lent, and the stored messages that were given back.
+    free: BTreeSet<MailId>,
+    /// Each stored message up to here is lent, free or removed.
+    lent_up_to: Option<MailId>,
+    /// Whether the node is known to have no stored message behind that.
+    has_no_more: bool,
+    /// The questions that have no answer yet, and the room that they take.
+    asked: BTreeSet<MailId>,
+    asked_bytes: usize,
+    /// Those of them that are in the inbox.
+    questions: BTreeSet<MailId>,
+}
+
+impl Desk {
+    fn is_awake(&self) -> bool {
+        self.state.is_some_and(|state| !matches!(state, AgentState::Asleep | AgentState::Gone))
+    }
+
+    /// Whether a new question may get an answer.
+    fn is_there(&self) -> bool {
+        let is_at_work = self.check_at.is_some() || !self.asked.is_empty();
+        self.is_awake() || self.readers > 0 || (is_at_work && !self.has_gone)
+    }
+
+    fn why_not_there(&self) -> Unanswerable {
+        match self.state {
+            Some(AgentState::Asleep) => Unanswerable::Asleep,
+            _ if self.has_gone && !self.asked.is_empty() => Unanswerable::Detached,
+            _ => Unanswerable::NoReader,
+        }
+    }
+
+    fn ring(&self) {
+        self.bell.notify_waiters();
+        self.turn.notify_one();
+    }
+}
+
+impl Desks {
+    fn desk(&mut self, agent: &str) -> &mut Desk {
+        let key = self.desks.get_key_value(agent).map_or_else(|| agent.into(), |it| it.0.clone());
+        self.desks.entry(key).or_default()
+    }
+
+    /// Returns what wakes those who wait for the messages of `agent`. It works while it is held.
+    pub(crate) fn bell(&mut self, agent: &str) -> Arc<Notify> {
+        Arc::clone(&self.desk(agent).bell)
+    }
+
+    /// The agent was attached or has a new state, or with `None` was detached.
+    pub(crate) fn set_state(&mut self, agent: &str, state: Option<AgentState>) {
+        let desk = self.desk(agent);
+        let was_awake = desk.is_awake();
+        desk.state = state;
+        if desk.is_awake() {
+            desk.has_gone = false;
+        } else if was_awake || state.is_none() {
+            desk.has_gone = true;
+            self.check_soon(agent);
+        }
+    }
+
+    pub(crate) fn standing(&self, agent: &str) -> Option<Standing> {
+        let desk = self.desks.get(agent)?;
+        desk.state.map(Standing::Attached).or(desk.is_there().then_some(Standing::Reading))
+    }
+
+    pub(crate) fn begin_reading(&mut self, agent: &str) {
+        let desk = self.desk(agent);
+        desk.readers += 1;
+        desk.has_gone = false;
+    }
+
+    pub(crate) fn end_reading(&mut self, agent: &str) {
+        self.desk(agent).readers -= 1;
+        self.check_soon(agent);
+    }
+
+    /// Unless the agent is certainly there, sees later whether it has come back.
+    fn check_soon(&mut self, agent: &str) {
+        let desk = self.desk(agent);
+        if desk.is_awake() || desk.readers > 0 {
+            return;
+        }
+        let at = Instant::now() + if desk.has_gone { TO_COME_BACK } else { BETWEEN_READS };
+        let before = desk.check_at.replace(at);
+        self.needs_task |= !desk.asked.is_empty();
+        let agent = Arc::<str>::from(agent);
+        before.map(|before| self.checks.remove(&(before, Arc::clone(&agent))));
+        self.checks.insert((at, agent));
+    }
+
+    /// Ends the questions whose time is over, and those of agents that have gone. Returns the
+    /// askers that have to be told.
+    pub(super) fn check(&mut self, now: Instant) -> Vec<(Asker, Unanswerable)> {
+        while let Some(place) = self.open.overdue(now) {
+            self.end(place, Ending::Late);
+        }
+        let mut failed = Vec::new();
+        while self.checks.first().is_some_and(|(at, _)| *at <= now)
+            && let Some((_, agent)) = self.checks.pop_first()
+        {
+            let Some(desk) = self.desks.get_mut(&agent) else { continue };
+            desk.check_at = None;
+            if desk.is_awake() || desk.readers > 0 {
+                continue;
+            }
+            // An agent that is not attached answers what it has read with another command.
+            let is_in_hand = |place| !desk.has_gone && self.open.was_shown(place);
+            let lost = Vec::from_iter(desk.asked.iter().copied().filter(|it| !is_in_hand(*it)));
+            let why = desk.why_not_there();
+            let askers = lost.into_iter().filter_map(|place| self.end(place, Ending::Refused));
+            failed.extend(askers.map(|asker| (asker, why)));
+            self.clear(&agent);
+        }
+        failed
+    }
+
+    /// Removes the desk of `agent` if it holds nothing.
+    fn clear(&mut self, agent: &str) {
+        let is_empty = |desk: &Desk| {
+            let is_used = desk.state.is_some() || desk.readers > 0 || desk.check_at.is_some();
+            !is_used && desk.asked.is_empty() && Arc::strong_count(&desk.bell) == 1
+        };
+        if self.desks.get(agent).is_some_and(is_empty) {
+            self.desks.remove(agent);
+        }
+    }
+
+    /// When to call [`Desks::check`] next.
+    pub(super) fn next_check(&self) -> Option<Instant> {
+        self.checks.first().map(|(at, _)| *at).into_iter().chain(self.open.first_deadline()).min()
+    }
+
+    /// Nobody waits any more for the answer to the question `id` of this node to `node`.
+    pub(crate) fn withdraw(&mut self, node: NodeId, id: u64) {
+        self.withdrawn.push((node, id));
+        self.needs_task = true;
+    }
+
+    pub(super) fn take_withdrawn(&mut self) -> Vec<(NodeId, u64)> {
+        std::mem::take(&mut self.withdrawn)
+    }
+
+    /// Whether the node task has to be woken for the last change.
+    pub(crate) fn needs_task(&mut self) -> bool {
+        std::mem::take(&mut self.needs_task)
+    }
+}

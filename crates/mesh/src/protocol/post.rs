@@ -1,0 +1,87 @@
+//! Questions to agents, and what a node says about one of its agents. Since version 2.
+
+use serde::{Deserialize, Serialize};
+
+use super::AgentState;
+
+/// A request that concerns the inboxes of a node.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ForPost {
+    Question(Question),
+    /// Nobody waits any more for the answer to the request with this id. This has no answer.
+    Withdraw(u64),
+    /// Asks for the [`Standing`] of the agent with this name.
+    Standing(String),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Question {
+    pub(crate) from_agent: String,
+    pub(crate) to_agent: String,
+    /// How long the asker waits. A duration needs no common clock.
+    pub(crate) within_ms: u64,
+    pub(crate) payload: Vec<u8>,
+}
+
+/// How an agent is at a node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Standing {
+    Attached(AgentState),
+    /// It is not attached, but reads its inbox.
+    Reading,
+}
+
+/// Why nobody can answer a question.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[non_exhaustive]
+pub enum Unanswerable {
+    /// The agent is neither attached nor reading its inbox.
+    #[error("no such agent is attached, and nothing reads that inbox")]
+    NoReader,
+    /// The agent is attached but asleep, and nothing reads its inbox.
+    #[error("it is asleep, and nothing reads its inbox")]
+    Asleep,
+    /// The agent was detached before it answered.
+    #[error("it was detached before it answered")]
+    Detached,
+    /// Too many questions wait for the agent, for its node or for the link with that.
+    #[error("too many questions wait for it or for its node")]
+    Full,
+    /// The agent's node stopped before the agent answered.
+    #[error("its node stopped before it answered")]
+    NodeStopped,
+    /// The link with the agent's node ended or fell silent before the answer came.
+    #[error("the link with its node was lost before it answered")]
+    LinkLost,
+    /// The agent's node is off or out of reach.
+    #[error("its node is absent")]
+    NodeAbsent,
+    /// The agent's node is not a member any more.
+    #[error("its node has left the mesh")]
+    NodeLeft,
+    /// The agent's node runs a release without questions.
+    #[error("its node runs a release of knhk-mesh that has no questions")]
+    NodeOutdated,
+    /// The agent's node has not finished its start.
+    #[error("its node is still starting")]
+    NodeStarting,
+}
+
+impl Unanswerable {
+    /// The name in JSON.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::NoReader => "no_reader",
+            Self::Asleep => "asleep",
+            Self::Detached => "detached",
+            Self::Full => "full",
+            Self::NodeStopped => "node_stopped",
+            Self::LinkLost => "link_lost",
+            Self::NodeAbsent => "node_absent",
+            Self::NodeLeft => "node_left",
+            Self::NodeOutdated => "node_outdated",
+            Self::NodeStarting => "node_starting",
+        }
+    }
+}
