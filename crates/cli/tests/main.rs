@@ -19,6 +19,7 @@ mod disk;
 mod docs;
 mod doctor;
 mod explain;
+mod fixed_access;
 mod former;
 mod health;
 mod identity;
@@ -30,6 +31,7 @@ mod matrix;
 mod mcp;
 mod namespaces;
 #[cfg(feature = "telemetry")]
+mod once;
 mod operations;
 mod options;
 mod partition;

@@ -62,12 +62,12 @@ impl Client {
         }
     }
 
-    fn begin(&mut self, tool: &str, arguments: Value) -> &mut Self {
+    pub(crate) fn begin(&mut self, tool: &str, arguments: Value) -> &mut Self {
         let params = Value::from_iter([("name", tool.into()), ("arguments", arguments)]);
         self.request("tools/call", &params)
     }
 
-    fn answer(&self) -> Value {
+    pub(crate) fn answer(&self) -> Value {
         let result = self.result();
         let text = result["content"][0]["text"].as_str().unwrap();
         assert!(!text.contains(['\n', '\u{2028}']) && !text.contains("</"), "{text}");

@@ -225,6 +225,9 @@ pub enum WriteError {
     /// the key after the next start.
     #[error("the node stopped before it acknowledged the write")]
     Stopped,
+    /// The idempotency key of the write belongs to another request.
+    #[error("this idempotency key was used for another request: nothing was written")]
+    KeyReused,
 }
 
 /// Converts `span` to text for people, such as "90 s", "10 min" or "3 days".

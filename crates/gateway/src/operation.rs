@@ -10,6 +10,7 @@
 mod arguments;
 mod call;
 mod entry;
+mod head;
 mod headers;
 mod reply;
 mod route;
@@ -20,9 +21,10 @@ pub(crate) use arguments::{Arguments, Body, JsonBody, Name};
 pub use call::Scope;
 pub(crate) use call::{Call, Caller, Context, FromContext};
 pub(crate) use entry::{Entry, Incoming, Refusal};
+pub(crate) use head::{Cursor, Draft, Head};
 pub(crate) use headers::Headers;
 pub use reply::Streamed;
-pub(crate) use reply::{Answer, Reply};
+pub(crate) use reply::{Answer, KEEP_ALIVE, Reply, Resumable, Told};
 pub(crate) use route::{Route, describe_parameter};
 
 use crate::error::{Code, Error};
@@ -36,6 +38,13 @@ pub trait Operation: Sized + Send + 'static {
     /// Returns the codes of the errors that are particular to this operation. Besides these, each
     /// one can fail with a code of [`Code::OF_ANY_REQUEST`].
     fn errors() -> Vec<Code>;
+
+    /// Returns whether a repetition under one [key](crate::Client::once) has no second effect, even
+    /// if the node has started again. A message on a topic counts once only while the node runs.
+    #[must_use]
+    fn counts_once() -> bool {
+        Self::ROUTE.stores_key
+    }
 
     #[doc(hidden)]
     const ROUTE: Route;
@@ -124,7 +133,8 @@ macro_rules! operation {
                 $(.$option())*;
 
             fn errors() -> Vec<$crate::error::Code> {
-                [&[$($crate::error::Code::$code),*][..] $($(, $codes)+)?].concat()
+                let of_route = Self::ROUTE.errors();
+                [&[$($crate::error::Code::$code),*][..], of_route $($(, $codes)+)?].concat()
             }
 
             fn describe() -> serde_json::Value {

@@ -5,7 +5,7 @@
 //! ```text
 //! client: 7 PUT /v1/keys/k?agent=ada      client: 8 GET /v1/topics/build
 //!         idempotency-key: 5f1c           node:   8 OPEN
-//!                                         node:   8 EVENT
+//!                                         node:   8 EVENT 9c4e-7-19b-19c
 //!         hello
 //! node:   7 200                                   {"topic":"build",...}
 //!                                         client: 8 MORE 131072

@@ -122,7 +122,9 @@ async fn a_connection_refuses_more_than_its_share_until_it_cancels() {
     for id in 1..=1_024 {
         socket.feed(format!("{id} GET /v1/inbox?wait=true").into()).await.unwrap();
     }
-    assert!(ask(&mut socket, "1025 GET /v1/digest").await.starts_with("1025 429"));
+    assert!(
+        ask(&mut socket, "1025 GET /v1/digest").await.starts_with("1025 429\nretry-after: 1\n\n")
+    );
     socket.send("5 CANCEL".into()).await.unwrap();
     assert!(ask(&mut socket, "1026 GET /v1/digest").await.starts_with("1026 200"));
 }

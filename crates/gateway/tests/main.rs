@@ -2,11 +2,14 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod agents;
+mod headers;
 mod limits;
 mod long;
 mod loopback;
 mod mail;
+mod pages;
 mod picture;
+mod resume;
 mod topics;
 mod typed;
 mod values;

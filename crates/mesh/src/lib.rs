@@ -78,6 +78,7 @@ mod error;
 pub use agents::{AgentError, Found, FoundAgent};
 pub use api::address::Address;
 pub use api::agents::{AggregateError, Attached};
+pub use api::condition::{Condition, NotAVersion, Version};
 pub use api::health::Overview;
 pub use api::inbox::{Consumer, Inbox};
 pub use api::life::LeaveError;
@@ -110,6 +111,7 @@ pub use knhk_mesh_core::{config, identity};
 pub use leaders::{Claim, ClaimError};
 pub use life::Handover;
 pub use members::{FindError, MemberStatus, Presence};
+pub use node_task::position::{NotAPosition, Position};
 pub use node_task::post::{DirectMessage, ReplyError};
 pub use node_task::seeds::SeedStatus;
 pub use node_task::topics::{Message, SubscribeError, Subscription};
@@ -117,6 +119,7 @@ pub use node_task::watch::{Change, Watch, WatchError};
 pub use node_task::{LinkInfo, observer};
 pub use protocol::{Agent, AgentState, Filter, Unanswerable};
 pub use start::{Identity, JoinError, MeshBuilder, data_folder};
+pub use storage::repeats::REMEMBERED_WRITES;
 #[doc(inline)]
 pub use transport::{
     BindError, Datagrams, DialError, Profile, Traffic, TransportKind, memory::MemoryHub,

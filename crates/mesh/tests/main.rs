@@ -23,6 +23,7 @@ mod life;
 mod links;
 mod mail;
 mod moving;
+mod once;
 mod others;
 mod regions;
 mod restart;

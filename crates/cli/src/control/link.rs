@@ -10,16 +10,20 @@ use knhk_mesh_gateway::{Client, EventStream, Json, Operation, Scope, Streamed, W
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
+use super::claimant::random_nonce;
 use super::{connect, connect_long, running};
-use crate::failure::{Failure, Local};
+use crate::failure::{Code, Failure, Local};
 use crate::flags::{InScope, Reach, ScopeFlag};
 
-/// An operation with one answer, and not with a stream of events.
-pub(crate) trait Question: Operation<Answer: Serialize + DeserializeOwned> {}
+/// The pause before a node that has stopped is tried again.
+const RECONNECT: Duration = Duration::from_millis(100);
 
-impl<O: Operation<Answer: Serialize + DeserializeOwned>> Question for O {}
+/// An operation with one answer, and not with a stream of events.
+pub(crate) trait Question: Operation<Answer: Serialize + DeserializeOwned> + Clone {}
+
+impl<O: Operation<Answer: Serialize + DeserializeOwned> + Clone> Question for O {}
 
 /// A node, and what all requests to it have in common.
 #[derive(Clone)]
@@ -39,7 +43,8 @@ impl Link {
         Link { socket, reach: reach.clone(), agent: None, scope: Scope::Mesh, long: None }
     }
 
-    /// Lets all requests of this link and its clones share one long connection.
+    /// Lets all requests of this link and its clones share one long connection. If the node
+    /// restarts during a write, the write is repeated so that it counts once.
     pub(crate) fn lasting(self) -> Link {
         Link { long: Some(Arc::default()), ..self }
     }
@@ -66,7 +71,31 @@ impl Link {
 
     /// Returns the answer to `operation` as the node wrote it.
     pub(crate) async fn json<O: Question>(&self, operation: O) -> Result<Json<O::Answer>, Failure> {
+        if O::counts_once() && self.long.is_some() {
+            return self.in_time(self.write_once(operation)).await;
+        }
         self.in_time(async { Ok(self.client().await?.call_json(operation).await?) }).await
+    }
+
+    /// Sends a write under one key, until a node answers it.
+    async fn write_once<O: Question>(&self, write: O) -> Result<Json<O::Answer>, Failure> {
+        let key = format!("{:016x}{:016x}", random_nonce(), random_nonce());
+        let mut client = self.client().await?;
+        loop {
+            // A node without long connections ignores the key.
+            let knows_keys = client.share().is_some();
+            match client.once(&key).call_json(write.clone()).await {
+                Err(why) if knows_keys && why.kind() == Code::Unreachable => {}
+                answer => return Ok(answer?),
+            }
+            client = loop {
+                sleep(RECONNECT).await;
+                match self.client().await {
+                    Err(why) if why.is(Code::Unreachable) => {}
+                    client => break client?,
+                }
+            };
+        }
     }
 
     /// Begins a watch or a subscription.

@@ -3,6 +3,7 @@
 pub(crate) mod config;
 pub(crate) mod doctor;
 pub(crate) mod down;
+pub(crate) mod fixed_access;
 pub(crate) mod kept;
 pub(crate) mod log;
 pub(crate) mod run;

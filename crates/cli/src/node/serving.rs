@@ -11,6 +11,7 @@ use knhk_mesh_gateway::{Access, Loopback, MAX_CONNECTIONS, Nodes, Served, serve}
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use super::fixed_access::FixedAccess;
 use super::log::{Log, text};
 use crate::control::known;
 use crate::control::place::Socket;
@@ -18,7 +19,7 @@ use crate::failure::{Failure, Local};
 
 /// The file in the data folder with the token for loopback.
 const TOKEN_FILE: &str = "token";
-/// The files for short connections on both listeners, for links over TCP and for the data folder.
+/// The files for short connections on all listeners, for links over TCP and for the data folder.
 const OPEN_BESIDE_AGENTS: usize = 1_024;
 /// So many agents can connect, however low the limit of open files is.
 const FEWEST_AGENTS: usize = 128;
@@ -36,6 +37,7 @@ impl Serving {
         socket: Socket,
         mut served: Served,
         data_dir: Option<&Path>,
+        fixed: FixedAccess,
         log: Log,
     ) -> Result<Self, Failure> {
         let listener = socket.listener().map_err(|error| {
@@ -46,12 +48,21 @@ impl Serving {
             known::add(folder);
         }
         let mut listeners = JoinSet::new();
-        // The mesh and the commands work without the port.
-        let loopback = listen(data_dir).await.inspect_err(|error| {
-            log.warn("cannot serve HTTP and the page on loopback", &[("why", text(error))]);
-        });
-        let access = loopback.as_ref().ok().map(|loopback| loopback.access().clone());
-        if let Ok(loopback) = loopback {
+        let is_wanted = fixed.is_wanted();
+        let loopback = match listen(data_dir, fixed).await {
+            Ok(loopback) => Some(loopback),
+            Err(error) if is_wanted => {
+                let message = format!("cannot serve HTTP on loopback: {error}");
+                return Err(Failure::new(Local::Bind, &message, "check the data folder"));
+            }
+            // The mesh and the commands work without the port.
+            Err(error) => {
+                log.warn("cannot serve HTTP and the page on loopback", &[("why", text(&error))]);
+                None
+            }
+        };
+        let access = loopback.as_ref().map(|loopback| loopback.access().clone());
+        if let Some(loopback) = loopback {
             served = served.with_access(loopback.access().clone());
             listeners.spawn(loopback.serve(served.clone()));
         }
@@ -79,9 +90,10 @@ pub(crate) fn served(nodes: Nodes, faults: Option<mpsc::Sender<Asked>>) -> Serve
 }
 
 /// Opens the port, and writes its token into the data folder.
-async fn listen(data_dir: Option<&Path>) -> io::Result<Loopback> {
-    let loopback = Loopback::bind().await?;
-    if let Some(path) = data_dir.map(|folder| folder.join(TOKEN_FILE)) {
+async fn listen(data_dir: Option<&Path>, fixed: FixedAccess) -> io::Result<Loopback> {
+    let path = data_dir.map(|folder| folder.join(TOKEN_FILE)).filter(|it| !fixed.is_read_from(it));
+    let loopback = fixed.apply_to(Loopback::bind().await?)?;
+    if let Some(path) = path {
         // An existing file could be a link, or readable by others.
         let _ = fs::remove_file(&path);
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);

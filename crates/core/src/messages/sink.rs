@@ -154,6 +154,8 @@ pub trait Sink {
     fn send(&mut self, to: &[PeerIx], lane: Lane, message: &Message);
     /// Writes a batch to disk. [`Input::Persisted`] acknowledges one or several batches in order.
     fn persist(&mut self, batch: Persist);
+    /// The batch of the next [`Sink::persist`] holds these writes. No peer has been sent them yet.
+    fn storing(&mut self, _writes: &[(WriteId, Receipt)]) {}
     /// Keeps a verified message of another node for the next start, which gets it in
     /// [`Restored::others`](crate::node::Restored::others). Peers hold it as well, so nobody waits
     /// for the disk. By default nothing is kept.

@@ -282,6 +282,19 @@ impl Node {
             || frames.all(|frame| frame.records.is_empty())
     }
 
+    /// Whether the state shows every write to `key` that this node has taken, and would take
+    /// another one at once.
+    #[must_use]
+    pub fn has_settled(&self, scope: Scope, key: &Key) -> bool {
+        let waits = |((_, at, _), request): &(By, Request)| match request {
+            Request::Write(op) => *at == scope && op.key() == key,
+            Request::Publish(..) => false,
+        };
+        !matches!(self.phase, Phase::Starting | Phase::Recovering)
+            && !self.outgoing.waiting.iter().any(waits)
+            && !self.replicas[scope as usize].writer.has_unsigned(key)
+    }
+
     /// Refuses everything that waits for a frame.
     pub(super) fn refuse_waiting(&mut self, why: &WriteError, sink: &mut impl Sink) {
         let mut refused: Vec<WriteId> = Vec::new();

@@ -104,6 +104,13 @@ impl ScopeWriter {
         }
     }
 
+    /// Whether a record of `key` waits for its frame.
+    pub(super) fn has_unsigned(&self, key: &Key) -> bool {
+        let records = self.next.records.iter().filter_map(|waiting| Record::stored(&waiting.bytes));
+        let mut keys = records.filter_map(|record| key_of(record.head.kind, record.payload));
+        keys.any(|(_, written)| written == key.as_bytes())
+    }
+
     fn waiting_record<'a>(&self, waiting: &'a Unsigned, me: NodeId) -> Option<LiveRecord<'a>> {
         let record = Record::stored(&waiting.bytes)?;
         let Chain { incarnation, next: seq, .. } = self.next.chain;
@@ -354,13 +361,14 @@ impl Node {
         // The node cannot refuse its own frame: if its key was convicted, its phase is `Convicted`.
         let _ = store.merge(&frame, &mut changed, &mut |f, key| sink.changed(scope, f, key));
         self.charge_own(now, &frame);
+        // The disk comes first, so that the sink can hold the frame back until it is stored.
+        if self.settings.has_disk {
+            self.persist(writes, own_records(&frame), sink);
+        }
         let me = self.id();
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
         gossip.push(&mut context, &Message::Signed(frame.bytes().clone()), None);
         self.after_merge(now, scope, &me, &changed, frame.header().fields.hlc_max, sink);
-        if self.settings.has_disk {
-            self.persist(writes, own_records(&frame), sink);
-        }
     }
 
     /// Writes a batch to disk, which acknowledges `writes`.
@@ -370,6 +378,7 @@ impl Node {
         records: Vec<Stored>,
         sink: &mut impl Sink,
     ) -> PersistId {
+        sink.storing(&writes);
         let id = self.writer.store(writes);
         let incarnation = (self.phase != Phase::Recovering).then_some(self.writer_incarnation());
         sink.persist(Persist { id, incarnation, records });

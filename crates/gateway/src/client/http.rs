@@ -24,8 +24,8 @@ impl Http {
         Ok(Http(requests))
     }
 
-    /// Sends a request, and returns the body of its answer if it succeeded.
-    pub(super) async fn send(&mut self, request: Request) -> Result<Incoming, Error> {
+    /// Sends a request, and returns the headers and the body of its answer if it succeeded.
+    pub(super) async fn send(&mut self, request: Request) -> Result<(String, Incoming), Error> {
         let Request { method, target, headers, body } = request;
         let head = hyper::Request::builder().method(method).uri(target).header("host", "node");
         let head = headers.into_iter().fold(head, |head, (name, value)| head.header(name, value));
@@ -34,7 +34,10 @@ impl Http {
         let answer = self.0.send_request(request).await.map_err(|error| lost(&error))?;
         let status = answer.status();
         if status.is_success() {
-            return Ok(answer.into_body());
+            let lines = answer.headers().iter().flat_map(|(name, value)| {
+                [name.as_str(), ": ", value.to_str().unwrap_or_default(), "\n"]
+            });
+            return Ok((lines.collect(), answer.into_body()));
         }
         Err(error_in(&read_to_end(answer.into_body()).await?, &status))
     }
@@ -51,20 +54,33 @@ pub(super) struct EventBody {
     body: Incoming,
     /// What was read and not yet returned.
     read: Vec<u8>,
+    /// The data and the id of the event that is being read.
+    begun: (Option<Bytes>, Option<String>),
 }
 
 impl EventBody {
     pub(super) fn new(body: Incoming) -> Self {
-        EventBody { body, read: Vec::new() }
+        EventBody { body, read: Vec::new(), begun: (None, None) }
     }
 
-    /// Waits for the JSON of the next event.
-    pub(super) async fn next_event(&mut self) -> Result<Bytes, Error> {
+    /// Waits for the JSON of the next event, and keeps `last_id` up to date.
+    pub(super) async fn next_event(
+        &mut self,
+        last_id: &mut Option<String>,
+    ) -> Result<Bytes, Error> {
         loop {
             while let Some(end) = self.read.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.read.drain(..=end).collect();
                 if let Some(data) = line.strip_prefix(b"data: ") {
-                    return Ok(Bytes::copy_from_slice(data.trim_ascii_end()));
+                    self.begun.0 = Some(Bytes::copy_from_slice(data.trim_ascii_end()));
+                } else if let Some(id) = line.strip_prefix(b"id: ") {
+                    self.begun.1 = Some(String::from_utf8_lossy(id.trim_ascii_end()).into());
+                } else if line == b"\n" {
+                    let (data, id) = std::mem::take(&mut self.begun);
+                    *last_id = id.or(last_id.take());
+                    if let Some(data) = data {
+                        return Ok(data);
+                    }
                 }
             }
             if self.read.len() > MAX_ANSWER {

@@ -61,14 +61,14 @@ impl Long {
         !self.out.is_closed()
     }
 
-    /// Sends a request, and returns the call and the body of its first answer.
-    pub(super) async fn send(&self, request: &Request) -> Result<(Call, Bytes), Error> {
+    /// Sends a request, and returns the call, and the headers and the body of its first answer.
+    pub(super) async fn send(&self, request: &Request) -> Result<(Call, (String, Bytes)), Error> {
         let mut call = self.begin(request)?;
         let message = call.messages.recv().await.ok_or_else(|| lost(&"the connection closed"))?;
         let parts = wire::split(&message).ok_or_else(|| lost(&"its answer is malformed"))?;
         call.has_ended = parts.verb != "OPEN";
         match parts.verb {
-            "200" | "OPEN" => Ok((call, parts.body)),
+            "200" | "OPEN" => Ok((call, (parts.headers.into(), parts.body))),
             status => Err(error_in(&parts.body, &status)),
         }
     }
@@ -141,8 +141,11 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// Waits for the JSON of the next event.
-    pub(super) async fn next_event(&mut self) -> Result<Bytes, Error> {
+    /// Waits for the JSON of the next event, and keeps `last_id` up to date.
+    pub(super) async fn next_event(
+        &mut self,
+        last_id: &mut Option<String>,
+    ) -> Result<Bytes, Error> {
         while !self.has_ended {
             let message = self.messages.recv().await.ok_or(Stopped)?;
             self.read += message.len() as u64;
@@ -150,10 +153,13 @@ impl Call {
                 self.connection.say(format!("{} MORE {}", self.id, self.read));
                 self.read = 0;
             }
-            match wire::split(&message) {
-                Some(parts) if parts.verb != "EVENT" => self.has_ended = true,
-                Some(parts) if !parts.body.is_empty() => return Ok(parts.body),
-                _ => {}
+            let Some(parts) = wire::split(&message) else { continue };
+            self.has_ended = parts.verb != "EVENT";
+            if !self.has_ended && !parts.rest.is_empty() {
+                parts.rest.clone_into(last_id.get_or_insert_default());
+            }
+            if !self.has_ended && !parts.body.is_empty() {
+                return Ok(parts.body);
             }
         }
         Err(Stopped.into())

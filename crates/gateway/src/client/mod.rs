@@ -31,6 +31,8 @@ pub struct Client {
     connection: Connection,
     process: Option<i32>,
     caller: Caller,
+    /// The headers of the next operation.
+    next_headers: Vec<(&'static str, String)>,
 }
 
 #[derive(Debug)]
@@ -46,6 +48,10 @@ async fn open_socket(path: &Path) -> io::Result<(UnixStream, Option<i32>)> {
 }
 
 impl Client {
+    fn new(connection: Connection, process: Option<i32>) -> Client {
+        Client { connection, process, caller: Caller::default(), next_headers: Vec::new() }
+    }
+
     /// Connects to the node that listens at `path`, for one request at a time.
     ///
     /// # Errors
@@ -53,7 +59,7 @@ impl Client {
     pub async fn connect(path: &Path) -> io::Result<Client> {
         let (stream, process) = open_socket(path).await?;
         let connection = Connection::Http(Http::open(stream).await?);
-        Ok(Client { connection, process, caller: Caller::default() })
+        Ok(Client::new(connection, process))
     }
 
     /// Opens a long connection, which any number of requests and streams can [share](Self::share).
@@ -66,7 +72,7 @@ impl Client {
         let Some(long) = Long::open(stream).await.map_err(io::Error::other)? else {
             return Client::connect(path).await;
         };
-        Ok(Client { connection: Connection::Long(long), process, caller: Caller::default() })
+        Ok(Client::new(Connection::Long(long), process))
     }
 
     /// Returns another client on the same connection, if that is a long one and still open.
@@ -74,9 +80,8 @@ impl Client {
     pub fn share(&self) -> Option<Client> {
         match &self.connection {
             Connection::Long(long) if long.is_open() => Some(Client {
-                connection: Connection::Long(long.clone()),
-                process: self.process,
                 caller: self.caller.clone(),
+                ..Client::new(Connection::Long(long.clone()), self.process)
             }),
             _ => None,
         }
@@ -93,13 +98,20 @@ impl Client {
     /// # Errors
     /// What the node answered instead, or `unreachable` if it did not answer.
     pub async fn ask(&mut self, request: Request) -> Result<String, Error> {
+        Ok(self.exchange(request).await?.1)
+    }
+
+    /// Returns the lines with the headers of the answer, and its JSON.
+    async fn exchange(&mut self, request: Request) -> Result<(String, String), Error> {
         check_size(&request)?;
-        text_of(match &mut self.connection {
+        let (headers, body) = match &mut self.connection {
             Connection::Http(connection) => {
-                http::read_to_end(connection.send(request).await?).await?
+                let (headers, body) = connection.send(request).await?;
+                (headers, http::read_to_end(body).await?)
             }
             Connection::Long(connection) => connection.send(&request).await?.1,
-        })
+        };
+        Ok((headers, text_of(body)?))
     }
 
     /// Sends a request whose answer is a stream of events, such as `/v1/watch`.
@@ -108,10 +120,13 @@ impl Client {
     /// As [`Client::ask`].
     pub async fn events(&mut self, request: Request) -> Result<Events, Error> {
         check_size(&request)?;
-        Ok(Events(match &mut self.connection {
-            Connection::Http(http) => Source::Http(EventBody::new(http.send(request).await?)),
+        let last_id = request.headers.iter().find(|(name, _)| *name == "last-event-id");
+        let last_id = last_id.map(|(_, id)| id.clone());
+        let source = match &mut self.connection {
+            Connection::Http(http) => Source::Http(EventBody::new(http.send(request).await?.1)),
             Connection::Long(long) => Source::Long(long.send(&request).await?.0),
-        }))
+        };
+        Ok(Events { source, last_id })
     }
 }
 
@@ -122,7 +137,10 @@ fn check_size(request: &Request) -> Result<(), Error> {
 
 /// The events of a watch. Dropping them ends it.
 #[derive(Debug)]
-pub struct Events(Source);
+pub struct Events {
+    source: Source,
+    last_id: Option<String>,
+}
 
 #[derive(Debug)]
 enum Source {
@@ -131,14 +149,21 @@ enum Source {
 }
 
 impl Events {
+    /// Returns the id from which another stream can [resume](Client::resume) this one, as far as
+    /// [`Events::next`] has read.
+    #[must_use]
+    pub fn last_id(&self) -> Option<&str> {
+        self.last_id.as_deref()
+    }
+
     /// Waits for the JSON of the next event.
     ///
     /// # Errors
     /// `unreachable` if the node stopped.
     pub async fn next(&mut self) -> Result<String, Error> {
-        text_of(match &mut self.0 {
-            Source::Http(body) => body.next_event().await?,
-            Source::Long(call) => call.next_event().await?,
+        text_of(match &mut self.source {
+            Source::Http(body) => body.next_event(&mut self.last_id).await?,
+            Source::Long(call) => call.next_event(&mut self.last_id).await?,
         })
     }
 }
@@ -149,6 +174,10 @@ fn text_of(json: Bytes) -> Result<String, Error> {
 
 /// Returns the error in the body of an answer, or else one that names its status.
 fn error_in(body: &[u8], status: &dyn Display) -> Error {
+    if status.to_string().starts_with("304") {
+        let help = "use the value that you have";
+        return Error::with_code(Code::PreconditionFailed, "the value has not changed", help);
+    }
     serde_json::from_slice(body).map_or_else(|_| lost(status), |Failed { error }| error)
 }
 

@@ -4,7 +4,7 @@ use std::fmt::{Display, Write as _};
 
 use hyper::Method;
 use hyper::body::Bytes;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
+use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
 use serde::Serialize;
 
 use crate::operation::{Caller, Operation};
@@ -18,7 +18,7 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'
 pub struct Request {
     pub(super) method: Method,
     pub(super) target: String,
-    /// Their names are in lower case, and their values have no line breaks.
+    /// Their values have no line breaks.
     pub(super) headers: Vec<(&'static str, String)>,
     pub(super) body: Bytes,
 }
@@ -51,6 +51,13 @@ impl Request {
         let value = value.to_string();
         // Writing into a text cannot fail.
         let _ = write!(self.target, "{separator}{name}={}", utf8_percent_encode(&value, ESCAPED));
+        self
+    }
+
+    /// Adds a header, such as `idempotency-key`. Control characters in `value` are escaped.
+    #[must_use]
+    pub fn header(mut self, name: &'static str, value: &str) -> Self {
+        self.headers.push((name, utf8_percent_encode(value, CONTROLS).to_string()));
         self
     }
 

@@ -37,6 +37,42 @@ impl Client {
         self
     }
 
+    /// Sends the next operation under this idempotency key. If its answer is lost, it can be sent
+    /// again under the same key, and counts once. [`Operation::counts_once`] says for which
+    /// operations this holds. A node of release 0.1.0 ignores the key.
+    pub fn once(&mut self, key: &str) -> &mut Self {
+        self.next_headers.push(("idempotency-key", key.into()));
+        self
+    }
+
+    /// Lets the next operation on a key fail with [`Code::PreconditionFailed`], unless the value
+    /// at this node has this [version](Json::etag), or with `*` any. A node of release 0.1.0
+    /// ignores the condition.
+    pub fn if_match(&mut self, etag: &str) -> &mut Self {
+        self.next_headers.push(("if-match", etag.into()));
+        self
+    }
+
+    /// Does the opposite of [`Client::if_match`]. With `*`, a write only creates a value.
+    pub fn if_none_match(&mut self, etag: &str) -> &mut Self {
+        self.next_headers.push(("if-none-match", etag.into()));
+        self
+    }
+
+    /// Lets the next watch or subscription go on after the event with this
+    /// [id](EventStream::last_id). If the node cannot do that exactly, the first event reports a
+    /// gap. A node of release 0.1.0 sends no ids.
+    #[must_use]
+    pub fn resume(mut self, last_id: &str) -> Self {
+        self.next_headers.push(("last-event-id", last_id.into()));
+        self
+    }
+
+    fn request<O: Operation>(&mut self, operation: O) -> Request {
+        let request = Request::of(operation, &self.caller);
+        self.next_headers.drain(..).fold(request, |it, (name, value)| it.header(name, &value))
+    }
+
     /// Sends an operation and returns its answer.
     ///
     /// # Errors
@@ -60,8 +96,9 @@ impl Client {
     where
         O: Operation<Answer: Serialize>,
     {
-        let request = Request::of(operation, &self.caller);
-        self.ask(request).await.map(Json::new)
+        let request = self.request(operation);
+        let (headers, text) = self.exchange(request).await?;
+        Ok(Json { headers, ..Json::new(text) })
     }
 
     /// Sends an operation that answers with events. The stream takes over this client.
@@ -73,7 +110,7 @@ impl Client {
     where
         O: Operation<Answer = Streamed<T>>,
     {
-        let request = Request::of(operation, &self.caller);
+        let request = self.request(operation);
         Ok(EventStream { events: self.events(request).await?, of: PhantomData })
     }
 }
@@ -82,12 +119,32 @@ impl Client {
 #[derive(Clone, Debug)]
 pub struct Json<T> {
     text: String,
+    /// The lines with the headers of the answer.
+    headers: String,
     of: PhantomData<fn() -> T>,
 }
 
 impl<T> Json<T> {
     fn new(text: String) -> Self {
-        Json { text, of: PhantomData }
+        Json { text, headers: String::new(), of: PhantomData }
+    }
+
+    fn header(&self, name: &str) -> Option<&str> {
+        self.headers.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+    }
+
+    /// Returns the version of the value of a key, for [`Client::if_match`].
+    #[must_use]
+    pub fn etag(&self) -> Option<&str> {
+        self.header("etag")
+    }
+
+    /// If a list has a next page, returns the parameter `after` for it.
+    #[must_use]
+    pub fn next_page(&self) -> Option<String> {
+        let (_, query) = self.header("link")?.split_once('>')?.0.split_once('?')?;
+        let after = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "after");
+        Some(after?.1.into_owned())
     }
 
     /// Returns the JSON, which is one line.
@@ -118,6 +175,13 @@ pub struct EventStream<T> {
 }
 
 impl<T> EventStream<T> {
+    /// Returns the id from which another stream can [resume](Client::resume) this one, as far as
+    /// [`EventStream::next`] has read.
+    #[must_use]
+    pub fn last_id(&self) -> Option<&str> {
+        self.events.last_id()
+    }
+
     /// Waits for the next event. If the future is dropped, no event is lost.
     ///
     /// # Errors

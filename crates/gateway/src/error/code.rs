@@ -110,6 +110,14 @@ codes! {
         /// Nobody waits for the answer any more.
         TooLate = "too_late",
     }
+    PRECONDITION_FAILED {
+        /// `If-Match` or another precondition is false at this node. Nothing has changed.
+        PreconditionFailed = "precondition_failed",
+    }
+    UNPROCESSABLE_ENTITY {
+        /// The `Idempotency-Key` was used for another request. Nothing has changed.
+        KeyReused = "idempotency_key_reused",
+    }
     PAYLOAD_TOO_LARGE {
         /// The request or its answer is too large.
         TooLarge = "too_large",
@@ -141,6 +149,7 @@ impl Code {
         Code::NotFound,
         Code::Timeout,
         Code::Unreachable,
+        Code::PreconditionFailed,
         Code::TooLarge,
         Code::Failed,
     ];

@@ -5,7 +5,7 @@ mod code;
 use std::fmt;
 
 use axum::http::StatusCode;
-use axum::http::header::WWW_AUTHENTICATE;
+use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::response::{IntoResponse, Response};
 use knhk_mesh::{Stopped, WriteError};
 use schemars::JsonSchema;
@@ -17,6 +17,9 @@ pub use code::Code;
 /// The longest body of a request in bytes: a member of a set with 64,000 bytes, each escaped in
 /// JSON.
 pub const MAX_BODY: usize = 512 * 1024;
+
+/// After this many milliseconds, a node that had too many requests is likely to have room.
+const RETRY_BUSY_MS: u64 = 10;
 
 /// Why a request failed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -68,6 +71,12 @@ impl Error {
         Error::usage(format!("{path} does not support {method}"))
     }
 
+    /// A precondition about the value of a key is false.
+    pub(crate) fn unmet(message: impl ToString) -> Self {
+        let help = "nothing has changed: read the key and its ETag again";
+        Error::with_code(Code::PreconditionFailed, message, help)
+    }
+
     pub(crate) fn body_too_large() -> Self {
         let message = format!("the request has more than {MAX_BODY} bytes");
         Error::with_code(
@@ -81,6 +90,23 @@ impl Error {
     #[must_use]
     pub fn kind(&self) -> Code {
         Code::named(&self.code).unwrap_or(Code::Failed)
+    }
+
+    /// Marks a `busy` after which room comes by itself soon.
+    pub(crate) fn passing(self) -> Self {
+        self.with(&json!({ "retry_after_ms": RETRY_BUSY_MS }))
+    }
+
+    /// Returns the value of the header `Retry-After`, if the same request may succeed later.
+    pub(crate) fn retry_after(&self) -> Option<u64> {
+        if let Some(ms) = self.details.get("retry_after_ms").and_then(Json::as_u64) {
+            return Some(ms.div_ceil(1_000).max(1));
+        }
+        match self.kind() {
+            Code::NoMajority | Code::NoLeaders | Code::NotReady | Code::Partitioned => Some(1),
+            Code::Busy | Code::DiskFailed => Some(5),
+            _ => None,
+        }
     }
 
     pub(crate) fn with(mut self, details: &Json) -> Self {
@@ -102,7 +128,8 @@ impl IntoResponse for Error {
         let status = self.kind().status();
         let challenge =
             (status == StatusCode::UNAUTHORIZED).then_some([(WWW_AUTHENTICATE, "Bearer")]);
-        (status, challenge, axum::Json(Failed { error: self })).into_response()
+        let retry = self.retry_after().map(|seconds| [(RETRY_AFTER, seconds)]);
+        (status, challenge, retry, axum::Json(Failed { error: self })).into_response()
     }
 }
 
@@ -121,7 +148,10 @@ impl From<WriteError> for Error {
             }
             WriteError::TooLarge { .. } => refused(Code::TooLarge, "nothing was written"),
             WriteError::QuotaExceeded { .. } => refused(Code::QuotaExceeded, "nothing was written"),
-            WriteError::Busy { .. } => refused(Code::Busy, "nothing was written: try again"),
+            WriteError::Busy { .. } => {
+                refused(Code::Busy, "nothing was written: try again").passing()
+            }
+            WriteError::KeyReused => refused(Code::KeyReused, "choose a new key for each request"),
             WriteError::Overflow => refused(Code::Overflow, "nothing was written"),
             WriteError::Partitioned { recovering, reachable, required, retry_after_ms } => {
                 let help = "try again when `knhk-mesh status` shows `no problems`, or set \

@@ -7,6 +7,7 @@ use knhk_mesh::{Mesh, SendError, Stopped};
 use serde_json::{Value, json};
 
 use super::arguments::{Arguments, Parameter};
+use super::head::Draft;
 use super::headers::Headers;
 use super::route::{Route, describe_parameter};
 use crate::error::Error;
@@ -99,6 +100,7 @@ pub struct Context {
     pub(super) served: Served,
     pub(super) caller: Caller,
     pub(super) headers: Headers,
+    pub(super) answer: Draft,
 }
 
 /// The second argument of a handler.
@@ -121,10 +123,13 @@ pub(crate) struct Call {
     pub(crate) scope: Scope,
     pub(crate) agent: Option<String>,
     pub(crate) headers: Headers,
+    /// The head of the answer.
+    pub(crate) answer: Draft,
 }
 
 impl FromContext for Call {
-    fn from_context(Context { served, caller, headers }: Context) -> Result<Self, Error> {
+    fn from_context(context: Context) -> Result<Self, Error> {
+        let Context { served, caller, headers, answer } = context;
         let Caller { node: number, scope, agent } = caller;
         let mut node = served.node(number)?;
         let host = served.nodes.host(number).ok_or(Stopped)?;
@@ -138,6 +143,9 @@ impl FromContext for Call {
             node = node.named(agent);
             host.seen.add(node.node_id(), agent);
         }
-        Ok(Call { node, host, served, scope, agent, headers })
+        if let Some(key) = &headers.idempotency_key {
+            node = node.once(key);
+        }
+        Ok(Call { node, host, served, scope, agent, headers, answer })
     }
 }

@@ -6,7 +6,7 @@ use hyper::StatusCode;
 use schemars::SchemaGenerator;
 use serde_json::Value;
 
-use super::{Answer, Arguments, Caller, Context, Headers, Operation, Reply, Route};
+use super::{Answer, Arguments, Caller, Context, Draft, Head, Headers, Operation, Reply, Route};
 use crate::error::{Code, Error};
 use crate::state::Served;
 
@@ -30,7 +30,7 @@ impl From<Error> for Refusal {
     }
 }
 
-type Running = Pin<Box<dyn Future<Output = Result<Reply, Refusal>> + Send>>;
+type Running = Pin<Box<dyn Future<Output = Result<(Head, Reply), Refusal>> + Send>>;
 
 /// A row in the table of operations.
 #[derive(Clone)]
@@ -54,14 +54,17 @@ impl Entry {
     }
 }
 
-async fn run<O: Operation>(served: Served, incoming: Incoming) -> Result<Reply, Refusal> {
+async fn run<O: Operation>(served: Served, incoming: Incoming) -> Result<(Head, Reply), Refusal> {
     let route = O::ROUTE;
-    let Incoming { mut arguments, headers, is_from_owner } = incoming;
+    let Incoming { mut arguments, mut headers, is_from_owner } = incoming;
+    let head = Draft::new(&route, &arguments.query);
     let caller = admit(&route, &mut arguments, is_from_owner)?;
     let operation = O::decode(&mut arguments)?;
     arguments.refuse_others()?;
-    let error = match operation.run(Context { served, caller, headers }).await {
-        Ok(answer) => return Ok(answer.into_reply()),
+    headers.fit(&route)?;
+    let error = match operation.run(Context { served, caller, headers, answer: head.clone() }).await
+    {
+        Ok(answer) => return Ok((head.finish(), answer.into_reply())),
         Err(error) => error,
     };
     let code = error.kind();

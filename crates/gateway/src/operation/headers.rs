@@ -3,28 +3,148 @@
 
 use std::time::Duration;
 
+use knhk_mesh::{Condition, Position, Version};
+use serde_json::{Value, json};
+
+use super::Route;
 use super::arguments::in_milliseconds;
+use crate::error::{Code, Error};
 
 /// The time that stands for no limit. It can be added to an `Instant`.
 const FOR_EVER: Duration = Duration::from_secs(u32::MAX as u64);
+
+/// The longest idempotency key in bytes.
+const MAX_KEY: usize = 255;
+
+const PREFER: &str = "`wait=SECONDS` says how long the request waits.";
+const LAST_EVENT_ID: &str = "The stream goes on after the event with this id. If the node cannot \
+    do that exactly, the first event reports a gap of 0 items, which stands for an unknown number.";
+const KEY: &str = "A random text. A repetition of the request under the same key has no second \
+    effect and gets the same answer, also after a crash. The node remembers its last 600,000 \
+    writes.";
+const BRIEF_KEY: &str = "A random text. A repetition of the request under the same key has no \
+    second effect and gets the same answer, until the node stops.";
+const IF_MATCH: &str = "The value has to have one of these ETags, or with `*` to exist. This is \
+    checked at this node only: a write at another node can cross this one.";
+const IF_NONE_MATCH: &str = "The value has to have none of these ETags, or with `*` to be absent. \
+    This is checked at this node only: a write at another node can cross this one.";
 
 /// What the headers of a request ask for.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Headers {
     /// How long the client wants to wait, if the operation waits (`Prefer`, RFC 7240).
     pub(crate) wait: Option<Duration>,
+    pub(super) idempotency_key: Option<String>,
+    /// The id of the last event that the client has of this stream.
+    last_event_id: Option<String>,
+    if_match: Option<String>,
+    if_none_match: Option<String>,
+    if_unmodified_since: bool,
 }
 
 impl Headers {
-    /// Reads headers whose names are in lower case. Those that concern no operation are ignored.
+    /// Reads headers. Those that concern no operation are ignored.
     pub(crate) fn read<'a>(lines: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let mut headers = Headers::default();
         for (name, value) in lines {
-            if name == "prefer" {
+            let is = |wanted| name.eq_ignore_ascii_case(wanted);
+            // Several lines with one name are a list (RFC 9110, 5.3).
+            let append = |list: &mut Option<String>| match list {
+                Some(list) => list.extend([",", value.trim()]),
+                None => *list = Some(value.trim().into()),
+            };
+            if is("idempotency-key") {
+                append(&mut headers.idempotency_key);
+            } else if is("prefer") {
                 headers.wait = headers.wait.or_else(|| preferred_wait(value));
+            } else if is("last-event-id") && !value.trim().is_empty() {
+                append(&mut headers.last_event_id);
+            } else if is("if-match") {
+                append(&mut headers.if_match);
+            } else if is("if-none-match") {
+                append(&mut headers.if_none_match);
+            } else if is("if-unmodified-since") {
+                headers.if_unmodified_since = true;
             }
         }
         headers
+    }
+
+    /// Refuses what `route` cannot honour, and drops what has no meaning there.
+    pub(super) fn fit(&mut self, route: &Route) -> Result<(), Error> {
+        self.idempotency_key.take_if(|_| !route.counts_once);
+        if self.idempotency_key.as_ref().is_some_and(|key| !is_key(key)) {
+            let message = "an Idempotency-Key has 1 to 255 characters of ASCII, and no spaces";
+            return Err(Error::usage(message));
+        }
+        let reads = route.method == "GET";
+        let unmet = |header| {
+            let message = format!("the node cannot tell that {header} is true of this request");
+            let help = "leave it out: only the values of keys have an ETag, and nothing has a date";
+            Err(Error::with_code(Code::PreconditionFailed, message, help))
+        };
+        if self.if_unmodified_since && !reads && self.if_match.is_none() {
+            return unmet("If-Unmodified-Since");
+        }
+        if route.is_conditional {
+            return Ok(());
+        }
+        // What can be read exists. If it does not, the request fails anyway.
+        if self.if_match.as_ref().is_some_and(|tags| !(reads && is_any(tags))) {
+            return unmet("If-Match");
+        }
+        if self.if_none_match.as_deref().is_some_and(is_any) {
+            return unmet("If-None-Match");
+        }
+        Ok(())
+    }
+
+    /// Describes the headers that have an effect on `route`, for the OpenAPI document.
+    pub(crate) fn describe(route: &Route) -> impl Iterator<Item = Value> {
+        let text = || json!({ "type": "string" });
+        let key = json!({ "type": "string", "maxLength": MAX_KEY, "pattern": "^[!-~]+$" });
+        let wait = json!({ "type": "string", "examples": ["wait=2"] });
+        let all = [
+            (route.waits, "Prefer", PREFER, wait),
+            (route.resumes, "Last-Event-ID", LAST_EVENT_ID, text()),
+            (
+                route.counts_once,
+                "Idempotency-Key",
+                if route.stores_key { KEY } else { BRIEF_KEY },
+                key,
+            ),
+            (route.is_conditional, "If-Match", IF_MATCH, text()),
+            (route.is_conditional, "If-None-Match", IF_NONE_MATCH, text()),
+        ];
+        all.into_iter().filter(|(applies, ..)| *applies).map(|(_, name, about, schema)| {
+            json!({
+                "name": name, "in": "header", "required": false,
+                "description": about, "schema": schema,
+            })
+        })
+    }
+
+    /// Returns where a stream has to go on. An id that no node has made leads to a reported gap.
+    pub(crate) fn position(&self) -> Option<Position> {
+        self.last_event_id.as_ref().map(|id| id.parse().unwrap_or_default())
+    }
+
+    /// Returns what `If-Match` asks for.
+    pub(crate) fn matching(&self) -> Condition {
+        match self.if_match.as_deref() {
+            None => Condition::default(),
+            Some(tags) if is_any(tags) => Condition::default().exists(),
+            Some(tags) => Condition::default().one_of(versions(tags, "")),
+        }
+    }
+
+    /// Returns what both `If-Match` and `If-None-Match` ask for.
+    pub(crate) fn condition(&self) -> Condition {
+        match self.if_none_match.as_deref() {
+            None => self.matching(),
+            Some(tags) if is_any(tags) => self.matching().absent(),
+            Some(tags) => self.matching().none_of(versions(tags, "W/")),
+        }
     }
 
     /// Returns how long the operation may wait.
@@ -39,4 +159,19 @@ fn preferred_wait(preferences: &str) -> Option<Duration> {
         time.parse().ok().or_else(|| Some(in_milliseconds(time).ok()?.div_ceil(1_000)))
     });
     Some(Duration::from_secs(seconds?).min(FOR_EVER))
+}
+
+fn is_key(text: &str) -> bool {
+    (1..=MAX_KEY).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+fn is_any(tags: &str) -> bool {
+    tags.split(',').any(|tag| tag.trim().trim_matches('"') == "*")
+}
+
+/// Returns the versions among entity tags, which may begin with `weak`. Other tags match nothing.
+/// The quotes may be missing, because shells remove them.
+fn versions(tags: &str, weak: &str) -> impl Iterator<Item = Version> {
+    let tags = tags.split(',').map(str::trim);
+    tags.filter_map(move |tag| tag.strip_prefix(weak).unwrap_or(tag).trim_matches('"').parse().ok())
 }

@@ -1,12 +1,18 @@
 //! What an operation answers: one JSON value, or a stream of them.
 
 use std::pin::Pin;
+use std::time::Duration;
 
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, stream};
+use knhk_mesh::Position;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+
+/// How often an idle stream tells that it lives, and its position if that has moved.
+pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 type Boxed<T> = Pin<Box<dyn Stream<Item = T> + Send>>;
 
@@ -15,7 +21,50 @@ pub enum Reply {
     /// One value.
     One(String),
     /// One value for each event. The stream ends if the node stops.
-    Many(Boxed<String>),
+    Many(Boxed<Told<String>>),
+}
+
+/// An event, the position after it, or both.
+pub struct Told<T> {
+    pub(crate) event: Option<T>,
+    pub(crate) position: Option<Position>,
+}
+
+/// A source of events that another one can continue.
+pub(crate) trait Resumable: Send + 'static {
+    type Event;
+
+    /// Waits for the next event; `None` at the end. If the future is dropped, no event is lost.
+    fn next(&mut self) -> impl Future<Output = Option<Self::Event>> + Send;
+
+    /// Returns the place after the last event that `next` has returned.
+    fn position(&self) -> Position;
+}
+
+/// A source, and the position that its client knows.
+struct Telling<S> {
+    source: S,
+    told: Option<Position>,
+    idle: Interval,
+}
+
+impl<S: Resumable> Telling<S> {
+    async fn next(mut self) -> Option<(Told<S::Event>, Self)> {
+        loop {
+            let event = match self.told {
+                None => None,
+                Some(_) => tokio::select! {
+                    biased;
+                    event = self.source.next() => Some(event?),
+                    _ = self.idle.tick() => None,
+                },
+            };
+            let position = Some(self.source.position());
+            if std::mem::replace(&mut self.told, position) != position || event.is_some() {
+                return Some((Told { event, position }, self));
+            }
+        }
+    }
 }
 
 /// The type of a successful answer.
@@ -39,26 +88,38 @@ impl<T: Serialize + JsonSchema + Send> Answer for T {
 /// The answer of an operation that sends events of the type `T`. A client reads them with
 /// [`Client::stream`](crate::Client::stream).
 pub struct Streamed<T> {
-    events: Boxed<T>,
+    events: Boxed<Told<T>>,
     place: OwnedSemaphorePermit,
 }
 
-impl<T> Streamed<T> {
+impl<T: Send + 'static> Streamed<T> {
     /// The stream keeps its `place` until it is dropped.
     pub(crate) fn new(
         events: impl Stream<Item = T> + Send + 'static,
         place: OwnedSemaphorePermit,
     ) -> Self {
-        Streamed { events: Box::pin(events), place }
+        let told = events.map(|event| Told { event: Some(event), position: None });
+        Streamed { events: Box::pin(told), place }
+    }
+
+    /// The same for a stream whose events have ids. It begins with its position.
+    pub(crate) fn resumable(
+        source: impl Resumable<Event = T>,
+        place: OwnedSemaphorePermit,
+    ) -> Self {
+        let mut idle = interval_at(Instant::now() + KEEP_ALIVE, KEEP_ALIVE);
+        idle.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let telling = Telling { source, told: None, idle };
+        Streamed { events: Box::pin(stream::unfold(telling, Telling::next)), place }
     }
 }
 
 impl<T: Serialize + JsonSchema + 'static> Answer for Streamed<T> {
     fn into_reply(self) -> Reply {
         let Streamed { events, place } = self;
-        Reply::Many(Box::pin(events.map(move |event| {
+        Reply::Many(Box::pin(events.map(move |Told { event, position }| {
             let _kept = &place;
-            to_json(&event)
+            Told { event: event.as_ref().map(to_json), position }
         })))
     }
 
@@ -68,7 +129,9 @@ impl<T: Serialize + JsonSchema + 'static> Answer for Streamed<T> {
             "contentMediaType": "application/json",
             "contentSchema": schemas.subschema_for::<T>(),
         });
-        let event = json!({ "type": "object", "properties": { "data": data } });
+        let about = "What `Last-Event-ID` takes. An event without `data` only tells this.";
+        let id = json!({ "type": "string", "description": about });
+        let event = json!({ "type": "object", "properties": { "data": data, "id": id } });
         json!({ "text/event-stream": { "schema": event } })
     }
 }

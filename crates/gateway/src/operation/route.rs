@@ -4,6 +4,7 @@ use hyper::Method;
 use serde_json::{Map, Value, json};
 
 use super::arguments::Parameter;
+use crate::error::Code;
 
 /// A method on a path, and what the server has to know about it.
 #[derive(Clone, Debug)]
@@ -17,6 +18,11 @@ pub struct Route {
     pub(crate) has_scope: bool,
     pub(crate) has_agent: bool,
     pub(crate) waits: bool,
+    pub(crate) counts_once: bool,
+    pub(crate) stores_key: bool,
+    pub(crate) is_conditional: bool,
+    pub(crate) resumes: bool,
+    pub(crate) is_paged: bool,
     pub(crate) is_socket_only: bool,
     pub(crate) has_optional_body: bool,
     pub(crate) selects_nodes: bool,
@@ -33,6 +39,11 @@ impl Route {
             has_scope: false,
             has_agent: false,
             waits: false,
+            counts_once: false,
+            stores_key: false,
+            is_conditional: false,
+            resumes: false,
+            is_paged: false,
             is_socket_only: false,
             has_optional_body: false,
             selects_nodes: false,
@@ -85,6 +96,37 @@ impl Route {
         self
     }
 
+    /// Under an `Idempotency-Key`, a repetition has no second effect. The handler has to make its
+    /// one write through `Call::node`.
+    pub(crate) const fn once(mut self) -> Self {
+        self.stores_key = true;
+        self.once_until_restart()
+    }
+
+    /// The same, but the node forgets the key when it stops.
+    pub(crate) const fn once_until_restart(mut self) -> Self {
+        self.counts_once = true;
+        self
+    }
+
+    /// The handler checks `If-Match` and `If-None-Match`.
+    pub(crate) const fn conditional(mut self) -> Self {
+        self.is_conditional = true;
+        self
+    }
+
+    /// The operation is a stream that goes on after `Last-Event-ID`.
+    pub(crate) const fn resumes(mut self) -> Self {
+        self.resumes = true;
+        self.waits()
+    }
+
+    /// The operation has the parameters `limit` and `after`, for `Draft::page`.
+    pub(crate) const fn paged(mut self) -> Self {
+        self.is_paged = true;
+        self
+    }
+
     /// The token is not enough: the operation names files, returns a secret or removes members.
     pub(crate) const fn socket_only(mut self) -> Self {
         self.is_socket_only = true;
@@ -102,6 +144,15 @@ impl Route {
     pub(crate) const fn selects_nodes(mut self) -> Self {
         self.selects_nodes = true;
         self
+    }
+
+    pub(crate) fn has_etag(&self) -> bool {
+        self.is_conditional && self.method == Method::GET
+    }
+
+    /// Returns the errors that follow from the route.
+    pub(crate) const fn errors(&self) -> &'static [Code] {
+        if self.counts_once { &[Code::KeyReused] } else { &[] }
     }
 
     /// Returns the path up to its parameter, or all of it.

@@ -170,20 +170,27 @@ async fn deny(Deny { signed }: Deny, call: Call) -> Result<Denied, Error> {
 operation! {
     /// Lists the nodes that are denied or forgotten.
     ListDenials {
-        route: get("/v1/denials"),
+        route: get("/v1/denials").paged(),
+        query: {
+            /// The most items of a page; without it, all. `Link` leads to the next page.
+            limit: usize,
+            /// The id of the node after which the page begins.
+            after: Option<String>,
+        },
         answer: Vec<Excluded>,
         errors: [],
         handler: list_denials,
     }
 }
 
-async fn list_denials(_: ListDenials, call: Call) -> Result<Vec<Excluded>, Error> {
+async fn list_denials(wanted: ListDenials, call: Call) -> Result<Vec<Excluded>, Error> {
     let all = call.node.denials().await?;
     let one = |denial: &Denial| {
         let up_to = (!denial.is_for_ever()).then_some(denial.up_to.0);
         Excluded { node: denial.node.to_string(), at_ms: denial.at.0, up_to }
     };
-    Ok(all.iter().map(one).collect())
+    let page = (wanted.limit, wanted.after.as_deref());
+    call.answer.page(all.iter().map(one).collect(), page, |one| Vec::from(&*one.node))
 }
 
 fn failed(error: &AdmissionError) -> Error {

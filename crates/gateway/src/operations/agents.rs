@@ -51,7 +51,7 @@ pub struct Agent {
 operation! {
     /// Lists the agents of the mesh that match.
     FindAgents {
-        route: get("/v1/agents"),
+        route: get("/v1/agents").paged(),
         query: {
             /// The skill of the agents to find.
             skill: Option<String>,
@@ -61,6 +61,9 @@ operation! {
             region: Option<String>,
             /// The most agents to list.
             limit: Option<usize>,
+            /// The address after which the page begins, or nothing for the first page. Only with
+            /// it are the agents sorted, and `Link` leads to the next page.
+            after: Option<String>,
         },
         answer: Found,
         errors: [],
@@ -68,12 +71,16 @@ operation! {
     }
 }
 
-async fn find_agents(wanted: FindAgents, Call { node, .. }: Call) -> Result<Found, Error> {
-    let FindAgents { skill, state, region, limit } = wanted;
+async fn find_agents(wanted: FindAgents, call: Call) -> Result<Found, Error> {
+    let FindAgents { skill, state, region, limit, after } = wanted;
     let limit = limit.unwrap_or(Filter::default().limit).min(MAX_LISTED);
-    let filter = Filter { skill, state, region, limit };
+    // A search ends when it has enough agents, which need not be the next ones.
+    let is_paged = after.is_some() && limit > 0;
+    let filter = Filter { skill, state, region, limit: if is_paged { MAX_LISTED } else { limit } };
     let start = tokio::time::Instant::now();
-    let knhk_mesh::Found { total, agents, asked, unanswered } = node.find(filter).await?;
+    let knhk_mesh::Found { total, agents, asked, unanswered } = call.node.find(filter).await?;
+    let page = if is_paged { (limit, after.as_deref()) } else { (0, None) };
+    let agents = call.answer.page(agents, page, |agent| Vec::from(&*agent.address))?;
     let took_us = start.elapsed().as_micros() as u64;
     let agents = agents.into_iter().map(|FoundAgent { address, node, region, agent }| {
         let knhk_mesh::Agent { skills, state, note, .. } = agent;

@@ -223,10 +223,14 @@ async fn act_on_claim(ActOnClaim { name, act }: ActOnClaim, call: Call) -> Resul
 operation! {
     /// Lists the claims that are held or done.
     ListClaims {
-        route: get("/v1/claims").in_scope(),
+        route: get("/v1/claims").in_scope().paged(),
         query: {
             /// The first characters of the names; without it, all claims.
             prefix: String,
+            /// The most items of a page; without it, all. `Link` leads to the next page.
+            limit: usize,
+            /// The name after which the page begins.
+            after: Option<String>,
         },
         answer: Vec<Claim>,
         errors: [NoMajority, NoLeaders],
@@ -234,11 +238,13 @@ operation! {
     }
 }
 
-async fn list_claims(ListClaims { prefix }: ListClaims, call: Call) -> Result<Vec<Claim>, Error> {
+async fn list_claims(wanted: ListClaims, call: Call) -> Result<Vec<Claim>, Error> {
+    let ListClaims { prefix, limit, after } = wanted;
     let claims = match call.node.claims(&prefix).await {
         Ok(claims) => claims,
         Err(error) => return Err(explained(&call, error).await),
     };
+    let claims = call.answer.page(claims, (limit, after.as_deref()), |it| Vec::from(&*it.name))?;
     let names = call.node.names().await?;
     Ok(claims.into_iter().map(|claim| describe(claim, &names)).collect())
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::error::{Code, Error};
-use crate::operation::{Call, JsonBody, operation};
+use crate::operation::{Call, Cursor, JsonBody, operation};
 use crate::types::{Content, Data, key_schema};
 
 /// The most bytes of keys and values that one list contains.
@@ -94,7 +94,7 @@ fn content(value: &Value) -> Content {
 operation! {
     /// Returns the value of a key.
     GetKey {
-        route: get("/v1/keys/{*key}").in_scope(),
+        route: get("/v1/keys/{*key}").in_scope().conditional(),
         path: { key: Vec<u8> = key_schema() },
         query: {
             /// The type of the value; without it, the type that the key shows.
@@ -118,6 +118,11 @@ async fn get_key(GetKey { key, kind }: GetKey, call: Call) -> Result<Item, Error
         }
     };
     if let Some(found) = found {
+        let version = found.version();
+        if !call.headers.matching().holds_for(Some(version)) {
+            return Err(Error::unmet(format!("{:?} has another ETag", key.to_string())));
+        }
+        call.answer.tag(version, !call.headers.condition().holds_for(Some(version)));
         let node = Some(call.node.node_id().to_string());
         let node_name = Some(call.node.name().to_owned());
         return Ok(Item { node, node_name, ..Item::from(&found) });
@@ -134,10 +139,14 @@ async fn get_key(GetKey { key, kind }: GetKey, call: Call) -> Result<Item, Error
 operation! {
     /// Lists the keys that begin with a prefix, and their values.
     ListKeys {
-        route: get("/v1/keys").in_scope(),
+        route: get("/v1/keys").in_scope().paged(),
         query: {
             /// The first characters of the keys; without it, all keys.
             prefix: String,
+            /// The most items of a page; without it, all. `Link` leads to the next page.
+            limit: usize,
+            /// The key after which the page begins.
+            after: Option<String>,
         },
         answer: Vec<Item>,
         errors: [],
@@ -145,12 +154,17 @@ operation! {
     }
 }
 
-async fn list_keys(ListKeys { prefix }: ListKeys, call: Call) -> Result<Vec<Item>, Error> {
-    let found = call.node.list(prefix).await?;
+async fn list_keys(wanted: ListKeys, call: Call) -> Result<Vec<Item>, Error> {
+    let ListKeys { prefix, limit, after } = wanted;
+    let start = Vec::read(after.as_deref().unwrap_or_default())?;
+    // One more shows whether there is a next page.
+    let most = if limit == 0 { usize::MAX } else { limit.saturating_add(1) };
+    let found = call.node.list_after(prefix, start, most).await?;
+    let found = call.answer.page(found, (limit, None), |found| found.key.as_bytes().to_vec())?;
     let size: usize = found.iter().map(size).sum();
     if size > MAX_LIST {
         let message = format!("the values have {} MiB, and a list at most 32", size >> 20);
-        return Err(Error::with_code(Code::TooLarge, message, "give a longer prefix"));
+        return Err(Error::with_code(Code::TooLarge, message, "give a longer prefix, or a limit"));
     }
     let names = call.node.names().await?;
     let item = |change: &knhk_mesh::Change| {
@@ -195,7 +209,7 @@ pub(super) fn written(node: &Mesh, receipt: &Receipt) -> Written {
 operation! {
     /// Sets a key to the body.
     SetKey {
-        route: put("/v1/keys/{*key}").in_scope().by_agent(),
+        route: put("/v1/keys/{*key}").in_scope().by_agent().once().conditional(),
         path: { key: Vec<u8> = key_schema() },
         query: {
             /// The type of the value.
@@ -224,7 +238,7 @@ async fn set_key(set: SetKey, call: Call) -> Result<Written, Error> {
             return Err(Error::usage(message));
         }
     };
-    Ok(written(&call.node, &call.node.update(key, update).await?))
+    Ok(written(&call.node, &call.node.update_if(key, update, call.headers.condition()).await?))
 }
 
 /// A change of a value that several nodes write together: `{"increment":5}`, `{"add":"ada"}`.
@@ -248,7 +262,7 @@ impl JsonBody for Change {}
 operation! {
     /// Changes a counter, a set, a maximum or a minimum.
     ChangeKey {
-        route: post("/v1/keys/{*key}").in_scope().by_agent(),
+        route: post("/v1/keys/{*key}").in_scope().by_agent().once().conditional(),
         path: { key: Vec<u8> = key_schema() },
         body: { change: Change },
         answer: Written,
@@ -271,13 +285,13 @@ async fn change_key(ChangeKey { key, change }: ChangeKey, call: Call) -> Result<
         Change::Max(number) => Update::Max(number),
         Change::Min(number) => Update::Min(number),
     };
-    Ok(written(&call.node, &call.node.update(key, update).await?))
+    Ok(written(&call.node, &call.node.update_if(key, update, call.headers.condition()).await?))
 }
 
 operation! {
     /// Deletes a value, or every member of a set.
     DeleteKey {
-        route: delete("/v1/keys/{*key}").in_scope().by_agent(),
+        route: delete("/v1/keys/{*key}").in_scope().by_agent().once().conditional(),
         path: { key: Vec<u8> = key_schema() },
         answer: Written,
         errors: [; Code::OF_WRITES],
@@ -286,7 +300,7 @@ operation! {
 }
 
 async fn delete_key(DeleteKey { key }: DeleteKey, call: Call) -> Result<Written, Error> {
-    Ok(written(&call.node, &call.node.clear(key).await?))
+    Ok(written(&call.node, &call.node.clear_if(key, call.headers.condition()).await?))
 }
 
 impl From<UpdateError> for Error {
@@ -297,6 +311,7 @@ impl From<UpdateError> for Error {
             UpdateError::NoMember(_) => {
                 (Code::NotFound, "list the members with `knhk-mesh get KEY`")
             }
+            UpdateError::Unmet { .. } => return Error::unmet(error),
             UpdateError::NoValue(_) => {
                 (Code::NotFound, "counters, maxima and minima cannot be deleted")
             }

@@ -165,7 +165,7 @@ pub(super) async fn not_sent(node: &Mesh, error: SendError) -> Error {
 operation! {
     /// Sends the body to a node, to an agent, or to `agent@node`.
     SendMail {
-        route: post("/v1/mail/{address}").by_agent(),
+        route: post("/v1/mail/{address}").by_agent().once(),
         path: { address: String = address_schema() },
         body: { content: Bytes },
         answer: WholeQueued,
@@ -175,12 +175,14 @@ operation! {
 }
 
 async fn send(SendMail { address, content }: SendMail, call: Call) -> Result<WholeQueued, Error> {
-    let to = match call.node.resolve(&address).await {
-        Ok(to) => to,
+    let (id, to) = match call.node.resolve_and_send(&address, content).await {
+        Ok(sent) => sent,
         Err(error) => return Err(not_sent(&call.node, error).await),
     };
-    let id = call.node.send_to(&to, content).await?;
-    let unknown = call.host.seen.check(&call.node, &address, &to).await;
+    let unknown = match to {
+        Some(to) => call.host.seen.check(&call.node, &address, &to).await,
+        None => None,
+    };
     let (warning, nearest) = unknown.map(|it| (it.warning, it.nearest)).unzip();
     let queued = Queued { id: id.to_string() };
     Ok(WholeQueued { queued, warning, nearest: nearest.flatten() })
@@ -189,15 +191,22 @@ async fn send(SendMail { address, content }: SendMail, call: Call) -> Result<Who
 operation! {
     /// Lists the last messages that the node sent, and their states.
     ListSent {
-        route: get("/v1/mail"),
+        route: get("/v1/mail").paged(),
+        query: {
+            /// The most items of a page; without it, all. `Link` leads to the next page.
+            limit: usize,
+            /// The id of the message after which the page begins.
+            after: Option<String> = json!({ "pattern": "^([0-9]{1,19}-[0-9]{1,19})?$" }),
+        },
         answer: Vec<Outcome>,
         errors: [],
         handler: list_sent,
     }
 }
 
-async fn list_sent(_: ListSent, call: Call) -> Result<Vec<Outcome>, Error> {
-    let sent = call.node.sent().await?;
+async fn list_sent(wanted: ListSent, call: Call) -> Result<Vec<Outcome>, Error> {
+    let page = (wanted.limit, wanted.after.as_deref());
+    let sent = call.answer.page(call.node.sent().await?, page, |sent| sent.id)?;
     let names = call.node.names().await?;
     let outcome = |sent: Sent| Outcome {
         id: sent.id.to_string(),

@@ -52,7 +52,7 @@ operation! {
     /// Sets many keys. If this fails, the error's `written` has the positions of those that were
     /// set all the same.
     SetKeys {
-        route: post("/v1/keys").in_scope().by_agent(),
+        route: post("/v1/keys").in_scope().by_agent().once(),
         query: {
             /// The time after which the values are no longer shown.
             ttl_ms: Option<u64>,
@@ -73,7 +73,7 @@ operation! {
     /// Publishes many messages. If this fails, the error's `written` has the positions of those
     /// that were published all the same.
     PublishMany {
-        route: post("/v1/topics").in_scope().by_agent(),
+        route: post("/v1/topics").in_scope().by_agent().once_until_restart(),
         body: { batch: Batch },
         answer: BatchWritten,
         errors: [TopicName; Code::OF_WRITES],

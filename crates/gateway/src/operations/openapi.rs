@@ -8,16 +8,18 @@ use schemars::generate::SchemaSettings;
 use serde_json::{Value, json};
 
 use crate::error::{Code, Error, Failed};
-use crate::operation::{Answer, Caller, Entry, operation};
+use crate::operation::{Answer, Caller, Entry, Headers, operation};
 use crate::state::Served;
 
 /// The statuses of errors, and what they mean.
-const STATUSES: [(StatusCode, &str); 8] = [
+const STATUSES: [(StatusCode, &str); 10] = [
     (StatusCode::BAD_REQUEST, "The request is wrong."),
     (StatusCode::UNAUTHORIZED, "The token is missing or wrong."),
     (StatusCode::FORBIDDEN, "The client or the node may not do this."),
     (StatusCode::NOT_FOUND, "Nothing has this name."),
     (StatusCode::CONFLICT, "The state of the node or of the mesh does not allow this."),
+    (StatusCode::PRECONDITION_FAILED, "A precondition is false at this node."),
+    (StatusCode::UNPROCESSABLE_ENTITY, "The idempotency key belongs to another request."),
     (StatusCode::PAYLOAD_TOO_LARGE, "The request or its answer is too large."),
     (StatusCode::TOO_MANY_REQUESTS, "The node has too much to do."),
     (StatusCode::INTERNAL_SERVER_ERROR, "The node or its disk failed."),
@@ -47,6 +49,10 @@ async fn get_openapi(_: GetOpenApi, served: Served) -> Result<Value, Error> {
         let codes = Vec::from_iter(codes.map(|code| code.name())).join(", ");
         let description = format!("{means} Codes: {codes}.");
         errors[status.as_str()] = json!({ "description": description, "content": failed });
+        if matches!(status.as_u16(), 409 | 429 | 500) {
+            let about = "If present, the same request may succeed after so many seconds.";
+            errors[status.as_str()]["headers"]["Retry-After"] = header("integer", about);
+        }
     }
     let mut paths = json!({});
     for entry in super::all() {
@@ -84,16 +90,31 @@ fn describe(entry: &Entry, nodes: usize, schemas: &mut SchemaGenerator) -> Value
         described["description"] = "Only on the socket. On loopback, the status is 403.".into();
     }
     if let Some(parameters) = described["parameters"].as_array_mut() {
-        parameters.extend(Caller::describe(route, nodes));
+        parameters.extend(Caller::describe(route, nodes).chain(Headers::describe(route)));
     }
     let codes = Code::OF_ANY_REQUEST.iter().copied().chain((entry.errors)());
     described["x-error-codes"] = json!(BTreeSet::from_iter(codes.map(Code::name)));
     let content = (entry.describe_answer)(schemas);
     let responses = &mut described["responses"];
     responses["200"] = json!({ "description": "The request succeeded.", "content": content });
-    for (status, _) in STATUSES {
+    if route.is_paged {
+        let about = "If there is a next page: its address, with `rel=\"next\"` (RFC 8288).";
+        responses["200"]["headers"]["Link"] = header("string", about);
+    }
+    if route.has_etag() {
+        let headers = json!({ "ETag": header("string", "The version of the value.") });
+        responses["200"]["headers"] = headers.clone();
+        let about = "The value has an ETag of `If-None-Match`.";
+        responses["304"] = json!({ "description": about, "headers": headers });
+    }
+    let is_possible = |status| status != StatusCode::UNPROCESSABLE_ENTITY || route.counts_once;
+    for (status, _) in STATUSES.into_iter().filter(|(status, _)| is_possible(*status)) {
         let status = status.as_str();
         responses[status] = json!({ "$ref": format!("#/components/responses/{status}") });
     }
     described
+}
+
+fn header(kind: &str, about: &str) -> Value {
+    json!({ "description": about, "schema": { "type": kind } })
 }

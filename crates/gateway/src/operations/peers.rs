@@ -130,10 +130,14 @@ impl From<status::Suspected> for Suspected {
 operation! {
     /// Lists the other nodes.
     ListNodes {
-        route: get("/v1/nodes"),
+        route: get("/v1/nodes").paged(),
         query: {
             /// Whether to explain the reputation.
             explain: bool,
+            /// The most items of a page; without it, all. `Link` leads to the next page.
+            limit: usize,
+            /// The id of the node after which the page begins.
+            after: Option<String>,
         },
         answer: Vec<PeerRow>,
         errors: [],
@@ -143,6 +147,8 @@ operation! {
 
 async fn list_nodes(wanted: ListNodes, call: Call) -> Result<Vec<PeerRow>, Error> {
     let peers = peers(&call, wanted.explain).await?;
+    let page = (wanted.limit, wanted.after.as_deref());
+    let peers = call.answer.page(peers, page, |peer| Vec::from(&*peer.node))?;
     let versions = call.node.versions().await?;
     Ok(peers.into_iter().map(|peer| PeerRow::new(peer, &versions)).collect())
 }

@@ -4,17 +4,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::stream;
 use hyper::body::Bytes;
 use knhk_mesh::identity::NodeId;
-use knhk_mesh::{Key, Mesh, SubscribeError, Subscription};
+use knhk_mesh::{Key, Mesh, Position, SubscribeError, Subscription};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::keys::{Written, written};
 use crate::error::{Code, Error};
-use crate::operation::{Call, Streamed, operation};
+use crate::operation::{Call, Resumable, Streamed, operation};
 use crate::types::{Data, key_schema};
 
 /// A message on a topic.
@@ -43,7 +42,7 @@ pub enum Heard {
     Message(Box<Message>),
     /// Messages are missing at this point.
     Missed {
-        /// How many.
+        /// How many; 0 if that is not known, after `Last-Event-ID`.
         missed: u64,
         /// Their sender, if no node had them; null if they were read too slowly.
         sender: Option<String>,
@@ -70,7 +69,7 @@ fn topic_schema(pattern: &str) -> Value {
 operation! {
     /// Publishes the body on a topic.
     Publish {
-        route: post("/v1/topics/{*topic}").in_scope().by_agent(),
+        route: post("/v1/topics/{*topic}").in_scope().by_agent().once_until_restart(),
         path: { topic: Vec<u8> = topic_schema("^[^*]+$") },
         body: { content: Bytes },
         answer: Written,
@@ -88,7 +87,7 @@ async fn publish(Publish { topic, content }: Publish, call: Call) -> Result<Writ
 operation! {
     /// Streams the messages on a topic. A final `*` stands for any text.
     Subscribe {
-        route: get("/v1/topics/{*topic}").in_scope().waits(),
+        route: get("/v1/topics/{*topic}").in_scope().resumes(),
         path: { topic: Vec<u8> = topic_schema("^[^*]*[*]?$") },
         query: {
             /// How old the messages may be with which the subscription begins.
@@ -107,39 +106,53 @@ async fn subscribe(wanted: Subscribe, call: Call) -> Result<Streamed<Heard>, Err
         let message = "a `*` stands for any text only at the end";
         return Err(Error::with_code(Code::TopicName, message, "use a prefix, such as 'build/*'"));
     }
-    let subscription = match wanted.since_ms {
-        Some(ms) => call.node.subscribe_since(topics, Duration::from_millis(ms)).await?,
-        None => call.node.subscribe(topics).await?,
+    let subscription = match (call.headers.position(), wanted.since_ms) {
+        (Some(position), _) => call.node.resume_subscription(topics, position).await?,
+        (None, Some(ms)) => call.node.subscribe_since(topics, Duration::from_millis(ms)).await?,
+        (None, None) => call.node.subscribe(topics).await?,
     };
-    let source = Source { subscription, node: call.node, names: BTreeMap::new() };
-    Ok(Streamed::new(stream::unfold(source, next), place))
+    let source = Source { subscription, node: call.node, names: BTreeMap::new(), unnamed: None };
+    Ok(Streamed::resumable(source, place))
 }
 
 struct Source {
     subscription: Subscription,
     node: Mesh,
     names: BTreeMap<NodeId, String>,
+    /// A message that waits for the name of its sender, and the position before it.
+    unnamed: Option<(Position, knhk_mesh::Message)>,
 }
 
-async fn next(mut source: Source) -> Option<(Heard, Source)> {
-    let message = match source.subscription.next().await? {
-        Ok(message) => message,
-        Err(SubscribeError::Missed { author, messages }) => {
-            let sender = author.map(|author| author.to_string());
-            return Some((Heard::Missed { missed: messages, sender }, source));
+impl Resumable for Source {
+    type Event = Heard;
+
+    async fn next(&mut self) -> Option<Heard> {
+        if self.unnamed.is_none() {
+            let before = self.subscription.position();
+            match self.subscription.next().await? {
+                Ok(message) => self.unnamed = Some((before, message)),
+                Err(SubscribeError::Missed { author, messages }) => {
+                    let sender = author.map(|author| author.to_string());
+                    return Some(Heard::Missed { missed: messages, sender });
+                }
+                Err(SubscribeError::Stopped) => return None,
+            }
         }
-        Err(SubscribeError::Stopped) => return None,
-    };
-    if !source.names.contains_key(&message.sender) {
-        source.names = source.node.names().await.ok()?;
+        if !self.names.contains_key(&self.unnamed.as_ref()?.1.sender) {
+            self.names = self.node.names().await.ok()?;
+        }
+        let (_, message) = self.unnamed.take()?;
+        Some(Heard::Message(Box::new(Message {
+            topic: message.topic.as_bytes().into(),
+            message: message.payload[..].into(),
+            sender: message.sender.to_string(),
+            sender_name: self.names.get(&message.sender).cloned(),
+            sender_agent: Some(message.agent).filter(|agent| !agent.is_empty()),
+            at_ms: message.time.wall().0,
+        })))
     }
-    let message = Message {
-        topic: message.topic.as_bytes().into(),
-        message: message.payload[..].into(),
-        sender: message.sender.to_string(),
-        sender_name: source.names.get(&message.sender).cloned(),
-        sender_agent: Some(message.agent).filter(|agent| !agent.is_empty()),
-        at_ms: message.time.wall().0,
-    };
-    Some((Heard::Message(Box::new(message)), source))
+
+    fn position(&self) -> Position {
+        self.unnamed.as_ref().map_or_else(|| self.subscription.position(), |(before, _)| *before)
+    }
 }

@@ -1,14 +1,13 @@
 //! `GET /v1/watch`: changes as server-sent events. A value is read when the client has room for it,
 //! so a slow client misses changes, is told how many, and holds up nobody.
 
-use futures_util::stream;
-use knhk_mesh::{Watch, WatchError};
+use knhk_mesh::{Position, Watch, WatchError};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::keys::Item;
 use crate::error::Error;
-use crate::operation::{Call, Streamed, operation};
+use crate::operation::{Call, Resumable, Streamed, operation};
 
 /// What a watch tells.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -18,7 +17,7 @@ pub enum Event {
     Changed(Box<Item>),
     /// Changes were missed. The keys have to be read again.
     Lagged {
-        /// How many.
+        /// How many; 0 if that is not known, after `Last-Event-ID`.
         lagged: u64,
     },
 }
@@ -26,7 +25,7 @@ pub enum Event {
 operation! {
     /// Streams the changes of the keys that begin with a prefix.
     WatchKeys {
-        route: get("/v1/watch").in_scope().waits(),
+        route: get("/v1/watch").in_scope().resumes(),
         query: {
             /// The first characters of the keys; without it, all keys.
             prefix: String,
@@ -41,19 +40,26 @@ operation! {
 
 async fn watch(wanted: WatchKeys, call: Call) -> Result<Streamed<Event>, Error> {
     let place = call.served.place_for_events()?;
-    let watch = if wanted.existing {
-        call.node.watch_with_existing(wanted.prefix).await?
-    } else {
-        call.node.watch(wanted.prefix).await?
+    let watch = match call.headers.position() {
+        Some(position) => call.node.resume_watch(wanted.prefix, position).await?,
+        None if wanted.existing => call.node.watch_with_existing(wanted.prefix).await?,
+        None => call.node.watch(wanted.prefix).await?,
     };
-    Ok(Streamed::new(stream::unfold(watch, next), place))
+    Ok(Streamed::resumable(watch, place))
 }
 
-async fn next(mut watch: Watch) -> Option<(Event, Watch)> {
-    let event = match watch.next().await? {
-        Ok(change) => Event::Changed(Box::new(Item::from(&change))),
-        Err(WatchError::Lagged(lagged)) => Event::Lagged { lagged },
-        Err(WatchError::Stopped) => return None,
-    };
-    Some((event, watch))
+impl Resumable for Watch {
+    type Event = Event;
+
+    async fn next(&mut self) -> Option<Event> {
+        match Watch::next(self).await? {
+            Ok(change) => Some(Event::Changed(Box::new(Item::from(&change)))),
+            Err(WatchError::Lagged(lagged)) => Some(Event::Lagged { lagged }),
+            Err(WatchError::Stopped) => None,
+        }
+    }
+
+    fn position(&self) -> Position {
+        Watch::position(self)
+    }
 }

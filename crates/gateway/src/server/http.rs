@@ -1,5 +1,6 @@
 //! Translates between HTTP and operations. Streams are sent as server-sent events.
 
+use std::borrow::Cow;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -7,9 +8,9 @@ use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
-use axum::http::{Method, StatusCode, Uri};
+use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::sse::{Event, Sse};
-use axum::response::{IntoResponse, Response};
+use axum::response::{AppendHeaders, IntoResponse, Response};
 use axum::routing::{self, MethodFilter};
 use axum::{Extension, Router};
 use futures_util::{Stream, StreamExt, stream};
@@ -19,12 +20,12 @@ use tokio_tungstenite::tungstenite::handshake::server::create_response;
 
 use super::Connection;
 use crate::error::{Error, MAX_BODY};
-use crate::operation::{Arguments, Entry, Headers, Incoming, Refusal, Reply};
+use crate::operation::{Arguments, Entry, Headers, Incoming, KEEP_ALIVE, Refusal, Reply, Told};
 use crate::state::Served;
 use crate::{operations, wire};
 
-pub(super) fn router(served: &Served) -> Router {
-    let mut router = super::page::files();
+/// Adds all operations to `router`.
+pub(super) fn router(mut router: Router, served: &Served) -> Router {
     for entry in operations::all() {
         let (path, start) = (entry.route.path, entry.route.start());
         let Ok(method) = MethodFilter::try_from(entry.route.method.clone()) else { continue };
@@ -69,10 +70,13 @@ async fn answer(
     let is_from_owner = connection.is_from_owner;
     let headers = headers(&parts, is_from_owner);
     let patience = headers.patience();
-    Ok(match (entry.run)(served, Incoming { arguments, headers, is_from_owner }).await? {
+    let (head, reply) = (entry.run)(served, Incoming { arguments, headers, is_from_owner }).await?;
+    let body = match reply {
+        _ if head.status == StatusCode::NOT_MODIFIED => ().into_response(),
         Reply::One(json) => ([(CONTENT_TYPE, "application/json")], json).into_response(),
         Reply::Many(events) => Sse::new(events_until(events, patience)).into_response(),
-    })
+    };
+    Ok((head.status, AppendHeaders(head.headers), body).into_response())
 }
 
 /// Answers the handshake of a WebSocket (RFC 6455, 4.2), after which the connection is a long one.
@@ -97,17 +101,24 @@ impl IntoResponse for Refusal {
     }
 }
 
-/// Ends a stream after `time`, with a comment that says why.
+/// Ends a stream after `time`, with a comment that says why. While it is idle, it has empty
+/// comments, because some clients and proxies end a silent one.
 fn events_until(
-    events: impl Stream<Item = String> + Unpin,
+    events: impl Stream<Item = Told<String>> + Unpin,
     time: Duration,
 ) -> impl Stream<Item = Result<Event, Infallible>> {
     let end = Instant::now() + time;
     stream::unfold(Some(events), move |events| async move {
         let mut events = events?;
-        match timeout_at(end, events.next()).await {
-            Ok(json) if Instant::now() < end || json.is_none() => {
-                Some((Ok(Event::default().data(json?)), Some(events)))
+        match timeout_at(end.min(Instant::now() + KEEP_ALIVE), events.next()).await {
+            Err(_) if Instant::now() < end => {
+                Some((Ok(Event::default().comment("")), Some(events)))
+            }
+            Ok(told) if Instant::now() < end || told.is_none() => {
+                let Told { event, position } = told?;
+                let data = event.into_iter().fold(Event::default(), Event::data);
+                let both = position.iter().map(ToString::to_string).fold(data, Event::id);
+                Some((Ok(both), Some(events)))
             }
             _ => {
                 let why = "the time is over; the header `Prefer: wait=SECONDS` asks for more";
@@ -120,9 +131,10 @@ fn events_until(
 /// Reads the headers of a request. On loopback, a client that reads each answer to its end must
 /// not hang, so it has to ask for a wait of more than a second.
 pub(super) fn headers(parts: &Parts, is_from_owner: bool) -> Headers {
-    let lines = || {
-        parts.headers.iter().filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)))
-    };
+    // A key or a precondition must not be lost because it is not ASCII.
+    let all = parts.headers.iter();
+    let texts = Vec::from_iter(all.map(|(name, value)| (name.as_str(), text_of(value))));
+    let lines = || texts.iter().map(|(name, value)| (*name, &**value));
     let mut headers = Headers::read(lines());
     let wants_events =
         |(name, value): (_, &str)| name == "accept" && value.contains("text/event-stream");
@@ -130,6 +142,13 @@ pub(super) fn headers(parts: &Parts, is_from_owner: bool) -> Headers {
         headers.wait.get_or_insert(Duration::from_secs(1));
     }
     headers
+}
+
+/// Reads a value as UTF-8, or else as ISO 8859-1.
+fn text_of(value: &HeaderValue) -> Cow<'_, str> {
+    let bytes = value.as_bytes();
+    str::from_utf8(bytes)
+        .map_or_else(|_| bytes.iter().copied().map(char::from).collect(), Cow::from)
 }
 
 pub(super) async fn read_body(body: Body) -> Result<Bytes, Error> {

@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use futures_util::{Sink, SinkExt, Stream, StreamExt};
+use hyper::StatusCode;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -18,7 +19,7 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role};
 use tokio_tungstenite::tungstenite::{self, Message};
 
 use crate::error::{Code, Error, Failed, MAX_BODY};
-use crate::operation::{Arguments, Entry, Headers, Incoming, Refusal, Reply};
+use crate::operation::{Arguments, Entry, Head, Headers, Incoming, Refusal, Reply, Told};
 use crate::operations;
 use crate::state::Served;
 use crate::wire::{self, Parts};
@@ -179,11 +180,13 @@ impl Requests {
         }
         if self.running.len() >= MAX_RUNNING || self.bytes + bytes > MAX_RUNNING_BYTES {
             let message = "a connection carries 1,024 requests and 16 MiB at a time";
-            return Err(Error::with_code(Code::Busy, message, "wait for answers, and try again"));
+            return Err(
+                Error::with_code(Code::Busy, message, "wait for answers, and try again").passing()
+            );
         }
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let entry = find(verb, path)?;
-        let headers = headers.lines().filter_map(|line| line.split_once(": "));
+        let headers = headers.lines().filter_map(|line| line.split_once(':'));
         let incoming = Incoming {
             arguments: Arguments::unescape(&path[entry.route.start().len()..], query, body),
             headers: Headers::read(headers),
@@ -210,22 +213,30 @@ fn find(method: &str, path: &str) -> Result<&'static Entry, Error> {
 }
 
 fn refusal(id: u64, Refusal { status, error }: Refusal) -> Message {
+    let headers = Vec::from_iter(error.retry_after().map(|it| ("retry-after", it.to_string())));
     let json = serde_json::to_string(&Failed { error }).unwrap_or_default();
-    Message::text(format!("{id} {}\n\n{json}", status.as_str()))
+    whole_answer(id, &Head { status, headers }, &json)
+}
+
+fn whole_answer(id: u64, Head { status, headers }: &Head, json: &str) -> Message {
+    let lines =
+        String::from_iter(headers.iter().flat_map(|(name, value)| ["\n", name, ": ", value]));
+    let json = if *status == StatusCode::NOT_MODIFIED { "" } else { json };
+    Message::text(format!("{id} {}{lines}\n\n{json}", status.as_str()))
 }
 
 /// Returns `None` if the connection or the request has ended before the answer did.
 async fn send_answer(
     id: u64,
-    answer: Result<Reply, Refusal>,
+    answer: Result<(Head, Reply), Refusal>,
     window: Option<watch::Receiver<u64>>,
     out: &mpsc::Sender<Message>,
 ) -> Option<()> {
     let send = async |text: String| out.send(Message::text(text)).await.ok();
     let mut events = match answer {
         Err(why) => return out.send(refusal(id, why)).await.ok(),
-        Ok(Reply::One(json)) => return send(format!("{id} 200\n\n{json}")).await,
-        Ok(Reply::Many(events)) => events,
+        Ok((head, Reply::One(json))) => return out.send(whole_answer(id, &head, &json)).await.ok(),
+        Ok((_, Reply::Many(events))) => events,
     };
     let mut window = window?;
     let mut sent = 0;
@@ -233,8 +244,15 @@ async fn send_answer(
     loop {
         // Until the client has room, events stay in the node's queue, which reports what it drops.
         window.wait_for(|allowed| sent < *allowed).await.ok()?;
-        let Some(json) = events.next().await else { return send(format!("{id} END")).await };
-        let message = format!("{id} EVENT\n\n{json}");
+        let message = match events.next().await {
+            None => return send(format!("{id} END")).await,
+            Some(Told { event: Some(json), position: Some(at) }) => {
+                format!("{id} EVENT {at}\n\n{json}")
+            }
+            Some(Told { event: Some(json), position: None }) => format!("{id} EVENT\n\n{json}"),
+            Some(Told { event: None, position: Some(at) }) => format!("{id} EVENT {at}"),
+            Some(_) => continue,
+        };
         sent += message.len() as u64;
         send(message).await?;
     }

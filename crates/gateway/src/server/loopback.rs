@@ -1,15 +1,21 @@
 //! The interface on a TCP port of 127.0.0.1. Every user of the machine can connect there, and so
 //! can every web site in a browser, so each request is checked (ADR 0053).
+//!
+//! Programs can get a port and a token that outlast a restart. The page never uses them: it stays
+//! on a free port, with a token of this start.
 
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use futures_util::future::OptionFuture;
 use http_body_util::{BodyExt, Limited};
 use subtle::ConstantTimeEq;
 use tokio::net::TcpListener;
@@ -28,7 +34,18 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(7);
 /// A port on 127.0.0.1 and its token.
 pub struct Loopback {
     listener: TcpListener,
-    access: Arc<Access>,
+    /// The port for programs, if it is not that of the page.
+    fixed: Option<TcpListener>,
+    /// What the port of the page admits.
+    gate: Gate,
+    access: Access,
+}
+
+/// Whom one port admits.
+#[derive(Clone)]
+struct Gate {
+    address: String,
+    tokens: Vec<String>,
 }
 
 impl Loopback {
@@ -44,7 +61,32 @@ impl Loopback {
         let token = data_encoding::HEXLOWER.encode(&secret);
         // A browser sends the fragment to nobody.
         let url = format!("http://{address}/#token={token}");
-        Ok(Loopback { listener, access: Arc::new(Access { url, address, token }) })
+        let gate = Gate { address: address.clone(), tokens: vec![token.clone()] };
+        Ok(Loopback { listener, fixed: None, gate, access: Access { url, address, token } })
+    }
+
+    /// Serves programs at `listener` as well, and names it as the address. It does not serve the
+    /// page.
+    ///
+    /// # Errors
+    /// The address of `listener` is not 127.0.0.1.
+    pub fn with_port(mut self, listener: TcpListener) -> io::Result<Self> {
+        let address = listener.local_addr()?;
+        if address.ip() != Ipv4Addr::LOCALHOST {
+            let message = format!("{address} is not a port of 127.0.0.1");
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+        }
+        (self.access.address, self.fixed) = (address.to_string(), Some(listener));
+        Ok(self)
+    }
+
+    /// Accepts `token` as well, and names it as the token. The address of the page, which stays in
+    /// the history of a browser, does not contain it.
+    #[must_use]
+    pub fn with_token(mut self, token: Token) -> Self {
+        self.gate.tokens.push(token.0.clone());
+        self.access.token = token.0;
+        self
     }
 
     /// Its address and its token.
@@ -55,20 +97,47 @@ impl Loopback {
 
     /// Answers requests. Dropping the future closes all connections.
     pub async fn serve(self, served: Served) {
-        let router =
-            http::router(&served).layer(middleware::from_fn_with_state(self.access, guard));
-        let accept = || async {
-            let (stream, _) = self.listener.accept().await?;
-            // Without it, an event only arrives later.
-            let _ = stream.set_nodelay(true);
-            Ok(stream)
-        };
-        super::serve_connections(accept, router, served, false).await;
+        let Loopback { listener, fixed, gate, access } = self;
+        let page = http::router(super::page::files(), &served);
+        let beside = fixed.map(|listener| {
+            let router = http::router(Router::new().route("/", get(no_page)), &served);
+            serve_at(listener, router, Gate { address: access.address, ..gate.clone() }, &served)
+        });
+        tokio::join!(serve_at(listener, page, gate, &served), OptionFuture::from(beside));
     }
 }
 
-async fn guard(State(access): State<Arc<Access>>, request: Request, next: Next) -> Response {
-    let allowed = access.check(&request);
+/// A token that is too long to be guessed.
+pub struct Token(String);
+
+impl Token {
+    /// Returns `None` unless `text` has 16 to 256 characters of ASCII, and no spaces.
+    #[must_use]
+    pub fn new(text: &str) -> Option<Token> {
+        let is_token =
+            (16..=256).contains(&text.len()) && text.bytes().all(|it| it.is_ascii_graphic());
+        is_token.then(|| Token(text.into()))
+    }
+}
+
+async fn no_page() -> Error {
+    let help = "open the address that `knhk-mesh page` prints";
+    Error::with_code(Code::NoSuchPath, "the page is not served on a fixed port", help)
+}
+
+async fn serve_at(listener: TcpListener, router: Router, gate: Gate, served: &Served) {
+    let router = router.layer(middleware::from_fn_with_state(Arc::new(gate), guard));
+    let accept = || async {
+        let (stream, _) = listener.accept().await?;
+        // Without it, an event only arrives later.
+        let _ = stream.set_nodelay(true);
+        Ok(stream)
+    };
+    super::serve_connections(accept, router, served.clone(), false).await;
+}
+
+async fn guard(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> Response {
+    let allowed = gate.check(&request);
     let (parts, body) = request.into_parts();
     let limit = http::headers(&parts, false).patience().saturating_add(ANSWER_WITHIN);
     // A question has a time limit of its own.
@@ -86,7 +155,7 @@ async fn guard(State(access): State<Arc<Access>>, request: Request, next: Next) 
             Ok(next.run(Request::from_parts(parts, body.into())).await)
         });
         answer.await.unwrap_or_else(|_| {
-            let help = "a write may still happen: read the value before you repeat it; \
+            let help = "a write may still happen: repeat it only under the same Idempotency-Key; \
                         `knhk-mesh status` shows whether the node is ready";
             Err(Error::with_code(Code::Timeout, format!("no answer within {limit:?}"), help))
         })
@@ -98,7 +167,7 @@ async fn guard(State(access): State<Arc<Access>>, request: Request, next: Next) 
     answer
 }
 
-impl Access {
+impl Gate {
     fn check(&self, request: &Request) -> Result<(), Error> {
         let headers = request.headers();
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("");
@@ -120,13 +189,13 @@ impl Access {
         }
         let (scheme, token) = text(header::AUTHORIZATION).split_once(' ').unwrap_or_default();
         let has_token = scheme.eq_ignore_ascii_case("bearer")
-            && bool::from(token.as_bytes().ct_eq(self.token.as_bytes()));
+            && self.tokens.iter().any(|own| token.as_bytes().ct_eq(own.as_bytes()).into());
         // The other paths are the files of the page, which are the same at every node.
         if has_token || !request.uri().path().starts_with("/v1/") {
             return Ok(());
         }
-        let help = "send `Authorization: Bearer TOKEN`; each start of the node makes a new token, \
-                    which `knhk-mesh page` prints";
+        let help = "send `Authorization: Bearer TOKEN`; the file `token` in the data folder has \
+                    it, and each start makes a new one unless `http.token_file` is set";
         Err(Error::with_code(Code::Unauthorized, "the token is missing or wrong", help))
     }
 }

@@ -26,7 +26,7 @@ use tokio::net::UnixListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
-pub use loopback::Loopback;
+pub use loopback::{Loopback, Token};
 
 use crate::error::Error;
 use crate::state::Served;
@@ -43,7 +43,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Answers the requests that arrive at `listener`. Dropping the future closes all connections.
 pub async fn serve(listener: UnixListener, served: Served) {
     let accept = || async { Ok(listener.accept().await?.0) };
-    serve_connections(accept, http::router(&served), served, true).await;
+    serve_connections(accept, http::router(page::files(), &served), served, true).await;
 }
 
 /// What the requests of a connection know about it. Each has it as an extension.

@@ -62,7 +62,23 @@ impl Mesh {
         address: &str,
         payload: impl AsRef<[u8]>,
     ) -> Result<MailId, SendError> {
-        self.send_to(&self.resolve(address).await?, payload).await
+        Ok(self.resolve_and_send(address, payload).await?.0)
+    }
+
+    /// Does the same as [`Mesh::send`], and also returns the receiver. That is missing only for a
+    /// [repetition](Mesh::once) whose address has ceased to mean one.
+    ///
+    /// # Errors
+    /// The errors are those of [`Mesh::send`].
+    pub async fn resolve_and_send(
+        &self,
+        address: &str,
+        payload: impl AsRef<[u8]>,
+    ) -> Result<(MailId, Option<Address>), SendError> {
+        let (to, payload) = (self.resolve(address).await, payload.as_ref());
+        let draft = to.as_ref().map_err(Clone::clone).and_then(|to| self.draft(to, payload));
+        let ticket = self.ticket(|request| request.part(address).part("send").part(payload));
+        Ok((self.send_once(ticket, draft).await?, to.ok()))
     }
 
     /// Does the same as [`Mesh::send`] for an address that was resolved before.
@@ -74,15 +90,18 @@ impl Mesh {
         address: &Address,
         payload: impl AsRef<[u8]>,
     ) -> Result<MailId, SendError> {
-        let draft = Draft {
+        let (Address { node, agent }, payload) = (address, payload.as_ref());
+        let ticket = self.ticket(|it| it.part(node.0).part("send_to").part(agent).part(payload));
+        self.send_once(ticket, self.draft(address, payload)).await
+    }
+
+    fn draft(&self, address: &Address, payload: &[u8]) -> Result<Draft, SendError> {
+        Ok(Draft {
             to: address.node,
             to_agent: address.agent.clone(),
             from_agent: self.sending_agent()?.into(),
-            payload: Bytes::copy_from_slice(payload.as_ref()),
-        };
-        let receipt = self.inner.handle.send_mail(draft).await?;
-        let seq = receipt.seq.unwrap_or_default();
-        Ok(MailId { incarnation: receipt.incarnation, seq })
+            payload: Bytes::copy_from_slice(payload),
+        })
     }
 
     pub(super) fn sending_agent(&self) -> Result<&str, SendError> {

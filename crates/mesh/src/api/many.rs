@@ -7,17 +7,16 @@ use knhk_mesh_core::crdt::op::MAX_VALUE;
 use knhk_mesh_core::crdt::{Key, Op, ValueKind};
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::messages::Receipt;
-use tokio::sync::oneshot;
 
 use super::Mesh;
+use super::once::{Request, of_entry, together};
 use super::update::{UpdateError, other_type};
 use super::values::key_of;
 use crate::node_task::Command;
+use crate::node_task::once::Ticket;
 
 /// The most entries that [`Mesh::set_many`] and [`Mesh::publish_many`] take.
 pub const MAX_BATCH: usize = 256;
-
-type Reply = oneshot::Sender<Result<Receipt, WriteError>>;
 
 /// Why a call with many entries failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -60,24 +59,17 @@ impl Mesh {
         let entries = checked(entries)?;
         let keys = Vec::from_iter(entries.iter().map(|(key, _)| key.clone()));
         let scope = self.scope;
-        let conflict = self.with_node(move |task| {
-            let store = task.node.store(scope);
-            let now = task.node.mesh_time(task.now);
+        let tickets = self.tickets(&entries, |request| request.part("set_many").ttl(ttl));
+        let writes = together(tickets.zip(entries), |(key, value), reply| {
+            self.command(Op::Set { key, value, ttl }, reply)
+        });
+        let results = self.submit_checked(writes, move |node, now| {
             keys.into_iter().enumerate().find_map(|(index, key)| {
-                let shown = other_type(store, &key, ValueKind::Lww, now)?;
+                let shown = other_type(node.store(scope), &key, ValueKind::Lww, now)?;
                 Some(refused(index, UpdateError::OtherType { key, shown }))
             })
         });
-        if let Some(conflict) = conflict.await.map_err(|_| refused(0, WriteError::Stopped))? {
-            return Err(conflict);
-        }
-        self.write_many(entries, |key, value, reply| Command::Write {
-            op: Op::Set { key, value, ttl },
-            scope,
-            agent: self.agent.clone(),
-            reply,
-        })
-        .await
+        all_or_first_error(results.await?)
     }
 
     /// Publishes each message on its topic, as [`Mesh::publish`] does.
@@ -88,43 +80,43 @@ impl Mesh {
         &self,
         messages: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
     ) -> Result<Vec<Receipt>, BatchError> {
-        self.write_many(checked(messages)?, |topic, payload, reply| Command::Publish {
+        let messages = checked(messages)?;
+        let tickets = self.tickets(&messages, |request| request.part("publish_many"));
+        let writes = together(tickets.zip(messages), |(topic, payload), reply| Command::Publish {
             topic,
             payload,
             scope: self.scope,
             agent: self.agent.clone(),
             reply,
-        })
-        .await
+        });
+        all_or_first_error(self.submit_all(writes).await)
     }
 
-    async fn write_many(
+    /// Returns a ticket for each entry, so that a repetition writes only those that are missing.
+    fn tickets<D: FnOnce(&mut Request) -> &mut Request>(
         &self,
-        entries: Vec<(Key, Bytes)>,
-        command: impl Fn(Key, Bytes, Reply) -> Command,
-    ) -> Result<Vec<Receipt>, BatchError> {
-        let (commands, answers): (Vec<_>, Vec<_>) = entries
-            .into_iter()
-            .map(|(key, bytes)| {
-                let (reply, answer) = oneshot::channel();
-                (command(key, bytes, reply), answer)
-            })
-            .unzip();
-        // If the node has stopped, each answer says so.
-        let _ = self.inner.commands.send(Command::Many(commands)).await;
-        let mut results = Vec::with_capacity(answers.len());
-        for answer in answers {
-            results.push(answer.await.unwrap_or(Err(WriteError::Stopped)));
-        }
-        let written = Vec::from_iter((0..results.len()).filter(|index| results[*index].is_ok()));
-        let failed = |index, error: WriteError| BatchError::Entry {
-            index,
-            error: error.into(),
-            written: written.clone(),
-        };
-        let numbered = results.into_iter().enumerate();
-        numbered.map(|(index, result)| result.map_err(|error| failed(index, error))).collect()
+        entries: &[(Key, Bytes)],
+        describe: D,
+    ) -> impl Iterator<Item = Option<Ticket>> + use<D> {
+        let ticket = self.ticket(|request| {
+            let all = entries.iter();
+            all.fold(describe(request), |it, (key, bytes)| it.part(key.as_bytes()).part(bytes))
+        });
+        (0..).map(move |index| ticket.map(|ticket| of_entry(ticket, index)))
     }
+}
+
+fn all_or_first_error(
+    results: Vec<Result<Receipt, WriteError>>,
+) -> Result<Vec<Receipt>, BatchError> {
+    let written = Vec::from_iter((0..results.len()).filter(|index| results[*index].is_ok()));
+    let failed = |index, error: WriteError| BatchError::Entry {
+        index,
+        error: error.into(),
+        written: written.clone(),
+    };
+    let numbered = results.into_iter().enumerate();
+    numbered.map(|(index, result)| result.map_err(|error| failed(index, error))).collect()
 }
 
 /// Copies the entries, and refuses those that no node would take.

@@ -13,6 +13,7 @@ mod admission;
 pub(crate) mod agents;
 mod backup;
 mod claims;
+pub(crate) mod condition;
 pub(crate) mod health;
 pub(crate) mod inbox;
 mod leaders;
@@ -21,6 +22,7 @@ pub(crate) mod mail;
 pub(crate) mod many;
 mod members;
 pub(crate) mod network;
+mod once;
 pub(crate) mod options;
 pub mod peer_registry;
 pub(crate) mod questions;
@@ -42,6 +44,7 @@ use knhk_mesh_core::node::Status;
 use crate::error::Stopped;
 use crate::node_task::TaskContext;
 use crate::start::{self, JoinError, MeshBuilder, Running};
+use crate::storage::repeats::KeyHash;
 use crate::storage::{Health, OthersFile, OthersThread, Store};
 
 /// A node of a mesh. Clones are handles of the same node, and every method may be called from any
@@ -62,6 +65,8 @@ pub struct Mesh {
     pub(crate) scope: Scope,
     /// The name of the agent that acts; empty for the node itself.
     pub(crate) agent: Arc<str>,
+    /// The idempotency key of its writes.
+    once: Option<KeyHash>,
 }
 
 impl MeshBuilder {
@@ -97,7 +102,7 @@ impl Mesh {
     }
 
     pub(crate) fn new(running: Running) -> Self {
-        Mesh { inner: Arc::new(running), scope: Scope::Mesh, agent: Arc::default() }
+        Mesh { inner: Arc::new(running), scope: Scope::Mesh, agent: Arc::default(), once: None }
     }
 
     /// Returns a handle for the agent with this name. Its writes, messages and claims name it, and

@@ -5,12 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::messages::Receipt;
-use tokio::sync::oneshot;
 
 use super::Mesh;
 use super::values::key_of;
 use crate::error::Stopped;
 use crate::node_task::Command;
+use crate::node_task::position::Position;
 use crate::node_task::topics::Subscription;
 
 /// # Messages
@@ -44,11 +44,9 @@ impl Mesh {
     ) -> Result<Receipt, WriteError> {
         let topic = key_of(&topic)?;
         let payload = Bytes::copy_from_slice(payload.as_ref());
-        let (reply, receipt) = oneshot::channel();
+        let ticket = self.ticket(|it| it.part(topic.as_bytes()).part("publish").part(&payload));
         let (scope, agent) = (self.scope, self.agent.clone());
-        let command = Command::Publish { topic, payload, scope, agent, reply };
-        self.inner.commands.send(command).await.map_err(|_| WriteError::Stopped)?;
-        receipt.await.unwrap_or(Err(WriteError::Stopped))
+        self.submit(ticket, |reply| Command::Publish { topic, payload, scope, agent, reply }).await
     }
 
     /// Subscribes to a topic from now on, or to all topics that begin with the text before a final
@@ -71,6 +69,24 @@ impl Mesh {
         age: Duration,
     ) -> Result<Subscription, Stopped> {
         self.subscribe_from(topics.as_ref(), Some(age)).await
+    }
+
+    /// Goes on where another subscription to the same topics [was](Subscription::position), with
+    /// exactly the messages that it would have delivered.
+    ///
+    /// The node keeps the last 16 MiB of messages of a scope for this, until it stops. For any
+    /// other position, the first item is [`Missed`](crate::SubscribeError::Missed) with the number
+    /// 0. Then come the messages that the node has and that are newer than all delivered ones.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn resume_subscription(
+        &self,
+        topics: impl AsRef<[u8]>,
+        position: Position,
+    ) -> Result<Subscription, Stopped> {
+        let (topics, scope) = (topics.as_ref().to_vec(), self.scope);
+        self.with_node(move |task| Subscription::resume(task, scope, &topics, position)).await
     }
 
     async fn subscribe_from(

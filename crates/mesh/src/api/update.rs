@@ -9,8 +9,11 @@ use knhk_mesh_core::messages::Receipt;
 use knhk_mesh_core::time::WallMs;
 
 use super::Mesh;
-use super::values::key_of;
+use super::condition::{Condition, Version};
+use super::once::{only, together};
+use super::values::{held, key_of};
 use crate::error::Stopped;
+use crate::node_task::once::{Completes, Ticket};
 use crate::node_task::watch::Change;
 
 /// The order in which a key is searched for the value that it shows.
@@ -82,6 +85,14 @@ pub enum UpdateError {
     /// The key has no value that can be deleted. Nothing was written.
     #[error("{:?} has no value to delete", .0.to_string())]
     NoValue(Key),
+    /// The [`Condition`] is false. Nothing was written.
+    #[error("the condition is false for {:?} at this node", .key.to_string())]
+    Unmet {
+        /// The key.
+        key: Key,
+        /// The version of the value that it shows, if it has one.
+        version: Option<Version>,
+    },
     /// The node refused the write, or could not store it.
     #[error(transparent)]
     Write(#[from] WriteError),
@@ -121,14 +132,42 @@ impl Mesh {
         key: impl AsRef<[u8]>,
         update: Update,
     ) -> Result<Receipt, UpdateError> {
+        self.update_if(key, update, Condition::default()).await
+    }
+
+    /// Writes as [`Mesh::update`] does, if `condition` is true. No other write at this node comes
+    /// between the check and the write.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use knhk_mesh::{Condition, Update};
+    /// # let mesh = knhk_mesh::Mesh::builder().join().await?;
+    /// mesh.set("plan", "first").await?;
+    /// let read = mesh.shown("plan").await?.ok_or("absent")?;
+    /// let unchanged = Condition::default().one_of([read.version()]);
+    /// let second = Update::Set { value: "second".into(), ttl: None };
+    /// mesh.update_if("plan", second.clone(), unchanged.clone()).await?;
+    /// assert!(mesh.update_if("plan", second, unchanged).await.is_err());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Each [`UpdateError`] says whether something was written.
+    pub async fn update_if(
+        &self,
+        key: impl AsRef<[u8]>,
+        update: Update,
+        condition: Condition,
+    ) -> Result<Receipt, UpdateError> {
         let key = key_of(&key)?;
         let (kind, op) = update.into_op(key.clone());
-        let other = self.look_up(&key, move |store, key, now| other_type(store, key, kind, now));
-        if let Some(shown) = other.await.map_err(|_| WriteError::Stopped)? {
-            return Err(UpdateError::OtherType { key, shown });
-        }
         let is_removal = matches!(op, Op::Remove { .. });
-        let receipt = self.write(op).await?;
+        let completes = if is_removal { Completes::IfChanged } else { Completes::Always };
+        let ticket = self.ticket(|request| condition.describe(request.op(&op)));
+        let write = (ticket.map(|ticket| Ticket { completes, ..ticket }), op);
+        let receipt = only(self.write_if(&key, vec![write], Some(kind), condition).await?)?;
         if is_removal && receipt.seq.is_none() {
             return Err(UpdateError::NoMember(key));
         }
@@ -141,26 +180,69 @@ impl Mesh {
     /// # Errors
     /// After [`UpdateError::Write`], or if the future is dropped, some members may be left.
     pub async fn clear(&self, key: impl AsRef<[u8]>) -> Result<Receipt, UpdateError> {
+        self.clear_if(key, Condition::default()).await
+    }
+
+    /// Deletes as [`Mesh::clear`] does, if `condition` is true when the first write is made.
+    ///
+    /// # Errors
+    /// The errors are those of [`Mesh::clear`], and [`UpdateError::Unmet`].
+    pub async fn clear_if(
+        &self,
+        key: impl AsRef<[u8]>,
+        condition: Condition,
+    ) -> Result<Receipt, UpdateError> {
         let key = key_of(&key)?;
-        let mut last = self.delete(&key).await?;
+        let ticket = self.ticket(|it| condition.describe(it.part(key.as_bytes()).part("clear")));
+        let with = |completes| ticket.map(|ticket| Ticket { completes, ..ticket });
         let members = self.members(&key).await.map_err(|_| WriteError::Stopped)?;
-        for batch in members.chunks(REMOVED_TOGETHER) {
-            let mut begun = Vec::with_capacity(batch.len());
-            for member in batch.iter().cloned() {
-                begun.push(self.begin_write(Op::Remove { key: key.clone(), member }).await?);
-            }
-            for answer in begun {
-                let receipt = answer.await.unwrap_or(Err(WriteError::Stopped))?;
+        let removals = members.into_iter().map(|member| Op::Remove { key: key.clone(), member });
+        let mut ops = Vec::from_iter([Op::Delete { key: key.clone() }].into_iter().chain(removals));
+        let mut last = None;
+        while !ops.is_empty() {
+            // The last write stands for the request, so it waits until the others have succeeded.
+            let (count, completes) = match ops.len() {
+                1 if last.is_some() => (1, Completes::Always),
+                1 => (1, Completes::IfChanged),
+                all => {
+                    (REMOVED_TOGETHER.min(all - usize::from(ticket.is_some())), Completes::Never)
+                }
+            };
+            let writes = ops.drain(..count).map(|op| (with(completes), op)).collect();
+            let condition = if last.is_none() { condition.clone() } else { Condition::default() };
+            for result in self.write_if(&key, writes, None, condition).await? {
                 // Somebody else may have removed this member in the meantime.
-                if receipt.seq.is_some() {
-                    last = receipt;
+                last = Some(result?).filter(|receipt| receipt.seq.is_some()).or(last);
+            }
+        }
+        last.ok_or(UpdateError::NoValue(key))
+    }
+
+    /// Makes writes to `key`, if it shows no other type than `wanted` and `condition` is true.
+    async fn write_if(
+        &self,
+        key: &Key,
+        writes: Vec<(Option<Ticket>, Op)>,
+        wanted: Option<ValueKind>,
+        condition: Condition,
+    ) -> Result<Vec<Result<Receipt, WriteError>>, UpdateError> {
+        let (scope, key) = (self.scope, key.clone());
+        let (mut guarded, answers) = together(writes, |op, reply| self.command(op, reply));
+        guarded.settled = (!condition.is_always_true()).then(|| (scope, key.clone()));
+        self.submit_checked((guarded, answers), move |node, now| {
+            let store = node.store(scope);
+            if !condition.is_always_true() {
+                let shown =
+                    SHOWN_FIRST.into_iter().find_map(|it| held(store, key.clone(), it, now));
+                let version = shown.map(|shown| shown.version());
+                if !condition.holds_for(version) {
+                    return Some(UpdateError::Unmet { key, version });
                 }
             }
-        }
-        if last.seq.is_none() {
-            return Err(UpdateError::NoValue(key));
-        }
-        Ok(last)
+            let shown = other_type(store, &key, wanted?, now)?;
+            Some(UpdateError::OtherType { key, shown })
+        })
+        .await
     }
 }
 

@@ -7,11 +7,9 @@ use knhk_mesh_core::crdt::{Entry, Key, Op, Store, Value, ValueKind};
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::messages::Receipt;
 use knhk_mesh_core::time::WallMs;
-use tokio::sync::oneshot;
 
 use super::Mesh;
 use crate::error::Stopped;
-use crate::node_task::Command;
 use crate::node_task::watch::Change;
 
 /// # Shared state
@@ -179,18 +177,8 @@ impl Mesh {
     }
 
     pub(super) async fn write(&self, op: Op) -> Result<Receipt, WriteError> {
-        self.begin_write(op).await?.await.unwrap_or(Err(WriteError::Stopped))
-    }
-
-    /// Passes a write to the node without waiting for its receipt.
-    pub(super) async fn begin_write(
-        &self,
-        op: Op,
-    ) -> Result<oneshot::Receiver<Result<Receipt, WriteError>>, WriteError> {
-        let (reply, answer) = oneshot::channel();
-        let command = Command::Write { op, scope: self.scope, agent: self.agent.clone(), reply };
-        self.inner.commands.send(command).await.map_err(|_| WriteError::Stopped)?;
-        Ok(answer)
+        let ticket = self.ticket(|request| request.op(&op));
+        self.submit(ticket, |reply| self.command(op, reply)).await
     }
 
     /// The value of `key` with its newest write, of the first of these types of which there is one;
@@ -216,13 +204,34 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn list(&self, prefix: impl AsRef<[u8]>) -> Result<Vec<Change>, Stopped> {
-        let prefix = prefix.as_ref().to_vec();
+        self.list_after(prefix, [], usize::MAX).await
+    }
+
+    /// Returns a page of [`Mesh::list`]: the values of the first `limit` keys that follow `after`.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn list_after(
+        &self,
+        prefix: impl AsRef<[u8]>,
+        after: impl AsRef<[u8]>,
+        limit: usize,
+    ) -> Result<Vec<Change>, Stopped> {
+        let (prefix, after) = (prefix.as_ref().to_vec(), after.as_ref().to_vec());
         let scope = self.scope;
         self.with_node(move |task| {
             let store = task.node.store(scope);
             let now = task.node.mesh_time(task.now);
-            let all = store.keys(&prefix).into_iter();
-            all.filter_map(|(key, kind)| held(store, key, kind, now)).collect()
+            let later = store.keys(&prefix).into_iter().filter(|(key, _)| *key.as_bytes() > *after);
+            let (mut page, mut keys) = (Vec::<Change>::new(), 0);
+            for change in later.filter_map(|(key, kind)| held(store, key, kind, now)) {
+                keys += usize::from(page.last().is_none_or(|last| last.key != change.key));
+                if keys > limit {
+                    break;
+                }
+                page.push(change);
+            }
+            page
         })
         .await
     }
@@ -243,7 +252,7 @@ impl Mesh {
 }
 
 /// The key, if it has a value.
-fn held(store: &Store, key: Key, kind: ValueKind, now: WallMs) -> Option<Change> {
+pub(super) fn held(store: &Store, key: Key, kind: ValueKind, now: WallMs) -> Option<Change> {
     Some(Change::read(store, key, kind, now)).filter(|change| change.value.is_some())
 }
 

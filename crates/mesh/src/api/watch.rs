@@ -1,12 +1,11 @@
 //! Watching the shared state.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 
 use super::Mesh;
 use crate::error::Stopped;
-use crate::node_task::watch::Watch;
+use crate::node_task::position::Position;
+use crate::node_task::watch::{Start, Watch};
 
 impl Mesh {
     /// Watches the keys that begin with `prefix` (empty: all keys), from now on. The node's own
@@ -29,7 +28,7 @@ impl Mesh {
     /// # }
     /// ```
     pub async fn watch(&self, prefix: impl AsRef<[u8]>) -> Result<Watch, Stopped> {
-        self.watch_from(prefix.as_ref(), false).await
+        self.watch_from(prefix.as_ref(), Start::Now).await
     }
 
     /// Watches like [`Mesh::watch`], and first delivers the keys that exist.
@@ -37,16 +36,31 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn watch_with_existing(&self, prefix: impl AsRef<[u8]>) -> Result<Watch, Stopped> {
-        self.watch_from(prefix.as_ref(), true).await
+        self.watch_from(prefix.as_ref(), Start::WithExisting).await
     }
 
-    async fn watch_from(&self, prefix: &[u8], existing: bool) -> Result<Watch, Stopped> {
+    /// Goes on where another watch of the same prefix [was](Watch::position): it first delivers the
+    /// keys that have changed since. A key may come again with a value that the other one had.
+    ///
+    /// The node keeps the last 65,536 changes of a scope until it stops. For any other position,
+    /// the first item is [`WatchError::Lagged(0)`](crate::WatchError::Lagged).
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn resume_watch(
+        &self,
+        prefix: impl AsRef<[u8]>,
+        position: Position,
+    ) -> Result<Watch, Stopped> {
+        self.watch_from(prefix.as_ref(), Start::After(position)).await
+    }
+
+    async fn watch_from(&self, prefix: &[u8], start: Start) -> Result<Watch, Stopped> {
         let prefix = Bytes::copy_from_slice(prefix);
         let scope = self.scope;
         let feed = self.with_node(move |task| {
             let store = task.node.store(scope);
-            let existing = if existing { store.keys(&prefix) } else { BTreeSet::new() };
-            task.effects.watchers.add(scope, prefix, existing)
+            task.effects.watchers.add((scope, prefix.clone()), start, || store.keys(&prefix))
         });
         Ok(Watch::new(feed.await?, self.inner.handle.clone()))
     }

@@ -61,6 +61,8 @@ pub struct NodeConfig {
     pub always_on: bool,
     /// The socket for commands. The default is `control.sock` in the data folder.
     pub control_socket: Option<PathBuf>,
+    /// The interface for programs on loopback.
+    pub http: Http,
     /// The format of the log of the command line.
     #[schemars(extend("enum" = ["text", "json"]))]
     pub log: Option<String>,
@@ -82,6 +84,19 @@ pub struct NodeConfig {
     /// The keys and values of release 5034089.
     #[serde(skip)]
     pub(super) former: super::former::Translated,
+}
+
+/// `http`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Http {
+    /// The port on 127.0.0.1 for programs. With 0, each start takes a free one.
+    #[schemars(range(min = 0, max = 65_535))]
+    pub port: u16,
+    /// A file with the token for programs, which is made if it is missing. Without it, each start
+    /// makes a new token.
+    pub token_file: Option<PathBuf>,
 }
 
 /// An entry of `regions`.

@@ -14,18 +14,22 @@ use knhk_mesh_core::error::{StoreFault, WriteError};
 use knhk_mesh_core::identity::{NodeId, PeerIx, Scope};
 use knhk_mesh_core::messages::sink::{Caller, PersistId, WriteId};
 use knhk_mesh_core::messages::{Call, Close, Lane, Message, Persist, Receipt, Sink};
+use knhk_mesh_core::node::Mark;
 use knhk_mesh_core::telemetry::{Event, Operation};
 use knhk_mesh_core::topics::Delivery;
 use tokio::sync::{Notify, oneshot};
 
 use super::arrivals::Arrivals;
 use super::dialler::Dialler;
+use super::guarded::Guarded;
 use super::observer::{Observer, Services};
+use super::once::Once;
 use super::post::Post;
 use super::questions::Questions;
 use super::requests::Requests;
 use super::topics::Subscribers;
 use super::watch::Watchers;
+use super::withheld::Withheld;
 use super::writes::Writes;
 use crate::admission::AdmissionError;
 use crate::storage::backup::{BackupError, Summary};
@@ -66,6 +70,10 @@ pub(crate) struct Effects {
     denials: Vec<(PersistId, DenialReply, bool)>,
     replies: HashMap<WriteId, Reply>,
     last_write: u64,
+    pub(super) once: Once,
+    pub(super) withheld: Withheld,
+    /// Writes that wait until the state is new enough for their checks.
+    pub(super) unchecked: Vec<(Mark, Guarded)>,
     pub(crate) writes: Writes,
     /// Changes what the node sends, in a drill.
     pub(crate) lie: Option<fn(&Message) -> Message>,
@@ -75,7 +83,7 @@ pub(crate) struct Effects {
 
 impl Effects {
     pub(crate) fn new(
-        store: Store,
+        mut store: Store,
         others: Option<OthersThread>,
         dialler: Dialler,
         requests: Requests,
@@ -92,6 +100,9 @@ impl Effects {
             requests,
             dialler,
             hello_digest,
+            once: Once::new(store.take_remembered()),
+            withheld: Withheld::default(),
+            unchecked: Vec::new(),
             store,
             others,
             storing: None,
@@ -121,6 +132,7 @@ impl Effects {
         self.last_write += 1;
         let id = WriteId(self.last_write);
         self.replies.insert(id, reply);
+        self.once.begin(id);
         id
     }
 
@@ -160,10 +172,27 @@ impl Effects {
     pub(super) fn disk_answered(&mut self, id: PersistId, result: &Result<(), StoreFault>) {
         self.storing.take_if(|last| *last <= id);
         self.writes.disk_answered(self.storing.is_some());
+        if result.is_ok() {
+            self.once.disk_works();
+        }
+        while let Some(message) = self.withheld.release(id) {
+            self.send_bytes(&message.to, message.lane, &message.bytes);
+        }
         for (_, reply, is_new) in self.denials.extract_if(.., |(last, ..)| *last <= id) {
             let answer = result.clone().map(|()| is_new).map_err(AdmissionError::NotStored);
             // The caller may have stopped waiting.
             let _ = reply.send(answer);
+        }
+    }
+
+    fn send_bytes(&mut self, to: &[PeerIx], lane: Lane, bytes: &Bytes) {
+        for &peer in to {
+            // A closed link needs no answer: the node is told about its end.
+            if self.links.send(peer, lane, bytes.clone()) == Err(SendError::Full)
+                && !self.congested.contains(&(peer, lane))
+            {
+                self.congested.push((peer, lane));
+            }
         }
     }
 
@@ -178,18 +207,24 @@ impl Sink for Effects {
         // The next handshake sends the newest digest.
         self.hello_digest.update(message);
         let bytes = self.lie.map_or_else(|| message.encode(), |lie| lie(message).encode());
-        for &peer in to {
-            // A closed link needs no answer: the node is told about its end.
-            if self.links.send(peer, lane, bytes.clone()) == Err(SendError::Full)
-                && !self.congested.contains(&(peer, lane))
-            {
-                self.congested.push((peer, lane));
-            }
+        if !self.withheld.holds(to, lane, (message, &bytes)) {
+            self.send_bytes(to, lane, &bytes);
         }
     }
 
-    fn persist(&mut self, batch: Persist) {
+    fn storing(&mut self, writes: &[(WriteId, Receipt)]) {
+        self.once.storing(writes);
+    }
+
+    fn persist(&mut self, mut batch: Persist) {
         let id = batch.id;
+        if let Some((keys, earliest)) = self.once.take_unsaved() {
+            batch.records.push(keys);
+            // Without a disk, nothing outlasts a crash.
+            if matches!(self.store, Store::Disk(_)) {
+                self.withheld.storing(id, earliest);
+            }
+        }
         match self.store.persist(batch) {
             Some(answer) => self.stored.push_back(answer),
             None => {
@@ -214,6 +249,7 @@ impl Sink for Effects {
     fn done(&mut self, id: WriteId, result: Result<Receipt, WriteError>) {
         self.observe(|observer| observer.written(result.as_ref().map(|_| ())));
         self.writes.ended(&result);
+        self.once.end(id, &result);
         if let Some(reply) = self.replies.remove(&id) {
             // The caller may have stopped waiting; the write is made all the same.
             let _ = reply.send(result);

@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::TaskContext;
+use super::guarded::Guarded;
 use crate::admission::{AdmissionError, Denial};
 use crate::dropped::Dropped;
 use crate::protocol::{Answer, NodeKey, Request, encode};
@@ -37,7 +38,7 @@ pub(crate) enum Command {
         reply: oneshot::Sender<Result<Receipt, WriteError>>,
     },
     /// Writes and messages. If the node is too busy for all of them, it refuses all.
-    Many(Vec<Command>),
+    Guarded(Guarded),
     /// Sends a direct message.
     Send { draft: Draft, reply: oneshot::Sender<Result<Receipt, WriteError>> },
     /// Removes the direct messages and questions for an agent at these places of the inbox.

@@ -14,12 +14,16 @@
 pub(crate) mod addresses;
 mod admission;
 mod arrivals;
+mod deliveries;
 mod dialler;
 mod effects;
+pub(crate) mod guarded;
 mod handle;
 mod intake;
 pub mod observer;
+pub(crate) mod once;
 mod peer_cache;
+pub(crate) mod position;
 pub(crate) mod post;
 pub(crate) mod questions;
 mod requests;
@@ -27,6 +31,7 @@ pub(crate) mod seeds;
 pub(crate) mod topics;
 mod vigil;
 pub(crate) mod watch;
+mod withheld;
 mod writes;
 
 use std::collections::VecDeque;
@@ -36,7 +41,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::crdt::store::EntryIx;
-use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::{NodeId, PeerIx, Scope};
 use knhk_mesh_core::messages::sink::Caller;
 use knhk_mesh_core::messages::{Call, Close, Input, Sink};
@@ -360,7 +364,7 @@ impl NodeTask {
                 let id = self.effects.expect_reply(reply);
                 self.input(Input::Publish(id, scope, &agent, &topic, &payload));
             }
-            Some(Command::Many(commands)) => self.write_many(commands),
+            Some(Command::Guarded(guarded)) => self.guard(guarded),
             Some(Command::Request { to, body, reply }) => {
                 self.effects.requests.add(to, body, reply);
                 self.send_requests(to);
@@ -377,19 +381,6 @@ impl NodeTask {
             }
         }
         None
-    }
-
-    fn write_many(&mut self, commands: Vec<Command>) {
-        let (waiting, most) = self.node.waiting_writes();
-        let has_room = waiting + commands.len() <= most;
-        for command in commands {
-            if has_room {
-                self.command(Some(command));
-            } else if let Command::Write { reply, .. } | Command::Publish { reply, .. } = command {
-                // The caller may have stopped waiting.
-                let _ = reply.send(Err(WriteError::Busy { waiting }));
-            }
-        }
     }
 
     /// Sends the requests that wait for `node`, or dials it.
@@ -414,6 +405,7 @@ impl NodeTask {
 
     /// Runs the functions for which the state is new enough.
     fn run_functions(&mut self) {
+        self.check_waiting();
         while self.functions.front().is_some_and(|(mark, _)| self.node.shows(*mark))
             && let Some((_, function)) = self.functions.pop_front()
         {

@@ -24,6 +24,8 @@ use knhk_mesh_core::time::{Hlc, WallMs};
 use knhk_mesh_core::topics::{Delivery, Published, for_each};
 
 use super::TaskContext;
+use super::deliveries::{Deliveries, End, Place};
+use super::position::Position;
 
 /// The most bytes that wait for a subscriber. A node that was away gets the whole log of an author
 /// at once, and short messages take several times as much memory in the queue as in the log.
@@ -56,14 +58,20 @@ pub struct Message {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SubscribeError {
     /// Messages are missing at this point. The subscription continues.
-    #[error("{messages} messages were missed{}", match author {
-        Some(author) => format!(": these messages of {author}, on any topic, did not arrive"),
-        None => ", because more than 32 MiB waited to be read".into(),
+    #[error("{}", match (author, messages) {
+        (None, 0) => "messages may have been missed before the subscription was resumed".into(),
+        (None, n) => {
+            format!("{n} messages were missed, because more than 32 MiB waited to be read")
+        }
+        (Some(author), n) => format!(
+            "{n} messages were missed: these messages of {author}, on any topic, did not arrive"
+        ),
     })]
     Missed {
         /// Their author, if they did not arrive in time. `None` if they were read too slowly.
         author: Option<NodeId>,
-        /// Their number. It includes all topics if there is an author.
+        /// Their number. It includes all topics if there is an author. It is 0 if it is not known,
+        /// which only happens when a subscription is [resumed](crate::Mesh::resume_subscription).
         messages: u64,
     },
     /// The node stopped, and the subscription has ended.
@@ -101,19 +109,78 @@ impl Subscription {
         topics: &[u8],
         age: Option<Duration>,
     ) -> Self {
-        let pattern = Pattern::new(topics);
-        let replays = age.is_some();
         // Repair brings a new node old messages, which are skipped. The clock of a sender may
         // be behind by MAX_AHEAD.
-        let age = age.unwrap_or(MAX_AHEAD).as_millis();
-        let now = task.node.mesh_time(task.now).0;
-        let since = WallMs(now.saturating_sub(u64::try_from(age).unwrap_or(u64::MAX)));
-        let queue = Arc::new(Queue { since, state: Mutex::default() });
+        let ms = u64::try_from(age.unwrap_or(MAX_AHEAD).as_millis()).unwrap_or(u64::MAX);
+        let since = WallMs(task.node.mesh_time(task.now).0.saturating_sub(ms));
+        Subscription::by_time(task, scope, topics, since, age.is_some())
+    }
+
+    /// Subscribes to the messages from `since` on. With `replays`, also to those that are kept.
+    fn by_time(
+        task: &mut TaskContext<'_>,
+        scope: Scope,
+        topics: &[u8],
+        since: WallMs,
+        replays: bool,
+    ) -> Self {
+        let (pattern, queue) = (Pattern::new(topics), task.effects.subscribers.queue(scope, since));
         if replays {
             queue.replay(&pattern, task.node.topics(scope).kept());
         }
         task.effects.subscribers.add(scope, pattern, &queue);
         Subscription(queue)
+    }
+
+    /// Subscribes to `topics`, beginning with what follows `position`.
+    pub(crate) fn resume(
+        task: &mut TaskContext<'_>,
+        scope: Scope,
+        topics: &[u8],
+        position: Position,
+    ) -> Self {
+        let Position { log, number, rest: [since, newest] } = position;
+        let subscribers = &mut task.effects.subscribers;
+        let (pattern, queue) = (Pattern::new(topics), subscribers.queue(scope, WallMs(since)));
+        let deliveries = subscribers.deliveries(scope);
+        let rest = deliveries.after(number).filter(|_| log == Some(deliveries.end.log));
+        let Some(rest) = rest else {
+            // The reader has no message that is newer than those which were delivered.
+            let since = WallMs(since.max(newest.saturating_add(1)));
+            let latest = task.node.mesh_time(task.now).0 + MAX_AHEAD.as_millis() as u64;
+            // A time in the future would hide new messages in silence.
+            let subscription = match position == Position::default() || since.0 > latest {
+                true => Subscription::begin(task, scope, topics, None),
+                false => Subscription::by_time(task, scope, topics, since, true),
+            };
+            let mut state = subscription.0.lock();
+            (state.has_gap, state.read) = (true, Place::default());
+            drop(state);
+            return subscription;
+        };
+        queue.lock().read = Place { number: Some(number), newest: WallMs(newest) };
+        for (before, delivery) in rest {
+            distribute(delivery, *before, |place, topic| {
+                let is_wanted = topic.is_none_or(|topic| pattern.matches(topic));
+                (is_wanted && place.number > Some(number)).then(|| Arc::clone(&queue))
+            });
+        }
+        subscribers.add(scope, pattern, &queue);
+        Subscription(queue)
+    }
+
+    /// Returns the place after the last item that was returned. It moves on while the subscription
+    /// is idle, and the newest one can be [resumed](crate::Mesh::resume_subscription) the longest.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        // In this order, everything up to the end is in the queue or was read.
+        let end = self.0.end.place();
+        let state = self.0.lock();
+        let is_idle = state.items.is_empty() && state.dropped == 0 && !state.has_gap;
+        let Place { number, newest } =
+            if is_idle && end.number >= state.read.number { end } else { state.read };
+        let log = number.map(|_| self.0.end.log);
+        Position { log, number: number.unwrap_or(0), rest: [self.0.since.0, newest.0] }
     }
 
     /// Waits for the next message; `None` after [`SubscribeError::Stopped`]. Cancel safe: no
@@ -128,11 +195,15 @@ impl Stream for Subscription {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut state = self.0.lock();
+        if std::mem::take(&mut state.has_gap) {
+            return Poll::Ready(Some(Err(SubscribeError::Missed { author: None, messages: 0 })));
+        }
         if state.dropped > 0 {
             let messages = std::mem::take(&mut state.dropped);
             return Poll::Ready(Some(Err(SubscribeError::Missed { author: None, messages })));
         }
-        if let Some(item) = state.items.pop_front() {
+        if let Some((place, item)) = state.items.pop_front() {
+            state.read = place;
             state.size -= cost(&item);
             return Poll::Ready(Some(Arc::unwrap_or_clone(item)));
         }
@@ -184,13 +255,18 @@ fn cost(item: &Item) -> usize {
 struct Queue {
     /// Older messages are not delivered.
     since: WallMs,
+    end: Arc<End>,
     state: Mutex<Waiting>,
 }
 
 #[derive(Debug, Default)]
 struct Waiting {
     /// Queues share their messages, but not their errors.
-    items: VecDeque<Arc<Item>>,
+    items: VecDeque<(Place, Arc<Item>)>,
+    /// The place of the last item that was read.
+    read: Place,
+    /// An unknown number of messages is missing before all others.
+    has_gap: bool,
     size: usize,
     /// The number of messages that were dropped before the first item.
     dropped: u64,
@@ -202,7 +278,7 @@ struct Waiting {
 impl Waiting {
     /// The number of missed messages of an author, if the last items report nothing else.
     fn last_missed_of(&mut self, wanted: Option<NodeId>) -> Option<&mut u64> {
-        let missed = self.items.iter_mut().rev().map_while(|item| match Arc::get_mut(item)? {
+        let missed = self.items.iter_mut().rev().map_while(|(_, item)| match Arc::get_mut(item)? {
             Err(SubscribeError::Missed { author, messages }) => Some((author, messages)),
             _ => None,
         });
@@ -210,14 +286,14 @@ impl Waiting {
     }
 
     fn sort(&mut self) {
-        let time = |item: &Arc<Item>| (**item).as_ref().map_or(Hlc(0), |message| message.time);
+        let time = |(_, item): &(_, Arc<Item>)| (**item).as_ref().map_or(Hlc(0), |it| it.time);
         self.items.make_contiguous().sort_by_key(time);
     }
 
     /// Drops the oldest items until the rest fits.
     fn drop_oldest(&mut self) {
         while self.size > CAPACITY
-            && let Some(oldest) = self.items.pop_front()
+            && let Some((_, oldest)) = self.items.pop_front()
         {
             self.size -= cost(&oldest);
             self.dropped = self.dropped.saturating_add(match *oldest {
@@ -237,7 +313,7 @@ impl Queue {
         message.hlc.wall() >= self.since
     }
 
-    fn push(&self, item: Arc<Item>) {
+    fn push(&self, place: Place, item: Arc<Item>) {
         let mut state = self.lock();
         if let Err(SubscribeError::Missed { author, messages }) = &*item
             && let Some(reported) = state.last_missed_of(*author)
@@ -247,7 +323,7 @@ impl Queue {
         }
         state.has_ended = matches!(*item, Err(SubscribeError::Stopped));
         state.size += cost(&item);
-        state.items.push_back(item);
+        state.items.push_back((place, item));
         state.drop_oldest();
         let waker = state.waker.take();
         drop(state);
@@ -263,9 +339,10 @@ impl Queue {
                     && pattern.matches(message.topic)
                     && let Some(message) = Message::copy(&message)
                 {
+                    let place = Place { number: None, newest: message.time.wall() };
                     let item = Arc::new(Ok(message));
                     state.size += cost(&item);
-                    state.items.push_back(item);
+                    state.items.push_back((place, item));
                 }
             });
             // Only the newest are delivered in the end, so there is no need to hold all.
@@ -276,18 +353,64 @@ impl Queue {
         }
         state.sort();
         state.drop_oldest();
+        // The order of delivery goes on after the last of them.
+        if let Some((place, _)) = state.items.back_mut() {
+            *place =
+                Place { newest: place.newest.max(self.end.place().newest), ..self.end.place() };
+            state.read = Place::default();
+        }
     }
+}
+
+/// Puts each item of a delivery that begins at `place` into the queues that `queues` returns for
+/// its place and its topic. A report of missed messages has no topic. Returns the last place.
+fn distribute<Q: IntoIterator<Item = Arc<Queue>>>(
+    delivery: &Delivery,
+    mut place: Place,
+    queues: impl Fn(Place, Option<&[u8]>) -> Q,
+) -> Place {
+    match delivery {
+        Delivery::Frame(frame) => for_each(frame, |published| {
+            let place = place.advance(published.hlc.wall());
+            let copy = LazyCell::new(|| Message::copy(&published).map(Ok).map(Arc::new));
+            let queues = queues(place, Some(published.topic)).into_iter();
+            for queue in queues.filter(|queue| queue.wants(&published)) {
+                copy.iter().for_each(|message| queue.push(place, Arc::clone(message)));
+            }
+        }),
+        Delivery::Missed { author, messages, before } => {
+            let missed = SubscribeError::Missed { author: Some(*author), messages: *messages };
+            let queues = queues(place.advance(WallMs(0)), None).into_iter();
+            for queue in queues.filter(|queue| before.wall() >= queue.since) {
+                queue.push(place, Arc::new(Err(missed)));
+            }
+        }
+    }
+    place
 }
 
 /// The subscribers of one node, by scope and pattern; its task owns them.
 #[derive(Debug, Default)]
 pub(crate) struct Subscribers {
     scopes: [BTreeMap<Pattern, Vec<Weak<Queue>>>; 2],
+    /// They are kept from the first subscription of a scope on.
+    deliveries: [Option<Deliveries>; 2],
     /// How many more are added before those that have ended are removed.
     until_cleanup: usize,
 }
 
 impl Subscribers {
+    fn deliveries(&mut self, scope: Scope) -> &mut Deliveries {
+        self.deliveries[scope as usize].get_or_insert_with(Deliveries::new)
+    }
+
+    /// Returns a queue that begins now.
+    fn queue(&mut self, scope: Scope, since: WallMs) -> Arc<Queue> {
+        let end = Arc::clone(&self.deliveries(scope).end);
+        let state = Mutex::new(Waiting { read: end.place(), ..Waiting::default() });
+        Arc::new(Queue { since, end, state })
+    }
+
     fn add(&mut self, scope: Scope, pattern: Pattern, queue: &Arc<Queue>) {
         self.scopes[scope as usize].entry(pattern).or_default().push(Arc::downgrade(queue));
         if self.until_cleanup > 0 {
@@ -307,32 +430,21 @@ impl Subscribers {
         self.scopes[scope as usize].values().flatten().filter_map(Weak::upgrade)
     }
 
-    pub(crate) fn deliver(&self, scope: Scope, delivery: &Delivery) {
+    pub(crate) fn deliver(&mut self, scope: Scope, delivery: &Delivery) {
+        let Some(deliveries) = &mut self.deliveries[scope as usize] else { return };
         let patterns = &self.scopes[scope as usize];
-        match delivery {
-            _ if patterns.is_empty() => {}
-            Delivery::Frame(frame) => for_each(frame, |published| {
-                let matching = patterns.iter().filter(|(p, _)| p.matches(published.topic));
-                let queues = matching.flat_map(|(_, queues)| queues).filter_map(Weak::upgrade);
-                let copy = LazyCell::new(|| Message::copy(&published).map(Ok).map(Arc::new));
-                for queue in queues.filter(|queue| queue.wants(&published)) {
-                    copy.iter().for_each(|message| queue.push(Arc::clone(message)));
-                }
-            }),
-            Delivery::Missed { author, messages, before } => {
-                let missed = SubscribeError::Missed { author: Some(*author), messages: *messages };
-                for queue in self.all(scope).filter(|queue| before.wall() >= queue.since) {
-                    queue.push(Arc::new(Err(missed)));
-                }
-            }
-        }
+        let after = distribute(delivery, deliveries.end.place(), |_, topic| {
+            let matching = patterns.iter().filter(|(p, _)| topic.is_none_or(|it| p.matches(it)));
+            Vec::from_iter(matching.flat_map(|(_, queues)| queues).filter_map(Weak::upgrade))
+        });
+        deliveries.push(delivery, after);
     }
 }
 
 impl Drop for Subscribers {
     fn drop(&mut self) {
         for queue in Scope::ALL.into_iter().flat_map(|scope| self.all(scope)) {
-            queue.push(Arc::new(Err(SubscribeError::Stopped)));
+            queue.push(queue.end.place(), Arc::new(Err(SubscribeError::Stopped)));
         }
     }
 }

@@ -11,6 +11,7 @@ use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, ready};
 
@@ -22,9 +23,16 @@ use knhk_mesh_core::time::{Hlc, WallMs};
 use tokio::sync::Notify;
 
 use super::NodeHandle;
+use super::position::{LogId, Position, new_log_id};
 
 /// The most changed keys that wait for a watcher, besides the keys that existed at its start.
 const CAPACITY: usize = 1_024;
+/// The number of changes of a scope from which a watch can be resumed.
+const KEPT: usize = 65_536;
+/// Stands for the number of a change, for a key that existed when the watch began.
+const EXISTED: u64 = 0;
+
+type Changed = (Key, ValueKind);
 
 /// A key after its newest change.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -51,8 +59,12 @@ impl Change {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WatchError {
     /// Too many changed keys were waiting, and the oldest changes were dropped. The watch
-    /// continues.
-    #[error("{0} changes were missed: list the keys again")]
+    /// continues. The number is 0 if it is not known, which only happens when a watch is
+    /// [resumed](crate::Mesh::resume_watch).
+    #[error("{}: list the keys again", match .0 {
+        0 => "changes may have been missed".into(),
+        number => format!("{number} changes were missed"),
+    })]
     Lagged(u64),
     /// The node stopped, and the watch has ended.
     #[error("the node stopped")]
@@ -78,6 +90,22 @@ impl Watch {
         Watch { next: Some(next(Arc::clone(&feed), handle.clone())), feed, handle }
     }
 
+    /// Returns the place after the last item that was returned. It moves on while the watch is
+    /// idle, and the newest one can be [resumed](crate::Mesh::resume_watch) the longest.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        // In this order, every change up to the end is in the queue or was read.
+        let end = self.feed.end.number.load(Ordering::Acquire);
+        let mut waiting = self.feed.lock();
+        if waiting.lagged.is_none() && !waiting.is_reading && !waiting.stopped {
+            match waiting.order.front() {
+                Some((EXISTED, _)) => {}
+                next => waiting.read = self.feed.end.at(next.map_or(end, |(it, _)| it - 1)),
+            }
+        }
+        waiting.read
+    }
+
     /// Waits for the next change; `None` after [`WatchError::Stopped`]. Cancel safe: no change is
     /// lost if the future is dropped.
     pub async fn next(&mut self) -> Option<Result<Change, WatchError>> {
@@ -94,6 +122,7 @@ impl Stream for Watch {
     ) -> Poll<Option<Result<Change, WatchError>>> {
         let Some(waiting) = &mut self.next else { return Poll::Ready(None) };
         let item = ready!(waiting.as_mut().poll(context));
+        self.feed.lock().is_reading = false;
         let goes_on = item != Err(WatchError::Stopped);
         self.next = goes_on.then(|| next(Arc::clone(&self.feed), self.handle.clone()));
         Poll::Ready(Some(item))
@@ -121,6 +150,7 @@ fn next(feed: Arc<Feed>, handle: NodeHandle) -> Next {
 pub(crate) struct Feed {
     scope: Scope,
     prefix: Bytes,
+    end: Arc<End>,
     state: Mutex<Waiting>,
     wake: Notify,
 }
@@ -128,12 +158,66 @@ pub(crate) struct Feed {
 /// The keys that changed and wait for the watcher.
 #[derive(Debug, Default)]
 struct Waiting {
-    order: VecDeque<(Key, ValueKind)>,
+    /// Each with the number of its first change that was not read.
+    order: VecDeque<(u64, Changed)>,
     /// The same keys, to find duplicates.
-    all: HashSet<(Key, ValueKind)>,
+    all: HashSet<Changed>,
     most: usize,
-    lagged: u64,
+    /// The number of changes that were dropped, or 0 if it is not known.
+    lagged: Option<u64>,
     stopped: bool,
+    /// A key has left the queue, and its value is being read.
+    is_reading: bool,
+    /// The watcher has everything up to here. The first of its rest is 1 if the keys that existed
+    /// are still to come.
+    read: Position,
+}
+
+/// The latest changes of a scope. The first one has the number 1.
+#[derive(Debug)]
+struct Log {
+    end: Arc<End>,
+    kept: VecDeque<Changed>,
+}
+
+/// The last change of a log. Every watcher has been offered it.
+#[derive(Debug)]
+struct End {
+    log: LogId,
+    number: AtomicU64,
+}
+
+impl End {
+    fn at(&self, number: u64) -> Position {
+        Position { log: Some(self.log), number, rest: [0; 2] }
+    }
+}
+
+impl Log {
+    fn new() -> Self {
+        let end = Arc::new(End { log: new_log_id(), number: AtomicU64::new(0) });
+        Log { end, kept: VecDeque::new() }
+    }
+
+    fn last(&self) -> u64 {
+        self.end.number.load(Ordering::Relaxed)
+    }
+
+    /// Returns the changes after `position` with their numbers; `None` if some are not kept.
+    fn after(&self, position: Position) -> Option<impl Iterator<Item = (u64, &Changed)>> {
+        let count = self.last().checked_sub(position.number)?;
+        let first = self.kept.len().checked_sub(usize::try_from(count).ok()?)?;
+        let changes = (position.number + 1..).zip(self.kept.range(first..));
+        (position.log == Some(self.end.log)).then_some(changes)
+    }
+}
+
+/// Where a watch begins.
+#[derive(Clone, Copy)]
+pub(crate) enum Start {
+    Now,
+    WithExisting,
+    After(Position),
 }
 
 impl Feed {
@@ -141,17 +225,18 @@ impl Feed {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn offer(&self, changed: &(Key, ValueKind)) {
+    fn offer(&self, number: u64, changed: &Changed) {
         let mut waiting = self.lock();
         if !waiting.all.insert(changed.clone()) {
             return;
         }
-        waiting.order.push_back(changed.clone());
+        waiting.order.push_back((number, changed.clone()));
         if waiting.order.len() > waiting.most
-            && let Some(oldest) = waiting.order.pop_front()
+            && let Some((_, oldest)) = waiting.order.pop_front()
         {
             waiting.all.remove(&oldest);
-            waiting.lagged += 1;
+            // A number that is not known stays so.
+            waiting.lagged = Some(waiting.lagged.map_or(1, |known| known + u64::from(known > 0)));
         }
         drop(waiting);
         self.wake.notify_one();
@@ -165,10 +250,11 @@ impl Feed {
                 if waiting.stopped {
                     return Err(WatchError::Stopped);
                 }
-                if waiting.lagged > 0 {
-                    return Err(WatchError::Lagged(std::mem::take(&mut waiting.lagged)));
+                if let Some(lagged) = waiting.lagged.take() {
+                    return Err(WatchError::Lagged(lagged));
                 }
-                if let Some(next) = waiting.order.pop_front() {
+                if let Some((_, next)) = waiting.order.pop_front() {
+                    waiting.is_reading = true;
                     waiting.all.remove(&next);
                     return Ok(next);
                 }
@@ -181,45 +267,64 @@ impl Feed {
 
 /// The watchers of one node; its task owns them.
 #[derive(Debug, Default)]
-pub(crate) struct Watchers(Vec<Weak<Feed>>);
+pub(crate) struct Watchers {
+    feeds: Vec<Weak<Feed>>,
+    /// They are kept from the first watch of a scope on.
+    logs: [Option<Log>; 2],
+}
 
 impl Watchers {
+    /// Adds a watcher. `existing` returns the keys with its prefix.
     pub(crate) fn add(
         &mut self,
-        scope: Scope,
-        prefix: Bytes,
-        existing: BTreeSet<(Key, ValueKind)>,
+        (scope, prefix): (Scope, Bytes),
+        start: Start,
+        existing: impl FnOnce() -> BTreeSet<Changed>,
     ) -> Arc<Feed> {
-        self.0.retain(|feed| feed.strong_count() > 0);
-        let waiting = Waiting {
-            most: CAPACITY + existing.len(),
-            all: existing.iter().cloned().collect(),
-            order: existing.into_iter().collect(),
-            ..Waiting::default()
+        self.feeds.retain(|feed| feed.strong_count() > 0);
+        let log = self.logs[scope as usize].get_or_insert_with(Log::new);
+        let read = match start {
+            Start::Now => log.end.at(log.last()),
+            Start::WithExisting => Position { rest: [1, 0], ..log.end.at(log.last()) },
+            Start::After(position) => position,
         };
-        let feed = Feed { scope, prefix, state: Mutex::new(waiting), wake: Notify::new() };
-        let feed = Arc::new(feed);
-        self.0.push(Arc::downgrade(&feed));
+        let mut waiting = Waiting { read, ..Waiting::default() };
+        if let Some(changes) = log.after(read) {
+            let existing = if read.rest[0] == 1 { existing() } else { BTreeSet::new() };
+            let changes = changes.filter(|(_, (key, _))| key.as_bytes().starts_with(&prefix));
+            let changes = changes.map(|(number, changed)| (number, changed.clone()));
+            let all = existing.into_iter().map(|key| (EXISTED, key)).chain(changes);
+            waiting.order = all.filter(|(_, key)| waiting.all.insert(key.clone())).collect();
+        } else {
+            (waiting.lagged, waiting.read) = (Some(0), Position::default());
+        }
+        waiting.most = CAPACITY + waiting.order.len();
+        let (end, state) = (Arc::clone(&log.end), Mutex::new(waiting));
+        let feed = Arc::new(Feed { scope, prefix, end, state, wake: Notify::new() });
+        self.feeds.push(Arc::downgrade(&feed));
         feed
     }
 
-    pub(crate) fn changed(&self, scope: Scope, kind: ValueKind, key: &[u8]) {
-        let mut changed = None;
-        for feed in self.0.iter().filter_map(Weak::upgrade) {
-            if feed.scope != scope || !key.starts_with(&feed.prefix) {
-                continue;
+    pub(crate) fn changed(&mut self, scope: Scope, kind: ValueKind, key: &[u8]) {
+        let Some(log) = &mut self.logs[scope as usize] else { return };
+        let Ok(changed) = Key::try_from(key).map(|key| (key, kind)) else { return };
+        let number = log.last() + 1;
+        for feed in self.feeds.iter().filter_map(Weak::upgrade) {
+            if feed.scope == scope && key.starts_with(&feed.prefix) {
+                feed.offer(number, &changed);
             }
-            if changed.is_none() {
-                changed = Key::try_from(key).ok().map(|key| (key, kind));
-            }
-            changed.iter().for_each(|changed| feed.offer(changed));
         }
+        if log.kept.len() == KEPT {
+            log.kept.pop_front();
+        }
+        log.kept.push_back(changed);
+        log.end.number.store(number, Ordering::Release);
     }
 }
 
 impl Drop for Watchers {
     fn drop(&mut self) {
-        for feed in self.0.iter().filter_map(Weak::upgrade) {
+        for feed in self.feeds.iter().filter_map(Weak::upgrade) {
             feed.lock().stopped = true;
             feed.wake.notify_one();
         }
@@ -230,7 +335,7 @@ impl Drop for Watchers {
 mod tests {
     use super::*;
 
-    fn offer(watchers: &Watchers, key: &str) {
+    fn offer(watchers: &mut Watchers, key: &str) {
         watchers.changed(Scope::Mesh, ValueKind::Lww, key.as_bytes());
     }
 
@@ -244,12 +349,12 @@ mod tests {
     #[tokio::test]
     async fn a_watcher_gets_the_keys_of_its_prefix_and_each_of_them_once() {
         let mut watchers = Watchers::default();
-        let tasks = watchers.add(Scope::Mesh, Bytes::from_static(b"task/"), BTreeSet::new());
+        let tasks = watchers.add((Scope::Mesh, "task/".into()), Start::Now, BTreeSet::new);
         for key in ["task/2", "note", "task/1", "task/2"] {
-            offer(&watchers, key);
+            offer(&mut watchers, key);
         }
         assert_eq!([next_of(&tasks).await, next_of(&tasks).await], ["task/2", "task/1"]);
-        offer(&watchers, "task/2");
+        offer(&mut watchers, "task/2");
         assert_eq!(next_of(&tasks).await, "task/2");
         drop(watchers);
         assert_eq!(next_of(&tasks).await, "the node stopped");
@@ -259,9 +364,22 @@ mod tests {
     async fn a_slow_watcher_gets_the_newest_changes_and_the_number_of_the_others() {
         let mut watchers = Watchers::default();
         let existing = BTreeSet::from([("there".try_into().unwrap(), ValueKind::Lww)]);
-        let feed = watchers.add(Scope::Mesh, Bytes::new(), existing);
-        (0..CAPACITY + 3).for_each(|i| offer(&watchers, &i.to_string()));
+        let feed = watchers.add((Scope::Mesh, Bytes::new()), Start::WithExisting, || existing);
+        (0..CAPACITY + 3).for_each(|i| offer(&mut watchers, &i.to_string()));
         assert_eq!(feed.changed().await, Err(WatchError::Lagged(3)));
         assert_eq!(next_of(&feed).await, "2");
+    }
+
+    #[tokio::test]
+    async fn a_watch_resumes_as_long_as_the_changes_since_are_kept() {
+        let mut watchers = Watchers::default();
+        let tasks = || (Scope::Mesh, Bytes::from("task/"));
+        let start = Start::After(watchers.add(tasks(), Start::Now, BTreeSet::new).lock().read);
+        offer(&mut watchers, "task/1");
+        (1..KEPT).for_each(|_| offer(&mut watchers, "other"));
+        assert_eq!(next_of(&watchers.add(tasks(), start, BTreeSet::new)).await, "task/1");
+        offer(&mut watchers, "other");
+        let feed = watchers.add(tasks(), start, BTreeSet::new);
+        assert_eq!(feed.changed().await, Err(WatchError::Lagged(0)));
     }
 }

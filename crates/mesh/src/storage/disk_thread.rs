@@ -26,6 +26,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::Answer;
 use super::backup::{self, BackupError, Summary};
 use super::file::{Changes, StateFile};
+use super::repeats::Remembered;
 use crate::files::StoreError;
 
 /// Most backups that wait.
@@ -42,6 +43,8 @@ pub(crate) struct DiskThread {
     queue: Arc<Queue>,
     /// One answer for each commit. The channel ends when the file is closed.
     pub(super) answers: mpsc::Receiver<Answer>,
+    /// The idempotency keys that were in the file, until the node takes them.
+    pub(super) remembered: Remembered,
 }
 
 #[derive(Default)]
@@ -114,7 +117,7 @@ impl DiskThread {
             .name("knhk-mesh-store".into())
             .spawn(move || worker.run())
             .map_err(|reason| StoreError::Unusable { path, reason })?;
-        Ok(DiskThread { queue, answers })
+        Ok(DiskThread { queue, answers, remembered: Remembered::default() })
     }
 
     pub(super) fn persist(&self, batch: Persist) {

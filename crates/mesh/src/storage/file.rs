@@ -15,6 +15,7 @@ use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use super::backup::Trust;
 use super::database::{self, CACHE_BYTES, FORMAT, META};
 use super::packed::PackedFiles;
+use super::repeats::{self, Remembered};
 use crate::files::StoreError;
 
 pub(super) use super::database::catch_panic;
@@ -99,7 +100,11 @@ impl StateFile {
         let transaction = self.begin_write()?;
         {
             let mut own = transaction.open_table(OWN)?;
+            repeats::write(&transaction, &changes.records)?;
             for (key, bytes) in &changes.records {
+                if repeats::number_in(key).is_some() {
+                    continue;
+                }
                 if bytes.is_empty() {
                     own.remove(key.as_ref())?;
                 } else {
@@ -118,6 +123,10 @@ impl StateFile {
 
     pub(super) fn read(&self) -> Result<Restored, StoreError> {
         read(&self.database).map_err(|error| damaged(&self.path, &error))
+    }
+
+    pub(super) fn remembered(&self) -> Result<Remembered, StoreError> {
+        Remembered::read(&self.database).map_err(|error| damaged(&self.path, &error))
     }
 
     /// Copies the store into the empty file `to`, and marks the copy as outdated unless it is the

@@ -19,6 +19,7 @@ pub(crate) mod legacy;
 mod others;
 mod others_thread;
 pub(crate) mod packed;
+pub(crate) mod repeats;
 pub(crate) mod restored;
 
 use std::path::{Path, PathBuf};
@@ -31,6 +32,7 @@ use knhk_mesh_core::node::Restored;
 use tokio::sync::oneshot;
 
 use disk_thread::DiskThread;
+use repeats::Remembered;
 
 pub use crate::files::StoreError;
 #[doc(hidden)]
@@ -98,7 +100,18 @@ impl Store {
         };
         let (state, found) = open()?;
         let open = move || open().map(|(state, _)| state);
-        Ok((Store::Disk(DiskThread::start(state, open)?), found))
+        let remembered = state.remembered()?;
+        let mut disk = DiskThread::start(state, open)?;
+        disk.remembered = remembered;
+        Ok((Store::Disk(disk), found))
+    }
+
+    /// Returns the idempotency keys that the store had when it was opened.
+    pub(crate) fn take_remembered(&mut self) -> Remembered {
+        match self {
+            Store::Memory => Remembered::default(),
+            Store::Disk(disk) => std::mem::take(&mut disk.remembered),
+        }
     }
 
     /// Stores a batch. Returns the answer if there is no disk; otherwise [`Store::answer`] does.

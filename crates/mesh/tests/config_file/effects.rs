@@ -182,7 +182,9 @@ fn of_members() -> Vec<Pair> {
 
 /// Keys that only label something, size `dev`, cause a refusal, or concern files or the command
 /// line. Other tests cover them.
-const BY_REFUSAL: [&str; 16] = [
+const BY_REFUSAL: [&str; 18] = [
+    "http.port",
+    "http.token_file",
     "control_socket",
     "extends",
     "log",

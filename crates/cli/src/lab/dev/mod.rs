@@ -26,6 +26,7 @@ use crate::control::place::{self, NoSocket, Socket};
 use crate::control::running::{self, Kind};
 use crate::failure::{Failure, Local};
 use crate::flags::Output;
+use crate::node::fixed_access::FixedAccess;
 use crate::node::log::Log;
 use crate::node::serving::{self, Serving};
 use crate::output::stdout;
@@ -297,7 +298,9 @@ async fn serve(
         Err(why) => return Err(why.into()),
     };
     let path = socket.path().to_owned();
-    let serving = Serving::start(socket, served, args.data_dir.as_deref(), log).await?;
+    let serving =
+        Serving::start(socket, served, args.data_dir.as_deref(), FixedAccess::default(), log)
+            .await?;
     let page = swarm.control.insert(serving).page();
     Ok(Control::Open { flag: running::end_of_command(&path), page })
 }

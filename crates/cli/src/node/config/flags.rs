@@ -41,6 +41,13 @@ pub(crate) struct NodeFlags {
     #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     always_on: Option<bool>,
+    /// Port on 127.0.0.1 at which programs reach this node [default: 0, a free one at each start]
+    #[arg(long, value_name = "PORT")]
+    http_port: Option<String>,
+    /// File with the token for that port; made if it is missing [default: a new token at each
+    /// start]
+    #[arg(long, value_name = "FILE")]
+    http_token_file: Option<String>,
 }
 
 impl NodeFlags {
@@ -57,6 +64,8 @@ impl NodeFlags {
             ("node.identity", "--identity", &self.identity),
             ("node.data_dir", "--data-dir", &self.data_dir),
             ("always_on", "--always-on", &self.always_on.map(|is_on| is_on.to_string())),
+            ("http.port", "--http-port", &self.http_port),
+            ("http.token_file", "--http-token-file", &self.http_token_file),
         ];
         let given = all.into_iter().filter_map(|(key, flag, text)| {
             text.as_ref().map(|text| FlagValue::new(key, flag, text))

@@ -34,6 +34,7 @@ use crate::control::running::{self, Kind};
 use crate::control::{former_member, place};
 use crate::failure::{Failure, Local, exit};
 use crate::node::config::NodeFlags;
+use crate::node::fixed_access::{self, FixedAccess};
 use crate::node::kept;
 use crate::node::log::{Form, LibraryEvents, Log, text};
 use crate::node::service::marking;
@@ -128,6 +129,7 @@ pub(crate) async fn serve(
     let config = load(run)?;
     config.check_runnable().map_err(|why| start::not_runnable(&why))?;
     let socket = place::Socket::open(run.socket(&config), Kind::Node)?;
+    let fixed = FixedAccess::open(&config).await?;
     let mut signals = Signals {
         terminate: listen(SignalKind::terminate())?,
         interrupt: listen(SignalKind::interrupt())?,
@@ -148,7 +150,7 @@ pub(crate) async fn serve(
     export.observe(&mesh).await;
     let data_dir = config.node.data_dir.as_deref();
     let served = super::serving::served(Nodes::new(vec![mesh.clone()]), None);
-    let serving = Serving::start(socket, served, data_dir, log).await?;
+    let serving = Serving::start(socket, served, data_dir, fixed, log).await?;
     match greeter {
         Some(greeter) => greeter.greet(&mesh, &config, serving.page()).await?,
         None => {
@@ -223,6 +225,7 @@ fn warn_of_variables(log: Log, config: &NodeConfig) {
 
 /// Logs the damaged files without which the node has started.
 fn warn_of_files(log: Log, config: &NodeConfig, mesh: &Mesh) {
+    fixed_access::warn_if_public(log, config);
     let Some(folder) = &config.node.data_dir else { return };
     let found = data_folder::examine(folder, None, mesh.mesh_id());
     for found in found.iter().filter(|found| found.verdict == Verdict::Mended) {

@@ -1,0 +1,218 @@
+//! Writes under an idempotency key, and the way of all writes to the node's task.
+
+use std::time::Duration;
+
+use knhk_mesh_core::crdt::Op;
+use knhk_mesh_core::error::WriteError;
+use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::mail::{Draft, MailId};
+use knhk_mesh_core::messages::Receipt;
+use knhk_mesh_core::node::Node;
+use knhk_mesh_core::time::WallMs;
+use tokio::sync::oneshot;
+
+use super::Mesh;
+use crate::node_task::Command;
+use crate::node_task::guarded::{Check, Guarded};
+use crate::node_task::once::{Completes, Ticket};
+use crate::storage::repeats::KeyHash;
+
+pub(super) type Reply = oneshot::Sender<Result<Receipt, WriteError>>;
+pub(super) type Answer = oneshot::Receiver<Result<Receipt, WriteError>>;
+
+/// # Repeating a write
+impl Mesh {
+    /// Returns a handle for one write that may be repeated. The node makes the write once, and
+    /// answers each repetition under the same `key` as it answered the first, also after a crash.
+    ///
+    /// This holds for values, counters, sets, deletions, [`Mesh::set_many`] and [`Mesh::send`]. A
+    /// message on a topic counts once only until the node stops. A write that was refused is not
+    /// remembered, and another request under the same key fails with [`WriteError::KeyReused`].
+    ///
+    /// The node remembers its latest [`REMEMBERED_WRITES`](crate::REMEMBERED_WRITES) writes under
+    /// a key. All its agents share the keys, so choose random ones. Peers get such a write when it
+    /// is on this node's disk.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let mesh = knhk_mesh::Mesh::builder().join().await?;
+    /// let first = mesh.once("order-5f1c").incr("sold", 1).await?;
+    /// let again = mesh.once("order-5f1c").incr("sold", 1).await?;
+    /// assert_eq!((first, mesh.counter("sold").await?), (again, Some(1)));
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn once(&self, key: impl AsRef<[u8]>) -> Mesh {
+        Mesh { once: Some(start_of(&blake3::hash(key.as_ref()))), ..self.clone() }
+    }
+
+    /// Returns the ticket of the request that `describe` describes, if this handle has a key.
+    pub(super) fn ticket(
+        &self,
+        describe: impl FnOnce(&mut Request) -> &mut Request,
+    ) -> Option<Ticket> {
+        let key = self.once?;
+        let mut request = Request(blake3::Hasher::new());
+        request.part([u8::from(self.scope == Scope::Region)]).part(&*self.agent);
+        describe(&mut request);
+        Some(Ticket { key, request: start_of(&request.0.finalize()), completes: Completes::Always })
+    }
+
+    /// Passes a command with one write to the node, and returns its receipt.
+    pub(super) async fn submit(
+        &self,
+        ticket: Option<Ticket>,
+        write: impl FnOnce(Reply) -> Command,
+    ) -> Result<Receipt, WriteError> {
+        let (reply, answer) = oneshot::channel();
+        let command = match ticket {
+            None => write(reply),
+            _ => Command::Guarded(Guarded {
+                writes: vec![(ticket, write(reply))],
+                ..Guarded::default()
+            }),
+        };
+        self.inner.commands.send(command).await.map_err(|_| WriteError::Stopped)?;
+        receipt_in(answer).await
+    }
+
+    /// Passes writes to the node, which makes them unless `check` finds a fault. Returns their
+    /// results in order.
+    pub(super) async fn submit_checked<E: Send + 'static>(
+        &self,
+        (mut guarded, answers): (Guarded, Vec<Answer>),
+        check: impl FnOnce(&Node, WallMs) -> Option<E> + Send + 'static,
+    ) -> Result<Vec<Result<Receipt, WriteError>>, E> {
+        let (refuse, mut refusal) = oneshot::channel();
+        let check: Check = Box::new(|node, now| {
+            // The caller may have stopped waiting.
+            check(node, now).map(|why| drop(refuse.send(why))).is_none()
+        });
+        guarded.check = Some(check);
+        let results = self.submit_all((guarded, answers)).await;
+        // A refusal is sent before the writes are dropped, so it is there by now.
+        refusal.try_recv().map_or(Ok(results), Err)
+    }
+
+    pub(super) async fn submit_all(
+        &self,
+        (guarded, answers): (Guarded, Vec<Answer>),
+    ) -> Vec<Result<Receipt, WriteError>> {
+        // If the node has stopped, each answer says so.
+        let _ = self.inner.commands.send(Command::Guarded(guarded)).await;
+        let mut results = Vec::with_capacity(answers.len());
+        for answer in answers {
+            results.push(receipt_in(answer).await);
+        }
+        results
+    }
+
+    /// Returns the command that writes `op` in the scope and the name of this handle.
+    pub(super) fn command(&self, op: Op, reply: Reply) -> Command {
+        Command::Write { op, scope: self.scope, agent: self.agent.clone(), reply }
+    }
+
+    /// Queues `draft`. A repetition gets its answer even if there is no draft, because its address
+    /// leads nowhere by now.
+    pub(super) async fn send_once<E: From<WriteError> + Send + 'static>(
+        &self,
+        ticket: Option<Ticket>,
+        draft: Result<Draft, E>,
+    ) -> Result<MailId, E> {
+        let receipt = match draft {
+            Ok(draft) => self.submit(ticket, |reply| Command::Send { draft, reply }).await?,
+            Err(why) if ticket.is_none() => return Err(why),
+            Err(why) => {
+                // The check refuses all but a repetition, so this draft is never sent.
+                let (to, none) = (self.node_id(), String::new);
+                let draft = Draft { to, to_agent: none(), from_agent: none(), payload: "".into() };
+                let send =
+                    together([(ticket, draft)], |draft, reply| Command::Send { draft, reply });
+                only(self.submit_checked(send, |_, _| Some(why)).await?)?
+            }
+        };
+        Ok(MailId { incarnation: receipt.incarnation, seq: receipt.seq.unwrap_or_default() })
+    }
+}
+
+async fn receipt_in(answer: Answer) -> Result<Receipt, WriteError> {
+    answer.await.unwrap_or(Err(WriteError::Stopped))
+}
+
+/// Returns the result of a single write.
+pub(super) fn only(mut results: Vec<Result<Receipt, WriteError>>) -> Result<Receipt, WriteError> {
+    results.pop().unwrap_or(Err(WriteError::Stopped))
+}
+
+/// Makes a command of each write, and returns them with the places where their receipts arrive.
+pub(super) fn together<T>(
+    writes: impl IntoIterator<Item = (Option<Ticket>, T)>,
+    command: impl Fn(T, Reply) -> Command,
+) -> (Guarded, Vec<Answer>) {
+    let with_answer = |(ticket, write)| {
+        let (reply, answer) = oneshot::channel();
+        ((ticket, command(write, reply)), answer)
+    };
+    let (writes, answers) = writes.into_iter().map(with_answer).unzip();
+    (Guarded { writes, ..Guarded::default() }, answers)
+}
+
+/// Returns the ticket of one entry of a request. The first has that of the request, so that a
+/// request with a single write cannot use the same key.
+pub(super) fn of_entry(ticket: Ticket, index: usize) -> Ticket {
+    let mut key: KeyHash = ticket.key;
+    key.iter_mut().zip((index as u64).to_le_bytes()).for_each(|(byte, mask)| *byte ^= mask);
+    Ticket { key, ..ticket }
+}
+
+pub(super) fn start_of<const N: usize>(hash: &blake3::Hash) -> [u8; N] {
+    std::array::from_fn(|at| hash.as_bytes()[at])
+}
+
+/// The hash of a request. It is stored, so the parts of a request must never change.
+pub(super) struct Request(pub(super) blake3::Hasher);
+
+impl Request {
+    pub(super) fn part(&mut self, bytes: impl AsRef<[u8]>) -> &mut Self {
+        let bytes = bytes.as_ref();
+        self.0.update(&(bytes.len() as u64).to_le_bytes()).update(bytes);
+        self
+    }
+
+    pub(super) fn ttl(&mut self, ttl: Option<Duration>) -> &mut Self {
+        self.part(ttl.map_or(u128::MAX, |ttl| ttl.as_millis()).to_le_bytes())
+    }
+
+    pub(super) fn op(&mut self, op: &Op) -> &mut Self {
+        self.part(op.key().as_bytes());
+        match op {
+            Op::Set { value, ttl, .. } => self.part("set").part(value).ttl(*ttl),
+            Op::Delete { .. } => self.part("delete"),
+            Op::Put { value, .. } => self.part("put").part(value),
+            Op::Incr { by, .. } => self.part("incr").part(by.to_le_bytes()),
+            Op::Add { member, .. } => self.part("add").part(member),
+            Op::Remove { member, .. } => self.part("remove").part(member),
+            Op::Max { value, .. } => self.part("max").part(value.to_le_bytes()),
+            Op::Min { value, .. } => self.part("min").part(value.to_le_bytes()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::values::key_of;
+
+    #[tokio::test]
+    async fn the_hashes_that_are_stored_never_change() {
+        let mesh = Mesh::builder().join().await.unwrap().named("ada").once("key");
+        let op = Op::Incr { key: key_of(&"n").unwrap(), by: 1 };
+        let ticket = mesh.ticket(|request| request.op(&op)).unwrap();
+        let parts: [&[u8]; 5] = [&[0], b"ada", b"n", b"incr", &1_i64.to_le_bytes()];
+        let bytes = parts.map(|part| [&(part.len() as u64).to_le_bytes(), part].concat()).concat();
+        assert_eq!(ticket.request, blake3::hash(&bytes).as_bytes()[..4]);
+        assert_eq!(ticket.key, blake3::hash(b"key").as_bytes()[..12]);
+    }
+}

@@ -1,0 +1,113 @@
+//! Writes that the node takes only if they are no repetitions, and if its state passes a check. The
+//! check and the writes are one step of the node's task, so no other write comes between them.
+
+use std::mem::take;
+
+use knhk_mesh_core::crdt::Key;
+use knhk_mesh_core::error::WriteError;
+use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::messages::Receipt;
+use knhk_mesh_core::node::{Mark, Node};
+use knhk_mesh_core::time::WallMs;
+use tokio::sync::oneshot;
+
+use super::once::{Known, Ticket};
+use super::{Command, MAX_COMMANDS, NodeTask};
+
+type Reply = oneshot::Sender<Result<Receipt, WriteError>>;
+
+/// Returns whether the writes may be made, at this mesh time. If not, it tells the caller why.
+pub(crate) type Check = Box<dyn FnOnce(&Node, WallMs) -> bool + Send>;
+
+/// Writes, messages on topics or direct messages, which are taken or refused together.
+#[derive(Default)]
+pub(crate) struct Guarded {
+    pub(crate) writes: Vec<(Option<Ticket>, Command)>,
+    /// It sees all writes that were acknowledged before. A repetition is not checked again.
+    pub(crate) check: Option<Check>,
+    /// The check also sees the writes to this key that are not acknowledged yet.
+    pub(crate) settled: Option<(Scope, Key)>,
+}
+
+impl Guarded {
+    fn is_due(&self, mark: Mark, node: &Node) -> bool {
+        (self.check.is_none() || node.shows(mark))
+            && self.settled.as_ref().is_none_or(|(scope, key)| node.has_settled(*scope, key))
+    }
+
+    fn refuse(self, why: &WriteError) {
+        for (_, reply) in self.writes.into_iter().filter_map(|(_, write)| parts_of(write)) {
+            // The caller may have stopped waiting.
+            let _ = reply.send(Err(why.clone()));
+        }
+    }
+}
+
+/// Returns what the receipt of a write is about, and where it goes.
+fn parts_of(write: Command) -> Option<(Key, Reply)> {
+    match write {
+        Command::Write { op, reply, .. } => Some((op.key().clone(), reply)),
+        Command::Publish { topic, reply, .. } => Some((topic, reply)),
+        Command::Send { draft, reply } => Some((Key::new(draft.to.to_string()).ok()?, reply)),
+        _ => None,
+    }
+}
+
+impl NodeTask {
+    pub(super) fn guard(&mut self, guarded: Guarded) {
+        let mark = self.node.mark();
+        let waiting = self.effects.unchecked.len();
+        if guarded.is_due(mark, &self.node) {
+            self.write_guarded(guarded);
+        } else if waiting >= MAX_COMMANDS {
+            guarded.refuse(&WriteError::Busy { waiting });
+        } else {
+            self.effects.unchecked.push((mark, guarded));
+        }
+    }
+
+    /// Goes on with the writes for whose checks the state is new enough now.
+    pub(super) fn check_waiting(&mut self) {
+        for (mark, guarded) in take(&mut self.effects.unchecked) {
+            if guarded.is_due(mark, &self.node) {
+                self.write_guarded(guarded);
+            } else {
+                self.effects.unchecked.push((mark, guarded));
+            }
+        }
+    }
+
+    fn write_guarded(&mut self, mut guarded: Guarded) {
+        let once = &self.effects.once;
+        let knows = |(ticket, _): &(Option<_>, _)| ticket.map_or(Known::No, |it| once.knows(&it));
+        let known = Vec::from_iter(guarded.writes.iter().map(knows));
+        if known.contains(&Known::Reused) {
+            return guarded.refuse(&WriteError::KeyReused);
+        }
+        let new = known.iter().filter(|known| **known == Known::No).count();
+        if let Some(check) = guarded.check.take().filter(|_| new > 0)
+            && !check(&self.node, self.node.mesh_time(self.clock.now()))
+        {
+            return;
+        }
+        // The node itself refuses a single write if it is busy.
+        let room = (new > 1).then(|| self.node.waiting_writes());
+        let busy = room.filter(|(waiting, most)| waiting + new > *most);
+        self.effects.withheld.belongs_to(&self.node);
+        for ((ticket, write), known) in guarded.writes.into_iter().zip(known) {
+            if let (Some(ticket), Known::Yes) = (ticket, known) {
+                let Some((key, reply)) = parts_of(write) else { continue };
+                let disk = self.effects.health();
+                self.effects.once.repeat(&ticket, key, reply, disk);
+            } else if let Some((waiting, _)) = busy {
+                let Some((_, reply)) = parts_of(write) else { continue };
+                // The caller may have stopped waiting.
+                let _ = reply.send(Err(WriteError::Busy { waiting }));
+            } else {
+                self.effects.once.next = ticket;
+                self.command(Some(write));
+                self.effects.once.next = None;
+            }
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! How far a watch or a subscription was read, so that another one can go on from there.
+
+use std::fmt;
+use std::hash::{BuildHasher, RandomState};
+use std::num::NonZeroU64;
+use std::str::FromStr;
+
+/// The place of a reader in a [`Watch`](crate::Watch) or a [`Subscription`](crate::Subscription).
+/// It can be kept as a text of up to 67 digits, letters and hyphens.
+///
+/// The default is a place that no node knows, so going on from there begins with a gap.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Position {
+    /// The log in which `number` counts. Without one, something before this place is unread.
+    pub(super) log: Option<LogId>,
+    /// The reader has all entries up to this one.
+    pub(super) number: u64,
+    /// What the kind of the stream needs besides.
+    pub(super) rest: [u64; 2],
+}
+
+/// A random number for each log, so that no other scope, node or start takes a position for one of
+/// its own.
+pub(super) type LogId = NonZeroU64;
+
+pub(super) fn new_log_id() -> LogId {
+    NonZeroU64::MIN.saturating_add(RandomState::new().hash_one(()) >> 16)
+}
+
+/// The text is not that of a [`Position`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("this is not a position that a watch or a subscription has told")]
+#[non_exhaustive]
+pub struct NotAPosition;
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Position { log, number, rest: [first, second] } = self;
+        write!(f, "{:x}-{number:x}-{first:x}-{second:x}", log.map_or(0, LogId::get))
+    }
+}
+
+impl FromStr for Position {
+    type Err = NotAPosition;
+
+    fn from_str(text: &str) -> Result<Self, NotAPosition> {
+        let parts = text.split('-').map(|part| u64::from_str_radix(part, 16).ok());
+        match parts.collect::<Option<Vec<_>>>().as_deref() {
+            Some(&[log, number, first, second]) => {
+                Ok(Position { log: LogId::new(log), number, rest: [first, second] })
+            }
+            _ => Err(NotAPosition),
+        }
+    }
+}
