@@ -6,7 +6,7 @@ SHELL := bash
 .NOTPARALLEL:
 .PHONY: help test verify fmt-check unit docs deny fix coverage fuzz fuzz-keep fuzz-unpack bench \
 	bench-peers sim-check sim-accept sim-nightly help-accept kill-loop lives machines hostile attacker chaos \
-	leaders clients clients-python clients-test mypy ruff wheel binary faults faults-rules \
+	leaders clients clients-python clients-typescript clients-test mypy ruff wheel binary faults faults-rules \
 	compat compat-api compat-python compat-upgrade last-release
 
 CARGO ?= cargo
@@ -115,11 +115,16 @@ target/clients/requirements.txt: clients/checks/requirements.txt
 	target/clients/bin/pip install --quiet --disable-pip-version-check --no-compile -r $<
 	cp $< $@
 
-clients: clients-python ## Installs what clients-test needs into target/clients; needs Python 3.10 or newer, and npm.
+clients-typescript: target/typescript/package.json
+target/typescript/package.json: clients/typescript/package.json
+	mkdir -p $(@D) && cp $< $@
+	npm install --silent --no-audit --no-fund --no-package-lock --ignore-scripts --prefix $(@D) || { rm $@; false; }
+
+clients: clients-python clients-typescript ## Installs what clients-test needs into target/clients; needs Python 3.10 or newer, and npm.
 	npm install --silent --no-audit --no-fund --prefix target/clients axe-core@4
 	command -v chromium >/dev/null || target/clients/bin/playwright install chromium
 
-clients-test: binary ## Checks HTTP, MCP, Python and the page from outside; CLIENTS_ARGS="-k mcp".
+clients-test: binary ## Checks HTTP, MCP, Python, TypeScript and the page from outside; CLIENTS_ARGS="-k mcp".
 	@[ -x target/clients/bin/pytest ] || { echo "clients-test: run 'make clients' first"; exit 1; }
 	target/clients/bin/pytest $(CLIENTS_FILES) $(CLIENTS_ARGS)
 
