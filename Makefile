@@ -7,7 +7,7 @@ SHELL := bash
 .PHONY: help test verify fmt-check unit docs deny fix coverage fuzz fuzz-keep fuzz-unpack bench \
 	bench-peers sim-check sim-accept sim-nightly help-accept kill-loop lives machines hostile attacker chaos \
 	leaders clients clients-python clients-typescript clients-test mypy ruff wheel binary faults faults-rules \
-	compat compat-api compat-python compat-upgrade last-release
+	bench-clients compat compat-api compat-python compat-upgrade last-release
 
 CARGO ?= cargo
 # All steps use the same profile and flags, so that nothing is built twice.
@@ -128,9 +128,10 @@ clients-test: binary ## Checks HTTP, MCP, Python, TypeScript and the page from o
 	@[ -x target/clients/bin/pytest ] || { echo "clients-test: run 'make clients' first"; exit 1; }
 	target/clients/bin/pytest $(CLIENTS_FILES) $(CLIENTS_ARGS)
 
-mypy: clients-python ## Checks the types of the Python client and of the fault test.
+mypy: clients-python ## Checks the types of the Python client, the fault test and the benchmarks.
 	target/clients/bin/mypy --strict --cache-dir target/mypy clients/python/src/knhk_mesh
 	target/clients/bin/mypy --strict --cache-dir target/mypy --exclude test_rules faults
+	MYPYPATH=clients/python/src target/clients/bin/mypy --strict --cache-dir target/mypy bench/clients
 
 ruff: clients-python ## Lints the Python files that ruff.toml does not leave out, and checks their format.
 	target/clients/bin/ruff check
@@ -167,8 +168,9 @@ $(COMPAT)/knhk-mesh: | binary $(COMPAT)/source
 	RUSTC_WORKSPACE_WRAPPER= CARGO_INCREMENTAL=0 $(CARGO) build $(OF_THE_RELEASE) $(THE_BINARY)
 	cp $(COMPAT)/target/debug/knhk-mesh $@
 
-compat-upgrade: $(RELEASED_BIN) ## Replaces three processes of the last release one by one; RELEASED_BIN.
+compat-upgrade: $(RELEASED_BIN) clients-python ## Replaces three processes of the last release one by one; RELEASED_BIN.
 	RELEASED_BIN=$(abspath $(RELEASED_BIN)) $(CARGO) test $(LOCKED) $(SHIPPED) --test all -- --ignored compat::
+	RELEASED_BIN=$(abspath $(RELEASED_BIN)) target/clients/bin/pytest clients/checks/test_python_talk.py -k last_release
 
 compat-python: binary clients-python | $(COMPAT)/source ## Runs today's node with the released Python client.
 	KNHK_MESH_BIN=$${KNHK_MESH_BIN:-target/debug/knhk-mesh} target/clients/bin/pytest \
@@ -259,6 +261,12 @@ bench: ## Measures the cost of a record; BENCH (hot_path), BENCH_ARGS (--json).
 
 bench-peers: ## Measures the mesh beside iroh-gossip and prints one table; PEERS_ARGS="--nodes 10".
 	cd bench/peers && $(CARGO) run $(LOCKED) --release -- $(PEERS_ARGS)
+
+BENCH_CLIENTS := PYTHONPATH=clients/python/src target/clients/bin/python -B -m bench.clients
+bench-clients: clients-python ## Measures Python agents beside NATS, and 2,000 at a node; BINARY, BENCH_ARGS="-o json".
+	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
+	@$(BENCH_CLIENTS).beside_nats $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
+	@$(BENCH_CLIENTS).crowd $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
 
 sim-nightly: SEEDS ?= 1000
 sim-nightly: ## Runs all scenarios, and SEEDS (1000) random ones, on all cores.

@@ -12,8 +12,8 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
+from ._client import TIMEOUT, Client, escape, ms
 from ._errors import Lost, MeshError
-from ._http import TIMEOUT, Http, escape, ms
 from ._tasks import in_background
 
 RETRY = 0.2
@@ -28,9 +28,9 @@ class Claim:
     fence: int
     """Greater than the fences of all earlier holders, so that a resource can refuse those."""
 
-    def __init__(self, http: Http, name: str, ttl: float) -> None:
+    def __init__(self, client: Client, name: str, ttl: float) -> None:
         self.name = name
-        self._http = http
+        self._client = client
         self._ttl = ttl
         self._nonce = secrets.randbits(53)
         self._renewed = (0.0, 0.0)
@@ -59,7 +59,9 @@ class Claim:
     async def _act(self, action: str) -> None:
         asked = (time.monotonic(), time.time())
         body = {"action": action, "nonce": self._nonce, "ttl_ms": ms(self._ttl)}
-        answer = await self._http.ask("POST", f"claims/{escape(self.name)}", body)
+        # The other actions have their own loop, which ends with the claim.
+        path = f"claims/{escape(self.name)}"
+        answer = await self._client.ask("POST", path, body, patient=action == "take")
         if action == "take":
             self.fence = answer["fence"]
         elif action == "renew" and answer["fence"] != self.fence:

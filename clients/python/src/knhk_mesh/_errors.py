@@ -31,7 +31,10 @@ class Lost(MeshError):
 
 
 class Missed(MeshError):
-    """A stream has skipped `details["count"]` items. It goes on if it is read again."""
+    """A stream has skipped `details["count"]` items, or an unknown number if that is 0.
+
+    It goes on if it is read again.
+    """
 
 
 def parse_error(body: bytes) -> MeshError:

@@ -4,23 +4,31 @@ import asyncio
 import logging
 import math
 from base64 import b64encode
-from collections.abc import AsyncIterator, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    closing,
+    suppress,
+)
 from pathlib import Path
 from typing import Any, Literal
 
-import httpx
-
 from . import _node
 from ._claim import Claim
+from ._client import MAX_BODY, Client, Repeat, escape, ms
+from ._connection import Address
 from ._errors import MeshError
-from ._http import Http, escape, ms
+from ._streams import Inbox, events
 from ._tasks import in_background
 from ._time import Duration, seconds
 from .models import ClaimInfo, Data, Found, Item, Letter, Message, State, Status, Summary, Value
 
 # An agent counts as asleep if its program has been silent for this time.
 AGENT_TTL = 15
+# The most entries in one request.
+MAX_BATCH = 256
 
 
 @asynccontextmanager
@@ -33,6 +41,7 @@ async def connect(
     url: str | None = None,
     token: str | None = None,
     scope: Literal["mesh", "region"] = "mesh",
+    reconnect: Duration = 30,
 ) -> AsyncIterator["Mesh"]:
     """Connects to a node, and attaches `agent` until the end of the block.
 
@@ -40,22 +49,20 @@ async def connect(
     line finds it, unless `url` and `token` name it. If none runs, `start` runs `knhk-mesh up`,
     which founds a mesh the first time. That node runs until `knhk-mesh down`. A node that is a
     service is not started, and the error says how to start it.
+
+    If the node stops later, calls and streams wait for `reconnect` seconds until it is back. A
+    write that was under way is repeated, and counts once.
     """
     if isinstance(skills, str):
         raise TypeError(f"skills is a list, such as [{skills!r}]")
     path = None if url else await asyncio.to_thread(_node.find, data_dir, start)
     async with AsyncExitStack() as stack:
         socket = stack.enter_context(_node.short(path)) if path else None
-        # Streams keep their connections, and a renewal must not wait for one.
-        limits = httpx.Limits(max_connections=None, max_keepalive_connections=4)
-        client = httpx.AsyncClient(
-            base_url=httpx.URL(url or "http://localhost").copy_with(fragment=None),
-            headers={"Authorization": f"Bearer {token.strip()}"} if token else None,
-            # With a transport, httpx uses no proxy, which would see the token.
-            transport=httpx.AsyncHTTPTransport(uds=socket, limits=limits),
-        )
-        await stack.enter_async_context(client)
-        mesh = Mesh(Http(client, agent=agent, scope=scope), agent, skills)
+        address = Address(socket, url or "http://localhost", token)
+        client = Client(address, seconds(reconnect), agent=agent, scope=scope)
+        stack.callback(client.close)
+        await client.connect()
+        mesh = Mesh(client, agent, skills)
         if agent is None:
             mesh.address = (await mesh.status()).name
         else:
@@ -74,8 +81,8 @@ class Mesh:
     address: str
     """Where others send messages for this agent or node."""
 
-    def __init__(self, http: Http, agent: str | None, skills: Sequence[str]) -> None:
-        self._http = http
+    def __init__(self, client: Client, agent: str | None, skills: Sequence[str]) -> None:
+        self._client = client
         self._agent = escape(agent or "")
         self._description = {"skills": list(skills), "ttl_ms": ms(AGENT_TTL)}
         self._attaching = asyncio.Lock()
@@ -87,11 +94,25 @@ class Mesh:
 
     async def items(self, prefix: str = "") -> list[Item]:
         """Returns the keys that begin with `prefix`, with their values and authors."""
-        return list(map(Item.model_validate, await self._http.ask("GET", "keys", prefix=prefix)))
+        return list(map(Item.model_validate, await self._client.ask("GET", "keys", prefix=prefix)))
 
     async def set(self, key: Data, value: Data, *, ttl: Duration | None = None) -> None:
         """Sets a value, for good or for `ttl` seconds. Of two writes, the later one wins."""
-        await self._http.ask("PUT", f"keys/{escape(key)}", value, ttl_ms=ms(ttl))
+        await self._client.ask("PUT", f"keys/{escape(key)}", value, repeat="keyed", ttl_ms=ms(ttl))
+
+    async def set_many(
+        self,
+        values: Mapping[Any, Data] | Iterable[tuple[Data, Data]],
+        *,
+        ttl: Duration | None = None,
+    ) -> None:
+        """Sets many values in their order, much faster than one by one.
+
+        This is no transaction. After a failure, `details["written"]` has the positions of the
+        values that are known to be set.
+        """
+        entries = values.items() if isinstance(values, Mapping) else values
+        await self._write_many("keys", entries, "keyed", ttl_ms=ms(ttl))
 
     async def delete(self, key: Data) -> bool:
         """Deletes a value or a set, and returns whether there was one."""
@@ -99,11 +120,13 @@ class Mesh:
 
     async def incr(self, key: Data, by: int = 1) -> None:
         """Adds to a counter."""
-        await self._http.ask("POST", f"keys/{escape(key)}", {"increment": by})
+        await self._client.ask("POST", f"keys/{escape(key)}", {"increment": by}, repeat="keyed")
 
     async def add(self, key: Data, member: Data) -> None:
         """Adds a member to a set."""
-        await self._http.ask("POST", f"keys/{escape(key)}", {"add": _encode(member)})
+        await self._client.ask(
+            "POST", f"keys/{escape(key)}", {"add": _encode(member)}, repeat="keyed"
+        )
 
     async def remove(self, key: Data, member: Data) -> bool:
         """Removes a member from a set, and returns whether it was there."""
@@ -113,11 +136,24 @@ class Mesh:
         self, prefix: str = "", *, existing: bool = False
     ) -> AbstractAsyncContextManager[AsyncIterator[Item]]:
         """Opens the changes of the keys under `prefix`; `existing` begins with those that exist."""
-        return self._http.events(Item, "watch", prefix=prefix, existing=existing)
+        return events(self._client, Item, "watch", prefix=prefix, existing=existing)
 
     async def publish(self, topic: str, message: Data) -> None:
-        """Publishes a message on a topic."""
-        await self._http.ask("POST", f"topics/{escape(topic)}", message)
+        """Publishes a message on a topic.
+
+        If the node crashes during the call, it raises `unreachable`, and the message may or may not
+        have been published. A node keeps no topics on disk, so a repetition could count twice.
+        """
+        await self._client.ask("POST", f"topics/{escape(topic)}", message, repeat="never")
+
+    async def publish_many(self, topic: str, messages: Iterable[Data]) -> None:
+        """Publishes many messages in their order, much faster than one by one.
+
+        After a failure, `details["written"]` has the positions of those that are known to be out.
+        """
+        if isinstance(messages, (str, bytes)):
+            raise TypeError("messages is a list; `publish` takes a single one")
+        await self._write_many("topics", ((topic, it) for it in messages), "never")
 
     def subscribe(
         self, topic: str, *, since: Duration | None = None
@@ -126,29 +162,49 @@ class Mesh:
 
         They begin with those of the last `since` seconds that the node still has.
         """
-        return self._http.events(Message, f"topics/{escape(topic)}", since_ms=ms(since))
+        return events(self._client, Message, f"topics/{escape(topic)}", since_ms=ms(since))
 
     async def send(self, address: str, message: Data) -> None:
-        """Sends a message to `agent@node` or to a node, which gets it as soon as it is there.
+        """Sends a message to `agent@node`, to an agent or to a node, which gets it when it is there.
 
         If the node has never seen that agent, the message waits for it, and the logger `knhk_mesh`
         gets a warning with the nearest name.
         """
-        sent = await self._http.ask("POST", f"mail/{escape(address)}", message)
+        sent = await self._client.ask("POST", f"mail/{escape(address)}", message, repeat="keyed")
         if warning := sent.get("warning"):
             # A filter could turn `warnings.warn` into an exception, although the message was sent.
             logging.getLogger("knhk_mesh").warning("%s", warning)
+
+    async def ask(self, address: str, message: Data, timeout: Duration = 30) -> Letter:
+        """Asks a question, and returns the answer.
+
+        The question arrives in the inbox of the receiver, which answers it with `reply`. The call
+        fails at once if nobody is there to answer, and with the code `timeout` if no answer comes.
+        """
+        path = f"questions/{escape(address)}"
+        answer = await self._client.ask(
+            "POST", path, message, repeat="never", waiting=seconds(timeout), timeout_ms=ms(timeout)
+        )
+        return Letter.model_validate(answer)
+
+    async def reply(self, letter: Letter, message: Data) -> None:
+        """Answers a question. If the letter is no question, its sender gets a message."""
+        if letter.is_question:
+            await self._client.ask("POST", f"answers/{escape(letter.id)}", message, repeat="never")
+        else:
+            await self.send(letter.reply_to, message)
 
     @asynccontextmanager
     async def inbox(self, *, wait: Duration = math.inf) -> AsyncIterator[AsyncIterator[Letter]]:
         """Opens the unread messages, which end when none has come for `wait` seconds.
 
         A message is removed when the next one is asked for, or when the block ends without an
-        exception. So a program that fails gets it again.
+        exception. So a program that fails gets it again. If several programs read one inbox, each
+        message goes to one of them.
         """
-        letters = _Inbox(self._http, seconds(wait))
-        yield letters
-        await letters.remove_read()
+        with closing(Inbox(self._client, seconds(wait))) as letters:
+            yield letters
+            await letters.remove_read()
 
     def claim(
         self, name: str, *, ttl: Duration = 30, wait: Duration = 0, lock: bool = False
@@ -162,11 +218,11 @@ class Mesh:
         If the claim cannot be renewed, the block raises `Lost`. An `async with` block is cancelled
         for that. A `with` block cannot be, so it should call `Claim.check` between its steps.
         """
-        return Claim(self._http, name, seconds(ttl))._hold(seconds(wait), lock)
+        return Claim(self._client, name, seconds(ttl))._hold(seconds(wait), lock)
 
     async def claims(self, prefix: str = "") -> list[ClaimInfo]:
         """Returns the claims under `prefix` that are held or done."""
-        claims = await self._http.ask("GET", "claims", prefix=prefix)
+        claims = await self._client.ask("GET", "claims", prefix=prefix)
         return list(map(ClaimInfo.model_validate, claims))
 
     async def find(
@@ -178,7 +234,7 @@ class Mesh:
         limit: int | None = None,
     ) -> Found:
         """Finds agents in the whole mesh."""
-        found = await self._http.ask(
+        found = await self._client.ask(
             "GET", "agents", skill=skill, state=state, region=region, limit=limit
         )
         return Found.model_validate(found)
@@ -191,63 +247,82 @@ class Mesh:
 
     async def report(self, key: str, value: float, *, weight: float = 1) -> None:
         """Sets the number that this agent contributes to `aggregate`."""
-        await self._http.ask("PUT", f"summaries/{escape(key)}", {"value": value, "weight": weight})
+        await self._client.ask(
+            "PUT", f"summaries/{escape(key)}", {"value": value, "weight": weight}
+        )
 
     async def aggregate(self, key: str) -> Summary:
         """Returns the totals of what all agents report. A report takes three seconds to arrive."""
-        return Summary.model_validate(await self._http.ask("GET", f"summaries/{escape(key)}"))
+        return Summary.model_validate(await self._client.ask("GET", f"summaries/{escape(key)}"))
 
     async def status(self) -> Status:
         """Returns the state of the node."""
-        return Status.model_validate(await self._http.ask("GET", "status"))
+        return Status.model_validate(await self._client.ask("GET", "status"))
 
     async def _if_present(self, method: str, key: Data, body: object = None) -> Any:
+        repeat: Repeat = "always" if method == "GET" else "keyed"
         try:
-            return await self._http.ask(method, f"keys/{escape(key)}", body)
+            return await self._client.ask(method, f"keys/{escape(key)}", body, repeat=repeat)
         except MeshError as error:
             if error.code != "not_found":
                 raise
         return None
 
+    async def _write_many(
+        self, path: str, entries: Iterable[tuple[Data, Data]], repeat: Repeat, **query: Any
+    ) -> None:
+        count = 0
+        for batch in _batches(entries):
+            try:
+                await self._client.ask("POST", path, {"entries": batch}, repeat=repeat, **query)
+            except MeshError as error:
+                # The node counts from the start of its request.
+                details = error.details
+                details["written"] = [
+                    *range(count),
+                    *(count + i for i in details.get("written", [])),
+                ]
+                if (index := details.get("index")) is not None:
+                    details["index"] += count
+                    error.message = error.message.replace(f"{index}:", f"{count + index}:", 1)
+                raise
+            count += len(batch)
+
     async def _attach(self, **changes: str) -> None:
         async with self._attaching:
             # All fields are sent, because the node may have been restarted.
             description: dict[str, Any] = {**self._description, **changes}
-            attached = await self._http.ask("PUT", f"agents/{self._agent}", description)
+            attached = await self._client.ask("PUT", f"agents/{self._agent}", description)
             self.address, self._description = attached["address"], description
 
     async def _stay_attached(self) -> None:
         while True:
-            await asyncio.sleep(AGENT_TTL / 3)
+            # A node that starts again has forgotten its agents.
+            with suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._client.lost.wait(), AGENT_TTL / 3)
+            self._client.lost.clear()
             with suppress(MeshError):
                 await self._attach()
 
     async def _detach(self) -> None:
         with suppress(MeshError):
-            await self._http.ask("DELETE", f"agents/{self._agent}")
+            await self._client.ask("DELETE", f"agents/{self._agent}", patient=False)
 
 
-class _Inbox(AsyncIterator[Letter]):
-    def __init__(self, http: Http, wait: float) -> None:
-        self._http = http
-        self._wait = wait
-        self._unread: list[Any] = []
-        self._read: Letter | None = None
-
-    async def __anext__(self) -> Letter:
-        await self.remove_read()
-        if not self._unread:
-            answer = await self._http.ask("GET", "inbox", waiting=self._wait, wait=self._wait > 0)
-            self._unread = answer["messages"]
-        if not self._unread:
-            raise StopAsyncIteration
-        self._read = Letter.model_validate(self._unread.pop(0))
-        return self._read
-
-    async def remove_read(self) -> None:
-        if self._read:
-            await self._http.ask("DELETE", f"inbox/{escape(self._read.id)}")
-            self._read = None
+def _batches(entries: Iterable[tuple[Data, Data]]) -> Iterator[list[list[object]]]:
+    """Splits entries into requests that a node takes."""
+    batch: list[list[object]] = []
+    size = 0
+    for name, content in entries:
+        # JSON takes up to six bytes for a character.
+        most = 6 * (len(name) + len(content)) + 64
+        if batch and (len(batch) == MAX_BATCH or size + most > MAX_BODY):
+            yield batch
+            batch, size = [], 0
+        batch.append([_encode(name), _encode(content)])
+        size += most
+    if batch:
+        yield batch
 
 
 def _encode(data: Data) -> object:

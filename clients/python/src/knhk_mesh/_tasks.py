@@ -12,6 +12,6 @@ async def in_background(work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        # A cancellation can get lost if a timeout of httpx ends at the same moment.
+        # A cancellation can get lost if the timeout of `wait_for` ends at the same moment.
         while task.cancel():
             await asyncio.wait([task], timeout=0.1)

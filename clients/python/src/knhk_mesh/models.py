@@ -55,6 +55,13 @@ class Letter(_Received):
     """A message in an inbox."""
 
     id: str
+    answer_by_ms: int | None = None
+    """Until when the sender of a question waits, in milliseconds since 1970."""
+
+    @property
+    def is_question(self) -> bool:
+        """Whether the sender waits for a `reply`."""
+        return self.answer_by_ms is not None
 
 
 class ClaimInfo(BaseModel):

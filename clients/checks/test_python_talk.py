@@ -1,0 +1,156 @@
+"""Questions, several consumers, batches, and many calls on one connection."""
+
+import asyncio
+import os
+import socket
+import subprocess
+import threading
+
+import knhk_mesh
+import pytest
+from conftest import PATIENCE
+from knhk_mesh import MeshError
+from knhk_mesh._websocket import WebSocket
+from knhk_mesh.sync import connect
+from test_python import eventually, fails
+
+
+def run(work):
+    return asyncio.run(asyncio.wait_for(work, PATIENCE))
+
+
+def test_a_question_gets_its_answer_whatever_other_mail_comes(ada, bob):
+    async def main():
+        async with (
+            knhk_mesh.connect("coder", data_dir=ada.data_dir) as coder,
+            knhk_mesh.connect("reviewer", data_dir=bob.data_dir) as reviewer,
+            reviewer.inbox() as letters,
+        ):
+            while len((await coder.find()).agents) < 2:
+                await asyncio.sleep(0.1)
+            asked = [asyncio.create_task(coder.ask("reviewer", text)) for text in ("a", b"\xff")]
+            questions = [await anext(letters), await anext(letters)]
+            assert all(question.is_question for question in questions)
+            await reviewer.send("coder@ada", "other mail")
+            for question in reversed(questions):
+                await reviewer.reply(question, question.message * 2)
+            assert [answer.message for answer in await asyncio.gather(*asked)] == [
+                "aa",
+                b"\xff\xff",
+            ]
+
+            async with coder.inbox() as mail:
+                letter = await anext(mail)
+                assert (letter.message, letter.is_question) == ("other mail", False)
+                await coder.reply(letter, "thanks")
+            assert (await anext(letters)).message == "thanks"
+            with fails("timeout"):
+                await coder.ask("reviewer@bob", "anybody?", timeout=0.2)
+            with pytest.raises(MeshError) as nobody:
+                await coder.ask("absent@bob", "anybody?", timeout=10 * PATIENCE)
+            assert "absent" in nobody.value.message
+
+    run(main())
+
+
+def test_two_consumers_share_an_inbox_and_lose_nothing(ada):
+    async def main():
+        async with (
+            knhk_mesh.connect("worker", data_dir=ada.data_dir) as one,
+            knhk_mesh.connect("worker", data_dir=ada.data_dir) as other,
+        ):
+            for number in range(20):
+                await one.send("worker@ada", str(number))
+            async with other.inbox(wait=0) as rest:
+                with pytest.raises(KeyError):
+                    async with one.inbox() as failing:
+                        assert (await anext(failing)).message == "0"
+                        read = [(await anext(rest)).message for _ in range(19)]
+                        raise KeyError
+                assert read == [str(number) for number in range(1, 20)]
+            async with other.inbox() as again:
+                assert (await anext(again)).message == "0"
+            async with one.inbox(wait=0) as empty:
+                assert [letter async for letter in empty] == []
+
+    run(main())
+
+
+def test_many_values_and_messages_keep_their_order(ada):
+    with connect(data_dir=ada.data_dir) as mesh, mesh.subscribe("log") as messages:
+        lines = [str(number) for number in range(600)] + ["\0" * 64_000, b"\xff" * 64_000]
+        mesh.publish_many("log", lines)
+        assert [next(messages).message for _ in lines] == lines
+        mesh.set_many({f"k/{number:03}": str(number) for number in range(600)})
+        assert [item.value for item in mesh.items("k/")] == lines[:600]
+        mesh.incr("counter")
+        with pytest.raises(MeshError, match="entry 300") as refused:
+            mesh.set_many([(f"n/{number}", "v") for number in range(300)] + [("counter", "v")])
+        assert refused.value.details["written"] == list(range(len(mesh.items("n/"))))
+
+
+def test_thousands_of_calls_share_one_connection(ada):
+    async def main():
+        async with knhk_mesh.connect(data_dir=ada.data_dir) as mesh:
+            files = len(os.listdir("/dev/fd"))
+            async with mesh.subscribe("unread"):
+                await mesh.publish_many("unread", [b"x" * 10_000] * 100)
+                await asyncio.gather(*(mesh.incr("sum") for _ in range(3_000)))
+                assert len(os.listdir("/dev/fd")) == files
+            for too_much in [mesh.set("k", b"x" * 600_000), mesh.set("k" * 9_000, "v")]:
+                with pytest.raises(MeshError):
+                    await too_much
+            return await mesh.get("sum")
+
+    assert run(main()) == 3_000
+
+
+def test_frames_are_read_however_they_are_cut():
+    async def main():
+        got = []
+        reader = WebSocket(got.append, lambda: None)
+        long = bytes(range(256)) * 300
+        data = b"HTTP/1.1 101 Switching\r\n\r\n" + b"\x81\x02hi" + b"\x01\x01a\x80\x01b"
+        data += b"\x81\x7e\x01\x00" + long[:256] + b"\x81\x7f" + len(long).to_bytes(8, "big") + long
+        for at in range(len(data)):
+            reader.get_buffer(1)[0] = data[at]
+            reader.buffer_updated(1)
+        assert got == [b"hi", b"ab", long[:256], long]
+
+    run(main())
+
+
+def test_a_server_that_is_no_node_gives_an_error():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+
+        def answer():
+            with server.accept()[0] as client:
+                client.recv(4096)
+                client.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello")
+
+        threading.Thread(target=answer).start()
+        url = f"http://127.0.0.1:{server.getsockname()[1]}"
+        with pytest.raises(MeshError, match="not that of a node"), connect(url=url):
+            pass
+
+
+@pytest.mark.skipif("RELEASED_BIN" not in os.environ, reason="make compat-upgrade runs it")
+def test_the_client_works_with_a_node_of_the_last_release_and_after_its_upgrade(machine):
+    up = ["up", "--detach", "--name", "ada", "--bind", "127.0.0.1:0"]
+    subprocess.run([os.environ["RELEASED_BIN"], *up], env=machine.env, check=True)
+    with connect("coder", data_dir=machine.data_dir) as mesh, mesh.subscribe("t") as messages:
+        mesh.incr("sum", 2)
+        for _ in range(20):
+            mesh.publish("t", b"\xff" * 30_000)
+        assert all(next(messages).message == b"\xff" * 30_000 for _ in range(20))
+        mesh.send("coder@ada", "one")
+        with mesh.inbox(wait=0) as letters, mesh.claim("task", wait=PATIENCE):
+            assert [letter.message for letter in letters] == ["one"]
+        with pytest.raises(MeshError, match="upgrade"):
+            mesh.set_many({"k": "v"})
+        machine.run("down")
+        machine.run("up", "--detach")
+        with pytest.raises(knhk_mesh.Missed):
+            next(messages)
+        mesh.set_many({"k": "v"})
+        assert eventually(lambda: mesh.get("sum")) == 2

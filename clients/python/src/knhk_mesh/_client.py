@@ -1,0 +1,233 @@
+"""Requests that outlast a restart of the node. They are repeated where that is safe."""
+
+import asyncio
+import json
+import math
+import secrets
+import time
+from typing import Any, Literal, TypeAlias
+from urllib.parse import quote
+
+from ._connection import LATE, LOST, Address, Call, Connection, OnEvent
+from ._errors import MeshError, parse_error
+from ._legacy import PlainHttp
+from ._time import Duration, seconds
+
+TIMEOUT = 10.0
+# The time that stands for no limit, where a node has to be told one.
+YEAR = 365 * 24 * 3600
+# The limits of a message on the long connection, with room for its id.
+MAX_HEAD, MAX_BODY = 8_000, 512 << 10
+# Further requests wait here, because a node takes 1,024 of one connection at a time.
+AT_ONCE = 512
+# The node says this while it stops.
+STOPPING = {"unreachable", "left"}
+# The node says this for a moment after its start, and has then done nothing.
+STARTING = {"partitioned", "no_leaders"}
+NEWER = "this needs a later release of the node: upgrade it, and restart it"
+
+Json: TypeAlias = Any
+"""What a node answered. Its shape depends on the request."""
+
+Repeat = Literal["always", "keyed", "never"]
+"""Whether a request is repeated if the connection ends before its answer. With `keyed`, it has an
+`Idempotency-Key`, so that it counts once."""
+
+
+def ms(duration: Duration | None) -> int | None:
+    return None if duration is None else round(min(seconds(duration), 100 * YEAR) * 1000)
+
+
+def escape(name: str | bytes) -> str:
+    # A proxy would remove the names `.` and `..` from a path.
+    return quote(name, safe="").replace(".", "%2E")
+
+
+def _parameters(query: dict[str, object]) -> str:
+    texts = {name: json.dumps(it) if isinstance(it, bool) else it for name, it in query.items()}
+    return "".join(f"&{name}={escape(str(it))}" for name, it in texts.items() if it is not None)
+
+
+def _unreachable(why: object, help: str = "check it with `knhk-mesh status`") -> MeshError:
+    return MeshError("unreachable", f"the node is not reachable: {why}", help)
+
+
+class Client:
+    """The way to one node, for one agent and scope."""
+
+    def __init__(self, address: Address, reconnect: float, **query: object) -> None:
+        self._address = address
+        self._reconnect = reconnect
+        self._query = _parameters(query)[1:]
+        self._connection: Connection | None = None
+        self._connecting = asyncio.Lock()
+        self._places = asyncio.Semaphore(AT_ONCE)
+        self._asking = 0
+        self._connected_at = -math.inf
+        self._is_closed = False
+        self._session = secrets.token_hex(12)
+        self._writes = 0
+        self.lost = asyncio.Event()
+        """Is set when a connection ends."""
+
+    async def connect(self) -> Connection:
+        """Returns the connection, and tries once to open it if there is none."""
+        async with self._connecting:
+            if self._is_closed:
+                raise MeshError("usage", "the mesh is used after its block", "connect again")
+            if not (self._connection and self._connection.is_open):
+                is_again = self._connection is not None
+                self._connection = await self._open()
+                self._connected_at = time.monotonic() if is_again else -math.inf
+            return self._connection
+
+    async def _open(self) -> Connection:
+        connection = Connection(lambda: self.lost.set() if connection is self._connection else None)
+        try:
+            if await asyncio.wait_for(connection.open(self._address), TIMEOUT):
+                return connection
+        except asyncio.TimeoutError:
+            raise _late() from None
+        except OSError as error:
+            raise _unreachable(error) from None
+        return PlainHttp(self.lost.set, self._address)
+
+    def close(self) -> None:
+        self._is_closed = True
+        if self._connection:
+            self._connection.close()
+
+    @property
+    def is_current(self) -> bool:
+        """False if the node is of release 0.1.0."""
+        return self._connection is None or self._connection.is_current
+
+    def head(self, method: str, path: str, query: dict[str, object]) -> str:
+        return f"{method} /v1/{path}?{self._query}{_parameters(query) if query else ''}"
+
+    async def ask(
+        self,
+        method: str,
+        path: str,
+        body: object = None,
+        *,
+        repeat: Repeat = "always",
+        waiting: float = 0,
+        patient: bool = True,
+        **query: object,
+    ) -> Json:
+        """Returns the JSON of the answer. A `body` that is no text or bytes is sent as JSON.
+
+        The node may take `waiting` seconds besides the usual time. A request that is not `patient`
+        does not wait for a node that is away.
+        """
+        head = self.head(method, path, query)
+        if repeat == "keyed":
+            self._writes += 1
+            head += f"\nidempotency-key: {self._session}-{self._writes}"
+        if not isinstance(body, bytes):
+            text = body if isinstance(body, str) else "" if body is None else _to_json(body)
+            body = text.encode()
+        if waiting:
+            head += f"\nprefer: wait={math.ceil(min(waiting, YEAR))}"
+            _, answer = await self.send(head, body, None, repeat, waiting, patient)
+        else:
+            async with self._places:
+                _, answer = await self.send(head, body, None, repeat, 0, patient)
+        return json.loads(answer.decode())
+
+    async def send(
+        self,
+        head: str,
+        body: bytes = b"",
+        on_event: OnEvent | None = None,
+        repeat: Repeat = "always",
+        waiting: float = 0,
+        patient: bool = True,
+    ) -> tuple[Call, bytes]:
+        """Sends a request until it succeeds or must not be repeated, and returns its answer."""
+        _check_size(head, body)
+        failed_at = None
+        pause = 0.005
+        while True:
+            try:
+                connection = self._connection
+                if not (connection and connection.is_open):
+                    connection = await self.connect()
+                call, status, answer = await self._try(connection, head, body, on_event, waiting)
+                if status == b"200" or status == b"OPEN":
+                    return call, answer
+                error = _error_of(status, answer, connection)
+                is_safe = repeat == "always" or (repeat == "keyed" and connection.is_current)
+                # A node that stops may have stored a write without answering so.
+                is_doubtful = status == LOST or (repeat == "keyed" and error.code in STOPPING)
+            except MeshError as not_connected:
+                error, is_safe, is_doubtful = not_connected, True, False
+            failed_at = failed_at or time.monotonic()
+            patience = self._patience_with(error) if patient and (is_safe or not is_doubtful) else 0
+            if time.monotonic() - failed_at >= patience:
+                raise error
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, 0.1)
+
+    async def _try(
+        self,
+        connection: Connection,
+        head: str,
+        body: bytes,
+        on_event: OnEvent | None,
+        waiting: float,
+    ) -> tuple[Call, bytes, bytes]:
+        call = connection.begin(head, body, on_event, self._asking < 2)
+        timer = connection.loop.call_later(TIMEOUT + min(waiting, YEAR), call.answer, LATE)
+        self._asking += 1
+        status = LATE
+        try:
+            status, answer = await call.answered
+        finally:
+            self._asking -= 1
+            timer.cancel()
+            if status == LATE:
+                connection.cancel(call)
+        return call, status, answer
+
+    def _patience_with(self, error: MeshError) -> float:
+        """Returns for how long a request is tried again after this error."""
+        if error.details.get("written"):
+            return 0
+        if error.code in STOPPING:
+            return self._reconnect
+        if error.code in STARTING and time.monotonic() - self._connected_at < TIMEOUT:
+            return math.inf
+        # The node names a time only if room comes by itself, unlike a place for a stream.
+        return TIMEOUT if error.code == "busy" and "retry_after_ms" in error.details else 0
+
+
+def _to_json(body: object) -> str:
+    return json.dumps(body, ensure_ascii=False, separators=(",", ":"))
+
+
+def _check_size(head: str, body: bytes) -> None:
+    """The node would close the connection, which other requests use."""
+    if len(body) > MAX_BODY:
+        help = "store the value elsewhere, and its location here"
+        raise MeshError("too_large", f"the request has more than {MAX_BODY} bytes", help)
+    if len(head) > MAX_HEAD:
+        raise MeshError("key_length", "the name is too long", "choose one of 1 to 255 bytes")
+
+
+def _late() -> MeshError:
+    help = "check it with `knhk-mesh status`; a write may still have happened"
+    return MeshError("timeout", "the node did not answer in time", help)
+
+
+def _error_of(status: bytes, answer: bytes, connection: Connection) -> MeshError:
+    if status == LATE:
+        return _late()
+    if status == LOST:
+        help = "check it with `knhk-mesh status`; the request may still have had its effect"
+        return _unreachable("the connection has ended", help)
+    error = parse_error(answer)
+    if not connection.is_current and (error.code == "no_such_path" or status == b"405"):
+        return MeshError("no_such_path", "the node is of release 0.1.0", NEWER)
+    return error

@@ -1,0 +1,156 @@
+"""One connection to a node, which carries many calls at once (docs/HTTP.md)."""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from urllib.parse import urlsplit
+
+from ._errors import MeshError, parse_error
+from ._websocket import WebSocket, handshake
+
+# How many bytes of events a node sends before the client allows more.
+WINDOW = 256 << 10
+# These stand in the place of a status, if the node has not answered.
+LOST, LATE = b"LOST", b"LATE"
+
+OnEvent = Callable[["Call", bytes, bytes | None, int], None]
+"""Gets a call, the id of an event, its JSON or None at the end of the stream, and its size."""
+
+
+@dataclass(frozen=True, repr=False)
+class Address:
+    """Where a node listens: the path of its socket, or else a URL."""
+
+    socket: str | None
+    url: str
+    token: str | None
+
+    def path(self, rest: str) -> str:
+        return urlsplit(self.url).path.rstrip("/") + rest
+
+    def headers(self) -> str:
+        token = (self.token or "").strip()
+        if not (token.isascii() and token.isprintable()):
+            raise MeshError("usage", "the token is not valid", "see `knhk-mesh page`")
+        host = f"Host: {urlsplit(self.url).netloc}\r\n"
+        return f"{host}Authorization: Bearer {token}\r\n" if token else host
+
+    async def dial(self, protocol: asyncio.BaseProtocol) -> asyncio.Transport:
+        """Returns the transport. It uses no proxy, which would see the token."""
+        loop = asyncio.get_running_loop()
+        if self.socket:
+            return (await loop.create_unix_connection(lambda: protocol, self.socket))[0]
+        url = urlsplit(self.url)
+        if url.scheme not in ("http", "https") or not url.hostname:
+            raise OSError("the URL does not begin with http://")
+        is_secure = url.scheme == "https"
+        port = url.port or (443 if is_secure else 80)
+        return (await loop.create_connection(lambda: protocol, url.hostname, port, ssl=is_secure))[
+            0
+        ]
+
+
+class Call:
+    """A request whose answer or stream has not ended."""
+
+    __slots__ = ("answered", "connection", "id", "on_event", "unreported")
+
+    def __init__(self, connection: "Connection", id: int, on_event: OnEvent | None) -> None:
+        self.connection = connection
+        self.id = id
+        self.on_event = on_event
+        self.answered: asyncio.Future[tuple[bytes, bytes]] = connection.loop.create_future()
+        self.unreported = 0
+
+    def answer(self, status: bytes, body: bytes = b"") -> None:
+        if not self.answered.done():
+            self.answered.set_result((status, body))
+
+    def end(self) -> None:
+        if not self.answered.done():
+            self.answer(LOST)
+        elif self.on_event:
+            self.on_event(self, b"", None, 0)
+
+    def has_read(self, size: int) -> None:
+        """Lets the node send as much again as the program has read."""
+        self.unreported += size
+        if self.unreported >= WINDOW // 2:
+            self.connection.allow(self, self.unreported)
+            self.unreported = 0
+
+
+class Connection:
+    """The long connection."""
+
+    is_current = True
+    """False if the node is of release 0.1.0, which has no long connection."""
+
+    def __init__(self, on_close: Callable[[], None]) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.is_open = True
+        self._on_close = on_close
+        self._calls: dict[int, Call] = {}
+        self._last_id = 0
+
+    async def open(self, address: Address) -> bool:
+        """Returns False if the node does not know long connections."""
+        request = handshake(address.path("/v1/connection"), address.headers())
+        self._socket = WebSocket(self._receive, self._end)
+        transport = await address.dial(self._socket)
+        status = 0
+        try:
+            transport.write(request)
+            status, body = await self._socket.opened
+        finally:
+            if status != 101:
+                transport.abort()
+        if status == 0:
+            raise ConnectionResetError("the connection was closed")
+        if status not in (101, 404):
+            raise parse_error(body)
+        return status == 101
+
+    def begin(self, head: str, body: bytes, on_event: OnEvent | None, is_alone: bool) -> Call:
+        """Sends a request. Its `head` has the method, the target and lines with headers."""
+        call = self._add(on_event)
+        self._socket.send(f"{call.id} {head}\n\n".encode() + body, at_once=is_alone)
+        return call
+
+    def _add(self, on_event: OnEvent | None) -> Call:
+        self._last_id += 1
+        call = self._calls[self._last_id] = Call(self, self._last_id, on_event)
+        return call
+
+    def cancel(self, call: Call) -> None:
+        if self._calls.pop(call.id, None):
+            self._socket.send(b"%d CANCEL" % call.id, at_once=True)
+
+    def allow(self, call: Call, size: int) -> None:
+        self._socket.send(b"%d MORE %d" % (call.id, size), at_once=True)
+
+    def close(self) -> None:
+        self._socket.transport.abort()
+
+    def _receive(self, message: bytes) -> None:
+        head, _, body = message.partition(b"\n\n")
+        id, _, rest = head.partition(b"\n")[0].partition(b" ")
+        verb, _, event_id = rest.partition(b" ")
+        call = self._calls.get(int(id))
+        if call is None:
+            return
+        if verb == b"EVENT" and call.on_event:
+            call.on_event(call, event_id, body, len(message))
+        elif verb == b"OPEN":
+            call.answer(verb)
+        elif verb == b"END":
+            self._calls.pop(call.id).end()
+        else:
+            self._calls.pop(call.id).answer(verb, body)
+
+    def _end(self) -> None:
+        self.is_open = False
+        calls, self._calls = self._calls, {}
+        for call in calls.values():
+            call.end()
+        self._on_close()

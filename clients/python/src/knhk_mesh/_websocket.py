@@ -1,0 +1,128 @@
+"""The client's half of a WebSocket (RFC 6455), as far as a node uses it. ADR 0064 says why."""
+
+import asyncio
+import os
+import struct
+from base64 import b64encode
+from collections.abc import Callable
+from typing import cast
+
+TEXT, BINARY, CLOSE, PING, PONG = 1, 2, 8, 9, 10
+FINAL = 0x80
+# The most bytes in an answer that refuses the handshake.
+MAX_REFUSAL = 64 << 10
+
+
+def handshake(path: str, headers: str) -> bytes:
+    key = b64encode(os.urandom(16)).decode()
+    upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
+    return f"GET {path} HTTP/1.1\r\n{headers}{upgrade}Sec-WebSocket-Key: {key}\r\n\r\n".encode()
+
+
+def frame(payload: bytes, kind: int = BINARY) -> bytes:
+    size = len(payload)
+    if size < 126:
+        head = struct.pack("!BB", FINAL | kind, 0x80 | size)
+    elif size < 1 << 16:
+        head = struct.pack("!BBH", FINAL | kind, 0xFE, size)
+    else:
+        head = struct.pack("!BBQ", FINAL | kind, 0xFF, size)
+    mask = os.urandom(4)
+    # Without a compiled module, one operation on two large integers is the fastest way.
+    masks = int.from_bytes((mask * (size // 4 + 1))[:size], "little")
+    return head + mask + (int.from_bytes(payload, "little") ^ masks).to_bytes(size, "little")
+
+
+class WebSocket(asyncio.BufferedProtocol):
+    """Passes each message to `on_message`, and calls `on_close` once at the end."""
+
+    opened: asyncio.Future[tuple[int, bytes]]
+    """The status of the handshake, and the body of a refusal. The status is 0 without an answer."""
+
+    def __init__(self, on_message: Callable[[bytes], None], on_close: Callable[[], None]) -> None:
+        self._on_message = on_message
+        self._on_close = on_close
+        self._loop = asyncio.get_running_loop()
+        self.opened = self._loop.create_future()
+        self._is_open = False
+        self._space = memoryview(bytearray(16 << 10))
+        self._received = bytearray()
+        self._fragments = bytearray()
+        self._unsent: list[bytes] = []
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if not self.opened.done():
+            self.opened.set_result((0, b""))
+        self._on_close()
+
+    def send(self, payload: bytes, *, at_once: bool) -> None:
+        """Sends a message now, or together with the others of this turn of the event loop."""
+        self._unsent.append(frame(payload))
+        if at_once:
+            self._flush()
+        elif len(self._unsent) == 1:
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        if self._unsent and not self.transport.is_closing():
+            self.transport.write(b"".join(self._unsent))
+        self._unsent.clear()
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._space
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._received += self._space[:nbytes]
+        if not self._is_open:
+            self._read_handshake()
+        if self._is_open:
+            self._read_frames()
+
+    def _read_handshake(self) -> None:
+        head, found, rest = bytes(self._received).partition(b"\r\n\r\n")
+        if len(self._received) > MAX_REFUSAL or self.opened.done():
+            self.transport.abort()
+        elif found:
+            words = head.lower().split()
+            status = int(words[1]) if words[1:] and words[1].isdigit() else 0
+            _, _, length = head.lower().partition(b"content-length:")
+            expected = next((int(word) for word in length.split()[:1] if word.isdigit()), 0)
+            if len(rest) >= expected:
+                self._is_open = status == 101
+                self._received[:] = rest
+                self.opened.set_result((status, rest))
+
+    def _read_frames(self) -> None:
+        data = self._received
+        at = 0
+        while len(data) >= at + 2:
+            first = data[at]
+            size = data[at + 1]
+            start = at + 2
+            if size >= 126:
+                start += 2 if size == 126 else 8
+                size = int.from_bytes(data[at + 2 : start], "big")
+            if len(data) < start + size:
+                break
+            at = start + size
+            if first == FINAL | TEXT:
+                self._on_message(bytes(data[start:at]))
+            else:
+                self._read_rare_frame(first, bytes(data[start:at]))
+        del data[:at]
+
+    def _read_rare_frame(self, first: int, payload: bytes) -> None:
+        """A node sends only a last `CLOSE`, but a proxy may send the others."""
+        kind = first & 0x0F
+        if kind == CLOSE:
+            self.transport.abort()
+        elif kind == PING:
+            self.transport.write(frame(payload, PONG))
+        elif kind != PONG:
+            self._fragments += payload
+            if first & FINAL:
+                self._on_message(bytes(self._fragments))
+                self._fragments.clear()
