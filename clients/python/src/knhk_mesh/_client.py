@@ -8,6 +8,8 @@ import time
 from typing import Any, Literal, TypeAlias
 from urllib.parse import quote
 
+from pydantic_core import from_json
+
 from ._connection import LATE, LOST, Address, Call, Connection, OnEvent
 from ._errors import MeshError, parse_error
 from ._legacy import PlainHttp
@@ -134,7 +136,7 @@ class Client:
         else:
             async with self._places:
                 _, answer = await self.send(head, body, None, repeat, 0, patient)
-        return json.loads(answer.decode())
+        return from_json(answer)
 
     async def send(
         self,

@@ -1,13 +1,13 @@
 """Watches, subscriptions and the inbox."""
 
 import asyncio
-import json
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TypeVar
 
 from pydantic import BaseModel
+from pydantic_core import from_json
 
 from ._client import Client, Json, escape, ms
 from ._connection import Call
@@ -104,7 +104,7 @@ class Events(AsyncIterator[M]):
             raise item
         call, text, size = item
         call.has_read(size)
-        event = json.loads((text or b"").decode())
+        event = from_json(text or b"")
         if (count := event.get("missed", event.get("lagged"))) is not None:
             raise _missed(count)
         return self._model.model_validate(event)
@@ -160,7 +160,7 @@ class Inbox(AsyncIterator[Letter]):
                 # The node has taken back what it lent on this stream.
                 self.close()
                 continue
-            event = json.loads(text.decode())
+            event = from_json(text)
             if "idle" in event:
                 self.close()
                 return None
