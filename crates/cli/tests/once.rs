@@ -2,6 +2,7 @@
 #![cfg(target_os = "linux")]
 
 use std::path::Path;
+use std::process::Stdio;
 use std::time::Duration;
 
 use knhk_mesh_gateway::{Change, Method, Request};
@@ -48,7 +49,8 @@ fn peers_get_no_write_that_a_crash_could_separate_from_its_key() {
     bob.await_value("n", "1");
 
     std::fs::write(&stalled, "").unwrap();
-    let messages = bob.command(&["sub", "t", "--since", "1m", "--count", "1"]).spawn();
+    let messages =
+        bob.command(&["sub", "t", "--since", "1m", "--count", "1"]).stdout(Stdio::null()).spawn();
     for request in [increment("first"), letter("hello"), increment("second")] {
         let answer = Wire::open(&ada.data).unwrap().ask(request, Duration::from_millis(200));
         assert_eq!(answer, Err("timeout".into()));

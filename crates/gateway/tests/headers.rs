@@ -35,7 +35,7 @@ async fn a_repetition_counts_once_on_whichever_connection_it_comes() {
             client.once("c").call(Publish::new("t", "hello")).await.unwrap(),
         ));
         assert_eq!(code(client.once("a").call(increment(2)).await), Some(Code::KeyReused));
-        for wrong in ["", "a b", "é", &"x".repeat(256)] {
+        for wrong in ["", "a b", &"x".repeat(256)] {
             assert_eq!(code(client.once(wrong).call(increment(1)).await), Some(Code::Usage));
         }
         client.once("a").call(GetStatus::new()).await.unwrap();

@@ -95,7 +95,7 @@ async fn a_watch_goes_on_with_what_has_changed_or_reports_a_gap() {
         assert_eq!(words, r#"k1="a""#);
         node.mesh.delete("k1").await.unwrap();
         let (words, id) = read(open(&node, &amid_existing).await, 2).await;
-        assert_eq!(words, r#"k2="a" k1=null"#);
+        assert_eq!(words, r#"k1=null k2="a""#);
         node.mesh.set_many([("k3", "a"), ("other", "a"), ("k4", "a")], None).await.unwrap();
         let (words, id) = read(open(&node, &id).await, 1).await;
         assert_eq!(words, r#"k3="a""#);

@@ -93,7 +93,8 @@ async fn the_document_has_the_parameters_and_errors_of_each_operation() {
     let node = Node::start().await;
     let document = node.client().await.call(GetOpenApi::new()).await.unwrap();
     let set = &document["paths"]["/v1/keys/{key}"]["put"];
-    let names = set["parameters"].as_array().unwrap().iter().map(|one| one["name"].clone());
+    let names = set["parameters"].as_array().unwrap().iter().filter(|one| one["in"] != "header");
+    let names = names.map(|one| one["name"].clone());
     assert_eq!(Vec::from_iter(names), ["key", "type", "ttl_ms", "node", "scope", "agent"]);
     let codes = set["x-error-codes"].as_array().unwrap();
     assert!(codes.contains(&json!("partitioned")) && !codes.contains(&json!("taken")));

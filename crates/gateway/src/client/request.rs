@@ -54,7 +54,7 @@ impl Request {
         self
     }
 
-    /// Adds a header, such as `idempotency-key`. Control characters in `value` are escaped.
+    /// Adds a header, such as `idempotency-key`. What is not printable ASCII is percent-encoded.
     #[must_use]
     pub fn header(mut self, name: &'static str, value: &str) -> Self {
         self.headers.push((name, utf8_percent_encode(value, CONTROLS).to_string()));
