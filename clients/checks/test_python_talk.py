@@ -76,6 +76,40 @@ def test_two_consumers_share_an_inbox_and_lose_nothing(ada):
     run(main())
 
 
+def test_a_worker_gets_no_letter_before_it_asks_for_one(ada):
+    async def main():
+        async with (
+            knhk_mesh.connect("worker", data_dir=ada.data_dir) as worker,
+            knhk_mesh.connect(data_dir=ada.data_dir) as boss,
+        ):
+            async with worker.inbox() as busy:
+                asked = asyncio.create_task(boss.ask("worker", "first"))
+                await worker.reply(await anext(busy), "at work")
+                await asked
+                await boss.send("worker", "second")
+                async with worker.inbox() as idle:
+                    assert (await anext(idle)).message == "second"
+                waiting = asyncio.create_task(anext(busy))
+                await worker.status()
+            for read in (waiting, anext(busy)):
+                with fails("unreachable"):
+                    await read
+
+    run(main())
+
+
+def test_open_questions_leave_room_for_other_requests(ada):
+    async def main():
+        async with knhk_mesh.connect("both", data_dir=ada.data_dir) as mesh:
+            asked = [asyncio.create_task(mesh.ask("both", "?", PATIENCE)) for _ in range(1_100)]
+            async with mesh.inbox() as letters:
+                for _ in asked:
+                    await mesh.reply(await anext(letters), "!")
+            assert {answer.message for answer in await asyncio.gather(*asked)} == {"!"}
+
+    run(main())
+
+
 def test_many_values_and_messages_keep_their_order(ada):
     with connect(data_dir=ada.data_dir) as mesh, mesh.subscribe("log") as messages:
         lines = [str(number) for number in range(600)] + ["\0" * 64_000, b"\xff" * 64_000]

@@ -110,6 +110,27 @@ async fn a_wrong_request_gets_an_error_and_a_wrong_message_ends_only_its_connect
     client.call(GetStatus::new()).await.unwrap();
 }
 
+#[tokio::test]
+async fn reads_are_refused_while_too_many_answers_are_unread() {
+    let node = Node::start().await;
+    node.mesh.set("k", vec![b'x'; 64_000]).await.unwrap();
+    let mut last = node.mesh.watch("last").await.unwrap();
+    let mut socket = raw(&node).await;
+    for id in 1..1_000 {
+        socket.feed(format!("{id} GET /v1/keys/k").into()).await.unwrap();
+    }
+    socket.send("1000 PUT /v1/keys/last\n\nv".into()).await.unwrap();
+    last.next().await.unwrap().unwrap();
+    let mut refused = 0;
+    for _ in 0..1_000 {
+        let answer = next(&mut socket).await;
+        assert!(answer.contains(" 200") || answer.contains("retry_after_ms"), "{answer}");
+        refused += usize::from(answer.contains("retry_after_ms"));
+    }
+    assert!(refused > 0, "64 MB of answers waited");
+    assert!(ask(&mut socket, "1001 GET /v1/keys/k").await.starts_with("1001 200"));
+}
+
 /// A binary frame whose mask is zero.
 fn frame(payload: &[u8]) -> Vec<u8> {
     [&[0x82, 0xff][..], &(payload.len() as u64).to_be_bytes(), &[0; 4], payload].concat()

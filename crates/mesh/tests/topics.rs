@@ -162,3 +162,18 @@ async fn an_author_does_not_exceed_the_rate_limit_of_its_peers() {
     }
     assert_eq!(bob.status().await.unwrap().counters.refused_total(), 0);
 }
+
+#[tokio::test]
+async fn subscriptions_that_begin_with_older_messages_share_them() {
+    let mesh = knhk_mesh::Mesh::builder().join().await.unwrap();
+    let mut live = mesh.subscribe("t").await.unwrap();
+    mesh.publish("t", "one").await.unwrap();
+    live.next().await.unwrap().unwrap();
+    let hour = std::time::Duration::from_secs(3_600);
+    let mut first = mesh.subscribe_since("t", hour).await.unwrap();
+    let mut second = mesh.subscribe_since("*", hour).await.unwrap();
+    let (first, second) =
+        (first.next().await.unwrap().unwrap(), second.next().await.unwrap().unwrap());
+    assert_eq!(first.payload, "one");
+    assert_eq!(first.payload.as_ptr(), second.payload.as_ptr());
+}

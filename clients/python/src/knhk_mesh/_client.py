@@ -20,8 +20,9 @@ TIMEOUT = 10.0
 YEAR = 365 * 24 * 3600
 # The limits of a message on the long connection, with room for its id.
 MAX_HEAD, MAX_BODY = 8_000, 512 << 10
-# Further requests wait here, because a node takes 1,024 of one connection at a time.
-AT_ONCE = 512
+# A node takes 1,024 requests of one connection at a time. So many may be short ones and questions,
+# and further ones wait here. The rest is for streams and renewals, which must not wait.
+AT_ONCE, WAITING_AT_ONCE = 384, 384
 # The node says this while it stops.
 STOPPING = {"unreachable", "left"}
 # The node says this for a moment after its start, and has then done nothing.
@@ -64,6 +65,7 @@ class Client:
         self._connection: Connection | None = None
         self._connecting = asyncio.Lock()
         self._places = asyncio.Semaphore(AT_ONCE)
+        self._places_to_wait = asyncio.Semaphore(WAITING_AT_ONCE)
         self._asking = 0
         self._connected_at = -math.inf
         self._is_closed = False
@@ -121,7 +123,7 @@ class Client:
         """Returns the JSON of the answer. A `body` that is no text or bytes is sent as JSON.
 
         The node may take `waiting` seconds besides the usual time. A request that is not `patient`
-        does not wait for a node that is away.
+        waits neither for a node that is away nor for other requests.
         """
         head = self.head(method, path, query)
         if repeat == "keyed":
@@ -132,10 +134,11 @@ class Client:
             body = text.encode()
         if waiting:
             head += f"\nprefer: wait={math.ceil(min(waiting, YEAR))}"
-            _, answer = await self.send(head, body, None, repeat, waiting, patient)
+        if patient:
+            async with self._places_to_wait if waiting else self._places:
+                _, answer = await self.send(head, body, None, repeat, waiting)
         else:
-            async with self._places:
-                _, answer = await self.send(head, body, None, repeat, 0, patient)
+            _, answer = await self.send(head, body, None, repeat, waiting, patient=False)
         return from_json(answer)
 
     async def send(
@@ -161,13 +164,15 @@ class Client:
                     return call, answer
                 error = _error_of(status, answer, connection)
                 is_safe = repeat == "always" or (repeat == "keyed" and connection.is_current)
-                # A node that stops may have stored a write without answering so.
-                is_doubtful = status == LOST or (repeat == "keyed" and error.code in STOPPING)
+                # A node that stops may have stored a write, or delivered a question. But it answers
+                # so to a publish only if the message has not left.
+                may_have_begun = repeat == "keyed" or waiting > 0
+                is_doubtful = status == LOST or (may_have_begun and error.code in STOPPING)
             except MeshError as not_connected:
                 error, is_safe, is_doubtful = not_connected, True, False
             failed_at = failed_at or time.monotonic()
             patience = self._patience_with(error) if patient and (is_safe or not is_doubtful) else 0
-            if time.monotonic() - failed_at >= patience:
+            if time.monotonic() - failed_at >= min(patience, waiting or math.inf):
                 raise error
             await asyncio.sleep(pause)
             pause = min(2 * pause, 0.1)

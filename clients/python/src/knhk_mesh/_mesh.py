@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from . import _node
-from ._claim import Claim
+from ._claim import RETRY, Claim
 from ._client import MAX_BODY, Client, Repeat, escape, ms
 from ._connection import Address
 from ._errors import MeshError
@@ -288,11 +288,13 @@ class Mesh:
                 raise
             count += len(batch)
 
-    async def _attach(self, **changes: str) -> None:
+    async def _attach(self, *, patient: bool = True, **changes: str) -> None:
         async with self._attaching:
             # All fields are sent, because the node may have been restarted.
             description: dict[str, Any] = {**self._description, **changes}
-            attached = await self._client.ask("PUT", f"agents/{self._agent}", description)
+            attached = await self._client.ask(
+                "PUT", f"agents/{self._agent}", description, patient=patient
+            )
             self.address, self._description = attached["address"], description
 
     async def _stay_attached(self) -> None:
@@ -301,8 +303,12 @@ class Mesh:
             with suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._client.lost.wait(), AGENT_TTL / 3)
             self._client.lost.clear()
-            with suppress(MeshError):
-                await self._attach()
+            try:
+                await self._attach(patient=False)
+            except MeshError as error:
+                if error.code == "unreachable":
+                    await asyncio.sleep(RETRY)
+                    self._client.lost.set()
 
     async def _detach(self) -> None:
         with suppress(MeshError):

@@ -120,9 +120,12 @@ class Inbox(AsyncIterator[Letter]):
         self._call: Call | None = None
         self._read: Letter | None = None
         self._reading = asyncio.Lock()
+        self._is_closed = False
 
     async def __anext__(self) -> Letter:
         async with self._reading:
+            if self._is_closed:
+                raise _ended()
             await self.remove_read()
             found = await (self._take() if self._client.is_current else self._look())
             if found is None:
@@ -137,7 +140,14 @@ class Inbox(AsyncIterator[Letter]):
             self._read = None
 
     def close(self) -> None:
-        """Gives back a letter that was not removed."""
+        self._is_closed = True
+        if self._call:
+            # This wakes a reader that still waits.
+            self._queue.put_nowait((self._call, None, 0))
+        self._give_back()
+
+    def _give_back(self) -> None:
+        """Ends the stream, so that others get a letter that was not removed."""
         if self._call:
             self._call.connection.cancel(self._call)
             self._call = None
@@ -148,23 +158,26 @@ class Inbox(AsyncIterator[Letter]):
             self._queue.put_nowait((call, event, size))
 
     async def _take(self) -> Json:
-        while True:
+        while not self._is_closed:
             if self._call is None:
                 idle_ms = None if self._wait == math.inf else ms(max(self._wait, 0))
                 head = self._client.head("GET", "inbox/stream", {"idle_ms": idle_ms})
                 self._call, _ = await self._client.send(head, on_event=self._receive)
+                continue
             call, text, _ = await self._queue.get()
             if call is not self._call:
                 continue
             if text is None or not call.connection.is_open:
                 # The node has taken back what it lent on this stream.
-                self.close()
+                self._give_back()
                 continue
             event = from_json(text)
             if "idle" in event:
-                self.close()
+                self._give_back()
                 return None
             return event
+        self._give_back()
+        raise _ended()
 
     async def _look(self) -> Json:
         """A node of release 0.1.0 shows each consumer the same letters."""

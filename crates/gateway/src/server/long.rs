@@ -4,13 +4,13 @@
 //! connection. So a client that stops reading holds up only itself.
 
 use std::collections::HashMap;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures_util::{Sink, SinkExt, Stream, StreamExt};
-use hyper::StatusCode;
+use hyper::{Method, StatusCode};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
@@ -28,6 +28,8 @@ use crate::wire::{self, Parts};
 const MAX_RUNNING: usize = 1_024;
 /// The most bytes in their bodies.
 const MAX_RUNNING_BYTES: usize = 16 << 20;
+/// The most bytes in the answers to reads that wait to be written, unless there is only one.
+const MAX_UNSENT: usize = 32 << 20;
 /// How many messages wait to be written.
 const QUEUE: usize = 32;
 /// How long the node tries to say why it closes a connection.
@@ -48,6 +50,7 @@ where
         served,
         is_from_owner,
         out,
+        unsent: Arc::new(Semaphore::new(MAX_UNSENT)),
         tasks: JoinSet::new(),
         running: HashMap::new(),
         bytes: 0,
@@ -67,12 +70,21 @@ where
     .await;
 }
 
+/// A message, and the room that it takes until it is written.
+struct Outgoing(Message, Option<OwnedSemaphorePermit>);
+
+impl From<Message> for Outgoing {
+    fn from(message: Message) -> Self {
+        Outgoing(message, None)
+    }
+}
+
 /// Writes what is in the queue with as few calls of the system as possible.
-async fn write<S>(sink: &mut S, mut queue: mpsc::Receiver<Message>) -> Result<(), S::Error>
+async fn write<S>(sink: &mut S, mut queue: mpsc::Receiver<Outgoing>) -> Result<(), S::Error>
 where
     S: Sink<Message> + Unpin,
 {
-    while let Some(message) = queue.recv().await {
+    while let Some(Outgoing(message, _room)) = queue.recv().await {
         sink.feed(message).await?;
         if queue.is_empty() {
             sink.flush().await?;
@@ -85,7 +97,9 @@ where
 struct Requests {
     served: Served,
     is_from_owner: bool,
-    out: mpsc::Sender<Message>,
+    out: mpsc::Sender<Outgoing>,
+    /// The room for answers to reads, in bytes.
+    unsent: Arc<Semaphore>,
     /// Each returns the id of its request.
     tasks: JoinSet<u64>,
     running: HashMap<u64, Running>,
@@ -121,7 +135,7 @@ impl Requests {
                 Ok(Message::Close(_)) => return None,
                 // tungstenite would buffer pongs without a limit for a client that does not read.
                 Ok(Message::Ping(data)) => {
-                    self.out.send(Message::Pong(data)).await.ok()?;
+                    self.out.send(Message::Pong(data).into()).await.ok()?;
                     continue;
                 }
                 Ok(_) => continue,
@@ -195,8 +209,9 @@ impl Requests {
         let (allowed, window) = entry.route.waits.then(|| watch::channel(wire::WINDOW)).unzip();
         let answer = (entry.run)(self.served.clone(), incoming);
         let out = self.out.clone();
+        let room = (entry.route.method == Method::GET).then(|| Arc::clone(&self.unsent));
         let task = self.tasks.spawn(async move {
-            send_answer(id, answer.await, window, &out).await;
+            send_answer(id, answer.await, window, room, &out).await;
             id
         });
         self.bytes += bytes;
@@ -212,10 +227,10 @@ fn find(method: &str, path: &str) -> Result<&'static Entry, Error> {
     found.ok_or_else(|| Error::no_such_method(path, method))
 }
 
-fn refusal(id: u64, Refusal { status, error }: Refusal) -> Message {
+fn refusal(id: u64, Refusal { status, error }: Refusal) -> Outgoing {
     let headers = Vec::from_iter(error.retry_after().map(|it| ("retry-after", it.to_string())));
     let json = serde_json::to_string(&Failed { error }).unwrap_or_default();
-    whole_answer(id, &Head { status, headers }, &json)
+    whole_answer(id, &Head { status, headers }, &json).into()
 }
 
 fn whole_answer(id: u64, Head { status, headers }: &Head, json: &str) -> Message {
@@ -225,17 +240,35 @@ fn whole_answer(id: u64, Head { status, headers }: &Head, json: &str) -> Message
     Message::text(format!("{id} {}{lines}\n\n{json}", status.as_str()))
 }
 
+/// A read can be repeated, so it is refused if the client has left too many answers unread.
+fn within(room: Option<Arc<Semaphore>>, id: u64, answer: Message) -> Outgoing {
+    let size = answer.len().min(MAX_UNSENT) as u32;
+    match room.map(|room| room.try_acquire_many_owned(size)).transpose() {
+        Ok(room) => Outgoing(answer, room),
+        Err(_) => {
+            let message = "32 MiB of answers wait for this connection to read them";
+            let error = Error::with_code(Code::Busy, message, "read them, and try again");
+            refusal(id, error.passing().into())
+        }
+    }
+}
+
 /// Returns `None` if the connection or the request has ended before the answer did.
 async fn send_answer(
     id: u64,
     answer: Result<(Head, Reply), Refusal>,
     window: Option<watch::Receiver<u64>>,
-    out: &mpsc::Sender<Message>,
+    room: Option<Arc<Semaphore>>,
+    out: &mpsc::Sender<Outgoing>,
 ) -> Option<()> {
-    let send = async |text: String| out.send(Message::text(text)).await.ok();
+    let send = async |text: String| out.send(Message::text(text).into()).await.ok();
     let mut events = match answer {
         Err(why) => return out.send(refusal(id, why)).await.ok(),
-        Ok((head, Reply::One(json))) => return out.send(whole_answer(id, &head, &json)).await.ok(),
+        Ok((head, Reply::One(json))) => {
+            let answer = within(room, id, whole_answer(id, &head, &json));
+            drop(json);
+            return out.send(answer).await.ok();
+        }
         Ok((_, Reply::Many(events))) => events,
     };
     let mut window = window?;

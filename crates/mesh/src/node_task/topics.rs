@@ -7,7 +7,7 @@
 //! ```
 
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -126,7 +126,8 @@ impl Subscription {
     ) -> Self {
         let (pattern, queue) = (Pattern::new(topics), task.effects.subscribers.queue(scope, since));
         if replays {
-            queue.replay(&pattern, task.node.topics(scope).kept());
+            let copies = &mut task.effects.subscribers.copies[scope as usize];
+            queue.replay(&pattern, task.node.topics(scope).kept(), copies);
         }
         task.effects.subscribers.add(scope, pattern, &queue);
         Subscription(queue)
@@ -142,7 +143,8 @@ impl Subscription {
         let Position { log, number, rest: [since, newest] } = position;
         let subscribers = &mut task.effects.subscribers;
         let (pattern, queue) = (Pattern::new(topics), subscribers.queue(scope, WallMs(since)));
-        let deliveries = subscribers.deliveries(scope);
+        let Subscribers { deliveries, copies, .. } = subscribers;
+        let deliveries = deliveries[scope as usize].get_or_insert_with(Deliveries::new);
         let rest = deliveries.after(number).filter(|_| log == Some(deliveries.end.log));
         let Some(rest) = rest else {
             // The reader has no message that is newer than those which were delivered.
@@ -160,7 +162,8 @@ impl Subscription {
         };
         queue.lock().read = Place { number: Some(number), newest: WallMs(newest) };
         for (before, delivery) in rest {
-            distribute(delivery, *before, |place, topic| {
+            let copy = |message: &Published<'_>| copies[scope as usize].of(message);
+            distribute(delivery, *before, copy, |place, topic| {
                 let is_wanted = topic.is_none_or(|topic| pattern.matches(topic));
                 (is_wanted && place.number > Some(number)).then(|| Arc::clone(&queue))
             });
@@ -250,6 +253,35 @@ fn cost(item: &Item) -> usize {
     MESSAGE_COST + item.as_ref().map_or(0, len)
 }
 
+fn new_item(message: &Published<'_>) -> Option<Arc<Item>> {
+    Message::copy(message).map(Ok).map(Arc::new)
+}
+
+/// The older messages that subscriptions began or resumed with. Thousands of them may ask for the
+/// same ones after a restart of their program, and then share one copy.
+#[derive(Debug, Default)]
+struct Copies {
+    held: HashMap<(NodeId, Incarnation, Seq), Weak<Item>>,
+    /// At this size, the messages that everybody has read are removed.
+    clean_at: usize,
+}
+
+impl Copies {
+    fn of(&mut self, message: &Published<'_>) -> Option<Arc<Item>> {
+        let id = (message.author, message.incarnation, message.seq);
+        if let Some(item) = self.held.get(&id).and_then(Weak::upgrade) {
+            return Some(item);
+        }
+        if self.held.len() >= self.clean_at {
+            self.held.retain(|_, item| item.strong_count() > 0);
+            self.clean_at = 2 * self.held.len() + 64;
+        }
+        let item = new_item(message)?;
+        self.held.insert(id, Arc::downgrade(&item));
+        Some(item)
+    }
+}
+
 /// The messages that wait for one subscriber.
 #[derive(Debug)]
 struct Queue {
@@ -331,16 +363,20 @@ impl Queue {
     }
 
     /// Adds the messages in `frames`, sorted by their time.
-    fn replay<'a>(&self, pattern: &Pattern, frames: impl Iterator<Item = &'a Bytes>) {
+    fn replay<'a>(
+        &self,
+        pattern: &Pattern,
+        frames: impl Iterator<Item = &'a Bytes>,
+        copies: &mut Copies,
+    ) {
         let mut state = self.lock();
         for frame in frames {
             for_each(frame, |message| {
                 if self.wants(&message)
                     && pattern.matches(message.topic)
-                    && let Some(message) = Message::copy(&message)
+                    && let Some(item) = copies.of(&message)
                 {
-                    let place = Place { number: None, newest: message.time.wall() };
-                    let item = Arc::new(Ok(message));
+                    let place = Place { number: None, newest: message.hlc.wall() };
                     state.size += cost(&item);
                     state.items.push_back((place, item));
                 }
@@ -367,12 +403,13 @@ impl Queue {
 fn distribute<Q: IntoIterator<Item = Arc<Queue>>>(
     delivery: &Delivery,
     mut place: Place,
+    mut copy: impl FnMut(&Published<'_>) -> Option<Arc<Item>>,
     queues: impl Fn(Place, Option<&[u8]>) -> Q,
 ) -> Place {
     match delivery {
         Delivery::Frame(frame) => for_each(frame, |published| {
             let place = place.advance(published.hlc.wall());
-            let copy = LazyCell::new(|| Message::copy(&published).map(Ok).map(Arc::new));
+            let copy = LazyCell::new(|| copy(&published));
             let queues = queues(place, Some(published.topic)).into_iter();
             for queue in queues.filter(|queue| queue.wants(&published)) {
                 copy.iter().for_each(|message| queue.push(place, Arc::clone(message)));
@@ -395,6 +432,7 @@ pub(crate) struct Subscribers {
     scopes: [BTreeMap<Pattern, Vec<Weak<Queue>>>; 2],
     /// They are kept from the first subscription of a scope on.
     deliveries: [Option<Deliveries>; 2],
+    copies: [Copies; 2],
     /// How many more are added before those that have ended are removed.
     until_cleanup: usize,
 }
@@ -433,7 +471,7 @@ impl Subscribers {
     pub(crate) fn deliver(&mut self, scope: Scope, delivery: &Delivery) {
         let Some(deliveries) = &mut self.deliveries[scope as usize] else { return };
         let patterns = &self.scopes[scope as usize];
-        let after = distribute(delivery, deliveries.end.place(), |_, topic| {
+        let after = distribute(delivery, deliveries.end.place(), new_item, |_, topic| {
             let matching = patterns.iter().filter(|(p, _)| topic.is_none_or(|it| p.matches(it)));
             Vec::from_iter(matching.flat_map(|(_, queues)| queues).filter_map(Weak::upgrade))
         });

@@ -42,8 +42,19 @@ impl Desk {
         borrower.ready = Some(message);
     }
 
+    /// The question at `place` has ended. If a reader has fetched it, it takes that reader's room
+    /// until it is removed. Otherwise the reader would get further messages while it is busy.
+    pub(super) fn end_question(&mut self, place: MailId) {
+        let borrower = self.lent.get(&place).and_then(|to| self.borrowers.get(to));
+        if borrower.is_some_and(|it| it.ready.as_ref().is_none_or(|ready| ready.id != place)) {
+            self.questions.remove(&place);
+        } else {
+            self.forget(place);
+        }
+    }
+
     /// The message at `place` has left the inbox.
-    pub(super) fn forget(&mut self, place: MailId) {
+    fn forget(&mut self, place: MailId) {
         self.questions.remove(&place);
         self.free.remove(&place);
         if let Some(borrower) = self.lent.remove(&place).and_then(|to| self.borrowers.get_mut(&to))

@@ -171,7 +171,7 @@ impl Desks {
         let desk = self.desk(&message.agent);
         desk.asked_bytes -= size;
         desk.asked.remove(&place);
-        desk.forget(place);
+        desk.end_question(place);
         if matches!(how, Ending::Answered) {
             desk.has_gone = false;
         }
