@@ -1,10 +1,11 @@
 //! Direct messages between whole nodes.
 
-use crate::common::{ms, seconds, settled, status};
+use crate::common::{incr, ms, seconds, settled, settled_over, status};
 use knhk_mesh_core::config::Config;
-use knhk_mesh_core::error::WriteError;
+use knhk_mesh_core::error::{Refused, WriteError};
 use knhk_mesh_core::mail::{MailId, State};
 use knhk_mesh_core::node::Phase;
+use knhk_mesh_core::telemetry::Event;
 use knhk_mesh_sim::{Network, World};
 
 /// Reads all messages of node `i`.
@@ -113,4 +114,53 @@ fn a_node_writes_to_itself_and_not_to_one_that_left() {
     world.run_for(seconds(5));
     let refused = world.send_mail(0, gone, "and now?");
     assert_eq!(world.outcome(0, refused), Some(&Err(WriteError::NoReceiver)));
+}
+
+fn pair_apart(latency: &str) -> World {
+    let network = Network { latency: latency.parse().unwrap(), ..Network::default() };
+    settled_over(network, 2, Config::default(), 1)
+}
+
+#[test]
+fn a_message_that_follows_an_answered_one_leaves_at_once() {
+    let mut world = pair_apart("1-1ms");
+    let to = world.id(1);
+    let began = world.now();
+    for _ in 0..100 {
+        world.send_mail(0, to, "x");
+        assert!(world.run_until(began + seconds(1), |w| !w.node(0).outbox().waits_for(&to)));
+    }
+    assert!(world.now().since(began) <= ms(300), "{:?}", world.now().since(began));
+    assert_eq!(read(&mut world, 1).len(), 100);
+}
+
+#[test]
+fn over_a_long_way_a_message_does_not_wait_for_the_answer_to_the_one_before() {
+    let mut world = pair_apart("100-100ms");
+    let to = world.id(1);
+    for text in ["one", "two", "three"] {
+        world.send_mail(0, to, text);
+        world.run_for(ms(10));
+    }
+    world.run_for(ms(100));
+    assert_eq!(read(&mut world, 1), ["one", "two", "three"]);
+    world.run_for(seconds(5));
+    assert_eq!((read(&mut world, 1).len(), states(&world, 0)), (0, vec![State::Read]));
+}
+
+#[test]
+fn nodes_that_send_and_write_without_a_pause_stay_within_the_rate_limit() {
+    let mut world = settled_over(Network::default(), 2, Config::default(), 1);
+    for _ in 0..15_000 {
+        for (from, to) in [(0, 1), (1, 0)] {
+            world.send_mail(from, world.id(to), "x");
+        }
+        world.write(0, &incr("n", 1));
+        world.run_for(ms(1));
+    }
+    world.run_for(ms(50));
+    for node in 0..2 {
+        assert!(!world.events(node).contains(&Event::Refused(Refused::Rate)));
+        assert_eq!(read(&mut world, node).len(), 15_000);
+    }
 }

@@ -93,6 +93,6 @@ fn a_burst_is_told_no_more_often_than_the_view_changes() {
     }
     world.run_for(ms(500));
     let heard = changes(&mut world);
-    // The first frame holds one record, the second what came within 2 ms of it.
+    // The first frame holds one record, the second the others of that moment.
     assert!(heard.iter().all(|h| h.len() == 2), "{heard:?}");
 }

@@ -5,9 +5,10 @@
 //!              '── removes what the receiver has stored <── Status ──'
 //! ```
 //!
-//! The ids of a sender rise, also over its restarts, and one batch at a time is on its way to a
-//! receiver. The receiver takes the messages above the last id that it stored from this sender. So
-//! batches may be lost, repeated or late, and both ends may restart at any moment.
+//! The ids of a sender rise, also over its restarts, and each batch begins with the oldest message
+//! that is not known to be stored. The receiver takes the messages above the last id that it stored
+//! from this sender. So batches may be lost, repeated or late, and both ends may restart at any
+//! moment.
 
 mod inbox;
 mod outbox;

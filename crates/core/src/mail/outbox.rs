@@ -15,8 +15,11 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// Over a link, a batch is repeated after [`FIRST_PAUSE`] and a second for so many bytes at the
 /// latest. So a receiver whose disk works again gets it soon, and a slow link is not flooded.
 const REPEATED_A_SECOND: u64 = 8 * 1_024;
-/// The least time between two batches.
+/// The least time between two batches, if the first has no answer yet or tokens are scarce.
 const PACE: Duration = Duration::from_millis(4);
+/// While so few bytes wait, a new message does not wait for the answer to earlier ones. It leaves
+/// together with a copy of them, because the receiver would take it for the next one otherwise.
+const OVERTAKING: usize = 8 * 1_024;
 /// The most bytes that are sent to a receiver in a second: half of what it accepts from one peer.
 const BYTES_A_SECOND: u64 = 2 * 1_024 * 1_024;
 /// The number of messages whose states are remembered.
@@ -112,6 +115,8 @@ struct Queue {
     next: Time,
     /// The next batch has to wait until then, so that the receiver is not flooded.
     paced: Time,
+    /// When the last batch left, if there was a link.
+    left: Option<Time>,
     pause: Duration,
     /// When the first message was queued, the last one was delivered, or the receiver came back.
     since: Time,
@@ -121,8 +126,8 @@ struct Queue {
 impl Queue {
     fn new(now: Time) -> Self {
         let mails = BTreeMap::new();
-        let pause = FIRST_PAUSE;
-        Queue { mails, size: 0, next: now, paced: now, pause, since: now, is_full: false }
+        let (left, pause) = (None, FIRST_PAUSE);
+        Queue { mails, size: 0, next: now, paced: now, left, pause, since: now, is_full: false }
     }
 
     fn send_now(&mut self, now: Time) {
@@ -141,7 +146,7 @@ impl Queue {
     }
 
     /// A batch was sent, or an empty one if there is no link. It is tried again after a pause.
-    fn tried(&mut self, now: Time, batch: &[Mail]) {
+    fn tried(&mut self, now: Time, batch: &[Mail], has_token: bool) {
         let len: usize = batch.iter().map(Mail::wire_len).sum();
         // A full inbox says when it has room again, and so does a receiver that comes back.
         let longest = match batch.is_empty() || self.is_full {
@@ -151,7 +156,9 @@ impl Queue {
         self.next = now + self.pause.min(longest);
         self.pause = (self.pause * 2).min(LONGEST_PAUSE);
         let time = Duration::from_nanos(len as u64 * (1_000_000_000 / BYTES_A_SECOND));
-        self.paced = now + time.max(PACE);
+        let is_early = has_token && !batch.is_empty();
+        self.paced = now + if is_early { time } else { time.max(PACE) };
+        self.left = (!batch.is_empty()).then_some(now);
     }
 }
 
@@ -184,6 +191,11 @@ impl Outbox {
         let queue = self.queues.entry(to).or_insert_with(|| Queue::new(now));
         if queue.mails.is_empty() {
             queue.send_now(now);
+        } else if let Some(left) = queue.left
+            && !queue.is_full
+            && queue.size + mail.size() <= OVERTAKING
+        {
+            queue.next = queue.next.min(queue.paced.max(left + PACE));
         }
         self.size += mail.size();
         queue.size += mail.size();
@@ -205,6 +217,18 @@ impl Outbox {
         reach: impl Fn(&NodeId) -> Reach,
         on_disk: &mut Vec<OnDisk>,
     ) -> Vec<(NodeId, Option<Vec<Mail>>)> {
+        self.due_at_pace(now, false, reach, on_disk)
+    }
+
+    /// Does the same as [`Outbox::due`]. If the node `has_token` to spare, the next batch follows
+    /// as soon as this one is answered.
+    pub(crate) fn due_at_pace(
+        &mut self,
+        now: Now,
+        has_token: bool,
+        reach: impl Fn(&NodeId) -> Reach,
+        on_disk: &mut Vec<OnDisk>,
+    ) -> Vec<(NodeId, Option<Vec<Mail>>)> {
         let oldest = oldest(now.wall);
         let mut expired = BTreeSet::new();
         let mut steps = Vec::new();
@@ -220,13 +244,14 @@ impl Outbox {
             }
             if !queue.mails.is_empty() {
                 let batch = (reach == Reach::Linked).then(|| queue.batch());
-                queue.tried(now.mono, batch.as_deref().unwrap_or_default());
+                queue.tried(now.mono, batch.as_deref().unwrap_or_default(), has_token);
                 steps.push((*to, batch));
             }
         }
         self.queues.retain(|_, queue| !queue.mails.is_empty() || queue.next > now.mono);
-        for sent in self.sent.iter_mut().filter(|sent| expired.contains(&sent.id)) {
-            sent.state = State::Expired;
+        if !expired.is_empty() {
+            let sent = self.sent.iter_mut().filter(|sent| expired.contains(&sent.id));
+            sent.for_each(|sent| sent.state = State::Expired);
         }
         on_disk.extend(expired.into_iter().map(|id| deleted(key_of(QUEUED, id))));
         steps

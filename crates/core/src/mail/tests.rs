@@ -63,7 +63,9 @@ impl Pair {
     fn send(&mut self) {
         self.last_ids[0] = self.last_ids[0].next(Incarnation(self.starts));
         let id = self.last_ids[0];
-        let on_disk = self.outbox.push(self.now, RECEIVER, mail(id, 20_000));
+        // Short messages overtake, and long ones fill several batches.
+        let len = if id.seq.0 % 8 < 5 { 100 } else { 30_000 };
+        let on_disk = self.outbox.push(self.now, RECEIVER, mail(id, len));
         self.disks[0].waiting.push(on_disk);
         self.unsafe_ones.push(id);
     }
@@ -71,7 +73,8 @@ impl Pair {
     fn pass(&mut self, time: Duration) {
         self.now = self.now + time;
         let now = Now { mono: self.now, wall: WallMs(1) };
-        let due = self.outbox.due(now, |_| Reach::Linked, &mut self.disks[0].waiting);
+        let (has_token, on_disk) = (self.starts % 2 == 1, &mut self.disks[0].waiting);
+        let due = self.outbox.due_at_pace(now, has_token, |_| Reach::Linked, on_disk);
         let batches = due.into_iter().filter_map(|(_, batch)| batch);
         self.packets.extend(batches.map(Packet::Batch));
     }
@@ -157,6 +160,7 @@ impl Pair {
             (13, _) => self.inbox.failed(&SENDER),
             (14, _) => self.restart(which % 2),
             (15..=16, _) => self.read(),
+            (17..=18, _) => self.pass(Duration::from_millis(which as u64 % 8)),
             _ => self.pass(Duration::from_millis(which as u64)),
         }
     }

@@ -179,6 +179,11 @@ pub trait Sink {
     fn is_busy(&self) -> bool {
         false
     }
+    /// Whether the caller has further inputs at hand, which may share the next frame. It has to
+    /// call [`Node::sign_due`](crate::node::Node::sign_due) after them.
+    fn has_more(&self) -> bool {
+        false
+    }
     /// Dials a member at [`Node::addresses_of`](crate::node::Node::addresses_of). If `urgent` is
     /// true, earlier failures must not delay the dial, and a link that exists is replaced.
     fn connect(&mut self, node: NodeId, urgent: bool);

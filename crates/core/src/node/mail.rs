@@ -167,13 +167,17 @@ impl Node {
         };
         let mut on_disk = Vec::new();
         let by_mesh_time = Now { wall: self.compared_time(now), ..now };
-        let steps = outbox.due(by_mesh_time, reach, &mut on_disk);
+        let steps =
+            outbox.due_at_pace(by_mesh_time, self.spare.has_token(now), reach, &mut on_disk);
         self.mail.outbox = outbox;
         self.store_mail(on_disk, sink);
         for (to, batch) in steps {
             match (batch, self.linked_peer(&to)) {
                 (Some(batch), _) if to == me => self.take_mail(now, me, &batch, sink),
-                (Some(batch), Some(peer)) => sink.send(&[peer], Lane::Bulk, &Message::Mail(batch)),
+                (Some(batch), Some(peer)) => {
+                    self.spend(now, batch.iter().map(Mail::wire_len).sum());
+                    sink.send(&[peer], Lane::Bulk, &Message::Mail(batch));
+                }
                 _ => self.dial_for_mail(now, to, sink),
             }
         }
@@ -281,6 +285,7 @@ impl Node {
         if *sender == self.id() {
             self.apply_mail_status(now, sender, &status, sink);
         } else if let Some(peer) = self.linked_peer(sender) {
+            self.spend(now, 0);
             sink.send(&[peer], Lane::Control, &Message::MailStatus(status));
         }
     }

@@ -36,6 +36,7 @@ mod requests;
 mod restore;
 mod retirement;
 mod slots;
+mod spare;
 mod status;
 mod summaries;
 mod topics;
@@ -79,6 +80,7 @@ use recovery::Recovery;
 pub use retirement::NotRetired;
 use retirement::Retirements;
 pub use slots::SlotUse;
+use spare::Spare;
 pub use status::{Standing, Status};
 pub use topology::{PeerDistance, TopologyStatus};
 pub use version::Contacts;
@@ -115,6 +117,7 @@ pub struct Node {
     membership: Membership,
     writer: Writer,
     outgoing: Outgoing,
+    spare: Spare,
     recovery: Option<Recovery>,
     mail: Mailbox,
     hierarchy: Hierarchy,
@@ -227,6 +230,7 @@ impl Node {
             membership: Membership::new(&settings, &mut rng, now.mono),
             writer: Writer::new(now.mono),
             outgoing: Outgoing::new(),
+            spare: Spare::default(),
             recovery: None,
             mail: Mailbox::default(),
             hierarchy: Hierarchy::default(),
@@ -260,6 +264,7 @@ impl Node {
         }
         match input {
             Input::Verified(via, lane, message) => {
+                self.spend(now, self.work_of(message.header(), message.bytes()));
                 self.on_verified(now, via, lane, message, sink);
             }
             Input::Duplicate(via, lane, message) => {
@@ -281,6 +286,7 @@ impl Node {
             Input::Persisted(id, result) => {
                 self.on_persisted(now, id, &result, sink);
                 self.mail_persisted(now, id, result.is_ok(), sink);
+                self.sign_after_commit(now, sink);
             }
             Input::Congested(..) => {
                 self.counters.congested = self.counters.congested.saturating_add(1);

@@ -33,6 +33,7 @@ impl Node {
             // A short request can cause a long answer.
             self.charge_call(now, peer, &call);
         }
+        self.spend_time(now, self.price_of_call(call.body.len()));
         let lane = if is_long { Lane::Bulk } else { Lane::Control };
         sink.send(&[peer], lane, &Message::Call(call));
     }

@@ -183,6 +183,10 @@ impl Writer {
         self.storing.iter().map(|batch| batch.writes.len()).sum()
     }
 
+    pub(super) fn is_disk_idle(&self) -> bool {
+        self.storing.is_empty()
+    }
+
     /// Adds a batch that is being written to disk and acknowledges `writes`.
     fn store(&mut self, writes: Vec<(WriteId, Receipt)>) -> PersistId {
         self.next_persist += 1;

@@ -87,6 +87,10 @@ where
     while let Some(Outgoing(message, _room)) = queue.recv().await {
         sink.feed(message).await?;
         if queue.is_empty() {
+            // The answers of other requests may be ready as well.
+            tokio::task::yield_now().await;
+        }
+        if queue.is_empty() {
             sink.flush().await?;
         }
     }

@@ -74,6 +74,8 @@ pub(crate) struct Effects {
     pub(super) withheld: Withheld,
     /// Writes that wait until the state is new enough for their checks.
     pub(super) unchecked: Vec<(Mark, Guarded)>,
+    /// The task is handling what is ready, and signs afterwards.
+    pub(super) has_more: bool,
     pub(crate) writes: Writes,
     /// Changes what the node sends, in a drill.
     pub(crate) lie: Option<fn(&Message) -> Message>,
@@ -113,6 +115,7 @@ impl Effects {
             denials: Vec::new(),
             replies: HashMap::new(),
             last_write: 0,
+            has_more: false,
             writes: Writes::default(),
             lie: None,
             is_leaving: Arc::default(),
@@ -277,6 +280,10 @@ impl Sink for Effects {
 
     fn is_busy(&self) -> bool {
         self.links.by_peer.iter().flatten().any(|(_, link)| link.is_busy())
+    }
+
+    fn has_more(&self) -> bool {
+        self.has_more
     }
 
     fn connect(&mut self, node: NodeId, urgent: bool) {

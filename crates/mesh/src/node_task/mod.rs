@@ -71,6 +71,8 @@ pub(crate) use vigil::Vigil;
 
 /// Most messages that are handled before other tasks run: about 2 ms of signature checks.
 const MESSAGES_PER_TURN: usize = 64;
+/// Most commands that are handled before other tasks run: the writes of a full frame.
+const COMMANDS_PER_TURN: usize = 128;
 /// The number of records that are encoded at once when the file of others is rewritten.
 const RECORDS_PER_TURN: usize = 128;
 /// How often the node learns which links are up and their round-trip times.
@@ -154,6 +156,7 @@ impl NodeTask {
         loop {
             self.tell_contacts();
             let mut left = MESSAGES_PER_TURN;
+            self.effects.has_more = true;
             tokio::select! {
                 biased;
                 Some(answer) = self.effects.store.answer() => self.stored(answer),
@@ -175,12 +178,16 @@ impl NodeTask {
                 left -= self.event(event).min(left);
             }
             // Commands make progress even if there are always events.
-            if left == 0 && !self.commands.is_empty() {
-                let command = self.commands.recv().await;
-                if let Some(end) = self.command(command) {
+            for _ in 0..COMMANDS_PER_TURN {
+                let Ok(command) = self.commands.try_recv() else { break };
+                if let Some(end) = self.command(Some(command)) {
                     return end;
                 }
             }
+            self.effects.has_more = false;
+            let has_reader = !(self.functions.is_empty() && self.effects.unchecked.is_empty());
+            self.node.sign_due(self.clock.now(), has_reader, &mut self.effects);
+            self.follow_up();
             if Instant::now() >= next_refresh {
                 next_refresh = Instant::now() + REFRESH_EVERY;
                 self.refresh_links();
@@ -195,7 +202,7 @@ impl NodeTask {
             if timer.deadline() != deadline {
                 timer.as_mut().reset(deadline);
             }
-            if left == 0 {
+            if left == 0 || !self.commands.is_empty() {
                 tokio::task::yield_now().await;
             }
         }
@@ -335,6 +342,7 @@ impl NodeTask {
         match command {
             None => return Some(End::Dropped),
             Some(Command::Stop { farewell, reply }) => {
+                self.effects.has_more = false;
                 match farewell {
                     Farewell::None => self.node.sign_all(self.clock.now(), &mut self.effects),
                     Farewell::Silent => self.node.stop(self.clock.now(), &mut self.effects),

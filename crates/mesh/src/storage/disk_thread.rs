@@ -13,6 +13,7 @@
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -42,7 +43,9 @@ type Reply = oneshot::Sender<Result<Summary, BackupError>>;
 pub(crate) struct DiskThread {
     queue: Arc<Queue>,
     /// One answer for each commit. The channel ends when the file is closed.
-    pub(super) answers: mpsc::Receiver<Answer>,
+    answers: mpsc::Receiver<Answer>,
+    /// Whether there are batches for which the thread was not woken yet.
+    has_news: AtomicBool,
     /// The idempotency keys that were in the file, until the node takes them.
     pub(super) remembered: Remembered,
 }
@@ -117,7 +120,8 @@ impl DiskThread {
             .name("knhk-mesh-store".into())
             .spawn(move || worker.run())
             .map_err(|reason| StoreError::Unusable { path, reason })?;
-        Ok(DiskThread { queue, answers, remembered: Remembered::default() })
+        let has_news = AtomicBool::new(false);
+        Ok(DiskThread { queue, answers, has_news, remembered: Remembered::default() })
     }
 
     pub(super) fn persist(&self, batch: Persist) {
@@ -126,7 +130,15 @@ impl DiskThread {
         *last = batch.id;
         let records = batch.records.into_iter().map(|record| (record.key, record.bytes));
         changes.add(batch.incarnation, records);
-        self.queue.wake.notify_one();
+        self.has_news.store(true, Ordering::Relaxed);
+    }
+
+    /// An idle thread begins only here, so that all batches of a turn of the node share a commit.
+    pub(super) fn answers(&mut self) -> &mut mpsc::Receiver<Answer> {
+        if std::mem::take(self.has_news.get_mut()) {
+            self.queue.wake.notify_one();
+        }
+        &mut self.answers
     }
 
     pub(super) fn failure(&self) -> Option<StoreFault> {

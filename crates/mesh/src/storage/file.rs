@@ -113,7 +113,10 @@ impl StateFile {
             }
             let mut meta = transaction.open_table(META)?;
             if let Some(incarnation) = changes.incarnation {
-                meta.insert(INCARNATION, incarnation.0.to_le_bytes().as_slice())?;
+                // Each page that changes has to be written and synced.
+                if number(&meta, INCARNATION)? != Some(incarnation.0) {
+                    meta.insert(INCARNATION, incarnation.0.to_le_bytes().as_slice())?;
+                }
                 meta.remove(OUTDATED)?;
             }
         }

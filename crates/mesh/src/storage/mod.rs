@@ -125,11 +125,12 @@ impl Store {
         }
     }
 
-    /// Waits for the next answer. Returns `None` if there is no disk, or if the store is closed.
+    /// Begins to commit, and waits for the next answer. Returns `None` if there is no disk, or if
+    /// the store is closed.
     pub(crate) async fn answer(&mut self) -> Option<Answer> {
         match self {
             Store::Memory => None,
-            Store::Disk(disk) => disk.answers.recv().await,
+            Store::Disk(disk) => disk.answers().recv().await,
         }
     }
 

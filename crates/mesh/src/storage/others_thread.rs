@@ -1,4 +1,5 @@
 //! The thread that writes the records of others to their file, each as soon as it was merged.
+//! What is merged within [`PAUSE`] after a write shares the next one.
 //!
 //! ```text
 //!   node task ──keep──┬─> others.log     too long, or a write failed: write it anew
@@ -28,6 +29,9 @@ use crate::files::StoreError;
 const MAX_WAITING: usize = 64 * 1024 * 1024;
 /// How many bytes of messages the file may have besides twice the living records.
 const MARGIN: u64 = 16 * 1024 * 1024;
+/// The pause after a write. Each one compresses and tags the whole last entry again, which takes
+/// longer than it took to verify a short frame.
+const PAUSE: Duration = Duration::from_millis(5);
 /// The time after a failure until the file is rewritten.
 const RETRY: Duration = Duration::from_secs(30);
 
@@ -82,6 +86,8 @@ struct Queue {
 struct State {
     work: Work,
     waiting_bytes: usize,
+    /// Whether the thread has to be woken for further messages.
+    is_idle: bool,
     status: OthersFile,
 }
 
@@ -97,9 +103,22 @@ struct Work {
     closing: bool,
 }
 
+impl Work {
+    const fn is_urgent(&self) -> bool {
+        self.closing || self.outdated || self.living.is_some()
+    }
+}
+
 impl Queue {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for [`PAUSE`], or until there is other work than messages.
+    fn pause(&self) {
+        let mut state = self.lock();
+        state.is_idle = false;
+        drop(self.wake.wait_timeout_while(state, PAUSE, |state| !state.work.is_urgent()));
     }
 
     /// Waits for work. Returns without any at `retry`.
@@ -107,13 +126,13 @@ impl Queue {
         let mut state = self.lock();
         loop {
             let State { work, waiting_bytes, .. } = &mut *state;
-            let has_work =
-                work.closing || work.outdated || work.living.is_some() || !work.merged.is_empty();
+            let has_work = work.is_urgent() || !work.merged.is_empty();
             let left = retry.map(|retry| retry.saturating_duration_since(Instant::now()));
             if has_work || left == Some(Duration::ZERO) {
                 *waiting_bytes = 0;
                 return take(work);
             }
+            state.is_idle = true;
             state = match left {
                 None => self.wake.wait(state).unwrap_or_else(PoisonError::into_inner),
                 Some(left) => {
@@ -166,7 +185,11 @@ impl OthersThread {
         state.waiting_bytes += message.len();
         // A copy, because the message is a part of the larger batch in which it arrived.
         state.work.merged.push(Bytes::copy_from_slice(message));
-        self.queue.wake.notify_one();
+        let is_idle = take(&mut state.is_idle);
+        drop(state);
+        if is_idle {
+            self.queue.wake.notify_one();
+        }
     }
 
     /// Deletes what is in the file.
@@ -256,6 +279,7 @@ impl Worker {
             }
             let bytes = self.log.as_ref().map_or(0, |log| log.bytes);
             self.queue.lock().status.bytes = bytes;
+            self.queue.pause();
         }
     }
 

@@ -19,7 +19,7 @@ fn open(folder: impl AsRef<Path>) -> Result<(Store, Restored), StoreError> {
 pub(super) fn answer(store: &mut Store) -> Option<Answer> {
     match store {
         Store::Memory => None,
-        Store::Disk(disk) => disk.answers.blocking_recv(),
+        Store::Disk(disk) => disk.answers().blocking_recv(),
     }
 }
 

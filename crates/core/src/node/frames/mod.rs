@@ -1,11 +1,15 @@
 //! The frames that this node signs. What an agent writes or publishes gets a place in the next
-//! frame, and the frame is signed a little later, so that one signature covers many records.
+//! frame. A lone record is signed at once, and under load one signature covers many (ADR 0065).
 //!
 //! ```text
-//!   Write, Publish -> waiting --room in the frame--> next frame --2 ms, or full--> signed
+//!   Write, Publish -> waiting --room in the frame--> next frame --urgent, 2 ms, or full--> signed
 //!                                    |                   '-- links are busy: up to 100 ms
 //!                                    '--> done(Receipt); with a disk, when the record is stored
 //! ```
+//!
+//! A write that waits for the disk is urgent unless a commit is in flight, so that what arrives
+//! meanwhile shares the next frame and commit. What is acknowledged before it is signed has no such
+//! signal of load. It is urgent if nothing came just before it, or if a reader waits for it.
 //!
 //! While a frame is full, writers get no receipts. So they are as fast as the links, but a peer
 //! that reads slowly cannot stop them.
@@ -29,8 +33,11 @@ use crate::time::{Hlc, Time};
 
 /// The most writes and messages that wait for their receipts.
 pub(super) const MAX_WAITING: usize = 1_024;
-/// The shortest time between two frames that are not full.
+/// The shortest time between two frames that are neither full nor urgent.
 const COALESCE: Duration = Duration::from_millis(2);
+/// A record is alone if none came for so long. The default rate limit would not allow a frame for
+/// each record of a faster writer.
+const QUIET: Duration = Duration::from_millis(1);
 /// How long frames wait for busy links for each of their bytes, so that the slowest peer cannot
 /// throttle an author below 400 KB a second.
 const PATIENCE_A_BYTE: Duration = Duration::from_nanos(2_500);
@@ -56,6 +63,10 @@ pub(super) struct Outgoing {
     /// This also holds what arrived before the node was ready.
     waiting: VecDeque<(By, Request)>,
     last_signed: Option<Time>,
+    /// From when a record is alone.
+    quiet_at: Time,
+    /// Whether the next frames have a record that came alone, or one for which a reader waits.
+    is_urgent: bool,
     /// When to look whether the frames can be signed.
     look_at: Time,
     /// The time until which these frames have used up the tokens of this node at its peers.
@@ -90,6 +101,8 @@ impl Outgoing {
         Outgoing {
             waiting,
             last_signed: None,
+            quiet_at: Time::ZERO,
+            is_urgent: false,
             look_at: Time::ZERO,
             paid_at: Time::ZERO,
             signings: 0,
@@ -177,6 +190,10 @@ impl Node {
         while self.phase == Phase::Ready {
             while let Some((by, request)) = self.next_with_room() {
                 let id = by.0;
+                if !self.settings.has_disk || matches!(request, Request::Publish(..)) {
+                    self.outgoing.is_urgent |= self.outgoing.quiet_at <= now.mono;
+                    self.outgoing.quiet_at = now.mono + QUIET;
+                }
                 let placed = match request {
                     Request::Write(op) => self.write(now, by, &op, sink),
                     Request::Publish(topic, text) => self.publish(now, by, topic, &text, sink),
@@ -185,11 +202,34 @@ impl Node {
                     sink.done(id, Err(why));
                 }
             }
+            // A write may have been refused, or have changed nothing.
+            self.outgoing.is_urgent &= self.has_unsigned();
             if !self.has_unsigned() || !self.may_sign(now, sink) {
                 return;
             }
             self.sign_all(now, sink);
         }
+    }
+
+    /// Signs what is due, after inputs during which [`Sink::has_more`] was true. If `has_reader`,
+    /// somebody waits for [`Node::shows`].
+    pub fn sign_due(&mut self, now: Now, has_reader: bool, sink: &mut impl Sink) {
+        self.outgoing.is_urgent |= has_reader;
+        self.fill_frames(now, sink);
+    }
+
+    /// Signs the writes that arrived during a commit. A node that stops has signed everything, and
+    /// must acknowledge nothing more.
+    pub(super) fn sign_after_commit(&mut self, now: Now, sink: &mut impl Sink) {
+        if self.has_unsigned() {
+            self.fill_frames(now, sink);
+        }
+    }
+
+    fn is_urgent(&self) -> bool {
+        let mut records = self.replicas.iter().flat_map(|replica| &replica.writer.next.records);
+        self.outgoing.is_urgent
+            || (self.writer.is_disk_idle() && records.any(|record| record.write.is_some()))
     }
 
     /// The next request, if its frame has room.
@@ -217,10 +257,14 @@ impl Node {
     fn may_sign(&mut self, now: Now, sink: &impl Sink) -> bool {
         let now = now.mono;
         let Some(last) = self.outgoing.last_signed else { return true };
-        let is_full = self.next_frames().any(|frame| !frame.has_room(self.settings.batch_size));
-        if !is_full && now < last + COALESCE {
-            self.outgoing.look_at = last + COALESCE;
-            return false;
+        if self.next_frames().all(|frame| frame.has_room(self.settings.batch_size)) {
+            // In virtual time a commit takes none, and the writes of one moment still share frames.
+            let earliest = self.spare.next().max(last + Duration::from_nanos(1));
+            let early = if self.is_urgent() { earliest } else { Time::NEVER };
+            self.outgoing.look_at = early.min(last + COALESCE);
+            if now < self.outgoing.look_at || sink.has_more() {
+                return false;
+            }
         }
         // Peers refuse what exceeds their rate limit.
         let is_too_fast = self.outgoing.paid_at.since(now) > BURST / 2;
@@ -239,6 +283,7 @@ impl Node {
         let price = tokens_for(len, self.settings.rate_limit_per_peer);
         let paid_at = self.outgoing.paid_at.max(now.mono) + price + price / 10;
         self.outgoing.paid_at = paid_at.min(now.mono + BURST);
+        self.spend_time(now, price);
     }
 
     /// When to call [`Node::fill_frames`] next.
@@ -254,6 +299,7 @@ impl Node {
             return;
         }
         self.outgoing.last_signed = Some(now.mono);
+        self.outgoing.is_urgent = false;
         self.outgoing.signings += 1;
         for scope in Scope::ALL {
             while !self.replicas[scope as usize].writer.next.records.is_empty() {
@@ -309,72 +355,4 @@ impl Node {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::config::Config;
-    use crate::crdt::ValueKind;
-    use crate::identity::{Keypair, NodeId, PeerIx};
-    use crate::messages::sink::PersistId;
-    use crate::messages::{Close, Input, Lane, Message, Persist};
-    use crate::node::Restored;
-    use crate::telemetry::Event;
-    use crate::time::WallMs;
-
-    #[derive(Default)]
-    struct Driver {
-        is_busy: bool,
-        receipts: usize,
-        persisted: Option<PersistId>,
-    }
-
-    impl Sink for Driver {
-        fn persist(&mut self, batch: Persist) {
-            self.persisted = Some(batch.id);
-        }
-        fn done(&mut self, _: WriteId, result: Result<Receipt, WriteError>) {
-            assert!(result.unwrap().seq.is_some());
-            self.receipts += 1;
-        }
-        fn is_busy(&self) -> bool {
-            self.is_busy
-        }
-        fn send(&mut self, _: &[PeerIx], _: Lane, _: &Message) {}
-        fn changed(&mut self, _: Scope, _: ValueKind, _: &[u8]) {}
-        fn connect(&mut self, _: NodeId, _: bool) {}
-        fn disconnect(&mut self, _: PeerIx, _: Close) {}
-        fn emit(&mut self, _: Event) {}
-    }
-
-    #[test]
-    fn busy_links_slow_writers_down_and_do_not_stop_them() {
-        let config = Config { has_disk: false, ..Config::default() };
-        let batch = config.batch_size;
-        let settings = Settings::new(config).unwrap();
-        let mut now = Now { mono: Time::ZERO, wall: WallMs(1_000_000) };
-        let restored = Restored { new_key: true, ..Restored::default() };
-        let key = Box::new(Keypair::from_secret(&[1; 32]));
-        let mut node = Node::new(settings, key, &restored, 1, now);
-        let mut driver = Driver::default();
-        node.handle(now, Input::Timeout, &mut driver);
-        node.handle(now, Input::Persisted(driver.persisted.unwrap(), Ok(())), &mut driver);
-        driver.is_busy = true;
-        let (key, text) = (Key::new(&b"k"[..]).unwrap(), Bytes::from_static(&[7; 256]));
-        for n in 0..4 * batch as u64 {
-            let (id, agent) = (WriteId(n), "");
-            let write = Op::Set { key: key.clone(), value: text.clone(), ttl: None };
-            let input = match n % 2 {
-                0 => Input::Write(id, Scope::Mesh, agent, &write),
-                _ => Input::Publish(id, Scope::Region, agent, &key, &text),
-            };
-            node.handle(now, input, &mut driver);
-        }
-        for _ in 1..100 {
-            now.mono = now.mono + Duration::from_millis(1);
-            node.handle(now, Input::Timeout, &mut driver);
-            assert_eq!(driver.receipts, 2 * batch, "two frames are full");
-        }
-        now.mono = now.mono + Duration::from_millis(1);
-        node.handle(now, Input::Timeout, &mut driver);
-        assert_eq!(driver.receipts, 4 * batch, "the frames were signed all the same");
-    }
-}
+mod tests;

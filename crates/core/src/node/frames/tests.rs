@@ -1,0 +1,220 @@
+//! When one node signs, in virtual time.
+
+use super::*;
+use crate::config::Config;
+use crate::crdt::ValueKind;
+use crate::identity::{Keypair, NodeId, PeerIx};
+use crate::messages::sink::PersistId;
+use crate::messages::{Close, Input, Lane, Message, Persist};
+use crate::node::Restored;
+use crate::security::Accounts;
+use crate::telemetry::Event;
+use crate::time::WallMs;
+
+#[derive(Default)]
+struct Driver {
+    is_busy: bool,
+    has_more: bool,
+    receipts: usize,
+    persisted: Option<PersistId>,
+}
+
+impl Sink for Driver {
+    fn persist(&mut self, batch: Persist) {
+        self.persisted = Some(batch.id);
+    }
+    fn done(&mut self, _: WriteId, result: Result<Receipt, WriteError>) {
+        assert!(result.unwrap().seq.is_some());
+        self.receipts += 1;
+    }
+    fn is_busy(&self) -> bool {
+        self.is_busy
+    }
+    fn has_more(&self) -> bool {
+        self.has_more
+    }
+    fn send(&mut self, _: &[PeerIx], _: Lane, _: &Message) {}
+    fn changed(&mut self, _: Scope, _: ValueKind, _: &[u8]) {}
+    fn connect(&mut self, _: NodeId, _: bool) {}
+    fn disconnect(&mut self, _: PeerIx, _: Close) {}
+    fn emit(&mut self, _: Event) {}
+}
+
+struct Author {
+    node: Node,
+    driver: Driver,
+    now: Now,
+    signed_before: u64,
+}
+
+impl Author {
+    /// A node that is ready, and has just signed its member record.
+    fn new(has_disk: bool) -> Self {
+        let settings = Settings::new(Config { has_disk, ..Config::default() }).unwrap();
+        let now = Now { mono: Time::ZERO, wall: WallMs(1_000_000) };
+        let restored = Restored { new_key: true, ..Restored::default() };
+        let key = Box::new(Keypair::from_secret(&[1; 32]));
+        let node = Node::new(settings, key, &restored, 1, now);
+        let mut author = Author { node, driver: Driver::default(), now, signed_before: 0 };
+        author.handle(Input::Timeout);
+        author.commit();
+        author.commit();
+        author.pass(1);
+        author.signed_before = author.node.outgoing.signings;
+        author
+    }
+
+    fn handle(&mut self, input: Input<'_>) {
+        self.node.handle(self.now, input, &mut self.driver);
+    }
+
+    fn commit(&mut self) {
+        if let Some(id) = self.driver.persisted.take() {
+            self.handle(Input::Persisted(id, Ok(())));
+        }
+    }
+
+    fn pass(&mut self, micros: u64) {
+        self.now.mono = self.now.mono + Duration::from_micros(micros);
+        if self.node.next_timeout() <= self.now.mono {
+            self.handle(Input::Timeout);
+        }
+    }
+
+    fn write(&mut self) {
+        let write = Op::Incr { key: Key::new(&b"k"[..]).unwrap(), by: 1 };
+        self.handle(Input::Write(WriteId(0), Scope::Mesh, "", &write));
+    }
+
+    fn publish(&mut self) {
+        let (topic, text) = (Key::new(&b"t"[..]).unwrap(), Bytes::from_static(b"x"));
+        self.handle(Input::Publish(WriteId(0), Scope::Mesh, "", &topic, &text));
+    }
+
+    fn frames(&self) -> u64 {
+        self.node.outgoing.signings - self.signed_before
+    }
+}
+
+#[test]
+fn a_write_is_signed_at_once_and_those_during_its_commit_share_the_next_frame() {
+    let mut author = Author::new(true);
+    author.write();
+    assert_eq!(author.frames(), 1);
+    (0..50).for_each(|_| author.write());
+    author.pass(300);
+    assert_eq!((author.frames(), author.driver.receipts), (1, 0));
+    author.commit();
+    assert_eq!((author.frames(), author.driver.receipts), (2, 1));
+    author.commit();
+    assert_eq!((author.frames(), author.driver.receipts), (2, 51));
+}
+
+#[test]
+fn a_stalled_disk_does_not_keep_writes_and_messages_from_the_peers() {
+    let mut author = Author::new(true);
+    author.write();
+    author.pass(1);
+    author.publish();
+    author.write();
+    assert_eq!(author.frames(), 2);
+    author.pass(2_000);
+    assert_eq!((author.frames(), author.node.has_unsigned()), (3, false));
+}
+
+#[test]
+fn writes_that_are_at_hand_together_share_a_frame() {
+    let mut author = Author::new(true);
+    author.driver.has_more = true;
+    (0..50).for_each(|_| author.write());
+    author.driver.has_more = false;
+    author.node.sign_due(author.now, false, &mut author.driver);
+    author.commit();
+    assert_eq!((author.frames(), author.driver.receipts), (1, 50));
+}
+
+#[test]
+fn a_lone_message_leaves_at_once_and_a_stream_of_them_in_batches() {
+    let mut author = Author::new(true);
+    for sent in 1..=100 {
+        author.pass(1_500);
+        author.publish();
+        assert_eq!(author.frames(), sent);
+    }
+    for _ in 0..8_000 {
+        author.pass(125);
+        author.publish();
+    }
+    assert_eq!(author.frames(), 100 + 500);
+}
+
+#[test]
+fn a_reader_does_not_wait_for_the_timer() {
+    let mut author = Author::new(false);
+    author.write();
+    author.write();
+    author.pass(1);
+    let mark = author.node.mark();
+    assert!(!author.node.shows(mark));
+    author.node.sign_due(author.now, true, &mut author.driver);
+    assert!(author.node.shows(mark));
+}
+
+#[test]
+fn an_author_with_a_fast_disk_stays_within_the_rate_limit_of_its_peers() {
+    let mut author = Author::new(true);
+    let (mut at_peer, peer) = (Accounts::default(), PeerIx::new(1, 1));
+    let rate = author.node.settings.rate_limit_per_peer;
+    let mut written = 0;
+    while author.now.mono < Time::from_ms(10_000) {
+        let before = author.frames();
+        if author.driver.receipts == written {
+            written += 1;
+            author.write();
+        }
+        author.pass(100);
+        author.commit();
+        for _ in before..author.frames() {
+            assert!(at_peer.allows(peer, author.now.mono));
+            at_peer.charge(peer, 0, rate, author.now.mono);
+        }
+    }
+    // What it had saved up, and nine tenths of the rate.
+    assert!((10_800..11_000).contains(&written), "{written}");
+}
+
+#[test]
+fn without_spare_tokens_a_frame_waits_for_the_timer_and_no_longer() {
+    let mut author = Author::new(true);
+    author.node.spend(author.now, 100 << 20);
+    author.write();
+    author.pass(1_998);
+    assert_eq!(author.frames(), 0);
+    author.pass(1);
+    assert_eq!(author.frames(), 1);
+}
+
+#[test]
+fn busy_links_slow_writers_down_and_do_not_stop_them() {
+    let Author { mut node, mut driver, mut now, .. } = Author::new(false);
+    let batch = node.settings.batch_size;
+    driver.is_busy = true;
+    let (key, text) = (Key::new(&b"k"[..]).unwrap(), Bytes::from_static(&[7; 256]));
+    for n in 0..4 * batch as u64 {
+        let (id, agent) = (WriteId(n), "");
+        let write = Op::Set { key: key.clone(), value: text.clone(), ttl: None };
+        let input = match n % 2 {
+            0 => Input::Write(id, Scope::Mesh, agent, &write),
+            _ => Input::Publish(id, Scope::Region, agent, &key, &text),
+        };
+        node.handle(now, input, &mut driver);
+    }
+    for _ in 1..100 {
+        now.mono = now.mono + Duration::from_millis(1);
+        node.handle(now, Input::Timeout, &mut driver);
+        assert_eq!(driver.receipts, 2 * batch, "two frames are full");
+    }
+    now.mono = now.mono + Duration::from_millis(1);
+    node.handle(now, Input::Timeout, &mut driver);
+    assert_eq!(driver.receipts, 4 * batch, "the frames were signed all the same");
+}
