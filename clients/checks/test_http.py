@@ -6,9 +6,12 @@ import re
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import httpx
 import pytest
+
+SETTINGS = Path(__file__).with_name("schemathesis.toml")
 
 
 @pytest.mark.parametrize("command", ["up", "dev"])
@@ -20,7 +23,7 @@ def test_schemathesis_finds_nothing_in_5000_requests(machine, command):
     page = machine.json("page")
     done = subprocess.run(
         [
-            *(sys.executable, "-m", "schemathesis.cli", "run"),
+            *(sys.executable, "-m", "schemathesis.cli", "--config-file", SETTINGS, "run"),
             f"http://{page['address']}/v1/openapi.json",
             *("--header", f"Authorization: Bearer {page['token']}"),
             *("--max-examples", "130", "--no-color"),

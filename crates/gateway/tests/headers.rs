@@ -109,6 +109,7 @@ async fn the_document_declares_the_headers() {
     assert_eq!(headers("get", "/v1/watch"), "Prefer Last-Event-ID");
     assert_eq!(headers("put", "/v1/keys/{key}"), "Idempotency-Key If-Match If-None-Match");
     assert_eq!(headers("get", "/v1/status"), "");
+    assert_eq!(headers("post", "/v1/questions/{address}"), "", "`timeout_ms` is its only limit");
     let text = node.client().await.ask(Request::new(Method::GET, "/v1/openapi.json")).await;
     let text = text.unwrap();
     assert!(["\"Link\"", "\"ETag\"", "\"Retry-After\""].iter().all(|name| text.contains(name)));

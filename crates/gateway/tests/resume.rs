@@ -97,9 +97,11 @@ async fn a_watch_goes_on_with_what_has_changed_or_reports_a_gap() {
         let (words, id) = read(open(&node, &amid_existing).await, 2).await;
         assert_eq!(words, r#"k1=null k2="a""#);
         node.mesh.set_many([("k3", "a"), ("other", "a"), ("k4", "a")], None).await.unwrap();
-        let (words, id) = read(open(&node, &id).await, 1).await;
-        assert_eq!(words, r#"k3="a""#);
-        assert_eq!(read(open(&node, &id).await, 1).await.0, r#"k4="a""#);
+        let (first, id) = read(open(&node, &id).await, 1).await;
+        let mut both = [first, read(open(&node, &id).await, 1).await.0];
+        // The changes of one frame come in any order.
+        both.sort();
+        assert_eq!(both, [r#"k3="a""#, r#"k4="a""#]);
 
         let restarted = Node::start().await;
         let events = open(&restarted, &id).await;

@@ -105,7 +105,7 @@ impl Headers {
         let key = json!({ "type": "string", "maxLength": MAX_KEY, "pattern": "^[!-~]+$" });
         let wait = json!({ "type": "string", "examples": ["wait=2"] });
         let all = [
-            (route.waits, "Prefer", PREFER, wait),
+            (route.waits && !route.has_own_timeout, "Prefer", PREFER, wait),
             (route.resumes, "Last-Event-ID", LAST_EVENT_ID, text()),
             (
                 route.counts_once,

@@ -18,6 +18,7 @@ pub struct Route {
     pub(crate) has_scope: bool,
     pub(crate) has_agent: bool,
     pub(crate) waits: bool,
+    pub(crate) has_own_timeout: bool,
     pub(crate) counts_once: bool,
     pub(crate) stores_key: bool,
     pub(crate) is_conditional: bool,
@@ -39,6 +40,7 @@ impl Route {
             has_scope: false,
             has_agent: false,
             waits: false,
+            has_own_timeout: false,
             counts_once: false,
             stores_key: false,
             is_conditional: false,
@@ -94,6 +96,12 @@ impl Route {
     pub(crate) const fn waits(mut self) -> Self {
         self.waits = true;
         self
+    }
+
+    /// The operation waits for as long as its parameter `timeout_ms` says, whatever its headers.
+    pub(crate) const fn waits_until_timeout(mut self) -> Self {
+        self.has_own_timeout = true;
+        self.waits()
     }
 
     /// Under an `Idempotency-Key`, a repetition has no second effect. The handler has to make its

@@ -84,7 +84,7 @@ fn describe(entry: &Entry, nodes: usize, schemas: &mut SchemaGenerator) -> Value
     let mut described = (entry.describe_request)();
     described["operationId"] = route.id.into();
     described["summary"] = route.summary.into();
-    if route.waits {
+    if route.waits && !route.has_own_timeout {
         described["description"] = WAITS.into();
     } else if route.is_socket_only {
         described["description"] = "Only on the socket. On loopback, the status is 403.".into();

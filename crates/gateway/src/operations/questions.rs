@@ -16,7 +16,7 @@ const USUAL_TIMEOUT_MS: u64 = 30_000;
 operation! {
     /// Asks a node, an agent or `agent@node` the question in the body, and waits for the answer.
     Ask {
-        route: post("/v1/questions/{address}").by_agent().waits(),
+        route: post("/v1/questions/{address}").by_agent().waits_until_timeout(),
         path: { address: String = address_schema() },
         query: {
             /// How long to wait for the answer (default 30 s, at most seven days).
