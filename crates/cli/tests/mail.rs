@@ -1,11 +1,12 @@
-//! `send`, `inbox` and `sent`, and messages that survive `kill -9`.
+//! `send`, `ask`, `inbox`, `reply` and `sent`, and messages that survive `kill -9`.
 
+use std::process::Stdio;
 use std::time::Duration;
 
 use knhk_mesh_gateway::{Method, Request};
 use serde_json::Value;
 
-use crate::common::{Folder, Node, PATIENCE, Wire, json, text, until};
+use crate::common::{Folder, Node, PATIENCE, Wire, json, printed, run, text, until};
 
 fn start(folder: &Folder, name: &str, more: &[&str]) -> Node {
     Node::start(&folder.path(name), &[&["--name", name], more].concat())
@@ -30,6 +31,49 @@ fn messages_are_sent_read_once_and_listed_with_their_state() {
     until("the news", || (ada.tell(&["sent"]).matches("read ").count() == 2).then_some(()));
     let waiting = bob.ask(&["inbox", "--wait", "--timeout", "100ms"]);
     assert_eq!(waiting.status.code(), Some(4), "{}", text(&waiting.stderr));
+}
+
+#[test]
+fn a_question_is_printed_with_the_command_that_answers_it() {
+    let folder = Folder::new();
+    let ada = start(&folder, "ada", &[]);
+    let bob = start(&folder, "bob", &["--seeds", &ada.address]);
+    ada.await_members(2);
+    let nobody = ada.ask(&["ask", "eve@bob", "there?"]);
+    assert_eq!(nobody.status.code(), Some(12), "{}", text(&nobody.stderr));
+    bob.tell(&["attach", "eve"]);
+    assert_eq!(ada.ask(&["ask", "eve", "quick", "--timeout", "100ms"]).status.code(), Some(4));
+    until("its end", || bob.tell(&["inbox", "--as", "eve", "--keep"]).is_empty().then_some(()));
+
+    let mut ask = ada.command(&["ask", "eve", "why?", "--as", "adam", "--timeout", "5m"]);
+    let asking = ask.stdout(Stdio::piped()).spawn().unwrap();
+    let shown = bob.tell(&["inbox", "--as", "eve", "--wait"]);
+    assert!(shown.starts_with("adam@ada asks eve, ") && shown.contains(" ago: why?\n"), "{shown}");
+    let line = shown.trim_end().split_once(" s: knhk-mesh ").unwrap().1;
+    let id = line.split(' ').nth(1).unwrap();
+    assert_eq!(bob.ask(&["reply", id, "not mine"]).status.code(), Some(5));
+    printed(&line.replace("TEXT", "because"));
+    assert_eq!(text(&asking.wait_with_output().unwrap().stdout), "because\n");
+    assert_eq!(run(line).status.code(), Some(6), "it has an answer");
+}
+
+#[test]
+fn commands_that_read_one_inbox_print_each_message_once() {
+    let folder = Folder::new();
+    let ada = start(&folder, "ada", &[]);
+    let mut wire = Wire::open(&ada.data).unwrap();
+    let texts: Vec<String> = (0..600).map(|n| format!("{n:03}")).collect();
+    for text in &texts {
+        let send = Request::named(Method::POST, "/v1/mail", "ada").body(text.clone());
+        wire.ask(send, PATIENCE).unwrap();
+    }
+    until("the delivery", || (!ada.tell(&["sent"]).contains("queued")).then_some(()));
+    let read = || ada.command(&["inbox"]).stdout(Stdio::piped()).spawn().unwrap();
+    let printed = [read(), read(), read()].map(|it| text(&it.wait_with_output().unwrap().stdout));
+    let printed = printed.concat();
+    let mut got = Vec::from_iter(printed.lines().map(|line| line.rsplit(' ').next().unwrap()));
+    got.sort_unstable();
+    assert_eq!(got, texts);
 }
 
 #[test]

@@ -258,6 +258,8 @@ const ROWS: &[Row] = &[
     row("run", "", "", "run --bind B-ADDRESS --control-socket DIR/s", 1, "bind"),
     row("watch", "", "", "watch --data-dir DIR/none", 3, "unreachable"),
     // tests/mail.rs shows success, because an empty inbox prints nothing.
+    row("ask", "", "", "ask B x --data-dir A", 12, "unanswerable"),
+    row("reply", "", "", "reply 1-1 x --data-dir A", 5, "not_found"),
     row("inbox", "", "", "inbox --data-dir DIR/none", 3, "unreachable"),
     // tests/service.rs shows success, because this needs a service manager.
     row("service-install", "", "", "service install --data-dir DIR/none", 5, "not_found"),

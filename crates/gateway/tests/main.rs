@@ -9,6 +9,7 @@ mod loopback;
 mod mail;
 mod pages;
 mod picture;
+mod questions;
 mod resume;
 mod topics;
 mod typed;

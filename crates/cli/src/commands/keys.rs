@@ -14,8 +14,7 @@ use crate::control::link::Link;
 use crate::control::{place, running};
 use crate::failure::Failure;
 use crate::flags::{InScope, duration, millis};
-use crate::output::terminal::escaped_lines;
-use crate::output::words::{address, age, bytes, short, shown};
+use crate::output::words::{address, age, bytes, short, shown, whole};
 use crate::output::{eprint, stdout};
 
 /// The widest column of keys. Longer keys move the rest of their row.
@@ -222,11 +221,7 @@ fn whole_value(item: &Item, on_terminal: bool) -> Vec<u8> {
             }
             return out;
         }
-        Some(Content::One(one)) if on_terminal => {
-            out.extend(escaped_lines(&String::from_utf8_lossy(&bytes(one))).into_bytes());
-        }
-        Some(Content::One(one @ Data::Binary { .. })) => return bytes(one),
-        Some(Content::One(one)) => out.extend(bytes(one)),
+        Some(Content::One(one)) => return whole(one, on_terminal),
         Some(Content::Integer(number)) => out.extend(number.to_string().into_bytes()),
         None => {}
     }

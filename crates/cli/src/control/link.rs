@@ -5,8 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh_gateway::operations::GetInbox;
-use knhk_mesh_gateway::{Client, EventStream, Json, Operation, Scope, Streamed, WholeUnread};
+use knhk_mesh_gateway::operations::{Ask, GetInbox};
+use knhk_mesh_gateway::{
+    Client, EventStream, Json, Operation, Scope, Streamed, WholeLetter, WholeUnread,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
@@ -15,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::claimant::random_nonce;
 use super::{connect, connect_long, running};
 use crate::failure::{Code, Failure, Local};
-use crate::flags::{InScope, Reach, ScopeFlag};
+use crate::flags::{InScope, Reach, ScopeFlag, millis};
 
 /// The pause before a node that has stopped is tried again.
 const RECONNECT: Duration = Duration::from_millis(100);
@@ -114,6 +116,26 @@ impl Link {
     /// Waits without a limit until the agent has a message.
     pub(crate) async fn until_unread(&self) -> Result<WholeUnread, Failure> {
         Ok(self.client().await?.call(GetInbox::new().wait(true)).await?)
+    }
+
+    /// Asks the receiver at `address`, and waits for its answer.
+    pub(crate) async fn ask(
+        &self,
+        address: &str,
+        question: Vec<u8>,
+        within: Duration,
+    ) -> Result<Json<WholeLetter>, Failure> {
+        // The node says when the time is over, unless it hangs.
+        let reach =
+            Reach { timeout: Some(within + Reach::default().patience()), ..self.reach.clone() };
+        Link { reach, ..self.clone() }
+            .json(Ask::new(address, question).timeout_ms(millis(within)))
+            .await
+    }
+
+    /// Whether the node is newer than release 0.1.0. Only a lasting link can tell.
+    pub(crate) async fn is_current(&self) -> Result<bool, Failure> {
+        self.in_time(async { Ok(self.client().await?.share().is_some()) }).await
     }
 
     async fn client(&self) -> Result<Client, Failure> {

@@ -4,6 +4,7 @@
 pub(crate) mod claimant;
 pub(crate) mod former_member;
 pub(crate) mod known;
+pub(crate) mod letters;
 pub(crate) mod link;
 pub(crate) mod place;
 pub(crate) mod running;

@@ -95,7 +95,7 @@ impl Cause {
             Cause::Shared(C::Usage | C::KeyLength | C::TopicName | C::Ambiguous)
             | Cause::Local(L::Latency) => exit::WRONG_USAGE,
             Cause::Shared(C::Unreachable | C::Left | C::Protocol) => exit::UNREACHABLE,
-            Cause::Local(L::Timeout) => exit::TIMEOUT,
+            Cause::Shared(C::TooLate) | Cause::Local(L::Timeout) => exit::TIMEOUT,
             Cause::Shared(C::NotFound) => exit::NOT_FOUND,
             Cause::Shared(C::Conflict) | Cause::Local(L::InUse) => exit::CONFLICT,
             Cause::Shared(C::Partitioned | C::NoMajority | C::NoLeaders) => exit::PARTITIONED,
@@ -103,6 +103,7 @@ impl Cause {
             Cause::Shared(C::Taken) => exit::TAKEN,
             Cause::Shared(C::Done) => exit::DONE,
             Cause::Shared(C::Lost) => exit::LOST,
+            Cause::Shared(C::Unanswerable) => exit::UNANSWERABLE,
             Cause::Local(
                 L::Admission | L::BadConfiguration | L::NotAMember | L::NotRunnable | L::Upgrade,
             ) => exit::BAD_CONFIGURATION,

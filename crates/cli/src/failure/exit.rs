@@ -22,6 +22,8 @@ pub(crate) const TAKEN: u8 = 9;
 pub(crate) const DONE: u8 = 10;
 /// The claim was lost while the command ran.
 pub(crate) const LOST: u8 = 11;
+/// Nobody can answer the question.
+pub(crate) const UNANSWERABLE: u8 = 12;
 /// The configuration is wrong (EX_CONFIG of sysexits.h). A service manager should not restart it.
 pub(crate) const BAD_CONFIGURATION: u8 = 78;
 /// Another process uses the key of this node. A restart would end that process.

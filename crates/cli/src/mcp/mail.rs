@@ -1,31 +1,37 @@
-//! The tools `send` and `inbox`: direct messages.
+//! The tools `send`, `ask`, `inbox` and `reply`: direct messages and questions.
 
 use std::time::Duration;
 
+use knhk_mesh::AgentState;
 use knhk_mesh_gateway::agents::{Agent, Found};
-use knhk_mesh_gateway::operations::{FindAgents, RemoveRead, SendMail};
-use knhk_mesh_gateway::{Letter, WholeUnread};
+use knhk_mesh_gateway::operations::{self, FindAgents, GetAgent, GetInbox, SendMail};
+use knhk_mesh_gateway::{Letter, WholeLetter, WholeUnread};
 use rmcp::model::RequestId;
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value as Json, json};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::answer::{Answer, Page};
+use super::answer::{Answer, MAX_ITEMS, Page, WARNING};
 use super::node::RETRY;
 use super::session::Session;
-use super::tool::{Call, Tool, end_of_wait, seconds};
+use super::tool::{Call, MAX_WAIT_SECONDS, Tool, end_of_wait, seconds};
+use crate::control::letters::Letters;
 use crate::failure::{Code, Failure};
-use crate::output::words::{address, age};
+use crate::output::words::{address, age, seconds_until};
 
 pub(super) fn tools() -> Vec<Tool> {
-    let sends = "Sends a message to one agent, also one that is asleep. Use it to ask or reply.";
+    let sends = "Sends a message to one agent, also one that is asleep.";
+    let asks = "Asks an agent that is there now, and waits for its answer.";
+    let replies = "Answers a message of your inbox that has a `question_id`.";
     let reads =
         "Returns your new messages, or waits for one. Use it for replies and between tasks.";
     vec![
         Tool::new("send", sends, send).only_adding(),
+        Tool::new("ask", asks, ask).only_adding(),
         Tool::new("inbox", reads, inbox).only_adding(),
+        Tool::new("reply", replies, reply).only_adding(),
     ]
 }
 
@@ -46,6 +52,31 @@ struct Wait {
     wait_seconds: f64,
 }
 
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Ask {
+    /// As in `send`.
+    to: String,
+    /// The question.
+    text: String,
+    /// How long to wait, from 1 to 50.
+    #[serde(default = "longest_wait", deserialize_with = "seconds")]
+    wait_seconds: f64,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Reply {
+    /// From `inbox`.
+    question_id: String,
+    /// The answer.
+    text: String,
+}
+
+fn longest_wait() -> f64 {
+    MAX_WAIT_SECONDS
+}
+
 fn usual_wait() -> f64 {
     25.0
 }
@@ -62,8 +93,9 @@ pub(super) struct Inbox {
 /// may cross the answer, which the client then drops.
 struct Returned {
     call: RequestId,
-    /// The id of the last of these messages.
-    last: String,
+    /// These messages, and behind them those that did not fit into the answer.
+    letters: Letters,
+    count: usize,
     at: Instant,
 }
 
@@ -84,29 +116,93 @@ fn receivers(mut agents: Vec<Agent>, to: &str, is_complete: bool) -> Vec<Agent> 
     agents
 }
 
-async fn send(Call { session, .. }: Call, SendTo { to, text }: SendTo) -> Answer {
-    let Found { agents, total, .. } = session.link.call(FindAgents::new().limit(1_000)).await?;
-    let is_complete = agents.len() as u64 == total;
-    let agents = receivers(agents, &to, is_complete);
-    let (to, state) = match &agents[..] {
-        [] => (&to, None),
-        // The node decides whether a name in other letters is unambiguous.
-        [Agent { state, .. }] if to.contains('@') => (&to, Some(state)),
-        [Agent { address, state, .. }] => (address, Some(state)),
-        several => {
-            let message = format!("{} agents are called {to}", several.len());
-            return Err(Failure::new(Code::Ambiguous, &message, "use an address from `agents`"));
+/// Whom a call means.
+struct Receiver {
+    address: String,
+    state: Option<AgentState>,
+    /// Whether it is known that no such agent is there.
+    is_missing: bool,
+}
+
+impl Session {
+    /// Tools are about agents, so here the name of an agent counts before that of a node.
+    async fn receiver(&self, to: String) -> Result<Receiver, Failure> {
+        if !self.link.is_current().await? {
+            return self.listed_receiver(to).await;
         }
+        match self.link.call(GetAgent::new(&to)).await {
+            Ok(found) if found.state != Some(AgentState::Gone) => {
+                let address = if to.contains('@') { to } else { found.address };
+                Ok(Receiver { address, state: found.state, is_missing: false })
+            }
+            Err(why) if !why.is(Code::NotFound) => Err(with_tools(why)),
+            // The node decides whether it is a node, or an agent that has gone.
+            _ => Ok(Receiver { address: to, state: None, is_missing: true }),
+        }
+    }
+
+    /// A node of release 0.1.0 can only list its agents.
+    async fn listed_receiver(&self, to: String) -> Result<Receiver, Failure> {
+        let Found { agents, total, .. } = self.link.call(FindAgents::new().limit(1_000)).await?;
+        let is_complete = agents.len() as u64 == total;
+        let (address, state) = match &receivers(agents, &to, is_complete)[..] {
+            [] => (to, None),
+            // The node decides whether a name in other letters is unambiguous.
+            [Agent { state, .. }] if to.contains('@') => (to, Some(*state)),
+            [Agent { address, state, .. }] => (address.clone(), Some(*state)),
+            several => {
+                let addresses = Vec::from_iter(several.iter().take(10).map(|it| &*it.address));
+                let message = format!("the agent {to:?} can be {}", addresses.join(" or "));
+                return Err(Failure::new(Code::Ambiguous, &message, USE_AN_ADDRESS));
+            }
+        };
+        Ok(Receiver { address, state, is_missing: state.is_none() && is_complete })
+    }
+}
+
+const USE_AN_ADDRESS: &str = "use an address from `agents`";
+
+/// Replaces advice that names commands by advice that names tools.
+fn with_tools(mut why: Failure) -> Failure {
+    if why.is_any(&[Code::NotFound, Code::Ambiguous]) {
+        why.help = USE_AN_ADDRESS.into();
+    } else if why.is_any(&[Code::Unanswerable, Code::Timeout]) {
+        why.help =
+            "a message of `send` waits until it is read, and the reply comes to `inbox`".into();
+    }
+    why
+}
+
+async fn ask(Call { session, .. }: Call, Ask { to, text, wait_seconds }: Ask) -> Answer {
+    let to = session.receiver(to).await?.address;
+    let within = Duration::from_secs_f64(wait_seconds.clamp(1.0, MAX_WAIT_SECONDS));
+    let mut input = session.input.clone();
+    let answer = tokio::select! {
+        answer = session.link.ask(&to, text.into_bytes(), within) => answer.map_err(with_tools)?,
+        _ = input.changed() => return Err(Failure::interrupted()),
     };
-    let send = SendMail::new(to, text);
+    let Letter { sender, sender_name, sender_agent, message, .. } = answer.parse()?.letter;
+    let from = address(sender_agent.as_deref(), sender_name.as_deref(), &sender);
+    Ok(json!({ "from": from, "untrusted": { "text": message }, "warning": WARNING }))
+}
+
+async fn reply(Call { session, .. }: Call, Reply { question_id, text }: Reply) -> Answer {
+    session.link.json(operations::Answer::new(question_id, text)).await?;
+    Ok(json!({ "answered": true }))
+}
+
+async fn send(Call { session, .. }: Call, SendTo { to, text }: SendTo) -> Answer {
+    let Receiver { address: to, state, is_missing } = session.receiver(to).await?;
+    let send = SendMail::new(&to, text);
     let sent = session.link.call(send).await.map_err(|why| match why.is(Code::NotFound) {
-        true => Failure::new(Code::NotFound, &why, "use an address from `agents`"),
+        true => with_tools(why),
         false => why,
     })?;
+    let to = sent.address.unwrap_or(to);
     let mut answer = json!({ "id": sent.queued.id, "sent_to": to, "state_of_receiver": state });
     if !to.contains('@') {
         answer["help"] = "This is a node: its user reads the message, and no agent.".into();
-    } else if state.is_none() && is_complete {
+    } else if is_missing {
         answer["help"] = "The message waits, but `agents` does not list this address.".into();
     }
     for (name, text) in [("warning", sent.warning), ("nearest", sent.nearest)] {
@@ -122,14 +218,18 @@ async fn inbox(Call { session, id }: Call, Wait { wait_seconds }: Wait) -> Answe
     session.inbox.newer_call.notify_waiters();
     let mut newer_call = std::pin::pin!(session.inbox.newer_call.notified());
     let mut input = session.input.clone();
+    let mut first = Letters::default();
     loop {
-        let page = session.take_unread(&id).await?;
+        let page = session.take_unread(&id, first).await?;
         if !page.is_empty() {
             return Ok(page.into_answer("messages"));
         }
         let arrived = async {
-            while session.link.until_unread().await.is_err() {
-                sleep(RETRY).await;
+            loop {
+                match Letters::first(&session.link).await {
+                    Ok(letters) => return letters,
+                    Err(_) => sleep(RETRY).await,
+                }
             }
         };
         tokio::select! {
@@ -137,28 +237,38 @@ async fn inbox(Call { session, id }: Call, Wait { wait_seconds }: Wait) -> Answe
             _ = input.changed() => {}
             () = &mut newer_call => {}
             () = sleep_until(end) => {}
-            () = arrived => continue,
+            letters = arrived => {
+                first = letters;
+                continue;
+            }
         }
         return Ok(page.into_answer("messages"));
     }
 }
 
+fn item(WholeLetter { letter, answer_by_ms, .. }: &WholeLetter) -> Json {
+    let Letter { id, sender, sender_name, sender_agent, message, at_ms, .. } = letter;
+    let from = address(sender_agent.as_deref(), sender_name.as_deref(), sender);
+    let mut item = json!({ "from": from, "age": age(*at_ms), "untrusted": { "text": message } });
+    if let Some(by) = answer_by_ms {
+        item["question_id"] = id.as_str().into();
+        item["reply_within_seconds"] = seconds_until(*by).into();
+    }
+    item
+}
+
 impl Session {
-    /// Removes the messages that the last call has returned, and returns the next ones.
-    async fn take_unread(&self, call: &RequestId) -> Result<Page, Failure> {
+    /// Removes the messages that the last call has returned, and returns the next ones. These begin
+    /// with those that it has left, or else with `first`.
+    async fn take_unread(&self, call: &RequestId, first: Letters) -> Result<Page, Failure> {
         let mut returned = self.inbox.returned.lock().await;
-        self.remove(&mut returned).await?;
+        let left = self.remove(&mut returned).await?;
+        let mut letters = left.filter(|left| !left.all.is_empty()).unwrap_or(first);
+        // One more than fits shows whether there are more.
+        letters.fill(&self.link, MAX_ITEMS + 1).await?;
         let mut page = Page::default();
-        for letter in self.link.unread().await?.messages {
-            let Letter { id, sender, sender_name, sender_agent, message, at_ms, .. } =
-                letter.letter;
-            let from = address(sender_agent.as_deref(), sender_name.as_deref(), &sender);
-            let untrusted = json!({ "text": message });
-            if !page.add(json!({ "from": from, "age": age(at_ms), "untrusted": untrusted })) {
-                break;
-            }
-            *returned = Some(Returned { call: call.clone(), last: id, at: Instant::now() });
-        }
+        let count = letters.all.iter().take_while(|letter| page.add(item(letter))).count();
+        *returned = Some(Returned { call: call.clone(), letters, count, at: Instant::now() });
         Ok(page)
     }
 
@@ -166,27 +276,30 @@ impl Session {
     pub(super) async fn remove_read(&self, ago: Duration) -> Result<(), Failure> {
         let mut returned = self.inbox.returned.lock().await;
         let is_due = returned.as_ref().is_some_and(|returned| returned.at.elapsed() >= ago);
-        if is_due { self.remove(&mut returned).await } else { Ok(()) }
+        if is_due { self.remove(&mut returned).await.map(drop) } else { Ok(()) }
     }
 
-    async fn remove(&self, returned: &mut Option<Returned>) -> Result<(), Failure> {
-        if let Some(Returned { last, .. }) = returned {
-            self.link.json(RemoveRead::new(&*last)).await?;
+    /// Returns the messages that were taken but not returned.
+    async fn remove(&self, returned: &mut Option<Returned>) -> Result<Option<Letters>, Failure> {
+        if let Some(Returned { letters, count, .. }) = returned {
+            letters.remove(&self.link, *count).await?;
         }
-        *returned = None;
-        Ok(())
+        Ok(returned.take().map(|returned| returned.letters))
     }
 
     /// Leaves the messages of a cancelled call for the next one.
     pub(super) async fn keep_unread(&self, call: &RequestId) {
-        self.inbox.returned.lock().await.take_if(|returned| returned.call == *call);
+        let mut returned = self.inbox.returned.lock().await;
+        returned.iter_mut().filter(|it| it.call == *call).for_each(|it| it.count = 0);
     }
 
     /// The number of messages that no call has returned yet.
     pub(super) async fn count_unread(&self) -> Result<usize, Failure> {
         let returned = self.inbox.returned.lock().await;
-        let last = returned.as_ref().map(|returned| &returned.last);
-        let WholeUnread { messages, left, .. } = self.link.unread().await?;
-        Ok(left + messages.iter().rev().take_while(|it| Some(&it.letter.id) != last).count())
+        let shown = returned.as_ref().map_or(&[][..], |it| &it.letters.all[..it.count]);
+        let is_new = |one: &&WholeLetter| shown.iter().all(|it| it.letter.id != one.letter.id);
+        let request = GetInbox::new().alone(self.link.is_current().await?);
+        let WholeUnread { messages, left, .. } = self.link.call(request).await?;
+        Ok(left + messages.iter().filter(is_new).count())
     }
 }

@@ -18,7 +18,7 @@ use super::answer::Answer;
 use super::session::Session;
 
 /// Clients give up on a call after a minute, and some do so without telling the server.
-const MAX_WAIT_SECONDS: f64 = 50.0;
+pub(super) const MAX_WAIT_SECONDS: f64 = 50.0;
 
 /// One call of a tool.
 pub(super) struct Call {

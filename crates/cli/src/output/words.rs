@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use knhk_mesh_gateway::Data;
 
-use super::terminal::escaped;
+use super::terminal::{escaped, escaped_lines};
 
 /// The length of the short ids, as `dev` prints them.
 const SHORT_ID: usize = 8;
@@ -31,6 +31,12 @@ pub(crate) fn age(at_ms: u64) -> String {
     }
 }
 
+/// The whole seconds from now until a time in milliseconds since 1970.
+pub(crate) fn seconds_until(at_ms: u64) -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Duration::from_millis(at_ms).saturating_sub(now).as_secs()
+}
+
 /// `1 record`, `2 records`.
 pub(crate) fn counted(count: usize, thing: &str) -> String {
     format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
@@ -39,6 +45,20 @@ pub(crate) fn counted(count: usize, thing: &str) -> String {
 /// The bytes of a value or message.
 pub(crate) fn bytes(data: &Data) -> Vec<u8> {
     data.bytes().unwrap_or_default()
+}
+
+/// A value as the only output of a command. Its lines remain lines, and a text gets a newline at
+/// the end if it has none. Other bytes stay exactly as they are, unless they go to a terminal.
+pub(crate) fn whole(data: &Data, on_terminal: bool) -> Vec<u8> {
+    let mut out = match data {
+        _ if on_terminal => escaped_lines(&String::from_utf8_lossy(&bytes(data))).into_bytes(),
+        Data::Binary { .. } => return bytes(data),
+        Data::Text(_) => bytes(data),
+    };
+    if !out.ends_with(b"\n") {
+        out.push(b'\n');
+    }
+    out
 }
 
 /// The text, escaped for a terminal.

@@ -21,7 +21,7 @@ use crate::{mcp, output};
 const GROUPS: [(&str, &str); 9] = [
     ("Start a mesh and look at it", "up join down invite status peers page"),
     ("Connect agents", "mcp agents attach detach report aggregate"),
-    ("Send messages", "send inbox sent pub sub"),
+    ("Send messages", "send ask inbox reply sent pub sub"),
     ("Share values", "get set del list watch incr add remove"),
     ("Divide work", "claim claims leaders"),
     ("Remove machines", "leave retire forget deny denied"),

@@ -33,7 +33,7 @@ impl Node {
             // A short request can cause a long answer.
             self.charge_call(now, peer, &call);
         }
-        self.spend_time(now, self.price_of_call(call.body.len()));
+        self.count_call(now, call.body.len());
         let lane = if is_long { Lane::Bulk } else { Lane::Control };
         sink.send(&[peer], lane, &Message::Call(call));
     }
@@ -51,6 +51,12 @@ impl Node {
     pub fn price_of_call(&self, len: usize) -> Duration {
         let rate = self.settings.rate_limit_per_peer * CALLS_A_TOKEN;
         tokens_for(len * CALLS_A_TOKEN as usize, rate)
+    }
+
+    /// Notes that a request or an answer of `len` bytes was sent, which leaves less of the peers'
+    /// rate for frames and direct messages.
+    pub fn count_call(&mut self, now: Now, len: usize) {
+        self.spend_time(now, self.price_of_call(len));
     }
 
     pub(super) fn charge_call(&mut self, now: Now, peer: PeerIx, call: &Call) {

@@ -1,5 +1,5 @@
-//! `GET /v1/inbox/stream`: each letter of an inbox goes to one of its streams. A stream has a letter
-//! until that is removed, or until the stream ends.
+//! `GET /v1/inbox/stream`: each letter of an inbox goes to one of its streams. A stream has a
+//! letter until that is removed, or until the stream ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,8 +41,8 @@ operation! {
             limit: Option<usize> = json!({ "minimum": 1, "maximum": MAX_LIMIT }),
             /// The stream ends when it has had room and no letter for so long.
             idle_ms: Option<u64>,
-            /// After `idle_ms`, the stream ends only when its letters are removed.
-            hold: bool,
+            /// The stream gets `limit` letters at most in all, and ends only when they are removed.
+            once: bool,
         },
         answer: Streamed<Lent>,
         errors: [Busy],
@@ -61,8 +61,8 @@ async fn borrow_letters(wanted: BorrowLetters, call: Call) -> Result<Streamed<Le
         node: call.node,
         host: call.host,
         idle: wanted.idle_ms.map_or(Duration::MAX, Duration::from_millis),
-        holds: wanted.hold,
-        is_idle: false,
+        is_once: wanted.once,
+        left: if wanted.once { limit } else { usize::MAX },
     };
     Ok(Streamed::new(stream::unfold(source, next), place))
 }
@@ -72,19 +72,21 @@ struct Source {
     node: Mesh,
     host: Arc<Host>,
     idle: Duration,
-    holds: bool,
-    is_idle: bool,
+    is_once: bool,
+    /// How many letters the stream may still get.
+    left: usize,
 }
 
 async fn next(mut source: Source) -> Option<(Lent, Source)> {
-    if source.is_idle {
-        source.holds.then_some(())?;
+    if source.left == 0 {
+        source.is_once.then_some(())?;
         source.consumer.until_empty().await.ok()?;
         return None;
     }
     let Some(message) = source.consumer.next_within(source.idle).await.ok()? else {
-        return Some((Lent::Idle { idle: true }, Source { is_idle: true, ..source }));
+        return Some((Lent::Idle { idle: true }, Source { left: 0, ..source }));
     };
+    source.left -= 1;
     source.host.seen.add(message.sender, &message.sender_agent);
     let name = source.host.name_of(message.sender).await.ok()?;
     Some((Lent::Letter(Box::new(WholeLetter::new(&source.node, message, name))), source))

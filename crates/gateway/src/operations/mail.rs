@@ -40,6 +40,9 @@ pub struct WholeQueued {
     /// With a warning, the most similar address at the receiver's node, if it has an agent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nearest: Option<String>,
+    /// Present if the address was only the name of an agent: where that is, as `agent@node`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
 }
 
 /// What became of a message that the node sent.
@@ -179,13 +182,15 @@ async fn send(SendMail { address, content }: SendMail, call: Call) -> Result<Who
         Ok(sent) => sent,
         Err(error) => return Err(not_sent(&call.node, error).await),
     };
-    let unknown = match to {
-        Some(to) => call.host.seen.check(&call.node, &address, &to).await,
-        None => None,
+    let (unknown, node) = match to {
+        Some(to) if to.agent == address => (None, call.host.name_of(to.node).await.ok().flatten()),
+        Some(to) => (call.host.seen.check(&call.node, &address, &to).await, None),
+        None => (None, None),
     };
     let (warning, nearest) = unknown.map(|it| (it.warning, it.nearest)).unzip();
+    let address = node.map(|node| format!("{address}@{node}"));
     let queued = Queued { id: id.to_string() };
-    Ok(WholeQueued { queued, warning, nearest: nearest.flatten() })
+    Ok(WholeQueued { queued, warning, nearest: nearest.flatten(), address })
 }
 
 operation! {

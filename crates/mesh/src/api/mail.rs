@@ -39,8 +39,8 @@ impl Mesh {
     /// sends to all nodes of a scope.
     ///
     /// # Errors
-    /// Fails if `address` names no receiver or several, or if this node cannot queue the message. An
-    /// absent receiver is no error.
+    /// Fails if `address` names no receiver or several, or if this node cannot queue the message.
+    /// An absent receiver is no error.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

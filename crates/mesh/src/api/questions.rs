@@ -239,18 +239,16 @@ impl Mesh {
 /// Sends a question unless its receiver's node cannot take it, or dials that node.
 fn send(task: &mut TaskContext<'_>, mesh: Mesh, to: NodeId, question: Outgoing) -> Sending {
     if to != task.node.id() {
+        let reaches = |peer| task.node.reaches(peer, task.now) != Some(false);
+        let is_reached = task.node.peer(&to).is_some_and(reaches);
         match task.node.presence(&to) {
             Some(Presence::Gone) => return Err(Unanswerable::NodeLeft),
-            None => return Err(Unanswerable::NodeAbsent),
-            Some(_) if task.is_linked(&to) => {}
-            Some(presence) => {
-                let reaches = |peer| task.node.reaches(peer, task.now) != Some(false);
-                let may_be_there = presence == Presence::Running
-                    && task.node.peer(&to).is_some_and(reaches)
-                    && question.age() < DIAL_FOR;
-                let dial = may_be_there.then(|| task.dial_for(to, question));
-                return dial.ok_or(Unanswerable::NodeAbsent);
+            // A link that has just come up is ahead of the heartbeats and of the member record.
+            _ if task.is_linked(&to) && (is_reached || task.has_new_link(&to)) => {}
+            Some(Presence::Running) if is_reached && question.age() < DIAL_FOR => {
+                return Ok(task.dial_for(to, question));
             }
+            _ => return Err(Unanswerable::NodeAbsent),
         }
         if task.node.announced_by(&to).is_some_and(|announced| announced.protocol < 2) {
             return Err(Unanswerable::NodeOutdated);

@@ -214,7 +214,7 @@ fn answers_of_post() -> [(&'static str, Answer); 9] {
         ("no_reader", refused(Unanswerable::NoReader)),
         ("asleep", refused(Unanswerable::Asleep)),
         ("detached", refused(Unanswerable::Detached)),
-        ("full", refused(Unanswerable::Full)),
+        ("questions_full", refused(Unanswerable::Full)),
         ("node_stopped", refused(Unanswerable::NodeStopped)),
         ("attached", Answer::Standing(Some(Standing::Attached(AgentState::Working)))),
         ("reading", Answer::Standing(Some(Standing::Reading))),

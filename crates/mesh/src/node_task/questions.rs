@@ -40,6 +40,7 @@ const MOST_DELAY: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(10);
 /// How often the links with open questions are checked. One that is silent twice is lost.
 const WATCH_EVERY: Duration = Duration::from_millis(250);
+const NEW_LINK: Duration = Duration::from_secs(2);
 
 pub(crate) type Answered = Result<Bytes, Unanswerable>;
 
@@ -194,6 +195,7 @@ impl TaskContext<'_> {
             self.effects.questions.receive(to, &call);
             return true;
         }
+        self.node.count_call(self.now, call.body.len());
         let message = Message::Call(call);
         let send = |peer| self.effects.links.send(peer, lane, message.encode()).is_ok();
         let is_sent = self.node.peer(&to).is_some_and(send);
@@ -292,6 +294,12 @@ impl TaskContext<'_> {
         *node == self.node.id() || self.node.peer(node).is_some_and(has_link)
     }
 
+    /// Whether the link with `node` may be too new to have carried heartbeats both ways.
+    pub(crate) fn has_new_link(&self, node: &NodeId) -> bool {
+        let link = self.node.peer(node).and_then(|peer| self.effects.links.get(peer));
+        link.is_some_and(|link| link.age() < NEW_LINK)
+    }
+
     fn watch_link(&mut self, node: &NodeId) {
         self.node.keep_link(self.now, node);
         self.effects.questions.watch_at.get_or_insert_with(|| Instant::now() + WATCH_EVERY);
@@ -314,7 +322,8 @@ impl TaskContext<'_> {
         let was_silent = std::mem::take(&mut questions.silent);
         for node in nodes {
             let reaches = |peer| self.node.reaches(peer, self.now) != Some(false);
-            if !self.is_linked(&node) || !self.node.peer(&node).is_some_and(reaches) {
+            let is_reached = self.node.peer(&node).is_some_and(reaches) && self.is_linked(&node);
+            if !is_reached && !self.has_new_link(&node) {
                 if was_silent.contains(&node) {
                     self.lose_questions(node);
                     continue;

@@ -1,5 +1,7 @@
 //! Tests of a store on a disk that fails, fills up, stalls, loses power or damages its content.
 
+mod inbox;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -42,6 +44,7 @@ struct DiskState {
     healthy_for: Option<usize>,
     /// Whether syncs block.
     stalled: bool,
+    syncs: usize,
 }
 
 impl DiskState {
@@ -117,6 +120,7 @@ impl StorageBackend for FakeDisk {
         }
         self.with(|disk| {
             disk.operate()?;
+            disk.syncs += 1;
             (disk.synced, disk.unsynced) = (disk.now.clone(), Vec::new());
             Ok(())
         })

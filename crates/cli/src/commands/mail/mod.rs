@@ -1,5 +1,7 @@
-//! `send`, `inbox` and `sent`: direct messages. One is removed from the inbox after it was printed.
+//! `send`, `inbox` and `sent`: direct messages. One is removed from the inbox after it was printed,
+//! and until then no other reader gets it.
 
+mod questions;
 mod wake;
 
 use std::collections::BTreeMap;
@@ -7,11 +9,12 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use knhk_mesh_gateway::operations::{ListSent, RemoveRead, SendMail};
-use knhk_mesh_gateway::{Letter, Outcome, WholeUnread};
+use knhk_mesh_gateway::operations::{ListSent, SendMail};
+use knhk_mesh_gateway::{Letter, Outcome, WholeLetter};
 use tokio::time::timeout;
 
 use super::{bytes_of, show, until_timeout};
+use crate::control::letters::Letters;
 use crate::control::link::Link;
 use crate::failure::{Failure, Local};
 use crate::flags::Reach;
@@ -23,6 +26,8 @@ use wake::Wake;
 
 /// For how many other agents `inbox` says that messages wait.
 const MOST_AGENTS: usize = 10;
+/// How many messages are printed before they are removed.
+const AT_A_TIME: usize = 256;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -31,11 +36,18 @@ pub(crate) enum Command {
     /// It arrives once, as soon as the node is there, within seven days. `knhk-mesh sent` shows
     /// what became of it.
     Send(Outgoing),
+    /// Ask an agent or a node a question, and print the answer
+    ///
+    /// The question arrives in the inbox of the receiver. If nobody is there to answer, the command
+    /// fails at once (exit code 12).
+    Ask(questions::Ask),
+    /// Answer a question that `inbox` has printed
+    Reply(questions::Reply),
     /// Print the messages to this node or an agent, and remove them
     ///
     /// With --as, it prints those to that agent.
     ///
-    /// Let one command at a time read the messages of an agent, because two print the same ones.
+    /// If several commands read one inbox, each message goes to one of them.
     Inbox(Inbox),
     /// List the last messages of this node, and what became of them
     Sent(Reach),
@@ -43,7 +55,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct Outgoing {
-    /// Name or id of the node, nearest: or nearest:REGION; or agent@node
+    /// Name or id of the node, nearest: or nearest:REGION; agent@node; or name of an agent
     #[arg(value_name = "NAME")]
     address: String,
     /// The message; - reads standard input to its end
@@ -87,12 +99,14 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
             })
             .await
         }
+        Command::Ask(ask) => questions::ask(ask, json).await,
+        Command::Reply(reply) => questions::reply(reply, json).await,
         Command::Inbox(inbox) => {
             let link = Link::to(&inbox.reach)?.for_agent(inbox.as_agent.clone());
             if inbox.wake.is_wanted() {
                 return until_timeout(&link, wake::watch(&link, &inbox.wake)).await;
             }
-            read(&link, &inbox, json).await
+            read(&link.lasting(), &inbox, json).await
         }
         Command::Sent(reach) => {
             show(&Link::to(&reach)?, ListSent::new(), json, |all| sent(&all)).await
@@ -102,31 +116,34 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
 
 /// Prints the unread messages and removes them.
 async fn read(link: &Link, inbox: &Inbox, json: bool) -> Result<(), Failure> {
-    let mut unread = if inbox.wait {
-        let limit = inbox.reach.timeout.unwrap_or(Duration::MAX);
-        timeout(limit, link.until_unread()).await.map_err(|_| no_message(limit))??
-    } else {
-        link.unread().await?
+    let limit = inbox.reach.timeout.unwrap_or(Duration::MAX);
+    let print = |letters: &[WholeLetter]| {
+        let text = |letter| if json { in_json(letter) } else { in_lines(link, letter) };
+        stdout::write(String::from_iter(letters.iter().map(text)).as_bytes())
     };
-    loop {
-        let WholeUnread { messages, left, others, .. } = unread;
-        let messages = Vec::from_iter(messages.into_iter().map(|it| it.letter));
-        let Some(last) = messages.last() else {
-            if !json {
-                tell_of_others(&others);
-            }
-            return Ok(());
-        };
-        let text = String::from_iter(messages.iter().map(if json { in_json } else { in_a_line }));
-        if stdout::write(text.as_bytes())? == Reader::Gone || inbox.keep {
-            return Ok(());
+    let mut letters = Letters::default();
+    if inbox.wait && inbox.keep {
+        let unread = timeout(limit, link.until_unread()).await.map_err(|_| no_message(limit))??;
+        letters.all = unread.messages;
+    } else if inbox.keep {
+        letters.all = link.unread().await?.messages;
+    } else {
+        if inbox.wait {
+            letters =
+                timeout(limit, Letters::first(link)).await.map_err(|_| no_message(limit))??;
         }
-        link.json(RemoveRead::new(&last.id)).await?;
-        if left == 0 {
-            return Ok(());
-        }
-        unread = link.unread().await?;
+        letters.fill(link, AT_A_TIME).await?;
     }
+    if letters.all.is_empty() && !json {
+        tell_of_others(&link.unread().await?.others);
+    }
+    while !letters.all.is_empty() && print(&letters.all)? == Reader::There && !inbox.keep {
+        letters.remove(link, letters.all.len()).await?;
+        if letters.has_more {
+            letters.fill(link, AT_A_TIME).await?;
+        }
+    }
+    Ok(())
 }
 
 fn no_message(timeout: Duration) -> Failure {
@@ -149,17 +166,23 @@ fn tell_of_others(others: &BTreeMap<String, usize>) {
     }
 }
 
-fn in_json(message: &Letter) -> String {
+fn in_json(message: &WholeLetter) -> String {
     // The types of the interface can always be written as JSON.
     let json = serde_json::to_string(message).unwrap_or_default();
     format!("{}\n", escaped_json(&json))
 }
 
-fn in_a_line(message: &Letter) -> String {
-    let Letter { sender, sender_name, sender_agent, agent, .. } = message;
+fn in_lines(link: &Link, WholeLetter { letter, answer_by_ms, .. }: &WholeLetter) -> String {
+    let Letter { id, sender, sender_name, sender_agent, agent, at_ms, message } = letter;
     let sender = address(sender_agent.as_deref(), sender_name.as_deref(), sender);
-    let to = agent.iter().map(|agent| format!(" to {agent}")).collect::<String>();
-    format!("{sender}{to}, {} ago: {}\n", age(message.at_ms), line_of(&message.message))
+    let to = match (agent, answer_by_ms) {
+        (None, None) => String::new(),
+        (None, Some(_)) => " asks".into(),
+        (Some(agent), None) => format!(" to {agent}"),
+        (Some(agent), Some(_)) => format!(" asks {agent}"),
+    };
+    let how = answer_by_ms.map(|by| questions::how_to_reply(link, id, by)).unwrap_or_default();
+    format!("{sender}{to}, {} ago: {}\n{how}", age(*at_ms), line_of(message))
 }
 
 /// The messages that were sent, and their states.
