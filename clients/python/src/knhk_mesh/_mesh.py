@@ -86,6 +86,7 @@ class Mesh:
         self._agent = escape(agent or "")
         self._description = {"skills": list(skills), "ttl_ms": ms(AGENT_TTL)}
         self._attaching = asyncio.Lock()
+        self._last_warning = ""
 
     async def get(self, key: Data) -> Value | None:
         """Returns the value of a key, or None if this node has none."""
@@ -168,10 +169,11 @@ class Mesh:
         """Sends a message to `agent@node`, to an agent or to a node, which gets it when it is there.
 
         If the node has never seen that agent, the message waits for it, and the logger `knhk_mesh`
-        gets a warning with the nearest name.
+        gets a warning with the nearest name. The same warning is not repeated.
         """
         sent = await self._client.ask("POST", f"mail/{escape(address)}", message, repeat="keyed")
-        if warning := sent.get("warning"):
+        if (warning := sent.get("warning")) and warning != self._last_warning:
+            self._last_warning = warning
             # A filter could turn `warnings.warn` into an exception, although the message was sent.
             logging.getLogger("knhk_mesh").warning("%s", warning)
 
