@@ -2,6 +2,7 @@
 
 import argparse
 import asyncio
+import gc
 import json
 import resource
 import socket
@@ -66,6 +67,8 @@ async def measure(data_dir: Path, pid: int, agents: int) -> dict[str, object]:
         tasks.append(asyncio.create_task(wait_like_an_agent(f"a{number}", data_dir, heard)))
         await ms_until(1, 0)
     print(f"{agents} agents wait", file=sys.stderr)
+    # Real agents are separate programs, which do not pause to collect the garbage of thousands.
+    gc.disable()
     deaf, _ = bare_connection(data_dir)
     with deaf:
         deaf.sendall(frame(b"1 GET /v1/topics/*") + frame(b"1 MORE 1000000000"))
