@@ -12,7 +12,7 @@ from knhk_mesh import Missed
 from knhk_mesh.sync import connect
 from test_python import eventually, fails
 
-# docs/TESTING.md shows a longer run.
+# For a longer run: ONCE_WRITES=10000 make clients-test CLIENTS_ARGS="-k kills"
 WRITES = int(os.environ.get("ONCE_WRITES", 1_000))
 KILLS = 10
 

@@ -14,10 +14,6 @@ use crate::error::{Code, Error};
 use crate::operation::{Call, operation};
 use crate::types::{Data, NAME};
 
-/// For how many other agents a request that waits is told of messages. Thousands of agents may
-/// wait, and each answer would name them all.
-const MOST_OTHERS: usize = 128;
-
 /// The answer to a message that was sent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Queued {
@@ -255,11 +251,7 @@ async fn get_inbox(GetInbox { wait, alone }: GetInbox, call: Call) -> Result<Who
         WholeLetter::new(&call.node, message, name)
     };
     let messages = messages.into_iter().map(whole).collect();
-    let mut others = match (alone, wait) {
-        (true, _) => BTreeMap::new(),
-        (_, true) => call.node.unread_of_first(MOST_OTHERS).await?,
-        _ => call.node.unread_by_agent().await?,
-    };
+    let mut others = if alone { BTreeMap::new() } else { call.node.unread_by_agent().await? };
     others.remove(call.agent.as_deref().unwrap_or_default());
     Ok(WholeUnread { messages, left, others })
 }

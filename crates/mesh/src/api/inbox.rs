@@ -56,17 +56,10 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn unread_by_agent(&self) -> Result<BTreeMap<String, usize>, Stopped> {
-        self.unread_of_first(usize::MAX).await
-    }
-
-    /// Does the same as [`Mesh::unread_by_agent`] in a time that `most` limits. If more agents have
-    /// messages or more questions wait, the result is incomplete.
-    #[doc(hidden)]
-    pub async fn unread_of_first(&self, most: usize) -> Result<BTreeMap<String, usize>, Stopped> {
         let counts = self.inner.handle.at_once(move |task| {
-            let stored = task.node.inbox().counts().take(most);
+            let stored = task.node.inbox().counts();
             let mut all = BTreeMap::from_iter(stored.map(|(agent, count)| (agent.into(), count)));
-            for agent in task.effects.post.lock().asked_agents(most) {
+            for agent in task.effects.post.lock().asked_agents() {
                 *all.entry(agent.into()).or_insert_with(|| task.node.inbox().count(agent)) += 1;
             }
             all

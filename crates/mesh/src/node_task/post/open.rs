@@ -229,9 +229,9 @@ impl Desks {
         self.open.by_place.get(&place).map(|open| open.answer_by).or_else(ended)
     }
 
-    /// The agent of each question that is in an inbox, among the `most` oldest ones.
-    pub(crate) fn asked_agents(&self, most: usize) -> impl Iterator<Item = &str> {
-        let all = self.open.by_place.values().take(most).map(|open| &open.message);
+    /// The agent of each question that is in an inbox.
+    pub(crate) fn asked_agents(&self) -> impl Iterator<Item = &str> {
+        let all = self.open.by_place.values().map(|open| &open.message);
         let is_in_inbox = |it: &&DirectMessage| {
             self.desks.get(&*it.agent).is_some_and(|desk| desk.questions.contains(&it.id))
         };
