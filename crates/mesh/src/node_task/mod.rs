@@ -332,7 +332,14 @@ impl NodeTask {
     fn show_observer(&mut self) {
         let Some((mut observer, services)) = self.effects.observer.take() else { return };
         let NodeTask { node, effects, transport, events, clock, .. } = self;
-        let shell = Shell { effects, services: &*services, transport, unread: events.len() };
+        let shell = Shell {
+            links: &effects.links,
+            store: &effects.store,
+            others: effects.others.as_ref(),
+            services: &*services,
+            transport,
+            unread: events.len(),
+        };
         observer.turn(node, clock.now(), &shell);
         self.effects.observer = Some((observer, services));
     }

@@ -12,11 +12,11 @@ use knhk_mesh_core::telemetry::{Event, Operation};
 use knhk_mesh_core::time::Now;
 use knhk_mesh_core::topics::Delivery;
 
-use super::Effects;
+use super::effects::Links;
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::protocol::{ClaimError, Group};
-use crate::storage::Health;
+use crate::storage::{Health, OthersThread, Store};
 use crate::transport::{Traffic, Transport};
 
 /// Follows one node. It is called in the node's task, so it has to return at once.
@@ -75,7 +75,9 @@ pub(crate) trait Services: Send + Sync {
 
 /// The parts of a node outside the core.
 pub struct Shell<'a> {
-    pub(crate) effects: &'a Effects,
+    pub(crate) links: &'a Links,
+    pub(crate) store: &'a Store,
+    pub(crate) others: Option<&'a OthersThread>,
     pub(crate) services: &'a dyn Services,
     /// The transport.
     pub transport: &'a Transport,
@@ -87,25 +89,25 @@ impl Shell<'_> {
     /// The traffic of all links since the start.
     #[must_use]
     pub fn traffic(&self) -> Traffic {
-        self.effects.links.traffic()
+        self.links.traffic()
     }
 
     /// The number of messages that wait in the lanes of all links.
     #[must_use]
     pub fn unsent(&self) -> usize {
-        self.effects.links.unsent()
+        self.links.unsent()
     }
 
     /// The state of the disk.
     #[must_use]
     pub fn disk(&self) -> Health {
-        self.effects.health()
+        self.store.health()
     }
 
     /// The size of the file with the records of others.
     #[must_use]
     pub fn disk_bytes(&self) -> u64 {
-        self.effects.others.as_ref().map_or(0, |others| others.status().bytes)
+        self.others.map_or(0, |others| others.status().bytes)
     }
 
     /// The number of attached agents.
@@ -120,3 +122,9 @@ impl Shell<'_> {
         self.services.groups()
     }
 }
+
+// Release 0.1.0 lets observers share a shell between threads.
+const _: fn() = || {
+    fn is_shared<T: Send + Sync>() {}
+    is_shared::<Shell<'_>>();
+};
