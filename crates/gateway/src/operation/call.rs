@@ -55,8 +55,8 @@ impl Parameter for Scope {
     }
 }
 
-/// Who makes a request, and at which node. Every request to a node accepts these parameters, also
-/// where they have no effect, so that a client can always send them.
+/// The node, the scope and the agent of a request. Every request to a node accepts these
+/// parameters, also where they have no effect, so that a client can always send them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Caller {
     pub(crate) node: usize,
