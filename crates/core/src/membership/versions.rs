@@ -2,7 +2,7 @@
 //! only the highest version that the member reads. The rest follows the fields of [`Member`], where
 //! older nodes ignore it.
 
-use super::{Conduct, Member};
+use super::{Conduct, Member, Reliance};
 use crate::codec::{Reader, Writer};
 use crate::error::Refused;
 use crate::identity::{MeshId, NodeId, Signer};
@@ -24,6 +24,7 @@ pub struct Announced {
     pub mesh: u8,
     pub(crate) founded: Option<Founded>,
     pub(crate) conduct: Conduct,
+    pub(crate) reliance: Reliance,
 }
 
 /// The operator's statement that the mesh began at this protocol version.
@@ -55,8 +56,8 @@ impl Announced {
     }
 
     fn of(release: &str, protocol: u8, mesh: u8) -> Self {
-        let (founded, conduct) = Default::default();
-        Announced { release: release.into(), protocol, mesh, founded, conduct }
+        let (founded, conduct, reliance) = Default::default();
+        Announced { release: release.into(), protocol, mesh, founded, conduct, reliance }
     }
 
     /// The payload of a member record with these versions.
@@ -69,8 +70,12 @@ impl Announced {
             None => w.u8(0),
             Some(founded) => w.u8(founded.version).bytes(&founded.signature),
         };
-        if self.conduct != Conduct::default() {
+        let needs_relays = self.reliance != Reliance::default();
+        if needs_relays || self.conduct != Conduct::default() {
             w.u8(self.conduct.to_byte());
+        }
+        if needs_relays {
+            self.reliance.write(&mut w);
         }
         w.into_vec()
     }
@@ -103,7 +108,8 @@ impl Announced {
             version => Some(Founded { version, signature: r.array()? }),
         };
         let conduct = Conduct::of_byte(r.u8().unwrap_or(0));
-        Ok(Announced { founded, conduct, ..Self::of(release, protocol, mesh) })
+        let reliance = Reliance::read(r).unwrap_or_default();
+        Ok(Announced { founded, conduct, reliance, ..Self::of(release, protocol, mesh) })
     }
 }
 
@@ -131,6 +137,18 @@ mod tests {
         assert_eq!(read(&[&bytes[..], b"of a later version"].concat()), announced);
         let old = read(&member().encode());
         assert_eq!((&*old.release, old.protocol, old.mesh), ("0.1.0", 1, 1));
+    }
+
+    #[test]
+    fn relays_follow_the_conduct_and_a_broken_list_costs_nothing_else() {
+        let relays = vec![NodeId([7; 32]), NodeId([8; 32])];
+        let reliance = Reliance { relayed: crate::membership::Relayed::Mostly, relays };
+        let announced = Announced { reliance, ..Announced::of("0.1.1", 2, 2) };
+        let bytes = announced.encode_with(member());
+        assert!(bytes.ends_with(&[&b"0.1.1\0\0\x02\x02"[..], &[7; 32], &[8; 32]].concat()));
+        assert_eq!(Member::decode(&bytes), Ok(Member { wire_version: 2, ..member() }));
+        assert_eq!(read(&[&bytes[..], b"of a later version"].concat()), announced);
+        assert_eq!(read(&bytes[..bytes.len() - 1]), Announced::of("0.1.1", 2, 2));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use super::{Node, NodeId, Now, Phase, Scope};
 use crate::admission::{Denial, Pass};
 use crate::error::WriteError;
 use crate::frame::{Kind, RecordHead, Slot};
-use crate::membership::{Member, Suspicion};
+use crate::membership::{Member, Reliance, Suspicion};
 use crate::messages::Sink;
 use crate::partition::OwnVoice;
 use crate::time::{Hlc, WallMs};
@@ -61,6 +61,7 @@ impl Node {
         head.ephemeral = left;
         let mut announced = self.version.announce();
         announced.conduct = self.presences.own;
+        announced.reliance = self.presences.reliance.clone();
         let payload = announced.encode_with(member);
         self.put(now, scope, head, &payload, sink);
     }
@@ -107,6 +108,25 @@ impl Node {
     #[must_use]
     pub fn member(&self, node: &NodeId) -> Option<Member> {
         Member::decode(self.store(Scope::Mesh).record(node, Slot::MEMBER)?.record.payload).ok()
+    }
+
+    /// What `node` says about the relays that it needs.
+    #[must_use]
+    pub fn reliance_of(&self, node: &NodeId) -> Reliance {
+        if *node == self.id() {
+            return self.presences.reliance.clone();
+        }
+        self.announced_by(node).map(|announced| announced.reliance).unwrap_or_default()
+    }
+
+    /// Publishes which relays this node needs, if that has changed.
+    pub fn set_reliance(&mut self, now: Now, reliance: Reliance, sink: &mut impl Sink) {
+        if self.presences.reliance != reliance {
+            self.presences.reliance = reliance;
+            if self.phase == Phase::Ready {
+                self.announce(now, Scope::Mesh, false, sink);
+            }
+        }
     }
 
     /// Refutes the suspicions of this node: a new member record makes them void.

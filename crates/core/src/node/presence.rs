@@ -20,7 +20,7 @@ use crate::admission::Pass;
 use crate::config::{Admission, Mode};
 use crate::frame::Slot;
 use crate::identity::PeerIx;
-use crate::membership::{Announced, Conduct, Presence};
+use crate::membership::{Announced, Conduct, Presence, Reliance};
 use crate::messages::{Close, Sink};
 use crate::partition::{OwnVoice, PartitionStatus, WATCH_ALL_UP_TO};
 use crate::peer_registry::quorum;
@@ -45,6 +45,7 @@ const LATELY: Duration = Duration::from_secs(3_600);
 #[derive(Default)]
 pub(super) struct Presences {
     pub(super) own: Conduct,
+    pub(super) reliance: Reliance,
     /// The members that said that they stop, and when. Some may be gone since.
     pub(super) stopped: BTreeMap<NodeId, WallMs>,
     /// Since when a returning node has links with enough members that seem to count.

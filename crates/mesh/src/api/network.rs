@@ -1,12 +1,15 @@
 //! The links and the traffic of a node.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
+
+use knhk_mesh_core::identity::NodeId;
 
 use super::Mesh;
 use crate::error::Stopped;
 use crate::node_task::LinkInfo;
 use crate::node_task::seeds::{SeedResolver, SeedStatus};
-use crate::transport::Traffic;
+use crate::transport::{Path, Traffic};
 
 /// Traffic, refusals, clock and seeds of a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -29,6 +32,25 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn links(&self) -> Result<Vec<LinkInfo>, Stopped> {
         self.with_node(|task| task.effects.links.describe()).await
+    }
+
+    /// How `node` is reached: directly, over TCP or through a relay. Returns `None` if there is no
+    /// link with it.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn path(&self, node: &NodeId) -> Result<Option<Path>, Stopped> {
+        let node = *node;
+        self.with_node(move |task| task.effects.links.path(&node)).await
+    }
+
+    /// The [`Mesh::path`] of every peer with a link.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn paths(&self) -> Result<BTreeMap<NodeId, Path>, Stopped> {
+        self.with_node(|task| task.effects.links.iter().map(|l| (l.node(), l.path())).collect())
+            .await
     }
 
     /// Replaces the seeds (`host:port`). The node uses at most 64 addresses. It dials new ones at

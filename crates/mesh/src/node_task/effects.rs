@@ -34,7 +34,7 @@ use super::writes::Writes;
 use crate::admission::AdmissionError;
 use crate::storage::backup::{BackupError, Summary};
 use crate::storage::{Answer, Health, OthersThread, Store};
-use crate::transport::{Datagrams, HelloDigest, Link, LinkId, SendError, Traffic};
+use crate::transport::{Datagrams, HelloDigest, Link, LinkId, Path, SendError, Traffic};
 
 type Reply = oneshot::Sender<Result<Receipt, WriteError>>;
 type DenialReply = oneshot::Sender<Result<bool, AdmissionError>>;
@@ -320,7 +320,7 @@ impl Sink for Effects {
 pub struct LinkInfo {
     /// The authenticated key of the peer.
     pub node: NodeId,
-    /// The peer's address at the time of the handshake.
+    /// The peer's address at the time of the handshake; `0.0.0.0:0` if the link is relayed.
     pub address: SocketAddr,
     /// Whether this node dialled; otherwise the peer did.
     pub dialled: bool,
@@ -426,6 +426,16 @@ impl Links {
             datagrams: link.datagrams(),
         };
         self.by_peer.iter().flatten().map(describe).collect()
+    }
+
+    /// All links, in no particular order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Link> {
+        self.by_peer.iter().flatten().map(|(_, link)| link)
+    }
+
+    /// How `node` is reached; `None` if there is no link with it.
+    pub(crate) fn path(&self, node: &NodeId) -> Option<Path> {
+        self.iter().find(|link| link.node() == *node).map(Link::path)
     }
 
     /// The linked peers with their round-trip times, where the transport measures them.

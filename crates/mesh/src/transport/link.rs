@@ -25,9 +25,9 @@ use knhk_mesh_core::time::WallMs;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::Down;
 use super::counters::{Datagrams, Traffic, TrafficCounters};
 use super::limits::ReadRate;
+use super::{Down, Path};
 use crate::admission::Trust;
 use crate::protocol::batch::{MAX_MESSAGE_BYTES, MAX_MESSAGES};
 
@@ -54,6 +54,15 @@ pub(crate) trait Connection: Send + Sync {
 
     /// The peer's current address, if it can change.
     fn addr(&self) -> Option<SocketAddr> {
+        None
+    }
+
+    fn path(&self) -> Path {
+        Path::Direct
+    }
+
+    /// The address that leads to the peer on the same path, if that is not its own.
+    fn stand_in(&self) -> Option<SocketAddr> {
         None
     }
 
@@ -126,10 +135,21 @@ impl Link {
         self.0.node
     }
 
-    /// The peer's current address.
+    /// The peer's current address. That of a relayed peer is not known, and is `0.0.0.0:0`.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.0.connection.addr().unwrap_or(self.0.addr)
+    }
+
+    /// How the peer is reached.
+    #[must_use]
+    pub fn path(&self) -> Path {
+        self.0.connection.path()
+    }
+
+    /// The address at which the peer is dialled on the same path.
+    pub(crate) fn addr_to_dial(&self) -> SocketAddr {
+        self.0.connection.stand_in().unwrap_or_else(|| self.addr())
     }
 
     /// Whether this node dialled.

@@ -18,6 +18,7 @@ mod kind;
 mod limits;
 mod link;
 pub mod memory;
+mod path;
 pub mod quic;
 mod state;
 pub mod tcp;
@@ -44,6 +45,7 @@ pub use counters::{Counters, Datagrams, Refusal, Traffic};
 pub use kind::TransportKind;
 pub use limits::HandshakeLimits;
 pub use link::{Link, LinkId, SendError};
+pub use path::Path;
 pub(crate) use quic::HelloDigest;
 
 /// The recommended capacity of a transport's event channel. It is small, so that senders notice

@@ -12,6 +12,9 @@
 //! before it dialled. So if a hello arrives although there is a link, either that link came up
 //! during the handshake, because both nodes dialled at once; or the peer gave the old link up, and
 //! the new one replaces it.
+//!
+//! A link on a cheaper [`Path`] always replaces the old one. A link on a dearer path does not
+//! replace a young one, which has just shown that it works.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
@@ -27,7 +30,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::counters::{Counters, Refusal};
 use super::limits::{HalfOpen, HandshakeRefused, Handshakes};
-use super::{DialError, Down, Event, HelloDigest, Link, Profile, Settings, Target};
+use super::{DialError, Down, Event, HelloDigest, Link, Path, Profile, Settings, Target};
 use crate::admission::Trust;
 use crate::protocol::batch::BatchError;
 
@@ -40,6 +43,8 @@ const BYTES_A_PAUSE: usize = 2_048;
 const PAUSE: Duration = Duration::from_millis(5);
 /// A larger batch waits no longer than one of this size, because heartbeats wait behind it.
 const MAX_HELD_BYTES: usize = 64 << 10;
+/// A link that came up this lately may be the result of a dial on another path at the same time.
+const YOUNG: Duration = Duration::from_secs(3);
 
 pub(crate) struct TransportState {
     pub(crate) own: NodeId,
@@ -254,7 +259,8 @@ struct State {
     closed: bool,
     /// Sorted, so that what is done to all links happens in the same order each time.
     links: BTreeMap<NodeId, Link>,
-    dialled_nodes: HashSet<NodeId>,
+    /// The nodes that have answered a dial under way, and the cost of its path.
+    dialled_nodes: HashSet<(NodeId, u8)>,
     /// How many dials are under way.
     dials: usize,
 }
@@ -266,6 +272,7 @@ pub(crate) struct Dial<'a> {
     begun: Instant,
     node: Option<NodeId>,
     renews: bool,
+    path: Path,
 }
 
 /// The handshake of a new link, which decides whether the link replaces another one.
@@ -301,7 +308,7 @@ impl LinkTable {
         }
         state.dials += 1;
         drop(state);
-        Ok(Dial { table: self, begun: Instant::now(), node: None, renews })
+        Ok(Dial { table: self, begun: Instant::now(), node: None, renews, path: Path::Direct })
     }
 
     /// Adds a link. Returns the link that it replaces, which the caller has to close.
@@ -316,6 +323,14 @@ impl LinkTable {
                 return Err(Close::Full);
             }
             None => {}
+            Some(old) if link.path().cost() < old.path().cost() => {}
+            Some(old) if link.path().cost() > old.path().cost() => {
+                // The acceptor does not know when the dial began.
+                let young = if link.dialled() { handshake.length } else { YOUNG };
+                if old.age() <= young {
+                    return Err(Close::Duplicate);
+                }
+            }
             Some(old) if old.age() <= handshake.length => {
                 let by_smaller = link.dialled() == (self.own < node);
                 let both_dialled = old.dialled() != link.dialled();
@@ -370,6 +385,11 @@ impl Dial<'_> {
         self.begun.elapsed()
     }
 
+    /// Sets the path of the dial, if it is not direct.
+    pub(crate) const fn set_path(&mut self, path: Path) {
+        self.path = path;
+    }
+
     /// Sets the node that answered. If there are several dials of it, only the first answer counts.
     pub(crate) fn set_node(&mut self, node: NodeId) -> Result<(), DialError> {
         if self.node == Some(node) {
@@ -380,10 +400,12 @@ impl Dial<'_> {
         }
         let mut state = self.table.lock();
         let age = self.age();
-        if state.links.get(&node).is_some_and(|link| !self.renews || link.age() <= age) {
+        let cost = self.path.cost();
+        let stays = |link: &Link| link.path().cost() <= cost && (!self.renews || link.age() <= age);
+        if state.links.get(&node).is_some_and(stays) {
             return Err(DialError::AlreadyLinked);
         }
-        if !state.dialled_nodes.insert(node) {
+        if !state.dialled_nodes.insert((node, cost)) {
             return Err(DialError::AlreadyDialling);
         }
         self.node = Some(node);
@@ -396,7 +418,7 @@ impl Drop for Dial<'_> {
         let mut state = self.table.lock();
         state.dials -= 1;
         if let Some(node) = self.node {
-            state.dialled_nodes.remove(&node);
+            state.dialled_nodes.remove(&(node, self.path.cost()));
         }
     }
 }

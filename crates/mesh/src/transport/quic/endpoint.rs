@@ -21,6 +21,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::super::tls::Tls;
 use super::super::{BindError, Profile, Settings};
 use super::SOCKET_BUFFER_BYTES;
+use super::carrier::Carriers;
 use super::faults::Network;
 use crate::dropped::Dropped;
 
@@ -36,6 +37,7 @@ const HELLO_WINDOW: VarInt = VarInt::from_u32(4 << 10);
 /// A bound endpoint and its two client configurations.
 pub(super) struct Opened {
     pub(super) endpoint: Endpoint,
+    pub(super) carriers: Arc<Carriers>,
     /// Resumes sessions.
     pub(super) client: ClientConfig,
     /// Always makes a whole handshake.
@@ -73,13 +75,15 @@ pub(super) fn open(settings: &Settings, tls: &Tls) -> Result<Opened, BindError> 
     let (client, without_resumption) = (client(&tls.client)?, client(&tls.without_resumption)?);
 
     let failed = |source| BindError::Socket { addr: settings.bind, source };
+    let carriers = Arc::<Carriers>::default();
     let socket = socket(settings.bind, settings).map_err(failed)?;
+    let socket = carriers.wrap(socket).map_err(failed)?;
     let mut config = endpoint_config(&settings.keypair);
     config.rng_seed(settings.network.as_ref().and_then(Network::quic_seed));
     let runtime = Arc::new(TokioRuntime);
     let endpoint = Endpoint::new_with_abstract_socket(config, Some(server), socket, runtime);
     let endpoint = endpoint.map_err(failed)?;
-    Ok(Opened { endpoint, client, without_resumption })
+    Ok(Opened { endpoint, carriers, client, without_resumption })
 }
 
 /// Derives the keys of stateless resets from the identity (RFC 9000, 10.3). A process that restarts

@@ -18,6 +18,7 @@
 //! only after the end of the handshake, which a replay of early data cannot reach. A hello may also
 //! hold a question, which [`super::ask`] answers instead.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -30,7 +31,8 @@ use tokio::time::{Instant, timeout};
 use super::super::limits::{HalfOpen, HandshakeRefused};
 use super::super::state::{Dial, Handshake, TransportState};
 use super::super::tls::server_name;
-use super::super::{DialError, Down, Event, Link, Target};
+use super::super::{DialError, Down, Event, Link, Path, Target};
+use super::carrier::is_stand_in;
 use super::close::{self, close_for, code, dial_error, malformed};
 use super::hello::Hello;
 use super::{QuicConnection, Shared, ask, endpoint, streams};
@@ -59,7 +61,7 @@ fn whole_hello(local: &TransportState, reply: bool) -> Hello {
 /// Accepts connections until the endpoint closes.
 pub(super) async fn accept_loop(shared: Arc<Shared>) {
     while let Some(incoming) = shared.endpoint.accept().await {
-        let ip = incoming.remote_address().ip();
+        let ip = shared.carriers.origin(incoming.remote_address()).ip();
         let proved = incoming.remote_address_validated();
         match shared.local.begin_handshake(ip, proved, Instant::now()) {
             Ok(half_open) => {
@@ -92,7 +94,7 @@ async fn accept(shared: Arc<Shared>, half_open: HalfOpen, incoming: Incoming) {
             if let (DialError::OtherVersion(version), Ok(peer)) =
                 (&why, shared.identify(&connection))
             {
-                let addr = connection.remote_address();
+                let addr = shared.carriers.origin(connection.remote_address());
                 let other = Event::OtherVersion { node: peer.node, addr, version: *version };
                 // If the node has stopped, nobody needs to know.
                 let _ = local.events.send(other).await;
@@ -197,6 +199,7 @@ pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resu
         Err(_) if renews => return,
         Err(why) => return shared.local.dial_failed(target, why).await,
     };
+    dial.set_path(shared.carriers.path(target.addr));
     let connected = connect(&shared, target, &mut dial, resumes && !renews).await;
     let added = connected.and_then(|(connection, admitted)| {
         let handshake = Handshake { length: dial.age(), early: false };
@@ -322,8 +325,19 @@ fn add_link(
     handshake: Handshake,
 ) -> Result<(Link, Option<Link>), Close> {
     let local = &shared.local;
-    let addr = connection.remote_address();
-    let connection = QuicConnection { connection: connection.clone(), trust: local.trust.clone() };
+    let remote = connection.remote_address();
+    let stand_in = shared.carriers.find(remote);
+    let addr = match stand_in.as_ref().map(|stand_in| stand_in.carrier()) {
+        Some(carrier) => match carrier.path() {
+            Path::Relayed(_) => SocketAddr::from(([0; 4], 0)),
+            Path::Direct | Path::Tcp => carrier.origin(),
+        },
+        // Its carrier has ended during the handshake.
+        None if is_stand_in(remote) => return Err(Close::Leaving),
+        None => remote,
+    };
+    let (connection, trust) = (connection.clone(), local.trust.clone());
+    let connection = QuicConnection { connection, trust, stand_in };
     let link = Link::new(peer.node, addr, dialled, connection);
     link.set_admitted_until(peer.until, local.trust.now());
     link.set_handshake(handshake.length);

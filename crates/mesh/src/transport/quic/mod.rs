@@ -9,6 +9,7 @@
 //! Below it is the system's socket, or a network with faults for tests and for `knhk-mesh dev`.
 
 pub(crate) mod ask;
+pub(crate) mod carrier;
 mod close;
 mod endpoint;
 #[doc(hidden)]
@@ -37,9 +38,10 @@ use tokio::time::Instant;
 use super::link::Connection as LinkConnection;
 use super::state::TransportState;
 use super::tls::Tls;
-use super::{BindError, Datagrams, Event, Link, Settings, Target};
+use super::{BindError, Datagrams, Event, Link, Path, Settings, Target};
 use crate::admission::{Proven, Trust};
 use crate::dropped::Dropped;
+use carrier::{Carriers, StandIn, is_stand_in};
 use close::code;
 use endpoint::Opened;
 
@@ -66,6 +68,7 @@ pub struct Quic {
 struct Shared {
     local: Arc<TransportState>,
     endpoint: Endpoint,
+    carriers: Arc<Carriers>,
     /// Resumes sessions.
     client: quinn::ClientConfig,
     /// Always makes a whole handshake.
@@ -85,10 +88,12 @@ impl Quic {
     ) -> Result<Self, BindError> {
         let tls = Tls::new(&settings, &trust)?;
         let failed = |source| BindError::Socket { addr: settings.bind, source };
-        let Opened { endpoint, client, without_resumption } = endpoint::open(&settings, &tls)?;
+        let Opened { endpoint, carriers, client, without_resumption } =
+            endpoint::open(&settings, &tls)?;
         let local_addr = endpoint.local_addr().map_err(failed)?;
         let local = Arc::new(TransportState::new(settings, trust, events));
-        let shared = Arc::new(Shared { local, endpoint, client, without_resumption, tls });
+        let shared =
+            Arc::new(Shared { local, endpoint, carriers, client, without_resumption, tls });
         let runtime = Handle::current();
         let tasks = [
             runtime.spawn(handshake::accept_loop(shared.clone())),
@@ -182,6 +187,8 @@ fn certificates_of(connection: &Connection) -> Option<Vec<CertificateDer<'static
 struct QuicConnection {
     connection: Connection,
     trust: Arc<Trust>,
+    /// `None` over UDP.
+    stand_in: Option<Arc<StandIn>>,
 }
 
 impl LinkConnection for QuicConnection {
@@ -196,11 +203,22 @@ impl LinkConnection for QuicConnection {
 
     fn addr(&self) -> Option<SocketAddr> {
         let addr = self.connection.remote_address();
+        if self.stand_in.is_some() || is_stand_in(addr) {
+            return None;
+        }
         // A socket for IPv6 shows IPv4 addresses as a part of IPv6.
         match addr.ip().to_canonical() {
             ip @ IpAddr::V4(_) => Some(SocketAddr::new(ip, addr.port())),
             IpAddr::V6(_) => Some(addr),
         }
+    }
+
+    fn path(&self) -> Path {
+        self.stand_in.as_ref().map_or(Path::Direct, |stand_in| stand_in.carrier().path())
+    }
+
+    fn stand_in(&self) -> Option<SocketAddr> {
+        self.stand_in.as_ref().map(|stand_in| stand_in.addr())
     }
 
     fn rtt(&self) -> Option<Duration> {
@@ -216,7 +234,7 @@ impl LinkConnection for QuicConnection {
 async fn watch_admission(shared: Arc<Shared>) {
     // A new link replaces the old one.
     let on_renewal = |link: &Link| {
-        let target = Target { node: Some(link.node()), addr: link.addr() };
+        let target = Target { node: Some(link.node()), addr: link.addr_to_dial() };
         tokio::spawn(handshake::dial(shared.clone(), target, true, true));
     };
     shared.local.clone().watch_admission(|| shared.tls.forget_sessions(), on_renewal).await;

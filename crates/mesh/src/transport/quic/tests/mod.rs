@@ -17,6 +17,7 @@ use crate::transport::{DialError, Down, HandshakeLimits, Link, Profile};
 
 #[cfg(feature = "authority")]
 mod admission;
+mod carried;
 mod close;
 mod early;
 mod moving;
