@@ -12,6 +12,20 @@ pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Res
     run(Builder::new_multi_thread(), work, "raise the limit of threads (ulimit -u)")
 }
 
+/// Runs the `work` of a single node with one thread for every four cores, unless tokio's variable
+/// says otherwise. One task owns the node, and to wake a second thread takes longer than most
+/// requests do (ADR 0071).
+pub(crate) fn block_as_node<T>(
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let mut builder = Builder::new_multi_thread();
+    if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        builder.worker_threads(cores.div_ceil(4));
+    }
+    run(builder, work, "raise the limit of threads (ulimit -u)")
+}
+
 /// Runs `work` on this thread, which starts faster.
 pub(crate) fn block_here<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     run(Builder::new_current_thread(), work, "raise the limit of open files (ulimit -n)")

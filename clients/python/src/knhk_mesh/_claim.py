@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, suppress
 
 from ._client import TIMEOUT, Client, escape, ms
 from ._errors import Lost, MeshError
-from ._tasks import in_background
+from ._tasks import Background
 
 RETRY = 0.2
 # These errors pass when the leaders have held an election, or the node is less busy.
@@ -30,6 +30,7 @@ class Claim:
 
     def __init__(self, client: Client, name: str, ttl: float) -> None:
         self.name = name
+        self._path = f"claims/{escape(name)}"
         self._client = client
         self._ttl = ttl
         self._nonce = secrets.randbits(53)
@@ -58,10 +59,9 @@ class Claim:
 
     async def _act(self, action: str) -> None:
         asked = (time.monotonic(), time.time())
-        body = {"action": action, "nonce": self._nonce, "ttl_ms": ms(self._ttl)}
+        body = f'{{"action":"{action}","nonce":{self._nonce},"ttl_ms":{ms(self._ttl)}}}'
         # The other actions have their own loop, which ends with the claim.
-        path = f"claims/{escape(self.name)}"
-        answer = await self._client.ask("POST", path, body, patient=action == "take")
+        answer = await self._client.ask("POST", self._path, body, patient=action == "take")
         if action == "take":
             self.fence = answer["fence"]
         elif action == "renew" and answer["fence"] != self.fence:
@@ -105,7 +105,7 @@ class Claim:
                     await self._repeat("renew")
 
         # A renewal may hang for longer than the claim lasts.
-        async with in_background(renew()):
+        async with Background(renew):
             while not self.lost:
                 await asyncio.sleep(min(RETRY, self._ttl / 20))
             # In `knhk_mesh.sync` this does nothing, because the task has only entered the block.
@@ -118,7 +118,8 @@ class Claim:
         await self._take(wait)
         is_done = False
         try:
-            async with in_background(self._keep(owner)):
+            # Many claims end before there is anything to renew or to check.
+            async with Background(lambda: self._keep(owner), after=min(RETRY, self._ttl / 20)):
                 yield self
             is_done = not lock and await self._repeat("done")
             if not is_done:

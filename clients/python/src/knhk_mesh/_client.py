@@ -5,6 +5,7 @@ import json
 import math
 import secrets
 import time
+from functools import lru_cache
 from typing import Any, Literal, TypeAlias
 from urllib.parse import quote
 
@@ -14,6 +15,7 @@ from ._connection import LATE, LOST, Address, Call, Connection, OnEvent
 from ._errors import MeshError, parse_error
 from ._legacy import PlainHttp
 from ._time import Duration, seconds
+from ._waiting import Waiting
 
 TIMEOUT = 10.0
 # The time that stands for no limit, where a node has to be told one.
@@ -27,6 +29,7 @@ AT_ONCE, WAITING_AT_ONCE = 384, 384
 STOPPING = {"unreachable", "left"}
 # The node says this for a moment after its start, and has then done nothing.
 STARTING = {"partitioned", "no_leaders"}
+ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 NEWER = "this needs a later release of the node: upgrade it, and restart it"
 
 Json: TypeAlias = Any
@@ -41,14 +44,18 @@ def ms(duration: Duration | None) -> int | None:
     return None if duration is None else round(min(seconds(duration), 100 * YEAR) * 1000)
 
 
+@lru_cache(maxsize=256)
 def escape(name: str | bytes) -> str:
     # A proxy would remove the names `.` and `..` from a path.
     return quote(name, safe="").replace(".", "%2E")
 
 
 def _parameters(query: dict[str, object]) -> str:
-    texts = {name: json.dumps(it) if isinstance(it, bool) else it for name, it in query.items()}
-    return "".join(f"&{name}={escape(str(it))}" for name, it in texts.items() if it is not None)
+    text = ""
+    for name, it in query.items():
+        if it is not None:
+            text += f"&{name}={json.dumps(it) if isinstance(it, bool) else escape(str(it))}"
+    return text
 
 
 def _unreachable(why: object, help: str = "check it with `knhk-mesh status`") -> MeshError:
@@ -66,7 +73,7 @@ class Client:
         self._connecting = asyncio.Lock()
         self._places = asyncio.Semaphore(AT_ONCE)
         self._places_to_wait = asyncio.Semaphore(WAITING_AT_ONCE)
-        self._asking = 0
+        self._waiting = Waiting()
         self._connected_at = -math.inf
         self._is_closed = False
         self._session = secrets.token_hex(12)
@@ -98,6 +105,7 @@ class Client:
 
     def close(self) -> None:
         self._is_closed = True
+        self._waiting.close()
         if self._connection:
             self._connection.close()
 
@@ -118,25 +126,27 @@ class Client:
         repeat: Repeat = "always",
         waiting: float = 0,
         patient: bool = True,
+        quick: bool = False,
         **query: object,
     ) -> Json:
         """Returns the JSON of the answer. A `body` that is no text or bytes is sent as JSON.
 
         The node may take `waiting` seconds besides the usual time. A request that is not `patient`
-        waits neither for a node that is away nor for other requests.
+        waits neither for a node that is away nor for other requests. A `quick` one needs neither
+        the disk nor another node.
         """
         head = self.head(method, path, query)
         if repeat == "keyed":
             self._writes += 1
             head += f"\nidempotency-key: {self._session}-{self._writes}"
         if not isinstance(body, bytes):
-            text = body if isinstance(body, str) else "" if body is None else _to_json(body)
+            text = body if isinstance(body, str) else "" if body is None else ENCODER.encode(body)
             body = text.encode()
         if waiting:
             head += f"\nprefer: wait={math.ceil(min(waiting, YEAR))}"
         if patient:
             async with self._places_to_wait if waiting else self._places:
-                _, answer = await self.send(head, body, None, repeat, waiting)
+                _, answer = await self.send(head, body, None, repeat, waiting, quick=quick)
         else:
             _, answer = await self.send(head, body, None, repeat, waiting, patient=False)
         return from_json(answer)
@@ -149,6 +159,7 @@ class Client:
         repeat: Repeat = "always",
         waiting: float = 0,
         patient: bool = True,
+        quick: bool = False,
     ) -> tuple[Call, bytes]:
         """Sends a request until it succeeds or must not be repeated, and returns its answer."""
         _check_size(head, body)
@@ -159,7 +170,9 @@ class Client:
                 connection = self._connection
                 if not (connection and connection.is_open):
                     connection = await self.connect()
-                call, status, answer = await self._try(connection, head, body, on_event, waiting)
+                call = connection.begin(head, body, on_event, len(self._waiting) < 2)
+                limit = TIMEOUT + min(waiting, YEAR)
+                status, answer = await self._waiting.answer(call, limit, quick)
                 if status == b"200" or status == b"OPEN":
                     return call, answer
                 error = _error_of(status, answer, connection)
@@ -177,27 +190,6 @@ class Client:
             await asyncio.sleep(pause)
             pause = min(2 * pause, 0.1)
 
-    async def _try(
-        self,
-        connection: Connection,
-        head: str,
-        body: bytes,
-        on_event: OnEvent | None,
-        waiting: float,
-    ) -> tuple[Call, bytes, bytes]:
-        call = connection.begin(head, body, on_event, self._asking < 2)
-        timer = connection.loop.call_later(TIMEOUT + min(waiting, YEAR), call.answer, LATE)
-        self._asking += 1
-        status = LATE
-        try:
-            status, answer = await call.answered
-        finally:
-            self._asking -= 1
-            timer.cancel()
-            if status == LATE:
-                connection.cancel(call)
-        return call, status, answer
-
     def _patience_with(self, error: MeshError) -> float:
         """Returns for how long a request is tried again after this error."""
         if error.details.get("written"):
@@ -208,10 +200,6 @@ class Client:
             return math.inf
         # The node names a time only if room comes by itself, unlike a place for a stream.
         return TIMEOUT if error.code == "busy" and "retry_after_ms" in error.details else 0
-
-
-def _to_json(body: object) -> str:
-    return json.dumps(body, ensure_ascii=False, separators=(",", ":"))
 
 
 def _check_size(head: str, body: bytes) -> None:

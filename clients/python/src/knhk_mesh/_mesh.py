@@ -21,7 +21,7 @@ from ._client import MAX_BODY, Client, Repeat, escape, ms
 from ._connection import Address
 from ._errors import MeshError
 from ._streams import Inbox, events
-from ._tasks import in_background
+from ._tasks import Background
 from ._time import Duration, seconds
 from .models import ClaimInfo, Data, Found, Item, Letter, Message, State, Status, Summary, Value
 
@@ -68,7 +68,7 @@ async def connect(
         else:
             await mesh.set_state("idle")
             stack.push_async_callback(mesh._detach)
-            await stack.enter_async_context(in_background(mesh._stay_attached()))
+            await stack.enter_async_context(Background(mesh._stay_attached))
         yield mesh
 
 
@@ -145,7 +145,8 @@ class Mesh:
         If the node crashes during the call, it raises `unreachable`, and the message may or may not
         have been published. A node keeps no topics on disk, so a repetition could count twice.
         """
-        await self._client.ask("POST", f"topics/{escape(topic)}", message, repeat="never")
+        path = f"topics/{escape(topic)}"
+        await self._client.ask("POST", path, message, repeat="never", quick=True)
 
     async def publish_many(self, topic: str, messages: Iterable[Data]) -> None:
         """Publishes many messages in their order, much faster than one by one.
@@ -262,9 +263,11 @@ class Mesh:
         return Status.model_validate(await self._client.ask("GET", "status"))
 
     async def _if_present(self, method: str, key: Data, body: object = None) -> Any:
-        repeat: Repeat = "always" if method == "GET" else "keyed"
+        is_read = method == "GET"
+        repeat: Repeat = "always" if is_read else "keyed"
         try:
-            return await self._client.ask(method, f"keys/{escape(key)}", body, repeat=repeat)
+            path = f"keys/{escape(key)}"
+            return await self._client.ask(method, path, body, repeat=repeat, quick=is_read)
         except MeshError as error:
             if error.code != "not_found":
                 raise

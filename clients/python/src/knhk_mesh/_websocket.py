@@ -2,10 +2,12 @@
 
 import asyncio
 import os
+import socket
 import struct
+import time
 from base64 import b64encode
 from collections.abc import Callable
-from typing import cast
+from typing import Any, cast
 
 TEXT, BINARY, CLOSE, PING, PONG = 1, 2, 8, 9, 10
 FINAL = 0x80
@@ -19,7 +21,7 @@ def handshake(path: str, headers: str) -> bytes:
     return f"GET {path} HTTP/1.1\r\n{headers}{upgrade}Sec-WebSocket-Key: {key}\r\n\r\n".encode()
 
 
-def frame(payload: bytes, kind: int = BINARY) -> bytes:
+def frame(payload: bytes, kind: int = BINARY, *, is_local: bool = False) -> bytes:
     size = len(payload)
     if size < 126:
         head = struct.pack("!BB", FINAL | kind, 0x80 | size)
@@ -27,6 +29,9 @@ def frame(payload: bytes, kind: int = BINARY) -> bytes:
         head = struct.pack("!BBH", FINAL | kind, 0xFE, size)
     else:
         head = struct.pack("!BBQ", FINAL | kind, 0xFF, size)
+    if is_local:
+        # A mask protects proxies, and a Unix socket has none.
+        return head + b"\0\0\0\0" + payload
     mask = os.urandom(4)
     # Without a compiled module, one operation on two large integers is the fastest way.
     masks = int.from_bytes((mask * (size // 4 + 1))[:size], "little")
@@ -49,9 +54,13 @@ class WebSocket(asyncio.BufferedProtocol):
         self._received = bytearray()
         self._fragments = bytearray()
         self._unsent: list[bytes] = []
+        self._unix_socket: int | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
+        opened = transport.get_extra_info("socket")
+        if opened and opened.family not in (socket.AF_INET, socket.AF_INET6):
+            self._unix_socket = opened.fileno()
 
     def connection_lost(self, exc: Exception | None) -> None:
         if not self.opened.done():
@@ -60,7 +69,7 @@ class WebSocket(asyncio.BufferedProtocol):
 
     def send(self, payload: bytes, *, at_once: bool) -> None:
         """Sends a message now, or together with the others of this turn of the event loop."""
-        self._unsent.append(frame(payload))
+        self._unsent.append(frame(payload, is_local=self._unix_socket is not None))
         if at_once:
             self._flush()
         elif len(self._unsent) == 1:
@@ -70,6 +79,24 @@ class WebSocket(asyncio.BufferedProtocol):
         if self._unsent and not self.transport.is_closing():
             self.transport.write(b"".join(self._unsent))
         self._unsent.clear()
+
+    def poll(self, answered: asyncio.Future[Any], until: float) -> None:
+        """Reads without the event loop until the answer is there, or until this monotonic time."""
+        if self._unix_socket is None or self.transport.is_closing():
+            return
+        while not answered.done() and time.monotonic() < until:
+            try:
+                size = os.readv(self._unix_socket, [self._space])
+            except BlockingIOError:
+                # The node may be waiting for this core.
+                os.sched_yield()
+                continue
+            except OSError:
+                size = 0
+            if size == 0:
+                # The event loop finds the end of the connection as well, and reports it.
+                return
+            self.buffer_updated(size)
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._space

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::{Sink, SinkExt, Stream, StreamExt};
 use hyper::{Method, StatusCode};
@@ -34,6 +34,9 @@ const MAX_UNSENT: usize = 32 << 20;
 const QUEUE: usize = 32;
 /// How long the node tries to say why it closes a connection.
 const CLOSE_WITHIN: Duration = Duration::from_secs(1);
+/// How long the node looks for the next request before it sleeps, if the last two answers were less
+/// than twice this time apart (ADR 0071).
+const STAY_AWAKE: Duration = Duration::from_micros(100);
 
 static OPERATIONS: LazyLock<Vec<Entry>> = LazyLock::new(operations::all);
 
@@ -84,6 +87,7 @@ async fn write<S>(sink: &mut S, mut queue: mpsc::Receiver<Outgoing>) -> Result<(
 where
     S: Sink<Message> + Unpin,
 {
+    let mut written: Option<Instant> = None;
     while let Some(Outgoing(message, _room)) = queue.recv().await {
         sink.feed(message).await?;
         if queue.is_empty() {
@@ -92,6 +96,13 @@ where
         }
         if queue.is_empty() {
             sink.flush().await?;
+            let now = Instant::now();
+            let is_in_a_row = written.replace(now).is_some_and(|last| now - last < 2 * STAY_AWAKE);
+            while is_in_a_row && queue.is_empty() && now.elapsed() < STAY_AWAKE {
+                // The client may be waiting for this core.
+                std::thread::yield_now();
+                tokio::task::yield_now().await;
+            }
         }
     }
     Ok(())

@@ -1,5 +1,6 @@
 //! Claims: what nodes ask a leader, what its log holds, and what the caller gets.
 
+use std::cmp::Ordering;
 use std::time::Duration;
 
 use knhk_mesh_core::config::is_name;
@@ -60,7 +61,7 @@ pub enum ClaimState {
 }
 
 /// The name of a claim in its scope.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Name {
     /// Empty in the scope of the mesh.
     pub(crate) region: String,
@@ -70,6 +71,20 @@ pub(crate) struct Name {
 impl Name {
     pub(crate) fn starts_with(&self, prefix: &Name) -> bool {
         self.region == prefix.region && self.text.starts_with(&prefix.text)
+    }
+}
+
+impl Ord for Name {
+    fn cmp(&self, other: &Self) -> Ordering {
+        // An empty string has no valid address, at which glibc's `memcmp` is slow with AVX-512.
+        let regions = self.region.bytes().cmp(other.region.bytes());
+        regions.then_with(|| self.text.cmp(&other.text))
+    }
+}
+
+impl PartialOrd for Name {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
     }
 }
 

@@ -43,7 +43,7 @@ use crate::node::telemetry::{Export, TelemetryFlags};
 use crate::node::up::Greeter;
 use crate::node::up::invitation;
 use crate::output;
-use crate::process::block_on;
+use crate::process::block_as_node;
 use options::has_own_port;
 pub(crate) use options::load;
 
@@ -113,7 +113,7 @@ pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
             let folder = place::default_data_dir();
             run.node.data_dir = folder.map(|folder| folder.display().to_string());
         }
-        block_on(serve(&run, log, &entry, None))
+        block_as_node(serve(&run, log, &entry, None))
     });
     result.unwrap_or_else(|failure| output::failed(&failure, json))
 }

@@ -34,7 +34,7 @@ use crate::node::kept;
 use crate::node::log::Log;
 use crate::node::run::{self, Entry, Run};
 use crate::node::service::marking;
-use crate::process::{block_on, host_name};
+use crate::process::{block_as_node, host_name};
 pub(crate) use greeting::Greeter;
 use options::Options;
 
@@ -115,7 +115,8 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
     if up.detach {
         return detach::start(up, &folder, entry, &greeter, run.log_form(&config).is_some());
     }
-    block_on(run::serve(&run, Log::of_up(run.log_form(&config), json)?, entry, Some(greeter)))
+    let log = Log::of_up(run.log_form(&config), json)?;
+    block_as_node(run::serve(&run, log, entry, Some(greeter)))
 }
 
 /// The data folder. Its own options are not known yet, so only a file that is given can be read.

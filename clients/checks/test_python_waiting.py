@@ -1,0 +1,70 @@
+"""Calls that poll for their answers, and the one timer that ends late ones."""
+
+import asyncio
+import signal
+
+import knhk_mesh
+import pytest
+from conftest import PATIENCE
+from knhk_mesh import _client, _waiting
+from test_python import fails, signal_node
+
+
+@pytest.fixture
+def always_polls(monkeypatch):
+    """Lets a call poll until it has its answer, however slow the machine is."""
+    monkeypatch.setattr(_waiting, "POLL", PATIENCE)
+
+
+def test_calls_in_a_row_let_other_tasks_run_and_can_be_cancelled(ada, always_polls):
+    async def main():
+        async with knhk_mesh.connect(data_dir=ada.data_dir) as mesh, mesh.subscribe("t") as heard:
+
+            async def publish_for_ever():
+                for number in range(10**9):
+                    await mesh.publish("t", str(number))
+
+            publishing = asyncio.create_task(publish_for_ever())
+            got = [(await anext(heard)).message for _ in range(500)]
+            publishing.cancel()
+            await asyncio.wait([publishing])
+            assert publishing.cancelled()
+            assert got == [str(number) for number in range(500)]
+
+    asyncio.run(main())
+
+
+def test_a_call_that_polls_notices_a_crash(ada, always_polls, monkeypatch):
+    monkeypatch.setattr(_waiting, "TURN", PATIENCE)
+
+    async def main():
+        async with knhk_mesh.connect(data_dir=ada.data_dir, reconnect=0) as mesh:
+            await mesh.set("key", "value")
+            assert [await mesh.get("key") for _ in range(3)] == ["value"] * 3
+            signal_node(ada, signal.SIGSTOP)
+            signal_node(ada, signal.SIGKILL)
+            with fails("unreachable"):
+                await mesh.get("key")
+
+    asyncio.run(main())
+
+
+def test_each_call_ends_at_its_own_deadline(ada, monkeypatch):
+    async def main():
+        async with knhk_mesh.connect(data_dir=ada.data_dir) as mesh:
+            signal_node(ada, signal.SIGSTOP)
+            calls = []
+            for timeout in [10 * PATIENCE, 0.2, 0.1]:
+                monkeypatch.setattr(_client, "TIMEOUT", timeout)
+                calls.append(asyncio.create_task(mesh.get("key")))
+                await asyncio.sleep(0)
+            try:
+                for call in calls[1:]:
+                    with fails("timeout"):
+                        await asyncio.wait_for(call, PATIENCE)
+                assert not calls[0].done()
+            finally:
+                signal_node(ada, signal.SIGCONT)
+            assert await calls[0] is None
+
+    asyncio.run(main())
