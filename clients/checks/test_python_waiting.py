@@ -2,6 +2,9 @@
 
 import asyncio
 import signal
+import threading
+import time
+from pathlib import Path
 
 import knhk_mesh
 import pytest
@@ -14,6 +17,15 @@ from test_python import fails, signal_node
 def always_polls(monkeypatch):
     """Lets a call poll until it has its answer, however slow the machine is."""
     monkeypatch.setattr(_waiting, "POLL", PATIENCE)
+
+
+def pause(machine):
+    """Stops the node, and waits until the signal has reached all of its threads."""
+    signal_node(machine, signal.SIGSTOP)
+    (link,) = machine.home.glob("knhk-mesh/node-*.sock")
+    threads = Path("/proc", link.stem.removeprefix("node-"), "task")
+    while any(") T " not in thread.read_text() for thread in threads.glob("*/stat")):
+        time.sleep(0.01)
 
 
 def test_calls_in_a_row_let_other_tasks_run_and_can_be_cancelled(ada, always_polls):
@@ -41,8 +53,8 @@ def test_a_call_that_polls_notices_a_crash(ada, always_polls, monkeypatch):
         async with knhk_mesh.connect(data_dir=ada.data_dir, reconnect=0) as mesh:
             await mesh.set("key", "value")
             assert [await mesh.get("key") for _ in range(3)] == ["value"] * 3
-            signal_node(ada, signal.SIGSTOP)
-            signal_node(ada, signal.SIGKILL)
+            pause(ada)
+            threading.Timer(0.1, signal_node, [ada, signal.SIGKILL]).start()
             with fails("unreachable"):
                 await mesh.get("key")
 
@@ -52,7 +64,7 @@ def test_a_call_that_polls_notices_a_crash(ada, always_polls, monkeypatch):
 def test_each_call_ends_at_its_own_deadline(ada, monkeypatch):
     async def main():
         async with knhk_mesh.connect(data_dir=ada.data_dir) as mesh:
-            signal_node(ada, signal.SIGSTOP)
+            pause(ada)
             calls = []
             for timeout in [10 * PATIENCE, 0.2, 0.1]:
                 monkeypatch.setattr(_client, "TIMEOUT", timeout)
