@@ -103,7 +103,9 @@ fn invitations(machines: &Machines, ada: &Node) {
     machines.lab.cables(&[1], "down");
     let away = machines.refused("unreachable", &invite(ada, &[]));
     machines.lab.cables(&[1], "up");
-    assert!(["firewall", "UDP", &address(1), "9000", "VPN"].iter().all(|word| away.contains(word)));
+    assert!(
+        ["firewall", "UDP", &address(1), "9000", "--via"].iter().all(|word| away.contains(word))
+    );
 }
 
 fn value(node: &Node, key: &str) -> String {

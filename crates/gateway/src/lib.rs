@@ -45,7 +45,7 @@ pub use client::{Client, EventStream, Events, Json, Request, ShortPath};
 pub use error::{Code, Error, MAX_BODY};
 pub use hyper::Method;
 pub use operation::{Operation, Scope, Streamed};
-pub use operations::admission::{Denied, Excluded, Grant, Invited, WholeGrant};
+pub use operations::admission::{Denied, Excluded, Grant, Invited, WholeGrant, WholeInvited};
 pub use operations::backup::{BackedUp, Backup};
 pub use operations::inbox::Lent;
 pub use operations::keys::{Change, Item, Written};

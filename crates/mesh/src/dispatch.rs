@@ -19,7 +19,7 @@ use crate::dropped::Dropped;
 use crate::leaders::Leaders;
 use crate::node_task::NodeHandle;
 use crate::protocol::{Answer, PAGE, Request};
-use crate::{life, survey};
+use crate::{finding, life, survey};
 
 /// The most requests that wait until they are handled.
 pub(crate) const MAX_REQUESTS: usize = 1_024;
@@ -101,6 +101,10 @@ impl Dispatcher {
                 .with_node(move |task| life::holdings(task, &asker))
                 .await?
                 .map(Answer::Holdings),
+            Request::SeenAt => handle
+                .at_once(move |task| finding::seen::of_peer(task, &asker))
+                .await?
+                .map(Answer::SeenAt),
             Request::Leader(region, query) => leaders.on_query(from, &region, query).await,
             Request::Seat(region, id) => Some(Answer::Seat(leaders.seat(&region, id))),
             Request::HasLeader(region) => {

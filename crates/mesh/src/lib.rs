@@ -55,6 +55,7 @@ mod life;
 #[doc(hidden)]
 pub mod survey;
 
+mod finding;
 mod members;
 
 mod node_task;
@@ -74,6 +75,7 @@ mod protocol;
 pub mod clock;
 mod dropped;
 mod error;
+mod host;
 
 pub use agents::{AgentError, Found, FoundAgent};
 pub use api::address::Address;
@@ -97,6 +99,7 @@ pub use clock::duration::{NotADuration, parse_duration};
 pub use error::{Stopped, UpgradeError, VersionError};
 pub use files::key_file;
 pub use health::Problem;
+pub use host::{Host, NotAHost};
 pub use knhk_mesh_core::crdt::{Entry, Key, Value, ValueKind};
 pub use knhk_mesh_core::error::WriteError;
 #[doc(hidden)]

@@ -10,13 +10,14 @@ use knhk_mesh::admission::Denial;
 use knhk_mesh::identity::{Incarnation, NodeId};
 use knhk_mesh_gateway::life::{Author, Departure, Left, Retired, Retirement};
 use knhk_mesh_gateway::operations::{self, GetAuthor, GetNode, GetStatus, ListDenials};
-use knhk_mesh_gateway::{Excluded, Grant, Status, WholeGrant};
+use knhk_mesh_gateway::{Excluded, Grant, Status, WholeGrant, WholeInvited};
 
 use super::{absolute_path, print_json, show, until_interrupted, without_controls};
 use crate::control::link::Link;
 use crate::control::place;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::{Reach, duration, millis};
+use crate::node::up;
 use crate::operator;
 use crate::output::terminal::{escaped, escaped_lines};
 use crate::output::words::{counted, short};
@@ -140,7 +141,12 @@ async fn invite(options: Invite, json: bool) -> Result<(), Failure> {
     let Invite { uses, within, region, inviter, no_lead, ephemeral, reach } = options;
     let grant = Grant { uses, within_ms: Some(millis(within)), region, inviter, no_lead };
     let invite = operations::Invite::new(WholeGrant::new(grant, ephemeral));
-    show(&Link::to(&reach)?, invite, json, |invited| invited.invitation + "\n").await
+    let text = |whole: WholeInvited| {
+        // Standard output is the invitation alone, so that it can be given to `join`.
+        eprint(&up::where_it_leads(&whole.addresses, whole.advice.as_deref()));
+        whole.invited.invitation + "\n"
+    };
+    show(&Link::to(&reach)?, invite, json, text).await
 }
 
 async fn list_denied(reach: &Reach, json: bool) -> Result<(), Failure> {

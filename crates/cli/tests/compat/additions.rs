@@ -12,6 +12,9 @@ const LOWER_LIMITS: [&str; 4] = ["minimum", "exclusiveMinimum", "minLength", "mi
 /// Other words that refuse some input.
 const RESTRICTIONS: [&str; 5] = ["pattern", "enum", "const", "type", "additionalProperties"];
 
+/// Formats of input, and the wider ones that have replaced them.
+const WIDENED: [(&str, &str); 1] = [("ip:port", "host or host:port")];
+
 /// Who makes the values that a part describes.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Side {
@@ -119,6 +122,7 @@ fn is_no_stricter(key: &str, was: &Value, is: Option<&Value>) -> bool {
     match was.as_f64() {
         Some(was) if UPPER_LIMITS.contains(&key) => limit.is_none_or(|is| is >= was),
         Some(was) if LOWER_LIMITS.contains(&key) => limit.is_none_or(|is| is <= was),
+        _ if key == "format" => WIDENED.iter().any(|(a, b)| was == a && is == Some(&json!(b))),
         _ if key == "type" => is.and_then(Value::as_array).is_some_and(|all| all.contains(was)),
         _ => key == "required" && !was.is_object(),
     }

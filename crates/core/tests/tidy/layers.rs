@@ -43,12 +43,12 @@ const CORE: Crate = Crate {
 const MESH: Crate = Crate {
     root: "crates/mesh/src/lib.rs",
     layers: &[
-        &["error", "dropped", "clock"],
+        &["error", "dropped", "clock", "host"],
         &["files", "protocol", "health", "lease"],
         &["admission"],
         &["transport", "storage"],
         &["node_task"],
-        &["members"],
+        &["members", "finding"],
         &["agents", "leaders", "life", "survey"],
         &["dispatch", "monitor"],
         &["start"],

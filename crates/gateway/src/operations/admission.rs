@@ -53,6 +53,23 @@ pub struct Invited {
     pub until_ms: u64,
 }
 
+/// An invitation.
+// Programs may build an `Invited` from its fields, so later fields stand beside it.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Invited")]
+#[non_exhaustive]
+pub struct WholeInvited {
+    /// What every release tells.
+    #[serde(flatten)]
+    pub invited: Invited,
+    /// The names and addresses that a machine tries when it joins.
+    #[serde(default)]
+    pub addresses: Vec<String>,
+    /// What to do if machines in other networks cannot use any of them; otherwise null.
+    #[serde(default)]
+    pub advice: Option<String>,
+}
+
 /// The effect of a denial.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
@@ -95,13 +112,13 @@ operation! {
     Invite {
         route: post("/v1/invitations").socket_only(),
         body: { grant: WholeGrant },
-        answer: Invited,
+        answer: WholeInvited,
         errors: [OpenMesh, Conflict],
         handler: invite,
     }
 }
 
-async fn invite(Invite { grant }: Invite, call: Call) -> Result<Invited, Error> {
+async fn invite(Invite { grant }: Invite, call: Call) -> Result<WholeInvited, Error> {
     let WholeGrant { grant, ephemeral } = grant;
     let Grant { uses, within_ms, region, inviter, no_lead } = grant;
     let usual = admission::Grant::default();
@@ -133,7 +150,9 @@ async fn invite(Invite { grant }: Invite, call: Call) -> Result<Invited, Error> 
         };
         Error::with_code(code, error, help)
     })?;
-    Ok(Invited { invitation: made.to_string(), until_ms: made.until.0 })
+    let line = call.node.invitation_line(made).await?;
+    let invited = Invited { invitation: line.to_string(), until_ms: line.invitation.until.0 };
+    Ok(WholeInvited { invited, addresses: line.addresses(), advice: line.advice() })
 }
 
 operation! {

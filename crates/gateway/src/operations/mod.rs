@@ -7,6 +7,7 @@ pub mod admission;
 pub mod agents;
 pub mod backup;
 pub mod claims;
+pub mod contacts;
 mod faults;
 pub mod health;
 pub mod inbox;
@@ -50,6 +51,7 @@ table! {
     status: GetStatus, GetDigest;
     health: GetReady;
     peers: ListNodes, GetNode;
+    contacts: AddContacts;
     backup: BackUp;
     admission: Invite, ListDenials, Deny;
     life: GetAuthor, Leave, Retire;

@@ -33,6 +33,7 @@ mod ends;
 mod invitations;
 mod inviters;
 pub(crate) mod legacy;
+mod line;
 mod membership;
 mod proof;
 mod trust;
@@ -52,12 +53,14 @@ pub use invitations::Grant;
 pub use knhk_mesh_core::admission::{
     Denial, Invitation, NEVER, NotAdmitted, NotAnInvitation, Pass, Terms,
 };
+pub use line::InvitationLine;
 pub use membership::Membership;
 
 pub(crate) use chain::{Anchors, Proven, Unproven, names};
 pub(crate) use doubts::Doubt;
 pub(crate) use invitations::{Invitations, MAX_USES};
 pub(crate) use inviters::{addresses_of_inviter, inviters};
+pub(crate) use line::port_of;
 pub(crate) use trust::{Basis, Trust};
 
 /// The name of the operator's key in the data folder of the founder.
@@ -213,7 +216,7 @@ pub enum InvitationRefused {
     /// No address answered.
     #[error(
         "no answer from {0}: check that the node that made the invitation runs, and that its \
-         firewall lets UDP through to this port. Behind NAT, both machines need a VPN"
+         firewall lets UDP through to this port. If it has another address, join via that one"
     )]
     NoAnswer(String),
     /// The mesh at its addresses is another one, or runs another version.

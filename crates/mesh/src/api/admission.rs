@@ -8,7 +8,8 @@ use knhk_mesh_core::time::WallMs;
 
 use super::Mesh;
 use crate::admission::{
-    AdmissionError, Denial, Grant, Invitation, Invitations, InviteError, MAX_USES, Pass, inviters,
+    AdmissionError, Denial, Grant, Invitation, InvitationLine, Invitations, InviteError, MAX_USES,
+    Pass, inviters,
 };
 use crate::error::Stopped;
 use crate::files::key_file;
@@ -101,6 +102,22 @@ impl Mesh {
         let mesh = self.mesh_id();
         let inviter = self.node_id();
         Ok(Invitation { mesh, inviter, secret, until, for_many, addresses })
+    }
+
+    /// Adds to an invitation the names that this node advertises, or for that of another node the
+    /// hosts via which this one has joined. Releases of protocol version 1 cannot read them, so
+    /// there are none until the mesh has moved on.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn invitation_line(&self, invitation: Invitation) -> Result<InvitationLine, Stopped> {
+        let whereabouts = &self.inner.whereabouts;
+        let hosts = match self.with_node(|task| task.node.mesh_version()).await? {
+            ..2 => &[][..],
+            _ if invitation.inviter == self.node_id() => &whereabouts.names,
+            _ => &whereabouts.via.given,
+        };
+        Ok(InvitationLine::new(invitation, hosts))
     }
 
     /// The members that may invite others and renew passes, this node included. Without any, the

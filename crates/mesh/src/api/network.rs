@@ -7,6 +7,7 @@ use knhk_mesh_core::identity::NodeId;
 
 use super::Mesh;
 use crate::error::Stopped;
+use crate::host::Host;
 use crate::node_task::LinkInfo;
 use crate::node_task::seeds::{SeedResolver, SeedStatus};
 use crate::transport::{Path, Traffic};
@@ -72,6 +73,18 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn addresses(&self) -> Result<Vec<SocketAddr>, Stopped> {
         self.with_node(|task| task.node.addresses().to_vec()).await
+    }
+
+    /// The advertised names that this machine could not look up the last time, and why.
+    #[must_use]
+    pub fn unknown_names(&self) -> Vec<(Host, String)> {
+        self.inner.whereabouts.learned.lock().unknown.clone()
+    }
+
+    /// Dials `hosts` now, and again while this node misses members. The newest sixteen are kept,
+    /// until the node stops. The default port is 9000.
+    pub fn look_at(&self, hosts: impl IntoIterator<Item = Host>) {
+        self.inner.whereabouts.via.add(hosts.into_iter().collect());
     }
 
     /// Traffic, refusals, clock skew and seeds.

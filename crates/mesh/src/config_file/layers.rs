@@ -101,7 +101,7 @@ impl Layer {
         if !list.is_empty() {
             return Err(Diagnostics { file: name.into(), text: text.into(), list });
         }
-        let values = serde_json::to_value(&config).unwrap_or_default();
+        let values = config.values();
         let layer =
             |extends| Layer { name: name.into(), text: text.into(), places, values, extends };
         Ok(config.extends.map(layer))

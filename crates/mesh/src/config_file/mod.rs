@@ -15,6 +15,7 @@ mod former;
 pub mod keys;
 mod layers;
 mod options;
+mod reach;
 mod read;
 mod report;
 mod rules;

@@ -14,13 +14,13 @@ use super::values::{
 };
 use crate::admission::{Credentials, Membership};
 use crate::files::key_file::{self, KEY_FILE, KeyFileError};
+use crate::host::USUAL_PORT;
 use crate::leaders::LeaderSettings;
 use crate::start::{Identity, MeshBuilder};
 use crate::transport::TransportKind;
 
 /// The name of the certificate in a data folder.
 const CERTIFICATE_FILE: &str = "node.crt";
-const DEFAULT_PORT: u16 = 9_000;
 const LEAST_CHOSEN_LINKS: usize = 12;
 const LEAST_MAX_LINKS: usize = 64;
 
@@ -109,7 +109,7 @@ impl NodeConfig {
                         below `node:`; `knhk-mesh cert issue` makes one";
             return refuse("mesh.admission", message.into(), help);
         }
-        if self.network.global_accelerator && self.node.advertise.is_empty() {
+        if self.network.global_accelerator && self.advertised().is_empty() {
             let message = "nodes behind an accelerator have to advertise its address";
             let help = "give it with --advertise ip:port";
             return refuse("network.global_accelerator", message.into(), help);
@@ -218,6 +218,7 @@ impl NodeConfig {
             .leaders(self.leader_settings())
             .transport(transport)
             .seeds(self.seeds())
+            .via(self.reach.via.clone())
             .identity(identity)
             .credentials(self.credentials())
             .always_on(self.always_on)
@@ -225,6 +226,7 @@ impl NodeConfig {
             .insecure(self.network.insecure)
             .compression(self.network.compression == Compression::Zstd)
             .aes_256_only(self.security.encryption.is_some());
+        builder.advertised = self.other_hosts.clone();
         builder.data_dir = self.node.data_dir.clone();
         builder.seeds_per_region = self.bootstrap.seeds_per_region.unwrap_or(0);
         builder.former = self.former();
@@ -265,7 +267,7 @@ impl NodeConfig {
                 let ports = (range.min..=range.max).filter_map(|port| u16::try_from(port).ok());
                 ports.map(local).collect()
             }
-            (None, port, _) => vec![local(port.unwrap_or(DEFAULT_PORT))],
+            (None, port, _) => vec![local(port.unwrap_or(USUAL_PORT))],
         };
         candidates.into_iter()
     }

@@ -14,6 +14,7 @@ use serde_saphyr::{alias_limits, options};
 use super::FlagValue;
 use super::diagnostics::{Diagnostic, Origin, bytes, unknown_key, wrong_value};
 use super::keys::{self, Key, PREFIX};
+use super::reach::OtherHosts;
 use super::sections::NodeConfig;
 
 /// Variables that the command line reads.
@@ -59,7 +60,10 @@ impl Reader {
     fn values(&mut self, text: &str, mut rest: String, places: &[(String, Location)]) {
         while self.problems.len() < MOST_PROBLEMS {
             let error = match parse::<NodeConfig>(&rest) {
-                Ok(config) => return self.config = config,
+                Ok(config) => {
+                    let other_hosts = OtherHosts::in_text(&rest);
+                    return self.config = NodeConfig { other_hosts, ..config };
+                }
                 Err(error) => error,
             };
             let place = error.location().unwrap_or(Location::UNKNOWN);
@@ -149,12 +153,13 @@ impl Reader {
 impl NodeConfig {
     /// This configuration with `value` for the key at `path`, if `value` has the right type.
     pub(super) fn with(&self, path: &str, value: Value) -> Option<Self> {
-        let mut tree = serde_json::to_value(self).ok()?;
+        let mut tree = self.values();
         *tree.pointer_mut(&format!("/{}", path.replace('.', "/")))? = value;
+        let other_hosts = OtherHosts::in_values(&tree);
         let config: NodeConfig = serde_json::from_value(tree).ok()?;
         let origins = self.origins.clone();
         let strays = self.strays.clone();
-        Some(NodeConfig { origins, strays, ..config })
+        Some(NodeConfig { origins, strays, other_hosts, ..config })
     }
 }
 

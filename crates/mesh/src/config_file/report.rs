@@ -65,7 +65,7 @@ impl NodeConfig {
     /// Every key that has a value and a meaning in this topology, in the order of the sections.
     #[must_use]
     pub fn rows(&self) -> Vec<Row> {
-        let values = serde_json::to_value(self).unwrap_or_default();
+        let values = self.values();
         // The text has the order of the sections, and `values` is sorted by name.
         let text = serde_json::to_string(self).unwrap_or_default();
         let paths = read::places(&text).unwrap_or_default().into_iter().map(|(path, _)| path);
@@ -159,7 +159,7 @@ impl NodeConfig {
         if node.bind.is_some() || network.port.is_some() {
             note("network.port_range", "not used: there is another port".into());
         }
-        if network.global_accelerator && node.advertise.is_empty() {
+        if network.global_accelerator && self.advertised().is_empty() {
             let message = "`run` needs the address of the accelerator: --advertise ip:port";
             note("network.global_accelerator", message.into());
         }

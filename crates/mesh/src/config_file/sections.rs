@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 
 use super::Origin;
+use super::reach::HOST;
+pub use super::reach::Reach;
 use super::values::{
     Admission, Compression, Dashboard, Detect, HostPort, Member, Mode, NodeName, NumberRange,
     Strategy, Topology, Transport,
@@ -40,6 +42,8 @@ pub struct NodeConfig {
     pub gossip: Gossip,
     /// How nodes are linked.
     pub network: Network,
+    /// How nodes reach each other across networks.
+    pub reach: Reach,
     /// Whom a node contacts first.
     pub bootstrap: Bootstrap,
     /// How the mesh and its regions elect their leaders.
@@ -81,6 +85,9 @@ pub struct NodeConfig {
     /// Environment variables that look like ours and set no key.
     #[serde(skip)]
     pub(super) strays: Vec<String>,
+    /// The items of `node.advertise` that its field cannot hold.
+    #[serde(skip)]
+    pub(super) other_hosts: Vec<crate::host::Host>,
     /// The keys and values of release 5034089.
     #[serde(skip)]
     pub(super) former: super::former::Translated,
@@ -439,8 +446,9 @@ pub struct Node {
     /// The address to listen on.
     #[schemars(extend("format" = "ip:port, such as 127.0.0.1:9000"))]
     pub bind: Option<SocketAddr>,
-    /// The addresses at which others reach this node.
-    #[schemars(length(max = 4), extend("items" = { "type": "string", "format": "ip:port" }))]
+    /// The names or addresses at which others reach this node. The default port is its own.
+    #[serde(deserialize_with = "super::reach::addresses")]
+    #[schemars(length(max = 4), extend("items" = { "type": "string", "format": HOST }))]
     pub advertise: Vec<SocketAddr>,
     /// The file of this node's key.
     pub identity: Option<PathBuf>,

@@ -8,6 +8,8 @@ use knhk_mesh_core::identity::NodeId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub(super) use crate::host::is_one_host;
+
 /// The shape of a mesh.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
@@ -196,11 +198,6 @@ impl TryFrom<String> for NodeName {
     fn try_from(text: String) -> Result<Self, Self::Error> {
         if is_name(&text) { Ok(NodeName(text)) } else { Err("not the name of a node") }
     }
-}
-
-/// Whether others can dial `address`: it does not stand for every host or a group of them.
-pub(super) fn is_one_host(address: SocketAddr) -> bool {
-    !address.ip().is_unspecified() && !address.ip().is_multicast() && address.port() != 0
 }
 
 /// The id of a node, as `knhk-mesh keygen` prints it.

@@ -152,6 +152,7 @@ fn requests() -> Samples {
         ("holdings", encode(&Request::Holdings)),
         ("question", post(ForPost::Question(question))),
         ("withdraw", post(ForPost::Withdraw(300))),
+        ("seen_at", encode(&Request::SeenAt)),
         ("standing", post(ForPost::Standing("eve".into()))),
     ]
 }
@@ -207,7 +208,7 @@ fn answers() -> Samples {
     all.into_iter().chain(answers_of_post()).map(|(name, answer)| (name, encode(&answer))).collect()
 }
 
-fn answers_of_post() -> [(&'static str, Answer); 9] {
+fn answers_of_post() -> [(&'static str, Answer); 10] {
     let refused = |cause| Answer::Reply(Err(cause));
     [
         ("reply", Answer::Reply(Ok(vec![1, 2]))),
@@ -219,6 +220,7 @@ fn answers_of_post() -> [(&'static str, Answer); 9] {
         ("attached", Answer::Standing(Some(Standing::Attached(AgentState::Working)))),
         ("reading", Answer::Standing(Some(Standing::Reading))),
         ("no_standing", Answer::Standing(None)),
+        ("seen_at", Answer::SeenAt(([192, 0, 2, 1], 9).into())),
     ]
 }
 

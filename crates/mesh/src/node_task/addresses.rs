@@ -1,12 +1,15 @@
-//! The addresses at which others reach a node that listens on all interfaces. They change when the
-//! machine moves to another network.
+//! The addresses that a node announces: the advertised ones, or else those of its interfaces and
+//! those at which peers see it. They change when the machine moves to another network.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use knhk_mesh_core::peer_registry::PeerInfo;
 use knhk_mesh_core::time::WallMs;
 use tokio::time::Instant;
+
+use crate::host::{Host, is_private};
 
 /// The time between two checks.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -20,21 +23,70 @@ const ANYWHERE: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
+/// What other tasks have found out about the addresses of a node.
+#[derive(Clone, Default)]
+pub(crate) struct Learned(Arc<Mutex<Findings>>);
+
+#[derive(Default)]
+pub(crate) struct Findings {
+    /// The addresses of the advertised hosts.
+    pub(crate) advertised: Vec<SocketAddr>,
+    /// Whether some of these hosts are names. Others may find other addresses for them.
+    pub(crate) has_names: bool,
+    /// The names whose last lookup failed, and why.
+    pub(crate) unknown: Vec<(Host, String)>,
+    /// Where peers see the node: at most one address of each IP version.
+    pub(crate) seen: Vec<SocketAddr>,
+    /// How often the machine has moved. What peers saw before that means nothing.
+    pub(crate) moves: u64,
+}
+
+impl Learned {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Findings> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets what peers saw after so many `moves`. Returns false if the machine has moved since.
+    pub(crate) fn set_seen(&self, seen: Vec<SocketAddr>, moves: u64) -> bool {
+        let mut findings = self.lock();
+        if findings.moves == moves {
+            findings.seen = seen;
+        }
+        findings.moves == moves
+    }
+}
+
 /// The addresses of a node, and when they were checked.
 pub(crate) struct OwnAddresses {
     found: Vec<SocketAddr>,
-    /// Whether the configuration says them.
-    given: bool,
+    /// Those that the configuration says.
+    given: Vec<SocketAddr>,
+    learned: Learned,
+    /// Those of the interfaces.
+    local: Vec<SocketAddr>,
     pub(crate) next_check: Instant,
     checked_at: WallMs,
 }
 
 impl OwnAddresses {
     /// The addresses `given` in the configuration, or those of a node that listens at `bound`.
-    pub(crate) fn new(given: &[SocketAddr], bound: SocketAddr, now: WallMs) -> Self {
-        let found = if given.is_empty() { at(bound) } else { given.to_vec() };
-        let next_check = Instant::now() + CHECK_EVERY;
-        OwnAddresses { found, given: !given.is_empty(), next_check, checked_at: now }
+    pub(crate) fn new(
+        given: &[SocketAddr],
+        learned: Learned,
+        bound: SocketAddr,
+        now: WallMs,
+    ) -> Self {
+        let (found, local, next_check) = (Vec::new(), at(bound, &[]), Instant::now());
+        let mut own = OwnAddresses {
+            found,
+            given: given.to_vec(),
+            learned,
+            local,
+            next_check,
+            checked_at: now,
+        };
+        own.check(bound, now);
+        own
     }
 
     pub(crate) fn all(&self) -> &[SocketAddr] {
@@ -47,21 +99,48 @@ impl OwnAddresses {
         self.next_check = Instant::now() + CHECK_EVERY;
         let since = Duration::from_millis(now.0.saturating_sub(self.checked_at.0));
         self.checked_at = now;
-        let found = if self.given { self.found.clone() } else { at(bound) };
+        let mut learned = self.learned.lock();
+        let mut found = [&self.given[..], &learned.advertised].concat();
+        if found.is_empty() || learned.has_names {
+            let local = at(bound, &[]);
+            if local != self.local {
+                learned.seen.clear();
+                learned.moves += 1;
+            }
+            let is_known = learned.seen.iter().all(|seen| local.contains(seen));
+            found.extend(match found.is_empty() {
+                true if is_known => local.clone(),
+                true => at(bound, &learned.seen),
+                false => learned.seen.iter().copied().filter(|it| !is_private(it.ip())).collect(),
+            });
+            self.local = local;
+        }
+        let found = first_four(found);
         let changed = found != self.found;
         self.found = found;
         changed || since > SLEPT
     }
 }
 
-/// The addresses of a node that listens at `bound`.
-fn at(bound: SocketAddr) -> Vec<SocketAddr> {
+/// The first different `addresses` that fit into a member record.
+fn first_four(addresses: impl IntoIterator<Item = SocketAddr>) -> Vec<SocketAddr> {
+    let mut first = Vec::new();
+    for address in addresses {
+        if first.len() < PeerInfo::MAX_ADDRESSES && !first.contains(&address) {
+            first.push(address);
+        }
+    }
+    first
+}
+
+/// The addresses of a node that listens at `bound`, and that peers have `seen` elsewhere.
+fn at(bound: SocketAddr, seen: &[SocketAddr]) -> Vec<SocketAddr> {
     if !bound.ip().is_unspecified() {
-        return vec![bound];
+        return [&[bound], seen].concat();
     }
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     let interfaces = interfaces.into_iter().map(|one| (one.ip(), one.name)).collect();
-    choose(bound, interfaces, &ANYWHERE.map(source))
+    choose(bound, interfaces, &ANYWHERE.map(source), seen)
 }
 
 /// The address from which this machine sends to `to`.
@@ -77,17 +156,22 @@ fn source(to: IpAddr) -> Option<IpAddr> {
 }
 
 /// Chooses at most four addresses, first those from which this machine reaches the internet. Those
-/// of loopback are left out if there are others.
+/// of loopback are left out if there are others. What peers have `seen` displaces no address of a
+/// LAN or VPN with IPv4.
 fn choose(
     bound: SocketAddr,
     interfaces: Vec<(IpAddr, String)>,
     first: &[Option<IpAddr>],
+    seen: &[SocketAddr],
 ) -> Vec<SocketAddr> {
+    const SEEN: u8 = 2;
+    const LOOPBACK: u8 = 5;
     let rank = |(ip, name): &(IpAddr, String)| match ip {
-        _ if ip.is_loopback() => 3,
+        _ if ip.is_loopback() => LOOPBACK,
         _ if first.contains(&Some(*ip)) => 0,
-        _ if INTERNAL.iter().any(|start| name.starts_with(start)) => 2,
-        _ => 1,
+        _ if INTERNAL.iter().any(|start| name.starts_with(start)) => 4,
+        IpAddr::V4(_) => 1,
+        IpAddr::V6(_) => 3,
     };
     let is_usable = |ip: &IpAddr| match ip {
         IpAddr::V4(ip) => !ip.is_link_local(),
@@ -95,14 +179,13 @@ fn choose(
         IpAddr::V6(ip) => bound.is_ipv6() && !ip.is_unicast_link_local(),
     };
     let usable = interfaces.into_iter().filter(|(ip, _)| is_usable(ip));
-    let mut ranked: Vec<(i32, IpAddr)> = usable.map(|one| (rank(&one), one.0)).collect();
+    let ranked = usable.map(|one| (rank(&one), SocketAddr::new(one.0, bound.port())));
+    let mut ranked: Vec<_> = ranked.chain(seen.iter().map(|seen| (SEEN, *seen))).collect();
     ranked.sort_unstable();
-    ranked.dedup();
-    if ranked.first().is_some_and(|(rank, _)| *rank < 3) {
-        ranked.retain(|(rank, _)| *rank < 3);
+    if ranked.first().is_some_and(|(rank, _)| *rank < LOOPBACK) {
+        ranked.retain(|(rank, _)| *rank < LOOPBACK);
     }
-    ranked.truncate(PeerInfo::MAX_ADDRESSES);
-    ranked.into_iter().map(|(_, ip)| SocketAddr::new(ip, bound.port())).collect()
+    first_four(ranked.into_iter().map(|(_, address)| address))
 }
 
 #[cfg(test)]
@@ -112,7 +195,7 @@ mod tests {
     fn chosen(bound: &str, interfaces: &[(&str, &str)], first: &str) -> Vec<String> {
         let interfaces = interfaces.iter().map(|(ip, name)| (ip.parse().unwrap(), (*name).into()));
         let first = first.parse().ok();
-        let chosen = choose(bound.parse().unwrap(), interfaces.collect(), &[first]);
+        let chosen = choose(bound.parse().unwrap(), interfaces.collect(), &[first], &[]);
         chosen.iter().map(ToString::to_string).collect()
     }
 
@@ -140,9 +223,23 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn what_peers_see_is_added_until_the_machine_moves_and_never_to_given_addresses() {
+        let [bound, moved, seen, given] =
+            ["10.0.0.2:9", "10.9.0.2:9", "203.0.113.2:9", "192.0.2.1:9"]
+                .map(|text| text.parse::<SocketAddr>().unwrap());
+        let learned = Learned::default();
+        assert!(learned.set_seen(vec![seen], 0));
+        assert_eq!(OwnAddresses::new(&[given], learned.clone(), bound, WallMs(0)).all(), [given]);
+        let mut own = OwnAddresses::new(&[], learned.clone(), bound, WallMs(0));
+        assert_eq!(own.all(), [bound, seen]);
+        assert!(own.check(moved, WallMs(0)) && own.all() == [moved]);
+        assert!(!learned.set_seen(vec![seen], 0), "this answer is from before the move");
+    }
+
+    #[tokio::test]
     async fn a_machine_has_addresses_and_a_long_gap_between_two_checks_means_that_it_slept() {
         let bound = "0.0.0.0:9000".parse().unwrap();
-        let mut own = OwnAddresses::new(&[], bound, WallMs(0));
+        let mut own = OwnAddresses::new(&[], Learned::default(), bound, WallMs(0));
         assert!(own.all().iter().all(|address| address.port() == 9_000) && !own.all().is_empty());
         assert!(!own.check(bound, WallMs(1_000)));
         assert!(own.check(bound, WallMs(60_000)));

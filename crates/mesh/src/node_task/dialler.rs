@@ -335,6 +335,10 @@ impl Dialler {
         self.stopped = true;
     }
 
+    pub(crate) const fn has_stopped(&self) -> bool {
+        self.stopped
+    }
+
     /// The node at `addr` speaks another version.
     pub(crate) fn note_version(
         &mut self,

@@ -269,6 +269,7 @@ impl NodeTask {
                 }
                 let dialled = link.dialled();
                 self.effects.dialler.link_up(&link);
+                self.peer_cache.note(&link);
                 self.notice_link(&link);
                 if let Some(took) = link.handshake() {
                     self.effects.observe(|observer| observer.connected(took));
@@ -498,7 +499,7 @@ impl NodeTask {
     }
 
     fn dial(&mut self, node: NodeId, urgent: bool) {
-        let addresses = self.node.addresses_of(&node);
+        let addresses = self.peer_cache.complete(&node, self.node.addresses_of(&node));
         let now = Instant::now();
         let linked = self.effects.links.has(Some(&node));
         if urgent && (linked || self.effects.dialler.is_dialling(&node)) {

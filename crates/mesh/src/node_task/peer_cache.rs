@@ -3,6 +3,9 @@
 //! at most once a minute. A file that cannot be read or fails its check counts as empty, so that
 //! no address of a stranger is dialled.
 //!
+//! The first address of a member is the one at which this node last saw it. That one is dialled
+//! besides those of its record, because a member behind NAT may not know it.
+//!
 //! ```text
 //!   file `peers`: a line for each of up to 64 members: node id, addresses
 //!     at the start    read
@@ -10,7 +13,7 @@
 //!     every minute    replaced: some members of each region, linked ones, those that were in it
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -24,11 +27,13 @@ use tokio::time::Instant;
 use crate::dropped::Dropped;
 use crate::files::new_file;
 use crate::files::text_file::{self, Condition};
+use crate::transport::Link;
 
 const NOT_WRITTEN: &str = "the file `peers` cannot be written";
 const FILE: &str = "peers";
 const MAX_PEERS: usize = 64;
-const MAX_ADDRESSES: usize = 4;
+/// Those of a member record, and the one at which the member was seen.
+const MAX_ADDRESSES: usize = 5;
 /// More than the file ever has.
 const MAX_BYTES: u64 = 32 * 1_024;
 const DIALLED_AT_ONCE: usize = 4;
@@ -39,6 +44,8 @@ type Peer = (NodeId, Vec<SocketAddr>);
 pub(crate) struct PeerCache {
     file: Option<PathBuf>,
     peers: Vec<Peer>,
+    /// Where the members of the newest links were seen, the newest last.
+    seen: VecDeque<(NodeId, SocketAddr)>,
     /// How many members of each region come first.
     per_region: usize,
     next_write: Instant,
@@ -54,10 +61,12 @@ impl PeerCache {
         let bytes = file.as_deref().and_then(read).flatten();
         let bytes = bytes.filter(|bytes| text_file::condition(bytes) == Condition::Intact);
         let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
-        let peers = text.lines().filter_map(parse).take(MAX_PEERS).collect();
+        let peers: Vec<Peer> = text.lines().filter_map(parse).take(MAX_PEERS).collect();
+        let seen = peers.iter().filter_map(|(node, addresses)| Some((*node, *addresses.first()?)));
+        let seen = seen.filter(|(_, address)| !address.ip().is_loopback()).collect();
         // The first links should be in the file soon.
         let next_write = Instant::now() + WRITE_EVERY / 6;
-        PeerCache { file, peers, per_region, next_write, rng: Rng::new(random) }
+        PeerCache { file, peers, seen, per_region, next_write, rng: Rng::new(random) }
     }
 
     /// The file in `folder` and its condition, if it can be read.
@@ -80,6 +89,27 @@ impl PeerCache {
         self.peers.is_empty()
     }
 
+    /// Notes where the peer of a new link is. No router stands between nodes on loopback.
+    pub(crate) fn note(&mut self, link: &Link) {
+        if let Some(address) = link.seen_at().filter(|address| !address.ip().is_loopback()) {
+            self.saw(link.node(), address);
+        }
+    }
+
+    fn saw(&mut self, node: NodeId, address: SocketAddr) {
+        self.seen.retain(|(other, _)| *other != node);
+        if self.seen.len() == MAX_PEERS {
+            self.seen.pop_front();
+        }
+        self.seen.push_back((node, address));
+    }
+
+    /// Puts the address at which `node` was last seen before the `addresses` of its record.
+    pub(crate) fn complete(&self, node: &NodeId, addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+        let seen = self.seen.iter().find(|(other, _)| other == node).map(|(_, address)| *address);
+        seen.into_iter().chain(addresses.into_iter().filter(|one| Some(*one) != seen)).collect()
+    }
+
     /// Draws a few members to dial.
     pub(crate) fn draw(&mut self) -> Vec<Peer> {
         let mut drawn = Vec::new();
@@ -94,6 +124,9 @@ impl PeerCache {
         self.next_write = now + WRITE_EVERY;
         let mut peers =
             contacts(node.registry(), &node.linked().collect::<Vec<_>>(), self.per_region);
+        for (id, addresses) in &mut peers {
+            *addresses = self.complete(id, std::mem::take(addresses));
+        }
         peers.sort_unstable();
         let is_new = |id: &NodeId| peers.binary_search_by_key(id, |peer| peer.0).is_err();
         let others = self.peers.iter().filter(|(id, _)| node.peer(id).is_some() && is_new(id));
@@ -168,6 +201,18 @@ mod tests {
         let kept = |each| contacts(&registry, &linked, each).into_iter().map(|(id, _)| id.0[0]);
         assert!(kept(0).eq([0, 1, 2]));
         assert!(kept(2).eq([0, 1, 4, 5, 8, 9, 2]));
+    }
+
+    #[test]
+    fn the_address_at_which_a_member_was_seen_is_dialled_too_also_after_a_restart() {
+        let [own, outside] = ["10.0.0.2:9", "203.0.113.2:9"].map(|text| text.parse().unwrap());
+        let (folder, node) = (TempDir::new().unwrap(), NodeId([200; 32]));
+        PeerCache::begin(folder.path(), node, &[outside, own]);
+        let mut cache = PeerCache::open(Some(folder.path().into()), 0, 1);
+        assert_eq!(cache.complete(&node, vec![own]), [outside, own]);
+        assert_eq!(cache.complete(&node, vec![own, outside]), [outside, own]);
+        (0..100).for_each(|other| cache.saw(NodeId([other; 32]), outside));
+        assert_eq!((cache.seen.len(), cache.complete(&node, vec![own])), (MAX_PEERS, vec![own]));
     }
 
     #[test]

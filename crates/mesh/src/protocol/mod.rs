@@ -11,6 +11,8 @@ mod groups;
 mod post;
 pub(crate) mod survey;
 
+use std::net::SocketAddr;
+
 pub use agents::{Agent, AgentState, Filter};
 pub use claims::{Action, ClaimError, ClaimInfo, ClaimState};
 pub(crate) use claims::{
@@ -67,6 +69,8 @@ pub(crate) enum Request {
     Holdings,
     /// From any member to any other. The node task answers it.
     Post(ForPost),
+    /// From any member to any other: the address from which the packets of their link come.
+    SeenAt,
 }
 
 impl Request {
@@ -106,4 +110,5 @@ pub(crate) enum Answer {
     /// What an agent has answered to a question, or why none will.
     Reply(Result<Vec<u8>, Unanswerable>),
     Standing(Option<Standing>),
+    SeenAt(SocketAddr),
 }

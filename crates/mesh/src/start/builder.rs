@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh_core::config::{Config, Detect};
+use knhk_mesh_core::config::{Config, Detect, OutOfRange};
 use knhk_mesh_core::identity::{Keypair, MeshId};
+use knhk_mesh_core::peer_registry::PeerInfo;
 
 use super::JoinError;
 use super::legacy::Former;
@@ -14,6 +15,7 @@ use crate::admission::{Credentials, Invitation, Membership};
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::clock::WallClock;
+use crate::host::Host;
 use crate::leaders::LeaderSettings;
 use crate::node_task::seeds;
 use crate::transport::{self, Profile, Settings, TransportKind, check_exposure};
@@ -66,6 +68,11 @@ pub struct MeshBuilder {
     pub(crate) transport: TransportKind,
     pub(crate) bind: SocketAddr,
     pub(crate) seeds: Vec<String>,
+    /// The advertised hosts besides the addresses in `config`.
+    pub(crate) advertised: Vec<Host>,
+    pub(crate) via: Vec<Host>,
+    /// The addresses of the invitation.
+    pub(crate) hints: Vec<Host>,
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) identity: Identity,
     pub(crate) credentials: Credentials,
@@ -95,6 +102,9 @@ impl MeshBuilder {
             transport: TransportKind::default(),
             bind: SocketAddr::from(([127, 0, 0, 1], 0)),
             seeds: Vec::new(),
+            advertised: Vec::new(),
+            via: Vec::new(),
+            hints: Vec::new(),
             data_dir: None,
             identity: Identity::default(),
             credentials: Credentials::default(),
@@ -152,6 +162,22 @@ impl MeshBuilder {
         self
     }
 
+    /// Does the same as [`MeshBuilder::advertise`] for a name, or for an address without a port.
+    /// The default port is the one on which the node listens. A name is looked up at the start and
+    /// every 30 seconds, and is a part of [`Mesh::invitation_line`].
+    pub fn advertise_host(mut self, host: Host) -> Self {
+        self.advertised.push(host);
+        self
+    }
+
+    /// Adds hosts at which the node looks for its mesh: when it joins, besides the addresses of the
+    /// invitation, and later while it misses members. The default port is that of the invitation,
+    /// or else 9000.
+    pub fn via(mut self, hosts: impl IntoIterator<Item = Host>) -> Self {
+        self.via.extend(hosts);
+        self
+    }
+
     /// Sets the name of the node, with which people find it: see [`Mesh::find_node`]. It has up to
     /// 64 letters, digits, `-`, `_` and `.` (default: "node").
     pub fn name(mut self, name: impl Into<String>) -> Self {
@@ -184,6 +210,8 @@ impl MeshBuilder {
     /// [`MeshBuilder::join`] then returns when the node is a member and has the records of the
     /// mesh. It also waits for those of its region that peers have announced by then. After five
     /// seconds it returns in any case, and the rest arrives in the background.
+    ///
+    /// A node that is a member already looks for the others at the addresses of the invitation.
     pub fn invitation(mut self, invitation: Invitation) -> Self {
         self.invitation = Some(invitation);
         self
@@ -278,6 +306,11 @@ impl MeshBuilder {
     pub(crate) fn check(&self) -> Result<(), JoinError> {
         self.config.check()?;
         self.leaders.check()?;
+        let advertised = self.config.addresses.len() + self.advertised.len();
+        if advertised > PeerInfo::MAX_ADDRESSES {
+            let (key, value) = ("node.advertise (addresses)", advertised.to_string());
+            return Err(OutOfRange { key, value, allowed: "0-4" }.into());
+        }
         self.seeds.iter().try_for_each(|seed| seeds::check(seed))?;
         if matches!(self.transport, TransportKind::Memory(_)) {
             return Ok(());

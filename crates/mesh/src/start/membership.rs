@@ -22,9 +22,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::ended_pass::unless_ended;
 use super::{JoinError, MeshBuilder};
-use crate::admission::{AdmissionError, Credentials, InvitationRefused, Membership, OPERATOR_FILE};
+use crate::admission::{
+    AdmissionError, Credentials, InvitationRefused, Membership, OPERATOR_FILE, port_of,
+};
 use crate::dropped::Dropped;
 use crate::files::key_file;
+use crate::host::Host;
 use crate::node_task::PeerCache;
 use crate::storage::{Age, age_of_state};
 use crate::transport::quic::ask::{Answer, Asker, Question};
@@ -67,6 +70,10 @@ pub(crate) async fn become_member(
     {
         return Err(AdmissionError::OtherMesh(kept.mesh_id()).into());
     }
+    if let Some(invitation) = &invitation {
+        options.via.iter_mut().for_each(|host| *host = host.or_port(port_of(invitation)));
+        options.hints = invitation.addresses.iter().copied().map(Host::from).collect();
+    }
     // An earlier start may have failed after it stored the membership, because its port was taken.
     let mut joined = Joined { is_new: is_new_key && invitation.is_some(), ..Joined::default() };
     let own = keypair.node_id();
@@ -77,12 +84,16 @@ pub(crate) async fn become_member(
         (Some(kept), Some(_)) if kept.check(&own, now).is_ok() => Some(kept),
         (_, Some(invitation)) => {
             let settings = options.transport_settings(keypair, invitation.mesh);
-            let given = redeem(settings, &invitation, &options.seeds).await?;
+            let (given, answered) = redeem(settings, &invitation, options).await?;
             if let Some(folder) = &folder {
-                PeerCache::begin(folder, invitation.inviter, &invitation.addresses);
+                let others = invitation.addresses.iter().filter(|one| !answered.contains(one));
+                let addresses = Vec::from_iter(answered.iter().chain(others).copied());
+                PeerCache::begin(folder, invitation.inviter, &addresses);
                 given.write(folder)?;
             }
-            options.seeds.extend(invitation.addresses.iter().map(ToString::to_string));
+            // The other addresses may be those of a network that this machine is not in.
+            options.seeds.extend(answered.iter().map(ToString::to_string));
+            options.hints.retain(|hint| hint.address().is_none_or(|it| !answered.contains(&it)));
             joined.is_new = true;
             Some(given)
         }
@@ -166,29 +177,41 @@ fn operator_key(folder: Option<&Path>) -> Result<Keypair, JoinError> {
     Ok(key)
 }
 
-/// Exchanges `invitation` for a membership. `seeds` are asked as well.
+/// Exchanges `invitation` for a membership. The seeds and further hosts of `options` are asked as
+/// well. Also returns the addresses at which members have answered.
 async fn redeem(
     settings: Settings,
     invitation: &Invitation,
-    seeds: &[String],
-) -> Result<Membership, JoinError> {
+    options: &MeshBuilder,
+) -> Result<(Membership, Vec<SocketAddr>), JoinError> {
     // It may only seem so, which the handshake with the inviter shows.
     let has_ended = settings.clock.now() >= invitation.until;
     let mut addresses = invitation.addresses.clone();
-    for seed in seeds {
+    for seed in &options.seeds {
         addresses.extend(lookup_host(seed).await.into_iter().flatten());
+    }
+    let mut unknown = String::new();
+    for host in &options.via {
+        match host.look_up().await {
+            Ok(found) => drop(addresses.splice(..0, found)),
+            Err(why) => unknown.push_str(&format!(", {host} ({})", DialError::NotFound(why))),
+        }
     }
     let bind = SocketAddr::new(settings.bind.ip(), 0);
     let settings = Settings { bind, folder: None, ..settings };
     let asker = Arc::new(Asker::open(&settings)?);
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let asked = ask_all(&asker, invitation, &addresses).await;
+        let mut answered = Vec::new();
+        let asked = ask_all(&asker, invitation, &addresses, &mut answered).await;
         let asked = match (asked, asker.far_clock()) {
             (Err(InvitationRefused::Away | InvitationRefused::NoAnswer(_)), Some(behind_ms)) => {
                 Err(InvitationRefused::Clock { ahead_ms: -behind_ms, shows: settings.clock.now() })
             }
             (Err(_), _) if has_ended => Err(InvitationRefused::Ended),
+            (Err(InvitationRefused::NoAnswer(failed)), _) => {
+                Err(InvitationRefused::NoAnswer(failed + &unknown))
+            }
             (asked, _) => asked,
         };
         let again = matches!(
@@ -206,7 +229,7 @@ async fn redeem(
         }
         let checked = given.check(&settings.keypair.node_id(), settings.clock.now());
         checked.map_err(AdmissionError::from)?;
-        return Ok(given);
+        return Ok((given, answered));
     }
 }
 
@@ -215,6 +238,7 @@ async fn ask_all(
     asker: &Arc<Asker>,
     invitation: &Invitation,
     addresses: &[SocketAddr],
+    answered: &mut Vec<SocketAddr>,
 ) -> Result<Membership, InvitationRefused> {
     let Invitation { inviter, secret, .. } = *invitation;
     let mut asked = HashSet::new();
@@ -238,8 +262,11 @@ async fn ask_all(
     addresses.iter().for_each(|addr| ask(&mut asking, None, *addr));
     let mut why = None;
     let mut failed = Vec::new();
-    while let Some(answered) = asking.join_next().await {
-        match answered {
+    while let Some(ended) = asking.join_next().await {
+        if let Ok((addr, Ok(Some(_)))) = &ended {
+            answered.insert(0, *addr);
+        }
+        match ended {
             Ok((_, Ok(Some(Answer::Membership(given))))) => return Ok(*given),
             Ok((_, Ok(Some(Answer::Refused(why))))) => return Err(why),
             Ok((_, Ok(Some(Answer::Addresses(found))))) => {

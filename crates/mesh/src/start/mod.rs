@@ -13,6 +13,7 @@ mod error;
 pub(crate) mod legacy;
 mod membership;
 mod open;
+mod whereabouts;
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -47,8 +48,9 @@ use crate::node_task::seeds::SeedResolver;
 use crate::node_task::{
     Command, Dialler, Effects, MAX_COMMANDS, NodeHandle, NodeTask, PeerCache, Requests, Vigil,
 };
-use crate::transport::{self, Profile, Settings, Transport};
+use crate::transport::{self, BindError, Event, Profile, Settings, Transport};
 use open::{OpenStore, Opened, open_in, open_key, release};
+use whereabouts::Whereabouts;
 
 pub use builder::{Identity, MeshBuilder};
 pub use error::JoinError;
@@ -66,6 +68,7 @@ pub(crate) struct Running {
     /// The seed of the next random choice that a handle makes.
     pub(crate) draws: AtomicU64,
     pub(crate) seeds: Mutex<SeedResolver>,
+    pub(crate) whereabouts: Whereabouts,
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) agents: Arc<Agents>,
     pub(crate) post: Arc<Post>,
@@ -126,12 +129,10 @@ async fn launch(
     open_store: OpenStore,
 ) -> Result<Running, JoinError> {
     let (folder, mesh) = (options.data_dir.clone(), options.config.genesis.mesh_id());
-    let settings = Settings { operator, ..options.transport_settings(&keypair, mesh) };
     let opened = open_in(folder.clone(), Arc::clone(&keypair), mesh, open_store).await?;
     let Opened { store, others, restored, logs, is_copy } = opened;
-    let (event, events) = mpsc::channel(transport::EVENT_CAPACITY);
-    let transport = match Transport::behind(gate, options.transport, settings, event) {
-        Ok(transport) => transport,
+    let (transport, events) = match bind(&options, &keypair, operator, gate) {
+        Ok(bound) => bound,
         Err(error) => {
             // The caller may try another address with the same folder, which has to be free.
             release(others, store).await;
@@ -144,7 +145,7 @@ async fn launch(
     let founder = founder.filter(|_| restored.incarnation.is_none());
     let restored = Restored { new_key, ..restored };
     let (clock, trust) = (Clock::start(options.clock.clone()), transport.trust());
-    let addresses = OwnAddresses::new(&options.config.addresses, local_addr, clock.now().wall);
+    let (whereabouts, addresses) = Whereabouts::find(&options, local_addr, &clock).await;
     let config = complete(options.config, &addresses, &options.credentials, &trust);
     let (config, now) = (config::Settings::new(config)?, clock.now());
     let new = move || Node::new(config, Box::new(keypair), &restored, mix(random ^ 1), now);
@@ -183,6 +184,7 @@ async fn launch(
     Ok(Running {
         seeds: Mutex::new(SeedResolver::start(handle.clone(), local_addr, options.seeds)),
         _tasks: tasks_beside(&agents, &handle),
+        whereabouts: whereabouts.follow(&handle),
         has_left: AtomicBool::new(false),
         commands,
         node: node_id,
@@ -196,6 +198,19 @@ async fn launch(
         post,
         leaders,
     })
+}
+
+/// Opens the socket. Also returns the channel of its events.
+fn bind(
+    options: &MeshBuilder,
+    keypair: &Arc<Keypair>,
+    operator: Option<Arc<Keypair>>,
+    gate: Gate,
+) -> Result<(Transport, mpsc::Receiver<Event>), BindError> {
+    let mesh = options.config.genesis.mesh_id();
+    let settings = Settings { operator, ..options.transport_settings(keypair, mesh) };
+    let (event, events) = mpsc::channel(transport::EVENT_CAPACITY);
+    Ok((Transport::behind(gate, options.transport.clone(), settings, event)?, events))
 }
 
 /// Starts the task that answers requests and follows the leaders. Returns the table of agents.

@@ -152,6 +152,11 @@ impl Link {
         self.0.connection.stand_in().unwrap_or_else(|| self.addr())
     }
 
+    /// The address from which the peer's own packets come, and at which it may be dialled later.
+    pub(crate) fn seen_at(&self) -> Option<SocketAddr> {
+        self.0.connection.addr()
+    }
+
     /// Whether this node dialled.
     #[must_use]
     pub fn dialled(&self) -> bool {

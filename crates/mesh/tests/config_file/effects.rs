@@ -174,6 +174,8 @@ fn of_members() -> Vec<Pair> {
             "node: {advertise: ['192.0.2.1:1']}",
             "node: {advertise: ['192.0.2.1:2']}",
         ),
+        one("node.advertise", "node: {advertise: [a]}", "node: {advertise: [b]}"),
+        one("reach.via", "reach: {via: [a]}", "reach: {via: ['a:1']}"),
         one("node.data_dir", "node: {data_dir: /a}", "node: {data_dir: /b}"),
         one("mesh.ca_file", &ca("/a", "/c"), &ca("/b", "/c")),
         one("node.certificate", &ca("/a", "/c"), &ca("/a", "/d")),

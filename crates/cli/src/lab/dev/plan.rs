@@ -328,7 +328,8 @@ fn of_file(file: &NodeConfig, i: usize, level: Level) -> Result<MeshBuilder, Fai
     file.bootstrap.global_coordinators.clear();
     file.node.parent = None;
     file.node.level = Some(format!("{level:?}").to_lowercase());
-    file.node.advertise.clear();
+    file.advertise_nothing();
+    file.reach.via.clear();
     (file.node.identity, file.node.data_dir) = (None, None);
     // The nodes are distributed over the regions in turn, and there over the zones.
     let regions = file.regions.len().max(1);

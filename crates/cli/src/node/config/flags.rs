@@ -23,13 +23,16 @@ pub(crate) struct NodeFlags {
     /// A first contact at the level above
     #[arg(long, value_name = "HOST:PORT")]
     parent: Option<String>,
-    /// Address to listen on [default for a member: all interfaces, and port 9000; `up` and `join`
+    /// Address to listen on [default for a member: all interfaces with IPv4 and IPv6, and port 9000; `up` and `join`
     /// take the first free port from there]
     #[arg(long, value_name = "IP:PORT")]
     pub(crate) bind: Option<String>,
-    /// Addresses at which others reach this node; up to four, separated by commas
-    #[arg(long, value_name = "IP:PORT")]
+    /// Names or addresses at which others reach this node; up to four, separated by commas
+    #[arg(long, value_name = "HOST[:PORT]")]
     advertise: Option<String>,
+    /// Where to look for the mesh besides the addresses in the invitation; separated by commas
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub(crate) via: Option<String>,
     /// File of this node's key
     #[arg(long, value_name = "FILE")]
     identity: Option<String>,
@@ -61,6 +64,7 @@ impl NodeFlags {
             ("node.parent", "--parent", &self.parent),
             ("node.bind", "--bind", &self.bind),
             ("node.advertise", "--advertise", &self.advertise),
+            ("reach.via", "--via", &self.via),
             ("node.identity", "--identity", &self.identity),
             ("node.data_dir", "--data-dir", &self.data_dir),
             ("always_on", "--always-on", &self.always_on.map(|is_on| is_on.to_string())),

@@ -42,6 +42,7 @@ use crate::node::serving::Serving;
 use crate::node::telemetry::{Export, TelemetryFlags};
 use crate::node::up::Greeter;
 use crate::node::up::invitation;
+use crate::node::up::warnings::unknown_names;
 use crate::output;
 use crate::process::block_as_node;
 use options::has_own_port;
@@ -103,11 +104,16 @@ pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
     let log = Log::new(run.log, json);
     let json = log.as_ref().map_or(json, |log| log.is_json());
     let result = log.and_then(|_| {
-        let entry = invitation::from_environment()?.map_or(Entry::Member, Entry::Invited);
+        let line = invitation::from_environment()?;
         let mut run = run.clone();
         kept::refuse_if_damaged(run.config.as_deref())?;
         let config = load(&run)?;
         let log = Log::new(run.log_form(&config), json)?;
+        if let Some(line) = line.as_ref().filter(|line| !line.hosts.is_empty()) {
+            let given = Vec::from_iter(config.reach.via.iter().map(ToString::to_string)).join(",");
+            run.node.via = invitation::via(line, Some(&*given).filter(|it| !it.is_empty()));
+        }
+        let entry = line.map_or(Entry::Member, |line| Entry::Invited(line.invitation));
         if config.node.data_dir.is_none() && start::needs_pass(&config) {
             // `join` without a flag has put the membership there.
             let folder = place::default_data_dir();
@@ -156,6 +162,7 @@ pub(crate) async fn serve(
         None => {
             let marked = marking::note_run(run, &config);
             log_ready(log, &mesh, &config, &serving);
+            unknown_names(&mesh).iter().for_each(|warning| log.warn(warning, &[]));
             marked.unwrap_or_else(|why| log.warn(&why.to_string(), &[]));
         }
     }

@@ -1,12 +1,12 @@
 //! Starts a node from its configuration.
 
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-use knhk_mesh::admission::{AdmissionError, InvitationRefused, Membership};
+use knhk_mesh::admission::{AdmissionError, Invitation, InvitationRefused, Membership};
 use knhk_mesh::config_file::{Diagnostic, NodeConfig, Origin, Transport};
 use knhk_mesh::storage::StoreError;
 use knhk_mesh::transport::BindError;
-use knhk_mesh::{JoinError, Mesh, MeshBuilder};
+use knhk_mesh::{Host, JoinError, Mesh, MeshBuilder};
 
 use super::Entry;
 use crate::control::former_member::{mark, set_aside};
@@ -57,11 +57,20 @@ pub(super) fn addresses(
     if config.node.bind.is_some() || !is_member {
         return Ok(Box::new(config.bind_candidates()));
     }
+    let is_quic = config.network.transport == Transport::Quic;
     let more = any_port.then_some(FIRST_PORT..=u16::MAX).into_iter().flatten();
     let ports = config.bind_candidates().map(|address| address.port()).chain(more);
-    let all = ports.map(|port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)));
-    // A port in use would cost a whole start.
-    Ok(Box::new(all.filter(move |address| !any_port || UdpSocket::bind(address).is_ok())))
+    Ok(Box::new(ports.filter_map(move |port| {
+        let ipv4 = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
+        let both = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
+        let is_free = |address| UdpSocket::bind(address).is_ok();
+        match is_free(ipv4) {
+            // The system may lack IPv6, or another program may have its side of the port.
+            true => Some(if is_quic && is_free(both) { both } else { ipv4 }),
+            // A port in use would cost a whole start.
+            false => (!any_port).then_some(ipv4),
+        }
+    })))
 }
 
 /// Starts the node at the first free one of `addresses`.
@@ -94,7 +103,8 @@ pub(crate) async fn join(
             Ok(mesh) => return Ok(mesh),
             Err(error) if is_taken(&error) => last = Some(error),
             Err(error) => {
-                return Err(not_invited(&error, entry).unwrap_or_else(|| not_joined(&error)));
+                let failure = not_invited(&error, entry, &config.reach.via);
+                return Err(failure.unwrap_or_else(|| not_joined(&error)));
             }
         }
     }
@@ -126,7 +136,7 @@ pub(crate) fn is_taken(error: &JoinError) -> bool {
 }
 
 /// Says why an invitation did not make the node a member.
-fn not_invited(error: &JoinError, entry: &Entry) -> Option<Failure> {
+fn not_invited(error: &JoinError, entry: &Entry, via: &[Host]) -> Option<Failure> {
     let (JoinError::Admission(AdmissionError::Invitation(why)), Entry::Invited(invitation)) =
         (error, entry)
     else {
@@ -135,16 +145,33 @@ fn not_invited(error: &JoinError, entry: &Entry) -> Option<Failure> {
     if !matches!(why, InvitationRefused::NoAnswer(_)) {
         return Some(Failure::new(Local::Invitation, error, "").ending_with(exit::DENIED));
     }
-    let all: Vec<String> = invitation.addresses.iter().map(ToString::to_string).collect();
-    let port = invitation.addresses.first().map_or(0, |address| address.port());
+    let mut failure = no_answer(invitation, via);
+    if let InvitationRefused::NoAnswer(causes) = why
+        && causes.contains("name not found")
+    {
+        failure = Failure::new(Code::Unreachable, error, "check the name");
+    }
+    Some(failure)
+}
+
+/// The hosts and addresses that a node tries when it joins.
+pub(crate) fn tried(invitation: &Invitation, via: &[Host]) -> String {
+    let addresses = invitation.addresses.iter().map(ToString::to_string);
+    Vec::from_iter(via.iter().map(ToString::to_string).chain(addresses)).join(", ")
+}
+
+/// Nobody has answered at any of them.
+pub(crate) fn no_answer(invitation: &Invitation, via: &[Host]) -> Failure {
+    let port = invitation.addresses.first().map_or(FIRST_PORT, SocketAddr::port);
     let message =
-        format!("no answer from the node that made the invitation, at {}", all.join(", "));
+        format!("no answer from the node that made the invitation, at {}", tried(invitation, via));
     let help = format!(
         "on that machine, start it with `knhk-mesh up`, and let UDP port {port} through the \
-         firewall. If a router with NAT is between the machines, connect both with a VPN first, \
-         such as WireGuard or Tailscale"
+         firewall. If it has a public name or address that is not among these, as in a cloud, add \
+         `--via HOST` here. If both machines are behind routers, the mesh needs one member that \
+         both can reach"
     );
-    Some(Failure::new(Code::Unreachable, &message, &help))
+    Failure::new(Code::Unreachable, &message, &help)
 }
 
 fn not_joined(error: &JoinError) -> Failure {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use indicatif::ProgressBar;
 use knhk_mesh::Mesh;
-use knhk_mesh::admission::{Grant, Invitation, InviteError};
+use knhk_mesh::admission::{Grant, Invitation, InvitationLine, InviteError};
 use knhk_mesh::config_file::NodeConfig;
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +26,12 @@ pub(super) struct Greeting {
     addresses: Vec<String>,
     /// For further machines. Null if this node does not know one.
     invitation: Option<String>,
+    /// The names and addresses in it.
+    #[serde(default)]
+    invitation_addresses: Vec<String>,
+    /// What to do if machines in other networks cannot use any of them.
+    #[serde(default)]
+    advice: Option<String>,
     /// The number of members that may invite others.
     inviters: usize,
     /// The address of the page, with the token.
@@ -89,19 +95,25 @@ impl Greeter {
                 return Err(Failure::new(Local::Invite, &error, "check the disk of the node"));
             }
         };
+        let line = match invitation {
+            Some(invitation) => mesh.invitation_line(invitation).await.ok(),
+            None => None,
+        };
         let addresses = mesh.addresses().await.unwrap_or_default();
         let greeting = Greeting {
             name: config.core_config().name,
             node: mesh.node_id().to_string(),
             mesh: mesh.mesh_id().to_string(),
             addresses: addresses.iter().map(ToString::to_string).collect(),
-            invitation: invitation.map(|invitation| invitation.to_string()),
+            invitation: line.as_ref().map(ToString::to_string),
+            invitation_addresses: line.as_ref().map(InvitationLine::addresses).unwrap_or_default(),
+            advice: line.as_ref().and_then(InvitationLine::advice),
             inviters: mesh.inviters().await.map_or(0, |inviters| inviters.len()),
             page,
             retired: mesh.is_retired().await == Ok(true),
             ephemeral: mesh.is_ephemeral().await == Ok(true),
             absent_namesakes: mesh.absent_namesakes(mesh.name()).await.unwrap_or_default(),
-            warnings: super::warnings::at_start(mesh).await,
+            warnings: super::warnings::at_start(mesh, self.is_invited && !self.is_new).await,
         };
         self.print(&greeting)
     }
@@ -114,6 +126,14 @@ impl Greeter {
         }
         stdout::print(&greeting.text(self.is_new, self.is_new && !self.is_invited, &self.folder))
     }
+}
+
+/// The lines that tell a person about the addresses of an invitation.
+pub(crate) fn where_it_leads(addresses: &[String], advice: Option<&str>) -> String {
+    let leads = format!("The invitation leads to {}.", addresses.join(", "));
+    // A node of an earlier release does not tell them.
+    let lines = (!addresses.is_empty()).then_some(&*leads).into_iter().chain(advice);
+    lines.map(|line| format!("{line}\n")).collect()
 }
 
 impl Greeting {
@@ -147,8 +167,9 @@ impl Greeting {
         }
         if let Some(invitation) = invitation {
             text.push_str(&format!(
-                "\nTo add a machine, run there within 24 hours:\n\n  knhk-mesh join {invitation}\n"
+                "\nTo add a machine, run there within 24 hours:\n\n  knhk-mesh join {invitation}\n\n"
             ));
+            text.push_str(&where_it_leads(&self.invitation_addresses, self.advice.as_deref()));
         }
         if founded {
             let key = folder.join(OPERATOR_FILE);

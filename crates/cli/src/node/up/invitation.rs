@@ -3,7 +3,8 @@
 
 use std::io::{BufRead, IsTerminal, Read, Write};
 
-use knhk_mesh::admission::Invitation;
+use knhk_mesh::Host;
+use knhk_mesh::admission::InvitationLine;
 use knhk_mesh::config::is_name;
 
 use crate::failure::{Failure, Local, exit};
@@ -15,7 +16,7 @@ pub(crate) const VARIABLE: &str = "KNHK_MESH_INVITATION";
 const MAX_BYTES: u64 = 65_536;
 
 /// The invitation in the argument, else in the variable, else on standard input.
-pub(super) fn read(argument: Option<&str>, json: bool) -> Result<Invitation, Failure> {
+pub(super) fn read(argument: Option<&str>, json: bool) -> Result<InvitationLine, Failure> {
     if argument.is_none()
         && let Some(invitation) = from_environment()?
     {
@@ -32,6 +33,21 @@ pub(super) fn read(argument: Option<&str>, json: bool) -> Result<Invitation, Fai
     Ok(invitation)
 }
 
+/// Adds the hosts behind an invitation to the value of `--via`, and gives its port to those that
+/// have none. So they are remembered like any option.
+pub(crate) fn via(line: &InvitationLine, flag: Option<&str>) -> Option<String> {
+    // The configuration says what is wrong with a host.
+    let whole = |text: &str| {
+        text.parse::<Host>().map_or(text.to_owned(), |host| host.or_port(line.port()).to_string())
+    };
+    let given = flag.into_iter().flat_map(|flag| flag.split(',')).map(str::trim).map(whole);
+    let mut hosts: Vec<String> = given.collect();
+    for host in line.hosts.iter().map(ToString::to_string) {
+        hosts.extend((!hosts.contains(&host)).then_some(host));
+    }
+    (!hosts.is_empty()).then(|| hosts.join(","))
+}
+
 /// The names of the options in the line of a pasted command.
 fn options_in(text: &str) -> Vec<&str> {
     let lines = text.lines().filter(|line| line.to_ascii_lowercase().contains("knhk1"));
@@ -41,7 +57,7 @@ fn options_in(text: &str) -> Vec<&str> {
 }
 
 /// The invitation in the environment, if there is one.
-pub(crate) fn from_environment() -> Result<Option<Invitation>, Failure> {
+pub(crate) fn from_environment() -> Result<Option<InvitationLine>, Failure> {
     let text = std::env::var_os(VARIABLE).filter(|text| !text.is_empty());
     text.map(|text| parse(&text.to_string_lossy())).transpose()
 }
@@ -67,7 +83,7 @@ fn from_input() -> Result<String, Failure> {
 }
 
 /// Finds the invitation in `text`, which may be all that `up` prints.
-fn parse(text: &str) -> Result<Invitation, Failure> {
+fn parse(text: &str) -> Result<InvitationLine, Failure> {
     text.parse().map_err(|error| {
         let help = "`knhk-mesh up` and `knhk-mesh invite` print invitations; give only one";
         Failure::new(Local::Invitation, &error, help).ending_with(exit::WRONG_USAGE)

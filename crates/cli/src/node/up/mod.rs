@@ -13,7 +13,8 @@ mod detach;
 mod greeting;
 pub(crate) mod invitation;
 mod options;
-mod warnings;
+mod reconnect;
+pub(crate) mod warnings;
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -24,7 +25,7 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish};
 use knhk_mesh::admission::{AdmissionError, Invitation, Membership};
-use knhk_mesh::config_file;
+use knhk_mesh::{Host, config_file};
 
 use crate::control::service_mark::ServiceMark;
 use crate::control::{former_member, place, running};
@@ -34,8 +35,8 @@ use crate::node::kept;
 use crate::node::log::Log;
 use crate::node::run::{self, Entry, Run};
 use crate::node::service::marking;
-use crate::process::{block_as_node, host_name};
-pub(crate) use greeting::Greeter;
+use crate::process::{block_as_node, block_here, host_name};
+pub(crate) use greeting::{Greeter, where_it_leads};
 use options::Options;
 
 /// Options of `up`, which `join` shares.
@@ -66,16 +67,19 @@ pub(crate) fn up(up: &Up, json: bool) -> Result<ExitCode, Failure> {
 pub(crate) fn join(join: &Join, json: bool) -> Result<ExitCode, Failure> {
     // The shell splits an invitation that was broken into lines.
     let argument = Some(join.invitation.join(" ")).filter(|_| !join.invitation.is_empty());
-    let entry = Entry::Invited(invitation::read(argument.as_deref(), json)?);
+    let line = invitation::read(argument.as_deref(), json)?;
+    let mut up = join.up.clone();
+    up.run.node.via = invitation::via(&line, up.run.node.via.as_deref());
+    let entry = Entry::Invited(line.invitation);
     if argument.is_some()
-        && !join.up.detach
-        && let Ok(mut command) = join.up.command(&entry, json)
+        && !up.detach
+        && let Ok(mut command) = up.command(&entry, json)
     {
         // All users of this machine can list the arguments of a process. This one gets others, and
         // goes on if the system does not allow that.
         let _ = command.exec();
     }
-    start(&join.up, &entry, json)
+    start(&up, &entry, json)
 }
 
 fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
@@ -101,7 +105,20 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
         marking::warn_of_up(&mark, log);
     }
     let joined_with = entry.invitation().filter(|invitation| invitation.for_many).cloned();
-    let progress = progress(entry.invitation().filter(|_| is_new));
+    let progress = progress(entry.invitation(), &config.reach.via);
+    if let Some(invitation) = entry.invitation()
+        && !is_new
+        && !place::is_free(&place::in_folder(&folder))
+        && block_here(reconnect::running_node(
+            &folder,
+            invitation,
+            &config.reach.via,
+            &progress,
+            json,
+        ))?
+    {
+        return Ok(ExitCode::SUCCESS);
+    }
     let is_invited = entry.invitation().is_some();
     let greeter = Greeter {
         json,
@@ -137,11 +154,10 @@ fn folder(run: &Run) -> Result<PathBuf, Failure> {
 }
 
 /// Shows on a terminal that the node waits for the one that made `invitation`.
-fn progress(invitation: Option<&Invitation>) -> ProgressBar {
+fn progress(invitation: Option<&Invitation>, via: &[Host]) -> ProgressBar {
     let Some(invitation) = invitation else { return ProgressBar::hidden() };
-    let addresses: Vec<String> = invitation.addresses.iter().map(ToString::to_string).collect();
     let bar = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
-    bar.set_message(format!("waiting for an answer from {}", addresses.join(", ")));
+    bar.set_message(format!("waiting for an answer from {}", run::start::tried(invitation, via)));
     bar.enable_steady_tick(Duration::from_millis(100));
     bar
 }

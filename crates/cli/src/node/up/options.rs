@@ -118,7 +118,7 @@ impl Options {
         // The variable may be meant for another node, so its file counts only for this start.
         let is_given = self.run.config.is_some();
         let mut text = if is_given { self.with_file(&text) } else { kept::upgraded(&text) };
-        let mut values = serde_json::to_value(config)?;
+        let mut values = config.values();
         let bind = config.node.bind.map(|bind| SocketAddr::new(bind.ip(), port));
         values["node"]["bind"] = json!(bind);
         let value = |path: &str| {

@@ -1,4 +1,4 @@
-//! What keeps a node that has just started from its mesh: its clock, or its pass.
+//! What keeps a node that has just started from its mesh: its clock, its pass, or addresses.
 
 use std::time::Duration;
 
@@ -7,10 +7,46 @@ use tokio::time::{Instant, sleep};
 
 /// How long `up` waits for the first handshake with a member. The node works meanwhile.
 const PATIENCE: Duration = Duration::from_millis(300);
+/// How long `join` waits for it on a machine that was a member before.
+const PATIENCE_OF_JOIN: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// The texts of these problems. Later ones are in the log.
-pub(super) async fn at_start(mesh: &Mesh) -> Vec<String> {
+pub(super) async fn at_start(mesh: &Mesh, joins_again: bool) -> Vec<String> {
+    let mut warnings = unknown_names(mesh);
+    let is_alone = joins_again && stays_alone(mesh).await;
+    let causes = clock_and_pass(mesh).await;
+    if is_alone && causes.is_empty() {
+        let warning = "no member has answered yet, also not at the addresses of the invitation. \
+                       The node keeps trying; `knhk-mesh join --via HOST` adds another address";
+        warnings.push(warning.into());
+    }
+    [warnings, causes].concat()
+}
+
+/// A warning for each advertised name that is not found.
+pub(crate) fn unknown_names(mesh: &Mesh) -> Vec<String> {
+    let warning = |(host, why)| {
+        format!(
+            "this machine does not find the advertised name {host} ({why}). The node keeps \
+             trying; if the name is wrong, start it with another --advertise"
+        )
+    };
+    mesh.unknown_names().into_iter().map(warning).collect()
+}
+
+async fn stays_alone(mesh: &Mesh) -> bool {
+    let deadline = Instant::now() + PATIENCE_OF_JOIN;
+    while mesh.status().await.is_ok_and(|status| status.links == 0 && status.members > 1) {
+        if Instant::now() >= deadline {
+            return true;
+        }
+        sleep(LOOK_EVERY).await;
+    }
+    false
+}
+
+async fn clock_and_pass(mesh: &Mesh) -> Vec<String> {
     let deadline = Instant::now() + PATIENCE;
     let is_of_clock = |problem: &Problem| problem.name() == "wrong_clock";
     while let (Ok(status), Ok(health)) = (mesh.status().await, mesh.recent_health().await) {

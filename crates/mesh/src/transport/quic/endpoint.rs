@@ -130,6 +130,10 @@ pub(super) fn system_socket(
         socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES).or_debug("the receive buffer stays small");
         socket.set_send_buffer_size(SOCKET_BUFFER_BYTES).or_debug("the send buffer stays small");
     }
+    if addr.is_ipv6() && addr.ip().is_unspecified() {
+        // Whether such a socket also has IPv4 depends on the system, unless it is told.
+        socket.set_only_v6(false).or_debug("the socket has only IPv6");
+    }
     socket.set_nonblocking(true)?;
     socket.bind(&addr.into())?;
     TokioRuntime.wrap_udp_socket(socket.into())

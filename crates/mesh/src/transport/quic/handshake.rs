@@ -37,6 +37,7 @@ use super::close::{self, close_for, code, dial_error, malformed};
 use super::hello::Hello;
 use super::{QuicConnection, Shared, ask, endpoint, streams};
 use crate::admission::Proven;
+use crate::host::canonical;
 
 /// An admitted peer and its hello.
 struct Admitted {
@@ -94,7 +95,7 @@ async fn accept(shared: Arc<Shared>, half_open: HalfOpen, incoming: Incoming) {
             if let (DialError::OtherVersion(version), Ok(peer)) =
                 (&why, shared.identify(&connection))
             {
-                let addr = shared.carriers.origin(connection.remote_address());
+                let addr = canonical(shared.carriers.origin(connection.remote_address()));
                 let other = Event::OtherVersion { node: peer.node, addr, version: *version };
                 // If the node has stopped, nobody needs to know.
                 let _ = local.events.send(other).await;

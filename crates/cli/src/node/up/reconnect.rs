@@ -1,0 +1,63 @@
+//! `join` for a member whose node runs. If it has lost the others, the addresses in a fresh
+//! invitation lead it back to them.
+
+use std::path::Path;
+use std::time::Duration;
+
+use indicatif::ProgressBar;
+use knhk_mesh::Host;
+use knhk_mesh::admission::Invitation;
+use knhk_mesh_gateway::Status;
+use knhk_mesh_gateway::operations::contacts::Contacts;
+use knhk_mesh_gateway::operations::{AddContacts, GetStatus};
+use tokio::time::{Instant, sleep};
+
+use crate::control::link::Link;
+use crate::control::place;
+use crate::failure::Failure;
+use crate::flags::Reach;
+use crate::node::run::start::no_answer;
+use crate::output::stdout;
+
+/// How long the node may take to reach a member.
+const PATIENCE: Duration = Duration::from_secs(15);
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// Gives the addresses to the node in `folder`, and waits until it reaches somebody new. Returns
+/// false if no node runs there that misses members.
+pub(super) async fn running_node(
+    folder: &Path,
+    invitation: &Invitation,
+    via: &[Host],
+    progress: &ProgressBar,
+    json: bool,
+) -> Result<bool, Failure> {
+    let link = Link::at(place::in_folder(folder), &Reach::default());
+    let status = async || link.call(GetStatus::new()).await.map(|whole| whole.status);
+    let here = |status: &Status| status.others.iter().filter(|it| it.state == "here").count();
+    let Ok(before) = status().await else { return Ok(false) };
+    if before.node == invitation.inviter.to_string() || here(&before) == before.others.len() {
+        return Ok(false);
+    }
+    let addresses = invitation.addresses.iter().map(ToString::to_string);
+    let contacts = Contacts::new(via.iter().map(ToString::to_string).chain(addresses));
+    // A node of an earlier release does not know this request.
+    if link.call(AddContacts::new(contacts)).await.is_err() {
+        return Ok(false);
+    }
+    // A node that has some company may only miss members that are switched off.
+    let deadline = Instant::now() + if here(&before) == 0 { PATIENCE } else { PATIENCE / 5 };
+    while here(&status().await?) <= here(&before) {
+        if Instant::now() >= deadline {
+            return if here(&before) == 0 { Err(no_answer(invitation, via)) } else { Ok(false) };
+        }
+        sleep(LOOK_EVERY).await;
+    }
+    progress.finish_and_clear();
+    let Status { name, node, .. } = before;
+    let line = match json {
+        true => serde_json::json!({ "name": name, "node": node, "reconnected": true }).to_string(),
+        false => format!("{name} was running already, and is connected to its mesh again."),
+    };
+    stdout::print_line(&line).map(|()| true)
+}

@@ -1,0 +1,98 @@
+//! `--advertise`, `--via`, and an invitation for a member that has lost the others.
+
+use serde_json::{Value, json};
+
+use crate::common::home::Home;
+use crate::common::{text, until};
+
+fn start(home: &Home, name: &str, line: &str) -> Value {
+    home.json(&format!("{line} --detach --name {name} --data-dir {name}"))
+}
+
+fn invitation(home: &Home) -> String {
+    home.tell("invite --data-dir ada").0.trim().into()
+}
+
+fn port(home: &Home, name: &str) -> String {
+    let kept = home.read(&format!("{name}/node.yaml"));
+    let bind = kept.lines().find(|line| line.contains("bind:")).unwrap();
+    bind.rsplit(':').next().unwrap().trim_matches('"').into()
+}
+
+fn await_value(home: &Home, name: &str, value: &str) {
+    home.tell(&format!("set greeting {value} --data-dir ada"));
+    let read = || text(&home.run(&format!("get greeting --data-dir {name}")).stdout);
+    until("the value arrives", || (read().trim() == value).then_some(()));
+}
+
+#[test]
+fn a_name_is_advertised_with_the_own_port_is_remembered_and_follows_the_invitation() {
+    let home = Home::new();
+    let first = start(&home, "ada", "up --bind 127.0.0.1:0 --advertise localhost");
+    let named = format!("localhost:{}", port(&home, "ada"));
+    assert!(first["invitation"].as_str().unwrap().ends_with(&format!("@{named}")), "{first}");
+    assert_eq!(
+        (&first["invitation_addresses"][0], &first["advice"]),
+        (&json!(named), &json!(null))
+    );
+    home.tell("down --data-dir ada");
+    let said = home.tell("up --detach --data-dir ada").0;
+    assert!(said.contains(&format!("leads to {named}, 127.0.0.1:")), "{said}");
+    let second = start(&home, "bob", &format!("join {} --bind 127.0.0.1:0", invitation(&home)));
+    assert!(home.read("bob/node.yaml").contains(&named));
+    assert!(second["invitation"].as_str().unwrap().ends_with(&named), "bob passes it on");
+    home.tell("down --data-dir ada");
+    let plain = home.json("up --detach --data-dir ada --advertise=");
+    assert!(!plain["invitation"].as_str().unwrap().contains('@'));
+    assert!(plain["advice"].as_str().unwrap().contains("Only this machine"), "{plain}");
+}
+
+#[test]
+fn via_reaches_an_inviter_whose_addresses_are_of_no_use() {
+    let home = Home::new();
+    start(&home, "ada", "up --bind 127.0.0.1:0 --advertise 127.0.0.9");
+    let (line, told) = home.tell("invite --data-dir ada");
+    let port = port(&home, "ada");
+    assert!(told.contains(&format!("leads to 127.0.0.9:{port}.")), "{told}");
+    assert_eq!(line.lines().count(), 1);
+    start(&home, "bob", &format!("join {line} --bind 127.0.0.1:0 --via 127.0.0.1"));
+    await_value(&home, "bob", "hello");
+    home.tell("down --data-dir bob");
+    start(&home, "bob", "up");
+    await_value(&home, "bob", "again");
+}
+
+#[test]
+fn a_wrong_host_is_refused_before_anything_starts() {
+    let home = Home::new();
+    for flag in ["--advertise", "--via"] {
+        for host in ["https://vm", "vm:0", "10.0.0.256", "0.0.0.0"] {
+            let output = home.run(&format!("up --detach --bind 127.0.0.1:0 {flag} {host}"));
+            let said = text(&output.stderr);
+            assert!(!output.status.success() && said.contains("host or host:port"), "{said}");
+        }
+    }
+}
+
+#[test]
+fn a_fresh_invitation_reconnects_a_stopped_and_a_running_member() {
+    let home = Home::new();
+    start(&home, "ada", "up --bind 127.0.0.1:0");
+    let once = home.tell("invite --data-dir ada").0;
+    let [bob, _] =
+        ["bob", "eve"].map(|it| start(&home, it, &format!("join {once} --bind 127.0.0.1:0")));
+    for name in ["eve", "bob", "ada"] {
+        home.tell(&format!("down --data-dir {name}"));
+    }
+    start(&home, "ada", "up --bind 127.0.0.2:0");
+    let again = start(&home, "bob", &format!("join {} --bind 127.0.0.3:0", invitation(&home)));
+    assert_eq!(again["node"], bob["node"]);
+    await_value(&home, "bob", "hello");
+    start(&home, "eve", "up --bind 127.0.0.4:0");
+    let join = format!("join {} --data-dir eve", invitation(&home));
+    assert_eq!(home.json(&join)["reconnected"], true);
+    await_value(&home, "eve", "again");
+    until("eve misses nobody", || {
+        text(&home.run(&join).stderr).contains("already runs").then_some(())
+    });
+}

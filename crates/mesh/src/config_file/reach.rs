@@ -1,0 +1,108 @@
+//! The keys that say how nodes reach each other across networks.
+//!
+//! `node.advertise` is one of them. Its field holds only addresses with a port, and programs build
+//! that struct from its fields. So [`NodeConfig`] keeps the other hosts of that key beside it.
+
+use std::net::SocketAddr;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
+use smart_default::SmartDefault;
+
+use super::read;
+use super::sections::NodeConfig;
+use crate::host::{Host, NotAHost};
+
+/// What a schema says about a [`Host`].
+pub(super) const HOST: &str = "host or host:port";
+
+/// `reach`.
+#[derive(Clone, Debug, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Reach {
+    /// Further hosts at which this node looks for its mesh, when it joins and while it misses
+    /// members.
+    #[schemars(with = "Vec<String>", length(max = 8))]
+    #[schemars(extend("items" = { "type": "string", "format": HOST }))]
+    pub via: Vec<Host>,
+}
+
+/// An item of `node.advertise`. The rules say what is wrong with an address that nobody can dial.
+#[derive(Deserialize)]
+#[serde(try_from = "String")]
+enum Item {
+    Address(SocketAddr),
+    Other(Host),
+}
+
+impl TryFrom<String> for Item {
+    type Error = NotAHost;
+
+    fn try_from(text: String) -> Result<Self, NotAHost> {
+        text.parse().map(Item::Address).or_else(|_| text.parse().map(Item::Other))
+    }
+}
+
+/// Reads `node.advertise`, and returns the addresses that have a port.
+pub(super) fn addresses<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<SocketAddr>, D::Error> {
+    let address = |item| if let Item::Address(address) = item { Some(address) } else { None };
+    Ok(Vec::<Item>::deserialize(from)?.into_iter().filter_map(address).collect())
+}
+
+/// A configuration of which only `node.advertise` is read.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct OtherHosts {
+    node: Advertising,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Advertising {
+    advertise: Vec<Item>,
+}
+
+impl OtherHosts {
+    /// What [`addresses`] leaves out of a file.
+    pub(super) fn in_text(text: &str) -> Vec<Host> {
+        read::parse::<OtherHosts>(text).unwrap_or_default().hosts()
+    }
+
+    /// What [`addresses`] leaves out of the values of a configuration.
+    pub(super) fn in_values(values: &Value) -> Vec<Host> {
+        OtherHosts::deserialize(values).unwrap_or_default().hosts()
+    }
+
+    fn hosts(self) -> Vec<Host> {
+        let host = |item| if let Item::Other(host) = item { Some(host) } else { None };
+        self.node.advertise.into_iter().filter_map(host).collect()
+    }
+}
+
+impl NodeConfig {
+    /// All hosts of `node.advertise`. The field of that name lacks names, and addresses without a
+    /// port.
+    #[must_use]
+    pub fn advertised(&self) -> Vec<Host> {
+        let addresses = self.node.advertise.iter().copied().map(Host::from);
+        addresses.chain(self.other_hosts.iter().cloned()).collect()
+    }
+
+    /// Empties `node.advertise`.
+    pub fn advertise_nothing(&mut self) {
+        self.node.advertise.clear();
+        self.other_hosts.clear();
+    }
+
+    /// The values of all keys.
+    #[must_use]
+    pub fn values(&self) -> Value {
+        let mut values = serde_json::to_value(self).unwrap_or_default();
+        if let Some(Value::Array(list)) = values.pointer_mut("/node/advertise") {
+            list.extend(self.other_hosts.iter().map(|host| host.to_string().into()));
+        }
+        values
+    }
+}

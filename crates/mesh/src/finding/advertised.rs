@@ -1,0 +1,70 @@
+//! The hosts that a node advertises. A member record holds only addresses, so the node looks up its
+//! own names, and does so again while it runs.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crate::host::Host;
+use crate::node_task::addresses::Learned;
+
+/// The pause between two lookups.
+const LOOK_AGAIN: Duration = Duration::from_secs(30);
+
+/// The advertised hosts of a node, and what was last found for each.
+pub(crate) struct Advertised {
+    hosts: Vec<(Host, Vec<SocketAddr>)>,
+    bound: SocketAddr,
+    learned: Learned,
+}
+
+impl Advertised {
+    /// Looks up the `hosts` of a node that listens at `bound`. Its port is theirs unless they have
+    /// one.
+    pub(crate) async fn look_up(hosts: &[Host], bound: SocketAddr) -> Self {
+        let hosts = hosts.iter().map(|host| (host.or_port(bound.port()), Vec::new())).collect();
+        let mut advertised = Advertised { hosts, bound, learned: Learned::default() };
+        advertised.refresh().await;
+        advertised
+    }
+
+    pub(crate) fn learned(&self) -> Learned {
+        self.learned.clone()
+    }
+
+    /// Follows the names for ever. Returns at once if there are none.
+    pub(crate) async fn follow(mut self) -> Option<()> {
+        while self.hosts.iter().any(|(host, _)| host.ip().is_none()) {
+            tokio::time::sleep(LOOK_AGAIN).await;
+            self.refresh().await;
+        }
+        None
+    }
+
+    async fn refresh(&mut self) {
+        let mut unknown = Vec::new();
+        for (host, addresses) in &mut self.hosts {
+            // Many systems map their own name to loopback, which is of no use to others.
+            let is_of_use = |address: &SocketAddr| {
+                host.ip().is_some() || !address.ip().is_loopback() || self.bound.ip().is_loopback()
+            };
+            // After a failure, the addresses of before are the best guess.
+            match host.look_up().await {
+                Ok(found) => *addresses = found.into_iter().filter(is_of_use).collect(),
+                Err(why) => unknown.push((host.clone(), why)),
+            }
+        }
+        // Each host gets a place before any gets a second one, and so does each IP version.
+        let mut ranked = Vec::new();
+        for (_, addresses) in &self.hosts {
+            for (at, address) in addresses.iter().enumerate() {
+                let alike = addresses[..at].iter().filter(|it| it.is_ipv4() == address.is_ipv4());
+                ranked.push((alike.count(), at, *address));
+            }
+        }
+        ranked.sort_by_key(|(alike, at, _)| (*alike, *at));
+        let mut learned = self.learned.lock();
+        learned.advertised = ranked.into_iter().map(|(_, _, address)| address).collect();
+        learned.has_names = self.hosts.iter().any(|(host, _)| host.ip().is_none());
+        learned.unknown = unknown;
+    }
+}

@@ -1,0 +1,12 @@
+//! How nodes find each other where the addresses of their interfaces are not enough. Only members
+//! and the system's resolver are asked.
+//!
+//! ```text
+//!   advertised.rs  the names of this node ── lookup ──┐
+//!   seen.rs        where peers see this node ─────────┴─► node_task/addresses.rs ─► member record
+//!   via.rs         hosts of the mesh ── lookup ─► dialled while this node misses its members
+//! ```
+
+pub(crate) mod advertised;
+pub(crate) mod seen;
+pub(crate) mod via;

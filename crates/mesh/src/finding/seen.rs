@@ -1,0 +1,126 @@
+//! A node asks a few peers at which address they see it. Behind NAT that is none of its own, and
+//! the only one that machines in other networks can dial.
+//!
+//! A peer may lie. It then costs others a dial without an answer, as a lie about its own address
+//! does: the address is announced besides those of the interfaces, and never in their place.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::NodeId;
+use tokio::time::{Instant, sleep};
+
+use crate::host::{canonical, is_one_host, is_private};
+use crate::node_task::addresses::Learned;
+use crate::node_task::{NodeHandle, TaskContext};
+use crate::protocol::{Answer, Request};
+use crate::transport::Link;
+
+/// The most peers that are asked about the addresses of one IP version.
+const ASKED: usize = 3;
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// A router can get another address while all links stay up.
+const ASK_AGAIN: Duration = Duration::from_secs(120);
+/// The pause after a change, each of which costs a member record.
+const AFTER_A_CHANGE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Answers [`Request::SeenAt`].
+pub(crate) fn of_peer(task: &TaskContext<'_>, peer: &NodeId) -> Option<SocketAddr> {
+    task.effects.links.iter().find(|link| link.node() == *peer)?.seen_at()
+}
+
+/// Keeps `learned` up to date, for a node that listens on `port`. Ends when the node stops.
+pub(crate) async fn follow(handle: NodeHandle, learned: Learned, port: u16) -> Option<()> {
+    let mut answers: Vec<(Link, Instant, Option<SocketAddr>)> = Vec::new();
+    let mut moves = 0;
+    loop {
+        sleep(LOOK_EVERY).await;
+        let links = handle.at_once(|task| links_to_ask(task)).await?;
+        let has_moved = std::mem::replace(&mut moves, learned.lock().moves) != moves;
+        let is_up = |link: &Link| links.iter().any(|up| up.id() == link.id());
+        answers.retain(|(link, at, _)| !has_moved && is_up(link) && at.elapsed() < ASK_AGAIN);
+        for link in &links {
+            if answers.iter().all(|(asked, ..)| asked.id() != link.id()) {
+                let answer = match handle.ask(link.node().0, &Request::SeenAt, PATIENCE).await {
+                    Some(Answer::SeenAt(address)) => Some(canonical(address)),
+                    _ => None,
+                };
+                let seen = answer.filter(|seen| can_be_dialled(*seen, port, !link.dialled()));
+                answers.push((link.clone(), Instant::now(), seen));
+            }
+        }
+        let said: Vec<SocketAddr> = answers.iter().filter_map(|(.., seen)| *seen).collect();
+        let before = learned.lock().seen.clone();
+        let seen = [true, false].into_iter().filter_map(|ipv4| choose(&said, &before, ipv4));
+        let seen: Vec<SocketAddr> = seen.collect();
+        if seen != before && learned.set_seen(seen, moves) {
+            sleep(AFTER_A_CHANGE).await;
+        }
+    }
+}
+
+/// The direct links with peers that know the request. Those beyond this network come first,
+/// because only they see the outside of a router.
+fn links_to_ask(task: &TaskContext<'_>) -> Vec<Link> {
+    let links = task.effects.links.iter().filter_map(|link| Some((link.seen_at()?, link)));
+    let mut links: Vec<_> = links.filter(|(at, _)| !at.ip().is_loopback()).collect();
+    links.sort_by_key(|(at, link)| (is_private(at.ip()), link.node()));
+    let reads =
+        |link: &&Link| task.node.member(&link.node()).is_some_and(|it| it.wire_version >= 2);
+    let of = |ipv4: bool| {
+        let links = links.iter().filter(move |(at, _)| at.is_ipv4() == ipv4);
+        links.map(|(_, link)| *link).filter(reads).take(ASKED).cloned()
+    };
+    of(true).chain(of(false)).collect()
+}
+
+/// Whether others may reach a node that listens on `port` at the address `seen`. A port that a
+/// router has chosen is open for one peer only, unless that peer has dialled it.
+fn can_be_dialled(seen: SocketAddr, port: u16, was_dialled: bool) -> bool {
+    is_one_host(seen) && !seen.ip().is_loopback() && (seen.port() == port || was_dialled)
+}
+
+/// The address of one IP version that most peers have `said`, a public one if there is any. That of
+/// `before` stays in a tie, and while nobody says anything.
+fn choose(said: &[SocketAddr], before: &[SocketAddr], ipv4: bool) -> Option<SocketAddr> {
+    let mut counts = BTreeMap::new();
+    for address in said.iter().filter(|address| address.is_ipv4() == ipv4) {
+        *counts.entry(*address).or_insert(0) += 1;
+    }
+    let before = before.iter().copied().find(|address| address.is_ipv4() == ipv4);
+    let all = counts.into_iter().chain(before.map(|address| (address, 0)));
+    let best = all.max_by_key(|(one, count)| (!is_private(one.ip()), *count, Some(*one) == before));
+    best.map(|(address, _)| address)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(text: &str) -> SocketAddr {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn the_majority_decides_and_a_public_address_outlasts_its_witnesses() {
+        let [a, b, near] = ["203.0.113.1:9", "203.0.113.2:9", "10.0.0.1:9"].map(at);
+        assert_eq!(choose(&[a, b, a], &[b], true), Some(a));
+        assert_eq!(choose(&[a, b], &[a], true), Some(a));
+        assert_eq!(choose(&[a, b], &[b], true), Some(b));
+        assert_eq!(choose(&[near, near, b], &[a], true), Some(b));
+        assert_eq!(choose(&[near], &[a], true), Some(a));
+        assert_eq!(choose(&[a], &[a], false), None);
+    }
+
+    #[test]
+    fn only_an_address_that_a_third_machine_can_dial_is_believed() {
+        assert!(can_be_dialled(at("203.0.113.1:9"), 9, false));
+        assert!(can_be_dialled(at("203.0.113.1:443"), 9, true));
+        assert!(!can_be_dialled(at("203.0.113.1:40000"), 9, false));
+        for lie in ["0.0.0.0:9", "127.0.0.1:9", "224.0.0.1:9", "203.0.113.1:0"] {
+            assert!(!can_be_dialled(at(lie), 9, true), "{lie}");
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Starts the tasks of [`crate::finding`], and keeps what [`Mesh`](crate::Mesh) needs of them.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::task::JoinSet;
+
+use super::MeshBuilder;
+use crate::clock::Clock;
+use crate::finding::advertised::Advertised;
+use crate::finding::seen;
+use crate::finding::via::Via;
+use crate::host::Host;
+use crate::node_task::NodeHandle;
+use crate::node_task::addresses::{Learned, OwnAddresses};
+use crate::transport::{Profile, TransportKind};
+
+/// Where a node is, and where it looks for its mesh.
+pub(crate) struct Whereabouts {
+    /// The names that it advertises, each with its port.
+    pub(crate) names: Vec<Host>,
+    pub(crate) learned: Learned,
+    pub(crate) via: Arc<Via>,
+    _tasks: JoinSet<Option<()>>,
+}
+
+/// The same before the node runs.
+pub(super) struct Found {
+    whereabouts: Whereabouts,
+    advertised: Advertised,
+    /// The port of a node that asks its peers where they see it.
+    asks: Option<u16>,
+}
+
+impl Whereabouts {
+    /// Finds the first addresses of a node that listens at `bound`.
+    pub(super) async fn find(
+        options: &MeshBuilder,
+        bound: SocketAddr,
+        clock: &Clock,
+    ) -> (Found, OwnAddresses) {
+        let advertised = Advertised::look_up(&options.advertised, bound).await;
+        let learned = advertised.learned();
+        let given = &options.config.addresses;
+        let addresses = OwnAddresses::new(given, learned.clone(), bound, clock.now().wall);
+        let names = options.advertised.iter().filter(|host| host.ip().is_none());
+        let names: Vec<Host> = names.map(|host| host.or_port(bound.port())).collect();
+        let is_told = names.is_empty() && !(given.is_empty() && options.advertised.is_empty());
+        let is_on_a_network = matches!(options.transport, TransportKind::Quic)
+            && options.profile == Profile::Normal
+            && !bound.ip().is_loopback();
+        let asks = (is_on_a_network && !is_told).then_some(bound.port());
+        let via = Via::new(options.via.clone(), options.hints.clone());
+        let whereabouts = Whereabouts { names, learned, via, _tasks: JoinSet::new() };
+        (Found { whereabouts, advertised, asks }, addresses)
+    }
+}
+
+impl Found {
+    pub(super) fn follow(self, handle: &NodeHandle) -> Whereabouts {
+        let Found { whereabouts, advertised, asks } = self;
+        let mut tasks = JoinSet::new();
+        tasks.spawn(advertised.follow());
+        tasks.spawn(Arc::clone(&whereabouts.via).follow(handle.clone()));
+        if let Some(port) = asks {
+            tasks.spawn(seen::follow(handle.clone(), whereabouts.learned.clone(), port));
+        }
+        Whereabouts { _tasks: tasks, ..whereabouts }
+    }
+}
