@@ -7,7 +7,7 @@ SHELL := bash
 .PHONY: help test verify fmt-check unit docs deny fix coverage fuzz fuzz-keep fuzz-unpack bench \
 	bench-peers sim-check sim-accept sim-nightly help-accept kill-loop lives machines hostile attacker chaos \
 	leaders clients clients-python clients-typescript clients-test mypy ruff wheel binary faults faults-rules \
-	bench-clients compat compat-api compat-python compat-upgrade last-release
+	networks bench-clients compat compat-api compat-python compat-upgrade last-release
 
 CARGO ?= cargo
 # All steps use the same profile and flags, so that nothing is built twice.
@@ -105,6 +105,9 @@ faults: $(if $(BINARY),,binary) faults-rules ## Runs real nodes under faults; SE
 faults-rules: ## Checks that each rule of `make faults` finds a breach.
 	$(PYTHON) -B -m unittest -q faults.test_rules
 
+networks: $(if $(BINARY),,binary) ## Runs real nodes behind routers, firewalls and proxies; CASES, BINARY, NETWORKS_ARGS.
+	$(PYTHON) -B -m networks "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)" $(CASES) $(NETWORKS_ARGS)
+
 hostile: ## Checks what a hostile node can make another one store, send and compute; HOSTILE_ARGS="-o json".
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh --example hostile -- $(HOSTILE_ARGS)
 attacker: hostile
@@ -128,9 +131,9 @@ clients-test: binary ## Checks HTTP, MCP, Python, TypeScript and the page from o
 	@[ -x target/clients/bin/pytest ] || { echo "clients-test: run 'make clients' first"; exit 1; }
 	target/clients/bin/pytest $(CLIENTS_FILES) $(CLIENTS_ARGS)
 
-mypy: clients-python ## Checks the types of the Python client, the fault test and the benchmarks.
+mypy: clients-python ## Checks the types of the Python client, the fault test, the network lab and the benchmarks.
 	target/clients/bin/mypy --strict --cache-dir target/mypy clients/python/src/knhk_mesh
-	target/clients/bin/mypy --strict --cache-dir target/mypy --exclude test_rules faults
+	target/clients/bin/mypy --strict --cache-dir target/mypy --exclude test_rules faults networks
 	MYPYPATH=clients/python/src target/clients/bin/mypy --strict --cache-dir target/mypy bench/clients
 
 ruff: clients-python ## Lints the Python files that ruff.toml does not leave out, and checks their format.

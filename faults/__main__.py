@@ -11,14 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from . import faults
+from .namespaces import UNSHARE, obstacle
 from .run import run
 
-PACKAGES = {"unshare": "util-linux", "nsenter": "util-linux", "ip": "iproute2", "nft": "nftables"}
 # A run takes about three minutes.
 LONGEST_RUN = 1200
-# The end of the first process ends all nodes, and with them the mounts and the network.
-UNSHARE = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child"]
-UNSHARE += ["--user", "--map-root-user"] if os.geteuid() else []
 
 
 def seeds(text: str) -> list[int]:
@@ -43,22 +40,6 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--out", type=Path, default="target/faults", help="for logs and histories")
     parser.add_argument("--inside", type=int, help=argparse.SUPPRESS)
     return parser.parse_args()
-
-
-def obstacle(binary: Path) -> str | None:
-    """Why the test cannot run on this machine."""
-    if sys.platform != "linux":
-        return "it needs the namespaces of Linux"
-    if not (binary.is_file() and os.access(binary, os.X_OK)):
-        return f"{binary} is not a program"
-    for program, package in PACKAGES.items():
-        if not shutil.which(program):
-            return f"it needs `{program}`, which is in the package {package}"
-    trial = "mount -t tmpfs run /run && ip netns add trial && nft add table ip trial"
-    tried = subprocess.run([*UNSHARE, "sh", "-c", trial], capture_output=True, text=True)
-    if tried.returncode:
-        return f"it needs root or user namespaces, with mounts and nftables: {tried.stderr.strip()}"
-    return None
 
 
 def run_in_namespaces(options: argparse.Namespace, seed: int) -> bool:
@@ -87,8 +68,6 @@ def main() -> int:
         only = [fault for fault in faults.ALL if fault.__name__ in options.only]
         folder = options.out.resolve() / str(options.inside)
         return 0 if run(options.binary.resolve(), options.inside, only, folder) else 1
-    # The PATH of a user often lacks the folders of `ip` and `nft`.
-    os.environ["PATH"] += ":/usr/sbin:/sbin"
     if why := obstacle(options.binary):
         print(f"faults: the test cannot run here: {why}", file=sys.stderr)
         return 2
