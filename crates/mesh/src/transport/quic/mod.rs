@@ -9,6 +9,7 @@
 //! Below it is the system's socket, or a network with faults for tests and for `knhk-mesh dev`.
 
 pub(crate) mod ask;
+#[allow(dead_code, reason = "only tests have a carrier so far")]
 pub(crate) mod carrier;
 mod close;
 mod endpoint;
