@@ -39,6 +39,7 @@ fn seeds_of(target: &str) -> Seeds {
         "admission" => admissions(),
         "batch" => batches(),
         "postcard" => vectors(),
+        "relay" => relay_datagrams(),
         _ => plans(),
     }
 }
@@ -183,7 +184,10 @@ fn members() -> Seeds {
         proof: vec![7; 3].into(),
     };
     let later = [member(false, vec![v4]).encode(), b"later".to_vec()].concat();
+    let second = Member { wire_version: 2, ..member(false, vec![v4]) };
+    let relays = [&second.encode()[..], b"\x02\x050.1.1\0\0\x02\x02", &[7; 64]].concat();
     named([
+        ("relays", relays),
         ("no_address", member(false, vec![]).encode()),
         ("left", member(true, vec![v4]).encode()),
         ("four_addresses", member(false, vec![v4, v6, v4, v6]).encode()),
@@ -239,6 +243,22 @@ fn batches() -> Seeds {
         ("bulk_zstd", batch_format::encode(Lane::Bulk, &[text.clone(), text], true)),
     ];
     named(batches.map(|(name, bytes)| (name, bytes.to_vec())))
+}
+
+fn relay_datagrams() -> Seeds {
+    let one = |parts: &[&[u8]]| {
+        let datagram = parts.concat();
+        [&(datagram.len() as u16).to_le_bytes()[..], &datagram].concat()
+    };
+    let node = [7; 32];
+    let halves = [one(&[&[37, 1, 0], &[5; 40]]), one(&[&[36, 1, 0, 33], &node])];
+    named([
+        ("forward", one(&[&[32], &node, &[5; 1_200]])),
+        ("deliver", one(&[&[33], &node, b"packet"])),
+        ("seek", one(&[&[34], &node])),
+        ("found", one(&[&[35], &node, &[0; 10], &[255, 255, 192, 0, 2, 1, 40, 35]])),
+        ("halves", halves.concat()),
+    ])
 }
 
 /// The pinned bytes of what postcard encodes.

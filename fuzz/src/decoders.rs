@@ -10,7 +10,7 @@ use knhk_mesh_core::error::Refused;
 use knhk_mesh_core::frame::header::HEADER_LEN;
 use knhk_mesh_core::frame::{Job, Kind, Record, Slot, Tag, Unverified, verify};
 use knhk_mesh_core::identity::{Genesis, Signer as _};
-use knhk_mesh_core::membership::Member;
+use knhk_mesh_core::membership::{Announced, Member};
 use knhk_mesh_core::messages::{MAX_REFS, Message, RangeContent, Ranges};
 use knhk_mesh_core::peer_registry::PeerInfo;
 use knhk_mesh_core::time::WallMs;
@@ -158,6 +158,11 @@ pub fn member(input: &[u8]) -> bool {
     let Ok(member) = Member::decode(input) else { return false };
     let again = member.encode();
     assert_eq!(Member::decode(&again).as_ref(), Ok(&member));
+    let announced = Announced::decode_with_member(input).map(|(_, announced)| announced);
+    let whole = announced.as_ref().map(|announced| announced.encode_with(member.clone()));
+    let reread = Announced::decode_with_member(&whole.unwrap_or_default());
+    assert_eq!(reread.map(|(_, announced)| announced), announced);
+    assert!(announced.is_ok());
     let count = 5 + member.name.len() + member.region.len() + member.zone.len();
     let dropped = input[count] != again[count];
     assert!(dropped || input.starts_with(&again));
@@ -212,4 +217,12 @@ pub fn postcard(input: &[u8]) -> bool {
     use knhk_mesh::fuzzing::{KINDS, decode};
     let Some((kind, bytes)) = input.split_first() else { return false };
     decode(KINDS[usize::from(*kind) % KINDS.len()], bytes).is_some()
+}
+
+/// The datagrams of one link with a relay, each behind its length.
+pub fn relay(input: &[u8]) -> bool {
+    let mut r = Reader::new(input);
+    let mut next = || r.u16().and_then(|length| r.take(length.into())).ok();
+    let datagrams: Vec<&[u8]> = std::iter::from_fn(&mut next).collect();
+    !knhk_mesh::fuzzing::relay_datagrams(&datagrams).is_empty()
 }

@@ -13,7 +13,7 @@ pub mod ranges;
 pub type Target = (&'static str, fn(&[u8]) -> bool);
 
 /// Every target.
-pub const TARGETS: [Target; 11] = [
+pub const TARGETS: [Target; 12] = [
     ("codec_reader", decoders::codec_reader),
     ("signed", decoders::signed),
     ("message", decoders::message),
@@ -23,6 +23,7 @@ pub const TARGETS: [Target; 11] = [
     ("admission", decoders::admission),
     ("batch", decoders::batch),
     ("postcard", decoders::postcard),
+    ("relay", decoders::relay),
     ("node", node::run),
     ("ranges", ranges::run),
 ];

@@ -28,6 +28,7 @@ mod once;
 mod others;
 mod questions;
 mod regions;
+mod relays;
 mod restart;
 mod room;
 mod shared_state;

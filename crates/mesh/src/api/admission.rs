@@ -59,7 +59,9 @@ impl Mesh {
         let (trust, addresses, is_gone) = self
             .with_node(|task| {
                 let is_gone = task.node.presence(&task.node.id()) == Some(Presence::Gone);
-                (task.transport.trust(), task.node.addresses().to_vec(), is_gone)
+                let mut addresses = task.node.addresses().to_vec();
+                addresses.extend(task.addresses_of_relays());
+                (task.transport.trust(), addresses, is_gone)
             })
             .await
             .map_err(|_| AdmissionError::Stopped)?;

@@ -10,7 +10,7 @@ use crate::error::Stopped;
 use crate::host::Host;
 use crate::node_task::LinkInfo;
 use crate::node_task::seeds::{SeedResolver, SeedStatus};
-use crate::transport::{Path, Traffic};
+use crate::transport::{Path, Relaying, Traffic};
 
 /// Traffic, refusals, clock and seeds of a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -51,6 +51,15 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn paths(&self) -> Result<BTreeMap<NodeId, Path>, Stopped> {
         self.with_node(|task| task.effects.links.iter().map(|l| (l.node(), l.path())).collect())
+            .await
+    }
+
+    /// Whether this node relays for others, and how much it has carried and dropped.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn relaying(&self) -> Result<Relaying, Stopped> {
+        self.with_node(|task| task.transport.relays().map(|it| it.relaying()).unwrap_or_default())
             .await
     }
 

@@ -13,6 +13,7 @@ use smart_default::SmartDefault;
 use super::read;
 use super::sections::NodeConfig;
 use crate::host::{Host, NotAHost};
+use crate::transport::RELAY_BUDGET;
 
 /// What a schema says about a [`Host`].
 pub(super) const HOST: &str = "host or host:port";
@@ -27,6 +28,16 @@ pub struct Reach {
     #[schemars(with = "Vec<String>", length(max = 8))]
     #[schemars(extend("items" = { "type": "string", "format": HOST }))]
     pub via: Vec<Host>,
+    /// Whether this node carries the packets of members that do not reach each other.
+    #[default = true]
+    pub relay: bool,
+    /// How many bytes a second this node relays for each member.
+    #[default(RELAY_BUDGET)]
+    #[schemars(range(min = 32_768, max = 4_294_967_296_u64))]
+    pub relay_budget: u64,
+    /// Whether the links of this node may pass through other members.
+    #[default = true]
+    pub use_relays: bool,
 }
 
 /// An item of `node.advertise`. The rules say what is wrong with an address that nobody can dial.

@@ -1,5 +1,5 @@
-//! What the fuzz target checks of everything that postcard encodes. It is here because these types
-//! are private.
+//! What the fuzz targets check of everything that postcard encodes, and of the datagrams of relays.
+//! It is here because these types are private.
 
 #[cfg(test)]
 mod vectors;
@@ -56,6 +56,15 @@ pub fn decode(kind: &str, bytes: &[u8]) -> Option<Vec<u8>> {
         "vote" => stable::<Vote<VoterId>>(bytes, drop),
         _ => None,
     }
+}
+
+/// Reads the datagrams of relays as a link would, and returns the encodings of the valid ones.
+///
+/// # Panics
+/// If a limit does not hold, or a datagram changes when it is encoded, split and read again.
+#[must_use]
+pub fn relay_datagrams(datagrams: &[&[u8]]) -> Vec<Vec<u8>> {
+    crate::transport::quic::relay::wire::exercise(datagrams.iter().copied())
 }
 
 fn stable<T: Serialize + DeserializeOwned>(bytes: &[u8], then: impl FnOnce(T)) -> Option<Vec<u8>> {

@@ -1,6 +1,7 @@
 //! Which members should be the voters of a group. It is a pure function of what the leader knows.
 
 use knhk_mesh_core::config::Level;
+use knhk_mesh_core::membership::Relayed;
 
 use crate::protocol::{NodeKey, VoterId};
 
@@ -31,15 +32,17 @@ pub(super) struct Candidate {
     pub(super) level: Level,
     pub(super) is_always_on: bool,
     pub(super) is_founder: bool,
+    pub(super) relayed: Relayed,
     /// Its id, if it is a voter.
     pub(super) seat: Option<VoterId>,
     pub(super) state: State,
 }
 
 impl Candidate {
-    /// The least value is the best for a group of the level `wanted`.
-    pub(super) fn rank(&self, wanted: Level) -> (bool, bool) {
-        (self.level != wanted, self.level == Level::Edge)
+    /// The least value is the best for a group of the level `wanted`. A voter that needs a relay is
+    /// lost together with that one.
+    pub(super) fn rank(&self, wanted: Level) -> (Relayed, bool, bool) {
+        (self.relayed, self.level != wanted, self.level == Level::Edge)
     }
 
     /// Whether it can be expected to vote now.
@@ -88,9 +91,9 @@ fn plan_with(
     (first.is_always_on || first.is_founder || lasting.len() < voters.len()).then_some(chosen)
 }
 
-/// Chooses an odd number of voters, `most` if possible: those of the level `wanted` first, and
-/// from as many regions and zones as possible. A single one is the founder if possible. Among
-/// equally good ones, those that vote stay.
+/// Chooses an odd number of voters, `most` if possible: first those that need no relay, then those
+/// of the level `wanted`, and from as many regions and zones as possible. A single one is the
+/// founder if possible. Among equally good ones, those that vote stay.
 fn choose<'a>(pool: &[&'a Candidate], most: usize, wanted: Level) -> Vec<&'a Candidate> {
     let mut chosen: Vec<&Candidate> = Vec::new();
     let count = most.min(pool.len()).saturating_sub(1) / 2 * 2 + 1;
@@ -114,7 +117,7 @@ mod tests {
 
     /// Each candidate is a region and a zone. A star marks a voter, C a coordinator, F the founder
     /// and O an always-on member. U, Q, A, S and G are the states other than `Here`. The result is
-    /// empty if nothing can change.
+    /// empty if nothing can change. P and M mark members that are partly or mostly relayed.
     fn chosen(candidates: &str, most: usize) -> Vec<u8> {
         use State::{Away, Gone, Here, Quiet, Stopping, Unknown};
         let states = [('U', Unknown), ('Q', Quiet), ('A', Away), ('S', Stopping), ('G', Gone)];
@@ -125,6 +128,11 @@ mod tests {
             level: if text.contains('C') { Level::Coordinator } else { Level::Edge },
             is_always_on: text.contains('O'),
             is_founder: text.contains('F'),
+            relayed: match text {
+                _ if text.contains('M') => Relayed::Mostly,
+                _ if text.contains('P') => Relayed::Partly,
+                _ => Relayed::Never,
+            },
             seat: text.ends_with('*').then_some(number.into()),
             state: states.iter().find(|(mark, _)| text.contains(*mark)).map_or(Here, |s| s.1),
         });
@@ -149,6 +157,13 @@ mod tests {
         assert_eq!(chosen("a1* a1* a1A* b1A", 3), [0, 1, 2]);
         assert_eq!(chosen("a1* a1F* a1G*", 3), [1]);
         assert_eq!(chosen("a1* a1F", 3), [1]);
+    }
+
+    #[test]
+    fn a_member_that_needs_a_relay_votes_only_if_no_other_can() {
+        assert_eq!(chosen("a1* b1CM* c1P* a1 a1", 3), [0, 3, 4]);
+        assert_eq!(chosen("a1* a1M* a1M* a1P", 3), [0, 3, 1]);
+        assert_eq!(chosen("a1* a1M a1M a1A", 3), [0, 1, 2]);
     }
 
     #[test]

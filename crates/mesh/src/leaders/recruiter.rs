@@ -410,8 +410,9 @@ fn candidates(task: &TaskContext<'_>, voter: &Voter, knows_founder: bool) -> Vec
         let member = node.member(&NodeId(key)).unwrap_or_default();
         let is_founder = group.was_founded_by(key) || (!knows_founder && invites(node, key));
         let is_always_on = node.is_always_on(&NodeId(key));
+        let relayed = node.reliance_of(&NodeId(key)).relayed;
         let (region, zone, level) = (member.region, member.zone, member.level);
-        Candidate { node: key, region, zone, level, is_always_on, is_founder, seat, state }
+        Candidate { node: key, region, zone, level, is_always_on, is_founder, relayed, seat, state }
     }));
     if let Some(own) = all.iter().position(|candidate| candidate.node == node.id().0) {
         // Among equally good voters the leader stays, and its record may not be written yet.

@@ -180,6 +180,11 @@ impl Dialler {
         self.members.get(node).is_some_and(|member| member.state == State::Dialling)
     }
 
+    /// Whether the last dial of a member has failed.
+    pub(crate) fn has_failed(&self, node: &NodeId) -> bool {
+        self.members.get(node).is_some_and(|member| member.backoff.failures > 0)
+    }
+
     /// Ends the pause of a member and forgets its failures.
     pub(crate) fn end_pause(&mut self, node: &NodeId, now: Instant) {
         if let Some(member) = self.members.get_mut(node)

@@ -26,6 +26,7 @@ use super::observer::{Observer, Services};
 use super::once::Once;
 use super::post::Post;
 use super::questions::Questions;
+use super::relays::Needs;
 use super::requests::Requests;
 use super::topics::Subscribers;
 use super::watch::Watchers;
@@ -52,6 +53,7 @@ pub(crate) struct Effects {
     pub(crate) is_leaving: Arc<AtomicBool>,
     pub(super) requests: Requests,
     pub(crate) dialler: Dialler,
+    pub(super) needs: Needs,
     hello_digest: Arc<HelloDigest>,
     pub(super) store: Store,
     /// The file with the records of others, if there is a data folder.
@@ -101,6 +103,7 @@ impl Effects {
             announced: Arc::default(),
             requests,
             dialler,
+            needs: Needs::default(),
             hello_digest,
             once: Once::new(store.take_remembered()),
             withheld: Withheld::default(),
@@ -338,6 +341,8 @@ pub(crate) struct Links {
     /// By [`PeerIx::index`]. An index may be reused for another peer, so it is compared as a whole.
     by_peer: Vec<Option<(PeerIx, Link)>>,
     by_id: HashMap<LinkId, PeerIx>,
+    /// The links that one on a cheaper path has replaced, and that are still open for a moment.
+    pub(super) superseded: HashMap<LinkId, NodeId>,
     /// The traffic of links that ended.
     ended: Traffic,
 }
@@ -386,6 +391,7 @@ impl Links {
 
     /// Removes a link that ended. Returns its peer, unless another link has replaced it.
     pub(crate) fn remove(&mut self, link: LinkId) -> Option<PeerIx> {
+        self.superseded.remove(&link);
         let peer = self.by_id.remove(&link)?;
         let place = self.by_peer.get_mut(peer.index())?;
         let (_, ended) = place.take_if(|(_, held)| held.id() == link)?;

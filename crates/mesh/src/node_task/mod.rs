@@ -26,6 +26,7 @@ mod peer_cache;
 pub(crate) mod position;
 pub(crate) mod post;
 pub(crate) mod questions;
+mod relays;
 mod requests;
 pub(crate) mod seeds;
 pub(crate) mod topics;
@@ -256,7 +257,9 @@ impl NodeTask {
     fn event(&mut self, event: Event) -> usize {
         match event {
             Event::Batch { link, lane, messages } => {
-                let Some(via) = self.effects.links.peer(link) else { return 1 };
+                let Some(via) = self.effects.links.peer(link) else {
+                    return self.late_batch(link, lane, &messages);
+                };
                 for message in &messages {
                     self.message(via, lane, message);
                 }
@@ -264,9 +267,8 @@ impl NodeTask {
             }
             Event::Up(link) => {
                 let node = link.node();
-                if let Some(old) = self.effects.links.remove_node(&node) {
-                    self.link_down(old);
-                }
+                self.end_old_link(&link);
+                self.support(&link);
                 let dialled = link.dialled();
                 self.effects.dialler.link_up(&link);
                 self.peer_cache.note(&link);
@@ -499,6 +501,7 @@ impl NodeTask {
     }
 
     fn dial(&mut self, node: NodeId, urgent: bool) {
+        self.dial_relays_of(node);
         let addresses = self.peer_cache.complete(&node, self.node.addresses_of(&node));
         let now = Instant::now();
         let linked = self.effects.links.has(Some(&node));
@@ -534,6 +537,7 @@ impl NodeTask {
         self.node.registry_mut().rebuild_near();
         self.peer_cache.update(&self.node, Instant::now());
         self.renew_pass();
+        self.refresh_relays();
         if self.effects.links.is_empty() {
             for (node, addresses) in self.peer_cache.draw() {
                 let now = Instant::now();

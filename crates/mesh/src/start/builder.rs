@@ -18,7 +18,7 @@ use crate::clock::WallClock;
 use crate::host::Host;
 use crate::leaders::LeaderSettings;
 use crate::node_task::seeds;
-use crate::transport::{self, Profile, Settings, TransportKind, check_exposure};
+use crate::transport::{self, Profile, RelaySettings, Settings, TransportKind, check_exposure};
 
 /// The node reads at most this many times `rate_limit_per_peer` messages a second from a peer.
 /// Further ones wait unread.
@@ -82,6 +82,7 @@ pub struct MeshBuilder {
     pub(crate) seeds_per_region: usize,
     pub(crate) found: bool,
     pub(crate) always_on: bool,
+    pub(crate) relays: RelaySettings,
     pub(crate) invitation: Option<Invitation>,
     pub(crate) zero_rtt: bool,
     pub(crate) insecure: bool,
@@ -112,6 +113,7 @@ impl MeshBuilder {
             seeds_per_region: 0,
             found: false,
             always_on: false,
+            relays: RelaySettings::default(),
             invitation: None,
             zero_rtt: true,
             insecure: false,
@@ -257,6 +259,26 @@ impl MeshBuilder {
         self
     }
 
+    /// Sets whether the node carries the packets of members that do not reach each other (default:
+    /// yes). It cannot read them. With [`Profile::Lean`], a node neither relays nor uses relays.
+    pub const fn relay(mut self, relay: bool) -> Self {
+        self.relays.serves = relay;
+        self
+    }
+
+    /// Sets how many bytes a second the node relays for each member, at least 32 KiB (default:
+    /// [`transport::RELAY_BUDGET`]).
+    pub const fn relay_budget(mut self, bytes: u64) -> Self {
+        self.relays.bytes_a_second = bytes;
+        self
+    }
+
+    /// Sets whether the links of this node may pass through other members (default: yes).
+    pub const fn use_relays(mut self, use_relays: bool) -> Self {
+        self.relays.uses_relays = use_relays;
+        self
+    }
+
     /// Sets whether known peers get a digest as early data (0-RTT; default: yes).
     pub fn zero_rtt(mut self, zero_rtt: bool) -> Self {
         self.zero_rtt = zero_rtt;
@@ -310,6 +332,12 @@ impl MeshBuilder {
         if advertised > PeerInfo::MAX_ADDRESSES {
             let (key, value) = ("node.advertise (addresses)", advertised.to_string());
             return Err(OutOfRange { key, value, allowed: "0-4" }.into());
+        }
+        if self.relays.bytes_a_second < transport::LEAST_RELAY_BUDGET {
+            let value = self.relays.bytes_a_second.to_string();
+            return Err(
+                OutOfRange { key: "reach.relay_budget", value, allowed: "32768 or more" }.into()
+            );
         }
         self.seeds.iter().try_for_each(|seed| seeds::check(seed))?;
         if matches!(self.transport, TransportKind::Memory(_)) {

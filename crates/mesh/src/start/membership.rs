@@ -269,8 +269,11 @@ async fn ask_all(
         match ended {
             Ok((_, Ok(Some(Answer::Membership(given))))) => return Ok(*given),
             Ok((_, Ok(Some(Answer::Refused(why))))) => return Err(why),
-            Ok((_, Ok(Some(Answer::Addresses(found))))) => {
+            Ok((member, Ok(Some(Answer::Addresses(found))))) => {
                 why = Some(InvitationRefused::Away);
+                if !found.is_empty() {
+                    asking.spawn(ask_through(Arc::clone(asker), member, inviter, secret));
+                }
                 found.into_iter().for_each(|addr| ask(&mut asking, Some(inviter), addr));
             }
             Ok((addr, Err(DialError::OtherMesh))) => {
@@ -281,6 +284,18 @@ async fn ask_all(
         }
     }
     Err(why.unwrap_or_else(|| InvitationRefused::NoAnswer(failed.join(", "))))
+}
+
+/// Redeems an invitation through the member at `addr`, unless its inviter answers first.
+async fn ask_through(
+    asker: Arc<Asker>,
+    addr: SocketAddr,
+    inviter: NodeId,
+    secret: [u8; 16],
+) -> (SocketAddr, Result<Option<Answer>, DialError>) {
+    sleep(PAUSE).await;
+    let answer = asker.ask_through(addr, inviter, Question::Redeem(secret)).await;
+    (addr, answer.map(|answer| answer.filter(|it| !matches!(it, Answer::Addresses(_)))))
 }
 
 /// Waits until `is_member` holds, for a few seconds at most: the node has its pass and goes on

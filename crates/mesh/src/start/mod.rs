@@ -210,7 +210,9 @@ fn bind(
     let mesh = options.config.genesis.mesh_id();
     let settings = Settings { operator, ..options.transport_settings(keypair, mesh) };
     let (event, events) = mpsc::channel(transport::EVENT_CAPACITY);
-    Ok((Transport::behind(gate, options.transport.clone(), settings, event)?, events))
+    let transport = Transport::behind(gate, options.transport.clone(), settings, event)?;
+    transport.relays().inspect(|relays| relays.configure(options.relays));
+    Ok((transport, events))
 }
 
 /// Starts the task that answers requests and follows the leaders. Returns the table of agents.

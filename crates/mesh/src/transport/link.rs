@@ -66,6 +66,10 @@ pub(crate) trait Connection: Send + Sync {
         None
     }
 
+    fn acknowledged(&self) -> u64 {
+        0
+    }
+
     fn rtt(&self) -> Option<Duration> {
         None
     }
@@ -155,6 +159,11 @@ impl Link {
     /// The address from which the peer's own packets come, and at which it may be dialled later.
     pub(crate) fn seen_at(&self) -> Option<SocketAddr> {
         self.0.connection.addr()
+    }
+
+    /// How often the peer has acknowledged packets. While this grows, the path works both ways.
+    pub(crate) fn acknowledged(&self) -> u64 {
+        self.0.connection.acknowledged()
     }
 
     /// Whether this node dialled.

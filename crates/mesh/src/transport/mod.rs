@@ -45,7 +45,8 @@ pub use counters::{Counters, Datagrams, Refusal, Traffic};
 pub use kind::TransportKind;
 pub use limits::HandshakeLimits;
 pub use link::{Link, LinkId, SendError};
-pub use path::Path;
+pub(crate) use path::{LEAST_RELAY_BUDGET, RelaySettings};
+pub use path::{Path, RELAY_BUDGET, Relaying};
 pub(crate) use quic::HelloDigest;
 
 /// The recommended capacity of a transport's event channel. It is small, so that senders notice
@@ -458,6 +459,9 @@ impl Transport {
     /// Dials a member at all of its addresses. The first one that answers becomes the link, and
     /// [`Event::DialFailed`] follows for each of the others.
     pub(crate) fn dial_member(&self, node: NodeId, addresses: &[SocketAddr]) {
+        if let Transport::Quic(quic) = self {
+            quic.seek_relay(node, addresses, false);
+        }
         let node = Some(node);
         match (self, addresses) {
             (Transport::Quic(quic), [_, _, ..]) => quic.dial_all(node, addresses, false),
@@ -470,7 +474,16 @@ impl Transport {
     /// this.
     pub(crate) fn dial_again(&self, node: NodeId, addresses: &[SocketAddr]) {
         if let Transport::Quic(quic) = self {
+            quic.seek_relay(node, addresses, true);
             quic.dial_all(Some(node), addresses, true);
+        }
+    }
+
+    /// The relays of this node. Only QUIC has any, and not with [`Profile::Lean`].
+    pub(crate) fn relays(&self) -> Option<&Arc<quic::relay::Relays>> {
+        match self {
+            Transport::Quic(quic) => quic.relays(),
+            Transport::Tcp(_) | Transport::Memory(_) => None,
         }
     }
 

@@ -1,4 +1,4 @@
-//! The ways on which the packets of a link travel.
+//! The ways on which the packets of a link travel, and what a node relays for others.
 
 use knhk_mesh_core::identity::NodeId;
 
@@ -41,5 +41,47 @@ impl Path {
             Path::Tcp => 1,
             Path::Relayed(_) => 2,
         }
+    }
+}
+
+/// The default number of bytes a second that a node relays for one member.
+pub const RELAY_BUDGET: u64 = 32 << 20;
+/// The least budget. A smaller one would not let a handshake through.
+pub(crate) const LEAST_RELAY_BUDGET: u64 = 32 << 10;
+
+/// What a node has relayed for others since its start.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct Relaying {
+    /// The bytes a second that it relays for each member; `None` if it does not relay.
+    pub budget: Option<u64>,
+    /// The packets that it passed on.
+    pub packets: u64,
+    /// The bytes in them.
+    pub bytes: u64,
+    /// The packets that it dropped because their sender was above its budget.
+    pub over_budget: u64,
+    /// The packets that it dropped because it had no link with their receiver, or a full one.
+    pub undelivered: u64,
+}
+
+/// Whether a node relays, and whether it lets others relay for it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RelaySettings {
+    pub(crate) serves: bool,
+    pub(crate) bytes_a_second: u64,
+    pub(crate) uses_relays: bool,
+}
+
+impl RelaySettings {
+    /// The budget of each member; `None` if the node does not relay.
+    pub(crate) fn budget(self) -> Option<u64> {
+        self.serves.then_some(self.bytes_a_second)
+    }
+}
+
+impl Default for RelaySettings {
+    fn default() -> Self {
+        RelaySettings { serves: true, bytes_a_second: RELAY_BUDGET, uses_relays: true }
     }
 }

@@ -50,6 +50,8 @@ use certificate::IdentityCertificate;
 
 /// Version of the handshake and of batches, as part of the application protocol's name.
 const PROTOCOL: &str = "knhk-mesh/1/";
+/// The end of the name that a node offers first if it knows relays. Older ones take the other.
+pub(super) const WITH_RELAYS: &str = "/relay";
 /// Follows the node id in the name of a dialled server.
 const NAME_SUFFIX: &str = ".mesh.invalid";
 /// The name of a server whose key is not known yet.
@@ -110,7 +112,11 @@ impl Tls {
         let clock: Arc<dyn TimeProvider> = Arc::new(Clock(settings.clock.clone()));
         let mesh = BASE32_NOPAD.encode(&settings.mesh.0);
         let protocol = format!("{PROTOCOL}{}", mesh.to_ascii_lowercase());
-        let protocols = vec![protocol.into_bytes()];
+        let mut protocols = vec![protocol.clone().into_bytes()];
+        // Many nodes in one process reach each other, or are kept apart on purpose.
+        if settings.profile == super::Profile::Normal {
+            protocols.insert(0, (protocol + WITH_RELAYS).into_bytes());
+        }
 
         let mut without_resumption =
             ClientConfig::builder_with_details(provider.clone(), clock.clone())

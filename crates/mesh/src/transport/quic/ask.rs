@@ -23,8 +23,10 @@ use quinn::{ClientConfig, Connection, Endpoint};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use super::carrier::Carriers;
 use super::close::{code, dial_error, malformed};
 use super::hello::Hello;
+use super::relay::{self, guest};
 use super::streams::write_stream;
 use super::{Quic, Shared, certificates_of, endpoint};
 use crate::admission::{Doubt, InvitationRefused, Membership, Trust};
@@ -38,6 +40,8 @@ const REFUSED: u8 = 2;
 /// More than any answer has.
 const MAX_ANSWER: usize = 1_024;
 const MAX_ADDRESSES: usize = 4;
+/// How long the last packet of a relayed connection has to leave.
+const LAST_PACKET: Duration = Duration::from_millis(10);
 
 /// What a node asks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,6 +52,8 @@ pub(crate) enum Question {
     Renew,
     /// For the addresses of a member.
     Find(NodeId),
+    /// To be relayed to this inviter. An empty list of addresses grants it.
+    Relay(NodeId),
 }
 
 /// What it gets.
@@ -116,6 +122,7 @@ impl Answer {
 /// Asks other nodes.
 pub(crate) struct Asker {
     endpoint: Endpoint,
+    carriers: Arc<Carriers>,
     client: ClientConfig,
     trust: Arc<Trust>,
     patience: Duration,
@@ -130,7 +137,7 @@ impl Asker {
         opened.endpoint.set_server_config(None);
         let patience = settings.handshake_timeout;
         let client = opened.without_resumption;
-        Ok(Asker { endpoint: opened.endpoint, client, trust, patience })
+        Ok(Asker { endpoint: opened.endpoint, carriers: opened.carriers, client, trust, patience })
     }
 
     /// Asks the node at `target`. `question` depends on which node that is.
@@ -141,6 +148,34 @@ impl Asker {
     ) -> Result<Answer, DialError> {
         let answer = timeout(self.patience, self.exchange(target, question)).await;
         answer.unwrap_or(Err(DialError::TimedOut))
+    }
+
+    /// Asks `inviter` through the member at `addr`. Returns `None` if that one does not relay.
+    pub(crate) async fn ask_through(
+        &self,
+        addr: SocketAddr,
+        inviter: NodeId,
+        question: Question,
+    ) -> Result<Option<Answer>, DialError> {
+        let asking = async {
+            let (connection, member) = self.connect(Target { node: None, addr }).await?;
+            if !relay::is_offered(&connection)
+                || self.put(&connection, member, Question::Relay(inviter)).await?
+                    != Answer::Addresses(Vec::new())
+            {
+                return Ok(None);
+            }
+            let stand_in = guest::to_inviter(&self.carriers, &connection, member, inviter);
+            let target = Target { node: Some(inviter), addr: stand_in.addr() };
+            let answer = tokio::select! {
+                biased;
+                answer = self.exchange(target, |_| question) => answer?,
+                () = guest::from_inviter(&connection, &stand_in) => return Err(DialError::TimedOut),
+            };
+            tokio::time::sleep(LAST_PACKET).await;
+            Ok(Some(answer))
+        };
+        timeout(self.patience, asking).await.unwrap_or(Err(DialError::TimedOut))
     }
 
     /// How many milliseconds the clock of a node that was asked is ahead at least, or behind, if
@@ -157,6 +192,14 @@ impl Asker {
         target: Target,
         question: impl FnOnce(NodeId) -> Question + Send,
     ) -> Result<Answer, DialError> {
+        let (connection, peer) = self.connect(target).await?;
+        let answer = self.put(&connection, peer, question(peer)).await;
+        connection.close(code(Close::Leaving), b"");
+        answer
+    }
+
+    /// Returns a connection with `target`, and the node at its other end.
+    async fn connect(&self, target: Target) -> Result<(Connection, NodeId), DialError> {
         let connecting = self
             .endpoint
             .connect_with(self.client.clone(), target.addr, &server_name(target.node))
@@ -164,18 +207,25 @@ impl Asker {
         let connection = connecting.await.map_err(|error| dial_error(&error))?;
         let chain = certificates_of(&connection).ok_or(DialError::NotAdmitted)?;
         let peer = self.trust.identify(&chain).map_err(|_| DialError::NotAdmitted)?;
-        let question = question(peer.node);
+        Ok((connection, peer.node))
+    }
+
+    async fn put(
+        &self,
+        connection: &Connection,
+        peer: NodeId,
+        question: Question,
+    ) -> Result<Answer, DialError> {
         let pass = self.trust.pass().filter(|_| question == Question::Renew);
-        let sent = Hello { pass, question: Some(question), digest: None }.send(&connection).await;
+        let sent = Hello { pass, question: Some(question), digest: None }.send(connection).await;
         let stream = connection.accept_uni().await.map_err(|error| dial_error(&error));
         if matches!(stream, Err(DialError::Dates)) {
-            self.trust.dates_refused_by(peer.node);
+            self.trust.dates_refused_by(peer);
         }
         let mut stream = stream?;
         sent?;
         let read = stream.read_to_end(MAX_ANSWER).await;
         let bytes = Bytes::from(read.map_err(|_| malformed(&BatchError::Truncated))?);
-        connection.close(code(Close::Leaving), b"");
         let (_, messages) = batch::decode(&bytes).map_err(|error| malformed(&error))?;
         let [answer] = &messages[..] else { return Err(malformed(&BatchError::Unknown)) };
         Answer::decode(answer).map_err(|error| malformed(&error))
@@ -188,6 +238,7 @@ impl Quic {
         let Shared { endpoint, without_resumption, local, .. } = &*self.shared;
         Asker {
             endpoint: endpoint.clone(),
+            carriers: self.shared.carriers.clone(),
             client: without_resumption.clone(),
             trust: local.trust.clone(),
             patience: local.settings.handshake_timeout,
@@ -204,6 +255,7 @@ pub(super) async fn answer(
     pass: Option<&Pass>,
 ) -> Result<(), DialError> {
     let trust = &shared.local.trust;
+    let mut visit = None;
     let answer = match question {
         Question::Redeem(_) | Question::Renew if !trust.may_admit() => {
             Answer::Refused(InvitationRefused::Busy)
@@ -213,18 +265,31 @@ pub(super) async fn answer(
             Some(pass) => trust.renew(node, pass).into(),
             None => Answer::Refused(InvitationRefused::Ended),
         },
-        Question::Find(member) => {
-            let (reply, found) = oneshot::channel();
-            // If the node has stopped, there is no reply.
-            let _ = shared.local.events.send(Event::Find { member, reply }).await;
-            Answer::Addresses(found.await.unwrap_or_default())
+        Question::Find(member) => Answer::Addresses(addresses_of_inviter(shared, member).await),
+        Question::Relay(inviter) => {
+            if !addresses_of_inviter(shared, inviter).await.is_empty() {
+                visit = shared.relays.receive_guest(connection, node, inviter);
+            }
+            let refused = Answer::Refused(InvitationRefused::Busy);
+            visit.as_ref().map_or(refused, |_| Answer::Addresses(Vec::new()))
         }
     };
     let bytes = batch::encode(Lane::Control, &[answer.encode().into()], false);
     let sent = write_stream(connection, Lane::Control, bytes).await;
     sent.map_err(|error| DialError::Handshake(error.to_string()))?;
-    connection.closed().await;
+    match visit {
+        Some(visit) => visit.serve().await,
+        None => drop(connection.closed().await),
+    }
     Ok(())
+}
+
+/// The addresses of `member`; none unless it may invite.
+async fn addresses_of_inviter(shared: &Shared, member: NodeId) -> Vec<SocketAddr> {
+    let (reply, found) = oneshot::channel();
+    // If the node has stopped, there is no reply.
+    let _ = shared.local.events.send(Event::Find { member, reply }).await;
+    found.await.unwrap_or_default()
 }
 
 impl From<Result<Membership, InvitationRefused>> for Answer {

@@ -173,6 +173,7 @@ impl Windows {
 
 fn transport_config(settings: &Settings) -> TransportConfig {
     let Windows { stream_kib, receive_kib, send_kib, datagram_kib } = Windows::of(settings.profile);
+    let relays = settings.profile == Profile::Normal;
     let mut config = TransportConfig::default();
     config
         .max_concurrent_uni_streams(VarInt::from_u32(uni_streams(settings.profile)))
@@ -183,7 +184,8 @@ fn transport_config(settings: &Settings) -> TransportConfig {
         .send_fairness(false)
         .send_window(send_kib << 10)
         .datagram_receive_buffer_size(Some(datagram_kib << 10))
-        .datagram_send_buffer_size(datagram_kib << 10)
+        // Relayed packets come in bursts.
+        .datagram_send_buffer_size(datagram_kib << if relays { 12 } else { 10 })
         .keep_alive_interval(settings.keep_alive)
         .max_idle_timeout(idle_timeout(settings.idle_timeout));
     // With finer steps, the probes take more bytes than the handshake.

@@ -66,6 +66,9 @@ pub struct Trace {
 /// How long a datagram takes from one node to another. A part of it may be random.
 type OneWay = Box<dyn Fn(usize, usize, &mut Rng) -> Duration + Send>;
 
+/// Whether a datagram passes from one node to another.
+type Filter = Box<dyn FnMut(usize, usize) -> bool + Send>;
+
 /// The handle of one node. Clones share the network.
 #[derive(Clone)]
 pub struct Network {
@@ -79,6 +82,7 @@ struct Switch {
     start: Instant,
     rng: Rng,
     one_way: Option<OneWay>,
+    filter: Option<Filter>,
     conditions: Conditions,
     /// The addresses that the conditions apply to; all if there are none.
     exposed: BTreeSet<SocketAddr>,
@@ -121,6 +125,7 @@ impl Network {
             start: Instant::now(),
             rng: Rng::new(seed),
             one_way: None,
+            filter: None,
             conditions: Conditions::default(),
             exposed: BTreeSet::new(),
             cut: Cut::default(),
@@ -145,6 +150,11 @@ impl Network {
         one_way: impl Fn(usize, usize, &mut Rng) -> Duration + Send + 'static,
     ) {
         self.lock().one_way = Some(Box::new(one_way));
+    }
+
+    /// Drops the datagrams between two nodes, by their numbers, unless `passes` returns true.
+    pub fn set_filter(&self, passes: impl FnMut(usize, usize) -> bool + Send + 'static) {
+        self.lock().filter = Some(Box::new(passes));
     }
 
     /// Sets what happens to all datagrams from now on.
@@ -258,6 +268,7 @@ impl Switch {
     /// Whether datagrams can be sent through the system's sockets.
     fn has_no_faults(&self) -> bool {
         self.one_way.is_none()
+            && self.filter.is_none()
             && self.cut.side.is_empty()
             && self.dead.is_empty()
             && self.conditions == Conditions::default()
@@ -296,6 +307,9 @@ impl Switch {
             return Outcome::Cut;
         }
         let Some(node) = node else { return Outcome::Elsewhere };
+        if self.filter.as_mut().is_some_and(|passes| !passes(from.network.node, node)) {
+            return Outcome::Cut;
+        }
         let one_way = self.one_way.as_ref();
         let mut way =
             one_way.map_or(Duration::ZERO, |way| way(from.network.node, node, &mut self.rng));

@@ -26,18 +26,22 @@ use knhk_mesh_core::admission::NotAdmitted;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::{Close, Lane};
 use quinn::{Connection, Incoming, ZeroRttAccepted};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::super::limits::{HalfOpen, HandshakeRefused};
 use super::super::state::{Dial, Handshake, TransportState};
 use super::super::tls::server_name;
-use super::super::{DialError, Down, Event, Link, Path, Target};
+use super::super::{DialError, Down, Event, Link, LinkId, Path, Target};
 use super::carrier::is_stand_in;
 use super::close::{self, close_for, code, dial_error, malformed};
 use super::hello::Hello;
-use super::{QuicConnection, Shared, ask, endpoint, streams};
+use super::{QuicConnection, Shared, ask, endpoint, relay, streams};
 use crate::admission::Proven;
 use crate::host::canonical;
+
+/// Most digests and heartbeats that wait for the owner, on a link that relays may use.
+const WAITING_DATAGRAMS: usize = 64;
 
 /// An admitted peer and its hello.
 struct Admitted {
@@ -195,16 +199,47 @@ fn check_pass(shared: &Shared, node: NodeId, hello: &Hello) -> Result<(), DialEr
 /// failure, because the old link is still up or ends by itself, or another dial is under way. If it
 /// `resumes`, it uses an earlier session if there is one.
 pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resumes: bool) {
-    let mut dial = match shared.local.links.begin_dial(target, renews) {
-        Ok(dial) => dial,
-        Err(_) if renews => return,
-        Err(why) => return shared.local.dial_failed(target, why).await,
-    };
-    dial.set_path(shared.carriers.path(target.addr));
-    let connected = connect(&shared, target, &mut dial, resumes && !renews).await;
+    match shared.local.links.begin_dial(target, renews) {
+        Ok(dial) => follow_dial(&shared, target, dial, renews, resumes).await,
+        Err(why) => {
+            target.node.inspect(|node| shared.relays.end_search(node));
+            if !renews {
+                shared.local.dial_failed(target, why).await;
+            }
+        }
+    }
+}
+
+/// Dials like one that renews a link, but gives way if the `silent` link is heard again.
+pub(super) async fn dial_unless_heard(
+    shared: Arc<Shared>,
+    target: Target,
+    silent: Option<(LinkId, u64)>,
+) {
+    if let Ok(mut dial) = shared.local.links.begin_dial(target, true) {
+        dial.silent = silent;
+        follow_dial(&shared, target, dial, true, false).await;
+    }
+}
+
+async fn follow_dial(
+    shared: &Arc<Shared>,
+    target: Target,
+    mut dial: Dial<'_>,
+    renews: bool,
+    resumes: bool,
+) {
+    let path = shared.carriers.path(target.addr);
+    dial.set_path(path);
+    let connected = connect(shared, target, &mut dial, resumes && !renews).await;
+    if let (Some(node), None) = (&target.node, path.relay())
+        && connected.as_ref().map_or_else(is_of_target, |_| true)
+    {
+        shared.relays.end_search(node);
+    }
     let added = connected.and_then(|(connection, admitted)| {
         let handshake = Handshake { length: dial.age(), early: false };
-        match add_link(&shared, &connection, admitted.peer, true, handshake) {
+        match add_link(shared, &connection, admitted.peer, true, handshake) {
             Ok((link, replaced)) => Ok((connection, link, replaced, admitted.hello.digest)),
             Err(why) => {
                 connection.close(code(why), b"");
@@ -215,11 +250,25 @@ pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resu
     drop(dial);
     match added {
         Ok((connection, link, replaced, digest)) => {
-            run(&shared, connection, link, replaced, digest).await;
+            run(shared, connection, link, replaced, digest).await;
         }
         Err(error) if renews => tracing::debug!(%error, "a link cannot be renewed"),
         Err(why) => shared.local.dial_failed(target, why).await,
     }
+}
+
+/// Whether the target itself has refused a dial, as it would through a relay. Other errors may come
+/// from another machine with the same private address.
+const fn is_of_target(why: &DialError) -> bool {
+    matches!(
+        why,
+        DialError::AlreadyLinked
+            | DialError::AlreadyDialling
+            | DialError::NotAdmitted
+            | DialError::PassEnded
+            | DialError::OtherVersion(_)
+            | DialError::Full
+    )
 }
 
 /// Connects with a target, under an earlier session if there is one. A dial that `renews` a link
@@ -348,13 +397,14 @@ fn add_link(
 
 /// Reports a new link, reads from it until it ends, and reports its end.
 async fn run(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     connection: Connection,
     link: Link,
     replaced: Option<Link>,
     digest: Option<Bytes>,
 ) {
     let local = &shared.local;
+    let is_punched = replaced.as_ref().is_some_and(|old| old.path().relay().is_some());
     if local.up(&link, replaced).await {
         tokio::spawn(streams::write_batches(
             link.clone(),
@@ -364,8 +414,22 @@ async fn run(
         ));
         let digest: Vec<Bytes> = digest.into_iter().collect();
         let bytes = digest.iter().map(Bytes::len).sum();
-        if local.deliver(&link, bytes, Lane::Digest, digest).await {
-            streams::read_batches(local, &link, &connection).await;
+        let reads = async |sorted| {
+            if local.deliver(&link, bytes, Lane::Digest, digest).await {
+                streams::read_batches(local, &link, &connection, sorted).await;
+            }
+        };
+        let (sorter, sorted) =
+            relay::is_offered(&connection).then(|| mpsc::channel(WAITING_DATAGRAMS)).unzip();
+        // The box keeps the tasks of other links small.
+        let serves = async {
+            let Some(sorter) = sorter else { return std::future::pending().await };
+            Box::pin(relay::serve(shared, &link, &connection, is_punched, sorter)).await;
+        };
+        tokio::select! {
+            biased;
+            () = reads(sorted) => {}
+            () = serves => {}
         }
     }
     close::receive_denial(&connection, &local.trust);

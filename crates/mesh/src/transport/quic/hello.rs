@@ -28,6 +28,7 @@ const REDEEM: u8 = 33;
 const PASS: u8 = 34;
 const RENEW: u8 = 35;
 const FIND: u8 = 36;
+const RELAY: u8 = 37;
 const MAX_BYTES: usize = 1_024;
 /// A pass, and a digest or a question.
 const MAX_MESSAGES: usize = 2;
@@ -56,6 +57,7 @@ impl Hello {
             Question::Redeem(secret) => tagged(REDEEM, secret),
             Question::Renew => tagged(RENEW, &[]),
             Question::Find(node) => tagged(FIND, &node.0),
+            Question::Relay(node) => tagged(RELAY, &node.0),
         }));
         let lane = if messages.is_empty() { Lane::Digest } else { Lane::Control };
         messages.extend(self.digest.clone());
@@ -81,10 +83,13 @@ impl Hello {
                 PASS if lane == Lane::Control && hello.pass.is_none() => {
                     hello.pass = Some(Pass::decode(rest).map_err(|_| BatchError::Unknown)?);
                 }
-                REDEEM | RENEW | FIND if lane == Lane::Control && hello.question.is_none() => {
+                REDEEM | RENEW | FIND | RELAY
+                    if lane == Lane::Control && hello.question.is_none() =>
+                {
                     hello.question = Some(match *tag {
                         REDEEM => Question::Redeem(rest.try_into().map_err(unknown)?),
                         FIND => Question::Find(NodeId(rest.try_into().map_err(unknown)?)),
+                        RELAY => Question::Relay(NodeId(rest.try_into().map_err(unknown)?)),
                         _ if rest.is_empty() => Question::Renew,
                         _ => return Err(BatchError::Unknown),
                     });
@@ -186,6 +191,7 @@ mod tests {
             Hello { pass: Some(pass()), ..ask(Question::Renew) },
             ask(Question::Redeem([7; 16])),
             ask(Question::Find(NodeId([7; 32]))),
+            ask(Question::Relay(NodeId([7; 32]))),
         ];
         for hello in &hellos {
             assert!(read(hello, true).is_err());

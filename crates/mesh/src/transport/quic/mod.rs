@@ -9,7 +9,6 @@
 //! Below it is the system's socket, or a network with faults for tests and for `knhk-mesh dev`.
 
 pub(crate) mod ask;
-#[allow(dead_code, reason = "only tests have a carrier so far")]
 pub(crate) mod carrier;
 mod close;
 mod endpoint;
@@ -17,6 +16,7 @@ mod endpoint;
 pub mod faults;
 mod handshake;
 mod hello;
+pub(crate) mod relay;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -39,12 +39,14 @@ use tokio::time::Instant;
 use super::link::Connection as LinkConnection;
 use super::state::TransportState;
 use super::tls::Tls;
-use super::{BindError, Datagrams, Event, Link, Path, Settings, Target};
+use super::{BindError, Datagrams, Event, Link, Path, Profile, Settings, Target};
 use crate::admission::{Proven, Trust};
 use crate::dropped::Dropped;
 use carrier::{Carriers, StandIn, is_stand_in};
 use close::code;
 use endpoint::Opened;
+use relay::Relays;
+use relay::search::{self, Cause};
 
 pub(crate) use hello::HelloDigest;
 
@@ -56,6 +58,10 @@ pub const SOCKET_BUFFER_BYTES: usize = 2 << 20;
 const CHECK_AGE_EVERY: Duration = Duration::from_secs(10);
 /// How long the last packets may take to leave the socket.
 const LAST_PACKETS: Duration = Duration::from_millis(200);
+/// How long a direct dial has before a relay is sought. On this machine, a late answer is usually
+/// due to a lack of CPU, which further dials would make worse.
+const HEAD_START: Duration = Duration::from_millis(250);
+const HEAD_START_ON_LOOPBACK: Duration = Duration::from_secs(1);
 
 /// The QUIC transport.
 pub struct Quic {
@@ -70,6 +76,7 @@ struct Shared {
     local: Arc<TransportState>,
     endpoint: Endpoint,
     carriers: Arc<Carriers>,
+    relays: Arc<Relays>,
     /// Resumes sessions.
     client: quinn::ClientConfig,
     /// Always makes a whole handshake.
@@ -92,9 +99,10 @@ impl Quic {
         let Opened { endpoint, carriers, client, without_resumption } =
             endpoint::open(&settings, &tls)?;
         let local_addr = endpoint.local_addr().map_err(failed)?;
+        let relays = Relays::new(Arc::clone(&carriers));
         let local = Arc::new(TransportState::new(settings, trust, events));
         let shared =
-            Arc::new(Shared { local, endpoint, carriers, client, without_resumption, tls });
+            Arc::new(Shared { local, endpoint, carriers, relays, client, without_resumption, tls });
         let runtime = Handle::current();
         let tasks = [
             runtime.spawn(handshake::accept_loop(shared.clone())),
@@ -128,6 +136,20 @@ impl Quic {
         for &addr in addresses {
             let target = Target { node, addr };
             self.runtime.spawn(handshake::dial(self.shared.clone(), target, renews, resumes));
+        }
+    }
+
+    pub(super) fn relays(&self) -> Option<&Arc<Relays>> {
+        Some(&self.shared.relays).filter(|_| self.local().settings.profile == Profile::Normal)
+    }
+
+    /// Dials `node` through a relay, unless it answers soon at one of `addresses`.
+    pub(super) fn seek_relay(&self, node: NodeId, addresses: &[SocketAddr], renews: bool) {
+        if self.relays().is_some() && (renews || self.local().links.get(&node).is_none()) {
+            let is_here = addresses.iter().all(|addr| addr.ip().is_loopback());
+            let head_start = if is_here { HEAD_START_ON_LOOPBACK } else { HEAD_START };
+            let _runtime = self.runtime.enter();
+            search::begin(&self.shared, node, Cause::Dial(head_start));
         }
     }
 
@@ -220,6 +242,10 @@ impl LinkConnection for QuicConnection {
 
     fn stand_in(&self) -> Option<SocketAddr> {
         self.stand_in.as_ref().map(|stand_in| stand_in.addr())
+    }
+
+    fn acknowledged(&self) -> u64 {
+        self.connection.stats().frame_rx.acks
     }
 
     fn rtt(&self) -> Option<Duration> {

@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use knhk_mesh_core::messages::{Close, Lane};
 use quinn::{Connection, ReadError, RecvStream, SendStream, VarInt};
+use tokio::sync::mpsc::Receiver;
 use tokio::time::timeout;
 
 use super::endpoint::uni_streams;
@@ -28,8 +29,14 @@ const STALL: Duration = Duration::from_secs(10);
 /// Error code of a stream that the writer gave up.
 const GIVEN_UP: VarInt = VarInt::from_u32(1);
 
-/// Reads until the connection ends or the peer breaks the protocol.
-pub(super) async fn read_batches(local: &TransportState, link: &Link, connection: &Connection) {
+/// Reads until the connection ends or the peer breaks the protocol. Datagrams come from `sorted` if
+/// somebody else reads them.
+pub(super) async fn read_batches(
+    local: &TransportState,
+    link: &Link,
+    connection: &Connection,
+    mut sorted: Option<Receiver<Bytes>>,
+) {
     let most = uni_streams(local.settings.profile) as usize;
     let mut streams: Vec<PartialBatch> = Vec::new();
     let mut accepts = true;
@@ -38,9 +45,9 @@ pub(super) async fn read_batches(local: &TransportState, link: &Link, connection
         let read = tokio::select! {
             // Digests are rare and must not starve. Open streams come before new ones.
             biased;
-            datagram = connection.read_datagram(), if datagrams => match datagram {
-                Ok(bytes) => check_datagram(&bytes),
-                Err(_) => {
+            datagram = next_datagram(connection, &mut sorted), if datagrams => match datagram {
+                Some(bytes) => check_datagram(bytes),
+                None => {
                     datagrams = false;
                     continue;
                 }
@@ -71,12 +78,22 @@ pub(super) async fn read_batches(local: &TransportState, link: &Link, connection
     }
 }
 
+async fn next_datagram(
+    connection: &Connection,
+    sorted: &mut Option<Receiver<Bytes>>,
+) -> Option<Bytes> {
+    match sorted {
+        Some(sorted) => sorted.recv().await,
+        // Without a copy, the much larger buffer of the packet would be kept.
+        None => connection.read_datagram().await.ok().map(|bytes| Bytes::copy_from_slice(&bytes)),
+    }
+}
+
 /// A datagram may be early data, which an attacker can replay. So it has to be of the digest lane.
-fn check_datagram(datagram: &Bytes) -> Result<Option<Bytes>, BatchError> {
+fn check_datagram(datagram: Bytes) -> Result<Option<Bytes>, BatchError> {
     match datagram.get(1) {
         Some(lane) if *lane != Lane::Digest as u8 => Err(BatchError::Unknown),
-        // Without a copy, the much larger buffer of the packet would be kept.
-        _ => Ok(Some(Bytes::copy_from_slice(datagram))),
+        _ => Ok(Some(datagram)),
     }
 }
 

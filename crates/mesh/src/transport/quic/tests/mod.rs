@@ -21,6 +21,7 @@ mod carried;
 mod close;
 mod early;
 mod moving;
+mod relayed;
 mod relays;
 
 const MESH: MeshId = MeshId([5; 32]);

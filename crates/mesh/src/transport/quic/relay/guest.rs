@@ -1,0 +1,139 @@
+//! Lets a node that has no pass yet reach its inviter through a member:
+//!
+//! ```text
+//!   guest ── hello: relay to the inviter ──► member      only if it has a link with that one
+//!   guest ◄══ TLS, the secret, the pass ═══► inviter     in datagrams, which the member passes on
+//! ```
+//!
+//! Anybody who knows the id of the mesh can ask for this. So the visit counts as a handshake, with
+//! the limits and the time of one, and each guest and all together have a small budget.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use knhk_mesh_core::identity::NodeId;
+use quinn::Connection;
+use tokio::time::Instant;
+
+use super::super::carrier::{Carrier, Carriers, StandIn};
+use super::Relays;
+use super::hop::Hop;
+use super::wire::{Datagram, Halves, MAX_PACKET};
+use crate::transport::Path;
+
+/// Most packets of one guest. A handshake and a question take about ten.
+const MAX_PACKETS: usize = 32;
+/// Bytes a second for all guests together. Each packet counts as a full one.
+const BUDGET: u64 = 1 << 20;
+
+/// A node that joins through this one.
+pub(super) struct Guest {
+    pub(super) hop: Arc<Hop>,
+    pub(super) inviter: NodeId,
+}
+
+/// The stay of a guest, which ends when this value is dropped.
+pub(in super::super) struct Visit<'a> {
+    relays: &'a Relays,
+    connection: &'a Connection,
+    hop: Arc<Hop>,
+    inviter: NodeId,
+}
+
+impl Relays {
+    /// Lets `node` send to `inviter`, if this node relays and has a link with that one.
+    pub(in super::super) fn receive_guest<'a>(
+        &'a self,
+        connection: &'a Connection,
+        node: NodeId,
+        inviter: NodeId,
+    ) -> Option<Visit<'a>> {
+        let origin = self.carriers.origin(connection.remote_address());
+        let hop = Arc::new(Hop::new(node, origin, connection));
+        let is_relayed = self.carriers.path(connection.remote_address()).relay().is_some();
+        let mut state = self.lock();
+        if is_relayed || state.settings.budget().is_none() || !state.hops.contains_key(&inviter) {
+            return None;
+        }
+        let earlier = state.guests.insert(node, Guest { hop: Arc::clone(&hop), inviter });
+        drop((state, earlier));
+        Some(Visit { relays: self, connection, hop, inviter })
+    }
+}
+
+impl Visit<'_> {
+    /// Passes the guest's packets on until it closes the connection or has sent too many.
+    pub(in super::super) async fn serve(&self) {
+        let mut halves = Halves::default();
+        let mut packets = 0;
+        while packets < MAX_PACKETS
+            && let Ok(bytes) = self.connection.read_datagram().await
+        {
+            let Some(whole) = halves.join(bytes) else { continue };
+            packets += 1;
+            let Some(Datagram::Forward(to, packet)) = Datagram::decode(&whole) else { continue };
+            let mut state = self.relays.lock();
+            let next = state.hops.get(&to).filter(|_| to == self.inviter).cloned();
+            let is_paid = state.guest_budget.pays(MAX_PACKET, BUDGET, Instant::now());
+            drop(state);
+            if is_paid {
+                self.relays.pass_on(self.hop.node, next, packet);
+            } else {
+                self.relays.counters.over_budget.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+impl Drop for Visit<'_> {
+    fn drop(&mut self) {
+        let is_other = |guest: &Guest| !Arc::ptr_eq(&guest.hop, &self.hop);
+        self.relays.lock().guests.retain(|_, guest| is_other(guest));
+    }
+}
+
+/// The guest's way to its inviter.
+struct ToInviter {
+    hop: Hop,
+    inviter: NodeId,
+}
+
+impl Carrier for ToInviter {
+    fn send(&self, packet: &[u8]) {
+        if packet.len() <= MAX_PACKET {
+            self.hop.send(Datagram::Forward(self.inviter, packet));
+        }
+    }
+
+    fn path(&self) -> Path {
+        Path::Relayed(self.hop.node)
+    }
+
+    fn origin(&self) -> std::net::SocketAddr {
+        self.hop.origin
+    }
+}
+
+/// Returns the stand-in for `inviter` behind `member`, which has agreed to relay on `connection`.
+pub(in super::super) fn to_inviter(
+    carriers: &Arc<Carriers>,
+    connection: &Connection,
+    member: NodeId,
+    inviter: NodeId,
+) -> Arc<StandIn> {
+    let hop = Hop::new(member, carriers.origin(connection.remote_address()), connection);
+    carriers.add(ToInviter { hop, inviter })
+}
+
+/// Gives `stand_in` what the member delivers, until the connection ends.
+pub(in super::super) async fn from_inviter(connection: &Connection, stand_in: &StandIn) {
+    let mut halves = Halves::default();
+    while let Ok(bytes) = connection.read_datagram().await {
+        if let Some(Datagram::Deliver(_, packet)) =
+            halves.join(bytes).as_deref().and_then(Datagram::decode)
+        {
+            stand_in.receive(Bytes::copy_from_slice(packet));
+        }
+    }
+}

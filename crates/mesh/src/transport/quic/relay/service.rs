@@ -1,0 +1,121 @@
+//! What a node does for others: it passes their packets on, and says whom it reaches.
+//!
+//! It sends only on its own links, and to nodes that join through it. So nobody can use it to reach
+//! a host that is not a member. What goes beyond the budget of the sender is dropped, which slows
+//! an honest one down as any narrow line does.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::NodeId;
+use tokio::time::Instant;
+
+use super::Relays;
+use super::hop::Hop;
+use super::wire::Datagram;
+use crate::transport::Path;
+
+/// A shorter packet counts as this many bytes, because the work is the same.
+const LEAST_BYTES: usize = 256;
+/// How long an unused budget is kept.
+const BURST: Duration = Duration::from_millis(250);
+/// What a new link may send at once. A whole burst would reward a member that dials again.
+const FIRST_BYTES: u64 = 8 << 10;
+/// How many questions of a member are answered in a second.
+const SEEKS: u64 = 200;
+
+/// A token bucket that refuses what it cannot pay for.
+pub(super) struct Budget {
+    /// In billionths, so that short pauses count.
+    credit: u128,
+    at: Instant,
+}
+
+impl Budget {
+    const ONE: u128 = 1_000_000_000;
+
+    pub(super) fn new(credit: u64) -> Self {
+        Budget { credit: u128::from(credit) * Self::ONE, at: Instant::now() }
+    }
+
+    pub(super) fn pays(&mut self, price: usize, per_second: u64, now: Instant) -> bool {
+        let earned = |time: Duration| time.as_nanos() * u128::from(per_second);
+        self.credit = (self.credit + earned((now - self.at).min(BURST))).min(earned(BURST));
+        self.at = now;
+        let left = self.credit.checked_sub(price as u128 * Self::ONE);
+        self.credit = left.unwrap_or(self.credit);
+        left.is_some()
+    }
+}
+
+/// What one member may still ask for.
+pub(super) struct Account {
+    bytes: Budget,
+    seeks: Budget,
+}
+
+impl Account {
+    pub(super) fn new() -> Self {
+        Account { bytes: Budget::new(FIRST_BYTES), seeks: Budget::new(SEEKS) }
+    }
+}
+
+impl Relays {
+    /// Passes a packet of a member on to another one, or to a node that it has invited.
+    pub(super) fn forward(&self, from: &Hop, account: &mut Account, to: NodeId, packet: &[u8]) {
+        let state = self.lock();
+        let Some(budget) = state.settings.budget() else { return };
+        let guest = state.guests.get(&to).filter(|guest| guest.inviter == from.node);
+        let next = guest.map(|guest| &guest.hop).or_else(|| state.hops.get(&to));
+        let next = next.filter(|_| to != from.node).cloned();
+        drop(state);
+        if account.bytes.pays(packet.len().max(LEAST_BYTES), budget, Instant::now()) {
+            self.pass_on(from.node, next, packet);
+        } else {
+            self.counters.over_budget.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn pass_on(&self, from: NodeId, next: Option<Arc<Hop>>, packet: &[u8]) {
+        #[cfg(test)]
+        if let (Some(next), Some(tamper)) = (&next, &mut *super::lock(&self.tamper)) {
+            for packet in tamper(packet) {
+                next.send(Datagram::Deliver(from, &packet));
+            }
+            return;
+        }
+        if next.is_some_and(|next| next.send(Datagram::Deliver(from, packet))) {
+            self.counters.packets.fetch_add(1, Ordering::Relaxed);
+            self.counters.bytes.fetch_add(packet.len() as u64, Ordering::Relaxed);
+        } else {
+            self.counters.undelivered.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Answers if this node relays to `node`. A member that seeks itself learns whether this node
+    /// relays at all.
+    pub(super) fn answer_seek(&self, from: &Hop, account: &mut Account, node: NodeId) {
+        let state = self.lock();
+        let found = state.settings.budget().and_then(|_| state.hops.get(&node)).cloned();
+        drop(state);
+        if let Some(link) = found.as_ref().and_then(|hop| hop.link.as_ref())
+            && account.seeks.pays(1, SEEKS, Instant::now())
+        {
+            from.send(Datagram::Found(node, (link.path() == Path::Direct).then(|| link.addr())));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_budget_holds_its_rate_however_often_it_is_asked_and_saves_a_quarter_of_a_second() {
+        let (mut budget, start) = (Budget::new(0), Instant::now());
+        let mut pays = |micros| budget.pays(100, 10_000, start + Duration::from_micros(micros));
+        assert_eq!((0..=1_000_000).step_by(10).filter(|at| pays(*at)).count(), 100);
+        assert_eq!((0..100).filter(|_| pays(60_000_000)).count(), 25);
+    }
+}

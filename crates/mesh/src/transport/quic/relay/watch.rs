@@ -1,0 +1,174 @@
+//! Watches the path of a link. If it falls silent or its relay loses too much, another relay is
+//! sought. If it is relayed, both ends dial each other now and then.
+//!
+//! Those dials begin at the same ages of the link, so they meet. Each opens the router at its own
+//! end for the other one. What is watched are acknowledgements of the peer, which a relay cannot
+//! forge or repeat.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::NodeId;
+use quinn::{Connection, ConnectionStats};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::super::{Shared, handshake};
+use super::search::{self, Cause};
+use super::wire::Datagram;
+use crate::transport::{Link, Target};
+
+/// The time between two looks at a link.
+const TICK: Duration = Duration::from_millis(500);
+/// A path is silent if packets have waited for this long, and four round trips, in vain.
+const SILENCE: Duration = Duration::from_secs(1);
+/// Losses are counted over at least this many packets and ticks. Congestion control keeps them far
+/// below a fifth, also at the limit of a budget.
+const SAMPLE: (u64, u32) = (20, 3);
+const LOSSY: u64 = 5;
+/// The loss may be that of this node's own network, so it changes relays no more often than this.
+const CHANGE_EVERY: Duration = Duration::from_secs(10);
+
+/// What the acknowledgements say about a path.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Verdict {
+    Works,
+    Silent,
+    Lossy,
+}
+
+#[derive(Default)]
+struct Pulse {
+    acknowledged: u64,
+    /// The frames that had been sent at the last acknowledgement.
+    sent: u64,
+    /// How long later ones have waited; `None` if there are none.
+    waited: Option<Duration>,
+    /// The packets that were sent and lost when the sample began, and its ticks.
+    sample: (u64, u64, u32),
+}
+
+impl Pulse {
+    fn tick(&mut self, stats: &ConnectionStats) -> Verdict {
+        let sent = stats.frame_tx.stream + stats.frame_tx.datagram + stats.frame_tx.ping;
+        if stats.frame_rx.acks != self.acknowledged {
+            (self.acknowledged, self.sent, self.waited) = (stats.frame_rx.acks, sent, None);
+        } else if sent != self.sent {
+            self.waited = Some(self.waited.map_or(Duration::ZERO, |waited| waited + TICK));
+        }
+        if self.waited.is_some_and(|waited| waited >= SILENCE + 4 * stats.path.rtt - TICK / 2) {
+            return Verdict::Silent;
+        }
+        let (sent, lost) = (stats.path.sent_packets, stats.path.lost_packets);
+        let (sent_before, lost_before, ticks) = self.sample;
+        self.sample.2 = ticks.saturating_add(1);
+        if sent - sent_before < SAMPLE.0 || self.sample.2 < SAMPLE.1 {
+            return Verdict::Works;
+        }
+        self.sample = (sent, lost, 0);
+        match (lost - lost_before) * LOSSY >= sent - sent_before {
+            true => Verdict::Lossy,
+            false => Verdict::Works,
+        }
+    }
+}
+
+fn is_current(shared: &Shared, link: &Link) -> bool {
+    shared.local.links.get(&link.node()).is_some_and(|current| current.id() == link.id())
+}
+
+/// Seeks a relay whenever the path of `link` fails. Returns when the link has been replaced.
+pub(super) async fn keep_working(shared: &Arc<Shared>, link: &Link, connection: &Connection) {
+    let (node, relay) = (link.node(), link.path().relay());
+    let mut pulse = Pulse::default();
+    let mut next_change = Instant::now();
+    loop {
+        sleep(TICK).await;
+        if !is_current(shared, link) {
+            return;
+        }
+        let cause = match (pulse.tick(&connection.stats()), relay) {
+            (_, Some(relay)) if shared.relays.hop(&relay).is_none() => Cause::Silence,
+            (Verdict::Silent, _) => Cause::Silence,
+            (Verdict::Lossy, Some(relay)) if Instant::now() >= next_change => {
+                next_change = Instant::now() + CHANGE_EVERY;
+                Cause::Loss(relay)
+            }
+            _ => continue,
+        };
+        relay.inspect(|relay| shared.relays.has_failed(*relay, node));
+        search::begin(shared, node, cause);
+    }
+}
+
+/// The time until the next attempt at a direct path, for a link of this age.
+fn pause_at(age: Duration) -> Duration {
+    Duration::from_secs(match age.as_secs() {
+        0..120 => 4,
+        120..600 => 8,
+        _ => 24,
+    })
+}
+
+/// Dials the peer of a link that `relay` carries, until the link has been replaced.
+pub(super) async fn find_direct_path(shared: &Arc<Shared>, link: &Link, relay: NodeId) {
+    let (node, began) = (link.node(), Instant::now());
+    let mut due = began;
+    while is_current(shared, link) {
+        let Ok(turn) = Arc::clone(&shared.relays.punches).acquire_owned().await else { return };
+        let hop = shared.relays.hop(&relay);
+        let rtt = hop.inspect(|hop| _ = hop.send(Datagram::Seek(node))).map(|hop| hop.rtt());
+        sleep(Duration::from_millis(20) + 2 * rtt.unwrap_or_default().min(TICK)).await;
+        let mut addresses = Vec::new();
+        if let Some(route) = shared.relays.lock().routes.get(&(relay, node)) {
+            addresses.clone_from(&route.announced);
+            addresses.extend(route.seen.filter(|seen| !route.announced.contains(seen)));
+        }
+        for addr in addresses.into_iter().filter(|_| is_current(shared, link)) {
+            dial(shared, Target { node: Some(node), addr });
+        }
+        sleep(shared.local.settings.handshake_timeout).await;
+        drop(turn);
+        while due <= Instant::now() {
+            due += pause_at(due - began);
+        }
+        sleep_until(due).await;
+    }
+}
+
+/// This is not in the async function, because the task of a dial contains that one.
+fn dial(shared: &Arc<Shared>, target: Target) {
+    tokio::spawn(handshake::dial(Arc::clone(shared), target, true, false));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each step has the packets that were sent, acknowledged and lost since the last one.
+    fn verdicts(steps: &[(u64, u64, u64)]) -> Vec<Verdict> {
+        let (mut pulse, mut stats) = (Pulse::default(), ConnectionStats::default());
+        let tick = |&(sent, acknowledged, lost): &(u64, u64, u64)| {
+            stats.frame_tx.stream += sent;
+            stats.path.sent_packets += sent;
+            stats.frame_rx.acks += acknowledged;
+            stats.path.lost_packets += lost;
+            pulse.tick(&stats)
+        };
+        steps.iter().map(tick).collect()
+    }
+
+    #[test]
+    fn an_idle_path_is_not_silent_and_one_without_acknowledgements_is() {
+        use Verdict::{Silent, Works};
+        assert_eq!(verdicts(&[(0, 0, 0); 9]), [Works; 9]);
+        let steps = [(1, 1, 0), (1, 0, 0), (0, 0, 0), (0, 0, 0), (0, 1, 0), (0, 0, 0)];
+        assert_eq!(verdicts(&steps), [Works, Works, Works, Silent, Works, Works]);
+    }
+
+    #[test]
+    fn a_path_is_lossy_from_a_fifth_on() {
+        assert!(!verdicts(&[(100, 50, 19); 9]).contains(&Verdict::Lossy));
+        assert_eq!(verdicts(&[(100, 50, 20); 3])[2], Verdict::Lossy);
+        assert!(!verdicts(&[(2, 1, 1); 9]).contains(&Verdict::Lossy), "too few to tell");
+    }
+}
