@@ -15,7 +15,7 @@ from pathlib import Path
 
 from faults.namespaces import UNSHARE, obstacle
 
-from . import addresses, ordinary, relays  # noqa: F401 (they add their cases)
+from . import addresses, ordinary, relays, without_udp  # noqa: F401 (they add their cases)
 from .lab import CASES, Finding, Lab, Stop
 
 LONGEST_CASE = 600

@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from .wiring import Box
+from .wiring import Box, run
 
 # How long a command may take.
 LONGEST_COMMAND = 60
@@ -89,6 +89,10 @@ class Machine(Box):
         """The JSON that a command prints; an empty object if it fails."""
         ended = self.run(*words, "-o", "json")
         return {} if ended.returncode else json.loads(ended.stdout)
+
+    def connections(self) -> int:
+        """How many TCP connections the machine has."""
+        return len(run([*self.enter, "ss", "-Htn", "state", "established"]).splitlines())
 
     def sees(self, other: Machine) -> bool:
         others = self.read("status").get("others", [])

@@ -40,6 +40,7 @@ fn seeds_of(target: &str) -> Seeds {
         "batch" => batches(),
         "postcard" => vectors(),
         "relay" => relay_datagrams(),
+        "hosts" => hosts(),
         _ => plans(),
     }
 }
@@ -258,6 +259,18 @@ fn relay_datagrams() -> Seeds {
         ("seek", one(&[&[34], &node])),
         ("found", one(&[&[35], &node, &[0; 10], &[255, 255, 192, 0, 2, 1, 40, 35]])),
         ("halves", halves.concat()),
+    ])
+}
+
+fn hosts() -> Seeds {
+    let (_, invitation) =
+        admissions().into_iter().find(|(name, _)| name == "invitation").expect("one");
+    named([
+        ("name", b"vm.example.org:443".to_vec()),
+        ("ipv6", b"[2001:db8::2]:9000".to_vec()),
+        ("line", [&invitation[1..], b"@vm.example.org:9000@192.0.2.1:443"].concat()),
+        ("proxy", b"http://ada:p%40ss@proxy:3128/\n10.0.0.0/8,::1".to_vec()),
+        ("answer", b"HTTP/1.1 200 OK\r\nVia: proxy\r\n\r\n".to_vec()),
     ])
 }
 

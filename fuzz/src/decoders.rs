@@ -226,3 +226,22 @@ pub fn relay(input: &[u8]) -> bool {
     let datagrams: Vec<&[u8]> = std::iter::from_fn(&mut next).collect();
     !knhk_mesh::fuzzing::relay_datagrams(&datagrams).is_empty()
 }
+
+/// A host, an invitation with hosts, the URL of a proxy with its exceptions, or a proxy's answer.
+pub fn hosts(input: &[u8]) -> bool {
+    use knhk_mesh::admission::InvitationLine;
+    use knhk_mesh::{Host, Proxy};
+    let text = String::from_utf8_lossy(input);
+    let host = text.parse::<Host>().inspect(|host| {
+        assert_eq!(host.to_string().parse().as_ref(), Ok(host));
+    });
+    let line = text.parse::<InvitationLine>().inspect(|line| {
+        assert!(line.hosts.len() <= 4 && line.hosts.iter().all(|host| host.port().is_some()));
+        assert_eq!(line.to_string().parse().as_ref(), Ok(line));
+    });
+    let (url, exceptions) = text.split_once('\n').unwrap_or((&text, ""));
+    let proxy = Proxy::new(url, exceptions).inspect(|proxy| {
+        assert!(!format!("{proxy:?}").contains('@'), "the password is shown");
+    });
+    knhk_mesh::fuzzing::proxy_connects(input) || host.is_ok() || line.is_ok() || proxy.is_ok()
+}

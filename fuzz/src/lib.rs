@@ -13,7 +13,7 @@ pub mod ranges;
 pub type Target = (&'static str, fn(&[u8]) -> bool);
 
 /// Every target.
-pub const TARGETS: [Target; 12] = [
+pub const TARGETS: [Target; 13] = [
     ("codec_reader", decoders::codec_reader),
     ("signed", decoders::signed),
     ("message", decoders::message),
@@ -24,6 +24,7 @@ pub const TARGETS: [Target; 12] = [
     ("batch", decoders::batch),
     ("postcard", decoders::postcard),
     ("relay", decoders::relay),
+    ("hosts", decoders::hosts),
     ("node", node::run),
     ("ranges", ranges::run),
 ];

@@ -22,6 +22,7 @@ pub(crate) fn shell(folder: &Path, script: &str) -> Command {
     let mut command = Command::new("sh");
     command.args(["-euc", script]).current_dir(folder).env("PATH", path);
     command.env("XDG_RUNTIME_DIR", folder).env("HOME", folder.join("no-home"));
+    command.env_remove("HTTPS_PROXY").env_remove("https_proxy");
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("KNHK_MESH_")) {
         command.env_remove(name);
     }

@@ -56,7 +56,11 @@ impl Host {
     /// This host with `port`, unless it has a port of its own.
     #[must_use]
     pub fn or_port(&self, port: u16) -> Host {
-        Host { name: self.name.clone(), port: self.port.or(Some(port)) }
+        self.with_port(self.port.unwrap_or(port))
+    }
+
+    pub(crate) fn with_port(&self, port: u16) -> Host {
+        Host { name: self.name.clone(), port: Some(port) }
     }
 
     /// The address, if this is an IP address with a port.

@@ -125,8 +125,8 @@ pub use start::{Identity, JoinError, MeshBuilder, data_folder};
 pub use storage::repeats::REMEMBERED_WRITES;
 #[doc(inline)]
 pub use transport::{
-    BindError, Datagrams, DialError, Path, Profile, Relaying, Traffic, TransportKind,
-    memory::MemoryHub,
+    BindError, Datagrams, DialError, NotAProxy, Path, Profile, Proxy, Relaying, TcpStatus, Traffic,
+    TransportKind, memory::MemoryHub,
 };
 
 // The paths at which release 5034089 had what still exists.

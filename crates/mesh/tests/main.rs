@@ -32,6 +32,7 @@ mod relays;
 mod restart;
 mod room;
 mod shared_state;
+mod tcp;
 mod topics;
 mod transport;
 mod versions;

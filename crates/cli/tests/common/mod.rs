@@ -29,6 +29,7 @@ pub(crate) fn command() -> Command {
     for (name, _) in std::env::vars().filter(|(name, _)| ours(name)) {
         command.env_remove(name);
     }
+    command.env_remove("HTTPS_PROXY").env_remove("https_proxy");
     // The tests neither find the nodes of this machine nor leave theirs in its home.
     let home = std::env::temp_dir().join(format!("knhk-home-{}", std::process::id()));
     command.env("XDG_RUNTIME_DIR", &home).env("XDG_DATA_HOME", &home).env("HOME", home);

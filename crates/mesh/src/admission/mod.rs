@@ -216,7 +216,7 @@ pub enum InvitationRefused {
     /// No address answered.
     #[error(
         "no answer from {0}: check that the node that made the invitation runs, and that its \
-         firewall lets UDP through to this port. If it has another address, join via that one"
+         firewall lets UDP or TCP through to this port. If it has another address, join via that"
     )]
     NoAnswer(String),
     /// The mesh at its addresses is another one, or runs another version.

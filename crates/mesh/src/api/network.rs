@@ -10,7 +10,7 @@ use crate::error::Stopped;
 use crate::host::Host;
 use crate::node_task::LinkInfo;
 use crate::node_task::seeds::{SeedResolver, SeedStatus};
-use crate::transport::{Path, Relaying, Traffic};
+use crate::transport::{Path, Relaying, TcpStatus, Traffic};
 
 /// Traffic, refusals, clock and seeds of a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -82,6 +82,14 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn addresses(&self) -> Result<Vec<SocketAddr>, Stopped> {
         self.with_node(|task| task.node.addresses().to_vec()).await
+    }
+
+    /// The TCP ports and the proxy of this node.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn tcp(&self) -> Result<TcpStatus, Stopped> {
+        self.with_node(|task| task.transport.tcp_status()).await
     }
 
     /// The advertised names that this machine could not look up the last time, and why.

@@ -222,6 +222,8 @@ impl NodeConfig {
             .relay(self.reach.relay)
             .relay_budget(self.reach.relay_budget)
             .use_relays(self.reach.use_relays)
+            .tcp(self.reach.tcp)
+            .tcp_port(self.reach.tcp_port)
             .identity(identity)
             .credentials(self.credentials())
             .always_on(self.always_on)

@@ -28,6 +28,12 @@ pub struct Reach {
     #[schemars(with = "Vec<String>", length(max = 8))]
     #[schemars(extend("items" = { "type": "string", "format": HOST }))]
     pub via: Vec<Host>,
+    /// Whether links use TCP where UDP does not get through. The node then also listens on the TCP
+    /// port with the number of its UDP port.
+    #[default = true]
+    pub tcp: bool,
+    /// A further TCP port on which the node listens, such as 443; 0 for none.
+    pub tcp_port: u16,
     /// Whether this node carries the packets of members that do not reach each other.
     #[default = true]
     pub relay: bool,

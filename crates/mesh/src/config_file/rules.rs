@@ -103,6 +103,11 @@ impl Rules<'_> {
         for address in node.advertise.iter().filter(|address| !is_one_host(**address)) {
             self.conflict(&["node.advertise"], format!("others cannot dial {address}"));
         }
+        let reach = &self.config.reach;
+        if reach.tcp_port != 0 && (!reach.tcp || network.transport == Transport::Tcp) {
+            let message = "`reach.tcp_port` has no effect without `reach.tcp` and QUIC";
+            self.conflict(&["reach.tcp_port"], message);
+        }
         let Some(bind) = node.bind else { return };
         let clear = network.transport == Transport::Tcp;
         // The data folder may hold a membership, which the start of the node finds.

@@ -1,5 +1,5 @@
-//! What the fuzz targets check of everything that postcard encodes, and of the datagrams of relays.
-//! It is here because these types are private.
+//! What the fuzz targets check of everything that postcard encodes, of the datagrams of relays, and
+//! of the answers of proxies. It is here because these types are private.
 
 #[cfg(test)]
 mod vectors;
@@ -16,6 +16,12 @@ use crate::leaders::table::Table;
 use crate::protocol::{
     Agent, Announcement, Answer, Batch, Command, Name, Request, Types, VoterId, encode,
 };
+
+/// Whether a proxy that answers this has opened the connection.
+#[must_use]
+pub fn proxy_connects(answer: &[u8]) -> bool {
+    crate::transport::quic::websocket::proxy::verdict(answer) == Some(Ok(()))
+}
 
 /// The kinds of input, as `vectors.txt` calls them.
 pub const KINDS: [&str; 9] =

@@ -37,6 +37,8 @@ pub(crate) struct Findings {
     pub(crate) unknown: Vec<(Host, String)>,
     /// Where peers see the node: at most one address of each IP version.
     pub(crate) seen: Vec<SocketAddr>,
+    /// A further port on which the node listens for TCP.
+    pub(crate) tcp_port: Option<u16>,
     /// How often the machine has moved. What peers saw before that means nothing.
     pub(crate) moves: u64,
 }
@@ -115,11 +117,31 @@ impl OwnAddresses {
             });
             self.local = local;
         }
-        let found = first_four(found);
+        let found = with_port(first_four(found), learned.tcp_port);
         let changed = found != self.found;
         self.found = found;
         changed || since > SLEPT
     }
+}
+
+/// Adds the best of the `addresses` of each IP version once more, with `port`. Peers try TCP
+/// wherever UDP fails, so they need no other word of it. Private addresses make room first.
+fn with_port(mut addresses: Vec<SocketAddr>, port: Option<u16>) -> Vec<SocketAddr> {
+    let Some(port) = port else { return addresses };
+    let best = |ipv4: bool| {
+        let alike = addresses.iter().filter(|address| address.is_ipv4() == ipv4);
+        Some(SocketAddr::new(alike.min_by_key(|address| is_private(address.ip()))?.ip(), port))
+    };
+    let mut further = Vec::from_iter([true, false].into_iter().filter_map(best));
+    if further.iter().any(|address| !is_private(address.ip())) {
+        further.retain(|address| !is_private(address.ip()));
+    }
+    further.retain(|address| !addresses.contains(address));
+    while addresses.len() + further.len() > PeerInfo::MAX_ADDRESSES {
+        let private = addresses.iter().rposition(|address| is_private(address.ip()));
+        addresses.remove(private.unwrap_or(addresses.len() - 1));
+    }
+    [addresses, further].concat()
 }
 
 /// The first different `addresses` that fit into a member record.
@@ -220,6 +242,21 @@ mod tests {
         );
         assert_eq!(chosen("0.0.0.0:9000", &laptop[..2], ""), ["127.0.0.1:9000"]);
         assert_eq!(chosen("0.0.0.0:9000", &[], ""), [""; 0]);
+    }
+
+    #[test]
+    fn a_further_port_is_announced_at_the_public_addresses() {
+        let with = |texts: &[&str]| {
+            let all =
+                with_port(texts.iter().map(|text| text.parse().unwrap()).collect(), Some(443));
+            Vec::from_iter(all.iter().map(ToString::to_string)).join(" ")
+        };
+        assert_eq!(with(&["10.0.0.2:9"]), "10.0.0.2:9 10.0.0.2:443");
+        assert_eq!(with(&["192.0.2.1:443"]), "192.0.2.1:443");
+        assert_eq!(
+            with(&["10.0.0.2:9", "[2001:db8::2]:9", "192.0.2.1:9", "172.17.0.1:9"]),
+            "[2001:db8::2]:9 192.0.2.1:9 192.0.2.1:443 [2001:db8::2]:443"
+        );
     }
 
     #[tokio::test]

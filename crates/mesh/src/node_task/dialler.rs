@@ -309,7 +309,8 @@ impl Dialler {
             let seed = self.seeds.iter_mut().find(|seed| seed.addr == target.addr)?;
             seed.has_answered |=
                 matches!(why, DialError::AlreadyLinked) || why.is_for_lack_of_room();
-            if reached {
+            // A dial over UDP also fails if one over TCP has reached the seed meanwhile.
+            if reached || (seed.link.is_some() && *why == DialError::TimedOut) {
                 seed.reached();
             } else {
                 seed.state = State::Due(now + seed.backoff.next_pause());

@@ -29,6 +29,7 @@ pub(crate) mod questions;
 mod relays;
 mod requests;
 pub(crate) mod seeds;
+mod tcp;
 pub(crate) mod topics;
 mod vigil;
 pub(crate) mod watch;
@@ -537,6 +538,7 @@ impl NodeTask {
         self.node.registry_mut().rebuild_near();
         self.peer_cache.update(&self.node, Instant::now());
         self.renew_pass();
+        self.try_udp();
         self.refresh_relays();
         if self.effects.links.is_empty() {
             for (node, addresses) in self.peer_cache.draw() {

@@ -18,7 +18,9 @@ use crate::clock::WallClock;
 use crate::host::Host;
 use crate::leaders::LeaderSettings;
 use crate::node_task::seeds;
-use crate::transport::{self, Profile, RelaySettings, Settings, TransportKind, check_exposure};
+use crate::transport::{
+    self, Profile, Proxy, RelaySettings, Settings, TcpSettings, TransportKind, check_exposure,
+};
 
 /// The node reads at most this many times `rate_limit_per_peer` messages a second from a peer.
 /// Further ones wait unread.
@@ -71,6 +73,7 @@ pub struct MeshBuilder {
     /// The advertised hosts besides the addresses in `config`.
     pub(crate) advertised: Vec<Host>,
     pub(crate) via: Vec<Host>,
+    pub(crate) tcp: TcpSettings,
     /// The addresses of the invitation.
     pub(crate) hints: Vec<Host>,
     pub(crate) data_dir: Option<PathBuf>,
@@ -105,6 +108,7 @@ impl MeshBuilder {
             seeds: Vec::new(),
             advertised: Vec::new(),
             via: Vec::new(),
+            tcp: TcpSettings { is_on: true, port: None, proxy: None },
             hints: Vec::new(),
             data_dir: None,
             identity: Identity::default(),
@@ -276,6 +280,27 @@ impl MeshBuilder {
     /// Sets whether the links of this node may pass through other members (default: yes).
     pub const fn use_relays(mut self, use_relays: bool) -> Self {
         self.relays.uses_relays = use_relays;
+        self
+    }
+
+    /// Sets whether links use TCP where UDP does not get through (default: yes). The node then also
+    /// listens on the TCP port with the number of its UDP port. It starts even if that is taken:
+    /// see [`Mesh::tcp`]. With [`Profile::Lean`], a node has no TCP.
+    pub const fn tcp(mut self, is_on: bool) -> Self {
+        self.tcp.is_on = is_on;
+        self
+    }
+
+    /// Sets a further TCP port, on which the node listens and which it announces, such as 443 for
+    /// members behind a strict firewall. 0 means none.
+    pub fn tcp_port(mut self, port: u16) -> Self {
+        self.tcp.port = Some(port).filter(|port| *port != 0);
+        self
+    }
+
+    /// Sets the proxy for TCP (default: none). [`Proxy::from_environment`] reads `HTTPS_PROXY`.
+    pub fn proxy(mut self, proxy: Option<Proxy>) -> Self {
+        self.tcp.proxy = proxy;
         self
     }
 

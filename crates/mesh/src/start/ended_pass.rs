@@ -37,7 +37,7 @@ pub(super) async fn unless_ended(
         ..options.transport_settings(keypair, kept.mesh_id())
     };
     settings.bind.set_port(0);
-    let asker = Arc::new(Asker::open(&settings)?);
+    let asker = Arc::new(Asker::open(&settings, &options.tcp)?);
     let mut asking = JoinSet::new();
     for addr in addresses {
         let asker = Arc::clone(&asker);

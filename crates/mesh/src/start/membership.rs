@@ -199,7 +199,7 @@ async fn redeem(
     }
     let bind = SocketAddr::new(settings.bind.ip(), 0);
     let settings = Settings { bind, folder: None, ..settings };
-    let asker = Arc::new(Asker::open(&settings)?);
+    let asker = Arc::new(Asker::open(&settings, &options.tcp)?);
     let deadline = Instant::now() + PATIENCE;
     loop {
         let mut answered = Vec::new();

@@ -145,7 +145,7 @@ async fn launch(
     let founder = founder.filter(|_| restored.incarnation.is_none());
     let restored = Restored { new_key, ..restored };
     let (clock, trust) = (Clock::start(options.clock.clone()), transport.trust());
-    let (whereabouts, addresses) = Whereabouts::find(&options, local_addr, &clock).await;
+    let (whereabouts, addresses) = Whereabouts::find(&options, &transport, &clock).await;
     let config = complete(options.config, &addresses, &options.credentials, &trust);
     let (config, now) = (config::Settings::new(config)?, clock.now());
     let new = move || Node::new(config, Box::new(keypair), &restored, mix(random ^ 1), now);
@@ -212,6 +212,7 @@ fn bind(
     let (event, events) = mpsc::channel(transport::EVENT_CAPACITY);
     let transport = Transport::behind(gate, options.transport.clone(), settings, event)?;
     transport.relays().inspect(|relays| relays.configure(options.relays));
+    transport.open_tcp(&options.tcp);
     Ok((transport, events))
 }
 

@@ -1,6 +1,5 @@
 //! Starts the tasks of [`crate::finding`], and keeps what [`Mesh`](crate::Mesh) needs of them.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::task::JoinSet;
@@ -13,7 +12,7 @@ use crate::finding::via::Via;
 use crate::host::Host;
 use crate::node_task::NodeHandle;
 use crate::node_task::addresses::{Learned, OwnAddresses};
-use crate::transport::{Profile, TransportKind};
+use crate::transport::{Profile, Transport, TransportKind};
 
 /// Where a node is, and where it looks for its mesh.
 pub(crate) struct Whereabouts {
@@ -33,18 +32,23 @@ pub(super) struct Found {
 }
 
 impl Whereabouts {
-    /// Finds the first addresses of a node that listens at `bound`.
+    /// Finds the first addresses of a node.
     pub(super) async fn find(
         options: &MeshBuilder,
-        bound: SocketAddr,
+        transport: &Transport,
         clock: &Clock,
     ) -> (Found, OwnAddresses) {
+        let bound = transport.local_addr();
+        let mut ports = transport.tcp_status().listening.into_iter().map(|addr| addr.port());
+        let tcp_port = ports.find(|port| *port != bound.port());
         let advertised = Advertised::look_up(&options.advertised, bound).await;
         let learned = advertised.learned();
+        learned.lock().tcp_port = tcp_port;
         let given = &options.config.addresses;
         let addresses = OwnAddresses::new(given, learned.clone(), bound, clock.now().wall);
         let names = options.advertised.iter().filter(|host| host.ip().is_none());
-        let names: Vec<Host> = names.map(|host| host.or_port(bound.port())).collect();
+        let mut names: Vec<Host> = names.map(|host| host.or_port(bound.port())).collect();
+        names.extend(names.first().zip(tcp_port).map(|(name, port)| name.with_port(port)));
         let is_told = names.is_empty() && !(given.is_empty() && options.advertised.is_empty());
         let is_on_a_network = matches!(options.transport, TransportKind::Quic)
             && options.profile == Profile::Normal

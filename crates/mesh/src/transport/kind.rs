@@ -1,15 +1,17 @@
 //! Chooses a transport, and binds it with all that decides about admission in place.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
+use knhk_mesh_core::identity::NodeId;
 use tokio::sync::mpsc;
 
 use super::memory::{Memory, MemoryHub};
 use super::quic::Quic;
 use super::quic::faults::Network;
 use super::tcp::Tcp;
-use super::{BindError, Event, Settings, Transport};
+use super::{BindError, Event, Settings, TcpSettings, TcpStatus, Transport};
 use crate::admission::legacy::Gate;
 use crate::admission::{AdmissionError, Basis, Credentials, Trust};
 
@@ -48,6 +50,27 @@ impl Settings {
             Basis { keypair, mesh, admission_key, operator, credentials, clock, folder },
             gate,
         )
+    }
+}
+
+/// QUIC over TCP. The other transports have none.
+impl Transport {
+    /// Begins to accept and dial over TCP.
+    pub(crate) fn open_tcp(&self, settings: &TcpSettings) {
+        if let Transport::Quic(quic) = self {
+            quic.open_tcp(settings);
+        }
+    }
+
+    pub(crate) fn tcp_status(&self) -> TcpStatus {
+        if let Transport::Quic(quic) = self { quic.tcp_status() } else { TcpStatus::default() }
+    }
+
+    /// Replaces the link with `node` if it answers over UDP.
+    pub(crate) fn try_udp(&self, node: NodeId, addresses: &[SocketAddr]) {
+        if let Transport::Quic(quic) = self {
+            quic.try_udp(node, addresses);
+        }
     }
 }
 

@@ -48,6 +48,9 @@ pub use link::{Link, LinkId, SendError};
 pub(crate) use path::{LEAST_RELAY_BUDGET, RelaySettings};
 pub use path::{Path, RELAY_BUDGET, Relaying};
 pub(crate) use quic::HelloDigest;
+pub(crate) use quic::websocket::TcpSettings;
+pub use quic::websocket::TcpStatus;
+pub use quic::websocket::proxy::{NotAProxy, Proxy};
 
 /// The recommended capacity of a transport's event channel. It is small, so that senders notice
 /// soon if the owner falls behind.

@@ -178,6 +178,8 @@ fn of_members() -> Vec<Pair> {
         one("reach.relay", "reach: {relay: true}", "reach: {relay: false}"),
         one("reach.relay_budget", "reach: {relay_budget: 40000}", "reach: {relay_budget: 50000}"),
         one("reach.use_relays", "reach: {use_relays: true}", "reach: {use_relays: false}"),
+        one("reach.tcp", "reach: {tcp: true}", "reach: {tcp: false}"),
+        one("reach.tcp_port", "reach: {tcp_port: 0}", "reach: {tcp_port: 443}"),
         one("reach.via", "reach: {via: [a]}", "reach: {via: ['a:1']}"),
         one("node.data_dir", "node: {data_dir: /a}", "node: {data_dir: /b}"),
         one("mesh.ca_file", &ca("/a", "/c"), &ca("/b", "/c")),

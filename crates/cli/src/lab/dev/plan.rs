@@ -330,6 +330,7 @@ fn of_file(file: &NodeConfig, i: usize, level: Level) -> Result<MeshBuilder, Fai
     file.node.level = Some(format!("{level:?}").to_lowercase());
     file.advertise_nothing();
     file.reach.via.clear();
+    file.reach.tcp_port = 0;
     (file.node.identity, file.node.data_dir) = (None, None);
     // The nodes are distributed over the regions in turn, and there over the zones.
     let regions = file.regions.len().max(1);

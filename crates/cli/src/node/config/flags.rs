@@ -23,8 +23,8 @@ pub(crate) struct NodeFlags {
     /// A first contact at the level above
     #[arg(long, value_name = "HOST:PORT")]
     parent: Option<String>,
-    /// Address to listen on [default for a member: all interfaces with IPv4 and IPv6, and port 9000; `up` and `join`
-    /// take the first free port from there]
+    /// Address to listen on [default for a member: all interfaces with IPv4 and IPv6, and port
+    /// 9000; `up` and `join` take the first free port from there]
     #[arg(long, value_name = "IP:PORT")]
     pub(crate) bind: Option<String>,
     /// Names or addresses at which others reach this node; up to four, separated by commas
@@ -33,6 +33,9 @@ pub(crate) struct NodeFlags {
     /// Where to look for the mesh besides the addresses in the invitation; separated by commas
     #[arg(long, value_name = "HOST[:PORT]")]
     pub(crate) via: Option<String>,
+    /// A further TCP port for members without UDP, such as 443; 0 takes that back
+    #[arg(long, value_name = "PORT")]
+    tcp_port: Option<String>,
     /// File of this node's key
     #[arg(long, value_name = "FILE")]
     identity: Option<String>,
@@ -65,6 +68,7 @@ impl NodeFlags {
             ("node.bind", "--bind", &self.bind),
             ("node.advertise", "--advertise", &self.advertise),
             ("reach.via", "--via", &self.via),
+            ("reach.tcp_port", "--tcp-port", &self.tcp_port),
             ("node.identity", "--identity", &self.identity),
             ("node.data_dir", "--data-dir", &self.data_dir),
             ("always_on", "--always-on", &self.always_on.map(|is_on| is_on.to_string())),

@@ -42,7 +42,7 @@ use crate::node::serving::Serving;
 use crate::node::telemetry::{Export, TelemetryFlags};
 use crate::node::up::Greeter;
 use crate::node::up::invitation;
-use crate::node::up::warnings::unknown_names;
+use crate::node::up::warnings::about_reach;
 use crate::output;
 use crate::process::block_as_node;
 use options::has_own_port;
@@ -162,7 +162,7 @@ pub(crate) async fn serve(
         None => {
             let marked = marking::note_run(run, &config);
             log_ready(log, &mesh, &config, &serving);
-            unknown_names(&mesh).iter().for_each(|warning| log.warn(warning, &[]));
+            about_reach(&mesh).await.iter().for_each(|warning| log.warn(warning, &[]));
             marked.unwrap_or_else(|why| log.warn(&why.to_string(), &[]));
         }
     }

@@ -6,7 +6,7 @@ use knhk_mesh::admission::{AdmissionError, Invitation, InvitationRefused, Member
 use knhk_mesh::config_file::{Diagnostic, NodeConfig, Origin, Transport};
 use knhk_mesh::storage::StoreError;
 use knhk_mesh::transport::BindError;
-use knhk_mesh::{Host, JoinError, Mesh, MeshBuilder};
+use knhk_mesh::{Host, JoinError, Mesh, MeshBuilder, Proxy};
 
 use super::Entry;
 use crate::control::former_member::{mark, set_aside};
@@ -124,6 +124,8 @@ pub(crate) fn node(config: &NodeConfig) -> Result<MeshBuilder, Failure> {
         let help = "make a key with `knhk-mesh keygen`; only its owner may be able to read it";
         Failure::new(Local::Identity, &error, help).ending_with(exit::BAD_CONFIGURATION)
     })?;
+    // A proxy that is of no use to the node gets a warning when the node runs.
+    let node = node.proxy(Proxy::from_environment().ok().flatten());
     Ok(match &config.node.name {
         Some(_) => node,
         None => node.name(process::host_name()),
@@ -145,13 +147,21 @@ fn not_invited(error: &JoinError, entry: &Entry, via: &[Host]) -> Option<Failure
     if !matches!(why, InvitationRefused::NoAnswer(_)) {
         return Some(Failure::new(Local::Invitation, error, "").ending_with(exit::DENIED));
     }
-    let mut failure = no_answer(invitation, via);
-    if let InvitationRefused::NoAnswer(causes) = why
-        && causes.contains("name not found")
-    {
-        failure = Failure::new(Code::Unreachable, error, "check the name");
-    }
-    Some(failure)
+    let InvitationRefused::NoAnswer(causes) = why else { return None };
+    Some(match Proxy::from_environment() {
+        _ if causes.contains("the proxy ") => {
+            let message = format!("no answer over UDP, nor through the proxy, from {causes}");
+            Failure::new(Code::Unreachable, &message, "check HTTPS_PROXY, and that the node runs")
+        }
+        _ if causes.contains("name not found") => {
+            Failure::new(Code::Unreachable, error, "check the name")
+        }
+        Err(why) => {
+            let help = format!("HTTPS_PROXY was not used: {why}");
+            Failure::new(Code::Unreachable, error, &help)
+        }
+        Ok(_) => no_answer(invitation, via),
+    })
 }
 
 /// The hosts and addresses that a node tries when it joins.
@@ -166,10 +176,10 @@ pub(crate) fn no_answer(invitation: &Invitation, via: &[Host]) -> Failure {
     let message =
         format!("no answer from the node that made the invitation, at {}", tried(invitation, via));
     let help = format!(
-        "on that machine, start it with `knhk-mesh up`, and let UDP port {port} through the \
-         firewall. If it has a public name or address that is not among these, as in a cloud, add \
-         `--via HOST` here. If both machines are behind routers, the mesh needs one member that \
-         both can reach"
+        "on that machine, start it with `knhk-mesh up`, and let port {port} through the firewall, \
+         for UDP or TCP. If it has a public name or address that is not among these, as in a \
+         cloud, add `--via HOST` here. If both machines are behind routers, the mesh needs one \
+         member that both can reach"
     );
     Failure::new(Code::Unreachable, &message, &help)
 }

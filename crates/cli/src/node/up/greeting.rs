@@ -167,8 +167,9 @@ impl Greeting {
         }
         if let Some(invitation) = invitation {
             text.push_str(&format!(
-                "\nTo add a machine, run there within 24 hours:\n\n  knhk-mesh join {invitation}\n\n"
+                "\nTo add a machine, run there within 24 hours:\n\n  knhk-mesh join {invitation}\n"
             ));
+            text.push('\n');
             text.push_str(&where_it_leads(&self.invitation_addresses, self.advice.as_deref()));
         }
         if founded {

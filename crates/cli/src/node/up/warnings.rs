@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use knhk_mesh::{Mesh, Problem};
+use knhk_mesh::{Mesh, Problem, Proxy};
 use tokio::time::{Instant, sleep};
 
 /// How long `up` waits for the first handshake with a member. The node works meanwhile.
@@ -13,7 +13,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// The texts of these problems. Later ones are in the log.
 pub(super) async fn at_start(mesh: &Mesh, joins_again: bool) -> Vec<String> {
-    let mut warnings = unknown_names(mesh);
+    let mut warnings = about_reach(mesh).await;
     let is_alone = joins_again && stays_alone(mesh).await;
     let causes = clock_and_pass(mesh).await;
     if is_alone && causes.is_empty() {
@@ -24,8 +24,37 @@ pub(super) async fn at_start(mesh: &Mesh, joins_again: bool) -> Vec<String> {
     [warnings, causes].concat()
 }
 
+/// Warnings about the names, the TCP ports and the proxy of the node.
+pub(crate) async fn about_reach(mesh: &Mesh) -> Vec<String> {
+    let mut warnings = unknown_names(mesh);
+    let tcp = mesh.tcp().await.unwrap_or_default();
+    // Nothing blocks UDP between the nodes of one machine.
+    let is_exposed = !mesh.local_addr().ip().is_loopback();
+    for (addr, why) in &tcp.failures {
+        let port = addr.port();
+        if port != mesh.local_addr().port() {
+            warnings.push(format!(
+                "the node cannot listen on TCP port {port} ({why}). Free the port or choose \
+                 another --tcp-port; one below 1024 needs the capability CAP_NET_BIND_SERVICE"
+            ));
+        } else if is_exposed && tcp.listening.is_empty() {
+            warnings.push(format!(
+                "the node cannot listen on TCP port {port} ({why}), so only UDP leads to it. If \
+                 some members have no UDP, give it another port with --tcp-port"
+            ));
+        }
+    }
+    if let Err(why) = Proxy::from_environment()
+        && tcp.is_on
+        && is_exposed
+    {
+        warnings.push(format!("HTTPS_PROXY is not used: {why}"));
+    }
+    warnings
+}
+
 /// A warning for each advertised name that is not found.
-pub(crate) fn unknown_names(mesh: &Mesh) -> Vec<String> {
+fn unknown_names(mesh: &Mesh) -> Vec<String> {
     let warning = |(host, why)| {
         format!(
             "this machine does not find the advertised name {host} ({why}). The node keeps \

@@ -11,6 +11,7 @@
 //! The secret of an invitation is shown only to the node that made it.
 
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,11 +24,13 @@ use quinn::{ClientConfig, Connection, Endpoint};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::carrier::Carriers;
+use super::carrier::{Carriers, StandIn};
 use super::close::{code, dial_error, malformed};
+use super::endpoint::Opened;
 use super::hello::Hello;
 use super::relay::{self, guest};
 use super::streams::write_stream;
+use super::websocket::{Connector, HEAD_START, PATIENCE, TcpSettings};
 use super::{Quic, Shared, certificates_of, endpoint};
 use crate::admission::{Doubt, InvitationRefused, Membership, Trust};
 use crate::protocol::batch::{self, BatchError};
@@ -126,18 +129,24 @@ pub(crate) struct Asker {
     client: ClientConfig,
     trust: Arc<Trust>,
     patience: Duration,
+    tcp: Option<Arc<Connector>>,
 }
+
+/// A connection, the node at its other end, and the WebSocket that carries it, if one does.
+type Connected = (Connection, NodeId, Option<Arc<StandIn>>);
 
 impl Asker {
     /// An endpoint that accepts no connections, for a node that is not a member yet.
-    pub(crate) fn open(settings: &Settings) -> Result<Self, BindError> {
+    pub(crate) fn open(settings: &Settings, tcp: &TcpSettings) -> Result<Self, BindError> {
         let trust = settings.trust(Default::default())?;
         let tls = Tls::new(settings, &trust)?;
         let opened = endpoint::open(settings, &tls)?;
         opened.endpoint.set_server_config(None);
         let patience = settings.handshake_timeout;
         let client = opened.without_resumption;
-        Ok(Asker { endpoint: opened.endpoint, carriers: opened.carriers, client, trust, patience })
+        let Opened { endpoint, carriers, .. } = opened;
+        let tcp = tcp.connector(settings, &carriers, None);
+        Ok(Asker { endpoint, carriers, client, trust, patience, tcp })
     }
 
     /// Asks the node at `target`. `question` depends on which node that is.
@@ -146,7 +155,7 @@ impl Asker {
         target: Target,
         question: impl FnOnce(NodeId) -> Question + Send,
     ) -> Result<Answer, DialError> {
-        let answer = timeout(self.patience, self.exchange(target, question)).await;
+        let answer = timeout(self.limit(), self.exchange(target, question)).await;
         answer.unwrap_or(Err(DialError::TimedOut))
     }
 
@@ -158,7 +167,7 @@ impl Asker {
         question: Question,
     ) -> Result<Option<Answer>, DialError> {
         let asking = async {
-            let (connection, member) = self.connect(Target { node: None, addr }).await?;
+            let (connection, member, _carrier) = self.connect(Target { node: None, addr }).await?;
             if !relay::is_offered(&connection)
                 || self.put(&connection, member, Question::Relay(inviter)).await?
                     != Answer::Addresses(Vec::new())
@@ -175,7 +184,7 @@ impl Asker {
             tokio::time::sleep(LAST_PACKET).await;
             Ok(Some(answer))
         };
-        timeout(self.patience, asking).await.unwrap_or(Err(DialError::TimedOut))
+        timeout(self.limit(), asking).await.unwrap_or(Err(DialError::TimedOut))
     }
 
     /// How many milliseconds the clock of a node that was asked is ahead at least, or behind, if
@@ -192,14 +201,46 @@ impl Asker {
         target: Target,
         question: impl FnOnce(NodeId) -> Question + Send,
     ) -> Result<Answer, DialError> {
-        let (connection, peer) = self.connect(target).await?;
+        let (connection, peer, _carrier) = self.connect(target).await?;
         let answer = self.put(&connection, peer, question(peer)).await;
         connection.close(code(Close::Leaving), b"");
         answer
     }
 
-    /// Returns a connection with `target`, and the node at its other end.
-    async fn connect(&self, target: Target) -> Result<(Connection, NodeId), DialError> {
+    /// How long a question may take in all.
+    fn limit(&self) -> Duration {
+        self.patience + self.tcp.as_ref().map_or(Duration::ZERO, |_| HEAD_START + PATIENCE)
+    }
+
+    /// Connects over UDP, and over TCP if UDP stays silent.
+    async fn connect(&self, target: Target) -> Result<Connected, DialError> {
+        let mut over_udp = pin!(timeout(self.patience, self.shake_hands(target, None)));
+        let Some(tcp) = self.tcp.as_ref().filter(|tcp| tcp.may_dial(target.addr)) else {
+            return over_udp.await.unwrap_or(Err(DialError::TimedOut));
+        };
+        let mut over_tcp = pin!(async {
+            tokio::time::sleep(HEAD_START).await;
+            let stand_in = tcp.open(target.addr).await?;
+            self.shake_hands(Target { addr: stand_in.addr(), ..target }, Some(stand_in)).await
+        });
+        tokio::select! {
+            biased;
+            ended = &mut over_udp => match ended {
+                Ok(ended) => ended,
+                Err(_) => over_tcp.await,
+            },
+            ended = &mut over_tcp => match ended {
+                Ok(connected) => Ok(connected),
+                Err(why) => over_udp.await.unwrap_or(Err(why)),
+            },
+        }
+    }
+
+    async fn shake_hands(
+        &self,
+        target: Target,
+        carrier: Option<Arc<StandIn>>,
+    ) -> Result<Connected, DialError> {
         let connecting = self
             .endpoint
             .connect_with(self.client.clone(), target.addr, &server_name(target.node))
@@ -207,7 +248,7 @@ impl Asker {
         let connection = connecting.await.map_err(|error| dial_error(&error))?;
         let chain = certificates_of(&connection).ok_or(DialError::NotAdmitted)?;
         let peer = self.trust.identify(&chain).map_err(|_| DialError::NotAdmitted)?;
-        Ok((connection, peer.node))
+        Ok((connection, peer.node, carrier))
     }
 
     async fn put(
@@ -242,6 +283,7 @@ impl Quic {
             client: without_resumption.clone(),
             trust: local.trust.clone(),
             patience: local.settings.handshake_timeout,
+            tcp: self.shared.tcp.get().map(|tcp| tcp.connector.clone()),
         }
     }
 }

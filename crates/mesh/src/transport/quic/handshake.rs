@@ -204,7 +204,8 @@ pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resu
         Err(why) => {
             target.node.inspect(|node| shared.relays.end_search(node));
             if !renews {
-                shared.local.dial_failed(target, why).await;
+                let addr = shared.carriers.origin(target.addr);
+                shared.local.dial_failed(Target { addr, ..target }, why).await;
             }
         }
     }
@@ -253,7 +254,10 @@ async fn follow_dial(
             run(shared, connection, link, replaced, digest).await;
         }
         Err(error) if renews => tracing::debug!(%error, "a link cannot be renewed"),
-        Err(why) => shared.local.dial_failed(target, why).await,
+        Err(why) => {
+            let addr = shared.carriers.origin(target.addr);
+            shared.local.dial_failed(Target { addr, ..target }, why).await;
+        }
     }
 }
 

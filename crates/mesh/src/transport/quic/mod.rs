@@ -20,9 +20,10 @@ pub(crate) mod relay;
 mod streams;
 #[cfg(test)]
 mod tests;
+pub(crate) mod websocket;
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use knhk_mesh_core::admission::NotAdmitted;
@@ -82,6 +83,7 @@ struct Shared {
     /// Always makes a whole handshake.
     without_resumption: quinn::ClientConfig,
     tls: Tls,
+    tcp: OnceLock<websocket::Tcp>,
 }
 
 impl Quic {
@@ -101,8 +103,16 @@ impl Quic {
         let local_addr = endpoint.local_addr().map_err(failed)?;
         let relays = Relays::new(Arc::clone(&carriers));
         let local = Arc::new(TransportState::new(settings, trust, events));
-        let shared =
-            Arc::new(Shared { local, endpoint, carriers, relays, client, without_resumption, tls });
+        let shared = Arc::new(Shared {
+            local,
+            endpoint,
+            carriers,
+            relays,
+            client,
+            without_resumption,
+            tls,
+            tcp: OnceLock::new(),
+        });
         let runtime = Handle::current();
         let tasks = [
             runtime.spawn(handshake::accept_loop(shared.clone())),
@@ -126,7 +136,7 @@ impl Quic {
     }
 
     pub(super) fn dial(&self, target: Target) {
-        self.runtime.spawn(handshake::dial(self.shared.clone(), target, false, true));
+        self.runtime.spawn(websocket::dial(self.shared.clone(), target, false, true));
     }
 
     /// Dials all addresses of a node at once. Early data would open a link over each of them, so
@@ -135,7 +145,7 @@ impl Quic {
         let resumes = addresses.len() == 1;
         for &addr in addresses {
             let target = Target { node, addr };
-            self.runtime.spawn(handshake::dial(self.shared.clone(), target, renews, resumes));
+            self.runtime.spawn(websocket::dial(self.shared.clone(), target, renews, resumes));
         }
     }
 
@@ -168,6 +178,9 @@ impl Quic {
     }
 
     pub(super) async fn shutdown(&self, grace: Duration) {
+        if let Some(tcp) = self.shared.tcp.get() {
+            tcp.stop().shutdown().await;
+        }
         self.stop();
         self.shared.local.shutdown(grace).await;
         self.shared.endpoint.close(code(Close::Leaving), b"");
@@ -176,6 +189,7 @@ impl Quic {
 
     fn stop(&self) {
         self.tasks.iter().for_each(JoinHandle::abort);
+        drop(self.shared.tcp.get().map(websocket::Tcp::stop));
         self.shared.endpoint.set_server_config(None);
     }
 }

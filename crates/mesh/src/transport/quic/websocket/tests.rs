@@ -1,0 +1,102 @@
+//! What strangers can do at the TCP port of a node. `tests/tcp.rs` has the nodes that use it.
+
+use futures_util::{SinkExt, StreamExt};
+use knhk_mesh_core::identity::{Keypair, MeshId};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio_rustls::client::TlsStream;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest;
+use tokio_tungstenite::{WebSocketStream, client_async};
+
+use super::*;
+use crate::transport::{Event, HandshakeLimits};
+
+const ON: TcpSettings = TcpSettings { is_on: true, port: None, proxy: None };
+
+fn settings() -> Settings {
+    Settings::new(Arc::new(Keypair::from_secret(&[1; 32])), MeshId([7; 32]), Profile::Normal)
+}
+
+fn node(settings: &Settings) -> (Quic, mpsc::Receiver<Event>) {
+    // Another test may have the TCP port of that number.
+    let mut nodes = std::iter::repeat_with(|| {
+        let (sender, events) = mpsc::channel(8);
+        let quic = Quic::bind(settings.clone(), sender).unwrap();
+        quic.open_tcp(&ON);
+        (quic, events)
+    });
+    nodes.find(|(quic, _)| quic.tcp_status().failures.is_empty()).unwrap()
+}
+
+async fn open(
+    node: &Quic,
+    path: &str,
+    origin: Option<&str>,
+) -> Option<WebSocketStream<TlsStream<TcpStream>>> {
+    let addr = node.local_addr;
+    let stream = TcpStream::connect(addr).await.unwrap();
+    let stream = tls::connector(false).unwrap().connect(addr.ip().into(), stream).await.ok()?;
+    let mut request = format!("wss://{addr}{path}").into_client_request().unwrap();
+    origin.map(|origin| request.headers_mut().insert("origin", origin.parse().unwrap()));
+    Some(client_async(request, stream).await.ok()?.0)
+}
+
+#[tokio::test]
+async fn web_pages_other_paths_and_plain_text_are_refused() {
+    let (node, _events) = node(&settings());
+    assert!(open(&node, PATH, None).await.is_some());
+    assert!(open(&node, PATH, Some("https://example.org")).await.is_none());
+    assert!(open(&node, "/", None).await.is_none());
+    let mut plain = TcpStream::connect(node.local_addr).await.unwrap();
+    plain.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+    let mut answer = Vec::new();
+    let _ = plain.read_to_end(&mut answer).await;
+    assert!(!answer.starts_with(b"HTTP"));
+}
+
+#[tokio::test]
+async fn a_stranger_is_cut_off_after_too_many_too_long_or_wrong_messages() {
+    let (node, _events) = node(&settings());
+    let many = vec![Message::binary(vec![0; 9]); pump::STRANGER_MESSAGES + 1];
+    for messages in [many, vec![Message::binary(vec![0; 5_000])], vec![Message::text("hello")]] {
+        let mut socket = open(&node, PATH, None).await.unwrap();
+        for message in messages {
+            socket.send(message).await.unwrap();
+        }
+        // A stranger who keeps to the rules has longer than this.
+        let ended = timeout(pump::STRANGER_TIME / 2, socket.next()).await.unwrap();
+        assert!(!matches!(ended, Some(Ok(Message::Binary(_)))));
+    }
+}
+
+#[tokio::test]
+async fn strangers_have_few_places_and_lose_them_with_time() {
+    let handshakes = HandshakeLimits { under_way: 2, ..HandshakeLimits::default() };
+    let (node, _events) = node(&Settings { handshakes, ..settings() });
+    let mut idle = open(&node, PATH, None).await.unwrap();
+    let mut mute = TcpStream::connect(node.local_addr).await.unwrap();
+    assert!(open(&node, PATH, None).await.is_none());
+    tokio::time::pause();
+    assert_eq!(mute.read(&mut [0; 8]).await.unwrap_or(0), 0);
+    assert!(!matches!(idle.next().await, Some(Ok(Message::Binary(_)))));
+    tokio::time::resume();
+    assert!(open(&node, PATH, None).await.is_some());
+}
+
+#[tokio::test]
+async fn only_addresses_at_which_a_member_can_be_are_dialled_and_each_once_at_a_time() {
+    let at = |text: &str| text.parse::<SocketAddr>().unwrap();
+    let connector = |bind| ON.connector(&Settings { bind, ..settings() }, &Arc::default(), None);
+    let (wide, local) = (connector(at("[::]:0")).unwrap(), connector(at("127.0.0.1:0")).unwrap());
+    assert!(wide.may_dial(at("192.0.2.1:9")) && !local.may_dial(at("192.0.2.1:9")));
+    for addr in ["169.254.0.7:9", "[::ffff:169.254.0.7]:9", "[fe80::7]:9", "239.0.0.1:9"] {
+        assert!(!wide.may_dial(at(addr)), "{addr}");
+    }
+    let place = |port| wide.begin(SocketAddr::from(([192, 0, 2, 1], port)));
+    let places = Vec::from_iter([1].into_iter().chain(1..100).filter_map(place));
+    assert_eq!(places.len(), connect::MAX_DIALS);
+    drop(places);
+    assert!(place(1).is_some());
+}

@@ -1,0 +1,93 @@
+//! Nodes whose UDP does not get through. Nothing listens for UDP at a further TCP port, so whoever
+//! knows only that port needs TCP.
+
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::time::Duration;
+
+use knhk_mesh::admission::{Grant, Invitation};
+use knhk_mesh::{Mesh, MeshBuilder, Path};
+use tokio::time::{sleep, timeout};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A founder that announces only `hole`, where UDP is lost, and that listens there for TCP.
+async fn without_udp() -> (Mesh, UdpSocket) {
+    loop {
+        let hole = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let addr = hole.local_addr().unwrap();
+        let ada = Mesh::builder().name("ada").found().advertise(addr).tcp_port(addr.port());
+        let ada = ada.join().await.unwrap();
+        // Another test may have the TCP port of that number.
+        if ada.tcp().await.unwrap().listening.contains(&addr) {
+            return (ada, hole);
+        }
+    }
+}
+
+/// A node that nobody can dial.
+fn hidden(hole: &UdpSocket, invitation: Invitation) -> MeshBuilder {
+    let nowhere = SocketAddr::from(([127, 0, 0, 9], hole.local_addr().unwrap().port()));
+    Mesh::builder().advertise(nowhere).invitation(invitation)
+}
+
+async fn await_path(from: &Mesh, to: &Mesh, path: Option<Path>) {
+    let waiting = async {
+        while from.path(&to.node_id()).await.unwrap() != path {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("the path is not {path:?}"));
+}
+
+async fn await_value(writer: &Mesh, reader: &Mesh, key: &str) {
+    let mut watch = reader.watch(key).await.unwrap();
+    // It does not compress, so it takes many packets.
+    let mut rng = knhk_mesh::rng::Rng::new(7);
+    let value = Vec::from_iter((0..40_000).map(|_| rng.below(256) as u8));
+    writer.set(key, value).await.unwrap();
+    timeout(PATIENCE, watch.next()).await.unwrap().unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_node_joins_and_works_over_tcp_and_the_port_is_free_after_the_end() {
+    let (ada, hole) = without_udp().await;
+    let invitation = ada.invite(Grant::default()).await.unwrap();
+    let bob = hidden(&hole, invitation).join().await.unwrap();
+    await_path(&bob, &ada, Some(Path::Tcp)).await;
+    await_path(&ada, &bob, Some(Path::Tcp)).await;
+    assert_eq!(bob.links().await.unwrap()[0].address, hole.local_addr().unwrap());
+    // These are more packets than a stranger may send.
+    for round in 0..12 {
+        await_value(&bob, &ada, &format!("up/{round}")).await;
+    }
+    await_value(&ada, &bob, "down").await;
+    ada.close().await;
+    assert!(std::net::TcpStream::connect(hole.local_addr().unwrap()).is_err());
+    await_path(&bob, &ada, None).await;
+}
+
+#[tokio::test]
+async fn udp_replaces_tcp_when_it_gets_through() {
+    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let ada = Mesh::builder().found().tcp_port(port).join().await.unwrap();
+    let mut invitation = ada.invite(Grant::default()).await.unwrap();
+    assert_eq!(invitation.addresses, [ada.local_addr(), ([127, 0, 0, 1], port).into()]);
+    invitation.addresses.remove(0);
+    let hole = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let bob = hidden(&hole, invitation).join().await.unwrap();
+    await_path(&bob, &ada, Some(Path::Direct)).await;
+    await_value(&bob, &ada, "key").await;
+}
+
+#[tokio::test]
+async fn a_taken_port_is_reported_and_not_announced_and_tcp_can_be_turned_off() {
+    let other = TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken = other.local_addr().unwrap();
+    let ada = Mesh::builder().tcp_port(taken.port()).join().await.unwrap();
+    assert!(ada.tcp().await.unwrap().failures.iter().any(|(addr, _)| *addr == taken));
+    assert_eq!(ada.addresses().await.unwrap(), [ada.local_addr()]);
+    let bob = Mesh::builder().tcp(false).seed(ada.local_addr()).join().await.unwrap();
+    await_path(&bob, &ada, Some(Path::Direct)).await;
+    let status = bob.tcp().await.unwrap();
+    assert!(!status.is_on && status.listening.is_empty());
+}
