@@ -424,6 +424,17 @@ impl Dial<'_> {
         self.path = path;
     }
 
+    /// Does the same as [`Dial::set_node`], but waits while another dial of that node has its turn.
+    /// That one may fail, and a denied node gets its proof on only one of its connections.
+    pub(crate) async fn take_turn(&mut self, node: NodeId) -> Result<(), DialError> {
+        loop {
+            match self.set_node(node) {
+                Err(DialError::AlreadyDialling) => tokio::time::sleep(PAUSE).await,
+                result => return result,
+            }
+        }
+    }
+
     /// Sets the node that answered. If there are several dials of it, only the first answer counts.
     pub(crate) fn set_node(&mut self, node: NodeId) -> Result<(), DialError> {
         if self.node == Some(node) {

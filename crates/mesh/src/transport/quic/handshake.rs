@@ -357,7 +357,7 @@ async fn exchange_hellos(
     dial: &mut Dial<'_>,
 ) -> Result<Admitted, DialError> {
     let peer = shared.identify(connection).map_err(|_| DialError::NotAdmitted)?;
-    dial.set_node(peer.node)?;
+    dial.take_turn(peer.node).await?;
     let sent = whole_hello(&shared.local, false).send(connection).await;
     let hello = Hello::receive(connection).await;
     if matches!(hello, Err(DialError::Dates)) {

@@ -125,3 +125,18 @@ async fn the_first_answer_to_several_dials_counts_and_a_linked_target_is_dialled
     table.close();
     assert_eq!(refused(target), Some(DialError::Leaving));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_dial_that_has_lost_the_race_goes_on_only_if_the_winner_gets_no_link() {
+    for (gets_link, result) in [(false, Ok(())), (true, Err(DialError::AlreadyLinked))] {
+        let table = LinkTable::new(SMALL, 8);
+        let begin =
+            |port| table.begin_dial(Target { node: None, addr: addr(port) }, false).unwrap();
+        let (mut winner, mut loser) = (begin(1), begin(2));
+        assert_eq!(winner.take_turn(LARGE).await, Ok(()));
+        assert!(tokio::time::timeout(LENGTH, loser.take_turn(LARGE)).await.is_err());
+        assert!(!gets_link || table.add(&link(LARGE, true), WHOLE).is_ok());
+        drop(winner);
+        assert_eq!(loser.take_turn(LARGE).await, result);
+    }
+}
