@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use knhk_mesh::admission::Grant;
+use knhk_mesh::admission::{Grant, Membership};
+use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::config::{Config, Detect};
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Mesh, MeshBuilder, Path, Presence};
@@ -190,6 +191,24 @@ async fn an_inviter_behind_a_router_invites() {
     let office = internet.node(2).invitation(invitation).join().await.unwrap();
     until_path(laptop, &office, Path::Relayed(vm.node_id())).await;
     mail_arrives(&office, laptop).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_inviter_that_is_reached_only_through_a_relay_renews_passes() {
+    const DAY: u64 = 86_400_000;
+    const BEGIN: u64 = 1_800_000_000_000;
+    let internet = Internet::new(&[Router::None; 3]);
+    let (clock, folder) = (WallClock::manual(WallMs(BEGIN)), tempfile::tempdir().unwrap());
+    let set = |i, node: MeshBuilder| match i {
+        2 => node.clock(clock.clone()).data_dir(folder.path()),
+        _ => node.clock(clock.clone()),
+    };
+    let [inviter, vm, office] = &internet.mesh(3, set).await[..] else { panic!() };
+    internet.broken.lock().unwrap().insert((0, 2));
+    until_path(inviter, office, Path::Relayed(vm.node_id())).await;
+    clock.set(WallMs(BEGIN + 46 * DAY));
+    let until = || Membership::read(folder.path()).unwrap().unwrap().pass.terms().until;
+    eventually(|| async { until() == WallMs(BEGIN + 136 * DAY) }).await;
 }
 
 #[tokio::test(start_paused = true)]

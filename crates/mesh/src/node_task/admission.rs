@@ -11,8 +11,8 @@ use super::NodeTask;
 use crate::admission::{AdmissionError, Denial, Trust, inviters};
 use crate::dropped::Dropped;
 use crate::files::blocking;
-use crate::transport::Target;
 use crate::transport::quic::ask::{Answer, Asker, Question};
+use crate::transport::{Link, Target};
 
 /// The most inviters that a node asks for a new pass at a time.
 const MAX_INVITERS: usize = 8;
@@ -50,13 +50,27 @@ impl NodeTask {
     }
 
     /// Asks an inviter for a new pass if half of the time of the old one is over.
-    pub(super) fn renew_pass(&self) {
+    pub(super) fn renew_pass(&mut self) {
         let Some(asker) = self.transport.asker().filter(|_| self.trust.wants_renewal()) else {
             return;
         };
-        let inviters = inviters(&self.node).take(MAX_INVITERS);
-        let each = inviters.flat_map(|(node, all)| all.into_iter().map(move |addr| (node, addr)));
-        tokio::spawn(renew(asker, Arc::clone(&self.trust), each.collect()));
+        // An inviter behind a router is reached only on the path of a link.
+        let on_link = |node: &NodeId| {
+            self.effects.links.iter().find(|link| link.node() == *node).map(Link::addr_to_dial)
+        };
+        let mut inviters = Vec::from_iter(inviters(&self.node).map(|it| (on_link(&it.0), it)));
+        inviters.sort_by_key(|(on_link, _)| on_link.is_none());
+        let has_link = inviters.first().is_some_and(|(on_link, _)| on_link.is_some());
+        let mut each = Vec::new();
+        for (on_link, (node, all)) in inviters.into_iter().take(MAX_INVITERS) {
+            let others = all.into_iter().filter(|addr| Some(*addr) != on_link);
+            each.extend(on_link.into_iter().chain(others).map(|addr| (node, addr)));
+            if !has_link {
+                // The next attempt can use this link.
+                self.dial(node, false);
+            }
+        }
+        tokio::spawn(renew(asker, Arc::clone(&self.trust), each));
     }
 }
 
