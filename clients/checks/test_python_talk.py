@@ -188,3 +188,56 @@ def test_the_client_works_with_a_node_of_the_last_release_and_after_its_upgrade(
             next(messages)
         mesh.set_many({"k": "v"})
         assert eventually(lambda: mesh.get("sum")) == 2
+
+
+def test_an_agent_stays_until_the_last_program_with_its_name_ends(ada):
+    with connect(data_dir=ada.data_dir) as observer:
+
+        def attached():
+            return [one.address for one in observer.find().agents if one.state != "gone"]
+
+        with connect("worker", data_dir=ada.data_dir):
+            with connect("worker", data_dir=ada.data_dir):
+                pass
+            assert attached() == ["worker@ada"]
+        eventually(lambda: attached() == [])
+
+
+def test_an_impatient_asker_does_not_end_the_loop_that_answers(ada):
+    async def main():
+        async with knhk_mesh.connect("slow", data_dir=ada.data_dir) as mesh, mesh.inbox() as inbox:
+            asked = asyncio.create_task(mesh.ask("slow", "first", timeout=None))
+            question = await anext(inbox)
+            asked.cancel()
+            await asyncio.wait([asked])
+            asked = asyncio.create_task(mesh.ask("slow", "second"))
+            second = await anext(inbox)
+            assert not await mesh.reply(question, "late")
+            assert await mesh.reply(second, "in time")
+            return (await asked).message
+
+    assert run(main()) == "in time"
+
+
+def test_many_values_are_converted_as_one_is_and_an_error_counts_those_written(ada):
+    with connect(data_dir=ada.data_dir) as mesh:
+        mesh.set("one", {"a": 1})
+        mesh.set_many({"many": {"a": 1}})
+        assert mesh.get("many") == mesh.get("one") == '{"a":1}'
+        for size in (70_000, 600_000):
+            with pytest.raises(MeshError, match="256 entries were written") as refused:
+                mesh.set_many([(f"k{i}", "v") for i in range(256)] + [("long", "x" * size)])
+            assert refused.value.details["index"] == 256
+
+
+def test_a_child_process_is_told_to_connect_by_itself(ada):
+    with connect(data_dir=ada.data_dir) as mesh:
+        if (child := os.fork()) == 0:
+            try:
+                mesh.get("key")
+            except RuntimeError as error:
+                os._exit(0 if "in the child" in str(error) else 1)
+            finally:
+                os._exit(2)
+        assert os.waitpid(child, 0)[1] == 0
+        assert mesh.get("key") is None

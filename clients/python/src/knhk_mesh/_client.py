@@ -50,6 +50,10 @@ def escape(name: str | bytes) -> str:
     return quote(name, safe="").replace(".", "%2E")
 
 
+def as_text(value: object) -> str:
+    return value if isinstance(value, str) else "" if value is None else ENCODER.encode(value)
+
+
 def _parameters(query: dict[str, object]) -> str:
     text = ""
     for name, it in query.items():
@@ -100,7 +104,8 @@ class Client:
         except asyncio.TimeoutError:
             raise _late() from None
         except OSError as error:
-            raise _unreachable(error) from None
+            place = self._address.socket or self._address.url
+            raise _unreachable(f"{error.strerror or error} at {place}") from None
         return PlainHttp(self.lost.set, self._address)
 
     def close(self) -> None:
@@ -140,8 +145,7 @@ class Client:
             self._writes += 1
             head += f"\nidempotency-key: {self._session}-{self._writes}"
         if not isinstance(body, bytes):
-            text = body if isinstance(body, str) else "" if body is None else ENCODER.encode(body)
-            body = text.encode()
+            body = as_text(body).encode()
         if waiting:
             head += f"\nprefer: wait={math.ceil(min(waiting, YEAR))}"
         if patient:

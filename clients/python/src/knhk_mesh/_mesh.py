@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import math
+import secrets
 from base64 import b64encode
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import (
@@ -17,7 +18,7 @@ from typing import Any, Literal
 
 from . import _node
 from ._claim import RETRY, Claim
-from ._client import MAX_BODY, Client, Repeat, escape, ms
+from ._client import MAX_BODY, Client, Repeat, as_text, escape, ms
 from ._connection import Address
 from ._errors import MeshError
 from ._streams import Inbox, events
@@ -87,6 +88,8 @@ class Mesh:
         self._description = {"skills": list(skills), "ttl_ms": ms(AGENT_TTL)}
         self._attaching = asyncio.Lock()
         self._last_warning = ""
+        # Several programs can share a name, and the agent stays until the last of them ends.
+        self._program = secrets.randbits(53)
 
     async def get(self, key: Data) -> Value | None:
         """Returns the value of a key, or None if this node has none."""
@@ -169,8 +172,9 @@ class Mesh:
     async def send(self, address: str, message: Data) -> None:
         """Sends a message to `agent@node`, to an agent or to a node, which gets it when it is there.
 
-        If the node has never seen that agent, the message waits for it, and the logger `knhk_mesh`
-        gets a warning with the nearest name. The same warning is not repeated.
+        If the node of `agent@node` has never seen that agent, the message waits for it, and the
+        logger `knhk_mesh` gets a warning with the nearest name. The same warning is not repeated.
+        A bare name that nobody has raises `not_found`.
         """
         sent = await self._client.ask("POST", f"mail/{escape(address)}", message, repeat="keyed")
         if (warning := sent.get("warning")) and warning != self._last_warning:
@@ -178,24 +182,37 @@ class Mesh:
             # A filter could turn `warnings.warn` into an exception, although the message was sent.
             logging.getLogger("knhk_mesh").warning("%s", warning)
 
-    async def ask(self, address: str, message: Data, timeout: Duration = 30) -> Letter:
+    async def ask(self, address: str, message: Data, timeout: Duration | None = 30) -> Letter:
         """Asks a question, and returns the answer.
 
         The question arrives in the inbox of the receiver, which answers it with `reply`. The call
         fails at once if nobody is there to answer, and with the code `timeout` if no answer comes.
+        With None, it waits for seven days.
         """
+        timeout = math.inf if timeout is None else timeout
         path = f"questions/{escape(address)}"
         answer = await self._client.ask(
             "POST", path, message, repeat="never", waiting=seconds(timeout), timeout_ms=ms(timeout)
         )
         return Letter.model_validate(answer)
 
-    async def reply(self, letter: Letter, message: Data) -> None:
-        """Answers a question. If the letter is no question, its sender gets a message."""
-        if letter.is_question:
-            await self._client.ask("POST", f"answers/{escape(letter.id)}", message, repeat="never")
-        else:
+    async def reply(self, letter: Letter, message: Data) -> bool:
+        """Answers a question. If the letter is no question, its sender gets a message.
+
+        Returns False and logs a warning if the asker has stopped waiting. That is no error, because
+        one impatient asker must not end a loop that answers all others.
+        """
+        if not letter.is_question:
             await self.send(letter.reply_to, message)
+            return True
+        try:
+            await self._client.ask("POST", f"answers/{escape(letter.id)}", message, repeat="never")
+        except MeshError as error:
+            if error.code != "too_late":
+                raise
+            logging.getLogger("knhk_mesh").warning("an answer was not sent: %s", error.message)
+            return False
+        return True
 
     @asynccontextmanager
     async def inbox(self, *, wait: Duration = math.inf) -> AsyncIterator[AsyncIterator[Letter]]:
@@ -287,6 +304,10 @@ class Mesh:
                     *range(count),
                     *(count + i for i in details.get("written", [])),
                 ]
+                if count:
+                    error.help = f"{len(details['written'])} entries were written: see `written`"
+                if error.code == "too_large" and len(batch) == 1:
+                    details.setdefault("index", 0)
                 if (index := details.get("index")) is not None:
                     details["index"] += count
                     error.message = error.message.replace(f"{index}:", f"{count + index}:", 1)
@@ -298,7 +319,7 @@ class Mesh:
             # All fields are sent, because the node may have been restarted.
             description: dict[str, Any] = {**self._description, **changes}
             attached = await self._client.ask(
-                "PUT", f"agents/{self._agent}", description, patient=patient
+                "PUT", f"agents/{self._agent}", description, patient=patient, program=self._program
             )
             self.address, self._description = attached["address"], description
 
@@ -317,14 +338,16 @@ class Mesh:
 
     async def _detach(self) -> None:
         with suppress(MeshError):
-            await self._client.ask("DELETE", f"agents/{self._agent}", patient=False)
+            path = f"agents/{self._agent}"
+            await self._client.ask("DELETE", path, patient=False, program=self._program)
 
 
 def _batches(entries: Iterable[tuple[Data, Data]]) -> Iterator[list[list[object]]]:
     """Splits entries into requests that a node takes."""
     batch: list[list[object]] = []
     size = 0
-    for name, content in entries:
+    for name, value in entries:
+        content = value if isinstance(value, bytes) else as_text(value)
         # JSON takes up to six bytes for a character.
         most = 6 * (len(name) + len(content)) + 64
         if batch and (len(batch) == MAX_BATCH or size + most > MAX_BODY):

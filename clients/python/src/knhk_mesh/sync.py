@@ -1,16 +1,17 @@
-"""The client for programs without asyncio. Threads can share it.
+"""The client for programs without asyncio. Threads can share it, and processes cannot.
 
 It runs the asynchronous client on a thread, which renews claims while the program works.
 """
 
 import asyncio
+import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager as AsyncContext
 from contextlib import AbstractContextManager as Context
 from contextlib import ExitStack, closing, contextmanager
 from functools import wraps
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from . import _mesh
 from ._mesh import Mesh as _Async
@@ -26,6 +27,7 @@ class _Loop:
 
     def __init__(self) -> None:
         started = threading.Event()
+        self._process = os.getpid()
 
         async def run() -> None:
             self._loop, self._closed = asyncio.get_running_loop(), asyncio.Event()
@@ -37,13 +39,17 @@ class _Loop:
         started.wait()
 
     def close(self) -> None:
-        self._loop.call_soon_threadsafe(self._closed.set)
-        self._thread.join()
+        if os.getpid() == self._process:
+            self._loop.call_soon_threadsafe(self._closed.set)
+            self._thread.join()
 
     def call(self, function: Callable[[], Awaitable[T]]) -> T:
         async def run() -> T:
             return await function()
 
+        if os.getpid() != self._process:
+            # A child has no copy of the thread, so the call would wait for ever.
+            raise RuntimeError("the mesh is used after a fork: call `connect` in the child")
         if self._closed.is_set():
             raise RuntimeError("the mesh is used after the end of its `with` block")
         future = asyncio.run_coroutine_threadsafe(run(), self._loop)
@@ -57,7 +63,13 @@ class _Loop:
     def enter(self, context: AsyncContext[T]) -> Iterator[T]:
         with ExitStack() as stack:
             entered = self.call(context.__aenter__)
-            stack.push(lambda *error: self.call(lambda: context.__aexit__(*error)))
+
+            def leave(*error: Any) -> bool | None:
+                # The claims and letters of a block belong to the process that entered it.
+                is_own = os.getpid() == self._process
+                return is_own and self.call(lambda: context.__aexit__(*error))
+
+            stack.push(leave)
             yield entered
 
     def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:

@@ -133,6 +133,10 @@ operation! {
     AttachAgent {
         route: put("/v1/agents/{name}"),
         path: { name: String = json!({ "pattern": NAME }) },
+        query: {
+            /// A number that tells this program from others which use the same name.
+            program: Option<u64>,
+        },
         body: { about: Attach },
         answer: Agent,
         errors: [Conflict, QuotaExceeded],
@@ -141,11 +145,11 @@ operation! {
 }
 
 async fn attach_agent(
-    AttachAgent { name, about }: AttachAgent,
+    AttachAgent { name, program, about }: AttachAgent,
     call: Call,
 ) -> Result<Agent, Error> {
     let region = call.node.status().await?.region;
-    Ok(describe(&call.node, call.host.attach(&name, about)?, region))
+    Ok(describe(&call.node, call.host.attach(&name, program, about)?, region))
 }
 
 operation! {
@@ -153,19 +157,25 @@ operation! {
     DetachAgent {
         route: delete("/v1/agents/{name}"),
         path: { name: String = json!({ "pattern": NAME }) },
+        query: {
+            /// The number with which this program attached it. The agent then stays if another
+            /// program with a number has attached it too, and its `ttl_ms` is not over.
+            program: Option<u64>,
+        },
         answer: Agent,
         errors: [],
         handler: detach_agent,
     }
 }
 
-async fn detach_agent(DetachAgent { name }: DetachAgent, call: Call) -> Result<Agent, Error> {
+async fn detach_agent(wanted: DetachAgent, call: Call) -> Result<Agent, Error> {
+    let DetachAgent { name, program } = wanted;
     let region = call.node.status().await?.region;
-    let said = call.host.detach(&name).ok_or_else(|| {
+    let said = call.host.detach(&name, program).ok_or_else(|| {
         let message = format!("no client has attached an agent called {name:?} to this node");
         Error::with_code(Code::NotFound, message, "see `knhk-mesh agents`")
     })?;
-    Ok(Agent { state: AgentState::Gone, ..describe(&call.node, said, region) })
+    Ok(describe(&call.node, said, region))
 }
 
 fn describe(node: &Mesh, agent: knhk_mesh::Agent, region: String) -> Agent {

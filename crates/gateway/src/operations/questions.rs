@@ -86,8 +86,8 @@ async fn answer(Answer { id, content }: Answer, call: Call) -> Result<(), Error>
         let (code, help) = match error {
             ReplyError::Unknown(_) => (
                 Code::NotFound,
-                "answer in the name of the agent that was asked; if the letter is no question, or \
-                 the node has restarted since, send a message instead",
+                "answer in the name of the agent that was asked (`--as`); if the letter is no \
+                 question, or the node has restarted since, send a message instead",
             ),
             ReplyError::Answered => (Code::Conflict, send),
             ReplyError::Late | ReplyError::Refused | ReplyError::LinkLost => (Code::TooLate, send),

@@ -14,6 +14,8 @@ use crate::types::Attach;
 
 /// How long the names of the nodes are used for letters before the node is asked again.
 const KEEP_NAMES: Duration = Duration::from_secs(1);
+/// The most programs that are remembered for one agent.
+const MAX_PROGRAMS: usize = 1_024;
 
 type Names = BTreeMap<NodeId, String>;
 
@@ -33,6 +35,8 @@ struct Entry {
     said: knhk_mesh::Agent,
     is_asleep: bool,
     renewed: Instant,
+    /// The programs that share the name, each with its last renewal and how long that lasts.
+    programs: BTreeMap<u64, (Instant, Duration)>,
     /// The task that lets the agent fall asleep. It ends with the entry.
     _timer: JoinSet<Option<()>>,
 }
@@ -63,6 +67,7 @@ impl Host {
     pub(crate) fn attach(
         self: &Arc<Self>,
         name: &str,
+        program: Option<u64>,
         wish: Attach,
     ) -> Result<knhk_mesh::Agent, AgentError> {
         let mut agents = self.agents();
@@ -77,14 +82,14 @@ impl Host {
         if let Some(entry) = agents.get(name) {
             entry.handle.set_state(said.state, &said.note)?;
         }
-        let handle = match agents.remove(name) {
-            None => self.node.attach(said.clone())?,
-            Some(entry) if entry.said.skills == said.skills => entry.handle,
+        let (handle, mut programs) = match agents.remove(name) {
+            None => (self.node.attach(said.clone())?, BTreeMap::new()),
+            Some(entry) if entry.said.skills == said.skills => (entry.handle, entry.programs),
             // A node takes skills only from a new agent.
             Some(mut entry) => {
                 drop(entry.handle);
                 match self.node.attach(said.clone()) {
-                    Ok(handle) => handle,
+                    Ok(handle) => (handle, entry.programs),
                     Err(error) => {
                         entry.handle = self.node.attach(entry.said.clone())?;
                         if entry.is_asleep {
@@ -99,17 +104,29 @@ impl Host {
         self.seen.add(self.node.node_id(), name);
         let renewed = Instant::now();
         let mut timer = JoinSet::new();
-        if let Some(ttl) = wish.ttl_ms.map(Duration::from_millis) {
+        let ttl = wish.ttl_ms.map(Duration::from_millis);
+        programs.retain(|other, (at, ttl)| Some(*other) != program && at.elapsed() < *ttl);
+        if let Some(program) = program.filter(|_| programs.len() < MAX_PROGRAMS) {
+            programs.insert(program, (renewed, ttl.unwrap_or(Duration::MAX)));
+        }
+        if let Some(ttl) = ttl {
             timer.spawn(fall_asleep(Arc::downgrade(self), name.into(), renewed, ttl));
         }
-        let entry = Entry { handle, said: said.clone(), is_asleep: false, renewed, _timer: timer };
+        let entry = Entry { handle, said: said.clone(), is_asleep: false, renewed, programs, _timer: timer };
         agents.insert(name.into(), entry);
         Ok(said)
     }
 
-    /// Returns what the agent said last, or `None` if no client has attached it.
-    pub(crate) fn detach(&self, name: &str) -> Option<knhk_mesh::Agent> {
-        self.agents().remove(name).map(|entry| entry.said)
+    /// Returns the agent as it is afterwards, or `None` if no client has attached it. It stays if
+    /// only one of several programs leaves it.
+    pub(crate) fn detach(&self, name: &str, program: Option<u64>) -> Option<knhk_mesh::Agent> {
+        let mut agents = self.agents();
+        let Entry { programs, said, .. } = agents.get_mut(name)?;
+        programs.retain(|other, (at, ttl)| Some(*other) != program && at.elapsed() < *ttl);
+        if program.is_some() && !programs.is_empty() {
+            return Some(said.clone());
+        }
+        agents.remove(name).map(|entry| knhk_mesh::Agent { state: AgentState::Gone, ..entry.said })
     }
 }
 

@@ -55,7 +55,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct Outgoing {
-    /// Name or id of the node, nearest: or nearest:REGION; agent@node; or name of an agent
+    /// An agent, AGENT@NODE or a node; `nearest:` is the nearest node, `nearest:REGION` in a region
     #[arg(value_name = "NAME")]
     address: String,
     /// The message; - reads standard input to its end

@@ -48,7 +48,7 @@ pub(crate) struct Dev {
     /// Before the updates, measure the idle nodes for this time
     #[arg(long, value_name = "D", value_parser = duration)]
     pub(crate) idle: Option<Duration>,
-    /// Exit after this time at the latest, such as 90s or 2m [default with --updates: 60s]
+    /// Exit after this time at the latest, such as 90s [default with --updates: 60s for 100 nodes]
     #[arg(long = "for", value_name = "D", value_parser = duration)]
     pub(crate) time: Option<Duration>,
     /// Keep keys and records in DIR/node-000 and so on

@@ -39,7 +39,7 @@ use plan::Plan;
 use report::{Crossings, Report, progress, progress_done, round, summarise};
 use swarm::Swarm;
 
-/// How long a run with `--updates` may take without `--for`.
+/// How long a run with `--updates` may take without `--for`, for each hundred nodes.
 const DEFAULT_TIME: Duration = Duration::from_secs(60);
 /// After this time, an update that has not reached every node counts as lost.
 const LOST_AFTER: Duration = Duration::from_secs(20);
@@ -65,7 +65,8 @@ pub(crate) async fn run(mut args: Dev, output: Output) -> Result<(), Failure> {
         let message = format!("{needed} open files are needed, {limit} are allowed");
         Failure::new(Local::OpenFiles, &message, &format!("run `ulimit -n {needed}` first"))
     })?;
-    let time = args.time.or_else(|| args.measured_updates().map(|_| DEFAULT_TIME));
+    let usual = DEFAULT_TIME * plan.shape.nodes().div_ceil(100) as u32;
+    let time = args.time.or_else(|| args.measured_updates().map(|_| usual));
     let deadline = time.map_or_else(far_away, |time| started + time);
     let session = Session { args: &args, output, log, plan: &plan, seed, started, deadline };
     let mut stop = None;
