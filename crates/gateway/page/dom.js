@@ -41,3 +41,5 @@ export const number = new Intl.NumberFormat("en").format;
 export const count = (n, noun) => `${number(n)} ${noun}${n === 1 ? "" : "s"}`;
 export const sum = (counts) => Object.values(counts).reduce((a, b) => a + b, 0);
 export const clip = (text, most) => (text.length > most ? `${text.slice(0, most - 1)}…` : text);
+
+export const isIndirect = ({ path }) => path === "relayed" || path === "tcp";

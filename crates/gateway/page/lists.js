@@ -1,6 +1,8 @@
 // The figures, the problems and the tables.
 
-import { $, badge, clip, count, fill, html, number, prose, sum, table, words } from "./dom.js";
+import {
+  $, badge, clip, count, fill, html, isIndirect, number, prose, sum, table, words,
+} from "./dom.js";
 
 const quiet = (text) => html("span", { class: "quiet" }, text);
 const bold = (text) => html("b", {}, text);
@@ -70,10 +72,14 @@ export function showSummary(picture) {
   const keys = picture.nodes.length
     ? [quiet("ring: leader or voter"), quiet("thick link: part of the tree")]
     : [quiet("dots: the nodes of a region")];
+  if (picture.nodes.some(isIndirect)) keys.push(quiet("dashed link: relayed or over TCP"));
   fill("legend", [...states].map((state) => badge(state)), keys);
 }
 
-export function showPlaces({ nodes, regions, links, leader }, chosen) {
+const pathOf = ({ path, relay }) =>
+  relay ? `relayed by ${relay}` : path === "tcp" ? "over TCP" : (path ?? "");
+
+export function showPlaces({ nodes, regions, links, leader, viewer }, chosen) {
   const places = nodes.length ? nodes : regions;
   const peers = places.map(() => []);
   for (const { from, to } of links) {
@@ -88,9 +94,10 @@ export function showPlaces({ nodes, regions, links, leader }, chosen) {
   fill("regions", table(["Region", "Nodes", "Leader", "Agents", "Releases"], regions.map(ofRegion)));
   const ofNode = (n, i) => [
     bold(n.name), badge(n.state), n.region, n.role ?? "", number(n.agents), n.release ?? "",
-    some(peers[i], 6),
+    pathOf(n), some(peers[i], 6),
   ];
-  const titles = ["Node", "State", "Region", "Role", "Agents", "Release", "Linked with"];
+  const from = `Path from ${viewer}`;
+  const titles = ["Node", "State", "Region", "Role", "Agents", "Release", from, "Linked with"];
   fill("nodes", table(titles, nodes.map(ofNode), "Above 200 nodes, `knhk-mesh peers` lists them."));
 
   const options = (label, all) =>

@@ -1,6 +1,6 @@
 // Draws the places (nodes, or the regions of a large mesh) on a ring, and replays updates.
 
-import { $, clip, count, fill, html, sum, svg, words } from "./dom.js";
+import { $, clip, count, fill, html, isIndirect, sum, svg, words } from "./dom.js";
 
 // An update crosses a link too fast to be seen.
 const HOP_MS = 650;
@@ -98,11 +98,13 @@ export function draw(picture, chosen) {
   if (JSON.stringify(points) !== before) fill("wave");
 
   // One path for each kind of link is much cheaper than thousands of elements.
-  const paths = { lazy: "", tree: "", severed: "", chosen: "" };
+  const paths = { lazy: "", tree: "", severed: "", chosen: "", indirect: "" };
   for (const { from, to, tree } of picture.links) {
     const ends = [places[from], places[to]];
     let kind = tree ? "tree" : "lazy";
     if (ends.some((end) => end.name === chosen)) kind = "chosen";
+    // Only the viewer's own paths are known.
+    if (ends.some((end) => end.name === picture.viewer) && ends.some(isIndirect)) kind = "indirect";
     if (ends.filter((end) => end.state === "cut_off").length === 1) kind = "severed";
     paths[kind] += curve(from, to);
   }

@@ -12,6 +12,19 @@ use crate::failure::{Code, Failure};
 use crate::flags::Reach;
 use crate::output::stdout;
 
+const TITLES: [&str; 10] = [
+    "name",
+    "state",
+    "address",
+    "region",
+    "rtt_ms",
+    "link",
+    "node",
+    "release",
+    "mesh_version",
+    "path",
+];
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// List the peers that a node knows
@@ -19,7 +32,7 @@ pub(crate) enum Command {
     /// With --explain, also list the failed, denied, barred and convicted ones, and show how the
     /// reputation of each was made.
     Peers(Peers),
-    /// Print the round-trip time to a linked peer
+    /// Print the round-trip time to a linked peer, and its path
     Ping(Ping),
 }
 
@@ -53,53 +66,59 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
         Command::Ping(Ping { node, reach }) => {
             let answer = Link::to(&reach)?.json(GetNode::new(node)).await?;
             // Without a link it fails, also with JSON output.
-            let text = round_trip(&answer.parse()?.peer)?;
+            let text = round_trip(&answer.parse()?)?;
             if json { print_json(&answer) } else { stdout::print(&text) }
         }
     }
 }
 
 /// The round trip to a peer, if there is a link that measures it.
-fn round_trip(peer: &Peer) -> Result<String, Failure> {
+fn round_trip(PeerRow { peer, path, .. }: &PeerRow) -> Result<String, Failure> {
     let id = &peer.node;
-    let Some(address) = peer.address.as_ref().filter(|_| peer.link.is_some()) else {
+    if peer.link.is_none() {
         let message = format!("this node has no link with {id}");
         let help = "run the command at a node that has a link with it";
         return Err(Failure::new(Code::Unreachable, &message, help));
-    };
+    }
     let Some(ms) = peer.rtt_ms else {
         let message = format!("the link with {id} uses TCP, which does not measure round trips");
         return Err(Failure::new(Code::Failed, &message, "use QUIC: `network.transport: QUIC`"));
     };
-    Ok(format!("{id} at {address}: {ms} ms\n"))
+    let address = peer.address.as_ref().filter(|_| path.relay.is_none());
+    let address = address.map(|address| format!(" at {address}")).unwrap_or_default();
+    let path = path.in_words().map(|words| format!(", {words}")).unwrap_or_default();
+    Ok(format!("{id}{address}: {ms} ms{path}\n"))
 }
 
-/// A table of the peers. Only programs need the ids, so that a row fits into a terminal.
+/// A table of the peers. Only programs need the ids and who has dialled, so that a row fits into a
+/// terminal. There, a relay stands in the place of the address.
 fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
     let mut out = String::new();
     let width = if on_terminal { 9 } else { 12 };
-    let row = |out: &mut String, cells: [&str; 9]| {
-        let [name, state, address, region, rtt, link, id, release, mesh] = cells;
+    let row = |out: &mut String, cells: [&str; 10]| {
+        let [name, state, address, region, rtt, link, id, release, mesh, path] = cells;
         let _ = write!(out, "{name:<15} {state:<6} {address:<21} {region:<width$} {rtt:>8} ");
         let _ = match on_terminal {
-            true => writeln!(out, "{link:<8} {release}"),
-            false => writeln!(out, "{link:<8} {release:<7} {mesh:<12} {id}"),
+            true => writeln!(out, "{path:<8} {release}"),
+            false => writeln!(out, "{link:<8} {release:<7} {mesh:<12} {path:<8} {id}"),
         };
     };
-    let titles =
-        ["name", "state", "address", "region", "rtt_ms", "link", "node", "release", "mesh_version"];
-    row(&mut out, titles);
-    for PeerRow { peer, release, mesh_version, .. } in peers {
+    row(&mut out, TITLES);
+    for PeerRow { peer, release, mesh_version, path, .. } in peers {
+        let relay = path.relay.as_deref();
+        let by = relay.filter(|_| on_terminal).map(|relay| format!("by {relay}"));
+        let joined = relay.filter(|_| !on_terminal).map(|relay| format!("relayed:{relay}"));
         let cells = [
             &peer.name,
             &peer.state,
-            peer.address.as_deref().unwrap_or("-"),
+            by.as_ref().or(peer.address.as_ref()).map_or("-", String::as_str),
             &peer.region,
             &peer.rtt_ms.map_or("-".into(), |ms| ms.to_string()),
             peer.link.as_deref().unwrap_or("-"),
             &peer.node,
             release.as_deref().unwrap_or("-"),
             &mesh_version.map_or("-".into(), |version| version.to_string()),
+            joined.as_ref().or(path.path.as_ref()).map_or("-", String::as_str),
         ];
         row(&mut out, cells);
     }
@@ -192,13 +211,21 @@ mod tests {
             "name": "adas-macbook-2", "node": id, "address": "203.0.113.250:65535",
             "region": "us-east-1", "state": "asleep",
             "rtt_ms": 1234.567, "reputation": 0.987, "link": "accepted",
-            "release": "0.1.1", "protocol": 2, "mesh_version": 1,
+            "release": "0.1.1", "protocol": 2, "mesh_version": 1, "path": "direct",
         });
-        let all = [from_value(peer).unwrap()];
+        let all = [from_value(peer.clone()).unwrap()];
         let shown = peers(&all, true);
         assert!(shown.lines().all(|line| line.len() <= 80), "{shown}");
         assert!(shown.contains("\nadas-macbook-2  asleep 203.0.113.250:65535 "), "{shown}");
         assert!(shown.ends_with(" 0.1.1\nthe mesh speaks protocol version 1\n"), "{shown}");
-        assert!(peers(&all, false).ends_with(&format!(" 0.1.1   1            {id}\n")));
+        assert!(peers(&all, false).ends_with(&format!(" 0.1.1   1            direct   {id}\n")));
+
+        let mut peer = peer;
+        (peer["path"], peer["relay"]) = ("relayed".into(), "vm".into());
+        let all = [from_value(peer).unwrap()];
+        let shown = peers(&all, true);
+        assert!(shown.contains(" asleep by vm ") && shown.contains(" relayed  0.1.1"), "{shown}");
+        assert!(peers(&all, false).ends_with(&format!(" relayed:vm {id}\n")));
+        assert_eq!(round_trip(&all[0]).unwrap(), format!("{id}: 1234.567 ms, relayed by vm\n"));
     }
 }

@@ -16,6 +16,7 @@ pub mod life;
 pub mod mail;
 pub mod many;
 mod openapi;
+pub(crate) mod paths;
 pub mod peers;
 mod picture;
 pub mod questions;

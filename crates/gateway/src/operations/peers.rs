@@ -1,12 +1,15 @@
 //! `/v1/nodes`: the other nodes of the mesh, as this one sees them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use knhk_mesh::identity::NodeId;
 use knhk_mesh::status::{self, Blame, Refused, Standing};
 use knhk_mesh::{FindError, LinkInfo, MemberStatus, Stopped, Versions};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::paths::{self, Path};
 use crate::error::{Code, Error};
 use crate::operation::{Call, operation};
 
@@ -17,7 +20,7 @@ pub struct Peer {
     pub name: String,
     /// Its id.
     pub node: String,
-    /// The address of the link with it, else the first one that it announced.
+    /// The address of the link with it. If that is relayed or missing, the first one that it announced.
     pub address: Option<String>,
     /// Its region.
     pub region: String,
@@ -49,16 +52,21 @@ pub struct PeerRow {
     pub protocol: Option<u8>,
     /// The protocol version of the mesh, which is the same in all rows.
     pub mesh_version: Option<u8>,
+    /// How it is reached. A node of release 0.1.0 does not tell it.
+    #[serde(flatten)]
+    pub path: Path,
 }
 
 impl PeerRow {
-    fn new(peer: Peer, versions: &Versions) -> Self {
-        let member = peer.node.parse().ok().and_then(|id| versions.members.get(&id));
+    fn new(peer: Peer, versions: &Versions, paths: &BTreeMap<NodeId, Path>) -> Self {
+        let id: Option<NodeId> = peer.node.parse().ok();
+        let member = id.and_then(|id| versions.members.get(&id));
         PeerRow {
             peer,
             release: member.map(|member| member.release.clone()),
             protocol: member.map(|member| member.protocol),
             mesh_version: Some(versions.mesh),
+            path: id.and_then(|id| paths.get(&id).cloned()).unwrap_or_default(),
         }
     }
 }
@@ -150,7 +158,8 @@ async fn list_nodes(wanted: ListNodes, call: Call) -> Result<Vec<PeerRow>, Error
     let page = (wanted.limit, wanted.after.as_deref());
     let peers = call.answer.page(peers, page, |peer| Vec::from(&*peer.node))?;
     let versions = call.node.versions().await?;
-    Ok(peers.into_iter().map(|peer| PeerRow::new(peer, &versions)).collect())
+    let paths = paths::of(&call.node).await?;
+    Ok(peers.into_iter().map(|peer| PeerRow::new(peer, &versions, &paths)).collect())
 }
 
 operation! {
@@ -186,7 +195,8 @@ async fn get_node(
     let listed = peers(&call, explain).await?.into_iter().find(|peer| peer.node == text);
     let gone = call.node.names().await?.remove(&id).map(|name| unlisted(name, text, "unlisted"));
     let versions = call.node.versions().await?;
-    listed.or(gone).map(|peer| PeerRow::new(peer, &versions)).ok_or_else(|| {
+    let paths = paths::of(&call.node).await?;
+    listed.or(gone).map(|peer| PeerRow::new(peer, &versions, &paths)).ok_or_else(|| {
         let help = "list the peers with `knhk-mesh peers`";
         Error::with_code(Code::NotFound, format!("this node has no peer {wanted}"), help)
     })

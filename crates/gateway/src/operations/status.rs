@@ -8,6 +8,7 @@ use knhk_mesh::{MemberStatus, Presence, SeedStatus};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::paths::{self, Path};
 use super::topology::{self, Topology};
 use super::versions::Versions;
 use crate::error::Error;
@@ -97,6 +98,9 @@ pub struct WholeStatus {
     /// Whether the node leaves the mesh when it stops.
     #[serde(default)]
     pub ephemeral: bool,
+    /// How each member with a link is reached, by its name.
+    #[serde(default)]
+    pub paths: BTreeMap<String, Path>,
 }
 
 /// Another member.
@@ -176,7 +180,10 @@ async fn get_status(GetStatus { explain }: GetStatus, call: Call) -> Result<Whol
     let status = state_of(&call, &health, explain).await?;
     let versions = Some(call.node.versions().await?.into());
     let ephemeral = call.node.is_ephemeral().await?;
-    Ok(WholeStatus { status, versions, health: Some((&health).into()), ephemeral })
+    let names = call.node.names().await?;
+    let paths = paths::of(&call.node).await?.into_iter();
+    let paths = paths.filter_map(|(id, path)| Some((names.get(&id)?.clone(), path))).collect();
+    Ok(WholeStatus { status, versions, health: Some((&health).into()), ephemeral, paths })
 }
 
 async fn state_of(

@@ -112,7 +112,14 @@ impl Host {
         if let Some(ttl) = ttl {
             timer.spawn(fall_asleep(Arc::downgrade(self), name.into(), renewed, ttl));
         }
-        let entry = Entry { handle, said: said.clone(), is_asleep: false, renewed, programs, _timer: timer };
+        let entry = Entry {
+            handle,
+            said: said.clone(),
+            is_asleep: false,
+            renewed,
+            programs,
+            _timer: timer,
+        };
         agents.insert(name.into(), entry);
         Ok(said)
     }

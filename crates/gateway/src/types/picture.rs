@@ -58,6 +58,10 @@ pub(crate) struct PictureNode {
     pub(crate) role: Option<&'static str>,
     /// The number of its agents.
     pub(crate) agents: u32,
+    /// How the viewer reaches it: `direct`, `relayed` or `tcp`; null without a link.
+    pub(crate) path: Option<&'static str>,
+    /// The name of the member that relays between it and the viewer.
+    pub(crate) relay: Option<String>,
 }
 
 /// A region.

@@ -10,7 +10,7 @@ use knhk_mesh::in_words;
 use knhk_mesh_core::RELEASE;
 use knhk_mesh_gateway::health::Health;
 use knhk_mesh_gateway::operations::{GetDigest, GetPage, GetStatus};
-use knhk_mesh_gateway::{Digest, Status, Versions, WholeStatus};
+use knhk_mesh_gateway::{Digest, Path, Status, Versions, WholeStatus};
 
 use super::{print_json, show, without_controls};
 use crate::control::link::Link;
@@ -79,7 +79,7 @@ fn whole_status(whole: &WholeStatus, explain: bool) -> String {
 
 /// The state of a node for people: whether it is a member, who is here or asleep, and what is
 /// wrong.
-fn status(WholeStatus { status, versions, ephemeral, .. }: &WholeStatus) -> String {
+fn status(WholeStatus { status, versions, ephemeral, paths, .. }: &WholeStatus) -> String {
     let versions = versions.as_ref();
     let Status { name, mesh, region, state, others, problems, .. } = status;
     let mesh = short(mesh);
@@ -101,8 +101,9 @@ fn status(WholeStatus { status, versions, ephemeral, .. }: &WholeStatus) -> Stri
         let address = other.address.as_deref().unwrap_or("-");
         let member = versions.and_then(|versions| versions.releases.get(&other.name));
         let release = member.map_or("", |member| &member.release);
-        let row =
-            format!("  {:<15} {}  {address:<address_width$}  {release}", other.name, other.state);
+        let path = paths.get(&other.name).and_then(Path::in_words).unwrap_or_default();
+        let (name, state) = (&other.name, &other.state);
+        let row = format!("  {name:<15} {state}  {address:<address_width$}  {release}  {path}");
         let _ = writeln!(out, "{}", row.trim_end());
     }
     out.push_str(&absent(status));
@@ -200,13 +201,14 @@ mod tests {
             ],
             "problems": [{ "code": "wrong_clock", "message": "the clock is wrong: set it" }],
             "release": "0.2.0", "protocol": 2, "mesh_version": 1, "upgrade": "upgrade bob",
+            "paths": { "bob": { "path": "relayed", "relay": "vm" } },
             "releases": {
                 "bob": { "release": "0.1.0", "protocol": 1 },
                 "cat": { "release": "0.1.1", "protocol": 2 },
             },
         });
         let lines = "ada is a member of the mesh mesh-id- (region local)\n  \
-                     bob             here  10.0.0.2:9000  0.1.0\n\
+                     bob             here  10.0.0.2:9000  0.1.0  relayed by vm\n\
                      asleep: cat for 10 min\n\
                      ada runs 0.2.0, and the mesh speaks protocol version 1\n\
                      upgrade bob\n\

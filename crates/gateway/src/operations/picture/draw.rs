@@ -4,10 +4,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use data_encoding::HEXLOWER;
-use knhk_mesh::AgentState;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::leaders::Group;
 use knhk_mesh::survey::{Member, Report, Short, short};
+use knhk_mesh::{AgentState, Path};
 
 use super::MAX_NODES;
 use super::gather::{Survey, is_cut_off};
@@ -53,6 +53,7 @@ pub(super) fn picture(survey: &Survey) -> Picture {
             let mut place = regions.len();
             if members.len() <= MAX_NODES {
                 place = nodes.len();
+                let path = survey.paths.get(&member.id);
                 nodes.push(PictureNode {
                     name: member.name.clone(),
                     number: survey.numbers.get(&member.id).copied(),
@@ -61,6 +62,8 @@ pub(super) fn picture(survey: &Survey) -> Picture {
                     release,
                     state,
                     agents,
+                    path: path.map(Path::name),
+                    relay: path.and_then(Path::relay).and_then(name_of),
                 });
             }
             let report = survey.reports.get(&member.id).and_then(Option::as_ref);

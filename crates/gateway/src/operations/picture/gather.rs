@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::survey::{MAX_HOPS, Member, Report, short};
-use knhk_mesh::{Mesh, Problem, Stopped, Versions};
+use knhk_mesh::{Mesh, Path, Problem, Stopped, Versions};
 use tokio::task::JoinSet;
 
 use super::MAX_NODES;
@@ -26,6 +26,8 @@ pub(super) struct Survey {
     pub(super) problems: Vec<Problem>,
     pub(super) versions: Versions,
     pub(super) faults: Option<InForce>,
+    /// How the viewer reaches its peers.
+    pub(super) paths: BTreeMap<NodeId, Path>,
 }
 
 pub(super) fn is_cut_off(faults: Option<&InForce>, number: usize) -> bool {
@@ -37,9 +39,10 @@ pub(super) async fn survey(nodes: &Nodes, faults: Option<InForce>) -> Result<Sur
         let running = nodes.running();
         let first = running.iter().min_by_key(|(i, _)| is_cut_off(faults.as_ref(), *i));
         let (number, viewer) = first.cloned().ok_or(Stopped)?;
-        let seen = tokio::try_join!(viewer.census(), viewer.recent_health(), viewer.versions());
-        let (members, problems, versions) = match seen {
-            Ok((members, health, versions)) => (members, health.problems, versions),
+        let health = viewer.recent_health();
+        let seen = tokio::try_join!(viewer.census(), health, viewer.versions(), viewer.paths());
+        let (members, problems, versions, paths) = match seen {
+            Ok((members, health, versions, paths)) => (members, health.problems, versions, paths),
             // It was killed in this moment, so the next node takes its place.
             Err(_) if nodes.get(number).is_none() => continue,
             Err(stopped) => return Err(stopped),
@@ -51,7 +54,7 @@ pub(super) async fn survey(nodes: &Nodes, faults: Option<InForce>) -> Result<Sur
         } else {
             follow_links(&viewer, &members).await
         };
-        return Ok(Survey { viewer, members, numbers, reports, problems, versions, faults });
+        return Ok(Survey { viewer, members, numbers, reports, problems, versions, faults, paths });
     }
 }
 
