@@ -46,9 +46,7 @@ def test_calls_in_a_row_let_other_tasks_run_and_can_be_cancelled(ada, always_pol
     asyncio.run(main())
 
 
-def test_a_call_that_polls_notices_a_crash(ada, always_polls, monkeypatch):
-    monkeypatch.setattr(_waiting, "TURN", PATIENCE)
-
+def test_a_call_that_polls_notices_a_crash(ada, always_polls):
     async def main():
         async with knhk_mesh.connect(data_dir=ada.data_dir, reconnect=0) as mesh:
             await mesh.set("key", "value")

@@ -18,7 +18,7 @@ use crate::agents::Agents;
 use crate::dropped::Dropped;
 use crate::leaders::Leaders;
 use crate::node_task::NodeHandle;
-use crate::protocol::{Answer, PAGE, Request};
+use crate::protocol::{Answer, PAGE, Query, Request};
 use crate::{finding, life, survey};
 
 /// The most requests that wait until they are handled.
@@ -44,6 +44,14 @@ impl Class {
     }
 }
 
+/// Each action on a claim takes a place, however many share a request.
+fn places_for(request: &Request) -> u32 {
+    match request {
+        Request::Leader(_, Query::Claims(all)) => all.len().clamp(1, PAGE + 1) as u32,
+        _ => 1,
+    }
+}
+
 /// The parts of a node that answer.
 #[derive(Clone)]
 pub(crate) struct Dispatcher {
@@ -65,10 +73,8 @@ impl Dispatcher {
             let admitted = request.and_then(|request| {
                 let room = rooms.entry((from.node, Class::of(&request)));
                 let room = Arc::clone(room.or_insert_with(|| Semaphore::new(PAGE).into()));
-                Some((
-                    request,
-                    room.try_acquire_owned().or_debug("a peer has too many open requests")?,
-                ))
+                let place = room.try_acquire_many_owned(places_for(&request));
+                Some((request, place.or_debug("a peer has too many open requests")?))
             });
             let Some((request, place)) = admitted else {
                 // Without an answer, its sender would wait.

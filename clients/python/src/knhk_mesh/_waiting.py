@@ -12,8 +12,6 @@ from ._connection import LATE, Call
 
 # A call polls if it follows the last answer within this time, and for at most this time.
 POLL = 0.000_2
-# After this time, a call that has its answer lets the other tasks run all the same.
-TURN = 0.001
 
 
 class Waiting:
@@ -25,7 +23,6 @@ class Waiting:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._answered_at = -math.inf
-        self._turn_ends = -math.inf
 
     def __len__(self) -> int:
         return len(self._deadlines)
@@ -33,24 +30,22 @@ class Waiting:
     async def answer(self, call: Call, limit: float, quick: bool) -> tuple[bytes, bytes]:
         """Returns the status and the body of the answer. After `limit` seconds, that is `LATE`."""
         now = time.monotonic()
-        if quick and not self._deadlines and now < min(self._answered_at + POLL, self._turn_ends):
-            call.connection.poll(call, now + POLL)
-            if call.answered.done():
-                self._answered_at = time.monotonic()
-                return call.answered.result()
         self._deadlines[call] = now + limit
         if now + limit < self._timer_at:
             self._set_timer(now + limit)
         status = LATE
         try:
+            if quick and now < self._answered_at + POLL:
+                # The other tasks run while the node works.
+                await asyncio.sleep(0)
+                if len(self._deadlines) == 1:
+                    call.connection.poll(call, time.monotonic() + POLL)
             status, body = await call.answered
         finally:
             del self._deadlines[call]
             if status == LATE:
                 call.connection.cancel(call)
-        now = time.monotonic()
-        self._answered_at = now if quick else -math.inf
-        self._turn_ends = now + TURN
+        self._answered_at = time.monotonic() if quick else -math.inf
         return status, body
 
     def close(self) -> None:

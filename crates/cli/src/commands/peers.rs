@@ -111,14 +111,14 @@ fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
         let cells = [
             &peer.name,
             &peer.state,
-            by.as_ref().or(peer.address.as_ref()).map_or("-", String::as_str),
+            by.as_deref().or(peer.address.as_deref()).unwrap_or("-"),
             &peer.region,
             &peer.rtt_ms.map_or("-".into(), |ms| ms.to_string()),
             peer.link.as_deref().unwrap_or("-"),
             &peer.node,
             release.as_deref().unwrap_or("-"),
             &mesh_version.map_or("-".into(), |version| version.to_string()),
-            joined.as_ref().or(path.path.as_ref()).map_or("-", String::as_str),
+            joined.as_deref().or(path.path.as_deref()).unwrap_or("-"),
         ];
         row(&mut out, cells);
     }

@@ -4,7 +4,7 @@
 //! connection. So a client that stops reading holds up only itself.
 
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::{Sink, SinkExt, Stream, StreamExt};
@@ -49,7 +49,9 @@ where
     let socket = WebSocketStream::from_raw_socket(stream, Role::Server, settings).await;
     let (mut sink, source) = socket.split();
     let (out, queue) = mpsc::channel(QUEUE);
+    let unanswered = Arc::new(());
     let requests = Requests {
+        unanswered: Arc::downgrade(&unanswered),
         served,
         is_from_owner,
         out,
@@ -61,7 +63,7 @@ where
     };
     let why = tokio::select! {
         why = requests.read(source) => why,
-        _ = write(&mut sink, queue) => return,
+        _ = write(&mut sink, queue, &unanswered) => return,
     };
     // The connection ends whether or not the client gets this.
     let _ = timeout(CLOSE_WITHIN, async {
@@ -83,14 +85,18 @@ impl From<Message> for Outgoing {
 }
 
 /// Writes what is in the queue with as few calls of the system as possible.
-async fn write<S>(sink: &mut S, mut queue: mpsc::Receiver<Outgoing>) -> Result<(), S::Error>
+async fn write<S>(
+    sink: &mut S,
+    mut queue: mpsc::Receiver<Outgoing>,
+    unanswered: &Arc<()>,
+) -> Result<(), S::Error>
 where
     S: Sink<Message> + Unpin,
 {
     let mut written: Option<Instant> = None;
     while let Some(Outgoing(message, _room)) = queue.recv().await {
         sink.feed(message).await?;
-        if queue.is_empty() {
+        if queue.is_empty() && Arc::strong_count(unanswered) > 1 {
             // The answers of other requests may be ready as well.
             tokio::task::yield_now().await;
         }
@@ -115,6 +121,8 @@ struct Requests {
     out: mpsc::Sender<Outgoing>,
     /// The room for answers to reads, in bytes.
     unsent: Arc<Semaphore>,
+    /// Each request holds a reference until its handler has returned, so that they can be counted.
+    unanswered: Weak<()>,
     /// Each returns the id of its request.
     tasks: JoinSet<u64>,
     running: HashMap<u64, Running>,
@@ -225,8 +233,11 @@ impl Requests {
         let answer = (entry.run)(self.served.clone(), incoming);
         let out = self.out.clone();
         let room = (entry.route.method == Method::GET).then(|| Arc::clone(&self.unsent));
+        let unanswered = self.unanswered.upgrade();
         let task = self.tasks.spawn(async move {
-            send_answer(id, answer.await, window, room, &out).await;
+            let answer = answer.await;
+            drop(unanswered);
+            send_answer(id, answer, window, room, &out).await;
             id
         });
         self.bytes += bytes;

@@ -131,6 +131,7 @@ fn requests() -> Samples {
     };
     vec![
         ("claim", query(Query::Claim(name("a"), holder(), Action::Take(TTL)))),
+        ("claims", query(Query::Claims(vec![(name("a"), holder(), Action::Done)]))),
         ("list", query(Query::List(name("a"), Some(name("ab"))))),
         ("changes", query(Query::Changes(name("a"), Some((group(), 11))))),
         ("silent", query(Query::Silent)),
@@ -177,6 +178,7 @@ fn answers() -> Samples {
         ("granted", Answer::Outcome(Outcome::Granted(500))),
         ("applied", Answer::Outcome(Outcome::Applied)),
         ("taken", Answer::Outcome(Outcome::Taken(Box::new(leases().remove(0))))),
+        ("outcomes", Answer::Outcomes(vec![Some(Outcome::Applied), None])),
         ("lost", Answer::Outcome(Outcome::Lost)),
         ("full", Answer::Outcome(Outcome::Full)),
         ("elsewhere", Answer::Outcome(Outcome::Elsewhere)),

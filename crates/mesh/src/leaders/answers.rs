@@ -10,7 +10,7 @@ use super::table::Table;
 use super::voter::Voter;
 use super::{Leaders, claims, lock};
 use crate::dropped::Dropped;
-use crate::protocol::{Answer, GroupId, NodeKey, Query, Rpc, VoterId};
+use crate::protocol::{Answer, GroupId, Holder, Name, NodeKey, Query, Rpc, VoterId};
 
 impl Leaders {
     /// A question of any member to the leader of the group of `region`.
@@ -58,16 +58,22 @@ impl Leaders {
 
     /// Whether `from` may put this query to the group of `region`.
     fn allows(&self, from: &Caller, region: &str, query: &Query) -> bool {
-        let name = match query {
-            Query::Silent => return true,
-            Query::Claim(name, holder, action)
-                if holder.node != from.node.0 || claims::check(name, holder, *action).is_err() =>
-            {
-                return false;
-            }
-            Query::Claim(name, ..) | Query::List(name, _) | Query::Changes(name, _) => name,
-            Query::Room(name, _) => name,
+        let may_act = |name, holder: &Holder, action| {
+            holder.node == from.node.0
+                && claims::check(name, holder, action).is_ok()
+                && self.allows_name(from, region, name)
         };
+        match query {
+            Query::Silent => true,
+            Query::Claim(name, holder, action) => may_act(name, holder, *action),
+            Query::Claims(all) => all.iter().all(|(name, holder, it)| may_act(name, holder, *it)),
+            Query::List(name, _) | Query::Changes(name, _) | Query::Room(name, _) => {
+                self.allows_name(from, region, name)
+            }
+        }
+    }
+
+    fn allows_name(&self, from: &Caller, region: &str, name: &Name) -> bool {
         // The group of the mesh decides for regions without a group.
         let decides = name.region == region
             || (region.is_empty() && self.context.announced(&name.region).is_none());

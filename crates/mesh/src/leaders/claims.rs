@@ -18,8 +18,8 @@ use crate::error::Stopped;
 use crate::lease::{self, Deadline, Loss, Renewal};
 use crate::node_task::Command;
 use crate::protocol::{
-    Action, Answer, ClaimError, ClaimInfo, Holder, Lease, Name, Outcome, PAGE, Position, Query,
-    Request,
+    Action, Answer, ClaimError, ClaimInfo, Holder, Lease, Name, NodeKey, Outcome, PAGE, Position,
+    Query, Request,
 };
 
 const TTLS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
@@ -58,12 +58,11 @@ impl Context {
                 }
                 let before = leader();
                 if let Some((group, node)) = before.clone() {
-                    let request = Request::Leader(group, query.clone());
                     let replaced =
                         async { while leader() == before && groups.changed().await.is_ok() {} };
                     tokio::select! {
                         biased;
-                        answer = self.handle.ask(node, &request, self.settings.failover) => {
+                        answer = self.ask_once(node, group, query.clone()) => {
                             if let Some(answer) = answer.filter(is_final) {
                                 return Ok(answer);
                             }
@@ -82,6 +81,13 @@ impl Context {
                 Err(leader().map_or(ClaimError::NoLeaders, |_| ClaimError::Unavailable))
             }
         }
+    }
+
+    async fn ask_once(&self, node: NodeKey, group: String, query: Query) -> Option<Answer> {
+        if let Query::Claim(name, holder, action) = query {
+            return self.bundles.ask((node, group), (name, holder, action)).await;
+        }
+        self.handle.ask(node, &Request::Leader(group, query), self.settings.failover).await
     }
 
     /// Returns when a request has waited long enough: a little less than the failover time, or up

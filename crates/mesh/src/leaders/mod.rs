@@ -10,6 +10,7 @@
 //! Raft tolerates crashes, not liars, so only nodes whose pass allows it take part.
 
 mod answers;
+mod bundles;
 mod check;
 mod choice;
 mod claims;
@@ -118,6 +119,7 @@ pub(crate) struct Context {
     settings: LeaderSettings,
     clock: WallClock,
     handle: NodeHandle,
+    bundles: bundles::Bundles,
     /// The newest announcement of each group, by its region.
     groups: watch::Sender<BTreeMap<String, Announcement>>,
     rng: Mutex<Rng>,
@@ -158,6 +160,7 @@ impl Context {
             node: Arc::clone(node.settings()),
             settings,
             clock,
+            bundles: bundles::Bundles::start(handle.clone(), settings.failover),
             handle,
             groups,
             rng,

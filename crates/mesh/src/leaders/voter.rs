@@ -12,7 +12,7 @@ use openraft::error::RaftError;
 use openraft::{Config, LogId, Raft, RaftMetrics, SnapshotPolicy, StoredMembership, Vote};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::log::{BYTES_A_REQUEST, Log};
 use super::recruiter::Stop;
@@ -290,14 +290,22 @@ impl Voter {
 
     /// Appends a command to the log, and returns its outcome.
     pub(super) async fn propose(&self, command: Command) -> Answer {
-        let (reply, outcome) = oneshot::channel();
-        if !self.has_quorum() || self.proposals.try_send((command, reply)).is_err() {
-            return Answer::No;
+        self.propose_all([command]).await.pop().flatten().map_or(Answer::No, Answer::Outcome)
+    }
+
+    /// Appends commands in their order, and returns the outcomes that are known.
+    async fn propose_all(&self, all: impl IntoIterator<Item = Command>) -> Vec<Option<Outcome>> {
+        let has_quorum = self.has_quorum();
+        let proposed = Vec::from_iter(all.into_iter().map(|command| {
+            let (reply, outcome) = oneshot::channel();
+            (has_quorum && self.proposals.try_send((command, reply)).is_ok()).then_some(outcome)
+        }));
+        let deadline = Instant::now() + 5 * self.context.settings.failover;
+        let mut outcomes = Vec::with_capacity(proposed.len());
+        for outcome in proposed {
+            outcomes.push(async { timeout_at(deadline, outcome?).await.ok()?.ok() }.await);
         }
-        match timeout(5 * self.context.settings.failover, outcome).await {
-            Ok(Ok(outcome)) => Answer::Outcome(outcome),
-            _ => Answer::No,
-        }
+        outcomes
     }
 
     /// Writes one batch at a time, with all commands that arrived during the last one.
@@ -388,6 +396,10 @@ impl Voter {
     pub(super) async fn on_query(&self, query: Query) -> Answer {
         if let Query::Claim(name, holder, action) = query {
             return self.propose(Command::Claim(name, holder, action)).await;
+        }
+        if let Query::Claims(all) = query {
+            let all = all.into_iter().map(|(name, holder, it)| Command::Claim(name, holder, it));
+            return Answer::Outcomes(self.propose_all(all).await);
         }
         if !self.is_current() {
             return Answer::No;

@@ -19,7 +19,7 @@ pub(crate) const PAGE: usize = 128;
 /// What any member may ask a leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Query {
-    /// Takes, renews or ends a claim. Only this query changes anything.
+    /// Takes, renews or ends a claim. Only this query and [`Query::Claims`] change anything.
     Claim(Name, Holder, Action),
     /// The claims under a prefix that follow a name.
     List(Name, Option<Name>),
@@ -29,6 +29,8 @@ pub(crate) enum Query {
     Silent,
     /// How much of its room for claims a node uses in the scope of a name. From version 2 on.
     Room(Name, NodeKey),
+    /// Several of [`Query::Claim`], which are carried out in their order. From version 2 on.
+    Claims(Vec<(Name, Holder, Action)>),
 }
 
 /// A group, and the number of its changes.

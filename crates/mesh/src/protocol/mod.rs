@@ -111,4 +111,6 @@ pub(crate) enum Answer {
     Reply(Result<Vec<u8>, Unanswerable>),
     Standing(Option<Standing>),
     SeenAt(SocketAddr),
+    /// One for each action of a [`Query::Claims`]; `None` stands for [`Answer::No`].
+    Outcomes(Vec<Option<Outcome>>),
 }

@@ -61,6 +61,31 @@ async fn a_claim_is_kept_freed_done_or_expires_and_a_watcher_sees_each_change() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn claims_that_share_a_request_each_get_their_own_answer() {
+    let cluster = Cluster::new("aaa", 3, 1).await;
+    let group = cluster.complete(2, None, 3).await;
+    let node = &cluster.nodes[(cluster.leader_of(&group) + 1) % 3];
+    // Two tasks want each name, and the longest names do not fit into one request.
+    let take = |number: usize| {
+        let (node, name) = (node.clone(), "n".repeat(1 + number / 2));
+        async move { (node.claim(&name, HOUR).await, name) }
+    };
+    let results = tokio::task::JoinSet::from_iter((0..400).map(take)).join_all().await;
+    let held = node.claims("n").await.unwrap();
+    let mut granted = 0;
+    for (result, name) in &results {
+        let fence = match result {
+            Ok(claim) => claim.fence(),
+            Err(ClaimError::Taken(by)) => by.fence,
+            Err(error) => panic!("{name}: {error}"),
+        };
+        assert!(held.iter().any(|it| (&it.name, it.fence) == (name, fence)), "{name}");
+        granted += usize::from(result.is_ok());
+    }
+    assert_eq!((granted, held.len()), (200, 200));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_holder_whose_machine_slept_does_not_believe_in_its_lease() {
     let clock = WallClock::manual(WallMs(1_800_000_000_000));
     let node = over(&Network::in_memory(1), 0).clock(clock.clone()).found().join().await.unwrap();

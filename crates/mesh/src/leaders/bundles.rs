@@ -1,0 +1,128 @@
+//! Sends the actions on claims that wait at the same time to their leader in one request. A lone
+//! one leaves at once (ADR 0065).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::members::reads_version_2;
+use crate::node_task::NodeHandle;
+use crate::protocol::{Action, Answer, Holder, Name, NodeKey, PAGE, Query, Request};
+
+/// The longest that actions wait for the answers to earlier ones, whose leader may be far away.
+const MOST_DELAY: Duration = Duration::from_millis(2);
+/// A longer request would wait in the bulk lane, behind the records that a peer catches up with.
+const MAX_BYTES: usize = 4_000;
+/// More than an action takes in a request, besides its texts.
+const FIXED_BYTES: usize = 60;
+
+/// A leader, and the region of its group.
+type Leader = (NodeKey, String);
+
+struct Waiting {
+    claim: (Name, Holder, Action),
+    reply: oneshot::Sender<Answer>,
+}
+
+/// The queue of the actions that have not left yet.
+pub(super) struct Bundles(mpsc::Sender<(Leader, Waiting)>);
+
+impl Bundles {
+    /// Starts a task that ends with the queue. A leader has `patience` to answer.
+    pub(super) fn start(handle: NodeHandle, patience: Duration) -> Self {
+        let (queue, waiting) = mpsc::channel(PAGE);
+        tokio::spawn(send_all(handle, waiting, patience));
+        Bundles(queue)
+    }
+
+    /// Returns `None` if the leader does not answer. An action whose caller stops waiting before it
+    /// has left is not sent.
+    pub(super) async fn ask(&self, to: Leader, claim: (Name, Holder, Action)) -> Option<Answer> {
+        let (reply, answer) = oneshot::channel();
+        self.0.send((to, Waiting { claim, reply })).await.ok()?;
+        answer.await.ok()
+    }
+}
+
+async fn send_all(
+    handle: NodeHandle,
+    mut queue: mpsc::Receiver<(Leader, Waiting)>,
+    patience: Duration,
+) {
+    let mut taken = Vec::new();
+    while queue.recv_many(&mut taken, PAGE).await > 0 {
+        let mut by_leader: BTreeMap<Leader, Vec<Waiting>> = BTreeMap::new();
+        for (leader, waiting) in taken.drain(..).filter(|(_, it)| !it.reply.is_closed()) {
+            by_leader.entry(leader).or_default().push(waiting);
+        }
+        let mut sent = JoinSet::new();
+        for (leader, all) in by_leader {
+            let node = leader.0;
+            let reads_many = handle.at_once(move |task| reads_version_2(task.node, node));
+            let most_bytes = match all.len() > 1 && reads_many.await == Some(true) {
+                true => MAX_BYTES,
+                false => 0,
+            };
+            for bundle in split(all, most_bytes) {
+                sent.spawn(send(handle.clone(), leader.clone(), bundle, patience));
+            }
+        }
+        // What arrives meanwhile shares the next request, and so a commit of the voters.
+        let _ = timeout(MOST_DELAY, async { while sent.join_next().await.is_some() {} }).await;
+        sent.detach_all();
+    }
+}
+
+/// Splits actions into bundles that have one of them, or at most so many bytes.
+fn split(all: Vec<Waiting>, most_bytes: usize) -> Vec<Vec<Waiting>> {
+    let mut bundles: Vec<Vec<Waiting>> = Vec::new();
+    let mut bytes = 0;
+    for waiting in all {
+        let (name, holder, _) = &waiting.claim;
+        let size = FIXED_BYTES + name.region.len() + name.text.len() + holder.agent.len();
+        bytes += size;
+        match bundles.last_mut() {
+            Some(last) if bytes <= most_bytes => last.push(waiting),
+            _ => {
+                bundles.push(vec![waiting]);
+                bytes = size;
+            }
+        }
+    }
+    bundles
+}
+
+async fn send(handle: NodeHandle, (node, region): Leader, all: Vec<Waiting>, patience: Duration) {
+    let (claims, mut replies): (Vec<_>, Vec<_>) =
+        all.into_iter().map(|it| (it.claim, it.reply)).unzip();
+    let query = match <[_; 1]>::try_from(claims) {
+        Ok([(name, holder, action)]) => Query::Claim(name, holder, action),
+        Err(claims) => Query::Claims(claims),
+    };
+    let request = Request::Leader(region, query);
+    let given_up = async {
+        for reply in &mut replies {
+            reply.closed().await;
+        }
+    };
+    let answer = tokio::select! {
+        biased;
+        // A request that still waits for a link must not take a claim that nobody wants any more.
+        () = given_up => return,
+        answer = handle.ask(node, &request, patience) => answer,
+    };
+    let answers = match answer {
+        Some(Answer::Outcomes(all)) if all.len() == replies.len() => {
+            all.into_iter().map(|it| it.map_or(Answer::No, Answer::Outcome)).collect()
+        }
+        Some(answer) if replies.len() == 1 => vec![answer],
+        _ => return,
+    };
+    for (reply, answer) in replies.into_iter().zip(answers) {
+        // The caller may have stopped waiting.
+        let _ = reply.send(answer);
+    }
+}
