@@ -52,7 +52,7 @@ pub use operations::keys::{Change, Item, Written};
 pub use operations::mail::{
     Letter, Outcome, Queued, Unread, WholeLetter, WholeQueued, WholeUnread,
 };
-pub use operations::paths::Path;
+pub use operations::paths::{Path, Reach};
 pub use operations::status::{Digest, Status, WholeStatus};
 pub use operations::topics::{Heard, Message};
 pub use operations::versions::{Release, Versions};

@@ -8,7 +8,7 @@ use knhk_mesh::{MemberStatus, Presence, SeedStatus};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::paths::{self, Path};
+use super::paths::{self, Path, Reach};
 use super::topology::{self, Topology};
 use super::versions::Versions;
 use crate::error::Error;
@@ -101,6 +101,9 @@ pub struct WholeStatus {
     /// How each member with a link is reached, by its name.
     #[serde(default)]
     pub paths: BTreeMap<String, Path>,
+    /// How others reach the node. A node of release 0.1.0 does not tell it.
+    #[schemars(with = "Reach")]
+    pub reach: Option<Reach>,
 }
 
 /// Another member.
@@ -183,7 +186,8 @@ async fn get_status(GetStatus { explain }: GetStatus, call: Call) -> Result<Whol
     let names = call.node.names().await?;
     let paths = paths::of(&call.node).await?.into_iter();
     let paths = paths.filter_map(|(id, path)| Some((names.get(&id)?.clone(), path))).collect();
-    Ok(WholeStatus { status, versions, health: Some((&health).into()), ephemeral, paths })
+    let reach = Some(Reach::of(&call.node).await?);
+    Ok(WholeStatus { status, versions, health: Some((&health).into()), ephemeral, paths, reach })
 }
 
 async fn state_of(

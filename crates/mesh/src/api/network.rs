@@ -92,6 +92,16 @@ impl Mesh {
         self.with_node(|task| task.transport.tcp_status()).await
     }
 
+    /// The addresses at which peers see this node, unless they are those of its machine. So there
+    /// are some only behind NAT.
+    #[must_use]
+    pub fn seen_at(&self) -> Vec<SocketAddr> {
+        let own = if_addrs::get_if_addrs().unwrap_or_default();
+        let mut seen = self.inner.whereabouts.learned.lock().seen.clone();
+        seen.retain(|seen| own.iter().all(|interface| interface.ip() != seen.ip()));
+        seen
+    }
+
     /// The advertised names that this machine could not look up the last time, and why.
     #[must_use]
     pub fn unknown_names(&self) -> Vec<(Host, String)> {

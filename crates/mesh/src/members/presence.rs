@@ -61,7 +61,8 @@ pub(crate) fn member_states(task: &TaskContext<'_>) -> Vec<MemberStatus> {
     let describe = |(id, name)| {
         let is_self = id == task.node.id();
         let link = links.iter().find(|link| link.node == id);
-        let address = link.map(|link| link.address);
+        // A relayed link has no address.
+        let address = link.map(|link| link.address).filter(|at| !at.ip().is_unspecified());
         let address = address.or_else(|| task.node.addresses_of(&id).first().copied());
         MemberStatus {
             id,

@@ -17,7 +17,7 @@ use super::effects::Links;
 use crate::api::Mesh;
 use crate::protocol::{ClaimError, Group};
 use crate::storage::{Health, OthersThread, Store};
-use crate::transport::{Traffic, Transport};
+use crate::transport::{Link, Path, Relaying, Traffic, Transport};
 
 /// Follows one node. It is called in the node's task, so it has to return at once.
 pub trait Observer: Send + Sync {
@@ -96,6 +96,17 @@ impl Shell<'_> {
     #[must_use]
     pub fn unsent(&self) -> usize {
         self.links.unsent()
+    }
+
+    /// The path of each link.
+    pub fn paths(&self) -> impl Iterator<Item = Path> {
+        self.links.iter().map(Link::path)
+    }
+
+    /// What the node has relayed for others.
+    #[must_use]
+    pub fn relaying(&self) -> Relaying {
+        self.transport.relays().map(|it| it.relaying()).unwrap_or_default()
     }
 
     /// The state of the disk.

@@ -78,6 +78,7 @@ pub(crate) struct Recorder {
     peer_regions: BTreeSet<String>,
     /// The releases of peers that have series of their own.
     peer_releases: BTreeSet<String>,
+    relays: BTreeSet<String>,
     /// The same for the keys that agents report.
     keys: BTreeSet<String>,
     /// The spans that each author has caused since the last flush.
@@ -127,6 +128,7 @@ impl Recorder {
             groups: Default::default(),
             peer_regions: BTreeSet::new(),
             peer_releases: BTreeSet::new(),
+            relays: BTreeSet::new(),
             keys: BTreeSet::new(),
             traced: BTreeMap::new(),
             health: health::Gauges::default(),

@@ -9,7 +9,7 @@ use knhk_mesh::identity::{NodeId, Scope};
 use knhk_mesh::observer::Shell;
 use knhk_mesh::status::{Refused, TopologyStatus};
 use knhk_mesh::storage::Health;
-use knhk_mesh::transport::Refusal;
+use knhk_mesh::transport::{Path, Refusal};
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::summary::{Stage, Summary};
 use knhk_mesh_core::time::{Now, Time};
@@ -18,7 +18,7 @@ use super::{FLUSH_EVERY, Recorder, labels};
 use crate::region::lock;
 use crate::registry::{
     self, ByzantineType, ClaimResult, MessageType, MessageValidationType, PartitionStatus,
-    QueueType, TelemetrySignal, TopicResult, WriteRefusal, metric,
+    PathType, QueueType, RelayResult, TelemetrySignal, TopicResult, WriteRefusal, metric,
 };
 use crate::table::Table;
 
@@ -30,6 +30,8 @@ const LINKS_EVERY: u64 = 5;
 const MAX_PEER_REGIONS: usize = 16;
 /// The same holds for their releases.
 const MAX_PEER_RELEASES: usize = 8;
+/// The same holds for the names of relays.
+const MAX_RELAYS: usize = 8;
 
 /// The counters of rare things. Prometheus sees no increase in the first value of a series.
 pub(super) fn zeros() -> Table {
@@ -55,6 +57,7 @@ impl Recorder {
         self.leaders(&mut gauges, node, now, shell);
         self.summaries(&mut gauges, node, now);
         self.versions(&mut gauges, node);
+        self.paths(&mut gauges, node, shell);
         gauges.merge(&self.health.table);
         if self.flushes.is_multiple_of(LINKS_EVERY) {
             self.sample_links(node);
@@ -113,6 +116,10 @@ impl Recorder {
         add(metric::write_accepted(), own.written);
         add(metric::topic_messages(TopicResult::Delivered), own.delivered);
         add(metric::topic_messages(TopicResult::Missed), own.missed);
+        let relaying = shell.relaying();
+        add(metric::relay_packets(RelayResult::Forwarded), relaying.packets);
+        add(metric::relay_packets(RelayResult::OverBudget), relaying.over_budget);
+        add(metric::relay_packets(RelayResult::Undelivered), relaying.undelivered);
         add(metric::gossip_sessions(), core.sessions.into());
         add(metric::gossip_duplicates(), core.duplicates);
         add(metric::state_merged(), core.merged);
@@ -144,6 +151,25 @@ impl Recorder {
             }
             let release = self.peer_releases.get(&announced.release);
             gauges.record(metric::peer_release(release.map_or("other", String::as_str)), 1.0);
+        }
+    }
+
+    fn paths(&mut self, gauges: &mut Table, node: &Node, shell: &Shell<'_>) {
+        let mut counts = [(PathType::Direct, 0.0), (PathType::Tcp, 0.0)];
+        for path in shell.paths() {
+            let Some(relay) = path.relay() else {
+                counts[usize::from(path == Path::Tcp)].1 += 1.0;
+                continue;
+            };
+            let name = node.member(&relay).map_or_else(|| relay.short(), |member| member.name);
+            if self.relays.len() < MAX_RELAYS {
+                self.relays.insert(name.clone());
+            }
+            let name = self.relays.get(&name).map_or("other", String::as_str);
+            gauges.record(metric::peer_path(name, PathType::Relayed), 1.0);
+        }
+        for (kind, count) in counts {
+            gauges.record(metric::peer_path("none", kind), count);
         }
     }
 

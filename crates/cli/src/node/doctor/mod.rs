@@ -4,6 +4,7 @@
 //! ```text
 //!   flags, file ─> NodeConfig ─┬─> files    configuration, key, data folder
 //!                              ├─> port     can it be bound, which process uses it
+//!                              ├─> network  of a running node: direct, relayed, TCP
 //!                              ├─> limits   open files, buffers
 //!                              ├─> seeds ─┬─ do they answer
 //!                              │          └─ their clocks ─> clock
@@ -14,6 +15,7 @@ mod clock;
 mod files;
 mod holder;
 mod limits;
+mod network;
 mod port;
 mod running;
 mod seeds;
@@ -138,7 +140,7 @@ async fn examine(config: &NodeConfig, reference: Option<clock::Reading>) -> Vec<
     let mut checks = vec![files::configuration(config), key.check];
     match running {
         Some(running) => checks.extend(running),
-        None => checks.extend(folder.check.into_iter().chain([port.check])),
+        None => checks.extend(folder.check.into_iter().chain([port.check, network::not_running()])),
     }
     checks.extend(folder.files);
     checks.extend(limits::check(config));

@@ -27,11 +27,12 @@ pub(super) async fn check(
         let mut client = control::connect(&socket).await.ok()?;
         Some((client.call(GetStatus::new()).await.ok()?, client.process()))
     });
-    let (WholeStatus { status, health, .. }, process) = asked.await.ok()??;
+    let (whole, process) = asked.await.ok()??;
+    let WholeStatus { status, health, .. } = &whole;
     let process = process.map_or_else(String::new, |id| format!(" as process {id}"));
     (status.node == node).then_some(())?;
     let mut checks = vec![Check::ok("running", format!("this node runs{process}"))];
-    let is_ready = health.is_none_or(|health| health.ready);
+    let is_ready = health.as_ref().is_none_or(|health| health.ready);
     checks.extend(status.problems.iter().map(|problem| {
         let help = format!("docs/TROUBLESHOOTING.md has more about `{}`", problem.code);
         match is_ready {
@@ -40,5 +41,6 @@ pub(super) async fn check(
         }
     }));
     checks.extend(status.problems.is_empty().then(|| Check::ok("health", "no problems")));
+    checks.extend(super::network::check(&whole));
     Some((checks, status.clock_skew_ms.map(Reading::of_members)))
 }
