@@ -121,5 +121,26 @@ def says_all_is_well(machine: Machine, lab: Lab) -> str | None:
     return f"all works, but: {problems[0]['message']}" if problems and not own else None
 
 
+def shows_path(machine: Machine, other: Machine, words: str) -> str | None:
+    """`status`, `peers`, `ping` and `doctor` agree on how `other` is reached."""
+    in_peers, in_doctor = {
+        "direct": (" direct ", "the path is direct to "),
+        "over TCP": (" tcp ", "UDP does not get through to "),
+        "relayed by vm": (" relayed:vm ", f"{other.name} (by vm)"),
+    }[words]
+
+    def lacking() -> list[str]:
+        wanted = {"status": words, "peers": in_peers, "doctor": in_doctor}
+        lines = {command: machine.run(command).stdout.splitlines() for command in wanted}
+        said = {
+            command: any(text in line and other.name in line for line in lines[command])
+            for command, text in wanted.items()
+        }
+        said["ping"] = words in machine.run("ping", other.name).stdout
+        return [command for command, is_said in said.items() if not is_said]
+
+    return None if until(lambda: not lacking(), PATIENCE) else f"not {words}: {lacking()}"
+
+
 def fresh(kind: str) -> str:
     return f"{kind}-{os.urandom(4).hex()}"

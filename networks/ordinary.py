@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .checks import disturbances, everything, sharing
+from .checks import disturbances, everything, sharing, shows_path
 from .lab import PUBLIC, VM, Lab, case
 from .wiring import Switch, hide_behind
 
@@ -64,6 +64,8 @@ def random_ports(lab: Lab) -> None:
     lab.public(lab.vm)
     lab.behind_routers(random_ports=True)
     everything(lab)
+    lab.note("shown", "home to vm", shows_path(lab.home, lab.vm, "direct"))
+    lab.note("shown", "home to office", shows_path(lab.home, lab.office, "relayed by vm"))
 
 
 @case

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .checks import disturbances, everything, sharing, value_arrives
+from .checks import disturbances, everything, sharing, shows_path, value_arrives
 from .lab import PUBLIC, VM, Lab, case
 from .wiring import hide_behind
 
@@ -28,6 +28,7 @@ def no_udp(lab: Lab) -> None:
     lab.public(*lab.machines)
     block(lab, "meta l4proto udp")
     everything(lab)
+    lab.note("shown", "office to vm", shows_path(lab.office, lab.vm, "over TCP"))
 
 
 @case
