@@ -4,6 +4,7 @@
 //! connection. So a client that stops reading holds up only itself.
 
 use std::collections::HashMap;
+use std::mem::take;
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -93,8 +94,10 @@ async fn write<S>(
 where
     S: Sink<Message> + Unpin,
 {
-    let mut written: Option<Instant> = None;
+    let mut answered: Option<Instant> = None;
+    let mut has_answer = false;
     while let Some(Outgoing(message, _room)) = queue.recv().await {
+        has_answer |= is_answer(&message);
         sink.feed(message).await?;
         if queue.is_empty() && Arc::strong_count(unanswered) > 1 {
             // The answers of other requests may be ready as well.
@@ -103,7 +106,8 @@ where
         if queue.is_empty() {
             sink.flush().await?;
             let now = Instant::now();
-            let is_in_a_row = written.replace(now).is_some_and(|last| now - last < 2 * STAY_AWAKE);
+            let is_in_a_row = take(&mut has_answer)
+                && answered.replace(now).is_some_and(|last| now - last < 2 * STAY_AWAKE);
             while is_in_a_row && queue.is_empty() && now.elapsed() < STAY_AWAKE {
                 // The client may be waiting for this core.
                 std::thread::yield_now();
@@ -112,6 +116,12 @@ where
         }
     }
     Ok(())
+}
+
+/// Whether a status follows the id. No request follows the events of a stream.
+fn is_answer(message: &Message) -> bool {
+    let after_id = message.to_text().ok().and_then(|text| text.split_once(' '));
+    after_id.is_some_and(|(_, rest)| rest.starts_with(|first: char| first.is_ascii_digit()))
 }
 
 /// The requests of one connection. Dropping them ends them.

@@ -10,7 +10,9 @@ use super::table::Table;
 use super::voter::Voter;
 use super::{Leaders, claims, lock};
 use crate::dropped::Dropped;
-use crate::protocol::{Answer, GroupId, Holder, Name, NodeKey, Query, Rpc, VoterId};
+use crate::protocol::{
+    Action, Answer, Command, GroupId, Holder, Name, NodeKey, Query, Rpc, VoterId,
+};
 
 impl Leaders {
     /// A question of any member to the leader of the group of `region`.
@@ -21,6 +23,14 @@ impl Leaders {
         query: Query,
     ) -> Option<Answer> {
         let voter = self.find_voter(|owner| owner.group.region == region)?;
+        if let Query::Claims(all) = query {
+            // One action that is refused must not hold up the others.
+            let commands = all.into_iter().map(|(name, holder, action)| {
+                let is_allowed = self.allows_action(from, region, (&name, &holder, action));
+                is_allowed.then_some(Command::Claim(name, holder, action))
+            });
+            return Some(Answer::Outcomes(voter.propose_all(commands.collect()).await));
+        }
         self.allows(from, region, &query).then_some(())?;
         Some(voter.on_query(query).await)
     }
@@ -58,19 +68,21 @@ impl Leaders {
 
     /// Whether `from` may put this query to the group of `region`.
     fn allows(&self, from: &Caller, region: &str, query: &Query) -> bool {
-        let may_act = |name, holder: &Holder, action| {
-            holder.node == from.node.0
-                && claims::check(name, holder, action).is_ok()
-                && self.allows_name(from, region, name)
-        };
         match query {
             Query::Silent => true,
-            Query::Claim(name, holder, action) => may_act(name, holder, *action),
-            Query::Claims(all) => all.iter().all(|(name, holder, it)| may_act(name, holder, *it)),
+            Query::Claim(name, holder, it) => self.allows_action(from, region, (name, holder, *it)),
+            Query::Claims(_) => false,
             Query::List(name, _) | Query::Changes(name, _) | Query::Room(name, _) => {
                 self.allows_name(from, region, name)
             }
         }
+    }
+
+    fn allows_action(&self, from: &Caller, region: &str, claim: (&Name, &Holder, Action)) -> bool {
+        let (name, holder, action) = claim;
+        holder.node == from.node.0
+            && claims::check(name, holder, action).is_ok()
+            && self.allows_name(from, region, name)
     }
 
     fn allows_name(&self, from: &Caller, region: &str, name: &Name) -> bool {

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use knhk_mesh_core::identity::NodeId;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -61,8 +62,11 @@ async fn send_all(
         let mut sent = JoinSet::new();
         for (leader, all) in by_leader {
             let node = leader.0;
-            let reads_many = handle.at_once(move |task| reads_version_2(task.node, node));
-            let most_bytes = match all.len() > 1 && reads_many.await == Some(true) {
+            // Until there is a link, each action has to be able to leave the queue by itself.
+            let takes_many = handle.at_once(move |task| {
+                task.is_linked(&NodeId(node)) && reads_version_2(task.node, node)
+            });
+            let most_bytes = match all.len() > 1 && takes_many.await == Some(true) {
                 true => MAX_BYTES,
                 false => 0,
             };

@@ -290,15 +290,19 @@ impl Voter {
 
     /// Appends a command to the log, and returns its outcome.
     pub(super) async fn propose(&self, command: Command) -> Answer {
-        self.propose_all([command]).await.pop().flatten().map_or(Answer::No, Answer::Outcome)
+        self.propose_all(vec![Some(command)])
+            .await
+            .pop()
+            .flatten()
+            .map_or(Answer::No, Answer::Outcome)
     }
 
-    /// Appends commands in their order, and returns the outcomes that are known.
-    async fn propose_all(&self, all: impl IntoIterator<Item = Command>) -> Vec<Option<Outcome>> {
+    /// Appends commands in their order, and returns the outcome of each if it is known.
+    pub(super) async fn propose_all(&self, all: Vec<Option<Command>>) -> Vec<Option<Outcome>> {
         let has_quorum = self.has_quorum();
         let proposed = Vec::from_iter(all.into_iter().map(|command| {
             let (reply, outcome) = oneshot::channel();
-            (has_quorum && self.proposals.try_send((command, reply)).is_ok()).then_some(outcome)
+            (has_quorum && self.proposals.try_send((command?, reply)).is_ok()).then_some(outcome)
         }));
         let deadline = Instant::now() + 5 * self.context.settings.failover;
         let mut outcomes = Vec::with_capacity(proposed.len());
@@ -396,10 +400,6 @@ impl Voter {
     pub(super) async fn on_query(&self, query: Query) -> Answer {
         if let Query::Claim(name, holder, action) = query {
             return self.propose(Command::Claim(name, holder, action)).await;
-        }
-        if let Query::Claims(all) = query {
-            let all = all.into_iter().map(|(name, holder, it)| Command::Claim(name, holder, it));
-            return Answer::Outcomes(self.propose_all(all).await);
         }
         if !self.is_current() {
             return Answer::No;
