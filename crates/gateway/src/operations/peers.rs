@@ -20,7 +20,7 @@ pub struct Peer {
     pub name: String,
     /// Its id.
     pub node: String,
-    /// The address of the link with it. If that is relayed or missing, the first one that it announced.
+    /// The address of the link with it; without a direct one, the first that it announced.
     pub address: Option<String>,
     /// Its region.
     pub region: String,
