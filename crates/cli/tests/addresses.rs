@@ -38,8 +38,15 @@ fn a_name_is_advertised_with_the_own_port_is_remembered_and_follows_the_invitati
     home.tell("down --data-dir ada");
     let said = home.tell("up --detach --data-dir ada").0;
     assert!(said.contains(&format!("leads to {named}, 127.0.0.1:")), "{said}");
-    let second = start(&home, "bob", &format!("join {} --bind 127.0.0.1:0", invitation(&home)));
+    let join = format!("join {} --bind 127.0.0.1:0", invitation(&home));
+    let second = start(&home, "bob", &join);
     assert!(home.read("bob/node.yaml").contains(&named));
+    home.tell("down --data-dir bob");
+    start(&home, "bob", "up --via 127.0.0.8:7");
+    home.tell("down --data-dir bob");
+    start(&home, "bob", &join);
+    let kept = home.read("bob/node.yaml");
+    assert!(kept.contains("127.0.0.8:7") && kept.contains(&named), "{kept}");
     assert!(second["invitation"].as_str().unwrap().ends_with(&named), "bob passes it on");
     home.tell("down --data-dir ada");
     let plain = home.json("up --detach --data-dir ada --advertise=");
@@ -90,7 +97,8 @@ fn a_fresh_invitation_reconnects_a_stopped_and_a_running_member() {
     await_value(&home, "bob", "hello");
     start(&home, "eve", "up --bind 127.0.0.4:0");
     let join = format!("join {} --data-dir eve", invitation(&home));
-    assert_eq!(home.json(&join)["reconnected"], true);
+    assert_eq!(home.json(&format!("{join} --via 127.0.0.8:7"))["reconnected"], true);
+    assert!(home.read("eve/node.yaml").contains("127.0.0.8:7"));
     await_value(&home, "eve", "again");
     until("eve misses nobody", || {
         text(&home.run(&join).stderr).contains("already runs").then_some(())

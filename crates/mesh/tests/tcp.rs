@@ -91,3 +91,11 @@ async fn a_taken_port_is_reported_and_not_announced_and_tcp_can_be_turned_off() 
     let status = bob.tcp().await.unwrap();
     assert!(!status.is_on && status.listening.is_empty());
 }
+
+#[tokio::test]
+async fn the_tcp_port_is_left_to_the_program_unless_it_asks_for_tcp() {
+    let plain = Mesh::builder().join().await.unwrap().tcp().await.unwrap();
+    assert!(plain.is_on && plain.listening.is_empty() && plain.failures.is_empty());
+    let asked = Mesh::builder().tcp(true).join().await.unwrap().tcp().await.unwrap();
+    assert_eq!(asked.listening.len() + asked.failures.len(), 1);
+}

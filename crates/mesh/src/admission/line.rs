@@ -86,8 +86,8 @@ impl fmt::Display for InvitationLine {
 impl FromStr for InvitationLine {
     type Err = NotAnInvitation;
 
-    /// Finds the invitation in a text as [`Invitation`] does. A host that a line break has cut
-    /// lacks its port, and is left out.
+    /// Finds the invitation in a text as [`Invitation`] does. A host that a line break has cut is
+    /// left out: it lacks its port, or digits follow it.
     fn from_str(text: &str) -> Result<Self, NotAnInvitation> {
         let invitation: Invitation = text.parse()?;
         let (whole, text) = (invitation.to_string(), text.to_ascii_lowercase());
@@ -95,6 +95,10 @@ impl FromStr for InvitationLine {
         let rest = text.split_once(&end).map_or("", |(_, rest)| rest);
         let is_inside = |c: char| c.is_ascii_alphanumeric() || "@.:-_".contains(c);
         let word = rest.split(|c| !is_inside(c)).next().unwrap_or_default();
+        let after = &rest[word.len()..];
+        let is_port_cut = after.starts_with(char::is_whitespace)
+            && after.trim_start().starts_with(|c: char| c.is_ascii_digit());
+        let word = if is_port_cut { word.rsplit_once('@').map_or("", |it| it.0) } else { word };
         let hosts = word.trim_end_matches('.').split('@').filter_map(|host| host.parse().ok());
         let hosts = hosts.filter(|host: &Host| host.port().is_some()).take(MAX_HOSTS).collect();
         Ok(InvitationLine { invitation, hosts })
@@ -130,7 +134,8 @@ mod tests {
         assert_eq!(mail.parse(), Ok(named.clone()));
         assert_eq!(mail.parse(), Ok(named.invitation.clone()));
         let cut = format!("{}@vm.exam\nple.org:7", named.invitation);
-        assert_eq!(cut.parse(), Ok(plain));
+        assert_eq!(cut.parse(), Ok(plain.clone()));
+        assert_eq!(format!("{}@vm.example.org:90\n00", named.invitation).parse(), Ok(plain));
     }
 
     #[test]

@@ -222,7 +222,6 @@ impl NodeConfig {
             .relay(self.reach.relay)
             .relay_budget(self.reach.relay_budget)
             .use_relays(self.reach.use_relays)
-            .tcp(self.reach.tcp)
             .tcp_port(self.reach.tcp_port)
             .identity(identity)
             .credentials(self.credentials())
@@ -231,6 +230,9 @@ impl NodeConfig {
             .insecure(self.network.insecure)
             .compression(self.network.compression == Compression::Zstd)
             .aes_256_only(self.security.encryption.is_some());
+        if !self.reach.tcp || self.origin("reach.tcp") != super::Origin::Default {
+            builder = builder.tcp(self.reach.tcp);
+        }
         builder.advertised = self.other_hosts.clone();
         builder.data_dir = self.node.data_dir.clone();
         builder.seeds_per_region = self.bootstrap.seeds_per_region.unwrap_or(0);

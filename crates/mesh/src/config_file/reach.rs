@@ -29,7 +29,7 @@ pub struct Reach {
     #[schemars(extend("items" = { "type": "string", "format": HOST }))]
     pub via: Vec<Host>,
     /// Whether links use TCP where UDP does not get through. The node then also listens on the TCP
-    /// port with the number of its UDP port.
+    /// port with the number of its UDP port; in an open mesh or on loopback, only if this is set.
     #[default = true]
     pub tcp: bool,
     /// A further TCP port on which the node listens, such as 443; 0 for none.

@@ -15,7 +15,7 @@ use crate::host::{canonical, is_one_host, is_private};
 use crate::node_task::addresses::Learned;
 use crate::node_task::{NodeHandle, TaskContext};
 use crate::protocol::{Answer, Request};
-use crate::transport::Link;
+use crate::transport::{Link, Path};
 
 /// The most peers that are asked about the addresses of one IP version.
 const ASKED: usize = 3;
@@ -28,7 +28,12 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Answers [`Request::SeenAt`].
 pub(crate) fn of_peer(task: &TaskContext<'_>, peer: &NodeId) -> Option<SocketAddr> {
-    task.effects.links.iter().find(|link| link.node() == *peer)?.seen_at()
+    address_of(task.effects.links.iter().find(|link| link.node() == *peer)?)
+}
+
+/// The other end of a link that is not relayed.
+fn address_of(link: &Link) -> Option<SocketAddr> {
+    link.seen_at().or_else(|| (link.path() == Path::Tcp).then(|| link.addr()))
 }
 
 /// Keeps `learned` up to date, for a node that listens on `port`. Ends when the node stops.
@@ -47,7 +52,9 @@ pub(crate) async fn follow(handle: NodeHandle, learned: Learned, port: u16) -> O
                     Some(Answer::SeenAt(address)) => Some(canonical(address)),
                     _ => None,
                 };
-                let seen = answer.filter(|seen| can_be_dialled(*seen, port, !link.dialled()));
+                let seen = answer.filter(|seen| {
+                    can_be_dialled(*seen, port, !link.dialled()) && can_see(link.addr(), *seen)
+                });
                 answers.push((link.clone(), Instant::now(), seen));
             }
         }
@@ -61,10 +68,10 @@ pub(crate) async fn follow(handle: NodeHandle, learned: Learned, port: u16) -> O
     }
 }
 
-/// The direct links with peers that know the request. Those beyond this network come first,
+/// The links without a relay with peers that know the request. Those beyond this network come first,
 /// because only they see the outside of a router.
 fn links_to_ask(task: &TaskContext<'_>) -> Vec<Link> {
-    let links = task.effects.links.iter().filter_map(|link| Some((link.seen_at()?, link)));
+    let links = task.effects.links.iter().filter_map(|link| Some((address_of(link)?, link)));
     let mut links: Vec<_> = links.filter(|(at, _)| !at.ip().is_loopback()).collect();
     links.sort_by_key(|(at, link)| (is_private(at.ip()), link.node()));
     let reads =
@@ -80,6 +87,12 @@ fn links_to_ask(task: &TaskContext<'_>) -> Vec<Link> {
 /// router has chosen is open for one peer only, unless that peer has dialled it.
 fn can_be_dialled(seen: SocketAddr, port: u16, was_dialled: bool) -> bool {
     is_one_host(seen) && !seen.ip().is_loopback() && (seen.port() == port || was_dialled)
+}
+
+/// Whether a `peer` can know that this node is at `seen`. One in a private network does not see the
+/// outside of a router.
+fn can_see(peer: SocketAddr, seen: SocketAddr) -> bool {
+    is_private(seen.ip()) || !is_private(peer.ip())
 }
 
 /// The address of one IP version that most peers have `said`, a public one if there is any. That of
@@ -119,6 +132,8 @@ mod tests {
         assert!(can_be_dialled(at("203.0.113.1:9"), 9, false));
         assert!(can_be_dialled(at("203.0.113.1:443"), 9, true));
         assert!(!can_be_dialled(at("203.0.113.1:40000"), 9, false));
+        assert!(can_see(at("192.0.2.1:9"), at("203.0.113.1:9")));
+        assert!(!can_see(at("10.0.0.2:9"), at("203.0.113.1:9")));
         for lie in ["0.0.0.0:9", "127.0.0.1:9", "224.0.0.1:9", "203.0.113.1:0"] {
             assert!(!can_be_dialled(at(lie), 9, true), "{lie}");
         }

@@ -133,9 +133,6 @@ fn with_port(mut addresses: Vec<SocketAddr>, port: Option<u16>) -> Vec<SocketAdd
         Some(SocketAddr::new(alike.min_by_key(|address| is_private(address.ip()))?.ip(), port))
     };
     let mut further = Vec::from_iter([true, false].into_iter().filter_map(best));
-    if further.iter().any(|address| !is_private(address.ip())) {
-        further.retain(|address| !is_private(address.ip()));
-    }
     further.retain(|address| !addresses.contains(address));
     while addresses.len() + further.len() > PeerInfo::MAX_ADDRESSES {
         let private = addresses.iter().rposition(|address| is_private(address.ip()));
@@ -252,6 +249,7 @@ mod tests {
             Vec::from_iter(all.iter().map(ToString::to_string)).join(" ")
         };
         assert_eq!(with(&["10.0.0.2:9"]), "10.0.0.2:9 10.0.0.2:443");
+        assert!(with(&["10.0.0.2:9", "[2001:db8::2]:9"]).contains("10.0.0.2:443"));
         assert_eq!(with(&["192.0.2.1:443"]), "192.0.2.1:443");
         assert_eq!(
             with(&["10.0.0.2:9", "[2001:db8::2]:9", "192.0.2.1:9", "172.17.0.1:9"]),

@@ -108,7 +108,7 @@ impl MeshBuilder {
             seeds: Vec::new(),
             advertised: Vec::new(),
             via: Vec::new(),
-            tcp: TcpSettings { is_on: true, port: None, proxy: None },
+            tcp: TcpSettings { is_on: true, listens: false, port: None, proxy: None },
             hints: Vec::new(),
             data_dir: None,
             identity: Identity::default(),
@@ -283,11 +283,13 @@ impl MeshBuilder {
         self
     }
 
-    /// Sets whether links use TCP where UDP does not get through (default: yes). The node then also
-    /// listens on the TCP port with the number of its UDP port. It starts even if that is taken:
-    /// see [`Mesh::tcp`]. With [`Profile::Lean`], a node has no TCP.
+    /// Sets whether links use TCP where UDP does not get through. By default the node only dials,
+    /// because its program may need the port. With `true`, it also listens on the TCP port with the
+    /// number of its UDP port, and starts even if that is taken: see [`Mesh::tcp`]. With
+    /// [`Profile::Lean`], a node has no TCP.
     pub const fn tcp(mut self, is_on: bool) -> Self {
         self.tcp.is_on = is_on;
+        self.tcp.listens = is_on;
         self
     }
 

@@ -126,6 +126,10 @@ pub(crate) fn node(config: &NodeConfig) -> Result<MeshBuilder, Failure> {
     })?;
     // A proxy that is of no use to the node gets a warning when the node runs.
     let node = node.proxy(Proxy::from_environment().ok().flatten());
+    // An open mesh may rely on a firewall for UDP, and nothing blocks UDP on loopback.
+    let is_local = config.node.bind.is_some_and(|bind| bind.ip().is_loopback());
+    let listens = config.reach.tcp && !config.network.insecure && !is_local;
+    let node = if listens { node.tcp(true) } else { node };
     Ok(match &config.node.name {
         Some(_) => node,
         None => node.name(process::host_name()),
@@ -136,6 +140,9 @@ pub(crate) fn is_taken(error: &JoinError) -> bool {
     matches!(error, JoinError::Bind(BindError::Socket { source, .. })
         if source.kind() == std::io::ErrorKind::AddrInUse)
 }
+
+/// The words of the failures that keep a node from every member.
+const FAULTS_OF_A_PROXY: [&str; 3] = ["(407)", "cannot be reached", "as an HTTP proxy"];
 
 /// Says why an invitation did not make the node a member.
 fn not_invited(error: &JoinError, entry: &Entry, via: &[Host]) -> Option<Failure> {
@@ -149,6 +156,12 @@ fn not_invited(error: &JoinError, entry: &Entry, via: &[Host]) -> Option<Failure
     }
     let InvitationRefused::NoAnswer(causes) = why else { return None };
     Some(match Proxy::from_environment() {
+        // A proxy refuses a private address too, for which `--via` is the remedy.
+        _ if causes.contains("the proxy ")
+            && !FAULTS_OF_A_PROXY.iter().any(|it| causes.contains(it)) =>
+        {
+            no_answer_because(invitation, via, &format!(". The proxy did not help: {causes}"))
+        }
         _ if causes.contains("the proxy ") => {
             let message = format!("no answer over UDP, nor through the proxy, from {causes}");
             Failure::new(Code::Unreachable, &message, "check HTTPS_PROXY, and that the node runs")
@@ -172,9 +185,13 @@ pub(crate) fn tried(invitation: &Invitation, via: &[Host]) -> String {
 
 /// Nobody has answered at any of them.
 pub(crate) fn no_answer(invitation: &Invitation, via: &[Host]) -> Failure {
+    no_answer_because(invitation, via, "")
+}
+
+fn no_answer_because(invitation: &Invitation, via: &[Host], causes: &str) -> Failure {
     let port = invitation.addresses.first().map_or(FIRST_PORT, SocketAddr::port);
-    let message =
-        format!("no answer from the node that made the invitation, at {}", tried(invitation, via));
+    let tried = tried(invitation, via);
+    let message = format!("no answer from the node that made the invitation, at {tried}{causes}");
     let help = format!(
         "on that machine, start it with `knhk-mesh up`, and let port {port} through the firewall, \
          for UDP or TCP. If it has a public name or address that is not among these, as in a \

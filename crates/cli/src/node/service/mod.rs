@@ -138,7 +138,11 @@ impl Node {
         let program = std::env::current_exe().map_err(|error| failed(&error))?;
         let owner = self.folder.metadata().map_err(|error| failed(&error))?;
         let owner = (self.manager == Systemd::System).then(|| (owner.uid(), owner.gid()));
-        Ok(unit::text(&program.display().to_string(), &self.folder, &run, owner))
+        let text = unit::text(&program.display().to_string(), &self.folder, &run, owner);
+        let config =
+            kept::find(&self.folder).and_then(|file| config_file::load(Some(&file), &[], []).ok());
+        let has_low_port = config.is_some_and(|config| (1..1_024).contains(&config.reach.tcp_port));
+        Ok(if has_low_port && owner.is_some() { unit::with_low_ports(&text) } else { text })
     }
 
     /// Refuses what would leave the node with two units, or with files of another user.
@@ -206,7 +210,12 @@ impl Node {
             }
         };
         let (file, log) = (file.display(), self.log_command(&name));
-        let said = format!("The node runs as {file}.\n{when}\n`{log}` shows its log.");
+        let mut said = format!("The node runs as {file}.\n{when}\n`{log}` shows its log.");
+        if matches!(knhk_mesh::Proxy::from_environment(), Ok(Some(_))) {
+            // It may hold a password, and all users can read a unit.
+            said +=
+                "\nThe unit lacks HTTPS_PROXY. If the node needs it, add it with `systemctl edit`.";
+        }
         stdout::print_line(&escaped_lines(&said))
     }
 

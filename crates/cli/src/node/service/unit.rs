@@ -74,6 +74,12 @@ pub(super) fn text(
     )
 }
 
+/// Lets the node of a system unit listen below port 1024. `NoNewPrivileges` keeps `setcap` from
+/// having that effect.
+pub(super) fn with_low_ports(unit: &str) -> String {
+    unit.replacen("\n[Service]\n", "\n[Service]\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n", 1)
+}
+
 fn quoted(text: &str) -> String {
     let escaped = text.chars().map(|c| match c {
         '"' | '\\' => format!("\\{c}"),
@@ -101,5 +107,6 @@ mod tests {
         let unit = text("/it's/mesh", folder, &invocation_of_up(folder), Some((7, 8)));
         assert!(unit.contains("\nExecStart=\"/usr/bin/env\" \"/it's/mesh\" \"run\" "), "{unit}");
         assert_eq!(Vec::from_iter(unit.lines().filter(|it| it.starts_with("User="))), ["User=7"]);
+        assert!(with_low_ports(&unit).contains("\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n"));
     }
 }

@@ -39,6 +39,9 @@ use crate::process::{block_as_node, block_here, host_name};
 pub(crate) use greeting::{Greeter, where_it_leads};
 use options::Options;
 
+/// `reach.via` has eight hosts, and an invitation up to four.
+const KEPT_HOSTS: usize = 4;
+
 /// Options of `up`, which `join` shares.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Up {
@@ -69,7 +72,9 @@ pub(crate) fn join(join: &Join, json: bool) -> Result<ExitCode, Failure> {
     let argument = Some(join.invitation.join(" ")).filter(|_| !join.invitation.is_empty());
     let line = invitation::read(argument.as_deref(), json)?;
     let mut up = join.up.clone();
-    up.run.node.via = invitation::via(&line, up.run.node.via.as_deref());
+    let configured = || (!line.hosts.is_empty()).then(|| configured_via(&up.run))?;
+    up.run.node.via =
+        invitation::via(&line, up.run.node.via.clone().or_else(configured).as_deref());
     let entry = Entry::Invited(line.invitation);
     if argument.is_some()
         && !up.detach
@@ -80,6 +85,14 @@ pub(crate) fn join(join: &Join, json: bool) -> Result<ExitCode, Failure> {
         let _ = command.exec();
     }
     start(&up, &entry, json)
+}
+
+/// The hosts of `reach.via` that leave room for those of an invitation. The start reports errors.
+fn configured_via(run: &Run) -> Option<String> {
+    let file = config::named(run.config.as_deref()).or_else(|| kept::find(&folder(run).ok()?));
+    let via = config::load(file.as_deref(), &run.node).ok()?.reach.via;
+    let newest = Vec::from_iter(via.iter().rev().take(KEPT_HOSTS).rev().map(ToString::to_string));
+    (!newest.is_empty()).then(|| newest.join(","))
 }
 
 fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
@@ -117,6 +130,7 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
             json,
         ))?
     {
+        options.remember_via(&config, log);
         return Ok(ExitCode::SUCCESS);
     }
     let is_invited = entry.invitation().is_some();

@@ -111,6 +111,27 @@ impl Options {
         log.warn(&what, &[("keys", paths.into()), ("help", help.into())]);
     }
 
+    /// Keeps `--via` for a node that was running already. It has taken no other option.
+    pub(super) fn remember_via(&self, config: &NodeConfig, log: Log) {
+        let keys = Vec::from_iter(self.run.flags().into_iter().map(|flag| flag.key));
+        let write = || {
+            let text = kept::upgraded(&kept::read(&self.folder)?);
+            kept::write(&self.folder, &edit::set(&text, "reach.via", &json!(config.reach.via)))
+        };
+        if keys.contains(&"reach.via")
+            && let Err(why) = write()
+        {
+            log.warn("--via counts only until the node stops", &[("why", why.to_string().into())]);
+        }
+        let others = keys.into_iter().filter(|key| !["reach.via", "node.data_dir"].contains(key));
+        let others = Vec::from_iter(others);
+        if !others.is_empty() {
+            let help = "run `knhk-mesh down`, and give them to `knhk-mesh up`";
+            let fields = [("keys", others.into()), ("help", help.into())];
+            log.warn("a node that runs takes no other options", &fields);
+        }
+    }
+
     /// Writes the options of a node that has started with `config`, and listens on `port`.
     pub(super) fn remember(&self, config: &NodeConfig, port: u16) -> io::Result<()> {
         // Somebody may have edited the file while the node was joining.

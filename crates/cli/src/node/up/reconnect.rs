@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::control::link::Link;
 use crate::control::place;
-use crate::failure::Failure;
+use crate::failure::{Code, Failure};
 use crate::flags::Reach;
 use crate::node::run::start::no_answer;
 use crate::output::stdout;
@@ -38,6 +38,10 @@ pub(super) async fn running_node(
     let Ok(before) = status().await else { return Ok(false) };
     if before.node == invitation.inviter.to_string() || here(&before) == before.others.len() {
         return Ok(false);
+    }
+    if before.problems.iter().any(|problem| problem.code == "pass_ended") {
+        let help = "run `knhk-mesh down`, and then this command again";
+        return Err(Failure::new(Code::Conflict, &"the pass of the running node has ended", help));
     }
     let addresses = invitation.addresses.iter().map(ToString::to_string);
     let contacts = Contacts::new(via.iter().map(ToString::to_string).chain(addresses));

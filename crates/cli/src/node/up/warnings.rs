@@ -18,7 +18,8 @@ pub(super) async fn at_start(mesh: &Mesh, joins_again: bool) -> Vec<String> {
     let causes = clock_and_pass(mesh).await;
     if is_alone && causes.is_empty() {
         let warning = "no member has answered yet, also not at the addresses of the invitation. \
-                       The node keeps trying; `knhk-mesh join --via HOST` adds another address";
+                       The node keeps trying; `knhk-mesh join INVITATION --via HOST` adds another \
+                       address";
         warnings.push(warning.into());
     }
     [warnings, causes].concat()

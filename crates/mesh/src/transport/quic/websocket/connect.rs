@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::net::TcpStream;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -26,7 +27,11 @@ const BEFORE_THE_PROXY: Duration = Duration::from_millis(250);
 /// How long TCP, TLS and the upgrade may take together.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(4);
 /// Most dials at a time, so that the addresses of members cannot use up the file descriptors.
-pub(super) const MAX_DIALS: usize = 32;
+const MAX_DIALS: usize = 32;
+/// Most dials that are under way or wait for their turn.
+pub(super) const MAX_PLACES: usize = 512;
+/// How long a password that the proxy has refused is not sent again. It could lock an account.
+const AFTER_A_WRONG_PASSWORD: Duration = Duration::from_secs(600);
 
 type Socket = WebSocketStream<TlsStream<TcpStream>>;
 
@@ -39,11 +44,13 @@ pub(crate) struct Connector {
     carriers: Arc<Carriers>,
     local: Option<Arc<TransportState>>,
     dialling: Mutex<HashSet<SocketAddr>>,
+    turns: Semaphore,
     /// Why the proxy has failed since it last worked.
     refusal: Mutex<Option<Refusal>>,
+    password_refused: Mutex<Option<Instant>>,
 }
 
-/// A dial under way.
+/// A dial that is under way or waits.
 pub(super) struct Place<'a>(&'a Connector, SocketAddr);
 
 impl Connector {
@@ -54,9 +61,17 @@ impl Connector {
         carriers: Arc<Carriers>,
         local: Option<Arc<TransportState>>,
     ) -> Self {
-        let (only_loopback, dialling, refusal) =
-            (bound.ip().is_loopback(), Mutex::default(), Mutex::default());
-        Connector { tls, proxy, only_loopback, carriers, local, dialling, refusal }
+        Connector {
+            tls,
+            proxy,
+            only_loopback: bound.ip().is_loopback(),
+            carriers,
+            local,
+            dialling: Mutex::default(),
+            turns: Semaphore::new(MAX_DIALS),
+            refusal: Mutex::default(),
+            password_refused: Mutex::default(),
+        }
     }
 
     /// Whether a member can be at `addr`. Clouds have their metadata at link-local addresses.
@@ -72,7 +87,7 @@ impl Connector {
     /// Takes a place for a dial of `addr`, unless one is under way or there are too many.
     pub(super) fn begin(&self, addr: SocketAddr) -> Option<Place<'_>> {
         let mut dialling = lock(&self.dialling);
-        (dialling.len() < MAX_DIALS && dialling.insert(addr)).then(|| Place(self, addr))
+        (dialling.len() < MAX_PLACES && dialling.insert(addr)).then(|| Place(self, addr))
     }
 
     /// Opens a WebSocket, which lasts while somebody holds the result. Only a failure of the proxy
@@ -120,7 +135,15 @@ impl Connector {
         addr: SocketAddr,
         deadline: Instant,
     ) -> Result<TcpStream, DialError> {
-        let connected = proxy.connect(addr, deadline).await;
+        let refused_at = *lock(&self.password_refused);
+        let is_paused = refused_at.is_some_and(|at| at.elapsed() < AFTER_A_WRONG_PASSWORD);
+        let connected = match is_paused {
+            true => Err(Refusal::Password),
+            false => proxy.connect(addr, deadline).await,
+        };
+        if !is_paused && matches!(connected, Err(Refusal::Password)) {
+            *lock(&self.password_refused) = Some(Instant::now());
+        }
         let refusal = connected.as_ref().err().cloned();
         let before = std::mem::replace(&mut *lock(&self.refusal), refusal.clone());
         let said = |why: &Refusal| format!("the proxy {proxy} {why}");
@@ -144,6 +167,13 @@ impl Connector {
             Some(upgraded.or_debug("a WebSocket was refused")?.0)
         };
         timeout_at(deadline, upgrading).await.ok().flatten().ok_or(DialError::TimedOut)
+    }
+}
+
+impl<'a> Place<'a> {
+    /// Waits until this dial may begin.
+    pub(super) async fn turn(&self) -> Option<SemaphorePermit<'a>> {
+        self.0.turns.acquire().await.ok()
     }
 }
 

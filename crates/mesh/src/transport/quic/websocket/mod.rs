@@ -47,7 +47,9 @@ pub(super) const HEAD_START: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub(crate) struct TcpSettings {
     pub(crate) is_on: bool,
-    /// A port on which it listens besides that with the number of its UDP port.
+    /// Whether it listens on the port with the number of its UDP port.
+    pub(crate) listens: bool,
+    /// A further port on which it listens.
     pub(crate) port: Option<u16>,
     pub(crate) proxy: Option<Proxy>,
 }
@@ -116,8 +118,8 @@ impl Quic {
         let proxy = wanted.proxy.as_ref().map(ToString::to_string);
         let mut status = TcpStatus { is_on: true, proxy, ..TcpStatus::default() };
         let mut listeners = JoinSet::new();
-        let own = self.local_addr.port();
-        for port in [own].into_iter().chain(wanted.port.filter(|port| *port != own)) {
+        let own = wanted.listens.then_some(self.local_addr.port());
+        for port in own.into_iter().chain(wanted.port.filter(|port| Some(*port) != own)) {
             let mut addr = self.local_addr;
             addr.set_port(port);
             let door = door.as_ref().map_err(|error| io::Error::other(error.to_string()));
@@ -199,8 +201,10 @@ impl Fallback {
     /// The failure of the dial over UDP is reported in any case, so one of TCP is not.
     async fn run(self, connector: Arc<Connector>) -> Option<()> {
         let place = connector.begin(self.target.addr)?;
+        let turn = place.turn().await.filter(|_| self.is_needed())?;
         let stand_in =
             connector.open(self.target.addr).await.or_debug("TCP does not get through")?;
+        drop(turn);
         drop(place);
         let shared = self.shared.upgrade().filter(|_| self.is_needed())?;
         let target = Target { addr: stand_in.addr(), ..self.target };

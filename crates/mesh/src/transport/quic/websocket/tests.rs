@@ -13,7 +13,7 @@ use tokio_tungstenite::{WebSocketStream, client_async};
 use super::*;
 use crate::transport::{Event, HandshakeLimits};
 
-const ON: TcpSettings = TcpSettings { is_on: true, port: None, proxy: None };
+const ON: TcpSettings = TcpSettings { is_on: true, listens: true, port: None, proxy: None };
 
 fn settings() -> Settings {
     Settings::new(Arc::new(Keypair::from_secret(&[1; 32])), MeshId([7; 32]), Profile::Normal)
@@ -95,8 +95,8 @@ async fn only_addresses_at_which_a_member_can_be_are_dialled_and_each_once_at_a_
         assert!(!wide.may_dial(at(addr)), "{addr}");
     }
     let place = |port| wide.begin(SocketAddr::from(([192, 0, 2, 1], port)));
-    let places = Vec::from_iter([1].into_iter().chain(1..100).filter_map(place));
-    assert_eq!(places.len(), connect::MAX_DIALS);
+    let places = Vec::from_iter([1].into_iter().chain(1..1_000).filter_map(place));
+    assert_eq!(places.len(), connect::MAX_PLACES);
     drop(places);
     assert!(place(1).is_some());
 }
