@@ -202,7 +202,7 @@ fn the_node_and_its_peers_are_described() {
         let status = a.json(&["status"]);
         (status["clock_skew_ms"].is_i64() && status["converged"] == true).then_some(status)
     });
-    has_names(&status, &format!("{names} refused"));
+    has_names(&status, &format!("{names} refused paths reach"));
     has_names(&status["refused"], "links messages");
     assert_eq!((&status["storage"], &status["storage_error"]), (&"ok".into(), &Value::Null));
     assert_eq!((&status["state"], &status["members"]), (&"ready".into(), &2.into()));
@@ -220,6 +220,8 @@ fn the_node_and_its_peers_are_described() {
         peer,
         "name node address region state rtt_ms reputation link release protocol mesh_version",
     );
+    assert_eq!((&peer["path"], &peer["relay"]), (&"direct".into(), &Value::Null));
+    assert_eq!(status["paths"][peer["name"].as_str().unwrap()]["path"], "direct");
     let id = b.json(&["status"])["node"].as_str().unwrap().to_owned();
     assert_eq!((&peer["node"], &peer["state"]), (&id.clone().into(), &"here".into()));
     assert_eq!((&peer["link"], &peer["region"]), (&"accepted".into(), &"local".into()));

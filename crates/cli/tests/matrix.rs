@@ -37,16 +37,16 @@ const STATUS: &str = "name node incarnation mesh region state problems others me
                       converged lag_ms root records clock_skew_ms partition partition_mode \
                       reachable required recovery_ms storage storage_error others_bytes \
                       others_error seeds refused only_voter release protocol mesh_version \
-                      releases upgrade health ephemeral";
+                      releases upgrade health ephemeral paths reach";
 const DRILL: &str = "agents minority runs detection_ms recovery_ms agreement_ms false_alarms \
                      node_seconds lost_writes acknowledged_writes writes_not_refused \
                      majority_writes_refused undetected unrecovered";
 const LIARS: &str = "share converged rounds honest_convicted honest_evicted \
                      equivocators_unconvicted forged_accepted kinds";
-const MEMBER: &str =
-    "name node mesh addresses invitation inviters page absent_namesakes retired ephemeral";
-const PEER: &str =
-    "name node address region state rtt_ms reputation link release protocol mesh_version";
+const MEMBER: &str = "name node mesh addresses invitation invitation_addresses advice inviters \
+                      page absent_namesakes retired ephemeral";
+const PEER: &str = "name node address region state rtt_ms reputation link release protocol \
+                    mesh_version path relay";
 const AGENT: &str = "address node region skills state note";
 const GROUP: &str = "region epoch term leader voters silent";
 const CLAIM: &str = "name state holder node fence left_ms";
@@ -246,7 +246,7 @@ const ROWS: &[Row] = &[
     row(
         "invite",
         "invite --data-dir DIR/up-1",
-        "invitation until_ms",
+        "invitation until_ms addresses advice",
         "invite --data-dir A",
         1,
         "open_mesh",

@@ -41,8 +41,8 @@ pub(super) struct Candidate {
 impl Candidate {
     /// The least value is the best for a group of the level `wanted`. A voter that needs a relay is
     /// lost together with that one.
-    pub(super) fn rank(&self, wanted: Level) -> (Relayed, bool, bool) {
-        (self.relayed, self.level != wanted, self.level == Level::Edge)
+    pub(super) fn rank(&self, wanted: Level) -> (bool, bool, bool) {
+        (self.relayed == Relayed::Mostly, self.level != wanted, self.level == Level::Edge)
     }
 
     /// Whether it can be expected to vote now.
@@ -104,7 +104,9 @@ fn choose<'a>(pool: &[&'a Candidate], most: usize, wanted: Level) -> Vec<&'a Can
             let in_zone = in_region().filter(|c| c.zone == other.zone);
             let spread = (in_region().count(), in_zone.count());
             let yields_to_founder = count == 1 && !other.is_founder;
-            (other.rank(wanted), yields_to_founder, spread, other.seat.is_none(), other.state)
+            // A few relayed links may be due to the networks of others, so they only break a tie.
+            let rest = (other.relayed, other.seat.is_none(), other.state);
+            (other.rank(wanted), yields_to_founder, spread, rest)
         });
         chosen.extend(best);
     }
@@ -161,7 +163,8 @@ mod tests {
 
     #[test]
     fn a_member_that_needs_a_relay_votes_only_if_no_other_can() {
-        assert_eq!(chosen("a1* b1CM* c1P* a1 a1", 3), [0, 3, 4]);
+        assert_eq!(chosen("a1* b1CM* a1P* a1 a1", 3), [0, 3, 4]);
+        assert_eq!(chosen("a1* b1P* c1P* a1 a1", 3), [0, 1, 2]);
         assert_eq!(chosen("a1* a1M* a1M* a1P", 3), [0, 3, 1]);
         assert_eq!(chosen("a1* a1M a1M a1A", 3), [0, 1, 2]);
     }

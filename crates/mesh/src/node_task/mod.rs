@@ -45,7 +45,7 @@ use std::time::Duration;
 use knhk_mesh_core::crdt::store::EntryIx;
 use knhk_mesh_core::identity::{NodeId, PeerIx, Scope};
 use knhk_mesh_core::messages::sink::Caller;
-use knhk_mesh_core::messages::{Call, Close, Input, Sink};
+use knhk_mesh_core::messages::{Call, Close, Input, Lane, Sink};
 use knhk_mesh_core::node::{Contacts, Mark, Node, Phase};
 use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_core::time::Now;
@@ -261,6 +261,9 @@ impl NodeTask {
                 let Some(via) = self.effects.links.peer(link) else {
                     return self.late_batch(link, lane, &messages);
                 };
+                if lane == Lane::Digest && self.reads_backlog() {
+                    return messages.len();
+                }
                 for message in &messages {
                     self.message(via, lane, message);
                 }

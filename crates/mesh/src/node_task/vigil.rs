@@ -24,6 +24,10 @@ const HOLD_EVERY: Duration = Duration::from_secs(60);
 const SETTLED: Duration = Duration::from_millis(500);
 /// If the wall clock moves this much more or less than time does, somebody has set it.
 const STEP_MS: u64 = 5_000;
+/// The task has a turn every second, so after this time without one the process was stopped.
+const STOPPED_AFTER: Duration = Duration::from_secs(4);
+/// How long it then takes to read what has waited in the socket.
+const BACKLOG: Duration = Duration::from_millis(300);
 
 pub(crate) struct Vigil {
     last: Now,
@@ -33,6 +37,8 @@ pub(crate) struct Vigil {
     replaced: Option<(NodeId, Time)>,
     /// Until then writes wait because the folder is a copy, so that a twin is likely.
     copy_until: Time,
+    /// Until then, digests may be as old as the last stop of the process.
+    backlog_until: Time,
 }
 
 impl Vigil {
@@ -45,13 +51,30 @@ impl Vigil {
             copy_until = now.mono + HOLD;
             node.hold_writes(Some(copy_until));
         }
-        Vigil { last: now, steady_since: now.wall, replaced: None, copy_until }
+        Vigil {
+            last: now,
+            steady_since: now.wall,
+            replaced: None,
+            copy_until,
+            backlog_until: Time::ZERO,
+        }
     }
 }
 
 impl NodeTask {
+    /// Whether a digest that is read now may have waited in the socket while the process was stopped.
+    /// The time in it would make the own clock look wrong.
+    pub(super) fn reads_backlog(&mut self) -> bool {
+        let now = self.clock.now().mono;
+        if now.since(self.vigil.last.mono) > STOPPED_AFTER {
+            self.vigil.backlog_until = now + BACKLOG;
+        }
+        now < self.vigil.backlog_until
+    }
+
     /// Notices that the clock was set, or that the machine slept.
     pub(super) fn check_clock(&mut self) {
+        self.reads_backlog();
         let now = self.clock.now();
         let last = std::mem::replace(&mut self.vigil.last, now);
         let expected = last.wall.0.saturating_add(now.mono.since(last.mono).as_millis() as u64);

@@ -143,6 +143,9 @@ async fn a_destroyed_founder_is_replaced_and_its_return_changes_nothing() {
     }
     cluster.kill(0).await;
     let _held = claim(&cluster.nodes[3], "task").await.unwrap();
+    // A new leader has not yet missed the founder, so the group would look complete with it.
+    let founder = cluster.nodes[0].node_id();
+    eventually(|| async { !cluster.nodes[1].leaders()[0].voters.contains(&founder) }).await;
     cluster.complete(1, None, 3).await;
     sleep(seconds(2)).await;
     let groups = cluster.nodes[1].leaders();

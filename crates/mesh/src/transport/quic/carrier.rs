@@ -34,7 +34,7 @@ const MAX_PACKET: usize = 1_472;
 /// A way to one peer.
 pub(crate) trait Carrier: Send + Sync {
     /// Sends one packet, or loses it. quinn holds the lock of a connection or of the endpoint
-    /// during this call, so it must not wait, or use a connection that this carrier carries.
+    /// during this call, so it must not wait, or use a connection that a peer can migrate.
     fn send(&self, packet: &[u8]);
 
     /// The path of the links that it carries.
@@ -125,6 +125,11 @@ impl Carriers {
         let stand_in = Arc::new(StandIn { number, carriers, carrier: Box::new(carrier) });
         table.stand_ins.insert(number, Arc::downgrade(&stand_in));
         stand_in
+    }
+
+    /// Whether quinn is so far behind that carried packets will soon be lost.
+    pub(crate) fn is_crowded(&self) -> bool {
+        lock(&self.inbox).packets.len() >= MAX_WAITING / 2
     }
 
     /// The stand-in with this address, if it is one and still exists.

@@ -408,7 +408,10 @@ async fn run(
     digest: Option<Bytes>,
 ) {
     let local = &shared.local;
-    let is_punched = replaced.as_ref().is_some_and(|old| old.path().relay().is_some());
+    let was_relayed = |old: &Link| old.path().relay().is_some();
+    let is_punched = replaced
+        .as_ref()
+        .is_some_and(|old| was_relayed(old) || shared.relays.is_punched(&link.node()));
     if local.up(&link, replaced).await {
         tokio::spawn(streams::write_batches(
             link.clone(),

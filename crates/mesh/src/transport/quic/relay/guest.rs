@@ -78,7 +78,7 @@ impl Visit<'_> {
             let is_paid = state.guest_budget.pays(MAX_PACKET, BUDGET, Instant::now());
             drop(state);
             if is_paid {
-                self.relays.pass_on(self.hop.node, next, packet);
+                self.relays.pass_on(&self.hop, next, packet);
             } else {
                 self.relays.counters.over_budget.fetch_add(1, Ordering::Relaxed);
             }

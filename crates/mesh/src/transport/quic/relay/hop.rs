@@ -5,8 +5,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use knhk_mesh_core::identity::NodeId;
 use quinn::Connection;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::lock;
@@ -18,6 +20,10 @@ const RESERVE: usize = 8 << 10;
 /// Datagrams are sent before streams. If they have been queueing for this long, further ones are
 /// dropped until the streams have had their turn.
 const STANDING: Duration = Duration::from_millis(200);
+/// So many members may each send so many bytes in that time all the same, which is enough for
+/// heartbeats, claims and short messages.
+const MAX_SPARSE: usize = 8;
+const SPARSE_BYTES: usize = 4 << 10;
 
 pub(super) struct Hop {
     pub(super) node: NodeId,
@@ -29,6 +35,8 @@ pub(super) struct Hop {
     pub(super) serves: AtomicBool,
     /// Whether its link has replaced a relayed one, so that others may not reach the other end.
     pub(super) is_punched: bool,
+    /// The packets of this node's own relayed links, each with its receiver.
+    pub(super) outgoing: Option<mpsc::Sender<(NodeId, Bytes)>>,
     has_carried: AtomicBool,
     connection: Connection,
     queue: Mutex<Queue>,
@@ -42,6 +50,7 @@ impl Hop {
             origin,
             serves: AtomicBool::new(false),
             is_punched: false,
+            outgoing: None,
             has_carried: AtomicBool::new(false),
             connection: connection.clone(),
             queue: Mutex::default(),
@@ -57,15 +66,29 @@ impl Hop {
         self.connection.rtt()
     }
 
+    /// Leaves a packet for `to` to the task of the link. It is lost if too many wait.
+    pub(super) fn queue_own(&self, to: NodeId, packet: &[u8]) {
+        if let Some(place) = self.outgoing.as_ref().and_then(|queue| queue.try_reserve().ok()) {
+            place.send((to, Bytes::copy_from_slice(packet)));
+        }
+    }
+
     /// Sends a datagram, in halves if the path is too narrow. Returns false if it was dropped.
     pub(super) fn send(&self, datagram: Datagram<'_>) -> bool {
         let bytes = datagram.encode();
-        let is_packet = matches!(datagram, Datagram::Forward(..) | Datagram::Deliver(..));
+        let member = match datagram {
+            Datagram::Forward(member, _) | Datagram::Deliver(member, _) => Some(member),
+            // Anybody can make up any number of guests, so all count as one.
+            Datagram::OfGuest(..) => Some(self.node),
+            Datagram::Seek(_) | Datagram::Found(..) => None,
+        };
         let space = self.connection.datagram_send_buffer_space();
-        if space < RESERVE || (is_packet && !lock(&self.queue).admits(space, Instant::now())) {
+        let admits =
+            |member| lock(&self.queue).admits((member, bytes.len()), space, Instant::now());
+        if space < RESERVE || !member.is_none_or(admits) {
             return false;
         }
-        self.has_carried.fetch_or(is_packet, Ordering::Relaxed);
+        self.has_carried.fetch_or(member.is_some(), Ordering::Relaxed);
         match self.connection.send_datagram(bytes.clone()) {
             Err(quinn::SendDatagramError::TooLarge) => {
                 let halves = wire::split(&bytes, lock(&self.queue).next_number());
@@ -76,32 +99,56 @@ impl Hop {
     }
 }
 
-/// Watches the buffer for datagrams, so that relayed packets cannot take a whole link.
+/// Watches the buffer for datagrams, so that relayed packets cannot take a whole link, and those of
+/// one member cannot keep out the few of others.
 #[derive(Default)]
 struct Queue {
     /// The space of the empty buffer.
     most_space: usize,
-    /// When the buffer was last seen empty.
-    empty_at: Option<Instant>,
+    /// Since when the buffer has not been seen empty, and when it was seen last.
+    filled: Option<(Instant, Instant)>,
     is_draining: bool,
     paused_until: Option<Instant>,
+    /// The bytes of some members in the present period, and when that ends.
+    sent: Vec<(NodeId, usize)>,
+    period_ends: Option<Instant>,
     number: u16,
 }
 
 impl Queue {
-    /// Whether a packet may be added to a buffer with `space` free bytes.
-    fn admits(&mut self, space: usize, now: Instant) -> bool {
+    /// Whether a packet of or for `member` may be added to a buffer with `space` free bytes.
+    fn admits(&mut self, (member, bytes): (NodeId, usize), space: usize, now: Instant) -> bool {
+        let has_room = self.has_room(space, now) && space >= 2 * RESERVE;
+        self.is_sparse(member, bytes, now) || has_room
+    }
+
+    fn has_room(&mut self, space: usize, now: Instant) -> bool {
         self.most_space = self.most_space.max(space);
-        let stood = self.empty_at.map_or(Duration::ZERO, |at| now - at);
-        if space < self.most_space {
-            self.is_draining |= stood >= STANDING;
-            return !self.is_draining && self.paused_until.is_none_or(|until| now >= until);
+        // Without packets, the buffer may have been empty in between.
+        let watched = self.filled.filter(|(_, seen)| now - *seen < STANDING / 2);
+        let since = watched.map_or(now, |(since, _)| since);
+        let is_empty = space == self.most_space;
+        self.filled = (!is_empty).then_some((since, now));
+        let is_standing = !is_empty && now - since >= STANDING;
+        if std::mem::replace(&mut self.is_draining, is_standing) && !is_standing {
+            self.paused_until = Some(now + ((now - since) / 4).min(STANDING));
         }
-        if std::mem::take(&mut self.is_draining) {
-            self.paused_until = Some(now + (stood / 4).min(STANDING));
+        !is_standing && self.paused_until.is_none_or(|until| now >= until)
+    }
+
+    /// Counts a packet, and returns whether its member has sent little of late.
+    fn is_sparse(&mut self, member: NodeId, bytes: usize, now: Instant) -> bool {
+        if self.period_ends.is_none_or(|end| now >= end) {
+            self.period_ends = Some(now + STANDING);
+            self.sent.clear();
         }
-        self.empty_at = Some(now);
-        self.paused_until.is_none_or(|until| now >= until)
+        if self.sent.len() < MAX_SPARSE && self.sent.iter().all(|(known, _)| *known != member) {
+            self.sent.push((member, 0));
+        }
+        self.sent.iter_mut().find(|(known, _)| *known == member).is_some_and(|(_, sent)| {
+            *sent += bytes;
+            *sent <= SPARSE_BYTES
+        })
     }
 
     const fn next_number(&mut self) -> u16 {
@@ -114,13 +161,29 @@ impl Queue {
 mod tests {
     use super::*;
 
+    const EMPTY: usize = 64 << 10;
+    const FILLED: usize = EMPTY / 2;
+    const FLOOD: (NodeId, usize) = (NodeId([1; 32]), SPARSE_BYTES + 1);
+
     #[test]
     fn a_standing_queue_drains_and_then_leaves_the_link_to_its_streams() {
         let (mut queue, start) = (Queue::default(), Instant::now());
-        let mut admits = |space, ms| queue.admits(space, start + Duration::from_millis(ms));
-        assert!(admits(100, 0) && admits(50, 150) && admits(100, 190) && admits(50, 380));
-        assert!(!admits(50, 390) && !admits(99, 500));
-        assert!(!admits(100, 590) && !admits(100, 689), "for a quarter of the time that it stood");
-        assert!(admits(100, 690) && admits(50, 700));
+        let mut admits = |space, ms| queue.admits(FLOOD, space, start + Duration::from_millis(ms));
+        assert!(admits(EMPTY, 0) && [10, 100, 190].iter().all(|ms| admits(FILLED, *ms)));
+        assert!([210, 300, 390].iter().all(|ms| !admits(FILLED, *ms)));
+        assert!(!admits(EMPTY, 410) && !admits(EMPTY, 509), "for a quarter of the time it stood");
+        assert!(admits(EMPTY, 510) && admits(FILLED, 520));
+        assert!(admits(FILLED, 2_000) && admits(FILLED, 2_001), "an idle time is no queue");
+    }
+
+    #[test]
+    fn a_member_that_sends_little_gets_through_beside_a_flood() {
+        let (mut queue, start) = (Queue::default(), Instant::now());
+        assert!(queue.admits(FLOOD, EMPTY, start));
+        for ms in (10..2_000).step_by(50) {
+            let now = start + Duration::from_millis(ms);
+            assert!(!queue.admits(FLOOD, RESERVE, now));
+            assert!(queue.admits((NodeId([2; 32]), 1_000), RESERVE, now), "{ms}");
+        }
     }
 }

@@ -9,8 +9,9 @@
 //! A hop is a link that is not relayed itself, and whose ends have both offered this in their TLS
 //! handshake. Other links never get a datagram of this module.
 //!
-//! quinn calls a carrier while it holds the lock of the relayed connection, and the carrier locks
-//! [`Relays`]. So no connection is used while that is locked.
+//! quinn calls a carrier while it holds the lock of a connection, and the carrier locks [`Relays`].
+//! So no connection is used while that is locked. Nor does a carrier use its hop's connection,
+//! because a peer can move any connection onto a relay, even that of the hop itself.
 
 pub(super) mod guest;
 mod hop;
@@ -33,8 +34,9 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::Shared;
 use super::carrier::Carriers;
+use crate::host::is_private;
 use crate::transport::tls::WITH_RELAYS;
-use crate::transport::{Link, Path, RelaySettings, Relaying};
+use crate::transport::{Down, Link, Path, RelaySettings, Relaying};
 use guest::Guest;
 use hop::Hop;
 use routes::Route;
@@ -42,8 +44,11 @@ use search::Sought;
 use service::{Account, Budget};
 use wire::{Datagram, Halves};
 
-/// Most relayed links whose peers are dialled at a time, which leaves room for other dials.
+/// Most relayed links whose peers are dialled at a time, which leaves room for other dials. New
+/// links have as many places of their own, so that hopeless ones do not delay them.
 const MAX_PUNCHES: usize = 8;
+/// Most packets of this node that wait for a hop.
+const MAX_OUTGOING: usize = 512;
 
 /// Makes the packets that a relay sends for one that it has got.
 #[cfg(test)]
@@ -54,7 +59,8 @@ pub(crate) struct Relays {
     carriers: Arc<Carriers>,
     state: Mutex<State>,
     counters: Counters,
-    punches: Arc<Semaphore>,
+    punches: Semaphore,
+    first_punches: Semaphore,
     #[cfg(test)]
     pub(super) tamper: Mutex<Option<Tamper>>,
 }
@@ -106,7 +112,8 @@ impl Relays {
             carriers,
             state: Mutex::new(state),
             counters: Counters::default(),
-            punches: Arc::new(Semaphore::new(MAX_PUNCHES)),
+            punches: Semaphore::new(MAX_PUNCHES),
+            first_punches: Semaphore::new(MAX_PUNCHES),
             #[cfg(test)]
             tamper: Mutex::default(),
         })
@@ -145,6 +152,11 @@ impl Relays {
         self.hop(relay).inspect(|hop| _ = hop.send(Datagram::Seek(own)));
     }
 
+    /// Whether the link with `node` has replaced a relayed one, or has taken the place of such a link.
+    pub(super) fn is_punched(&self, node: &NodeId) -> bool {
+        self.hop(node).is_some_and(|hop| hop.is_punched)
+    }
+
     fn hop(&self, node: &NodeId) -> Option<Arc<Hop>> {
         self.lock().hops.get(node).cloned()
     }
@@ -152,13 +164,14 @@ impl Relays {
     fn receive(self: &Arc<Self>, hop: &Hop, account: &mut Account, datagram: Datagram<'_>) {
         match datagram {
             Datagram::Forward(to, packet) => self.forward(hop, account, to, packet),
-            Datagram::Deliver(from, packet) => self.deliver(hop, from, packet),
+            Datagram::Deliver(from, packet) => self.deliver(hop, from, packet, false),
+            Datagram::OfGuest(from, packet) => self.deliver(hop, from, packet, true),
             Datagram::Seek(node) => self.answer_seek(hop, account, node),
             Datagram::Found(node, seen) => {
                 hop.serves.store(true, Ordering::Relaxed);
                 self.found(hop.node, &node);
                 if let Some(route) = self.lock().routes.get_mut(&(hop.node, node)) {
-                    route.seen = seen;
+                    route.seen = seen.filter(|seen| can_see(hop.origin, *seen));
                 }
             }
         }
@@ -183,8 +196,7 @@ impl Hop {
 struct Listed<'a>(&'a Relays, Arc<Hop>);
 
 impl<'a> Listed<'a> {
-    fn new(relays: &'a Relays, hop: Hop) -> Self {
-        let hop = Arc::new(hop);
+    fn new(relays: &'a Relays, hop: Arc<Hop>) -> Self {
         let mut state = relays.lock();
         state.end_pauses();
         // The task of a link may start after that of the link which has replaced it.
@@ -213,9 +225,35 @@ pub(super) fn is_offered(connection: &Connection) -> bool {
 
 /// Whether `addr` is outside of loopback and of the ranges for private networks.
 pub(crate) fn is_public(addr: SocketAddr) -> bool {
-    match addr.ip().to_canonical() {
-        IpAddr::V4(ip) => !(ip.is_private() || ip.is_loopback() || ip.is_link_local()),
-        IpAddr::V6(ip) => !(ip.is_unique_local() || ip.is_loopback() || ip.is_unicast_link_local()),
+    !is_private(addr.ip())
+}
+
+/// Whether a relay at `relay` can see a member at `seen`, which this node would dial.
+fn can_see(relay: SocketAddr, seen: SocketAddr) -> bool {
+    let is_local = |addr: SocketAddr| match addr.ip().to_canonical() {
+        IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_loopback() || ip.is_unicast_link_local(),
+    };
+    !is_local(seen) || is_local(relay)
+}
+
+/// Sends the packets of this node's relayed links through a hop.
+async fn send_own(
+    shared: &Shared,
+    hop: &Hop,
+    connection: &Connection,
+    mut queue: mpsc::Receiver<(NodeId, Bytes)>,
+) {
+    let mut packets = Vec::new();
+    while queue.recv_many(&mut packets, 32).await > 0 {
+        // The packets of a hop that its peer has moved onto a relay could go round in a circle.
+        if shared.carriers.path(connection.remote_address()).relay().is_some() {
+            hop.link.iter().for_each(|link| link.end(Down::Lost));
+            return;
+        }
+        for (to, packet) in packets.drain(..) {
+            hop.send(Datagram::Forward(to, &packet));
+        }
     }
 }
 
@@ -230,9 +268,13 @@ pub(super) async fn serve(
     batches: mpsc::Sender<Bytes>,
 ) {
     let relay = link.path().relay();
+    let (outgoing, queue) = mpsc::channel(MAX_OUTGOING);
+    let mut hop = Hop::new(link.node(), link.addr(), connection);
+    (hop.link, hop.is_punched, hop.outgoing) = (Some(link.clone()), is_punched, Some(outgoing));
+    let hop = Arc::new(hop);
+    let sends = send_own(shared, &hop, connection, queue);
+    let hop = Arc::clone(&hop);
     let reads = async move {
-        let mut hop = Hop::new(link.node(), link.addr(), connection);
-        (hop.link, hop.is_punched) = (Some(link.clone()), is_punched);
         let listed = relay.is_none().then(|| Listed::new(&shared.relays, hop));
         let (mut halves, mut account) = (Halves::default(), Account::new());
         while let Ok(bytes) = connection.read_datagram().await {
@@ -244,6 +286,10 @@ pub(super) async fn serve(
                 && let Some(datagram) = halves.join(bytes).as_deref().and_then(Datagram::decode)
             {
                 shared.relays.receive(hop, &mut account, datagram);
+            }
+            if shared.carriers.is_crowded() {
+                // So a hop that floods loses its own packets, and not those of the others.
+                tokio::task::yield_now().await;
             }
             tokio::task::coop::consume_budget().await;
         }
@@ -259,6 +305,6 @@ pub(super) async fn serve(
             watch::find_direct_path(shared, link, relay).await;
         }
     };
-    tokio::join!(biased; reads, watches, improves);
+    tokio::join!(biased; reads, sends, watches, improves);
     std::future::pending::<()>().await;
 }

@@ -1,7 +1,7 @@
 //! The routes of a node: for each relay and each peer behind it, a stand-in address. A route
 //! outlasts the link with its relay, so a relayed link goes on when that one is replaced.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::super::carrier::{Carrier, StandIn};
 use super::Relays;
 use super::hop::Hop;
-use super::wire::{Datagram, MAX_PACKET};
+use super::wire::MAX_PACKET;
 use crate::transport::{Link, Path};
 
 /// Most routes through one relay that no link uses. A relay can make up any number of senders, and
@@ -19,6 +19,9 @@ use crate::transport::{Link, Path};
 const MAX_UNUSED: usize = 128;
 /// The bounds of all ids.
 const ALL: [NodeId; 2] = [NodeId([0; 32]), NodeId([255; 32])];
+/// The handshakes of guests count against this reserved address. Against that of their relay, they
+/// would let a stranger keep members out.
+const OF_GUESTS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(240, 0, 0, 1)), 0);
 
 pub(super) struct Route {
     stand_in: Arc<StandIn>,
@@ -47,7 +50,7 @@ impl Carrier for Through {
     fn send(&self, packet: &[u8]) {
         let hop = self.relays.upgrade().and_then(|relays| relays.hop(&self.relay));
         if let Some(hop) = hop.filter(|_| packet.len() <= MAX_PACKET) {
-            hop.send(Datagram::Forward(self.to, packet));
+            hop.queue_own(self.to, packet);
         }
     }
 
@@ -62,13 +65,22 @@ impl Carrier for Through {
 
 impl Relays {
     /// The stand-in for `to` behind `hop`; `None` if this node uses no relays.
-    pub(super) fn route(self: &Arc<Self>, hop: &Hop, to: NodeId) -> Option<Arc<StandIn>> {
+    pub(super) fn route(
+        self: &Arc<Self>,
+        hop: &Hop,
+        to: NodeId,
+        is_guest: bool,
+    ) -> Option<Arc<StandIn>> {
         let (relay, used) = (hop.node, Instant::now());
         let mut state = self.lock();
         if !state.settings.uses_relays {
             return None;
         }
-        if let Some(route) = state.routes.get_mut(&(relay, to)) {
+        // A guest that has become a member gets a new route.
+        let fits = |it: &&mut Route| {
+            is_guest || it.is_held() || it.stand_in.carrier().origin() != OF_GUESTS
+        };
+        if let Some(route) = state.routes.get_mut(&(relay, to)).filter(fits) {
             route.used = used;
             return Some(Arc::clone(&route.stand_in));
         }
@@ -79,7 +91,8 @@ impl Relays {
         {
             state.routes.remove(&oldest);
         }
-        let carrier = Through { relays: Arc::downgrade(self), relay, origin: hop.origin, to };
+        let origin = if is_guest { OF_GUESTS } else { hop.origin };
+        let carrier = Through { relays: Arc::downgrade(self), relay, origin, to };
         let stand_in = self.carriers.add(carrier);
         let route = Route { stand_in: stand_in.clone(), used, seen: None, announced: Vec::new() };
         state.routes.insert((relay, to), route);
@@ -87,8 +100,14 @@ impl Relays {
     }
 
     /// Takes a packet that `from` has sent, as far as the relay can be believed. TLS finds out.
-    pub(super) fn deliver(self: &Arc<Self>, hop: &Hop, from: NodeId, packet: &[u8]) {
-        if let Some(stand_in) = self.route(hop, from) {
+    pub(super) fn deliver(
+        self: &Arc<Self>,
+        hop: &Hop,
+        from: NodeId,
+        packet: &[u8],
+        is_guest: bool,
+    ) {
+        if let Some(stand_in) = self.route(hop, from, is_guest) {
             stand_in.receive(Bytes::copy_from_slice(packet));
         }
     }

@@ -226,15 +226,18 @@ impl Seeker {
     fn ask(&mut self, relays: &Relays, is_round: bool) {
         let state = relays.lock();
         let named = state.sought.get(&self.node).map_or(&[][..], |sought| &sought.named);
+        let has_failed = state.sought.get(&self.node).is_some_and(|sought| sought.failures > 0);
         let is_new = |hop: &Hop| named.contains(&hop.node) && !self.asked.contains(&hop.node);
         let hops = state.hops.values().filter(|hop| is_round || is_new(hop));
         let mut hops = Vec::from_iter(hops.filter(|hop| hop.node != self.node).cloned());
         // Members that this node could dial are likely to be reached by others, too. Among equal
-        // ones, each search has an order of its own.
+        // ones, each search has an order of its own. After a search in vain, all are equal, so that
+        // each is asked in the end.
         hops.sort_by_cached_key(|hop| {
             let is_asked = self.asked.contains(&hop.node);
             let order = knhk_mesh_core::rng::mix(self.number << 8 | u64::from(hop.node.0[0]));
-            (!named.contains(&hop.node), is_asked, hop.is_punched, !hop.is_dialled(), order)
+            let doubts = (!has_failed).then(|| (hop.is_punched, !hop.is_dialled()));
+            (!named.contains(&hop.node), is_asked, doubts, order)
         });
         drop(state);
         for hop in hops.iter().take(ASKED) {
@@ -261,7 +264,7 @@ impl Seeker {
 
     fn dial(&mut self, shared: &Arc<Shared>, hop: &Hop) {
         self.tried.push(hop.node);
-        let Some(stand_in) = shared.relays.route(hop, self.node) else { return };
+        let Some(stand_in) = shared.relays.route(hop, self.node, false) else { return };
         let target = Target { node: Some(self.node), addr: stand_in.addr() };
         let silent = self.old.as_ref().filter(|_| !matches!(self.cause, Cause::Loss(_)));
         let silent = silent.map(|(acknowledged, link)| (link.id(), *acknowledged));

@@ -71,21 +71,22 @@ impl Relays {
         let next = next.filter(|_| to != from.node).cloned();
         drop(state);
         if account.bytes.pays(packet.len().max(LEAST_BYTES), budget, Instant::now()) {
-            self.pass_on(from.node, next, packet);
+            self.pass_on(from, next, packet);
         } else {
             self.counters.over_budget.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    pub(super) fn pass_on(&self, from: NodeId, next: Option<Arc<Hop>>, packet: &[u8]) {
+    pub(super) fn pass_on(&self, from: &Hop, next: Option<Arc<Hop>>, packet: &[u8]) {
         #[cfg(test)]
         if let (Some(next), Some(tamper)) = (&next, &mut *super::lock(&self.tamper)) {
             for packet in tamper(packet) {
-                next.send(Datagram::Deliver(from, &packet));
+                next.send(Datagram::Deliver(from.node, &packet));
             }
             return;
         }
-        if next.is_some_and(|next| next.send(Datagram::Deliver(from, packet))) {
+        let kind = if from.link.is_some() { Datagram::Deliver } else { Datagram::OfGuest };
+        if next.is_some_and(|next| next.send(kind(from.node, packet))) {
             self.counters.packets.fetch_add(1, Ordering::Relaxed);
             self.counters.bytes.fetch_add(packet.len() as u64, Ordering::Relaxed);
         } else {

@@ -114,7 +114,9 @@ pub(super) async fn find_direct_path(shared: &Arc<Shared>, link: &Link, relay: N
     let (node, began) = (link.node(), Instant::now());
     let mut due = began;
     while is_current(shared, link) {
-        let Ok(turn) = Arc::clone(&shared.relays.punches).acquire_owned().await else { return };
+        let relays = &shared.relays;
+        let places = if due == began { &relays.first_punches } else { &relays.punches };
+        let Ok(turn) = places.acquire().await else { return };
         let hop = shared.relays.hop(&relay);
         let rtt = hop.inspect(|hop| _ = hop.send(Datagram::Seek(node))).map(|hop| hop.rtt());
         sleep(Duration::from_millis(20) + 2 * rtt.unwrap_or_default().min(TICK)).await;

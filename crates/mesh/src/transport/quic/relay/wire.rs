@@ -7,6 +7,7 @@
 //!   35 found     node (32)  ip (16)  port (2)  from the relay: yes, and I see it there
 //!   36 first     number (2)  bytes             the halves of a datagram that is too long for the
 //!   37 second    number (2)  bytes             path
+//!   38 of guest  node (32)  packet             like deliver, for a node that has no pass
 //! ```
 
 use std::collections::VecDeque;
@@ -29,6 +30,7 @@ const SEEK: u8 = 34;
 const FOUND: u8 = 35;
 const FIRST: u8 = 36;
 const SECOND: u8 = 37;
+const OF_GUEST: u8 = 38;
 /// Most halves that wait for their other one.
 const MAX_HALVES: usize = 16;
 
@@ -37,6 +39,7 @@ const MAX_HALVES: usize = 16;
 pub(super) enum Datagram<'a> {
     Forward(NodeId, &'a [u8]),
     Deliver(NodeId, &'a [u8]),
+    OfGuest(NodeId, &'a [u8]),
     Seek(NodeId),
     /// There is no address if the relay's link with the node does not use UDP.
     Found(NodeId, Option<SocketAddr>),
@@ -52,6 +55,7 @@ impl<'a> Datagram<'a> {
         let (kind, node, packet): (_, _, &[u8]) = match *self {
             Datagram::Forward(node, packet) => (FORWARD, node, packet),
             Datagram::Deliver(node, packet) => (DELIVER, node, packet),
+            Datagram::OfGuest(node, packet) => (OF_GUEST, node, packet),
             Datagram::Seek(node) => (SEEK, node, &[]),
             Datagram::Found(node, _) => (FOUND, node, &[]),
         };
@@ -76,6 +80,7 @@ impl<'a> Datagram<'a> {
         match kind {
             FORWARD if is_packet => Some(Datagram::Forward(node, r.rest())),
             DELIVER if is_packet => Some(Datagram::Deliver(node, r.rest())),
+            OF_GUEST if is_packet => Some(Datagram::OfGuest(node, r.rest())),
             SEEK => Some(Datagram::Seek(node)),
             FOUND => {
                 let ip = IpAddr::from(r.array::<16>().ok()?).to_canonical();
@@ -93,7 +98,7 @@ fn is_of_one_host(addr: &SocketAddr) -> bool {
 }
 
 /// Splits a datagram. `number` tells its halves from those of others.
-pub(super) fn split(datagram: &[u8], number: u16) -> [Bytes; 2] {
+pub(in super::super) fn split(datagram: &[u8], number: u16) -> [Bytes; 2] {
     let (first, second) = datagram.split_at(datagram.len() / 2);
     [(FIRST, first), (SECOND, second)]
         .map(|(kind, half)| [&[kind][..], &number.to_le_bytes(), half].concat().into())
@@ -161,9 +166,10 @@ mod tests {
     fn the_bytes_are_those_of_the_protocol() {
         let at = Some(SocketAddr::from(([192, 0, 2, 1], 9_000)));
         let mapped = b"\0\0\0\0\0\0\0\0\0\0\xff\xff\xc0\0\x02\x01\x28\x23";
-        let all: [(_, u8, &[u8]); 5] = [
+        let all: [(_, u8, &[u8]); 6] = [
             (Datagram::Forward(NODE, b"abc"), 32, b"abc"),
             (Datagram::Deliver(NODE, b"abc"), 33, b"abc"),
+            (Datagram::OfGuest(NODE, b"abc"), 38, b"abc"),
             (Datagram::Seek(NODE), 34, b""),
             (Datagram::Found(NODE, at), 35, mapped),
             (Datagram::Found(NODE, None), 35, &[0; 18]),

@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use bytes::Bytes;
 use tokio::time::sleep;
 
+use super::super::carrier::Carrier;
 use super::super::faults::Network;
 use super::super::relay::wire::exercise;
 use super::*;
@@ -141,18 +142,22 @@ async fn packets_that_a_relay_repeats_arrive_once_and_end_no_link() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_relay_that_claims_a_member_and_carries_nothing_delays_the_link_by_a_second() {
+async fn a_relay_that_claims_a_member_and_carries_nothing_is_passed_over() {
     let (_net, [a, b, liar, _honest]) = two_relays().await;
     liar.tamper(|_| vec![]);
     a.dial(&b).await;
     assert_eq!(a.link(2).unwrap().path(), Path::Relayed(node(4)));
 }
 
+fn raw(net: &Network, secret: u8) -> Opened {
+    let settings = Settings { network: Some(net.of_node(secret.into())), ..settings(secret) };
+    let tls = Tls::new(&settings, &settings.trust(Default::default()).unwrap()).unwrap();
+    endpoint::open(&settings, &tls).unwrap()
+}
+
 /// A connection that has become a link of `relay`, with the key of node 66.
 async fn flooder(net: &Network, relay: &Member) -> (Endpoint, Connection) {
-    let settings = Settings { network: Some(net.of_node(66)), ..settings(66) };
-    let tls = Tls::new(&settings, &settings.trust(Default::default()).unwrap()).unwrap();
-    let Opened { endpoint, client, .. } = endpoint::open(&settings, &tls).unwrap();
+    let Opened { endpoint, client, .. } = raw(net, 66);
     let connecting = endpoint.connect_with(client, relay.quic.local_addr(), &server_name(None));
     (endpoint, connecting.unwrap().await.unwrap())
 }
@@ -230,4 +235,61 @@ async fn a_stranger_reaches_only_an_inviter_and_only_with_a_few_packets() {
         assert_eq!(relay.quic.shared.relays.relaying().packets, passed);
         assert!(connection.close_reason().is_some());
     }
+}
+
+/// Puts packets into a channel.
+struct Tap(tokio::sync::mpsc::UnboundedSender<Bytes>);
+
+impl Carrier for Tap {
+    fn send(&self, packet: &[u8]) {
+        let _ = self.0.send(Bytes::copy_from_slice(packet));
+    }
+
+    fn path(&self) -> Path {
+        Path::Tcp
+    }
+
+    fn origin(&self) -> SocketAddr {
+        SocketAddr::from(([192, 0, 2, 7], 443))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hop_that_its_peer_moves_onto_a_relay_is_closed() {
+    let (net, [_a, _b, victim, _]) = two_relays().await;
+    let (_endpoint, accomplice) = flooder(&net, &victim).await;
+    stream_of(&accomplice, &hello::Hello::default().encode()).await;
+    let deliver = |packet: &[u8]| Bytes::from([&[33][..], &node(99).0, packet].concat());
+
+    let Opened { endpoint, client, carriers, .. } = raw(&net, 67);
+    let [(there, mut outward), (back, mut inward)] =
+        [(); 2].map(|()| tokio::sync::mpsc::unbounded_channel());
+    let (near, far) = (carriers.add(Tap(there)), victim.quic.shared.carriers.add(Tap(back)));
+    let connecting = endpoint.connect_with(client, near.addr(), &server_name(None)).unwrap();
+    let (moves, has_moved) = tokio::sync::watch::channel(false);
+    tokio::spawn(async move {
+        loop {
+            tokio::select! {
+                Some(packet) = inward.recv() => near.receive(packet),
+                Some(packet) = outward.recv() => match *has_moved.borrow() {
+                    true => accomplice.send_datagram(deliver(&packet)).unwrap(),
+                    false => far.receive(packet),
+                },
+                else => return,
+            }
+        }
+    });
+    let connection = connecting.await.unwrap();
+    stream_of(&connection, &hello::Hello::default().encode()).await;
+    sleep(SECOND).await;
+    let link = victim.link(67).unwrap();
+    moves.send_replace(true);
+    // QUIC answers a long header of an unknown version, so the victim sends through this hop.
+    let unknown = [&[0xc0, 9, 9, 9, 9, 8][..], &[1; 8], &[0; 1_186]].concat();
+    for half in super::super::relay::wire::split(&deliver(&unknown), 1) {
+        connection.send_datagram(half).unwrap();
+    }
+    sleep(SECOND).await;
+    assert!(link.ended().is_some());
+    assert!(victim.link(1).is_some() && victim.link(66).is_some());
 }
