@@ -218,7 +218,8 @@ fn the_node_and_its_peers_are_described() {
     let [peer] = peers.as_array().unwrap().as_slice() else { panic!("{peers}") };
     has_names(
         peer,
-        "name node address region state rtt_ms reputation link release protocol mesh_version",
+        "name node address region state rtt_ms reputation link release protocol mesh_version path \
+         relay",
     );
     assert_eq!((&peer["path"], &peer["relay"]), (&"direct".into(), &Value::Null));
     assert_eq!(status["paths"][peer["name"].as_str().unwrap()]["path"], "direct");
@@ -241,7 +242,8 @@ fn the_node_and_its_peers_are_described() {
     let ping = a.json(&["ping", &id]);
     has_names(
         &ping,
-        "name node address region state rtt_ms reputation link release protocol mesh_version",
+        "name node address region state rtt_ms reputation link release protocol mesh_version path \
+         relay",
     );
     assert!(ping["rtt_ms"].as_f64().unwrap() > 0.0);
     assert!(a.tell(&["ping", &id[..8]]).ends_with(" ms\n"));
