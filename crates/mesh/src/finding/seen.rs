@@ -68,8 +68,8 @@ pub(crate) async fn follow(handle: NodeHandle, learned: Learned, port: u16) -> O
     }
 }
 
-/// The links without a relay with peers that know the request. Those beyond this network come first,
-/// because only they see the outside of a router.
+/// The links with peers that know the request, unless they are relayed. Those beyond this network
+/// come first, because only they see the outside of a router.
 fn links_to_ask(task: &TaskContext<'_>) -> Vec<Link> {
     let links = task.effects.links.iter().filter_map(|link| Some((address_of(link)?, link)));
     let mut links: Vec<_> = links.filter(|(at, _)| !at.ip().is_loopback()).collect();

@@ -62,8 +62,8 @@ impl Vigil {
 }
 
 impl NodeTask {
-    /// Whether a digest that is read now may have waited in the socket while the process was stopped.
-    /// The time in it would make the own clock look wrong.
+    /// Whether a digest that is read now may have waited in the socket while the process was
+    /// stopped. The time in it would make the own clock look wrong.
     pub(super) fn reads_backlog(&mut self) -> bool {
         let now = self.clock.now().mono;
         if now.since(self.vigil.last.mono) > STOPPED_AFTER {

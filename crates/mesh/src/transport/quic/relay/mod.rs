@@ -152,7 +152,7 @@ impl Relays {
         self.hop(relay).inspect(|hop| _ = hop.send(Datagram::Seek(own)));
     }
 
-    /// Whether the link with `node` has replaced a relayed one, or has taken the place of such a link.
+    /// Whether the link with `node` or one before it has replaced a relayed one.
     pub(super) fn is_punched(&self, node: &NodeId) -> bool {
         self.hop(node).is_some_and(|hop| hop.is_punched)
     }

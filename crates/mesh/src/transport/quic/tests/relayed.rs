@@ -288,6 +288,8 @@ async fn a_hop_that_its_peer_moves_onto_a_relay_is_closed() {
     let unknown = [&[0xc0, 9, 9, 9, 9, 8][..], &[1; 8], &[0; 1_186]].concat();
     for half in super::super::relay::wire::split(&deliver(&unknown), 1) {
         connection.send_datagram(half).unwrap();
+        // A packet with both would be too long for a relay.
+        sleep(SECOND / 100).await;
     }
     sleep(SECOND).await;
     assert!(link.ended().is_some());
