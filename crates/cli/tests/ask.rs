@@ -246,7 +246,8 @@ fn the_node_and_its_peers_are_described() {
          relay",
     );
     assert!(ping["rtt_ms"].as_f64().unwrap() > 0.0);
-    assert!(a.tell(&["ping", &id[..8]]).ends_with(" ms\n"));
+    let pinged = a.tell(&["ping", &id[..8]]);
+    assert!(pinged.contains(", direct: ") && pinged.ends_with(" ms\n"), "{pinged}");
     let own = a.json(&["status"])["node"].as_str().unwrap().to_owned();
     fails(&a, &["ping", &own], 5, "not_found");
     fails(&a, &["ping", "zzzzzzzz"], 5, "not_found");

@@ -32,7 +32,7 @@ pub(crate) enum Command {
     /// With --explain, also list the failed, denied, barred and convicted ones, and show how the
     /// reputation of each was made.
     Peers(Peers),
-    /// Print the round-trip time to a linked peer, and its path
+    /// Print the last round-trip time to a linked peer, and its path
     Ping(Ping),
 }
 
@@ -73,8 +73,16 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
 }
 
 /// The round trip to a peer, if there is a link that measures it.
-fn round_trip(PeerRow { peer, path, .. }: &PeerRow) -> Result<String, Failure> {
+fn round_trip(PeerRow { peer, path, mesh_version, .. }: &PeerRow) -> Result<String, Failure> {
     let id = &peer.node;
+    // A node of release 0.1.0 tells neither a version nor a path.
+    let has_lost_its_relay = mesh_version.is_some() && path.path.is_none();
+    if peer.state == "asleep" || (peer.link.is_some() && has_lost_its_relay) {
+        let message = format!("{} does not answer", peer.name);
+        let help =
+            "start it, or the member that relays for it; `knhk-mesh status` shows who is here";
+        return Err(Failure::new(Code::Unreachable, &message, help));
+    }
     if peer.link.is_none() {
         let message = format!("this node has no link with {id}");
         let help = "run the command at a node that has a link with it";
@@ -87,7 +95,7 @@ fn round_trip(PeerRow { peer, path, .. }: &PeerRow) -> Result<String, Failure> {
     let address = peer.address.as_ref().filter(|_| path.relay.is_none());
     let address = address.map(|address| format!(" at {address}")).unwrap_or_default();
     let path = path.in_words().map(|words| format!(", {words}")).unwrap_or_default();
-    Ok(format!("{id}{address}: {ms} ms{path}\n"))
+    Ok(format!("{id}{address}{path}: {ms} ms\n"))
 }
 
 /// A table of the peers. Only programs need the ids and who has dialled, so that a row fits into a
@@ -100,7 +108,7 @@ fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
         let _ = write!(out, "{name:<15} {state:<6} {address:<21} {region:<width$} {rtt:>8} ");
         let _ = match on_terminal {
             true => writeln!(out, "{path:<8} {release}"),
-            false => writeln!(out, "{link:<8} {release:<7} {mesh:<12} {path:<8} {id}"),
+            false => writeln!(out, "{link:<8} {release:<7} {mesh:<12} {path:<16} {id}"),
         };
     };
     row(&mut out, TITLES);
@@ -218,14 +226,20 @@ mod tests {
         assert!(shown.lines().all(|line| line.len() <= 80), "{shown}");
         assert!(shown.contains("\nadas-macbook-2  asleep 203.0.113.250:65535 "), "{shown}");
         assert!(shown.ends_with(" 0.1.1\nthe mesh speaks protocol version 1\n"), "{shown}");
-        assert!(peers(&all, false).ends_with(&format!(" 0.1.1   1            direct   {id}\n")));
+        assert!(
+            peers(&all, false).ends_with(&format!(" 0.1.1   1            direct           {id}\n"))
+        );
 
+        assert!(round_trip(&all[0]).is_err(), "it is asleep");
         let mut peer = peer;
         (peer["path"], peer["relay"]) = ("relayed".into(), "vm".into());
-        let all = [from_value(peer).unwrap()];
+        peer["state"] = "here".into();
+        let all = [from_value(peer.clone()).unwrap()];
         let shown = peers(&all, true);
-        assert!(shown.contains(" asleep by vm ") && shown.contains(" relayed  0.1.1"), "{shown}");
-        assert!(peers(&all, false).ends_with(&format!(" relayed:vm {id}\n")));
-        assert_eq!(round_trip(&all[0]).unwrap(), format!("{id}: 1234.567 ms, relayed by vm\n"));
+        assert!(shown.contains(" here   by vm ") && shown.contains(" relayed  0.1.1"), "{shown}");
+        assert!(peers(&all, false).ends_with(&format!(" relayed:vm       {id}\n")));
+        assert_eq!(round_trip(&all[0]).unwrap(), format!("{id}, relayed by vm: 1234.567 ms\n"));
+        peer["path"] = serde_json::Value::Null;
+        assert!(round_trip(&from_value(peer).unwrap()).is_err(), "its relay is gone");
     }
 }

@@ -63,8 +63,8 @@ impl InvitationLine {
             format!(
                 "All of its addresses are private, so it works only in this network. If others \
                  reach this machine at a public name or address, as in a cloud, let port {} \
-                 through, and restart with `knhk-mesh up --advertise HOST`, or add `--via HOST` \
-                 to `knhk-mesh join`.",
+                 through. Then run `knhk-mesh down` and `knhk-mesh up --advertise HOST`, or add \
+                 `--via HOST` to `knhk-mesh join`.",
                 self.port()
             )
         })

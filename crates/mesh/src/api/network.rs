@@ -36,13 +36,12 @@ impl Mesh {
     }
 
     /// How `node` is reached: directly, over TCP or through a relay. Returns `None` if there is no
-    /// link with it.
+    /// link with it, or none with its relay.
     ///
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn path(&self, node: &NodeId) -> Result<Option<Path>, Stopped> {
-        let node = *node;
-        self.with_node(move |task| task.effects.links.path(&node)).await
+        Ok(self.paths().await?.remove(node))
     }
 
     /// The [`Mesh::path`] of every peer with a link.
@@ -50,8 +49,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn paths(&self) -> Result<BTreeMap<NodeId, Path>, Stopped> {
-        self.with_node(|task| task.effects.links.iter().map(|l| (l.node(), l.path())).collect())
-            .await
+        self.with_node(|task| task.effects.links.paths().collect()).await
     }
 
     /// Whether this node relays for others, and how much it has carried and dropped.

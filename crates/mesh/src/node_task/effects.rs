@@ -439,9 +439,10 @@ impl Links {
         self.by_peer.iter().flatten().map(|(_, link)| link)
     }
 
-    /// How `node` is reached; `None` if there is no link with it.
-    pub(crate) fn path(&self, node: &NodeId) -> Option<Path> {
-        self.iter().find(|link| link.node() == *node).map(Link::path)
+    /// How each peer is reached. A link whose relay is gone waits for it, and has no path.
+    pub(crate) fn paths(&self) -> impl Iterator<Item = (NodeId, Path)> {
+        let all = self.iter().map(|link| (link.node(), link.path()));
+        all.filter(|(_, path)| path.relay().is_none_or(|relay| self.has(Some(&relay))))
     }
 
     /// The linked peers with their round-trip times, where the transport measures them.

@@ -17,7 +17,7 @@ use super::effects::Links;
 use crate::api::Mesh;
 use crate::protocol::{ClaimError, Group};
 use crate::storage::{Health, OthersThread, Store};
-use crate::transport::{Link, Path, Relaying, Traffic, Transport};
+use crate::transport::{Path, Relaying, Traffic, Transport};
 
 /// Follows one node. It is called in the node's task, so it has to return at once.
 pub trait Observer: Send + Sync {
@@ -100,7 +100,7 @@ impl Shell<'_> {
 
     /// The path of each link.
     pub fn paths(&self) -> impl Iterator<Item = Path> {
-        self.links.iter().map(Link::path)
+        self.links.paths().map(|(_, path)| path)
     }
 
     /// What the node has relayed for others.

@@ -49,11 +49,11 @@ impl Whereabouts {
         let names = options.advertised.iter().filter(|host| host.ip().is_none());
         let mut names: Vec<Host> = names.map(|host| host.or_port(bound.port())).collect();
         names.extend(names.first().zip(tcp_port).map(|(name, port)| name.with_port(port)));
-        let is_told = names.is_empty() && !(given.is_empty() && options.advertised.is_empty());
         let is_on_a_network = matches!(options.transport, TransportKind::Quic)
             && options.profile == Profile::Normal
             && !bound.ip().is_loopback();
-        let asks = (is_on_a_network && !is_told).then_some(bound.port());
+        // A node that is told its addresses asks too, so that `doctor` can show a wrong one.
+        let asks = is_on_a_network.then_some(bound.port());
         let via = Via::new(options.via.clone(), options.hints.clone());
         let whereabouts = Whereabouts { names, learned, via, _tasks: JoinSet::new() };
         (Found { whereabouts, advertised, asks }, addresses)

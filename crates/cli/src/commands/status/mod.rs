@@ -98,7 +98,8 @@ fn status(WholeStatus { status, versions, ephemeral, paths, .. }: &WholeStatus) 
     let addresses = here.clone().filter_map(|other| other.address.as_ref());
     let address_width = addresses.map(String::len).max().unwrap_or_default();
     for other in here {
-        let address = other.address.as_deref().unwrap_or("-");
+        let is_relayed = paths.get(&other.name).is_some_and(|path| path.relay.is_some());
+        let address = other.address.as_deref().filter(|_| !is_relayed).unwrap_or("-");
         let member = versions.and_then(|versions| versions.releases.get(&other.name));
         let release = member.map_or("", |member| &member.release);
         let path = paths.get(&other.name).and_then(Path::in_words).unwrap_or_default();
@@ -208,7 +209,7 @@ mod tests {
             },
         });
         let lines = "ada is a member of the mesh mesh-id- (region local)\n  \
-                     bob             here  10.0.0.2:9000  0.1.0  relayed by vm\n\
+                     bob             here  -              0.1.0  relayed by vm\n\
                      asleep: cat for 10 min\n\
                      ada runs 0.2.0, and the mesh speaks protocol version 1\n\
                      upgrade bob\n\

@@ -1,6 +1,8 @@
 //! What the network of a running node allows. The node knows that from its links with members, so
 //! no outside service is asked.
 
+use std::net::SocketAddr;
+
 use knhk_mesh_gateway::{Path, Reach, WholeStatus};
 
 use super::Check;
@@ -48,7 +50,12 @@ fn addresses(reach: &Reach) -> Check {
     if !reach.seen_at.is_empty() {
         detail += &format!("; it is behind NAT, and is seen at {}", reach.seen_at.join(", "));
     }
-    Check::ok("addresses", detail)
+    let host = |address: &String| address.parse().ok().map(|it: SocketAddr| it.ip());
+    let is_announced = |seen| reach.addresses.iter().any(|own| host(own) == host(seen));
+    if reach.seen_at.is_empty() || reach.seen_at.iter().any(is_announced) {
+        return Check::ok("addresses", detail);
+    }
+    Check::warn("addresses", detail, "if the announced address is wrong, correct --advertise")
 }
 
 fn links(direct: &Peers<'_>, tcp: &Peers<'_>, has_others: bool) -> Check {
@@ -63,8 +70,10 @@ fn links(direct: &Peers<'_>, tcp: &Peers<'_>, has_others: bool) -> Check {
         ([], []) => Check::ok("network", "not checked: the mesh has no other member yet"),
         (_, []) => Check::ok("network", format!("the path is direct to {works}")),
         _ => {
-            let but = if direct.is_empty() { String::new() } else { format!(", but to {works}") };
-            let detail = format!("UDP does not get through to {}{but}; TCP is used", names(tcp));
+            let mut detail = format!("UDP does not get through to {}, so TCP is used", names(tcp));
+            if !direct.is_empty() {
+                detail += &format!("; the path is direct to {works}");
+            }
             Check::warn("network", detail, "everything works; let UDP through for shorter delays")
         }
     }
@@ -97,7 +106,8 @@ fn relays(reach: &Reach, relayed: &Peers<'_>) -> Vec<Check> {
     };
     let used = (!relayed.is_empty()).then(|| {
         let peers = some(relayed.iter().map(by));
-        Check::ok("relay", format!("no direct path was found, so these are relayed: {peers}"))
+        let why = "the routers or IP versions of both ends have allowed no direct path";
+        Check::ok("relay", format!("{why}, so these are relayed: {peers}"))
     });
     let served = match (reach.relay_budget, reach.relay_dropped) {
         (None, _) => Check::ok("relay", "this node does not relay for others"),
@@ -138,11 +148,15 @@ mod tests {
         let told = |check: Check| (check.state, check.detail);
         let direct = (State::Ok, "the path is direct to vm".into());
         assert_eq!(told(links(&vm, &[], true)), direct);
-        let mixed = "UDP does not get through to office, but to vm; TCP is used";
+        let mixed = "UDP does not get through to office, so TCP is used; the path is direct to vm";
         assert_eq!(told(links(&vm, &office, true)), (State::Warn, mixed.into()));
         assert_eq!(links(&[], &[], true).state, State::Warn);
         assert_eq!(links(&[], &[], false).state, State::Ok);
-        assert!(addresses(&reach()).detail.ends_with("behind NAT, and is seen at 192.0.2.2:9000"));
+        let mut reach_of_nat = reach();
+        assert_eq!(addresses(&reach_of_nat).state, State::Warn, "it announces another address");
+        reach_of_nat.addresses.push("192.0.2.2:443".into());
+        let (state, detail) = told(addresses(&reach_of_nat));
+        assert!(state == State::Ok && detail.ends_with("NAT, and is seen at 192.0.2.2:9000"));
         assert!(tcp(&reach()).iter().map(|check| check.state).eq([State::Warn; 2]));
         let [used, served] = &relays(&reach(), &office)[..] else { panic!() };
         assert!(used.detail.ends_with("office (by vm)") && served.state == State::Warn);

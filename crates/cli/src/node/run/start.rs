@@ -167,7 +167,8 @@ fn not_invited(error: &JoinError, entry: &Entry, via: &[Host]) -> Option<Failure
             Failure::new(Code::Unreachable, &message, "check HTTPS_PROXY, and that the node runs")
         }
         _ if causes.contains("name not found") => {
-            Failure::new(Code::Unreachable, error, "check the name")
+            let message = format!("a name was not found, and nobody has answered: {causes}");
+            Failure::new(Code::Unreachable, &message, "check the name")
         }
         Err(why) => {
             let help = format!("HTTPS_PROXY was not used: {why}");
@@ -194,7 +195,7 @@ fn no_answer_because(invitation: &Invitation, via: &[Host], causes: &str) -> Fai
     let message = format!("no answer from the node that made the invitation, at {tried}{causes}");
     let help = format!(
         "on that machine, start it with `knhk-mesh up`, and let port {port} through the firewall, \
-         for UDP or TCP. If it has a public name or address that is not among these, as in a \
+         for UDP and TCP. If it has a public name or address that is not among these, as in a \
          cloud, add `--via HOST` here. If both machines are behind routers, the mesh needs one \
          member that both can reach"
     );
