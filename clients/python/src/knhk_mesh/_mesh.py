@@ -89,7 +89,7 @@ class Mesh:
         self._attaching = asyncio.Lock()
         self._last_warning = ""
         # Several programs can share a name, and the agent stays until the last of them ends.
-        self._program = secrets.randbits(53)
+        self._number = secrets.randbits(53)
 
     async def get(self, key: Data) -> Value | None:
         """Returns the value of a key, or None if this node has none."""
@@ -313,6 +313,11 @@ class Mesh:
                     error.message = error.message.replace(f"{index}:", f"{count + index}:", 1)
                 raise
             count += len(batch)
+
+    @property
+    def _program(self) -> int | None:
+        """A node of release 0.1.0 refuses this parameter."""
+        return self._number if self._client.is_current else None
 
     async def _attach(self, *, patient: bool = True, **changes: str) -> None:
         async with self._attaching:
