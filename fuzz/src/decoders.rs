@@ -70,7 +70,7 @@ pub fn signed(input: &[u8]) -> bool {
     for (seq, record) in message.records() {
         found += 1;
         assert!(seq >= fields.seq_lo && seq < fields.seq_end());
-        assert!(record.head.hlc <= fields.hlc_max && record.head.slot.0 < Slot::LARGE.end);
+        assert!(record.head.hlc <= fields.hlc_max && record.head.slot.0 < Slot::END);
         assert!(record.payload.len() <= record.head.slot.max_payload());
     }
     match tag {
@@ -123,8 +123,9 @@ pub fn record(input: &[u8]) -> bool {
     while let Ok(record) = Record::read(&mut reader) {
         let head = &record.head;
         let end = input.len() - reader.remaining();
-        assert_eq!(head.encode(record.payload), input[at..end]);
-        assert!(head.slot.0 < Slot::LARGE.end);
+        let slot = knhk_mesh_core::frame::SlotId::of(&input[at..end]);
+        assert_eq!(head.encode_in(slot, record.agent, record.payload), input[at..end]);
+        assert!(head.slot.0 < Slot::END);
         assert!(record.payload.len() <= head.slot.max_payload());
         assert_eq!(Record::stored(&input[at..end]), Some(record));
         at = end;
@@ -137,7 +138,8 @@ pub fn value(input: &[u8]) -> bool {
     let Some((&kind, bytes)) = input.split_first() else { return false };
     let kind = Kind(kind);
     let Ok(payload) = Payload::decode(kind, bytes) else {
-        assert_eq!(key_of(kind, bytes), None);
+        // The kinds of protocol version 2 have no `Payload`.
+        assert!(key_of(kind, bytes).is_none() || kind >= Kind::CLEAR_MULTI);
         return false;
     };
     assert_eq!(payload.encode(), bytes);

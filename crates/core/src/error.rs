@@ -228,6 +228,9 @@ pub enum WriteError {
     /// The idempotency key of the write belongs to another request.
     #[error("this idempotency key was used for another request: nothing was written")]
     KeyReused,
+    /// The write needs protocol version 2, to which the mesh has not moved.
+    #[error("this write needs protocol version 2, which not all members read: nothing was written")]
+    Outdated,
 }
 
 /// Converts `span` to text for people, such as "90 s", "10 min" or "3 days".

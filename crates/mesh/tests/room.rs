@@ -1,10 +1,12 @@
 //! How much one node can write, and that deleted keys take no room.
 
+use std::time::Duration;
+
 use tempfile::TempDir;
 
-use crate::common::{agree, eventually, on};
+use crate::common::{agree, eventually, on, swarm};
 use knhk_mesh::transport::memory::MemoryHub;
-use knhk_mesh::{Mesh, WriteError};
+use knhk_mesh::{Condition, Mesh, Update, UpdateError, WriteError};
 use tokio::task::JoinSet;
 
 /// Writes values of 1 KiB, or deletes the keys, all at the same time.
@@ -62,4 +64,75 @@ async fn large_values_reach_the_nodes_that_are_there_and_one_that_comes_later() 
     }
     let refused = ada.set("larger", vec![0; 64_001]).await;
     assert_eq!(refused, Err(WriteError::TooLarge { len: 64_001, max: 64_000 }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_type_expires_and_is_deleted_at_all_nodes() {
+    let nodes = swarm(&MemoryHub::new(), 2).await;
+    eventually(|| async { nodes[0].versions().await.unwrap().mesh == 2 }).await;
+    eventually(|| async { nodes[1].versions().await.unwrap().mesh == 2 }).await;
+    let (ada, bob, value) = (&nodes[0], &nodes[1], bytes::Bytes::from("v"));
+    let updates = [
+        Update::Set { value: value.clone(), ttl: None },
+        Update::Put(value.clone()),
+        Update::Increment(3),
+        Update::Add(value),
+        Update::Max(3),
+        Update::Min(3),
+    ];
+    for (n, update) in updates.into_iter().enumerate() {
+        let key = format!("key-{n}");
+        for node in [ada, bob] {
+            node.update(&key, update.clone()).await.unwrap();
+        }
+        agree(&nodes).await;
+        bob.clear(&key).await.unwrap();
+        agree(&nodes).await;
+        assert!(matches!(ada.clear(&key).await, Err(UpdateError::NoValue(_))), "{update:?}");
+        let brief = Duration::from_secs(5);
+        ada.update_for(&key, update, brief, Condition::default()).await.unwrap();
+        agree(&nodes).await;
+        assert!(bob.shown(&key).await.unwrap().is_some());
+        tokio::time::sleep(brief).await;
+        assert_eq!(bob.list("").await.unwrap(), []);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_counters_and_a_set_have_filled_has_room_when_they_are_deleted() {
+    let node = on(&MemoryHub::new(), 1).small_room(true).join().await.unwrap();
+    node.incr("counter", 1).await.unwrap();
+    for n in 1..16_384 {
+        node.add("set", n.to_string()).await.unwrap();
+    }
+    assert!(matches!(node.set("a", "v").await, Err(WriteError::QuotaExceeded { .. })));
+    node.clear("counter").await.unwrap();
+    node.set("a", "v").await.unwrap();
+    node.clear("set").await.unwrap();
+    assert_eq!(node.members("set").await.unwrap().len(), 0);
+    tokio::time::sleep(Duration::from_secs(12)).await;
+    for n in 0..1_000 {
+        node.set(n.to_string(), "v").await.unwrap();
+    }
+    assert_eq!(node.list("").await.unwrap().len(), 1_001);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pages_of_a_list_follow_each_other_in_a_small_and_in_a_large_state() {
+    for count in [3, 300] {
+        let node = on(&MemoryHub::new(), 1).join().await.unwrap();
+        let keys = Vec::from_iter((0..count).map(|n| format!("b/{n:03}")));
+        for key in keys.iter().map(String::as_str).chain(["a", "b", "c"]) {
+            node.set(key, "v").await.unwrap();
+        }
+        let mut listed = vec![String::new()];
+        loop {
+            let page = node.list_after("b/", listed.last().unwrap(), 2).await.unwrap();
+            if page.is_empty() {
+                break;
+            }
+            listed.extend(page.iter().map(|change| change.key.to_string()));
+        }
+        assert_eq!(listed[1..], keys);
+    }
 }

@@ -177,3 +177,29 @@ async fn subscriptions_that_begin_with_older_messages_share_them() {
     assert_eq!(first.payload, "one");
     assert_eq!(first.payload.as_ptr(), second.payload.as_ptr());
 }
+
+#[tokio::test]
+async fn messages_outlast_an_orderly_restart_of_all_nodes_and_keep_their_order() {
+    let hub = MemoryHub::new();
+    let folders = [(); 2].map(|()| tempfile::TempDir::new().unwrap());
+    let start = async |i: usize, seeds: &[&Mesh]| {
+        let node = on(&hub, i as u64).data_dir(folders[i].path());
+        node.seeds(seeds.iter().map(|seed| seed.local_addr())).join().await.unwrap()
+    };
+    let ada = start(0, &[]).await;
+    let bob = start(1, &[&ada]).await;
+    let mut live = bob.subscribe("t").await.unwrap();
+    ada.publish("t", "first").await.unwrap();
+    assert_eq!(next(&mut live).await, heard("t", "first"));
+    bob.close().await;
+    ada.publish("t", "while bob was off").await.unwrap();
+    ada.close().await;
+
+    let bob = start(1, &[]).await;
+    let mut all = bob.subscribe_since("t", Duration::from_secs(3_600)).await.unwrap();
+    assert_eq!(next(&mut all).await, heard("t", "first"));
+    let ada = start(0, &[&bob]).await;
+    ada.publish("t", "last").await.unwrap();
+    assert_eq!(next(&mut all).await, heard("t", "while bob was off"));
+    assert_eq!(next(&mut all).await, heard("t", "last"));
+}

@@ -82,12 +82,13 @@ fn exceeded_limits(node: &Node) -> impl Iterator<Item = String> {
         *by_author.entry(live.author).or_default() += 1;
     }
     let most_records = by_author.values().copied().max().unwrap_or_default();
+    let slots = usize::from(Slot::LARGE.end) + 16 * usize::from(Slot::END - Slot::LARGE.end);
     let (delayed, most_delayed) = node.delayed();
     let (waiting, most_waiting) = node.waiting_writes();
     [
         (node.linked().count(), settings.most_links(), "links"),
         (store.departed_count(), 4_096, "authors that left"),
-        (most_records, Slot::LARGE.end.into(), "records of one author"),
+        (most_records, slots, "records of one author"),
         (delayed, most_delayed, "delayed messages"),
         (waiting, most_waiting, "waiting writes"),
     ]

@@ -190,7 +190,7 @@ fn who_has_no_link_is_unknown() {
 #[test]
 fn slots_beyond_the_quota_are_refused() {
     let mut world = settled(2, Config::default(), 9);
-    let bytes = Author::new(&SECRET, 1).set(&world, Slot::LARGE.end, "k", "v");
+    let bytes = Author::new(&SECRET, 1).set(&world, Slot::END, "k", "v");
     refused(&mut world, &bytes, Refused::SlotLimit);
     let long =
         RecordHead::new(Slot(16), Kind::LWW, Hlc::at(world.clock().wall)).encode(&[1; 1_281]);

@@ -85,6 +85,8 @@ fn twenty_thousand_expired_keys_take_the_room_of_those_that_live_at_a_time() {
 #[test]
 fn a_full_node_says_what_holds_its_room_and_one_deletion_makes_room_for_one_key() {
     let mut world = settled(2, Config::default(), 3);
+    (0..2).for_each(|i| world.node_mut(i).set_small_room(true));
+    world.write(1, &set("of another", "v"));
     for n in 0..Slot::SMALL.len() {
         world.write(0, &set(&format!("key-{n}"), "v"));
         if n % 500 == 499 {
@@ -117,7 +119,12 @@ fn a_full_node_says_what_holds_its_room_and_one_deletion_makes_room_for_one_key(
     world.run_for(seconds(1));
     assert_written(&mut world, 0);
     refused(&mut world, &set("another", "v"));
+    world.write(0, &delete("of another"));
+    world.run_for(seconds(1));
+    assert_written(&mut world, 0);
+    refused(&mut world, &set("of another", "a value gets no spare slot"));
     agree_within(&mut world, seconds(10));
+    assert_eq!(shown(&world, 1, "of another"), None);
     assert_eq!(shown(&world, 1, "instead-99").as_deref(), Some("v"));
 }
 
@@ -182,6 +189,123 @@ fn what_was_deleted_stays_deleted_whoever_comes_back() {
         assert!((40..50).all(|n| shown(&world, i, &format!("old-{n}")).is_some()), "node {i}");
         assert!((0..40).all(|n| shown(&world, i, &format!("new-2-{n}")).is_some()), "node {i}");
         assert_eq!(shown(&world, i, "shared"), None, "node {i}");
+    }
+}
+
+/// Writes at node `i` as fast as it takes that.
+fn write_all(world: &mut World, i: usize, ops: impl IntoIterator<Item = Op>) {
+    for (n, op) in ops.into_iter().enumerate() {
+        world.write(i, &op);
+        if n % 200 == 199 {
+            world.run_for(Duration::from_millis(50));
+        }
+    }
+    world.run_for(seconds(2));
+    assert_written(world, i);
+}
+
+/// The deleting node knows nothing of the older write, and its other writes are of all kinds.
+#[test]
+fn a_deletion_holds_after_thirty_days_apart_and_fifty_thousand_other_writes() {
+    let mut world = settled(3, Config::default(), 8);
+    world.write(0, &set("small", "first"));
+    world.write(0, &of_length("large", 60_000));
+    world.run_for(seconds(2));
+    world.split(2);
+    ["small", "large"].into_iter().for_each(|k| _ = world.write(2, &set(k, "older")));
+    world.run_for(seconds(2));
+    world.kill(2);
+    write_all(&mut world, 0, ["small", "large"].map(delete));
+    for day in 1..=30 {
+        (0..3).for_each(|i| world.set_clock_error(i, day * 86_400_000));
+        let writes = (0..850).flat_map(|n| {
+            let k = format!("key-{day}-{n}");
+            // There are more of the large ones than slots for them.
+            [of_length(&k, if n % 13 == 0 { 4_400 } else { 10 }), delete(&k)]
+        });
+        write_all(&mut world, 0, writes);
+        if day == 15 {
+            world.stop(0);
+            world.restart(0, true, &[1]);
+        }
+    }
+    world.heal(0);
+    world.restart(2, true, &[0, 1]);
+    world.run_for(seconds(1));
+    agree_within(&mut world, seconds(120));
+    let older = world.node(0).store(Scope::Mesh).live_records(ValueKind::Lww, b"small");
+    assert!(older.iter().any(|live| live.author == world.id(2)), "the older write has arrived");
+    for (i, k) in (0..3).flat_map(|i| [(i, "small"), (i, "large")]) {
+        assert_eq!(shown(&world, i, k), None, "{k} at node {i}");
+    }
+}
+
+#[test]
+fn the_slots_of_version_2_come_back_from_the_disk_and_from_peers() {
+    let mut world = settled(3, Config::default(), 9);
+    let sizes = [(17_000, 10), (300, 2_000), (40, 64_000)];
+    for (count, len) in sizes {
+        write_all(&mut world, 0, (0..count).map(|n| of_length(&format!("{len}-{n}"), len)));
+    }
+    for with_disk in [true, false] {
+        agree_within(&mut world, seconds(60));
+        world.kill(0);
+        world.restart(0, with_disk, &[1, 2]);
+        world.write(0, &of_length(&format!("after-{with_disk}"), 10));
+        world.run_for(seconds(15));
+        assert_written(&mut world, 0);
+    }
+    agree_within(&mut world, seconds(60));
+    assert_eq!(world.node(2).store(Scope::Mesh).keys(b"").len(), 17_342);
+    let now = world.clock_of(0);
+    let used = world.node_mut(0).slots_in_use(now, Scope::Mesh).map(|it| (it.used, it.slots));
+    assert_eq!(used, [(17_002, 147_456), (44, 16_384), (296, 1_792)]);
+}
+
+#[test]
+fn a_node_with_the_small_room_refuses_the_further_slots_and_blames_nobody() {
+    let mut world = settled(2, Config::default(), 10);
+    world.node_mut(0).set_small_room(true);
+    let wide = Author::new(&[99; 32], 1).set(&world, Slot::MEDIUM.start, "k", "v");
+    world.inject(1, 0, Lane::Delta, &wide);
+    world.run_for(seconds(1));
+    assert_eq!(shown(&world, 0, "k"), None);
+    let registry = world.node(0).registry();
+    assert!(registry.get(registry.by_id(&world.id(1)).unwrap()).unwrap().reputation >= 1.0);
+    world.inject(0, 1, Lane::Delta, &wide);
+    world.run_for(seconds(1));
+    assert_eq!(shown(&world, 1, "k").as_deref(), Some("v"));
+}
+
+/// Node 3 is retired, and node 2 is away while its values are deleted.
+#[test]
+fn deleting_what_a_retired_node_wrote_frees_its_room_everywhere_and_for_good() {
+    let mut world = settled(4, Config { admission: Admission::Passes, ..Config::default() }, 11);
+    write_all(&mut world, 3, (0..200).map(|n| of_length(&format!("result-{n}"), 1_000)));
+    agree_within(&mut world, seconds(10));
+    world.kill(3);
+    world.retire(0, world.id(3), true).unwrap();
+    world.run_for(seconds(2));
+    world.stop(2);
+    write_all(&mut world, 0, (1..200).map(|n| delete(&format!("result-{n}"))));
+    world.run_for(seconds(15));
+    let held = |world: &World, i: usize| world.node(i).holdings(Scope::Mesh, &world.id(3)).0;
+    assert_eq!([0, 1, 2].map(|i| held(&world, i)), [1, 1, 200]);
+    world.restart(2, true, &[0, 1]);
+    world.run_for(seconds(20));
+    let before = records(&world, 0, 1);
+    write_all(&mut world, 0, (0..199).map(|n| set(&format!("new-{n}"), "v")));
+    assert_eq!(records(&world, 0, 1), before, "the deletions have given up their slots");
+    // The disk of node 1 still has the values, and node 3 brings them as well.
+    world.kill(1);
+    [1, 3].into_iter().for_each(|i| world.restart(i, true, &[0, 2]));
+    assert_eq!(held(&world, 1), 1);
+    world.run_for(seconds(30));
+    world.kill(3);
+    agree_within(&mut world, seconds(10));
+    for i in 0..3 {
+        assert_eq!(held(&world, i), 1, "node {i}");
+        assert!(shown(&world, i, "result-0").is_some() && shown(&world, i, "result-1").is_none());
     }
 }
 

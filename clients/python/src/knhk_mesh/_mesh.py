@@ -119,18 +119,20 @@ class Mesh:
         await self._write_many("keys", entries, "keyed", ttl_ms=ms(ttl))
 
     async def delete(self, key: Data) -> bool:
-        """Deletes a value or a set, and returns whether there was one."""
+        """Deletes a value of any type, and returns whether there was one."""
         return bool(await self._if_present("DELETE", key))
 
-    async def incr(self, key: Data, by: int = 1) -> None:
-        """Adds to a counter."""
-        await self._client.ask("POST", f"keys/{escape(key)}", {"increment": by}, repeat="keyed")
+    async def incr(self, key: Data, by: int = 1, *, ttl: Duration | None = None) -> None:
+        """Adds to a counter. After `ttl` seconds, all that this node has added stops counting."""
+        await self._change(key, {"increment": by}, ttl)
 
-    async def add(self, key: Data, member: Data) -> None:
-        """Adds a member to a set."""
-        await self._client.ask(
-            "POST", f"keys/{escape(key)}", {"add": _encode(member)}, repeat="keyed"
-        )
+    async def add(self, key: Data, member: Data, *, ttl: Duration | None = None) -> None:
+        """Adds a member to a set, for good or for `ttl` seconds."""
+        await self._change(key, {"add": _encode(member)}, ttl)
+
+    async def _change(self, key: Data, change: dict[str, Any], ttl: Duration | None) -> None:
+        path = f"keys/{escape(key)}"
+        await self._client.ask("POST", path, change, repeat="keyed", ttl_ms=ms(ttl))
 
     async def remove(self, key: Data, member: Data) -> bool:
         """Removes a member from a set, and returns whether it was there."""
@@ -146,7 +148,7 @@ class Mesh:
         """Publishes a message on a topic.
 
         If the node crashes during the call, it raises `unreachable`, and the message may or may not
-        have been published. A node keeps no topics on disk, so a repetition could count twice.
+        have been published. A crash leaves no record of it, so a repetition could count twice.
         """
         path = f"topics/{escape(topic)}"
         await self._client.ask("POST", path, message, repeat="never", quick=True)

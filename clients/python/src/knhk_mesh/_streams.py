@@ -37,7 +37,7 @@ def _ended() -> MeshError:
 
 
 def _missed(count: int) -> Missed:
-    what = f"has skipped {count} items" if count else "was interrupted, and may have skipped items"
+    what = f"has skipped {count} items" if count else "may have skipped items"
     help = "read on, and after a watch list the keys again"
     return Missed("missed", f"the stream {what}", help, count=count)
 

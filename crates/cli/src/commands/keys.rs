@@ -34,12 +34,12 @@ pub(crate) enum Command {
     List(List),
     /// Set a key to a value
     Set(Set),
-    /// Delete the value of a key
+    /// Delete a key, whatever its type
     Del(Del),
     /// Add to a counter
     Incr(Incr),
     /// Add a member to a set
-    Add(Member),
+    Add(Add),
     /// Remove a member from a set
     Remove(Member),
     /// Print each change of the keys with a prefix, until Ctrl-C
@@ -126,6 +126,9 @@ pub(crate) struct Incr {
     /// What to add; may be negative
     #[arg(default_value_t = 1, allow_negative_numbers = true, value_parser = whole_number)]
     by: i64,
+    /// Stop counting all that this node has added after this time, such as 30s
+    #[arg(long, value_name = "D", value_parser = duration)]
+    ttl: Option<Duration>,
     #[command(flatten)]
     at: InScope,
 }
@@ -135,6 +138,16 @@ fn whole_number(text: &str) -> Result<i64, &'static str> {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct Add {
+    /// Stop showing the member after this time, such as 30s
+    #[arg(long, value_name = "D", value_parser = duration)]
+    ttl: Option<Duration>,
+    #[command(flatten)]
+    member: Member,
+}
+
+#[derive(Debug, Args)]
+#[group(skip)]
 pub(crate) struct Member {
     /// The set's key
     key: String,
@@ -162,7 +175,7 @@ pub(crate) struct Watch {
 
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     let data = |member: String| bytes_of(&member).map(|bytes| Data::from(&bytes[..]));
-    let (key, change, at) = match command {
+    let (key, change, ttl, at) = match command {
         Command::Get(options) => return get(options, json).await,
         Command::List(List { prefix, at }) => {
             let list = ListKeys::new().prefix(prefix.unwrap_or_default());
@@ -180,11 +193,16 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
         Command::Del(Del { key, at }) => {
             return show_nothing(&Link::in_scope(&at)?, DeleteKey::new(key), json).await;
         }
-        Command::Incr(Incr { key, by, at }) => (key, Change::Increment(by), at),
-        Command::Add(Member { key, member, at }) => (key, Change::Add(data(member)?), at),
-        Command::Remove(Member { key, member, at }) => (key, Change::Remove(data(member)?), at),
+        Command::Incr(Incr { key, by, ttl, at }) => (key, Change::Increment(by), ttl, at),
+        Command::Add(Add { member: Member { key, member, at }, ttl }) => {
+            (key, Change::Add(data(member)?), ttl, at)
+        }
+        Command::Remove(Member { key, member, at }) => {
+            (key, Change::Remove(data(member)?), None, at)
+        }
     };
-    show_nothing(&Link::in_scope(&at)?, ChangeKey::new(key, change), json).await
+    let change = ChangeKey::new(key, change).ttl_ms(ttl.map(millis));
+    show_nothing(&Link::in_scope(&at)?, change, json).await
 }
 
 async fn get(Get { key, kind, at }: Get, json: bool) -> Result<(), Failure> {

@@ -71,7 +71,10 @@ fn heard(event: Heard) -> Result<String, String> {
         }
         Heard::Missed { missed, sender } => {
             let of = sender.map(|sender| format!(" of {}", short(&sender))).unwrap_or_default();
-            Err(format!("{missed} messages{of} were missed"))
+            Err(match missed {
+                0 => format!("messages{of} may have been missed"),
+                _ => format!("{missed} messages{of} were missed"),
+            })
         }
     }
 }

@@ -104,7 +104,7 @@ async fn read_after(
     let mut events = session.link.stream(subscribe).await?;
     let mut places = BTreeMap::new();
     let mut page = Page::default();
-    let mut all_missed = 0_u64;
+    let mut all_missed = None::<u64>;
     loop {
         let Ok(event) = timeout(QUIET, events.next()).await else {
             let has_client = session.input.has_changed().is_ok();
@@ -118,7 +118,7 @@ async fn read_after(
             match event?.parse()? {
                 Heard::Message(message) => *message,
                 Heard::Missed { missed, .. } => {
-                    all_missed = all_missed.saturating_add(missed);
+                    all_missed = Some(all_missed.unwrap_or(0).saturating_add(missed));
                     continue;
                 }
             };
@@ -135,7 +135,8 @@ async fn read_after(
         cursor.last.insert(sender, *place);
     }
     let mut answer = page.into_answer("messages");
-    if all_missed > 0 {
+    // After a crash of their sender, the number is not known and stays 0.
+    if let Some(all_missed) = all_missed {
         answer["missed"] = all_missed.into();
     }
     Ok((answer, cursor))

@@ -15,7 +15,10 @@
 //! that it replaces: a counter its sums, a register or a member the writes that its author had seen
 //! ([`seen`]).
 
+mod clear;
+pub(crate) mod drafting;
 pub mod hlc;
+mod needed;
 pub mod op;
 pub mod seen;
 pub mod store;
@@ -23,7 +26,7 @@ pub mod value;
 pub mod view;
 
 pub use hlc::Clock;
-pub use op::{Draft, Key, Op, draft};
+pub use op::{Draft, Edit, Key, Op, draft};
 pub use store::Store;
 pub use value::{ValueKind, key_of};
 pub use view::{Entry, LiveRecord, Value};

@@ -9,6 +9,9 @@
 //!  SET_ADD     u16 member length, member, seen
 //!  SET_REMOVE  u16 member length, member, seen
 //!  MAX, MIN    i64
+//!  COUNTER_SINCE  as COUNTER, then u64 the timestamp at which these sums began
+//!  CLEAR_COUNTER  at most 32 times: [u8; 8] author tag, u64 since, u64 up, u64 down
+//!  other CLEAR_   nothing
 //!
 //!  seen        u8 count (at most 64), then by ascending tag: [u8; 8] author tag, u64 stamp
 //! ```
@@ -57,12 +60,25 @@ impl ValueKind {
     pub const fn of(kind: Kind) -> Option<ValueKind> {
         match kind {
             Kind::LWW => Some(ValueKind::Lww),
-            Kind::MULTI => Some(ValueKind::Multi),
-            Kind::COUNTER => Some(ValueKind::Counter),
-            Kind::SET_ADD | Kind::SET_REMOVE => Some(ValueKind::Set),
-            Kind::MAX => Some(ValueKind::Max),
-            Kind::MIN => Some(ValueKind::Min),
+            Kind::MULTI | Kind::CLEAR_MULTI => Some(ValueKind::Multi),
+            Kind::COUNTER | Kind::COUNTER_SINCE | Kind::CLEAR_COUNTER => Some(ValueKind::Counter),
+            Kind::SET_ADD | Kind::SET_REMOVE | Kind::CLEAR_SET => Some(ValueKind::Set),
+            Kind::MAX | Kind::CLEAR_MAX => Some(ValueKind::Max),
+            Kind::MIN | Kind::CLEAR_MIN => Some(ValueKind::Min),
             _ => None,
+        }
+    }
+
+    /// The kind of the record that deletes a whole value of this type. The tombstone of a
+    /// last-writer-wins register does that already.
+    pub(super) const fn cleared_by(self) -> Option<Kind> {
+        match self {
+            ValueKind::Lww => None,
+            ValueKind::Multi => Some(Kind::CLEAR_MULTI),
+            ValueKind::Counter => Some(Kind::CLEAR_COUNTER),
+            ValueKind::Set => Some(Kind::CLEAR_SET),
+            ValueKind::Max => Some(Kind::CLEAR_MAX),
+            ValueKind::Min => Some(Kind::CLEAR_MIN),
         }
     }
 }
@@ -212,8 +228,60 @@ fn read_member<'a>(r: &mut Reader<'a>) -> Result<&'a [u8], Refused> {
 /// The kind of value and the key to which a record belongs; `None` if no view shows it.
 #[must_use]
 pub fn key_of(kind: Kind, payload: &[u8]) -> Option<(ValueKind, &[u8])> {
-    let value_kind = ValueKind::of(kind)?;
-    Payload::decode(kind, payload).ok().map(|payload| (value_kind, payload.key))
+    Subject::of(kind, payload).map(|subject| (subject.kind, subject.key))
+}
+
+/// The length of a share that the deletion of a counter names.
+pub(super) const OFFSET_LEN: usize = 32;
+/// The most shares that it names, so that it fits into a small slot with any key.
+pub(super) const MAX_OFFSETS: usize = 32;
+
+/// Decodes a payload that has a [`Body`], which includes the sums of [`Kind::COUNTER_SINCE`].
+pub(super) fn body_of(kind: Kind, payload: &[u8]) -> Option<Payload<'_>> {
+    match kind {
+        Kind::COUNTER_SINCE => Payload::decode(Kind::COUNTER, payload.split_last_chunk::<8>()?.0),
+        _ => Payload::decode(kind, payload),
+    }
+    .ok()
+}
+
+/// The key and the rest of the payload of a record that deletes a whole value.
+pub(super) fn clearing_of(kind: Kind, payload: &[u8]) -> Option<(&[u8], &[u8])> {
+    (ValueKind::of(kind)?.cleared_by() == Some(kind)).then_some(())?;
+    let (len, rest) = payload.split_first()?;
+    let (key, rest) = rest.split_at_checked(usize::from(*len))?;
+    let most = if kind == Kind::CLEAR_COUNTER { MAX_OFFSETS * OFFSET_LEN } else { 0 };
+    let is_valid = !key.is_empty() && rest.len() <= most && rest.len().is_multiple_of(OFFSET_LEN);
+    is_valid.then_some((key, rest))
+}
+
+/// What a record is about.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Subject<'a> {
+    pub(crate) kind: ValueKind,
+    pub(crate) key: &'a [u8],
+    /// `None` if it is about the whole value.
+    pub(crate) member: Option<&'a [u8]>,
+}
+
+impl<'a> Subject<'a> {
+    pub(crate) fn of(kind: Kind, payload: &'a [u8]) -> Option<Self> {
+        let value_kind = ValueKind::of(kind)?;
+        let (key, member) = match body_of(kind, payload) {
+            Some(Payload { key, body: Body::Add { member, .. } | Body::Remove { member, .. } }) => {
+                (key, Some(member))
+            }
+            Some(Payload { key, .. }) => (key, None),
+            None => (clearing_of(kind, payload)?.0, None),
+        };
+        Some(Subject { kind: value_kind, key, member })
+    }
+
+    /// Whether a record about `other` matters for this subject.
+    pub(crate) fn is_affected_by(&self, other: &Subject<'_>) -> bool {
+        (self.kind, self.key) == (other.kind, other.key)
+            && (self.member.is_none() || other.member.is_none() || self.member == other.member)
+    }
 }
 
 #[cfg(test)]

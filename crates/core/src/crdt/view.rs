@@ -9,8 +9,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::clear::Cleared;
+pub use super::needed::is_needed;
 use super::seen::{AuthorTag, Overwritten, Seen, Write};
-use super::value::{Body, Payload, key_of};
+use super::value::{Body, Payload, Subject, body_of};
 use super::{Key, Store, ValueKind};
 use crate::frame::header::MAX_CLOCK_SKEW;
 use crate::frame::{Hash, Kind, Record, RecordHead};
@@ -46,7 +48,23 @@ impl<'a> LiveRecord<'a> {
     }
 
     pub(super) fn payload(&self) -> Option<Payload<'a>> {
-        Payload::decode(self.record.head.kind, self.record.payload).ok()
+        body_of(self.record.head.kind, self.record.payload)
+    }
+
+    pub(crate) fn subject(&self) -> Option<Subject<'a>> {
+        Subject::of(self.record.head.kind, self.record.payload)
+    }
+
+    /// Whether both are the same write.
+    pub(crate) fn is(&self, other: &LiveRecord<'_>) -> bool {
+        let name = |it: &LiveRecord<'_>| (it.author, it.incarnation, it.seq, it.record.head.slot);
+        name(self) == name(other)
+    }
+
+    /// Whether the record deletes a whole value.
+    pub(crate) fn clears(&self) -> bool {
+        let kind = self.record.head.kind;
+        ValueKind::of(kind).and_then(ValueKind::cleared_by) == Some(kind)
     }
 
     /// The record in the causal order of its key or member.
@@ -68,7 +86,8 @@ impl<'a> LiveRecord<'a> {
     #[must_use]
     pub fn shows(&self, now: WallMs) -> bool {
         let head = &self.record.head;
-        !head.tombstone && head.kind != Kind::SET_REMOVE && !self.record.expired(now)
+        let deletes = head.tombstone || head.kind == Kind::SET_REMOVE || self.clears();
+        !deletes && !self.record.expired(now)
     }
 
     /// The record without its value, to replace one that others hide. Its timestamp stays the same,
@@ -125,54 +144,6 @@ pub enum Value {
     Min(i64),
 }
 
-/// Values that hide others are at every connected replica after this time.
-const SPREAD_MS: u64 = 1_000;
-
-/// Whether readers would see other values without the record `own`, or would have within the last
-/// second. `live_records` are all records of its key. Counters, maxima and minima are always
-/// needed.
-#[must_use]
-pub fn is_needed(own: &LiveRecord<'_>, live_records: &[LiveRecord<'_>], now: WallMs) -> bool {
-    let is_own = |live: &LiveRecord<'_>| {
-        (live.author, live.record.head.slot) == (own.author, own.record.head.slot)
-    };
-    let all = live_records.iter().copied();
-    let others = all.clone().filter(|live| !is_own(live));
-    let (Some(with), Some(without)) = (shown_like(own, all, now), shown_like(own, others, now))
-    else {
-        return true;
-    };
-    with != without || with.iter().any(|(hlc, _)| hlc.wall().0 + SPREAD_MS > now.0)
-}
-
-/// The values that readers of the same key, and in a set of the same member, see: their timestamps
-/// and authors.
-fn shown_like<'a>(
-    own: &LiveRecord<'_>,
-    live_records: impl Iterator<Item = LiveRecord<'a>> + Clone,
-    now: WallMs,
-) -> Option<Vec<(Hlc, NodeId)>> {
-    let member = match own.body()? {
-        Body::Lww(_) => {
-            let shown = lww(live_records, now).into_iter();
-            return Some(shown.map(|entry| (entry.clock, entry.author)).collect());
-        }
-        Body::Multi { .. } => None,
-        Body::Add { member, .. } | Body::Remove { member, .. } => Some(member),
-        Body::Counter { .. } | Body::Max(_) | Body::Min(_) => return None,
-    };
-    let writes = live_records.filter_map(|live| match live.body()? {
-        Body::Multi { seen, .. } if member.is_none() => Some((live, live.write(seen))),
-        Body::Add { member: of, seen } | Body::Remove { member: of, seen } => {
-            (member == Some(of)).then(|| (live, live.write(seen)))
-        }
-        _ => None,
-    });
-    let overwritten = Overwritten::by(writes.clone().map(|(_, write)| write));
-    let shown = writes.filter(|(live, write)| live.shows(now) && !overwritten.covers(write));
-    Some(shown.map(|(live, _)| (live.record.head.hlc, live.author)).collect())
-}
-
 /// Returns the value with the latest timestamp of a last-writer-wins register, or `None` if that
 /// record is deleted or expired. Between equal timestamps the greater author wins, then the newer
 /// record.
@@ -207,13 +178,14 @@ pub fn multi<'a>(
     live_records: impl Iterator<Item = LiveRecord<'a>> + Clone,
     now: WallMs,
 ) -> Vec<Entry> {
+    let cleared = Cleared::by(ValueKind::Multi, live_records.clone());
     let registers = live_records.filter_map(|live| match live.body()? {
         Body::Multi { seen, value } => Some((live, live.write(seen), value)),
         _ => None,
     });
     let overwritten = Overwritten::by(registers.clone().map(|(_, write, _)| write));
     let mut shown: Vec<_> = registers
-        .filter(|(live, write, _)| live.shows(now) && !overwritten.covers(write))
+        .filter(|(live, write, _)| cleared.spares(live, now) && !overwritten.covers(write))
         .map(|(live, _, value)| (live, value))
         .collect();
     shown.sort_unstable_by_key(|(live, _)| core::cmp::Reverse(live.rank()));
@@ -225,20 +197,28 @@ pub fn multi<'a>(
 /// Returns the value of a PN-counter: all increments minus all decrements.
 #[must_use]
 pub fn counter<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) -> i128 {
-    let share = |live: LiveRecord<'a>| match live.body()? {
-        Body::Counter { up, down } if live.shows(now) => Some(i128::from(up) - i128::from(down)),
-        _ => None,
-    };
-    live_records.filter_map(share).sum()
+    sum_of_shares(&Vec::from_iter(live_records), now).unwrap_or(0)
+}
+
+/// The value of a counter; `None` if no share counts.
+pub(super) fn sum_of_shares(records: &[LiveRecord<'_>], now: WallMs) -> Option<i128> {
+    let cleared = Cleared::by(ValueKind::Counter, records.iter().copied());
+    let shares = records.iter().filter_map(|live| cleared.rest_of(live, now));
+    shares.map(|share| share.sum()).reduce(|sum, share| sum + share)
 }
 
 /// Returns the members of an add-wins set in ascending order. A member that was added and removed
 /// concurrently remains.
 #[must_use]
 pub fn set<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) -> Vec<&'a [u8]> {
-    let mut writes: Vec<_> = live_records
+    let records = Vec::from_iter(live_records);
+    let cleared = Cleared::by(ValueKind::Set, records.iter().copied());
+    let mut writes: Vec<_> = records
+        .iter()
         .filter_map(|live| match live.body()? {
-            Body::Add { member, seen } => Some((member, live.write(seen), live.shows(now))),
+            Body::Add { member, seen } => {
+                Some((member, live.write(seen), cleared.spares(live, now)))
+            }
             Body::Remove { member, seen } => Some((member, live.write(seen), false)),
             _ => None,
         })
@@ -257,21 +237,26 @@ pub fn set<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) 
 /// Returns the greatest candidate.
 #[must_use]
 pub fn max<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) -> Option<i64> {
-    let candidate = |live: LiveRecord<'a>| match live.body()? {
-        Body::Max(value) if live.shows(now) => Some(value),
-        _ => None,
-    };
-    live_records.filter_map(candidate).max()
+    candidates(ValueKind::Max, &Vec::from_iter(live_records), now).max()
 }
 
 /// Returns the least candidate.
 #[must_use]
 pub fn min<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) -> Option<i64> {
-    let candidate = |live: LiveRecord<'a>| match live.body()? {
-        Body::Min(value) if live.shows(now) => Some(value),
+    candidates(ValueKind::Min, &Vec::from_iter(live_records), now).min()
+}
+
+fn candidates(
+    kind: ValueKind,
+    records: &[LiveRecord<'_>],
+    now: WallMs,
+) -> impl Iterator<Item = i64> {
+    let cleared = Cleared::by(kind, records.iter().copied());
+    let spared = records.iter().filter(move |live| cleared.spares(live, now));
+    spared.filter_map(move |live| match (kind, live.body()?) {
+        (ValueKind::Max, Body::Max(value)) | (ValueKind::Min, Body::Min(value)) => Some(value),
         _ => None,
-    };
-    live_records.filter_map(candidate).min()
+    })
 }
 
 /// The values of the keys in this scope.
@@ -302,14 +287,10 @@ impl Store {
         Some((newest.author, newest.record.head.hlc))
     }
 
-    /// The keys that begin with `prefix` and were ever written, with their types. Looks at every
-    /// record of the scope.
+    /// The keys that begin with `prefix` and have records, with their types.
     #[must_use]
     pub fn keys(&self, prefix: &[u8]) -> BTreeSet<(Key, ValueKind)> {
-        let records = self.all_entries().filter_map(|entry| Some(self.live_record(entry)?.record));
-        let keys = records.filter_map(|record| key_of(record.head.kind, record.payload));
-        let wanted = keys.filter(|(_, key)| key.starts_with(prefix));
-        wanted.filter_map(|(kind, key)| Some((Key::try_from(key).ok()?, kind))).collect()
+        self.keys_after(prefix, &[]).collect()
     }
 
     /// The last-writer-wins register `key`.
@@ -324,11 +305,10 @@ impl Store {
         multi(self.live_records(ValueKind::Multi, key.as_bytes()).into_iter(), now)
     }
 
-    /// The counter `key`; `None` if it was never written.
+    /// The counter `key`; `None` if it was never written, was deleted or has expired.
     #[must_use]
     pub fn counter(&self, key: &Key, now: WallMs) -> Option<i128> {
-        let shares = self.live_records(ValueKind::Counter, key.as_bytes());
-        (!shares.is_empty()).then(|| counter(shares.into_iter(), now))
+        sum_of_shares(&self.live_records(ValueKind::Counter, key.as_bytes()), now)
     }
 
     /// The members of the set `key` in ascending order; `None` if it was never written.

@@ -58,14 +58,18 @@ impl Position {
     /// may.
     #[must_use]
     pub const fn of(author_salt: u64, slot: u16) -> Self {
+        Self::on_page(author_salt, (slot / SLOTS_OF_PAGE, (slot % SLOTS_OF_PAGE) as usize))
+    }
+
+    /// The same for a page and a position on it.
+    pub(crate) const fn on_page(author_salt: u64, (page, at): (u16, usize)) -> Self {
         // Each step is a bijection of 60 bits, so that different pages of an author stay different.
         const BITS: u64 = (1 << 60) - 1;
-        let page = (slot / SLOTS_OF_PAGE) as u64;
-        let mut x = (rng::mix(author_salt) ^ page) & BITS;
+        let mut x = (rng::mix(author_salt) ^ page as u64) & BITS;
         x = (x ^ (x >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9) & BITS;
         x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb) & BITS;
         x ^= x >> 31;
-        Position((x << 4) | (slot % SLOTS_OF_PAGE) as u64)
+        Position((x << 4) | at as u64)
     }
 
     /// The 4 bits at `depth`, where 0 is the highest.

@@ -20,6 +20,7 @@
 pub mod header;
 pub mod merkle;
 pub mod record;
+mod slot;
 
 use core::ops::Range;
 use std::sync::Arc;
@@ -33,7 +34,8 @@ use crate::time::Hlc;
 pub use header::{FrameRef, Header, SignedHeader};
 use header::{HEADER_LEN, MAX_BODY, MAX_RECORDS};
 pub use merkle::Hash;
-pub use record::{Kind, Record, RecordHead, Slot};
+pub use record::{Kind, Record, RecordHead};
+pub use slot::{Slot, SlotId};
 
 /// The kind of a signed message: its first byte.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -178,6 +180,17 @@ impl Unverified {
     #[must_use]
     pub const fn is_traced(&self) -> bool {
         self.is_traced
+    }
+
+    /// Whether a record is in a slot that protocol version 1 does not have.
+    pub(crate) fn has_wide_slots(&self) -> bool {
+        self.slots().any(|(_, slot)| slot.is_wide())
+    }
+
+    /// The sequence numbers and slots of the records.
+    pub(crate) fn slots(&self) -> impl Iterator<Item = (Seq, SlotId)> {
+        let seq = |part: &Part| Seq(self.header.fields.seq_lo.0 + u64::from(part.index));
+        self.parts.iter().map(move |part| (seq(part), SlotId::of(self.slice(&part.bytes))))
     }
 
     /// The header, which is not verified.

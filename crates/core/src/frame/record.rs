@@ -2,57 +2,12 @@
 //! trace context if it is sampled, the name of its agent and a payload; docs/WIRE.md lists the
 //! offsets. A node stores and forwards records of kinds that it does not know.
 
-use core::ops::Range;
-
+pub use super::slot::Slot;
+use super::slot::SlotId;
 use crate::codec::{Reader, Writer};
 use crate::config::is_name;
 use crate::error::Refused;
 use crate::time::Hlc;
-
-/// A place in which an author keeps one record at a time. The number of the slot determines the
-/// longest payload, so that each record shows whether it is acceptable, and the slots of an author
-/// hold at most 36 MiB.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Slot(pub u16);
-
-impl Slot {
-    /// The member record of the author: its region and addresses.
-    pub const MEMBER: Slot = Slot(0);
-    /// The members that the author suspects to have failed.
-    pub const SUSPICIONS: Slot = Slot(1);
-    /// The groups that the author leads or has led, by scope.
-    pub const GROUPS: [Slot; 2] = [Slot(2), Slot(3)];
-    /// The index of the author's agents.
-    pub const AGENTS: Slot = Slot(4);
-    /// The members that the author has retired.
-    pub const RETIRED: Slot = Slot(5);
-    /// The 16,384 slots of applications for values of up to 1 KiB. The slots below are reserved.
-    pub const SMALL: Range<u16> = 16..16_400;
-    /// The 256 slots of applications for larger values.
-    pub const LARGE: Range<u16> = 16_400..16_656;
-    /// The slot in the records of messages. They are not kept in slots, and have the length of a
-    /// large value.
-    pub const MESSAGE: Slot = Slot(Self::LARGE.start);
-    /// Where a replica keeps a denial. This slot is not used on the wire.
-    pub const DENIAL: Slot = Slot(0xfffd);
-    /// Where a replica keeps the proof that an author forked. This slot is not used on the wire.
-    pub const CONVICTION: Slot = Slot(0xfffe);
-    /// Where a replica keeps the newest header of an author. This slot is not used on the wire.
-    pub const HEAD: Slot = Slot(0xffff);
-
-    /// The longest payload in this slot. A small one has room for a key of 255 bytes and a value of
-    /// 1 KiB. Reserved slots can hold certificates.
-    #[must_use]
-    pub const fn max_payload(self) -> usize {
-        if self.0 < Self::SMALL.start {
-            16_384
-        } else if self.0 < Self::SMALL.end {
-            1_280
-        } else {
-            u16::MAX as usize
-        }
-    }
-}
 
 /// The type of a record. Unknown kinds are stored and forwarded.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -85,6 +40,21 @@ impl Kind {
     pub const MIN: Kind = Kind(22);
     /// A message on a topic, in the log of its author.
     pub const MESSAGE: Kind = Kind(32);
+    /// The deletion of a whole multi-value register. This kind and all that follow need protocol
+    /// version 2.
+    pub const CLEAR_MULTI: Kind = Kind(40);
+    /// The deletion of a counter.
+    pub const CLEAR_COUNTER: Kind = Kind(41);
+    /// The deletion of a whole set.
+    pub const CLEAR_SET: Kind = Kind(42);
+    /// The deletion of a maximum.
+    pub const CLEAR_MAX: Kind = Kind(43);
+    /// The deletion of a minimum.
+    pub const CLEAR_MIN: Kind = Kind(44);
+    /// What one author has added to a counter since that was deleted.
+    pub const COUNTER_SINCE: Kind = Kind(45);
+    /// A list of records of an author that is gone, which replicas drop.
+    pub const ERASURE: Kind = Kind(46);
 }
 
 /// The fields in front of the payload.
@@ -159,6 +129,17 @@ impl RecordHead {
         w.bytes(agent.as_bytes()).bytes(payload);
         w.into_vec()
     }
+
+    /// Encodes a record of `agent` in `slot`, whichever slot this head names.
+    ///
+    /// # Panics
+    /// Panics if the payload is longer than 65,535 bytes.
+    #[must_use]
+    pub fn encode_in(&self, slot: SlotId, agent: &str, payload: &[u8]) -> Vec<u8> {
+        let mut bytes = RecordHead { slot: slot.number(), ..*self }.encode_by(agent, payload);
+        bytes[SlotId::PART_AT] = slot.part();
+        bytes
+    }
 }
 
 /// A record that was read from bytes.
@@ -185,11 +166,11 @@ impl<'a> Record<'a> {
         let hlc = Hlc(r.u64()?);
         let ttl_ds = r.u32()?;
         let len = usize::from(r.u16()?);
-        let reserved = r.u16()?;
-        if flags & !(TOMBSTONE | EPHEMERAL | TRACE | SHARED) != 0 || reserved != 0 {
+        let part = r.u16()?;
+        if flags & !(TOMBSTONE | EPHEMERAL | TRACE | SHARED) != 0 || part >= slot.parts() {
             return Err(Refused::Malformed);
         }
-        if slot.0 >= Slot::LARGE.end {
+        if slot.0 >= Slot::END {
             return Err(Refused::SlotLimit);
         }
         if len > slot.max_payload() {
@@ -228,7 +209,7 @@ mod tests {
 
     prop_compose! {
         fn any_head()(
-            slot in 0..Slot::LARGE.end, kind: u8, tombstone: bool, shared: bool, ephemeral: bool,
+            slot in 0..Slot::END, kind: u8, tombstone: bool, shared: bool, ephemeral: bool,
             hlc: u64, ttl_ds: u32,
             trace in proptest::option::of(proptest::array::uniform24(any::<u8>())),
         ) -> RecordHead {
@@ -268,7 +249,7 @@ mod tests {
             let mut r = Reader::new(&bytes);
             if let Ok(record) = Record::read(&mut r) {
                 let used = bytes.len() - r.remaining();
-                let again = record.head.encode_by(record.agent, record.payload);
+                let again = record.head.encode_in(SlotId::of(&bytes), record.agent, record.payload);
                 prop_assert_eq!(again, &bytes[..used]);
             }
         }
@@ -280,7 +261,14 @@ mod tests {
             let bytes = RecordHead::new(Slot(slot), Kind::LWW, Hlc(0)).encode(&vec![0; len]);
             Record::read(&mut Reader::new(&bytes)).map(|r| r.payload.len())
         };
-        for (slots, most) in [(0..16, 16_384), (Slot::SMALL, 1_280)] {
+        let classes = [
+            (0..16, 16_384),
+            (Slot::SMALL, 1_280),
+            (Slot::MORE_SMALL, 1_280),
+            (Slot::SPARE, 1_280),
+            (Slot::MEDIUM, 4_352),
+        ];
+        for (slots, most) in classes {
             for slot in [slots.start, slots.end - 1] {
                 assert_eq!(read(slot, most), Ok(most));
                 assert_eq!(read(slot, most + 1), Err(Refused::Oversize));
@@ -288,9 +276,11 @@ mod tests {
         }
         assert_eq!(read(Slot::LARGE.start, 65_535), Ok(65_535));
         assert_eq!(read(Slot::LARGE.end - 1, 65_535), Ok(65_535));
-        assert_eq!(read(Slot::LARGE.end, 0), Err(Refused::SlotLimit));
-        let most: usize = (0..Slot::LARGE.end).map(|slot| Slot(slot).max_payload()).sum();
-        assert!(most < 37 << 20, "what a hostile author costs: {most}");
+        assert_eq!(read(Slot::END - 1, 65_535), Ok(65_535));
+        assert_eq!(read(Slot::END, 0), Err(Refused::SlotLimit));
+        let room = |slot: Slot| usize::from(slot.parts()) * slot.max_payload();
+        let mib = |end: u16| (0..end).map(Slot).map(room).sum::<usize>() >> 20;
+        assert_eq!([Slot::LARGE.end, Slot::END].map(mib), [36, 380], "what a hostile author costs");
     }
 
     #[test]

@@ -206,7 +206,12 @@ impl Gossip {
     /// The scope holds records from the disk.
     pub fn catch_up(&mut self, now: Time) {
         self.catching_up = Some(CatchingUp { repaired: false, until: now + CATCH_UP });
-        self.next_round = self.next_round.min(now);
+        self.compare_at(now);
+    }
+
+    /// Has a round by `time`, also in a region in which nothing was written yet.
+    pub(crate) fn compare_at(&mut self, time: Time) {
+        self.next_round = self.next_round.min(time);
     }
 
     /// Whether peers may have records that are newer than those from the disk.
@@ -333,6 +338,12 @@ impl Gossip {
             self.roots.push(PastRoot { tag, changes, since: now });
         }
         root
+    }
+
+    /// A time at which this node had `root`, if it is one of its last roots.
+    pub(crate) fn last_had(&self, root: &Root, now: Time) -> Option<Time> {
+        let at = self.roots.iter().rposition(|past| past.tag == root.tag())?;
+        Some(if at + 1 == self.roots.len() { now } else { self.roots[at].since })
     }
 
     /// The entries that changed since the node had `root`, except those younger than `grace`;

@@ -7,15 +7,18 @@
 
 use core::ops::Bound::{Excluded, Unbounded};
 use core::ops::RangeInclusive;
+use std::collections::btree_map::Entry::Occupied;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::marks::{AgentTag, MAX_BEHIND, Marks, Progress, left_out};
 use super::{CAPACITY, Entry, MAX_BATCH, MAX_UNREAD, Mail, MailId, OnDisk, RECEIVED, Status};
 use super::{deleted, key_of, key_of_last, oldest};
 use crate::identity::NodeId;
 use crate::time::WallMs;
 
 /// The messages of a sender take at most an eighth of the room that is left. So one sender gets
-/// 7 MiB, and 40 of them together leave room for others.
+/// 7 MiB, and 40 of them together leave room for others. Beyond that, a sender has a reserve of the
+/// same size, of which each agent gets an eighth of what is left.
 const PART: usize = 8;
 
 /// A message in an inbox.
@@ -49,21 +52,90 @@ pub struct Inbox {
     newest: MailId,
     senders: BTreeMap<NodeId, Sender>,
     size: usize,
-    /// Senders whose last batch did not fit.
+    /// Senders whose last batch was refused for all agents.
     refused: BTreeSet<NodeId>,
+    /// Senders with a message that did not fit into the room of its agent.
+    with_full: BTreeSet<NodeId>,
     /// Senders whose messages were read since they got the status.
     read: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Default)]
 struct Sender {
-    /// The last message that is on disk.
-    last: MailId,
+    /// Which messages are on disk.
+    marks: Marks,
     unread: BTreeSet<MailId>,
     size: usize,
-    /// The messages that are being written, by their places.
+    /// The part of the size that is for each agent.
+    sizes: BTreeMap<AgentTag, usize>,
+    /// The agents whose next messages did not fit, with the sizes of these.
+    full: BTreeMap<AgentTag, usize>,
+    /// The messages that are being written, by their places, and the marks after them.
     writing: Vec<(MailId, Mail)>,
+    next_marks: Option<Marks>,
     has_failed: bool,
+}
+
+impl Sender {
+    /// Whether `size` more bytes for `agent` fit into an inbox that holds `used` bytes.
+    fn has_room(&self, agent: AgentTag, size: usize, used: usize) -> bool {
+        let share = CAPACITY.saturating_sub(used) / PART;
+        let of_agent = self.sizes.get(&agent).copied().unwrap_or(0);
+        self.size + size <= share || of_agent + size <= (2 * share).saturating_sub(self.size) / PART
+    }
+
+    fn count(&mut self, mail: &Mail) {
+        self.size += mail.size();
+        *self.sizes.entry(AgentTag::of(&mail.to_agent)).or_default() += mail.size();
+    }
+
+    fn uncount(&mut self, mail: &Mail) {
+        self.size -= mail.size();
+        if let Occupied(mut size) = self.sizes.entry(AgentTag::of(&mail.to_agent)) {
+            *size.get_mut() -= mail.size();
+            if *size.get() == 0 {
+                size.remove();
+            }
+        }
+    }
+
+    /// Chooses the messages of a batch that are new and fit, and adds them to `used`. Returns
+    /// whether the rest had to be refused, because too many agents are behind.
+    fn accept<'a>(&mut self, batch: &'a [Mail], used: &mut usize) -> (Vec<&'a Mail>, bool) {
+        // The agents of which something up to the end of the batch is not stored.
+        let mut short =
+            BTreeMap::from_iter(left_out(batch).into_iter().map(|it| (it, self.marks.of(it))));
+        let is_known = |tag: &&AgentTag| self.marks.behind.contains_key(tag);
+        let mut behind = self.marks.behind.len() + short.keys().filter(|it| !is_known(it)).count();
+        let (mut accepted, mut end) = (Vec::new(), MailId::default());
+        let mut is_refused = behind > MAX_BEHIND;
+        for mail in batch {
+            let agent = AgentTag::of(&mail.to_agent);
+            let is_new = mail.id > self.marks.of(agent) && !short.contains_key(&agent);
+            if is_new && !is_refused && self.has_room(agent, mail.size(), *used) {
+                self.full.remove(&agent);
+                self.count(mail);
+                *used += mail.size();
+                accepted.push(mail);
+            } else if is_new && !is_refused {
+                behind += usize::from(!self.marks.behind.contains_key(&agent));
+                is_refused = behind > MAX_BEHIND;
+                if !is_refused {
+                    short.insert(agent, self.marks.of(agent).max(end));
+                    self.full.insert(agent, mail.size());
+                }
+            }
+            if is_refused {
+                break;
+            }
+            end = mail.id;
+        }
+        let mut marks = self.marks.clone();
+        marks.advance(end, &short);
+        self.full.retain(|agent, _| marks.behind.contains_key(agent));
+        self.next_marks = (marks != self.marks).then_some(marks);
+        (accepted, is_refused)
+    }
 }
 
 impl Inbox {
@@ -104,6 +176,9 @@ impl Inbox {
         self.senders.retain(|node, sender| {
             let is_over = sender.size == 0 && !is_member(node);
             gone.extend(is_over.then(|| deleted(key_of_last(node))));
+            if is_over && !sender.marks.behind.is_empty() {
+                gone.push(Marks::default().on_disk(node));
+            }
             !is_over
         });
         gone
@@ -118,14 +193,13 @@ impl Inbox {
         batch: &[Mail],
         mut next: impl FnMut() -> MailId,
     ) -> Taken {
-        let is_writing = |sender: &Sender| !sender.writing.is_empty() && !sender.has_failed;
+        let is_writing = |sender: &Sender| sender.next_marks.is_some() && !sender.has_failed;
         if self.senders.get(&from).is_some_and(is_writing) {
             return Taken::Wait;
         }
         let mut on_disk = self.make_room(now);
         let sender = self.senders.entry(from).or_default();
-        if sender.has_failed {
-            sender.has_failed = false;
+        if core::mem::take(&mut sender.has_failed) {
             // Messages of others may have been stored meanwhile, and their reader removes
             // everything up to their places. So these messages need later ones.
             for (place, _) in &mut sender.writing {
@@ -133,23 +207,27 @@ impl Inbox {
                 *place = next();
             }
         } else {
-            self.refused.remove(&from);
-            for mail in batch.iter().filter(|mail| mail.id > sender.last) {
-                if sender.size + mail.size() > CAPACITY.saturating_sub(self.size) / PART {
-                    self.refused.insert(from);
-                    break;
-                }
-                sender.size += mail.size();
-                self.size += mail.size();
-                let time = mail.time.min(now);
-                sender.writing.push((next(), Mail { time, ..mail.clone() }));
+            let (accepted, is_refused) = sender.accept(batch, &mut self.size);
+            let placed = |mail: &Mail| (next(), Mail { time: mail.time.min(now), ..mail.clone() });
+            sender.writing = accepted.into_iter().map(placed).collect();
+            if is_refused {
+                self.refused.insert(from)
+            } else {
+                self.refused.remove(&from)
+            };
+            if !sender.full.is_empty() {
+                self.with_full.insert(from);
             }
         }
         let entry = |(place, mail): &(MailId, Mail)| {
             Entry::Received(*place, Received { sender: from, mail: mail.clone() }).encode()
         };
         on_disk.extend(sender.writing.iter().map(entry));
-        on_disk.extend(sender.writing.last().map(|(_, last)| Entry::Last(from, last.id).encode()));
+        if let Some(marks) = &sender.next_marks {
+            on_disk.push(Entry::Last(from, marks.of_all()).encode());
+            let is_plain = marks.behind.is_empty() && sender.marks.behind.is_empty();
+            on_disk.extend((!is_plain).then(|| marks.on_disk(&from)));
+        }
         if on_disk.is_empty() { Taken::Answer } else { Taken::Write(on_disk) }
     }
 
@@ -169,8 +247,10 @@ impl Inbox {
     pub fn stored(&mut self, from: &NodeId) {
         let Some(sender) = self.senders.get_mut(from) else { return };
         sender.has_failed = false;
+        if let Some(marks) = sender.next_marks.take() {
+            sender.marks = marks;
+        }
         for (place, mail) in sender.writing.drain(..) {
-            sender.last = mail.id;
             sender.unread.insert(mail.id);
             self.newest = self.newest.max(place);
             self.places.entry(mail.to_agent.clone()).or_default().insert(place);
@@ -189,7 +269,7 @@ impl Inbox {
     pub fn restore(&mut self, place: MailId, received: Received) {
         let sender = self.senders.entry(received.sender).or_default();
         sender.unread.insert(received.mail.id);
-        sender.size += received.mail.size();
+        sender.count(&received.mail);
         self.size += received.mail.size();
         self.places.entry(received.mail.to_agent.clone()).or_default().insert(place);
         self.unread.insert(place, received);
@@ -197,7 +277,12 @@ impl Inbox {
 
     /// Restores the last message that was stored from a sender.
     pub fn restore_last(&mut self, sender: NodeId, last: MailId) {
-        self.senders.entry(sender).or_default().last = last;
+        let marks = &mut self.senders.entry(sender).or_default().marks;
+        marks.last = marks.last.max(last);
+    }
+
+    pub(crate) fn restore_marks(&mut self, sender: NodeId, marks: Marks) {
+        self.senders.entry(sender).or_default().marks = marks;
     }
 
     /// What to tell a sender.
@@ -205,9 +290,21 @@ impl Inbox {
     pub fn status(&self, of: &NodeId) -> Status {
         let Some(sender) = self.senders.get(of) else { return Status::default() };
         Status {
-            last: sender.last,
-            is_full: self.refused.contains(of),
+            last: sender.marks.of_all(),
+            is_full: self.refused.contains(of) || !sender.full.is_empty(),
             unread: sender.unread.iter().take(MAX_UNREAD).copied().collect(),
+        }
+    }
+
+    /// What to tell a sender that can leave out the messages for some agents.
+    pub(crate) fn progress(&self, of: &NodeId) -> Progress {
+        let Some(sender) = self.senders.get(of) else { return Progress::default() };
+        let (last, is_full) = (sender.marks.last, self.refused.contains(of));
+        let status = Status { last, is_full, ..self.status(of) };
+        Progress {
+            status,
+            marks: sender.marks.clone(),
+            full: sender.full.keys().copied().collect(),
         }
     }
 
@@ -284,7 +381,7 @@ impl Inbox {
                 self.places.remove(&mail.to_agent);
             }
             if let Some(sender) = self.senders.get_mut(&from) {
-                sender.size -= mail.size();
+                sender.uncount(&mail);
                 sender.unread.remove(&mail.id);
             }
             self.read.insert(from);
@@ -311,6 +408,15 @@ impl Inbox {
             self.refused.iter().partition(|node| size(node) + MAX_BATCH <= most);
         self.refused = refused;
         self.read.extend(have_room);
+        self.with_full.retain(|node| {
+            let Some(sender) = self.senders.get_mut(node) else { return false };
+            let mut full = core::mem::take(&mut sender.full);
+            let before = full.len();
+            full.retain(|agent, size| !sender.has_room(*agent, *size, self.size));
+            self.read.extend((full.len() < before).then_some(*node));
+            sender.full = full;
+            !sender.full.is_empty()
+        });
         core::mem::take(&mut self.read)
     }
 }

@@ -8,9 +8,10 @@
 //! The ids of a sender rise, also over its restarts, and each batch begins with the oldest message
 //! that is not known to be stored. The receiver takes the messages above the last id that it stored
 //! from this sender. So batches may be lost, repeated or late, and both ends may restart at any
-//! moment.
+//! moment. An agent whose inbox is full falls behind, and holds up nobody else.
 
 mod inbox;
+mod marks;
 mod outbox;
 
 use core::fmt;
@@ -26,6 +27,7 @@ use crate::identity::{Incarnation, NodeId, Seq};
 use crate::time::WallMs;
 
 pub use inbox::{Inbox, Received, Taken};
+pub(crate) use marks::{Marks, Progress};
 pub use outbox::{Backlog, Outbox, Reach, Sent, State};
 
 /// The most bytes that messages take in an outbox, and in an inbox.

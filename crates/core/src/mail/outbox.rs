@@ -3,6 +3,7 @@
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::marks::{AgentTag, Progress, note};
 use super::{CAPACITY, Entry, MAX_BATCH, MAX_MAILS, Mail, MailId, OnDisk, QUEUED, Status};
 use super::{deleted, key_of, oldest};
 use crate::identity::NodeId;
@@ -22,6 +23,8 @@ const PACE: Duration = Duration::from_millis(4);
 const OVERTAKING: usize = 8 * 1_024;
 /// The most bytes that are sent to a receiver in a second: half of what it accepts from one peer.
 const BYTES_A_SECOND: u64 = 2 * 1_024 * 1_024;
+/// When the room for a receiver is used up, each of its agents still gets this part of a reserve.
+const PART: usize = 8;
 /// The number of messages whose states are remembered.
 const MAX_SENT: usize = 1_024;
 
@@ -111,6 +114,10 @@ pub struct Outbox {
 struct Queue {
     mails: BTreeMap<MailId, Mail>,
     size: usize,
+    /// The same messages by agent.
+    lines: BTreeMap<AgentTag, Line>,
+    /// The agents whose inboxes are full.
+    full: BTreeSet<AgentTag>,
     /// When to send the next batch, or the last one again.
     next: Time,
     /// The next batch has to wait until then, so that the receiver is not flooded.
@@ -123,11 +130,50 @@ struct Queue {
     is_full: bool,
 }
 
+/// The messages for one agent.
+#[derive(Debug, Default)]
+struct Line {
+    ids: BTreeSet<MailId>,
+    size: usize,
+}
+
 impl Queue {
     fn new(now: Time) -> Self {
-        let mails = BTreeMap::new();
-        let (left, pause) = (None, FIRST_PAUSE);
-        Queue { mails, size: 0, next: now, paced: now, left, pause, since: now, is_full: false }
+        let (mails, lines, full, size, left, is_full) = Default::default();
+        let pause = FIRST_PAUSE;
+        Queue { mails, size, lines, full, next: now, paced: now, left, pause, since: now, is_full }
+    }
+
+    fn insert(&mut self, mail: Mail) {
+        let line = self.lines.entry(AgentTag::of(&mail.to_agent)).or_default();
+        line.ids.insert(mail.id);
+        line.size += mail.size();
+        self.size += mail.size();
+        self.mails.insert(mail.id, mail);
+    }
+
+    /// Removes a message, and returns its size.
+    fn remove(&mut self, id: MailId) -> usize {
+        let Some(mail) = self.mails.remove(&id) else { return 0 };
+        let agent = AgentTag::of(&mail.to_agent);
+        if let Some(line) = self.lines.get_mut(&agent) {
+            line.ids.remove(&id);
+            line.size -= mail.size();
+            if line.ids.is_empty() {
+                self.lines.remove(&agent);
+            }
+        }
+        self.size -= mail.size();
+        mail.size()
+    }
+
+    fn full_lines(&self) -> impl Iterator<Item = &Line> {
+        self.full.iter().filter_map(|agent| self.lines.get(agent))
+    }
+
+    /// The size of the messages for agents that have room.
+    fn sendable(&self) -> usize {
+        self.size - self.full_lines().map(|line| line.size).sum::<usize>()
     }
 
     fn send_now(&mut self, now: Time) {
@@ -142,14 +188,21 @@ impl Queue {
             len += mail.wire_len();
             len <= MAX_BATCH
         };
-        self.mails.values().take(MAX_MAILS).take_while(fits).cloned().collect()
+        // If nothing else waits, the batch asks whether there is room again.
+        if [0, self.size].contains(&self.sendable()) {
+            return self.mails.values().take(MAX_MAILS).take_while(fits).cloned().collect();
+        }
+        let lines = self.lines.iter().filter(|(agent, _)| !self.full.contains(agent));
+        let ids = BTreeSet::from_iter(lines.flat_map(|(_, line)| line.ids.iter().take(MAX_MAILS)));
+        let (note, mails) = (note(&self.full), ids.into_iter().filter_map(|id| self.mails.get(id)));
+        [&note].into_iter().chain(mails).take(MAX_MAILS).take_while(fits).cloned().collect()
     }
 
     /// A batch was sent, or an empty one if there is no link. It is tried again after a pause.
     fn tried(&mut self, now: Time, batch: &[Mail], has_token: bool) {
         let len: usize = batch.iter().map(Mail::wire_len).sum();
         // A full inbox says when it has room again, and so does a receiver that comes back.
-        let longest = match batch.is_empty() || self.is_full {
+        let longest = match batch.is_empty() || self.is_full || self.sendable() == 0 {
             true => LONGEST_PAUSE,
             false => FIRST_PAUSE + Duration::from_secs(len as u64 / REPEATED_A_SECOND),
         };
@@ -164,11 +217,18 @@ impl Queue {
 
 impl Outbox {
     /// The bytes that wait for `to`, if there is no room for `mail`. The messages for one receiver
-    /// take at most as much as is left for all others.
+    /// take at most as much as is left for all others, except that a small reserve is left for each
+    /// of its agents.
     #[must_use]
     pub fn is_full_for(&self, to: &NodeId, mail: &Mail) -> Option<usize> {
-        let waiting = self.queues.get(to).map_or(0, |queue| queue.size);
-        (waiting + mail.size() > CAPACITY.saturating_sub(self.size)).then_some(waiting)
+        let (queue, left) = (self.queues.get(to), CAPACITY.saturating_sub(self.size));
+        let waiting = queue.map_or(0, |queue| queue.size);
+        let is_in_reserve = || {
+            let line = queue.and_then(|queue| queue.lines.get(&AgentTag::of(&mail.to_agent)));
+            line.map_or(0, |line| line.size) + mail.size()
+                <= left.saturating_sub(waiting / 2) / PART
+        };
+        (waiting + mail.size() > left && !is_in_reserve()).then_some(waiting)
     }
 
     /// Adds a message, and returns what has to be on disk before it is acknowledged.
@@ -186,20 +246,22 @@ impl Outbox {
         if self.sent.len() == MAX_SENT {
             self.sent.pop_front();
         }
-        let (id, to_agent, time) = (mail.id, mail.to_agent.clone(), mail.time);
-        self.sent.push_back(Sent { id, to, to_agent, time, state: State::Queued });
         let queue = self.queues.entry(to).or_insert_with(|| Queue::new(now));
-        if queue.mails.is_empty() {
+        let is_full = queue.is_full || queue.full.contains(&AgentTag::of(&mail.to_agent));
+        let (id, to_agent, time) = (mail.id, mail.to_agent.clone(), mail.time);
+        let state =
+            if is_full && !queue.mails.is_empty() { State::InboxFull } else { State::Queued };
+        self.sent.push_back(Sent { id, to, to_agent, time, state });
+        if queue.mails.is_empty() || (queue.sendable() == 0 && !is_full) {
             queue.send_now(now);
         } else if let Some(left) = queue.left
-            && !queue.is_full
-            && queue.size + mail.size() <= OVERTAKING
+            && !is_full
+            && queue.sendable() + mail.size() <= OVERTAKING
         {
             queue.next = queue.next.min(queue.paced.max(left + PACE));
         }
         self.size += mail.size();
-        queue.size += mail.size();
-        queue.mails.insert(mail.id, mail);
+        queue.insert(mail);
     }
 
     /// When to call [`Outbox::due`] next.
@@ -234,13 +296,11 @@ impl Outbox {
         let mut steps = Vec::new();
         for (to, queue) in self.queues.iter_mut().filter(|(_, queue)| queue.next <= now.mono) {
             let reach = reach(to);
-            while let Some(first) = queue.mails.first_entry()
-                && (reach == Reach::Gone || first.get().time < oldest)
+            while let Some((&id, first)) = queue.mails.first_key_value()
+                && (reach == Reach::Gone || first.time < oldest)
             {
-                let mail = first.remove();
-                queue.size -= mail.size();
-                self.size -= mail.size();
-                expired.insert(mail.id);
+                self.size -= queue.remove(id);
+                expired.insert(id);
             }
             if !queue.mails.is_empty() {
                 let batch = (reach == Reach::Linked).then(|| queue.batch());
@@ -266,7 +326,16 @@ impl Outbox {
             bytes: queue.size,
             limit: Self::room_beside(self.size - queue.size),
             since: queue.since,
-            is_inbox_full: queue.is_full,
+            is_inbox_full: queue.is_full || queue.full_lines().next().is_some(),
+        })
+    }
+
+    /// The agents at `to` for which messages wait because their inboxes are full. A receiver of
+    /// protocol version 1 does not say which they are.
+    pub fn full_agents(&self, to: &NodeId) -> impl Iterator<Item = &str> + use<'_> {
+        self.queues.get(to).into_iter().flat_map(|queue| {
+            let firsts = queue.full_lines().filter_map(|line| queue.mails.get(line.ids.first()?));
+            firsts.map(|mail| mail.to_agent.as_str())
         })
     }
 
@@ -313,26 +382,37 @@ impl Outbox {
 
     /// Handles what a receiver says about its messages. Returns what changes on disk.
     pub fn on_status(&mut self, now: Time, from: &NodeId, status: &Status) -> Vec<OnDisk> {
-        for sent in self.sent.iter_mut().filter(|sent| sent.to == *from) {
-            sent.state = match sent.state {
-                State::Read | State::Expired => continue,
-                _ if status.has_read(sent.id) => State::Read,
-                _ if sent.id <= status.last => State::Delivered,
-                _ if status.is_full => State::InboxFull,
+        self.on_progress(now, from, &Progress::of(status))
+    }
+
+    /// Does the same as [`Outbox::on_status`] for what a receiver says about each agent.
+    pub(crate) fn on_progress(&mut self, now: Time, from: &NodeId, told: &Progress) -> Vec<OnDisk> {
+        let Progress { status, marks, full } = told;
+        let is_open = |sent: &&mut Sent| !matches!(sent.state, State::Read | State::Expired);
+        for sent in self.sent.iter_mut().filter(|sent| sent.to == *from).filter(is_open) {
+            let agent = (!told.is_plain()).then(|| AgentTag::of(&sent.to_agent));
+            let is_stored = sent.id <= agent.map_or(marks.last, |agent| marks.of(agent));
+            sent.state = match is_stored {
+                true if status.has_read(sent.id) => State::Read,
+                true => State::Delivered,
+                _ if status.is_full || agent.is_some_and(|it| full.contains(&it)) => {
+                    State::InboxFull
+                }
                 _ => State::Queued,
             };
         }
         let Some(queue) = self.queues.get_mut(from) else { return Vec::new() };
-        let rest = queue.mails.split_off(&status.last.next(status.last.incarnation));
-        let stored = core::mem::replace(&mut queue.mails, rest);
-        let size: usize = stored.values().map(Mail::size).sum();
-        queue.size -= size;
-        self.size -= size;
+        let stored =
+            queue.lines.iter().flat_map(|(agent, line)| line.ids.range(..=marks.of(*agent)));
+        let stored = Vec::from_iter(stored.copied());
+        self.size -= stored.iter().map(|id| queue.remove(*id)).sum::<usize>();
         let was_full = core::mem::replace(&mut queue.is_full, status.is_full);
-        if !status.is_full && (was_full || !stored.is_empty()) {
+        let goes_on = was_full || !stored.is_empty() || queue.full != *full;
+        queue.full.clone_from(full);
+        if goes_on && !status.is_full && (queue.sendable() > 0 || queue.mails.is_empty()) {
             queue.send_now(now);
         }
-        stored.into_keys().map(|id| deleted(key_of(QUEUED, id))).collect()
+        stored.into_iter().map(|id| deleted(key_of(QUEUED, id))).collect()
     }
 
     /// The last 1,024 messages since the start and those that waited then, the oldest first.

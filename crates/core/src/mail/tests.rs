@@ -40,7 +40,7 @@ impl Disk {
 
 enum Packet {
     Batch(Vec<Mail>),
-    Status(Status),
+    Status(Progress),
 }
 
 #[derive(Default)]
@@ -57,6 +57,8 @@ struct Pair {
     unsafe_ones: Vec<MailId>,
     acknowledged: Vec<MailId>,
     read: Vec<MailId>,
+    /// The agents for which the messages are in turn, besides eve.
+    others: &'static [&'static str],
 }
 
 impl Pair {
@@ -64,8 +66,10 @@ impl Pair {
         self.last_ids[0] = self.last_ids[0].next(Incarnation(self.starts));
         let id = self.last_ids[0];
         // Short messages overtake, and long ones fill several batches.
-        let len = if id.seq.0 % 8 < 5 { 100 } else { 30_000 };
-        let on_disk = self.outbox.push(self.now, RECEIVER, mail(id, len));
+        let len = if id.seq.0 % 8 < 5 { 100 } else { 30_000 / (1 + 7 * self.others.len()) };
+        let agent = self.others.get(id.seq.0 as usize % 3).copied().unwrap_or("eve");
+        let mail = Mail { to_agent: agent.into(), ..mail(id, len) };
+        let on_disk = self.outbox.push(self.now, RECEIVER, mail);
         self.disks[0].waiting.push(on_disk);
         self.unsafe_ones.push(id);
     }
@@ -81,8 +85,9 @@ impl Pair {
 
     fn deliver(&mut self, packet: Packet) {
         match packet {
-            Packet::Status(status) => {
-                let on_disk = self.outbox.on_status(self.now, &RECEIVER, &status);
+            Packet::Status(told) => {
+                let told = Progress::decode(&told.encode()).unwrap();
+                let on_disk = self.outbox.on_progress(self.now, &RECEIVER, &told);
                 self.disks[0].waiting.extend(on_disk);
             }
             Packet::Batch(batch) => {
@@ -102,7 +107,7 @@ impl Pair {
     }
 
     fn answer(&mut self) {
-        self.packets.push(Packet::Status(self.inbox.status(&SENDER)));
+        self.packets.push(Packet::Status(self.inbox.progress(&SENDER)));
     }
 
     fn flush(&mut self) {
@@ -122,6 +127,11 @@ impl Pair {
             self.inbox = Inbox::default();
         }
         for bytes in self.disks[end].content.values() {
+            if Marks::is_entry(bytes) {
+                let (sender, marks) = Marks::decode(bytes).unwrap();
+                self.inbox.restore_marks(sender, marks);
+                continue;
+            }
             match Entry::decode(bytes).unwrap() {
                 Entry::Queued(to, mail) => self.outbox.restore(self.now, to, mail),
                 Entry::Received(place, received) => self.inbox.restore(place, received),
@@ -132,10 +142,28 @@ impl Pair {
 
     /// Reads a message. The disk has its removal at once.
     fn read(&mut self) {
-        let first = self.inbox.unread("eve").next().map(|(place, one)| (place, one.mail.id));
+        self.read_as("eve");
+    }
+
+    /// Everything works for `seconds`, and these agents read.
+    fn work(&mut self, seconds: usize, agents: &[&str]) {
+        self.flush();
+        for _ in 0..seconds {
+            self.pass(Duration::from_secs(1));
+            for packet in core::mem::take(&mut self.packets) {
+                self.deliver(packet);
+                self.flush();
+            }
+            agents.iter().for_each(|agent| self.read_as(agent));
+        }
+    }
+
+    fn read_as(&mut self, agent: &str) {
+        let first = self.inbox.unread(agent).next().map(|(place, one)| (place, one.mail.id));
         if let Some((place, id)) = first {
             self.read.push(id);
-            let removed = self.inbox.remove("eve", place);
+            let removed = self.inbox.remove(agent, place);
+            self.inbox.take_news();
             removed.iter().for_each(|(key, _)| drop(self.disks[1].content.remove(key)));
         }
     }
@@ -174,21 +202,45 @@ proptest! {
         let mut pair = Pair { starts: 1, ..Pair::default() };
         steps.into_iter().for_each(|step| pair.step(step));
         // Now everything works again.
-        pair.flush();
-        for _ in 0..1_000 {
-            pair.pass(Duration::from_secs(1));
-            for packet in core::mem::take(&mut pair.packets) {
-                pair.deliver(packet);
-                pair.flush();
-            }
-            pair.read();
-        }
+        pair.work(1_000, &["eve"]);
         prop_assert!(pair.read.is_sorted_by(|a, b| a < b), "{:?}", pair.read);
         prop_assert!(pair.acknowledged.iter().all(|id| pair.read.contains(id)));
         prop_assert!(pair.outbox.sent().all(|sent| sent.state == State::Read));
         let on_disk = pair.disks.map(|disk| disk.content.len());
         let last = usize::from(!pair.read.is_empty());
         prop_assert_eq!(on_disk, [0, last], "only the last id remains");
+    }
+
+    #[test]
+    fn a_full_inbox_holds_up_no_other_agent_and_loses_nothing_whoever_restarts(
+        steps in prop::collection::vec((0..24u8, 0..5_000usize), 0..300),
+    ) {
+        let mut pair = Pair { starts: 1, others: &["away", "slow"], ..Pair::default() };
+        // Other senders leave this one 60 KB, and 7 KB for each agent.
+        let payload = Bytes::from(vec![0; 1 << 19]);
+        let crowd = |pair: &mut Pair| {
+            for seq in (0..127).filter(|_| !pair.inbox.knows(&NodeId([9; 32]))).collect::<Vec<_>>() {
+                let (to_agent, payload) = ("x".into(), payload.clone());
+                let mail = Mail { to_agent, payload, ..mail(id(seq), 0) };
+                let place = MailId { incarnation: Incarnation(0), seq: Seq(seq) };
+                pair.inbox.restore(place, Received { sender: NodeId([9; 32]), mail });
+            }
+        };
+        (0..90).for_each(|_| pair.send());
+        for step in steps {
+            crowd(&mut pair);
+            if step.0 < 22 { pair.step(step) } else { pair.read_as("slow") }
+        }
+        crowd(&mut pair);
+        pair.work(400, &["eve"]);
+        let of = |agent: u64, ids: &[MailId]| {
+            Vec::from_iter(ids.iter().copied().filter(|id| id.seq.0 % 3 == agent))
+        };
+        prop_assert!(of(2, &pair.acknowledged).iter().all(|id| pair.read.contains(id)));
+        pair.work(600, &["away", "slow"]);
+        prop_assert!((0..3).all(|agent| of(agent, &pair.read).is_sorted_by(|a, b| a < b)));
+        prop_assert!(pair.acknowledged.iter().all(|id| pair.read.contains(id)));
+        prop_assert!(pair.disks[0].content.is_empty());
     }
 
     #[test]
@@ -237,6 +289,34 @@ fn forty_senders_do_not_fill_the_inbox_for_others_and_who_reads_makes_room() {
     assert_eq!(inbox.take_news().len(), 40);
     assert!(!inbox.status(&first).is_full);
     assert!(inbox.forget_senders(|node| *node == first).len() == 39 && inbox.knows(&first));
+}
+
+#[test]
+fn an_agent_that_reads_nothing_leaves_room_for_others_at_both_ends() {
+    let mut pair = Pair { starts: 1, ..Pair::default() };
+    let mut last = 0;
+    let mut send = |pair: &mut Pair, agent: &str| {
+        last += 1;
+        let mail = Mail { to_agent: agent.into(), ..mail(id(last), 60_000) };
+        let fits = pair.outbox.is_full_for(&RECEIVER, &mail).is_none();
+        fits.then(|| pair.outbox.push(pair.now, RECEIVER, mail)).is_some()
+    };
+    for _ in 0..2 {
+        while send(&mut pair, "away") {}
+        pair.work(300, &[]);
+    }
+    assert!(pair.outbox.full_agents(&RECEIVER).eq(["away"]));
+    assert!((0..20).all(|_| send(&mut pair, "eve")) && !send(&mut pair, "away"));
+    pair.work(60, &["eve"]);
+    assert_eq!(pair.read.len(), 20);
+    let states = |agent: &str| {
+        Vec::from_iter(pair.outbox.sent().filter(|it| it.to_agent == agent).map(|it| it.state))
+    };
+    assert!(states("away").ends_with(&[State::InboxFull]));
+    assert!(!states("eve").contains(&State::InboxFull));
+    // A sender of protocol version 1 is told of no message as stored that is not.
+    let plain = pair.inbox.status(&SENDER);
+    assert!(plain.is_full && pair.outbox.queued().all(|(_, mail)| mail.id > plain.last));
 }
 
 #[test]

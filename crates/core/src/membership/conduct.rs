@@ -21,6 +21,8 @@ pub(crate) struct Conduct {
     pub(crate) stopped: bool,
     /// It has started after that, and refuses writes until it is counted again.
     pub(crate) returning: bool,
+    /// It refuses the slots that protocol version 2 adds.
+    pub(crate) small_room: bool,
 }
 
 impl Conduct {
@@ -30,10 +32,18 @@ impl Conduct {
     }
 
     pub(super) fn to_byte(self) -> u8 {
-        u8::from(self.always_on) | u8::from(self.stopped) << 1 | u8::from(self.returning) << 2
+        u8::from(self.always_on)
+            | u8::from(self.stopped) << 1
+            | u8::from(self.returning) << 2
+            | u8::from(self.small_room) << 3
     }
 
     pub(super) const fn of_byte(byte: u8) -> Self {
-        Conduct { always_on: byte & 1 != 0, stopped: byte & 2 != 0, returning: byte & 4 != 0 }
+        Conduct {
+            always_on: byte & 1 != 0,
+            stopped: byte & 2 != 0,
+            returning: byte & 4 != 0,
+            small_room: byte & 8 != 0,
+        }
     }
 }

@@ -85,7 +85,7 @@ impl Node {
         let lead = self.membership.clock_lead(now).as_millis() as u64;
         let hlc = Hlc::at(WallMs(self.mesh_time(now).0.saturating_sub(lead)));
         let bytes = RecordHead { hlc, ..head }.encode(payload);
-        let slot = head.slot;
+        let slot = head.slot.into();
         let writer = &mut self.replicas[scope as usize].writer;
         writer.next.push(Unsigned { slot, hlc, bytes, write: None });
     }
@@ -94,8 +94,8 @@ impl Node {
     /// Returns whether it was new, or `None` if the node cannot write yet.
     pub fn announce_agents(&mut self, now: Now, index: &[u8]) -> Option<bool> {
         (self.phase == Phase::Ready).then_some(())?;
-        let replica = &self.replicas[Scope::Mesh as usize];
-        let old = replica.writer.own_record(&replica.store, self.id(), Slot::AGENTS);
+        let (writer, room) = self.writer_and_room(now, Scope::Mesh);
+        let old = writer.own_record(room, Slot::AGENTS.into());
         let is_new = old.map_or(&[][..], |live| live.record.payload) != index;
         if is_new {
             let head = RecordHead::new(Slot::AGENTS, Kind::AGENTS, Hlc::default());

@@ -18,8 +18,8 @@ impl Node {
         let (mut count, mut sum) = (0, [0; 32]);
         for live in records {
             let slot = live.record.head.slot;
-            count += usize::from(slot.0 >= Slot::SMALL.start);
-            if slot.0 >= Slot::SMALL.start || slot == Slot::RETIRED {
+            count += usize::from(slot.0 >= Slot::FIRST_SPARE.start);
+            if slot.0 >= Slot::FIRST_SPARE.start || slot == Slot::RETIRED {
                 sum.iter_mut().zip(live.id).for_each(|(sum, byte)| *sum ^= byte);
             }
         }

@@ -108,6 +108,10 @@ impl Node {
         if !self.is_admitted(&fields.author) && !may_prove_admission(&message) {
             return Err(Refused::NotAdmitted);
         }
+        if self.has_small_room() && fields.author != self.id() && message.has_wide_slots() {
+            // The sender may have another setting, so it is not blamed.
+            return Err(Refused::Version);
+        }
         if lead(fields, &self.id(), self.mesh_time(now)) == Lead::Future {
             return Err(Refused::Future);
         }
@@ -219,6 +223,7 @@ impl Node {
             self.on_own_record(now, via, lane, scope, message, sink);
             self.rescue(now, scope, displaced);
         }
+        self.drop_erased(scope, &author, &mut changed);
         if changed.is_empty() {
             self.on_duplicate_delta(now, via, lane, scope, &author, sink);
             return;
@@ -294,8 +299,10 @@ impl Node {
                 self.member_changed(now, author, sink);
                 self.membership.refuted(author);
                 self.version_announced(now, author, sink);
+                self.note_limits(author);
             }
         }
+        self.apply_erasures(now, scope, changed, sink);
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
         gossip.note_changes(&mut context, changed);
     }

@@ -9,12 +9,14 @@ use super::reading::{self, Reading};
 use super::{Node, NodeId, Now, Phase};
 use crate::crdt::Key;
 use crate::crdt::op::MAX_VALUE;
-use crate::error::WriteError;
+use crate::error::{Refused, WriteError};
 use crate::identity::PeerIx;
-use crate::mail::{Draft, Entry, Inbox, Mail, MailId, OnDisk, Outbox, Reach, Status, Taken};
+use crate::mail::{
+    Draft, Entry, Inbox, Mail, MailId, Marks, OnDisk, Outbox, Progress, Reach, Status, Taken,
+};
 use crate::membership::Presence;
 use crate::messages::sink::{PersistId, Stored, WriteId};
-use crate::messages::{Close, Lane, Message, Receipt, Sink};
+use crate::messages::{Call, Close, Lane, Message, Receipt, Sink};
 use crate::time::{Hlc, Time};
 
 /// How long the node collects what was read before it tells the senders.
@@ -26,6 +28,14 @@ const LINGER: Duration = Duration::from_secs(30);
 /// How many senders more than members are remembered. After a restart, the node may not know all
 /// members yet.
 const SPARE_SENDERS: usize = 1_024;
+
+/// A [`Progress`] travels as the answer with this id, because released programs match on all kinds
+/// of messages.
+const PROGRESS: u64 = u64::MAX;
+
+pub(super) const fn is_progress(call: &Call) -> bool {
+    call.is_answer && call.id == PROGRESS
+}
 
 /// The direct messages of a node.
 #[derive(Default)]
@@ -281,12 +291,33 @@ impl Node {
 
     /// Tells a sender which of its messages are stored, and which were read.
     fn tell(&mut self, now: Now, sender: &NodeId, sink: &mut impl Sink) {
-        let status = self.mail.inbox.status(sender);
+        let progress = self.mail.inbox.progress(sender);
         if *sender == self.id() {
-            self.apply_mail_status(now, sender, &status, sink);
+            self.apply_progress(now, sender, &progress, sink);
         } else if let Some(peer) = self.linked_peer(sender) {
             self.spend(now, 0);
-            sink.send(&[peer], Lane::Control, &Message::MailStatus(status));
+            let reads_it = || self.announced_by(sender).is_some_and(|it| it.protocol >= 2);
+            let message = match !progress.is_plain() && reads_it() {
+                true => {
+                    Message::Call(Call { id: PROGRESS, is_answer: true, body: progress.encode() })
+                }
+                false => Message::MailStatus(self.mail.inbox.status(sender)),
+            };
+            sink.send(&[peer], Lane::Control, &message);
+        }
+    }
+
+    pub(super) fn on_mail_progress(
+        &mut self,
+        now: Now,
+        via: PeerIx,
+        call: &Call,
+        sink: &mut impl Sink,
+    ) {
+        let from = self.registry.get(via).map(|peer| peer.id).ok_or(Refused::UnknownPeer);
+        match from.and_then(|from| Ok((from, Progress::decode(&call.body)?))) {
+            Ok((from, progress)) => self.apply_progress(now, &from, &progress, sink),
+            Err(why) => self.on_refused(now, via, why, sink),
         }
     }
 
@@ -298,18 +329,12 @@ impl Node {
         sink: &mut impl Sink,
     ) {
         if let Some(from) = self.registry.get(via).map(|peer| peer.id) {
-            self.apply_mail_status(now, &from, status, sink);
+            self.apply_progress(now, &from, &Progress::of(status), sink);
         }
     }
 
-    fn apply_mail_status(
-        &mut self,
-        now: Now,
-        from: &NodeId,
-        status: &Status,
-        sink: &mut impl Sink,
-    ) {
-        let on_disk = self.mail.outbox.on_status(now.mono, from, status);
+    fn apply_progress(&mut self, now: Now, from: &NodeId, told: &Progress, sink: &mut impl Sink) {
+        let on_disk = self.mail.outbox.on_progress(now.mono, from, told);
         self.store_mail(on_disk, sink);
     }
 
@@ -349,6 +374,12 @@ impl Node {
 
     /// Takes a direct message from the disk, or the place of the last one of a sender.
     pub(super) fn restore_mail(&mut self, now: Now, bytes: &[u8]) {
+        if Marks::is_entry(bytes) {
+            return match Marks::decode(bytes) {
+                Ok((sender, marks)) => self.mail.inbox.restore_marks(sender, marks),
+                Err(why) => self.counters.refuse(why),
+            };
+        }
         match Entry::decode(bytes) {
             Ok(Entry::Queued(to, mail)) => self.mail.outbox.restore(now.mono, to, mail),
             Ok(Entry::Received(place, received)) => self.mail.inbox.restore(place, received),

@@ -20,6 +20,8 @@ mod accessors;
 mod admitted;
 mod announce;
 mod denials;
+mod editing;
+mod erasing;
 mod frames;
 mod handing;
 mod intake;
@@ -35,10 +37,13 @@ mod regional;
 mod requests;
 mod restore;
 mod retirement;
+mod room;
+mod saved_topics;
 mod slots;
 mod spare;
 mod status;
 mod summaries;
+mod tidy;
 mod topics;
 mod topology;
 mod twin;
@@ -141,6 +146,8 @@ pub struct Node {
     /// What the pass of this node says about its part in the quorum.
     own_voice: OwnVoice,
     retirements: Retirements,
+    limited: room::Limited,
+    swept: erasing::Swept,
 }
 
 /// The state and the messages of one scope, the gossip that spreads them, and what this node writes
@@ -165,14 +172,31 @@ impl Node {
         seed: u64,
         now: Now,
     ) -> Self {
+        Self::restoring(settings, signer, restored.clone(), [], seed, now)
+    }
+
+    /// Does the same as [`Node::new`], and frees each record when it has read it. `others` follow
+    /// those in `restored`, so a large state need never be in memory twice.
+    #[must_use]
+    pub fn restoring(
+        settings: Arc<Settings>,
+        signer: Box<dyn Signer + Send>,
+        mut restored: Restored,
+        others: impl IntoIterator<Item = Bytes>,
+        seed: u64,
+        now: Now,
+    ) -> Self {
         let me = signer.node_id();
         let registry = PeerRegistry::new(me, (&**settings).into());
         let mut node = Self::with_registry(settings, signer, registry, seed, now);
         let lost = restored.incarnation.is_none() && !restored.new_key;
-        restored.records.iter().for_each(|bytes| node.restore_own(now, bytes));
+        core::mem::take(&mut restored.records)
+            .into_iter()
+            .for_each(|it| node.restore_own(now, &it));
         let heads = node.replicas.iter().filter_map(|replica| replica.store.head(&me));
         let signed = heads.map(|head| head.fields.incarnation).max();
-        node.begin_process(now, restored, signed);
+        node.begin_process(now, &restored, signed);
+        node.doubt_earlier_messages(now, &restored);
         node.phase = Phase::Starting;
         if lost || restored.outdated {
             node.phase = Phase::Recovering;
@@ -181,9 +205,10 @@ impl Node {
         if node.is_denied(&me) {
             (node.phase, node.recovery) = (Phase::Denied, None);
         }
-        node.restore_others(now, &restored.others);
+        node.restore_others(now, restored.others.into_iter().chain(others));
         node.restore_version();
         node.restore_presence();
+        node.sweep_erased(now, &mut |_, _, _| ());
         node
     }
 
@@ -247,6 +272,8 @@ impl Node {
             presences: Presences::default(),
             own_voice: OwnVoice::Counts,
             retirements: Retirements::default(),
+            limited: room::Limited::default(),
+            swept: erasing::Swept::default(),
             settings,
             signer,
             registry,
@@ -273,7 +300,8 @@ impl Node {
             Input::Refused(via, why) => self.on_refused(now, via, why, sink),
             Input::Control(via, message) => self.on_control(now, via, message, sink),
             Input::Write(id, scope, agent, op) => {
-                self.on_request(now, (id, scope, agent.into()), Request::Write(op.clone()), sink);
+                let request = Request::Write(op.clone().into());
+                self.on_request(now, (id, scope, agent.into()), request, sink);
             }
             Input::Publish(id, scope, agent, topic, payload) => {
                 let request = Request::Publish(topic.clone(), payload.clone());
@@ -335,6 +363,9 @@ impl Node {
                 let (membership, mut context) = self.membership_context(now, sink);
                 membership.on_message(&mut context, via, message);
             }
+            Message::Call(call) if mail::is_progress(call) => {
+                self.on_mail_progress(now, via, call, sink);
+            }
             Message::Call(call) => self.on_call(via, call, sink),
             Message::Report(_) | Message::ReportHeld(..) => self.on_report(now, via, message, sink),
             Message::Mail(batch) => self.on_mail(now, via, batch, sink),
@@ -386,7 +417,10 @@ impl Node {
         if was_catching_up && !self.replicas[scope as usize].gossip.is_catching_up() {
             self.caught_up(scope, sink);
         }
-        if matches!(message, Message::Digest(_)) {
+        if let Message::Digest(digest) = message {
+            if !recovering {
+                self.note_agreement(now, scope, via, &digest.root);
+            }
             self.notice_joining(now);
         }
     }
@@ -395,7 +429,7 @@ impl Node {
     #[must_use]
     pub fn next_timeout(&self) -> Time {
         let ready = self.replicas.iter().filter(|_| self.phase == Phase::Ready);
-        let slots = ready.filter_map(|replica| replica.writer.slots.next_timeout());
+        let slots = ready.filter_map(|replica| replica.writer.tidy.next_timeout());
         let delayed = self.delayed.iter().map(|delayed| delayed.due);
         let recovery = self.recovery.as_ref().and_then(Recovery::next_timeout);
         let start = self.writer.next_timeout(self.phase).into_iter();
@@ -421,6 +455,7 @@ impl Node {
         self.mail_timeout(now, sink);
         self.summaries_timeout(now, sink);
         self.version_timeout(now, sink);
+        self.sweep_erased(now, &mut |scope, kind, key| sink.changed(scope, kind, key));
         for scope in Scope::ALL {
             self.tidy_timeout(now, scope, sink);
             self.topics_timeout(now, scope, sink);

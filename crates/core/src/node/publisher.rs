@@ -5,16 +5,32 @@ use bytes::Bytes;
 
 use super::frames::{By, Unsigned};
 use super::writer::check_stamp;
-use super::{Node, Now, Replica, Scope};
+use super::{Node, Now, Replica, Restored, Scope};
 use crate::crdt::Key;
 use crate::crdt::op::MAX_VALUE;
 use crate::error::WriteError;
-use crate::frame::Slot;
+use crate::frame::{Chain, Slot};
+use crate::identity::{Incarnation, Seq};
 use crate::messages::{Message, Receipt, Sink};
 use crate::time::Hlc;
 use crate::topics;
 
+/// What the log after `chain` names as the end of the one before it.
+pub(super) const fn end_of_log(chain: &Chain) -> (Incarnation, Seq) {
+    if chain.next.0 > 0 { (chain.incarnation, chain.next) } else { chain.floor }
+}
+
 impl Node {
+    /// Tells subscribers that an earlier process may have lost messages, unless there was none or
+    /// [`Node::restore_topics`] knows better.
+    pub(super) fn doubt_earlier_messages(&mut self, now: Now, restored: &Restored) {
+        if restored.incarnation.is_some() || !restored.new_key {
+            for replica in &mut self.replicas {
+                replica.publisher.chain.floor = topics::unknown_end(now.wall);
+            }
+        }
+    }
+
     /// Gives a message its place in the log.
     pub(super) fn publish(
         &mut self,
@@ -36,7 +52,7 @@ impl Node {
         self.writer.clock = clock;
         let log = &mut self.replicas[scope as usize].publisher;
         let bytes = topics::encode(topic.as_bytes(), payload, &agent, hlc, sink.trace(scope, len));
-        let seq = log.push(Unsigned { slot: Slot::MESSAGE, hlc, bytes, write: None });
+        let seq = log.push(Unsigned { slot: Slot::MESSAGE.into(), hlc, bytes, write: None });
         let incarnation = log.chain.incarnation;
         sink.done(id, Ok(Receipt { key: topic, incarnation, seq: Some(seq), hlc }));
         Ok(())
@@ -47,7 +63,7 @@ impl Node {
         let Replica { publisher, topics, .. } = &mut self.replicas[scope as usize];
         let (frame, _) = publisher.sign(&self.settings, &*self.signer);
         let mut deliveries = Vec::new();
-        topics.add(now.mono, &frame, &mut deliveries);
+        topics.add_own(now.mono, &frame, &mut deliveries);
         deliveries.iter().for_each(|delivery| sink.deliver(scope, delivery));
         self.charge_own(now, &frame);
         let (gossip, mut context) = self.gossip_context(scope, now, sink);

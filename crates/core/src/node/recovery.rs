@@ -250,8 +250,8 @@ impl Node {
         let store = self.store(scope);
         let head = store.entry_at(&self.id(), Slot::HEAD);
         let one = |&entry: &EntryIx| {
-            let slot = store.live_record(entry).map(|live| live.record.head.slot);
-            let slot = slot.or((head == Some(entry)).then_some(Slot::HEAD))?;
+            let slot = store.slot_and_record(entry).map(|(slot, _)| slot);
+            let slot = slot.or((head == Some(entry)).then_some(Slot::HEAD.into()))?;
             let bytes = store.export(&[entry], usize::MAX).messages.pop()?;
             Some(Stored { key: disk_key(store.scope(), slot), bytes })
         };

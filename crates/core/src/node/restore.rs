@@ -13,23 +13,23 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{Node, NodeId, Now, Scope};
+use crate::crdt::store::Known;
 use crate::frame::{Job, Unverified, verify};
 use crate::identity::Incarnation;
-use crate::mail::Entry;
+use crate::mail::{Entry, Marks};
 use crate::messages::{Message, Sink};
 
 impl Node {
     /// Merges an own record or a denial. Records of a region that the node has left are skipped.
     pub(super) fn restore_own(&mut self, now: Now, bytes: &Bytes) {
-        if Entry::is_entry(bytes) {
+        if Entry::is_entry(bytes) || Marks::is_entry(bytes) {
             return self.restore_mail(now, bytes);
         }
         if let Ok(Message::Denial(denial)) = Message::decode(bytes) {
             self.replicas[0].store.deny(&denial, &mut |_, _| ());
             return;
         }
-        let message = Unverified::read(bytes);
-        match message.and_then(|message| verify(Job::new(message, self.settings.mesh))) {
+        match Unverified::read(bytes).and_then(|message| verify(self.job_for(message))) {
             Ok(verified) => {
                 if let Some(scope) = self.settings.scope_of(verified.header().fields.scope) {
                     let store = &mut self.replicas[scope as usize].store;
@@ -42,10 +42,19 @@ impl Node {
         }
     }
 
+    /// Each own record is stored with its header, whose signature has to be checked only once.
+    fn job_for(&self, message: Unverified) -> Job {
+        let scope = self.settings.scope_of(message.header().fields.scope);
+        let known = scope.and_then(|scope| self.store(scope).knows(&message).ok());
+        let job = Job::new(message, self.settings.mesh);
+        if let Some(Known::Header(header)) = known { job.with_known_header(&header) } else { job }
+    }
+
     /// Merges the records of others, and lists the members among their authors. Messages and
     /// authors that the node would refuse today are skipped.
-    pub(super) fn restore_others(&mut self, now: Now, others: &[Bytes]) {
+    pub(super) fn restore_others(&mut self, now: Now, others: impl Iterator<Item = Bytes>) {
         for bytes in others {
+            let bytes = &bytes;
             match Message::decode(bytes) {
                 Ok(Message::Proofs(proofs)) => {
                     let Node { settings, admitted, .. } = self;
@@ -80,6 +89,7 @@ impl Node {
         let authors = self.authors(Scope::Mesh);
         for author in &authors {
             self.read_retirements(author);
+            self.note_limits(author);
         }
         let me = self.id();
         for author in authors.iter().filter(|author| **author != me) {

@@ -1,46 +1,40 @@
-//! The slots of the node's own records. The slot of a deleted or expired record is used for another
-//! key before a slot that was never used, so that the state stays as small as what it shows.
+//! The slots of the node's own records, and which one a new key gets (ADR 0072).
 //!
 //! ```text
-//!   a key is deleted, or its time to live ends
-//!     only this node wrote it --1 s------.
-//!     others wrote it too -----1 hour----+--> does the key read the same without the record?
-//!                                        |      yes: the next new key gets the slot
-//!                                        `--------- no: it hides a value of another author
+//!   1. one whose record has ended, if every member is known to have seen that
+//!   2. one that was never used
+//!   3. the one whose record ended first; that record moves to a smaller or a spare slot
 //! ```
 //!
-//! The next record in the slot is newer than the old one, so it replaces the old one at every
-//! replica, however long that was disconnected. Nothing can bring the old record back. What can
-//! come back is a value of another author that a deletion hides. Therefore such a deletion keeps
-//! its slot until the other author has given up the value, which it does within the hour
-//! ([`Node::tidy_timeout`]).
+//! The next record in a slot is newer than the old one, so nothing can bring the old one back. What
+//! can come back is a write of another author that a deletion hides. So a deletion keeps its slot
+//! while it hides a known write, and while an absent member may have an unknown one.
+//!
+//! The slots of protocol version 1 are used first, so that a small mesh needs nothing else.
 
 use core::ops::Range;
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::writer::ScopeWriter;
-use super::{Node, NodeId, Now, Phase, Replica, Scope};
+use super::{NodeId, Now};
 use crate::crdt::op::MAX_VALUE;
 use crate::crdt::view::is_needed;
-use crate::crdt::{LiveRecord, Store, key_of};
+use crate::crdt::{LiveRecord, Store};
 use crate::error::WriteError;
-use crate::frame::header::MAX_AHEAD;
-use crate::frame::{Kind, RecordHead, Slot};
-use crate::messages::Sink;
-use crate::time::{Hlc, Time};
+use crate::frame::{Kind, RecordHead, Slot, SlotId};
+use crate::time::{Time, WallMs};
 
 /// The slot of a deleted or expired record is not used for this time, if there are others.
-/// Meanwhile concurrent writes of other authors arrive.
-const HOLD: Duration = Duration::from_secs(1);
-/// The same, if other authors wrote the key. They may be disconnected for a while.
-const SHARED_HOLD: Duration = Duration::from_secs(3_600);
-/// The shortest time between two regular searches for records that others have hidden.
-const TIDY_INTERVAL: Duration = Duration::from_secs(3_600);
-/// The shortest time between two searches because no slot is left.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
+const HOLD_MS: u64 = 1_000;
+/// The shortest time between two searches for records that others have hidden.
+pub(super) const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
+/// Stands for the end of a record that may hide others, until a search finds that it does not.
+pub(super) const HIDING: WallMs = WallMs(u64::MAX);
+/// Stands for the end of a record that is hidden itself, and so protects nothing.
+pub(super) const HIDDEN: WallMs = WallMs(0);
 
-/// How many slots of one size class are in use: [`Node::slots_in_use`].
+/// How many slots of one size class are in use: [`Node::slots_in_use`](super::Node::slots_in_use).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct SlotUse {
@@ -50,258 +44,292 @@ pub struct SlotUse {
     pub slots: usize,
 }
 
-/// The slots for applications in one scope.
-pub(super) struct Slots {
-    small: Pool,
-    large: Pool,
-    /// `None` until the first call of [`Node::tidy_timeout`], which chooses a random time.
-    next_tidy: Option<Time>,
-    searched: Option<Time>,
-}
-
-/// The slots of one size.
-struct Pool {
-    all: Range<u16>,
-    /// Those that were never used.
-    unused: Range<u16>,
-    /// Those that can be used again, by the time from which they can.
-    by_time: BTreeSet<(Time, Slot)>,
-    by_slot: BTreeMap<Slot, Time>,
+/// Slots of one size and purpose.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Pool {
+    FirstSpare,
+    FirstSmall,
+    FirstLarge,
+    Small,
+    Spare,
+    Medium,
+    Large,
 }
 
 impl Pool {
-    const fn new(all: Range<u16>) -> Self {
-        let unused = all.start..all.end;
-        Pool { all, unused, by_time: BTreeSet::new(), by_slot: BTreeMap::new() }
-    }
-
-    /// The slot can be used again from `at`; with [`Time::NEVER`], it is in use.
-    fn free_at(&mut self, slot: Slot, at: Time) {
-        if let Some(before) = self.by_slot.remove(&slot) {
-            self.by_time.remove(&(before, slot));
-        }
-        if at < Time::NEVER {
-            self.by_slot.insert(slot, at);
-            self.by_time.insert((at, slot));
-        }
-    }
-
-    fn in_use(&self, now: Time) -> SlotUse {
-        let free = self.by_time.range(..=(now + HOLD, Slot(u16::MAX))).count() + self.unused.len();
-        SlotUse { used: self.all.len().saturating_sub(free), slots: self.all.len() }
-    }
-
-    /// Removes the slot that can be used again first, if that is until `at`.
-    fn pop(&mut self, at: Time) -> Option<Slot> {
-        let (_, slot) = *self.by_time.first().filter(|(from, _)| *from <= at)?;
-        self.free_at(slot, Time::NEVER);
-        Some(slot)
-    }
-}
-
-impl Slots {
-    pub(super) const fn new() -> Self {
-        let small = Pool::new(Slot::SMALL);
-        let large = Pool::new(Slot::LARGE);
-        Slots { small, large, next_tidy: None, searched: None }
-    }
-
-    pub(super) const fn next_timeout(&self) -> Option<Time> {
-        self.next_tidy
-    }
-
-    fn pool(&mut self, large: bool) -> &mut Pool {
-        if large { &mut self.large } else { &mut self.small }
-    }
-
-    /// Notes that a record with this head was written.
-    pub(super) fn wrote(&mut self, head: &RecordHead, now: Now) {
-        if head.slot.0 >= Slot::SMALL.start {
-            let large = head.slot.0 >= Slot::LARGE.start;
-            self.pool(large).free_at(head.slot, free_from(head, now));
-        }
-    }
-}
-
-/// The time from which the slot of a record can be used again, if nobody writes the key meanwhile.
-fn free_from(head: &RecordHead, now: Now) -> Time {
-    let hold = if head.shared { SHARED_HOLD } else { HOLD };
-    let lifetime = if head.tombstone || head.kind == Kind::SET_REMOVE {
-        // A deletion with a time to live may hide values that cannot arrive yet.
-        Duration::from_millis(u64::from(head.ttl_ds) * 100)
-    } else if head.ttl_ds > 0 {
-        let end = head.hlc.wall().0.saturating_add(u64::from(head.ttl_ds) * 100);
-        Duration::from_millis(end.saturating_sub(now.wall.0))
-    } else {
-        return Time::NEVER;
+    const ALL: [Pool; 7] = {
+        use Pool::{FirstLarge, FirstSmall, FirstSpare, Large, Medium, Small, Spare};
+        [FirstSpare, FirstSmall, FirstLarge, Small, Spare, Medium, Large]
     };
-    now.mono + lifetime + hold
-}
+    pub(super) const SMALL: &[Pool] = &[Pool::FirstSmall, Pool::Small];
+    pub(super) const LARGE: &[Pool] = &[Pool::FirstLarge, Pool::Large];
+    const SPARE: &[Pool] = &[Pool::FirstSpare, Pool::Spare];
 
-impl ScopeWriter {
-    /// Finds a slot for a payload of `len` bytes of another key.
-    pub(super) fn take_slot(
-        &mut self,
-        store: &Store,
-        me: NodeId,
-        now: Now,
-        len: usize,
-    ) -> Result<Slot, WriteError> {
-        let large = len > Slot(Slot::SMALL.start).max_payload();
-        if let Some(slot) = self.find_slot(store, me, now, large) {
-            return Ok(slot);
-        }
-        if self.slots.searched.is_none_or(|last| now.mono.since(last) >= SEARCH_INTERVAL) {
-            self.search(store, me, now);
-            if let Some(slot) = self.find_slot(store, me, now, large) {
-                return Ok(slot);
-            }
-        }
-        let pool = self.slots.pool(large);
-        let within_the_hour = (now.mono + SHARED_HOLD, Slot(u16::MAX));
-        Err(WriteError::QuotaExceeded {
-            slots: pool.all.len(),
-            max_value: if large { MAX_VALUE } else { 1_024 },
-            returning: pool.by_time.range(..within_the_hour).count(),
+    const fn ids(self) -> Range<u32> {
+        SlotId::all_of(&match self {
+            Pool::FirstSpare => Slot::FIRST_SPARE,
+            Pool::FirstSmall => Slot::SMALL,
+            Pool::FirstLarge => Slot::LARGE,
+            Pool::Small => Slot::MORE_SMALL,
+            Pool::Spare => Slot::SPARE,
+            Pool::Medium => Slot::MEDIUM,
+            Pool::Large => Slot::MORE_LARGE,
         })
     }
 
-    fn find_slot(&mut self, store: &Store, me: NodeId, now: Now, large: bool) -> Option<Slot> {
-        // Without unused slots, nothing is held back.
-        let held = if self.slots.pool(large).unused.is_empty() { HOLD } else { Duration::ZERO };
-        while let Some(slot) = self.slots.pool(large).pop(now.mono + held) {
-            match self.needed_until(store, me, slot, now) {
-                None => return Some(slot),
-                // This is later than what is popped here, so the loop ends.
-                Some(until) => self.slots.pool(large).free_at(slot, until),
-            }
+    fn of(slot: SlotId) -> Option<Pool> {
+        Pool::ALL.into_iter().find(|pool| pool.ids().contains(&slot.0))
+    }
+
+    /// The pools for a payload of `len` bytes, and the longest value that they are sure to hold.
+    const fn for_payload(len: usize) -> (&'static [Pool], usize) {
+        if len <= Slot(Slot::SMALL.start).max_payload() {
+            (Pool::SMALL, 1_024)
+        } else if len <= Slot(Slot::MEDIUM.start).max_payload() {
+            (&[Pool::FirstLarge, Pool::Medium], 4_096)
+        } else {
+            (Pool::LARGE, MAX_VALUE)
         }
-        while let Some(slot) = self.slots.pool(large).unused.next().map(Slot) {
-            // A peer may have returned a record that this node had lost.
-            if self.own_record(store, me, slot).is_none() {
+    }
+}
+
+/// Whether only deletions get this slot.
+pub(super) fn is_spare(slot: SlotId) -> bool {
+    Pool::of(slot).is_some_and(|pool| Pool::SPARE.contains(&pool))
+}
+
+/// What the choice of a slot depends on.
+#[derive(Clone, Copy)]
+pub(super) struct Room<'a> {
+    pub(super) store: &'a Store,
+    pub(super) me: NodeId,
+    /// In mesh time.
+    pub(super) now: Now,
+    /// Whether all members accept the slots of protocol version 2.
+    pub(super) is_wide: bool,
+}
+
+impl Room<'_> {
+    fn usable(self, pools: &[Pool]) -> impl Iterator<Item = Pool> + Clone {
+        let is_wide = self.is_wide;
+        pools.iter().copied().filter(move |pool| is_wide || !SlotId(pool.ids().start).is_wide())
+    }
+}
+
+/// The slots for applications in one scope.
+#[derive(Default)]
+pub(super) struct Slots {
+    /// By pool: the slots below this offset have records.
+    filled: [u32; Pool::ALL.len()],
+    /// By pool: the number of slots with records.
+    held: [u32; Pool::ALL.len()],
+    /// The slots whose records are deleted or expire, by the time of that.
+    by_end: BTreeSet<(Pool, WallMs, SlotId)>,
+    ends: BTreeMap<SlotId, WallMs>,
+    /// Every member has seen what ended before this time, and had nothing that this node lacked.
+    pub(super) settled: WallMs,
+    /// `None` until the first search.
+    pub(super) searched: Option<Time>,
+}
+
+impl Slots {
+    pub(super) fn has_ended_records(&self) -> bool {
+        !self.ends.is_empty()
+    }
+
+    /// Notes when the record in `slot` ends; `None` if it lasts.
+    pub(super) fn set_end(&mut self, slot: SlotId, end: Option<WallMs>) {
+        let Some(pool) = Pool::of(slot) else { return };
+        if let Some(before) = self.ends.remove(&slot) {
+            self.by_end.remove(&(pool, before, slot));
+        }
+        if let Some(end) = end {
+            self.ends.insert(slot, end);
+            self.by_end.insert((pool, end, slot));
+        }
+    }
+
+    /// Notes that a record with this head was written.
+    pub(super) fn wrote(&mut self, slot: SlotId, head: &RecordHead, now: WallMs) {
+        let hides = head.shared && is_deletion(head) && head.ttl_ds == 0;
+        self.set_end(slot, if hides { Some(HIDING) } else { end_of(head, now) });
+    }
+
+    /// The slots of `pool` whose records end in this time, the first one first.
+    fn ending(
+        &self,
+        pool: Pool,
+        from: WallMs,
+        to: WallMs,
+    ) -> impl Iterator<Item = (WallMs, SlotId)> {
+        let range = (pool, from, SlotId(0))..=(pool, to, SlotId(u32::MAX));
+        self.by_end.range(range).map(|&(_, end, slot)| (end, slot))
+    }
+
+    /// Takes the records that may hide others for ended ones, until a search says otherwise.
+    pub(super) fn release_hiding(&mut self, now: WallMs) {
+        let hiding = Pool::ALL.into_iter().flat_map(|pool| self.ending(pool, HIDING, HIDING));
+        for (_, slot) in Vec::from_iter(hiding) {
+            self.set_end(slot, Some(now));
+        }
+    }
+
+    pub(super) fn in_use(&self, pools: &[Pool], room: Room<'_>) -> SlotUse {
+        let mut all = SlotUse { used: 0, slots: 0 };
+        for pool in room.usable(pools) {
+            let ended = self.ending(pool, HIDDEN, room.now.wall).count();
+            all.used += (self.held[pool as usize] as usize).saturating_sub(ended);
+            all.slots += pool.ids().len();
+        }
+        all
+    }
+
+    /// Reads from the records which slots are in use. Peers may have returned or dropped some.
+    pub(super) fn load(&mut self, room: Room<'_>) {
+        let known = core::mem::take(&mut self.ends);
+        self.by_end.clear();
+        (self.filled, self.held) = Default::default();
+        let entries = room.store.entries_by(&room.me).into_iter();
+        for (slot, own) in entries.filter_map(|entry| room.store.slot_and_record(entry)) {
+            let Some(pool) = Pool::of(slot) else { continue };
+            self.held[pool as usize] += 1;
+            let end = end_of(&own.record.head, room.now.wall);
+            self.set_end(slot, end.map(|end| known.get(&slot).copied().unwrap_or(end)));
+        }
+    }
+}
+
+fn is_deletion(head: &RecordHead) -> bool {
+    head.tombstone || head.kind == Kind::SET_REMOVE
+}
+
+/// The time from which a record has no value; `None` if it lasts.
+pub(super) fn end_of(head: &RecordHead, now: WallMs) -> Option<WallMs> {
+    let lifetime = u64::from(head.ttl_ds) * 100;
+    let begin = match (is_deletion(head), lifetime) {
+        (false, 0) => return None,
+        (false, _) => head.hlc.wall(),
+        (true, 0) => head.hlc.wall().min(now),
+        // A deletion with a time to live may hide values that cannot arrive yet.
+        (true, _) => now,
+    };
+    Some(WallMs(begin.0.saturating_add(lifetime)))
+}
+
+impl ScopeWriter {
+    /// Finds a slot for a payload of `len` bytes of another key. Deletions have spare slots.
+    pub(super) fn take_slot(
+        &mut self,
+        room: Room<'_>,
+        len: usize,
+        is_deletion: bool,
+    ) -> Result<SlotId, WriteError> {
+        let (pools, max_value) = Pool::for_payload(len);
+        let may_spare = is_deletion && pools == Pool::SMALL;
+        let is_due = |last| room.now.mono.since(last) >= SEARCH_INTERVAL;
+        let mut found = self.free_slot(room, pools);
+        if found.is_none() && self.slots.searched.is_none_or(is_due) {
+            self.search(room);
+        }
+        found = found.or_else(|| self.any_slot(room, pools));
+        found = found.or_else(|| may_spare.then(|| self.any_slot(room, Pool::SPARE)).flatten());
+        found.ok_or_else(|| {
+            let in_an_hour = WallMs(room.now.wall.0.saturating_add(3_600_000));
+            let returning = |pool| self.slots.ending(pool, HIDDEN, in_an_hour).count();
+            WriteError::QuotaExceeded {
+                slots: room.usable(pools).map(|pool| pool.ids().len()).sum(),
+                max_value: if room.is_wide || pools == Pool::SMALL { max_value } else { MAX_VALUE },
+                returning: room.usable(pools).map(returning).sum(),
+            }
+        })
+    }
+
+    /// A slot that can be used without any risk.
+    fn free_slot(&mut self, room: Room<'_>, pools: &[Pool]) -> Option<SlotId> {
+        let safe = WallMs(room.now.wall.0.saturating_sub(HOLD_MS)).min(self.slots.settled);
+        for pool in room.usable(pools) {
+            if let Some((_, slot)) = self.first_unneeded(room, &[pool], safe) {
                 return Some(slot);
+            }
+            let ids = pool.ids();
+            while let Some(id) = ids.clone().nth(self.slots.filled[pool as usize] as usize) {
+                self.slots.filled[pool as usize] += 1;
+                if self.own_record(room, SlotId(id)).is_none() {
+                    self.slots.held[pool as usize] += 1;
+                    return Some(SlotId(id));
+                }
             }
         }
         None
     }
 
-    /// The time until which the record in a slot is needed; `None` if it is not.
-    fn needed_until(&self, store: &Store, me: NodeId, slot: Slot, now: Now) -> Option<Time> {
-        let own = self.own_record(store, me, slot)?;
-        let (_, key) = key_of(own.record.head.kind, own.record.payload)?;
-        if !is_needed(&own, &self.live_records(store, me, key), now.wall) {
-            return None;
-        }
-        let hides = !own.shows(now.wall);
-        Some(if hides { now.mono + SHARED_HOLD } else { free_from(&own.record.head, now) })
-    }
-
-    /// Goes through all records of this node, to find the slots that can be used again. Returns
-    /// those whose values are hidden by other authors.
-    pub(super) fn search(&mut self, store: &Store, me: NodeId, now: Now) -> Vec<Slot> {
-        self.slots.searched = Some(now.mono);
-        let stored = store.entries_by(&me).into_iter().filter_map(|entry| store.live_record(entry));
-        let mut used: Vec<Slot> = stored.map(|own| own.record.head.slot).collect();
-        used.extend(self.next.records.iter().map(|waiting| waiting.slot));
-        let mut hidden = Vec::new();
-        for large in [false, true] {
-            let all = self.slots.pool(large).all.clone();
-            let last = used.iter().map(|slot| slot.0).filter(|slot| all.contains(slot)).max();
-            let unused = last.map_or(all.start, |last| last + 1);
-            for slot in (all.start..unused).map(Slot) {
-                let own = self.own_record(store, me, slot);
-                let free = match own.filter(|own| !own.shows(now.wall)) {
-                    Some(ended) => free_from(&ended.record.head, now),
-                    None => self.needed_until(store, me, slot, now).unwrap_or(now.mono),
-                };
-                if own.is_some() && free == now.mono {
-                    hidden.push(slot);
-                }
-                let pool = self.slots.pool(large);
-                let known = pool.by_slot.get(&slot).copied().unwrap_or(Time::NEVER);
-                pool.free_at(slot, free.min(known));
+    /// A free slot, or else the one whose record ended first.
+    fn any_slot(&mut self, room: Room<'_>, pools: &[Pool]) -> Option<SlotId> {
+        self.free_slot(room, pools).or_else(|| {
+            let (end, slot) = self.first_unneeded(room, pools, room.now.wall)?;
+            if end > self.slots.settled && pools != Pool::SPARE {
+                self.move_deletion(room, slot, pools);
             }
-            self.slots.pool(large).unused = unused..all.end;
-        }
-        hidden
-    }
-}
-
-impl Node {
-    /// How many slots for small values and for large ones this node uses in `scope`.
-    pub fn slots_in_use(&mut self, now: Now, scope: Scope) -> [SlotUse; 2] {
-        let me = self.id();
-        let now = Now { wall: self.mesh_time(now), ..now };
-        let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
-        let count = |slots: &Slots| [&slots.small, &slots.large].map(|pool| pool.in_use(now.mono));
-        // Only a search finds the keys that others deleted. It pays when room is short.
-        let is_short = count(&writer.slots).iter().any(|pool| 4 * pool.used >= 3 * pool.slots);
-        let is_due = |last| now.mono.since(last) >= SEARCH_INTERVAL;
-        if is_short && writer.slots.searched.is_some_and(is_due) {
-            writer.search(store, me, now);
-        }
-        count(&writer.slots)
+            Some(slot)
+        })
     }
 
-    /// Once an hour, removes the own values that other authors have overwritten or deleted, so that
-    /// these authors can use the slots of their deletions again. Forgets unused proofs, too.
-    pub(super) fn tidy_timeout(&mut self, now: Now, scope: Scope, sink: &mut impl Sink) {
-        let me = self.id();
-        let now = Now { wall: self.mesh_time(now), ..now };
-        let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
-        let next = writer.slots.next_tidy;
-        if self.phase != Phase::Ready || next.is_some_and(|at| now.mono < at) {
-            return;
+    /// Writes the ended record in `slot` again without its value, so that a deletion lasts as long
+    /// after a large value or on a full node as any other.
+    fn move_deletion(&mut self, room: Room<'_>, slot: SlotId, from: &[Pool]) {
+        let Some(own) = self.own_record(room, slot) else { return };
+        let whole = own.clears().then(|| (own.record.head, own.record.payload.to_vec()));
+        let moved = whole.or_else(|| own.without_value());
+        let is_small = |(_, it): &(_, Vec<u8>)| Pool::for_payload(it.len()).0 == Pool::SMALL;
+        let Some((head, payload)) = moved.filter(is_small) else { return };
+        let small = (from != Pool::SMALL).then(|| self.any_slot(room, Pool::SMALL)).flatten();
+        if let Some(to) = small.or_else(|| self.any_slot(room, Pool::SPARE)) {
+            // It hides nothing that is known, or it would have kept its slot.
+            self.push(to, &RecordHead { shared: false, ..head }, "", &payload, None, room.now);
         }
-        // The first search is at a random time within the first interval.
-        let wait = next.map_or(Duration::ZERO, |_| TIDY_INTERVAL);
-        writer.slots.next_tidy = Some(now.mono + wait + self.rng.part_of(TIDY_INTERVAL));
-        if next.is_none() {
-            return;
-        }
-        for slot in writer.search(store, me, now) {
-            let own = writer.own_record(store, me, slot);
-            if let Some((head, payload)) = own.and_then(|own| own.without_value()) {
-                writer.push(&head, "", &payload, None, now);
+    }
+
+    /// Takes the slot whose record ended first, if that was by `until` and it matters to nobody.
+    fn first_unneeded(
+        &mut self,
+        room: Room<'_>,
+        pools: &[Pool],
+        until: WallMs,
+    ) -> Option<(WallMs, SlotId)> {
+        loop {
+            let first = |pool| self.slots.ending(pool, HIDDEN, until).next();
+            let (end, slot) = room.usable(pools).filter_map(first).min()?;
+            let needed = self.own_record(room, slot).filter(|own| self.needs(room, own));
+            let later = needed.map(|own| match own.shows(room.now.wall) {
+                true => end_of(&own.record.head, room.now.wall),
+                false => Some(HIDING),
+            });
+            // Either end is after `until`, so the loop ends.
+            self.slots.set_end(slot, later.flatten());
+            if later.is_none() {
+                return Some((end, slot));
             }
         }
-        self.sign_all(now, sink);
-        self.forget_unused_proofs();
     }
 
-    /// Signs all records of the node again, those with timestamps in the future with the current
-    /// time. Peers refused whatever it signed while its clock was ahead.
-    pub(super) fn sign_all_again(&mut self, now: Now, sink: &mut impl Sink) {
-        let me = self.id();
-        let now = Now { wall: self.mesh_time(now), ..now };
-        for Replica { store, writer, .. } in &mut self.replicas {
-            let entries = store.entries_by(&me).into_iter();
-            let mut own: Vec<_> = entries.filter_map(|entry| store.live_record(entry)).collect();
-            own.sort_by_key(|own| own.record.head.hlc);
-            for LiveRecord { record, .. } in own {
-                let hlc = match record.head.hlc.ahead_of(now.wall) > MAX_AHEAD {
-                    true => self.writer.clock.stamp(now.wall, Hlc::default()),
-                    false => record.head.hlc,
-                };
-                let head = RecordHead { hlc, ..record.head };
-                writer.push(&head, record.agent, record.payload, None, now);
-            }
-        }
-        self.sign_all(now, sink);
+    /// Whether readers would see something else without this record of the node.
+    pub(super) fn needs(&self, room: Room<'_>, own: &LiveRecord<'_>) -> bool {
+        let Some(subject) = own.subject() else { return own.shows(room.now.wall) };
+        is_needed(own, &self.records_about(room, &[subject]).1, room.now.wall)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::time::WallMs;
+    use crate::time::Hlc;
 
     #[test]
     fn a_deletion_with_a_time_to_live_keeps_its_slot_for_that_time_however_old_it_is() {
-        let now = Now { mono: Time::ZERO, wall: WallMs(1 << 40) };
-        let plain = RecordHead::new(Slot(Slot::SMALL.start), Kind::SET_REMOVE, Hlc(1));
-        assert_eq!(free_from(&plain, now), now.mono + HOLD);
+        let now = WallMs(1 << 40);
+        let plain = RecordHead::new(Slot(Slot::SMALL.start), Kind::SET_REMOVE, Hlc::at(WallMs(1)));
+        assert_eq!(end_of(&plain, now), Some(WallMs(1)));
         let lasting = RecordHead { ttl_ds: 600, ..plain };
-        assert_eq!(free_from(&lasting, now), now.mono + HOLD + Duration::from_secs(60));
+        assert_eq!(end_of(&lasting, now), Some(WallMs(now.0 + 60_000)));
     }
 }

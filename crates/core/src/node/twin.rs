@@ -14,13 +14,12 @@
 use core::cmp::Reverse;
 use core::time::Duration;
 
-use super::{Node, Now, Phase, Replica, Scope};
-use crate::crdt::value::{Body, Payload};
-use crate::crdt::view::is_needed;
-use crate::crdt::{ValueKind, key_of};
+use super::{Node, Now, Phase, Scope};
+use crate::crdt::ValueKind;
+use crate::crdt::value::Subject;
 use crate::error::WriteError;
 use crate::frame::header::MAX_AHEAD;
-use crate::frame::{Record, RecordHead, Slot, Verified};
+use crate::frame::{Leaf, Record, RecordHead, Slot, SlotId, Verified};
 use crate::identity::{Incarnation, PeerIx};
 use crate::messages::{Close, Lane, Message, Sink};
 use crate::time::{Time, WallMs};
@@ -62,14 +61,8 @@ impl Twin {
     }
 }
 
-/// What a record is about: the kind of value, the key, and in a set the member.
-fn subject<'a>(record: &Record<'a>) -> Option<(ValueKind, &'a [u8], &'a [u8])> {
-    let Payload { key, body } = Payload::decode(record.head.kind, record.payload).ok()?;
-    let member = match body {
-        Body::Add { member, .. } | Body::Remove { member, .. } => member,
-        _ => &[],
-    };
-    Some((ValueKind::of(record.head.kind)?, key, member))
+fn subject<'a>(record: &Record<'a>) -> Option<Subject<'a>> {
+    Subject::of(record.head.kind, record.payload)
 }
 
 /// Whether the process of the incarnation `by` wrote `new` in ignorance of `old`. If it knew `old`,
@@ -176,22 +169,23 @@ impl Node {
         }
         // What waits for its frame would be acknowledged, and yet lose its slot.
         self.sign_all(now, sink);
-        let now = Now { wall: self.mesh_time(now), ..now };
-        let is_twin = self.is_yielding() || self.writer.is_of_other_process(fields, own, now);
-        let Replica { store, writer, .. } = &self.replicas[scope as usize];
-        let displaced = |new: Record<'_>| {
-            let old = store.record(&fields.author, new.head.slot)?;
+        let by_mesh_time = Now { wall: self.mesh_time(now), ..now };
+        let is_twin =
+            self.is_yielding() || self.writer.is_of_other_process(fields, own, by_mesh_time);
+        let (writer, room) = self.writer_and_room(now, scope);
+        let displaced = |leaf: &Leaf| {
+            let new = message.record(leaf)?;
+            let old = room.store.record_in(&room.me, SlotId::of(message.record_bytes(leaf)))?;
             // An earlier process knew what this one found on its disk.
             let is_at_risk = old.incarnation == own || (is_twin && old.incarnation < own);
-            let (_, key) = key_of(old.record.head.kind, old.record.payload)?;
+            old.subject()?;
             let is_lost = is_at_risk
                 && was_unknown(&old.record, &new, fields.incarnation)
-                && is_needed(&old, &writer.live_records(store, fields.author, key), now.wall);
+                && writer.needs(room, &old);
             let Record { head, agent, payload, .. } = old.record;
             is_lost.then(|| Displaced { head, agent: agent.into(), payload: payload.into() })
         };
-        let records = message.leaves().iter().filter_map(|leaf| message.record(leaf));
-        records.filter_map(displaced).collect()
+        message.leaves().iter().filter_map(displaced).collect()
     }
 
     /// Writes records again, into the last free slots, because the twin takes the first ones.
@@ -201,16 +195,15 @@ impl Node {
         }
         let leaves_at = &mut self.writer.twin.leaves_at;
         *leaves_at = leaves_at.map(|_| now.mono + HAND_OVER);
-        let me = self.id();
-        let now = Now { wall: self.mesh_time(now), ..now };
-        let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
-        let mut pools = [Slot::SMALL, Slot::LARGE].map(|all| all.rev().map(Slot));
+        let (writer, room) = self.writer_and_room(now, scope);
+        let mut pools = [Slot::SMALL, Slot::LARGE].map(|all| all.rev().map(Slot).map(SlotId::from));
         for Displaced { head, agent, payload } in displaced {
-            let pool = &mut pools[usize::from(head.slot.0 >= Slot::LARGE.start)];
-            let unused = pool.find(|slot| writer.own_record(store, me, *slot).is_none());
-            let slot = unused.or_else(|| writer.take_slot(store, me, now, payload.len()).ok());
+            let pool =
+                &mut pools[usize::from(payload.len() > Slot(Slot::SMALL.start).max_payload())];
+            let unused = pool.find(|slot| writer.own_record(room, *slot).is_none());
+            let slot = unused.or_else(|| writer.take_slot(room, payload.len(), false).ok());
             if let Some(slot) = slot {
-                writer.push(&RecordHead { slot, ..head }, &agent, &payload, None, now);
+                writer.push(slot, &head, &agent, &payload, None, room.now);
             }
         }
     }

@@ -131,6 +131,11 @@ impl Node {
                 || self.announced_by_members().any(|(_, other)| other.mesh > 1))
     }
 
+    /// Whether there can be no members besides those that the node knows.
+    pub(super) fn knows_all_members(&self) -> bool {
+        self.version.contacts == Contacts::None || self.has_joined
+    }
+
     /// Moves to a higher version now, if that is due. The node also checks this once a second.
     pub fn update_mesh_version(&mut self, now: Now, sink: &mut impl Sink) {
         if self.version.reached == PROTOCOL_VERSION || self.phase != Phase::Ready {

@@ -15,17 +15,21 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::frames::{By, NextFrame, Unsigned};
-use super::slots::Slots;
+use super::frames::{NextFrame, Unsigned};
+use super::publisher::end_of_log;
+use super::room::Agreements;
+use super::slots::{Room, Slots};
+use super::tidy::Tidy;
 use super::twin::Twin;
 use super::{Node, NodeId, Now, Phase, Replica, Restored, Scope};
 use crate::config::Mode;
 use crate::crdt::store::EntryIx;
-use crate::crdt::{Clock, Draft, Key, LiveRecord, Op, Store, ValueKind, draft, key_of};
+use crate::crdt::value::Subject;
+use crate::crdt::{Clock, Key, LiveRecord, key_of};
 use crate::error::{StoreFault, WriteError};
 use crate::frame::header::MAX_AHEAD;
 use crate::frame::{
-    Chain, Hash, Header, Leaf, Record, RecordHead, Slot, Verified, merkle, write_proof,
+    Chain, Hash, Header, Leaf, Record, RecordHead, SlotId, Verified, merkle, write_proof,
 };
 use crate::identity::{Incarnation, ScopeId, Seq};
 use crate::messages::sink::{PersistId, Stored, WriteId};
@@ -44,6 +48,8 @@ const RETRY_RECOVERING_MS: u32 = 500;
 pub(super) struct ScopeWriter {
     pub(super) next: NextFrame,
     pub(super) slots: Slots,
+    pub(super) tidy: Tidy,
+    pub(super) agreements: Agreements,
 }
 
 /// What does not depend on the scope: the clock, and the writes that wait for the disk.
@@ -73,34 +79,31 @@ struct Storing {
 }
 
 impl ScopeWriter {
-    pub(super) const fn start(scope: ScopeId, incarnation: Incarnation) -> Self {
-        ScopeWriter { next: NextFrame::start(scope, incarnation), slots: Slots::new() }
+    pub(super) fn start(scope: ScopeId, incarnation: Incarnation) -> Self {
+        let (slots, tidy, agreements) = Default::default();
+        ScopeWriter { next: NextFrame::start(scope, incarnation), slots, tidy, agreements }
     }
 
     /// Adds a record to the next frame.
     pub(super) fn push(
         &mut self,
+        slot: SlotId,
         head: &RecordHead,
         agent: &str,
         payload: &[u8],
         write: Option<(WriteId, Key)>,
         now: Now,
     ) -> Seq {
-        self.slots.wrote(head, now);
-        let bytes = head.encode_by(agent, payload);
-        self.next.push(Unsigned { slot: head.slot, hlc: head.hlc, bytes, write })
+        self.slots.wrote(slot, head, now.wall);
+        let bytes = head.encode_in(slot, agent, payload);
+        self.next.push(Unsigned { slot, hlc: head.hlc, bytes, write })
     }
 
     /// The record that this node wrote last into `slot`, which may wait for its frame.
-    pub(super) fn own_record<'a>(
-        &'a self,
-        store: &'a Store,
-        me: NodeId,
-        slot: Slot,
-    ) -> Option<LiveRecord<'a>> {
-        match self.next.records.iter().rev().find(|p| p.slot == slot) {
-            Some(waiting) => self.waiting_record(waiting, me),
-            None => store.record(&me, slot),
+    pub(super) fn own_record<'a>(&'a self, room: Room<'a>, slot: SlotId) -> Option<LiveRecord<'a>> {
+        match self.next.records.iter().rposition(|waiting| waiting.slot == slot) {
+            Some(at) => self.waiting_record(at, room.me),
+            None => room.store.record_in(&room.me, slot),
         }
     }
 
@@ -111,33 +114,32 @@ impl ScopeWriter {
         keys.any(|(_, written)| written == key.as_bytes())
     }
 
-    fn waiting_record<'a>(&self, waiting: &'a Unsigned, me: NodeId) -> Option<LiveRecord<'a>> {
-        let record = Record::stored(&waiting.bytes)?;
-        let Chain { incarnation, next: seq, .. } = self.next.chain;
+    fn waiting_record(&self, at: usize, me: NodeId) -> Option<LiveRecord<'_>> {
+        let record = Record::stored(&self.next.records[at].bytes)?;
+        let Chain { incarnation, next, .. } = self.next.chain;
+        let seq = Seq(next.0 + at as u64);
         Some(LiveRecord { author: me, incarnation, seq, id: [0xff; 32], record })
     }
 
-    /// The records of `key`, where waiting records replace those in their slots.
-    pub(super) fn live_records<'a>(
+    /// The slots and the records that matter for `subjects`, where waiting records replace those in
+    /// their slots.
+    pub(super) fn records_about<'a>(
         &'a self,
-        store: &'a Store,
-        me: NodeId,
-        key: &[u8],
-    ) -> Vec<LiveRecord<'a>> {
-        let kinds = ValueKind::ALL.into_iter();
-        let mut all: Vec<LiveRecord<'a>> =
-            kinds.flat_map(|kind| store.live_records(kind, key)).collect();
-        let waits = |slot: Slot, waiting: &[Unsigned]| waiting.iter().any(|p| p.slot == slot);
-        all.retain(|live| live.author != me || !waits(live.record.head.slot, &self.next.records));
-        for (i, waiting) in self.next.records.iter().enumerate() {
-            if let Some(live) = self.waiting_record(waiting, me)
-                && key_of(live.record.head.kind, live.record.payload).is_some_and(|k| k.1 == key)
-                && !waits(waiting.slot, &self.next.records[i + 1..])
-            {
-                all.push(live);
-            }
-        }
-        all
+        Room { store, me, .. }: Room<'a>,
+        subjects: &[Subject<'_>],
+    ) -> (Vec<SlotId>, Vec<LiveRecord<'a>>) {
+        let waiting = &self.next.records;
+        let waits = |slot: SlotId, from: usize| waiting[from..].iter().any(|it| it.slot == slot);
+        let entries = subjects.iter().flat_map(|it| store.entries_about(*it));
+        let stored = entries.filter_map(|entry| store.slot_and_record(entry));
+        let stored = stored.filter(|(slot, live)| live.author != me || !waits(*slot, 0));
+        let unsigned = (0..waiting.len()).filter_map(|at| {
+            let live = self.waiting_record(at, me)?;
+            let subject = live.subject()?;
+            let matters = subjects.iter().any(|it| it.is_affected_by(&subject));
+            (matters && !waits(waiting[at].slot, at + 1)).then_some((waiting[at].slot, live))
+        });
+        stored.chain(unsigned).unzip()
     }
 }
 
@@ -244,7 +246,7 @@ impl Node {
             if incarnation != chain.incarnation {
                 *chain = Chain::start(store.scope(), incarnation, chain.floor);
                 let messages = &mut publisher.chain;
-                *messages = Chain::start(messages.scope, incarnation, messages.floor);
+                *messages = Chain::start(messages.scope, incarnation, end_of_log(messages));
                 self.writer.incarnation_sent = false;
             }
             if let Some(head) = store.head(&me) {
@@ -264,7 +266,7 @@ impl Node {
         }
     }
 
-    fn may_write(&self) -> Result<(), WriteError> {
+    pub(super) fn may_write(&self) -> Result<(), WriteError> {
         let recovering = match self.membership.partition() {
             PartitionStatus::Healthy => return Ok(()),
             PartitionStatus::Recovering => true,
@@ -294,57 +296,6 @@ impl Node {
     pub(super) fn compared_time(&self, now: Now) -> WallMs {
         let is_compared = self.detector().is_none() || self.clock_skew_ms(now).is_some();
         if is_compared { self.mesh_time(now) } else { WallMs(0) }
-    }
-
-    /// Turns a write into a record of the next frame.
-    pub(super) fn write(
-        &mut self,
-        now: Now,
-        (id, scope, agent): By,
-        op: &Op,
-        sink: &mut impl Sink,
-    ) -> Result<(), WriteError> {
-        self.may_write()?;
-        self.check_clock(now)?;
-        let me = self.id();
-        let wall = self.mesh_time(now);
-        let lead = self.membership.clock_lead(now);
-        let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
-        let mut clock = self.writer.clock.clone();
-        let drafted = {
-            let live_records = writer.live_records(store, me, op.key().as_bytes());
-            draft(op, me, &live_records, &mut clock, wall)?
-        };
-        if let Some(draft) = &drafted {
-            check_stamp(draft.hlc, wall, lead)?;
-        }
-        self.writer.clock = clock;
-        let incarnation = writer.next.chain.incarnation;
-        let key = op.key().clone();
-        let Some(draft) = drafted else {
-            let hlc = self.writer.clock.last();
-            sink.done(id, Ok(Receipt { key, incarnation, seq: None, hlc }));
-            return Ok(());
-        };
-        let by_mesh_time = Now { wall, ..now };
-        let Draft { kind, tombstone, shared, payload, hlc, ttl_ds, replaces, outgrown } = draft;
-        let slot = match replaces {
-            Some(slot) => slot,
-            None => writer.take_slot(store, me, by_mesh_time, payload.len())?,
-        };
-        if let Some((head, payload)) = outgrown {
-            writer.push(&head, &agent, &payload, None, by_mesh_time);
-        }
-        let trace = sink.trace(scope, payload.len());
-        let head =
-            RecordHead { tombstone, shared, ttl_ds, trace, ..RecordHead::new(slot, kind, hlc) };
-        if self.settings.has_disk {
-            writer.push(&head, &agent, &payload, Some((id, key)), by_mesh_time);
-        } else {
-            let seq = Some(writer.push(&head, &agent, &payload, None, by_mesh_time));
-            sink.done(id, Ok(Receipt { key, incarnation, seq, hlc }));
-        }
-        Ok(())
     }
 
     pub(super) fn write_timeout(&mut self, now: Now, sink: &mut impl Sink) {
@@ -420,12 +371,15 @@ impl Node {
             self.sign_all_again(now, sink);
         }
         self.announce(now, Scope::Mesh, false, sink);
-        let me = self.id();
-        let by_mesh_time = Now { wall: self.mesh_time(now), ..now };
-        for Replica { store, writer, .. } in &mut self.replicas {
-            writer.search(store, me, by_mesh_time);
+        for scope in Scope::ALL {
+            let (writer, room) = self.writer_and_room(now, scope);
+            writer.slots.load(room);
+            writer.search(room);
+            if room.store.has_erasures() {
+                writer.search_soon(now);
+            }
+            self.tidy_timeout(now, scope, sink);
         }
-        Scope::ALL.into_iter().for_each(|scope| self.tidy_timeout(now, scope, sink));
         self.fill_frames(now, sink);
     }
 
@@ -462,8 +416,13 @@ impl Node {
 }
 
 /// The key under which the disk stores the record of `slot`.
-pub(super) fn disk_key(scope: ScopeId, slot: Slot) -> Bytes {
-    [&scope.0.to_le_bytes()[..], &slot.0.to_le_bytes()].concat().into()
+pub(super) fn disk_key(scope: ScopeId, slot: SlotId) -> Bytes {
+    let scope = scope.0.to_le_bytes();
+    match slot.is_wide() {
+        // In this order, a start reads the records of a frame one after the other.
+        true => [&scope[..], &slot.0.to_be_bytes()].concat().into(),
+        false => [&scope[..], &slot.number().0.to_le_bytes()].concat().into(),
+    }
 }
 
 fn own_records(frame: &Verified) -> Vec<Stored> {
@@ -474,7 +433,7 @@ fn own_records(frame: &Verified) -> Vec<Stored> {
     let paths = merkle::paths(&ids, &indexes);
     let record = |(leaf, path): (&Leaf, &Vec<Hash>)| {
         let bytes = frame.record_bytes(leaf);
-        let slot = Slot(u16::from_le_bytes([bytes[0], bytes[1]]));
+        let slot = SlotId::of(bytes);
         let proof = write_proof(frame.header(), &[(leaf.index, path, bytes)]);
         Stored { key: disk_key(scope, slot), bytes: proof }
     };
@@ -485,7 +444,8 @@ fn own_records(frame: &Verified) -> Vec<Stored> {
 pub(super) mod tests {
     use super::*;
     use crate::config::{Config, Settings};
-    use crate::frame::{Kind, sign_frame};
+    use crate::crdt::ValueKind;
+    use crate::frame::{Kind, Slot, sign_frame};
     use crate::identity::{Keypair, PeerIx};
     use crate::messages::{Close, Input, Lane, Message};
     use crate::node::Restored;

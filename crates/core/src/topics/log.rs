@@ -21,17 +21,29 @@ use crate::time::{Hlc, Time};
 
 /// How long a node waits for missing messages before it requests them, and between two requests.
 /// Frames of one link may arrive in another order than they were sent.
-const ASK_EVERY: Duration = Duration::from_millis(100);
+pub(super) const ASK_EVERY: Duration = Duration::from_millis(100);
 /// How long a node waits for the next missing message before it goes on without them.
-const GIVE_UP: Duration = Duration::from_secs(2);
+pub(super) const GIVE_UP: Duration = Duration::from_secs(2);
 /// The most gaps of one log in a request. An author can leave as many as it likes.
 const MAX_GAPS: usize = 16;
 /// What a frame takes besides its bytes.
 const FRAME_COST: usize = 128;
 const ID: hash::Hash = hash::domain("knhk-mesh topics v1");
 
+/// Where a log stands among those of its author, whose messages are delivered one log after the
+/// other.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Turn {
+    /// It waits for the end of an earlier one.
+    Waits,
+    Open,
+    /// A later one has begun. What arrives now was reported as missed, and is only kept.
+    Past,
+}
+
 #[derive(Debug)]
 pub(super) struct Log {
+    pub(super) turn: Turn,
     /// The newest header that was verified. Its frame may be missing.
     pub(super) head: Arc<SignedHeader>,
     /// The position after the last message that was delivered.
@@ -60,8 +72,9 @@ struct Kept {
 }
 
 impl Log {
-    pub(super) const fn new(head: Arc<SignedHeader>, now: Time) -> Self {
+    pub(super) const fn new(head: Arc<SignedHeader>, now: Time, turn: Turn) -> Self {
         Log {
+            turn,
             head,
             next: Seq(0),
             frames: BTreeMap::new(),
@@ -74,7 +87,7 @@ impl Log {
         }
     }
 
-    fn end(&self) -> Seq {
+    pub(super) fn end(&self) -> Seq {
         self.head.fields.seq_end()
     }
 
@@ -129,10 +142,13 @@ impl Log {
     }
 
     /// Delivers the frames that continue the log.
-    fn deliver(&mut self, now: Time, out: &mut Vec<Delivery>) {
+    pub(super) fn deliver(&mut self, now: Time, out: &mut Vec<Delivery>) {
+        if self.turn == Turn::Waits {
+            return;
+        }
         let before = self.next;
         while let Some(kept) = self.frames.get(&self.next) {
-            out.push(Delivery::Frame(kept.bytes.clone()));
+            out.extend((self.turn == Turn::Open).then(|| Delivery::Frame(kept.bytes.clone())));
             self.next = kept.end;
         }
         let advances = self.next > before;
@@ -154,23 +170,34 @@ impl Log {
         let (to, before) =
             waiting.map_or((self.end(), fields.hlc_max), |(seq, kept)| (*seq, kept.hlc_max));
         let messages = to.0.saturating_sub(self.next.0);
-        out.push(Delivery::Missed { author: fields.author, messages, before });
+        let missed = Delivery::Missed { author: fields.author, messages, before };
+        out.extend((self.turn == Turn::Open).then_some(missed));
         self.next = to;
         self.ask_at = Time::NEVER;
         self.deliver(now, out);
     }
 
+    /// Goes on without all that is missing before the position `to`.
+    pub(super) fn skip_to(&mut self, to: Seq, now: Time, out: &mut Vec<Delivery>) {
+        while self.turn != Turn::Waits && self.next < to.min(self.end()) {
+            self.skip(now, out);
+        }
+    }
+
+    /// The timestamp of the first frame that has arrived, or else of the newest header.
+    pub(super) fn begins_at(&self) -> Hlc {
+        self.frames.values().next().map_or(self.head.fields.hlc_max, |kept| kept.hlc_max)
+    }
+
     /// If it is time to request what is missing, appends that to `missing`.
     pub(super) fn ask(&mut self, now: Time, missing: &mut Vec<Span>, out: &mut Vec<Delivery>) {
-        if now < self.ask_at {
+        if now < self.ask_at || self.turn == Turn::Waits {
             return;
         }
         if now >= self.give_up_at {
             let asked_to = self.asked_to.unwrap_or_default();
             self.skip(now, out);
-            while self.next < asked_to {
-                self.skip(now, out);
-            }
+            self.skip_to(asked_to, now, out);
             return;
         }
         self.ask_at = now + ASK_EVERY;
@@ -207,6 +234,11 @@ impl Log {
     /// The frames that were delivered and are kept, oldest first.
     pub(super) fn delivered(&self) -> impl Iterator<Item = &Bytes> {
         self.frames.range(..self.next).map(|(_, kept)| &kept.bytes)
+    }
+
+    /// All frames, oldest first.
+    pub(super) fn frames(&self) -> impl Iterator<Item = &Bytes> {
+        self.frames.values().map(|kept| &kept.bytes)
     }
 
     /// Drops the oldest frame. If it was not delivered yet, the log first goes on without the

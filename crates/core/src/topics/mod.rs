@@ -15,6 +15,7 @@
 
 mod log;
 mod message;
+mod succession;
 
 use core::cmp::Reverse;
 use core::time::Duration;
@@ -28,8 +29,9 @@ use crate::frame::{SignedHeader, Tag, Verified, write_head};
 use crate::identity::{Incarnation, NodeId, Seq};
 use crate::rng::Rng;
 use crate::time::{Hlc, Time};
-use log::Log;
+use log::{Log, Turn};
 pub use message::{Published, encode, for_each};
+pub(crate) use succession::unknown_end;
 
 /// The most bytes that are kept of one author.
 pub const MAX_OF_AUTHOR: usize = 4 << 20;
@@ -46,8 +48,7 @@ const TREE_DELAY: Duration = Duration::from_secs(1);
 /// The most headers that are sent at a time. Half of them are those of the newest messages.
 const MAX_HEADS: usize = 32;
 
-/// What a node delivers to its subscribers. The messages of one start of an author are delivered in
-/// order.
+/// What a node delivers to its subscribers. The messages of an author are delivered in order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Delivery {
     /// A verified frame, which [`for_each`] reads.
@@ -56,7 +57,7 @@ pub enum Delivery {
     Missed {
         /// The author.
         author: NodeId,
-        /// The number of messages.
+        /// The number of messages; 0 if the author crashed, so that nobody knows it.
         messages: u64,
         /// They were published before this time.
         before: Hlc,
@@ -141,9 +142,10 @@ impl Topics {
             return false;
         }
         let (author, incarnation) = (header.fields.author, header.fields.incarnation);
+        let turn = self.first_turn(&header.fields);
         let ends = self.ends.get_or_insert_default();
         let log = self.logs.entry((author, incarnation)).and_modify(|log| ends.remove(&log.id()));
-        let log = log.or_insert_with(|| Log::new(header.clone(), now));
+        let log = log.or_insert_with(|| Log::new(header.clone(), now, turn));
         let before = log.size;
         let frame = (message.tag() == Tag::Frame).then(|| message.bytes());
         log.add(now, header, frame, out);
@@ -151,7 +153,8 @@ impl Topics {
         self.changed = now;
         self.ask_at = self.ask_at.min(log.ask_at);
         self.size += log.size - before;
-        self.limit_logs(&author);
+        self.limit_logs(&author, now, out);
+        self.take_turns(&author, now, &mut Vec::new(), out);
         self.trim(&author, MAX_OF_AUTHOR, now, out);
         if self.size > MAX_SIZE {
             self.make_room(now, out);
@@ -159,10 +162,38 @@ impl Topics {
         true
     }
 
-    fn limit_logs(&mut self, author: &NodeId) {
+    /// Adds a frame of this node. Its subscribers began after its start, so they have missed
+    /// nothing of earlier processes, and need not wait for that.
+    pub(crate) fn add_own(&mut self, now: Time, frame: &Verified, out: &mut Vec<Delivery>) {
+        let fields = &frame.header().fields;
+        self.add(now, frame, out);
+        self.stop_waiting((fields.author, fields.incarnation), now, out);
+        out.retain(|delivery| matches!(delivery, Delivery::Frame(_)));
+    }
+
+    /// The frames of all logs in order, and their newest headers.
+    pub(crate) fn saved(&self) -> impl Iterator<Item = Bytes> {
+        let logs = self.logs.values();
+        logs.flat_map(|log| log.frames().cloned().chain([write_head(&log.head, None)]))
+    }
+
+    /// Adds the next one of [`Topics::saved`] as if it had been delivered.
+    pub(crate) fn restore(&mut self, now: Time, message: &Verified) {
+        let fields = &message.header().fields;
+        let (key, out) = ((fields.author, fields.incarnation), &mut Vec::new());
+        self.add(now, message, out);
+        self.stop_waiting(key, now, out);
+        if let Some(log) = self.logs.get_mut(&key).filter(|_| message.tag() == Tag::Frame) {
+            log.skip_to(fields.seq_lo, now, out);
+        }
+    }
+
+    fn limit_logs(&mut self, author: &NodeId, now: Time, out: &mut Vec<Delivery>) {
         if self.of(author, Incarnation(0)).count() > STARTS {
             let all = (*author, Incarnation(0))..=(*author, Incarnation(u64::MAX));
-            let oldest = self.logs.range(all).next().map(|(key, _)| *key);
+            let mut keys = self.logs.range(all).map(|(key, _)| *key);
+            let (oldest, second) = (keys.next(), keys.next());
+            second.into_iter().for_each(|second| self.stop_waiting(second, now, out));
             self.remove(oldest);
         }
         if self.logs.len() > MAX_LOGS {
@@ -182,7 +213,15 @@ impl Topics {
     /// Drops the oldest frames of `author` until the rest takes at most `most` bytes.
     fn trim(&mut self, author: &NodeId, most: usize, now: Time, out: &mut Vec<Delivery>) {
         let mut size: usize = self.of(author, Incarnation(0)).map(|log| log.size).sum();
+        if size <= most {
+            return;
+        }
         let all = (*author, Incarnation(0))..=(*author, Incarnation(u64::MAX));
+        // A log can drop its frames only when it is open.
+        let waiting = self.of(author, Incarnation(0)).filter(|log| log.turn == Turn::Waits);
+        if waiting.map(|log| log.size).sum::<usize>() > most {
+            self.stop_waiting(*all.end(), now, out);
+        }
         for (_, log) in self.logs.range_mut(all) {
             let before = log.size;
             while size - (before - log.size) > most && log.drop_oldest(now, out) {}
@@ -234,10 +273,16 @@ impl Topics {
             return missing;
         }
         self.ask_at = Time::NEVER;
-        for log in self.logs.values_mut() {
+        let mut waiting = Vec::new();
+        for ((author, _), log) in &mut self.logs {
             log.ask(now, &mut missing, out);
-            self.ask_at = self.ask_at.min(log.ask_at);
+            match log.turn {
+                Turn::Waits => waiting.push(*author),
+                _ => self.ask_at = self.ask_at.min(log.ask_at),
+            }
         }
+        waiting.dedup();
+        waiting.iter().for_each(|author| self.take_turns(author, now, &mut missing, out));
         missing
     }
 

@@ -167,3 +167,84 @@ fn the_messages_of_two_starts_are_kept_until_the_author_is_forgotten() {
     topics.forget(&Author::new(1, 1).key.node_id(), Incarnation(u64::MAX));
     assert!(topics.is_empty() && topics.size == 0 && topics.digest() == Root::EMPTY);
 }
+
+impl Author {
+    /// The next start, which knows where this one ended or does not.
+    fn restarted(&self, secret: u8, knows_end: bool) -> Self {
+        let Chain { incarnation, next, .. } = self.chain;
+        let mut author = Author::new(secret, incarnation.0 + 1);
+        author.chain.floor = if knows_end { (incarnation, next) } else { unknown_end(WallMs(9)) };
+        author
+    }
+}
+
+/// Lets three seconds pass, and returns what was requested.
+fn wait(topics: &mut Topics, out: &mut Vec<Delivery>) -> Vec<Span> {
+    let times = (0..3_000).step_by(50).map(|ms| START + Duration::from_millis(ms));
+    times.flat_map(|now| topics.missing(now, out)).collect()
+}
+
+#[test]
+fn the_messages_of_three_starts_are_delivered_in_order_or_reported_in_any_order_of_arrival() {
+    for seed in 0..300 {
+        let mut rng = Rng::new(seed);
+        let mut author = Author::new(1, 1);
+        let mut frames = Vec::new();
+        for _ in 0..3 {
+            frames.extend([author.frame(&[1]), author.frame(&[1])]);
+            author = author.restarted(1, seed % 2 == 0);
+        }
+        let mut order = Vec::new();
+        rng.sample(&[0, 1, 2, 3, 4], 3 + seed as usize % 3, &mut order);
+        order.insert(rng.below(4) as usize, 5);
+        let (mut topics, mut out) = (Topics::default(), Vec::new());
+        order.iter().for_each(|at| _ = topics.add(START, &frames[*at], &mut out));
+        for ms in (0..9_000).step_by(50) {
+            topics.missing(START + Duration::from_millis(ms), &mut out);
+        }
+        let (mut next, mut was_told) = (0, false);
+        for delivery in &out {
+            let Delivery::Frame(bytes) = delivery else {
+                was_told = true;
+                continue;
+            };
+            let at = frames.iter().position(|frame| frame.bytes() == bytes).unwrap();
+            assert!(at == next || (at > next && was_told), "seed {seed}: {order:?}");
+            (next, was_told) = (at + 1, false);
+        }
+        assert_eq!(next, 6, "seed {seed}: {order:?}");
+    }
+}
+
+#[test]
+fn a_new_start_waits_for_the_end_of_the_last_one_and_reports_what_never_came() {
+    let mut first = Author::new(1, 1);
+    let frames = [first.frame(&[1]), first.frame(&[1, 1])];
+    let later = first.restarted(1, true).frame(&[1]);
+    for arrives in [true, false] {
+        let (mut topics, mut out) = (Topics::default(), Vec::new());
+        topics.add(START, &frames[0], &mut out);
+        topics.add(START, &later, &mut out);
+        assert_eq!(seen(&out), [Ok(0)]);
+        if arrives {
+            topics.add(START, &frames[1], &mut out);
+            assert_eq!(seen(&out), [Ok(0), Ok(1), Ok(2), Ok(0)]);
+            continue;
+        }
+        let asked = wait(&mut topics, &mut out)[0];
+        assert_eq!((asked.incarnation, asked.from, asked.to), (Incarnation(1), Seq(1), Seq(3)));
+        topics.add(START, &frames[1], &mut out);
+        assert_eq!(seen(&out), [Ok(0), Err(2), Ok(0)], "what comes too late is only kept");
+        assert_eq!(topics.kept().count(), 3);
+    }
+}
+
+#[test]
+fn after_a_crash_subscribers_hear_that_messages_may_be_missing() {
+    let mut first = Author::new(1, 1);
+    let (mut topics, mut out) = (Topics::default(), Vec::new());
+    topics.add(START, &first.frame(&[1]), &mut out);
+    topics.add(START, &first.restarted(1, false).frame(&[1]), &mut out);
+    wait(&mut topics, &mut out);
+    assert_eq!(seen(&out), [Ok(0), Err(0), Ok(0)]);
+}

@@ -226,19 +226,26 @@ operation! {
 
 async fn set_key(set: SetKey, call: Call) -> Result<Written, Error> {
     let SetKey { key, kind, ttl_ms, value } = set;
-    let update = match (kind.as_deref(), ttl_ms) {
-        (None | Some("lww"), _) => Update::Set { value, ttl: ttl_ms.map(Duration::from_millis) },
-        (Some("multi"), None) => Update::Put(value),
-        (Some("multi"), Some(_)) => {
-            let message = "a value of the type multi cannot expire";
-            return Err(Error::with_code(Code::Conflict, message, "leave out type or ttl_ms"));
-        }
-        _ => {
-            let message = "PUT writes the types lww and multi: change the others with POST";
-            return Err(Error::usage(message));
-        }
+    let ttl = ttl_ms.map(Duration::from_millis);
+    match kind.as_deref() {
+        None | Some("lww") => write(&call, key, Update::Set { value, ttl }, None).await,
+        Some("multi") => write(&call, key, Update::Put(value), ttl).await,
+        _ => Err(Error::usage("PUT writes the types lww and multi: change the others with POST")),
+    }
+}
+
+async fn write(
+    call: &Call,
+    key: Vec<u8>,
+    update: Update,
+    ttl: Option<Duration>,
+) -> Result<Written, Error> {
+    let condition = call.headers.condition();
+    let receipt = match ttl {
+        None => call.node.update_if(key, update, condition).await?,
+        Some(ttl) => call.node.update_for(key, update, ttl, condition).await?,
     };
-    Ok(written(&call.node, &call.node.update_if(key, update, call.headers.condition()).await?))
+    Ok(written(&call.node, &receipt))
 }
 
 /// A change of a value that several nodes write together: `{"increment":5}`, `{"add":"ada"}`.
@@ -264,6 +271,11 @@ operation! {
     ChangeKey {
         route: post("/v1/keys/{*key}").in_scope().by_agent().once().conditional(),
         path: { key: Vec<u8> = key_schema() },
+        query: {
+            /// The time after which the member, the number, or all that this node has added to the
+            /// counter is no longer shown.
+            ttl_ms: Option<u64>,
+        },
         body: { change: Change },
         answer: Written,
         errors: [Conflict; Code::OF_WRITES],
@@ -271,7 +283,8 @@ operation! {
     }
 }
 
-async fn change_key(ChangeKey { key, change }: ChangeKey, call: Call) -> Result<Written, Error> {
+async fn change_key(wanted: ChangeKey, call: Call) -> Result<Written, Error> {
+    let ChangeKey { key, ttl_ms, change } = wanted;
     let bytes = |member: Data| {
         member
             .bytes()
@@ -281,20 +294,23 @@ async fn change_key(ChangeKey { key, change }: ChangeKey, call: Call) -> Result<
     let update = match change {
         Change::Increment(by) => Update::Increment(by),
         Change::Add(member) => Update::Add(bytes(member)?),
+        Change::Remove(_) if ttl_ms.is_some() => {
+            return Err(Error::usage("a removal does not expire: leave out ttl_ms"));
+        }
         Change::Remove(member) => Update::Remove(bytes(member)?),
         Change::Max(number) => Update::Max(number),
         Change::Min(number) => Update::Min(number),
     };
-    Ok(written(&call.node, &call.node.update_if(key, update, call.headers.condition()).await?))
+    write(&call, key, update, ttl_ms.map(Duration::from_millis)).await
 }
 
 operation! {
-    /// Deletes a value, or every member of a set.
+    /// Deletes a value of any type.
     DeleteKey {
         route: delete("/v1/keys/{*key}").in_scope().by_agent().once().conditional(),
         path: { key: Vec<u8> = key_schema() },
         answer: Written,
-        errors: [; Code::OF_WRITES],
+        errors: [Conflict; Code::OF_WRITES],
         handler: delete_key,
     }
 }
@@ -312,8 +328,9 @@ impl From<UpdateError> for Error {
                 (Code::NotFound, "list the members with `knhk-mesh get KEY`")
             }
             UpdateError::Unmet { .. } => return Error::unmet(error),
-            UpdateError::NoValue(_) => {
-                (Code::NotFound, "counters, maxima and minima cannot be deleted")
+            UpdateError::NoValue(_) => (Code::NotFound, "list the keys with `knhk-mesh list`"),
+            UpdateError::Version(_) => {
+                (Code::Conflict, "nothing was written; `knhk-mesh peers` shows the releases")
             }
             _ => (Code::Failed, "see the message and the log of the node"),
         };
@@ -323,14 +340,15 @@ impl From<UpdateError> for Error {
 
 fn how_to_change(kind: ValueKind) -> &'static str {
     match kind {
-        ValueKind::Counter => "change it with `knhk-mesh incr`, or use another key",
+        ValueKind::Counter => {
+            "change it with `knhk-mesh incr`, delete it with `del`, or use another key"
+        }
         ValueKind::Set => {
             "change it with `knhk-mesh add` and `remove`, delete it with `del`, or use another key"
         }
         ValueKind::Lww => {
             "replace it with `knhk-mesh set`, delete it with `del`, or use another key"
         }
-        ValueKind::Multi => "delete it, or use another key",
-        ValueKind::Max | ValueKind::Min => "use another key",
+        ValueKind::Multi | ValueKind::Max | ValueKind::Min => "delete it, or use another key",
     }
 }

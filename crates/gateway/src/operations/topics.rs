@@ -42,7 +42,7 @@ pub enum Heard {
     Message(Box<Message>),
     /// Messages are missing at this point.
     Missed {
-        /// How many; 0 if that is not known, after `Last-Event-ID`.
+        /// How many; 0 if that is not known, after `Last-Event-ID` or a crash of the sender.
         missed: u64,
         /// Their sender, if no node had them; null if they were read too slowly.
         sender: Option<String>,

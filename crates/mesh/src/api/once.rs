@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use knhk_mesh_core::crdt::Op;
+use knhk_mesh_core::crdt::{Edit, Op};
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_core::mail::{Draft, MailId};
@@ -110,8 +110,8 @@ impl Mesh {
     }
 
     /// Returns the command that writes `op` in the scope and the name of this handle.
-    pub(super) fn command(&self, op: Op, reply: Reply) -> Command {
-        Command::Write { op, scope: self.scope, agent: self.agent.clone(), reply }
+    pub(super) fn command(&self, edit: impl Into<Edit>, reply: Reply) -> Command {
+        Command::Write { op: edit.into(), scope: self.scope, agent: self.agent.clone(), reply }
     }
 
     /// Queues `draft`. A repetition gets its answer even if there is no draft, because its address

@@ -19,7 +19,8 @@ use crate::node_task::topics::Subscription;
 impl Mesh {
     /// Publishes a message of at most 64,000 bytes on `topic` (1-255 bytes). Returns when the
     /// message has its place in the log of this node. If the links cannot keep up, that takes
-    /// longer. Every node keeps the newest messages in memory, up to 4 MiB for each author.
+    /// longer. Every node keeps the newest messages, up to 4 MiB for each author. With a data
+    /// folder, they outlast an orderly stop.
     ///
     /// # Errors
     /// Nothing was written, unless the [`WriteError`] says otherwise.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use knhk_mesh_core::crdt::{Key, Op, Store, ValueKind};
+use knhk_mesh_core::crdt::{Edit, Key, Op, Store, ValueKind};
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::messages::Receipt;
 use knhk_mesh_core::time::WallMs;
@@ -12,7 +12,7 @@ use super::Mesh;
 use super::condition::{Condition, Version};
 use super::once::{only, together};
 use super::values::{held, key_of};
-use crate::error::Stopped;
+use crate::error::{Stopped, VersionError};
 use crate::node_task::once::{Completes, Ticket};
 use crate::node_task::watch::Change;
 
@@ -25,7 +25,8 @@ const SHOWN_FIRST: [ValueKind; 6] = [
     ValueKind::Max,
     ValueKind::Min,
 ];
-/// How many members of a set are removed at a time. They share a signature and a commit.
+/// How many members of a set are removed at a time under protocol version 1. They share a signature
+/// and a commit.
 const REMOVED_TOGETHER: usize = 256;
 
 /// A write for [`Mesh::update`].
@@ -82,6 +83,9 @@ pub enum UpdateError {
     /// The set does not have the member that was to be removed. Nothing was written.
     #[error("{:?} has no such member", .0.to_string())]
     NoMember(Key),
+    /// Not all members read the protocol version that the write needs. Nothing was written.
+    #[error(transparent)]
+    Version(#[from] VersionError),
     /// The key has no value that can be deleted. Nothing was written.
     #[error("{:?} has no value to delete", .0.to_string())]
     NoValue(Key),
@@ -161,12 +165,48 @@ impl Mesh {
         update: Update,
         condition: Condition,
     ) -> Result<Receipt, UpdateError> {
-        let key = key_of(&key)?;
+        self.update_with(key_of(&key)?, update, None, condition).await
+    }
+
+    /// Writes as [`Mesh::update_if`] does, and lets what is written expire after `ttl`, in steps of
+    /// 100 ms. That is the value, the member of a set, the candidate of this node for a maximum or
+    /// minimum, or all that this node has added to a counter. Each further write sets the time
+    /// anew, or ends it.
+    ///
+    /// # Errors
+    /// Each [`UpdateError`] says whether something was written.
+    pub async fn update_for(
+        &self,
+        key: impl AsRef<[u8]>,
+        update: Update,
+        ttl: Duration,
+        condition: Condition,
+    ) -> Result<Receipt, UpdateError> {
+        if matches!(update, Update::Increment(_)) {
+            self.require_version_2().await?;
+        }
+        self.update_with(key_of(&key)?, update, Some(ttl), condition).await
+    }
+
+    async fn update_with(
+        &self,
+        key: Key,
+        update: Update,
+        ttl: Option<Duration>,
+        condition: Condition,
+    ) -> Result<Receipt, UpdateError> {
         let (kind, op) = update.into_op(key.clone());
         let is_removal = matches!(op, Op::Remove { .. });
         let completes = if is_removal { Completes::IfChanged } else { Completes::Always };
-        let ticket = self.ticket(|request| condition.describe(request.op(&op)));
-        let write = (ticket.map(|ticket| Ticket { completes, ..ticket }), op);
+        let ticket = self.ticket(|request| match ttl {
+            None => condition.describe(request.op(&op)),
+            Some(_) => condition.describe(request.op(&op).ttl(ttl)),
+        });
+        let edit = match ttl {
+            None => Edit::Lasting(op),
+            Some(ttl) => Edit::Expiring(op, ttl),
+        };
+        let write = (ticket.map(|ticket| Ticket { completes, ..ticket }), edit);
         let receipt = only(self.write_if(&key, vec![write], Some(kind), condition).await?)?;
         if is_removal && receipt.seq.is_none() {
             return Err(UpdateError::NoMember(key));
@@ -174,11 +214,15 @@ impl Mesh {
         Ok(receipt)
     }
 
-    /// Deletes the value of `key`, and every member of its set that this node knows. It returns the
-    /// receipt of the last write.
+    /// Deletes the value of `key`, whatever its type, with all earlier writes to it. That includes
+    /// those of nodes that are disconnected now.
+    ///
+    /// Under protocol version 1, counters, maxima and minima cannot be deleted, and a set loses the
+    /// members that this node knows one by one.
     ///
     /// # Errors
-    /// After [`UpdateError::Write`], or if the future is dropped, some members may be left.
+    /// Each [`UpdateError`] says whether something was written. Under protocol version 1, some
+    /// members may be left after [`UpdateError::Write`], or if the future is dropped.
     pub async fn clear(&self, key: impl AsRef<[u8]>) -> Result<Receipt, UpdateError> {
         self.clear_if(key, Condition::default()).await
     }
@@ -195,6 +239,11 @@ impl Mesh {
         let key = key_of(&key)?;
         let ticket = self.ticket(|it| condition.describe(it.part(key.as_bytes()).part("clear")));
         let with = |completes| ticket.map(|ticket| Ticket { completes, ..ticket });
+        let Err(outdated) = self.require_version_2().await else {
+            let write = (with(Completes::IfChanged), Edit::Clear(key.clone()));
+            let receipt = only(self.write_if(&key, vec![write], None, condition).await?)?;
+            return receipt.seq.map(|_| receipt).ok_or(UpdateError::NoValue(key));
+        };
         let members = self.members(&key).await.map_err(|_| WriteError::Stopped)?;
         let removals = members.into_iter().map(|member| Op::Remove { key: key.clone(), member });
         let mut ops = Vec::from_iter([Op::Delete { key: key.clone() }].into_iter().chain(removals));
@@ -208,21 +257,40 @@ impl Mesh {
                     (REMOVED_TOGETHER.min(all - usize::from(ticket.is_some())), Completes::Never)
                 }
             };
-            let writes = ops.drain(..count).map(|op| (with(completes), op)).collect();
+            let writes = ops.drain(..count).map(|op| (with(completes), op.into())).collect();
             let condition = if last.is_none() { condition.clone() } else { Condition::default() };
             for result in self.write_if(&key, writes, None, condition).await? {
                 // Somebody else may have removed this member in the meantime.
                 last = Some(result?).filter(|receipt| receipt.seq.is_some()).or(last);
             }
         }
-        last.ok_or(UpdateError::NoValue(key))
+        match last {
+            Some(receipt) => Ok(receipt),
+            None if self.shown(&key).await.is_ok_and(|shown| shown.is_some()) => Err(outdated),
+            None => Err(UpdateError::NoValue(key)),
+        }
+    }
+
+    /// Checks that every member reads what protocol version 2 adds to the shared state.
+    async fn require_version_2(&self) -> Result<(), UpdateError> {
+        let stopped = |_| WriteError::Stopped;
+        let all_read_it = self.with_node(|task| task.node.all_read_version_2());
+        if all_read_it.await.map_err(stopped)? {
+            return Ok(());
+        }
+        let versions = self.versions().await.map_err(stopped)?;
+        let machines = versions.below(2);
+        if machines.is_empty() {
+            return Ok(versions.require(2)?);
+        }
+        Err(VersionError::Outdated { needed: 2, machines }.into())
     }
 
     /// Makes writes to `key`, if it shows no other type than `wanted` and `condition` is true.
     async fn write_if(
         &self,
         key: &Key,
-        writes: Vec<(Option<Ticket>, Op)>,
+        writes: Vec<(Option<Ticket>, Edit)>,
         wanted: Option<ValueKind>,
         condition: Condition,
     ) -> Result<Vec<Result<Receipt, WriteError>>, UpdateError> {

@@ -17,8 +17,8 @@ use crate::node_task::watch::Change;
 /// Every write is sent to the peers at once, and returns a [`Receipt`] when it is on the node's own
 /// disk. A key can have a value of each type; they are independent.
 impl Mesh {
-    /// Sets `key` (1-255 bytes) to `value` (at most 64,000 bytes). A node has room for 16,384
-    /// values of up to 1 KiB and 256 larger ones. Deleted keys take no room.
+    /// Sets `key` (1-255 bytes) to `value` (at most 64,000 bytes). A node has room for 147,456
+    /// values of up to 1 KiB, 16,384 of up to 4 KiB and 1,792 larger ones. Deleted keys take no room.
     ///
     /// # Errors
     /// Nothing was written, unless the [`WriteError`] says otherwise.
@@ -53,7 +53,8 @@ impl Mesh {
         self.look_up(&key, Store::get).await
     }
 
-    /// Deletes `key` at every node. A node that was disconnected does not bring the value back.
+    /// Deletes the value that [`Mesh::set`] or [`Mesh::put`] gave `key`, at every node. A node that
+    /// was disconnected does not bring it back. [`Mesh::clear`] deletes values of all types.
     ///
     /// # Errors
     /// Nothing was written, unless the [`WriteError`] says otherwise.
@@ -91,7 +92,7 @@ impl Mesh {
         self.write(Op::Incr { key: key_of(&key)?, by }).await
     }
 
-    /// The sum of all increments that this node knows; `None` if there was none.
+    /// The sum of all increments that this node knows; `None` if none of them counts any more.
     ///
     /// # Errors
     /// Fails only if the node has stopped.
@@ -198,8 +199,8 @@ impl Mesh {
         self.look_up(&key, first).await
     }
 
-    /// All keys that begin with `prefix` (empty: all keys) with their values, sorted. This reads
-    /// every record; to follow changes, use [`Mesh::watch_with_existing`].
+    /// All keys that begin with `prefix` (empty: all keys) with their values, sorted. To follow
+    /// changes, use [`Mesh::watch_with_existing`].
     ///
     /// # Errors
     /// Fails only if the node has stopped.
@@ -222,7 +223,7 @@ impl Mesh {
         self.with_node(move |task| {
             let store = task.node.store(scope);
             let now = task.node.mesh_time(task.now);
-            let later = store.keys(&prefix).into_iter().filter(|(key, _)| *key.as_bytes() > *after);
+            let later = store.keys_after(&prefix, &after);
             let (mut page, mut keys) = (Vec::<Change>::new(), 0);
             for change in later.filter_map(|(key, kind)| held(store, key, kind, now)) {
                 keys += usize::from(page.last().is_none_or(|last| last.key != change.key));

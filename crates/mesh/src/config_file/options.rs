@@ -226,6 +226,7 @@ impl NodeConfig {
             .identity(identity)
             .credentials(self.credentials())
             .always_on(self.always_on)
+            .small_room(self.small_room)
             .zero_rtt(self.network.zero_rtt)
             .insecure(self.network.insecure)
             .compression(self.network.compression == Compression::Zstd)

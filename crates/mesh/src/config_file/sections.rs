@@ -63,6 +63,8 @@ pub struct NodeConfig {
     pub node: Node,
     /// Whether this node runs day and night. If any member does, only such members vote.
     pub always_on: bool,
+    /// Whether members may store only a tenth of the usual amount. All nodes need the same value.
+    pub small_room: bool,
     /// The socket for commands. The default is `control.sock` in the data folder.
     pub control_socket: Option<PathBuf>,
     /// The interface for programs on loopback.

@@ -167,11 +167,8 @@ pub enum Problem {
         /// Whether there is a link with the receiver.
         is_linked: bool,
     },
-    /// A member takes no more direct messages of this node.
-    #[error(
-        "mail for {0} waits, because its inbox is full. Read the messages there: `knhk-mesh \
-         status` on {0} names the agent"
-    )]
+    /// A member, or an agent there, takes no more direct messages of this node.
+    #[error("mail for {to} waits, because its inbox is full. {how}", to = .0, how = how_to_read(.0))]
     InboxFull(String),
     /// A quota is used to 80 % or more.
     #[error("{}", .0.warning())]
@@ -280,6 +277,30 @@ pub enum Problem {
         /// Whether only the leaders of its region are missing.
         is_of_region: bool,
     },
+    /// Members differ in the setting `small_room`.
+    #[error(
+        "`small_room` is {is_small} here and not on {others}. So members write only what fits \
+         into the small room, and the nodes that have it lack what was written beyond. Give all \
+         nodes the same value, and restart those that you have changed"
+    )]
+    #[non_exhaustive]
+    OtherRoom {
+        /// The setting of this node.
+        is_small: bool,
+        /// The names of the first members with the other one.
+        others: String,
+    },
+}
+
+fn how_to_read(address: &str) -> String {
+    match address.split_once('@') {
+        Some((agent, node)) => {
+            format!(
+                "Read it on {node}: `knhk-mesh inbox --as {agent}`. Other agents get their mail"
+            )
+        }
+        None => format!("Read the messages there: `knhk-mesh status` on {address} names the agent"),
+    }
 }
 
 fn capitalised(text: &str) -> String {
@@ -321,6 +342,7 @@ impl Problem {
             Problem::InboxFull(_) => "inbox_full",
             Problem::Quota(_) => "quota",
             Problem::Ends(credential) => credential.kind.problem(),
+            Problem::OtherRoom { .. } => "other_room",
             Problem::Retired => "retired",
             Problem::NotCounted(_) => "not_counted",
         }

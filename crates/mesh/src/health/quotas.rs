@@ -11,7 +11,7 @@ const WARN_AT_PERCENT: usize = 80;
 pub enum QuotaKind {
     /// The keys of this node with values of up to 1 KiB.
     SmallValues(Scope),
-    /// Those with longer values.
+    /// Those with longer values. Once these are 256, further ones of up to 4 KiB are medium.
     LargeValues(Scope),
     /// The bytes that wait for the receiver with the most.
     Outbox,
@@ -31,6 +31,8 @@ pub enum QuotaKind {
     Connections,
     /// The links with ephemeral members, each of which needs one.
     EphemeralLinks,
+    /// The keys of this node with values of up to 4 KiB that are neither small nor large.
+    MediumValues(Scope),
 }
 
 impl QuotaKind {
@@ -40,6 +42,8 @@ impl QuotaKind {
         match self {
             QuotaKind::SmallValues(Scope::Mesh) => "small_values",
             QuotaKind::SmallValues(Scope::Region) => "region_small_values",
+            QuotaKind::MediumValues(Scope::Mesh) => "medium_values",
+            QuotaKind::MediumValues(Scope::Region) => "region_medium_values",
             QuotaKind::LargeValues(Scope::Mesh) => "large_values",
             QuotaKind::LargeValues(Scope::Region) => "region_large_values",
             QuotaKind::Outbox => "outbox",
@@ -89,14 +93,16 @@ impl Quota {
         let Quota { kind, used, limit, whose } = self;
         let scope = match kind {
             QuotaKind::SmallValues(Scope::Region)
+            | QuotaKind::MediumValues(Scope::Region)
             | QuotaKind::LargeValues(Scope::Region)
             | QuotaKind::Claims(Scope::Region) => " in its region",
             _ => "",
         };
         let delete = "Delete keys that it wrote and nobody needs; the room of a key that others \
-                      wrote too returns an hour later";
+                      wrote too returns within two hours";
         let (what, remedy) = match kind {
             QuotaKind::SmallValues(_) => ("values of up to 1 KiB".into(), delete.into()),
+            QuotaKind::MediumValues(_) => ("values of 1 to 4 KiB".into(), delete.into()),
             QuotaKind::LargeValues(_) => ("values of more than 1 KiB".into(), delete.into()),
             QuotaKind::Outbox => (
                 format!("bytes of mail that waits for {whose}"),

@@ -31,7 +31,15 @@ pub(super) fn assess(
         let patience = if is_watched.is_some() { STUCK_AFTER } else { UNWATCHED_STUCK_AFTER };
         let since = task.now.mono.since(backlog.since);
         if is_here && backlog.is_inbox_full {
-            problems.push(Problem::InboxFull(name.clone()));
+            let mut agents = task.node.outbox().full_agents(&to).peekable();
+            if agents.peek().is_none() {
+                problems.push(Problem::InboxFull(name.clone()));
+            }
+            let address = |agent: &str| match agent {
+                "" => name.clone(),
+                _ => format!("{agent}@{name}"),
+            };
+            problems.extend(agents.take(MOST_NAMED).map(address).map(Problem::InboxFull));
         } else if is_here && since >= patience {
             problems.push(Problem::MailStuck { to: name.clone(), since, is_linked });
         }

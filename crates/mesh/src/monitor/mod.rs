@@ -127,6 +127,7 @@ impl Monitor {
         let quotas = quotas::all(task, slots, self, &undelivered);
         problems
             .extend(quotas.iter().filter(|quota| quota.is_short()).cloned().map(Problem::Quota));
+        problems.extend(quotas::other_room(task, &names));
         let credentials = credentials::all(task, &names);
         problems.extend(credentials.iter().filter(|one| one.ends_soon).cloned().map(Problem::Ends));
         // A cause may replace the problems that it explains.

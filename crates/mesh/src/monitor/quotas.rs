@@ -4,19 +4,22 @@ use knhk_mesh_core::identity::Scope;
 use knhk_mesh_core::mail::Outbox;
 use knhk_mesh_core::node::SlotUse;
 
-use super::Monitor;
-use crate::health::{Quota, QuotaKind, Undelivered};
+use super::{Monitor, Names, name_of};
+use crate::health::{Problem, Quota, QuotaKind, Undelivered};
 use crate::node_task::TaskContext;
 
 pub(super) fn all(
     task: &TaskContext<'_>,
-    slots: [[SlotUse; 2]; 2],
+    slots: [[SlotUse; 3]; 2],
     monitor: &Monitor,
     undelivered: &[Undelivered],
 ) -> Vec<Quota> {
     let mut all = Vec::new();
-    for (scope, [small, large]) in Scope::ALL.into_iter().zip(slots) {
+    for (scope, [small, medium, large]) in Scope::ALL.into_iter().zip(slots) {
         all.push(Quota::new(QuotaKind::SmallValues(scope), small.used, small.slots));
+        if medium.slots > 0 {
+            all.push(Quota::new(QuotaKind::MediumValues(scope), medium.used, medium.slots));
+        }
         all.push(Quota::new(QuotaKind::LargeValues(scope), large.used, large.slots));
     }
     all.extend([outbox(task, undelivered), inbox(task)]);
@@ -34,6 +37,13 @@ pub(super) fn all(
     }));
     all.extend(ephemeral_links(task));
     all
+}
+
+pub(super) fn other_room(task: &TaskContext<'_>, names: &Names<'_>) -> Option<Problem> {
+    let others = task.node.members_with_other_room();
+    let others = Vec::from_iter(others.iter().take(10).map(|node| name_of(names, node))).join(", ");
+    let is_small = task.node.has_small_room();
+    (!others.is_empty()).then_some(Problem::OtherRoom { is_small, others })
 }
 
 /// Lasting members find other peers if this node has no room for them, and only lower the limit.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use knhk_mesh_core::crdt::{Key, Op};
+use knhk_mesh_core::crdt::{Edit, Key};
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::mail::{Draft, MailId};
@@ -25,7 +25,7 @@ pub(crate) const MAX_COMMANDS: usize = 1_024;
 /// A command of a handle to the task.
 pub(crate) enum Command {
     Write {
-        op: Op,
+        op: Edit,
         scope: Scope,
         agent: Arc<str>,
         reply: oneshot::Sender<Result<Receipt, WriteError>>,

@@ -132,7 +132,7 @@ impl NodeTask {
         }
         self.transport.shutdown(grace).await;
         if let Some(others) = self.effects.others.take() {
-            others.close().await;
+            others.close_with(self.node.saved_topics()).await;
         }
         self.effects.store.close();
         while let Some(answer) = self.effects.store.answer().await {
@@ -367,7 +367,8 @@ impl NodeTask {
             }
             Some(Command::Write { op, scope, agent, reply }) => {
                 if let Some(id) = self.effects.expect_stored(reply, false) {
-                    self.input(Input::Write(id, scope, &agent, &op));
+                    self.node.edit(self.clock.now(), id, scope, &agent, op, &mut self.effects);
+                    self.follow_up();
                 }
             }
             Some(Command::Send { draft, reply }) => {

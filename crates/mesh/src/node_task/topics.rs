@@ -63,6 +63,7 @@ pub enum SubscribeError {
         (None, n) => {
             format!("{n} messages were missed, because more than 32 MiB waited to be read")
         }
+        (Some(author), 0) => format!("messages may have been missed, because {author} crashed"),
         (Some(author), n) => format!(
             "{n} messages were missed: these messages of {author}, on any topic, did not arrive"
         ),
@@ -70,8 +71,9 @@ pub enum SubscribeError {
     Missed {
         /// Their author, if they did not arrive in time. `None` if they were read too slowly.
         author: Option<NodeId>,
-        /// Their number. It includes all topics if there is an author. It is 0 if it is not known,
-        /// which only happens when a subscription is [resumed](crate::Mesh::resume_subscription).
+        /// Their number. It includes all topics if there is an author. It is 0 if it is not known:
+        /// after a crash of the author, or when a subscription is
+        /// [resumed](crate::Mesh::resume_subscription).
         messages: u64,
     },
     /// The node stopped, and the subscription has ended.
@@ -96,7 +98,7 @@ impl Message {
 }
 
 /// Messages on some topics: a [`Stream`] that ends after [`SubscribeError::Stopped`]. What a node
-/// published since its start is delivered in order.
+/// publishes is delivered in order, also across its restarts.
 ///
 /// Dropping the subscription ends it; it does not keep the node running.
 pub struct Subscription(Arc<Queue>);

@@ -85,6 +85,7 @@ pub struct MeshBuilder {
     pub(crate) seeds_per_region: usize,
     pub(crate) found: bool,
     pub(crate) always_on: bool,
+    pub(crate) small_room: bool,
     pub(crate) relays: RelaySettings,
     pub(crate) invitation: Option<Invitation>,
     pub(crate) zero_rtt: bool,
@@ -117,6 +118,7 @@ impl MeshBuilder {
             seeds_per_region: 0,
             found: false,
             always_on: false,
+            small_room: false,
             relays: RelaySettings::default(),
             invitation: None,
             zero_rtt: true,
@@ -195,6 +197,13 @@ impl MeshBuilder {
     /// (default: false). If any member is, only such members vote about claims.
     pub const fn always_on(mut self, always_on: bool) -> Self {
         self.always_on = always_on;
+        self
+    }
+
+    /// Limits each member to 16,384 values of up to 1 KiB and 256 larger ones, so that a hostile one
+    /// costs this node 36 MiB in each scope and not 380 MiB. All members need the same setting.
+    pub const fn small_room(mut self, is_small: bool) -> Self {
+        self.small_room = is_small;
         self
     }
 

@@ -130,7 +130,7 @@ async fn launch(
 ) -> Result<Running, JoinError> {
     let (folder, mesh) = (options.data_dir.clone(), options.config.genesis.mesh_id());
     let opened = open_in(folder.clone(), Arc::clone(&keypair), mesh, open_store).await?;
-    let Opened { store, others, restored, logs, is_copy } = opened;
+    let Opened { store, others, restored, kept, logs, is_copy } = opened;
     let (transport, events) = match bind(&options, &keypair, operator, gate) {
         Ok(bound) => bound,
         Err(error) => {
@@ -148,7 +148,7 @@ async fn launch(
     let (whereabouts, addresses) = Whereabouts::find(&options, &transport, &clock).await;
     let config = complete(options.config, &addresses, &options.credentials, &trust);
     let (config, now) = (config::Settings::new(config)?, clock.now());
-    let new = move || Node::new(config, Box::new(keypair), &restored, mix(random ^ 1), now);
+    let new = move || open::restore(config, keypair, (restored, kept), mix(random ^ 1), now);
     // Without a folder there is nothing to restore.
     let mut node = if folder.is_some() { blocking(new).await } else { new() };
     if let Err(why) = check_restored(&node, now, folder.as_deref()) {
@@ -157,6 +157,7 @@ async fn launch(
     }
     founder.iter().for_each(|operator| node.found_mesh(operator));
     node.set_always_on(options.always_on);
+    node.set_small_room(options.small_room);
     let dialler = Dialler::new(mix(random ^ 2)).expecting(&options.seeds);
     let (commands, received) = mpsc::channel(MAX_COMMANDS);
     let (handle, (incoming, asked)) = (NodeHandle::new(&commands), mpsc::channel(MAX_REQUESTS));

@@ -3,14 +3,16 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use knhk_mesh_core::config::Settings;
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
-use knhk_mesh_core::node::Restored;
+use knhk_mesh_core::node::{Node, Restored};
+use knhk_mesh_core::time::Now;
 
 use super::{Identity, JoinError, data_folder};
 use crate::files::key_file::{self, KEY_FILE, Loaded};
 use crate::files::{StoreError, blocking};
 use crate::leaders::Logs;
-use crate::storage::{OthersThread, Store};
+use crate::storage::{Messages, OthersThread, Store};
 
 /// Opens the store of a node in a folder. Blocks on the disk.
 pub(crate) type OpenStore =
@@ -21,6 +23,8 @@ pub(crate) struct Opened {
     pub(crate) store: Store,
     pub(crate) others: Option<OthersThread>,
     pub(crate) restored: Restored,
+    /// The records of others, and the messages on topics.
+    pub(crate) kept: [Messages; 2],
     pub(crate) logs: Logs,
     /// Whether the store was copied since the last start.
     pub(crate) is_copy: bool,
@@ -33,6 +37,20 @@ pub(crate) struct OwnKey {
     pub(crate) made: bool,
     /// Its file, if the key has never been used.
     pub(crate) unused: Option<PathBuf>,
+}
+
+/// Makes the node from what its files held. Blocks on the disk.
+pub(crate) fn restore(
+    settings: Arc<Settings>,
+    keypair: Arc<Keypair>,
+    (restored, [others, topics]): (Restored, [Messages; 2]),
+    seed: u64,
+    now: Now,
+) -> Node {
+    let last = restored.incarnation.filter(|_| !restored.outdated);
+    let mut node = Node::restoring(settings, Box::new(keypair), restored, others, seed, now);
+    node.restore_topics(now, last, topics);
+    node
 }
 
 /// Closes the files and waits until their folder is free.
@@ -73,6 +91,7 @@ pub(crate) async fn open_in(
             store: Store::Memory,
             others: None,
             restored: Restored::default(),
+            kept: Default::default(),
             logs: Logs::default(),
             is_copy: false,
         });
@@ -81,12 +100,12 @@ pub(crate) async fn open_in(
     let opened = blocking(move || {
         let (store, restored) = open_store(&folder, keypair.node_id(), mesh)?;
         // The store is locked, so no other node writes to this file either.
-        let (thread, others) = OthersThread::open(&folder, &keypair, mesh)?;
-        Ok::<_, JoinError>((store, Some(thread), Restored { others, ..restored }))
+        let (thread, kept) = OthersThread::open(&folder, &keypair, mesh)?;
+        Ok::<_, JoinError>((store, Some(thread), restored, kept))
     });
-    let (store, others, restored) = opened.await?;
+    let (store, others, restored, kept) = opened.await?;
     let is_copy = crate::storage::is_copy(&path, &restored);
-    Ok(Opened { store, others, restored, is_copy, logs: Logs::open(&path).await? })
+    Ok(Opened { store, others, restored, kept, is_copy, logs: Logs::open(&path).await? })
 }
 
 fn read_key(identity: Identity, folder: Option<&Path>) -> Result<OwnKey, JoinError> {

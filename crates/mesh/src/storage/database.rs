@@ -1,9 +1,9 @@
 //! Opens the databases of a node. Opening a file with redb changes it, and redb trusts parts of it
-//! that it has not verified. So a copy in memory is examined first, and a file that is damaged or
-//! newer stays as it is.
+//! that it has not verified. So it is examined first through an overlay that takes all changes, and
+//! a file that is damaged or newer stays as it is.
 //!
 //! ```text
-//!   file ──copy──> layout of redb ─> checksums of all pages ─> number of the format ─> content
+//!   file ──view──> layout of redb ─> checksums of all pages ─> number of the format ─> content
 //!     └────────────────────── only then opened for writing <──────────────────────────────┘
 //! ```
 //!
@@ -15,13 +15,14 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::ops::{Bound, Range};
 use std::path::Path;
 
-use redb::backends::{FileBackend, InMemoryBackend};
+use redb::backends::FileBackend;
 use redb::{
     Database, DatabaseError, ReadableDatabase, StorageBackend, StorageError, TableDefinition,
     TableError, WriteTransaction,
 };
 
 use super::file::{create_folder, damaged};
+use super::overlay::Overlay;
 use crate::files::StoreError;
 use crate::files::new_file::NewFile;
 
@@ -31,7 +32,7 @@ pub const CHECK_THREAD: &str = "knhk-mesh-store-check";
 /// Every database has this table, with the number of its format in the row [`FORMAT`].
 pub(crate) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 pub(crate) const FORMAT: &str = "format";
-/// Size of redb's page cache. Own records take a few MiB at most.
+/// Size of redb's page cache. The node has all records in memory, and reads them only at its start.
 pub(super) const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
 const MAGIC: &[u8] = b"redb\x1a\x0a\xa9\x0d\x0a";
@@ -64,8 +65,7 @@ pub(crate) fn look<T: Send>(
         file => file.map_err(|reason| unusable(path, reason))?,
     };
     let _lock = Lock::take(&file, path, false)?;
-    let bytes = read_all(&file, path)?;
-    examine(&bytes, path, known, read).map(|(found, _)| Some(found))
+    examine(&file, path, known, read).map(|(found, _)| Some(found))
 }
 
 /// Opens the database at `path` for writing, if [`look`] succeeds with the same arguments. Errors
@@ -79,9 +79,9 @@ pub(crate) fn open<T: Send>(
     let file = OpenOptions::new().read(true).write(true).open(path);
     let file = file.map_err(|reason| unusable(name, reason))?;
     let lock = Lock::take(&file, name, true)?;
-    let bytes = read_all(&file, name)?;
-    let (found, header) = examine(&bytes, name, known, read)?;
-    if !bytes.starts_with(&header) {
+    let (found, header) = examine(&file, name, known, read)?;
+    if header_of(&file, name)? != header {
+        let bytes = read_all(&file, name)?;
         // After a failed sync, the newer commit may only be in the cache of the system.
         let written = overwrite(&file, &bytes).and_then(|()| overwrite(&file, &header));
         written.map_err(|reason| unusable(name, reason))?;
@@ -172,33 +172,31 @@ pub(super) fn verify(database: &mut Database, path: &Path) -> Result<(), StoreEr
     }
 }
 
-/// Returns what `read` found in a copy of `bytes`, and the header that selects the newest commit.
+/// Returns what `read` found in `file`, and the header that selects the newest commit.
 fn examine<T: Send>(
-    bytes: &[u8],
+    file: &File,
     path: &Path,
     known: u64,
     read: impl FnOnce(&Database) -> Result<T, StoreError> + Send,
 ) -> Result<(T, Header), StoreError> {
-    let header = bytes.first_chunk().filter(|header| header.starts_with(MAGIC));
-    let mut header: Header =
-        *header.ok_or_else(|| damaged(path, &"it is cut off, or is not a database"))?;
+    let mut header = header_of(file, path)?;
     check_layout(&header, path)?;
     let selected = usize::from(header[FLAGS] & SELECTED);
     let other = 1 - selected;
-    let verified = verify_commit(bytes, header, selected, path);
+    let verified = verify_commit(file, header, selected, path);
     let takes_other = match verified {
         // Either the flag was changed, or a crash came just before it was set. A commit that was
         // never acknowledged may be kept, and one that was has to be.
         Ok(()) => serial(&header, other) > serial(&header, selected),
         Err(_) => header[FLAGS] & TWO_PHASES == 0,
     };
-    if takes_other && verify_commit(bytes, header, other, path).is_ok() {
+    if takes_other && verify_commit(file, header, other, path).is_ok() {
         header[FLAGS] ^= SELECTED;
     } else {
         verified?;
     }
     catch_panic(path, || {
-        let mut copy = in_memory(bytes, &header, path)?;
+        let mut copy = overlaid(file, &header, path)?;
         verify(&mut copy, path)?;
         match format_of(&copy).map_err(|error| damaged(path, &error))? {
             Some(found) if found > known => {
@@ -231,31 +229,41 @@ fn serial(header: &Header, commit: usize) -> u64 {
 /// Verifies the pages of one commit. Without the flag for two phases, redb does that before it uses
 /// any of them, and with the commit in both places, it has no other one to fall back to.
 fn verify_commit(
-    bytes: &[u8],
+    file: &File,
     mut header: Header,
     commit: usize,
     path: &Path,
 ) -> Result<(), StoreError> {
     header.copy_within(COMMITS[commit].clone(), COMMITS[1 - commit].start);
     header[FLAGS] &= !TWO_PHASES;
-    catch_panic(path, || in_memory(bytes, &header, path).map(drop)).map_err(|error| match error {
+    catch_panic(path, || overlaid(file, &header, path).map(drop)).map_err(|error| match error {
         // The words of redb would be about the changed header.
         StoreError::Damaged { .. } => damaged(path, &"it is cut off, or a checksum is wrong"),
         other => other,
     })
 }
 
-fn in_memory(bytes: &[u8], header: &Header, path: &Path) -> Result<Database, StoreError> {
-    let copy = InMemoryBackend::new();
-    let filled = copy.set_len(bytes.len() as u64).and_then(|()| copy.write(0, bytes));
-    filled.and_then(|()| copy.write(0, header)).map_err(|reason| unusable(path, reason))?;
+fn header_of(mut file: &File, path: &Path) -> Result<Header, StoreError> {
+    let mut header = [0; HEADER_BYTES];
+    match file.rewind().and_then(|()| file.read_exact(&mut header)) {
+        Ok(()) if header.starts_with(MAGIC) => Ok(header),
+        Err(reason) if reason.kind() != io::ErrorKind::UnexpectedEof => Err(unusable(path, reason)),
+        _ => Err(damaged(path, &"it is cut off, or is not a database")),
+    }
+}
+
+fn overlaid(file: &File, header: &Header, path: &Path) -> Result<Database, StoreError> {
+    let copy = Overlay::over(file).map_err(|reason| unusable(path, reason))?;
+    copy.write(0, header).map_err(|reason| unusable(path, reason))?;
     let opened = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(copy);
     opened.map_err(|error| damaged(path, &error))
 }
 
 fn read_all(mut file: &File, path: &Path) -> Result<Vec<u8>, StoreError> {
     let mut bytes = Vec::new();
-    file.read_to_end(&mut bytes).map_err(|reason| unusable(path, reason))?;
+    file.rewind()
+        .and_then(|()| file.read_to_end(&mut bytes))
+        .map_err(|reason| unusable(path, reason))?;
     Ok(bytes)
 }
 
@@ -341,6 +349,12 @@ mod tests {
         Ok(meta.get("count").unwrap().unwrap().value()[0])
     }
 
+    fn count_in(bytes: &[u8], path: &Path) -> Result<(u8, Header), StoreError> {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(bytes).unwrap();
+        examine(&file, path, 1, count)
+    }
+
     /// A database of this format that has counted to three, as a kill and as a stop leave it.
     fn killed_and_stopped(path: &Path, format: u64) -> [Vec<u8>; 2] {
         create(path).unwrap();
@@ -363,7 +377,7 @@ mod tests {
             for (at, bit) in all.chain((0..HEADER_BYTES).map(|at| (at, at % 8))) {
                 let mut bytes = whole.clone();
                 bytes[at] ^= 1 << bit;
-                match examine(&bytes, &path, 1, count) {
+                match count_in(&bytes, &path) {
                     Ok((3, _)) | Err(StoreError::Damaged { .. }) => {}
                     other => panic!("byte {at}, bit {bit}: {other:?}"),
                 }
@@ -389,10 +403,10 @@ mod tests {
         };
         database.commit(insert).unwrap();
         let mut bytes = std::fs::read(&path).unwrap();
-        assert_eq!(examine(&bytes, &path, 1, count).unwrap().0, 4);
+        assert_eq!(count_in(&bytes, &path).unwrap().0, 4);
         let at = bytes.windows(value.len()).position(|window| window == value).unwrap();
         bytes[at] ^= 1;
-        assert!(matches!(examine(&bytes, &path, 1, count), Err(StoreError::Damaged { .. })));
+        assert!(matches!(count_in(&bytes, &path), Err(StoreError::Damaged { .. })));
         bytes[FLAGS] &= !TWO_PHASES;
         drop(database);
         std::fs::write(&path, bytes).unwrap();

@@ -6,7 +6,7 @@ use std::fs::{DirBuilder, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use knhk_mesh_core::identity::{Incarnation, MeshId, NodeId};
 use knhk_mesh_core::node::Restored;
 use knhk_mesh_core::time::WallMs;
@@ -34,6 +34,10 @@ pub(super) const FORMAT_KNOWN: u64 = 3;
 const FORMAT_FIRST: u64 = 1;
 /// The oldest format that a release wrote. It is migrated before the store is opened.
 const FORMAT_MIGRATED: u64 = 2;
+/// All but the first records are read into blocks, which the allocator gives back to the system
+/// when the node has merged them. It would keep the memory of anything up to 32 MiB.
+const FEW_RECORDS: usize = 128;
+const BLOCK_BYTES: usize = 33 << 20;
 /// The file inside the data folder.
 pub(super) const FILE_NAME: &str = "state.redb";
 
@@ -229,9 +233,16 @@ pub(super) fn read(database: &Database) -> Result<Restored, redb::Error> {
     let meta = transaction.open_table(META)?;
     let incarnation = number(&meta, INCARNATION)?.map(Incarnation);
     let outdated = meta.get(OUTDATED)?.is_some();
-    let mut records = Vec::new();
+    let (mut records, mut block) = (Vec::new(), BytesMut::new());
     for entry in transaction.open_table(OWN)?.iter()? {
-        records.push(Bytes::copy_from_slice(entry?.1.value()));
+        let (_, record) = entry?;
+        let record = record.value();
+        if block.capacity() < record.len() {
+            let size = if records.len() < FEW_RECORDS { 0 } else { BLOCK_BYTES };
+            block = BytesMut::with_capacity(size);
+        }
+        block.extend_from_slice(record);
+        records.push(block.split().freeze());
     }
     Ok(Restored { incarnation, outdated, records, ..Restored::default() })
 }

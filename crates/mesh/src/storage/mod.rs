@@ -9,6 +9,7 @@
 //!
 //!   records of others: peers hold them as well, nobody waits
 //!   node task ──keep──> OthersThread ──> others.log
+//!                             └─ at the stop: messages on topics ──> topics.log
 //! ```
 
 pub mod backup;
@@ -18,9 +19,11 @@ mod file;
 pub(crate) mod legacy;
 mod others;
 mod others_thread;
+mod overlay;
 pub(crate) mod packed;
 pub(crate) mod repeats;
 pub(crate) mod restored;
+mod topics;
 
 use std::path::{Path, PathBuf};
 
@@ -41,7 +44,7 @@ pub use crate::files::text_file;
 pub use database::CHECK_THREAD;
 pub use file::inspect;
 pub(crate) use file::{Age, age_of_state, create_folder, damaged, is_copy};
-pub(crate) use others::inspect as inspect_others;
+pub(crate) use others::{Messages, inspect as inspect_others};
 pub use others_thread::OthersFile;
 pub(crate) use others_thread::{OthersThread, Request};
 
@@ -91,15 +94,10 @@ impl Store {
         mesh: MeshId,
         open: impl Fn() -> Result<redb::Database, StoreError> + Send + Sync + 'static,
     ) -> Result<(Store, Restored), StoreError> {
-        let open = move || {
-            file::catch_panic(&path, || {
-                let state = file::StateFile::check(open()?, &path, node, mesh)?;
-                let found = state.read()?;
-                Ok((state, found))
-            })
-        };
-        let (state, found) = open()?;
-        let open = move || open().map(|(state, _)| state);
+        let open =
+            move || file::catch_panic(&path, || file::StateFile::check(open()?, &path, node, mesh));
+        let state = open()?;
+        let found = file::catch_panic(state.path(), || state.read())?;
         let remembered = state.remembered()?;
         let mut disk = DiskThread::start(state, open)?;
         disk.remembered = remembered;

@@ -20,7 +20,7 @@
 //! collects the changes of a page for some seconds.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read as _, Seek, SeekFrom, Write};
+use std::io::{self, BufReader, Read as _, Seek, SeekFrom, Write};
 use std::path::Path;
 
 use bytes::Bytes;
@@ -73,7 +73,7 @@ pub(super) struct Log {
 /// What a file held when it was opened.
 #[derive(Default)]
 pub(super) struct Contents {
-    pub(super) messages: Vec<Bytes>,
+    pub(super) messages: Messages,
     /// The number of bytes that were lost because of damage. An entry that a crash cut off is no
     /// damage.
     pub(super) damaged: u64,
@@ -88,14 +88,12 @@ impl Log {
     pub(super) fn open(folder: &Path, key: hmac::Key) -> Result<(Log, Contents), StoreError> {
         let path = folder.join(FILE_NAME);
         let failed = |reason| unusable(&path, reason);
-        let Read { batches, valid, damaged } = read(folder, &key)?;
+        let Read { valid, unpacked, damaged } = read(folder, &key)?;
         let file = private().write(true).open(&path).map_err(failed)?;
         file.set_len(valid).map_err(failed)?;
         remove_next(folder);
-        // A batch with a valid tag was written by this node, so it can be decoded.
-        let batches = batches.into_iter().filter_map(|batch| batch::decode(&batch).ok());
-        let messages: Vec<Bytes> = batches.flat_map(|(_, messages)| messages).collect();
-        let log = Log::new(file, key, valid, batch::body_bytes(&messages) as u64);
+        let messages = Messages::of(File::open(&path).map_err(failed)?, valid, key.clone());
+        let log = Log::new(file, key, valid, unpacked);
         log.note_size(folder);
         Ok((log, Contents { messages, damaged }))
     }
@@ -242,56 +240,72 @@ pub(crate) fn inspect(folder: &Path, node: &Keypair, mesh: MeshId) -> Result<u64
     read(folder, &key_of(node, mesh)).map(|read| read.damaged)
 }
 
-/// The entries in front of the first invalid one.
+/// The valid entries at the beginning of a file.
 #[derive(Default)]
 struct Read {
-    batches: Vec<Bytes>,
-    /// Their length.
+    /// Their length, and that of their messages.
     valid: u64,
+    unpacked: u64,
     damaged: u64,
 }
 
 fn read(folder: &Path, key: &hmac::Key) -> Result<Read, StoreError> {
     let path = folder.join(FILE_NAME);
     let noted = noted_size(folder)?;
-    let mut file = match File::open(&path) {
+    let file = match File::open(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Read::default()),
         file => file.map_err(|reason| unusable(&path, reason))?,
     };
     let size = file.metadata().map_err(|reason| unusable(&path, reason))?.len();
-    let mut bytes = Vec::new();
-    let is_readable = file.read_to_end(&mut bytes).or_warn("others.log cannot be read").is_some();
-    let bytes = Bytes::from(bytes);
-    let mut batches = Vec::new();
-    let mut at = 0;
+    let (mut file, mut found) = (BufReader::new(file), Read::default());
     let is_whole = loop {
-        let rest = bytes.slice(at..);
-        match entry(&rest, key) {
+        let Some(bytes) = next_entry(&mut file).or_warn("others.log cannot be read") else {
+            break false;
+        };
+        match entry(&bytes, key) {
             Ok(None) => break true,
             Ok(Some(batch)) => {
-                at += TAG_BYTES + batch.len();
-                batches.push(batch);
+                found.valid += bytes.len() as u64;
+                found.unpacked += batch::body_bytes(&messages_of(&batch)) as u64;
             }
             // After a loss of power, the file may have its length but not yet its content.
-            Err(Unreadable::Damaged) => break rest.iter().all(|byte| *byte == 0),
+            Err(Unreadable::Damaged) => {
+                break bytes.as_ref().chain(file).bytes().all(|byte| matches!(byte, Ok(0)));
+            }
             Err(Unreadable::Newer(found)) => {
                 let known = FORMAT.into();
                 return Err(StoreError::Version { path, found: found.into(), known });
             }
         }
     };
-    let valid = at as u64;
-    let expected = if is_readable && is_whole { noted } else { noted.max(size) };
-    Ok(Read { batches, valid, damaged: expected.saturating_sub(valid) })
+    let expected = if is_whole { noted } else { noted.max(size) };
+    Ok(Read { damaged: expected.saturating_sub(found.valid), ..found })
 }
 
-/// The batch of the first entry; `None` if it is not complete.
-fn entry(rest: &Bytes, key: &hmac::Key) -> Result<Option<Bytes>, Unreadable> {
-    let Some((tag, batch)) = rest.split_at_checked(TAG_BYTES) else { return Ok(None) };
-    let Some(&(mut header)) = batch.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-    let format = header[0] & FORMAT_BITS;
+/// Reads as much of the next entry as there is, and as its header announces.
+fn next_entry(file: &mut impl io::Read) -> io::Result<Bytes> {
+    let mut bytes = Vec::new();
+    file.take((TAG_BYTES + HEADER_BYTES) as u64).read_to_end(&mut bytes)?;
+    let header = bytes.get(TAG_BYTES..).and_then(<[u8]>::first_chunk).map(header_in);
+    if let Some(Ok((_, header))) = header {
+        bytes.reserve_exact(header.body_bytes);
+        file.take(header.body_bytes as u64).read_to_end(&mut bytes)?;
+    }
+    Ok(bytes.into())
+}
+
+/// The format of a batch, and its header as if it had this one.
+fn header_in(bytes: &[u8; HEADER_BYTES]) -> Result<(u8, Header), Unreadable> {
+    let mut header = *bytes;
     header[0] = header[0] & !FORMAT_BITS | FORMAT;
-    let header = Header::parse(&header).map_err(|_| Unreadable::Damaged)?;
+    Ok((bytes[0] & FORMAT_BITS, Header::parse(&header).map_err(|_| Unreadable::Damaged)?))
+}
+
+/// The batch of an entry; `None` if it is not complete.
+fn entry(bytes: &Bytes, key: &hmac::Key) -> Result<Option<Bytes>, Unreadable> {
+    let Some((tag, batch)) = bytes.split_at_checked(TAG_BYTES) else { return Ok(None) };
+    let Some(header) = batch.first_chunk() else { return Ok(None) };
+    let (format, header) = header_in(header)?;
     let batch = batch.get(..HEADER_BYTES + header.body_bytes);
     let is_tagged = batch.is_some_and(|batch| hmac::verify(key, batch, tag).is_ok());
     // A newer format may have other tags. Then only a number that no flipped bit explains counts.
@@ -299,8 +313,43 @@ fn entry(rest: &Bytes, key: &hmac::Key) -> Result<Option<Bytes>, Unreadable> {
         return Err(Unreadable::Newer(format.into()));
     }
     match batch {
-        Some(batch) if is_tagged => Ok(Some(rest.slice_ref(batch))),
+        Some(batch) if is_tagged => Ok(Some(bytes.slice_ref(batch))),
         Some(_) => Err(Unreadable::Damaged),
         None => Ok(None),
+    }
+}
+
+fn messages_of(batch: &Bytes) -> Vec<Bytes> {
+    // A batch with a valid tag was written by this node, so it can be decoded.
+    batch::decode(batch).map(|(_, messages)| messages).unwrap_or_default()
+}
+
+/// The messages of a file up to its first invalid entry. They are read when they are needed, which
+/// blocks on the disk, because the file may be larger than all records together.
+#[derive(Default)]
+pub(crate) struct Messages {
+    file: Option<(BufReader<io::Take<File>>, hmac::Key)>,
+    of_entry: std::vec::IntoIter<Bytes>,
+}
+
+impl Messages {
+    /// Reads the first `len` bytes of `file`.
+    pub(super) fn of(file: File, len: u64, key: hmac::Key) -> Self {
+        Messages { file: Some((BufReader::new(file.take(len)), key)), ..Messages::default() }
+    }
+}
+
+impl Iterator for Messages {
+    type Item = Bytes;
+
+    fn next(&mut self) -> Option<Bytes> {
+        while self.of_entry.len() == 0 {
+            let (mut file, key) = self.file.take()?;
+            let bytes =
+                next_entry(&mut file).or_warn("a file of the data folder cannot be read")?;
+            self.of_entry = messages_of(&entry(&bytes, &key).ok()??).into_iter();
+            self.file = Some((file, key));
+        }
+        self.of_entry.next()
     }
 }

@@ -21,7 +21,8 @@ use knhk_mesh_core::identity::{Keypair, MeshId};
 use ring::hmac;
 use tokio::sync::mpsc;
 
-use super::others::{FILE_NAME, Log, key_of, remove_next};
+use super::others::{FILE_NAME, Log, Messages, key_of, remove_next};
+use super::topics;
 use crate::files::StoreError;
 
 /// The most bytes that wait for a stalled disk. Further messages are dropped until the file is
@@ -100,6 +101,8 @@ struct Work {
     incomplete: bool,
     /// What is in the file has to go.
     outdated: bool,
+    /// What is saved of topics when the file is closed.
+    topics: Option<Vec<Bytes>>,
     closing: bool,
 }
 
@@ -144,16 +147,18 @@ impl Queue {
 }
 
 impl OthersThread {
-    /// Opens or creates the file in `folder`, and returns the messages in it. Blocks on the disk.
+    /// Opens or creates the file in `folder`, and returns the messages in it and the saved ones on
+    /// topics. Blocks on the disk.
     pub(crate) fn open(
         folder: &Path,
         node: &Keypair,
         mesh: MeshId,
-    ) -> Result<(OthersThread, Vec<Bytes>), StoreError> {
+    ) -> Result<(OthersThread, [Messages; 2]), StoreError> {
         let path = folder.join(FILE_NAME);
         let unusable = |reason| StoreError::Unusable { path: path.clone(), reason };
         let key = key_of(node, mesh);
         let (log, found) = Log::open(folder, key.clone())?;
+        let topics = topics::open(folder, key.clone());
         let queue = Arc::new(Queue::default());
         queue.lock().status =
             OthersFile { bytes: log.bytes, damaged: found.damaged, failure: None };
@@ -172,7 +177,7 @@ impl OthersThread {
         };
         let thread = std::thread::Builder::new().name("knhk-mesh-others".into());
         thread.spawn(move || worker.run()).map_err(unusable)?;
-        Ok((OthersThread { queue, requests }, found.messages))
+        Ok((OthersThread { queue, requests }, [found.messages, topics]))
     }
 
     /// Writes a message to the file soon.
@@ -213,6 +218,15 @@ impl OthersThread {
 
     pub(crate) fn status(&self) -> OthersFile {
         self.queue.lock().status.clone()
+    }
+
+    /// Saves the messages on topics, and does the same as [`OthersThread::close`].
+    pub(crate) async fn close_with(self, saved: Vec<Bytes>) {
+        {
+            let work = &mut self.queue.lock().work;
+            (work.topics, work.closing) = (Some(saved), true);
+        }
+        self.close().await;
     }
 
     /// Writes what waits, and returns when the file is closed.
@@ -270,6 +284,7 @@ impl Worker {
             self.append(&work.merged);
             if work.closing {
                 self.log.iter().for_each(|log| log.note_size(&self.folder));
+                work.topics.iter().for_each(|saved| topics::save(&self.folder, &self.key, saved));
                 return;
             }
             self.is_asking &= work.living.is_none();
@@ -340,7 +355,8 @@ mod tests {
 
     fn open(folder: &TempDir, key: u8) -> (OthersThread, Vec<Bytes>) {
         super::super::create_folder(folder.path()).unwrap();
-        OthersThread::open(folder.path(), &Keypair::from_secret(&[key; 32]), MESH).unwrap()
+        let opened = OthersThread::open(folder.path(), &Keypair::from_secret(&[key; 32]), MESH);
+        opened.map(|(thread, [others, _])| (thread, others.collect())).unwrap()
     }
 
     fn message(number: u32) -> Bytes {

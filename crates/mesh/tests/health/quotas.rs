@@ -19,16 +19,21 @@ async fn quota(node: &Mesh, kind: QuotaKind) -> Quota {
 }
 
 async fn pair() -> [Mesh; 2] {
+    pair_with_small_room([false; 2]).await
+}
+
+async fn pair_with_small_room(is_small: [bool; 2]) -> [Mesh; 2] {
     let hub = MemoryHub::new();
-    let ada = on(&hub, 1).name("ada").join().await.unwrap();
-    let bob = on(&hub, 2).name("bob").seed(ada.local_addr()).join().await.unwrap();
+    let ada = on(&hub, 1).name("ada").small_room(is_small[0]).join().await.unwrap();
+    let bob = on(&hub, 2).name("bob").small_room(is_small[1]).seed(ada.local_addr());
+    let bob = bob.join().await.unwrap();
     eventually(|| async { ada.find_node("bob").await.is_ok() }).await;
     [ada, bob]
 }
 
 #[tokio::test(start_paused = true)]
 async fn large_values_warn_at_four_fifths_and_keys_that_any_node_deletes_make_room() {
-    let [ada, bob] = pair().await;
+    let [ada, bob] = pair_with_small_room([true; 2]).await;
     let set = async |n: usize| ada.set(format!("key-{n}"), [7; 2_000]).await;
     for n in 0..256 {
         assert_eq!(names(&ada).await.contains(&"quota"), n >= 205, "{n}");
@@ -46,8 +51,20 @@ async fn large_values_warn_at_four_fifths_and_keys_that_any_node_deletes_make_ro
 }
 
 #[tokio::test(start_paused = true)]
+async fn one_member_with_the_small_room_limits_all_and_both_say_so() {
+    let [ada, bob] = pair_with_small_room([false, true]).await;
+    assert!(shows(&ada, "other_room").await.contains("is false here and not on bob"));
+    assert!(shows(&bob, "other_room").await.contains("is true here and not on ada"));
+    eventually(|| async { ada.versions().await.unwrap().mesh == 2 }).await;
+    assert_eq!(quota(&ada, QuotaKind::LargeValues(Scope::Mesh)).await.limit, 256);
+    bob.depart(true).await.unwrap();
+    is_well(&ada).await;
+    assert_eq!(quota(&ada, QuotaKind::LargeValues(Scope::Mesh)).await.limit, 1_792);
+}
+
+#[tokio::test(start_paused = true)]
 async fn small_values_count_in_their_scope_until_they_expire() {
-    let ada = on(&MemoryHub::new(), 1).join().await.unwrap();
+    let ada = on(&MemoryHub::new(), 1).small_room(true).join().await.unwrap();
     for n in 0..13_200 {
         ada.region().set_with_ttl(format!("key-{n}"), "value", TTL).await.unwrap();
     }
@@ -70,9 +87,11 @@ async fn mail_that_nobody_reads_shows_at_both_ends_until_it_is_read() {
     assert!(matches!(refusal, SendError::Write(WriteError::OutboxFull { .. })));
     assert!(quota(&ada, QuotaKind::Outbox).await.share() > 0.99);
     assert!(shows(&ada, "quota").await.contains("mail that waits for bob"));
-    assert!(shows(&ada, "inbox_full").await.contains("mail for bob"));
+    assert!(shows(&ada, "inbox_full").await.contains("mail for eve@bob"));
     assert!(quota(&bob, QuotaKind::Inbox).await.share() > 0.98);
     assert!(shows(&bob, "quota").await.contains("`knhk-mesh inbox --as eve`"));
+    ada.send("coder@bob", "urgent").await.unwrap();
+    assert_eq!(bob.named("coder").inbox().next().await.unwrap().payload, "urgent");
     let mut inbox = bob.named("eve").inbox();
     for _ in 0..sent {
         inbox.next().await.unwrap();

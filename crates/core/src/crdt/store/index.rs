@@ -16,13 +16,12 @@
 //! The elements of the lattice hash are the pages, the convictions and the denials. If a page holds
 //! one record, the id of the record is the element.
 
-use std::collections::BTreeSet;
-
 use hashbrown::HashTable;
 use slab::Slab;
 
 use super::author::Author;
-use super::{Entry, EntryIx, Hash, NONE, NodeId, Root, Slot, Store, ValueKind, is_deletion};
+use super::keys::Keys;
+use super::{Entry, EntryIx, Hash, NONE, NodeId, Root, SlotId, Store};
 use crate::digest::lthash::LtHash;
 use crate::digest::{PageIds, SLOTS_OF_PAGE, Tree, page_elements};
 use crate::rng::mix;
@@ -35,8 +34,7 @@ pub(super) const MAX_CHANGES: usize = 4_096;
 pub(super) struct Index {
     authors: HashTable<u32>,
     pub(super) pages: Pages,
-    /// The entries that a view shows, each with the hash of its key.
-    keys: BTreeSet<(u32, EntryIx)>,
+    pub(super) keys: Keys,
     pub(super) tree: Tree,
     /// The changed entries, each with the id that the digests contain.
     dirty: Vec<(EntryIx, Option<Hash>)>,
@@ -46,15 +44,6 @@ fn author_hash(id: &NodeId, seed: u64) -> u64 {
     let mut first = [0; 8];
     first.copy_from_slice(&id.0[..8]);
     mix(u64::from_le_bytes(first) ^ seed)
-}
-
-/// The hash of a key. Keys can collide, so a lookup compares the keys as well.
-fn key_hash(kind: ValueKind, key: &[u8], seed: u64) -> u32 {
-    use core::hash::{BuildHasher as _, Hasher as _};
-    let mut hasher = foldhash::fast::FixedState::with_seed(seed).build_hasher();
-    hasher.write_u8(kind as u8);
-    hasher.write(key);
-    hasher.finish() as u32
 }
 
 impl Index {
@@ -130,7 +119,7 @@ impl Store {
         let marker = e.is_marker();
         let lone_entry = self.index.as_ref().filter(|_| !marker);
         let lone_entry =
-            lone_entry.and_then(|i| i.pages.lone_entry(e.author, e.slot, &self.entries));
+            lone_entry.and_then(|i| i.pages.lone_entry(e.author, e.slot_id(), &self.entries));
         if lone_entry.is_some_and(|e| self.entries[e as usize].dirty) {
             self.flush();
         }
@@ -178,62 +167,11 @@ impl Store {
         index.tree.remove(at, &e.id);
         index.pages.remove(ix, &self.entries);
     }
-
-    pub(super) fn link_key(&mut self, ix: EntryIx) {
-        let Some(index) = &mut self.index else { return };
-        if let Some((kind, key)) = self.entries[ix as usize].key() {
-            index.keys.insert((key_hash(kind, key, self.hash_seed), ix));
-        }
-    }
-
-    pub(super) fn unlink_key(&mut self, ix: EntryIx) {
-        let Some(index) = &mut self.index else { return };
-        if let Some((kind, key)) = self.entries[ix as usize].key() {
-            index.keys.remove(&(key_hash(kind, key, self.hash_seed), ix));
-        }
-    }
-
-    pub(super) fn entries_of(&self, kind: ValueKind, key: &[u8]) -> Vec<EntryIx> {
-        let is = |e: &Entry| e.key() == Some((kind, key));
-        let Some(index) = &self.index else {
-            return self.entries.iter().filter(|(_, e)| is(e)).map(|(i, _)| i as u32).collect();
-        };
-        let hash = key_hash(kind, key, self.hash_seed);
-        let listed = index.keys.range((hash, 0)..=(hash, EntryIx::MAX)).map(|&(_, ix)| ix);
-        listed.filter(|&ix| is(&self.entries[ix as usize])).collect()
-    }
-}
-
-impl Store {
-    /// Whether a view may change when this record is replaced by one of another key. A deletion
-    /// only matters while there are other records of its key.
-    pub(super) fn is_missed(&self, ix: EntryIx) -> bool {
-        let entry = &self.entries[ix as usize];
-        let Some(of) = entry.key() else { return false };
-        let other =
-            |&other: &EntryIx| other != ix && self.entries[other as usize].key() == Some(of);
-        if !is_deletion(entry.bytes()) {
-            return true;
-        }
-        match &self.index {
-            None => self.entries.iter().any(|(other_ix, _)| other(&(other_ix as EntryIx))),
-            Some(index) => {
-                let hash = key_hash(of.0, of.1, self.hash_seed);
-                let listed = index.keys.range((hash, 0)..=(hash, EntryIx::MAX));
-                listed.map(|(_, listed)| listed).any(other)
-            }
-        }
-    }
 }
 
 const SLOTS: usize = SLOTS_OF_PAGE as usize;
 /// The number of pages that are hashed side by side.
 const GROUP: usize = 16;
-
-/// The page of a slot, and the position of the slot on it.
-const fn split(slot: Slot) -> (u16, usize) {
-    (slot.0 / SLOTS_OF_PAGE, (slot.0 % SLOTS_OF_PAGE) as usize)
-}
 
 /// The records of one page.
 #[derive(Clone, Copy)]
@@ -267,11 +205,11 @@ pub(super) fn root_of(entries: &Slab<Entry>) -> Root {
     let (markers, mut records): (Vec<&Entry>, Vec<&Entry>) =
         entries.iter().map(|(_, e)| e).partition(|e| e.is_marker());
     markers.iter().for_each(|e| set.add(&e.id));
-    let page = |e: &Entry| (e.author, split(e.slot).0);
+    let page = |e: &Entry| (e.author, e.slot_id().on_page().0);
     records.sort_unstable_by_key(|e| page(e));
     for records in records.chunk_by(|a, b| page(a) == page(b)) {
         let mut ids = PageIds::default();
-        records.iter().for_each(|e| ids[split(e.slot).1] = e.id);
+        records.iter().for_each(|e| ids[e.slot_id().on_page().1] = e.id);
         page_elements(&[ids], |_, element| set.add(element));
     }
     set.root()
@@ -290,7 +228,9 @@ impl Pages {
 
     fn place(&self, page_ref: PageRef, entries: &Slab<Entry>) -> (u32, u16) {
         match page_ref {
-            PageRef::One(ix) => (entries[ix as usize].author, split(entries[ix as usize].slot).0),
+            PageRef::One(ix) => {
+                (entries[ix as usize].author, entries[ix as usize].slot_id().on_page().0)
+            }
             PageRef::Many(page) => {
                 let page = &self.pages[page as usize];
                 (page.author, page.number)
@@ -303,10 +243,10 @@ impl Pages {
         self.table.find(self.hash(author, number), is).copied()
     }
 
-    pub(super) fn find(&self, author: u32, slot: Slot, entries: &Slab<Entry>) -> Option<EntryIx> {
-        let (number, at) = split(slot);
+    pub(super) fn find(&self, author: u32, slot: SlotId, entries: &Slab<Entry>) -> Option<EntryIx> {
+        let (number, at) = slot.on_page();
         match self.page_ref(author, number, entries)? {
-            PageRef::One(ix) => Some(ix).filter(|&ix| entries[ix as usize].slot == slot),
+            PageRef::One(ix) => Some(ix).filter(|&ix| entries[ix as usize].slot_id() == slot),
             PageRef::Many(page) => {
                 Some(self.pages[page as usize].entries[at]).filter(|&ix| ix != NONE)
             }
@@ -318,10 +258,10 @@ impl Pages {
     pub(super) fn lone_entry(
         &self,
         author: u32,
-        slot: Slot,
+        slot: SlotId,
         entries: &Slab<Entry>,
     ) -> Option<EntryIx> {
-        match self.page_ref(author, split(slot).0, entries)? {
+        match self.page_ref(author, slot.on_page().0, entries)? {
             PageRef::One(ix) => Some(ix),
             PageRef::Many(_) => None,
         }
@@ -332,13 +272,13 @@ impl Pages {
     /// ([`Pages::lone_entry`]).
     pub(super) fn insert(&mut self, ix: EntryIx, entries: &Slab<Entry>) {
         let e = &entries[ix as usize];
-        let (author, (number, at)) = (e.author, split(e.slot));
+        let (author, (number, at)) = (e.author, e.slot_id().on_page());
         match self.page_ref(author, number, entries) {
             Some(PageRef::Many(page)) => self.pages[page as usize].entries[at] = ix,
             Some(PageRef::One(lone_entry)) => {
                 let other = &entries[lone_entry as usize];
                 let mut both = [NONE; SLOTS];
-                (both[split(other.slot).1], both[at]) = (lone_entry, ix);
+                (both[other.slot_id().on_page().1], both[at]) = (lone_entry, ix);
                 let element = other.id;
                 let page = Page { author, number, touched: false, element, entries: both };
                 let page = PageRef::Many(self.pages.insert(page) as u32);
@@ -366,7 +306,7 @@ impl Pages {
         if e.is_marker() {
             return self.set.remove(&e.id);
         }
-        let (number, at) = split(e.slot);
+        let (number, at) = e.slot_id().on_page();
         match self.page_ref(e.author, number, entries) {
             Some(PageRef::Many(page)) => {
                 self.pages[page as usize].entries[at] = NONE;
@@ -397,7 +337,7 @@ impl Pages {
     pub(super) fn changed(&mut self, changes: &[(EntryIx, Option<Hash>)], entries: &Slab<Entry>) {
         for (ix, old) in changes {
             let e = &entries[*ix as usize];
-            let page = match self.page_ref(e.author, split(e.slot).0, entries) {
+            let page = match self.page_ref(e.author, e.slot_id().on_page().0, entries) {
                 Some(PageRef::Many(page)) if !e.is_marker() => Some(page),
                 _ => None,
             };
@@ -449,7 +389,8 @@ impl Pages {
     pub(super) fn check(&self, entries: &Slab<Entry>) {
         let records: Vec<&Entry> =
             entries.iter().map(|(_, e)| e).filter(|e| !e.is_marker()).collect();
-        let mut places: Vec<_> = records.iter().map(|e| (e.author, split(e.slot).0)).collect();
+        let mut places: Vec<_> =
+            records.iter().map(|e| (e.author, e.slot_id().on_page().0)).collect();
         places.sort_unstable();
         places.dedup();
         assert_eq!(self.table.len(), places.len(), "the table lists each page once");

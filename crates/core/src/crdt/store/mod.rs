@@ -19,7 +19,9 @@
 mod author;
 mod denials;
 mod departed;
+pub(crate) mod erasures;
 mod index;
+mod keys;
 mod read;
 
 use core::ops::RangeInclusive;
@@ -29,11 +31,14 @@ use std::sync::Arc;
 use slab::Slab;
 
 use crate::config::Settings;
-use crate::crdt::{ValueKind, key_of};
+use crate::crdt::ValueKind;
+use crate::crdt::value::Subject;
 use crate::digest::{Position, Root};
 use crate::error::Refused;
 use crate::frame::record::RECORD_HEAD_LEN;
-use crate::frame::{Hash, Kind, Leaf, Record, SignedHeader, Slot, Tag, Unverified, Verified};
+use crate::frame::{
+    Hash, Kind, Leaf, Record, SignedHeader, Slot, SlotId, Tag, Unverified, Verified,
+};
 use crate::identity::{Incarnation, NodeId, ScopeId, Seq};
 use crate::time::WallMs;
 use author::{Author, FrameState, NEWEST, Place};
@@ -61,6 +66,8 @@ pub struct Store {
     denials: BTreeMap<NodeId, (RangeInclusive<Incarnation>, EntryIx)>,
     /// The nodes that denied themselves when they left, and when.
     left: BTreeSet<(WallMs, NodeId)>,
+    /// The entries of erasures, by the author and the group of slots that they name.
+    erasures: BTreeSet<(NodeId, u32, EntryIx)>,
     root: Option<Root>,
 }
 
@@ -102,6 +109,7 @@ struct Entry {
     author: u32,
     frame: u32,
     slot: Slot,
+    part: u8,
     index: u16,
     /// Whether the digests do not contain the last change yet.
     dirty: bool,
@@ -126,8 +134,12 @@ impl Entry {
         match &self.content {
             Content::Conviction(at) => *at,
             Content::Denial(statement) => denials::position(statement),
-            _ => Position::of(authors[self.author as usize].salt, self.slot.0),
+            _ => Position::on_page(authors[self.author as usize].salt, self.slot_id().on_page()),
         }
+    }
+
+    const fn slot_id(&self) -> SlotId {
+        SlotId::new(self.slot, self.part)
     }
 
     const fn is_marker(&self) -> bool {
@@ -144,22 +156,26 @@ impl Entry {
 
     /// The kind and key of the view that shows this record.
     fn key(&self) -> Option<(ValueKind, &[u8])> {
+        self.subject().map(|subject| (subject.kind, subject.key))
+    }
+
+    fn subject(&self) -> Option<Subject<'_>> {
         match &self.content {
-            Content::Record(bytes) => key_in(bytes),
+            Content::Record(bytes) => subject_in(bytes),
             _ => None,
         }
     }
 }
 
-/// The kind and key of the view that shows the record `bytes`. In a record without trace context
-/// and agent, the payload follows the fields, so that it need not be decoded here.
-fn key_in(bytes: &[u8]) -> Option<(ValueKind, &[u8])> {
+/// What the record `bytes` is about. In a record without trace context and agent, the payload
+/// follows the fields, so that it need not be decoded here.
+fn subject_in(bytes: &[u8]) -> Option<Subject<'_>> {
     let (head, payload) = bytes.split_at_checked(RECORD_HEAD_LEN)?;
     if head[3] & 4 != 0 || head[4] != 0 {
         let record = Record::stored(bytes)?;
-        return key_of(record.head.kind, record.payload);
+        return Subject::of(record.head.kind, record.payload);
     }
-    key_of(Kind(head[2]), payload)
+    Subject::of(Kind(head[2]), payload)
 }
 
 /// Whether the record `bytes` deletes a register or a member of a set.
@@ -185,10 +201,10 @@ struct Put<'a> {
 /// once.
 #[derive(Clone, Copy)]
 struct Destination {
-    slot: Slot,
+    slot: SlotId,
     entry: Option<EntryIx>,
-    /// Whether the entry belongs to the same view as the record. This does not change before the
-    /// record is put, because a message puts only its newest record into a slot.
+    /// Whether the entry has the same subject as the record. This does not change before the record
+    /// is put, because a message puts only its newest record into a slot.
     same_key: bool,
 }
 
@@ -209,6 +225,7 @@ impl Store {
             index: None,
             denials: BTreeMap::new(),
             left: BTreeSet::new(),
+            erasures: BTreeSet::new(),
             root: None,
         }
     }
@@ -234,8 +251,8 @@ impl Store {
         if (fields.incarnation, fields.seq_end()) <= floor {
             return Err(Refused::Floored);
         }
-        let nothing_new = message.records().all(|(seq, record)| {
-            let entry = self.find_slot(author, record.head.slot);
+        let nothing_new = message.slots().all(|(seq, slot)| {
+            let entry = self.find_slot(author, slot);
             let age = (fields.incarnation, seq);
             let there = |ix: EntryIx| self.age(&self.entries[ix as usize]);
             age < floor || entry.is_some_and(|ix| there(ix) >= age)
@@ -368,14 +385,19 @@ impl Store {
     }
 
     fn destination(&self, author: u32, bytes: &[u8]) -> Destination {
-        let slot = Slot(u16::from_le_bytes([bytes[0], bytes[1]]));
+        let slot = SlotId::of(bytes);
         let entry = self.find_slot(author, slot);
-        let same = |ix: EntryIx| self.entries[ix as usize].key() == key_in(bytes);
+        // Records without a subject may be erasures, which have an index of their own.
+        let same = |ix: EntryIx| {
+            let subject = self.entries[ix as usize].subject();
+            subject.is_some() && subject == subject_in(bytes)
+        };
         Destination { slot, entry, same_key: entry.is_some_and(same) }
     }
 
-    fn find_slot(&self, author: u32, slot: Slot) -> Option<EntryIx> {
-        let is = |e: &Entry| e.author == author && e.slot == slot && !e.is_marker();
+    fn find_slot(&self, author: u32, slot: impl Into<SlotId>) -> Option<EntryIx> {
+        let slot = slot.into();
+        let is = |e: &Entry| e.author == author && e.slot_id() == slot && !e.is_marker();
         match &self.index {
             Some(index) => index.pages.find(author, slot, &self.entries),
             None => self.entries.iter().find(|(_, e)| is(e)).map(|(ix, _)| ix as EntryIx),
@@ -409,17 +431,18 @@ impl Store {
             }
         };
         self.root = None;
-        if let Some((kind, key)) = key_in(put.bytes) {
+        if let Some(Subject { kind, key, .. }) = subject_in(put.bytes) {
             on(kind, key);
         }
         Some(entry)
     }
 
-    fn fresh(put: &Put<'_>, slot: Slot) -> Entry {
+    fn fresh(put: &Put<'_>, slot: SlotId) -> Entry {
         Entry {
             author: put.author,
             frame: put.frame,
-            slot,
+            slot: slot.number(),
+            part: slot.part(),
             index: put.leaf.index,
             dirty: false,
             id: put.leaf.id,
@@ -437,10 +460,12 @@ impl Store {
                 on(kind, key);
             }
             self.unlink_key(entry);
+            self.unlink_erasure(entry);
         }
         self.overwrite(entry, put);
         if !same_key {
             self.link_key(entry);
+            self.link_erasure(entry);
         }
     }
 
@@ -467,6 +492,7 @@ impl Store {
         let ix = self.entries.insert(entry) as EntryIx;
         self.root = None;
         self.index_insert(ix);
+        self.link_erasure(ix);
         ix
     }
 
@@ -506,7 +532,7 @@ impl Store {
         let index = 0;
         let dirty = false;
         let path = None;
-        self.add_entry(Entry { author, frame, slot, index, dirty, id, content, path })
+        self.add_entry(Entry { author, frame, slot, part: 0, index, dirty, id, content, path })
     }
 
     fn remove_conviction(&mut self, at: Position, author: u32) {
@@ -533,6 +559,7 @@ impl Store {
             on(kind, key);
         }
         self.index_remove(entry);
+        self.unlink_erasure(entry);
         self.entries.remove(entry as usize);
     }
 
@@ -548,30 +575,6 @@ impl Store {
         };
         self.root = Some(root);
         root
-    }
-
-    /// The number of entries, which includes headers, convictions and denials.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.entries.len()
-    }
-
-    /// Whether the scope has no entries.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
-    }
-
-    /// The number of authors with entries. O(n).
-    #[must_use]
-    pub fn author_count(&self) -> usize {
-        self.authors.iter().filter(|author| !author.is_vacant()).count()
-    }
-
-    /// The scope.
-    #[must_use]
-    pub const fn scope(&self) -> ScopeId {
-        self.scope
     }
 }
 

@@ -13,7 +13,8 @@ use crate::codec::Writer;
 use crate::crdt::LiveRecord;
 use crate::digest::{Position, Prefix, Summary, Tree};
 use crate::frame::header::{HEADER_LEN, MAX_BODY};
-use crate::frame::{FrameRef, Record, Tag, merkle, write_head, write_proof};
+use crate::frame::{FrameRef, Record, SlotId, Tag, merkle, write_head, write_proof};
+use crate::identity::ScopeId;
 
 /// An entry in the order of the digest tree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,6 +28,30 @@ pub struct Item {
 }
 
 impl Store {
+    /// The number of entries, which includes headers, convictions and denials.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Whether the scope has no entries.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// The number of authors with entries. O(n).
+    #[must_use]
+    pub fn author_count(&self) -> usize {
+        self.authors.iter().filter(|author| !author.is_vacant()).count()
+    }
+
+    /// The scope.
+    #[must_use]
+    pub const fn scope(&self) -> ScopeId {
+        self.scope
+    }
+
     pub(super) fn find_frame(&self, wanted: &FrameRef) -> Option<u32> {
         let author = self.find_author(&wanted.author)?;
         let frames = &self.authors[author as usize].frames;
@@ -126,6 +151,18 @@ impl Store {
         self.live_record(self.entry_at(author, slot)?)
     }
 
+    /// The record in any slot, also in one that protocol version 2 adds.
+    #[must_use]
+    pub fn record_in(&self, author: &NodeId, slot: SlotId) -> Option<LiveRecord<'_>> {
+        self.live_record(self.find_slot(self.find_author(author)?, slot)?)
+    }
+
+    /// The slot and the record of an entry.
+    pub(crate) fn slot_and_record(&self, ix: EntryIx) -> Option<(SlotId, LiveRecord<'_>)> {
+        let live = self.live_record(ix)?;
+        Some((self.entries[ix as usize].slot_id(), live))
+    }
+
     /// The entry in a slot, which may be [`Slot::HEAD`].
     #[must_use]
     pub fn entry_at(&self, author: &NodeId, slot: Slot) -> Option<EntryIx> {
@@ -175,9 +212,10 @@ impl Store {
         let mut own = self.entries_by(author);
         own.retain(|ix| slot(*ix) >= from);
         own.sort_unstable_by_key(|ix| slot(*ix));
-        let mut len = 0;
+        let (mut len, mut last) = (0, None);
         let exceeds = |ix: &EntryIx| {
-            let is_full = len >= budget;
+            // A request names only the number of a slot, so its parts stay together.
+            let is_full = last.replace(slot(*ix)) != Some(slot(*ix)) && len >= budget;
             len += HEADER_LEN + self.entries[*ix as usize].bytes().len();
             is_full
         };

@@ -3,6 +3,7 @@
 //! with a model that knows all causal pasts, `folds` uses arbitrary records, and `writes` tests
 //! single operations.
 
+mod clearing;
 mod folds;
 mod histories;
 mod writes;
@@ -67,6 +68,11 @@ impl Replica {
     /// Writes `op` as a record with this id. Returns false if there was nothing to do.
     fn write(&mut self, op: &Op, wall: u64, id: Hash) -> Result<bool, WriteError> {
         let Some(draft) = self.draft(op, WallMs(wall))? else { return Ok(false) };
+        self.store(draft, id);
+        Ok(true)
+    }
+
+    fn store(&mut self, draft: Draft, id: Hash) {
         let used = self.slots.keys().filter(|(author, _)| *author == self.me).count() as u16;
         let fits = draft.payload.len() <= Slot(Slot::SMALL.start).max_payload();
         let size = if fits { Slot::SMALL } else { Slot::LARGE };
@@ -79,7 +85,6 @@ impl Replica {
             let bytes = head.encode(&payload);
             self.merge(&Stored { author: self.me, incarnation, seq, id, bytes });
         }
-        Ok(true)
     }
 
     fn merge(&mut self, new: &Stored) {

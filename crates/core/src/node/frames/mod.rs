@@ -21,10 +21,10 @@ use bytes::Bytes;
 
 use super::{Node, Now, Phase, Scope};
 use crate::config::{Settings, is_name};
-use crate::crdt::{Key, Op};
+use crate::crdt::{Edit, Key};
 use crate::error::WriteError;
 use crate::frame::header::MAX_BODY;
-use crate::frame::{Chain, Slot, Verified, sign_frame};
+use crate::frame::{Chain, SlotId, Verified, sign_frame};
 use crate::identity::{Incarnation, ScopeId, Seq, Signer};
 use crate::messages::sink::WriteId;
 use crate::messages::{Receipt, Sink};
@@ -50,7 +50,7 @@ const FRAME_BYTES: usize = 96 * 1_024;
 
 /// What an agent asks for.
 pub(super) enum Request {
-    Write(Op),
+    Write(Edit),
     /// A message on a topic.
     Publish(Key, Bytes),
 }
@@ -88,7 +88,7 @@ pub(super) struct NextFrame {
 
 /// A record that is not signed yet.
 pub(super) struct Unsigned {
-    pub(super) slot: Slot,
+    pub(super) slot: SlotId,
     pub(super) hlc: Hlc,
     pub(super) bytes: Vec<u8>,
     /// The write to acknowledge when the record is on disk.
@@ -195,7 +195,7 @@ impl Node {
                     self.outgoing.quiet_at = now.mono + QUIET;
                 }
                 let placed = match request {
-                    Request::Write(op) => self.write(now, by, &op, sink),
+                    Request::Write(edit) => self.write(now, by, &edit, sink),
                     Request::Publish(topic, text) => self.publish(now, by, topic, &text, sink),
                 };
                 if let Err(why) = placed {
@@ -333,7 +333,7 @@ impl Node {
     #[must_use]
     pub fn has_settled(&self, scope: Scope, key: &Key) -> bool {
         let waits = |((_, at, _), request): &(By, Request)| match request {
-            Request::Write(op) => *at == scope && op.key() == key,
+            Request::Write(edit) => *at == scope && edit.key() == key,
             Request::Publish(..) => false,
         };
         !matches!(self.phase, Phase::Starting | Phase::Recovering)

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::config::Config;
+use crate::crdt::Op;
 use crate::crdt::ValueKind;
 use crate::identity::{Keypair, NodeId, PeerIx};
 use crate::messages::sink::PersistId;

@@ -38,7 +38,7 @@ fn an_author_cannot_exceed_its_slots() {
         assert_eq!(store.len(), 64 + 1);
         assert!(store.frames.len() <= 64 + NEWEST);
     }
-    let beyond = frame(&mut chain, &who, &[lww(Slot::LARGE.end, 1, 1)]);
+    let beyond = frame(&mut chain, &who, &[lww(Slot::END, 1, 1)]);
     assert_eq!(deliver(&mut store, beyond.bytes()), Err(Refused::SlotLimit));
 }
 

@@ -1,0 +1,113 @@
+//! The deletion of a whole counter, set, multi-value register, maximum or minimum. It is one record
+//! that hides all records of the value with earlier timestamps, known or not (ADR 0072).
+//!
+//! A counter needs more. The share of an author is a running sum, so an increment by an author that
+//! has not seen the deletion yet would bring its whole share back. The deletion therefore names the
+//! shares that it has seen, and readers subtract these. An author that has seen it begins a new
+//! share, whose beginning tells it from the old one.
+
+use core::cmp::Reverse;
+
+use super::seen::AuthorTag;
+use super::value::{Body, MAX_OFFSETS, OFFSET_LEN, Payload, ValueKind, clearing_of};
+use super::view::LiveRecord;
+use crate::codec::{Reader, Writer};
+use crate::frame::Kind;
+use crate::time::{Hlc, WallMs};
+
+/// What one author has added to a counter.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct Share {
+    /// When the sums began; zero in a counter that was never deleted.
+    pub(super) since: Hlc,
+    pub(super) up: u64,
+    pub(super) down: u64,
+}
+
+impl Share {
+    pub(super) fn of(live: &LiveRecord<'_>) -> Option<Share> {
+        let Body::Counter { up, down } = live.body()? else { return None };
+        let since = match live.record.head.kind {
+            Kind::COUNTER_SINCE => u64::from_le_bytes(*live.record.payload.last_chunk()?),
+            _ => 0,
+        };
+        Some(Share { since: Hlc(since), up, down })
+    }
+
+    pub(super) fn sum(self) -> i128 {
+        i128::from(self.up) - i128::from(self.down)
+    }
+
+    pub(super) fn encode(self, key: &[u8]) -> (Kind, Vec<u8>) {
+        let Share { since, up, down } = self;
+        let mut payload = Payload { key, body: Body::Counter { up, down } }.encode();
+        if since == Hlc(0) {
+            return (Kind::COUNTER, payload);
+        }
+        payload.extend(since.0.to_le_bytes());
+        (Kind::COUNTER_SINCE, payload)
+    }
+}
+
+/// What the deletions of one value say together.
+#[derive(Default)]
+pub(super) struct Cleared {
+    /// The timestamp of the latest one.
+    pub(super) at: Option<Hlc>,
+    /// The shares that they have seen, sorted by author and beginning.
+    offsets: Vec<(AuthorTag, Share)>,
+}
+
+impl Cleared {
+    pub(super) fn by<'a>(kind: ValueKind, records: impl Iterator<Item = LiveRecord<'a>>) -> Self {
+        let mut cleared = Cleared::default();
+        for LiveRecord { record, .. } in records {
+            let clearing = (kind.cleared_by() == Some(record.head.kind))
+                .then(|| clearing_of(record.head.kind, record.payload));
+            let Some((_, offsets)) = clearing.flatten() else { continue };
+            cleared.at = cleared.at.max(Some(record.head.hlc));
+            // So a malicious author cannot cancel shares that begin later.
+            let is_earlier = |(_, share): &(AuthorTag, Share)| share.since < record.head.hlc;
+            let offsets = offsets.chunks(OFFSET_LEN).filter_map(read_offset);
+            cleared.offsets.extend(offsets.filter(is_earlier));
+        }
+        cleared.offsets.sort_unstable_by_key(|(tag, share)| (*tag, share.since));
+        cleared
+    }
+
+    /// Whether the record has a value at `now` that no deletion of the whole value hides.
+    pub(super) fn spares(&self, live: &LiveRecord<'_>, now: WallMs) -> bool {
+        live.shows(now) && Some(live.record.head.hlc) > self.at
+    }
+
+    /// The part of the share in `live` that counts at `now`; `None` if it is deleted or expired.
+    pub(super) fn rest_of(&self, live: &LiveRecord<'_>, now: WallMs) -> Option<Share> {
+        let share = Share::of(live).filter(|_| self.spares(live, now))?;
+        let wanted = (AuthorTag::of(&live.author), share.since);
+        let first = self.offsets.partition_point(|(tag, seen)| (*tag, seen.since) < wanted);
+        let named = self.offsets[first..].iter().take_while(|(tag, it)| (*tag, it.since) == wanted);
+        let (up, down) =
+            named.fold((0, 0), |(up, down), (_, seen)| (seen.up.max(up), seen.down.max(down)));
+        let (up, down) = (share.up.saturating_sub(up), share.down.saturating_sub(down));
+        Some(Share { up, down, ..share })
+    }
+}
+
+fn read_offset(bytes: &[u8]) -> Option<(AuthorTag, Share)> {
+    let mut r = Reader::new(bytes);
+    let (tag, since) = (AuthorTag(r.array().ok()?), Hlc(r.u64().ok()?));
+    Some((tag, Share { since, up: r.u64().ok()?, down: r.u64().ok()? }))
+}
+
+/// The payload of a record that deletes the value with these records of other authors. Of many
+/// shares, it names those that were written last, because they are the most likely to grow.
+pub(super) fn payload<'a>(key: &[u8], others: impl Iterator<Item = LiveRecord<'a>>) -> Vec<u8> {
+    let mut shares = Vec::from_iter(others.filter_map(|live| Some((live, Share::of(&live)?))));
+    shares.sort_unstable_by_key(|(live, _)| Reverse(live.record.head.hlc));
+    let mut w = Writer::default();
+    w.u8(key.len() as u8).bytes(key);
+    for (live, share) in shares.into_iter().take(MAX_OFFSETS) {
+        w.bytes(&AuthorTag::of(&live.author).0).u64(share.since.0).u64(share.up).u64(share.down);
+    }
+    w.into_vec()
+}

@@ -1,0 +1,133 @@
+//! Erasures name records of an author that is gone, so that replicas can drop them. Such an author
+//! cannot give up its values itself. An erasure stays, and keeps old copies from coming back. The
+//! node decides whether the author is gone (ADR 0072).
+//!
+//! ```text
+//!   [u8; 32] author, u32 group: the id of a slot divided by 64
+//!   at most 64 times, ascending: u8 the rest of the id, u64 incarnation, u64 sequence number
+//! ```
+
+use std::collections::BTreeMap;
+
+use super::{Age, Entry, EntryIx, Kind, NodeId, OnChange, Record, Slot, SlotId, Store};
+use crate::codec::{Reader, Writer};
+use crate::identity::{Incarnation, Seq};
+use crate::time::Hlc;
+
+/// The slots that one erasure can name. With all of them, it fits into a small slot.
+const GROUP: u32 = 64;
+
+/// The content of an erasure.
+pub(crate) struct Erasure {
+    pub(crate) author: NodeId,
+    group: u32,
+    /// In each of these slots, the record of this age and all older ones are void.
+    pub(crate) ages: BTreeMap<SlotId, Age>,
+}
+
+impl Erasure {
+    /// The longest payload.
+    pub(crate) const MAX_LEN: usize = 36 + 17 * GROUP as usize;
+
+    /// An empty erasure for the group of `slot`.
+    pub(crate) const fn new(author: NodeId, slot: SlotId) -> Self {
+        Erasure { author, group: Self::group_of(slot), ages: BTreeMap::new() }
+    }
+
+    pub(crate) const fn group_of(slot: SlotId) -> u32 {
+        slot.0 / GROUP
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut w = Writer::default();
+        w.bytes(&self.author.0).u32(self.group);
+        for (slot, (incarnation, seq)) in &self.ages {
+            w.u8((slot.0 % GROUP) as u8).u64(incarnation.0).u64(seq.0);
+        }
+        w.into_vec()
+    }
+
+    /// Reads a record if it is a valid erasure, which names only slots of applications.
+    pub(crate) fn read(record: &Record<'_>) -> Option<Self> {
+        (record.head.kind == Kind::ERASURE).then_some(())?;
+        let mut r = Reader::new(record.payload);
+        let (author, group) = (NodeId(r.array().ok()?), r.u32().ok()?);
+        let mut ages = BTreeMap::new();
+        while r.remaining() > 0 {
+            let rest = Some(u32::from(r.u8().ok()?)).filter(|rest| *rest < GROUP)?;
+            let slot = SlotId(group.checked_mul(GROUP)? + rest);
+            let rises = ages.last_key_value().is_none_or(|(last, _)| *last < slot);
+            let exists = SlotId::new(slot.number(), slot.part()) == slot;
+            let is_of_application = (Slot::FIRST_SPARE.start..Slot::END).contains(&slot.number().0);
+            (rises && exists && is_of_application).then_some(())?;
+            ages.insert(slot, (Incarnation(r.u64().ok()?), Seq(r.u64().ok()?)));
+        }
+        Some(Erasure { author, group, ages })
+    }
+}
+
+fn erasure_in(entry: &Entry) -> Option<(Erasure, Hlc)> {
+    (!entry.is_marker() && entry.bytes().get(2) == Some(&Kind::ERASURE.0)).then_some(())?;
+    let record = Record::stored(entry.bytes())?;
+    Some((Erasure::read(&record)?, record.head.hlc))
+}
+
+impl Store {
+    pub(super) fn link_erasure(&mut self, ix: EntryIx) {
+        if let Some((erasure, _)) = erasure_in(&self.entries[ix as usize]) {
+            self.erasures.insert((erasure.author, erasure.group, ix));
+        }
+    }
+
+    pub(super) fn unlink_erasure(&mut self, ix: EntryIx) {
+        if let Some((erasure, _)) = erasure_in(&self.entries[ix as usize]) {
+            self.erasures.remove(&(erasure.author, erasure.group, ix));
+        }
+    }
+
+    pub(crate) fn has_erasures(&self) -> bool {
+        !self.erasures.is_empty()
+    }
+
+    /// The erasures that name records of `author`.
+    pub(crate) fn erasures_of(&self, author: &NodeId) -> impl Iterator<Item = EntryIx> + use<'_> {
+        let all = (*author, 0, 0)..=(*author, u32::MAX, EntryIx::MAX);
+        self.erasures.range(all).map(|&(.., ix)| ix)
+    }
+
+    /// Those of them that are about the group of `slot`.
+    pub(crate) fn erasures_near(
+        &self,
+        author: &NodeId,
+        slot: SlotId,
+    ) -> impl Iterator<Item = EntryIx> + use<'_> {
+        let group = Erasure::group_of(slot);
+        let near = (*author, group, 0)..=(*author, group, EntryIx::MAX);
+        self.erasures.range(near).map(|&(.., ix)| ix)
+    }
+
+    /// If `erasure` is the entry of one, returns the author that it names and the entries that it
+    /// makes void. Like a deletion, it has no power over later writes.
+    pub(crate) fn voided_by(&self, erasure: EntryIx) -> Option<(NodeId, Vec<EntryIx>)> {
+        let (erasure, written) = erasure_in(self.entries.get(erasure as usize)?)?;
+        let author = self.find_author(&erasure.author)?;
+        let void = erasure.ages.iter().filter_map(|(slot, age)| {
+            let ix = self.find_slot(author, *slot)?;
+            let live = self.live_record(ix)?;
+            // If erasures could erase each other, the result would depend on their order.
+            let is_void = (live.incarnation, live.seq) <= *age
+                && live.record.head.hlc < written
+                && live.record.head.kind != Kind::ERASURE;
+            is_void.then_some(ix)
+        });
+        Some((erasure.author, void.collect()))
+    }
+
+    /// Drops a record that [`Store::voided_by`] has just returned.
+    pub(crate) fn erase(&mut self, ix: EntryIx, on: OnChange<'_>) {
+        // The frame is accepted again if its author turns out not to be gone.
+        self.frames[self.entries[ix as usize].frame as usize].complete = false;
+        self.release(ix);
+        self.remove_entry(ix, on);
+    }
+}

@@ -1,0 +1,129 @@
+//! Finds entries by their keys. One index is by hashes of the key and the member, so that a write
+//! to a large set reads only the records of its member. The other one has the keys in order, so
+//! that a page of a list costs what it contains.
+
+use core::hash::{BuildHasher as _, Hasher as _};
+use core::ops::Bound::{Excluded, Included, Unbounded};
+use core::ops::RangeInclusive;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Entry, EntryIx, NodeId, Store, Subject, ValueKind, is_deletion};
+use crate::crdt::Key;
+
+/// Stands for the hash of the member in a record about a whole value.
+const WHOLE: u32 = 0;
+
+#[derive(Default)]
+pub(super) struct Keys {
+    /// The entries that a view shows, each with the hashes of its key and its member. Hashes can
+    /// collide, so a lookup compares the subjects as well.
+    by_hash: BTreeSet<(u32, u32, EntryIx)>,
+    /// The number of entries of each key, by type.
+    in_order: BTreeMap<Box<[u8]>, [u32; ValueKind::ALL.len()]>,
+}
+
+fn hashes(subject: Subject<'_>, seed: u64) -> (u32, u32) {
+    let hash = |bytes: &[u8]| {
+        let mut hasher = foldhash::fast::FixedState::with_seed(seed).build_hasher();
+        hasher.write_u8(subject.kind as u8);
+        hasher.write(bytes);
+        hasher.finish() as u32
+    };
+    (hash(subject.key), subject.member.map_or(WHOLE, |member| hash(member).max(WHOLE + 1)))
+}
+
+impl Keys {
+    fn range(&self, key: u32, members: RangeInclusive<u32>) -> impl Iterator<Item = EntryIx> {
+        let range = (key, *members.start(), 0)..=(key, *members.end(), EntryIx::MAX);
+        self.by_hash.range(range).map(|&(.., ix)| ix)
+    }
+}
+
+impl Store {
+    pub(super) fn link_key(&mut self, ix: EntryIx) {
+        let Some(index) = &mut self.index else { return };
+        let Some(subject) = self.entries[ix as usize].subject() else { return };
+        let (key, member) = hashes(subject, self.hash_seed);
+        index.keys.by_hash.insert((key, member, ix));
+        index.keys.in_order.entry(subject.key.into()).or_default()[subject.kind as usize] += 1;
+    }
+
+    pub(super) fn unlink_key(&mut self, ix: EntryIx) {
+        let Some(index) = &mut self.index else { return };
+        let Some(subject) = self.entries[ix as usize].subject() else { return };
+        let (key, member) = hashes(subject, self.hash_seed);
+        if index.keys.by_hash.remove(&(key, member, ix))
+            && let Some(counts) = index.keys.in_order.get_mut(subject.key)
+        {
+            counts[subject.kind as usize] -= 1;
+            if counts.iter().all(|count| *count == 0) {
+                index.keys.in_order.remove(subject.key);
+            }
+        }
+    }
+
+    pub(super) fn entries_of(&self, kind: ValueKind, key: &[u8]) -> Vec<EntryIx> {
+        self.entries_about(Subject { kind, key, member: None }).collect()
+    }
+
+    /// The entries that matter for `subject`. For a member of a set, these are its records and the
+    /// deletions of the whole set.
+    pub(crate) fn entries_about(&self, subject: Subject<'_>) -> impl Iterator<Item = EntryIx> {
+        let (key, member) = hashes(subject, self.hash_seed);
+        let members = if member == WHOLE { WHOLE + 1..=u32::MAX } else { member..=member };
+        let of_members = (subject.kind == ValueKind::Set).then_some(members);
+        let listed = self.index.iter().flat_map(move |index| {
+            let ranges = [WHOLE..=WHOLE].into_iter().chain(of_members.clone());
+            ranges.flat_map(move |members| index.keys.range(key, members))
+        });
+        let unlisted = self.index.is_none().then(|| self.all_entries()).into_iter().flatten();
+        listed.chain(unlisted).filter(move |&ix| {
+            self.entries[ix as usize].subject().is_some_and(|it| subject.is_affected_by(&it))
+        })
+    }
+
+    /// Whether a view may change when this record is replaced by one of another key. A deletion
+    /// only matters while there are other records that it may hide.
+    pub(super) fn is_missed(&self, ix: EntryIx) -> bool {
+        let entry = &self.entries[ix as usize];
+        let Some(subject) = entry.subject() else { return false };
+        !is_deletion(entry.bytes()) || self.entries_about(subject).any(|other| other != ix)
+    }
+
+    /// The entries of `author` that may hide other records, or be hidden by them. This does not
+    /// read the records that are alone, which most are.
+    pub(crate) fn contested(&self, author: &NodeId) -> Vec<EntryIx> {
+        let Some(number) = self.find_author(author) else { return Vec::new() };
+        let Some(index) = &self.index else { return self.entries_by(author) };
+        let all = Vec::from_iter(index.keys.by_hash.iter().copied());
+        let mut contested = Vec::new();
+        for of_key in all.chunk_by(|a, b| a.0 == b.0).filter(|of_key| of_key.len() > 1) {
+            let has_whole = of_key[0].1 == WHOLE;
+            let rivals = of_key.chunk_by(|a, b| a.1 == b.1).filter(|it| has_whole || it.len() > 1);
+            contested.extend(rivals.flatten().map(|&(.., ix)| ix));
+        }
+        contested.retain(|&ix| self.entries[ix as usize].author == number);
+        contested
+    }
+
+    /// The keys that begin with `prefix`, follow `after` and have records, in order and with their
+    /// types.
+    pub fn keys_after<'a>(
+        &'a self,
+        prefix: &'a [u8],
+        after: &'a [u8],
+    ) -> impl Iterator<Item = (Key, ValueKind)> {
+        let start = if after < prefix { Included(prefix) } else { Excluded(after) };
+        let listed = self.index.iter().flat_map(move |index| {
+            index.keys.in_order.range::<[u8], _>((start, Unbounded)).flat_map(|(key, counts)| {
+                let kinds = ValueKind::ALL.into_iter().filter(|kind| counts[*kind as usize] > 0);
+                kinds.map(|kind| (&**key, kind))
+            })
+        });
+        let few = self.index.is_none().then(|| self.entries.iter()).into_iter().flatten();
+        let few = few.filter_map(|(_, entry)| Entry::key(entry)).map(|(kind, key)| (key, kind));
+        let few = BTreeSet::from_iter(few.filter(|(key, _)| *key >= prefix && *key > after));
+        let wanted = listed.chain(few).take_while(move |(key, _)| key.starts_with(prefix));
+        wanted.filter_map(|(key, kind)| Some((Key::try_from(key).ok()?, kind)))
+    }
+}

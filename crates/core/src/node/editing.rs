@@ -1,0 +1,123 @@
+//! Turns the write of an application into records of the next frame.
+
+use super::frames::By;
+use super::slots::{Room, is_spare};
+use super::writer::{ScopeWriter, check_stamp};
+use super::{Node, NodeId, Now, Scope};
+use crate::crdt::drafting::{plan, plan_clearing, subjects_of};
+use crate::crdt::value::Subject;
+use crate::crdt::{Clock, Draft, Edit, LiveRecord, Op, ValueKind};
+use crate::error::WriteError;
+use crate::frame::{Kind, RecordHead, SlotId};
+use crate::messages::sink::WriteId;
+use crate::messages::{Receipt, Sink};
+
+/// The records that a write becomes.
+struct Drafted {
+    /// Each with the slot of the own record that it replaces or has outgrown.
+    drafts: Vec<(Draft, Option<SlotId>)>,
+    /// The other authors of the key.
+    others: Vec<NodeId>,
+}
+
+impl ScopeWriter {
+    fn draft(&self, room: Room<'_>, edit: &Edit, clock: &mut Clock) -> Result<Drafted, WriteError> {
+        let (me, wall) = (room.me, room.now.wall);
+        let whole = |kind| Subject { kind, key: edit.key().as_bytes(), member: None };
+        let (slots, records) = match edit {
+            Edit::Lasting(op) | Edit::Expiring(op, _) => {
+                self.records_about(room, &Vec::from_iter(subjects_of(op)))
+            }
+            Edit::Clear(_) => self.records_about(room, &ValueKind::ALL.map(whole)),
+        };
+        let planned = match edit {
+            Edit::Lasting(op) => Vec::from_iter(plan(op, None, me, &records, clock, wall)?),
+            Edit::Expiring(op, ttl) => {
+                Vec::from_iter(plan(op, Some(*ttl), me, &records, clock, wall)?)
+            }
+            Edit::Clear(_) => {
+                let clear = |kind| plan_clearing(whole(kind), me, &records, clock, wall);
+                ValueKind::ALL.into_iter().filter_map(clear).collect()
+            }
+        };
+        let slot_of = |own: LiveRecord<'_>| Some(slots[records.iter().position(|it| it.is(&own))?]);
+        let drafts = planned.into_iter().map(|(draft, own)| (draft, own.and_then(slot_of)));
+        let mut others = Vec::from_iter(records.iter().map(|live| live.author));
+        others.retain(|author| *author != me);
+        others.sort_unstable();
+        others.dedup();
+        Ok(Drafted { drafts: drafts.collect(), others })
+    }
+}
+
+impl Node {
+    /// Takes a write as [`Input::Write`](crate::messages::Input::Write) does, which can only carry
+    /// the writes of protocol version 1.
+    pub fn edit(
+        &mut self,
+        now: Now,
+        id: WriteId,
+        scope: Scope,
+        agent: &str,
+        edit: Edit,
+        sink: &mut impl Sink,
+    ) {
+        self.on_request(now, (id, scope, agent.into()), super::Request::Write(edit), sink);
+        self.follow_leaders(now, sink);
+    }
+
+    pub(super) fn write(
+        &mut self,
+        now: Now,
+        (id, scope, agent): By,
+        edit: &Edit,
+        sink: &mut impl Sink,
+    ) -> Result<(), WriteError> {
+        self.may_write()?;
+        self.check_clock(now)?;
+        self.update_settled(now, scope);
+        let (lead, has_disk) = (self.membership.clock_lead(now), self.settings.has_disk);
+        let mut clock = self.writer.clock.clone();
+        let (writer, room) = self.writer_and_room(now, scope);
+        let Drafted { drafts, others } = writer.draft(room, edit, &mut clock)?;
+        drafts.iter().try_for_each(|(draft, _)| check_stamp(draft.hlc, room.now.wall, lead))?;
+        // Version 1 would show an expired counter as zero.
+        let is_new = matches!(edit, Edit::Expiring(Op::Incr { .. }, _));
+        let clears = drafts.iter().any(|(draft, _)| draft.tombstone && draft.kind.0 > Kind::MIN.0);
+        if (is_new || clears) && !self.all_read_version_2() {
+            return Err(WriteError::Outdated);
+        }
+        // Values of this node that are hidden now, and those of gone authors, can be dropped.
+        let leaves_work =
+            !drafts.is_empty() && (clears || others.iter().any(|it| self.is_gone(it)));
+        let (mut seq, hlc) = (None, clock.last());
+        self.writer.clock = clock;
+        let (writer, room) = self.writer_and_room(now, scope);
+        let (key, count) = (edit.key().clone(), drafts.len());
+        for (number, (draft, own)) in (1..).zip(drafts) {
+            let Draft { kind, tombstone, shared, payload, hlc, ttl_ds, replaces, outgrown } = draft;
+            let is_deletion = tombstone || kind == Kind::SET_REMOVE;
+            let slot =
+                match own.filter(|own| replaces.is_some() && (is_deletion || !is_spare(*own))) {
+                    Some(slot) => slot,
+                    None => writer.take_slot(room, payload.len(), is_deletion)?,
+                };
+            if let Some((own, (head, payload))) = own.zip(outgrown) {
+                writer.push(own, &head, &agent, &payload, None, room.now);
+            }
+            let trace = sink.trace(scope, payload.len());
+            let plain = RecordHead::new(slot.number(), kind, hlc);
+            let head = RecordHead { tombstone, shared, ttl_ds, trace, ..plain };
+            let waits = (has_disk && number == count).then(|| (id, key.clone()));
+            seq = Some(writer.push(slot, &head, &agent, &payload, waits, room.now));
+        }
+        if leaves_work {
+            writer.search_soon(now);
+        }
+        if !has_disk || seq.is_none() {
+            let incarnation = writer.next.chain.incarnation;
+            sink.done(id, Ok(Receipt { key, incarnation, seq, hlc }));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,191 @@
+//! Frees the room of values whose author is gone. The node whose record hides such a value writes
+//! an erasure, and each replica drops the value while it takes the author for gone. An erasure has
+//! no power over a member, except that the member gives the values up itself (ADR 0072).
+
+use core::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Node, NodeId, Now, Scope};
+use crate::crdt::store::EntryIx;
+use crate::crdt::store::erasures::Erasure;
+use crate::crdt::view::is_needed;
+use crate::crdt::{LiveRecord, Store, ValueKind};
+use crate::frame::{Kind, RecordHead, SlotId};
+use crate::identity::{Incarnation, Seq};
+use crate::membership::Presence;
+use crate::messages::Sink;
+use crate::time::{Hlc, Time};
+
+/// How often a node looks for authors that have gone after their erasures arrived.
+const SWEEP_EVERY: Duration = Duration::from_secs(5);
+/// The most erasures that one search writes.
+const MAX_WRITTEN: usize = 512;
+
+/// The authors whose erased records were dropped.
+#[derive(Default)]
+pub(super) struct Swept {
+    authors: BTreeSet<NodeId>,
+    next: Time,
+}
+
+/// Is told the keys whose records were dropped.
+type OnErased<'a> = &'a mut dyn FnMut(Scope, ValueKind, &[u8]);
+
+/// The records to erase, by their author and group of slots.
+type Hidden = BTreeMap<(NodeId, u32), BTreeMap<SlotId, (Incarnation, Seq)>>;
+
+impl Node {
+    pub(super) fn is_gone(&self, author: &NodeId) -> bool {
+        *author != self.id() && self.presence(author) == Some(Presence::Gone)
+    }
+
+    fn apply_erasure(&mut self, scope: Scope, erasure: EntryIx, on: OnErased<'_>) {
+        let store = &mut self.replicas[scope as usize].store;
+        for entry in store.voided_by(erasure).map(|(_, void)| void).unwrap_or_default() {
+            store.erase(entry, &mut |kind, key| on(scope, kind, key));
+        }
+    }
+
+    /// Drops the records among `changed` that were erased before they arrived.
+    pub(super) fn drop_erased(
+        &mut self,
+        scope: Scope,
+        author: &NodeId,
+        changed: &mut Vec<EntryIx>,
+    ) {
+        let store = self.store(scope);
+        if store.erasures_of(author).next().is_none() || !self.is_gone(author) {
+            return;
+        }
+        let slots = changed.iter().filter_map(|entry| store.slot_and_record(*entry));
+        let near = slots.flat_map(|(slot, _)| store.erasures_near(author, slot));
+        for erasure in BTreeSet::from_iter(near) {
+            // The merge has reported these keys already.
+            self.apply_erasure(scope, erasure, &mut |_, _, _| ());
+        }
+        changed.retain(|entry| self.store(scope).frame_ref(*entry).is_some());
+    }
+
+    /// Applies the erasures among `changed`.
+    pub(super) fn apply_erasures(
+        &mut self,
+        now: Now,
+        scope: Scope,
+        changed: &[EntryIx],
+        sink: &mut impl Sink,
+    ) {
+        if !self.store(scope).has_erasures() {
+            return;
+        }
+        for &entry in changed {
+            match self.store(scope).voided_by(entry).filter(|(_, void)| !void.is_empty()) {
+                Some((author, _)) if author == self.id() => {
+                    self.replicas[scope as usize].writer.search_soon(now);
+                }
+                Some((author, _)) if self.is_gone(&author) => {
+                    self.apply_erasure(scope, entry, &mut |at, of, key| sink.changed(at, of, key));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Applies the erasures of the authors that have gone since the last time.
+    pub(super) fn sweep_erased(&mut self, now: Now, on: OnErased<'_>) {
+        let has_erasures = Scope::ALL.into_iter().any(|scope| self.store(scope).has_erasures());
+        if !has_erasures || now.mono < self.swept.next {
+            return;
+        }
+        let is_named = |author: &NodeId| {
+            Scope::ALL.into_iter().any(|it| self.store(it).erasures_of(author).next().is_some())
+        };
+        let authors = self.store(Scope::Mesh).authors().copied();
+        let gone = BTreeSet::from_iter(authors.filter(|it| is_named(it) && self.is_gone(it)));
+        for author in Vec::from_iter(gone.difference(&self.swept.authors).copied()) {
+            for scope in Scope::ALL {
+                for erasure in Vec::from_iter(self.store(scope).erasures_of(&author)) {
+                    self.apply_erasure(scope, erasure, on);
+                }
+            }
+        }
+        self.swept = Swept { authors: gone, next: now.mono + SWEEP_EVERY };
+    }
+
+    /// Gives up the own records that were erased while the others took this node for gone.
+    pub(super) fn obey_erasures(&mut self, now: Now, scope: Scope) {
+        let (writer, room) = self.writer_and_room(now, scope);
+        let void = room.store.erasures_of(&room.me).filter_map(|it| room.store.voided_by(it));
+        for entry in BTreeSet::from_iter(void.flat_map(|(_, void)| void)) {
+            if let Some((slot, void)) = room.store.slot_and_record(entry)
+                && writer.own_record(room, slot).is_some_and(|own| own.is(&void))
+            {
+                writer.give_up(room, slot);
+            }
+        }
+    }
+
+    /// Erases the records of authors that are gone, where own records hide them.
+    pub(super) fn erase_hidden(&mut self, now: Now, scope: Scope, sink: &mut impl Sink) {
+        if !self.all_read_version_2() {
+            return;
+        }
+        // Erasures that wait for their frame would be replaced and not extended.
+        self.sign_all(now, sink);
+        let mut hidden = self.hidden_of_gone(now, scope).into_iter();
+        let hlc = self.writer.clock.stamp(self.mesh_time(now), Hlc::default());
+        let (writer, room) = self.writer_and_room(now, scope);
+        for ((author, _), ages) in hidden.by_ref().take(MAX_WRITTEN) {
+            let Some(&first) = ages.keys().next() else { continue };
+            let near = room.store.erasures_near(&author, first);
+            let mut near = near.filter_map(|entry| room.store.slot_and_record(entry));
+            let own = near.find(|(_, live)| live.author == room.me);
+            let earlier = own.and_then(|(_, live)| Erasure::read(&live.record));
+            let mut erasure = earlier.unwrap_or_else(|| Erasure::new(author, first));
+            erasure.ages.extend(ages);
+            let slot = own.map(|(slot, _)| slot);
+            // Without a slot, the values stay hidden as they are.
+            let Some(slot) = slot.or_else(|| writer.take_slot(room, Erasure::MAX_LEN, true).ok())
+            else {
+                break;
+            };
+            let head = RecordHead::new(slot.number(), Kind::ERASURE, hlc);
+            writer.push(slot, &head, "", &erasure.encode(), None, room.now);
+        }
+        if hidden.next().is_some() {
+            writer.search_soon(now);
+        }
+        self.sign_all(now, sink);
+    }
+
+    fn hidden_of_gone(&self, now: Now, scope: Scope) -> Hidden {
+        let (store, me, wall) = (self.store(scope), self.id(), self.mesh_time(now));
+        let mut is_gone = BTreeMap::new();
+        let mut hidden = Hidden::new();
+        for own in store.contested(&me).into_iter().filter_map(|entry| store.live_record(entry)) {
+            for (slot, theirs) in rivals(store, &own) {
+                let author = theirs.author;
+                if theirs.record.head.hlc >= own.record.head.hlc
+                    || !*is_gone.entry(author).or_insert_with(|| self.is_gone(&author))
+                {
+                    continue;
+                }
+                // A deletion of that author may be all that hides the value of a third one.
+                let all = Vec::from_iter(rivals(store, &theirs).map(|(_, live)| live));
+                if !is_needed(&theirs, &all, wall) {
+                    let group = hidden.entry((author, Erasure::group_of(slot))).or_default();
+                    group.insert(slot, (theirs.incarnation, theirs.seq));
+                }
+            }
+        }
+        hidden
+    }
+}
+
+/// The records that matter for the subject of `live`.
+fn rivals<'a>(
+    store: &'a Store,
+    live: &LiveRecord<'a>,
+) -> impl Iterator<Item = (SlotId, LiveRecord<'a>)> + use<'a> {
+    let entries = live.subject().into_iter().flat_map(|subject| store.entries_about(subject));
+    entries.filter_map(|entry| store.slot_and_record(entry))
+}

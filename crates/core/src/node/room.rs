@@ -1,0 +1,166 @@
+//! What the room of a node depends on: whether all members accept the slots of protocol version 2,
+//! and up to when all of them have had the same records as this node (ADR 0072).
+
+use core::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::slots::{Pool, Room, SEARCH_INTERVAL, SlotUse};
+use super::writer::ScopeWriter;
+use super::{Node, NodeId, Now, Replica, Scope};
+use crate::digest::Root;
+use crate::identity::PeerIx;
+use crate::membership::Presence;
+use crate::time::{Time, WallMs};
+
+/// A record waits for its frame for less than this, so a root covers all that are older.
+const UNSIGNED: Duration = Duration::from_millis(200);
+/// The least time between two passes over all members, and the time that each member adds to it.
+const PASS_EVERY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_micros(100));
+
+/// When each peer last had the same records of a scope as this node.
+#[derive(Default)]
+pub(super) struct Agreements {
+    by_peer: BTreeMap<NodeId, Time>,
+    next_pass: Time,
+}
+
+/// The authors whose member records say that they cannot accept everything.
+#[derive(Default)]
+pub(super) struct Limited {
+    outdated: BTreeSet<NodeId>,
+    small_room: BTreeSet<NodeId>,
+}
+
+impl Node {
+    /// Makes this node refuse the slots that protocol version 2 adds, so that an author costs it at
+    /// most 36 MiB in each scope. The others do not use these slots while it is a member.
+    pub const fn set_small_room(&mut self, is_small: bool) {
+        self.presences.own.small_room = is_small;
+    }
+
+    /// The other members whose setting of [`Node::set_small_room`] is not that of this node. Those
+    /// of protocol version 1 have none.
+    #[must_use]
+    pub fn members_with_other_room(&self) -> Vec<NodeId> {
+        let is_small = self.presences.own.small_room;
+        if !is_small {
+            return self.lasting_among(&self.limited.small_room).collect();
+        }
+        let all = self.announced_by_members().filter(|(_, it)| it.protocol > 1);
+        let large = all.filter(|(node, it)| !it.conduct.small_room && !self.is_ephemeral(node));
+        large.map(|(node, _)| node).collect()
+    }
+
+    /// Whether this node keeps the small room.
+    #[must_use]
+    pub const fn has_small_room(&self) -> bool {
+        self.presences.own.small_room
+    }
+
+    /// Whether the mesh has moved to protocol version 2, and no older member has joined since.
+    #[must_use]
+    pub fn all_read_version_2(&self) -> bool {
+        self.mesh_version() >= 2 && !self.limited.outdated.iter().any(|node| self.is_present(node))
+    }
+
+    fn is_present(&self, node: &NodeId) -> bool {
+        self.presence(node).is_some_and(|presence| presence != Presence::Gone)
+    }
+
+    fn lasting_among(&self, nodes: &BTreeSet<NodeId>) -> impl Iterator<Item = NodeId> {
+        nodes.iter().copied().filter(|node| self.is_present(node) && !self.is_ephemeral(node))
+    }
+
+    /// Reads from the member record of `author` what it accepts.
+    pub(super) fn note_limits(&mut self, author: &NodeId) {
+        let said = self.announced_by(author).filter(|_| *author != self.id());
+        let is_limited = [
+            said.as_ref().is_some_and(|said| said.protocol < 2),
+            said.as_ref().is_some_and(|said| said.conduct.small_room),
+        ];
+        let has_left = self.member(author).is_some_and(|member| member.left);
+        let Limited { outdated, small_room } = &mut self.limited;
+        for (nodes, is_limited) in [outdated, small_room].into_iter().zip(is_limited) {
+            if is_limited && !has_left {
+                nodes.insert(*author)
+            } else {
+                nodes.remove(author)
+            };
+        }
+    }
+
+    pub(super) fn writer_and_room(
+        &mut self,
+        now: Now,
+        scope: Scope,
+    ) -> (&mut ScopeWriter, Room<'_>) {
+        let (me, now) = (self.id(), Now { wall: self.mesh_time(now), ..now });
+        let is_wide = self.all_read_version_2()
+            && !self.has_small_room()
+            && self.lasting_among(&self.limited.small_room).next().is_none();
+        let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
+        (writer, Room { store, me, now, is_wide })
+    }
+
+    /// How many slots for small, medium and large values this node uses in `scope`. A class that
+    /// the mesh does not have yet has no slots.
+    pub fn slots_in_use(&mut self, now: Now, scope: Scope) -> [SlotUse; 3] {
+        let (writer, room) = self.writer_and_room(now, scope);
+        let count = |writer: &ScopeWriter| {
+            [Pool::SMALL, &[Pool::Medium], Pool::LARGE].map(|it| writer.slots.in_use(it, room))
+        };
+        let counted = count(writer);
+        // Only a search finds the keys that others deleted. It pays when room is short.
+        let is_short = counted.iter().any(|it| it.slots > 0 && 4 * it.used >= 3 * it.slots);
+        let is_due = |last| now.mono.since(last) >= SEARCH_INTERVAL;
+        if !is_short || !writer.slots.searched.is_some_and(is_due) {
+            return counted;
+        }
+        writer.search(room);
+        count(writer)
+    }
+
+    /// Handles the root of a peer.
+    pub(super) fn note_agreement(&mut self, now: Now, scope: Scope, peer: PeerIx, root: &Root) {
+        let Replica { gossip, writer, .. } = &mut self.replicas[scope as usize];
+        if writer.slots.has_ended_records()
+            && let Some(time) = gossip.last_had(root, now.mono)
+            && let Some(peer) = self.registry.get(peer)
+        {
+            let known = writer.agreements.by_peer.entry(peer.id).or_insert(time);
+            *known = time.max(*known);
+        }
+    }
+
+    pub(super) fn forget_agreements(&mut self, scope: Scope) {
+        let by_peer = &mut self.replicas[scope as usize].writer.agreements.by_peer;
+        by_peer.retain(|node, _| self.registry.is_known(node));
+    }
+
+    /// Finds the time before which no member can have a write that this node lacks, and has seen
+    /// all deletions of this node. Members that have stopped or failed count, too.
+    pub(super) fn update_settled(&mut self, now: Now, scope: Scope) {
+        let ScopeWriter { slots, agreements, .. } = &self.replicas[scope as usize].writer;
+        if !slots.has_ended_records() || now.mono < agreements.next_pass {
+            return;
+        }
+        let shares_scope = |node: &NodeId| {
+            let region = self.member(node).map(|member| member.region);
+            region.is_some_and(|region| scope == Scope::Mesh || region == self.settings.region)
+        };
+        let (me, mut passed) = (self.id(), 0);
+        let authors = self.store(Scope::Mesh).authors().inspect(|_| passed += 1);
+        let is_member =
+            |node: &&NodeId| **node != me && self.is_present(node) && shares_scope(node);
+        let agreed = authors.filter(is_member).try_fold(Time::NEVER, |earliest, node| {
+            agreements.by_peer.get(node).map(|time| earliest.min(*time))
+        });
+        // A node that knows no member may not have met its mesh yet.
+        let agreed = agreed.filter(|time| *time < Time::NEVER || self.knows_all_members());
+        let age = agreed.map(|time| now.mono.since(time.min(now.mono)) + UNSIGNED);
+        let settled = age.map(|age| self.mesh_time(now).0.saturating_sub(age.as_millis() as u64));
+        let writer = &mut self.replicas[scope as usize].writer;
+        writer.slots.settled = WallMs(settled.unwrap_or(0));
+        writer.agreements.next_pass = now.mono + PASS_EVERY.0 + PASS_EVERY.1 * passed;
+    }
+}

@@ -1,0 +1,149 @@
+//! The order between the logs of one author. Each header names the end of the log before its own,
+//! in the field that holds the floor in a frame of records (ADR 0073).
+//!
+//! ```text
+//!   zero                   there is none, or the author speaks protocol version 1
+//!   (incarnation, end)     the log of that start ends there
+//!   (0, 2^63 + the time)   the last process crashed before that time, so nobody knows its end
+//! ```
+
+use core::time::Duration;
+
+use super::log::{ASK_EVERY, GIVE_UP, Log, Turn};
+use super::{Delivery, STARTS, Span, Topics};
+use crate::frame::Header;
+use crate::identity::{Incarnation, NodeId, Seq};
+use crate::time::{Hlc, Time, WallMs};
+
+const UNKNOWN: u64 = 1 << 63;
+/// How long peers are asked for the last messages of a process that crashed.
+const AFTER_A_CRASH: Duration = Duration::from_millis(400);
+
+/// What a process that starts at `now` names if it does not know the end of the last log.
+pub(crate) const fn unknown_end(now: WallMs) -> (Incarnation, Seq) {
+    (Incarnation(0), Seq(UNKNOWN | now.0))
+}
+
+/// What comes before a log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Before {
+    Nothing,
+    Log(Incarnation, Seq),
+    Crash(WallMs),
+}
+
+impl Before {
+    const fn of(fields: &Header) -> Self {
+        match fields.floor {
+            (Incarnation(0), Seq(0)) => Before::Nothing,
+            (Incarnation(0), Seq(time)) => Before::Crash(WallMs(time & !UNKNOWN)),
+            (incarnation, end) => Before::Log(incarnation, end),
+        }
+    }
+}
+
+type LogKey = (NodeId, Incarnation);
+
+impl Topics {
+    /// The turn with which the log of this header begins.
+    pub(super) fn first_turn(&self, fields: &Header) -> Turn {
+        let follows =
+            |log: &Log| log.turn != Turn::Waits && Before::of(&log.head.fields) != Before::Nothing;
+        match Before::of(fields) {
+            _ if self.of(&fields.author, fields.incarnation).any(follows) => Turn::Past,
+            Before::Nothing => Turn::Open,
+            _ => Turn::Waits,
+        }
+    }
+
+    fn first_waiting(&self, author: &NodeId) -> Option<LogKey> {
+        let waiting = self.of(author, Incarnation(0)).find(|log| log.turn == Turn::Waits)?;
+        Some((*author, waiting.head.fields.incarnation))
+    }
+
+    fn before(&self, key: LogKey) -> Option<&Log> {
+        self.logs.range((key.0, Incarnation(0))..key).next_back().map(|(_, log)| log)
+    }
+
+    /// The messages that may still arrive before the log `key`, besides the gaps that an earlier
+    /// log knows itself.
+    fn awaited(&self, key: LogKey) -> Option<Span> {
+        let before = self.before(key).map(|log| (log.head.fields.incarnation, log.end()));
+        let (incarnation, from, to) = match (Before::of(&self.logs.get(&key)?.head.fields), before)
+        {
+            (Before::Log(named, to), Some((kept, from))) if named == kept => (named, from, to),
+            // A log that could not be kept is not worth waiting for.
+            (Before::Log(named, to), _) if self.of(&key.0, named).count() < STARTS => {
+                (named, Seq(0), to)
+            }
+            (Before::Crash(_), Some((kept, from))) => (kept, from, Seq(u64::MAX)),
+            _ => return None,
+        };
+        (from < to).then_some(Span { author: key.0, incarnation, from, to })
+    }
+
+    /// Opens the logs of `author` whose turn has come, and requests what the next one waits for.
+    pub(super) fn take_turns(
+        &mut self,
+        author: &NodeId,
+        now: Time,
+        missing: &mut Vec<Span>,
+        out: &mut Vec<Delivery>,
+    ) {
+        while let Some(key) = self.first_waiting(author) {
+            let awaited = self.awaited(key);
+            let before = self.before(key).filter(|log| log.turn == Turn::Open);
+            let (has_gaps, advanced) =
+                before.map_or((false, Time::ZERO), |log| (log.next < log.end(), log.advanced));
+            let Some(log) = self.logs.get_mut(&key) else { return };
+            let is_crash = matches!(Before::of(&log.head.fields), Before::Crash(_));
+            let patience = if is_crash { AFTER_A_CRASH } else { GIVE_UP };
+            if has_gaps || (awaited.is_some() && now < log.advanced.max(advanced) + patience) {
+                if log.ask_at <= now {
+                    missing.extend(awaited);
+                }
+                if log.ask_at <= now || log.ask_at == Time::NEVER {
+                    log.ask_at = now + ASK_EVERY;
+                }
+                self.ask_at = self.ask_at.min(log.ask_at);
+                break;
+            }
+            self.open(key, now, out);
+        }
+    }
+
+    /// Opens the logs of `author` up to the start `up_to`, whatever they wait for.
+    pub(super) fn stop_waiting(
+        &mut self,
+        (author, up_to): LogKey,
+        now: Time,
+        out: &mut Vec<Delivery>,
+    ) {
+        while let Some(key) = self.first_waiting(&author).filter(|key| key.1 <= up_to) {
+            self.open(key, now, out);
+        }
+    }
+
+    /// Ends the logs before `key`, reports what is missing of them, and delivers this one.
+    fn open(&mut self, key: LogKey, now: Time, out: &mut Vec<Delivery>) {
+        let author = key.0;
+        for (_, earlier) in self.logs.range_mut((author, Incarnation(0))..key) {
+            earlier.skip_to(earlier.end(), now, out);
+            earlier.turn = Turn::Past;
+        }
+        let kept = self.before(key).map(|log| (log.head.fields.incarnation, log.end()));
+        let Some(log) = self.logs.get_mut(&key) else { return };
+        let gap = match Before::of(&log.head.fields) {
+            Before::Nothing => None,
+            Before::Crash(time) => Some((0, Hlc::at(time))),
+            Before::Log(named, end) => {
+                let known = kept.filter(|(kept, _)| *kept == named).map_or(0, |(_, end)| end.0);
+                (known < end.0).then(|| (end.0 - known, log.begins_at()))
+            }
+        };
+        out.extend(gap.map(|(messages, before)| Delivery::Missed { author, messages, before }));
+        (log.turn, log.ask_at) = (Turn::Open, Time::NEVER);
+        log.deliver(now, out);
+        self.ask_at = self.ask_at.min(log.ask_at);
+    }
+}
