@@ -80,6 +80,7 @@ BREACHES = [
     ("refused_is_not_written", lambda h: keys(h).update(kept="7")),
     ("refused_is_not_written", lambda h: keys(h).update(members=["3", "77"])),
     ("deleted_stays_away", lambda h: keys(h).update(deleted="8")),
+    ("deleted_stays_away", lambda h: h.calls.append(call("delete", 9, name="kept", token=5))),
     ("newest_value_wins", lambda h: keys(h).update(kept="5")),
     ("newest_value_wins", lambda h: keys(h).pop("kept")),
     ("mail_was_sent", lambda h: h.letters.append(Letter("bob", 5, "1-3", 77))),

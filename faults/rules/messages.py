@@ -1,4 +1,4 @@
-"""Mail arrives once and in order. On a topic, each start of an author keeps its order, and
+"""Mail arrives once and in order. On a topic, each author keeps its order, and
 subscribers are told of gaps."""
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ def undelivered(history: History) -> list[Call]:
 def check(history: History) -> Violations:
     yield from _mail(history)
     published = (call for call in history.of("publish") if call.ok)
-    for calls in grouped(published, lambda call: (call.node, call.answer["incarnation"])).values():
+    for calls in grouped(published, lambda call: call.answer["author"]).values():
         for subscription in history.subscriptions:
             yield from _topic(calls, subscription)
 
@@ -43,7 +43,7 @@ def _mail(history: History) -> Violations:
 
 
 def _topic(calls: list[Call], subscription: Subscription) -> Violations:
-    """`calls` are the messages of one start of one author."""
+    """`calls` are the messages of one author."""
     places = {call.token: place for place, call in enumerate(calls)}
     author = calls[0].answer["author"]
     expected, was_told = 0, False

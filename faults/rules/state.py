@@ -59,13 +59,11 @@ def _value(key: str, value: int | None, calls: list[Call]) -> Violations:
     if value is not None and not causes:
         yield "refused_is_not_written", f"{key} is #{value}"
         return
-    for deletion in deletions:
-        if deletion.ok and deletion.token == value:
-            yield "deleted_stays_away", f"the value is back after {told(deletion)}"
-    if value is not None and deletions:
-        # A deletion removes only what its node has seen, so an older value may be left.
-        return
     settled = max((call.effective_by for call in causes), default=float("-inf"))
+    for deletion in deletions:
+        is_later = deletion.token == value or deletion.began > settled + CLOCK_TOLERANCE
+        if deletion.ok and value is not None and is_later:
+            yield "deleted_stays_away", f"the value is back after {told(deletion)}"
     for call in sets:
         if call.ok and call.began > settled + CLOCK_TOLERANCE:
             yield "newest_value_wins", f"{key} is {value} after {told(call)}"

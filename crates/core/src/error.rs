@@ -231,6 +231,9 @@ pub enum WriteError {
     /// The write needs protocol version 2, to which the mesh has not moved.
     #[error("this write needs protocol version 2, which not all members read: nothing was written")]
     Outdated,
+    /// The key begins with the bytes under which the mesh keeps its list of files.
+    #[error("this key or topic begins with bytes that are reserved for files: choose another one")]
+    ReservedKey,
 }
 
 /// Converts `span` to text for people, such as "90 s", "10 min" or "3 days".

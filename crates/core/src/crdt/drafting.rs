@@ -119,9 +119,10 @@ pub(crate) fn plan_clearing<'a>(
         Some(kind) => {
             let records = held.records.iter().copied();
             let payload = clear::payload(held.key, records.filter(|live| live.author != me));
-            // Any own record of the value can give its slot, because this one hides it.
+            // Any own record of the value can give its slot, because this one hides it. An earlier
+            // deletion goes first, or a key that is deleted again and again would collect them.
             let own = held.records.iter().filter(|live| live.author == me);
-            let own = own.max_by_key(|live| live.record.head.hlc).copied();
+            let own = own.max_by_key(|live| (live.clears(), live.record.head.hlc)).copied();
             held.place((kind, payload), held.stamp(clock), own)
         }
     };

@@ -108,7 +108,7 @@ impl Sender {
         let is_known = |tag: &&AgentTag| self.marks.behind.contains_key(tag);
         let mut behind = self.marks.behind.len() + short.keys().filter(|it| !is_known(it)).count();
         let (mut accepted, mut end) = (Vec::new(), MailId::default());
-        let mut is_refused = behind > MAX_BEHIND;
+        let (mut is_refused, mut is_blocked) = (behind > MAX_BEHIND, false);
         for mail in batch {
             let agent = AgentTag::of(&mail.to_agent);
             let is_new = mail.id > self.marks.of(agent) && !short.contains_key(&agent);
@@ -119,7 +119,7 @@ impl Sender {
                 accepted.push(mail);
             } else if is_new && !is_refused {
                 behind += usize::from(!self.marks.behind.contains_key(&agent));
-                is_refused = behind > MAX_BEHIND;
+                (is_refused, is_blocked) = (behind > MAX_BEHIND, true);
                 if !is_refused {
                     short.insert(agent, self.marks.of(agent).max(end));
                     self.full.insert(agent, mail.size());
@@ -133,7 +133,9 @@ impl Sender {
         let mut marks = self.marks.clone();
         marks.advance(end, &short);
         self.full.retain(|agent, _| marks.behind.contains_key(agent));
-        self.next_marks = (marks != self.marks).then_some(marks);
+        // A batch that only finds an inbox full again is not worth a commit.
+        let is_useless = accepted.is_empty() && is_blocked;
+        self.next_marks = (marks != self.marks && !is_useless).then_some(marks);
         (accepted, is_refused)
     }
 }

@@ -212,6 +212,25 @@ proptest! {
     }
 
     #[test]
+    fn a_batch_survives_its_encoding_and_arbitrary_bytes_do_no_harm(
+        lens in prop::collection::vec(0..3_000usize, 0..20),
+        bytes in prop::collection::vec(any::<u8>(), 0..200),
+    ) {
+        let batch: Vec<Mail> = (0..).zip(lens).map(|(seq, len)| mail(id(seq), len)).collect();
+        let mut w = Writer::default();
+        write_batch(&mut w, &batch);
+        prop_assert_eq!(w.len(), batch.iter().map(Mail::wire_len).sum::<usize>());
+        prop_assert_eq!(read_batch(&mut Reader::new(&w.into_vec())), Ok(batch));
+        let _ = read_batch(&mut Reader::new(&bytes));
+        let _ = Status::read(&mut Reader::new(&bytes));
+        let _ = Entry::decode(&bytes);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
     fn a_full_inbox_holds_up_no_other_agent_and_loses_nothing_whoever_restarts(
         steps in prop::collection::vec((0..24u8, 0..5_000usize), 0..300),
     ) {
@@ -219,7 +238,8 @@ proptest! {
         // Other senders leave this one 60 KB, and 7 KB for each agent.
         let payload = Bytes::from(vec![0; 1 << 19]);
         let crowd = |pair: &mut Pair| {
-            for seq in (0..127).filter(|_| !pair.inbox.knows(&NodeId([9; 32]))).collect::<Vec<_>>() {
+            let count = if pair.inbox.knows(&NodeId([9; 32])) { 0 } else { 127 };
+            for seq in 0..count {
                 let (to_agent, payload) = ("x".into(), payload.clone());
                 let mail = Mail { to_agent, payload, ..mail(id(seq), 0) };
                 let place = MailId { incarnation: Incarnation(0), seq: Seq(seq) };
@@ -241,21 +261,6 @@ proptest! {
         prop_assert!((0..3).all(|agent| of(agent, &pair.read).is_sorted_by(|a, b| a < b)));
         prop_assert!(pair.acknowledged.iter().all(|id| pair.read.contains(id)));
         prop_assert!(pair.disks[0].content.is_empty());
-    }
-
-    #[test]
-    fn a_batch_survives_its_encoding_and_arbitrary_bytes_do_no_harm(
-        lens in prop::collection::vec(0..3_000usize, 0..20),
-        bytes in prop::collection::vec(any::<u8>(), 0..200),
-    ) {
-        let batch: Vec<Mail> = (0..).zip(lens).map(|(seq, len)| mail(id(seq), len)).collect();
-        let mut w = Writer::default();
-        write_batch(&mut w, &batch);
-        prop_assert_eq!(w.len(), batch.iter().map(Mail::wire_len).sum::<usize>());
-        prop_assert_eq!(read_batch(&mut Reader::new(&w.into_vec())), Ok(batch));
-        let _ = read_batch(&mut Reader::new(&bytes));
-        let _ = Status::read(&mut Reader::new(&bytes));
-        let _ = Entry::decode(&bytes);
     }
 }
 

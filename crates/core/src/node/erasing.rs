@@ -5,12 +5,13 @@
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::tidy::{AT_A_TIME, MAX_READS, contested};
 use super::{Node, NodeId, Now, Scope};
 use crate::crdt::store::EntryIx;
 use crate::crdt::store::erasures::Erasure;
 use crate::crdt::view::is_needed;
 use crate::crdt::{LiveRecord, Store, ValueKind};
-use crate::frame::{Kind, RecordHead, SlotId};
+use crate::frame::{Kind, RecordHead, Slot, SlotId};
 use crate::identity::{Incarnation, Seq};
 use crate::membership::Presence;
 use crate::messages::Sink;
@@ -115,12 +116,17 @@ impl Node {
     pub(super) fn obey_erasures(&mut self, now: Now, scope: Scope) {
         let (writer, room) = self.writer_and_room(now, scope);
         let void = room.store.erasures_of(&room.me).filter_map(|it| room.store.voided_by(it));
-        for entry in BTreeSet::from_iter(void.flat_map(|(_, void)| void)) {
-            if let Some((slot, void)) = room.store.slot_and_record(entry)
-                && writer.own_record(room, slot).is_some_and(|own| own.is(&void))
-            {
+        let void = BTreeSet::from_iter(void.flat_map(|(_, void)| void));
+        let void = void.into_iter().filter_map(|entry| room.store.slot_and_record(entry));
+        // A deletion takes no room, and may hide something.
+        let mut values = void.filter(|(_, void)| void.shows(room.now.wall));
+        for (slot, void) in values.by_ref().take(AT_A_TIME.0) {
+            if writer.own_record(room, slot).is_some_and(|own| own.is(&void)) {
                 writer.give_up(room, slot);
             }
+        }
+        if values.next().is_some() {
+            writer.search_soon(now);
         }
     }
 
@@ -160,21 +166,32 @@ impl Node {
     fn hidden_of_gone(&self, now: Now, scope: Scope) -> Hidden {
         let (store, me, wall) = (self.store(scope), self.id(), self.mesh_time(now));
         let mut is_gone = BTreeMap::new();
-        let mut hidden = Hidden::new();
-        for own in store.contested(&me).into_iter().filter_map(|entry| store.live_record(entry)) {
-            for (slot, theirs) in rivals(store, &own) {
+        let (mut hidden, mut reads) = (Hidden::new(), 0);
+        for own in contested(store, &me, now).into_iter().filter_map(|it| store.live_record(it)) {
+            let all = Vec::from_iter(rivals(store, &own));
+            reads += all.len();
+            let hides_all_older = own.clears() || own.record.head.kind == Kind::LWW;
+            for (slot, theirs) in &all {
                 let author = theirs.author;
                 if theirs.record.head.hlc >= own.record.head.hlc
+                    || slot.number().0 < Slot::FIRST_SPARE.start
                     || !*is_gone.entry(author).or_insert_with(|| self.is_gone(&author))
                 {
                     continue;
                 }
-                // A deletion of that author may be all that hides the value of a third one.
-                let all = Vec::from_iter(rivals(store, &theirs).map(|(_, live)| live));
-                if !is_needed(&theirs, &all, wall) {
-                    let group = hidden.entry((author, Erasure::group_of(slot))).or_default();
-                    group.insert(slot, (theirs.incarnation, theirs.seq));
+                // A deletion of that author may hide writes of others, also such as nobody knows.
+                let is_hidden = hides_all_older
+                    || (!theirs.clears() && reads <= MAX_READS && {
+                        reads += all.len();
+                        !is_needed(theirs, &Vec::from_iter(all.iter().map(|it| it.1)), wall)
+                    });
+                if is_hidden {
+                    let group = hidden.entry((author, Erasure::group_of(*slot))).or_default();
+                    group.insert(*slot, (theirs.incarnation, theirs.seq));
                 }
+            }
+            if reads > MAX_READS {
+                break;
             }
         }
         hidden

@@ -33,7 +33,7 @@ pub(super) struct Limited {
 
 impl Node {
     /// Makes this node refuse the slots that protocol version 2 adds, so that an author costs it at
-    /// most 36 MiB in each scope. The others do not use these slots while it is a member.
+    /// most 36 MiB in each scope. The others do not begin to use them while it is a member.
     pub const fn set_small_room(&mut self, is_small: bool) {
         self.presences.own.small_room = is_small;
     }
@@ -95,9 +95,11 @@ impl Node {
         scope: Scope,
     ) -> (&mut ScopeWriter, Room<'_>) {
         let (me, now) = (self.id(), Now { wall: self.mesh_time(now), ..now });
-        let is_wide = self.all_read_version_2()
-            && !self.has_small_room()
-            && self.lasting_among(&self.limited.small_room).next().is_none();
+        // A member that objects too late lacks records already, and must not take the room away.
+        let is_wide = !self.has_small_room()
+            && (self.replicas[scope as usize].writer.slots.uses_wide_slots()
+                || (self.all_read_version_2()
+                    && self.lasting_among(&self.limited.small_room).next().is_none()));
         let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
         (writer, Room { store, me, now, is_wide })
     }

@@ -137,6 +137,10 @@ impl Slots {
         !self.ends.is_empty()
     }
 
+    pub(super) fn uses_wide_slots(&self) -> bool {
+        self.held[Pool::Small as usize..].iter().any(|held| *held > 0)
+    }
+
     /// Notes when the record in `slot` ends; `None` if it lasts.
     pub(super) fn set_end(&mut self, slot: SlotId, end: Option<WallMs>) {
         let Some(pool) = Pool::of(slot) else { return };
@@ -314,8 +318,20 @@ impl ScopeWriter {
 
     /// Whether readers would see something else without this record of the node.
     pub(super) fn needs(&self, room: Room<'_>, own: &LiveRecord<'_>) -> bool {
+        self.needs_counting(room, own, &mut 0)
+    }
+
+    /// Does the same, and adds the number of records that it has read to `reads`.
+    pub(super) fn needs_counting(
+        &self,
+        room: Room<'_>,
+        own: &LiveRecord<'_>,
+        reads: &mut usize,
+    ) -> bool {
         let Some(subject) = own.subject() else { return own.shows(room.now.wall) };
-        is_needed(own, &self.records_about(room, &[subject]).1, room.now.wall)
+        let (_, records) = self.records_about(room, &[subject]);
+        *reads += records.len();
+        is_needed(own, &records, room.now.wall)
     }
 }
 

@@ -7,11 +7,13 @@ use core::time::Duration;
 
 use super::slots::{HIDDEN, HIDING, Room, SEARCH_INTERVAL};
 use super::writer::ScopeWriter;
-use super::{Node, Now, Phase, Replica, Scope};
-use crate::crdt::LiveRecord;
+use super::{Node, NodeId, Now, Phase, Replica, Scope};
+use crate::crdt::store::EntryIx;
+use crate::crdt::{LiveRecord, Store};
 use crate::frame::header::MAX_AHEAD;
 use crate::frame::{Kind, RecordHead, SlotId};
 use crate::messages::Sink;
+use crate::rng::mix;
 use crate::time::{Hlc, Time};
 
 /// The shortest time between two regular searches.
@@ -20,7 +22,20 @@ const TIDY_INTERVAL: Duration = Duration::from_secs(3_600);
 const SOON: Duration = Duration::from_millis(1_100);
 /// The most values that are given up at a time, and the pause after them, so that tidying stays
 /// well within the rate limit of the peers.
-const AT_A_TIME: (usize, Duration) = (512, Duration::from_millis(200));
+pub(super) const AT_A_TIME: (usize, Duration) = (512, Duration::from_millis(200));
+
+/// The most records that one step reads. A malicious author can give one key so many that it would
+/// take minutes to compare each with all others.
+pub(super) const MAX_READS: usize = 1 << 20;
+
+/// The own entries that may hide others or be hidden. They begin at another place each time, so
+/// that all get their turn although a step may not reach the end.
+pub(super) fn contested(store: &Store, me: &NodeId, now: Now) -> Vec<EntryIx> {
+    let mut entries = store.contested(me);
+    let first = mix(now.mono.0) as usize % entries.len().max(1);
+    entries.rotate_left(first);
+    entries
+}
 
 /// When a node tidies in one scope, and what is left to do.
 #[derive(Default)]
@@ -52,10 +67,17 @@ impl ScopeWriter {
         self.slots.searched = Some(now.mono);
         self.slots.release_hiding(now.wall);
         self.tidy.hidden.clear();
-        for (slot, _) in store.contested(&me).into_iter().filter_map(|it| store.slot_and_record(it))
-        {
-            let Some(own) = self.own_record(room, slot) else { continue };
-            match (own.shows(now.wall), self.needs(room, &own)) {
+        let mut reads = 0;
+        for entry in contested(store, &me, now) {
+            let slot = store.slot_and_record(entry).map(|(slot, _)| slot);
+            let Some((slot, own)) = slot.and_then(|it| Some((it, self.own_record(room, it)?)))
+            else {
+                continue;
+            };
+            if reads > MAX_READS {
+                break;
+            }
+            match (own.shows(now.wall), self.needs_counting(room, &own, &mut reads)) {
                 (false, true) => self.slots.set_end(slot, Some(HIDING)),
                 (true, false) => {
                     self.slots.set_end(slot, Some(HIDDEN));
@@ -72,16 +94,20 @@ impl ScopeWriter {
         let blank = RecordHead { kind: Kind::LWW, tombstone: true, ttl_ds: 0, ..own.record.head };
         let (head, payload) = own.without_value().unwrap_or((blank, Vec::new()));
         self.push(slot, &RecordHead { shared: false, ..head }, "", &payload, None, room.now);
+        self.slots.set_end(slot, Some(HIDDEN));
     }
 
     fn give_up_hidden(&mut self, room: Room<'_>) {
         let (most, pause) = AT_A_TIME;
         self.tidy.resume = room.now.mono + pause;
-        for slot in self.tidy.hidden.split_off(self.tidy.hidden.len().saturating_sub(most)) {
+        let mut reads = 0;
+        for _ in 0..most {
+            let Some(slot) = (reads <= MAX_READS).then(|| self.tidy.hidden.pop()).flatten() else {
+                return;
+            };
             // The slot may have another record by now.
-            let is_hidden =
-                |own: LiveRecord<'_>| own.shows(room.now.wall) && !self.needs(room, &own);
-            if self.own_record(room, slot).is_some_and(is_hidden) {
+            let own = self.own_record(room, slot).filter(|own| own.shows(room.now.wall));
+            if own.is_some_and(|own| !self.needs_counting(room, &own, &mut reads)) {
                 self.give_up(room, slot);
             }
         }
@@ -90,8 +116,13 @@ impl ScopeWriter {
 
 impl Node {
     pub(super) fn tidy_timeout(&mut self, now: Now, scope: Scope, sink: &mut impl Sink) {
+        let is_retired = self.is_retired(&self.id());
         let tidy = &mut self.replicas[scope as usize].writer.tidy;
-        if self.phase != Phase::Ready {
+        // What a retired node writes would take room that nobody can free.
+        if is_retired {
+            *tidy = Tidy::default();
+        }
+        if self.phase != Phase::Ready || is_retired {
             return;
         }
         // The first search is at a random time within the first interval.

@@ -146,6 +146,8 @@ impl From<WriteError> for Error {
             WriteError::KeyLength { .. } => {
                 refused(Code::KeyLength, "choose one of 1 to 255 bytes")
             }
+            WriteError::ReservedKey => refused(Code::KeyLength, "nothing was written"),
+            WriteError::Outdated => refused(Code::Conflict, "`knhk-mesh peers` shows the releases"),
             WriteError::TooLarge { .. } => refused(Code::TooLarge, "nothing was written"),
             WriteError::QuotaExceeded { .. } => refused(Code::QuotaExceeded, "nothing was written"),
             WriteError::Busy { .. } => {

@@ -18,7 +18,7 @@ use crate::node_task::watch::Change;
 /// disk. A key can have a value of each type; they are independent.
 impl Mesh {
     /// Sets `key` (1-255 bytes) to `value` (at most 64,000 bytes). A node has room for 147,456
-    /// values of up to 1 KiB, 16,384 of up to 4 KiB and 1,792 larger ones. Deleted keys take no room.
+    /// values of up to 1 KiB, 16,384 of up to 4 KiB and 1,792 larger ones.
     ///
     /// # Errors
     /// Nothing was written, unless the [`WriteError`] says otherwise.

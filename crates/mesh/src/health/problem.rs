@@ -168,7 +168,11 @@ pub enum Problem {
         is_linked: bool,
     },
     /// A member, or an agent there, takes no more direct messages of this node.
-    #[error("mail for {to} waits, because its inbox is full. {how}", to = .0, how = how_to_read(.0))]
+    #[error(
+        "mail for {to} waits, because its inbox is full. {how}",
+        to = .0,
+        how = how_to_read(.0)
+    )]
     InboxFull(String),
     /// A quota is used to 80 % or more.
     #[error("{}", .0.warning())]
@@ -279,8 +283,8 @@ pub enum Problem {
     },
     /// Members differ in the setting `small_room`.
     #[error(
-        "`small_room` is {is_small} here and not on {others}. So members write only what fits \
-         into the small room, and the nodes that have it lack what was written beyond. Give all \
+        "`small_room` is {is_small} here and not on {others}. So members do not grow beyond \
+         the small room, and the nodes that have it lack the values of those that already did. Give all \
          nodes the same value, and restart those that you have changed"
     )]
     #[non_exhaustive]

@@ -200,8 +200,8 @@ impl MeshBuilder {
         self
     }
 
-    /// Limits each member to 16,384 values of up to 1 KiB and 256 larger ones, so that a hostile one
-    /// costs this node 36 MiB in each scope and not 380 MiB. All members need the same setting.
+    /// Limits each member to 16,384 values of up to 1 KiB and 256 larger ones, so that a hostile
+    /// one costs this node 36 MiB in each scope and not 380 MiB. All members need the same setting.
     pub const fn small_room(mut self, is_small: bool) -> Self {
         self.small_room = is_small;
         self

@@ -95,6 +95,18 @@ fn an_increment_beside_a_deletion_does_not_bring_the_old_sum_back() {
 }
 
 #[test]
+fn a_key_that_is_deleted_again_and_again_takes_two_slots() {
+    for kind in ValueKind::ALL {
+        let mut a = Replica::new(1);
+        for wall in 1_000..1_020 {
+            a.write(&op(kind, 7), wall, NO_ID).unwrap();
+            assert!(a.shows(kind, wall) == "7" && a.clear(kind, wall), "{kind:?}");
+        }
+        assert!(a.slots.len() <= 2, "{kind:?}");
+    }
+}
+
+#[test]
 fn two_deletions_of_one_value_do_not_rely_on_each_other() {
     for kind in ValueKind::ALL {
         let [mut a, mut b, mut c] = [1, 2, 3].map(Replica::new);
