@@ -7,7 +7,7 @@ SHELL := bash
 .PHONY: help test verify fmt-check unit docs deny fix coverage fuzz fuzz-keep fuzz-unpack bench \
 	bench-peers sim-check sim-accept sim-nightly help-accept kill-loop lives machines hostile attacker chaos \
 	leaders clients clients-python clients-typescript clients-test mypy ruff wheel binary faults faults-rules \
-	networks bench-clients compat compat-api compat-python compat-upgrade last-release
+	networks agents-lab bench-clients bench-queues compat compat-api compat-python compat-upgrade last-release
 
 CARGO ?= cargo
 # All steps use the same profile and flags, so that nothing is built twice.
@@ -107,6 +107,9 @@ faults-rules: ## Checks that each rule of `make faults` finds a breach.
 
 networks: $(if $(BINARY),,binary) ## Runs real nodes behind routers, firewalls and proxies; CASES, BINARY, NETWORKS_ARGS.
 	$(PYTHON) -B -m networks "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)" $(CASES) $(NETWORKS_ARGS)
+
+agents-lab: $(if $(BINARY),,binary) clients-python ## Lets three MCP clients behind routers do 200 tasks, and photographs the page; BINARY.
+	target/clients/bin/python -B -m networks "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)" agents
 
 hostile: ## Checks what a hostile node can make another one store, send and compute; HOSTILE_ARGS="-o json".
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh --example hostile -- $(HOSTILE_ARGS)
@@ -270,6 +273,11 @@ bench-clients: clients-python ## Measures Python agents beside NATS, and 2,000 a
 	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
 	@$(BENCH_CLIENTS).beside_nats $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
 	@$(BENCH_CLIENTS).crowd $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
+	@$(BENCH_CLIENTS).queues $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
+
+bench-queues: clients-python ## Measures only the queues of bench-clients; BINARY, BENCH_ARGS.
+	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
+	@$(BENCH_CLIENTS).queues $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
 
 sim-nightly: SEEDS ?= 1000
 sim-nightly: ## Runs all scenarios, and SEEDS (1000) random ones, on all cores.

@@ -37,6 +37,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--jobs", type=int, default=cores + 1, help="seeds that run at a time")
     names = [fault.__name__ for fault in faults.ALL]
     parser.add_argument("--only", nargs="+", choices=names, default=[], help="only these faults")
+    parser.add_argument("--tasks", type=int, default=10_000, help="tasks that 20 workers do")
     parser.add_argument("--out", type=Path, default="target/faults", help="for logs and histories")
     parser.add_argument("--inside", type=int, help=argparse.SUPPRESS)
     return parser.parse_args()
@@ -67,7 +68,9 @@ def main() -> int:
             sys.exit("faults: --inside is only for the namespaces that this program makes")
         only = [fault for fault in faults.ALL if fault.__name__ in options.only]
         folder = options.out.resolve() / str(options.inside)
-        return 0 if run(options.binary.resolve(), options.inside, only, folder) else 1
+        return (
+            0 if run(options.binary.resolve(), options.inside, only, options.tasks, folder) else 1
+        )
     if why := obstacle(options.binary):
         print(f"faults: the test cannot run here: {why}", file=sys.stderr)
         return 2

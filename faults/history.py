@@ -101,6 +101,10 @@ class History:
     faults: list[Span] = field(default_factory=list)
     outages: list[Span] = field(default_factory=list)
     finals: list[FinalState] = field(default_factory=list)
+    # The tasks as the leader lists them at the end; `None` in a run without tasks.
+    tasks: list[dict[str, Any]] | None = None
+    # The dependencies of each task that was added.
+    added: dict[str, list[str]] = field(default_factory=dict)
     # The members that have gone for good.
     gone: list[str] = field(default_factory=list)
     # Commands that failed, processes that ended by themselves, and what did not recover.

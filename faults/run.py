@@ -18,6 +18,8 @@ from .history import FinalState, History, Span, now
 from .mesh import Mesh
 from .node import PATIENCE, Setting, until
 from .rules import health, messages
+from .rules.tasks import summary
+from .workers import Workload
 
 MACHINES = 7
 FIRST_MEMBERS = 5
@@ -91,12 +93,12 @@ def _report(seed: int, history: History) -> bool:
     print(
         f"seed {seed}: {sum(map(len, found.values()))} violations in {len(history.calls)} requests "
         f"and {len(history.faults)} faults; status checked {failing} times in a lasting failure "
-        f"and {calm} times after one"
+        f"and {calm} times after one{summary(history)}"
     )
     return not found
 
 
-def run(binary: Path, seed: int, only: list[faults.Fault], folder: Path) -> bool:
+def run(binary: Path, seed: int, only: list[faults.Fault], tasks: int, folder: Path) -> bool:
     """Returns whether all rules were kept. The logs and the history go into `folder`."""
     mode = "read_only" if seed % 2 else "available"
     environment = {"PATH": os.environ["PATH"], "KNHK_MESH_PARTITION__MODE": mode}
@@ -111,8 +113,12 @@ def run(binary: Path, seed: int, only: list[faults.Fault], folder: Path) -> bool
         history.faults.append(Span("start", [], 0, now()))
         for node in mesh.members:
             mesh.use(node)
+        steps = faults.plan(Random(seed), only)
+        workload = Workload(mesh, tasks, sum(step.seconds + step.calm for step in steps))
+        workload.start()
         time.sleep(2)
-        _make_faults(mesh, faults.plan(Random(seed), only), Random(f"{seed} victims"))
+        _make_faults(mesh, steps, Random(f"{seed} victims"))
+        workload.finish()
         _settle(mesh)
     except (RuntimeError, subprocess.TimeoutExpired) as error:
         history.mishaps.append(f"the run ended early: {error}")

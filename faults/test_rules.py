@@ -12,6 +12,15 @@ def call(op, at, code="ok", answer=None, node="ada", **more):
     return Call(op, node, at, at + 0.1, code, answer, **more)
 
 
+def taken(at, name, fence, attempts):
+    return call("task_take", at, answer={"attempts": attempts}, name=name, token=fence)
+
+
+def task(name, state, attempts, fence, result=None, error=None):
+    fields = {"id": name, "state": state, "attempts": attempts, "max_attempts": max(attempts, 1)}
+    return fields | {"fence": fence, "result": result, "error": error}
+
+
 def good():
     origin = {"author": "id-of-ada", "incarnation": 1}
     calls = [
@@ -39,6 +48,12 @@ def good():
         call("status", 31, answer=PROBLEM),
         call("status", 44, answer=PROBLEM),
         call("status", 46, answer=[]),
+        taken(1, "a", 11, 1),
+        taken(5, "a", 12, 2),
+        call("task_finish", 6, "lost", name="a", token=11),
+        call("task_finish", 7, name="a", token=12),
+        taken(8, "b", 13, 1),
+        call("task_fail", 9, name="b", token=13),
     ]
     keys = {"counter": 3, "members": ["3"], "kept": "6  "}
     return History(
@@ -49,6 +64,12 @@ def good():
         # Both share their keys, so that a change is made at both.
         finals=[FinalState(node, keys, {"task": 2}) for node in ("ada", "bob")],
         gone=["guest"],
+        added={"a": [], "b": ["a"], "c": ["b"]},
+        tasks=[
+            task("a", "done", 2, 12, result="a 12"),
+            task("b", "failed", 1, 13, error="planned"),
+            task("c", "failed", 0, 0, error="its dependency b failed or was cancelled"),
+        ],
     )
 
 
@@ -91,6 +112,20 @@ BREACHES = [
     ("topic_tells_gaps", lambda h: h.subscriptions[0].events.pop(1)),
     ("failure_shows", lambda h: setattr(find(h, "status", 31), "answer", [])),
     ("failure_shows", lambda h: setattr(find(h, "status", 31), "code", "no_answer")),
+    ("task_stays", lambda h: h.tasks.pop()),
+    ("task_stays", lambda h: h.tasks.append(h.tasks[0])),
+    ("task_ends", lambda h: h.tasks[1].update(state="held")),
+    ("one_result", lambda h: setattr(find(h, "task_finish", 6), "code", "ok")),
+    ("one_result", lambda h: h.tasks[0].update(result="a 11")),
+    ("one_result", lambda h: h.tasks[0].update(state="failed", result=None)),
+    ("one_result", lambda h: setattr(find(h, "task_finish", 7), "code", "lost")),
+    ("late_result_is_refused", lambda h: setattr(find(h, "task_finish", 6), "code", "ok")),
+    ("late_result_is_refused", lambda h: h.calls.append(taken(8, "a", 14, 3))),
+    ("dependencies_come_first", lambda h: h.calls.append(taken(6, "b", 10, 1))),
+    ("dependencies_come_first", lambda h: h.calls.append(taken(10, "c", 15, 1))),
+    ("failure_has_a_cause", lambda h: h.tasks[1].update(max_attempts=3)),
+    ("failure_has_a_cause", lambda h: h.tasks[2].update(error=None)),
+    ("attempts_are_limited", lambda h: h.calls.append(taken(10, "b", 15, 2))),
     ("problem_ends", lambda h: setattr(find(h, "status", 46), "answer", PROBLEM)),
 ]
 

@@ -95,3 +95,31 @@ fn a_claim_names_a_full_disk_and_works_again_when_it_has_room() {
     until("a claim", || (claim(&ada, &["after"], "true").0 == 0).then_some(()));
     assert_eq!(claim(&ada, &["before"], "true").0, 10);
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn orphans_are_reaped_and_a_done_claim_can_be_reopened() {
+    let folder = Folder::new();
+    let [ada, _bob] = pair(&folder);
+    let orphan = "p=$(sh -c 'sleep 0.1 >/dev/null & echo $!'); i=0
+        while [ -e /proc/$p ]; do [ $((i += 1)) -lt 400 ] || exit 1; sleep 0.05; done";
+    assert_eq!(claim(&ada, &["task", "--wait", "--done-for", "90d"], orphan), (0, String::new()));
+    assert!(ada.tell(&["claims"]).contains("90 days left"));
+    assert_eq!(ada.json(&["reopen", "task"])["reopened"], true);
+    assert_eq!(claim(&ada, &["task"], "true").0, 0);
+}
+
+#[test]
+fn a_waiting_claim_outlasts_a_restart_of_its_node() {
+    let folder = Folder::new();
+    let ada = Node::start(&folder.path("ada"), &[]);
+    ada.tell(&["leaders", "init"]);
+    let (mut holder, _output) = hold(&ada);
+    let mut waiter = start(&ada, &["task", "--wait"], "true");
+    let mut told = BufReader::new(waiter.stderr.take().unwrap());
+    told.read_line(&mut String::new()).unwrap();
+    ada.kill();
+    holder.wait().unwrap();
+    let _ada = Node::start(&folder.path("ada"), &[]);
+    assert_eq!(waiter.wait().unwrap().code(), Some(0));
+}

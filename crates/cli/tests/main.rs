@@ -39,8 +39,10 @@ mod partition;
 mod run;
 #[cfg(target_os = "linux")]
 mod service;
+mod setup;
 mod shell_words;
 mod sim;
+mod tasks;
 #[cfg(feature = "telemetry")]
 mod telemetry;
 #[cfg(target_os = "linux")]

@@ -50,6 +50,8 @@ const PEER: &str = "name node address region state rtt_ms reputation link releas
 const AGENT: &str = "address node region skills state note";
 const GROUP: &str = "region epoch term leader voters silent";
 const CLAIM: &str = "name state holder node fence left_ms";
+const TASK: &str = "id number state body body_file after attempts max_attempts limit_ms holder \
+                    fence left_ms result result_file error";
 const SENT: &str = "id to to_name agent at_ms state";
 const CERTIFICATE: &str = "kind subject issuer key mesh node not_before not_after state";
 const DEV: &str = "agents nodes transport interval_ms fanout setup_ms updates lost misdirected \
@@ -71,6 +73,47 @@ const ROWS: &[Row] = &[
     row("leaders", "leaders --data-dir A", GROUP, "leaders init --data-dir A", 6, "conflict"),
     row("claim", "", "", "claim task --data-dir A", 2, "usage"),
     row("claims", "claims --data-dir A", CLAIM, "claims --data-dir DIR/none", 3, "unreachable"),
+    row("reopen", "reopen other --data-dir A", "reopened", "reopen --data-dir A", 2, "usage"),
+    row(
+        "task-add",
+        "task add q x --id t-N --data-dir A",
+        "id new",
+        "task add a@b x --data-dir A",
+        2,
+        "usage",
+    ),
+    row("task-list", "task list q --data-dir A", TASK, "task list q --state lazy", 2, "usage"),
+    row(
+        "task-cancel",
+        "task cancel q t-N --data-dir A",
+        "cancelled",
+        "task cancel q x --data-dir A",
+        5,
+        "not_found",
+    ),
+    row(
+        "task-retry",
+        "task retry q t-N --data-dir A",
+        "retried",
+        "task retry q x --data-dir A",
+        5,
+        "not_found",
+    ),
+    row(
+        "task-clear",
+        "task clear q --data-dir A",
+        "removed",
+        "task clear a@b --data-dir A",
+        2,
+        "usage",
+    ),
+    // tests/tasks.rs and tests/setup.rs show success, because these need a command or a home.
+    row("task-wait", "", "", "task wait none --data-dir A", 5, "not_found"),
+    row("task-result", "", "", "task result q t-1 --data-dir A", 5, "not_found"),
+    row("work", "", "", "work q --data-dir A", 2, "usage"),
+    row("reserve", "", "", "reserve /dev/null --data-dir A", 2, "usage"),
+    row("setup", "", "", "setup vim", 2, "usage"),
+    row("hook", "", "", "hook vim", 2, "usage"),
     row("peers", "peers --data-dir A", PEER, "peers --data-dir A --timeout 0", 2, "usage"),
     row("status", "status --data-dir A", STATUS, "status --data-dir DIR", 3, "unreachable"),
     row(
@@ -278,7 +321,7 @@ fn all_commands() -> Vec<String> {
     // These only have subcommands.
     names
         .filter(|name| {
-            !["config", "cert", "chaos", "service", "sim-drill"].contains(&name.as_str())
+            !["task", "config", "cert", "chaos", "service", "sim-drill"].contains(&name.as_str())
         })
         .collect()
 }

@@ -73,6 +73,7 @@ impl Client {
         assert!(!text.contains(['\n', '\u{2028}']) && !text.contains("</"), "{text}");
         let answer: Value = text.parse().unwrap();
         assert_eq!(result["isError"], answer.get("error").is_some());
+        assert_eq!(result["structuredContent"], answer);
         answer
     }
 
@@ -112,7 +113,7 @@ fn two_sessions_start_one_node_and_share_tasks_notes_and_topics() {
     let tools = one.request("tools/list", &json!({})).result();
     let tools = tools["tools"].as_array().unwrap().iter().filter_map(|tool| tool["name"].as_str());
     let all = "whoami agents send ask inbox reply publish read claim release note_get note_set \
-               note_list";
+               note_list task_add task_take task_finish task_list reserve";
     assert_eq!(Vec::from_iter(tools).join(" "), all);
 
     let holder = one.address();
@@ -200,6 +201,76 @@ fn messages_survive_cancelled_calls_and_restarts() {
     ada.tell(&["send", "eve@ada", "three"]);
     let mut eve = Client::start(&ada.data, &["--name", "eve"]);
     assert_eq!(texts(&eve.call("inbox", json!({}))), ["three"]);
+}
+
+#[test]
+fn every_request_is_answered_and_every_tool_has_all_hints() {
+    let folder = Folder::new();
+    let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);
+    let mut eve = Client::start(&ada.data, &["--name", "eve"]);
+    let tools = eve.request("tools/list", &json!({})).result();
+    let tools = tools["tools"].as_array().unwrap();
+    assert!(tools.len() <= 20);
+    assert!(tools.iter().all(|tool| tool["annotations"].as_object().unwrap().len() == 4));
+    let deep = "[".repeat(200) + &"]".repeat(200);
+    for (tool, value, code) in [
+        ("note_set", r#""cut \ud83d""#, Value::Null),
+        ("nothing", "1", json!(-32_602)),
+        ("note_set", "1e999", json!(-32_600)),
+        ("note_set", &deep, json!(-32_600)),
+        ("note_set", "\"a\tb", json!(-32_600)),
+    ] {
+        let params = format!(r#"{{"name":"{tool}","arguments":{{"key":"k","value":{value}}}}}"#);
+        let line =
+            format!(r#"{{"jsonrpc":"2.0","id":"x","method":"tools/call","params":{params}}}"#);
+        writeln!(eve.server.0.stdin.as_ref().unwrap(), "{line}").unwrap();
+        let answer: Value = eve.lines.recv_timeout(PATIENCE).unwrap().parse().unwrap();
+        assert_eq!((&answer["id"], &answer["error"]["code"]), (&json!("x"), &code), "{value}");
+    }
+    assert_eq!(ada.get("k").unwrap(), "cut \u{fffd}");
+}
+
+#[test]
+fn agents_do_tasks_and_a_cancelled_call_leaves_nothing_held_or_lost() {
+    let nodes = Detached(Folder::new());
+    let data = nodes.0.path("ada");
+    let [mut adam, mut eve] = ["adam", "eve"].map(|name| Client::start(&data, &["--name", name]));
+    let tasks = json!([{ "text": "one", "id": "a" }, { "text": "two", "id": "b", "after": ["a"] }]);
+    let added = adam.call("task_add", json!({ "queue": "q", "tasks": tasks }));
+    assert_eq!(added, json!({ "ids": ["a", "b"] }));
+    let take = json!({ "queue": "q", "wait_seconds": 20 });
+    assert_eq!(adam.call("task_take", take.clone())["task"]["id"], "a");
+    adam.cancel();
+    let task = eve.call("task_take", take.clone())["task"].clone();
+    assert_eq!((&task["attempt"], &task["untrusted"]["text"]), (&json!(1), &json!("one")));
+    let finish = |id| json!({ "queue": "q", "id": id, "result": "fine" });
+    assert_eq!(adam.call("task_finish", finish("a"))["error"]["code"], "not_found");
+    assert_eq!(eve.call("task_finish", finish("a"))["done"], true);
+    eve.call("task_take", take.clone());
+    eve.call("task_finish", finish("b"));
+    assert_eq!(adam.call("task_take", take)["empty"], true);
+    let listed = adam.call("task_list", json!({ "queue": "q" }));
+    assert_eq!(listed["tasks"][1]["untrusted"]["result"], "fine", "{listed}");
+
+    for (tool, wish, granted) in [
+        ("claim", json!({ "name": "lock" }), "claimed"),
+        ("reserve", json!({ "paths": ["src/**"] }), "reserved"),
+    ] {
+        assert_eq!(adam.call(tool, wish.clone())[granted], true);
+        assert_eq!(eve.call(tool, wish.clone())[granted], false);
+        adam.cancel();
+        let soon = Duration::from_secs(20);
+        let is_free = || (eve.call(tool, wish.clone())[granted] == true).then_some(());
+        crate::common::until_within(soon, tool, is_free);
+    }
+    eve.call("publish", json!({ "topic": "t", "text": "news" }));
+    for _ in 0..2 {
+        assert_eq!(
+            texts(&adam.call("read", json!({ "topic": "t", "wait_seconds": 20 }))),
+            ["news"]
+        );
+        adam.cancel();
+    }
 }
 
 fn waker(node: &Node, how: &str, what: &str) -> Running {

@@ -122,7 +122,7 @@ export function showAgents({ agents, total }) {
 export function showClaims({ claims, held, done, problem }) {
   const rows = claims.map((claim) => [bold(claim.name), badge(claim.state), claim.holder]);
   const ifEmpty = "Nobody holds a claim. `knhk-mesh claim NAME -- COMMAND` takes one.";
-  const list = problem && !rows.length ? [] : table(["Task", "State", "Holder"], rows, ifEmpty);
+  const list = problem && !rows.length ? [] : table(["Claim", "State", "Holder"], rows, ifEmpty);
   fill("claims", problem ? prose(sentence(problem)) : [], list);
   fill("claims-count", problem ? "" : `${number(held)} held, ${number(done)} done`);
 }

@@ -1,6 +1,7 @@
 // Asks the node for what the page shows, as long as somebody looks at it.
 
 import { $, badge, fill, prose } from "./dom.js";
+import { showQueues } from "./queues.js";
 import { showAgents, showClaims, showMessages, showPlaces, showSummary } from "./lists.js";
 import { draw, replay } from "./picture.js";
 
@@ -42,6 +43,10 @@ async function loadAgents() {
   if ($("agent-state").value) query.set("state", $("agent-state").value);
   if (chosen && !chosenNode()) query.set("region", chosen);
   showAgents(await get(`agents?${query}`));
+}
+
+async function loadQueues() {
+  showQueues(await get(`picture/queues?node=${picture.viewer_number}`));
 }
 
 async function loadClaims() {
@@ -120,6 +125,7 @@ async function look() {
   show();
   replay(picture);
   refresh(listen);
+  refresh(loadQueues, "queues");
   refresh(loadAgents, "agents");
   refresh(loadClaims, "claims");
   refresh(loadMessages, "messages");

@@ -18,6 +18,7 @@ use crate::agents::Agents;
 use crate::dropped::Dropped;
 use crate::leaders::Leaders;
 use crate::node_task::NodeHandle;
+use crate::protocol::tasks::Look;
 use crate::protocol::{Answer, PAGE, Query, Request};
 use crate::{finding, life, survey};
 
@@ -31,6 +32,8 @@ enum Class {
     Raft,
     /// A node also sends these on behalf of others.
     Relayed,
+    /// The answer comes when a task is ready.
+    Waiting,
     Other,
 }
 
@@ -39,15 +42,17 @@ impl Class {
         match request {
             Request::Voter(..) | Request::Join(_) | Request::Stop { .. } => Class::Raft,
             Request::Survey(_) | Request::HasLeader(_) => Class::Relayed,
+            Request::Leader(_, Query::Look(_, Look::Wait { .. })) => Class::Waiting,
             _ => Class::Other,
         }
     }
 }
 
-/// Each action on a claim takes a place, however many share a request.
+/// Each action on a claim or a task takes a place, however many share a request.
 fn places_for(request: &Request) -> u32 {
     match request {
         Request::Leader(_, Query::Claims(all)) => all.len().clamp(1, PAGE + 1) as u32,
+        Request::Leader(_, Query::Orders(all)) => all.len().clamp(1, PAGE + 1) as u32,
         _ => 1,
     }
 }

@@ -92,6 +92,7 @@ pub use api::options::Options;
 pub use api::peer_registry::Peer;
 pub use api::questions::AskError;
 pub use api::retire::RetireError;
+pub use api::tasks;
 pub use api::update::{Update, UpdateError};
 pub use api::versions::{MemberVersion, Versions};
 pub use api::{Mesh, peer_registry};

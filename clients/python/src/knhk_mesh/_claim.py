@@ -19,6 +19,8 @@ from ._tasks import Background
 RETRY = 0.2
 # These errors pass when the leaders have held an election, or the node is less busy.
 PASSING = {"no_majority", "no_leaders", "partitioned", "busy", "timeout"}
+# After these errors it is of no use to ask again that the work be marked as done.
+FINAL = {"usage", "conflict", "quota_exceeded", "too_large", "no_store", "disk_full"}
 
 
 class Claim:
@@ -28,11 +30,12 @@ class Claim:
     fence: int
     """Greater than the fences of all earlier holders, so that a resource can refuse those."""
 
-    def __init__(self, client: Client, name: str, ttl: float) -> None:
+    def __init__(self, client: Client, name: str, ttl: float, done_for: int | None = None) -> None:
         self.name = name
         self._path = f"claims/{escape(name)}"
         self._client = client
         self._ttl = ttl
+        self._done_for = done_for
         self._nonce = secrets.randbits(53)
         self._renewed = (0.0, 0.0)
         self._lost = False
@@ -61,7 +64,9 @@ class Claim:
         asked = (time.monotonic(), time.time())
         body = f'{{"action":"{action}","nonce":{self._nonce},"ttl_ms":{ms(self._ttl)}}}'
         # The other actions have their own loop, which ends with the claim.
-        answer = await self._client.ask("POST", self._path, body, patient=action == "take")
+        answer = await self._client.ask(
+            "POST", self._path, body, patient=action == "take", done_for_ms=self._done_for
+        )
         if action == "take":
             self.fence = answer["fence"]
         elif action == "renew" and answer["fence"] != self.fence:
@@ -91,7 +96,9 @@ class Claim:
                 return True
             except Lost:
                 self._lost = True
-            except MeshError:
+            except MeshError as error:
+                if action == "done" and error.code in FINAL:
+                    raise
                 await asyncio.sleep(RETRY)
         return False
 

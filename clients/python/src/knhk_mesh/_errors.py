@@ -30,6 +30,10 @@ class Lost(MeshError):
     """The claim could not be kept, so somebody else may do the work."""
 
 
+class Empty(MeshError):
+    """The queue has no task for this worker."""
+
+
 class Missed(MeshError):
     """A stream has skipped `details["count"]` items, or an unknown number if that is 0.
 

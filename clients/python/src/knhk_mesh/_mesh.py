@@ -21,10 +21,13 @@ from ._claim import RETRY, Claim
 from ._client import MAX_BODY, Client, Repeat, as_text, escape, ms
 from ._connection import Address
 from ._errors import MeshError
+from ._paths import Reservation
+from ._queues import Attempt, NewTask, add, insist, listed, whole
 from ._streams import Inbox, events
 from ._tasks import Background
 from ._time import Duration, seconds
 from .models import ClaimInfo, Data, Found, Item, Letter, Message, State, Status, Summary, Value
+from .models import Queue, Task
 
 # An agent counts as asleep if its program has been silent for this time.
 AGENT_TTL = 15
@@ -227,9 +230,15 @@ class Mesh:
             await letters.remove_read()
 
     def claim(
-        self, name: str, *, ttl: Duration = 30, wait: Duration = 0, lock: bool = False
+        self,
+        name: str,
+        *,
+        ttl: Duration = 30,
+        wait: Duration = 0,
+        lock: bool = False,
+        done_for: Duration | None = None,
     ) -> AbstractAsyncContextManager[Claim]:
-        """Holds a claim during a block, and marks it as done at its end.
+        """Holds a claim during a block, and marks it as done at its end, for 30 days or `done_for`.
 
         After an exception, or with `lock`, the claim is freed instead. If the program dies, it is
         free after `ttl` seconds. Raises `Done` if it is done, and `Taken` if somebody else still
@@ -238,7 +247,92 @@ class Mesh:
         If the claim cannot be renewed, the block raises `Lost`. An `async with` block is cancelled
         for that. A `with` block cannot be, so it should call `Claim.check` between its steps.
         """
-        return Claim(self._client, name, seconds(ttl))._hold(seconds(wait), lock)
+        return Claim(self._client, name, seconds(ttl), ms(done_for))._hold(seconds(wait), lock)
+
+    async def reopen(self, name: str) -> bool:
+        """Frees a claim that is done. Returns False if it was free already."""
+        return bool((await insist(self._client, "DELETE", f"claims/{escape(name)}"))["reopened"])
+
+    def reserve(
+        self, *paths: str | Path, project: str | None = None, ttl: Duration = 30, wait: Duration = 0
+    ) -> AbstractAsyncContextManager[Claim]:
+        """Holds files or folders of the current project during a block, all of them or none.
+
+        Raises `Taken` if one overlaps a path of somebody else, and otherwise acts as `claim`.
+        """
+        return Reservation(self._client, paths, project, seconds(ttl))._hold(seconds(wait), True)
+
+    async def add_task(
+        self,
+        queue: str,
+        body: Data,
+        *,
+        id: str | None = None,
+        after: Sequence[str] = (),
+        attempts: int = 3,
+        limit: Duration = 1800,
+    ) -> str:
+        """Adds a task, and returns its id. Adding an id again changes nothing.
+
+        The task waits until the earlier ones in `after` are done. Each of its `attempts` may take
+        `limit` seconds.
+        """
+        return (await add(self._client, queue, [NewTask(body, id, after, attempts, limit)]))[0]
+
+    async def add_tasks(self, queue: str, tasks: Iterable[Data | NewTask]) -> list[str]:
+        """Adds many tasks in their order, much faster than one by one, and returns their ids.
+
+        After a failure, `details["added"]` has the ids of those that are known to be added.
+        """
+        if isinstance(tasks, (str, bytes)):
+            raise TypeError("tasks is a list; `add_task` takes a single one")
+        each = (it if isinstance(it, NewTask) else NewTask(it) for it in tasks)
+        return await add(self._client, queue, each)
+
+    def take(
+        self, queue: str, *, wait: Duration = math.inf, until_empty: bool = False, ttl: Duration = 30
+    ) -> AbstractAsyncContextManager[Attempt]:
+        """Holds the next task during a block, and finishes it with `Attempt.result` at its end.
+
+        An exception fails the attempt and is raised again. A cancellation gives the task back.
+        Raises `Empty` if no task is ready within `wait` seconds, or with `until_empty` as soon as
+        none waits or is held. `ttl` and `Lost` are as in `claim`.
+        """
+        return Attempt(self._client, queue, seconds(ttl), until_empty)._run(seconds(wait))
+
+    async def task(self, queue: str, id: str) -> Task:
+        """Returns one task, also with a long body or result."""
+        return await whole(self._client, queue, id)
+
+    async def tasks(self, queue: str, state: str | None = None) -> list[Task]:
+        """Returns the tasks of a queue, or those in one state, in the order of their adding."""
+        return await listed(self._client, queue, state)
+
+    async def queues(self) -> list[Queue]:
+        """Returns the queues."""
+        return list(map(Queue.model_validate, await insist(self._client, "GET", "queues")))
+
+    async def wait_for_tasks(self, queue: str) -> Queue:
+        """Waits until no task of a queue waits or is held, and returns its counts."""
+        while True:
+            counts = await insist(self._client, "GET", f"queues/{escape(queue)}")
+            if not counts["waiting"] + counts["held"]:
+                return Queue.model_validate(counts)
+            await asyncio.sleep(RETRY)
+
+    async def retry_task(self, queue: str, id: str) -> None:
+        """Gives a failed or cancelled task all its attempts again."""
+        path = f"tasks/{escape(queue)}/{escape(id)}"
+        await insist(self._client, "POST", path, {"action": "retry"})
+
+    async def cancel_task(self, queue: str, id: str) -> None:
+        """Cancels a task that waits or is held. Those that depend on it fail."""
+        path = f"tasks/{escape(queue)}/{escape(id)}"
+        await insist(self._client, "POST", path, {"action": "cancel"})
+
+    async def clear_queue(self, queue: str) -> int:
+        """Forgets the finished tasks of a queue, and returns how many they were."""
+        return int((await insist(self._client, "DELETE", f"queues/{escape(queue)}"))["removed"])
 
     async def claims(self, prefix: str = "") -> list[ClaimInfo]:
         """Returns the claims under `prefix` that are held or done."""

@@ -75,6 +75,39 @@ class ClaimInfo(BaseModel):
     left_ms: int
 
 
+class Task(BaseModel):
+    """A task. In a list, a long body or result is None, and `body_file` or `result_file` has it."""
+
+    id: str
+    number: int
+    state: str
+    """`waiting`, `held`, `done`, `failed` or `cancelled`."""
+    body: Data | None
+    body_file: str | None
+    after: list[str]
+    attempts: int
+    max_attempts: int
+    limit_ms: int
+    holder: str | None
+    fence: int
+    left_ms: int | None
+    result: Data | None
+    result_file: str | None
+    error: str | None
+
+
+class Queue(BaseModel):
+    """A queue, and how many of its tasks are in each state. The `ready` ones also wait."""
+
+    name: str
+    waiting: int
+    ready: int
+    held: int
+    done: int
+    failed: int
+    cancelled: int
+
+
 class Agent(BaseModel):
     """An agent, which gets what is sent to `address`."""
 

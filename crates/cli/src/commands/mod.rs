@@ -12,7 +12,9 @@ pub(crate) mod keys;
 pub(crate) mod mail;
 pub(crate) mod members;
 pub(crate) mod peers;
+pub(crate) mod setup;
 pub(crate) mod status;
+pub(crate) mod tasks;
 pub(crate) mod topics;
 
 use std::io::{IsTerminal as _, Read};

@@ -1,4 +1,4 @@
-//! The requests of one holder about one claim, which `claim` and the tools of `mcp` share.
+//! The requests of one holder about one claim or some paths, which `claim` and the tools of `mcp` share.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -6,10 +6,12 @@ use std::time::Duration;
 use knhk_mesh::clock::WallClock;
 use knhk_mesh::lease::{Deadline, Renewal};
 use knhk_mesh_gateway::claims::{Act, Acted, Verb};
-use knhk_mesh_gateway::operations::ActOnClaim;
+use knhk_mesh_gateway::operations::{ActOnClaim, ActOnPaths};
+use knhk_mesh_gateway::reservations::Reservation;
 
 use super::link::Link;
 use crate::failure::{Code, Failure};
+use crate::flags::millis;
 
 /// The errors that may pass with an election, or when a partition ends.
 pub(crate) const NO_QUORUM: &[Code] = &[Code::Partitioned, Code::NoMajority, Code::NoLeaders];
@@ -23,6 +25,10 @@ pub(crate) struct Claimant {
     pub(crate) nonce: u64,
     /// How long the claim lasts without a renewal.
     pub(crate) ttl: Duration,
+    /// If there are any, it wants these paths of the project `name` instead.
+    pub(crate) paths: Vec<String>,
+    /// How long the claim stays done, unless that is the usual time.
+    pub(crate) done_for: Option<Duration>,
 }
 
 /// A nonce that no other process has.
@@ -31,11 +37,22 @@ pub(crate) fn random_nonce() -> u64 {
 }
 
 impl Claimant {
+    pub(crate) const fn new(link: Link, name: String, nonce: u64, ttl: Duration) -> Self {
+        Claimant { link, name, nonce, ttl, paths: Vec::new(), done_for: None }
+    }
+
     /// Sends one request. Returns the fence, and the deadline of a claim that was granted.
     pub(crate) async fn act(&self, action: Verb) -> Result<(Option<u64>, Deadline), Failure> {
-        let act = Act { action, nonce: self.nonce, ttl_ms: self.ttl.as_millis() as u64 };
+        let (name, nonce, ttl_ms) = (self.name.as_str(), self.nonce, millis(self.ttl));
         let deadline = Deadline::after(self.ttl, WallClock::system());
-        let Acted { fence } = self.link.call(ActOnClaim::new(self.name.as_str(), act)).await?;
+        let Acted { fence } = if self.paths.is_empty() {
+            let request = ActOnClaim::new(name, Act { action, nonce, ttl_ms });
+            self.link.call(request.done_for_ms(self.done_for.map(millis))).await?
+        } else {
+            let mut reservation = Reservation::new(action, nonce, self.paths.clone());
+            reservation.ttl_ms = Some(ttl_ms);
+            self.link.call(ActOnPaths::new(name, reservation)).await?
+        };
         Ok((fence, deadline))
     }
 

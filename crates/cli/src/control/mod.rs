@@ -6,9 +6,13 @@ pub(crate) mod former_member;
 pub(crate) mod known;
 pub(crate) mod letters;
 pub(crate) mod link;
+pub(crate) mod payloads;
 pub(crate) mod place;
+pub(crate) mod project;
 pub(crate) mod running;
 pub(crate) mod service_mark;
+pub(crate) mod sessions;
+pub(crate) mod worker;
 
 use std::io;
 use std::path::Path;

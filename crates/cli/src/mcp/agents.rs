@@ -12,10 +12,11 @@ use super::tool::{Call, Tool};
 use crate::failure::Failure;
 
 pub(super) fn tools() -> Vec<Tool> {
-    let own = "Your address and claims. Use it to see what you hold, or what is wrong.";
+    let own =
+        "Your address, claims, tasks and paths. Use it to see what you hold, or what is wrong.";
     let others = "Lists the agents and what they do. Use it to find whom to ask.";
     vec![
-        Tool::new("whoami", own, whoami).only_reading(),
+        Tool::new("whoami", own, whoami).only_reading().closed(),
         Tool::new("agents", others, agents).only_reading(),
     ]
 }
@@ -41,6 +42,7 @@ async fn whoami(Call { session, .. }: Call, Whoami {}: Whoami) -> Answer {
     }
     Ok(json!({
         "address": address, "skills": session.skills, "claims": session.claims.held(),
+        "tasks": session.tasks.held(), "paths": session.paths.held(),
         "nodes": status.members, "problems": problems,
     }))
 }

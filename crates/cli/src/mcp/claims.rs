@@ -22,27 +22,27 @@ use crate::control::claimant::{Claimant, NO_QUORUM, random_nonce};
 use crate::failure::{Code, Failure};
 
 /// How long others wait for the claims of a session that was killed.
-const TTL: Duration = Duration::from_secs(30);
+pub(super) const TTL: Duration = Duration::from_secs(30);
 /// The most claims of a session.
 const MAX_CLAIMS: usize = 64;
 /// The pause between attempts to renew a claim whose time is over.
-const LATE_RETRY: Duration = Duration::from_secs(1);
+pub(super) const LATE_RETRY: Duration = Duration::from_secs(1);
 
 pub(super) fn tools() -> Vec<Tool> {
-    let takes = "Reserves a task for you alone, until you release it or exit. Use it before shared \
-                 work. If `claimed` is false, choose another task.";
+    let takes = "Takes a name for you alone, until you release it or exit. Use it for shared work \
+                 that is in no queue. If `claimed` is false, do something else.";
     let ends = "Ends your claim. Use it when you have finished a task or give it up.";
     vec![
-        Tool::new("claim", takes, claim).only_adding(),
+        Tool::new("claim", takes, claim).only_adding().repeatable().closed(),
         // Work that is finished has to be marked, whether or not the client waits for that.
-        Tool::new("release", ends, release).never_cancelled(),
+        Tool::new("release", ends, release).repeatable().closed().never_cancelled(),
     ]
 }
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Claim {
-    /// The name that all agents use for the task, such as the key of its note.
+    /// The name that all agents use for the work, such as issue-42.
     name: String,
 }
 
@@ -75,7 +75,7 @@ struct Held {
     _keeper: JoinSet<()>,
 }
 
-async fn claim(Call { session, .. }: Call, Claim { name }: Claim) -> Answer {
+async fn claim(Call { session, id }: Call, Claim { name }: Claim) -> Answer {
     let claims = &session.claims;
     if claims.lock().keys().filter(|other| **other != name).count() >= MAX_CLAIMS {
         let message = format!("an agent can have {MAX_CLAIMS} claims");
@@ -84,8 +84,13 @@ async fn claim(Call { session, .. }: Call, Claim { name }: Claim) -> Answer {
     // With the same nonce, the leaders grant a claim again to the one who has it.
     let is_kept = |held: &&Held| held.ending.is_none();
     let nonce = claims.lock().get(&name).filter(is_kept).map(|held| held.claimant.nonce);
+    let is_new = nonce.is_none();
     let nonce = nonce.unwrap_or_else(|| claims.nonce.load(Ordering::Relaxed));
-    let claimant = Claimant { link: session.link.clone(), name: name.clone(), nonce, ttl: TTL };
+    let claimant = Claimant::new(session.link.clone(), name.clone(), nonce, TTL);
+    if is_new {
+        let unwanted = claimant.clone();
+        session.undo.note(id, |session| async move { session.claims.forgo(unwanted).await });
+    }
     let (fence, deadline) = match insist(&claimant, Verb::Take).await {
         Err(why) if why.is_any(&[Code::Taken, Code::Done]) => {
             claims.lock().remove(&name);
@@ -120,7 +125,10 @@ async fn release(Call { session, .. }: Call, Release { name, done }: Release) ->
 }
 
 /// Sends a request, and repeats it during an election or a restart of the node.
-async fn insist(claimant: &Claimant, verb: Verb) -> Result<(Option<u64>, Deadline), Failure> {
+pub(super) async fn insist(
+    claimant: &Claimant,
+    verb: Verb,
+) -> Result<(Option<u64>, Deadline), Failure> {
     let end = Instant::now() + claimant.link.reach.patience();
     let may_pass = |why: &Failure| why.is_any(NO_QUORUM) || why.is(Code::Unreachable);
     loop {
@@ -186,6 +194,15 @@ impl Claims {
             _ => {}
         }
         renewal
+    }
+
+    /// Frees a claim of which the agent may not know that it has it.
+    async fn forgo(&self, claimant: Claimant) {
+        self.nonce.fetch_add(1, Ordering::Relaxed);
+        self.lock()
+            .retain(|name, it| *name != claimant.name || it.claimant.nonce != claimant.nonce);
+        // If this fails, the claim expires after its time.
+        let _ = insist(&claimant, Verb::Release).await;
     }
 
     /// Ends a claim, and forgets it unless the request has to be repeated.

@@ -31,7 +31,7 @@ pub(super) fn tools() -> Vec<Tool> {
         Tool::new("send", sends, send).only_adding(),
         Tool::new("ask", asks, ask).only_adding(),
         Tool::new("inbox", reads, inbox).only_adding(),
-        Tool::new("reply", replies, reply).only_adding(),
+        Tool::new("reply", replies, reply).only_adding().repeatable(),
     ]
 }
 
@@ -173,7 +173,7 @@ fn with_tools(mut why: Failure) -> Failure {
     why
 }
 
-async fn ask(Call { session, .. }: Call, Ask { to, text, wait_seconds }: Ask) -> Answer {
+async fn ask(Call { session, id }: Call, Ask { to, text, wait_seconds }: Ask) -> Answer {
     let to = session.receiver(to).await?.address;
     let within = Duration::from_secs_f64(wait_seconds.clamp(1.0, MAX_WAIT_SECONDS));
     let mut input = session.input.clone();
@@ -183,7 +183,10 @@ async fn ask(Call { session, .. }: Call, Ask { to, text, wait_seconds }: Ask) ->
     };
     let Letter { sender, sender_name, sender_agent, message, .. } = answer.parse()?.letter;
     let from = address(sender_agent.as_deref(), sender_name.as_deref(), &sender);
-    Ok(json!({ "from": from, "untrusted": { "text": message }, "warning": WARNING }))
+    let answer = json!({ "from": from, "untrusted": { "text": message }, "warning": WARNING });
+    let dropped = answer.clone();
+    session.undo.note(id, |session| async move { session.undo.tell_later(dropped) });
+    Ok(answer)
 }
 
 async fn reply(Call { session, .. }: Call, Reply { question_id, text }: Reply) -> Answer {

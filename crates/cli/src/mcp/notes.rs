@@ -15,14 +15,14 @@ use crate::output::words::{address, age};
 const PREVIEW: usize = 200;
 
 pub(super) fn tools() -> Vec<Tool> {
-    let get = "Returns a shared note. Use it to read a plan, task or result in full.";
-    let set = "Writes a lasting note for all agents. Use it for plans, tasks and results. The last \
+    let get = "Returns a shared note. Use it to read a plan in full.";
+    let set = "Writes a lasting note for all agents. Use it for plans and findings. The last \
                write wins.";
-    let list = "Lists shared notes with the start of each. Use it to find tasks. If there are \
-                `more`, use a longer prefix.";
+    let list = "Lists shared notes with the start of each. If there are `more`, use a \
+                longer prefix.";
     vec![
         Tool::new("note_get", get, note_get).only_reading(),
-        Tool::new("note_set", set, note_set),
+        Tool::new("note_set", set, note_set).repeatable(),
         Tool::new("note_list", list, note_list).only_reading(),
     ]
 }
@@ -37,7 +37,7 @@ struct NoteGet {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct NoteSet {
-    /// Any name, such as task/3.
+    /// Any name, such as plan/3.
     key: String,
     /// The text, up to 64,000 bytes. An empty one deletes the note.
     value: String,
@@ -46,7 +46,7 @@ struct NoteSet {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct NoteList {
-    /// Only keys that begin with this, such as task/.
+    /// Only keys that begin with this, such as plan/.
     #[serde(default)]
     prefix: String,
 }

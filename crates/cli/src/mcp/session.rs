@@ -1,7 +1,7 @@
 //! The agent of one `mcp`: its name, its state at the node, and its end.
 
 use std::fs::{self, File, TryLockError};
-use std::io;
+use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +18,12 @@ use super::Mcp;
 use super::claims::Claims;
 use super::mail::Inbox;
 use super::node::{self, RETRY};
+use super::paths::Paths;
+use super::tasks::Tasks;
 use super::topics::Cursors;
+use super::undo::Undo;
 use crate::control::link::Link;
+use crate::control::sessions::{self, Started};
 use crate::failure::{Failure, Local};
 
 /// How often a session tells the node that it lives.
@@ -32,6 +36,9 @@ const HANDOVER: Duration = Duration::from_secs(1);
 pub(super) struct Session {
     pub(super) link: Link,
     pub(super) claims: Claims,
+    pub(super) tasks: Tasks,
+    pub(super) paths: Paths,
+    pub(super) undo: Undo,
     pub(super) inbox: Inbox,
     pub(super) cursors: Cursors,
     /// Closes when the client has ended.
@@ -53,14 +60,21 @@ impl Session {
         let socket = node::find_or_start(&options.reach).await?;
         let folder = std::env::current_dir().unwrap_or_default();
         let wanted = options.name.clone().unwrap_or_else(|| default_name(client, &folder));
-        let locks = socket.with_extension("agents").join(options.reach.number.to_string());
+        let locks = sessions::folder(&socket, options.reach.number);
         let (name, lock) = free_name(&locks, &wanted).await.map_err(|error| {
             let message = format!("{}: {error}", locks.display());
             Failure::new(Local::DataDir, &message, "run the command as the user that runs the node")
         })?;
+        let started = Started { client: std::os::unix::process::parent_id(), folder };
+        let note = serde_json::to_vec(&started).unwrap_or_default();
+        // Without this, only the hook does not find the agent.
+        let _ = lock.set_len(0).and_then(|()| (&lock).write_all(&note));
         let session = Arc::new(Session {
             link: Link::at(socket, &options.reach).lasting().for_agent(Some(name.clone())),
             claims: Claims::new(),
+            tasks: Tasks::default(),
+            paths: Paths::default(),
+            undo: Undo::default(),
             inbox: Inbox::default(),
             cursors: Cursors::default(),
             input,
@@ -85,7 +99,7 @@ impl Session {
         }
     }
 
-    /// Frees the claims and marks the agent as asleep. If a request fails, the claims expire, and
+    /// Frees what it holds and marks the agent as asleep. If a request fails, the leases expire, and
     /// the last messages are delivered again.
     pub(super) async fn close(&self) {
         self.background.lock().await.shutdown().await;
@@ -94,13 +108,19 @@ impl Session {
             let _ = self.remove_read(Duration::ZERO).await;
             let _ = self.set_state(AgentState::Asleep, String::new()).await;
         };
-        tokio::join!(asleep, self.claims.release_all());
+        tokio::join!(
+            asleep,
+            self.claims.release_all(),
+            self.tasks.give_all_back(),
+            self.paths.release_all()
+        );
     }
 
-    /// Attaches the agent, also to a node that has restarted. While it holds claims, its state is
-    /// `working`.
+    /// Attaches the agent, also to a node that has restarted. While it holds something, its state
+    /// is `working`.
     pub(super) async fn attach(&self) -> Result<Agent, Failure> {
-        let note: String = self.claims.held().join(", ").chars().take(64).collect();
+        let held = [self.tasks.held(), self.claims.held(), self.paths.held()].concat();
+        let note: String = held.join(", ").chars().take(64).collect();
         let state = if note.is_empty() { AgentState::Idle } else { AgentState::Working };
         self.set_state(state, note).await
     }
@@ -125,6 +145,9 @@ impl Session {
             let help = "Others may do these tasks now. Stop, and claim them again or release them.";
             answer["lost_claims"] = json!({ "names": lost, "help": help });
         }
+        self.tasks.add_news(answer);
+        self.paths.add_news(answer);
+        self.undo.add_news(answer);
     }
 }
 
@@ -144,7 +167,9 @@ async fn free_name(locks: &Path, wanted: &str) -> io::Result<(String, File)> {
     let mut number = 1;
     loop {
         let name = if number == 1 { wanted.into() } else { format!("{wanted:.58}-{number}") };
-        let file = File::create(locks.join(&name))?;
+        // The file of another session has to stay as it is.
+        let file =
+            File::options().write(true).create(true).truncate(false).open(locks.join(&name))?;
         match file.try_lock() {
             Ok(()) => return Ok((name, file)),
             Err(TryLockError::WouldBlock) if began.elapsed() < HANDOVER => sleep(RETRY).await,

@@ -58,20 +58,35 @@ impl Tool {
             let arguments = serde_json::from_value(arguments)?;
             Ok(Box::new(move |call| Box::pin(handler(call, arguments))))
         };
-        let declaration = model::Tool::new(name, text, schema);
+        // Until a method says otherwise, a tool may overwrite, and deals with what others wrote.
+        let hints = ToolAnnotations::new().read_only(false).destructive(true).idempotent(false);
+        let declaration = model::Tool::new(name, text, schema).annotate(hints.open_world(true));
         Tool { declaration, prepare: Box::new(prepare), may_be_cancelled: true }
     }
 
-    /// Tells clients that the tool changes nothing.
-    pub(super) fn only_reading(mut self) -> Tool {
-        self.declaration.annotations = Some(ToolAnnotations::new().read_only(true));
+    fn hinting(mut self, change: fn(ToolAnnotations) -> ToolAnnotations) -> Tool {
+        self.declaration.annotations = self.declaration.annotations.map(change);
         self
     }
 
+    /// Tells clients that the tool changes nothing.
+    pub(super) fn only_reading(self) -> Tool {
+        self.hinting(|hints| hints.read_only(true).destructive(false).idempotent(true))
+    }
+
     /// Tells clients that the tool overwrites and deletes nothing.
-    pub(super) fn only_adding(mut self) -> Tool {
-        self.declaration.annotations = Some(ToolAnnotations::new().destructive(false));
-        self
+    pub(super) fn only_adding(self) -> Tool {
+        self.hinting(|hints| hints.destructive(false))
+    }
+
+    /// Tells clients that a repeated call has no further effect.
+    pub(super) fn repeatable(self) -> Tool {
+        self.hinting(|hints| hints.idempotent(true))
+    }
+
+    /// Tells clients that the tool neither sends a text to other agents nor returns one of theirs.
+    pub(super) fn closed(self) -> Tool {
+        self.hinting(|hints| hints.open_world(false))
     }
 
     /// Lets a call run to its end even if the client cancels it.

@@ -71,11 +71,15 @@ async fn publish(Call { session, .. }: Call, Publish { topic, text }: Publish) -
     Ok(json!({ "published": true }))
 }
 
-async fn read(Call { session, .. }: Call, Read { topic, wait_seconds }: Read) -> Answer {
+async fn read(Call { session, id }: Call, Read { topic, wait_seconds }: Read) -> Answer {
     let end = end_of_wait(wait_seconds);
     let known = session.cursors.lock().await.get(&topic).cloned();
     let new = Cursor { current: Instant::now(), last: BTreeMap::new() };
     let cursor = known.unwrap_or(new);
+    let (unread, before) = (topic.clone(), cursor.clone());
+    session.undo.note(id, |session| async move {
+        session.cursors.lock().await.entry(unread).and_modify(|cursor| *cursor = before);
+    });
     let (answer, cursor) = loop {
         match read_after(&session, &topic, cursor.clone(), end).await {
             Err(why) if why.is(Code::Unreachable) && Instant::now() < end => {}

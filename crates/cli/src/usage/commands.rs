@@ -10,6 +10,7 @@ use super::shell_words;
 use crate::commands::{
     agents, backup, claims, keys, mail, members, peers, status, topics, until_interrupted,
 };
+use crate::commands::{setup, tasks};
 use crate::flags::Output;
 use crate::lab::{chaos, dev, sim};
 use crate::node::{config, doctor, down, run, service, up};
@@ -20,10 +21,10 @@ use crate::{mcp, output};
 /// The commands by their job, the everyday ones first.
 const GROUPS: [(&str, &str); 9] = [
     ("Start a mesh and look at it", "up join down invite status peers page"),
-    ("Connect agents", "mcp agents attach detach report aggregate"),
+    ("Connect agents", "mcp setup hook agents attach detach report aggregate"),
     ("Send messages", "send ask inbox reply sent pub sub"),
     ("Share values", "get set del list watch incr add remove"),
-    ("Divide work", "claim claims leaders"),
+    ("Divide work", "task work reserve claim claims reopen leaders"),
     ("Remove machines", "leave retire forget deny denied"),
     ("Operate nodes", "doctor ping digest service run config backup restore keygen cert genesis"),
     ("Try and measure", "dev chaos sim"),
@@ -66,8 +67,8 @@ enum Command {
     /// For example: `claude mcp add mesh -- knhk-mesh mcp`
     ///
     /// Serves the Model Context Protocol on standard input and output, and starts the node if none
-    /// runs. The agent can find others, exchange messages, share notes and claim tasks.
-    /// docs/AGENTS.md is a guide.
+    /// runs. The agent can find others, exchange messages, share notes and files, do the tasks of
+    /// queues and reserve paths. docs/AGENTS.md is a guide.
     Mcp(mcp::Mcp),
     /// Run many nodes in one process, to try and measure the mesh
     ///
@@ -98,6 +99,10 @@ enum Command {
     Keys(keys::Command),
     #[command(flatten)]
     Claims(claims::Command),
+    #[command(flatten)]
+    Tasks(tasks::Command),
+    #[command(flatten)]
+    Setup(setup::Command),
     #[command(flatten)]
     Status(status::Command),
     #[command(flatten)]
@@ -173,6 +178,8 @@ impl Cli {
             Command::Topics(command) => until_interrupted(topics::run(command, json)),
             Command::Keys(command) => until_interrupted(keys::run(command, json)),
             Command::Claims(command) => claims::run(command, json),
+            Command::Tasks(command) => tasks::run(command, json),
+            Command::Setup(command) => setup::run(command, json),
             Command::Status(command) => until_interrupted(status::run(command, json)),
             Command::Peers(command) => until_interrupted(peers::run(command, json)),
             Command::Members(command) => members::run(command, json),

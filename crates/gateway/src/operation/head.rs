@@ -114,6 +114,16 @@ impl Cursor for Vec<u8> {
     }
 }
 
+impl Cursor for u64 {
+    fn read(text: &str) -> Result<Self, Error> {
+        text.parse().map_err(|_| Error::usage(format!("after takes a number, not {text:?}")))
+    }
+
+    fn text(&self) -> String {
+        self.to_string()
+    }
+}
+
 impl Cursor for MailId {
     fn read(text: &str) -> Result<Self, Error> {
         text.parse().map_err(|_| Error::usage(format!("after takes a message id, not {text:?}")))

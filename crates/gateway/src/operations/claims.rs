@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use knhk_mesh::identity::NodeId;
-use knhk_mesh::key_file;
 use knhk_mesh::leaders::{
     self, Action, ClaimError, ClaimInfo, ClaimState, FoundError, ObstacleKind,
 };
+use knhk_mesh::{VersionError, key_file};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -134,12 +134,17 @@ impl From<ClaimError> for Error {
             ClaimError::Unavailable => {
                 (Code::NoMajority, "`knhk-mesh leaders` shows which nodes have to be reachable")
             }
+            ClaimError::Version(VersionError::MeshNotSeen { .. }) => {
+                (Code::NoLeaders, "try again in a moment")
+            }
+            ClaimError::Version(_) => (Code::Conflict, "upgrade these machines, or retire them"),
             ClaimError::NoLeaders => {
                 (Code::NoLeaders, "run `knhk-mesh leaders init` once, on one node")
             }
             _ => (
                 Code::QuotaExceeded,
-                "wait until claims expire, and free claims that need not stay",
+                "free claims with `knhk-mesh reopen`, keep them for less with --done-for, or use a \
+                 queue",
             ),
         };
         Error::with_code(code, error, help)
@@ -147,7 +152,7 @@ impl From<ClaimError> for Error {
 }
 
 /// The error of a request that has just failed, with the reason why no leader answered.
-async fn explained(call: &Call, error: ClaimError) -> Error {
+pub(super) async fn explained(call: &Call, error: ClaimError) -> Error {
     let is_stopped = matches!(error, ClaimError::Unavailable | ClaimError::NoLeaders);
     let plain = Error::from(error);
     if is_stopped
@@ -164,7 +169,7 @@ fn taken(claim: &Claim) -> Error {
     let left = knhk_mesh::in_words(Duration::from_millis(claim.left_ms));
     let error = if claim.state == "done" {
         let message = format!("{name} was done by {holder}, and nobody gets it for another {left}");
-        Error::with_code(Code::Done, message, "use another name to do the work again")
+        Error::with_code(Code::Done, message, "`knhk-mesh reopen NAME` frees it")
     } else {
         let message =
             format!("{name} is held by {holder} for another {left}, unless it is renewed");
@@ -184,21 +189,34 @@ operation! {
     ActOnClaim {
         route: post("/v1/claims/{*name}").in_scope().by_agent(),
         path: { name: Vec<u8> = key_schema() },
+        query: {
+            /// For how long `done` keeps the claim from others (default 30 days).
+            done_for_ms: Option<u64> = json!({ "minimum": 1_000, "maximum": 31_536_000_000_u64 }),
+        },
         body: { act: Act },
         answer: Acted,
-        errors: [KeyLength, Taken, Done, Lost, QuotaExceeded, NoMajority, NoLeaders],
+        errors: [KeyLength, Taken, Done, Lost, QuotaExceeded, NoMajority, NoLeaders, Conflict],
         handler: act_on_claim,
     }
 }
 
-async fn act_on_claim(ActOnClaim { name, act }: ActOnClaim, call: Call) -> Result<Acted, Error> {
+fn name_of_claim(name: Vec<u8>) -> Result<String, Error> {
     let name = String::from_utf8(name).map_err(Error::usage)?;
     // The library refuses this too, but with an error that has another code.
     if name.len() > 255 {
         let message = "the name of a claim has 1 to 255 bytes";
         return Err(Error::with_code(Code::KeyLength, message, "choose a shorter name"));
     }
-    let Act { action, nonce, ttl_ms } = act;
+    Ok(name)
+}
+
+async fn act_on_claim(wanted: ActOnClaim, call: Call) -> Result<Acted, Error> {
+    let name = name_of_claim(wanted.name)?;
+    let Act { action, nonce, ttl_ms } = wanted.act;
+    let done_for = wanted.done_for_ms.map(Duration::from_millis);
+    if wanted.done_for_ms.is_some_and(|ms| !(1_000..=31_536_000_000).contains(&ms)) {
+        return Err(Error::usage("a claim stays done from one second to 365 days"));
+    }
     if ttl_ms == 0 && matches!(action, Verb::Take | Verb::Renew) {
         let message = "taking or renewing a claim needs ttl_ms, from one second to one day";
         return Err(Error::with_code(Code::Usage, message, "add \"ttl_ms\":30000 to the body"));
@@ -209,7 +227,11 @@ async fn act_on_claim(ActOnClaim { name, act }: ActOnClaim, call: Call) -> Resul
         Verb::Release => Action::Release,
         Verb::Done => Action::Done,
     };
-    match call.node.act_on_claim(&name, nonce, action).await {
+    let acted = match done_for.filter(|_| action == Action::Done) {
+        Some(time) => call.node.mark_claim_done(&name, nonce, time).await.map(|()| None),
+        None => call.node.act_on_claim(&name, nonce, action).await,
+    };
+    match acted {
         Err(ClaimError::Taken(by)) => Err(taken(&describe(*by, &call.node.names().await?))),
         Err(ClaimError::Lost) => {
             let message = "the claim has expired, or was not taken by this agent with this nonce";
@@ -217,6 +239,36 @@ async fn act_on_claim(ActOnClaim { name, act }: ActOnClaim, call: Call) -> Resul
         }
         Err(error) => Err(explained(&call, error).await),
         Ok(fence) => Ok(Acted { fence }),
+    }
+}
+
+/// What became of a claim that was to be reopened.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Reopened {
+    /// False if it was free already.
+    pub reopened: bool,
+}
+
+operation! {
+    /// Frees a claim that is done, whoever did it.
+    ReopenClaim {
+        route: delete("/v1/claims/{*name}").in_scope(),
+        path: { name: Vec<u8> = key_schema() },
+        answer: Reopened,
+        errors: [KeyLength, Taken, NoMajority, NoLeaders, Conflict],
+        handler: reopen_claim,
+    }
+}
+
+async fn reopen_claim(ReopenClaim { name }: ReopenClaim, call: Call) -> Result<Reopened, Error> {
+    match call.node.reopen_claim(&name_of_claim(name)?).await {
+        Ok(reopened) => Ok(Reopened { reopened }),
+        Err(ClaimError::Taken(by)) => {
+            let help = "it is not done, so only its holder can free it".into();
+            Err(Error { help, ..taken(&describe(*by, &call.node.names().await?)) })
+        }
+        Err(error) => Err(explained(&call, error).await),
     }
 }
 

@@ -39,13 +39,17 @@ pub(crate) struct Table {
     own_numbers: Vec<Number>,
     skills: Names,
     keys: Names,
+    /// The agents that hold a claim, a path or a task. They count as working instead of idle.
+    holders: BTreeSet<String>,
     pub(super) index_changed: bool,
     pub(super) numbers_changed: bool,
 }
 
 struct Entry {
     skills: Box<[Arc<str>]>,
+    /// What others see, and what the agent has said.
     state: AgentState,
+    said: AgentState,
     note: Box<str>,
     numbers: Vec<Number>,
 }
@@ -116,10 +120,26 @@ impl Table {
         };
         let name: Arc<str> = name.into();
         self.gone.retain(|gone| *gone != name);
-        let entry = Entry { skills, state, note: note.into(), numbers: Vec::new() };
+        let (said, state) = (state, self.shown(&name, state));
+        let entry = Entry { skills, state, said, note: note.into(), numbers: Vec::new() };
         self.agents.insert(Arc::clone(&name), entry);
         self.index_changed = true;
         Ok(name)
+    }
+
+    fn shown(&self, name: &str, said: AgentState) -> AgentState {
+        let holds = said == AgentState::Idle && self.holders.contains(name);
+        if holds { AgentState::Working } else { said }
+    }
+
+    pub(crate) fn set_holders(&mut self, holders: BTreeSet<String>) {
+        let before = std::mem::replace(&mut self.holders, holders);
+        for name in Vec::from_iter(before.symmetric_difference(&self.holders).cloned()) {
+            if let Ok((said, note)) = self.attached(&name).map(|it| (it.said, it.note.clone())) {
+                // The agent is attached, so this cannot fail.
+                let _ = self.set_state(&name, said, &note);
+            }
+        }
     }
 
     fn attached(&mut self, name: &str) -> Result<&mut Entry, AgentError> {
@@ -148,7 +168,9 @@ impl Table {
         state: AgentState,
         note: &str,
     ) -> Result<(), AgentError> {
+        let (said, state) = (state, self.shown(name, state));
         let entry = self.attached(name)?;
+        entry.said = said;
         // Most calls only renew an agent, and making the index takes a look at every agent.
         if entry.state != state || *entry.note != *note {
             entry.state = state;

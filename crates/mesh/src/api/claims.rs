@@ -1,12 +1,17 @@
-//! Taking claims, and listing and watching them.
+//! Taking claims, also on paths, and listing and watching them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use knhk_mesh_core::config::is_name;
+
 use super::Mesh;
+use crate::leaders::orders::MAX_PATHS;
 use crate::leaders::{Claim, ClaimChanges};
 #[cfg(doc)]
 use crate::lease::Deadline;
+use crate::protocol::tasks::Verb;
 use crate::protocol::{Action, ClaimError, ClaimInfo, Holder, Name};
 
 /// # Claims
@@ -55,6 +60,74 @@ impl Mesh {
         context.act(&self.name_of_claim(name), &self.holder(nonce), action).await
     }
 
+    /// Marks the claim of the holder with this `nonce` as done for `time`, which is between one
+    /// second and 365 days.
+    ///
+    /// # Errors
+    /// Fails like [`Mesh::act_on_claim`], and with [`ClaimError::Version`].
+    pub async fn mark_claim_done(
+        &self,
+        name: &str,
+        nonce: u64,
+        time: Duration,
+    ) -> Result<(), ClaimError> {
+        let (name, holder) = (self.name_of_claim(name), self.holder(nonce));
+        self.inner.leaders.context.act_anew(name, holder, Verb::DoneFor(time)).await.map(drop)
+    }
+
+    /// Frees a claim that is done, whoever did it. Returns false if it was free.
+    ///
+    /// # Errors
+    /// [`ClaimError::Taken`] if somebody holds it.
+    pub async fn reopen_claim(&self, name: &str) -> Result<bool, ClaimError> {
+        let (name, holder) = (self.name_of_claim(name), self.holder(0));
+        match self.inner.leaders.context.act_anew(name, holder, Verb::Reopen).await {
+            Err(ClaimError::Lost) => Ok(false),
+            result => result.map(|_| true),
+        }
+    }
+
+    /// Takes, renews or releases up to 64 files or folders of `project`, all or none, as
+    /// [`Mesh::act_on_claim`] does for one name.
+    ///
+    /// A path is relative to the root of the project, and stands for all that is below it. The case
+    /// of letters does not count, and a pattern such as `src/**/*.rs` stands for its folder. Each
+    /// path is a claim whose name is `path:PROJECT/PATH`.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let mesh = knhk_mesh::Mesh::builder().found().join().await?;
+    /// let take = knhk_mesh::leaders::Action::Take(std::time::Duration::from_secs(30));
+    /// mesh.act_on_paths("shop", &["src/**"], 1, take).await?;
+    /// assert!(mesh.act_on_paths("shop", &["./src/parser.rs"], 2, take).await.is_err());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`ClaimError::Taken`] names a path of another holder that overlaps one of these.
+    pub async fn act_on_paths(
+        &self,
+        project: &str,
+        paths: &[impl AsRef<str> + Sync],
+        nonce: u64,
+        action: Action,
+    ) -> Result<Option<u64>, ClaimError> {
+        if !is_name(project) {
+            return Err(ClaimError::Invalid("a project has 1 to 64 letters, digits, - _ and ."));
+        }
+        let root = format!("path:{}", project.to_lowercase());
+        let names = paths.iter().map(|path| name_of_path(&root, path.as_ref()));
+        let names: BTreeSet<String> = names.take(MAX_PATHS + 1).collect::<Result<_, _>>()?;
+        if paths.len() > MAX_PATHS {
+            return Err(ClaimError::Invalid("a reservation has 1 to 64 paths"));
+        }
+        let verb = Verb::Paths(names.into_iter().collect(), action);
+        let (name, holder) = (self.name_of_claim(&root), self.holder(nonce));
+        self.inner.leaders.context.act_anew(name, holder, verb).await
+    }
+
     /// The claims under `prefix` that are held or done, sorted by name.
     ///
     /// # Errors
@@ -74,11 +147,29 @@ impl Mesh {
             .await
     }
 
-    fn name_of_claim(&self, text: &str) -> Name {
+    pub(super) fn name_of_claim(&self, text: &str) -> Name {
         Name { region: self.inner.leaders.context.region_of(self.scope).into(), text: text.into() }
     }
 
-    fn holder(&self, nonce: u64) -> Holder {
+    pub(super) fn holder(&self, nonce: u64) -> Holder {
         Holder { node: self.node_id().0, agent: self.agent.to_string(), nonce }
     }
+}
+
+/// The name of the claim for `path`, which is the same however the path is spelt.
+fn name_of_path(root: &str, path: &str) -> Result<String, ClaimError> {
+    let outside = ClaimError::Invalid("a path is relative to its project, and stays inside it");
+    if path.starts_with('/') {
+        return Err(outside);
+    }
+    let mut parts = vec![root];
+    for part in path.split('/').filter(|part| !["", "."].contains(part)) {
+        if part != ".." {
+            parts.push(part);
+        } else if parts.pop().is_none() || parts.is_empty() {
+            return Err(outside);
+        }
+    }
+    let plain = parts.into_iter().take_while(|part| !part.contains(['*', '?']));
+    Ok(Vec::from_iter(plain).join("/").to_lowercase())
 }

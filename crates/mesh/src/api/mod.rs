@@ -27,6 +27,7 @@ pub(crate) mod options;
 pub mod peer_registry;
 pub(crate) mod questions;
 pub(crate) mod retire;
+pub mod tasks;
 mod topics;
 pub(crate) mod update;
 mod values;

@@ -2,6 +2,8 @@
 //! of the answers of proxies. It is here because these types are private.
 
 #[cfg(test)]
+mod task_vectors;
+#[cfg(test)]
 mod vectors;
 
 use std::time::Duration;
@@ -13,9 +15,7 @@ use serde::de::DeserializeOwned;
 use crate::agents::read_index;
 use crate::leaders::log::{Meta, Owner};
 use crate::leaders::table::Table;
-use crate::protocol::{
-    Agent, Announcement, Answer, Batch, Command, Name, Request, Types, VoterId, encode,
-};
+use crate::protocol::{Agent, Announcement, Answer, Batch, Name, Request, Types, VoterId, encode};
 
 /// Whether a proxy that answers this has opened the connection.
 #[must_use]
@@ -56,7 +56,14 @@ pub fn decode(kind: &str, bytes: &[u8]) -> Option<Vec<u8>> {
                 }
             }
         }),
-        "table" => stable::<Table>(bytes, exercise),
+        "table" => {
+            let table = Table::decode(bytes).ok()?;
+            let encoded = table.freeze().encode();
+            let again = Table::decode(&encoded).ok().map(|again| again.freeze().encode());
+            assert_eq!(again.as_ref(), Some(&encoded));
+            exercise(table);
+            Some(encoded)
+        }
         "snapshot" => stable::<(Meta, Vec<u8>)>(bytes, drop),
         "owner" => stable::<Owner>(bytes, drop),
         "vote" => stable::<Vote<VoterId>>(bytes, drop),
@@ -87,7 +94,7 @@ fn exercise(mut table: Table) {
     let all = Name { region: String::new(), text: String::new() };
     table.list(&all, None, Duration::MAX);
     table.changes(&all, table.changed().saturating_sub(1));
-    let commands = table.export(None, 1).into_iter().map(Command::Import).collect();
+    let commands = table.bequeath(None, 1);
     Table::default().apply(Batch { after: 0, elapsed: Duration::ZERO, commands });
     table.apply(Batch { after: table.batches, elapsed: Duration::MAX, commands: Vec::new() });
     assert_eq!(table.next_expiry(), None);

@@ -24,7 +24,7 @@ use crate::protocol::{
 };
 use crate::protocol::{ForPost, Question, Standing, Unanswerable};
 
-type Samples = Vec<(&'static str, Vec<u8>)>;
+pub(super) type Samples = Vec<(&'static str, Vec<u8>)>;
 
 const TTL: Duration = Duration::new(30, 500);
 
@@ -32,11 +32,11 @@ fn group() -> GroupId {
     GroupId { epoch: 2, random: 300, region: "eu".into(), signature: vec![5, 6] }
 }
 
-fn name(text: &str) -> Name {
+pub(super) fn name(text: &str) -> Name {
     Name { region: "eu".into(), text: text.into() }
 }
 
-fn holder() -> Holder {
+pub(super) fn holder() -> Holder {
     Holder { node: [1; 32], agent: "ada".into(), nonce: 400 }
 }
 
@@ -67,7 +67,7 @@ fn entry(payload: EntryPayload<Types>) -> Entry<Types> {
     Entry { log_id: log_id(10), payload }
 }
 
-fn batch(commands: Vec<Command>) -> Entry<Types> {
+pub(super) fn batch(commands: Vec<Command>) -> Entry<Types> {
     entry(EntryPayload::Normal(Batch { after: 5, elapsed: TTL, commands }))
 }
 
@@ -259,7 +259,7 @@ fn samples() -> BTreeSet<String> {
         ("vote", vec![("row", encode(&vote()))]),
     ];
     let mut lines = BTreeSet::new();
-    for (kind, samples) in kinds {
+    for (kind, samples) in kinds.into_iter().chain(super::task_vectors::all()) {
         for (name, bytes) in samples {
             lines.insert(format!("{kind} {name} {}", HEXLOWER.encode(&bytes)));
         }

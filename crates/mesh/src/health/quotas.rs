@@ -109,7 +109,8 @@ impl Quota {
             }
             QuotaKind::Claims(_) => (
                 "claims".into(),
-                "Release claims instead of marking them as done, which keeps them for 30 days"
+                "Release claims instead of marking them as done, which keeps them for 30 days, or \
+                 keep them for less with `claim --done-for`, or use a queue"
                     .into(),
             ),
             QuotaKind::Agents => ("agents".into(), "Detach agents that have ended".into()),

@@ -8,8 +8,9 @@ use tokio::time::Instant;
 use super::log::Owner;
 use super::table::Table;
 use super::voter::Voter;
-use super::{Leaders, claims, lock};
+use super::{Leaders, claims, lock, orders};
 use crate::dropped::Dropped;
+use crate::protocol::tasks::Order;
 use crate::protocol::{
     Action, Answer, Command, GroupId, Holder, Name, NodeKey, Query, Rpc, VoterId,
 };
@@ -30,6 +31,15 @@ impl Leaders {
                 is_allowed.then_some(Command::Claim(name, holder, action))
             });
             return Some(Answer::Outcomes(voter.propose_all(commands.collect()).await));
+        }
+        if let Query::Orders(all) = query {
+            let is_allowed = |order: &Order| {
+                order.holder.node == from.node.0
+                    && orders::check(order).is_ok()
+                    && self.allows_name(from, region, &order.name)
+            };
+            let all = all.into_iter().map(|order| Some(order).filter(is_allowed)).collect();
+            return Some(voter.on_orders(all).await);
         }
         self.allows(from, region, &query).then_some(())?;
         Some(voter.on_query(query).await)
@@ -71,7 +81,8 @@ impl Leaders {
         match query {
             Query::Silent => true,
             Query::Claim(name, holder, it) => self.allows_action(from, region, (name, holder, *it)),
-            Query::Claims(_) => false,
+            Query::Claims(_) | Query::Orders(_) => false,
+            Query::Look(name, _) => self.allows_name(from, region, name),
             Query::List(name, _) | Query::Changes(name, _) | Query::Room(name, _) => {
                 self.allows_name(from, region, name)
             }

@@ -1,5 +1,5 @@
-//! Sends the actions on claims that wait at the same time to their leader in one request. A lone
-//! one leaves at once (ADR 0065).
+//! Sends the actions on claims or tasks that wait at the same time to their leader in one request.
+//! A lone one leaves at once (ADR 0065).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use tokio::time::timeout;
 
 use super::members::reads_version_2;
 use crate::node_task::NodeHandle;
+use crate::protocol::tasks::{Order, Verb};
 use crate::protocol::{Action, Answer, Holder, Name, NodeKey, PAGE, Query, Request};
 
 /// The longest that actions wait for the answers to earlier ones, whose leader may be far away.
@@ -19,12 +20,35 @@ const MOST_DELAY: Duration = Duration::from_millis(2);
 const MAX_BYTES: usize = 4_000;
 /// More than an action takes in a request, besides its texts.
 const FIXED_BYTES: usize = 60;
+/// What an order counts as at least if a task or a path may be in its answer, which has to fit into
+/// a message with those of the others.
+const ANSWERED_BYTES: usize = 125;
 
 /// A leader, and the region of its group.
 type Leader = (NodeKey, String);
 
+/// What a caller wants of its leader.
+pub(super) enum Wish {
+    Claim(Name, Holder, Action),
+    Order(Order),
+}
+
+impl Wish {
+    fn bytes(&self) -> usize {
+        match self {
+            Wish::Claim(name, holder, _) => {
+                FIXED_BYTES + name.region.len() + name.text.len() + holder.agent.len()
+            }
+            Wish::Order(order @ Order { verb: Verb::Take(_) | Verb::Paths(..), .. }) => {
+                order.weight().max(ANSWERED_BYTES)
+            }
+            Wish::Order(order) => order.weight(),
+        }
+    }
+}
+
 struct Waiting {
-    claim: (Name, Holder, Action),
+    wish: Wish,
     reply: oneshot::Sender<Answer>,
 }
 
@@ -41,9 +65,9 @@ impl Bundles {
 
     /// Returns `None` if the leader does not answer. An action whose caller stops waiting before it
     /// has left is not sent.
-    pub(super) async fn ask(&self, to: Leader, claim: (Name, Holder, Action)) -> Option<Answer> {
+    pub(super) async fn ask(&self, to: Leader, wish: Wish) -> Option<Answer> {
         let (reply, answer) = oneshot::channel();
-        self.0.send((to, Waiting { claim, reply })).await.ok()?;
+        self.0.send((to, Waiting { wish, reply })).await.ok()?;
         answer.await.ok()
     }
 }
@@ -55,12 +79,13 @@ async fn send_all(
 ) {
     let mut taken = Vec::new();
     while queue.recv_many(&mut taken, PAGE).await > 0 {
-        let mut by_leader: BTreeMap<Leader, Vec<Waiting>> = BTreeMap::new();
+        let mut by_leader: BTreeMap<(Leader, bool), Vec<Waiting>> = BTreeMap::new();
         for (leader, waiting) in taken.drain(..).filter(|(_, it)| !it.reply.is_closed()) {
-            by_leader.entry(leader).or_default().push(waiting);
+            let is_order = matches!(waiting.wish, Wish::Order(_));
+            by_leader.entry((leader, is_order)).or_default().push(waiting);
         }
         let mut sent = JoinSet::new();
-        for (leader, all) in by_leader {
+        for ((leader, _), all) in by_leader {
             let node = leader.0;
             // Until there is a link, each action has to be able to leave the queue by itself.
             let takes_many = handle.at_once(move |task| {
@@ -85,8 +110,7 @@ fn split(all: Vec<Waiting>, most_bytes: usize) -> Vec<Vec<Waiting>> {
     let mut bundles: Vec<Vec<Waiting>> = Vec::new();
     let mut bytes = 0;
     for waiting in all {
-        let (name, holder, _) = &waiting.claim;
-        let size = FIXED_BYTES + name.region.len() + name.text.len() + holder.agent.len();
+        let size = waiting.wish.bytes();
         bytes += size;
         match bundles.last_mut() {
             Some(last) if bytes <= most_bytes => last.push(waiting),
@@ -100,11 +124,18 @@ fn split(all: Vec<Waiting>, most_bytes: usize) -> Vec<Vec<Waiting>> {
 }
 
 async fn send(handle: NodeHandle, (node, region): Leader, all: Vec<Waiting>, patience: Duration) {
-    let (claims, mut replies): (Vec<_>, Vec<_>) =
-        all.into_iter().map(|it| (it.claim, it.reply)).unzip();
+    let (mut claims, mut orders, mut replies) = (Vec::new(), Vec::new(), Vec::new());
+    for Waiting { wish, reply } in all {
+        match wish {
+            Wish::Claim(name, holder, action) => claims.push((name, holder, action)),
+            Wish::Order(order) => orders.push(order),
+        }
+        replies.push(reply);
+    }
     let query = match <[_; 1]>::try_from(claims) {
         Ok([(name, holder, action)]) => Query::Claim(name, holder, action),
-        Err(claims) => Query::Claims(claims),
+        Err(claims) if orders.is_empty() => Query::Claims(claims),
+        Err(_) => Query::Orders(orders),
     };
     let request = Request::Leader(region, query);
     let given_up = async {

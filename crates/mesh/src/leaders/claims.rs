@@ -13,10 +13,12 @@ use knhk_mesh_core::identity::Scope;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::bundles::Wish;
 use super::{Context, lock};
 use crate::error::Stopped;
 use crate::lease::{self, Deadline, Loss, Renewal};
 use crate::node_task::Command;
+use crate::protocol::tasks::{Order, Verb};
 use crate::protocol::{
     Action, Answer, ClaimError, ClaimInfo, Holder, Lease, Name, NodeKey, Outcome, PAGE, Position,
     Query, Request,
@@ -84,10 +86,15 @@ impl Context {
     }
 
     async fn ask_once(&self, node: NodeKey, group: String, query: Query) -> Option<Answer> {
-        if let Query::Claim(name, holder, action) = query {
-            return self.bundles.ask((node, group), (name, holder, action)).await;
-        }
-        self.handle.ask(node, &Request::Leader(group, query), self.settings.failover).await
+        let wish = match query {
+            Query::Claim(name, holder, action) => Wish::Claim(name, holder, action),
+            Query::Orders(mut all) if all.len() == 1 => Wish::Order(all.pop()?),
+            query => {
+                let request = Request::Leader(group, query);
+                return self.handle.ask(node, &request, self.settings.failover).await;
+            }
+        };
+        self.bundles.ask((node, group), wish).await
     }
 
     /// Returns when a request has waited long enough: a little less than the failover time, or up
@@ -117,6 +124,10 @@ impl Context {
         let begun = Instant::now();
         let result = self.ask_to_act(name, holder, action).await;
         self.note_result(&name.region, &result);
+        if matches!(result, Ok(_) | Err(ClaimError::Lost)) {
+            let ttl = action.ttl().filter(|_| result.is_ok());
+            self.holds.note(&holder.agent, &name.text, holder.nonce, ttl);
+        }
         let (copy, took) = (result.clone(), begun.elapsed());
         // The observer misses this claim if the node is busy, because a claim must not wait for it.
         self.handle.try_send(Command::Run(Box::new(move |task| {
@@ -133,13 +144,19 @@ impl Context {
     ) -> Result<Option<u64>, ClaimError> {
         check(name, holder, action)?;
         match self.ask(&name.region, Query::Claim(name.clone(), holder.clone(), action)).await? {
-            Answer::Outcome(Outcome::Granted(fence)) => Ok(Some(fence)),
-            Answer::Outcome(Outcome::Applied) => Ok(None),
-            Answer::Outcome(Outcome::Taken(by)) => Err(ClaimError::Taken(Box::new((*by).into()))),
-            Answer::Outcome(Outcome::Lost) => Err(ClaimError::Lost),
-            Answer::Outcome(Outcome::Full) => Err(ClaimError::Full),
+            Answer::Outcome(outcome) => fence_in(outcome),
             _ => Err(ClaimError::Unavailable),
         }
+    }
+
+    /// Does the same as [`Context::act`] for what only version 2 can do with claims.
+    pub(crate) async fn act_anew(
+        &self,
+        name: Name,
+        holder: Holder,
+        verb: Verb,
+    ) -> Result<Option<u64>, ClaimError> {
+        fence_in(self.order(Order { name, holder, verb }).await?)
     }
 
     /// The claims of `region` under `prefix`, read page by page. Some may have just expired.
@@ -208,6 +225,17 @@ impl Context {
             }
         }
         Some(())
+    }
+}
+
+fn fence_in(outcome: Outcome) -> Result<Option<u64>, ClaimError> {
+    match outcome {
+        Outcome::Granted(fence) => Ok(Some(fence)),
+        Outcome::Applied => Ok(None),
+        Outcome::Taken(by) => Err(ClaimError::Taken(Box::new((*by).into()))),
+        Outcome::Lost => Err(ClaimError::Lost),
+        Outcome::Full => Err(ClaimError::Full),
+        _ => Err(ClaimError::Unavailable),
     }
 }
 
@@ -306,6 +334,23 @@ impl Claim {
             match self.act(Action::Done).await {
                 Err(ClaimError::Unavailable) if !self.left().is_zero() => {}
                 result => return result.map(drop),
+            }
+        }
+    }
+
+    /// Does the same as [`Claim::done`] for another time, from one second to 365 days.
+    ///
+    /// # Errors
+    /// After any error, somebody else may do the work again.
+    pub async fn done_for(mut self, time: Duration) -> Result<(), ClaimError> {
+        loop {
+            let (name, holder) = (self.name.clone(), self.holder.clone());
+            match self.context.act_anew(name, holder, Verb::DoneFor(time)).await {
+                Err(ClaimError::Unavailable) if !self.left().is_zero() => {}
+                result => {
+                    self.may_be_held &= result.is_err();
+                    return result.map(drop);
+                }
             }
         }
     }

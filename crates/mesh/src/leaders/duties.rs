@@ -37,6 +37,10 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
         if !voter.is_current() || needs_tick(&voter) {
             voter.propose(Command::Tick).await;
         }
+        let wants_version_2 = voter.log.state().table.wants_version_2();
+        if wants_version_2 && voter.may_use_version_2().await {
+            voter.propose(Command::Upgrade).await;
+        }
         if announcement(&voter).is_some_and(|new| announced != Some(new)) {
             announced = announce(&voter).await;
         }

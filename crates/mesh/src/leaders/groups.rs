@@ -150,7 +150,7 @@ impl Leaders {
             return Err(FoundError::NoOperatorKey);
         }
         self.add_backup_to(&mut table).await?;
-        let parts = table.export((scope == Scope::Region).then_some(&group.region), epoch);
+        let parts = table.bequeath((scope == Scope::Region).then_some(&group.region), epoch);
         let voter = self.join(group, table).await?;
         for part in parts {
             voter.found(part).await.ok_or_else(|| io::Error::from(io::ErrorKind::TimedOut))?;

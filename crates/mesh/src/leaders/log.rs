@@ -15,15 +15,17 @@ use openraft::{
     Entry, EntryPayload, LogId, LogState, RaftLogReader, RaftSnapshotBuilder, Snapshot,
     SnapshotMeta, StorageError, StorageIOError, StoredMembership, Vote,
 };
-use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::lock;
+use super::snapshots::{Growth, read_parts};
 use super::table::Table;
-use crate::files::StoreError;
-use crate::protocol::{GroupId, NodeKey, Outcome, Types, VoterId, encode};
+use crate::files::{StoreError, blocking};
+use crate::protocol::{Command, GroupId, NodeKey, Outcome, Types, VoterId, encode};
 use crate::storage::damaged;
 use crate::storage::database::{self, FORMAT, META, OneSync};
 
@@ -32,11 +34,11 @@ pub(super) const FILES: [&str; 2] = ["leaders.redb", "leaders-region.redb"];
 /// The format of these files, and of those that name none.
 const FORMAT_KNOWN: u64 = 1;
 /// The entries by their index, and four other rows.
-const ROWS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-const OWNER: u64 = u64::MAX - 4;
+pub(super) const ROWS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
+pub(super) const OWNER: u64 = u64::MAX - 4;
 const INHERITED: u64 = u64::MAX - 3;
 const VOTE: u64 = u64::MAX - 2;
-const SNAPSHOT: u64 = u64::MAX - 1;
+pub(super) const SNAPSHOT: u64 = u64::MAX - 1;
 /// A request gets no further entry beyond this many bytes.
 pub(super) const BYTES_A_REQUEST: usize = 64 << 10;
 
@@ -59,7 +61,8 @@ pub(super) struct Log {
     /// `None` without a data folder. The database is taken out when the log is closed.
     file: Option<Arc<Mutex<Option<OneSync>>>>,
     /// The lock is held while a snapshot is written, so that an older one cannot replace it.
-    snapshot: Arc<tokio::sync::Mutex<(Meta, Vec<u8>)>>,
+    pub(super) writing_snapshot: Arc<tokio::sync::Mutex<()>>,
+    pub(super) snapshot_due: Arc<Notify>,
 }
 
 #[derive(Default)]
@@ -68,6 +71,9 @@ pub(super) struct State {
     entries: BTreeMap<u64, Entry<Types>>,
     purged: Option<LogId<VoterId>>,
     applied: Meta,
+    /// The newest snapshot that is on disk.
+    pub(super) snapshot: (Meta, Arc<Vec<u8>>),
+    pub(super) growth: Growth,
     /// The table that a recovery is importing. It is needed again if that is interrupted.
     inherited: Table,
     pub(super) table: Table,
@@ -93,12 +99,16 @@ impl State {
         if table.is_open { table } else { self.inherited.clone() }
     }
 
-    fn install(&mut self, meta: &Meta, table: &[u8]) -> io::Result<()> {
-        self.table = decode(table)?;
+    /// Returns the table that it replaces.
+    fn install(&mut self, meta: &Meta, table: Table) -> Table {
         self.applied = meta.clone();
-        self.last_batch = Some(Instant::now());
-        Ok(())
+        (self.last_batch, self.growth) = (Some(Instant::now()), Growth::default());
+        std::mem::replace(&mut self.table, table)
     }
+}
+
+fn decode_table(bytes: &[u8]) -> io::Result<Table> {
+    Table::decode(bytes).map_err(io::Error::other)
 }
 
 fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> io::Result<T> {
@@ -122,51 +132,37 @@ fn read_rows(database: &Database) -> Result<BTreeMap<u64, Vec<u8>>, redb::Error>
     Ok(all)
 }
 
-fn write_rows(
-    database: &mut OneSync,
-    remove: Range<u64>,
-    insert: &[(u64, Vec<u8>)],
-) -> Result<(), redb::Error> {
-    database.commit(|transaction| {
-        let mut rows = transaction.open_table(ROWS)?;
-        if !remove.is_empty() {
-            rows.retain_in(remove, |_, _| false)?;
-        }
-        for (key, value) in insert {
-            rows.insert(key, &value[..])?;
-        }
-        Ok(())
-    })
-}
-
 /// What the file of a voter holds.
 struct Kept {
     owner: Owner,
     state: State,
-    snapshot: (Meta, Vec<u8>),
 }
 
 /// Returns `None` if the log was never begun.
-fn decode_rows(rows: &BTreeMap<u64, Vec<u8>>) -> io::Result<Option<Kept>> {
+fn decode_rows(file: &Database, rows: &BTreeMap<u64, Vec<u8>>) -> io::Result<Option<Kept>> {
     let Some(owner) = rows.get(&OWNER) else { return Ok(None) };
     let vote = rows.get(&VOTE).map(|vote| decode(vote)).transpose()?;
-    let inherited = decode(rows.get(&INHERITED).map_or(&[], Vec::as_slice))?;
+    let inherited = decode_table(rows.get(&INHERITED).map_or(&[], Vec::as_slice))?;
     let mut state = State { vote, inherited, ..State::default() };
-    let snapshot: Option<(Meta, Vec<u8>)> =
-        rows.get(&SNAPSHOT).map(|row| decode(row)).transpose()?;
-    if let Some((meta, table)) = &snapshot {
-        state.install(meta, table)?;
+    if let Some(row) = rows.get(&SNAPSHOT) {
+        let (meta, mut table): (Meta, Vec<u8>) = decode(row)?;
+        let last = meta.last_log_id.map_or(0, |last| last.index);
+        read_parts(file, last, &mut table).map_err(io::Error::other)?;
+        state.install(&meta, decode_table(&table)?);
         state.purged = meta.last_log_id;
+        state.snapshot = (meta, Arc::new(table));
     }
-    for (index, entry) in rows.range(..OWNER) {
+    // Entries that the snapshot has replaced are removed after it, so a crash may leave some.
+    let first = state.purged.map_or(0, |last| last.index.saturating_add(1).min(OWNER));
+    for (index, entry) in rows.range(first..OWNER) {
         state.entries.insert(*index, decode(entry)?);
     }
-    Ok(Some(Kept { owner: decode(owner)?, state, snapshot: snapshot.unwrap_or_default() }))
+    Ok(Some(Kept { owner: decode(owner)?, state }))
 }
 
 fn read_file(database: &Database, path: &Path) -> Result<Option<Kept>, StoreError> {
     let rows = read_rows(database).map_err(|error| damaged(path, &error))?;
-    decode_rows(&rows).map_err(|error| damaged(path, &error))
+    decode_rows(database, &rows).map_err(|error| damaged(path, &error))
 }
 
 /// Checks whether a node could start with the log of `scope` in `folder`. Changes nothing.
@@ -207,7 +203,8 @@ async fn open_file(
 impl Log {
     fn new(owner: Owner, database: Option<OneSync>) -> Self {
         let file = database.map(|database| Arc::new(Mutex::new(Some(database))));
-        Log { owner, state: Arc::default(), file, snapshot: Arc::default() }
+        let (state, writing_snapshot, snapshot_due) = Default::default();
+        Log { owner, state, file, writing_snapshot, snapshot_due }
     }
 
     /// Creates the empty log of a new voter. It replaces an earlier one of the scope.
@@ -223,8 +220,9 @@ impl Log {
         let (database, _, created) =
             open_file(folder, group.scope()).await.map_err(io::Error::other)?;
         let log = Log::new(Owner { group, id, created }, Some(database));
-        log.write(0..u64::MAX, vec![(OWNER, encode(&log.owner)), (INHERITED, encode(&inherited))])
-            .await?;
+        let frozen = inherited.freeze();
+        let table = blocking(move || frozen.encode()).await;
+        log.write(0..u64::MAX, vec![(OWNER, encode(&log.owner)), (INHERITED, table)]).await?;
         log.state().inherited = inherited;
         Ok(log)
     }
@@ -239,9 +237,8 @@ impl Log {
             return Ok(None);
         }
         let (database, kept, created) = open_file(folder, scope).await?;
-        let Some(Kept { owner, state, snapshot }) = kept else { return Ok(None) };
+        let Some(Kept { owner, state }) = kept else { return Ok(None) };
         let log = Log::new(owner, Some(database));
-        *log.snapshot.lock().await = snapshot;
         *log.state() = state;
         let is_original = log.owner.created == created;
         Ok(Some((log, is_original)))
@@ -251,11 +248,35 @@ impl Log {
         lock(&self.state)
     }
 
-    async fn write(&self, remove: Range<u64>, insert: Vec<(u64, Vec<u8>)>) -> io::Result<()> {
-        let Some(file) = self.file.clone() else { return Ok(()) };
-        let write = move || match &mut *lock(&file) {
-            Some(database) => write_rows(database, remove, &insert).map_err(io::Error::other),
-            None => Err(io::Error::other("the log is closed")),
+    pub(super) async fn write(
+        &self,
+        remove: Range<u64>,
+        insert: Vec<(u64, Vec<u8>)>,
+    ) -> io::Result<()> {
+        let change = move |transaction: &WriteTransaction| {
+            let mut rows = transaction.open_table(ROWS)?;
+            if !remove.is_empty() {
+                rows.retain_in(remove, |_, _| false)?;
+            }
+            for (key, value) in insert {
+                rows.insert(key, &value[..])?;
+            }
+            Ok(false)
+        };
+        self.commit(change).await.map(drop)
+    }
+
+    /// Makes a change durable, and returns what it does. Without a data folder, that is false.
+    pub(super) async fn commit(
+        &self,
+        change: impl FnOnce(&WriteTransaction) -> Result<bool, redb::Error> + Send + 'static,
+    ) -> io::Result<bool> {
+        let Some(file) = self.file.clone() else { return Ok(false) };
+        let write = move || {
+            let (mut file, mut result) = (lock(&file), false);
+            let database = file.as_mut().ok_or_else(|| io::Error::other("the log is closed"))?;
+            let committed = database.commit(|it| change(it).map(|changed| result = changed));
+            committed.map(|()| result).map_err(io::Error::other)
         };
         let written = spawn_blocking(write).await?;
         if let Err(why) = &written {
@@ -270,17 +291,6 @@ impl Log {
             // This fails only if the runtime ends, which closes the file too.
             let _ = spawn_blocking(move || drop(lock(&file).take())).await;
         }
-    }
-
-    /// Replaces the entries on disk by a snapshot, in one transaction.
-    async fn keep_snapshot(&self, meta: &Meta, table: &[u8]) -> io::Result<()> {
-        let mut kept = self.snapshot.lock().await;
-        if let Some(last) = meta.last_log_id.filter(|last| Some(*last) > kept.0.last_log_id) {
-            let covered = 0..last.index.min(OWNER - 1) + 1;
-            self.write(covered, vec![(SNAPSHOT, encode(&(meta, table)))]).await?;
-            *kept = (meta.clone(), table.to_vec());
-        }
-        Ok(())
     }
 }
 
@@ -356,14 +366,21 @@ impl RaftLogStorage<Types> for Log {
 
 impl RaftSnapshotBuilder<Types> for Log {
     async fn build_snapshot(&mut self) -> Stored<Snapshot<Types>> {
-        let (mut meta, table) = {
-            let state = self.state();
-            (state.applied.clone(), encode(&state.table))
+        let (mut meta, frozen) = {
+            let mut state = self.state();
+            state.growth = Growth::default();
+            (state.applied.clone(), state.table.freeze())
         };
+        let table = Arc::new(blocking(move || frozen.encode()).await);
         meta.snapshot_id = format!("{:?}", meta.last_log_id);
-        self.keep_snapshot(&meta, &table).await.map_err(|error| failed(&error))?;
-        Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(table)) })
+        self.keep_snapshot(&meta, Arc::clone(&table)).await.map_err(|error| failed(&error))?;
+        Ok(copied(meta, table).await)
     }
+}
+
+async fn copied(meta: Meta, table: Arc<Vec<u8>>) -> Snapshot<Types> {
+    let table = blocking(move || Vec::clone(&table)).await;
+    Snapshot { meta, snapshot: Box::new(Cursor::new(table)) }
 }
 
 impl RaftStateMachine<Types> for Log {
@@ -386,6 +403,9 @@ impl RaftStateMachine<Types> for Log {
             state.applied.last_log_id = id;
             match entry.payload {
                 EntryPayload::Normal(batch) => {
+                    if state.count_entry(batch.commands.iter().map(Command::weight).sum()) {
+                        self.snapshot_due.notify_one();
+                    }
                     state.last_batch = Some(Instant::now());
                     return state.table.apply(batch);
                 }
@@ -408,14 +428,22 @@ impl RaftStateMachine<Types> for Log {
     }
 
     async fn install_snapshot(&mut self, meta: &Meta, table: Box<Cursor<Vec<u8>>>) -> Stored<()> {
-        self.state().install(meta, table.get_ref()).map_err(|error| failed(&error))?;
-        self.keep_snapshot(meta, table.get_ref()).await.map_err(|error| failed(&error))
+        let bytes = Arc::new(table.into_inner());
+        let (log, of, copy) = (self.clone(), meta.clone(), Arc::clone(&bytes));
+        let installed = blocking(move || {
+            let table = decode_table(&copy)?;
+            // Freeing the old table takes a while, so the lock ends before.
+            let _old = log.state().install(&of, table);
+            io::Result::Ok(())
+        });
+        installed.await.map_err(|error| failed(&error))?;
+        self.keep_snapshot(meta, bytes).await.map_err(|error| failed(&error))
     }
 
     async fn get_current_snapshot(&mut self) -> Stored<Option<Snapshot<Types>>> {
-        let (meta, table) = self.snapshot.lock().await.clone();
+        let (meta, table) = self.state().snapshot.clone();
         let exists = meta.last_log_id.is_some();
-        Ok(exists.then(|| Snapshot { meta, snapshot: Box::new(Cursor::new(table)) }))
+        Ok(if exists { Some(copied(meta, table).await) } else { None })
     }
 }
 
@@ -444,6 +472,39 @@ mod tests {
     #[test]
     fn the_log_passes_the_storage_tests_of_openraft() {
         Suite::test_all(OnDisk).unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_long_snapshot_returns_whole_and_replaces_the_entries_and_parts_before_it() {
+        use crate::protocol::tasks::{Draft, Order, Verb};
+        use crate::protocol::{Batch, Holder, Name};
+        let folder = TempDir::new().unwrap();
+        let mut log = Log::create(Some(folder.path()), group(), 7, Table::default()).await.unwrap();
+        log.state().table.is_open = true;
+        let name = Name { region: String::new(), text: "q".into() };
+        for index in 1..=600_u64 {
+            let (body, limit) = (vec![1; 4_000].into(), std::time::Duration::MAX);
+            let draft =
+                Draft { id: index.to_string(), body, after: vec![], max_attempts: 1, limit };
+            let holder = Holder { node: [1; 32], agent: String::new(), nonce: 0 };
+            let order = Order { name: name.clone(), holder, verb: Verb::Add(vec![draft]) };
+            let batch = Batch { after: 0, elapsed: limit, commands: vec![Command::Order(order)] };
+            let log_id = LogId::new(openraft::CommittedLeaderId::new(1, 7), index);
+            log.apply([Entry { log_id, payload: EntryPayload::Normal(batch) }]).await.unwrap();
+            if index % 300 == 0 {
+                log.write(0..0, vec![(index, vec![0])]).await.unwrap();
+                log.build_snapshot().await.unwrap();
+            }
+        }
+        log.close().await;
+        let (log, _) = Log::open(folder.path(), Scope::Mesh).await.unwrap().unwrap();
+        assert_eq!(log.state().table.tasks.counts(&name).waiting, 600);
+        let file = lock(log.file.as_ref().unwrap()).take();
+        drop(file);
+        let file = Database::open(folder.path().join(FILES[0])).unwrap();
+        let mut older = Vec::new();
+        read_parts(&file, 300, &mut older).unwrap();
+        assert!(older.is_empty() && read_rows(&file).unwrap().keys().all(|key| *key >= OWNER));
     }
 
     #[tokio::test]

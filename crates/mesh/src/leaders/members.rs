@@ -69,3 +69,8 @@ pub(super) fn label(node: &Node, key: NodeKey) -> String {
     alike.push((id, name));
     labels(&alike).remove(&id).unwrap_or_default()
 }
+
+/// Whether a node is known to read only protocol version 1.
+pub(super) fn is_outdated(node: &Node, key: NodeKey) -> bool {
+    key != node.id().0 && node.announced_by(&NodeId(key)).is_some_and(|told| told.protocol < 2)
+}

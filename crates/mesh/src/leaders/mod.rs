@@ -1,5 +1,5 @@
 //! Leaders and claims. The mesh has one small Raft group, and so has each region if there are
-//! several. Its log decides who holds a claim. State and messages never depend on it.
+//! several. Its log decides who holds a claim or a task. State and messages never depend on it.
 //!
 //! ```text
 //!   Mesh::claim ─► the announced leader ─► voter ─► log, on a majority ─► table ─► Claim
@@ -17,15 +17,20 @@ mod claims;
 mod duties;
 mod groups;
 mod hand_over;
+mod holds;
 mod inquiry;
 pub(crate) mod log;
 mod members;
+pub(crate) mod orders;
+mod pace;
 pub(crate) mod probe;
 mod recruiter;
 mod remote;
 mod repair;
 mod saved;
+mod snapshots;
 pub(crate) mod table;
+mod tasks;
 mod voter;
 
 use std::collections::BTreeMap;
@@ -120,6 +125,8 @@ pub(crate) struct Context {
     clock: WallClock,
     handle: NodeHandle,
     bundles: bundles::Bundles,
+    orders: orders::Orders,
+    pub(crate) holds: holds::Holds,
     /// The newest announcement of each group, by its region.
     groups: watch::Sender<BTreeMap<String, Announcement>>,
     rng: Mutex<Rng>,
@@ -161,6 +168,8 @@ impl Context {
             settings,
             clock,
             bundles: bundles::Bundles::start(handle.clone(), settings.failover),
+            orders: orders::Orders::new(node.settings().rate_limit_per_peer),
+            holds: holds::Holds::default(),
             handle,
             groups,
             rng,
@@ -176,6 +185,11 @@ impl Context {
         let until = Instant::now() + 2 * self.settings.failover;
         let mut moments = lock(&self.moments);
         (moments.hands_over_until, moments.patient_until) = (until, until);
+    }
+
+    /// The end of a lease that begins now.
+    pub(crate) fn deadline(&self, ttl: Duration) -> Deadline {
+        Deadline::after(ttl, self.clock.clone())
     }
 
     pub(crate) fn random(&self) -> u64 {
@@ -331,6 +345,7 @@ impl Leaders {
         tasks.spawn(Arc::clone(&voter).write_batches(proposed));
         tasks.spawn(duties::announce_and_tick(Arc::clone(&voter)));
         tasks.spawn(recruiter::recruit(Arc::clone(&voter), stops));
+        tasks.spawn(snapshots::take_when_due(Arc::clone(&voter)));
         tasks.spawn(repair::watch(Arc::clone(&voter)));
         lock(&self.voters)[scope as usize] = Some(Arc::clone(&voter));
         Ok(voter)

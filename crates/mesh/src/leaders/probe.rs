@@ -83,6 +83,7 @@ impl Context {
             }
             Err(ClaimError::NoLeaders) => known.wanted_leaders = Some(now),
             Err(ClaimError::Invalid(_) | ClaimError::Missed | ClaimError::Stopped(_)) => {}
+            Err(ClaimError::Version(_)) => {}
             Err(_) => {
                 known.claim_failed = Some((now, self.reign(region)));
                 // Otherwise a probe has told the cause better.

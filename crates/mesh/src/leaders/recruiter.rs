@@ -17,11 +17,12 @@ use tokio::time::{Instant, sleep, timeout};
 use super::choice::{Candidate, State, plan};
 use super::duties::{CHECK_EVERY, announce, until_leading};
 use super::members::{has_stopped, is_gone, reaches, until_unlinked};
+use super::pace::Pace;
 use super::remote::Remote;
 use super::voter::{Voter, has_entry};
 use crate::dropped::Dropped;
 use crate::node_task::TaskContext;
-use crate::protocol::{Answer, Command, GroupId, Import, NodeKey, Parting, Request, Rpc, VoterId};
+use crate::protocol::{Answer, Command, GroupId, NodeKey, Parting, Request, Rpc, VoterId};
 
 /// A voter that was silent for this long is replaced.
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
@@ -46,7 +47,8 @@ pub(super) async fn recruit(voter: Arc<Voter>, mut stops: mpsc::Receiver<Stop>) 
     loop {
         let routine = async {
             until_leading(&recruiter.voter).await?;
-            timeout(CHANGE, recruiter.check()).await.or_debug("a change of voters was given up");
+            let limit = CHANGE + recruiter.voter.log.state().time_to_send();
+            timeout(limit, recruiter.check()).await.or_debug("a change of voters was given up");
             sleep(CHECK_EVERY).await;
             Some(())
         };
@@ -68,7 +70,7 @@ struct Recruiter {
     /// The nodes that could not join, and when they may be asked again.
     paused: BTreeMap<NodeKey, Instant>,
     /// What the founder of each region has not got yet.
-    imports: BTreeMap<String, VecDeque<Import>>,
+    imports: BTreeMap<String, VecDeque<Command>>,
     /// Whether the id of the group names a node. It is found out once, because there may be many.
     knows_founder: Option<bool>,
 }
@@ -86,6 +88,7 @@ impl Recruiter {
         }
         all.retain(Candidate::is_awake);
         let group = self.voter.log.owner.group.clone();
+        self.forget_moved_tasks().await;
         let regions: BTreeSet<&String> = all.iter().map(|candidate| &candidate.region).collect();
         for &region in regions.iter().filter(|_| regions.len() > 1 && group.region.is_empty()) {
             if self.voter.context.announced(region).is_none() {
@@ -96,6 +99,18 @@ impl Recruiter {
             }
         }
         Some(())
+    }
+
+    /// Frees the room of the tasks that the groups of regions have taken over.
+    async fn forget_moved_tasks(&self) {
+        let mut regions = {
+            let table = &self.voter.log.state().table;
+            Vec::from_iter(table.founders.keys().filter(|it| table.tasks.has_region(it)).cloned())
+        };
+        regions.retain(|region| self.voter.context.announced(region).is_some());
+        for region in regions {
+            self.voter.propose(Command::Moved(region)).await;
+        }
     }
 
     /// Arranges the group for the time without `node`.
@@ -329,8 +344,9 @@ impl Recruiter {
     ) -> Option<()> {
         let voter = Arc::clone(&self.voter);
         let new = || wanted.iter().filter(|(id, _)| !old.contains_key(id));
-        let began = Instant::now();
-        while began.elapsed() < PAUSE {
+        // The next change would make the transfer of a snapshot begin again.
+        let (began, limit) = (Instant::now(), PAUSE + voter.log.state().time_to_send());
+        while began.elapsed() < limit {
             let wait = voter.raft.wait(Some(voter.context.settings.heartbeat));
             let caught_up = wait.metrics(
                 |now| {
@@ -367,10 +383,17 @@ impl Recruiter {
         }
         let (id, node) = founder()?;
         let founder = Remote::new(&voter.context.handle, id, node);
-        let export = || voter.log.state().table.export(Some(&group.region), group.epoch).into();
+        let export = || voter.log.state().table.bequeath(Some(&group.region), group.epoch).into();
         let parts = self.imports.entry(group.region.clone()).or_insert_with(export);
+        let pace = Pace::of_requests(voter.context.node.rate_limit_per_peer);
         while let Some(part) = parts.front().cloned() {
-            let answer = founder.ask(Rpc::FoundGroup(part), limit).await;
+            pace.admit(part.weight()).await;
+            let rpc = match part {
+                Command::Import(claims) => Rpc::FoundGroup(claims),
+                Command::Tasks(tasks) => Rpc::FoundWith(tasks),
+                _ => return None,
+            };
+            let answer = founder.ask(rpc, limit).await;
             matches!(answer, Some(Answer::Yes)).then_some(())?;
             parts.pop_front();
         }
@@ -388,14 +411,14 @@ fn candidates(task: &TaskContext<'_>, voter: &Voter, knows_founder: bool) -> Vec
     let spares = peers.filter(|peer| peer.is_member()).map(|peer| peer.id.0);
     let spares = [node.id().0].into_iter().chain(spares).filter_map(|key| {
         let is_spare = !seats.values().any(|seated| *seated == key) && node.may_lead(&NodeId(key));
-        match is_spare.then(|| reaches(task, key))? {
+        match (is_spare && !voter.excludes(node, key)).then(|| reaches(task, key))? {
             Some(true) => Some((key, None, State::Here)),
             Some(false) => None,
             None => Some((key, None, State::Unknown)),
         }
     });
     let voters = seats.iter().map(|(&id, &key)| {
-        let state = if is_gone(node, key) {
+        let state = if is_gone(node, key) || voter.excludes(node, key) {
             State::Gone
         } else if voter.answers(id) {
             State::Here

@@ -8,10 +8,11 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     VoteRequest, VoteResponse,
 };
-use openraft::{AnyError, RaftNetwork, RaftNetworkFactory};
+use openraft::{AnyError, EntryPayload, RaftNetwork, RaftNetworkFactory};
 
+use super::pace::Pace;
 use crate::node_task::NodeHandle;
-use crate::protocol::{Answer, NodeKey, Request, Rpc, Types, VoterId};
+use crate::protocol::{Answer, Command, NodeKey, Request, Rpc, Types, VoterId};
 
 /// The pause after a voter did not take entries.
 const RETRY: Duration = Duration::from_millis(100);
@@ -33,11 +34,23 @@ impl Remote {
     }
 }
 
-impl RaftNetworkFactory<Types> for NodeHandle {
-    type Network = Remote;
+/// The way to all other voters, which allow this node `rate` messages a second.
+pub(super) struct Peers {
+    pub(super) handle: NodeHandle,
+    pub(super) rate: u32,
+}
 
-    async fn new_client(&mut self, id: VoterId, node: &NodeKey) -> Remote {
-        Remote::new(self, id, *node)
+/// A voter that gets the log.
+pub(super) struct Follower {
+    remote: Remote,
+    pace: Pace,
+}
+
+impl RaftNetworkFactory<Types> for Peers {
+    type Network = Follower;
+
+    async fn new_client(&mut self, id: VoterId, node: &NodeKey) -> Follower {
+        Follower { remote: Remote::new(&self.handle, id, *node), pace: Pace::of_log(self.rate) }
     }
 }
 
@@ -47,13 +60,19 @@ fn no_answer<E: std::error::Error>() -> Failed<E> {
     RPCError::Unreachable(Unreachable::new(&AnyError::error("the voter did not answer")))
 }
 
-impl RaftNetwork<Types> for Remote {
+impl RaftNetwork<Types> for Follower {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<VoterId>, Failed> {
-        match self.ask(Rpc::Append(request), option.hard_ttl()).await {
+        let commands = request.entries.iter().flat_map(|entry| match &entry.payload {
+            EntryPayload::Normal(batch) => &batch.commands[..],
+            _ => &[],
+        });
+        let bytes = commands.map(Command::weight).sum();
+        self.pace.admit(bytes).await;
+        match self.remote.ask(Rpc::Append(request), option.hard_ttl()).await {
             Some(Answer::Append(answer)) => Ok(answer),
             _ => Err(no_answer()),
         }
@@ -64,10 +83,11 @@ impl RaftNetwork<Types> for Remote {
         request: InstallSnapshotRequest<Types>,
         option: RPCOption,
     ) -> Result<InstallSnapshotResponse<VoterId>, Failed<InstallSnapshotError>> {
-        match self.ask(Rpc::Snapshot(request), option.hard_ttl()).await {
+        self.pace.admit(request.data.len()).await;
+        match self.remote.ask(Rpc::Snapshot(request), option.hard_ttl()).await {
             Some(Answer::Snapshot(Ok(answer))) => Ok(answer),
             Some(Answer::Snapshot(Err(error))) => {
-                Err(RemoteError::new(self.id, RaftError::APIError(error)).into())
+                Err(RemoteError::new(self.remote.id, RaftError::APIError(error)).into())
             }
             _ => {
                 // openraft repeats a part of a snapshot without a pause.
@@ -82,7 +102,7 @@ impl RaftNetwork<Types> for Remote {
         request: VoteRequest<VoterId>,
         option: RPCOption,
     ) -> Result<VoteResponse<VoterId>, Failed> {
-        match self.ask(Rpc::Vote(request), option.hard_ttl()).await {
+        match self.remote.ask(Rpc::Vote(request), option.hard_ttl()).await {
             Some(Answer::Vote(answer)) => Ok(answer),
             _ => Err(no_answer()),
         }

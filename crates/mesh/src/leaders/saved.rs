@@ -1,4 +1,4 @@
-//! The claims in a backup, and how they return.
+//! The claims and tasks in a backup, and how they return.
 //!
 //! ```text
 //!   leader, or the own log ──backup, restore──> file `restored` ──`leaders recover`──> new group
@@ -21,6 +21,7 @@ use super::table::Table;
 use super::{Context, Leaders};
 use crate::dropped::Dropped;
 use crate::files::blocking;
+use crate::protocol::tasks::{Look, Part, Seen};
 use crate::protocol::{
     Action, Answer, ClaimError, ClaimState, Holder, Lease, Name, Outcome, Query, SavedClaims,
 };
@@ -33,6 +34,28 @@ const UNKNOWN_EPOCHS: u16 = 4;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 impl Context {
+    /// The tasks of `region`, read page by page.
+    async fn tasks(&self, region: &str) -> Result<Vec<Part>, ClaimError> {
+        let (mut parts, mut name) = (Vec::new(), Name { region: region.into(), text: "".into() });
+        loop {
+            let queues = match self.look(&name, Look::Queues).await {
+                Ok(Seen::Queues(queues)) if !queues.is_empty() => queues,
+                Ok(_) | Err(ClaimError::Version(_)) => return Ok(parts),
+                Err(error) => return Err(error),
+            };
+            for (queue, _) in queues {
+                name.text = queue;
+                let mut after = 0;
+                while let Seen::Tasks(page) = self.look(&name, Look::Tasks(None, after)).await?
+                    && let Some(last) = page.last().filter(|last| last.number > after)
+                {
+                    after = last.number;
+                    parts.push((name.clone(), page));
+                }
+            }
+        }
+    }
+
     /// Marks the claims of `region` as done again that the leaders have forgotten, because they
     /// were recovered from an older backup.
     async fn repeat_done(&self, region: &str, saved: &SavedClaims) -> Result<(), ClaimError> {
@@ -61,17 +84,25 @@ impl Context {
 }
 
 impl Leaders {
-    /// The claims of the mesh and of the own region; `None` if some of them are not known here.
+    /// The claims and tasks of the mesh and of the own region; `None` if some are not known here.
     pub(crate) async fn save_claims(&self) -> Option<SavedClaims> {
-        let mut saved = SavedClaims { taken: self.context.clock.now().0, leases: Vec::new() };
+        let taken = self.context.clock.now().0;
+        let mut saved = SavedClaims { taken, leases: Vec::new(), tasks: Vec::new() };
         for scope in Scope::ALL {
             let region = self.context.region_of(scope);
-            let leases = match self.context.leases(region, "").await {
-                Ok(leases) => Some(leases),
-                Err(_) => self.known_leases(scope).await,
+            let asked = async {
+                let leases = self.context.leases(region, "").await.ok()?;
+                Some((leases, self.context.tasks(region).await.ok()?))
+            };
+            let known = match asked.await {
+                None => self.known_leases(scope).await,
+                asked => asked,
             };
             // The claims of the mesh are worth more than nothing.
-            saved.leases.extend(leases.or_else(|| (scope == Scope::Region).then(Vec::new))?);
+            let (leases, tasks) =
+                known.or_else(|| (scope == Scope::Region).then(Default::default))?;
+            saved.leases.extend(leases);
+            saved.tasks.extend(tasks);
         }
         Some(saved)
     }
@@ -86,18 +117,20 @@ impl Leaders {
         self.is_restored.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// The claims of `scope` in this node's log, or in the backup that it was restored from.
-    async fn known_leases(&self, scope: Scope) -> Option<Vec<Lease>> {
+    /// The claims and tasks of `scope` in this node's log, or in the backup that it came from.
+    async fn known_leases(&self, scope: Scope) -> Option<(Vec<Lease>, Vec<Part>)> {
         let region = self.context.region_of(scope);
         for of in [scope, Scope::Mesh] {
             let table = self.last_table(of).await.or_warn("the log of claims cannot be read");
             if let Some(table) = table.filter(|table| table.decides(region)) {
-                return Some(table.leases_of(region));
+                return Some((table.leases_of(region), table.tasks_of(region)));
             }
         }
         let note = self.note().await.or_warn("the restored claims cannot be read")??;
-        let leases = note.claims?.leases.into_iter();
-        Some(leases.filter(|lease| lease.name.region == region).collect())
+        let SavedClaims { mut leases, mut tasks, .. } = note.claims?;
+        leases.retain(|lease| lease.name.region == region);
+        tasks.retain(|(name, _)| name.region == region);
+        Some((leases, tasks))
     }
 
     /// The epoch of a new group, where `next` follows the last one that is known.
@@ -115,7 +148,8 @@ impl Leaders {
             }
         });
         alone.await;
-        table.open_with(note.claims.map(|saved| saved.leases).unwrap_or_default());
+        let (leases, tasks) = note.claims.map(|it| (it.leases, it.tasks)).unwrap_or_default();
+        table.open_with(leases, tasks);
         Ok(())
     }
 

@@ -1,8 +1,10 @@
-//! The state that a group replicates: the claims, and the founders of the groups of regions. It is
-//! a pure function of the batches in the log.
+//! The state that a group replicates: the claims, the tasks, and the founders of the groups of
+//! regions. It is a pure function of the batches in the log.
 //!
 //! Leases run on the clock of the table. A batch says how much time its leader measured since the
 //! batch before it, so this clock is never faster than real time, whoever leads.
+
+mod orders;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -10,6 +12,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::tasks::Tasks;
+use crate::protocol::tasks::Part;
 use crate::protocol::{
     Action, Batch, ClaimState, Command, Holder, Import, Lease, Name, NodeKey, Outcome, PAGE,
     VoterId,
@@ -17,8 +21,8 @@ use crate::protocol::{
 
 /// How long nobody gets a claim that is done.
 const DONE_FOR: Duration = Duration::from_secs(30 * 24 * 3_600);
-/// The most claims of a group, done ones included. One node gets at most half of what the others
-/// leave.
+/// The most held claims of a group, and the most done ones. In version 1, they share this room. One
+/// node gets at most half of what the others leave.
 const MAX_CLAIMS: usize = 1 << 18;
 /// The number of changes that are kept for watchers.
 const MAX_CHANGES: usize = 4_096;
@@ -37,6 +41,15 @@ pub(crate) struct Table {
     changes: VecDeque<Lease>,
     /// The number of changes before those that are kept.
     forgotten: u64,
+    // Serde sees only what version 1 has. `freeze` and `decode` add the rest.
+    #[serde(skip)]
+    pub(crate) is_version_2: bool,
+    #[serde(skip)]
+    pub(super) tasks: Tasks,
+    #[serde(skip)]
+    done: usize,
+    #[serde(skip)]
+    done_by_node: BTreeMap<NodeKey, usize>,
 }
 
 impl Table {
@@ -45,11 +58,12 @@ impl Table {
             self.clock = self.clock.saturating_add(batch.elapsed);
         }
         self.batches = self.batches.saturating_add(1);
-        while self.next_expiry() == Some(Duration::ZERO)
+        while self.by_end.first().is_some_and(|(end, _)| *end <= self.clock)
             && let Some((_, name)) = self.by_end.pop_first()
         {
             self.end(&name, ClaimState::Expired);
         }
+        self.tasks.advance(self.clock);
         batch.commands.into_iter().map(|command| self.execute(command)).collect()
     }
 
@@ -64,7 +78,14 @@ impl Table {
                 self.last_fence = self.last_fence.max(import.last_fence);
                 self.is_open = import.is_last;
             }
-            Command::Import(_) | Command::Tick => {}
+            Command::Upgrade => self.is_version_2 = true,
+            Command::Order(order) => return self.order(order),
+            Command::Tasks(part) if !self.is_open => {
+                self.is_version_2 = true;
+                self.tasks.import(part, self.clock);
+            }
+            Command::Moved(region) => self.tasks.forget_region(&region),
+            Command::Import(_) | Command::Tasks(_) | Command::Tick => {}
         }
         Outcome::Applied
     }
@@ -88,12 +109,7 @@ impl Table {
                 Outcome::Granted(fence)
             }
             (Action::Take(_), Some(lease), _) => Outcome::Taken(Box::new(lease)),
-            (Action::Done, Some(lease), Some(ClaimState::Held)) => {
-                let done = Lease { state: ClaimState::Done, left: DONE_FOR, ..lease };
-                self.note(done.clone());
-                self.insert(done);
-                Outcome::Applied
-            }
+            (Action::Done, Some(lease), Some(ClaimState::Held)) => self.mark_done(lease, DONE_FOR),
             (Action::Release, _, Some(ClaimState::Held)) => {
                 self.end(&name, ClaimState::Released);
                 Outcome::Applied
@@ -104,8 +120,7 @@ impl Table {
     }
 
     fn grant(&mut self, name: Name, holder: Holder, ttl: Duration) -> Outcome {
-        let of_node = self.by_node.get(&holder.node).copied().unwrap_or(0);
-        if self.leases.len() + of_node >= MAX_CLAIMS {
+        if !self.has_room(&holder.node, 1) {
             return Outcome::Full;
         }
         self.last_fence = self.last_fence.saturating_add(1);
@@ -127,6 +142,10 @@ impl Table {
         lease.left = lease.left.saturating_add(self.clock);
         self.by_end.insert((lease.left, lease.name.clone()));
         *self.by_node.entry(lease.holder.node).or_default() += 1;
+        if lease.state == ClaimState::Done {
+            *self.done_by_node.entry(lease.holder.node).or_default() += 1;
+            self.done += 1;
+        }
         self.leases.insert(lease.name.clone(), lease);
     }
 
@@ -135,6 +154,12 @@ impl Table {
         self.by_end.remove(&(lease.left, name));
         if let Some(count @ 2..) = self.by_node.remove(&lease.holder.node) {
             self.by_node.insert(lease.holder.node, count - 1);
+        }
+        if lease.state == ClaimState::Done {
+            self.done = self.done.saturating_sub(1);
+            if let Some(count @ 2..) = self.done_by_node.remove(&lease.holder.node) {
+                self.done_by_node.insert(lease.holder.node, count - 1);
+            }
         }
         Some(lease)
     }
@@ -153,9 +178,10 @@ impl Table {
         self.changes.push_back(change);
     }
 
-    /// The time from the last batch until the next claim expires.
+    /// The time from the last batch until the next claim expires, or something is due for a task.
     pub(crate) fn next_expiry(&self) -> Option<Duration> {
-        self.by_end.first().map(|(end, _)| end.saturating_sub(self.clock))
+        let ends = self.by_end.first().map(|(end, _)| *end).into_iter();
+        ends.chain(self.tasks.next_due()).min().map(|end| end.saturating_sub(self.clock))
     }
 
     /// A page of the claims under `prefix` that follow `after`, `elapsed` after the last batch.
@@ -210,8 +236,11 @@ impl Table {
         leases.map(|lease| lease.seen_at(self.clock)).collect()
     }
 
-    /// Opens the table with the claims of a backup. An open one knows better, and stays as it is.
-    pub(crate) fn open_with(&mut self, leases: Vec<Lease>) {
+    /// Opens the table with what a backup has. An open one knows better, and stays as it is.
+    pub(crate) fn open_with(&mut self, leases: Vec<Lease>, tasks: Vec<Part>) {
+        for part in tasks {
+            self.execute(Command::Tasks(part));
+        }
         self.execute(Command::Import(Import { leases, last_fence: 0, is_last: true }));
     }
 
@@ -278,6 +307,24 @@ mod tests {
         assert!((0..3).all(|number| take(1, number)));
         let granted = (0..).take_while(|number| take(2, *number)).count();
         assert_eq!(table.room_of(&[2; 32]), (granted, granted));
+    }
+
+    #[test]
+    fn done_claims_fill_their_own_room_and_block_no_lock() {
+        let mut table = open();
+        let holder = Holder { node: [1; 32], agent: String::new(), nonce: 0 };
+        let finished = (0..).take_while(|number| {
+            if table.wants_version_2() {
+                table.execute(Command::Upgrade);
+            }
+            let name = Name { region: String::new(), text: format!("{number}") };
+            table.claim(name.clone(), holder.clone(), Action::Take(TTL));
+            table.claim(name, holder.clone(), Action::Done) == Outcome::Applied
+        });
+        assert_eq!(finished.count(), MAX_CLAIMS / 2);
+        let lock = after(&mut table, Duration::ZERO, 1, Action::Take(TTL));
+        assert!(matches!(lock, Outcome::Granted(_)), "{lock:?}");
+        assert_eq!(after(&mut table, Duration::ZERO, 1, Action::Done), Outcome::Full);
     }
 
     #[test]

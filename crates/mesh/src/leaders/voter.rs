@@ -16,17 +16,15 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::log::{BYTES_A_REQUEST, Log};
 use super::recruiter::Stop;
-use super::remote::Remote;
+use super::remote::{Peers, Remote};
 use super::{Context, lock};
 use crate::dropped::Dropped;
-use crate::protocol::{
-    Answer, Batch, Command, Import, NodeKey, Outcome, PAGE, Query, Rpc, Types, VoterId,
-};
+use crate::protocol::{Answer, Batch, Command, NodeKey, Outcome, PAGE, Query, Rpc, Types, VoterId};
 
 /// The most commands that wait for the log.
 const MAX_PROPOSALS: usize = 4_096;
-/// A table with the most claims and the longest names is shorter.
-const MAX_SNAPSHOT: u64 = 512 << 20;
+/// A table with the most claims and tasks and the longest names is shorter.
+const MAX_SNAPSHOT: u64 = 1 << 30;
 
 pub(super) type Proposal = (Command, oneshot::Sender<Outcome>);
 
@@ -79,12 +77,14 @@ impl Voter {
             election_timeout_max: silence + 1,
             install_snapshot_timeout: 10_000,
             snapshot_max_chunk_size: BYTES_A_REQUEST as u64,
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(2_000),
+            // `snapshots.rs` decides.
+            snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: 200,
             ..Config::default()
         });
-        let raft =
-            Raft::new(log.owner.id, config, context.handle.clone(), log.clone(), log.clone());
+        let peers =
+            Peers { handle: context.handle.clone(), rate: context.node.rate_limit_per_peer };
+        let raft = Raft::new(log.owner.id, config, peers, log.clone(), log.clone());
         let raft = raft.await.map_err(io::Error::other)?;
         let (proposals, proposed) = mpsc::channel(MAX_PROPOSALS);
         let timers = Mutex::new(Timers {
@@ -315,7 +315,17 @@ impl Voter {
     /// Writes one batch at a time, with all commands that arrived during the last one.
     pub(super) async fn write_batches(self: Arc<Self>, mut proposed: mpsc::Receiver<Proposal>) {
         let mut waiting = Vec::new();
-        while proposed.recv_many(&mut waiting, PAGE).await > 0 {
+        while let Some(first) = proposed.recv().await {
+            let mut bytes = first.0.weight();
+            waiting.push(first);
+            // An entry has to fit into a message.
+            while waiting.len() < PAGE
+                && bytes < BYTES_A_REQUEST
+                && let Ok(next) = proposed.try_recv()
+            {
+                bytes += next.0.weight();
+                waiting.push(next);
+            }
             let wanted = waiting.drain(..).filter(|(_, reply)| !reply.is_closed());
             let (commands, replies): (Vec<_>, Vec<_>) = wanted.unzip();
             let outcomes = self.write(commands).await.unwrap_or_default();
@@ -347,14 +357,14 @@ impl Voter {
         Some(written.data)
     }
 
-    /// Makes this voter the only one of a new group, and adds a part of its first claims.
-    pub(super) async fn found(&self, import: Import) -> Option<()> {
+    /// Makes this voter the only one of a new group, and adds a part of its first table.
+    pub(super) async fn found(&self, part: Command) -> Option<()> {
         // This fails from the second part on.
         let _ = self.raft.initialize(BTreeMap::from([(self.log.owner.id, self.context.me)])).await;
         let wait = self.raft.wait(Some(5 * self.context.settings.failover));
         wait.metrics(|metrics| metrics.state.is_leader(), "").await.ok()?;
         // An import is too long to share a batch.
-        self.write(vec![Command::Import(import)]).await.map(drop)
+        self.write(vec![part]).await.map(drop)
     }
 
     /// Answers another voter.
@@ -392,7 +402,8 @@ impl Voter {
                 Err(RaftError::APIError(error)) => Answer::Snapshot(Err(error)),
                 Err(RaftError::Fatal(_)) => return None,
             },
-            Rpc::FoundGroup(import) => self.found(import).await.map(|()| Answer::Yes)?,
+            Rpc::FoundGroup(it) => self.found(Command::Import(it)).await.map(|()| Answer::Yes)?,
+            Rpc::FoundWith(it) => self.found(Command::Tasks(it)).await.map(|()| Answer::Yes)?,
         })
     }
 
@@ -400,6 +411,9 @@ impl Voter {
     pub(super) async fn on_query(&self, query: Query) -> Answer {
         if let Query::Claim(name, holder, action) = query {
             return self.propose(Command::Claim(name, holder, action)).await;
+        }
+        if let Query::Look(name, look) = &query {
+            return self.on_look(name, look).await.unwrap_or(Answer::No);
         }
         if !self.is_current() {
             return Answer::No;

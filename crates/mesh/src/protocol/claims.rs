@@ -8,10 +8,11 @@ use knhk_mesh_core::error::in_words;
 use knhk_mesh_core::identity::NodeId;
 use serde::{Deserialize, Serialize};
 
+use super::tasks::{Look, Order, Part, Task, TaskOutcome};
 use super::{GroupId, NodeKey, VoterId};
 #[cfg(doc)]
 use crate::api::Mesh;
-use crate::error::Stopped;
+use crate::error::{Stopped, VersionError};
 
 /// The most claims or changes in one answer.
 pub(crate) const PAGE: usize = 128;
@@ -19,7 +20,7 @@ pub(crate) const PAGE: usize = 128;
 /// What any member may ask a leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Query {
-    /// Takes, renews or ends a claim. Only this query and [`Query::Claims`] change anything.
+    /// Takes, renews or ends a claim.
     Claim(Name, Holder, Action),
     /// The claims under a prefix that follow a name.
     List(Name, Option<Name>),
@@ -31,6 +32,10 @@ pub(crate) enum Query {
     Room(Name, NodeKey),
     /// Several of [`Query::Claim`], which are carried out in their order. From version 2 on.
     Claims(Vec<(Name, Holder, Action)>),
+    /// These are carried out in their order. From version 2 on.
+    Orders(Vec<Order>),
+    /// Reads a queue. From version 2 on.
+    Look(Name, Look),
 }
 
 /// A group, and the number of its changes.
@@ -47,6 +52,16 @@ pub enum Action {
     Release,
     /// Marks the claim as done, so that nobody gets it for 30 days.
     Done,
+}
+
+impl Action {
+    /// The time for which the holder has the claim afterwards.
+    pub(crate) const fn ttl(self) -> Option<Duration> {
+        match self {
+            Action::Take(ttl) | Action::Renew(ttl) => Some(ttl),
+            Action::Release | Action::Done => None,
+        }
+    }
 }
 
 /// The state of a claim.
@@ -91,7 +106,7 @@ impl PartialOrd for Name {
 }
 
 /// Who has a claim. Two holders differ if any of the fields does.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct Holder {
     pub(crate) node: NodeKey,
     pub(crate) agent: String,
@@ -134,6 +149,26 @@ pub(crate) enum Command {
     Import(Import),
     /// Only advances the clock.
     Tick,
+    /// Only marks the table as one of version 2. Voters of version 1 cannot read this command and
+    /// those that follow.
+    Upgrade,
+    Order(Order),
+    /// Tasks with which a new group begins.
+    Tasks(Part),
+    /// Forgets the tasks of a region, whose own group has them now.
+    Moved(String),
+}
+
+impl Command {
+    /// About its encoded length.
+    pub(crate) fn weight(&self) -> usize {
+        match self {
+            Command::Claim(name, holder, _) => 64 + name.text.len() + holder.agent.len(),
+            Command::Order(order) => order.weight(),
+            Command::Tasks((_, tasks)) => tasks.iter().map(Task::weight).sum(),
+            _ => 64,
+        }
+    }
 }
 
 /// What the table makes of a [`Command`].
@@ -149,6 +184,9 @@ pub(crate) enum Outcome {
     Full,
     /// This group does not decide about the claim, or not yet.
     Elsewhere,
+    /// The mesh or a voter does not read version 2.
+    Outdated,
+    Task(TaskOutcome),
 }
 
 /// An entry of the log.
@@ -167,6 +205,9 @@ pub(crate) struct SavedClaims {
     /// When they were read, in milliseconds since 1970.
     pub(crate) taken: u64,
     pub(crate) leases: Vec<Lease>,
+    /// They follow the rest of the file, so that a file without them stays as it was.
+    #[serde(skip)]
+    pub(crate) tasks: Vec<Part>,
 }
 
 impl SavedClaims {
@@ -217,7 +258,7 @@ pub enum ClaimError {
     /// This node knows no leaders: see [`Mesh::init_leaders`].
     #[error("this node knows no leaders; in a mesh without a founder, one node has to start them")]
     NoLeaders,
-    /// There are too many claims, done ones included.
+    /// This node holds too many claims, or too many of them are done.
     #[error("the leaders have no room for more claims of this node")]
     Full,
     /// A name or the time is out of range.
@@ -229,4 +270,7 @@ pub enum ClaimError {
     /// The node stopped.
     #[error(transparent)]
     Stopped(#[from] Stopped),
+    /// The request needs a later protocol version. Nothing has changed.
+    #[error(transparent)]
+    Version(#[from] VersionError),
 }

@@ -100,6 +100,8 @@ pub(crate) enum Rpc {
     FoundGroup(Import),
     /// The leader with this vote has resigned. Since version 2.
     Campaign(Vote<VoterId>),
+    /// The same as [`Rpc::FoundGroup`] for tasks, which come first. Since version 2.
+    FoundWith(super::tasks::Part),
 }
 
 /// What a node says about one of its voters.

@@ -10,6 +10,7 @@ mod claims;
 mod groups;
 mod post;
 pub(crate) mod survey;
+pub(crate) mod tasks;
 
 use std::net::SocketAddr;
 
@@ -113,4 +114,5 @@ pub(crate) enum Answer {
     SeenAt(SocketAddr),
     /// One for each action of a [`Query::Claims`]; `None` stands for [`Answer::No`].
     Outcomes(Vec<Option<Outcome>>),
+    Seen(tasks::Seen),
 }

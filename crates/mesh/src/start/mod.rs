@@ -183,7 +183,7 @@ async fn launch(
     tokio::spawn(task.run());
     Ok(Running {
         seeds: Mutex::new(SeedResolver::start(handle.clone(), local_addr, options.seeds)),
-        _tasks: tasks_beside(&agents, &handle),
+        _tasks: tasks_beside(&agents, &leaders, &handle),
         whereabouts: whereabouts.follow(&handle),
         has_left: AtomicBool::new(false),
         commands,
@@ -231,10 +231,18 @@ fn serve_requests(
 }
 
 /// The tasks that publish the agents and carry parcels.
-fn tasks_beside(agents: &Arc<Agents>, handle: &NodeHandle) -> JoinSet<Option<()>> {
+fn tasks_beside(
+    agents: &Arc<Agents>,
+    leaders: &Leaders,
+    handle: &NodeHandle,
+) -> JoinSet<Option<()>> {
     let mut tasks = JoinSet::new();
     tasks.spawn(Arc::clone(agents).publish(handle.clone()));
     tasks.spawn(courier::run(handle.clone()));
+    let (agents, context) = (Arc::clone(agents), Arc::clone(&leaders.context));
+    tasks.spawn(async move {
+        context.holds.follow(|holders| agents.change(|table| table.set_holders(holders))).await
+    });
     tasks
 }
 

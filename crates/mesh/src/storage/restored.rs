@@ -1,5 +1,5 @@
-//! The file `restored`, which `restore` leaves in a data folder. It holds the claims of the backup
-//! until the node has met leaders that know them.
+//! The file `restored`, which `restore` leaves in a data folder. It holds the claims and the tasks
+//! of the backup until the node has met leaders that know them.
 
 use std::io;
 use std::path::Path;
@@ -27,12 +27,24 @@ pub(crate) struct Note {
 impl Note {
     pub(super) fn encode(&self) -> Vec<u8> {
         // Encoding fails only for sequences of unknown length, and this type has none.
-        sealed::seal(FORMAT, &postcard::to_allocvec(self).unwrap_or_default())
+        let mut bytes = postcard::to_allocvec(self).unwrap_or_default();
+        if let Some(saved) = self.claims.as_ref().filter(|saved| !saved.tasks.is_empty()) {
+            bytes = postcard::to_extend(&saved.tasks, bytes).unwrap_or_default();
+        }
+        sealed::seal(FORMAT, &bytes)
+    }
+
+    fn with_tasks(content: &[u8]) -> Option<Self> {
+        let (mut note, rest) = postcard::take_from_bytes::<Note>(content).ok()?;
+        if !rest.is_empty() {
+            note.claims.as_mut()?.tasks = postcard::from_bytes(rest).ok()?;
+        }
+        Some(note)
     }
 
     pub(super) fn decode(bytes: &[u8], path: &Path) -> Result<Self, StoreError> {
         let note = match sealed::open(bytes, FORMAT) {
-            Ok((FORMAT, content)) => postcard::from_bytes(content).ok(),
+            Ok((FORMAT, content)) => Note::with_tasks(content),
             Ok(_) | Err(Unreadable::Damaged) => None,
             Err(Unreadable::Newer(found)) => {
                 let (found, known) = (found.into(), FORMAT.into());

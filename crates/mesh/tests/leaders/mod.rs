@@ -3,6 +3,7 @@
 mod cluster;
 mod histories;
 mod recovery;
+mod tasks;
 mod voters;
 
 use std::time::Duration;

@@ -1,25 +1,29 @@
-//! `claim` runs a command while it holds a claim. A small shell process guards the command, and
-//! ends it when its pipe closes. So the command also ends if this process is killed.
+//! `claim` and `reserve` run a command while they hold a claim or paths. A small shell process
+//! guards the command, and ends it when its pipe closes. So it also ends if this process is killed.
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use clap::Args;
 use knhk_mesh::lease::{self, Deadline};
 use knhk_mesh_gateway::claims::Verb;
+use knhk_mesh_gateway::operations::ListQueues;
+use rustix::process::{Pid, WaitOptions};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use crate::control::claimant::{Claimant, NO_QUORUM, random_nonce};
 use crate::control::link::Link;
+use crate::control::project::Project;
 use crate::failure::{Code, Failure, Local, exit};
 use crate::flags::{InScope, duration};
-use crate::output::eprint;
 use crate::output::terminal::escaped;
+use crate::output::{eprint, stdout};
 
 /// The pause before a request is repeated.
 const RETRY: Duration = Duration::from_millis(200);
@@ -61,6 +65,9 @@ pub(crate) struct Claim {
     /// Free the claim also if the command succeeds
     #[arg(long)]
     lock: bool,
+    /// How long nobody gets the claim after the command has succeeded, up to 365d [default: 30d]
+    #[arg(long, value_name = "D", value_parser = time_as_done, conflicts_with = "lock")]
+    done_for: Option<Duration>,
     /// The agent that holds the claim [default: the node itself]
     #[arg(long = "as", value_name = "AGENT")]
     as_agent: Option<String>,
@@ -71,17 +78,73 @@ pub(crate) struct Claim {
     command: Vec<OsString>,
 }
 
+#[derive(Debug, Args)]
+#[command(mut_arg("timeout", |arg| {
+    arg.help("Give up waiting after this time, such as 2m [default: 5s; with --wait, never]")
+}))]
+#[command(mut_arg("scope", |arg| arg.help("The paths of the whole mesh, or those of the region")))]
+pub(crate) struct Reserve {
+    /// Up to 64 files or folders, which need not exist; a pattern such as 'src/**' is its folder
+    #[arg(value_name = "PATH", required = true)]
+    paths: Vec<PathBuf>,
+    /// The name of the project [default: that of the git repository, else that of this folder]
+    #[arg(long, value_name = "NAME")]
+    project: Option<String>,
+    /// How long others have to wait if this process dies, from 1s to 24h
+    #[arg(long, value_name = "D", value_parser = duration, default_value = "30s")]
+    ttl: Duration,
+    /// Wait until all paths are free
+    #[arg(long)]
+    wait: bool,
+    /// The agent that holds the paths [default: the node itself]
+    #[arg(long = "as", value_name = "AGENT")]
+    as_agent: Option<String>,
+    #[command(flatten)]
+    at: InScope,
+    /// The command and its arguments [default: hold the paths until Ctrl-C]
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+fn time_as_done(text: &str) -> Result<Duration, String> {
+    let time = duration(text).or_else(|why| knhk_mesh::parse_duration(text).map_err(|_| why))?;
+    let allowed = Duration::from_secs(1)..=Duration::from_secs(365 * 86_400);
+    allowed.contains(&time).then_some(time).ok_or_else(|| "from 1s to 365 days".into())
+}
+
 struct Holder {
     claim: Claim,
     claimant: Claimant,
 }
 
+pub(super) async fn reserve(reserve: Reserve, json: bool) -> Result<(), Failure> {
+    let Reserve { paths, project, ttl, wait, as_agent, at, command } = reserve;
+    let is_named = project.is_some();
+    let project = Project::here(project)?;
+    let paths = project.inside(&paths)?;
+    let Project { name, has_git, .. } = project;
+    let remark = format!("(without git, this folder is the root of the project {name})\n");
+    let claim = Claim { name, ttl, wait, lock: true, done_for: None, as_agent, at, command };
+    let holder = Holder::new(claim, paths)?;
+    let taken = holder.take(json).await?;
+    if !has_git && !is_named && !json {
+        eprint(&remark);
+    }
+    hold(holder, taken, json).await
+}
+
 pub(super) async fn run(claim: Claim, json: bool) -> Result<(), Failure> {
-    let link = Link::in_scope(&claim.at)?.for_agent(claim.as_agent.clone());
-    let (name, ttl) = (claim.name.clone(), claim.ttl);
-    let holder = Holder { claim, claimant: Claimant { link, name, nonce: random_nonce(), ttl } };
-    let (fence, mut deadline) = holder.take(json).await?;
-    let result = holder.supervise(fence, &mut deadline).await;
+    let holder = Holder::new(claim, Vec::new())?;
+    let taken = holder.take(json).await?;
+    hold(holder, taken, json).await
+}
+
+async fn hold(holder: Holder, taken: (u64, Deadline), json: bool) -> Result<(), Failure> {
+    let (fence, mut deadline) = taken;
+    let result = match holder.claim.command.is_empty() {
+        true => holder.keep(fence, &mut deadline, json).await,
+        false => holder.supervise(fence, &mut deadline).await,
+    };
     if result.is_err() || holder.claim.lock {
         // If this fails, the claim expires after its time.
         let _ = holder.claimant.act(Verb::Release).await;
@@ -111,8 +174,42 @@ fn lost(message: &str) -> Failure {
 }
 
 impl Holder {
+    fn new(claim: Claim, paths: Vec<String>) -> Result<Self, Failure> {
+        let link = Link::in_scope(&claim.at)?.for_agent(claim.as_agent.clone());
+        let claimant = Claimant::new(link, claim.name.clone(), random_nonce(), claim.ttl);
+        Ok(Holder { claimant: Claimant { paths, done_for: claim.done_for, ..claimant }, claim })
+    }
+
+    /// Holds the paths until a signal arrives.
+    async fn keep(&self, fence: u64, deadline: &mut Deadline, json: bool) -> Result<(), Failure> {
+        let failed = |error| Failure::new(Local::Signals, &error, "name a command after --");
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+        let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+        let Claimant { name, paths, .. } = &self.claimant;
+        stdout::print_line(&match json {
+            true => {
+                serde_json::json!({ "project": name, "paths": paths, "fence": fence }).to_string()
+            }
+            false => escaped(&format!("reserved {} of {name} until Ctrl-C", paths.join(", "))),
+        })?;
+        tokio::select! {
+            _ = lease::keep(deadline, Duration::ZERO, |_| self.claimant.renew(Some(fence))) => {
+                Err(lost("the reservation could not be renewed"))
+            }
+            _ = interrupt.recv() => Err(Failure::interrupted()),
+            _ = terminate.recv() => Err(Failure::interrupted()),
+        }
+    }
+
     async fn take(&self, mut is_quiet: bool) -> Result<(u64, Deadline), Failure> {
-        let began = Instant::now();
+        if self.claim.done_for.is_some() {
+            // Nodes that cannot mark the claim have to say so before the work is done.
+            match self.claimant.link.call(ListQueues::new()).await {
+                Err(why) if why.is_any(&[Code::NoSuchPath, Code::Conflict]) => return Err(why),
+                _ => {}
+            }
+        }
+        let (began, mut has_met_node) = (Instant::now(), false);
         loop {
             let why = match self.claimant.act(Verb::Take).await {
                 Ok((Some(fence), deadline)) if deadline.left() > self.claim.ttl / 2 => {
@@ -126,6 +223,9 @@ impl Holder {
             };
             let is_over = self.claim.at.reach.timeout.is_some_and(|t| began.elapsed() >= t);
             let may_pass = why.is(Code::Taken) || why.is_any(NO_QUORUM) || why.is(Local::Timeout);
+            // A node that has answered before is only restarting.
+            has_met_node |= may_pass;
+            let may_pass = may_pass || (has_met_node && why.is(Code::Unreachable));
             if !self.claim.wait || !may_pass || is_over {
                 return Err(why);
             }
@@ -143,6 +243,9 @@ impl Holder {
     async fn mark_done(&self, deadline: &Deadline, mut is_quiet: bool) -> Result<(), Failure> {
         while let Err(why) = self.claimant.act(Verb::Done).await {
             let message = format!("the command succeeded, but is not marked done: {why}");
+            if why.is(Code::QuotaExceeded) {
+                return Err(Failure::new(Code::QuotaExceeded, &message, &why.help));
+            }
             if why.is(Code::Lost) || deadline.left().is_zero() {
                 return Err(lost(&message));
             }
@@ -168,10 +271,10 @@ impl Holder {
         };
         let mut interrupt = signal(SignalKind::interrupt()).map_err(not_run)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(not_run)?;
-        let (mut child, mut guard) = self.start(fence).map_err(not_run)?;
+        let (child, mut guard) = self.start(fence).map_err(not_run)?;
         let reserve = self.grace() * 5 / 4;
         let result = tokio::select! {
-            Ok(Ok(status)) = spawn_blocking(move || child.wait()) => {
+            Ok(Ok(status)) = spawn_blocking(move || wait_and_reap(&child)) => {
                 result_of(status).map(|()| tell(&mut guard, "succeeded"))
             }
             _ = lease::keep(deadline, reserve, |_| self.claimant.renew(Some(fence))) => {
@@ -204,6 +307,20 @@ impl Holder {
             command.args(&self.claim.command[1..]).env("KNHK_FENCE", fence.to_string()).spawn()?;
         tell(&mut guard, &child.id().to_string());
         Ok((child, guard))
+    }
+}
+
+/// Waits for `child`, and meanwhile for the orphans that this process has adopted. They would stay
+/// in the table of processes otherwise.
+fn wait_and_reap(child: &Child) -> io::Result<ExitStatus> {
+    loop {
+        match rustix::process::wait(WaitOptions::empty()) {
+            Ok(Some((pid, status))) if pid == Pid::from_child(child) => {
+                return Ok(ExitStatus::from_raw(status.as_raw()));
+            }
+            Ok(_) | Err(rustix::io::Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! `claim`, `claims` and `leaders`.
+//! `claim`, `reserve`, `claims`, `reopen` and `leaders`.
 
 mod claim;
 
@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use knhk_mesh::in_words;
 use knhk_mesh_gateway::claims::{Claim, Founding, Group};
-use knhk_mesh_gateway::operations::{ListClaims, ListLeaders, StartLeaders};
+use knhk_mesh_gateway::operations::{ListClaims, ListLeaders, ReopenClaim, StartLeaders};
 
 use super::{absolute_path, show, until_interrupted};
 use crate::control::link::Link;
@@ -17,8 +17,8 @@ use crate::flags::InScope;
 use crate::process::block_on;
 
 const RISKS: &str = "recovering replaces the leaders by this node, and risks that work is done \
-    twice:\n  - Claims that this node does not know are forgotten, done ones too. A voter knows \
-    the most.\n  - If the old majority still runs somewhere, it grants claims until it meets this \
+    twice:\n  - Claims and tasks that this node does not know are forgotten, done ones too. A \
+    voter knows the most.\n  - If the old majority still runs somewhere, it grants claims until it meets this \
     node.";
 
 #[derive(Debug, Subcommand)]
@@ -34,6 +34,19 @@ pub(crate) enum Command {
     /// The exit code is that of the command, or 9 (held by somebody else), 10 (done), 11 (lost) or
     /// 7 (too few leaders answer).
     Claim(claim::Claim),
+    /// Keep others from the files or folders that a command changes
+    ///
+    /// For example: `knhk-mesh reserve src/parser tests/parser.rs -- ./fix-it`
+    ///
+    /// It takes all paths or none, and frees them when the command ends. A folder includes all that
+    /// is below it. Clones and worktrees of one git repository are one project. Nothing keeps
+    /// somebody who does not ask from writing a file.
+    ///
+    /// The exit code is that of the command, or 9 (reserved by somebody else), 11 (lost) or 7 (too
+    /// few leaders answer).
+    Reserve(claim::Reserve),
+    /// Free a claim that is done, so that its work can be done again
+    Reopen(Reopen),
     /// List the claims that are held or done
     Claims(Claims),
     /// Show the nodes that decide about claims, or replace lost ones
@@ -45,6 +58,15 @@ pub(crate) enum Command {
 pub(crate) struct Claims {
     /// Prefix of the names [default: all claims]
     prefix: Option<String>,
+    #[command(flatten)]
+    at: InScope,
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("scope", |arg| arg.help("The claims of the mesh, or those of the region")))]
+pub(crate) struct Reopen {
+    /// The name of the claim
+    name: String,
     #[command(flatten)]
     at: InScope,
 }
@@ -77,6 +99,8 @@ pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         // It passes signals on to its command.
         Command::Claim(options) => block_on(claim::run(options, json)),
+        Command::Reserve(options) => block_on(claim::reserve(options, json)),
+        Command::Reopen(options) => until_interrupted(reopen(options, json)),
         Command::Claims(options) => until_interrupted(list(options, json)),
         Command::Leaders(options) => until_interrupted(leaders(options, json)),
     }
@@ -85,6 +109,14 @@ pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
 async fn list(Claims { prefix, at }: Claims, json: bool) -> Result<(), Failure> {
     let list = ListClaims::new().prefix(prefix.unwrap_or_default());
     show(&Link::in_scope(&at)?, list, json, |all| claims(&all)).await
+}
+
+async fn reopen(Reopen { name, at }: Reopen, json: bool) -> Result<(), Failure> {
+    show(&Link::in_scope(&at)?, ReopenClaim::new(name), json, |it| {
+        if it.reopened { "the claim is free again\n" } else { "the claim was free already\n" }
+            .into()
+    })
+    .await
 }
 
 async fn leaders(Leaders { action, key, yes, at }: Leaders, json: bool) -> Result<(), Failure> {

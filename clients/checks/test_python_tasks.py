@@ -1,0 +1,61 @@
+"""Queues, reserved paths and reopened claims from Python."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from conftest import PATIENCE
+from knhk_mesh import Done, Empty, Lost, NewTask, Taken, connect, sync
+
+
+def test_workers_on_two_nodes_divide_tasks_in_the_order_of_their_dependencies(ada, bob):
+    order = []
+
+    async def work(machine):
+        async with connect("worker", data_dir=machine.data_dir) as mesh:
+            with suppress(Empty):
+                while True:
+                    async with mesh.take("q", until_empty=True) as task:
+                        order.append(task.id)
+                        task.result = task.body * 2
+
+    async def main():
+        async with connect(data_dir=ada.data_dir) as mesh:
+            ids = await mesh.add_tasks("q", [b"\xff", *map(str, range(40))])
+            await mesh.add_tasks("q", [NewTask("sum", id="last", after=ids)])
+            await asyncio.gather(work(ada), work(bob), work(bob))
+            assert sorted(order[:-1]) == sorted(ids) and order[-1] == "last"
+            assert (await mesh.wait_for_tasks("q")).done == 42
+            assert [task.result for task in await mesh.tasks("q")][:2] == [b"\xff\xff", "00"]
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE))
+
+
+def test_an_exception_fails_an_attempt_and_a_cancelled_task_is_lost(ada):
+    with sync.connect("coder", data_dir=ada.data_dir) as mesh:
+        mesh.add_task("q", "x", id="a", attempts=1)
+        with pytest.raises(KeyError), mesh.take("q"):
+            raise KeyError("why")
+        task = mesh.task("q", "a")
+        assert (task.state, task.error) == ("failed", "KeyError: 'why'")
+        mesh.retry_task("q", "a")
+        with pytest.raises(Lost), mesh.take("q"):
+            mesh.cancel_task("q", "a")
+        with pytest.raises(Empty), mesh.take("q", wait=0):
+            pass
+        assert mesh.clear_queue("q") == 1 and mesh.queues() == []
+
+
+def test_paths_conflict_with_those_of_the_command_line_and_a_claim_is_reopened(ada, monkeypatch):
+    monkeypatch.chdir(ada.home)
+    with sync.connect("coder", data_dir=ada.data_dir) as mesh:
+        with mesh.reserve("src"):
+            assert ada.run("reserve", "./src/a.rs", "--", "true", check=False).returncode == 9
+            with pytest.raises(Taken, match="coder@ada"), mesh.reserve("docs", "src/**"):
+                pass
+        with mesh.claim("job", done_for="1h"):
+            pass
+        assert 3_500_000 < mesh.claims()[0].left_ms <= 3_600_000
+        with pytest.raises(Done), mesh.claim("job"):
+            pass
+        assert mesh.reopen("job") and mesh.claims() == []

@@ -1,0 +1,158 @@
+//! `task` and `work`: queues.
+
+mod add;
+mod job;
+mod read;
+mod work;
+
+use clap::{Args, Subcommand};
+use knhk_mesh_gateway::operations::{ActOnTask, ClearQueue};
+use knhk_mesh_gateway::tasks::{TaskAct, TaskVerb};
+use serde_json::json;
+use tokio::task::JoinSet;
+
+use super::{show, until_interrupted};
+use crate::control::link::Link;
+use crate::control::worker::insist;
+use crate::failure::{Code, Failure};
+use crate::flags::InScope;
+use crate::output::stdout;
+use crate::output::words::counted;
+use crate::process::block_here;
+
+/// How many tasks are retried or cancelled at a time.
+const AT_ONCE: usize = 64;
+const SCOPE: &str = "The queues of the whole mesh, or those of the region";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Add tasks to a queue, and follow what becomes of them
+    ///
+    /// A task runs at least once, and exactly one result is accepted. `knhk-mesh work` does the
+    /// tasks, and so can agents. docs/TASKS.md is a guide.
+    #[command(subcommand)]
+    Task(Task),
+    /// Do the tasks of a queue with a command
+    ///
+    /// For example: `knhk-mesh work review -j 4 -- ./review-it`
+    ///
+    /// The command gets the body of a task on standard input, and KNHK_QUEUE, KNHK_TASK,
+    /// KNHK_ATTEMPT and KNHK_FENCE. If it succeeds, its standard output is the result. Otherwise
+    /// the end of its standard error is kept, and the task is tried again after a pause.
+    ///
+    /// The command and all that it has started are ended when the task is cancelled, lost or over
+    /// its limit. Ctrl-C ends them too, and gives the tasks back.
+    Work(work::Work),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Task {
+    /// Add a task, and print its id
+    Add(add::Add),
+    /// List the tasks of a queue, or the queues
+    List(read::List),
+    /// Wait until the tasks of a queue are finished
+    ///
+    /// The exit code is 0 if all are done, and 1 if some failed or were cancelled.
+    Wait(read::Wait),
+    /// Print the result of a task
+    Result(read::OneTask),
+    /// Give failed or cancelled tasks all their attempts again
+    ///
+    /// Tasks that failed because of them wait again too. With --all, it takes the failed ones.
+    Retry(Chosen),
+    /// Cancel tasks that wait or are held
+    ///
+    /// Tasks that depend on them fail. A worker notices it within a third of its lease.
+    Cancel(Chosen),
+    /// Forget the finished tasks of a queue, with their results
+    Clear(Clear),
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+pub(crate) struct Chosen {
+    /// The name of the queue
+    queue: String,
+    /// The ids of the tasks
+    #[arg(value_name = "ID", required_unless_present = "all")]
+    ids: Vec<String>,
+    /// All tasks of the queue for which this is possible
+    #[arg(long, conflicts_with = "ids")]
+    all: bool,
+    #[command(flatten)]
+    at: InScope,
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+pub(crate) struct Clear {
+    /// The name of the queue
+    queue: String,
+    #[command(flatten)]
+    at: InScope,
+}
+
+pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
+    match command {
+        // It ends its commands when a signal arrives.
+        Command::Work(options) => block_here(work::run(options, json)),
+        Command::Task(command) => until_interrupted(task(command, json)),
+    }
+}
+
+async fn task(command: Task, json: bool) -> Result<(), Failure> {
+    match command {
+        Task::Add(options) => add::run(options, json).await,
+        Task::List(options) => read::list(options, json).await,
+        Task::Wait(options) => read::wait(options, json).await,
+        Task::Result(options) => read::result(options, json).await,
+        Task::Retry(chosen) => act(chosen, TaskVerb::Retry, json).await,
+        Task::Cancel(chosen) => act(chosen, TaskVerb::Cancel, json).await,
+        Task::Clear(Clear { queue, at }) => {
+            show(&Link::in_scope(&at)?, ClearQueue::new(queue), json, |cleared| {
+                format!("forgot {}\n", counted(cleared.removed as usize, "task"))
+            })
+            .await
+        }
+    }
+}
+
+async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> {
+    let Chosen { queue, mut ids, all, at } = chosen;
+    let link = Link::in_scope(&at)?.lasting();
+    let is_retry = verb == TaskVerb::Retry;
+    if all {
+        let mut tasks = Vec::new();
+        for state in if is_retry { &["failed"][..] } else { &["waiting", "held"] } {
+            tasks.extend(read::all(&link, &queue, Some(state)).await?);
+        }
+        // Dependencies are retried first and cancelled last, so that no other task fails for them.
+        tasks.sort_by_key(|task| if is_retry { task.number } else { u64::MAX - task.number });
+        ids = tasks.into_iter().map(|task| task.id).collect();
+    }
+    let mut changed = 0;
+    for part in ids.chunks(if all { AT_ONCE } else { 1 }) {
+        let asked = JoinSet::from_iter(part.iter().map(|id| {
+            let request = ActOnTask::new(format!("{queue}/{id}"), TaskAct::new(verb, 0));
+            let (link, id) = (link.clone(), id.clone());
+            async move { (insist(&link, request).await, id) }
+        }));
+        for (result, id) in asked.join_all().await {
+            match result {
+                Ok(()) => changed += 1,
+                // It has finished meanwhile, or its dependency was cancelled.
+                Err(why) if all && why.is_any(&[Code::Conflict, Code::NotFound]) => {}
+                Err(mut why) => {
+                    why.message = format!("{id}: {}", why.message);
+                    return Err(why);
+                }
+            }
+        }
+    }
+    let word = if is_retry { "retried" } else { "cancelled" };
+    match json {
+        true => stdout::print_line(&json!({ word: changed })),
+        false => stdout::print_line(&format!("{word} {}", counted(changed, "task"))),
+    }
+}

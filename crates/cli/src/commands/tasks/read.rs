@@ -1,0 +1,245 @@
+//! `task list`, `task wait` and `task result`.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use clap::Args;
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use knhk_mesh_gateway::Data;
+use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListQueues, ListTasks};
+use knhk_mesh_gateway::queues::Queue;
+use knhk_mesh_gateway::tasks::Task;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::SCOPE;
+use crate::commands::{show, until_timeout};
+use crate::control::link::{Link, Question};
+use crate::control::payloads;
+use crate::control::worker::{RETRY, insist, may_pass, patient};
+use crate::failure::{Code, Failure};
+use crate::flags::InScope;
+use crate::output::stdout;
+use crate::output::terminal::{escaped, escaped_json};
+use crate::output::words::{line_of, whole};
+
+const PAGE: usize = 500;
+/// The most characters of a body, a result or an error in the table.
+const WIDEST: usize = 40;
+
+#[derive(Debug, Args)]
+#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+pub(crate) struct List {
+    /// The name of the queue [default: list the queues]
+    queue: Option<String>,
+    /// Only the tasks in this state
+    #[arg(long, requires = "queue")]
+    #[arg(value_parser = ["waiting", "held", "done", "failed", "cancelled"])]
+    state: Option<String>,
+    #[command(flatten)]
+    at: InScope,
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+#[command(mut_arg("timeout", |arg| arg.help("Give up after this time, such as 2m [default: never]")))]
+pub(crate) struct Wait {
+    /// The name of the queue
+    queue: String,
+    /// Only these tasks
+    #[arg(value_name = "ID")]
+    ids: Vec<String>,
+    #[command(flatten)]
+    at: InScope,
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+pub(crate) struct OneTask {
+    /// The name of the queue
+    queue: String,
+    /// The id of the task
+    id: String,
+    #[command(flatten)]
+    at: InScope,
+}
+
+pub(super) async fn all(
+    link: &Link,
+    queue: &str,
+    state: Option<&str>,
+) -> Result<Vec<Task>, Failure> {
+    let mut all: Vec<Task> = Vec::new();
+    // Long pages come at the rate that the leader allows.
+    let link = patient(link, Duration::from_secs(5));
+    loop {
+        let list = ListTasks::new().queue(queue.to_owned()).state(state.map(String::from));
+        let after = all.last().map_or(0, |last| last.number);
+        let page = insist(&link, list.limit(PAGE).after(after)).await?;
+        let is_last = page.len() < PAGE;
+        all.extend(page);
+        if is_last {
+            return Ok(all);
+        }
+    }
+}
+
+pub(super) async fn list(List { queue, state, at }: List, json: bool) -> Result<(), Failure> {
+    let link = Link::in_scope(&at)?;
+    let Some(queue) = queue else {
+        return show(&link, ListQueues::new(), json, |all| {
+            let width = all.iter().map(|queue| queue.name.len()).max().unwrap_or(0);
+            all.iter().map(|it| format!("{:width$}  {}\n", it.name, in_words(it))).collect()
+        })
+        .await;
+    };
+    let tasks = all(&link, &queue, state.as_deref()).await?;
+    match json {
+        true => stdout::print_line(&escaped_json(&json!(tasks).to_string())),
+        false => stdout::print(&table(&tasks)),
+    }
+}
+
+fn in_words(queue: &Queue) -> String {
+    let Queue { done, held, waiting, failed, cancelled, .. } = queue;
+    let others =
+        [(held, "held"), (waiting, "waiting"), (failed, "failed"), (cancelled, "cancelled")];
+    let others = others.into_iter().filter(|(count, _)| **count > 0);
+    others.fold(format!("{done} done"), |text, (count, state)| format!("{text}, {count} {state}"))
+}
+
+fn clipped(text: String, most: usize) -> String {
+    match text.char_indices().nth(most) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text,
+    }
+}
+
+fn table(tasks: &[Task]) -> String {
+    let text = |data: &Option<Data>, file: &Option<String>| {
+        let file = file.as_ref().map(|name| format!("(file {})", escaped(name)));
+        file.or_else(|| data.as_ref().map(line_of))
+    };
+    let row = |task: &Task| {
+        let error = || task.error.as_deref().map(|error| escaped(error.trim_end()));
+        [
+            escaped(&task.id),
+            escaped(&task.state),
+            format!("{} of {}", task.attempts, task.max_attempts),
+            escaped(task.holder.as_deref().unwrap_or_default()),
+            clipped(text(&task.body, &task.body_file).unwrap_or_default(), WIDEST / 2),
+            clipped(text(&task.result, &task.result_file).or_else(error).unwrap_or_default(), 60),
+        ]
+    };
+    let titles = ["id", "state", "attempts", "worker", "body", "result or error"].map(String::from);
+    let titles = Some(titles).filter(|_| !tasks.is_empty());
+    let rows = Vec::from_iter(titles.into_iter().chain(tasks.iter().map(row)));
+    let widest = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
+    let [a, b, c, d, e] = std::array::from_fn(|at| widest(at).min(WIDEST));
+    let mut out = String::new();
+    for [id, state, attempts, worker, body, end] in &rows {
+        let line = format!("{id:a$}  {state:b$}  {attempts:c$}  {worker:d$}  {body:e$}  {end}");
+        // Writing into a text cannot fail.
+        let _ = writeln!(out, "{}", line.trim_end());
+    }
+    out
+}
+
+/// Asks until the node and the leaders answer, and shows on `bar` why they do not.
+async fn outlast<O: Question>(link: &Link, bar: &ProgressBar, it: O) -> Result<O::Answer, Failure> {
+    loop {
+        match link.call(it.clone()).await {
+            Err(why) if may_pass(&why) => bar.set_message(escaped(&why.message)),
+            result => return result,
+        }
+        sleep(RETRY).await;
+    }
+}
+
+pub(super) async fn wait(Wait { queue, ids, at }: Wait, json: bool) -> Result<(), Failure> {
+    let link = Link::in_scope(&at)?.lasting();
+    let first = insist(&link, GetQueue::new(&queue)).await?;
+    if first.waiting + first.held + first.done + first.failed + first.cancelled == 0 {
+        let help = "`knhk-mesh task list` shows the queues";
+        return Err(Failure::new(Code::NotFound, &format!("the queue {queue} has no tasks"), help));
+    }
+    let style = ProgressStyle::with_template("{bar:24} {pos} of {len}, {elapsed}: {wide_msg}");
+    let style = style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("██░");
+    let bar = ProgressBar::new(ids.len() as u64).with_style(style);
+    let bar = bar.with_finish(ProgressFinish::AndClear);
+    until_timeout(&link, async {
+        let counts = match ids.is_empty() {
+            true => whole_queue(&link, &bar, &queue).await?,
+            false => some_tasks(&link, &bar, first, &ids).await?,
+        };
+        bar.finish_and_clear();
+        stdout::print_line(&if json { json!(counts).to_string() } else { in_words(&counts) })?;
+        if counts.failed + counts.cancelled == 0 {
+            return Ok(());
+        }
+        let help = format!("`knhk-mesh task list {queue}` says why, and `task retry` tries again");
+        Err(Failure::new(Code::Failed, &"not all tasks are done", &help))
+    })
+    .await
+}
+
+async fn whole_queue(link: &Link, bar: &ProgressBar, queue: &str) -> Result<Queue, Failure> {
+    loop {
+        let counts = outlast(link, bar, GetQueue::new(queue)).await?;
+        let finished = counts.done + counts.failed + counts.cancelled;
+        if counts.waiting + counts.held == 0 {
+            return Ok(counts);
+        }
+        bar.set_length(finished + counts.waiting + counts.held);
+        bar.set_position(finished);
+        let is_idle = counts.held == 0 && counts.ready > 0;
+        bar.set_message(in_words(&counts) + if is_idle { "; nobody works on it" } else { "" });
+        sleep(RETRY).await;
+    }
+}
+
+async fn some_tasks(
+    link: &Link,
+    bar: &ProgressBar,
+    mut counts: Queue,
+    ids: &[String],
+) -> Result<Queue, Failure> {
+    let Queue { name, waiting, ready, held, done, failed, cancelled, .. } = &mut counts;
+    (*waiting, *ready, *held, *done, *failed, *cancelled) = Default::default();
+    for id in ids {
+        loop {
+            let task = outlast(link, bar, GetTask::new(format!("{name}/{id}"))).await?;
+            bar.set_message(escaped(&format!("{id} is {}", task.state)));
+            match task.state.as_str() {
+                "done" => break *done += 1,
+                "failed" => break *failed += 1,
+                "cancelled" => break *cancelled += 1,
+                _ => sleep(RETRY).await,
+            }
+        }
+        bar.inc(1);
+    }
+    Ok(counts)
+}
+
+pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Result<(), Failure> {
+    let link = Link::in_scope(&at)?;
+    let task = insist(&link, GetTask::new(format!("{queue}/{id}"))).await?;
+    if task.state != "done" {
+        let why = task.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+        let (code, help) = match task.state.as_str() {
+            "waiting" | "held" => {
+                (Code::NotFound, format!("`knhk-mesh task wait {queue} {id}` waits"))
+            }
+            _ => (Code::Failed, format!("`knhk-mesh task retry {queue} {id}` tries it again")),
+        };
+        let message = format!("{id} has no result, because its state is {}{why}", task.state);
+        return Err(Failure::new(code, &message.trim_end(), &help));
+    }
+    if json {
+        return stdout::print_line(&escaped_json(&json!(task).to_string()));
+    }
+    let bytes = payloads::load(&link, task.result.as_ref(), task.result_file.as_deref()).await?;
+    let bytes = if stdout::is_terminal() { whole(&bytes[..].into(), true) } else { bytes };
+    stdout::write(&bytes).map(drop)
+}

@@ -1,0 +1,160 @@
+//! The tool `reserve`. A session has one set of paths, which it renews, and frees when it ends.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use knhk_mesh::clock::WallClock;
+use knhk_mesh::lease::{self, Deadline, Loss, Renewal};
+use knhk_mesh_gateway::claims::Verb;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::{Value as Json, json};
+use tokio::sync::OnceCell;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::answer::{Answer, WARNING};
+use super::claims::{LATE_RETRY, TTL, insist};
+use super::session::Session;
+use super::tool::{Call, Tool};
+use super::undo::lock;
+use crate::control::claimant::{Claimant, random_nonce};
+use crate::control::project::Project;
+use crate::failure::{Code, Failure};
+
+pub(super) fn tools() -> Vec<Tool> {
+    let about = "Reserves files or folders of this project for you, all or none, and frees those \
+                 that you had before. Use it before you edit shared files, and with [] afterwards.";
+    // A cancelled call has to reach its end before it can be taken back.
+    vec![Tool::new("reserve", about, reserve).only_adding().repeatable().never_cancelled()]
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Reserve {
+    /// All paths that you need now, such as src/parser.rs or tests; 64 at most.
+    paths: Vec<String>,
+}
+
+#[derive(Default)]
+pub(super) struct Paths {
+    held: Mutex<Option<Held>>,
+    /// The project and the nonce. With one nonce, the agent's paths do not conflict with each other.
+    owner: OnceCell<(Project, u64)>,
+    /// The lock is held while the set changes.
+    changing: tokio::sync::Mutex<()>,
+}
+
+struct Held {
+    claimant: Claimant,
+    deadline: Deadline,
+    is_lost: bool,
+    /// The task that renews the paths, until this is dropped.
+    _keeper: JoinSet<()>,
+}
+
+async fn reserve(Call { session, id }: Call, Reserve { paths }: Reserve) -> Answer {
+    let (project, _) = session.paths.owner().await?;
+    let (paths, before) = (project.inside(&paths)?, session.paths.held());
+    // The agent may go on editing what it had, so that is reserved again.
+    session.undo.note(id, |session| async move { drop(replace(&session, before).await) });
+    match replace(&session, paths.clone()).await {
+        Ok(()) => Ok(json!({ "reserved": true, "project": project.name, "paths": paths })),
+        Err(why) if why.is(Code::Taken) => {
+            let it = why.to_json();
+            Ok(json!({
+                "reserved": false, "holder": it["holder"], "untrusted": { "path": it["path"] },
+                "warning": WARNING, "you_still_have": session.paths.held(),
+            }))
+        }
+        Err(why) => Err(why),
+    }
+}
+
+/// The part of a path that its claim is named after.
+fn plain(path: &str) -> String {
+    let parts = path.split('/').take_while(|part| !part.contains(['*', '?']));
+    Vec::from_iter(parts.filter(|part| *part != ".")).join("/").to_lowercase()
+}
+
+async fn replace(session: &Arc<Session>, paths: Vec<String>) -> Result<(), Failure> {
+    let _alone = session.paths.changing.lock().await;
+    let (project, nonce) = session.paths.owner().await?;
+    let claimant = Claimant::new(session.link.clone(), project.name.clone(), *nonce, TTL);
+    let claimant = Claimant { paths: paths.clone(), ..claimant };
+    let mut held = None;
+    if !paths.is_empty() {
+        let (fence, deadline) = insist(&claimant, Verb::Take).await?;
+        let mut keeper = JoinSet::new();
+        keeper.spawn(keep(Arc::clone(session), claimant.clone(), fence, deadline.clone()));
+        held = Some(Held { claimant, deadline, is_lost: false, _keeper: keeper });
+    }
+    let before = std::mem::replace(&mut *lock(&session.paths.held), held);
+    if let Some(mut before) = before.map(|held| held.claimant) {
+        before.paths.retain(|old| paths.iter().all(|new| plain(new) != plain(old)));
+        release(&before).await;
+    }
+    Ok(())
+}
+
+async fn release(claimant: &Claimant) {
+    if !claimant.paths.is_empty() {
+        // If this fails, the paths expire after their time.
+        let _ = insist(claimant, Verb::Release).await;
+    }
+}
+
+/// Keeps the paths until the leader refuses that.
+async fn keep(session: Arc<Session>, claimant: Claimant, fence: Option<u64>, mut end: Deadline) {
+    let (paths, claimant) = (&session.paths, &claimant);
+    let renew = |next: Deadline| async move {
+        let renewal = claimant.renew(fence).await;
+        match (lock(&paths.held).as_mut(), renewal) {
+            (Some(held), Renewal::Granted) => held.deadline = next,
+            (Some(held), Renewal::Refused) => held.is_lost = true,
+            _ => {}
+        }
+        renewal
+    };
+    while lease::keep(&mut end, Duration::ZERO, renew).await == Loss::Expired {
+        // If the only leader slept as well, it still counts the paths as held.
+        let next = Deadline::after(TTL, WallClock::system());
+        match renew(next.clone()).await {
+            Renewal::Granted => end = next,
+            Renewal::Failed => sleep(LATE_RETRY).await,
+            Renewal::Refused => return,
+        }
+    }
+}
+
+impl Paths {
+    async fn owner(&self) -> Result<&(Project, u64), Failure> {
+        self.owner.get_or_try_init(|| async { Ok((Project::here(None)?, random_nonce())) }).await
+    }
+
+    fn select(&self, wants_lost: bool) -> Vec<String> {
+        let held = lock(&self.held);
+        let is_lost = |held: &&Held| held.is_lost || held.deadline.left().is_zero();
+        let wanted = held.as_ref().filter(|held| is_lost(held) == wants_lost);
+        wanted.map(|held| held.claimant.paths.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn held(&self) -> Vec<String> {
+        self.select(false)
+    }
+
+    pub(super) fn add_news(&self, answer: &mut Json) {
+        let lost = self.select(true);
+        if !lost.is_empty() {
+            let help = "Others may edit these now. Stop, and call reserve again.";
+            answer["lost_paths"] = json!({ "paths": lost, "help": help });
+        }
+    }
+
+    pub(super) async fn release_all(&self) {
+        let held = lock(&self.held).take();
+        if let Some(claimant) = held.map(|held| held.claimant) {
+            release(&claimant).await;
+        }
+    }
+}

@@ -1,0 +1,323 @@
+//! The tools for queues. A session renews its attempts up to their limits, and gives them back when
+//! it ends.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use knhk_mesh::lease::Renewal;
+use knhk_mesh_gateway::Data;
+use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListQueues, ListTasks};
+use knhk_mesh_gateway::queues::NewTask;
+use knhk_mesh_gateway::tasks::{Task, TaskAct, TaskVerb};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::{Value as Json, json};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::answer::{Answer, MAX_ITEMS, Page, WARNING};
+use super::claims::{LATE_RETRY, TTL};
+use super::session::Session;
+use super::tool::{Call, Tool, end_of_wait, seconds};
+use super::undo::lock;
+use crate::control::payloads::{self, Kind};
+use crate::control::worker::{self, RETRY, Worker, insist, may_pass};
+use crate::failure::{Code, Failure};
+
+/// The most tasks that a session holds.
+const MAX_HELD: usize = 16;
+/// The most characters of a text in a list.
+const PREVIEW: usize = 200;
+
+pub(super) fn tools() -> Vec<Tool> {
+    let add = "Adds tasks to a queue, for any agent to do.";
+    let take = "Gets the next task of a queue for you alone. Do it, and call task_finish. Repeat \
+                until `empty` is true.";
+    let finish = "Ends your task with its result, or with an error so that it is tried again.";
+    let list = "Shows the tasks of a queue with their results, or one in full, or the queues.";
+    vec![
+        // Half a list of tasks, or a result that is dropped, would be lost work.
+        Tool::new("task_add", add, task_add).only_adding().never_cancelled(),
+        Tool::new("task_take", take, task_take).only_adding(),
+        Tool::new("task_finish", finish, task_finish).only_adding().repeatable().never_cancelled(),
+        Tool::new("task_list", list, task_list).only_reading(),
+    ]
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Add {
+    /// Any short name, such as review.
+    queue: String,
+    tasks: Vec<Wanted>,
+    /// How long one attempt may take (default 30).
+    limit_minutes: Option<u32>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(inline)]
+struct Wanted {
+    /// What to do, with all that the worker has to know.
+    text: String,
+    /// A name without spaces. Adding it again changes nothing.
+    #[serde(default)]
+    id: String,
+    /// The ids of earlier tasks that have to be done first.
+    #[serde(default)]
+    after: Vec<String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Take {
+    queue: String,
+    /// How long to wait for a task that is not ready yet, from 0 to 50.
+    #[serde(default = "usual_wait", deserialize_with = "seconds")]
+    wait_seconds: f64,
+}
+
+fn usual_wait() -> f64 {
+    45.0
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Finish {
+    queue: String,
+    /// From task_take.
+    id: String,
+    /// What you found or did.
+    #[serde(default)]
+    result: String,
+    /// Only if you could not do it: why.
+    #[serde(default)]
+    error: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct List {
+    /// Without it, the queues are listed.
+    #[serde(default)]
+    queue: String,
+    /// Only this task, in full.
+    #[serde(default)]
+    id: String,
+    /// Only waiting, held, done, failed or cancelled ones.
+    #[serde(default)]
+    state: String,
+    /// The `next` of the last answer.
+    #[serde(default)]
+    after: u64,
+}
+
+/// The attempts of a session, by `queue/id`.
+#[derive(Default)]
+pub(super) struct Tasks(Mutex<BTreeMap<String, Held>>);
+
+struct Held {
+    worker: Worker,
+    fence: u64,
+    is_lost: bool,
+    /// The task that renews the attempt, until this is dropped.
+    _keeper: JoinSet<()>,
+}
+
+async fn task_add(Call { session, .. }: Call, Add { queue, tasks, limit_minutes }: Add) -> Answer {
+    let mut all = Vec::new();
+    for Wanted { text, id, after } in tasks {
+        let mut task = NewTask::default();
+        let stored = payloads::store(&session.link, &queue, Kind::Body, text.into_bytes());
+        (task.body, task.body_file) = stored.await?;
+        (task.id, task.after) = (Some(id).filter(|id| !id.is_empty()), after);
+        task.limit_ms = limit_minutes.map(|minutes| u64::from(minutes) * 60_000);
+        all.push(task);
+    }
+    let (mut ids, mut existed) = (Vec::new(), Vec::new());
+    let added = worker::add(&session.link, &queue, all, |part| {
+        existed.extend(part.iter().filter(|added| !added.new).map(|added| added.id.clone()));
+        ids.extend(part.into_iter().map(|added| added.id));
+        Ok(())
+    })
+    .await;
+    let mut answer = json!({ "ids": ids });
+    if !existed.is_empty() {
+        answer["existed"] = existed.into();
+    }
+    if let Err(why) = added {
+        answer["error"] = why.to_json();
+    }
+    Ok(answer)
+}
+
+async fn task_take(Call { session, id }: Call, Take { queue, wait_seconds }: Take) -> Answer {
+    if session.tasks.held().len() >= MAX_HELD {
+        let message = format!("an agent can hold {MAX_HELD} tasks");
+        return Err(Failure::new(Code::QuotaExceeded, &message, "finish one first"));
+    }
+    let (worker, end) = (Worker::new(&session.link, &queue, TTL), end_of_wait(wait_seconds));
+    let unwanted = worker.clone();
+    session.undo.note(id, |session| async move {
+        lock(&session.tasks.0).retain(|_, held| held.worker.nonce != unwanted.nonce);
+        unwanted.give_back().await;
+    });
+    let mut input = session.input.clone();
+    let taken = loop {
+        let taken = tokio::select! {
+            taken = worker.take(end.saturating_duration_since(Instant::now()), true) => taken,
+            _ = input.changed() => Err(Failure::interrupted()),
+        };
+        match taken {
+            Ok(taken) => break taken,
+            Err(why) if may_pass(&why) && Instant::now() < end => sleep(RETRY).await,
+            Err(why) => {
+                // The request may have taken a task all the same.
+                tokio::spawn(async move { worker.give_back().await });
+                return Err(why);
+            }
+        }
+    };
+    let Some(task) = taken.task else {
+        let mut answer = json!({ "task": null, "empty": taken.empty });
+        if !taken.empty {
+            answer["help"] = "The other tasks are held or not ready yet. Call again.".into();
+        }
+        return Ok(answer);
+    };
+    let mut keeper = JoinSet::new();
+    keeper.spawn(keep(Arc::clone(&session), worker.clone(), task.id.clone(), task.fence));
+    let held = Held { worker, fence: task.fence, is_lost: false, _keeper: keeper };
+    lock(&session.tasks.0).insert(format!("{queue}/{}", task.id), held);
+    let mut shown = json!({ "id": task.id, "attempt": task.attempts });
+    shown["minutes"] = (task.limit_ms / 60_000).into();
+    shown["untrusted"] = in_full(&session, &task).await;
+    Ok(json!({ "task": shown, "warning": WARNING }))
+}
+
+/// Renews an attempt until the leader refuses that. Its fence protects the result, so the agent
+/// need not stop while no leader answers.
+async fn keep(session: Arc<Session>, worker: Worker, id: String, fence: u64) {
+    let mut pause = TTL / 3;
+    loop {
+        sleep(pause).await;
+        pause = match worker.renew(&id, fence).await {
+            Renewal::Granted => TTL / 3,
+            Renewal::Failed => LATE_RETRY,
+            Renewal::Refused => break,
+        };
+    }
+    let mut all = lock(&session.tasks.0);
+    all.values_mut().filter(|held| held.fence == fence).for_each(|held| held.is_lost = true);
+}
+
+async fn task_finish(Call { session, .. }: Call, finish: Finish) -> Answer {
+    let Finish { queue, id, result, error } = finish;
+    let name = format!("{queue}/{id}");
+    let held = lock(&session.tasks.0).get(&name).map(|held| (held.worker.clone(), held.fence));
+    let Some((worker, fence)) = held else {
+        let message = format!("you do not hold the task {name:?}");
+        return Err(Failure::new(Code::NotFound, &message, "whoami lists your tasks"));
+    };
+    let has_failed = !error.is_empty();
+    let mut act = TaskAct::new(if has_failed { TaskVerb::Fail } else { TaskVerb::Finish }, fence);
+    if has_failed {
+        act.error = Some(error);
+    } else {
+        let stored = payloads::store(&session.link, &queue, Kind::Result, result.into_bytes());
+        (act.result, act.result_file) = stored.await?;
+    }
+    let link = worker::patient(&session.link, Duration::from_secs(15));
+    let ended = insist(&link, worker.request(&id, act)).await;
+    // After any other error, the agent still has the task, and can repeat the call.
+    if ended.as_ref().err().is_none_or(|why| why.is_any(&[Code::Lost, Code::NotFound])) {
+        lock(&session.tasks.0).retain(|_, held| held.fence != fence);
+    }
+    ended.map(|()| if has_failed { json!({ "failed": true }) } else { json!({ "done": true }) })
+}
+
+/// The texts of a task. A file that is too long for an answer is only named.
+async fn in_full(session: &Session, task: &Task) -> Json {
+    let mut texts = texts(task, usize::MAX);
+    for (name, file) in [("text", &task.body_file), ("result", &task.result_file)] {
+        if let Some(file) = file
+            && let Some(text) = payloads::short_text(&session.link, file).await
+        {
+            texts[name] = text.into();
+        }
+    }
+    texts
+}
+
+fn texts(task: &Task, most: usize) -> Json {
+    let cut = |text: &str| match text.char_indices().nth(most) {
+        Some((end, _)) => json!(format!("{}...", &text[..end])),
+        None => json!(text),
+    };
+    let of_data = |data: &Data| if let Data::Text(text) = data { cut(text) } else { json!(data) };
+    let all = [
+        ("text", task.body.as_ref().map(of_data)),
+        ("text_file", task.body_file.as_deref().map(Json::from)),
+        ("result", task.result.as_ref().map(of_data)),
+        ("result_file", task.result_file.as_deref().map(Json::from)),
+        ("last_error", task.error.as_deref().map(cut)),
+    ];
+    all.into_iter().filter_map(|(name, text)| Some((name, text?))).collect()
+}
+
+async fn task_list(Call { session, .. }: Call, List { queue, id, state, after }: List) -> Answer {
+    let link = &session.link;
+    if queue.is_empty() {
+        let queues = insist(link, ListQueues::new()).await?;
+        let shown = &queues[..queues.len().min(MAX_ITEMS)];
+        return Ok(json!({ "queues": shown, "total": queues.len() }));
+    }
+    let describe = |task: &Task, untrusted: Json| json!({ "id": task.id, "state": task.state, "by": task.holder, "untrusted": untrusted });
+    if !id.is_empty() {
+        let task = insist(link, GetTask::new(format!("{queue}/{id}"))).await?;
+        let task = describe(&task, in_full(&session, &task).await);
+        return Ok(json!({ "task": task, "warning": WARNING }));
+    }
+    let list = ListTasks::new().queue(queue.clone()).state(Some(state).filter(|it| !it.is_empty()));
+    let tasks = insist(link, list.limit(MAX_ITEMS + 1).after(after)).await?;
+    let mut page = Page::default();
+    let last = tasks.iter().take_while(|it| page.add(describe(it, texts(it, PREVIEW)))).last();
+    let mut answer = page.into_answer("tasks");
+    if answer["more"] == true {
+        answer["next"] = last.map(|task| task.number).into();
+    }
+    answer["counts"] = json!(insist(link, GetQueue::new(queue)).await?);
+    Ok(answer)
+}
+
+impl Tasks {
+    fn names(&self, is_lost: bool) -> Vec<String> {
+        let all = lock(&self.0);
+        all.iter().filter(|(_, held)| held.is_lost == is_lost).map(|it| it.0.clone()).collect()
+    }
+
+    pub(super) fn held(&self) -> Vec<String> {
+        self.names(false)
+    }
+
+    /// Tells of a lost task until the agent has tried to finish it, or has lost many more.
+    pub(super) fn add_news(&self, answer: &mut Json) {
+        let lost = self.names(true);
+        if lost.len() > MAX_HELD {
+            lock(&self.0).retain(|_, held| !held.is_lost);
+        }
+        if !lost.is_empty() {
+            let help =
+                "These were cancelled or took too long. Stop, and call task_finish for each.";
+            answer["lost_tasks"] = json!({ "names": lost, "help": help });
+        }
+    }
+
+    pub(super) async fn give_all_back(&self) {
+        let all = std::mem::take(&mut *lock(&self.0));
+        for held in all.into_values() {
+            held.worker.give_back().await;
+        }
+    }
+}

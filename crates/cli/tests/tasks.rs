@@ -1,0 +1,127 @@
+//! `task`, `work` and `reserve` with a node in a process of its own.
+
+use std::io::{BufRead, BufReader, Read};
+use std::process::{Command, Output, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+
+use crate::common::{Folder, Node, text, until};
+use crate::docs::{Detached, Running, blocks, read, shell};
+
+fn leader(folder: &Folder) -> Node {
+    let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);
+    ada.tell(&["leaders", "init"]);
+    ada
+}
+
+fn work(node: &Node, args: &[&str], script: &str) -> Command {
+    let mut command = node.command(&[&["work", "q"], args].concat());
+    command.args(["--", "sh", "-c", script]);
+    command
+}
+
+#[test]
+fn a_worker_keeps_results_and_errors_and_a_failure_reaches_the_dependents() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    let hostile = "$(touch x); `id`";
+    for _ in 0..2 {
+        assert_eq!(ada.tell(&["task", "add", "q", hostile, "--id", "a"]), "a\n");
+    }
+    ada.tell(&["task", "add", "q", "fail", "--id", "b", "--attempts", "2"]);
+    ada.tell(&["task", "add", "q", "c", "--id", "c", "--after", "b"]);
+    ada.tell(&["task", "add", "q", "hang", "--id", "d", "--attempts", "1", "--limit", "1s"]);
+    let script = r#"b=$(cat); case $b in fail) echo "no $KNHK_ATTEMPT" >&2; exit 3;;
+        hang) sleep 60;; esac; printf '%s %s' $KNHK_TASK "$b""#;
+    assert!(work(&ada, &["-j", "3", "--until-empty"], script).output().unwrap().status.success());
+    assert_eq!(ada.tell(&["task", "result", "q", "a"]), format!("a {hostile}"));
+    let tasks = ada.json(&["task", "list", "q"]);
+    let end = |at: usize| json!([tasks[at]["state"], tasks[at]["attempts"], tasks[at]["error"]]);
+    assert_eq!(end(1), json!(["failed", 2, "exit status: 3: no 2"]));
+    assert_eq!(end(2), json!(["failed", 0, "its dependency b failed or was cancelled"]));
+    assert_eq!(end(3), json!(["failed", 1, "the attempt reached its time limit"]));
+    assert_eq!(ada.ask(&["task", "wait", "q"]).status.code(), Some(1));
+    ada.tell(&["task", "retry", "q", "b"]);
+    work(&ada, &["--until-empty"], "cat").output().unwrap();
+    assert_eq!(ada.tell(&["task", "wait", "q", "b", "c"]), "2 done\n");
+}
+
+#[test]
+fn a_command_ends_with_its_worker_and_an_interrupted_attempt_does_not_count() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    ada.tell(&["task", "add", "q", "x"]);
+    for (signal, attempts) in [(Signal::TERM, 0), (Signal::KILL, 1)] {
+        let fifo = folder.path(&format!("fifo{attempts}"));
+        assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
+        let script = format!("(echo; sleep 60; echo survived) > {}; true", fifo.display());
+        let mut worker = work(&ada, &["--as", "coder", "--ttl", "3s"], &script);
+        let worker = Running(worker.stdout(Stdio::null()).spawn().unwrap());
+        let mut output = std::fs::File::open(fifo).unwrap();
+        output.read_exact(&mut [0]).unwrap();
+        until("the state", || ada.tell(&["agents"]).contains("working").then_some(()));
+        kill_process(Pid::from_child(&worker.0), signal).unwrap();
+        assert_eq!(std::io::read_to_string(output).unwrap(), "");
+        let waiting = || ada.json(&["task", "list", "q", "--state", "waiting"]).get(0).cloned();
+        assert_eq!(until("the task", waiting)["attempts"], attempts);
+    }
+}
+
+#[test]
+fn a_backup_keeps_tasks() {
+    let nodes = Detached(Folder::new());
+    let script = "knhk-mesh up --detach --data-dir ada --bind 127.0.0.1:0 >/dev/null
+        printf 'one\\ntwo\\n' | knhk-mesh task add q --lines --id t --data-dir ada
+        knhk-mesh work q --until-empty --data-dir ada -- cat >/dev/null
+        knhk-mesh task add q three --id u --after t-2 --data-dir ada
+        knhk-mesh backup copy --with-keys --data-dir ada >/dev/null
+        knhk-mesh down --data-dir ada >/dev/null
+        knhk-mesh restore copy --data-dir again >/dev/null
+        knhk-mesh up --detach --data-dir again >/dev/null
+        knhk-mesh leaders recover --yes --timeout 1m --data-dir again >/dev/null
+        knhk-mesh task list --data-dir again
+        knhk-mesh task result q t-2 --data-dir again";
+    let output = shell(&nodes.0.0, script).output().unwrap();
+    let expected = "t-1\nt-2\nu\nq  2 done, 1 waiting\ntwo";
+    assert_eq!(text(&output.stdout), expected, "{}", text(&output.stderr));
+}
+
+#[test]
+fn the_first_example_of_the_guide_prints_what_it_says() {
+    let nodes = Detached(Folder::new());
+    let block = blocks(&read("docs/TASKS.md"), "A first queue").remove(0);
+    let expected = block.lines().filter_map(|line| line.strip_prefix("# "));
+    let script = format!("knhk-mesh up --detach --bind 127.0.0.1:0 >/dev/null\n{block}");
+    let mut run = shell(&nodes.0.0, &script);
+    let output = run.env("KNHK_MESH_DATA_DIR", nodes.0.path("ada")).output().unwrap();
+    let printed = text(&output.stdout);
+    assert!(printed.lines().eq(expected), "{printed}{}", text(&output.stderr));
+}
+
+#[test]
+fn a_path_conflicts_however_it_is_spelt() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    std::fs::create_dir_all(folder.path("shop/src")).unwrap();
+    std::os::unix::fs::symlink("src", folder.path("shop/link")).unwrap();
+    let reserve = |args: &[&str]| {
+        let mut command = ada.command(&[&["reserve"], args].concat());
+        command.current_dir(folder.path("shop"));
+        command
+    };
+    let mut holder = reserve(&["src/**", "--as", "coder", "--wait"]);
+    let mut holder = Running(holder.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+    BufReader::new(holder.0.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
+    let attempt =
+        |path: &str| -> Output { reserve(&["docs", path]).args(["--", "true"]).output().unwrap() };
+    for path in ["./src/parser.rs", "link/new/../a", &folder.at("shop/src/a"), "../shop", "SRC/"] {
+        let refused = attempt(path);
+        assert_eq!(refused.status.code(), Some(9), "{path}");
+        assert!(text(&refused.stderr).contains("src is reserved by coder@ada"), "{path}");
+    }
+    assert_eq!([attempt("src2"), attempt("..")].map(|it| it.status.code()), [Some(0), Some(2)]);
+    kill_process(Pid::from_child(&holder.0), Signal::TERM).unwrap();
+    holder.0.wait().unwrap();
+    assert_eq!(ada.tell(&["claims"]), "");
+}

@@ -1,0 +1,222 @@
+//! `/v1/queues`: adding tasks, and the queues as a whole.
+
+use std::time::Duration;
+
+use knhk_mesh::tasks::{self, Counts};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::tasks::{ID, OF_LEADERS, OF_PAYLOADS, Task, advised, describe, payload};
+use crate::error::Error;
+use crate::operation::{Call, JsonBody, operation};
+use crate::types::{Data, NAME};
+
+/// The most queues of each scope on the page.
+const MAX_SHOWN: usize = 8;
+
+/// A queue, and how many of its tasks are in each state.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Queue {
+    /// Its name.
+    pub name: String,
+    /// The tasks that wait.
+    pub waiting: u64,
+    /// Those among them that a worker can take now.
+    pub ready: u64,
+    /// Those that are held.
+    pub held: u64,
+    /// Those that are done.
+    pub done: u64,
+    /// Those that failed.
+    pub failed: u64,
+    /// Those that were cancelled.
+    pub cancelled: u64,
+}
+
+fn queue((name, counts): (String, Counts)) -> Queue {
+    let Counts { waiting, ready, held, done, failed, cancelled, .. } = counts;
+    Queue { name, waiting, ready, held, done, failed, cancelled }
+}
+
+operation! {
+    /// Lists the queues.
+    ListQueues {
+        route: get("/v1/queues").in_scope(),
+        answer: Vec<Queue>,
+        errors: [; OF_LEADERS],
+        handler: list_queues,
+    }
+}
+
+async fn list_queues(_: ListQueues, call: Call) -> Result<Vec<Queue>, Error> {
+    Ok(advised(&call, call.node.queues().await).await?.into_iter().map(queue).collect())
+}
+
+operation! {
+    /// Counts the tasks of a queue. One that does not exist has none.
+    GetQueue {
+        route: get("/v1/queues/{name}").in_scope(),
+        path: { name: String = json!({ "pattern": NAME }) },
+        answer: Queue,
+        errors: [; OF_LEADERS],
+        handler: get_queue,
+    }
+}
+
+async fn get_queue(GetQueue { name }: GetQueue, call: Call) -> Result<Queue, Error> {
+    let counts = advised(&call, call.node.queue(&name).counts().await).await?;
+    Ok(queue((name, counts)))
+}
+
+/// A task to add.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct NewTask {
+    /// What to do.
+    pub body: Option<Data>,
+    /// The name of a file that is the body instead.
+    #[schemars(length(min = 1, max = 240))]
+    pub body_file: Option<String>,
+    /// Its id; without one, a random one. Adding an id again changes nothing.
+    #[schemars(pattern(ID))]
+    pub id: Option<String>,
+    /// The ids of earlier tasks of the queue that have to be done first.
+    #[schemars(length(max = 256), inner(pattern(ID)))]
+    pub after: Vec<String>,
+    /// How often it is tried (default 3).
+    #[schemars(range(min = 1, max = 100))]
+    pub attempts: Option<u32>,
+    /// How long one attempt may take (default 30 minutes).
+    #[schemars(range(min = 1_000, max = 604_800_000))]
+    pub limit_ms: Option<u64>,
+}
+
+/// Tasks to add, in their order.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct NewTasks {
+    /// Up to 256 of them with 48 KiB in all are added together or not at all.
+    pub tasks: Vec<NewTask>,
+}
+
+impl From<Vec<NewTask>> for NewTasks {
+    fn from(tasks: Vec<NewTask>) -> Self {
+        NewTasks { tasks }
+    }
+}
+
+impl JsonBody for NewTasks {}
+
+/// What became of a task that was to be added.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Added {
+    /// Its id.
+    pub id: String,
+    /// False if the queue had it already, which includes a repetition during an election.
+    pub new: bool,
+}
+
+operation! {
+    /// Adds tasks to a queue. The request can be repeated if they have ids.
+    AddTasks {
+        route: post("/v1/queues/{name}").in_scope().by_agent(),
+        path: { name: String = json!({ "pattern": NAME }) },
+        body: { added: NewTasks },
+        answer: Vec<Added>,
+        errors: [; OF_LEADERS, OF_PAYLOADS],
+        handler: add_tasks,
+    }
+}
+
+async fn add_tasks(AddTasks { name, added }: AddTasks, call: Call) -> Result<Vec<Added>, Error> {
+    let mut all = Vec::new();
+    for NewTask { body, body_file, id, after, attempts, limit_ms } in added.tasks {
+        let mut task = tasks::NewTask::new(payload(body, body_file)?);
+        (task.id, task.after) = (id, after);
+        task.attempts = attempts.unwrap_or(task.attempts);
+        task.limit = limit_ms.map_or(task.limit, Duration::from_millis);
+        all.push(task);
+    }
+    let added = advised(&call, call.node.queue(&name).add_all(all).await).await?;
+    Ok(added.into_iter().map(|one| Added { id: one.id, new: one.is_new }).collect())
+}
+
+/// What was cleared.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Cleared {
+    /// The number of tasks.
+    pub removed: u64,
+}
+
+operation! {
+    /// Forgets the tasks of a queue that are done, failed or cancelled.
+    ClearQueue {
+        route: delete("/v1/queues/{name}").in_scope(),
+        path: { name: String = json!({ "pattern": NAME }) },
+        answer: Cleared,
+        errors: [; OF_LEADERS],
+        handler: clear_queue,
+    }
+}
+
+async fn clear_queue(ClearQueue { name }: ClearQueue, call: Call) -> Result<Cleared, Error> {
+    Ok(Cleared { removed: advised(&call, call.node.queue(&name).clear().await).await? })
+}
+
+/// The queues of the mesh and of the node's region.
+#[derive(Debug, Default, Serialize, JsonSchema)]
+pub struct PictureQueues {
+    /// Up to eight of each scope, those with work first.
+    queues: Vec<PictureQueue>,
+    /// How many there are.
+    total: usize,
+    /// Why some or all are missing, and what to do.
+    problem: Option<String>,
+}
+
+/// A queue on the page.
+#[derive(Debug, Serialize, JsonSchema)]
+struct PictureQueue {
+    /// Its name and its counts.
+    queue: Queue,
+    /// Whether it is one of the region.
+    in_region: bool,
+    /// Some held, failed and done tasks, with the starts of their texts.
+    tasks: Vec<Task>,
+}
+
+operation! {
+    /// Returns the queues that the page shows.
+    GetPictureQueues {
+        route: get("/v1/picture/queues"),
+        answer: PictureQueues,
+        errors: [],
+        handler: get_picture_queues,
+    }
+}
+
+/// To the page, leaders that do not answer are a state to show, and not an error.
+async fn get_picture_queues(_: GetPictureQueues, call: Call) -> Result<PictureQueues, Error> {
+    let mut all = PictureQueues::default();
+    for (node, in_region) in [(call.node.clone(), false), (call.node.region(), true)] {
+        let mut queues = advised(&call, node.queues().await).await.unwrap_or_else(|error| {
+            all.problem = Some(format!("{}; {}", error.message, error.help));
+            Vec::new()
+        });
+        all.total += queues.len();
+        queues.sort_by_key(|(_, counts)| (counts.held == 0, counts.is_empty()));
+        queues.truncate(MAX_SHOWN);
+        for named in queues {
+            let sample = node.queue(&named.0).sample().await;
+            let tasks = describe(&call, sample.unwrap_or_default()).await?;
+            all.queues.push(PictureQueue { queue: queue(named), in_region, tasks });
+        }
+    }
+    Ok(all)
+}

@@ -1,0 +1,80 @@
+//! `/v1/reservations`: claims on the files and folders of a project.
+
+use knhk_mesh::ClaimError;
+use knhk_mesh::leaders::Action;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::claims::{Acted, Verb, describe, explained};
+use super::tasks::{OF_LEADERS, ttl};
+use crate::error::{Code, Error};
+use crate::operation::{Call, JsonBody, operation};
+use crate::types::NAME;
+
+/// A request about paths, which acts on all of them or on none. It can be repeated.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Reservation {
+    /// What to do.
+    #[schemars(with = "String", extend("enum" = ["take", "renew", "release"]))]
+    pub action: Verb,
+    /// A random number that identifies the holder, the same in all its requests.
+    pub nonce: u64,
+    /// For how long to take or renew the paths (default 30 s).
+    #[schemars(range(min = 1_000, max = 86_400_000))]
+    pub ttl_ms: Option<u64>,
+    /// Files or folders, relative to the root of the project. A pattern stands for its folder.
+    #[schemars(length(min = 1, max = 64))]
+    pub paths: Vec<String>,
+}
+
+impl Reservation {
+    /// A request with the default time.
+    #[must_use]
+    pub const fn new(action: Verb, nonce: u64, paths: Vec<String>) -> Self {
+        Reservation { action, nonce, ttl_ms: None, paths }
+    }
+}
+
+impl JsonBody for Reservation {}
+
+operation! {
+    /// Takes, renews or releases files or folders of a project.
+    ActOnPaths {
+        route: post("/v1/reservations/{project}").in_scope().by_agent(),
+        path: { project: String = json!({ "pattern": NAME }) },
+        body: { reservation: Reservation },
+        answer: Acted,
+        errors: [Taken, Lost, QuotaExceeded; OF_LEADERS],
+        handler: act_on_paths,
+    }
+}
+
+async fn act_on_paths(wanted: ActOnPaths, call: Call) -> Result<Acted, Error> {
+    let Reservation { action, nonce, ttl_ms, paths } = wanted.reservation;
+    let action = match action {
+        Verb::Take => Action::Take(ttl(ttl_ms)),
+        Verb::Renew => Action::Renew(ttl(ttl_ms)),
+        Verb::Release => Action::Release,
+        Verb::Done => Action::Done,
+    };
+    match call.node.act_on_paths(&wanted.project, &paths, nonce, action).await {
+        Ok(fence) => Ok(Acted { fence }),
+        Err(ClaimError::Taken(by)) => {
+            let claim = describe(*by, &call.node.names().await?);
+            let path = claim.name.split_once('/').map_or(".", |(_, path)| path);
+            let message =
+                format!("{path} is reserved by {}, so nothing was reserved", claim.holder);
+            let mut details = json!(claim);
+            details["path"] = path.into();
+            let help = "work on other files, or wait for these with --wait";
+            Err(Error::with_code(Code::Taken, message, help).with(&details))
+        }
+        Err(ClaimError::Invalid(rule)) if rule.starts_with("a path") && action != Action::Done => {
+            Err(Error::with_code(Code::NotFound, rule, "name a file or folder of the project"))
+        }
+        Err(error) => Err(explained(&call, error).await),
+    }
+}

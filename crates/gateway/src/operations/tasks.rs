@@ -1,0 +1,354 @@
+//! `/v1/tasks` and `/v1/attempts`: the tasks of a queue, and the requests of a worker. It renews
+//! its attempt itself, so that the task is free if it dies.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use knhk_mesh::identity::NodeId;
+use knhk_mesh::tasks::{Next, Payload, TaskAction, TaskError, TaskInfo, TaskState};
+use knhk_mesh::{ClaimError, Stopped};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::claims::explained;
+use crate::error::{Code, Error};
+use crate::operation::{Call, JsonBody, operation};
+use crate::types::{Data, NAME};
+
+/// The pattern for the id of a task.
+pub(super) const ID: &str = "^[A-Za-z0-9][A-Za-z0-9._/:-]{0,127}$";
+/// The errors of each request that asks the leaders about tasks.
+pub(super) const OF_LEADERS: &[Code] = &[Code::NoMajority, Code::NoLeaders, Code::Conflict];
+/// The further errors of a request with a body or a result, which may become a file.
+pub(super) const OF_PAYLOADS: &[Code] = &[Code::QuotaExceeded];
+const USUAL_TTL_MS: u64 = 30_000;
+const MAX_LISTED: usize = 1_000;
+
+/// A task.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Task {
+    /// Its id in its queue.
+    pub id: String,
+    /// Its place in its queue.
+    pub number: u64,
+    /// `waiting`, `held`, `done`, `failed` or `cancelled`.
+    pub state: String,
+    /// What to do; null if that is in a file.
+    pub body: Option<Data>,
+    /// The name of that file.
+    pub body_file: Option<String>,
+    /// The ids of its dependencies. They are left out when it is taken.
+    pub after: Vec<String>,
+    /// How many attempts have begun.
+    pub attempts: u32,
+    /// How many it may have.
+    pub max_attempts: u32,
+    /// How long one may take.
+    pub limit_ms: u64,
+    /// Who made the last attempt: the name of a node, or `agent@node`.
+    pub holder: Option<String>,
+    /// The fence of that attempt; 0 before the first one.
+    pub fence: u64,
+    /// What is left of its pause, of its lease, or of the time for which it is kept.
+    pub left_ms: Option<u64>,
+    /// The accepted result; null if there is none, or if it is in a file.
+    pub result: Option<Data>,
+    /// The name of that file.
+    pub result_file: Option<String>,
+    /// Why the last failed attempt did so, or why the task got none.
+    pub error: Option<String>,
+}
+
+fn data_or_file(payload: Option<Payload>) -> (Option<Data>, Option<String>) {
+    match payload {
+        Some(Payload::Bytes(bytes)) => (Some(bytes[..].into()), None),
+        Some(Payload::File(name)) => (None, Some(name)),
+        _ => (None, None),
+    }
+}
+
+/// A file counts before the bytes.
+pub(super) fn payload(data: Option<Data>, file: Option<String>) -> Result<Payload, Error> {
+    match (data, file) {
+        (_, Some(name)) => Ok(Payload::File(name)),
+        (Some(data), None) => {
+            data.bytes().map(Payload::Bytes).ok_or_else(|| Error::usage("the base64 is not valid"))
+        }
+        (None, None) => Ok(Payload::Bytes(Vec::new())),
+    }
+}
+
+pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task>, Stopped> {
+    let mut names: BTreeMap<NodeId, String> = BTreeMap::new();
+    for node in all.iter().filter_map(|task| task.node) {
+        if let std::collections::btree_map::Entry::Vacant(place) = names.entry(node) {
+            place.insert(call.host.name_of(node).await?.unwrap_or_else(|| node.short()));
+        }
+    }
+    let describe = |task: TaskInfo| {
+        let (body, body_file) = data_or_file(Some(task.body));
+        let (result, result_file) = data_or_file(task.result);
+        let at = if task.agent.is_empty() { "" } else { "@" };
+        let node = task.node.and_then(|node| names.get(&node));
+        Task {
+            holder: node.map(|node| format!("{}{at}{node}", task.agent)),
+            id: task.id,
+            number: task.number,
+            state: task.state.name().into(),
+            body,
+            body_file,
+            after: task.after,
+            attempts: task.attempts,
+            max_attempts: task.max_attempts,
+            limit_ms: task.limit.as_millis() as u64,
+            fence: task.fence,
+            left_ms: task.left.map(|left| left.as_millis() as u64),
+            result,
+            result_file,
+            error: task.error,
+        }
+    };
+    Ok(all.into_iter().map(describe).collect())
+}
+
+/// Turns the error of a request that has just failed into one with advice.
+pub(super) async fn advised<T>(call: &Call, result: Result<T, TaskError>) -> Result<T, Error> {
+    let error = match result {
+        Ok(value) => return Ok(value),
+        Err(TaskError::Leaders(error)) => return Err(explained(call, error).await),
+        Err(error) => error,
+    };
+    let (code, help) = match error {
+        TaskError::Unknown(_) => (
+            Code::NotFound,
+            "`knhk-mesh task list QUEUE` shows its tasks; a dependency has to be added first, and \
+             a finished task is forgotten after seven days",
+        ),
+        TaskError::Lost => (Code::Lost, "stop the work, and take the next task"),
+        TaskError::Full => (
+            Code::QuotaExceeded,
+            "no task was dropped: start workers or cancel tasks, and add the rest later",
+        ),
+        TaskError::State(_) => (Code::Conflict, "to do the work again, add a task with a new id"),
+        TaskError::Blocked(_) => (Code::Conflict, "retry that task, which retries this one too"),
+        _ => (Code::Failed, "see the message and the log of the node"),
+    };
+    Err(Error::with_code(code, error, help))
+}
+
+fn task_schema() -> Value {
+    let pattern = format!("{}/{}", NAME.trim_end_matches('$'), &ID[1..]);
+    json!({ "pattern": pattern, "description": "The queue, a `/`, and the id of the task." })
+}
+
+fn queue_and_id(task: &str) -> Result<(&str, &str), Error> {
+    task.split_once('/').ok_or_else(|| Error::usage("the path has to end with QUEUE/ID"))
+}
+
+operation! {
+    /// Lists the tasks of a queue, in the order in which they were added.
+    ListTasks {
+        route: get("/v1/tasks").in_scope().paged(),
+        query: {
+            /// The name of the queue; without it, the list is empty.
+            queue: Option<String> = json!({ "pattern": NAME }),
+            /// Only the tasks in this state.
+            state: Option<String> =
+                json!({ "enum": Vec::from_iter(TaskState::ALL.iter().map(|it| it.name())) }),
+            /// The most items of a page, 1,000 at most. `Link` leads to the next page.
+            limit: usize,
+            /// The number of the task after which the page begins.
+            after: u64,
+        },
+        answer: Vec<Task>,
+        errors: [; OF_LEADERS],
+        handler: list_tasks,
+    }
+}
+
+async fn list_tasks(wanted: ListTasks, call: Call) -> Result<Vec<Task>, Error> {
+    let ListTasks { queue, state, limit, after } = wanted;
+    let named = |name: String| {
+        let found = TaskState::ALL.iter().copied().find(|state| state.name() == name);
+        found.ok_or_else(|| Error::usage("a state is waiting, held, done, failed or cancelled"))
+    };
+    let state = state.map(named).transpose()?;
+    let Some(queue) = queue else { return Ok(Vec::new()) };
+    let limit = if limit == 0 { MAX_LISTED } else { limit.min(MAX_LISTED) };
+    // One more shows whether there is a next page.
+    let found = advised(&call, call.node.queue(&queue).list(state, after, limit + 1).await).await?;
+    let page = call.answer.page(found, (limit, None), |task| task.number)?;
+    Ok(describe(&call, page).await?)
+}
+
+operation! {
+    /// Returns one task.
+    GetTask {
+        route: get("/v1/tasks/{*task}").in_scope(),
+        path: { task: String = task_schema() },
+        answer: Task,
+        errors: [; OF_LEADERS],
+        handler: get_task,
+    }
+}
+
+async fn get_task(GetTask { task }: GetTask, call: Call) -> Result<Task, Error> {
+    let (queue, id) = queue_and_id(&task)?;
+    let found = advised(&call, call.node.queue(queue).get(id).await).await?;
+    describe(&call, vec![found]).await?.pop().ok_or_else(|| ClaimError::Unavailable.into())
+}
+
+/// What to do with a task.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum TaskVerb {
+    /// Keeps the attempt.
+    Renew,
+    /// Ends it with a result.
+    Finish,
+    /// Ends it with an error.
+    Fail,
+    /// Ends it so that it does not count.
+    Release,
+    /// Gives a failed or cancelled task all its attempts again.
+    Retry,
+    /// Cancels a task that waits or is held.
+    Cancel,
+}
+
+/// A request about one task. It can be repeated.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct TaskAct {
+    /// What to do.
+    pub action: TaskVerb,
+    /// The fence of the attempt, for all actions except `retry` and `cancel`.
+    #[serde(default)]
+    pub fence: u64,
+    /// For how long to renew the attempt (default 30 s).
+    #[schemars(range(min = 1_000, max = 86_400_000))]
+    pub ttl_ms: Option<u64>,
+    /// The result, for `finish`.
+    pub result: Option<Data>,
+    /// The name of a file that is the result instead.
+    #[schemars(length(min = 1, max = 240))]
+    pub result_file: Option<String>,
+    /// What went wrong, for `fail`. The last 1,024 bytes are kept.
+    pub error: Option<String>,
+}
+
+impl TaskAct {
+    /// An action without the optional fields.
+    #[must_use]
+    pub const fn new(action: TaskVerb, fence: u64) -> Self {
+        TaskAct { action, fence, ttl_ms: None, result: None, result_file: None, error: None }
+    }
+}
+
+impl JsonBody for TaskAct {}
+
+operation! {
+    /// Renews or ends an attempt, or retries or cancels a task.
+    ActOnTask {
+        route: post("/v1/tasks/{*task}").in_scope().by_agent(),
+        path: { task: String = task_schema() },
+        body: { act: TaskAct },
+        answer: (),
+        errors: [Lost; OF_LEADERS, OF_PAYLOADS],
+        handler: act_on_task,
+    }
+}
+
+async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(), Error> {
+    let (queue, id) = queue_and_id(&task)?;
+    let TaskAct { action, fence, ttl_ms, result, result_file, error } = act;
+    let action = match action {
+        TaskVerb::Renew => TaskAction::Renew(fence, ttl(ttl_ms)),
+        TaskVerb::Finish => TaskAction::Finish(fence, payload(result, result_file)?),
+        TaskVerb::Fail => TaskAction::Fail(fence, error.unwrap_or_default()),
+        TaskVerb::Release => TaskAction::Release(fence),
+        TaskVerb::Retry => TaskAction::Retry,
+        TaskVerb::Cancel => TaskAction::Cancel,
+    };
+    advised(&call, call.node.queue(queue).act(id, action).await).await
+}
+
+pub(super) fn ttl(ms: Option<u64>) -> Duration {
+    Duration::from_millis(ms.unwrap_or(USUAL_TTL_MS))
+}
+
+/// A worker asks for the next task. It can repeat this.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Taking {
+    /// A random number for each attempt. While a task is held under it, that one is returned.
+    pub nonce: u64,
+    /// How long the attempt lasts without a renewal (default 30 s).
+    #[schemars(range(min = 1_000, max = 86_400_000))]
+    pub ttl_ms: Option<u64>,
+    /// How long to wait if no task is ready. On loopback, `Prefer: wait` has to allow it too.
+    #[serde(default)]
+    pub wait_ms: u64,
+    /// Whether the wait ends when no task waits or is held.
+    #[serde(default)]
+    pub until_empty: bool,
+}
+
+impl JsonBody for Taking {}
+
+/// What a worker gets.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Taken {
+    /// The task that it holds now; null if none is ready.
+    pub task: Option<Task>,
+    /// Whether no task waits or is held.
+    pub empty: bool,
+}
+
+operation! {
+    /// Takes the oldest task of a queue that is ready, or waits for one.
+    TakeTask {
+        route: post("/v1/attempts/{queue}").in_scope().by_agent().waits(),
+        path: { queue: String = json!({ "pattern": NAME }) },
+        body: { taking: Taking },
+        answer: Taken,
+        errors: [Busy; OF_LEADERS],
+        handler: take_task,
+    }
+}
+
+async fn take_task(TakeTask { queue, taking }: TakeTask, call: Call) -> Result<Taken, Error> {
+    let _place = call.served.place_for_events()?;
+    let Taking { nonce, ttl_ms, wait_ms, until_empty } = taking;
+    let wait = Duration::from_millis(wait_ms).min(call.headers.patience());
+    let next = call.node.queue(&queue).take_as(nonce, ttl(ttl_ms), wait, until_empty).await;
+    Ok(match advised(&call, next).await? {
+        Next::Task(task) => Taken { task: describe(&call, vec![*task]).await?.pop(), empty: false },
+        next => Taken { task: None, empty: matches!(next, Next::Nothing(all) if all.is_empty()) },
+    })
+}
+
+operation! {
+    /// Frees the task that was taken with a nonce, if there is one. The attempt does not count.
+    GiveBackTask {
+        route: delete("/v1/attempts/{queue}").in_scope().by_agent(),
+        path: { queue: String = json!({ "pattern": NAME }) },
+        query: {
+            /// The nonce.
+            nonce: u64,
+        },
+        answer: (),
+        errors: [; OF_LEADERS],
+        handler: give_back_task,
+    }
+}
+
+async fn give_back_task(wanted: GiveBackTask, call: Call) -> Result<(), Error> {
+    advised(&call, call.node.queue(&wanted.queue).give_back(wanted.nonce).await).await
+}

@@ -1,0 +1,83 @@
+//! The samples of tasks and reserved paths for `vectors.rs`.
+
+use std::time::Duration;
+
+use super::vectors::{Samples, batch, holder, name};
+use crate::leaders::table::Table;
+use crate::protocol::tasks::{
+    Draft, Look, Order, Payload, TaskAction, TaskOutcome, TaskState, Verb,
+};
+use crate::protocol::{Action, Answer, Batch, Command, Outcome, Query, Request, Rpc, encode};
+
+const TTL: Duration = Duration::from_secs(30);
+
+/// They leave a task in each state.
+fn orders() -> Vec<Order> {
+    let draft = |id: &str, after: &[&str]| Draft {
+        id: id.into(),
+        body: Payload::Bytes(vec![1]),
+        after: after.iter().map(ToString::to_string).collect(),
+        max_attempts: 2,
+        limit: 2 * TTL,
+    };
+    let act = |id: &str, action| Verb::Act(id.into(), action);
+    let drafts = ["a", "b", "c", "d"].map(|id| draft(id, &[])).into_iter();
+    let verbs = [
+        Verb::Clear,
+        Verb::Add(drafts.chain([draft("e", &["d"])]).collect()),
+        Verb::Take(TTL),
+        act("a", TaskAction::Finish(1, Payload::File("f".into()))),
+        Verb::Take(TTL),
+        act("b", TaskAction::Fail(2, "why".into())),
+        Verb::Take(TTL),
+        Verb::GiveBack,
+        act("c", TaskAction::Release(3)),
+        Verb::Take(TTL),
+        act("c", TaskAction::Renew(4, TTL)),
+        act("c", TaskAction::Retry),
+        act("d", TaskAction::Cancel),
+        Verb::Paths(vec!["q/src".into()], Action::Take(TTL)),
+        Verb::DoneFor(TTL),
+        Verb::Reopen,
+    ];
+    verbs.map(|verb| Order { name: name("q"), holder: holder(), verb }).into()
+}
+
+pub(super) fn all() -> [(&'static str, Samples); 4] {
+    let mut table = Table::default();
+    table.is_open = true;
+    let commands = Vec::from_iter(orders().into_iter().map(Command::Order));
+    let mut outcomes = table.apply(Batch { after: 0, elapsed: TTL, commands: commands.clone() });
+    let part = table.tasks_of("eu").remove(0);
+    let others = [
+        TaskOutcome::Empty(Default::default()),
+        TaskOutcome::Unknown("a".into()),
+        TaskOutcome::State(TaskState::Done),
+        TaskOutcome::Blocked("a".into()),
+    ];
+    outcomes.truncate(3);
+    outcomes.extend(others.map(Outcome::Task).into_iter().chain([Outcome::Outdated]));
+    let query = |query| encode(&Request::Leader("eu".into(), query));
+    let look = |look| query(Query::Look(name("q"), look));
+    let seen = |at, look| encode(&Answer::Seen(table.look(&name(at), &look, Duration::ZERO)));
+    let requests = vec![
+        ("orders", query(Query::Orders(orders().split_off(15)))),
+        ("look_counts", look(Look::Counts)),
+        ("look_wait", look(Look::Wait { until_empty: true })),
+        ("look_queues", look(Look::Queues)),
+        ("look_tasks", look(Look::Tasks(Some(TaskState::Held), 2))),
+        ("look_task", look(Look::Task("a".into()))),
+        ("look_sample", look(Look::Sample)),
+        ("found_with", encode(&Request::Voter(8, Box::new(Rpc::FoundWith(part.clone()))))),
+    ];
+    let answers = vec![
+        ("of_orders", encode(&Answer::Outcomes(outcomes.into_iter().map(Some).collect()))),
+        ("counts", seen("q", Look::Counts)),
+        ("queues", seen("", Look::Queues)),
+        ("tasks", seen("q", Look::Task("a".into()))),
+    ];
+    let moving = vec![Command::Upgrade, Command::Tasks(part), Command::Moved("eu".into())];
+    let entries = vec![("orders", encode(&batch(commands))), ("tasks", encode(&batch(moving)))];
+    let tables = vec![("tasks", table.freeze().encode())];
+    [("request", requests), ("answer", answers), ("entry", entries), ("table", tables)]
+}

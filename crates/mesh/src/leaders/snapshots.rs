@@ -1,0 +1,123 @@
+//! When a voter takes a snapshot, and how it gets onto the disk without holding up the log.
+//!
+//! ```text
+//!   table ─share─► encode on a blocking thread ─► parts, one commit each ─► its row: now it counts
+//!                                                       older parts and entries go, a few at a time
+//! ```
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
+
+use super::log::{Log, Meta, OWNER, ROWS, SNAPSHOT, State};
+use super::voter::Voter;
+use crate::protocol::encode;
+
+/// The bytes of a snapshot beyond those in its row, by its last index and their number.
+const PARTS: TableDefinition<'_, (u64, u32), &[u8]> = TableDefinition::new("snapshot");
+/// With its key, this fills a page of redb whose size is a power of two.
+const PART_BYTES: usize = (512 << 10) - 1_024;
+/// How many entries or parts one commit removes.
+const ENTRIES_A_COMMIT: usize = 500;
+const PARTS_A_COMMIT: usize = 16;
+/// A snapshot follows after so many entries or bytes, unless it would be longer than they are.
+const LEAST_ENTRIES: usize = 2_000;
+const LEAST_BYTES: usize = 16 << 20;
+/// What an entry counts as besides its bytes.
+const BYTES_AN_ENTRY: usize = 512;
+
+/// How much the log has grown since its last snapshot.
+#[derive(Default)]
+pub(super) struct Growth {
+    entries: usize,
+    bytes: usize,
+}
+
+impl State {
+    /// Counts an entry, and returns whether a snapshot is due. A longer one is taken less often, so
+    /// that an entry costs the same however many tasks wait.
+    pub(super) fn count_entry(&mut self, length: usize) -> bool {
+        let Growth { entries, bytes } = &mut self.growth;
+        *entries += 1;
+        *bytes += length + BYTES_AN_ENTRY;
+        (*entries >= LEAST_ENTRIES || *bytes >= LEAST_BYTES) && *bytes >= self.snapshot.1.len()
+    }
+
+    /// The time in which a new voter gets the snapshot and the entries, at 1 MiB a second.
+    pub(super) fn time_to_send(&self) -> Duration {
+        Duration::from_secs(((self.snapshot.1.len() + self.growth.bytes) >> 20) as u64)
+    }
+}
+
+/// Takes a snapshot whenever one is due.
+pub(super) async fn take_when_due(voter: Arc<Voter>) {
+    loop {
+        voter.log.snapshot_due.notified().await;
+        if voter.raft.trigger().snapshot().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Appends the parts of the snapshot that ends at `index`.
+pub(super) fn read_parts(file: &Database, index: u64, to: &mut Vec<u8>) -> Result<(), redb::Error> {
+    let parts = match file.begin_read()?.open_table(PARTS) {
+        Err(redb::TableError::TableDoesNotExist(_)) => return Ok(()),
+        parts => parts?,
+    };
+    for part in parts.range((index, 0)..=(index, u32::MAX))? {
+        to.extend(part?.1.value());
+    }
+    Ok(())
+}
+
+/// Removes some of what the snapshot that ends at `index` has replaced, and the parts of snapshots
+/// that were not completed. Returns whether more may be left.
+fn remove_some(transaction: &WriteTransaction, index: Option<u64>) -> Result<bool, redb::Error> {
+    let (mut rows, mut parts) = (transaction.open_table(ROWS)?, transaction.open_table(PARTS)?);
+    let mut entries = Vec::new();
+    for row in rows.range(..index.map_or(0, |last| last + 1))?.take(ENTRIES_A_COMMIT) {
+        entries.push(row?.0.value());
+    }
+    let mut others = Vec::new();
+    let (before, behind) = index.map_or((0, 0), |index| (index, index + 1));
+    for part in parts.range(..(before, 0))?.chain(parts.range((behind, 0)..)?).take(PARTS_A_COMMIT)
+    {
+        others.push(part?.0.value());
+    }
+    for entry in &entries {
+        rows.remove(entry)?;
+    }
+    for part in &others {
+        parts.remove(part)?;
+    }
+    Ok(entries.len() == ENTRIES_A_COMMIT || others.len() == PARTS_A_COMMIT)
+}
+
+impl Log {
+    /// Replaces the entries on disk by a snapshot. After a crash, the old one or the new one counts.
+    pub(super) async fn keep_snapshot(&self, meta: &Meta, table: Arc<Vec<u8>>) -> io::Result<()> {
+        let _alone = self.writing_snapshot.lock().await;
+        let kept = self.state().snapshot.0.last_log_id;
+        let Some(last) = meta.last_log_id.filter(|last| Some(*last) > kept) else { return Ok(()) };
+        let index = last.index.min(OWNER - 1);
+        let before = kept.map(|id| id.index.min(OWNER - 1));
+        while self.commit(move |it| remove_some(it, before)).await? {}
+        for number in 1..table.len().div_ceil(PART_BYTES) {
+            let table = Arc::clone(&table);
+            let write = move |transaction: &WriteTransaction| {
+                let part = table.chunks(PART_BYTES).nth(number).unwrap_or_default();
+                transaction.open_table(PARTS)?.insert((index, number as u32), part)?;
+                Ok(false)
+            };
+            self.commit(write).await?;
+        }
+        let row = encode(&(meta, &table[..table.len().min(PART_BYTES)]));
+        self.write(0..0, vec![(SNAPSHOT, row)]).await?;
+        self.state().snapshot = (meta.clone(), table);
+        while self.commit(move |it| remove_some(it, Some(index))).await? {}
+        Ok(())
+    }
+}

@@ -1,0 +1,160 @@
+//! What protocol version 2 adds to the table: tasks, reserved paths, and more about done claims.
+//!
+//! Voters of version 1 would compute another table. So the first command of version 2 marks the
+//! table, and only a marked table follows the new rules or has more bytes in its snapshot.
+
+use std::time::Duration;
+
+use super::{MAX_CLAIMS, Table};
+use crate::leaders::tasks::Shared;
+use crate::protocol::tasks::{Look, Order, Part, Seen, Task, Verb};
+use crate::protocol::{Action, ClaimState, Command, Holder, Lease, Name, NodeKey, Outcome, encode};
+
+/// A table that can be encoded without its lock.
+pub(crate) struct Frozen {
+    claims: Vec<u8>,
+    tasks: Option<Shared>,
+}
+
+impl Frozen {
+    /// The bytes of version 1, and behind them the tasks of a marked table.
+    pub(crate) fn encode(self) -> Vec<u8> {
+        let Frozen { mut claims, tasks: Some(all) } = self else { return self.claims };
+        let all: Vec<(&Name, Vec<&Task>)> = all
+            .iter()
+            .map(|(name, tasks)| (name, tasks.iter().map(|it| &**it).collect()))
+            .collect();
+        claims.reserve(all.iter().flat_map(|queue| &queue.1).map(|task| task.weight()).sum());
+        // Encoding fails only for sequences of unknown length.
+        postcard::to_extend(&all, claims).unwrap_or_default()
+    }
+}
+
+impl Table {
+    pub(crate) fn freeze(&self) -> Frozen {
+        Frozen { claims: encode(self), tasks: self.is_version_2.then(|| self.tasks.share()) }
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> postcard::Result<Table> {
+        let (mut table, rest) = postcard::take_from_bytes::<Table>(bytes)?;
+        for lease in table.leases.values().filter(|lease| lease.state == ClaimState::Done) {
+            *table.done_by_node.entry(lease.holder.node).or_default() += 1;
+            table.done += 1;
+        }
+        table.is_version_2 = !rest.is_empty();
+        if table.is_version_2 {
+            let parts: Vec<Part> = postcard::from_bytes(rest)?;
+            parts.into_iter().for_each(|part| table.tasks.import(part, Duration::ZERO));
+        }
+        Ok(table)
+    }
+
+    /// Whether done claims may soon take the room of others, as they do in version 1.
+    pub(crate) fn wants_version_2(&self) -> bool {
+        !self.is_version_2 && self.done >= MAX_CLAIMS / 8
+    }
+
+    /// Whether `node` gets `count` more claims.
+    pub(super) fn has_room(&self, node: &NodeKey, count: usize) -> bool {
+        let all = self.leases.len() + self.by_node.get(node).copied().unwrap_or(0);
+        let done = if self.is_version_2 { self.done_against(node) } else { 0 };
+        all.saturating_sub(done) + 2 * count <= MAX_CLAIMS + 1
+    }
+
+    /// The done claims, with those of `node` counted twice.
+    fn done_against(&self, node: &NodeKey) -> usize {
+        self.done + self.done_by_node.get(node).copied().unwrap_or(0)
+    }
+
+    pub(super) fn mark_done(&mut self, held: Lease, left: Duration) -> Outcome {
+        if self.is_version_2 && self.done_against(&held.holder.node) >= MAX_CLAIMS {
+            return Outcome::Full;
+        }
+        let done = Lease { state: ClaimState::Done, left, ..held };
+        self.note(done.clone());
+        self.insert(done);
+        Outcome::Applied
+    }
+
+    pub(super) fn order(&mut self, order: Order) -> Outcome {
+        if !self.decides(&order.name.region) {
+            return Outcome::Elsewhere;
+        }
+        self.is_version_2 = true;
+        let lease = |table: &Table| table.leases.get(&order.name).map(|it| it.seen_at(table.clock));
+        match &order.verb {
+            Verb::Paths(names, action) => {
+                let name = |text: &String| Name { text: text.clone(), ..order.name.clone() };
+                self.paths(&Vec::from_iter(names.iter().map(name)), &order.holder, *action)
+            }
+            Verb::DoneFor(time) => match lease(self).filter(|it| it.holder == order.holder) {
+                Some(held) if held.state == ClaimState::Held => self.mark_done(held, *time),
+                Some(_) => Outcome::Applied,
+                None => Outcome::Lost,
+            },
+            Verb::Reopen => match lease(self) {
+                Some(held) if held.state == ClaimState::Held => Outcome::Taken(Box::new(held)),
+                Some(_) => {
+                    self.end(&order.name, ClaimState::Released);
+                    Outcome::Applied
+                }
+                None => Outcome::Lost,
+            },
+            _ => self.tasks.execute(order, self.clock, &mut self.last_fence),
+        }
+    }
+
+    fn paths(&mut self, names: &[Name], holder: &Holder, action: Action) -> Outcome {
+        let is_own = |name: &Name| self.leases.get(name).is_some_and(|it| it.holder == *holder);
+        let missing = names.iter().filter(|name| !is_own(name)).count();
+        match action {
+            Action::Take(_) => {
+                if let Some(other) = names.iter().find_map(|name| self.overlap(name, holder)) {
+                    return Outcome::Taken(Box::new(other.seen_at(self.clock)));
+                }
+                if missing > 0 && !self.has_room(&holder.node, missing) {
+                    return Outcome::Full;
+                }
+            }
+            Action::Renew(_) if missing > 0 => return Outcome::Lost,
+            _ => {}
+        }
+        let outcomes = names.iter().map(|name| self.claim(name.clone(), holder.clone(), action));
+        let fences = outcomes.filter_map(|outcome| match outcome {
+            Outcome::Granted(fence) => Some(fence),
+            _ => None,
+        });
+        fences.max().map_or(Outcome::Applied, Outcome::Granted)
+    }
+
+    /// A claim of another holder on this path, on a folder above it, or on a path below it.
+    fn overlap(&self, path: &Name, holder: &Holder) -> Option<&Lease> {
+        let named = |text: String| Name { region: path.region.clone(), text };
+        let inside = named(format!("{}/", path.text));
+        let above = inside.text.match_indices('/');
+        let above = above.filter_map(|(end, _)| self.leases.get(&named(inside.text[..end].into())));
+        let below = self.leases.range(inside.clone()..).map(|(_, lease)| lease);
+        let mut all = above.chain(below.take_while(|lease| lease.name.starts_with(&inside)));
+        all.find(|it| match it.state {
+            ClaimState::Held => it.holder != *holder,
+            _ => it.name == *path,
+        })
+    }
+
+    /// Answers a question about tasks, `elapsed` after the last batch.
+    pub(crate) fn look(&self, name: &Name, look: &Look, elapsed: Duration) -> Seen {
+        self.tasks.look(name, look, self.clock.saturating_add(elapsed))
+    }
+
+    pub(crate) fn tasks_of(&self, region: &str) -> Vec<Part> {
+        self.tasks.export(|of| of == region, self.clock)
+    }
+
+    /// The commands with which a new group of `epoch` gets the tasks and the claims of `region`, or
+    /// all that this group decides about.
+    pub(crate) fn bequeath(&self, region: Option<&str>, epoch: u16) -> Vec<Command> {
+        let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |region| of == region);
+        let tasks = self.tasks.export(is_wanted, self.clock).into_iter().map(Command::Tasks);
+        tasks.chain(self.export(region, epoch).into_iter().map(Command::Import)).collect()
+    }
+}

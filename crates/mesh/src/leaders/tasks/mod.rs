@@ -1,0 +1,181 @@
+//! The queues of a group: a part of its table, on the same clock and with the same fences
+//! (ADR 0076). Only the tasks are stored, and all indexes follow from them.
+
+mod desk;
+mod queue;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::Duration;
+
+use desk::Desk;
+use queue::Queue;
+
+use crate::protocol::tasks::{Counts, Look, Order, PART_BYTES, Part, Seen, Task, Verb};
+use crate::protocol::{Name, Outcome, PAGE};
+
+/// How long a finished task is kept.
+const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
+/// The room for finished tasks. Beyond it, the oldest ones are forgotten early.
+const FINISHED_BYTES: usize = 64 << 20;
+/// The room for all other tasks. One queue gets at most half of what the others leave.
+const OPEN_BYTES: usize = 128 << 20;
+const MAX_QUEUES: usize = 16_384;
+/// The most tasks that are forgotten in one batch because of their age.
+const FORGOTTEN_AT_ONCE: usize = 4_096;
+
+/// When something is due for the task with a number in a queue.
+type Timer = (Duration, Name, u64);
+/// All tasks, which a table shares with its snapshot while that is encoded.
+pub(super) type Shared = Vec<(Name, Vec<Arc<Task>>)>;
+
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Tasks {
+    queues: BTreeMap<Name, Queue>,
+    ledger: Ledger,
+}
+
+/// What all queues share.
+#[derive(Clone, Default, Debug)]
+struct Ledger {
+    /// The ends of leases and pauses.
+    timers: BTreeSet<Timer>,
+    finished: BTreeSet<Timer>,
+    open_bytes: usize,
+    finished_bytes: usize,
+}
+
+impl Tasks {
+    /// Runs `work` on a queue, which exists only while it has tasks.
+    fn at<R>(&mut self, name: &Name, clock: Duration, work: impl FnOnce(&mut Desk<'_>) -> R) -> R {
+        let queue = self.queues.entry(name.clone()).or_default();
+        let result = work(&mut Desk { name, queue, ledger: &mut self.ledger, clock });
+        if queue.tasks.is_empty() {
+            self.queues.remove(name);
+        }
+        result
+    }
+
+    /// Carries out an order about a queue. `fence` is the last one of the table.
+    pub(super) fn execute(&mut self, order: Order, clock: Duration, fence: &mut u64) -> Outcome {
+        let Order { name, holder, verb } = order;
+        let is_new = matches!(verb, Verb::Add(_)) && !self.queues.contains_key(&name);
+        if is_new && self.queues.len() >= MAX_QUEUES {
+            return Outcome::Full;
+        }
+        let outcome = self.at(&name, clock, |desk| match verb {
+            Verb::Add(drafts) => desk.add(drafts),
+            Verb::Take(ttl) => desk.take(holder, ttl, fence),
+            Verb::GiveBack => desk.give_back(&holder),
+            Verb::Act(id, action) => desk.act(id, &holder, action),
+            Verb::Clear => desk.clear(),
+            Verb::Paths(..) | Verb::DoneFor(_) | Verb::Reopen => Outcome::Applied,
+        });
+        while self.ledger.finished_bytes > FINISHED_BYTES && self.forget_oldest(clock) {}
+        outcome
+    }
+
+    fn forget_oldest(&mut self, clock: Duration) -> bool {
+        let Some((_, name, number)) = self.ledger.finished.pop_first() else { return false };
+        self.at(&name, clock, |desk| desk.remove(number));
+        true
+    }
+
+    /// Does what is due at `clock`.
+    pub(super) fn advance(&mut self, clock: Duration) {
+        let is_due = |timers: &BTreeSet<Timer>| timers.first().is_some_and(|it| it.0 <= clock);
+        while is_due(&self.ledger.timers)
+            && let Some((_, name, number)) = self.ledger.timers.pop_first()
+        {
+            self.at(&name, clock, |desk| desk.ring(number));
+        }
+        for _ in 0..FORGOTTEN_AT_ONCE {
+            if !(is_due(&self.ledger.finished) && self.forget_oldest(clock)) {
+                break;
+            }
+        }
+    }
+
+    pub(super) fn next_due(&self) -> Option<Duration> {
+        let Ledger { timers, finished, .. } = &self.ledger;
+        timers.first().into_iter().chain(finished.first()).map(|timer| timer.0).min()
+    }
+
+    /// The counts of the queue if `order` asks for a task and would get none.
+    pub(super) fn has_nothing_for(&self, order: &Order) -> Option<Counts> {
+        matches!(order.verb, Verb::Take(_)).then_some(())?;
+        let Some(queue) = self.queues.get(&order.name) else { return Some(Counts::default()) };
+        (queue.ready.is_empty() && !queue.holders.contains_key(&order.holder))
+            .then(|| queue.counts())
+    }
+
+    pub(super) fn counts(&self, name: &Name) -> Counts {
+        self.queues.get(name).map(Queue::counts).unwrap_or_default()
+    }
+
+    pub(super) fn look(&self, name: &Name, look: &Look, clock: Duration) -> Seen {
+        let queue = self.queues.get(name);
+        let tasks = match look {
+            Look::Counts | Look::Wait { .. } => return Seen::Counts(self.counts(name)),
+            Look::Queues => {
+                let later = self.queues.range((Bound::Excluded(name), Bound::Unbounded));
+                let page = later.take_while(|(other, _)| other.region == name.region).take(PAGE);
+                return Seen::Queues(page.map(|(it, of)| (it.text.clone(), of.counts())).collect());
+            }
+            Look::Tasks(state, after) => queue.map(|queue| queue.page(*state, *after, clock)),
+            Look::Task(id) => queue.and_then(|it| Some(vec![it.find(id)?.seen_at(clock)])),
+            Look::Sample => queue.map(|queue| queue.sample(clock)),
+        };
+        Seen::Tasks(tasks.unwrap_or_default())
+    }
+
+    /// Copies no task, so it is quick.
+    pub(super) fn share(&self) -> Shared {
+        let tasks = |queue: &Queue| queue.tasks.values().cloned().collect();
+        self.queues.iter().map(|(name, queue)| (name.clone(), tasks(queue))).collect()
+    }
+
+    /// Adds tasks whose times count from `clock`, except those that are here already.
+    pub(super) fn import(&mut self, (name, tasks): Part, clock: Duration) {
+        self.at(&name, clock, |desk| tasks.into_iter().for_each(|task| desk.import(task)));
+    }
+
+    /// The tasks of the regions that are wanted, in parts that fit into a message.
+    pub(super) fn export(&self, is_wanted: impl Fn(&str) -> bool, clock: Duration) -> Vec<Part> {
+        let mut parts: Vec<Part> = Vec::new();
+        for (name, queue) in self.queues.iter().filter(|(name, _)| is_wanted(&name.region)) {
+            let mut bytes = PART_BYTES;
+            for task in queue.tasks.values() {
+                if bytes >= PART_BYTES {
+                    parts.push((name.clone(), Vec::new()));
+                    bytes = 0;
+                }
+                bytes += task.weight();
+                parts.last_mut().into_iter().for_each(|part| part.1.push(task.seen_at(clock)));
+            }
+        }
+        parts
+    }
+
+    fn names_in(&self, region: &str) -> impl Iterator<Item = &Name> {
+        let first = Name { region: region.into(), text: String::new() };
+        self.queues.range(first..).map(|(name, _)| name).take_while(move |it| it.region == region)
+    }
+
+    pub(super) fn has_region(&self, region: &str) -> bool {
+        self.names_in(region).next().is_some()
+    }
+
+    pub(super) fn forget_region(&mut self, region: &str) {
+        for name in Vec::from_iter(self.names_in(region).cloned()) {
+            self.at(&name, Duration::ZERO, |desk| {
+                while let Some(number) = desk.queue.tasks.keys().next_back().copied() {
+                    desk.remove(number);
+                }
+            });
+        }
+    }
+}

@@ -1,0 +1,284 @@
+//! Tasks, reserved paths and the later actions on claims: what nodes ask a leader, and what its log
+//! holds. All of this needs protocol version 2.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Action, Holder, Name};
+
+/// The longest body or result in the log, in bytes.
+pub const MAX_INLINE: usize = 4_096;
+/// An order, a part of an import or a page of tasks takes no further task beyond this many bytes.
+pub(crate) const PART_BYTES: usize = 48 << 10;
+/// More than an order or a task takes when it is encoded, besides its texts.
+const FIXED_BYTES: usize = 80;
+
+/// The state of a task.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum TaskState {
+    /// It waits for a worker, for other tasks, or for the end of the pause after a failed attempt.
+    Waiting,
+    /// A worker has it.
+    Held,
+    /// It has a result.
+    Done,
+    /// Its last attempt failed, or a task that it depends on will not be done.
+    Failed,
+    /// Somebody cancelled it.
+    Cancelled,
+}
+
+impl TaskState {
+    /// All states.
+    pub const ALL: &[TaskState] =
+        &[Self::Waiting, Self::Held, Self::Done, Self::Failed, Self::Cancelled];
+
+    /// The name in JSON and on the command line.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Held => "held",
+            Self::Done => "done",
+            Self::Failed => "failed",
+            Self::Cancelled => "cancelled",
+        }
+    }
+
+    /// Whether the task is done, failed or cancelled.
+    #[must_use]
+    pub const fn is_finished(self) -> bool {
+        !matches!(self, Self::Waiting | Self::Held)
+    }
+}
+
+/// The body or the result of a task.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Payload {
+    /// The bytes themselves.
+    Bytes(#[serde(with = "whole")] Vec<u8>),
+    /// The name of a file of the mesh, in the scope of the queue.
+    File(String),
+}
+
+impl Payload {
+    pub(crate) const fn weight(&self) -> usize {
+        match self {
+            Payload::Bytes(bytes) => bytes.len(),
+            Payload::File(name) => name.len(),
+        }
+    }
+}
+
+impl<T: Into<Vec<u8>>> From<T> for Payload {
+    fn from(bytes: T) -> Self {
+        Payload::Bytes(bytes.into())
+    }
+}
+
+/// Copies bytes at once. Serde would visit each of them.
+mod whole {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(bytes)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
+        <&[u8]>::deserialize(from).map(<[u8]>::to_vec)
+    }
+}
+
+/// What never changes in a task.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Draft {
+    pub(crate) id: String,
+    pub(crate) body: Payload,
+    /// The ids of earlier tasks of the same queue, so there can be no cycle.
+    pub(crate) after: Vec<String>,
+    pub(crate) max_attempts: u32,
+    pub(crate) limit: Duration,
+}
+
+impl Draft {
+    pub(crate) fn weight(&self) -> usize {
+        let after: usize = self.after.iter().map(|id| id.len() + 2).sum();
+        24 + self.id.len() + self.body.weight() + after
+    }
+}
+
+/// A task, as the table of a group keeps it. There its times count from the start of the table's
+/// clock, and everywhere else from now.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Task {
+    /// Its place in its queue.
+    pub(crate) number: u64,
+    pub(crate) draft: Draft,
+    pub(crate) state: TaskState,
+    pub(crate) attempts: u32,
+    /// Who made the last attempt, and under which fence.
+    pub(crate) holder: Option<Holder>,
+    pub(crate) fence: u64,
+    /// The end of its pause, of its lease, or of the time for which it is kept.
+    pub(crate) due: Option<Duration>,
+    /// When the last attempt reaches its limit.
+    pub(crate) ends: Duration,
+    pub(crate) result: Option<Payload>,
+    /// Why the last attempt that failed did so.
+    pub(crate) error: String,
+    /// The dependency because of which it failed.
+    pub(crate) blocked_by: Option<String>,
+}
+
+impl Task {
+    pub(crate) fn seen_at(&self, clock: Duration) -> Task {
+        let due = self.due.map(|due| due.saturating_sub(clock));
+        Task { due, ends: self.ends.saturating_sub(clock), ..self.clone() }
+    }
+
+    pub(crate) fn weight(&self) -> usize {
+        let agent = self.holder.as_ref().map_or(0, |holder| holder.agent.len());
+        let texts = agent + self.error.len() + self.blocked_by.as_ref().map_or(0, String::len);
+        FIXED_BYTES + self.draft.weight() + self.result.as_ref().map_or(0, Payload::weight) + texts
+    }
+}
+
+/// Some tasks of one queue, in its order.
+pub(crate) type Part = (Name, Vec<Task>);
+
+/// A change that a member asks for. `name` is that of a queue, a claim or a project.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Order {
+    pub(crate) name: Name,
+    pub(crate) holder: Holder,
+    pub(crate) verb: Verb,
+}
+
+/// What an [`Order`] does. Each can be repeated.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Verb {
+    /// Adds all tasks whose ids are new, or none.
+    Add(Vec<Draft>),
+    /// Gets the next task for this time, or the one that the holder has.
+    Take(Duration),
+    /// Undoes the [`Verb::Take`] of a holder that may not have learned its outcome. The outcome
+    /// has the fence of the attempt, if there was one.
+    GiveBack,
+    /// Acts on the task with this id.
+    Act(String, TaskAction),
+    /// Forgets the finished tasks.
+    Clear,
+    /// Acts on all of these claims, which stand for paths, or on none.
+    Paths(Vec<String>, Action),
+    /// Marks a claim as done for this time.
+    DoneFor(Duration),
+    /// Frees a claim that is done.
+    Reopen,
+}
+
+/// What to do with one task. A fence names an attempt, on which only its own node can act.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum TaskAction {
+    /// Keeps the attempt with this fence for this time from now.
+    Renew(u64, Duration),
+    /// Ends the attempt with this fence with a result.
+    Finish(u64, Payload),
+    /// Ends the attempt with this fence with an error.
+    Fail(u64, String),
+    /// Ends the attempt with this fence so that it does not count.
+    Release(u64),
+    /// Gives a failed or cancelled task all its attempts again.
+    Retry,
+    /// Cancels a task that waits or is held.
+    Cancel,
+}
+
+impl Order {
+    /// An upper limit of its encoded length.
+    pub(crate) fn weight(&self) -> usize {
+        let Order { name, holder, verb } = self;
+        let own = match verb {
+            Verb::Add(drafts) => drafts.iter().map(Draft::weight).sum(),
+            Verb::Act(id, TaskAction::Finish(_, result)) => id.len() + result.weight(),
+            Verb::Act(id, TaskAction::Fail(_, error)) => id.len() + error.len(),
+            Verb::Act(id, _) => id.len(),
+            Verb::Paths(names, _) => names.iter().map(|name| name.len() + 2).sum(),
+            _ => 0,
+        };
+        FIXED_BYTES + name.region.len() + name.text.len() + holder.agent.len() + own
+    }
+}
+
+/// The outcomes that only tasks have.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum TaskOutcome {
+    /// Whether each task was new.
+    Added(Vec<bool>),
+    /// The task without the ids of its dependencies, which could make an answer too long.
+    Taken(Box<Task>),
+    /// No task is ready.
+    Empty(Counts),
+    Removed(u64),
+    /// No task has this id.
+    Unknown(String),
+    /// The state of the task does not allow the action.
+    State(TaskState),
+    /// This dependency has to be done first.
+    Blocked(String),
+}
+
+/// How many tasks of a queue are in each state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Counts {
+    /// Those that wait.
+    pub waiting: u64,
+    /// Those among them that a worker can take now.
+    pub ready: u64,
+    /// Those that are held.
+    pub held: u64,
+    /// Those that are done.
+    pub done: u64,
+    /// Those that failed.
+    pub failed: u64,
+    /// Those that were cancelled.
+    pub cancelled: u64,
+}
+
+impl Counts {
+    /// Whether no task waits or is held.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.waiting == 0 && self.held == 0
+    }
+}
+
+/// A question about the queue with a name.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Look {
+    Counts,
+    /// The counts as soon as a task is ready, or the queue is empty if that is wanted, and after a
+    /// few seconds at the latest.
+    Wait {
+        until_empty: bool,
+    },
+    /// A page of the queues whose names follow the name.
+    Queues,
+    /// A page of the tasks whose numbers follow this one.
+    Tasks(Option<TaskState>, u64),
+    Task(String),
+    /// Some held, failed and done tasks, with the starts of their texts.
+    Sample,
+}
+
+/// The answer to a [`Look`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Seen {
+    Counts(Counts),
+    Queues(Vec<(String, Counts)>),
+    Tasks(Vec<Task>),
+}
