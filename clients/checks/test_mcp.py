@@ -125,13 +125,13 @@ def test_the_guide_shows_what_happens(machines):
         if who in agents:
             tool, arguments = line.split(" ", 1)
             result = await agents[who].call_tool(tool, json.loads(arguments))
-            return result.content[0].text, result.is_error or tool == "note_list"
+            return result.content[0].text, result.is_error or tool == "task_list"
         if " mcp add " in line:
             args = line.split("knhk-mesh mcp")[1].split()
             agents[args[1]] = await stack.enter_async_context(connect(hosts[who], *args))
             return "", False
         args = shlex.split(line)[1:]
-        return hosts[who].run(*args).stdout, args[0] in ("agents", "claims")
+        return hosts[who].run(*args).stdout, args[0] in ("agents", "task")
 
     async def main():
         printed = ""

@@ -52,8 +52,7 @@ def test_the_example_of_the_readme_runs_twice(python, machine):
     env = machine.env | {"PATH": ""}
     first, second = (run(python, "-W", "default", "-c", code, env=env) for _ in range(2))
     assert (first.stdout.splitlines(), first.stderr) == (expected, "")
-    assert second.stdout.startswith("issue-7 was done by coder@")
-    assert second.stdout.splitlines()[1:] == expected
+    assert second.stdout.splitlines() == expected
     run(python.with_name("knhk-mesh"), "down", env=env)
 
 

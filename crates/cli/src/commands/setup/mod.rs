@@ -105,9 +105,11 @@ impl Setup {
         let folder = self.data_dir.as_deref().map(absolute_path).transpose()?;
         let folder = folder.map(|folder| folder.display().to_string());
         let node = Vec::from_iter(folder.iter().flat_map(|folder| ["--data-dir", folder]));
-        let line = shlex::try_join([&[&*program, "hook", self.client.name()], &node[..]].concat());
+        let line =
+            shlex::try_join([&[&*program, "hook", self.client.name()][..], &node[..]].concat());
         let line = line.map_err(|error| Failure::new(Code::Usage, &error, "use another folder"))?;
-        let mut server = json!({ "command": program, "args": [&["mcp"], &node[..]].concat() });
+        let args = [&["mcp"][..], &node[..]].concat();
+        let mut server = json!({ "command": program, "args": args });
         let mut hook = json!({ "type": "command", "command": line, "timeout": 10 });
         if self.client == Client::Claude {
             server["type"] = "stdio".into();
