@@ -116,7 +116,7 @@ impl Crew {
             let _ = self.link.call(AttachAgent::new(agent, about).program(program)).await;
             sleep(BEAT).await;
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 
     async fn stopped(&self) {
