@@ -20,8 +20,8 @@ fn setup(home: &Folder, args: &[&str]) -> (bool, String) {
 fn setup_keeps_other_settings_and_can_be_undone() {
     let servers =
         "{\n  \"z\": 1.50,\n  \"mcpServers\": {\n    \"other\": {\"url\": \"u\"}\n  }\n}\n";
-    let hooks = "{\n  \"hooks\": {\n    \"Stop\": [\n      {\"hooks\": [{\"command\": \"bell\"}]}\n    \
-                 ]\n  },\n  \"a\": true\n}";
+    let hooks = "{\n  \"hooks\": {\n    \"Stop\": [\n      {\"hooks\": \
+                 [{\"command\": \"bell\"}]}\n    ]\n  },\n  \"a\": true\n}";
     let config = "# mine\nmodel = \"m\"\n\n[mcp_servers.other]\ncommand = \"o\" # kept\n";
     for (client, files) in [
         ("claude", [(".claude.json", servers), (".claude/settings.json", hooks)]),

@@ -1,4 +1,4 @@
-//! The requests of one holder about one claim or some paths, which `claim` and the tools of `mcp` share.
+//! The requests of one holder about one claim or some paths, for the commands and for `mcp`.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;

@@ -39,7 +39,7 @@ struct Reserve {
 #[derive(Default)]
 pub(super) struct Paths {
     held: Mutex<Option<Held>>,
-    /// The project and the nonce. With one nonce, the agent's paths do not conflict with each other.
+    /// The project and the nonce. With one nonce, the agent's own paths do not conflict.
     owner: OnceCell<(Project, u64)>,
     /// The lock is held while the set changes.
     changing: tokio::sync::Mutex<()>,

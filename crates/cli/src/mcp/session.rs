@@ -99,8 +99,8 @@ impl Session {
         }
     }
 
-    /// Frees what it holds and marks the agent as asleep. If a request fails, the leases expire, and
-    /// the last messages are delivered again.
+    /// Frees what it holds and marks the agent as asleep. If a request fails, the leases expire,
+    /// and the last messages are delivered again.
     pub(super) async fn close(&self) {
         self.background.lock().await.shutdown().await;
         let asleep = async {

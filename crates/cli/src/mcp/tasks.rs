@@ -273,7 +273,10 @@ async fn task_list(Call { session, .. }: Call, List { queue, id, state, after }:
         let shown = &queues[..queues.len().min(MAX_ITEMS)];
         return Ok(json!({ "queues": shown, "total": queues.len() }));
     }
-    let describe = |task: &Task, untrusted: Json| json!({ "id": task.id, "state": task.state, "by": task.holder, "untrusted": untrusted });
+    let describe = |task: &Task, untrusted: Json| {
+        let Task { id, state, holder, .. } = task;
+        json!({ "id": id, "state": state, "by": holder, "untrusted": untrusted })
+    };
     if !id.is_empty() {
         let task = insist(link, GetTask::new(format!("{queue}/{id}"))).await?;
         let task = describe(&task, in_full(&session, &task).await);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   table ─share─► encode on a blocking thread ─► parts, one commit each ─► its row: now it counts
-//!                                                       older parts and entries go, a few at a time
+//!                                                       older parts and entries go, bit by bit
 //! ```
 
 use std::io;
@@ -97,7 +97,7 @@ fn remove_some(transaction: &WriteTransaction, index: Option<u64>) -> Result<boo
 }
 
 impl Log {
-    /// Replaces the entries on disk by a snapshot. After a crash, the old one or the new one counts.
+    /// Replaces the entries on disk by a snapshot. After a crash, the old or the new one counts.
     pub(super) async fn keep_snapshot(&self, meta: &Meta, table: Arc<Vec<u8>>) -> io::Result<()> {
         let _alone = self.writing_snapshot.lock().await;
         let kept = self.state().snapshot.0.last_log_id;

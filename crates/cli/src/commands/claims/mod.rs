@@ -18,8 +18,8 @@ use crate::process::block_on;
 
 const RISKS: &str = "recovering replaces the leaders by this node, and risks that work is done \
     twice:\n  - Claims and tasks that this node does not know are forgotten, done ones too. A \
-    voter knows the most.\n  - If the old majority still runs somewhere, it grants claims until it meets this \
-    node.";
+    voter knows the most.\n  - If the old majority still runs somewhere, it grants claims \
+    until it meets this node.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

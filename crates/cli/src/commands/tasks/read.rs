@@ -23,6 +23,7 @@ use crate::output::stdout;
 use crate::output::terminal::{escaped, escaped_json};
 use crate::output::words::{line_of, whole};
 
+const NO_LIMIT: &str = "Give up after this time, such as 2m [default: never]";
 const PAGE: usize = 500;
 /// The most characters of a body, a result or an error in the table.
 const WIDEST: usize = 40;
@@ -42,7 +43,7 @@ pub(crate) struct List {
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
-#[command(mut_arg("timeout", |arg| arg.help("Give up after this time, such as 2m [default: never]")))]
+#[command(mut_arg("timeout", |arg| arg.help(NO_LIMIT)))]
 pub(crate) struct Wait {
     /// The name of the queue
     queue: String,
