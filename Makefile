@@ -7,7 +7,7 @@ SHELL := bash
 .PHONY: help test verify fmt-check unit docs deny fix coverage fuzz fuzz-keep fuzz-unpack bench \
 	bench-peers sim-check sim-accept sim-nightly help-accept kill-loop lives machines hostile attacker chaos \
 	leaders clients clients-python clients-typescript clients-test mypy ruff wheel binary faults faults-rules \
-	networks bench-clients compat compat-api compat-python compat-upgrade last-release
+	networks bench-clients bench-files compat compat-api compat-python compat-upgrade last-release
 
 CARGO ?= cargo
 # All steps use the same profile and flags, so that nothing is built twice.
@@ -270,6 +270,12 @@ bench-clients: clients-python ## Measures Python agents beside NATS, and 2,000 a
 	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
 	@$(BENCH_CLIENTS).beside_nats $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
 	@$(BENCH_CLIENTS).crowd $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
+
+bench-files: ## Moves a large file between processes, with faults, beside plain quinn; BINARY, MIB (1024).
+	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
+	@[ -n "$(QUINN_STREAM)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh --example quinn_stream
+	@QUINN_STREAM=$(or $(QUINN_STREAM),target/release/examples/quinn_stream) \
+		$(PYTHON) -B -m bench.clients.files $(or $(BINARY),target/release/knhk-mesh) $(or $(MIB),1024)
 
 sim-nightly: SEEDS ?= 1000
 sim-nightly: ## Runs all scenarios, and SEEDS (1000) random ones, on all cores.

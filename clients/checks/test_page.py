@@ -189,3 +189,24 @@ def test_560_nodes_are_drawn_as_regions(machine, page, axe):
     page.screenshot(path=ROOT / "target/page/large-partition.png")
     times = "performance.getEntriesByName(`${origin}/v1/picture`).map((one) => one.duration | 0)"
     print("milliseconds for each picture:", page.evaluate(times))
+
+
+def test_keys_and_files_are_shown_as_text_and_searched_by_prefix(page, axe, ada, bob):
+    (ada.home / "log").write_bytes(bytes(5_000_000))
+    ada.run("file", "put", "build/<b>log", "log", "--ttl", "7d")
+    ada.run("file", "put", "patch", "log")
+    ada.run("set", "build/state", "<img src=x>")
+    ada.run("incr", "runs", "1234")
+    ada.run("set", "near", "x", "--scope", "region")
+    page.goto(ada.json("page")["url"])
+    shows(page, "#keys", "<img src=x>")
+    shows(page, "#keys", "1,234")
+    shows(page, "#files", "build/<b>log4.8 MiBada, bob")
+    check_looks(page, axe, "stored")
+    page.fill("#prefix", "build/")
+    shows(page, "#keys-count", "1 key")
+    shows(page, "#files-count", "1 file")
+    page.fill("#prefix", "")
+    page.select_option("#scope", "region")
+    shows(page, "#keys", "near")
+    shows(page, "#files", "No files")

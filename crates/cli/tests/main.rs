@@ -20,6 +20,7 @@ mod disk;
 mod docs;
 mod doctor;
 mod explain;
+mod files;
 mod fixed_access;
 mod former;
 mod health;

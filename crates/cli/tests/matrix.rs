@@ -32,6 +32,8 @@ const fn row(
 
 const LISTED: &str = "key type value author author_name at_ms concurrent";
 const GOT: &str = "key type value author at_ms concurrent node node_name";
+const FILE: &str = "name size hash author author_name agent at_ms expires_ms holders";
+const FETCHED: &str = "name size hash author author_name agent at_ms expires_ms holders resumed_at";
 const WRITTEN: &str = "key author incarnation seq";
 const STATUS: &str = "name node incarnation mesh region state problems others members links \
                       converged lag_ms root records clock_skew_ms partition partition_mode \
@@ -65,6 +67,31 @@ const ROWS: &[Row] = &[
     row("add", "add s x --data-dir A", WRITTEN, "add s x --data-dir A --node 9", 5, "not_found"),
     row("remove", "remove s x --data-dir A", WRITTEN, "remove s y --data-dir A", 5, "not_found"),
     row("del", "del k --data-dir A", WRITTEN, "del nothing --data-dir A", 5, "not_found"),
+    row(
+        "file-put",
+        "file put f-N DIR/run --data-dir A",
+        FILE,
+        "file put f DIR/none --data-dir A",
+        5,
+        "not_found",
+    ),
+    row(
+        "file-get",
+        "file get f-1 DIR/got --data-dir A",
+        FETCHED,
+        "file get f-1 DIR --data-dir A",
+        1,
+        "output",
+    ),
+    row(
+        "file-list",
+        "file list --data-dir A",
+        FILE,
+        "file list --data-dir DIR/none",
+        3,
+        "unreachable",
+    ),
+    row("file-del", "file del f-N --data-dir A", FILE, "file del f --data-dir A", 5, "not_found"),
     row("pub", "pub t x --data-dir A", WRITTEN, "pub t x --data-dir DIR/none", 3, "unreachable"),
     row("send", "send B x --data-dir A", "id", "send nobody x --data-dir A", 5, "not_found"),
     row("sent", "sent --data-dir A", SENT, "sent --data-dir DIR/none", 3, "unreachable"),
@@ -85,7 +112,7 @@ const ROWS: &[Row] = &[
     row(
         "backup",
         "backup DIR/copy-N --data-dir A",
-        "file records incarnation claims with_keys",
+        "file records incarnation claims with_keys files files_missing",
         "backup DIR/copy-1 --data-dir A",
         6,
         "conflict",
@@ -278,7 +305,7 @@ fn all_commands() -> Vec<String> {
     // These only have subcommands.
     names
         .filter(|name| {
-            !["config", "cert", "chaos", "service", "sim-drill"].contains(&name.as_str())
+            !["config", "cert", "chaos", "file", "service", "sim-drill"].contains(&name.as_str())
         })
         .collect()
 }

@@ -3,6 +3,7 @@
 import { $, badge, fill, prose } from "./dom.js";
 import { showAgents, showClaims, showMessages, showPlaces, showSummary } from "./lists.js";
 import { draw, replay } from "./picture.js";
+import { MOST_ROWS, showFiles, showKeys } from "./stored.js";
 
 const HISTORY_MS = 600_000;
 // The characters of messages that the page reads in a second. It skips what is beyond.
@@ -47,6 +48,20 @@ async function loadAgents() {
 async function loadClaims() {
   showClaims(await get(`picture/claims?node=${picture.viewer_number}`));
 }
+
+// If the search changes meanwhile, the answer is of no use.
+async function loadStored(what, show) {
+  const search = () => ({ prefix: $("prefix").value, scope: $("scope").value });
+  const wanted = search();
+  const [node, limit] = [picture.viewer_number, MOST_ROWS + 1];
+  const query = new URLSearchParams({ ...wanted, node, limit });
+  const found = await get(`${what}?${query}`);
+  if (JSON.stringify(wanted) !== JSON.stringify(search())) return loadStored(what, show);
+  show(found, wanted.prefix);
+}
+
+const loadKeys = () => loadStored("keys", showKeys);
+const loadFiles = () => loadStored("files", showFiles);
 
 // Reading an inbox removes nothing from it.
 async function loadMessages() {
@@ -123,6 +138,8 @@ async function look() {
   refresh(loadAgents, "agents");
   refresh(loadClaims, "claims");
   refresh(loadMessages, "messages");
+  refresh(loadKeys, "keys");
+  refresh(loadFiles, "files");
 }
 
 async function keepLooking() {
@@ -136,6 +153,13 @@ async function keepLooking() {
 
 function reloadAgents() {
   if (due.get(loadAgents) !== Infinity) due.delete(loadAgents);
+}
+
+function search() {
+  for (const [load, list] of [[loadKeys, "keys"], [loadFiles, "files"]]) {
+    if (due.get(load) !== Infinity) due.delete(load);
+    refresh(load, list);
+  }
 }
 
 function choose(name) {
@@ -166,6 +190,8 @@ $("publish").onclick = () =>
 $("selection").onchange = ({ target }) => choose(target.value);
 $("picture").onclick = ({ target }) => choose(target.closest(".place")?.dataset.name ?? "");
 $("agent-state").onchange = reloadAgents;
+$("prefix").oninput = search;
+$("scope").onchange = search;
 $("pause").onclick = () => {
   isPaused = !isPaused;
   fill("pause", isPaused ? "Resume" : "Pause");

@@ -14,6 +14,7 @@ mod head;
 mod headers;
 mod reply;
 mod route;
+mod transfer;
 
 use serde_json::Value;
 
@@ -26,6 +27,7 @@ pub(crate) use headers::Headers;
 pub use reply::Streamed;
 pub(crate) use reply::{Answer, KEEP_ALIVE, Reply, Resumable, Told};
 pub(crate) use route::{Route, describe_parameter};
+pub use transfer::{Download, Upload};
 
 use crate::error::{Code, Error};
 
@@ -166,7 +168,7 @@ macro_rules! operation {
                 Ok(Self {
                     $($name: parts::Name::decode(std::mem::take(&mut arguments.name))?,)?
                     $($($field: arguments.take([$($key,)? stringify!($field)][0])?,)+)?
-                    $($body: parts::Body::decode(std::mem::take(&mut arguments.body))?,)?
+                    $($body: parts::Body::take(arguments)?,)?
                 })
             }
 

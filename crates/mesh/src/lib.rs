@@ -50,6 +50,7 @@ mod dispatch;
 mod monitor;
 
 mod agents;
+mod blobs;
 pub mod leaders;
 mod life;
 #[doc(hidden)]
@@ -81,6 +82,7 @@ pub use agents::{AgentError, Found, FoundAgent};
 pub use api::address::Address;
 pub use api::agents::{AggregateError, Attached};
 pub use api::condition::{Condition, NotAVersion, Version};
+pub use api::files::{FileInfo, FileReader, FileWriter, StoredFile};
 pub use api::health::Overview;
 pub use api::inbox::{Consumer, Inbox};
 pub use api::life::LeaveError;
@@ -120,9 +122,11 @@ pub use node_task::seeds::SeedStatus;
 pub use node_task::topics::{Message, SubscribeError, Subscription};
 pub use node_task::watch::{Change, Watch, WatchError};
 pub use node_task::{LinkInfo, observer};
+pub use protocol::files::{MAX_FILE_NAME, MAX_FILE_SIZE};
 pub use protocol::{Agent, AgentState, Filter, Unanswerable};
 pub use start::{Identity, JoinError, MeshBuilder, data_folder};
 pub use storage::repeats::REMEMBERED_WRITES;
+pub use storage::shelf::{FILE_QUOTA, FileError};
 #[doc(inline)]
 pub use transport::{
     BindError, Datagrams, DialError, NotAProxy, Path, Profile, Proxy, Relaying, TcpStatus, Traffic,

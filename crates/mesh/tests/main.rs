@@ -15,6 +15,7 @@ mod common;
 #[cfg(feature = "config-file")]
 mod config_file;
 mod durability;
+mod files;
 mod health;
 mod hostile;
 mod inbox;

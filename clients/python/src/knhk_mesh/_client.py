@@ -115,6 +115,15 @@ class Client:
             self._connection.close()
 
     @property
+    def address(self) -> Address:
+        return self._address
+
+    @property
+    def reconnect(self) -> float:
+        """For how many seconds a node that is away is waited for."""
+        return self._reconnect
+
+    @property
     def is_current(self) -> bool:
         """False if the node is of release 0.1.0."""
         return self._connection is None or self._connection.is_current

@@ -16,7 +16,7 @@ from contextlib import (
 from pathlib import Path
 from typing import Any, Literal
 
-from . import _node
+from . import _files, _node
 from ._claim import RETRY, Claim
 from ._client import MAX_BODY, Client, Repeat, as_text, escape, ms
 from ._connection import Address
@@ -24,7 +24,19 @@ from ._errors import MeshError
 from ._streams import Inbox, events
 from ._tasks import Background
 from ._time import Duration, seconds
-from .models import ClaimInfo, Data, Found, Item, Letter, Message, State, Status, Summary, Value
+from .models import (
+    ClaimInfo,
+    Data,
+    File,
+    Found,
+    Item,
+    Letter,
+    Message,
+    State,
+    Status,
+    Summary,
+    Value,
+)
 
 # An agent counts as asleep if its program has been silent for this time.
 AGENT_TTL = 15
@@ -141,6 +153,33 @@ class Mesh:
     ) -> AbstractAsyncContextManager[AsyncIterator[Item]]:
         """Opens the changes of the keys under `prefix`; `existing` begins with those that exist."""
         return events(self._client, Item, "watch", prefix=prefix, existing=existing)
+
+    async def put_file(
+        self, name: str, source: _files.Place | bytes, *, ttl: Duration | None = None
+    ) -> File:
+        """Stores the file at a path, some bytes, or all that can be read from a binary file.
+
+        Returns when a second lasting member has a copy. If none takes one, `shortfall` says why.
+        """
+        return await _files.put(self._client, name, source, ms(ttl))
+
+    async def get_file(self, name: str, target: _files.Place) -> File:
+        """Writes a file to a binary file, or to a path, which is replaced when it is complete."""
+        return await _files.get(self._client, name, target)
+
+    async def files(self, prefix: str = "") -> list[File]:
+        """Returns the files whose names begin with `prefix`."""
+        return list(map(File.model_validate, await self._client.ask("GET", "files", prefix=prefix)))
+
+    async def delete_file(self, name: str) -> bool:
+        """Deletes a file at every node, and returns whether there was one."""
+        try:
+            await self._client.ask("DELETE", f"files/{escape(name)}", repeat="never")
+        except MeshError as error:
+            if error.code != "not_found":
+                raise
+            return False
+        return True
 
     async def publish(self, topic: str, message: Data) -> None:
         """Publishes a message on a topic.

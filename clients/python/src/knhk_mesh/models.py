@@ -32,6 +32,22 @@ class Item(BaseModel):
     concurrent: bool
 
 
+class File(BaseModel):
+    """A file, without its bytes."""
+
+    name: str
+    size: int
+    hash: str
+    author: str
+    author_name: str | None
+    agent: str | None
+    at_ms: int
+    expires_ms: int | None
+    holders: list[str]
+    shortfall: str | None = None
+    """After a `put_file` that has left fewer than two copies: why."""
+
+
 class _Received(BaseModel):
     message: Data
     sender: str

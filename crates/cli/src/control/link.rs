@@ -138,7 +138,8 @@ impl Link {
         self.in_time(async { Ok(self.client().await?.share().is_some()) }).await
     }
 
-    async fn client(&self) -> Result<Client, Failure> {
+    /// Connects, without a time limit for what follows.
+    pub(crate) async fn client(&self) -> Result<Client, Failure> {
         let client = match &self.long {
             Some(long) => self.share(&mut *long.lock().await).await?,
             None => connect(&self.socket).await?,

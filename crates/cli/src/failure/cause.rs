@@ -94,7 +94,9 @@ impl Cause {
         match self {
             Cause::Shared(C::Usage | C::KeyLength | C::TopicName | C::Ambiguous)
             | Cause::Local(L::Latency) => exit::WRONG_USAGE,
-            Cause::Shared(C::Unreachable | C::Left | C::Protocol) => exit::UNREACHABLE,
+            Cause::Shared(C::Unreachable | C::Left | C::Protocol | C::Unavailable) => {
+                exit::UNREACHABLE
+            }
             Cause::Shared(C::TooLate) | Cause::Local(L::Timeout) => exit::TIMEOUT,
             Cause::Shared(C::NotFound) => exit::NOT_FOUND,
             Cause::Shared(C::Conflict) | Cause::Local(L::InUse) => exit::CONFLICT,

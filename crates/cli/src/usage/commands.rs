@@ -8,7 +8,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use super::shell_words;
 use crate::commands::{
-    agents, backup, claims, keys, mail, members, peers, status, topics, until_interrupted,
+    agents, backup, claims, files, keys, mail, members, peers, status, topics, until_interrupted,
 };
 use crate::flags::Output;
 use crate::lab::{chaos, dev, sim};
@@ -22,7 +22,7 @@ const GROUPS: [(&str, &str); 9] = [
     ("Start a mesh and look at it", "up join down invite status peers page"),
     ("Connect agents", "mcp agents attach detach report aggregate"),
     ("Send messages", "send ask inbox reply sent pub sub"),
-    ("Share values", "get set del list watch incr add remove"),
+    ("Share values", "get set del list watch incr add remove file"),
     ("Divide work", "claim claims leaders"),
     ("Remove machines", "leave retire forget deny denied"),
     ("Operate nodes", "doctor ping digest service run config backup restore keygen cert genesis"),
@@ -96,6 +96,9 @@ enum Command {
     Topics(topics::Command),
     #[command(flatten)]
     Keys(keys::Command),
+    /// Store, fetch, list and delete files of any size
+    #[command(subcommand)]
+    File(files::Command),
     #[command(flatten)]
     Claims(claims::Command),
     #[command(flatten)]
@@ -172,6 +175,7 @@ impl Cli {
             Command::Mail(command) => until_interrupted(mail::run(command, json)),
             Command::Topics(command) => until_interrupted(topics::run(command, json)),
             Command::Keys(command) => until_interrupted(keys::run(command, json)),
+            Command::File(command) => until_interrupted(files::run(command, json)),
             Command::Claims(command) => claims::run(command, json),
             Command::Status(command) => until_interrupted(status::run(command, json)),
             Command::Peers(command) => until_interrupted(peers::run(command, json)),

@@ -49,7 +49,7 @@ const MESH: Crate = Crate {
         &["transport", "storage"],
         &["node_task"],
         &["members", "finding"],
-        &["agents", "leaders", "life", "survey"],
+        &["agents", "blobs", "leaders", "life", "survey"],
         &["dispatch", "monitor"],
         &["start"],
         &["api", "fuzzing"],

@@ -2,7 +2,8 @@
 
 use std::io;
 
-use http_body_util::{BodyExt, Full, Limited};
+use axum::body::Body;
+use http_body_util::{BodyExt, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
@@ -13,7 +14,7 @@ use super::{MAX_ANSWER, Request, error_in, lost};
 use crate::error::Error;
 
 #[derive(Debug)]
-pub(super) struct Http(SendRequest<Full<Bytes>>);
+pub(super) struct Http(SendRequest<Body>);
 
 impl Http {
     pub(super) async fn open(stream: UnixStream) -> io::Result<Http> {
@@ -26,10 +27,20 @@ impl Http {
 
     /// Sends a request, and returns the headers and the body of its answer if it succeeded.
     pub(super) async fn send(&mut self, request: Request) -> Result<(String, Incoming), Error> {
-        let Request { method, target, headers, body } = request;
+        let body = request.body.clone().into();
+        self.send_with(request, body).await
+    }
+
+    /// Does the same with another body.
+    pub(super) async fn send_with(
+        &mut self,
+        request: Request,
+        body: Body,
+    ) -> Result<(String, Incoming), Error> {
+        let Request { method, target, headers, .. } = request;
         let head = hyper::Request::builder().method(method).uri(target).header("host", "node");
         let head = headers.into_iter().fold(head, |head, (name, value)| head.header(name, value));
-        let request = head.body(Full::new(body)).map_err(|error| lost(&error))?;
+        let request = head.body(body).map_err(|error| lost(&error))?;
         self.0.ready().await.map_err(|error| lost(&error))?;
         let answer = self.0.send_request(request).await.map_err(|error| lost(&error))?;
         let status = answer.status();

@@ -4,6 +4,7 @@ mod http;
 mod long;
 mod request;
 mod short_path;
+mod transfer;
 mod typed;
 
 use std::fmt::Display;
@@ -15,6 +16,7 @@ use tokio::net::UnixStream;
 
 pub use request::Request;
 pub use short_path::ShortPath;
+pub use transfer::Pieces;
 pub use typed::{EventStream, Json};
 
 use self::http::{EventBody, Http};

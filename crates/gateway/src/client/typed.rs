@@ -125,7 +125,7 @@ pub struct Json<T> {
 }
 
 impl<T> Json<T> {
-    fn new(text: String) -> Self {
+    pub(super) fn new(text: String) -> Self {
         Json { text, headers: String::new(), of: PhantomData }
     }
 

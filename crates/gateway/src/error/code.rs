@@ -109,6 +109,10 @@ codes! {
         Unanswerable = "unanswerable",
         /// Nobody waits for the answer any more.
         TooLate = "too_late",
+        /// The disk has no room for the file. Nothing of it was kept.
+        DiskFull = "disk_full",
+        /// No node that is here sends the right bytes of the file.
+        Unavailable = "unavailable",
     }
     PRECONDITION_FAILED {
         /// `If-Match` or another precondition is false at this node. Nothing has changed.

@@ -71,6 +71,10 @@ impl Error {
         Error::usage(format!("{path} does not support {method}"))
     }
 
+    pub(crate) fn needs_http() -> Self {
+        Error::usage("the bytes of a file need a request over HTTP, not the long connection")
+    }
+
     /// A precondition about the value of a key is false.
     pub(crate) fn unmet(message: impl ToString) -> Self {
         let help = "nothing has changed: read the key and its ETag again";

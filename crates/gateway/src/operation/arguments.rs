@@ -26,13 +26,15 @@ pub struct Arguments {
     pub(crate) name: Vec<u8>,
     pub(crate) query: Vec<(String, String)>,
     pub(crate) body: Bytes,
+    /// In its place, the unread body of a request that transfers a file over HTTP.
+    pub(crate) stream: Option<axum::body::Body>,
 }
 
 impl Arguments {
     /// Reads the last part of a path and a query, as a URL writes them.
     pub(crate) fn unescape(name: &str, query: &str, body: Bytes) -> Self {
         let query = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
-        Arguments { name: percent_decode_str(name).collect(), query, body }
+        Arguments { name: percent_decode_str(name).collect(), query, body, stream: None }
     }
 
     /// Adds a parameter, unless it has its default. An older node may not know it.
@@ -159,6 +161,9 @@ impl<T: Parameter> Parameter for Option<T> {
 pub(crate) trait Body: Sized {
     fn encode(self) -> Bytes;
     fn decode(bytes: Bytes) -> Result<Self, Error>;
+    fn take(arguments: &mut Arguments) -> Result<Self, Error> {
+        Self::decode(std::mem::take(&mut arguments.body))
+    }
     /// Returns the `requestBody` for the OpenAPI document.
     fn describe() -> Value;
 }

@@ -22,6 +22,8 @@ pub enum Reply {
     One(String),
     /// One value for each event. The stream ends if the node stops.
     Many(Boxed<Told<String>>),
+    /// No JSON, but the bytes of a file.
+    Bytes(super::Download),
 }
 
 /// An event, the position after it, or both.

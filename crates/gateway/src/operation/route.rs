@@ -27,6 +27,7 @@ pub struct Route {
     pub(crate) is_socket_only: bool,
     pub(crate) has_optional_body: bool,
     pub(crate) selects_nodes: bool,
+    pub(crate) transfers: bool,
 }
 
 impl Route {
@@ -49,6 +50,7 @@ impl Route {
             is_socket_only: false,
             has_optional_body: false,
             selects_nodes: false,
+            transfers: false,
         }
     }
 
@@ -151,6 +153,12 @@ impl Route {
     /// wrong, the status is that of a conflict.
     pub(crate) const fn selects_nodes(mut self) -> Self {
         self.selects_nodes = true;
+        self
+    }
+
+    /// The request or its answer carries a file, so it is streamed and has no time limit.
+    pub(crate) const fn transfers(mut self) -> Self {
+        self.transfers = true;
         self
     }
 

@@ -48,6 +48,12 @@ pub struct BackedUp {
     /// Whether the file holds the keys.
     #[serde(default)]
     pub with_keys: bool,
+    /// The number of files in it. Those with the same bytes count as one.
+    #[serde(default)]
+    pub files: u64,
+    /// The number of files that it lacks: no node sent them, or they exceed the quota of the node.
+    #[serde(default)]
+    pub files_missing: u64,
 }
 
 operation! {
@@ -69,7 +75,8 @@ async fn back_up(BackUp { backup }: BackUp, call: Call) -> Result<BackedUp, Erro
     let keys = if with_keys { Keys::Included } else { Keys::LeftOut };
     let done = call.node.back_up_with(&file, keys).await.map_err(|error| failed(&error))?;
     let (records, incarnation) = (done.own.records, done.own.incarnation.0);
-    Ok(BackedUp { file, records, incarnation, claims: done.claims, with_keys })
+    let (claims, files, files_missing) = (done.claims, done.files, done.files_missing);
+    Ok(BackedUp { file, records, incarnation, claims, with_keys, files, files_missing })
 }
 
 fn failed(error: &BackupError) -> Error {

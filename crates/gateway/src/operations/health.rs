@@ -44,7 +44,7 @@ pub struct Undelivered {
 pub struct Quota {
     /// A name for programs, which does not change.
     pub name: String,
-    /// How much is in use: bytes for `outbox` and `inbox`, and otherwise a number.
+    /// How much is in use: bytes for `outbox`, `inbox` and `files`, and otherwise a number.
     pub used: usize,
     /// How much can be.
     pub limit: usize,

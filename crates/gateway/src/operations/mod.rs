@@ -9,6 +9,7 @@ pub mod backup;
 pub mod claims;
 pub mod contacts;
 mod faults;
+pub mod files;
 pub mod health;
 pub mod inbox;
 pub mod keys;
@@ -42,6 +43,7 @@ macro_rules! table {
 table! {
     keys: ListKeys, GetKey, SetKey, ChangeKey, DeleteKey;
     watch: WatchKeys;
+    files: ListFiles, GetFile, PutFile, DeleteFile;
     topics: Publish, Subscribe;
     many: SetKeys, PublishMany;
     mail: SendMail, ListSent, GetInbox, RemoveRead;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::sse::{Event, Sse};
@@ -20,7 +20,9 @@ use tokio_tungstenite::tungstenite::handshake::server::create_response;
 
 use super::Connection;
 use crate::error::{Error, MAX_BODY};
-use crate::operation::{Arguments, Entry, Headers, Incoming, KEEP_ALIVE, Refusal, Reply, Told};
+use crate::operation::{
+    Arguments, Download, Entry, Headers, Incoming, KEEP_ALIVE, Refusal, Reply, Told,
+};
 use crate::state::Served;
 use crate::{operations, wire};
 
@@ -63,8 +65,11 @@ async fn answer(
     let (parts, body) = request.into_parts();
     let name = parts.uri.path().strip_prefix(entry.route.start()).unwrap_or_default();
     let query = parts.uri.query().unwrap_or_default();
-    let arguments = Arguments::unescape(name, query, read_body(body).await?);
-    if entry.route.waits {
+    let arguments = match entry.route.transfers {
+        true => Arguments { stream: Some(body), ..Arguments::unescape(name, query, Bytes::new()) },
+        false => Arguments::unescape(name, query, read_body(body).await?),
+    };
+    if entry.route.waits || entry.route.transfers {
         connection.stay(&served)?;
     }
     let is_from_owner = connection.is_from_owner;
@@ -75,6 +80,10 @@ async fn answer(
         _ if head.status == StatusCode::NOT_MODIFIED => ().into_response(),
         Reply::One(json) => ([(CONTENT_TYPE, "application/json")], json).into_response(),
         Reply::Many(events) => Sse::new(events_until(events, patience)).into_response(),
+        Reply::Bytes(Download { length, etag, body }) => {
+            let kind = (CONTENT_TYPE, "application/octet-stream".into());
+            ([kind, (CONTENT_LENGTH, length.to_string()), (ETAG, etag)], body).into_response()
+        }
     };
     Ok((head.status, AppendHeaders(head.headers), body).into_response())
 }

@@ -306,6 +306,9 @@ async fn send_answer(
             return out.send(answer).await.ok();
         }
         Ok((_, Reply::Many(events))) => events,
+        Ok((_, Reply::Bytes(_))) => {
+            return out.send(refusal(id, Error::needs_http().into())).await.ok();
+        }
     };
     let mut window = window?;
     let mut sent = 0;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::{HeaderValue, header};
+use axum::http::{HeaderValue, Method, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use super::http;
 use crate::error::{Code, Error, MAX_BODY};
 use crate::operation::Operation;
-use crate::operations::Ask;
+use crate::operations::{Ask, PutFile};
 use crate::state::Served;
 use crate::types::Access;
 
@@ -149,6 +149,9 @@ async fn guard(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> R
         let discard = async { while let Some(Ok(_)) = body.frame().await {} };
         let _ = timeout(ANSWER_WITHIN, discard).await;
         Err(refusal)
+    } else if PutFile::ROUTE.matches(parts.uri.path()) && parts.method != Method::DELETE {
+        // A file has any size, and takes as long as it needs.
+        Ok(next.run(Request::from_parts(parts, body)).await)
     } else {
         let answer = timeout(limit, async {
             let body = http::read_body(body).await?;

@@ -10,13 +10,14 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
-const FILES: [(&str, &str, &str); 7] = [
+const FILES: [(&str, &str, &str); 8] = [
     ("/", "text/html; charset=utf-8", include_str!("../../page/index.html")),
     ("/page.css", "text/css; charset=utf-8", include_str!("../../page/page.css")),
     ("/icon.svg", "image/svg+xml", include_str!("../../page/icon.svg")),
     ("/main.js", SCRIPT, include_str!("../../page/main.js")),
     ("/dom.js", SCRIPT, include_str!("../../page/dom.js")),
     ("/lists.js", SCRIPT, include_str!("../../page/lists.js")),
+    ("/stored.js", SCRIPT, include_str!("../../page/stored.js")),
     ("/picture.js", SCRIPT, include_str!("../../page/picture.js")),
 ];
 

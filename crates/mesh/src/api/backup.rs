@@ -19,8 +19,8 @@ const BYTES_A_TURN: usize = 256 << 10;
 
 impl Mesh {
     /// Writes the new file `to`, with the records of this node and of all others, its direct
-    /// messages and the claims, but without keys: see [`Mesh::back_up_with`]. It contains every
-    /// write that was acknowledged before. [`crate::storage::backup::restore`] restores it.
+    /// messages, the claims and the files, but without keys: see [`Mesh::back_up_with`]. It has
+    /// every write that was acknowledged before. [`crate::storage::backup::restore`] restores it.
     ///
     /// # Errors
     /// [`BackupError`]; no file is left behind.
@@ -60,13 +60,17 @@ impl Mesh {
         let note = Note { was_alone, claims: self.inner.leaders.save_claims().await };
         let (node, mesh) = (self.node_id(), self.mesh_id());
         let contents = Contents::new(node, mesh, summary, &note, keys == Keys::Included);
-        let finish = move || {
+        let pack = move || {
             let files = PackedFiles::gather(&folder, &trust.keypair, mesh, &messages, &note, keys)?;
             files.add_to(new.temporary()).map_err(io::Error::other)?;
-            new.finish()
+            io::Result::Ok(new)
         };
-        match blocking(finish).await {
-            Ok(()) => Ok(contents),
+        let finish = async {
+            let (new, head) = self.add_files(blocking(pack).await?, to.clone()).await?;
+            blocking(move || new.finish()).await.map(|()| head)
+        };
+        match finish.await {
+            Ok(head) => Ok(contents.with_files(head)),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 Err(BackupError::Exists { path: to })
             }

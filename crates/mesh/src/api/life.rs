@@ -42,7 +42,7 @@ impl Drop for Leaving {
 ///
 /// What a member wrote belongs to the mesh, and stays when the member goes.
 impl Mesh {
-    /// Hands this node's records, its queued direct messages and its vote to other members, and
+    /// Hands this node's records, files, queued direct messages and vote to other members, and
     /// leaves the mesh for good. Unless `force` is set, it does not leave if something would be
     /// lost. This takes a moment, and half a minute if other members do not answer. Writes and
     /// direct messages are refused meanwhile.
@@ -67,7 +67,9 @@ impl Mesh {
     pub async fn depart(&self, force: bool) -> Result<Handover, LeaveError> {
         let _leaving =
             Leaving::begin(self.with_node(|task| task.effects.is_leaving.clone()).await?);
+        let files_unconfirmed = self.inner.blobs.hand_over().await?;
         let mut handover = hand_over(&self.inner.handle).await.ok_or(Stopped)?;
+        handover.files_unconfirmed = files_unconfirmed;
         if force || handover.losses().is_empty() {
             handover.kept_seats = self.inner.leaders.hand_over(true).await;
         }

@@ -11,6 +11,7 @@ use knhk_mesh_core::time::WallMs;
 use super::Mesh;
 use crate::error::Stopped;
 use crate::node_task::watch::Change;
+use crate::protocol::files::{CATALOGUE, is_reserved};
 
 /// # Shared state
 ///
@@ -223,6 +224,7 @@ impl Mesh {
             let store = task.node.store(scope);
             let now = task.node.mesh_time(task.now);
             let later = store.keys(&prefix).into_iter().filter(|(key, _)| *key.as_bytes() > *after);
+            let later = later.filter(|(key, _)| !is_reserved(key.as_bytes()));
             let (mut page, mut keys) = (Vec::<Change>::new(), 0);
             for change in later.filter_map(|(key, kind)| held(store, key, kind, now)) {
                 keys += usize::from(page.last().is_none_or(|last| last.key != change.key));
@@ -257,5 +259,8 @@ pub(super) fn held(store: &Store, key: Key, kind: ValueKind, now: WallMs) -> Opt
 }
 
 pub(crate) fn key_of(key: &impl AsRef<[u8]>) -> Result<Key, WriteError> {
+    if is_reserved(key.as_ref()) {
+        return Err(WriteError::KeyLength { len: key.as_ref().len(), max: CATALOGUE.len() - 1 });
+    }
     key.as_ref().try_into()
 }

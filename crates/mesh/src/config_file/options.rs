@@ -221,6 +221,7 @@ impl NodeConfig {
             .via(self.reach.via.clone())
             .relay(self.reach.relay)
             .relay_budget(self.reach.relay_budget)
+            .file_quota(self.storage.file_quota_mib.saturating_mul(1 << 20))
             .use_relays(self.reach.use_relays)
             .tcp_port(self.reach.tcp_port)
             .identity(identity)

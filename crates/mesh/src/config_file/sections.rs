@@ -22,6 +22,7 @@ use super::values::{
     Admission, Compression, Dashboard, Detect, HostPort, Member, Mode, NodeName, NumberRange,
     Strategy, Topology, Transport,
 };
+use crate::storage::shelf::FILE_QUOTA;
 
 const REGIONAL: [Topology; 2] = [Topology::MultiRegionLeaders, Topology::Hierarchical];
 const ONE_GROUP: [Topology; 2] = [Topology::FlatMesh, Topology::SingleRegionMesh];
@@ -67,6 +68,8 @@ pub struct NodeConfig {
     pub control_socket: Option<PathBuf>,
     /// The interface for programs on loopback.
     pub http: Http,
+    /// What a node keeps on its disk.
+    pub storage: Storage,
     /// The format of the log of the command line.
     #[schemars(extend("enum" = ["text", "json"]))]
     pub log: Option<String>,
@@ -104,6 +107,17 @@ pub struct Http {
     /// A file with the token for programs, which is made if it is missing. Without it, each start
     /// makes a new token.
     pub token_file: Option<PathBuf>,
+}
+
+/// `storage`.
+#[derive(Clone, Debug, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Storage {
+    /// How many MiB files may take in the data folder. With 0, the node holds none.
+    #[default(FILE_QUOTA >> 20)]
+    #[schemars(range(min = 0, max = 1_073_741_824))]
+    pub file_quota_mib: u64,
 }
 
 /// An entry of `regions`.

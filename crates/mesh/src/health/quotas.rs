@@ -31,6 +31,8 @@ pub enum QuotaKind {
     Connections,
     /// The links with ephemeral members, each of which needs one.
     EphemeralLinks,
+    /// The bytes of the files in the data folder.
+    Files,
 }
 
 impl QuotaKind {
@@ -52,6 +54,7 @@ impl QuotaKind {
             QuotaKind::Streams => "streams",
             QuotaKind::Connections => "connections",
             QuotaKind::EphemeralLinks => "ephemeral_links",
+            QuotaKind::Files => "files",
         }
     }
 }
@@ -120,6 +123,10 @@ impl Quota {
             QuotaKind::EphemeralLinks => (
                 "links with ephemeral members".into(),
                 "Stop some of them, or raise `agent_count` on this node".into(),
+            ),
+            QuotaKind::Files => (
+                "bytes of files".into(),
+                "Delete some with `knhk-mesh file del`, or raise `storage.file_quota_mib`".into(),
             ),
             QuotaKind::Connections => (
                 "connections of agents".into(),

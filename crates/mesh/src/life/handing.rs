@@ -44,6 +44,8 @@ pub struct Handover {
     pub mail_undelivered: BTreeMap<String, usize>,
     /// The number of direct messages to this node that nobody has read.
     pub mail_unread: usize,
+    /// The number of files at this node of which no lasting member has confirmed a copy.
+    pub files_unconfirmed: usize,
     /// Whether there are other lasting members, and this node cannot tell any of them.
     pub is_unheard: bool,
     /// Whether other members stay, and none of them can invite or renew passes.
@@ -69,6 +71,9 @@ impl Handover {
             losses.push(format!("no lasting member has confirmed that it holds its {records}"));
         } else if self.is_ahead {
             losses.push("no lasting member has confirmed that it has caught up with it".into());
+        }
+        if let count @ 1.. = self.files_unconfirmed {
+            losses.push(format!("no lasting member has confirmed a copy of {count} of its files"));
         }
         losses.extend(self.mail_undelivered.iter().map(|(name, count)| match count {
             1 => format!("1 message for {name} was not delivered"),

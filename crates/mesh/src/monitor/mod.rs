@@ -35,6 +35,7 @@ use crate::members::{labels, members};
 use crate::node_task::observer::Services;
 use crate::node_task::{NodeHandle, TaskContext};
 use crate::protocol::Group;
+use crate::storage::shelf::Shelf;
 
 /// [`Mesh::health`] does not ask a leader that has answered within this time.
 const FRESH: Duration = Duration::from_millis(500);
@@ -60,6 +61,7 @@ fn name_of(names: &Names<'_>, node: &NodeId) -> String {
 pub(crate) struct Monitor {
     leaders: Arc<Leaders>,
     agents: Arc<Agents>,
+    shelf: Option<Arc<Shelf>>,
     /// The free places for the connections and streams of a gateway, and their limits.
     pub(crate) places: OnceLock<[(crate::health::QuotaKind, Arc<Semaphore>, usize); 2]>,
 }
@@ -75,8 +77,12 @@ impl Services for Monitor {
 }
 
 impl Monitor {
-    pub(crate) fn new(leaders: Arc<Leaders>, agents: Arc<Agents>) -> Arc<Self> {
-        Arc::new(Monitor { leaders, agents, places: OnceLock::new() })
+    pub(crate) fn new(
+        leaders: Arc<Leaders>,
+        agents: Arc<Agents>,
+        shelf: Option<Arc<Shelf>>,
+    ) -> Arc<Self> {
+        Arc::new(Monitor { leaders, agents, shelf, places: OnceLock::new() })
     }
 
     /// Asks the leaders, and waits a short time for their answers.

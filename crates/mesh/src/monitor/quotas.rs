@@ -33,6 +33,11 @@ pub(super) fn all(
         Quota::new(*kind, limit.saturating_sub(places.available_permits()), *limit)
     }));
     all.extend(ephemeral_links(task));
+    // A quota of 0 says that the node is not meant to hold files.
+    all.extend(monitor.shelf.iter().filter(|shelf| shelf.quota > 0).map(|shelf| {
+        let bytes = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
+        Quota::new(QuotaKind::Files, bytes(shelf.used()), bytes(shelf.quota))
+    }));
     all
 }
 

@@ -33,6 +33,7 @@ use super::watch::Watchers;
 use super::withheld::Withheld;
 use super::writes::Writes;
 use crate::admission::AdmissionError;
+use crate::protocol::files::is_reserved;
 use crate::storage::backup::{BackupError, Summary};
 use crate::storage::{Answer, Health, OthersThread, Store};
 use crate::transport::{Datagrams, HelloDigest, Link, LinkId, Path, SendError, Traffic};
@@ -49,6 +50,8 @@ pub(crate) struct Effects {
     pub(super) questions: Questions,
     /// Wakes the task that reads the announcements of leaders.
     pub(crate) announced: Arc<Notify>,
+    /// Wakes the task that looks after files.
+    pub(crate) catalogue_changed: Arc<Notify>,
     /// The node is about to leave, so it takes nothing that it would have to hand over.
     pub(crate) is_leaving: Arc<AtomicBool>,
     pub(super) requests: Requests,
@@ -101,6 +104,7 @@ impl Effects {
             post: Arc::default(),
             questions: Questions::default(),
             announced: Arc::default(),
+            catalogue_changed: Arc::default(),
             requests,
             dialler,
             needs: Needs::default(),
@@ -263,6 +267,9 @@ impl Sink for Effects {
     }
 
     fn changed(&mut self, scope: Scope, family: ValueKind, key: &[u8]) {
+        if is_reserved(key) {
+            return self.catalogue_changed.notify_one();
+        }
         self.watchers.changed(scope, family, key);
     }
 

@@ -11,13 +11,14 @@ use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::mail::{Draft, MailId};
 use knhk_mesh_core::messages::{Call, Receipt};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::TaskContext;
 use super::guarded::Guarded;
 use crate::admission::{AdmissionError, Denial};
 use crate::dropped::Dropped;
 use crate::protocol::{Answer, NodeKey, Request, encode};
+use crate::transport::Link;
 
 /// Most commands that wait for a node. Further callers wait for room.
 pub(crate) const MAX_COMMANDS: usize = 1_024;
@@ -151,6 +152,19 @@ impl NodeHandle {
         let asked = self.call(|reply| Command::Request { to: NodeId(to), body, reply });
         let answer = timeout(limit, asked).await.ok()??;
         postcard::from_bytes(&answer).or_debug("the answer of a peer cannot be read")
+    }
+
+    /// Returns the link with `node`, and keeps it from being replaced. Dials if there is none.
+    pub(crate) async fn link_with(&self, node: NodeId) -> Option<Option<Link>> {
+        self.at_once(move |task| {
+            task.node.keep_link(task.now, &node);
+            let link = task.transport.link_with(&node);
+            if link.is_none() && task.effects.requests.begin_dial(node, Instant::now()) {
+                task.effects.wanted.push((node, true));
+            }
+            link
+        })
+        .await
     }
 
     /// Answers the request `id` of a node.

@@ -24,6 +24,7 @@ use tokio::sync::Notify;
 
 use super::NodeHandle;
 use super::position::{LogId, Position, new_log_id};
+use crate::protocol::files::is_reserved;
 
 /// The most changed keys that wait for a watcher, besides the keys that existed at its start.
 const CAPACITY: usize = 1_024;
@@ -291,9 +292,10 @@ impl Watchers {
         let mut waiting = Waiting { read, ..Waiting::default() };
         if let Some(changes) = log.after(read) {
             let existing = if read.rest[0] == 1 { existing() } else { BTreeSet::new() };
+            let existing = existing.into_iter().filter(|(key, _)| !is_reserved(key.as_bytes()));
             let changes = changes.filter(|(_, (key, _))| key.as_bytes().starts_with(&prefix));
             let changes = changes.map(|(number, changed)| (number, changed.clone()));
-            let all = existing.into_iter().map(|key| (EXISTED, key)).chain(changes);
+            let all = existing.map(|key| (EXISTED, key)).chain(changes);
             waiting.order = all.filter(|(_, key)| waiting.all.insert(key.clone())).collect();
         } else {
             (waiting.lagged, waiting.read) = (Some(0), Position::default());

@@ -113,7 +113,8 @@ pub fn body_bytes(messages: &[Bytes]) -> usize {
 pub fn encode(lane: Lane, messages: &[Bytes], compress: bool) -> Bytes {
     let body_bytes = body_bytes(messages);
     assert!(messages.len() <= MAX_MESSAGES && body_bytes <= MAX_BODY_BYTES, "batch too large");
-    if !compress || body_bytes <= COMPRESS_ABOVE_BYTES {
+    let is_range = messages.first().is_some_and(|first| super::files::is_reply(first));
+    if !compress || is_range || body_bytes <= COMPRESS_ABOVE_BYTES {
         return encode_plain(lane, messages, body_bytes).into();
     }
     LAST.with_borrow_mut(|last| match last {

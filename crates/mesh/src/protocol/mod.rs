@@ -7,6 +7,7 @@
 mod agents;
 pub mod batch;
 mod claims;
+pub(crate) mod files;
 mod groups;
 mod post;
 pub(crate) mod survey;

@@ -18,6 +18,7 @@ use crate::clock::WallClock;
 use crate::host::Host;
 use crate::leaders::LeaderSettings;
 use crate::node_task::seeds;
+use crate::storage::shelf::FILE_QUOTA;
 use crate::transport::{
     self, Profile, Proxy, RelaySettings, Settings, TcpSettings, TransportKind, check_exposure,
 };
@@ -77,6 +78,7 @@ pub struct MeshBuilder {
     /// The addresses of the invitation.
     pub(crate) hints: Vec<Host>,
     pub(crate) data_dir: Option<PathBuf>,
+    pub(crate) file_quota: u64,
     pub(crate) identity: Identity,
     pub(crate) credentials: Credentials,
     /// Whether the node starts only as a member.
@@ -111,6 +113,7 @@ impl MeshBuilder {
             tcp: TcpSettings { is_on: true, listens: false, port: None, proxy: None },
             hints: Vec::new(),
             data_dir: None,
+            file_quota: FILE_QUOTA,
             identity: Identity::default(),
             credentials: Credentials::default(),
             members_only: false,
@@ -267,6 +270,13 @@ impl MeshBuilder {
     /// yes). It cannot read them. With [`Profile::Lean`], a node neither relays nor uses relays.
     pub const fn relay(mut self, relay: bool) -> Self {
         self.relays.serves = relay;
+        self
+    }
+
+    /// Sets how many bytes files may take in the data folder (default: [`FILE_QUOTA`]). Copies for
+    /// other members take at most nine tenths of them.
+    pub const fn file_quota(mut self, bytes: u64) -> Self {
+        self.file_quota = bytes;
         self
     }
 

@@ -36,6 +36,7 @@ use crate::admission::{AdmissionError, Credentials, Trust};
 use crate::agents::Agents;
 #[cfg(doc)]
 use crate::api::Mesh;
+use crate::blobs::Blobs;
 use crate::clock::Clock;
 use crate::dispatch::{Dispatcher, MAX_REQUESTS};
 use crate::files::{StoreError, blocking};
@@ -48,6 +49,7 @@ use crate::node_task::seeds::SeedResolver;
 use crate::node_task::{
     Command, Dialler, Effects, MAX_COMMANDS, NodeHandle, NodeTask, PeerCache, Requests, Vigil,
 };
+use crate::storage::{OthersThread, Store};
 use crate::transport::{self, BindError, Event, Profile, Settings, Transport};
 use open::{OpenStore, Opened, open_in, open_key, release};
 use whereabouts::Whereabouts;
@@ -71,6 +73,7 @@ pub(crate) struct Running {
     pub(crate) whereabouts: Whereabouts,
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) agents: Arc<Agents>,
+    pub(crate) blobs: Arc<Blobs>,
     pub(crate) post: Arc<Post>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) has_left: AtomicBool,
@@ -133,11 +136,7 @@ async fn launch(
     let Opened { store, others, restored, logs, is_copy } = opened;
     let (transport, events) = match bind(&options, &keypair, operator, gate) {
         Ok(bound) => bound,
-        Err(error) => {
-            // The caller may try another address with the same folder, which has to be free.
-            release(others, store).await;
-            return Err(error.into());
-        }
+        Err(error) => return Err(give_up(error.into(), others, store).await),
     };
     let local_addr = transport.local_addr();
     let (node_id, name) = (keypair.node_id(), options.config.name.clone());
@@ -152,8 +151,7 @@ async fn launch(
     // Without a folder there is nothing to restore.
     let mut node = if folder.is_some() { blocking(new).await } else { new() };
     if let Err(why) = check_restored(&node, now, folder.as_deref()) {
-        release(others, store).await;
-        return Err(why);
+        return Err(give_up(why, others, store).await);
     }
     founder.iter().for_each(|operator| node.found_mesh(operator));
     node.set_always_on(options.always_on);
@@ -165,6 +163,8 @@ async fn launch(
     let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
     let leaders = Leaders::start(context, logs).await;
     let (agents, post) = (serve_requests(&handle, &leaders, asked, &effects), effects.post.clone());
+    let shelf = (folder.clone(), options.file_quota);
+    let (blobs, tasks) = Blobs::start(&handle, &transport, &effects, shelf).await;
     let task = NodeTask {
         vigil: Vigil::begin(&mut node, &clock, is_copy),
         node,
@@ -183,7 +183,7 @@ async fn launch(
     tokio::spawn(task.run());
     Ok(Running {
         seeds: Mutex::new(SeedResolver::start(handle.clone(), local_addr, options.seeds)),
-        _tasks: tasks_beside(&agents, &handle),
+        _tasks: tasks_beside(tasks, &agents, &handle),
         whereabouts: whereabouts.follow(&handle),
         has_left: AtomicBool::new(false),
         commands,
@@ -192,12 +192,19 @@ async fn launch(
         name,
         local_addr,
         draws: AtomicU64::new(mix(random ^ 3)),
-        monitor: Monitor::new(leaders.clone(), agents.clone()),
+        monitor: Monitor::new(leaders.clone(), agents.clone(), blobs.shelf.clone()),
+        blobs,
         handle,
         agents,
         post,
         leaders,
     })
+}
+
+/// Frees the folder, because the caller may try again with it, for example at another address.
+async fn give_up(why: JoinError, others: Option<OthersThread>, store: Store) -> JoinError {
+    release(others, store).await;
+    why
 }
 
 /// Opens the socket. Also returns the channel of its events.
@@ -230,9 +237,12 @@ fn serve_requests(
     agents
 }
 
-/// The tasks that publish the agents and carry parcels.
-fn tasks_beside(agents: &Arc<Agents>, handle: &NodeHandle) -> JoinSet<Option<()>> {
-    let mut tasks = JoinSet::new();
+/// Adds the tasks that publish the agents and carry parcels.
+fn tasks_beside(
+    mut tasks: JoinSet<Option<()>>,
+    agents: &Arc<Agents>,
+    handle: &NodeHandle,
+) -> JoinSet<Option<()>> {
     tasks.spawn(Arc::clone(agents).publish(handle.clone()));
     tasks.spawn(courier::run(handle.clone()));
     tasks

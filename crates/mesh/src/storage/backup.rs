@@ -1,8 +1,8 @@
 //! Backups, and how to restore them. A backup holds the records of its node and of all others, the
-//! node's direct messages, the claims, and on request the keys. Its store is marked as outdated. A
-//! node that starts with a marked store gets its newest records back from its peers before it
-//! writes, like a node that lost its data folder. So an old backup can neither fork the node's
-//! chain nor reset a counter.
+//! node's direct messages, the claims, the files, and on request the keys. Its store is marked as
+//! outdated. A node that starts with a marked store gets its newest records back from its peers
+//! before it writes, like a node that lost its data folder. So an old backup can neither fork the
+//! node's chain nor reset a counter.
 //!
 //! ```text
 //!   running node ──back_up──> FILE (marked) ──restore──> DIR/state.redb (marked) ──start──> peers
@@ -16,8 +16,7 @@
 //! # }
 //! ```
 
-use std::fs::File;
-use std::io;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use knhk_mesh_core::identity::{Incarnation, MeshId, NodeId, Signer};
@@ -25,6 +24,7 @@ use knhk_mesh_core::identity::{Incarnation, MeshId, NodeId, Signer};
 use super::file::{self, FILE_NAME, StateFile};
 use super::packed::PackedFiles;
 use super::restored::Note;
+use super::with_files::{self, Head};
 use super::{database, legacy};
 use crate::admission::Membership;
 use crate::files::StoreError;
@@ -68,12 +68,29 @@ pub struct Contents {
     pub claims: Option<u64>,
     /// Whether it holds the keys.
     pub has_keys: bool,
+    /// The number of files. Those with the same bytes count as one.
+    pub files: u64,
+    /// The number of files that it names and lacks: no node sent them, or they exceed the quota.
+    pub files_missing: u64,
 }
 
 impl Contents {
     pub(crate) fn new(node: NodeId, mesh: MeshId, own: Summary, note: &Note, keys: bool) -> Self {
         let claims = note.claims.as_ref().map(SavedClaims::count);
-        Contents { node, mesh, own, was_alone: note.was_alone, claims, has_keys: keys }
+        Contents {
+            node,
+            mesh,
+            own,
+            was_alone: note.was_alone,
+            claims,
+            has_keys: keys,
+            files: 0,
+            files_missing: 0,
+        }
+    }
+
+    pub(crate) const fn with_files(self, head: Head) -> Self {
+        Contents { files: head.files, files_missing: head.missing, ..self }
     }
 }
 
@@ -171,15 +188,17 @@ pub fn restore(
     restore_for(from, folder, node, (mesh, None), trust)
 }
 
-/// Verifies the backup `from`, and says what it holds; `None` for one of release 5034089.
+/// Verifies the backup `from`, and says what it holds; `None` for one of release 5034089. The
+/// files in it are verified only when it is restored.
 ///
 /// # Errors
 /// Fails if the file cannot be read or is damaged.
 pub fn inspect(from: &Path) -> Result<Option<Contents>, RestoreError> {
-    if legacy::is_format_2(from) {
+    let head = Head::of(from);
+    if head.is_none() && legacy::is_format_2(from) {
         return Ok(None);
     }
-    let contents = database::look(from, file::FORMAT_KNOWN, |copy| {
+    let describe = |copy: &redb::Database| {
         let read = || Ok((file::owner(copy)?, file::read(copy)?, PackedFiles::read(copy)?));
         let (owner, found, packed) =
             read().map_err(|why: redb::Error| file::damaged(from, &why))?;
@@ -188,7 +207,15 @@ pub fn inspect(from: &Path) -> Result<Option<Contents>, RestoreError> {
         };
         let own = Summary { records: found.records.len() as u64, incarnation };
         Ok(Contents::new(node, mesh, own, &packed.note(from)?, packed.has_keys()))
-    });
+    };
+    if let Some(head) = head {
+        let mut bytes = Vec::new();
+        let read = with_files::database(from).and_then(|mut it| it.read_to_end(&mut bytes));
+        read.map_err(|reason| RestoreError::Copy(database::unusable(from, reason)))?;
+        let examined = database::examine(&bytes, from, file::FORMAT_KNOWN, describe);
+        return Ok(Some(examined.map_err(RestoreError::Copy)?.0.with_files(head)));
+    }
+    let contents = database::look(from, file::FORMAT_KNOWN, describe);
     let missing = || database::unusable(from, io::ErrorKind::NotFound.into());
     contents.and_then(|found| found.ok_or_else(missing)).map(Some).map_err(RestoreError::Copy)
 }
@@ -233,12 +260,12 @@ pub(crate) fn restore_for(
     }
     let failed = |reason: String| RestoreError::Io { path: to.clone(), reason };
     file::create_folder(folder).map_err(|error| failed(error.to_string()))?;
-    if legacy::is_format_2(from) {
+    if Head::of(from).is_none() && legacy::is_format_2(from) {
         return legacy::restore(from, &to, node, former, trust);
     }
     let (copy, mut file) = NewFile::create(&to).map_err(|error| failed(error.to_string()))?;
     // The check writes to the file. The backup itself may be on a read-only medium.
-    File::open(from)
+    with_files::database(from)
         .and_then(|mut backup| io::copy(&mut backup, &mut file))
         .map_err(|reason| RestoreError::Copy(StoreError::Unusable { path: from.into(), reason }))?;
     drop(file);
@@ -254,6 +281,7 @@ pub(crate) fn restore_for(
     // A new file, because the free pages of the copy would still hold the keys.
     let (new, file) = NewFile::create(&to).map_err(|error| failed(error.to_string()))?;
     let records = store.copy_to(file, trust).map_err(|error| failed(error.to_string()))?;
+    with_files::unpack(from, folder)?;
     // The store comes last, so that the same command completes a restore that was interrupted.
     let unpacked = packed.unpack(folder).and_then(|()| note.write(folder));
     unpacked

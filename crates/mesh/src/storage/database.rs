@@ -173,7 +173,7 @@ pub(super) fn verify(database: &mut Database, path: &Path) -> Result<(), StoreEr
 }
 
 /// Returns what `read` found in a copy of `bytes`, and the header that selects the newest commit.
-fn examine<T: Send>(
+pub(super) fn examine<T: Send>(
     bytes: &[u8],
     path: &Path,
     known: u64,

@@ -21,6 +21,8 @@ mod others_thread;
 pub(crate) mod packed;
 pub(crate) mod repeats;
 pub(crate) mod restored;
+pub(crate) mod shelf;
+pub(crate) mod with_files;
 
 use std::path::{Path, PathBuf};
 

@@ -14,6 +14,7 @@
 //! credit runs out, their queues fill, and their owners get [`SendError::Full`].
 
 mod counters;
+pub(crate) mod exchange;
 mod kind;
 mod limits;
 mod link;

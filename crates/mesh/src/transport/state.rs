@@ -18,7 +18,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,6 +29,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 use super::counters::{Counters, Refusal};
+use super::exchange::Exchange;
 use super::limits::{HalfOpen, HandshakeRefused, Handshakes};
 use super::{DialError, Down, Event, HelloDigest, Link, LinkId, Path, Profile, Settings, Target};
 use crate::admission::Trust;
@@ -56,6 +57,8 @@ pub(crate) struct TransportState {
     pub(crate) events: mpsc::Sender<Event>,
     pub(crate) trust: Arc<Trust>,
     pub(crate) hello_digest: Arc<HelloDigest>,
+    /// Takes the messages about files, if the owner has asked for that.
+    pub(super) exchange: OnceLock<Arc<Exchange>>,
     handshakes: Arc<Handshakes>,
 }
 
@@ -71,6 +74,7 @@ impl TransportState {
             events,
             trust,
             hello_digest: Arc::default(),
+            exchange: OnceLock::new(),
         }
     }
 
@@ -126,19 +130,22 @@ impl TransportState {
         link: &Link,
         bytes: usize,
         lane: Lane,
-        messages: Vec<Bytes>,
+        mut messages: Vec<Bytes>,
     ) -> bool {
         if messages.is_empty() {
             return true;
         }
+        let count = messages.len();
+        let about_files = self.exchange.get().map_or(0, |files| files.take(link, &mut messages));
         if let Some(rate) = self.settings.read_rate {
-            link.read_rate().wait(messages.len(), rate).await;
+            link.read_rate().wait(messages.len() + about_files, rate).await;
         }
         if lane == Lane::Delta {
             self.wait_for_busy_links(link, messages.iter().map(Bytes::len).sum()).await;
         }
-        link.traffic_counters().received(bytes, messages.len());
-        self.events.send(Event::Batch { link: link.id(), lane, messages }).await.is_ok()
+        link.traffic_counters().received(bytes, count);
+        messages.is_empty()
+            || self.events.send(Event::Batch { link: link.id(), lane, messages }).await.is_ok()
     }
 
     /// Holds back `bytes` of frames while other links cannot forward what they have. So the links

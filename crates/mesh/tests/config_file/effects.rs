@@ -180,6 +180,11 @@ fn of_members() -> Vec<Pair> {
         one("reach.use_relays", "reach: {use_relays: true}", "reach: {use_relays: false}"),
         one("reach.tcp", "reach: {tcp: true}", "reach: {tcp: false}"),
         one("reach.tcp_port", "reach: {tcp_port: 0}", "reach: {tcp_port: 443}"),
+        one(
+            "storage.file_quota_mib",
+            "storage: {file_quota_mib: 1}",
+            "storage: {file_quota_mib: 2}",
+        ),
         one("reach.via", "reach: {via: [a]}", "reach: {via: ['a:1']}"),
         one("node.data_dir", "node: {data_dir: /a}", "node: {data_dir: /b}"),
         one("mesh.ca_file", &ca("/a", "/c"), &ca("/b", "/c")),

@@ -1,0 +1,86 @@
+"""Files through the Python client, and over HTTP on loopback."""
+
+import asyncio
+import io
+import os
+import random
+
+import httpx
+import knhk_mesh
+import pytest
+from knhk_mesh import MeshError, sync
+
+CONTENT = random.Random(1).randbytes(3_000_000)
+
+
+def test_a_file_goes_from_a_path_bytes_or_a_stream_to_another_node(ada, bob, tmp_path):
+    (tmp_path / "in").write_bytes(CONTENT)
+
+    async def put():
+        async with knhk_mesh.connect("ci", data_dir=ada.data_dir) as mesh:
+            sources = {"a/path": tmp_path / "in", "a/bytes": CONTENT, "a/io": io.BytesIO(CONTENT)}
+            puts = (mesh.put_file(name, it, ttl="1h") for name, it in sources.items())
+            return await asyncio.gather(*puts, mesh.put_file("empty", b""))
+
+    for file in asyncio.run(put()):
+        assert (file.holders, file.shortfall, file.agent) == (["ada", "bob"], None, "ci")
+    with sync.connect(data_dir=bob.data_dir) as mesh:
+        assert [file.name for file in mesh.files("a/")] == ["a/bytes", "a/io", "a/path"]
+        file = mesh.get_file("a/io", tmp_path / "out")
+        assert (file.size, file.expires_ms - file.at_ms) == (len(CONTENT), 3_600_000)
+        assert (tmp_path / "out").read_bytes() == CONTENT
+        mesh.get_file("empty", str(tmp_path / "out"))
+        assert (tmp_path / "out").read_bytes() == b""
+        assert mesh.delete_file("a/io") and not mesh.delete_file("a/io")
+        with pytest.raises(MeshError, match="knows no file 'a/'"):
+            mesh.get_file("a/", tmp_path / "none")
+    assert sorted(os.listdir(tmp_path)) == ["in", "out"]
+
+
+def test_a_get_goes_on_after_its_node_was_restarted(ada):
+    class Restarting(io.BytesIO):
+        def write(self, piece):
+            if self.tell() == 0:
+                ada.run("down")
+                ada.run("up", "--detach")
+            return super().write(piece)
+
+    with sync.connect(data_dir=ada.data_dir) as mesh:
+        assert "no other lasting member" in mesh.put_file("f", 8 * CONTENT).shortfall
+        mesh.get_file("f", target := Restarting())
+    assert target.getvalue() == 8 * CONTENT
+
+
+def test_a_refused_or_broken_file_is_not_stored(machine):
+    class Endless(io.RawIOBase):
+        def read(self, size):
+            return bytes(size)
+
+    class Broken(io.BytesIO):
+        def read(self, size):
+            if self.tell():
+                raise OSError("the source broke")
+            return super().read(size)
+
+    machine.env["KNHK_MESH_STORAGE__FILE_QUOTA_MIB"] = "1"
+    machine.run("up", "--detach", "--bind", "127.0.0.1:0")
+    with sync.connect(data_dir=machine.data_dir) as mesh:
+        with pytest.raises(MeshError) as refused:
+            mesh.put_file("f", Endless())
+        assert refused.value.code == "quota_exceeded"
+        with pytest.raises(OSError, match="the source broke"):
+            mesh.put_file("f", Broken(CONTENT))
+        assert mesh.files() == []
+
+
+def test_loopback_streams_a_file_and_its_rest(ada):
+    page = ada.json("page")
+    headers = {"Authorization": f"Bearer {page['token']}"}
+    url = f"http://{page['address']}/v1/files/a/b"
+    with httpx.Client(headers=headers, trust_env=False, timeout=120) as http:
+        hash = http.put(url, content=CONTENT).json()["hash"]
+        rest = http.get(url, params={"offset": 200_000, "hash": hash})
+        assert (rest.content, rest.headers["etag"]) == (CONTENT[200_000:], f'"{hash}"')
+        assert http.get(url, params={"hash": "0"}).status_code == 412
+        assert http.get(url, params={"offset": len(CONTENT) + 1}).status_code == 409
+        assert http.put(url, content=b"", headers={"Authorization": ""}).status_code == 401

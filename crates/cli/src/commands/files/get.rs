@@ -1,0 +1,197 @@
+//! `file get`: writes a file beside its path, and renames it when it is complete. The unfinished
+//! one is named after the path and the hash, so the same command finds it again.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Seek, Write};
+use std::path::{Path, PathBuf};
+
+use knhk_mesh_gateway::files::File;
+use knhk_mesh_gateway::operations::GetFile;
+
+use super::{Get, bar, find, is_pipe};
+use crate::control::link::Link;
+use crate::failure::{Code, Failure};
+use crate::output::stdout::{self, Reader};
+use crate::output::terminal::{escaped_json, escaped_lines};
+
+/// The file is flushed after so many bytes, because the commits of a node may share its disk.
+const FLUSH_BYTES: u64 = 64 << 20;
+
+pub(super) async fn run(link: &Link, get: &Get, json: bool) -> Result<(), Failure> {
+    if json && is_pipe(&get.path) {
+        let message = "the file and the JSON cannot both go to standard output";
+        return Err(Failure::new(Code::Usage, &message, "name a path, or leave out -o json"));
+    }
+    let file = find(link, &get.name).await?.ok_or_else(|| {
+        let help = "`knhk-mesh file list` shows the files of a scope; if another node put it just \
+                    now, try again";
+        Failure::new(Code::NotFound, &format!("this node knows no file {:?}", get.name), help)
+    })?;
+    let unwritable = |error| unwritable(&get.path, &error);
+    let resumed_at = match fs::metadata(&get.path) {
+        _ if is_pipe(&get.path) => return to_standard_output(link, &file).await,
+        // A device or a pipe must not be replaced, and a folder refuses this.
+        Ok(there) if !there.is_file() => {
+            let mut target = OpenOptions::new().write(true).open(&get.path).map_err(unwritable)?;
+            let write = |bytes: &[u8]| target.write_all(bytes).map(|()| Reader::There);
+            fetch(link, &file, 0, write, &get.path).await.map(|()| 0)?
+        }
+        _ => to_path(link, &file, &get.path).await?,
+    };
+    if json {
+        let mut object = serde_json::json!(file);
+        object["resumed_at"] = resumed_at.into();
+        stdout::print_line(&escaped_json(&object.to_string()))?;
+    }
+    Ok(())
+}
+
+fn unwritable(path: &Path, error: &io::Error) -> Failure {
+    let message = format!("cannot write {}: {error}", path.display());
+    match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            Failure::new(Code::DiskFull, &message, "make room on that disk, or choose another one")
+        }
+        _ => Failure::new(Code::Output, &message, "name a file in a folder that you can write to"),
+    }
+}
+
+async fn to_standard_output(link: &Link, file: &File) -> Result<(), Failure> {
+    let is_terminal = stdout::is_terminal();
+    // The start of a character whose end is in the next piece.
+    let mut rest = Vec::new();
+    let write = |bytes: &[u8]| {
+        let written = if is_terminal {
+            rest.extend_from_slice(bytes);
+            let unfinished = rest.utf8_chunks().last().map_or(0, |last| last.invalid().len());
+            let whole = Vec::from_iter(rest.drain(..rest.len() - unfinished));
+            stdout::write(escaped_lines(&String::from_utf8_lossy(&whole)).as_bytes())
+        } else {
+            stdout::write(bytes)
+        };
+        written.map_err(|failure| io::Error::other(failure.message))
+    };
+    fetch(link, file, 0, write, Path::new("-")).await
+}
+
+/// Gives the bytes from `offset` on to `write`. An answer that breaks off is asked for again, which
+/// goes on at another holder or tells the cause.
+async fn fetch(
+    link: &Link,
+    file: &File,
+    mut offset: u64,
+    mut write: impl FnMut(&[u8]) -> io::Result<Reader>,
+    path: &Path,
+) -> Result<(), Failure> {
+    let bar = bar("fetching", Some(file.size)).with_position(offset);
+    if is_pipe(path) && stdout::is_terminal() {
+        bar.set_draw_target(indicatif::ProgressDrawTarget::hidden());
+    }
+    bar.reset_eta();
+    while offset < file.size {
+        let rest = GetFile::new(file.name.as_str()).offset(offset).hash(file.hash.clone());
+        let (mut pieces, before) = (link.client().await?.download(rest).await?, offset);
+        loop {
+            let bytes = match pieces.next().await {
+                Ok(Some(bytes)) => bytes,
+                Err(why) if offset == before => return Err(why.into()),
+                Ok(None) | Err(_) => break,
+            };
+            if write(&bytes).map_err(|error| unwritable(path, &error))? == Reader::Gone {
+                return Ok(());
+            }
+            offset += bytes.len() as u64;
+            bar.set_position(offset);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the number of bytes that an earlier try had left.
+async fn to_path(link: &Link, file: &File, path: &Path) -> Result<u64, Failure> {
+    // A link stays, and its target is replaced.
+    let target = fs::canonicalize(path).unwrap_or_else(|_| path.into());
+    let part = part_of(&target, file);
+    let mut open = open_part(&part).map_err(|error| unwritable(path, &error))?;
+    if matches!(open.try_lock(), Err(fs::TryLockError::WouldBlock)) {
+        let message = format!("another command is writing {}", path.display());
+        return Err(Failure::new(Code::Conflict, &message, "wait for it, or choose another path"));
+    }
+    let completed = complete(link, file, &mut open, path).await.and_then(|resumed_at| {
+        let kept =
+            fs::metadata(&target).map_or(Ok(()), |old| open.set_permissions(old.permissions()));
+        let renamed = kept.and_then(|()| open.sync_all()).and_then(|()| fs::rename(&part, &target));
+        renamed.map(|()| resumed_at).map_err(|error| unwritable(path, &error))
+    });
+    completed.map_err(|mut failure| {
+        let has_bytes = open.metadata().is_ok_and(|part| part.len() > 0);
+        if has_bytes && failure.is_any(&[Code::Unreachable, Code::Unavailable]) {
+            failure.help += &format!("; the same command goes on with {}", part.display());
+        } else {
+            // Nothing more can be done about a part that stays.
+            let _ = fs::remove_file(&part);
+        }
+        failure
+    })
+}
+
+fn part_of(target: &Path, file: &File) -> PathBuf {
+    let name = target.file_name().unwrap_or_default().as_encoded_bytes();
+    let hash = blake3::hash(&[name, file.hash.as_bytes()].concat()).to_hex();
+    target.with_file_name(format!(".knhk-mesh-{}.part", &hash[..16]))
+}
+
+/// Others can guess the name, so in a shared folder they could have put something there.
+#[cfg(unix)]
+fn open_part(part: &Path) -> io::Result<fs::File> {
+    use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).custom_flags(rustix::fs::OFlags::NOFOLLOW.bits().cast_signed());
+    match options.clone().create_new(true).open(part) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        new => return new,
+    }
+    let file = options.open(part)?;
+    let about = file.metadata()?;
+    let is_own = about.uid() == rustix::process::geteuid().as_raw() && about.nlink() == 1;
+    let in_the_way = || io::Error::other(format!("{} is in the way", part.display()));
+    (is_own && about.is_file()).then_some(file).ok_or_else(in_the_way)
+}
+
+#[cfg(not(unix))]
+fn open_part(part: &Path) -> io::Result<fs::File> {
+    OpenOptions::new().read(true).write(true).create(true).truncate(false).open(part)
+}
+
+/// Appends what `part` lacks, and returns how much it had. The node has verified the new bytes, but
+/// the old ones may have changed, so a resumed file is checked as a whole.
+async fn complete(
+    link: &Link,
+    file: &File,
+    part: &mut fs::File,
+    path: &Path,
+) -> Result<u64, Failure> {
+    let failed = |error| unwritable(path, &error);
+    loop {
+        let mut hasher = blake3::Hasher::new();
+        let had = hasher.update_reader(&*part).map_err(failed)?.count();
+        let mut unflushed = 0;
+        let write = |bytes: &[u8]| {
+            part.write_all(bytes)?;
+            if had > 0 {
+                hasher.update(bytes);
+            }
+            unflushed += bytes.len() as u64;
+            if unflushed >= FLUSH_BYTES {
+                unflushed = 0;
+                part.sync_data()?;
+            }
+            Ok(Reader::There)
+        };
+        fetch(link, file, had, write, path).await?;
+        if had == 0 || *hasher.finalize().to_hex() == *file.hash {
+            return Ok(had);
+        }
+        part.set_len(0).and_then(|()| part.rewind()).map_err(failed)?;
+    }
+}

@@ -1,0 +1,151 @@
+//! `file put`, `get`, `list` and `del`. The command reads and writes the paths itself, and the node
+//! only sees bytes.
+
+mod get;
+mod put;
+
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use indicatif::{HumanBytes, ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
+use knhk_mesh_gateway::files::File;
+use knhk_mesh_gateway::operations::{DeleteFile, ListFiles};
+
+use super::{show, show_nothing, until_timeout};
+use crate::control::link::Link;
+use crate::failure::Failure;
+use crate::flags::{InScope, duration};
+use crate::output::words::{address, age, seconds_until};
+
+/// The widest column of names. Longer names move the rest of their row.
+const WIDEST_NAME: usize = 40;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Store a file in the mesh
+    ///
+    /// Returns when a second lasting member has a copy, or says that there is only one. A file of
+    /// the same name is replaced. Without --timeout, it takes as long as it needs.
+    Put(Put),
+    /// Fetch a file from any node that holds it
+    ///
+    /// Every byte is verified, and PATH is replaced only when the file is complete. After an
+    /// interruption, the same command goes on where it was. Without --timeout, it takes as long as
+    /// it needs.
+    Get(Get),
+    /// List the files whose names begin with a prefix
+    List(List),
+    /// Delete a file at every node
+    Del(Del),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Put {
+    /// The name of the file in the mesh
+    name: String,
+    /// The file on this machine; - reads standard input to its end
+    path: PathBuf,
+    /// Delete the file after this time, such as 7d
+    #[arg(long, value_name = "D", value_parser = duration)]
+    ttl: Option<Duration>,
+    #[command(flatten)]
+    at: InScope,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Get {
+    /// The name of the file in the mesh
+    name: String,
+    /// Where to write it; - is standard output
+    path: PathBuf,
+    #[command(flatten)]
+    at: InScope,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct List {
+    /// Prefix of the names [default: all files]
+    prefix: Option<String>,
+    #[command(flatten)]
+    at: InScope,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Del {
+    /// The name of the file in the mesh
+    name: String,
+    #[command(flatten)]
+    at: InScope,
+}
+
+pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
+    match command {
+        Command::Put(put) => {
+            let link = Link::in_scope(&put.at)?;
+            until_timeout(&link, put::run(&link, &put, json)).await
+        }
+        Command::Get(get) => {
+            let link = Link::in_scope(&get.at)?;
+            until_timeout(&link, get::run(&link, &get, json)).await
+        }
+        Command::List(List { prefix, at }) => {
+            let list = ListFiles::new().prefix(prefix.unwrap_or_default());
+            show(&Link::in_scope(&at)?, list, json, |files| table(&files)).await
+        }
+        Command::Del(Del { name, at }) => {
+            show_nothing(&Link::in_scope(&at)?, DeleteFile::new(name), json).await
+        }
+    }
+}
+
+fn is_pipe(path: &Path) -> bool {
+    path.as_os_str() == "-"
+}
+
+async fn find(link: &Link, name: &str) -> Result<Option<File>, Failure> {
+    // A name comes before all that begin with it.
+    let first = link.call(ListFiles::new().prefix(name).limit(1_usize)).await?.pop();
+    Ok(first.filter(|file| file.name == name))
+}
+
+/// A bar on standard error, if that is a terminal. It vanishes when it is dropped.
+fn bar(stage: &'static str, size: Option<u64>) -> ProgressBar {
+    let template = match size {
+        Some(_) => "{msg} {bar:20} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left",
+        None => "{msg} {bytes}, {bytes_per_sec}",
+    };
+    let style = ProgressStyle::with_template(template);
+    let style = style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("██░");
+    let bar = ProgressBar::with_draw_target(size, ProgressDrawTarget::stderr_with_hz(10));
+    bar.with_style(style).with_message(stage).with_finish(ProgressFinish::AndClear)
+}
+
+fn table(files: &[File]) -> String {
+    if files.is_empty() {
+        return String::new();
+    }
+    let row = |file: &File| {
+        let left = |at| knhk_mesh::in_words(Duration::from_secs(seconds_until(at).max(2)));
+        [
+            file.name.clone(),
+            HumanBytes(file.size).to_string(),
+            address(file.agent.as_deref(), file.author_name.as_deref(), &file.author),
+            age(file.at_ms),
+            file.expires_ms.map_or_else(|| "never".into(), |at| format!("in {}", left(at))),
+            if file.holders.is_empty() { "none".into() } else { file.holders.join(", ") },
+        ]
+    };
+    let titles = ["NAME", "SIZE", "AUTHOR", "AGE", "EXPIRES", "COPIES"].map(String::from);
+    let rows = Vec::from_iter([titles].into_iter().chain(files.iter().map(row)));
+    let widest = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
+    let [a, b, c, d, e] = std::array::from_fn(|at| widest(at).min(WIDEST_NAME));
+    let mut text = String::new();
+    for [name, size, author, age, expires, copies] in &rows {
+        // Writing to a string cannot fail.
+        let _ =
+            writeln!(text, "{name:a$}  {size:>b$}  {author:c$}  {age:d$}  {expires:e$}  {copies}");
+    }
+    text
+}

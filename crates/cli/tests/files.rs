@@ -1,0 +1,123 @@
+//! `file` with real processes: pipes, crashes and full disks.
+
+use std::fs;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use crate::common::{Folder, Node, json, text, until};
+use crate::docs::{blocks, read, shell};
+
+const MIB: usize = 1 << 20;
+
+fn bytes(len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    blake3::Hasher::new().finalize_xof().fill(&mut bytes);
+    bytes
+}
+
+/// The files in `folder` whose names have this ending.
+fn found(folder: &Path, ending: &str) -> Vec<PathBuf> {
+    let paths = fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path());
+    paths.filter(|path| path.to_string_lossy().ends_with(ending)).collect()
+}
+
+#[test]
+fn the_examples_of_files_work() {
+    let folder = Folder::new();
+    let ada = Node::start(&folder.path("ada"), &[]);
+    let script = blocks(&read("docs/FILES.md"), "Commands").concat();
+    let mut shell = shell(&folder.0, &script);
+    let output = shell.env("KNHK_MESH_DATA_DIR", &ada.data).output().unwrap();
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    assert!(text(&output.stderr).contains("there is only one copy"));
+    assert!(text(&output.stdout).starts_with("all green\nNAME "), "{}", text(&output.stdout));
+    assert_eq!(fs::read(folder.path("copy.log")).unwrap(), b"all green\n");
+}
+
+#[test]
+fn a_put_that_is_killed_leaves_no_file_and_a_killed_node_no_rest() {
+    let folder = Folder::new();
+    let (ada, shelf) = (Node::start(&folder.path("ada"), &[]), folder.path("ada/files/mesh"));
+    let begin = |node: &Node| {
+        let mut put = node.command(&["file", "put", "f", "-"]);
+        let mut put = put.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        put.stdin.as_mut().unwrap().write_all(&bytes(2 * MIB)).unwrap();
+        until("the new file", || found(&shelf, ".new").pop());
+        put
+    };
+    let mut put = begin(&ada);
+    put.kill().unwrap();
+    put.wait().unwrap();
+    until("its removal", || found(&shelf, "").is_empty().then_some(()));
+    let mut put = begin(&ada);
+    ada.kill();
+    assert_eq!(put.wait().unwrap().code(), Some(3));
+    let ada = Node::start(&folder.path("ada"), &[]);
+    assert_eq!((found(&shelf, "").len(), ada.tell(&["file", "list"])), (0, String::new()));
+}
+
+#[test]
+fn a_get_goes_on_where_it_broke_off_and_a_killed_holder_completes_its_copy() {
+    let folder = Folder::new();
+    let ada = Node::start(&folder.path("ada"), &[]);
+    let (content, out) = (bytes(3 * MIB), folder.at("out"));
+    fs::write(folder.path("in"), &content).unwrap();
+    ada.tell(&["file", "put", "f", &folder.at("in")]);
+    let held = found(&folder.path("ada/files/mesh"), &format!("-{}", 3 * MIB)).remove(0);
+    fs::write(&held, &content[..2 * MIB]).unwrap();
+    let mut get = ada.command(&["file", "get", "f", &out]).spawn().unwrap();
+    let is_stuck = |part: &PathBuf| fs::metadata(part).unwrap().len() >= MIB as u64;
+    let part = until("the start", || found(&folder.0, ".part").into_iter().find(is_stuck));
+    get.kill().unwrap();
+    get.wait().unwrap();
+    assert!(!Path::new(&out).exists());
+
+    ada.tell(&["file", "put", "f", &folder.at("in")]);
+    let start = fs::read(&part).unwrap();
+    assert_eq!(ada.json(&["file", "get", "f", &out])["resumed_at"], start.len());
+    assert!(fs::read(&out).unwrap() == content && !part.exists());
+    fs::write(&part, vec![0; MIB]).unwrap();
+    assert_eq!(ada.json(&["file", "get", "f", &out])["resumed_at"], 0);
+    assert!(fs::read(&out).unwrap() == content);
+
+    // What `kill -9` leaves of a copy. Each node has a half, so only a resumed copy gets whole.
+    let bob = Node::start(&folder.path("bob"), &["--seeds", &ada.address]);
+    let copy = folder.path("bob/files/mesh").join(held.file_name().unwrap());
+    until("the copy", || copy.exists().then_some(()));
+    bob.await_members(2);
+    bob.kill();
+    fs::remove_file(&copy).unwrap();
+    fs::write(copy.with_extension("part"), &content[..2 * MIB]).unwrap();
+    fs::write(&held, [&vec![0; 2 * MIB], &content[2 * MIB..]].concat()).unwrap();
+    let _bob = Node::start(&folder.path("bob"), &["--seeds", &ada.address]);
+    until("the whole copy", || fs::read(&copy).ok().filter(|copy| *copy == content));
+}
+
+/// Needs a mount namespace, and passes without one.
+#[test]
+#[cfg(target_os = "linux")]
+fn a_full_disk_gives_a_clear_error_and_leaves_no_part_of_a_file() {
+    let folder = Folder::new();
+    let ada = Node::start(&folder.path("ada"), &[]);
+    fs::write(folder.path("in"), bytes(3 * MIB)).unwrap();
+    ada.tell(&["file", "put", "f", &folder.at("in")]);
+    fs::create_dir(folder.path("small")).unwrap();
+    let mount = "mount -t tmpfs -o size=2m none";
+    if !shell(&folder.0, &format!("unshare -rm {mount} small")).status().unwrap().success() {
+        return println!("skipped: this user cannot have a mount namespace");
+    }
+    let script = format!(
+        "mkdir -p bob/files; {mount} small; {mount} bob/files; \
+         knhk-mesh run --bind 127.0.0.1:0 --data-dir bob 2>log & trap \"kill $!\" EXIT; \
+         until knhk-mesh set k v --data-dir bob 2>log2; do kill -0 $!; sleep 0.1; done; exec 2>&1; \
+         knhk-mesh file get f small/out --data-dir ada -o json; \
+         knhk-mesh file put f in --data-dir bob -o json; \
+         cat in | knhk-mesh file put f - --data-dir bob -o json; \
+         find small bob/files -type f; knhk-mesh file list --data-dir bob"
+    );
+    let output = shell(&folder.0, &format!("unshare -rm sh -c '{script}'")).output().unwrap();
+    let printed = text(&output.stdout);
+    let code = |line: &str| json(line.as_bytes())["error"]["code"].clone();
+    assert_eq!(Vec::from_iter(printed.lines().map(code)), ["disk_full"; 3], "{printed}");
+}

@@ -1,0 +1,75 @@
+//! Sends and receives the bytes of files, which need a connection of HTTP.
+
+use std::io;
+
+use futures_util::stream;
+use http_body_util::BodyExt;
+use hyper::body::{Bytes, Incoming};
+use tokio::sync::mpsc;
+
+use super::http::{Http, read_to_end};
+use super::{Client, Connection, Json, Request, lost, text_of};
+use crate::error::Error;
+use crate::operation::{Download, Operation};
+use crate::operations::PutFile;
+
+/// # Files
+///
+/// These methods need a client of [`Client::connect`].
+impl Client {
+    /// Puts a file whose bytes come from `pieces`, in place of those in `put`. The file ends when
+    /// the channel is closed, and an error in it cancels the file. With the `size`, a lack of room
+    /// shows at once.
+    ///
+    /// # Errors
+    ///
+    /// The errors are those of [`Client::call`].
+    pub async fn upload(
+        &mut self,
+        put: PutFile,
+        size: Option<u64>,
+        mut pieces: mpsc::Receiver<io::Result<Bytes>>,
+    ) -> Result<Json<<PutFile as Operation>::Answer>, Error> {
+        let mut request = Request::of(put, &self.caller);
+        request.headers.extend(size.map(|size| ("content-length", size.to_string())));
+        let body = axum::body::Body::from_stream(stream::poll_fn(move |cx| pieces.poll_recv(cx)));
+        let (_, answer) = self.http()?.send_with(request, body).await?;
+        Ok(Json::new(text_of(read_to_end(answer).await?)?))
+    }
+
+    /// Sends an operation that answers with bytes. They take over this client.
+    ///
+    /// # Errors
+    ///
+    /// The errors are those of [`Client::call`].
+    pub async fn download(
+        mut self,
+        operation: impl Operation<Answer = Download>,
+    ) -> Result<Pieces, Error> {
+        let request = Request::of(operation, &self.caller);
+        Ok(Pieces(self.http()?.send(request).await?.1))
+    }
+
+    fn http(&mut self) -> Result<&mut Http, Error> {
+        match &mut self.connection {
+            Connection::Http(http) => Ok(http),
+            Connection::Long(_) => Err(Error::needs_http()),
+        }
+    }
+}
+
+/// The bytes of a file, as they arrive.
+#[derive(Debug)]
+pub struct Pieces(Incoming);
+
+impl Pieces {
+    /// Waits for the next bytes; `None` at the end.
+    ///
+    /// # Errors
+    ///
+    /// Returns `unreachable` if the answer broke off. A request for the rest tells why.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+        let frame = self.0.frame().await.transpose().map_err(|error| lost(&error))?;
+        Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+    }
+}

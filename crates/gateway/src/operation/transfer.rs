@@ -1,0 +1,75 @@
+//! Bodies that are too large to be held in memory: that of a request, and that of an answer.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use hyper::body::Bytes;
+use schemars::SchemaGenerator;
+use serde_json::{Value, json};
+
+use super::{Answer, Arguments, Body, Reply};
+use crate::error::Error;
+
+/// The bytes of a file in a request. Up to [`MAX_BODY`](crate::MAX_BODY) of them can be given here,
+/// and [`Client::upload`](crate::Client::upload) sends any number.
+#[derive(Clone, Debug, Default)]
+pub struct Upload {
+    bytes: Bytes,
+    /// The body of a request over HTTP, which has not been read.
+    stream: Arc<Mutex<Option<axum::body::Body>>>,
+}
+
+impl<T: Into<Bytes>> From<T> for Upload {
+    fn from(bytes: T) -> Self {
+        Upload { bytes: bytes.into(), stream: Arc::default() }
+    }
+}
+
+impl Upload {
+    pub(crate) fn into_body(self) -> axum::body::Body {
+        let stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner).take();
+        stream.unwrap_or_else(|| self.bytes.into())
+    }
+}
+
+impl Body for Upload {
+    fn encode(self) -> Bytes {
+        self.bytes
+    }
+
+    fn decode(bytes: Bytes) -> Result<Self, Error> {
+        Ok(bytes.into())
+    }
+
+    fn take(arguments: &mut Arguments) -> Result<Self, Error> {
+        let stream = Arc::new(Mutex::new(arguments.stream.take()));
+        Ok(Upload { bytes: std::mem::take(&mut arguments.body), stream })
+    }
+
+    fn describe() -> Value {
+        let about = "Any number of bytes over HTTP, and up to 512 KiB on the long connection.";
+        json!({ "description": about, "content": binary() })
+    }
+}
+
+/// The answer of an operation that sends bytes. A client reads them with
+/// [`Client::download`](crate::Client::download).
+pub struct Download {
+    pub(crate) length: u64,
+    pub(crate) etag: String,
+    /// After an error, the connection ends before `length` bytes.
+    pub(crate) body: axum::body::Body,
+}
+
+impl Answer for Download {
+    fn into_reply(self) -> Reply {
+        Reply::Bytes(self)
+    }
+
+    fn describe(_: &mut SchemaGenerator) -> Value {
+        binary()
+    }
+}
+
+fn binary() -> Value {
+    json!({ "application/octet-stream": { "schema": { "type": "string", "format": "binary" } } })
+}

@@ -1,0 +1,248 @@
+//! `/v1/files`: files of any size, whose bytes are streamed.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody};
+use data_encoding::HEXLOWER;
+use futures_util::{StreamExt, stream};
+use http_body_util::BodyExt;
+use knhk_mesh::identity::NodeId;
+use knhk_mesh::{FileError, FileInfo, FileWriter, MAX_FILE_NAME, Mesh};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::error::{Code, Error};
+use crate::operation::{Call, Cursor, Download, Upload, operation};
+
+/// For how long the rest of a refused file is read, so that its sender gets to see the refusal.
+const DISCARD_FOR: Duration = Duration::from_secs(5);
+
+/// A file, without its bytes.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct File {
+    /// Its name.
+    pub name: String,
+    /// Its size in bytes.
+    pub size: u64,
+    /// Its BLAKE3 hash in hexadecimal, as `b3sum` prints it.
+    pub hash: String,
+    /// The node that put it.
+    pub author: String,
+    /// What to call the author.
+    pub author_name: Option<String>,
+    /// The agent of the author that put it.
+    pub agent: Option<String>,
+    /// When it was put, in milliseconds since 1970.
+    pub at_ms: u64,
+    /// When it expires, if it does.
+    pub expires_ms: Option<u64>,
+    /// The names of the lasting members that have a copy. Some may not be here.
+    pub holders: Vec<String>,
+    /// While the node waits for another one to make a copy: the bytes that it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copied: Option<u64>,
+    /// Only after a `PUT` that has left fewer than two copies: why. The node keeps trying.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shortfall: Option<String>,
+}
+
+impl File {
+    fn new(info: FileInfo, names: &BTreeMap<NodeId, String>) -> Self {
+        let name_of = |node: &NodeId| names.get(node).cloned().unwrap_or_else(|| node.short());
+        let mut holders = Vec::from_iter(info.holders.iter().map(name_of));
+        holders.sort_unstable();
+        File {
+            name: info.name,
+            size: info.size,
+            hash: HEXLOWER.encode(&info.hash),
+            author: info.author.to_string(),
+            author_name: names.get(&info.author).cloned(),
+            agent: Some(info.agent).filter(|agent| !agent.is_empty()),
+            at_ms: info.written.0,
+            expires_ms: info.expires.map(|at| at.0),
+            holders,
+            copied: info.copied,
+            shortfall: None,
+        }
+    }
+}
+
+fn name_schema() -> Value {
+    let about = "1 to 240 bytes of UTF-8. A `/` need not be escaped.";
+    json!({ "maxLength": MAX_FILE_NAME, "description": about })
+}
+
+fn text_of(name: Vec<u8>) -> Result<String, Error> {
+    String::from_utf8(name).map_err(|_| Error::usage("the name of a file has to be UTF-8"))
+}
+
+fn failed(error: FileError) -> Error {
+    let (code, help) = match error {
+        FileError::Write(error) => return error.into(),
+        FileError::Stopped(error) => return error.into(),
+        FileError::NameLength(_) => (Code::KeyLength, "choose another name"),
+        FileError::NotFound(_) => (
+            Code::NotFound,
+            "`knhk-mesh file list` shows the files of a scope; if another node put it just now, \
+             try again",
+        ),
+        FileError::NoFolder => (Code::NoStore, "start the node with --data-dir, or use another"),
+        FileError::Quota { .. } => (
+            Code::QuotaExceeded,
+            "nothing was stored: delete files with `knhk-mesh file del`, or raise \
+             `storage.file_quota_mib` and restart the node",
+        ),
+        FileError::TooMany(_) => {
+            (Code::QuotaExceeded, "nothing was stored: delete files with `knhk-mesh file del`")
+        }
+        FileError::DiskFull(_) => (
+            Code::DiskFull,
+            "nothing was stored: make room on that disk, or delete files with `knhk-mesh file del`",
+        ),
+        FileError::Disk { .. } => {
+            (Code::DiskFailed, "nothing was stored: check the disk of the node")
+        }
+        FileError::Unavailable(_) => (
+            Code::Unavailable,
+            "start a node that holds it, and try again; if no intact copy is left, put it again",
+        ),
+        FileError::Version(_) => {
+            (Code::Conflict, "`knhk-mesh status` shows what the mesh waits for")
+        }
+        _ => (Code::Failed, "see the message and the log of the node"),
+    };
+    Error::with_code(code, error, help)
+}
+
+operation! {
+    /// Lists the files whose names begin with a prefix.
+    ListFiles {
+        route: get("/v1/files").in_scope().paged(),
+        query: {
+            /// The first characters of the names; without it, all files.
+            prefix: String,
+            /// The most items of a page; without it, all. `Link` leads to the next page.
+            limit: usize,
+            /// The name after which the page begins.
+            after: Option<String>,
+        },
+        answer: Vec<File>,
+        errors: [],
+        handler: list_files,
+    }
+}
+
+async fn list_files(wanted: ListFiles, call: Call) -> Result<Vec<File>, Error> {
+    let ListFiles { prefix, limit, after } = wanted;
+    let after = Vec::read(after.as_deref().unwrap_or_default())?;
+    // One more shows whether there is a next page.
+    let most = if limit == 0 { usize::MAX } else { limit.saturating_add(1) };
+    let found = call.node.files_after(&prefix, &String::from_utf8_lossy(&after), most).await?;
+    let found = call.answer.page(found, (limit, None), |file| file.name.as_bytes().to_vec())?;
+    let names = call.node.names().await?;
+    Ok(found.into_iter().map(|info| File::new(info, &names)).collect())
+}
+
+operation! {
+    /// Stores the body as a file, and waits until a second lasting member has a copy.
+    PutFile {
+        route: put("/v1/files/{*name}").in_scope().by_agent().transfers(),
+        path: { name: Vec<u8> = name_schema() },
+        query: {
+            /// The milliseconds after which the file is deleted.
+            ttl_ms: Option<u64> = json!({ "minimum": 1 }),
+        },
+        body: { content: Upload },
+        answer: File,
+        errors: [NoStore, DiskFull, Conflict; Code::OF_WRITES],
+        handler: put_file,
+    }
+}
+
+async fn put_file(PutFile { name, ttl_ms, content }: PutFile, call: Call) -> Result<File, Error> {
+    let mut body = content.into_body();
+    let received = receive(&call.node, name, ttl_ms, &mut body).await;
+    let writer = received.inspect_err(|_| {
+        let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
+        tokio::spawn(tokio::time::timeout(DISCARD_FOR, discard));
+    })?;
+    let stored = writer.finish().await.map_err(failed)?;
+    Ok(File { shortfall: stored.shortfall, ..File::new(stored.file, &call.node.names().await?) })
+}
+
+async fn receive(
+    node: &Mesh,
+    name: Vec<u8>,
+    ttl_ms: Option<u64>,
+    body: &mut Body,
+) -> Result<FileWriter, Error> {
+    if ttl_ms == Some(0) {
+        return Err(Error::usage("ttl_ms is at least 1; without it, the file does not expire"));
+    }
+    let (name, ttl) = (text_of(name)?, ttl_ms.map(Duration::from_millis));
+    let size = body.size_hint().lower();
+    let mut writer = node.create_file(&name, ttl).await.map_err(failed)?;
+    writer.reserve(size).await.map_err(failed)?;
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|why| Error::usage(format!("the file broke off: {why}")))?;
+        writer.write(&frame.into_data().unwrap_or_default()).await.map_err(failed)?;
+    }
+    Ok(writer)
+}
+
+operation! {
+    /// Returns the bytes of a file, each verified. If the answer breaks off, ask for the rest.
+    GetFile {
+        route: get("/v1/files/{*name}").in_scope().transfers(),
+        path: { name: Vec<u8> = name_schema() },
+        query: {
+            /// The number of bytes to leave out at the start.
+            offset: u64,
+            /// The hash that the file has to have, so that the rest is of the same file.
+            hash: Option<String>,
+        },
+        answer: Download,
+        errors: [KeyLength, Conflict, Unavailable, Busy],
+        handler: get_file,
+    }
+}
+
+async fn get_file(GetFile { name, offset, hash }: GetFile, call: Call) -> Result<Download, Error> {
+    let mut reader = call.node.open_file(&text_of(name)?).await.map_err(failed)?;
+    let (size, actual) = (reader.info().size, HEXLOWER.encode(&reader.info().hash));
+    if hash.is_some_and(|hash| !hash.eq_ignore_ascii_case(&actual)) {
+        let message = "the file has another hash, so it has been replaced";
+        return Err(Error::with_code(Code::PreconditionFailed, message, "get it from its start"));
+    }
+    let length = size.checked_sub(offset).ok_or_else(|| {
+        let message = format!("the file has only {size} bytes");
+        Error::with_code(Code::Conflict, message, "give a smaller offset")
+    })?;
+    reader.seek(offset);
+    // Once the answer has begun, it cannot name an error any more.
+    let first = reader.next().await.map_err(failed)?;
+    let rest = stream::try_unfold(reader, |mut reader| async move {
+        Ok::<_, FileError>(reader.next().await?.map(|bytes| (bytes, reader)))
+    });
+    let body = Body::from_stream(stream::iter(first.map(Ok)).chain(rest));
+    Ok(Download { length, etag: format!("\"{actual}\""), body })
+}
+
+operation! {
+    /// Deletes a file at every node, and returns what it was.
+    DeleteFile {
+        route: delete("/v1/files/{*name}").in_scope().by_agent(),
+        path: { name: Vec<u8> = name_schema() },
+        answer: File,
+        errors: [; Code::OF_WRITES],
+        handler: delete_file,
+    }
+}
+
+async fn delete_file(DeleteFile { name }: DeleteFile, call: Call) -> Result<File, Error> {
+    let deleted = call.node.delete_file(&text_of(name)?).await.map_err(failed)?;
+    Ok(File::new(deleted, &call.node.names().await?))
+}

@@ -1,0 +1,81 @@
+//! Adds the files of the mesh to a backup.
+
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom, Write};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::Mesh;
+use crate::blobs::download::Download;
+use crate::dropped::Dropped;
+use crate::files::blocking;
+use crate::files::new_file::NewFile;
+use crate::protocol::files::Content;
+use crate::storage::with_files::Head;
+
+/// After so many files that nobody sends, only those of this node are added. Each takes seconds.
+const MOST_FAILURES: usize = 3;
+/// The backup is flushed after so many ranges, so that the commits of the node do not wait long.
+const FLUSH_EVERY: u32 = 128;
+
+impl Mesh {
+    /// Returns a backup with `database` and the files, or `database` itself if there are none.
+    /// Those that this node does not hold are fetched, as far as they would fit into its quota.
+    pub(super) async fn add_files(
+        &self,
+        database: NewFile,
+        to: PathBuf,
+    ) -> io::Result<(NewFile, Head)> {
+        let blobs = &self.inner.blobs;
+        let names = blobs.names().await.map_err(io::Error::other)?;
+        let Some(shelf) = blobs.shelf.as_ref().filter(|_| !names.is_empty()) else {
+            return Ok((database, Head::default()));
+        };
+        let (new, mut file, mut head) = blocking(move || {
+            let (new, mut file) = NewFile::create(&to)?;
+            Head::default().write(&mut file)?;
+            let database_bytes = io::copy(&mut File::open(database.temporary())?, &mut file)?;
+            io::Result::Ok((new, file, Head { database_bytes, ..Head::default() }))
+        })
+        .await?;
+        let (mut room, mut failures) = (shelf.quota.saturating_sub(shelf.used()), 0);
+        for content in names.into_keys() {
+            let is_held = shelf.item(&content).is_some();
+            let mut is_added = is_held || (content.size <= room && failures < MOST_FAILURES);
+            if is_added {
+                (file, is_added) = self.add_file(file, content).await?;
+                failures += usize::from(!is_added);
+            }
+            room -= if is_added && !is_held { content.size } else { 0 };
+            head.files += u64::from(is_added);
+            head.missing += u64::from(!is_added);
+        }
+        blocking(move || head.write(&mut file)).await?;
+        Ok((new, head))
+    }
+
+    /// Returns false if the content cannot be had. The backup is then as it was.
+    async fn add_file(&self, mut file: File, content: Content) -> io::Result<(File, bool)> {
+        let start = file.stream_position()?;
+        file = blocking(move || file.write_all(&content.encode()).map(|()| file)).await?;
+        let blobs = Arc::clone(&self.inner.blobs);
+        let mut download = Download::new(blobs, (content, None), 0..content.ranges());
+        while let Some(next) = download.next().await.or_warn("a file is missing from a backup") {
+            let Some(range) = next else { return Ok((file, true)) };
+            file = blocking(move || {
+                file.write_all(&range.bytes)?;
+                if (range.index + 1).is_multiple_of(FLUSH_EVERY) {
+                    file.sync_data()?;
+                }
+                io::Result::Ok(file)
+            })
+            .await?;
+        }
+        blocking(move || {
+            file.set_len(start)?;
+            file.seek(SeekFrom::Start(start))?;
+            Ok((file, false))
+        })
+        .await
+    }
+}

@@ -1,0 +1,395 @@
+//! Files: bytes of any size under a name.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use knhk_mesh_core::crdt::{Key, Op};
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::time::WallMs;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use super::Mesh;
+use crate::blobs::catalogue::{self, Named};
+use crate::blobs::download::Download;
+use crate::blobs::securing::COPIES;
+use crate::error::Stopped;
+use crate::files::blocking;
+use crate::node_task::TaskContext;
+use crate::protocol::files::{Content, RANGE};
+use crate::storage::shelf::{FileError, Intake};
+
+/// A new file goes to the disk in pieces of this many bytes.
+const PIECE: usize = 512 << 10;
+
+/// A file, as the catalogue at this node describes it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct FileInfo {
+    /// Its name.
+    pub name: String,
+    /// Its size in bytes.
+    pub size: u64,
+    /// Its BLAKE3 hash.
+    pub hash: [u8; 32],
+    /// The node that put it.
+    pub author: NodeId,
+    /// The agent of that node; empty if it was the node itself.
+    pub agent: String,
+    /// When it was put.
+    pub written: WallMs,
+    /// When it expires, if it does.
+    pub expires: Option<WallMs>,
+    /// The lasting members that say that they have a copy. Some may not be here.
+    pub holders: Vec<NodeId>,
+    /// While this node waits for another one to make a copy: the bytes that it has.
+    pub copied: Option<u64>,
+}
+
+impl FileInfo {
+    fn new(task: &TaskContext<'_>, named: Named) -> Self {
+        let Named { name, content, expires, entry } = named;
+        FileInfo {
+            name,
+            size: content.size,
+            hash: content.hash,
+            author: entry.author,
+            agent: entry.agent,
+            written: entry.clock.wall(),
+            expires,
+            holders: catalogue::holders(task, &content),
+            copied: None,
+        }
+    }
+}
+
+/// A file that was put.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct StoredFile {
+    /// The file. Its holders are those that have shown this node their copy.
+    pub file: FileInfo,
+    /// If fewer than two lasting members hold it: why, in plain words. The node keeps trying.
+    pub shortfall: Option<String>,
+}
+
+/// # Files
+///
+/// A file has a name of 1-240 bytes in the scope of the handle, and never changes: putting the name
+/// again replaces it, and of two such writes the later one wins. Every node knows the names, two
+/// lasting members hold the bytes, and the others fetch them when they are read.
+impl Mesh {
+    /// Stores all bytes of `source` under `name`, for good or for `ttl`. Returns when a second
+    /// lasting member has a copy, or with a [shortfall](StoredFile::shortfall) if none takes one.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let folder = tempfile::tempdir()?;
+    /// let mesh = knhk_mesh::Mesh::builder().data_dir(folder.path()).join().await?;
+    /// let stored = mesh.put_file("logs/build", &b"all green"[..], None).await?;
+    /// assert!(stored.shortfall.is_some(), "there is no second node");
+    /// let mut bytes = Vec::new();
+    /// mesh.get_file("logs/build", &mut bytes).await?;
+    /// assert_eq!(bytes, b"all green");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`FileError`]; an older file of this name is unchanged, unless a write error says otherwise.
+    pub async fn put_file(
+        &self,
+        name: &str,
+        mut source: impl AsyncRead + Unpin,
+        ttl: Option<Duration>,
+    ) -> Result<StoredFile, FileError> {
+        let mut writer = self.create_file(name, ttl).await?;
+        let mut buffer = vec![0; RANGE as usize];
+        loop {
+            match source.read(&mut buffer).await.map_err(FileError::Io)? {
+                0 => return writer.finish().await,
+                read => writer.write(&buffer[..read]).await?,
+            }
+        }
+    }
+
+    /// Begins a file whose bytes come piece by piece. It gets its name with
+    /// [`FileWriter::finish`].
+    ///
+    /// # Errors
+    /// Fails if the name is not valid, if the node has no data folder, or if some members run a
+    /// release without files.
+    pub async fn create_file(
+        &self,
+        name: &str,
+        ttl: Option<Duration>,
+    ) -> Result<FileWriter, FileError> {
+        let key = catalogue::key_of(name)?;
+        let (shelf, scope) = (self.inner.blobs.shelf.clone(), self.scope);
+        let shelf = shelf.ok_or(FileError::NoFolder)?;
+        self.versions().await?.require(2)?;
+        let intake = Some(blocking(move || Intake::begin(shelf, scope)).await?);
+        let (mesh, name) = (self.clone(), name.into());
+        Ok(FileWriter { mesh, name, key, ttl, intake, buffer: Vec::new() })
+    }
+
+    /// Writes the file `name` to `target`. Only verified bytes are written.
+    ///
+    /// # Errors
+    /// [`FileError`]; `target` may have got the start of the file.
+    pub async fn get_file(
+        &self,
+        name: &str,
+        mut target: impl AsyncWrite + Unpin,
+    ) -> Result<FileInfo, FileError> {
+        let mut reader = self.open_file(name).await?;
+        while let Some(bytes) = reader.next().await? {
+            target.write_all(&bytes).await.map_err(FileError::Io)?;
+        }
+        target.flush().await.map_err(FileError::Io)?;
+        Ok(reader.info)
+    }
+
+    /// Opens the file `name`, to read it piece by piece or from an offset.
+    ///
+    /// # Errors
+    /// Fails if this node knows no such file.
+    pub async fn open_file(&self, name: &str) -> Result<FileReader, FileError> {
+        let info = self.file_at(name, catalogue::key_of(name)?).await?;
+        Ok(FileReader { mesh: self.clone(), info, offset: 0, download: None })
+    }
+
+    /// The files whose names begin with `prefix`, sorted.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn files(&self, prefix: &str) -> Result<Vec<FileInfo>, Stopped> {
+        self.files_after(prefix, "", usize::MAX).await
+    }
+
+    /// Returns a page of [`Mesh::files`]: the first `limit` files whose names follow `after`.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn files_after(
+        &self,
+        prefix: &str,
+        after: &str,
+        limit: usize,
+    ) -> Result<Vec<FileInfo>, Stopped> {
+        let (prefix, after, scope) = (prefix.to_owned(), after.to_owned(), self.scope);
+        let blobs = Arc::clone(&self.inner.blobs);
+        self.with_node(move |task| {
+            let describe = |named: Named| FileInfo {
+                copied: blobs.progress(&named.content),
+                ..FileInfo::new(task, named)
+            };
+            catalogue::list(task, scope, (&prefix, &after), limit)
+                .into_iter()
+                .map(describe)
+                .collect()
+        })
+        .await
+    }
+
+    /// Deletes the file `name` at every node, and returns what it was.
+    ///
+    /// # Errors
+    /// Fails if this node knows no such file, or cannot write.
+    pub async fn delete_file(&self, name: &str) -> Result<FileInfo, FileError> {
+        let key = catalogue::key_of(name)?;
+        let info = self.file_at(name, key.clone()).await?;
+        self.write(Op::Delete { key }).await?;
+        Ok(info)
+    }
+
+    async fn file_at(&self, name: &str, key: Key) -> Result<FileInfo, FileError> {
+        let scope = self.scope;
+        let found = self.with_node(move |task| {
+            catalogue::named(task, scope, &key).map(|named| FileInfo::new(task, named))
+        });
+        found.await?.ok_or_else(|| FileError::NotFound(name.into()))
+    }
+}
+
+/// A file that is being put: [`Mesh::create_file`]. If it is dropped, or one of its methods fails
+/// or is cancelled, nothing of the file remains.
+pub struct FileWriter {
+    mesh: Mesh,
+    name: String,
+    key: Key,
+    ttl: Option<Duration>,
+    /// `None` after a failure.
+    intake: Option<Intake>,
+    buffer: Vec<u8>,
+}
+
+impl FileWriter {
+    /// Takes the room for a file of `size` bytes in all, so that a lack of it shows at once.
+    ///
+    /// # Errors
+    /// Fails if the quota or the disk has no such room.
+    pub async fn reserve(&mut self, size: u64) -> Result<(), FileError> {
+        let intake = self.take()?;
+        self.intake = Some(self.with_room(intake, size).await?);
+        Ok(())
+    }
+
+    /// Appends `bytes`.
+    ///
+    /// # Errors
+    /// Fails if the quota or the disk is full, or the disk fails.
+    pub async fn write(&mut self, bytes: &[u8]) -> Result<(), FileError> {
+        let mut intake = self.take()?;
+        for piece in bytes.chunks(PIECE) {
+            self.buffer.extend_from_slice(piece);
+            if self.buffer.len() >= PIECE {
+                intake = self.flush(intake).await?;
+            }
+        }
+        self.intake = Some(intake);
+        Ok(())
+    }
+
+    /// Gives the file its name, and waits for a second copy like [`Mesh::put_file`]. If only that
+    /// wait is cancelled, the file stays and is copied all the same.
+    ///
+    /// # Errors
+    /// Fails as [`FileWriter::write`] does, or if the node cannot write the name.
+    pub async fn finish(mut self) -> Result<StoredFile, FileError> {
+        let intake = self.take()?;
+        let intake = self.flush(intake).await?;
+        let pin = blocking(move || intake.finish()).await?;
+        let stored = self.name_and_secure(pin.content).await;
+        drop(pin);
+        self.mesh.inner.blobs.changed.notify_one();
+        stored
+    }
+
+    async fn name_and_secure(&self, content: Content) -> Result<StoredFile, FileError> {
+        let FileWriter { mesh, name, key, ttl, .. } = self;
+        let (blobs, own) = (&mesh.inner.blobs, mesh.node_id());
+        let (announced, named) = tokio::join!(
+            blobs.announce(vec![(content, true)]),
+            mesh.write(catalogue::naming(key.clone(), &content, *ttl)),
+        );
+        // If only the announcement failed, the keeper repeats it.
+        drop(announced);
+        named?;
+        let now = mesh.with_node(|task| task.node.mesh_time(task.now)).await?;
+        let mut holders = Vec::from_iter((!mesh.is_ephemeral().await?).then_some(own));
+        let secured = blobs.secure(content, name, COPIES - holders.len()).await?;
+        holders.extend(secured.holders);
+        let shortfall = (holders.len() < COPIES).then(|| match secured.refusals.is_empty() {
+            true => "there is no other lasting member in its scope".into(),
+            false => secured.refusals.join(", "),
+        });
+        let life = |ttl: Duration| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        let file = FileInfo {
+            name: name.clone(),
+            size: content.size,
+            hash: content.hash,
+            author: own,
+            agent: mesh.agent.to_string(),
+            written: now,
+            expires: ttl.map(|ttl| WallMs(now.0.saturating_add(life(ttl)))),
+            holders,
+            copied: None,
+        };
+        Ok(StoredFile { file, shortfall })
+    }
+
+    fn take(&mut self) -> Result<Intake, FileError> {
+        let failed = || FileError::Io(std::io::Error::other("an earlier write has failed"));
+        self.intake.take().ok_or_else(failed)
+    }
+
+    /// Files that were just deleted or replaced may still hold the room.
+    async fn with_room(&self, mut intake: Intake, size: u64) -> Result<Intake, FileError> {
+        let reserved;
+        (reserved, intake) = blocking(move || (intake.reserve(size), intake)).await;
+        if reserved.is_ok() {
+            return Ok(intake);
+        }
+        self.mesh.inner.blobs.sweep().await?;
+        blocking(move || intake.reserve(size).map(|()| intake)).await
+    }
+
+    async fn flush(&mut self, intake: Intake) -> Result<Intake, FileError> {
+        let mut piece = std::mem::take(&mut self.buffer);
+        let size = intake.size + piece.len() as u64;
+        let mut intake = self.with_room(intake, size).await?;
+        (intake, piece) = blocking(move || intake.write(&piece).map(|()| (intake, piece))).await?;
+        piece.clear();
+        self.buffer = piece;
+        Ok(intake)
+    }
+}
+
+impl Drop for FileWriter {
+    fn drop(&mut self) {
+        // Removing a large file takes long.
+        if let (Some(intake), Ok(runtime)) =
+            (self.intake.take(), tokio::runtime::Handle::try_current())
+        {
+            runtime.spawn_blocking(move || drop(intake));
+        }
+    }
+}
+
+impl fmt::Debug for FileWriter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "FileWriter({:?})", self.name)
+    }
+}
+
+/// A file that is being read: [`Mesh::open_file`]. It never mixes two files of one name. If the
+/// file is deleted or replaced meanwhile, reading can fail.
+pub struct FileReader {
+    mesh: Mesh,
+    info: FileInfo,
+    offset: u64,
+    download: Option<Download>,
+}
+
+impl FileReader {
+    /// The file.
+    #[must_use]
+    pub const fn info(&self) -> &FileInfo {
+        &self.info
+    }
+
+    /// Goes on at this byte of the file, for example to resume an earlier read.
+    pub fn seek(&mut self, offset: u64) {
+        (self.offset, self.download) = (offset, None);
+    }
+
+    /// Returns up to 128 KiB that match the hash of the file, or `None` at its end. If the future
+    /// is dropped or fails, nothing is lost, and the next call goes on at the same byte.
+    ///
+    /// # Errors
+    /// [`FileError::Unavailable`] if no holder has sent the right bytes for five seconds or more.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, FileError> {
+        let FileInfo { size, hash, author, .. } = self.info;
+        if self.offset >= size {
+            return Ok(None);
+        }
+        let download = self.download.get_or_insert_with(|| {
+            let content = Content { scope: self.mesh.scope, hash, size };
+            let indexes = (self.offset / RANGE) as u32..content.ranges();
+            Download::new(Arc::clone(&self.mesh.inner.blobs), (content, Some(author)), indexes)
+        });
+        let range = download.next().await.inspect_err(|_| self.download = None)?;
+        let bytes = range.map(|range| range.bytes.slice((self.offset % RANGE) as usize..));
+        self.offset += bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
+        Ok(bytes)
+    }
+}
+
+impl fmt::Debug for FileReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "FileReader({:?} at {})", self.info.name, self.offset)
+    }
+}

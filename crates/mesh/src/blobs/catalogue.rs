@@ -1,0 +1,137 @@
+//! The names of files and their holders, as registers under a reserved prefix. Any member can write
+//! them, so whatever does not fit is ignored, and a holder counts only by its own signature.
+//!
+//! ```text
+//!   CATALOGUE 'f' name           ─► content (41), u64 milliseconds to live or 0
+//!   CATALOGUE 'h' content node   ─► nothing
+//! ```
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use knhk_mesh_core::crdt::{Entry, Key, Op, ValueKind};
+use knhk_mesh_core::error::WriteError;
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::time::WallMs;
+use tokio::sync::oneshot;
+
+use super::Blobs;
+use crate::node_task::{Command, TaskContext};
+use crate::protocol::files::{CATALOGUE, Content, MAX_FILE_NAME};
+use crate::storage::shelf::FileError;
+
+const NAMES: &[u8] = b"f";
+const HOLDERS: &[u8] = b"h";
+/// The longest life of a record in milliseconds: 13 years.
+const LONGEST_LIFE: u64 = 100 * u32::MAX as u64;
+
+/// A name, and what it stands for.
+#[derive(Clone)]
+pub(crate) struct Named {
+    pub(crate) name: String,
+    pub(crate) content: Content,
+    pub(crate) expires: Option<WallMs>,
+    pub(crate) entry: Entry,
+}
+
+pub(crate) fn key_of(name: &str) -> Result<Key, FileError> {
+    if !(1..=MAX_FILE_NAME).contains(&name.len()) {
+        return Err(FileError::NameLength(name.len()));
+    }
+    Ok(Key::new([CATALOGUE, NAMES, name.as_bytes()].concat())?)
+}
+
+/// The write that gives `content` the name of `key`.
+pub(crate) fn naming(key: Key, content: &Content, ttl: Option<Duration>) -> Op {
+    let life = ttl.map(|ttl| ttl.as_millis().clamp(1, LONGEST_LIFE.into()) as u64);
+    let value = [&content.encode()[..], &life.unwrap_or(0).to_le_bytes()].concat().into();
+    Op::Set { key, value, ttl: life.map(Duration::from_millis) }
+}
+
+fn entry(task: &TaskContext<'_>, scope: Scope, key: &Key) -> Option<Entry> {
+    task.node.store(scope).get(key, task.node.mesh_time(task.now))
+}
+
+fn keys(
+    task: &TaskContext<'_>,
+    scope: Scope,
+    prefix: &[&[u8]],
+) -> impl Iterator<Item = Key> + use<> {
+    let keys = task.node.store(scope).keys(&[CATALOGUE, &prefix.concat()].concat());
+    keys.into_iter().filter(|(_, kind)| *kind == ValueKind::Lww).map(|(key, _)| key)
+}
+
+fn name_in(key: &Key) -> &[u8] {
+    &key.as_bytes()[CATALOGUE.len() + NAMES.len()..]
+}
+
+pub(crate) fn named(task: &TaskContext<'_>, scope: Scope, key: &Key) -> Option<Named> {
+    let name = str::from_utf8(name_in(key)).ok()?;
+    let entry = entry(task, scope, key).filter(|_| (1..=MAX_FILE_NAME).contains(&name.len()))?;
+    let (content, rest) = Content::decode(&entry.value)?;
+    let life = u64::from_le_bytes(*rest.first_chunk()?).min(LONGEST_LIFE);
+    let expires = (life > 0).then(|| WallMs(entry.clock.wall().0.saturating_add(life)));
+    (content.scope == scope).then(|| Named { name: name.into(), content, expires, entry })
+}
+
+/// The first `limit` files whose names begin with `prefix` and follow `after`.
+pub(crate) fn list(
+    task: &TaskContext<'_>,
+    scope: Scope,
+    (prefix, after): (&str, &str),
+    limit: usize,
+) -> Vec<Named> {
+    let all = keys(task, scope, &[NAMES, prefix.as_bytes()]);
+    let later = all.filter(|key| name_in(key) > after.as_bytes());
+    later.filter_map(|key| named(task, scope, &key)).take(limit).collect()
+}
+
+/// What nodes say that they hold, among the keys that go on with `start`.
+fn claims(task: &TaskContext<'_>, scope: Scope, start: &[u8]) -> Vec<(Content, NodeId)> {
+    let claim = |key: Key| {
+        let (content, node) = Content::decode(&key.as_bytes()[CATALOGUE.len() + HOLDERS.len()..])?;
+        let author = entry(task, scope, &key)?.author;
+        (content.scope == scope && author.0 == node).then_some((content, author))
+    };
+    keys(task, scope, &[HOLDERS, start]).filter_map(claim).collect()
+}
+
+/// All that nodes say that they hold, those that are gone included.
+pub(super) fn all_claims(task: &TaskContext<'_>) -> Vec<(Content, NodeId)> {
+    Scope::ALL.into_iter().flat_map(|scope| claims(task, scope, &[])).collect()
+}
+
+/// The members that say that they hold `content`.
+pub(crate) fn holders(task: &TaskContext<'_>, content: &Content) -> Vec<NodeId> {
+    let claims = claims(task, content.scope, &content.encode()).into_iter();
+    let nodes = claims.map(|(_, node)| node);
+    nodes.filter(|node| super::peers::is_in(task, node, content.scope)).collect()
+}
+
+impl Blobs {
+    /// Tells the mesh for each content whether this node holds it. An ephemeral node tells nothing,
+    /// because its records would outlast it.
+    pub(crate) async fn announce(&self, all: Vec<(Content, bool)>) -> Result<(), WriteError> {
+        let own = self.handle.at_once(|task| {
+            let id = task.node.id();
+            (id, task.node.is_ephemeral(&id))
+        });
+        let (own, is_ephemeral) = own.await.ok_or(WriteError::Stopped)?;
+        let mut receipts = Vec::new();
+        for (content, is_held) in all.into_iter().filter(|_| !is_ephemeral) {
+            let key = Key::new([CATALOGUE, HOLDERS, &content.encode(), &own.0].concat())?;
+            let op = match is_held {
+                true => Op::Set { key, value: Bytes::new(), ttl: None },
+                false => Op::Delete { key },
+            };
+            let (reply, receipt) = oneshot::channel();
+            let write = Command::Write { op, scope: content.scope, agent: "".into(), reply };
+            self.handle.send(write).await.ok_or(WriteError::Stopped)?;
+            receipts.push(receipt);
+        }
+        for receipt in receipts {
+            receipt.await.map_err(|_| WriteError::Stopped)??;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,98 @@
+//! The files of a mesh (ADR 0075). Every node knows all names, two lasting nodes hold the bytes,
+//! and the others fetch them range by range when a program reads them.
+//!
+//! ```text
+//!   put ──► shelf ──► catalogue.rs: name and holder ──► securing.rs: "keep a copy", a sample
+//!   peer ─► serving.rs ──► a range from the shelf, or copying.rs ──► download.rs ──► shelf
+//!   get ──► download.rs: the shelf, or else any holder
+//!   keeper.rs: removes what has no name, tells what is here, and replaces lost copies
+//! ```
+
+pub(crate) mod catalogue;
+mod copying;
+pub(crate) mod download;
+mod keeper;
+mod peers;
+pub(crate) mod securing;
+mod serving;
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::error::Stopped;
+use crate::files::blocking;
+use crate::node_task::{Effects, NodeHandle, TaskContext};
+use crate::protocol::files::Content;
+use crate::storage::shelf::Shelf;
+use crate::transport::Transport;
+use crate::transport::exchange::Exchange;
+
+/// The part of a node that stores, serves and fetches files.
+pub(crate) struct Blobs {
+    handle: NodeHandle,
+    exchange: Arc<Exchange>,
+    /// `None` without a data folder.
+    pub(crate) shelf: Option<Arc<Shelf>>,
+    /// Wakes the keeper.
+    pub(crate) changed: Arc<Notify>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The copies that this node is making.
+    copying: HashMap<Content, copying::Copying>,
+    /// The bytes of the copies that others are making for this node.
+    progress: HashMap<Content, u64>,
+    /// The nodes that have shown this process that they have a copy, and when.
+    confirmed: HashMap<(Content, NodeId), Instant>,
+    /// Until when a peer is served without asking the node's task again.
+    allowed: HashMap<(NodeId, Scope), Instant>,
+}
+
+impl Blobs {
+    /// Opens the shelf in the data folder, and starts the tasks, which end with the returned set.
+    pub(crate) fn start(
+        handle: &NodeHandle,
+        transport: &Transport,
+        effects: &Effects,
+        (folder, quota): (Option<PathBuf>, u64),
+    ) -> impl Future<Output = (Arc<Self>, JoinSet<Option<()>>)> + use<> {
+        let (exchange, requests) = transport.exchange();
+        let (handle, changed) = (handle.clone(), Arc::clone(&effects.catalogue_changed));
+        async move {
+            let shelf = match folder {
+                Some(folder) => Some(blocking(move || Shelf::open(&folder, quota)).await),
+                None => None,
+            };
+            let blobs =
+                Arc::new(Blobs { handle, exchange, shelf, changed, state: Mutex::default() });
+            let mut tasks = JoinSet::new();
+            tasks.spawn(Arc::clone(&blobs).serve(requests));
+            tasks.spawn(keeper::run(Arc::clone(&blobs)));
+            (blobs, tasks)
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn with_node<R: Send + 'static>(
+        &self,
+        function: impl FnOnce(&mut TaskContext<'_>) -> R + Send + 'static,
+    ) -> Result<R, Stopped> {
+        self.handle.with_node(function).await.ok_or(Stopped)
+    }
+
+    /// How many bytes another node has of the copy that it is making for this one.
+    pub(crate) fn progress(&self, content: &Content) -> Option<u64> {
+        self.lock().progress.get(content).copied()
+    }
+}

@@ -1,0 +1,98 @@
+//! The members that can hold or send a file, and how they are asked.
+
+use std::time::Duration;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::membership::Presence as Said;
+use tokio::time::{Instant, sleep};
+
+use super::Blobs;
+use crate::files::blocking;
+use crate::members::{Presence, member_states};
+use crate::node_task::TaskContext;
+use crate::protocol::files::{Ask, Content, Reply};
+use crate::storage::shelf::ranges::{self, Range};
+use crate::transport::Link;
+
+/// How long a dial may take, and how often its result is looked at.
+const DIAL: Duration = Duration::from_secs(3);
+const PAUSE: Duration = Duration::from_millis(50);
+/// How long a holder has to check its copy.
+const CHECK: Duration = Duration::from_secs(1);
+
+/// Another member that knows files.
+#[derive(Clone)]
+pub(super) struct Peer {
+    pub(super) id: NodeId,
+    pub(super) name: String,
+    pub(super) is_here: bool,
+    pub(super) is_lasting: bool,
+    pub(super) is_always_on: bool,
+}
+
+/// Why a peer did not send a range.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub(super) enum Miss {
+    #[error("is not here")]
+    Absent,
+    #[error("does not answer")]
+    Silent,
+    #[error("does not have it")]
+    Missing,
+    #[error("sends wrong bytes")]
+    Wrong,
+}
+
+/// Whether `node` is a member that belongs to `scope`.
+pub(super) fn is_in(task: &TaskContext<'_>, node: &NodeId, scope: Scope) -> bool {
+    let is_near =
+        || task.node.member(node).is_some_and(|it| it.region == task.node.settings().region);
+    task.node.presence(node).is_some_and(|said| said != Said::Gone)
+        && (scope == Scope::Mesh || is_near())
+}
+
+pub(super) fn peers(task: &TaskContext<'_>, scope: Scope) -> Vec<Peer> {
+    let node = &*task.node;
+    let is_current = |id: &NodeId| node.announced_by(id).is_some_and(|it| it.protocol >= 2);
+    let others = member_states(task).into_iter().filter(|member| !member.is_self);
+    others
+        .filter(|member| is_current(&member.id) && is_in(task, &member.id, scope))
+        .map(|member| Peer {
+            id: member.id,
+            name: member.name,
+            is_here: member.presence == Presence::Here,
+            is_lasting: !node.is_ephemeral(&member.id),
+            is_always_on: node.is_always_on(&member.id),
+        })
+        .collect()
+}
+
+impl Blobs {
+    /// Returns the link with `node`, which is dialled if there is none.
+    pub(super) async fn link(&self, node: NodeId) -> Result<Link, Miss> {
+        let deadline = Instant::now() + DIAL;
+        loop {
+            match self.handle.link_with(node).await {
+                Some(Some(link)) if link.ended().is_none() => return Ok(link),
+                Some(_) if Instant::now() < deadline => sleep(PAUSE).await,
+                _ => return Err(Miss::Absent),
+            }
+        }
+    }
+
+    /// Fetches a range and verifies it. The peer is told if it is wrong, so that it can mend it.
+    pub(super) async fn fetch(
+        &self,
+        link: &Link,
+        (content, index): (Content, u32),
+        patience: Duration,
+    ) -> Result<Range, Miss> {
+        let reply = self.exchange.ask(link, content, Ask::Range(index), patience).await;
+        let Reply::Range(encoded) = reply.ok_or(Miss::Silent)? else { return Err(Miss::Missing) };
+        if let Some(range) = blocking(move || ranges::verify(&content, index, &encoded)).await {
+            return Ok(range);
+        }
+        self.exchange.ask(link, content, Ask::Check(index), CHECK).await;
+        Err(Miss::Wrong)
+    }
+}

@@ -1,0 +1,115 @@
+//! Answers the requests of peers about files. The transport limits how many each peer has open.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::peers::is_in;
+use super::{Blobs, catalogue};
+use crate::files::blocking;
+use crate::protocol::files::{Ask, Content, Declined, Reply};
+use crate::transport::exchange::Asked;
+
+/// How many ranges are read from the disk at once, for all peers together.
+const READERS: usize = 8;
+/// For how long the result of checking a peer's scope is used.
+const ALLOWED_FOR: Duration = Duration::from_secs(1);
+/// A request that gets nothing holds its place for this time, which slows down a flood of them.
+const PAUSE: Duration = Duration::from_millis(50);
+/// How long the reply to [`Ask::Keep`] waits for the end of the copy.
+const TELL_EVERY: Duration = Duration::from_millis(250);
+
+impl Blobs {
+    /// Runs until it is dropped.
+    pub(super) async fn serve(
+        self: Arc<Self>,
+        mut requests: mpsc::UnboundedReceiver<Asked>,
+    ) -> Option<()> {
+        let (mut answering, readers) = (JoinSet::new(), Arc::new(Semaphore::new(READERS)));
+        loop {
+            let asked = requests.recv().await?;
+            while answering.try_join_next().is_some() {}
+            let (blobs, readers) = (Arc::clone(&self), Arc::clone(&readers));
+            answering.spawn(async move {
+                let reply = blobs.answer(&asked, &readers).await.unwrap_or(Reply::Missing);
+                if matches!(reply, Reply::Missing | Reply::Later) {
+                    sleep(PAUSE).await;
+                }
+                asked.reply(reply).await;
+            });
+        }
+    }
+
+    async fn answer(self: &Arc<Self>, asked: &Asked, readers: &Semaphore) -> Option<Reply> {
+        let (peer, content) = (asked.peer(), asked.content);
+        if !self.allows(peer, content.scope).await? {
+            return None;
+        }
+        let index = match &asked.ask {
+            Ask::Keep(name) => return self.keep(peer, content, name).await,
+            Ask::Range(index) | Ask::Check(index) => *index,
+        };
+        let shelf = self.shelf.clone()?;
+        let was_whole = shelf.item(&content)?.is_whole;
+        let _reader = readers.acquire().await.ok()?;
+        let is_check = matches!(asked.ask, Ask::Check(_));
+        let (encoded, is_whole) = blocking(move || {
+            let encoded = match is_check {
+                true => shelf.read(&content, index).and(None),
+                false => shelf.encode(&content, index),
+            };
+            (encoded, shelf.is_whole(&content))
+        })
+        .await;
+        if was_whole && !is_whole {
+            self.changed.notify_one();
+        }
+        encoded.map(|encoded| Reply::Range(encoded.into()))
+    }
+
+    /// Whether `peer` may read the files of `scope`.
+    async fn allows(&self, peer: NodeId, scope: Scope) -> Option<bool> {
+        let now = Instant::now();
+        if self.lock().allowed.get(&(peer, scope)).is_some_and(|until| now < *until) {
+            return Some(true);
+        }
+        let is_allowed = self.handle.at_once(move |task| is_in(task, &peer, scope)).await?;
+        let allowed = &mut self.lock().allowed;
+        allowed.retain(|_, until| now < *until);
+        allowed.extend(is_allowed.then_some(((peer, scope), now + ALLOWED_FOR)));
+        Some(is_allowed)
+    }
+
+    /// Makes a copy of a file that the catalogue names, and tells how far it is.
+    async fn keep(self: &Arc<Self>, asker: NodeId, content: Content, name: &str) -> Option<Reply> {
+        let Some(shelf) = &self.shelf else { return Some(Reply::Declined(Declined::NoFolder)) };
+        let key = catalogue::key_of(name).ok()?;
+        let look = self.handle.with_node(move |task| {
+            let is_leaving = task.effects.is_leaving.load(Ordering::Relaxed)
+                || task.node.is_ephemeral(&task.node.id());
+            (is_leaving, catalogue::named(task, content.scope, &key).map(|named| named.content))
+        });
+        let (is_leaving, named) = look.await?;
+        if is_leaving {
+            return Some(Reply::Declined(Declined::Leaving));
+        }
+        if named != Some(content) {
+            return Some(Reply::Later);
+        }
+        if shelf.is_whole(&content) {
+            return Some(Reply::Kept);
+        }
+        let Some(mut state) = self.begin_copy(content, Some(asker)) else {
+            return Some(Reply::Later);
+        };
+        let has_ended = |state: &Reply| !matches!(state, Reply::Copying(_));
+        // Whatever ends the wait, the newest state is the reply.
+        drop(timeout(TELL_EVERY, state.wait_for(has_ended)).await);
+        Some(state.borrow().clone())
+    }
+}

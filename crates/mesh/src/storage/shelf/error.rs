@@ -1,0 +1,77 @@
+//! Why a file was not stored or read.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use knhk_mesh_core::error::WriteError;
+
+use crate::error::{Stopped, VersionError};
+use crate::protocol::files::MAX_FILE_NAME;
+
+/// Why a file was not stored, read or deleted. No part of a new file is left behind.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum FileError {
+    /// The name is empty or too long.
+    #[error("the name of a file has 1 to {MAX_FILE_NAME} bytes, and this one has {0}")]
+    NameLength(usize),
+    /// This node knows no file of that name.
+    #[error("this node knows no file {0:?}")]
+    NotFound(String),
+    /// The node has no data folder. It can list, read and delete files, but not put any.
+    #[error("this node has no data folder, so it cannot store files")]
+    NoFolder,
+    /// The file does not fit into the quota.
+    #[error(
+        "the file needs {needed} bytes or more, and files use {used} of the {quota} bytes that \
+         this node allows them"
+    )]
+    Quota {
+        /// The bytes of the file, as far as they are known.
+        needed: u64,
+        /// The bytes of the other files.
+        used: u64,
+        /// The quota.
+        quota: u64,
+    },
+    /// The node holds as many files as it can.
+    #[error("this node holds {0} files, and has no room for more")]
+    TooMany(usize),
+    /// The file would fill the disk of the node.
+    #[error("the disk of {0} is too full for the file")]
+    DiskFull(PathBuf),
+    /// The disk of the node failed.
+    #[error("cannot use {path}: {reason}")]
+    Disk {
+        /// The folder.
+        path: PathBuf,
+        /// The system's error.
+        reason: io::Error,
+    },
+    /// No holder sent the right bytes. The text says what each one did.
+    #[error("no node sends the file: {0}")]
+    Unavailable(String),
+    /// The reader or the writer of the caller failed.
+    #[error(transparent)]
+    Io(io::Error),
+    /// Some members have to be upgraded first.
+    #[error(transparent)]
+    Version(#[from] VersionError),
+    /// The name could not be written.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    /// The node stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+impl FileError {
+    pub(super) fn of_disk(folder: &Path, reason: io::Error) -> Self {
+        match reason.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                FileError::DiskFull(folder.into())
+            }
+            _ => FileError::Disk { path: folder.into(), reason },
+        }
+    }
+}

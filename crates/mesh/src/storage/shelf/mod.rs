@@ -1,0 +1,280 @@
+//! The contents of files that a node holds, and its quota. Names on the disk are made of hashes and
+//! sizes, so neither a peer nor a program chooses a path.
+//!
+//! ```text
+//!   files/mesh/HASH-SIZE        the bytes, as they are; files/region/ has the same
+//!              HASH-SIZE.part   a copy that is unfinished or damaged
+//!              HASH-SIZE.tree   the hashes that prove its ranges
+//!              *.new            a file that is being put; a start removes it
+//! ```
+//!
+//! The methods that say so block on the disk. The others never wait for it.
+
+mod error;
+pub(crate) mod ranges;
+mod writing;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use data_encoding::HEXLOWER;
+use knhk_mesh_core::identity::Scope;
+use tokio::time::Instant;
+
+use crate::dropped::Dropped;
+use crate::protocol::files::Content;
+use ranges::{Pair, Range};
+
+pub use error::FileError;
+pub(crate) use writing::{Intake, Part};
+
+/// The default number of bytes that files may take in the data folder of a node: 10 GiB.
+pub const FILE_QUOTA: u64 = 10 << 30;
+/// The most contents. Each takes a record, and some memory.
+const MOST_ITEMS: usize = 10_000;
+
+const WHOLE: &str = "";
+const PART: &str = ".part";
+const TREE: &str = ".tree";
+
+/// The contents in one data folder.
+pub(crate) struct Shelf {
+    folder: PathBuf,
+    pub(crate) quota: u64,
+    state: Mutex<State>,
+    /// Held while files get or lose their names, so that `state` is never held over the disk.
+    renaming: Mutex<()>,
+}
+
+#[derive(Default)]
+struct State {
+    items: BTreeMap<Content, Item>,
+    /// The sizes of all items, and what is reserved for new ones.
+    used: u64,
+    /// Rises whenever a pin ends.
+    epoch: u64,
+}
+
+/// What is known about a content that is here.
+#[derive(Clone, Copy)]
+pub(crate) struct Item {
+    pub(crate) is_whole: bool,
+    /// Whether this process has found damage in it.
+    pub(crate) was_whole: bool,
+    pub(crate) pins: usize,
+    /// Whether this process knows that it has had a name.
+    pub(crate) was_named: bool,
+    pub(crate) since: Instant,
+    /// The epoch at which its last pin ended.
+    unpinned: u64,
+}
+
+impl State {
+    fn item(&mut self, content: Content) -> &mut Item {
+        self.items.entry(content).or_insert_with(|| {
+            self.used += content.size;
+            Item {
+                is_whole: false,
+                was_whole: false,
+                pins: 0,
+                was_named: false,
+                since: Instant::now(),
+                unpinned: 0,
+            }
+        })
+    }
+}
+
+/// Keeps a content from being removed, while it is written or gets its name.
+pub(crate) struct Pin {
+    shelf: Arc<Shelf>,
+    pub(crate) content: Content,
+}
+
+impl Drop for Pin {
+    fn drop(&mut self) {
+        let state = &mut *self.shelf.lock();
+        state.epoch += 1;
+        if let Some(item) = state.items.get_mut(&self.content) {
+            (item.pins, item.unpinned, item.was_named) = (item.pins - 1, state.epoch, true);
+        }
+    }
+}
+
+impl Shelf {
+    /// A shelf that knows nothing of what is in `data_folder`. It creates no folder yet.
+    pub(crate) fn new(data_folder: &Path, quota: u64) -> Arc<Self> {
+        let (state, renaming) = Default::default();
+        Arc::new(Shelf { folder: data_folder.join("files"), quota, state, renaming })
+    }
+
+    /// Finds the contents in `data_folder`, and removes what a crash left behind. Blocks.
+    pub(crate) fn open(data_folder: &Path, quota: u64) -> Arc<Self> {
+        let shelf = Shelf::new(data_folder, quota);
+        for scope in Scope::ALL {
+            match shelf.scan(scope) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                scanned => drop(scanned.or_warn("the folder of files cannot be read")),
+            }
+        }
+        shelf
+    }
+
+    fn scan(&self, scope: Scope) -> io::Result<()> {
+        for entry in fs::read_dir(self.folder_of(scope))? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let (stem, ending) = name.split_at(name.find('.').unwrap_or(name.len()));
+            let is_left_over = match (parse(scope, stem), ending) {
+                (Some(content), WHOLE | PART) => {
+                    self.lock().item(content).is_whole |= ending == WHOLE;
+                    false
+                }
+                (Some(content), TREE) => !self.has(&content, WHOLE) && !self.has(&content, PART),
+                _ => ending.ends_with(".new"),
+            };
+            if is_left_over {
+                fs::remove_file(entry.path()).or_warn("an unfinished file cannot be removed");
+            }
+        }
+        Ok(())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn renaming(&self) -> MutexGuard<'_, ()> {
+        self.renaming.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn folder_of(&self, scope: Scope) -> PathBuf {
+        self.folder.join(scope.name())
+    }
+
+    fn path(&self, content: &Content, ending: &str) -> PathBuf {
+        let name = format!("{}-{}{ending}", HEXLOWER.encode(&content.hash), content.size);
+        self.folder_of(content.scope).join(name)
+    }
+
+    /// In doubt, the file is there.
+    fn has(&self, content: &Content, ending: &str) -> bool {
+        self.path(content, ending).try_exists().unwrap_or(true)
+    }
+
+    fn failed(&self, reason: io::Error) -> FileError {
+        FileError::of_disk(&self.folder, reason)
+    }
+
+    pub(crate) fn used(&self) -> u64 {
+        self.lock().used
+    }
+
+    pub(crate) fn item(&self, content: &Content) -> Option<Item> {
+        self.lock().items.get(content).copied()
+    }
+
+    pub(crate) fn is_whole(&self, content: &Content) -> bool {
+        self.item(content).is_some_and(|item| item.is_whole)
+    }
+
+    /// All contents, and the epoch for [`Shelf::remove`].
+    pub(crate) fn items(&self) -> (BTreeMap<Content, Item>, u64) {
+        let state = self.lock();
+        (state.items.clone(), state.epoch)
+    }
+
+    pub(crate) fn note_name(&self, content: &Content) {
+        self.lock().items.entry(*content).and_modify(|item| item.was_named = true);
+    }
+
+    fn pin(self: &Arc<Self>, content: Content, is_whole: bool) -> Pin {
+        let mut state = self.lock();
+        let item = state.item(content);
+        item.pins += 1;
+        item.is_whole |= is_whole;
+        Pin { shelf: Arc::clone(self), content }
+    }
+
+    /// Removes a content, unless it has been pinned since `epoch`: it may have got a name that the
+    /// caller has not seen. Blocks.
+    pub(crate) fn remove(&self, content: &Content, epoch: u64) {
+        let _renaming = self.renaming();
+        let mut state = self.lock();
+        if state.items.get(content).is_none_or(|item| item.pins > 0 || item.unpinned > epoch) {
+            return;
+        }
+        state.items.remove(content);
+        state.used -= content.size;
+        drop(state);
+        for ending in [WHOLE, PART, TREE] {
+            remove_if_there(&self.path(content, ending)).or_warn("a file cannot be removed");
+        }
+    }
+
+    fn pair(&self, content: &Content) -> io::Result<Pair> {
+        let open = |ending| File::open(self.path(content, ending));
+        // A part can become whole between two tries.
+        let data = open(WHOLE).or_else(|_| open(PART)).or_else(|_| open(WHOLE))?;
+        Ok(Pair { content: *content, data, tree: open(TREE)? })
+    }
+
+    /// Returns a range with its proof for a peer, which verifies it. Blocks.
+    pub(crate) fn encode(&self, content: &Content, index: u32) -> Option<Vec<u8>> {
+        let encoded = self.pair(content).and_then(|pair| pair.encode(index));
+        encoded.inspect_err(|_| drop(self.read(content, index))).ok()
+    }
+
+    /// Returns a range if it is here and right. A copy that lacks it is not whole any more. Blocks.
+    pub(crate) fn read(&self, content: &Content, index: u32) -> Option<Range> {
+        let was_whole = self.item(content)?.is_whole;
+        match self.pair(content).and_then(|pair| pair.read(index)) {
+            Ok(Some(range)) => return Some(range),
+            // A lack of open files, for example, says nothing about the copy.
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err::<(), _>(error).or_debug("a file cannot be read");
+            }
+            _ if was_whole => self.note_damage(content),
+            _ => {}
+        }
+        None
+    }
+
+    /// Notices the copies that somebody has removed from the disk. Blocks.
+    pub(crate) fn look_for_losses(&self) {
+        let is_lost = |content: &Content| !self.has(content, WHOLE) || !self.has(content, TREE);
+        for (content, item) in self.items().0 {
+            if item.is_whole && is_lost(&content) {
+                self.note_damage(&content);
+            }
+        }
+    }
+
+    /// Turns a copy into a part. Its right ranges are still served, and need not be fetched.
+    fn note_damage(&self, content: &Content) {
+        let _renaming = self.renaming();
+        let mut state = self.lock();
+        let Some(item) = state.items.get_mut(content).filter(|item| item.is_whole) else { return };
+        (item.is_whole, item.was_whole) = (false, true);
+        drop(state);
+        let path = self.path(content, WHOLE);
+        tracing::warn!(target: "knhk_mesh", path = %path.display(), "a file is damaged or lost");
+        fs::rename(&path, self.path(content, PART)).or_debug("a damaged file keeps its name");
+    }
+}
+
+fn parse(scope: Scope, stem: &str) -> Option<Content> {
+    let (hash, size) = stem.split_once('-')?;
+    let hash = HEXLOWER.decode(hash.as_bytes()).ok()?.try_into().ok()?;
+    Content::new(scope, hash, size.parse().ok()?)
+}
+
+fn remove_if_there(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}

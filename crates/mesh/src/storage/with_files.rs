@@ -1,0 +1,83 @@
+//! A backup that has files. The database of a backup is verified in memory, so the files follow it
+//! instead of being in it. A backup without files is only the database.
+//!
+//! ```text
+//!   mark (16), u64 length of the database, u64 files, u64 files that are missing, the database,
+//!   for each file: its content (41) and its bytes
+//! ```
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::path::Path;
+
+use super::backup::RestoreError;
+use super::file::damaged;
+use super::shelf::{FileError, Intake, Shelf};
+use crate::protocol::files::{Content, RANGE};
+
+const MARK: &[u8; 16] = b"knhk-mesh files1";
+const HEAD_BYTES: u64 = 40;
+
+/// The start of a backup with files.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Head {
+    pub(crate) database_bytes: u64,
+    pub(crate) files: u64,
+    pub(crate) missing: u64,
+}
+
+impl Head {
+    /// Returns `None` for any other file, and for one that cannot be read.
+    pub(super) fn of(backup: &Path) -> Option<Head> {
+        let mut bytes = [0; HEAD_BYTES as usize];
+        File::open(backup).ok()?.read_exact(&mut bytes).ok()?;
+        let ([a, b, c], _) = bytes.strip_prefix(MARK)?.as_chunks() else { return None };
+        let [database_bytes, files, missing] = [*a, *b, *c].map(u64::from_le_bytes);
+        Some(Head { database_bytes, files, missing })
+    }
+
+    /// Writes it at the start of `backup`, and stays behind it.
+    pub(crate) fn write(self, backup: &mut File) -> io::Result<()> {
+        let numbers = [self.database_bytes, self.files, self.missing].map(u64::to_le_bytes);
+        backup.rewind()?;
+        backup.write_all(&[MARK, numbers.as_flattened()].concat())
+    }
+}
+
+/// Returns the database of a backup of either kind.
+pub(super) fn database(backup: &Path) -> io::Result<io::Take<File>> {
+    let mut file = File::open(backup)?;
+    let Some(head) = Head::of(backup) else { return Ok(file.take(u64::MAX)) };
+    file.seek(SeekFrom::Start(HEAD_BYTES))?;
+    Ok(file.take(head.database_bytes))
+}
+
+/// Verifies the files of a backup, and puts them into a data folder. If one fails, none stays.
+pub(super) fn unpack(backup: &Path, folder: &Path) -> Result<(), RestoreError> {
+    let Some(head) = Head::of(backup) else { return Ok(()) };
+    let broken = |why: &dyn std::fmt::Display| RestoreError::Copy(damaged(backup, why));
+    let cut_off = |error: io::Error| broken(&format!("a file in it cannot be read: {error}"));
+    let unwritten =
+        |error: FileError| RestoreError::Io { path: folder.into(), reason: error.to_string() };
+    let mut file = File::open(backup).map_err(cut_off)?;
+    file.seek(SeekFrom::Start(HEAD_BYTES.saturating_add(head.database_bytes))).map_err(cut_off)?;
+    let shelf = Shelf::open(folder, u64::MAX);
+    let (before, _) = shelf.items();
+    let mut buffer = vec![0; RANGE as usize];
+    let mut next = || {
+        file.read_exact(&mut buffer[..Content::LEN]).map_err(cut_off)?;
+        let (content, _) = Content::decode(&buffer).ok_or_else(|| broken(&"a file has no hash"))?;
+        let mut intake = Intake::begin(shelf.clone(), content.scope).map_err(unwritten)?;
+        while intake.size < content.size {
+            let part = &mut buffer[..RANGE.min(content.size - intake.size) as usize];
+            file.read_exact(part).map_err(cut_off)?;
+            intake.write(part).map_err(unwritten)?;
+        }
+        let is_right = intake.finish().map_err(unwritten)?.content == content;
+        is_right.then_some(()).ok_or_else(|| broken(&"a file in it does not match its hash"))
+    };
+    (0..head.files).try_for_each(|_| next()).inspect_err(|_| {
+        let added = shelf.items().0.into_keys().filter(|content| !before.contains_key(content));
+        added.for_each(|content| shelf.remove(&content, u64::MAX));
+    })
+}

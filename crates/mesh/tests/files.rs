@@ -1,0 +1,305 @@
+//! Files have two copies, arrive intact or not at all, and free their room.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use knhk_mesh::admission::Grant;
+use knhk_mesh::health::QuotaKind;
+use knhk_mesh::storage::backup::{self, Keys, RestoreError, Trust};
+use knhk_mesh::transport::memory::MemoryHub;
+use knhk_mesh::{FileError, LeaveError, Mesh, MeshBuilder, TransportKind};
+use tempfile::TempDir;
+
+use crate::common::{agree, eventually, on};
+
+const RANGE: usize = 128 << 10;
+
+/// Bytes that differ in every range.
+fn bytes(len: usize, seed: u8) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    blake3::Hasher::new().update(&[seed]).finalize_xof().fill(&mut bytes);
+    bytes
+}
+
+/// The folders of one test.
+struct Site(TempDir);
+
+impl Site {
+    fn new() -> Self {
+        Site(TempDir::new().unwrap())
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn node(&self, name: &str) -> MeshBuilder {
+        Mesh::builder().name(name).data_dir(self.path(name))
+    }
+
+    /// What a node has on its disk, besides the trees.
+    fn held(&self, name: &str) -> Vec<PathBuf> {
+        let all = self.all(name).into_iter();
+        all.filter(|path| path.extension().is_none_or(|ending| ending != "tree")).collect()
+    }
+
+    fn all(&self, name: &str) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.path(name).join("files/mesh")).into_iter().flatten();
+        entries.map(|entry| entry.unwrap().path()).collect()
+    }
+
+    async fn has(&self, name: &str, content: &[u8]) {
+        let is_it = |path: &PathBuf| {
+            path.extension().is_none() && fs::read(path).is_ok_and(|held| held == content)
+        };
+        eventually(|| async { self.held(name).iter().any(is_it) }).await;
+    }
+}
+
+/// The first node founds a mesh, and the others join it.
+async fn mesh<const N: usize>(builders: [MeshBuilder; N]) -> [Mesh; N] {
+    let mut nodes: Vec<Mesh> = Vec::new();
+    for builder in builders {
+        let builder = match nodes.first() {
+            Some(first) => builder.invitation(first.invite(Grant::default()).await.unwrap()),
+            None => builder.found(),
+        };
+        nodes.push(builder.join().await.unwrap());
+    }
+    linked(&nodes).await;
+    nodes.try_into().unwrap()
+}
+
+async fn linked(nodes: &[Mesh]) {
+    for node in nodes {
+        eventually(|| async {
+            let members = node.member_states().await.unwrap();
+            members.iter().filter(|it| it.presence.name() == "here").count() == nodes.len()
+                && node.versions().await.unwrap().require(2).is_ok()
+        })
+        .await;
+    }
+    agree(nodes).await;
+}
+
+async fn put(node: &Mesh, name: &str, content: &[u8]) -> Option<String> {
+    node.put_file(name, content, None).await.unwrap().shortfall
+}
+
+async fn get(node: &Mesh, name: &str) -> Result<Vec<u8>, FileError> {
+    eventually(|| async { node.open_file(name).await.is_ok() }).await;
+    let mut bytes = Vec::new();
+    node.get_file(name, &mut bytes).await.map(|_| bytes)
+}
+
+fn damage(path: &PathBuf, at: usize) {
+    let mut bytes = fs::read(path).unwrap();
+    bytes[at] ^= 1;
+    fs::write(path, bytes).unwrap();
+}
+
+#[tokio::test]
+async fn files_of_any_size_outlast_their_author_and_reach_a_node_without_a_folder() {
+    let site = Site::new();
+    let [ada, bob, eve] = mesh([site.node("ada"), site.node("bob"), Mesh::builder()]).await;
+    let sizes = [0, 1, 1_025, RANGE - 1, RANGE, RANGE + 1, 20 * RANGE + 77];
+    for size in sizes {
+        let content = bytes(size, 1);
+        let stored = bob.named("ci").put_file(&format!("f/{size}"), &content[..], None).await;
+        let stored = stored.unwrap();
+        assert_eq!((stored.shortfall, stored.file.hash), (None, blake3::hash(&content).into()));
+        assert_eq!(stored.file.holders, [bob.node_id(), ada.node_id()]);
+    }
+    agree(&[ada.clone(), bob.clone(), eve.clone()]).await;
+    bob.vanish().await;
+    fs::remove_dir_all(site.path("bob")).unwrap();
+    // Until the mesh notices, a read would first wait for the author.
+    let is_gone = |node: Mesh| async move {
+        node.member_states().await.unwrap().iter().any(|it| it.presence.name() == "asleep")
+    };
+    eventually(|| is_gone(eve.clone())).await;
+    for size in sizes {
+        assert!(get(&eve, &format!("f/{size}")).await.unwrap() == bytes(size, 1), "{size}");
+    }
+    let mut reader = eve.open_file(&format!("f/{}", RANGE + 1)).await.unwrap();
+    reader.seek(RANGE as u64 - 2);
+    assert_eq!(reader.next().await.unwrap().unwrap(), bytes(RANGE, 1)[RANGE - 2..]);
+    assert_eq!(reader.info().agent, "ci");
+    assert_eq!(eve.files("f/1").await.unwrap().len(), 5);
+    assert!(matches!(eve.create_file("x", None).await, Err(FileError::NoFolder)));
+}
+
+#[tokio::test]
+async fn files_travel_over_tcp_and_memory() {
+    let hub = MemoryHub::new();
+    for transport in [TransportKind::Tcp, TransportKind::Memory(hub)] {
+        let site = Site::new();
+        let ada = site.node("ada").transport(transport.clone()).join().await.unwrap();
+        let bob = site.node("bob").transport(transport).seed(ada.local_addr());
+        let nodes = [ada, bob.join().await.unwrap()];
+        linked(&nodes).await;
+        assert_eq!(put(&nodes[0], "f", &bytes(9 * RANGE, 1)).await, None);
+        site.has("bob", &bytes(9 * RANGE, 1)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_holder_with_wrong_bytes_spoils_no_file_and_mends_its_copy() {
+    let site = Site::new();
+    let [ada, bob, eve] = mesh([site.node("ada"), site.node("bob"), Mesh::builder()]).await;
+    let content = bytes(40 * RANGE, 1);
+    put(&ada, "f", &content).await;
+    agree(&[ada.clone(), bob.clone(), eve.clone()]).await;
+    // Whichever holder is asked first, both are needed.
+    damage(&site.held("ada")[0], 3 * RANGE);
+    damage(&site.held("bob")[0], 30 * RANGE);
+    assert!(get(&eve, "f").await.unwrap() == content);
+    assert!(get(&ada, "f").await.unwrap() == content && get(&bob, "f").await.unwrap() == content);
+    site.has("ada", &content).await;
+    site.has("bob", &content).await;
+}
+
+#[tokio::test]
+async fn a_file_without_an_intact_copy_ends_with_an_error_before_the_damage() {
+    let site = Site::new();
+    let [ada, eve] = mesh([site.node("ada"), Mesh::builder().name("eve")]).await;
+    let content = bytes(4 * RANGE, 1);
+    assert_eq!(put(&ada, "f", &content).await.unwrap(), "eve has no data folder");
+    agree(&[ada.clone(), eve.clone()]).await;
+    damage(&site.held("ada")[0], 2 * RANGE + 5);
+    let mut got = Vec::new();
+    let error = eve.get_file("f", &mut got).await.unwrap_err();
+    assert_eq!(error.to_string(), "no node sends the file: ada sends wrong bytes");
+    assert!(got == content[..2 * RANGE]);
+}
+
+#[tokio::test]
+async fn a_file_is_copied_when_a_member_comes_and_again_when_it_leaves_or_is_retired() {
+    let site = Site::new();
+    let [ada] = mesh([site.node("ada")]).await;
+    let content = bytes(3 * RANGE, 1);
+    assert!(put(&ada, "f", &content).await.unwrap().contains("no other lasting member"));
+    let join = async |name| {
+        let invitation = ada.invite(Grant::default()).await.unwrap();
+        site.node(name).invitation(invitation).join().await.unwrap()
+    };
+    let bob = join("bob").await;
+    site.has("bob", &content).await;
+    bob.depart(false).await.unwrap();
+    let eve = join("eve").await;
+    site.has("eve", &content).await;
+    eve.close().await;
+    eventually(|| async { ada.retire(eve.node_id(), None).await.is_ok() }).await;
+    let _jim = join("jim").await;
+    site.has("jim", &content).await;
+}
+
+#[tokio::test]
+async fn a_node_does_not_leave_with_the_only_copy_of_a_file() {
+    let site = Site::new();
+    let [_ada, bob] = mesh([site.node("ada").file_quota(0), site.node("bob")]).await;
+    assert_eq!(put(&bob, "f", b"x").await.unwrap(), "ada has no room in its quota for files");
+    let Err(LeaveError::WouldLose(handover)) = bob.depart(false).await else { panic!("it left") };
+    assert_eq!(handover.files_unconfirmed, 1);
+    assert_eq!(get(&bob, "f").await.unwrap(), b"x");
+}
+
+#[tokio::test]
+async fn deleted_replaced_and_expired_files_free_the_disk_of_every_holder() {
+    let site = Site::new();
+    let [ada, bob] = mesh([site.node("ada"), site.node("bob")]).await;
+    put(&ada, "deleted", b"1").await;
+    put(&ada, "replaced", b"2").await;
+    put(&ada, "same", b"4").await;
+    ada.put_file("expired", &b"3"[..], Some(Duration::from_millis(500))).await.unwrap();
+    agree(&[ada.clone(), bob.clone()]).await;
+    bob.delete_file("deleted").await.unwrap();
+    put(&bob, "replaced", b"4").await;
+    bob.delete_file("same").await.unwrap();
+    eventually(|| async { site.all("ada").len() == 2 && site.all("bob").len() == 2 }).await;
+    assert_eq!(get(&ada, "replaced").await.unwrap(), b"4");
+    assert!(matches!(ada.open_file("expired").await, Err(FileError::NotFound(_))));
+}
+
+#[tokio::test]
+async fn a_file_beyond_the_quota_is_refused_and_leaves_nothing() {
+    let site = Site::new();
+    let [ada] = mesh([site.node("ada").file_quota(10 * RANGE as u64)]).await;
+    put(&ada, "f", &bytes(9 * RANGE, 1)).await;
+    let health = ada.health().await.unwrap();
+    let quota = health.quotas.iter().find(|quota| quota.kind == QuotaKind::Files).unwrap();
+    assert_eq!((quota.used, quota.limit), (9 * RANGE, 10 * RANGE));
+    assert!(health.problems.iter().any(|it| it.to_string().contains("file_quota_mib")));
+    let refused = ada.put_file("f", &bytes(9 * RANGE, 2)[..], None).await;
+    assert!(matches!(refused, Err(FileError::Quota { .. })), "{refused:?}");
+    assert_eq!(site.all("ada").len(), 2);
+    assert!(get(&ada, "f").await.unwrap() == bytes(9 * RANGE, 1));
+    ada.delete_file("f").await.unwrap();
+    put(&ada, "g", &bytes(9 * RANGE, 2)).await;
+
+    let mut cancelled = ada.create_file("h", None).await.unwrap();
+    cancelled.reserve(RANGE as u64).await.unwrap();
+    drop(cancelled);
+    eventually(|| async { ada.put_file("h", &bytes(RANGE, 3)[..], None).await.is_ok() }).await;
+    eventually(|| async { site.all("ada").len() == 4 }).await;
+}
+
+#[tokio::test]
+async fn the_names_of_files_are_neither_paths_nor_keys() {
+    let site = Site::new();
+    let ada = on(&MemoryHub::new(), 1).data_dir(site.path("ada")).join().await.unwrap();
+    put(&ada, "../../escaped", b"x").await;
+    let mut watch = ada.watch_with_existing("").await.unwrap();
+    put(&ada, &"n".repeat(240), b"x").await;
+    for wrong in [String::new(), "n".repeat(241)] {
+        assert!(matches!(ada.create_file(&wrong, None).await, Err(FileError::NameLength(_))));
+    }
+    let name = format!("{}-1", blake3::hash(b"x"));
+    assert_eq!(site.held("ada"), [site.path("ada/files/mesh").join(name)]);
+    assert_eq!(ada.list("").await.unwrap(), []);
+    assert!(ada.delete(b"\xff\xfeknhk\x00f../../escaped").await.is_err());
+    ada.set("k", "v").await.unwrap();
+    assert_eq!(watch.next().await.unwrap().unwrap().key.as_bytes(), b"k");
+}
+
+#[tokio::test]
+async fn a_file_of_a_region_stays_in_it() {
+    let site = Site::new();
+    let node = |name, region| site.node(name).region(region);
+    let [ada, bob, eve] =
+        mesh([node("ada", "eu"), node("bob", "eu"), node("eve", "us").always_on(true)]).await;
+    let stored = ada.region().put_file("f", &b"x"[..], None).await.unwrap();
+    assert_eq!(stored.file.holders, [ada.node_id(), bob.node_id()]);
+    assert_eq!(get(&bob.region(), "f").await.unwrap(), b"x");
+    assert!(ada.files("").await.unwrap().is_empty() && !site.path("eve/files").exists());
+    assert_eq!(eve.region().files("").await.unwrap(), []);
+}
+
+#[tokio::test]
+async fn a_backup_has_the_files_of_all_nodes_and_refuses_a_damaged_one() {
+    let site = Site::new();
+    let nodes = [site.node("ada"), site.node("bob"), site.node("eve").always_on(true)];
+    let [ada, bob, eve] = mesh(nodes).await;
+    put(&ada, "own", &bytes(RANGE + 1, 1)).await;
+    put(&bob, "other", &bytes(3 * RANGE, 2)).await;
+    put(&ada.region(), "near", b"").await;
+    agree(&[ada.clone(), bob.clone(), eve.clone()]).await;
+    assert_eq!(site.held("ada").len(), 1);
+    let copy = site.path("copy");
+    let contents = ada.back_up_with(&copy, Keys::Included).await.unwrap();
+    assert_eq!((contents.files, contents.files_missing), (3, 0));
+    assert_eq!(backup::inspect(&copy).unwrap(), Some(contents));
+    for node in [ada, bob, eve] {
+        node.vanish().await;
+    }
+    backup::restore_with_keys(&copy, &site.path("new"), Trust::Newest).unwrap();
+    let ada = site.node("new").join().await.unwrap();
+    assert!(get(&ada, "own").await.unwrap() == bytes(RANGE + 1, 1));
+    assert!(get(&ada, "other").await.unwrap() == bytes(3 * RANGE, 2));
+
+    damage(&copy, fs::read(&copy).unwrap().len() - 100);
+    let refused = backup::restore_with_keys(&copy, &site.path("bad"), Trust::Newest);
+    assert!(matches!(refused, Err(RestoreError::Copy(_))), "{refused:?}");
+    assert!(site.all("bad").is_empty() && !site.path("bad/state.redb").exists());
+}
