@@ -59,3 +59,13 @@ def test_paths_conflict_with_those_of_the_command_line_and_a_claim_is_reopened(a
         with pytest.raises(Done), mesh.claim("job"):
             pass
         assert mesh.reopen("job") and mesh.claims() == []
+
+
+def test_long_bodies_and_results_reach_another_node_as_files(ada, bob):
+    with sync.connect(data_dir=ada.data_dir) as lead, sync.connect(data_dir=bob.data_dir) as coder:
+        lead.add_task("q", "é" * 100_000, id="a")
+        with coder.take("q") as task:
+            assert task.body == "é" * 100_000
+            task.result = b"\xff" * 4_097
+        assert lead.task("q", "a").result == b"\xff" * 4_097
+        assert lead.tasks("q")[0].result_file.startswith("tasks/q/result-")

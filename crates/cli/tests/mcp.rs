@@ -113,7 +113,7 @@ fn two_sessions_start_one_node_and_share_tasks_notes_and_topics() {
     let tools = one.request("tools/list", &json!({})).result();
     let tools = tools["tools"].as_array().unwrap().iter().filter_map(|tool| tool["name"].as_str());
     let all = "whoami agents send ask inbox reply publish read claim release note_get note_set \
-               note_list task_add task_take task_finish task_list reserve";
+               note_list task_add task_take task_finish task_list reserve file_put file_get";
     assert_eq!(Vec::from_iter(tools).join(" "), all);
 
     let holder = one.address();
@@ -271,6 +271,43 @@ fn agents_do_tasks_and_a_cancelled_call_leaves_nothing_held_or_lost() {
         );
         adam.cancel();
     }
+}
+
+#[test]
+fn files_stay_within_the_working_folder_and_long_texts_of_tasks_arrive() {
+    let nodes = Detached(Folder::new());
+    let at = |path: &str| nodes.0.path(path);
+    std::fs::create_dir_all(at("shop/src")).unwrap();
+    for file in ["secret", "shop/.env", "shop/src/a"] {
+        std::fs::write(at(file), file).unwrap();
+    }
+    let links = [("..", "up"), ("../secret", "leak"), ("../new", "dangling"), ("src", "inner")];
+    for (target, link) in links {
+        std::os::unix::fs::symlink(target, at("shop").join(link)).unwrap();
+    }
+    let mut mcp = command();
+    mcp.arg("mcp").arg("--data-dir").arg(at("ada")).current_dir(at("shop"));
+    let mut eve = Client::of(mcp);
+    let file = |path: &str| json!({ "name": "f", "path": path });
+    assert_eq!(eve.call("file_put", file("inner/a"))["bytes"], 10);
+    assert_eq!(eve.call("file_get", file("new/../deep/b"))["saved"], true);
+    assert_eq!(std::fs::read_to_string(at("shop/deep/b")).unwrap(), "shop/src/a");
+    assert_eq!(eve.call("file_get", json!({}))["files"][0]["untrusted"]["name"], "f");
+    let outside = ["../secret", "up/secret", "leak", "dangling", "dangling/x", "no/../../secret"];
+    for path in outside.into_iter().chain([".env", ".git/config", "src", &nodes.0.at("secret")]) {
+        for tool in ["file_put", "file_get"] {
+            assert!(eve.call(tool, file(path)).get("error").is_some(), "{tool} {path}");
+        }
+    }
+    assert_eq!(std::fs::read_to_string(at("secret")).unwrap(), "secret");
+    assert!(!at("new").exists() && !at("shop/.git").exists());
+
+    let long = "x".repeat(20_000);
+    eve.call("task_add", json!({ "queue": "q", "tasks": [{ "id": "a", "text": long }] }));
+    assert_eq!(eve.call("task_take", json!({ "queue": "q" }))["task"]["untrusted"]["text"], long);
+    eve.call("task_finish", json!({ "queue": "q", "id": "a", "result": long }));
+    let shown = eve.call("task_list", json!({ "queue": "q", "id": "a" }));
+    assert_eq!(shown["task"]["untrusted"]["result"], long);
 }
 
 fn waker(node: &Node, how: &str, what: &str) -> Running {

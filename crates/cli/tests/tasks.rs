@@ -69,6 +69,20 @@ fn a_command_ends_with_its_worker_and_an_interrupted_attempt_does_not_count() {
 }
 
 #[test]
+fn a_long_body_and_its_result_are_files() {
+    let nodes = Detached(Folder::new());
+    let script = "knhk-mesh up --detach --bind 127.0.0.1:0 >/dev/null
+        seq 100000 | knhk-mesh task add q - --id a
+        knhk-mesh work q --until-empty -- tac >/dev/null
+        knhk-mesh task result q a | sed -n '1p;$='
+        knhk-mesh file list tasks/q/ | grep -o 'body\\|result'";
+    let mut run = shell(&nodes.0.0, script);
+    let output = run.env("KNHK_MESH_DATA_DIR", nodes.0.path("ada")).output().unwrap();
+    let expected = "a\n100000\n100000\nbody\nresult\n";
+    assert_eq!(text(&output.stdout), expected, "{}", text(&output.stderr));
+}
+
+#[test]
 fn a_backup_keeps_tasks() {
     let nodes = Detached(Folder::new());
     let script = "knhk-mesh up --detach --data-dir ada --bind 127.0.0.1:0 >/dev/null

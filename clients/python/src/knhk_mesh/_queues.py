@@ -1,6 +1,8 @@
 """Adds tasks to queues, and holds one while it is done. Its lease is kept as that of a claim."""
 
 import asyncio
+import hashlib
+import io
 import math
 import secrets
 import time
@@ -9,6 +11,7 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
+from . import _files
 from ._claim import FINAL, PASSING, RETRY, Claim
 from ._client import TIMEOUT, Client, Json, as_text, escape, ms
 from ._errors import Empty, Lost, MeshError
@@ -18,6 +21,8 @@ from .models import Data, Task
 # So many tasks and bytes are added together or not at all.
 TASKS_AT_ONCE, BYTES_AT_ONCE = 256, 40_000
 PAGE = 500
+# A longer body or result is a file, which is kept for so many days.
+MAX_INLINE, DAYS = 4096, {"body": 30, "result": 8}
 # How long one request waits for a task.
 WAIT = 60
 
@@ -49,17 +54,32 @@ async def insist(
 
 async def _stored(client: Client, queue: str, field: str, data: Data) -> dict[str, object]:
     """The field of a request for a body or a result."""
-    if not isinstance(data, bytes):
-        return {field: as_text(data)}
+    raw = data if isinstance(data, bytes) else as_text(data).encode()
+    if len(raw) > MAX_INLINE:
+        # With this name, a late attempt cannot replace the result of another.
+        name = f"tasks/{queue}/{field}-{hashlib.sha256(raw).hexdigest()[:32]}"
+        await _files.put(client, name, raw, DAYS[field] * 86_400_000)
+        return {f"{field}_file": name}
     try:
-        return {field: data.decode()}
+        return {field: raw.decode()}
     except UnicodeDecodeError:
-        return {field: {"base64": b64encode(data).decode()}}
+        return {field: {"base64": b64encode(raw).decode()}}
 
 
 async def _loaded(client: Client, task: Json, field: str) -> Data | None:
-    data = task[field]
-    return b64decode(data["base64"]) if isinstance(data, dict) else data
+    data, name = task[field], task[f"{field}_file"]
+    if name is None:
+        return b64decode(data["base64"]) if isinstance(data, dict) else data
+    # The name of the file reaches this node on another way than its task, and may come later.
+    end = time.monotonic() + TIMEOUT
+    while await _files.find(client, name) is None and time.monotonic() < end:
+        await asyncio.sleep(RETRY)
+    target = io.BytesIO()
+    await _files.get(client, name, target)
+    try:
+        return target.getvalue().decode()
+    except UnicodeDecodeError:
+        return target.getvalue()
 
 
 async def add(client: Client, queue: str, tasks: Iterable[NewTask]) -> list[str]:
@@ -126,6 +146,7 @@ class Attempt(Claim):
     def __init__(self, client: Client, queue: str, ttl: float, until_empty: bool) -> None:
         super().__init__(client, queue, ttl)
         self.result = ""
+        self._result: dict[str, object] = {}
         self._queue = queue
         self._until_empty = until_empty
         self._ends = math.inf
@@ -186,8 +207,7 @@ class Attempt(Claim):
         body: dict[str, object] = {"action": action, "fence": self.fence, "ttl_ms": ms(self._ttl)}
         try:
             if action == "done":
-                body |= await _stored(self._client, self._queue, "result", self.result)
-                body["action"] = "finish"
+                body |= self._result | {"action": "finish"}
             elif action == "release" and self._error is not None:
                 body |= {"action": "fail", "error": self._error[-1000:]}
             await self._client.ask("POST", self._path, body, patient=False)
@@ -205,6 +225,8 @@ class Attempt(Claim):
             try:
                 self.body = await _loaded(self._client, self._task, "body") or ""
                 yield self
+                # The lease is renewed while a long result is stored.
+                self._result = await _stored(self._client, self._queue, "result", self.result)
             except Exception as error:
                 told = f"{type(error).__name__}: {error}"
                 self._error = self._error or told.encode(errors="replace").decode()

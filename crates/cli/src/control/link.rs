@@ -51,6 +51,11 @@ impl Link {
         Link { long: Some(Arc::default()), ..self }
     }
 
+    /// The same link, with a connection for each request.
+    pub(super) fn brief(&self) -> Link {
+        Link { long: None, ..self.clone() }
+    }
+
     /// The link to the node that the flags name, or else to the one that runs.
     pub(crate) fn to(reach: &Reach) -> Result<Link, Failure> {
         Ok(Link::at(running::find(reach)?, reach))

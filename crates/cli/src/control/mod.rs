@@ -12,6 +12,7 @@ pub(crate) mod project;
 pub(crate) mod running;
 pub(crate) mod service_mark;
 pub(crate) mod sessions;
+pub(crate) mod transfer;
 pub(crate) mod worker;
 
 use std::io;

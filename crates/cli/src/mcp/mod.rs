@@ -10,6 +10,7 @@
 mod agents;
 mod answer;
 mod claims;
+mod files;
 mod mail;
 mod node;
 mod notes;
@@ -94,8 +95,8 @@ async fn serve(options: Mcp) -> io::Result<()> {
     let mut hangup = signal(SignalKind::hangup())?;
     let stdio::Stdio { stream, input, mut output } = stdio::open()?;
     let tools = [agents::tools, mail::tools, topics::tools, claims::tools, notes::tools];
-    let tools =
-        tools.into_iter().chain([tasks::tools, paths::tools]).flat_map(|family| family()).collect();
+    let tools = tools.into_iter().chain([tasks::tools, paths::tools, files::tools]);
+    let tools = tools.flat_map(|family| family()).collect();
     let server = Arc::new(Server { options, tools, input, session: OnceCell::new() });
     let serving = async {
         match Arc::clone(&server).serve(stream).await {

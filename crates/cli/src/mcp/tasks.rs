@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use knhk_mesh::lease::Renewal;
+use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListQueues, ListTasks};
 use knhk_mesh_gateway::queues::NewTask;
@@ -21,7 +22,7 @@ use super::claims::{LATE_RETRY, TTL};
 use super::session::Session;
 use super::tool::{Call, Tool, end_of_wait, seconds};
 use super::undo::lock;
-use crate::control::payloads::{self, Kind};
+use crate::control::payloads;
 use crate::control::worker::{self, RETRY, Worker, insist, may_pass};
 use crate::failure::{Code, Failure};
 
@@ -129,7 +130,7 @@ async fn task_add(Call { session, .. }: Call, Add { queue, tasks, limit_minutes 
     let mut all = Vec::new();
     for Wanted { text, id, after } in tasks {
         let mut task = NewTask::default();
-        let stored = payloads::store(&session.link, &queue, Kind::Body, text.into_bytes());
+        let stored = payloads::store(&session.link, &queue, Purpose::Body, text.into_bytes());
         (task.body, task.body_file) = stored.await?;
         (task.id, task.after) = (Some(id).filter(|id| !id.is_empty()), after);
         task.limit_ms = limit_minutes.map(|minutes| u64::from(minutes) * 60_000);
@@ -225,7 +226,7 @@ async fn task_finish(Call { session, .. }: Call, finish: Finish) -> Answer {
     if has_failed {
         act.error = Some(error);
     } else {
-        let stored = payloads::store(&session.link, &queue, Kind::Result, result.into_bytes());
+        let stored = payloads::store(&session.link, &queue, Purpose::Result, result.into_bytes());
         (act.result, act.result_file) = stored.await?;
     }
     let link = worker::patient(&session.link, Duration::from_secs(15));

@@ -79,7 +79,7 @@ fn text_of(name: Vec<u8>) -> Result<String, Error> {
     String::from_utf8(name).map_err(|_| Error::usage("the name of a file has to be UTF-8"))
 }
 
-fn failed(error: FileError) -> Error {
+pub(super) fn failed(error: FileError) -> Error {
     let (code, help) = match error {
         FileError::Write(error) => return error.into(),
         FileError::Stopped(error) => return error.into(),

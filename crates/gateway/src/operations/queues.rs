@@ -128,7 +128,7 @@ operation! {
         path: { name: String = json!({ "pattern": NAME }) },
         body: { added: NewTasks },
         answer: Vec<Added>,
-        errors: [; OF_LEADERS, OF_PAYLOADS],
+        errors: [; OF_LEADERS, OF_PAYLOADS, crate::Code::OF_WRITES],
         handler: add_tasks,
     }
 }

@@ -21,7 +21,7 @@ pub(super) const ID: &str = "^[A-Za-z0-9][A-Za-z0-9._/:-]{0,127}$";
 /// The errors of each request that asks the leaders about tasks.
 pub(super) const OF_LEADERS: &[Code] = &[Code::NoMajority, Code::NoLeaders, Code::Conflict];
 /// The further errors of a request with a body or a result, which may become a file.
-pub(super) const OF_PAYLOADS: &[Code] = &[Code::QuotaExceeded];
+pub(super) const OF_PAYLOADS: &[Code] = &[Code::NoStore, Code::DiskFull];
 const USUAL_TTL_MS: u64 = 30_000;
 const MAX_LISTED: usize = 1_000;
 
@@ -118,6 +118,7 @@ pub(super) async fn advised<T>(call: &Call, result: Result<T, TaskError>) -> Res
     let error = match result {
         Ok(value) => return Ok(value),
         Err(TaskError::Leaders(error)) => return Err(explained(call, error).await),
+        Err(TaskError::File(error)) => return Err(super::files::failed(error)),
         Err(error) => error,
     };
     let (code, help) = match error {
@@ -258,7 +259,7 @@ operation! {
         path: { task: String = task_schema() },
         body: { act: TaskAct },
         answer: (),
-        errors: [Lost; OF_LEADERS, OF_PAYLOADS],
+        errors: [Lost; OF_LEADERS, OF_PAYLOADS, Code::OF_WRITES],
         handler: act_on_task,
     }
 }

@@ -131,10 +131,17 @@ impl Table {
         Outcome::Granted(fence)
     }
 
-    /// The claims of `node`, and the number from which it gets no more.
+    /// The claims of `node`, and the number from which it gets no more. If done claims have their
+    /// own room, this is about the fuller one.
     pub(crate) fn room_of(&self, node: &NodeKey) -> (usize, usize) {
-        let used = self.by_node.get(node).copied().unwrap_or(0);
-        (used, MAX_CLAIMS.saturating_sub(self.leases.len() - used).div_ceil(2))
+        let room = |own: usize, all: usize| (own, MAX_CLAIMS.saturating_sub(all - own).div_ceil(2));
+        let own = self.by_node.get(node).copied().unwrap_or(0);
+        if !self.is_version_2 {
+            return room(own, self.leases.len());
+        }
+        let done = room(self.done_by_node.get(node).copied().unwrap_or(0), self.done);
+        let held = room(own - done.0, self.leases.len() - self.done);
+        if done.0 as u64 * held.1 as u64 > held.0 as u64 * done.1 as u64 { done } else { held }
     }
 
     fn insert(&mut self, mut lease: Lease) {

@@ -52,7 +52,7 @@ async fn a_recovery_keeps_tasks_with_their_attempts_and_dependencies() {
     assert_eq!(queue.get("0").await.unwrap().result, Some("first".into()));
     assert_eq!(queue.list(Some(TaskState::Waiting), 0, 1_000).await.unwrap().len(), 97);
     queue.act("2", TaskAction::Cancel).await.unwrap();
-    assert_eq!(next.finish("late").await, Err(TaskError::Lost));
+    assert!(matches!(next.finish("late").await, Err(TaskError::Lost)));
     assert_eq!(queue.counts().await.unwrap().failed, 97);
 }
 
@@ -103,4 +103,20 @@ async fn a_claim_stays_done_for_its_time_or_until_it_is_reopened() {
     assert_eq!(node.reopen_claim("task").await, Ok(true));
     assert_eq!(node.reopen_claim("task").await, Ok(false));
     assert!(!is_taken(node, "task").await);
+}
+
+#[tokio::test]
+async fn a_long_body_or_result_is_a_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let mesh = knhk_mesh::Mesh::builder().data_dir(folder.path()).found().join().await.unwrap();
+    let queue = mesh.queue("q");
+    for (size, files) in [(4_096, 0), (4_097, 2)] {
+        let id = queue.add(NewTask::new(vec![1; size])).await.unwrap();
+        let attempt = queue.take().await.unwrap();
+        assert_eq!(queue.read(&attempt.task().body).await.unwrap(), vec![1; size]);
+        attempt.finish(vec![2; size]).await.unwrap();
+        let result = queue.get(&id).await.unwrap().result.unwrap();
+        assert_eq!(queue.read(&result).await.unwrap(), vec![2; size]);
+        assert_eq!(mesh.files("tasks/q/").await.unwrap().len(), files);
+    }
 }

@@ -6,10 +6,10 @@ use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
 
 use knhk_mesh_gateway::files::File;
-use knhk_mesh_gateway::operations::GetFile;
 
 use super::{Get, bar, find, is_pipe};
 use crate::control::link::Link;
+use crate::control::transfer;
 use crate::failure::{Code, Failure};
 use crate::output::stdout::{self, Reader};
 use crate::output::terminal::{escaped_json, escaped_lines};
@@ -22,11 +22,7 @@ pub(super) async fn run(link: &Link, get: &Get, json: bool) -> Result<(), Failur
         let message = "the file and the JSON cannot both go to standard output";
         return Err(Failure::new(Code::Usage, &message, "name a path, or leave out -o json"));
     }
-    let file = find(link, &get.name).await?.ok_or_else(|| {
-        let help = "`knhk-mesh file list` shows the files of a scope; if another node put it just \
-                    now, try again";
-        Failure::new(Code::NotFound, &format!("this node knows no file {:?}", get.name), help)
-    })?;
+    let file = find(link, &get.name).await?.ok_or_else(|| transfer::unknown(&get.name))?;
     let unwritable = |error| unwritable(&get.path, &error);
     let resumed_at = match fs::metadata(&get.path) {
         _ if is_pipe(&get.path) => return to_standard_output(link, &file).await,
@@ -74,12 +70,11 @@ async fn to_standard_output(link: &Link, file: &File) -> Result<(), Failure> {
     fetch(link, file, 0, write, Path::new("-")).await
 }
 
-/// Gives the bytes from `offset` on to `write`. An answer that breaks off is asked for again, which
-/// goes on at another holder or tells the cause.
+/// Gives the bytes from `offset` on to `write`, and shows the progress.
 async fn fetch(
     link: &Link,
     file: &File,
-    mut offset: u64,
+    offset: u64,
     mut write: impl FnMut(&[u8]) -> io::Result<Reader>,
     path: &Path,
 ) -> Result<(), Failure> {
@@ -88,23 +83,11 @@ async fn fetch(
         bar.set_draw_target(indicatif::ProgressDrawTarget::hidden());
     }
     bar.reset_eta();
-    while offset < file.size {
-        let rest = GetFile::new(file.name.as_str()).offset(offset).hash(file.hash.clone());
-        let (mut pieces, before) = (link.client().await?.download(rest).await?, offset);
-        loop {
-            let bytes = match pieces.next().await {
-                Ok(Some(bytes)) => bytes,
-                Err(why) if offset == before => return Err(why.into()),
-                Ok(None) | Err(_) => break,
-            };
-            if write(&bytes).map_err(|error| unwritable(path, &error))? == Reader::Gone {
-                return Ok(());
-            }
-            offset += bytes.len() as u64;
-            bar.set_position(offset);
-        }
-    }
-    Ok(())
+    transfer::fetch(link, file, offset, |bytes| {
+        bar.inc(bytes.len() as u64);
+        Ok(write(bytes).map_err(|error| unwritable(path, &error))? == Reader::There)
+    })
+    .await
 }
 
 /// Returns the number of bytes that an earlier try had left.

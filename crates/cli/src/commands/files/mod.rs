@@ -15,6 +15,7 @@ use knhk_mesh_gateway::operations::{DeleteFile, ListFiles};
 
 use super::{show, show_nothing, until_timeout};
 use crate::control::link::Link;
+use crate::control::transfer::find;
 use crate::failure::Failure;
 use crate::flags::{InScope, duration};
 use crate::output::words::{address, age, seconds_until};
@@ -102,12 +103,6 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
 
 fn is_pipe(path: &Path) -> bool {
     path.as_os_str() == "-"
-}
-
-async fn find(link: &Link, name: &str) -> Result<Option<File>, Failure> {
-    // A name comes before all that begin with it.
-    let first = link.call(ListFiles::new().prefix(name).limit(1_usize)).await?.pop();
-    Ok(first.filter(|file| file.name == name))
 }
 
 /// A bar on standard error, if that is a terminal. It vanishes when it is dropped.

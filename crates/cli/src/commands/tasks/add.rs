@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish};
+use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::queues::{Added, NewTask};
 
 use super::SCOPE;
 use crate::control::link::Link;
-use crate::control::payloads::{self, Kind, MAX_PAYLOAD};
+use crate::control::payloads::{self, MAX_PAYLOAD};
 use crate::control::worker;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::{InScope, duration, millis};
@@ -76,7 +77,7 @@ pub(super) async fn run(add: Add, json: bool) -> Result<(), Failure> {
     let mut tasks = Vec::new();
     for (body, number) in bodies.into_iter().zip(1..) {
         let mut task = NewTask::default();
-        let stored = payloads::store(&link, &add.queue, Kind::Body, body.to_vec());
+        let stored = payloads::store(&link, &add.queue, Purpose::Body, body.to_vec());
         (task.body, task.body_file) = stored.await?;
         task.id = add.id.clone().map(|id| if add.lines { format!("{id}-{number}") } else { id });
         task.after.clone_from(&add.after);

@@ -10,6 +10,7 @@ use std::time::Duration;
 use clap::Args;
 use knhk_mesh::clock::WallClock;
 use knhk_mesh::lease::{self, Deadline, Loss};
+use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::agents::Attach;
 use knhk_mesh_gateway::operations::{AttachAgent, DetachAgent, GetQueue};
 use knhk_mesh_gateway::tasks::{Task, TaskAct, TaskVerb};
@@ -23,7 +24,7 @@ use super::SCOPE;
 use super::job::Job;
 use crate::control::claimant::random_nonce;
 use crate::control::link::Link;
-use crate::control::payloads::{self, Kind};
+use crate::control::payloads;
 use crate::control::worker::{RETRY, Worker, may_pass, patient};
 use crate::failure::{Code, Failure, Local, exit};
 use crate::flags::{InScope, duration};
@@ -279,7 +280,7 @@ impl Crew {
     }
 
     async fn finish(&self, worker: &Worker, task: &Task, output: Vec<u8>) -> Result<(), Failure> {
-        let store = || payloads::store(&self.link, &worker.queue, Kind::Result, output.clone());
+        let store = || payloads::store(&self.link, &worker.queue, Purpose::Result, output.clone());
         let mut act = TaskAct::new(TaskVerb::Finish, task.fence);
         (act.result, act.result_file) = self.outlast(store).await?;
         self.end(worker, task, act).await

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::{Counts, Payload, Queue, TaskAction, TaskError, TaskInfo};
+use super::{Counts, Payload, Purpose, Queue, TaskAction, TaskError, TaskInfo};
 use crate::lease::{self, Deadline, Renewal};
 use crate::protocol::tasks::{TaskOutcome, Verb};
 use crate::protocol::{ClaimError, Outcome};
@@ -177,8 +177,19 @@ impl Attempt {
     ///
     /// # Errors
     /// After [`TaskError::Lost`], the result does not count.
-    pub async fn finish(self, result: impl Into<Payload>) -> Result<(), TaskError> {
-        let action = TaskAction::Finish(self.task.fence, result.into());
+    pub async fn finish(mut self, result: impl Into<Payload>) -> Result<(), TaskError> {
+        let (mut result, queue) = (result.into(), self.pledge.queue.clone());
+        // Storing a long result may take longer than the lease.
+        let stored = tokio::select! {
+            biased;
+            stored = queue.shorten(&mut result, Purpose::Result) => stored,
+            () = self.keep() => return Err(TaskError::Lost),
+        };
+        if let Err(error) = stored {
+            drop(self.fail(format!("the result cannot be stored: {error}")).await);
+            return Err(error);
+        }
+        let action = TaskAction::Finish(self.task.fence, result);
         self.end(action).await
     }
 

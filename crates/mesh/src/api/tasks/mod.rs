@@ -3,15 +3,16 @@
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # async fn review(_: knhk_mesh::tasks::Payload) -> String { "fine".into() }
+//! # async fn review(_: Vec<u8>) -> String { "fine".into() }
 //! use knhk_mesh::tasks::NewTask;
 //!
 //! let mesh = knhk_mesh::Mesh::builder().found().join().await?;
 //! let queue = mesh.queue("review");
 //! let id = queue.add(NewTask::new("parser.rs")).await?;
 //! while let Some(mut attempt) = queue.take_until_empty().await? {
+//!     let body = queue.read(&attempt.task().body).await?;
 //!     tokio::select! {
-//!         result = review(attempt.task().body.clone()) => attempt.finish(result).await?,
+//!         result = review(body) => attempt.finish(result).await?,
 //!         () = attempt.keep() => println!("the attempt is over, so the work was stopped"),
 //!     }
 //! }
@@ -21,6 +22,7 @@
 //! ```
 
 mod attempt;
+mod payloads;
 mod types;
 
 use std::time::Duration;
@@ -28,6 +30,7 @@ use std::time::Duration;
 use knhk_mesh_core::config::is_name;
 
 pub use attempt::{Attempt, Next};
+pub use payloads::Purpose;
 pub use types::{Added, NewTask, TaskError, TaskInfo};
 
 use super::Mesh;
@@ -79,7 +82,8 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// Adds a task, and returns its id.
+    /// Adds a task, and returns its id. A body or a result above [`MAX_INLINE`] bytes becomes a
+    /// file, which [`Queue::read`] fetches.
     ///
     /// # Errors
     /// [`TaskError::Unknown`] names a dependency that the queue lacks.
@@ -97,7 +101,8 @@ impl Queue {
         check_queue(&self.name.text)?;
         let context = &self.mesh.inner.leaders.context;
         let mut drafts = Vec::with_capacity(tasks.len());
-        for NewTask { body, id, after, attempts, limit } in tasks {
+        for NewTask { mut body, id, after, attempts, limit } in tasks {
+            self.shorten(&mut body, Purpose::Body).await?;
             let id = id.unwrap_or_else(|| format!("{:016x}", context.random()));
             let draft = Draft { id, body, after, max_attempts: attempts, limit };
             check_draft(&draft)?;
@@ -132,6 +137,9 @@ impl Queue {
             let least = error.len().saturating_sub(MAX_ERROR);
             let start = (least..=error.len()).find(|at| error.is_char_boundary(*at));
             error.drain(..start.unwrap_or(0));
+        }
+        if let TaskAction::Finish(_, result) = &mut action {
+            self.shorten(result, Purpose::Result).await?;
         }
         self.order(0, Verb::Act(id.into(), action)).await.map(drop)
     }

@@ -127,7 +127,7 @@ impl From<Task> for TaskInfo {
 }
 
 /// Why a request about tasks failed.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TaskError {
     /// A value is not valid, or the leaders cannot be asked. After [`ClaimError::Unavailable`] the
@@ -149,4 +149,7 @@ pub enum TaskError {
     /// The task cannot be retried before this dependency.
     #[error("its dependency {0} failed or was cancelled")]
     Blocked(String),
+    /// The file of a long body or result cannot be stored or read.
+    #[error(transparent)]
+    File(#[from] crate::storage::shelf::FileError),
 }

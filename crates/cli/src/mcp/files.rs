@@ -1,0 +1,155 @@
+//! The tools for files. They reach nothing outside the working folder of the agent, and nothing
+//! hidden in it, such as `.env` or `.git`: a peer may have talked the agent into the call.
+
+use std::ffi::OsString;
+use std::fs;
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::time::Duration;
+
+use knhk_mesh_gateway::operations::ListFiles;
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, mkdirat, openat};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::answer::{Answer, MAX_ITEMS, Page};
+use super::tool::{Call, Tool};
+use crate::control::claimant::random_nonce;
+use crate::control::project::resolve;
+use crate::control::transfer;
+use crate::failure::{Code, Failure};
+use crate::output::words::address;
+
+pub(super) fn tools() -> Vec<Tool> {
+    let put = "Shares a file of your working folder under a name, which it replaces.";
+    let get = "Saves a shared file in your working folder, or without `path` lists shared files.";
+    vec![
+        Tool::new("file_put", put, file_put).repeatable(),
+        Tool::new("file_get", get, file_get).repeatable(),
+    ]
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Put {
+    /// The name in the mesh.
+    name: String,
+    path: String,
+    /// How long to keep it (default: until it is deleted).
+    days: Option<u16>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Get {
+    /// The name in the mesh, or the start of the names to list.
+    #[serde(default)]
+    name: String,
+    /// Where to save it. A file that is there is replaced.
+    #[serde(default)]
+    path: String,
+}
+
+fn unusable(path: &str, error: impl Into<io::Error>) -> Failure {
+    let error = error.into();
+    let code = match error.kind() {
+        io::ErrorKind::NotFound => Code::NotFound,
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Code::DiskFull,
+        _ => Code::Usage,
+    };
+    Failure::new(code, &format!("cannot use {path:?}: {error}"), "name a plain file in your folder")
+}
+
+/// The open folder of `path`, and the name in it. Links are resolved first, and none is followed
+/// afterwards, so one that appears meanwhile leads nowhere.
+fn locate(path: &str, may_create: bool) -> Result<(OwnedFd, OsString), Failure> {
+    let refused = |why: &str| {
+        let help =
+            "use a file inside your working folder whose path has no name with a leading dot";
+        Failure::new(Code::Usage, &format!("{path:?} {why}"), help)
+    };
+    let here = fs::canonicalize(".").map_err(|error| unusable(".", error))?;
+    let whole = resolve(&here, Path::new(path));
+    // A client without a project may start its servers in the root, which confines nothing.
+    let inside = whole.strip_prefix(&here).ok().filter(|_| here.parent().is_some());
+    let mut parts = inside.ok_or_else(|| refused("is outside your working folder"))?.iter();
+    if parts.clone().any(|part| part.as_encoded_bytes().starts_with(b".")) {
+        return Err(refused("is hidden"));
+    }
+    let name = parts.next_back().ok_or_else(|| refused("is a folder"))?;
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut folder = openat(CWD, ".", flags, Mode::empty()).map_err(|it| unusable(path, it))?;
+    for part in parts {
+        if may_create {
+            // If the folder is missing after this, opening it says so.
+            let _ = mkdirat(&folder, part, Mode::from(0o777));
+        }
+        folder = openat(&folder, part, flags, Mode::empty()).map_err(|it| unusable(path, it))?;
+    }
+    match rustix::fs::statat(&folder, name, AtFlags::SYMLINK_NOFOLLOW) {
+        Ok(there) if FileType::from_raw_mode(there.st_mode) != FileType::RegularFile => {
+            Err(refused("is no plain file"))
+        }
+        _ => Ok((folder, name.to_owned())),
+    }
+}
+
+async fn file_put(Call { session, .. }: Call, Put { name, path, days }: Put) -> Answer {
+    let (folder, last) = locate(&path, false)?;
+    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let source = openat(folder, &last, flags, Mode::empty()).map_err(|it| unusable(&path, it))?;
+    let source = fs::File::from(source);
+    let size = source.metadata().map_err(|error| unusable(&path, error))?.len();
+    let life = days.filter(|days| *days > 0);
+    let life = life.map(|days| Duration::from_secs(u64::from(days) * 86_400));
+    let file = transfer::store(&session.link, &name, life, (source, size)).await?;
+    Ok(json!({ "saved": true, "bytes": file.size, "copies": file.holders.len() }))
+}
+
+/// A file that is not complete yet. It is removed when a call fails or is cancelled.
+struct Part {
+    folder: OwnedFd,
+    name: String,
+}
+
+impl Drop for Part {
+    fn drop(&mut self) {
+        // It is gone if it was renamed.
+        let _ = rustix::fs::unlinkat(&self.folder, &self.name, AtFlags::empty());
+    }
+}
+
+async fn file_get(Call { session, .. }: Call, Get { name, path }: Get) -> Answer {
+    let link = &session.link;
+    if path.is_empty() {
+        let mut page = Page::default();
+        for file in link.call(ListFiles::new().prefix(name).limit(MAX_ITEMS + 1)).await? {
+            let from = address(file.agent.as_deref(), file.author_name.as_deref(), &file.author);
+            let name = json!({ "name": file.name });
+            if !page.add(json!({ "from": from, "bytes": file.size, "untrusted": name })) {
+                break;
+            }
+        }
+        return Ok(page.into_answer("files"));
+    }
+    let file = transfer::find(link, &name).await?.ok_or_else(|| transfer::unknown(&name))?;
+    let (folder, last) = locate(&path, true)?;
+    let part = Part { folder, name: format!(".knhk-mesh-{:016x}.part", random_nonce()) };
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    let target = openat(&part.folder, &part.name, flags, Mode::from(0o666));
+    let mut target = fs::File::from(target.map_err(|error| unusable(&path, error))?);
+    let mut write = |bytes: &[u8]| target.write_all(bytes).map(|()| true);
+    transfer::fetch(link, &file, 0, |bytes| write(bytes).map_err(|it| unusable(&path, it))).await?;
+    if let Ok(old) = rustix::fs::statat(&part.folder, &last, AtFlags::SYMLINK_NOFOLLOW) {
+        let mode = Mode::from_raw_mode(old.st_mode & 0o777);
+        rustix::fs::fchmod(&target, mode).map_err(|error| unusable(&path, error))?;
+    }
+    let synced = tokio::task::spawn_blocking(move || target.sync_all()).await;
+    synced.unwrap_or_else(|error| Err(error.into())).map_err(|error| unusable(&path, error))?;
+    let renamed = rustix::fs::renameat(&part.folder, &part.name, &part.folder, &last);
+    renamed.map_err(|error| unusable(&path, error))?;
+    let from = address(file.agent.as_deref(), file.author_name.as_deref(), &file.author);
+    Ok(json!({ "saved": true, "bytes": file.size, "from": from }))
+}
