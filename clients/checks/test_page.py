@@ -191,7 +191,7 @@ def test_560_nodes_are_drawn_as_regions(machine, page, axe):
     print("milliseconds for each picture:", page.evaluate(times))
 
 
-def test_keys_and_files_are_shown_as_text_and_searched_by_prefix(page, axe, ada, bob):
+def test_keys_and_files_are_shown_as_text_and_searched_by_prefix(ada, bob, page, axe):
     (ada.home / "log").write_bytes(bytes(5_000_000))
     ada.run("file", "put", "build/<b>log", "log", "--ttl", "7d")
     ada.run("file", "put", "patch", "log")

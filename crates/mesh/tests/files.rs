@@ -303,3 +303,26 @@ async fn a_backup_has_the_files_of_all_nodes_and_refuses_a_damaged_one() {
     assert!(matches!(refused, Err(RestoreError::Copy(_))), "{refused:?}");
     assert!(site.all("bad").is_empty() && !site.path("bad/state.redb").exists());
 }
+
+#[tokio::test]
+async fn an_ephemeral_node_gets_two_lasting_ones_to_hold_its_file() {
+    let site = Site::new();
+    let [ada, bob] = mesh([site.node("ada"), site.node("bob")]).await;
+    let invitation = ada.invite_ephemeral(Grant::default()).await.unwrap();
+    let job = site.node("job").invitation(invitation).join().await.unwrap();
+    linked(&[ada.clone(), bob.clone(), job.clone()]).await;
+    assert_eq!(put(&job, "f", b"result").await, None);
+    assert_eq!((site.held("ada").len(), site.held("bob").len()), (1, 1));
+}
+
+#[tokio::test]
+async fn a_holder_that_has_lost_its_bytes_gets_them_again() {
+    let site = Site::new();
+    let [ada, bob] = mesh([site.node("ada"), site.node("bob")]).await;
+    put(&ada, "f", &bytes(3 * RANGE, 1)).await;
+    agree(&[ada.clone(), bob.clone()]).await;
+    bob.close().await;
+    fs::remove_dir_all(site.path("bob/files")).unwrap();
+    let _bob = site.node("bob").seed(ada.local_addr()).join().await.unwrap();
+    site.has("bob", &bytes(3 * RANGE, 1)).await;
+}

@@ -292,3 +292,18 @@ async fn nodes_that_reach_each_other_relay_nothing() {
         assert_eq!(node.relaying().await.unwrap().packets, 0);
     }
 }
+
+/// This runs in real time, because the nodes use their disks.
+#[tokio::test]
+async fn a_file_is_copied_through_a_relay() {
+    let internet = Internet::new(&[Router::None, Router::RandomPorts, Router::RandomPorts]);
+    let folder = tempfile::tempdir().unwrap();
+    let set = |i: usize, node: MeshBuilder| match i {
+        0 => node,
+        _ => node.data_dir(folder.path().join(i.to_string())),
+    };
+    let [vm, home, office] = &internet.mesh(3, set).await[..] else { panic!() };
+    until_path(home, office, Path::Relayed(vm.node_id())).await;
+    let stored = home.put_file("f", &vec![7; 1 << 20][..], None).await.unwrap();
+    assert_eq!(stored.file.holders, [home.node_id(), office.node_id()], "{:?}", stored.shortfall);
+}

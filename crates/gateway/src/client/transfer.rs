@@ -5,31 +5,31 @@ use std::io;
 use futures_util::stream;
 use http_body_util::BodyExt;
 use hyper::body::{Bytes, Incoming};
+use serde::Serialize;
 use tokio::sync::mpsc;
 
 use super::http::{Http, read_to_end};
 use super::{Client, Connection, Json, Request, lost, text_of};
 use crate::error::Error;
 use crate::operation::{Download, Operation};
-use crate::operations::PutFile;
 
 /// # Files
 ///
 /// These methods need a client of [`Client::connect`].
 impl Client {
-    /// Puts a file whose bytes come from `pieces`, in place of those in `put`. The file ends when
-    /// the channel is closed, and an error in it cancels the file. With the `size`, a lack of room
-    /// shows at once.
+    /// Sends a [`PutFile`](crate::operations::PutFile) with the bytes of `pieces` in place of its
+    /// own. The file ends when the channel is closed, and an error in it cancels the file. With the
+    /// `size`, a lack of room shows at once.
     ///
     /// # Errors
     ///
     /// The errors are those of [`Client::call`].
-    pub async fn upload(
+    pub async fn upload<O: Operation<Answer: Serialize>>(
         &mut self,
-        put: PutFile,
+        put: O,
         size: Option<u64>,
         mut pieces: mpsc::Receiver<io::Result<Bytes>>,
-    ) -> Result<Json<<PutFile as Operation>::Answer>, Error> {
+    ) -> Result<Json<O::Answer>, Error> {
         let mut request = Request::of(put, &self.caller);
         request.headers.extend(size.map(|size| ("content-length", size.to_string())));
         let body = axum::body::Body::from_stream(stream::poll_fn(move |cx| pieces.poll_recv(cx)));

@@ -113,3 +113,29 @@ impl Blobs {
         Some(state.borrow().clone())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Mesh;
+    use crate::admission::Grant;
+
+    #[tokio::test]
+    async fn the_files_of_a_region_are_sent_to_its_members_only() {
+        let folder = tempfile::tempdir().unwrap();
+        let ada = Mesh::builder().region("eu").data_dir(folder.path()).found();
+        let ada = ada.join().await.unwrap();
+        let hash = ada.region().put_file("f", &b"x"[..], None).await.unwrap().file.hash;
+        let ask = async |node: &Mesh, scope| {
+            let (blobs, content) = (&node.inner.blobs, Content { scope, hash, size: 1 });
+            let link = blobs.link(ada.node_id()).await.unwrap();
+            blobs.exchange.ask(&link, content, Ask::Range(0), Duration::from_secs(60)).await
+        };
+        for (region, reply) in [("eu", Reply::Range("x".into())), ("us", Reply::Missing)] {
+            let invitation = ada.invite(Grant::default()).await.unwrap();
+            let node = Mesh::builder().region(region).invitation(invitation).join().await.unwrap();
+            assert_eq!(ask(&node, Scope::Region).await, Some(reply));
+            assert_eq!(ask(&node, Scope::Mesh).await, Some(Reply::Missing));
+        }
+    }
+}

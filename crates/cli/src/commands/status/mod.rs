@@ -174,9 +174,9 @@ fn details(health: &Health) -> String {
         let left = in_words(Duration::from_secs(credential.left_s));
         let _ = writeln!(out, "time left of the {}: {left}", credential.kind);
     }
-    let _ = writeln!(out, "{:<20} {:>9} {:>9}", "QUOTA", "USED", "LIMIT");
+    let _ = writeln!(out, "{:<20} {:>12} {:>12}", "QUOTA", "USED", "LIMIT");
     for quota in &health.quotas {
-        let _ = writeln!(out, "{:<20} {:>9} {:>9}", quota.name, quota.used, quota.limit);
+        let _ = writeln!(out, "{:<20} {:>12} {:>12}", quota.name, quota.used, quota.limit);
     }
     out
 }
