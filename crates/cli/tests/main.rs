@@ -20,6 +20,7 @@ mod disk;
 mod docs;
 mod doctor;
 mod explain;
+mod files;
 mod fixed_access;
 mod former;
 mod health;
@@ -39,8 +40,10 @@ mod partition;
 mod run;
 #[cfg(target_os = "linux")]
 mod service;
+mod setup;
 mod shell_words;
 mod sim;
+mod tasks;
 #[cfg(feature = "telemetry")]
 mod telemetry;
 #[cfg(target_os = "linux")]

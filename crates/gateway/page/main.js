@@ -1,8 +1,10 @@
 // Asks the node for what the page shows, as long as somebody looks at it.
 
 import { $, badge, fill, prose } from "./dom.js";
+import { showQueues } from "./queues.js";
 import { showAgents, showClaims, showMessages, showPlaces, showSummary } from "./lists.js";
 import { draw, replay } from "./picture.js";
+import { MOST_ROWS, showFiles, showKeys } from "./stored.js";
 
 const HISTORY_MS = 600_000;
 // The characters of messages that the page reads in a second. It skips what is beyond.
@@ -44,9 +46,27 @@ async function loadAgents() {
   showAgents(await get(`agents?${query}`));
 }
 
+async function loadQueues() {
+  showQueues(await get(`picture/queues?node=${picture.viewer_number}`));
+}
+
 async function loadClaims() {
   showClaims(await get(`picture/claims?node=${picture.viewer_number}`));
 }
+
+// If the search changes meanwhile, the answer is of no use.
+async function loadStored(what, show) {
+  const search = () => ({ prefix: $("prefix").value, scope: $("scope").value });
+  const wanted = search();
+  const [node, limit] = [picture.viewer_number, MOST_ROWS + 1];
+  const query = new URLSearchParams({ ...wanted, node, limit });
+  const found = await get(`${what}?${query}`);
+  if (JSON.stringify(wanted) !== JSON.stringify(search())) return loadStored(what, show);
+  show(found, wanted.prefix);
+}
+
+const loadKeys = () => loadStored("keys", showKeys);
+const loadFiles = () => loadStored("files", showFiles);
 
 // Reading an inbox removes nothing from it.
 async function loadMessages() {
@@ -120,9 +140,12 @@ async function look() {
   show();
   replay(picture);
   refresh(listen);
+  refresh(loadQueues, "queues");
   refresh(loadAgents, "agents");
   refresh(loadClaims, "claims");
   refresh(loadMessages, "messages");
+  refresh(loadKeys, "keys");
+  refresh(loadFiles, "files");
 }
 
 async function keepLooking() {
@@ -136,6 +159,13 @@ async function keepLooking() {
 
 function reloadAgents() {
   if (due.get(loadAgents) !== Infinity) due.delete(loadAgents);
+}
+
+function search() {
+  for (const [load, list] of [[loadKeys, "keys"], [loadFiles, "files"]]) {
+    if (due.get(load) !== Infinity) due.delete(load);
+    refresh(load, list);
+  }
 }
 
 function choose(name) {
@@ -166,6 +196,8 @@ $("publish").onclick = () =>
 $("selection").onchange = ({ target }) => choose(target.value);
 $("picture").onclick = ({ target }) => choose(target.closest(".place")?.dataset.name ?? "");
 $("agent-state").onchange = reloadAgents;
+$("prefix").oninput = search;
+$("scope").onchange = search;
 $("pause").onclick = () => {
   isPaused = !isPaused;
   fill("pause", isPaused ? "Resume" : "Pause");

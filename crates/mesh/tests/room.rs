@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use crate::common::{agree, eventually, on, swarm};
+use crate::common::{agree, eventually, on};
+use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::{Condition, Mesh, Update, UpdateError, WriteError};
 use tokio::task::JoinSet;
@@ -68,7 +69,11 @@ async fn large_values_reach_the_nodes_that_are_there_and_one_that_comes_later() 
 
 #[tokio::test(start_paused = true)]
 async fn every_type_expires_and_is_deleted_at_all_nodes() {
-    let nodes = swarm(&MemoryHub::new(), 2).await;
+    let (hub, clock) = (MemoryHub::new(), WallClock::virtual_from(WallMs(1_800_000_000_000)));
+    let ada = on(&hub, 1).clock(clock.clone()).join().await.unwrap();
+    let bob = on(&hub, 2).clock(clock).seed(ada.local_addr()).join().await.unwrap();
+    let nodes = [ada, bob];
+    agree(&nodes).await;
     eventually(|| async { nodes[0].versions().await.unwrap().mesh == 2 }).await;
     eventually(|| async { nodes[1].versions().await.unwrap().mesh == 2 }).await;
     let (ada, bob, value) = (&nodes[0], &nodes[1], bytes::Bytes::from("v"));
@@ -93,7 +98,7 @@ async fn every_type_expires_and_is_deleted_at_all_nodes() {
         ada.update_for(&key, update, brief, Condition::default()).await.unwrap();
         agree(&nodes).await;
         assert!(bob.shown(&key).await.unwrap().is_some());
-        tokio::time::sleep(brief).await;
+        tokio::time::sleep(brief + Duration::from_millis(100)).await;
         assert_eq!(bob.list("").await.unwrap(), []);
     }
 }

@@ -8,11 +8,14 @@
 pub(crate) mod agents;
 pub(crate) mod backup;
 pub(crate) mod claims;
+pub(crate) mod files;
 pub(crate) mod keys;
 pub(crate) mod mail;
 pub(crate) mod members;
 pub(crate) mod peers;
+pub(crate) mod setup;
 pub(crate) mod status;
+pub(crate) mod tasks;
 pub(crate) mod topics;
 
 use std::io::{IsTerminal as _, Read};

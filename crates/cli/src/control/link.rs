@@ -51,6 +51,11 @@ impl Link {
         Link { long: Some(Arc::default()), ..self }
     }
 
+    /// The same link, with a connection for each request.
+    pub(super) fn brief(&self) -> Link {
+        Link { long: None, ..self.clone() }
+    }
+
     /// The link to the node that the flags name, or else to the one that runs.
     pub(crate) fn to(reach: &Reach) -> Result<Link, Failure> {
         Ok(Link::at(running::find(reach)?, reach))
@@ -138,7 +143,8 @@ impl Link {
         self.in_time(async { Ok(self.client().await?.share().is_some()) }).await
     }
 
-    async fn client(&self) -> Result<Client, Failure> {
+    /// Connects, without a time limit for what follows.
+    pub(crate) async fn client(&self) -> Result<Client, Failure> {
         let client = match &self.long {
             Some(long) => self.share(&mut *long.lock().await).await?,
             None => connect(&self.socket).await?,

@@ -33,6 +33,8 @@ pub enum QuotaKind {
     EphemeralLinks,
     /// The keys of this node with values of up to 4 KiB that are neither small nor large.
     MediumValues(Scope),
+    /// The bytes of the files in the data folder.
+    Files,
 }
 
 impl QuotaKind {
@@ -56,6 +58,7 @@ impl QuotaKind {
             QuotaKind::Streams => "streams",
             QuotaKind::Connections => "connections",
             QuotaKind::EphemeralLinks => "ephemeral_links",
+            QuotaKind::Files => "files",
         }
     }
 }
@@ -115,7 +118,8 @@ impl Quota {
             }
             QuotaKind::Claims(_) => (
                 "claims".into(),
-                "Release claims instead of marking them as done, which keeps them for 30 days"
+                "Release claims instead of marking them as done, which keeps them for 30 days, or \
+                 keep them for less with `claim --done-for`, or use a queue"
                     .into(),
             ),
             QuotaKind::Agents => ("agents".into(), "Detach agents that have ended".into()),
@@ -126,6 +130,10 @@ impl Quota {
             QuotaKind::EphemeralLinks => (
                 "links with ephemeral members".into(),
                 "Stop some of them, or raise `agent_count` on this node".into(),
+            ),
+            QuotaKind::Files => (
+                "bytes of files".into(),
+                "Delete some with `knhk-mesh file del`, or raise `storage.file_quota_mib`".into(),
             ),
             QuotaKind::Connections => (
                 "connections of agents".into(),

@@ -7,9 +7,11 @@
 mod agents;
 pub mod batch;
 mod claims;
+pub(crate) mod files;
 mod groups;
 mod post;
 pub(crate) mod survey;
+pub(crate) mod tasks;
 
 use std::net::SocketAddr;
 
@@ -113,4 +115,5 @@ pub(crate) enum Answer {
     SeenAt(SocketAddr),
     /// One for each action of a [`Query::Claims`]; `None` stands for [`Answer::No`].
     Outcomes(Vec<Option<Outcome>>),
+    Seen(tasks::Seen),
 }

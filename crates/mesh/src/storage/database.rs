@@ -22,7 +22,7 @@ use redb::{
 };
 
 use super::file::{create_folder, damaged};
-use super::overlay::Overlay;
+use super::overlay::{Overlay, Section};
 use crate::files::StoreError;
 use crate::files::new_file::NewFile;
 
@@ -65,7 +65,7 @@ pub(crate) fn look<T: Send>(
         file => file.map_err(|reason| unusable(path, reason))?,
     };
     let _lock = Lock::take(&file, path, false)?;
-    examine(&file, path, known, read).map(|(found, _)| Some(found))
+    examine(Section::whole(&file), path, known, read).map(|(found, _)| Some(found))
 }
 
 /// Opens the database at `path` for writing, if [`look`] succeeds with the same arguments. Errors
@@ -79,8 +79,8 @@ pub(crate) fn open<T: Send>(
     let file = OpenOptions::new().read(true).write(true).open(path);
     let file = file.map_err(|reason| unusable(name, reason))?;
     let lock = Lock::take(&file, name, true)?;
-    let (found, header) = examine(&file, name, known, read)?;
-    if header_of(&file, name)? != header {
+    let (found, header) = examine(Section::whole(&file), name, known, read)?;
+    if header_of(Section::whole(&file), name)? != header {
         let bytes = read_all(&file, name)?;
         // After a failed sync, the newer commit may only be in the cache of the system.
         let written = overwrite(&file, &bytes).and_then(|()| overwrite(&file, &header));
@@ -173,8 +173,8 @@ pub(super) fn verify(database: &mut Database, path: &Path) -> Result<(), StoreEr
 }
 
 /// Returns what `read` found in `file`, and the header that selects the newest commit.
-fn examine<T: Send>(
-    file: &File,
+pub(super) fn examine<T: Send>(
+    file: Section<'_>,
     path: &Path,
     known: u64,
     read: impl FnOnce(&Database) -> Result<T, StoreError> + Send,
@@ -229,7 +229,7 @@ fn serial(header: &Header, commit: usize) -> u64 {
 /// Verifies the pages of one commit. Without the flag for two phases, redb does that before it uses
 /// any of them, and with the commit in both places, it has no other one to fall back to.
 fn verify_commit(
-    file: &File,
+    file: Section<'_>,
     mut header: Header,
     commit: usize,
     path: &Path,
@@ -243,16 +243,16 @@ fn verify_commit(
     })
 }
 
-fn header_of(mut file: &File, path: &Path) -> Result<Header, StoreError> {
+fn header_of(file: Section<'_>, path: &Path) -> Result<Header, StoreError> {
     let mut header = [0; HEADER_BYTES];
-    match file.rewind().and_then(|()| file.read_exact(&mut header)) {
+    match Overlay::over(file).and_then(|view| view.read(0, &mut header)) {
         Ok(()) if header.starts_with(MAGIC) => Ok(header),
         Err(reason) if reason.kind() != io::ErrorKind::UnexpectedEof => Err(unusable(path, reason)),
         _ => Err(damaged(path, &"it is cut off, or is not a database")),
     }
 }
 
-fn overlaid(file: &File, header: &Header, path: &Path) -> Result<Database, StoreError> {
+fn overlaid(file: Section<'_>, header: &Header, path: &Path) -> Result<Database, StoreError> {
     let copy = Overlay::over(file).map_err(|reason| unusable(path, reason))?;
     copy.write(0, header).map_err(|reason| unusable(path, reason))?;
     let opened = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(copy);
@@ -352,7 +352,7 @@ mod tests {
     fn count_in(bytes: &[u8], path: &Path) -> Result<(u8, Header), StoreError> {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(bytes).unwrap();
-        examine(&file, path, 1, count)
+        examine(Section::whole(&file), path, 1, count)
     }
 
     /// A database of this format that has counted to three, as a kill and as a stop leave it.

@@ -23,7 +23,9 @@ mod overlay;
 pub(crate) mod packed;
 pub(crate) mod repeats;
 pub(crate) mod restored;
+pub(crate) mod shelf;
 mod topics;
+pub(crate) mod with_files;
 
 use std::path::{Path, PathBuf};
 

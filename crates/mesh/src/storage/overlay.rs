@@ -11,12 +11,27 @@ use redb::StorageBackend;
 
 const PAGE: u64 = 4_096;
 
+/// The part of a file that is a database.
+#[derive(Clone, Copy)]
+pub(super) struct Section<'a> {
+    pub(super) file: &'a File,
+    pub(super) start: u64,
+    pub(super) max_len: u64,
+}
+
+impl<'a> Section<'a> {
+    pub(super) const fn whole(file: &'a File) -> Self {
+        Section { file, start: 0, max_len: u64::MAX }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Overlay(Mutex<Content>);
 
 #[derive(Debug)]
 struct Content {
     file: File,
+    start: u64,
     /// How much of the file shows. Zeros follow up to `len`.
     shown: u64,
     len: u64,
@@ -24,9 +39,10 @@ struct Content {
 }
 
 impl Overlay {
-    pub(super) fn over(file: &File) -> io::Result<Self> {
-        let (file, len) = (file.try_clone()?, file.metadata()?.len());
-        Ok(Overlay(Mutex::new(Content { file, shown: len, len, written: BTreeMap::new() })))
+    pub(super) fn over(Section { file, start, max_len }: Section<'_>) -> io::Result<Self> {
+        let len = file.metadata()?.len().saturating_sub(start).min(max_len);
+        let file = file.try_clone()?;
+        Ok(Overlay(Mutex::new(Content { file, start, shown: len, len, written: BTreeMap::new() })))
     }
 
     fn lock(&self) -> MutexGuard<'_, Content> {
@@ -40,7 +56,7 @@ impl Content {
         let (of_file, beyond) = out.split_at_mut(shown as usize);
         beyond.fill(0);
         let mut file = &self.file;
-        file.seek(SeekFrom::Start(offset))?;
+        file.seek(SeekFrom::Start(self.start + offset))?;
         file.read_exact(of_file)
     }
 
@@ -120,7 +136,8 @@ mod tests {
         let original = Vec::from_iter((0..20_000).map(|_| rng.next_u64() as u8));
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(&original).unwrap();
-        let (overlay, mut copy) = (Overlay::over(file.as_file()).unwrap(), original.clone());
+        let (overlay, mut copy) =
+            (Overlay::over(Section::whole(file.as_file())).unwrap(), original.clone());
         for step in 0..300 {
             if step % 10 == 9 {
                 copy.resize(1 + rng.below(30_000) as usize, 0);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use knhk_mesh::admission::Grant;
+use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::config::Config;
 use knhk_mesh::health::{Quota, QuotaKind};
 use knhk_mesh::identity::Scope;
@@ -64,7 +65,8 @@ async fn one_member_with_the_small_room_limits_all_and_both_say_so() {
 
 #[tokio::test(start_paused = true)]
 async fn small_values_count_in_their_scope_until_they_expire() {
-    let ada = on(&MemoryHub::new(), 1).small_room(true).join().await.unwrap();
+    let clock = WallClock::virtual_from(WallMs(1_800_000_000_000));
+    let ada = on(&MemoryHub::new(), 1).clock(clock).small_room(true).join().await.unwrap();
     for n in 0..13_200 {
         ada.region().set_with_ttl(format!("key-{n}"), "value", TTL).await.unwrap();
     }
