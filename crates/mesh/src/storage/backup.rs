@@ -16,7 +16,7 @@
 //! # }
 //! ```
 
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use knhk_mesh_core::identity::{Incarnation, MeshId, NodeId, Signer};
