@@ -219,11 +219,21 @@ class Attempt(Claim):
             raise
         self._renewed = asked
 
+    async def _body(self) -> Data:
+        """Waits for the holders of a long body, because a failure would use up an attempt."""
+        while True:
+            try:
+                return await _loaded(self._client, self._task, "body") or ""
+            except MeshError as error:
+                if error.code != "unavailable" or time.monotonic() >= self._ends:
+                    raise
+            await asyncio.sleep(RETRY)
+
     @asynccontextmanager
     async def _run(self, wait: float) -> AsyncIterator["Attempt"]:
         async with self._hold(wait, lock=False):
             try:
-                self.body = await _loaded(self._client, self._task, "body") or ""
+                self.body = await self._body()
                 yield self
                 # The lease is renewed while a long result is stored.
                 self._result = await _stored(self._client, self._queue, "result", self.result)

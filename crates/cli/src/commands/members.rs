@@ -179,8 +179,10 @@ fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
 
 async fn leave(options: &Leave, json: bool) -> Result<(), Failure> {
     let socket = place::of_own_node(&options.reach)?;
-    let link = Link::at(socket, &patient(&options.reach));
+    let mut link = Link::at(socket, &patient(&options.reach));
     let Status { name, .. } = link.call(GetStatus::new()).await?.status;
+    // Files take as long as they need, and the node gives up by itself if nobody takes them.
+    link.reach.timeout = options.reach.timeout.or(Some(Duration::MAX));
     let has_key = link.socket.with_file_name("operator.key").exists();
     let key = if has_key { " The mesh still needs the operator.key in its folder." } else { "" };
     let question = format!("{name} leaves the mesh for good. What it wrote stays.{key} Go on?");

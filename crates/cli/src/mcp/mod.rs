@@ -161,6 +161,10 @@ impl Server {
             () = context.ct.cancelled(), if tool.may_be_cancelled => Err(Failure::interrupted())?,
             answer = answering => answer,
         };
+        // The cancellation may have come before the tool had noted what to take back.
+        if context.ct.is_cancelled() {
+            session.undo.run(&context.id, session).await;
+        }
         let mut answer = answer.unwrap_or_else(|why| json!({ "error": why.to_json() }));
         session.add_news(&mut answer).await;
         session.undo.keep_news(context.id.clone(), &answer);

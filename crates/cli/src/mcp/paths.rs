@@ -73,7 +73,7 @@ async fn reserve(Call { session, id }: Call, Reserve { paths }: Reserve) -> Answ
 
 /// The part of a path that its claim is named after.
 fn plain(path: &str) -> String {
-    let parts = path.split('/').take_while(|part| !part.contains(['*', '?']));
+    let parts = path.split('/').take_while(|part| !part.contains(['*', '?', '{']));
     Vec::from_iter(parts.filter(|part| *part != ".")).join("/").to_lowercase()
 }
 

@@ -5,11 +5,15 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use knhk_mesh_core::identity::NodeId;
+
 use super::Mesh;
+use crate::blobs::catalogue;
 use crate::blobs::download::Download;
 use crate::dropped::Dropped;
 use crate::files::blocking;
 use crate::files::new_file::NewFile;
+use crate::members::{Presence, presence};
 use crate::protocol::files::Content;
 use crate::storage::with_files::Head;
 
@@ -41,7 +45,15 @@ impl Mesh {
         let (mut room, mut failures) = (shelf.quota.saturating_sub(shelf.used()), 0);
         for content in names.into_keys() {
             let is_held = shelf.item(&content).is_some();
-            let mut is_added = is_held || (content.size <= room && failures < MOST_FAILURES);
+            // A file whose holders are away must not use up the tries of the others.
+            let is_offered = self.with_node(move |task| {
+                let is_here = |node: &NodeId| {
+                    presence(task, node, task.effects.links.has(Some(node))) == Presence::Here
+                };
+                catalogue::holders(task, &content).iter().any(is_here)
+            });
+            let may_fetch = content.size <= room && failures < MOST_FAILURES;
+            let mut is_added = is_held || (may_fetch && is_offered.await == Ok(true));
             if is_added {
                 (file, is_added) = self.add_file(file, content).await?;
                 failures += usize::from(!is_added);

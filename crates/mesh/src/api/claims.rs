@@ -170,6 +170,6 @@ fn name_of_path(root: &str, path: &str) -> Result<String, ClaimError> {
             return Err(outside);
         }
     }
-    let plain = parts.into_iter().take_while(|part| !part.contains(['*', '?']));
+    let plain = parts.into_iter().take_while(|part| !part.contains(['*', '?', '{']));
     Ok(Vec::from_iter(plain).join("/").to_lowercase())
 }

@@ -44,8 +44,9 @@ impl Drop for Leaving {
 impl Mesh {
     /// Hands this node's records, files, queued direct messages and vote to other members, and
     /// leaves the mesh for good. Unless `force` is set, it does not leave if something would be
-    /// lost. This takes a moment, and half a minute if other members do not answer. Writes and
-    /// direct messages are refused meanwhile.
+    /// lost. This takes a moment, half a minute if other members do not answer, and as long as it
+    /// takes to copy the files that no other member has. Writes and direct messages are refused
+    /// meanwhile.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

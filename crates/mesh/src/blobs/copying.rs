@@ -5,16 +5,17 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Blobs;
 use super::download::Download;
+use super::securing::deadline_after;
 use crate::dropped::Dropped;
 use crate::files::blocking;
 use crate::protocol::files::{Content, Declined, Reply};
 use crate::storage::shelf::{FileError, Part, Shelf};
 
-/// The most copies that are made at once: in all, and for one node.
+/// The most copies that are made at once: for all other nodes, and for one or for this one.
 const MOST: usize = 12;
 const MOST_FOR_ONE: usize = 4;
 /// How many ranges of a part are checked between two reports of progress.
@@ -42,8 +43,8 @@ impl Blobs {
         if let Some(copying) = all.get(&content) {
             return Some(copying.state.clone());
         }
-        if all.len() >= MOST || all.values().filter(|it| it.asker == asker).count() >= MOST_FOR_ONE
-        {
+        let is_full = asker.is_some() && all.len() >= MOST;
+        if is_full || all.values().filter(|it| it.asker == asker).count() >= MOST_FOR_ONE {
             return None;
         }
         let (tell, state) = watch::channel(Reply::Copying(0));
@@ -93,7 +94,13 @@ impl Blobs {
             tell.send_replace(Reply::Copying(done));
         }
         let mut download = Download::new(Arc::clone(self), (content, asker), missing.into_iter());
-        while let Some(range) = download.next().await? {
+        let (begun, before) = (Instant::now(), done);
+        // A copy that trickles would keep its place from others. Its part stays for the next try.
+        let too_slow = |_| FileError::Unavailable("its holders are too slow".into());
+        while let Some(range) = timeout_at(deadline_after(begun, done - before), download.next())
+            .await
+            .map_err(too_slow)??
+        {
             part = blocking(move || part.write(&range).map(|()| part)).await?;
             done += 1;
             tell.send_replace(Reply::Copying(done));

@@ -22,6 +22,13 @@ const MOST_UNANSWERED: usize = 2;
 /// How long a copy may make no progress, and how long a sample may take.
 const STALL: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(20);
+/// What a range may take on average, so that a member cannot drag a copy out for days.
+const A_RANGE: Duration = Duration::from_secs(2);
+
+/// When a copy that began at `begun` is given up, unless it gets beyond `done` ranges.
+pub(super) fn deadline_after(begun: Instant, done: u32) -> Instant {
+    Instant::now().min(begun + A_RANGE * done) + STALL
+}
 
 /// The result of asking for copies.
 #[derive(Default)]
@@ -82,7 +89,8 @@ impl Blobs {
             return Err(Miss::Absent.to_string());
         }
         let _watched = Watched(self, content);
-        let (mut most, mut unanswered, mut deadline) = (0, 0, Instant::now() + STALL);
+        let begun = Instant::now();
+        let (mut most, mut unanswered, mut deadline) = (0, 0, begun + STALL);
         let link = loop {
             let link = self.link(peer.id).await.map_err(|miss| miss.to_string())?;
             let reply = self.exchange.ask(&link, content, Ask::Keep(name.into()), REPLY).await;
@@ -90,12 +98,12 @@ impl Blobs {
             match reply {
                 Some(Reply::Kept) => break link,
                 Some(Reply::Declined(why)) => return Err(why.to_string()),
+                _ if Instant::now() >= deadline => return Err("makes too little progress".into()),
                 Some(Reply::Copying(done)) if most < done && done <= content.ranges() => {
-                    (most, deadline) = (done, Instant::now() + STALL);
+                    (most, deadline) = (done, deadline_after(begun, done));
                     self.lock().progress.insert(content, content.bytes_before(done));
                 }
                 None if unanswered >= MOST_UNANSWERED => return Err(Miss::Silent.to_string()),
-                _ if Instant::now() >= deadline => return Err("makes no progress".into()),
                 Some(Reply::Later) if !self.has_name(content, name).await => {
                     return Err("was not waited for, because the file has changed".into());
                 }

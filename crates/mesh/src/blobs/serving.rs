@@ -101,7 +101,7 @@ impl Blobs {
         if named != Some(content) {
             return Some(Reply::Later);
         }
-        if shelf.is_whole(&content) {
+        if shelf.keep(&content) {
             return Some(Reply::Kept);
         }
         let Some(mut state) = self.begin_copy(content, Some(asker)) else {

@@ -67,6 +67,7 @@ pub use claims::{Claim, ClaimChanges};
 pub use groups::FoundError;
 pub use hand_over::{KeptSeat, WhyKept};
 pub(crate) use log::inspect as inspect_log;
+pub(crate) use tasks::FORGOTTEN_AT_ONCE;
 
 /// The most groups that a node knows.
 const MAX_GROUPS: usize = 1_024;

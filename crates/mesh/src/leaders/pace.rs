@@ -52,6 +52,10 @@ impl Pace {
 
     /// Waits until so many bytes may be sent.
     pub(super) async fn admit(&self, bytes: usize) {
+        // Short requests never wait, so their debt would grow without a limit.
+        if bytes <= SHORT && *lock(&self.paid_at) > Instant::now() + self.burst {
+            return;
+        }
         let allowed = self.count(bytes).checked_sub(self.burst);
         if let Some(at) = allowed.filter(|at| bytes > SHORT && *at > Instant::now()) {
             sleep_until(at).await;

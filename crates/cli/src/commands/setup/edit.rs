@@ -108,7 +108,13 @@ fn has_to_change(old: Option<&Json>, new: Option<&Json>) -> Result<bool, String>
                 || old.as_object().is_some_and(|it| it.keys().any(|key| new.get(key).is_none()));
             Ok(is_plain(old) && !has_more && old != new)
         }
-        (Some(old), None) => Ok(is_ours(old)),
+        (Some(old), None) => {
+            let is_usual = |key: &String| ["command", "args", "type"].contains(&key.as_str());
+            let args = old["args"].as_array().map_or(0, Vec::len);
+            Ok(is_ours(old)
+                && old.as_object().is_some_and(|it| it.keys().all(is_usual))
+                && (args == 1 || (args == 3 && old["args"][1] == "--data-dir")))
+        }
         (None, new) => Ok(new.is_some()),
     }
 }

@@ -225,9 +225,13 @@ impl Crew {
         job: &mut Option<Job>,
     ) -> Result<Result<Vec<u8>, String>, Failure> {
         let load = || payloads::load(&self.link, task.body.as_ref(), task.body_file.as_deref());
-        let body = match self.outlast(load).await {
-            Ok(body) => body,
-            Err(why) => return Ok(Err(format!("the body cannot be read: {why}"))),
+        let body = loop {
+            match self.outlast(load).await {
+                Ok(body) => break body,
+                // Its holders may come back, and the limit of the attempt ends this.
+                Err(why) if why.is(Code::Unavailable) => sleep(RETRY).await,
+                Err(why) => return Ok(Err(format!("the body cannot be read: {why}"))),
+            }
         };
         let Work { queue, command: words, .. } = &self.work;
         let mut command = Command::new(&words[0]);

@@ -34,6 +34,7 @@ pub use payloads::Purpose;
 pub use types::{Added, NewTask, TaskError, TaskInfo};
 
 use super::Mesh;
+use crate::leaders::FORGOTTEN_AT_ONCE;
 use crate::leaders::orders::{MAX_ERROR, check_draft, check_id, check_queue};
 pub use crate::protocol::tasks::{Counts, MAX_INLINE, Payload, TaskAction, TaskState};
 use crate::protocol::tasks::{Draft, Look, Order, PART_BYTES, Seen, TaskOutcome, Verb};
@@ -149,10 +150,14 @@ impl Queue {
     /// # Errors
     /// Fails if no leader with a majority answers in time.
     pub async fn clear(&self) -> Result<u64, TaskError> {
-        match self.order(0, Verb::Clear).await? {
-            Outcome::Task(TaskOutcome::Removed(count)) => Ok(count),
-            _ => Err(ClaimError::Unavailable.into()),
+        let mut all = 0;
+        while let Outcome::Task(TaskOutcome::Removed(count)) = self.order(0, Verb::Clear).await? {
+            all += count;
+            if count < FORGOTTEN_AT_ONCE as u64 {
+                return Ok(all);
+            }
         }
+        Err(ClaimError::Unavailable.into())
     }
 
     /// How many tasks are in each state.

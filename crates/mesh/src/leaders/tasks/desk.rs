@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::queue::Queue;
-use super::{Ledger, OPEN_BYTES, RETENTION};
+use super::{FORGOTTEN_AT_ONCE, Ledger, OPEN_BYTES, RETENTION};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Draft, Task, TaskAction, TaskOutcome};
 use crate::protocol::{Holder, Name, Outcome};
@@ -56,8 +56,9 @@ impl Desk<'_> {
         set(&mut queue.ready, task.number, is_ready);
         set(&mut queue.by_state[task.state as usize], task.number, is_in);
         let timers = if task.state.is_finished() {
-            count(&mut ledger.finished_bytes);
-            &mut ledger.finished
+            let of = usize::from(task.state != Done);
+            count(&mut ledger.finished_bytes[of]);
+            &mut ledger.finished[of]
         } else {
             count(&mut ledger.open_bytes);
             count(&mut queue.open_bytes);
@@ -214,7 +215,8 @@ impl Desk<'_> {
 
     pub(super) fn clear(&mut self) -> Outcome {
         let finished = [Done, Failed, Cancelled].map(|state| &self.queue.by_state[state as usize]);
-        let finished = Vec::from_iter(finished.into_iter().flatten().copied());
+        let finished =
+            Vec::from_iter(finished.into_iter().flatten().copied().take(FORGOTTEN_AT_ONCE));
         finished.iter().for_each(|number| self.remove(*number));
         Outcome::Task(TaskOutcome::Removed(finished.len() as u64))
     }

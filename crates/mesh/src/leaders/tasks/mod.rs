@@ -24,8 +24,8 @@ const FINISHED_BYTES: usize = 64 << 20;
 /// The room for all other tasks. One queue gets at most half of what the others leave.
 const OPEN_BYTES: usize = 128 << 20;
 const MAX_QUEUES: usize = 16_384;
-/// The most tasks that are forgotten in one batch because of their age.
-const FORGOTTEN_AT_ONCE: usize = 4_096;
+/// The most tasks that are forgotten in one step, which has to be shorter than an election.
+pub(crate) const FORGOTTEN_AT_ONCE: usize = 4_096;
 
 /// When something is due for the task with a number in a queue.
 type Timer = (Duration, Name, u64);
@@ -43,9 +43,10 @@ pub(crate) struct Tasks {
 struct Ledger {
     /// The ends of leases and pauses.
     timers: BTreeSet<Timer>,
-    finished: BTreeSet<Timer>,
+    /// When tasks are forgotten: those that are done, and those that failed or were cancelled.
+    finished: [BTreeSet<Timer>; 2],
     open_bytes: usize,
-    finished_bytes: usize,
+    finished_bytes: [usize; 2],
 }
 
 impl Tasks {
@@ -74,12 +75,16 @@ impl Tasks {
             Verb::Clear => desk.clear(),
             Verb::Paths(..) | Verb::DoneFor(_) | Verb::Reopen => Outcome::Applied,
         });
-        while self.ledger.finished_bytes > FINISHED_BYTES && self.forget_oldest(clock) {}
+        // Results do not displace failures, or a queue would seem to have succeeded.
+        while let [done, failed] = self.ledger.finished_bytes
+            && done + failed > FINISHED_BYTES
+            && self.forget_oldest(usize::from(failed > FINISHED_BYTES / 2), clock)
+        {}
         outcome
     }
 
-    fn forget_oldest(&mut self, clock: Duration) -> bool {
-        let Some((_, name, number)) = self.ledger.finished.pop_first() else { return false };
+    fn forget_oldest(&mut self, of: usize, clock: Duration) -> bool {
+        let Some((_, name, number)) = self.ledger.finished[of].pop_first() else { return false };
         self.at(&name, clock, |desk| desk.remove(number));
         true
     }
@@ -93,7 +98,8 @@ impl Tasks {
             self.at(&name, clock, |desk| desk.ring(number));
         }
         for _ in 0..FORGOTTEN_AT_ONCE {
-            if !(is_due(&self.ledger.finished) && self.forget_oldest(clock)) {
+            let due = self.ledger.finished.iter().position(is_due);
+            if !due.is_some_and(|of| self.forget_oldest(of, clock)) {
                 break;
             }
         }
@@ -101,7 +107,7 @@ impl Tasks {
 
     pub(super) fn next_due(&self) -> Option<Duration> {
         let Ledger { timers, finished, .. } = &self.ledger;
-        timers.first().into_iter().chain(finished.first()).map(|timer| timer.0).min()
+        finished.iter().chain([timers]).filter_map(BTreeSet::first).map(|timer| timer.0).min()
     }
 
     /// The counts of the queue if `order` asks for a task and would get none.

@@ -134,7 +134,9 @@ fn a_full_queue_refuses_new_tasks_and_finished_ones_stay_within_their_room() {
         bench.act(&id, Finish(fence, vec![0; 1_000].into()));
     }
     let Tasks { queues, ledger } = &bench.0.tasks;
-    assert!(ledger.open_bytes == 0 && ledger.finished_bytes <= FINISHED_BYTES);
+    assert!(
+        ledger.open_bytes == 0 && ledger.finished_bytes.iter().sum::<usize>() <= FINISHED_BYTES
+    );
     assert!(queues[&name()].find("0").is_none() && queues[&name()].find("15000").is_some());
 }
 

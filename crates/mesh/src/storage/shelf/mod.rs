@@ -181,6 +181,15 @@ impl Shelf {
         self.item(content).is_some_and(|item| item.is_whole)
     }
 
+    /// Returns whether the content is whole, and spares it from a removal that has begun before.
+    pub(crate) fn keep(&self, content: &Content) -> bool {
+        let state = &mut *self.lock();
+        state.epoch += 1;
+        let Some(item) = state.items.get_mut(content) else { return false };
+        item.unpinned = state.epoch;
+        item.is_whole
+    }
+
     /// All contents, and the epoch for [`Shelf::remove`].
     pub(crate) fn items(&self) -> (BTreeMap<Content, Item>, u64) {
         let state = self.lock();
@@ -234,7 +243,7 @@ impl Shelf {
         match self.pair(content).and_then(|pair| pair.read(index)) {
             Ok(Some(range)) => return Some(range),
             // A lack of open files, for example, says nothing about the copy.
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(error) if error.kind() != io::ErrorKind::NotFound && !is_bad_sector(&error) => {
                 Err::<(), _>(error).or_debug("a file cannot be read");
             }
             _ if was_whole => self.note_damage(content),
@@ -264,6 +273,11 @@ impl Shelf {
         tracing::warn!(target: "knhk_mesh", path = %path.display(), "a file is damaged or lost");
         fs::rename(&path, self.path(content, PART)).or_debug("a damaged file keeps its name");
     }
+}
+
+/// `EIO` has this number on all Unix systems, and no kind of its own.
+fn is_bad_sector(error: &io::Error) -> bool {
+    cfg!(unix) && error.raw_os_error() == Some(5)
 }
 
 fn parse(scope: Scope, stem: &str) -> Option<Content> {
