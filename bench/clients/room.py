@@ -48,7 +48,7 @@ class Node:
         self.process.terminate()
         self.process.wait()
 
-    def ask(self, method: str, path: str) -> Any:
+    def ask(self, method: str, path: str) -> Any:  # noqa: ANN401
         """Returns the answer, or None if there is none."""
         connection = http.client.HTTPConnection("node")
         with socket.socket(socket.AF_UNIX) as connection.sock:

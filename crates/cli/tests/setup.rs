@@ -46,6 +46,16 @@ fn setup_keeps_other_settings_and_can_be_undone() {
 }
 
 #[test]
+fn undoing_keeps_a_server_that_the_user_has_written() {
+    let home = Folder::new();
+    let server = json!({ "command": "knhk-mesh", "args": ["mcp", "--name", "eve"] });
+    let settings = json!({ "mcpServers": { "mesh": server } }).to_string();
+    let file = home.write(".claude.json", &settings);
+    assert!(setup(&home, &["claude", "--undo"]).0);
+    assert_eq!(std::fs::read_to_string(file).unwrap(), settings);
+}
+
+#[test]
 fn a_hook_tells_only_the_number_of_new_messages() {
     let folder = Folder::new();
     let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);

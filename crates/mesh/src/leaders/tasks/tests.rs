@@ -130,6 +130,7 @@ fn a_full_queue_refuses_new_tasks_and_finished_ones_stay_within_their_room() {
     let added = added.count() as u64;
     assert!(added > 15_000 && bench.0.tasks.counts(&name()).waiting == added);
     assert_ne!(bench.order(0, Verb::Add(vec![long(0)])), Outcome::Full);
+    bench.act("1", Cancel);
     while let Some((id, fence)) = bench.take(1) {
         bench.act(&id, Finish(fence, vec![0; 1_000].into()));
     }
@@ -138,6 +139,9 @@ fn a_full_queue_refuses_new_tasks_and_finished_ones_stay_within_their_room() {
         ledger.open_bytes == 0 && ledger.finished_bytes.iter().sum::<usize>() <= FINISHED_BYTES
     );
     assert!(queues[&name()].find("0").is_none() && queues[&name()].find("15000").is_some());
+    assert_eq!(bench.task("1").state, Cancelled, "results do not displace what went wrong");
+    let removed = bench.order(0, Verb::Clear);
+    assert_eq!(removed, Outcome::Task(TaskOutcome::Removed(FORGOTTEN_AT_ONCE as u64)));
 }
 
 proptest! {
