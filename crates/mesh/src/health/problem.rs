@@ -284,8 +284,8 @@ pub enum Problem {
     /// Members differ in the setting `small_room`.
     #[error(
         "`small_room` is {is_small} here and not on {others}. So members do not grow beyond \
-         the small room, and the nodes that have it lack the values of those that already did. Give all \
-         nodes the same value, and restart those that you have changed"
+         the small room, and the nodes that have it lack the values of those that already did. \
+         Give all nodes the same value, and restart those that you have changed"
     )]
     #[non_exhaustive]
     OtherRoom {

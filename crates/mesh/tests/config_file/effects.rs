@@ -165,6 +165,7 @@ fn of_members() -> Vec<Pair> {
             &format!("mesh: {{admission_key: {key}}}"),
         ),
         one("always_on", "always_on: false", "always_on: true"),
+        one("small_room", "small_room: false", "small_room: true"),
         one("node.name", "node: {name: a}", "node: {name: b}"),
         one("node.region", "node: {region: a}", "node: {region: b}"),
         one("node.zone", "node: {zone: a}", "node: {zone: b}"),
