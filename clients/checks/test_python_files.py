@@ -31,6 +31,8 @@ def test_a_file_goes_from_a_path_bytes_or_a_stream_to_another_node(ada, bob, tmp
         assert (tmp_path / "out").read_bytes() == CONTENT
         mesh.get_file("empty", str(tmp_path / "out"))
         assert (tmp_path / "out").read_bytes() == b""
+        with pytest.raises(FileNotFoundError, match="folder/'"):
+            mesh.get_file("a/io", f"{tmp_path}/folder/")
         assert mesh.delete_file("a/io") and not mesh.delete_file("a/io")
         with pytest.raises(MeshError, match="knows no file 'a/'"):
             mesh.get_file("a/", tmp_path / "none")

@@ -68,4 +68,5 @@ def test_long_bodies_and_results_reach_another_node_as_files(ada, bob):
             assert task.body == "é" * 100_000
             task.result = b"\xff" * 4_097
         assert lead.task("q", "a").result == b"\xff" * 4_097
+        assert lead.tasks("q")[0].result == b"\xff" * 4_097
         assert lead.tasks("q")[0].result_file.startswith("tasks/q/result-")

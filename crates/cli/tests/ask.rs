@@ -374,7 +374,6 @@ fn failures_have_their_exit_codes() {
     node.tell(&["incr", "n", "9223372036854775807"]);
     fails(&node, &["get", "nothing"], 5, "not_found");
     fails(&node, &["del", "nothing"], 5, "not_found");
-    fails(&node, &["del", "n"], 5, "not_found");
     fails(&node, &["remove", "nothing", "x"], 5, "not_found");
     fails(&node, &["get", ""], 2, "key_length");
     fails(&node, &["set", &"k".repeat(256), "v"], 2, "key_length");

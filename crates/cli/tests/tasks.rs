@@ -48,6 +48,20 @@ fn a_worker_keeps_results_and_errors_and_a_failure_reaches_the_dependents() {
 }
 
 #[test]
+fn commands_say_what_they_have_not_done() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    let remark = |args: &[&str]| text(&ada.ask(args).stderr);
+    assert_eq!(remark(&["task", "list", "q"]), "the queue q has no tasks\n");
+    assert!(remark(&["task", "add", "q", "-"]).contains("standard input is empty"));
+    assert_eq!(remark(&["task", "add", "q", "old", "--id", "a"]), "");
+    assert!(remark(&["task", "add", "q", "new", "--id", "a"]).starts_with("not added"));
+    assert_eq!(ada.tell(&["task", "retry", "q", "a"]), "retried 0 tasks\n");
+    assert_eq!(ada.ask(&["task", "cancel", "q", "a", "typo"]).status.code(), Some(5));
+    assert_eq!(ada.json(&["task", "list", "q"])[0]["state"], "waiting");
+}
+
+#[test]
 fn a_command_ends_with_its_worker_and_an_interrupted_attempt_does_not_count() {
     let folder = Folder::new();
     let ada = leader(&folder);

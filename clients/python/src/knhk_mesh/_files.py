@@ -128,6 +128,9 @@ async def get(client: Client, name: str, target: Place) -> File:
     if not isinstance(target, str | os.PathLike):
         await _fetch(client, file, target)
         return file
+    # `Path` drops a final slash, and the unfinished file has a name that the caller never gave.
+    if not os.path.isdir(os.path.dirname(target) or "."):
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), os.fspath(target))
     try:
         with _replacing(Path(target)) as part:
             await _fetch(client, file, part)

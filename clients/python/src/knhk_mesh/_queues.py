@@ -120,7 +120,12 @@ async def listed(client: Client, queue: str, state: str | None) -> list[Task]:
         page = await insist(
             client, "GET", "tasks", queue=queue, state=state, limit=PAGE, after=after
         )
-        tasks += map(Task.model_validate, page)
+        for found in page:
+            task = Task.model_validate(found)
+            # One file that has expired does not hide the other tasks.
+            if task.result_file and await _files.find(client, task.result_file):
+                task.result = await _loaded(client, found, "result")
+            tasks.append(task)
         if len(page) < PAGE:
             return tasks
 

@@ -92,7 +92,7 @@ class ClaimInfo(BaseModel):
 
 
 class Task(BaseModel):
-    """A task. In a list, a long body or result is None, and `body_file` or `result_file` has it."""
+    """A task. In a list, a long body is None, and `body_file` names the file that has it."""
 
     id: str
     number: int

@@ -108,8 +108,17 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
 
 fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> String {
     let claims = match contents.and_then(|contents| contents.claims) {
-        Some(count) => format!("Claims in the backup: {count}. Later tasks can run again."),
+        Some(count) => format!(
+            "Claims in the backup: {count}. If the leaders are recovered from it, claims and \
+             queues are as they were then: tasks that were added later are lost, and those that \
+             were done later can run again."
+        ),
         None => "The backup has no claims, so tasks that were done can run again.".into(),
+    };
+    let files = match contents.map_or((0, 0), |it| (it.files, it.files_missing)) {
+        (0, 0) => String::new(),
+        (files, 0) => format!("Files in the backup: {files}.\n"),
+        (files, missing) => format!("Files in the backup: {files}. It lacks {missing} more.\n"),
     };
     let when = match contents.is_some_and(|contents| contents.was_alone) {
         true => {
@@ -121,7 +130,7 @@ fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> Strin
              operator.key:"
         }
     };
-    format!("\nStart the node:\n\n  {start}\n\n{when}\n\n  {recover}\n\n{claims}\n")
+    format!("\nStart the node:\n\n  {start}\n\n{when}\n\n  {recover}\n\n{files}{claims}\n")
 }
 
 /// Names the files outside the data folder that the node had, and that no backup holds.

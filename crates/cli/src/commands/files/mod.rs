@@ -16,7 +16,7 @@ use knhk_mesh_gateway::operations::{DeleteFile, ListFiles};
 use super::{show, show_nothing, until_timeout};
 use crate::control::link::Link;
 use crate::control::transfer::find;
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 use crate::flags::{InScope, duration};
 use crate::output::words::{address, age, seconds_until};
 
@@ -85,7 +85,14 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         Command::Put(put) => {
             let link = Link::in_scope(&put.at)?;
-            until_timeout(&link, put::run(&link, &put, json)).await
+            until_timeout(&link, put::run(&link, &put, json)).await.map_err(|mut why| {
+                if why.is(Local::Timeout) {
+                    why.help = "the file may still be stored. `knhk-mesh status` shows whether \
+                                the node is ready; if it is, use a longer --timeout"
+                        .into();
+                }
+                why
+            })
         }
         Command::Get(get) => {
             let link = Link::in_scope(&get.at)?;

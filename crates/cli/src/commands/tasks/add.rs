@@ -14,6 +14,7 @@ use crate::control::payloads::{self, MAX_PAYLOAD};
 use crate::control::worker;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::{InScope, duration, millis};
+use crate::output::words::counted;
 use crate::output::{eprint, stdout};
 
 /// The most bytes that are read for `--lines`. No queue has room for more.
@@ -74,6 +75,10 @@ pub(super) async fn run(add: Add, json: bool) -> Result<(), Failure> {
         true => lines.filter(|line| !line.trim_ascii().is_empty()).collect(),
         false => vec![&input[..]],
     };
+    if input.is_empty() && add.text == "-" && !add.lines {
+        let help = "give the text as an argument, or '' for a task without one";
+        return Err(Failure::new(Code::Usage, &"standard input is empty", help));
+    }
     let mut tasks = Vec::new();
     for (body, number) in bodies.into_iter().zip(1..) {
         let mut task = NewTask::default();
@@ -101,6 +106,11 @@ pub(super) async fn run(add: Add, json: bool) -> Result<(), Failure> {
         }
         why
     })?;
+    // A random id can be there already only if the request was repeated.
+    let old = all.iter().filter(|added| !added.new).count();
+    if old > 0 && add.id.is_some() && !json {
+        eprint(&format!("not added, because the id is in the queue: {}\n", counted(old, "task")));
+    }
     match &all[..] {
         _ if !json => Ok(()),
         [one] if !add.lines => stdout::print_line(&serde_json::json!(one)),

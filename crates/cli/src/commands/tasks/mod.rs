@@ -6,7 +6,7 @@ mod read;
 mod work;
 
 use clap::{Args, Subcommand};
-use knhk_mesh_gateway::operations::{ActOnTask, ClearQueue};
+use knhk_mesh_gateway::operations::{ActOnTask, ClearQueue, GetTask};
 use knhk_mesh_gateway::tasks::{TaskAct, TaskVerb};
 use serde_json::json;
 use tokio::task::JoinSet;
@@ -118,6 +118,23 @@ async fn task(command: Task, json: bool) -> Result<(), Failure> {
     }
 }
 
+/// Fails for an unknown id before anything changes, and leaves out what needs no retry.
+async fn possible(
+    link: &Link,
+    queue: &str,
+    ids: Vec<String>,
+    is_retry: bool,
+) -> Result<Vec<String>, Failure> {
+    let mut possible = Vec::new();
+    for id in ids {
+        let task = insist(link, GetTask::new(format!("{queue}/{id}"))).await?;
+        if !(is_retry && ["waiting", "held"].contains(&task.state.as_str())) {
+            possible.push(id);
+        }
+    }
+    Ok(possible)
+}
+
 async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> {
     let Chosen { queue, mut ids, all, at } = chosen;
     let link = Link::in_scope(&at)?.lasting();
@@ -130,6 +147,8 @@ async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> 
         // Dependencies are retried first and cancelled last, so that no other task fails for them.
         tasks.sort_by_key(|task| if is_retry { task.number } else { u64::MAX - task.number });
         ids = tasks.into_iter().map(|task| task.id).collect();
+    } else {
+        ids = possible(&link, &queue, ids, is_retry).await?;
     }
     let mut changed = 0;
     for part in ids.chunks(if all { AT_ONCE } else { 1 }) {
@@ -145,6 +164,9 @@ async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> 
                 Err(why) if all && why.is_any(&[Code::Conflict, Code::NotFound]) => {}
                 Err(mut why) => {
                     why.message = format!("{id}: {}", why.message);
+                    if changed > 0 {
+                        why.message += &format!("; before that, the command changed {changed}");
+                    }
                     return Err(why);
                 }
             }

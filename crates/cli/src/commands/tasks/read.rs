@@ -19,9 +19,9 @@ use crate::control::payloads;
 use crate::control::worker::{RETRY, insist, may_pass, patient};
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
-use crate::output::stdout;
 use crate::output::terminal::{escaped, escaped_json};
 use crate::output::words::{line_of, whole};
+use crate::output::{eprint, stdout};
 
 const NO_LIMIT: &str = "Give up after this time, such as 2m [default: never]";
 const PAGE: usize = 500;
@@ -95,10 +95,17 @@ pub(super) async fn list(List { queue, state, at }: List, json: bool) -> Result<
         .await;
     };
     let tasks = all(&link, &queue, state.as_deref()).await?;
+    if tasks.is_empty() && state.is_none() && !json {
+        eprint(&format!("the queue {queue} has no tasks\n"));
+    }
     match json {
         true => stdout::print_line(&escaped_json(&json!(tasks).to_string())),
         false => stdout::print(&table(&tasks)),
     }
+}
+
+pub(super) fn has_no_tasks(queue: &Queue) -> bool {
+    queue.waiting + queue.held + queue.done + queue.failed + queue.cancelled == 0
 }
 
 fn in_words(queue: &Queue) -> String {
@@ -160,7 +167,7 @@ async fn outlast<O: Question>(link: &Link, bar: &ProgressBar, it: O) -> Result<O
 pub(super) async fn wait(Wait { queue, ids, at }: Wait, json: bool) -> Result<(), Failure> {
     let link = Link::in_scope(&at)?.lasting();
     let first = insist(&link, GetQueue::new(&queue)).await?;
-    if first.waiting + first.held + first.done + first.failed + first.cancelled == 0 {
+    if has_no_tasks(&first) {
         let help = "`knhk-mesh task list` shows the queues";
         return Err(Failure::new(Code::NotFound, &format!("the queue {queue} has no tasks"), help));
     }

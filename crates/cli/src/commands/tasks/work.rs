@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::SCOPE;
 use super::job::Job;
+use super::read::has_no_tasks;
 use crate::control::claimant::random_nonce;
 use crate::control::link::Link;
 use crate::control::payloads;
@@ -77,6 +78,9 @@ pub(super) async fn run(work: Work, json: bool) -> Result<(), Failure> {
     // Only now does a missing node end the command. Later it means that the node restarts.
     match link.call(GetQueue::new(&work.queue)).await {
         Err(why) if !may_pass(&why) || why.is(Code::Unreachable) => return Err(why),
+        Ok(queue) if has_no_tasks(&queue) && !json => {
+            eprint(&format!("the queue {} has no tasks yet\n", work.queue));
+        }
         _ => {}
     }
     let signals = [SignalKind::interrupt(), SignalKind::terminate()].map(signal);
@@ -215,7 +219,7 @@ impl Crew {
         if why.is_none() {
             worker.give_back().await;
         }
-        self.tell(task, "stopped", Some(why.unwrap_or("it was given back")))
+        self.tell(task, "stopped", Some(why.unwrap_or("it was given back, and does not count")))
     }
 
     /// Fails only if the command cannot be started. `job` has it while it runs.
