@@ -117,6 +117,9 @@ impl Source {
                     Err(miss) => misses.push(format!("{} {miss}", holder.name)),
                 }
             }
+            if let Some(range) = self.at_other_members(index, deadline).await? {
+                return Ok(range);
+            }
             round += 1;
             if round >= 2 && Instant::now() >= deadline {
                 let none = "no other member has a copy, and this node has no intact one";
@@ -125,6 +128,25 @@ impl Source {
             }
             sleep(PAUSE).await;
         }
+    }
+
+    /// Asks the members that are not known as holders. A holder withdraws a damaged copy, which
+    /// still has most of its ranges, and all holders may have done so.
+    async fn at_other_members(&self, index: u32, until: Instant) -> Result<Option<Range>, Stopped> {
+        let scope = self.content.scope;
+        let mut others = self.blobs.with_node(move |task| peers(task, scope)).await?;
+        let known = Vec::from_iter(self.lock().holders.iter().map(|holder| holder.id));
+        others.retain(|peer| peer.is_here && peer.is_lasting && !known.contains(&peer.id));
+        others.sort_by_key(|peer| !peer.is_always_on);
+        for other in others.into_iter().take_while(|_| Instant::now() < until) {
+            if let Ok(range) = self.ask(&other, index).await {
+                let holders = &mut self.lock().holders;
+                holders.retain(|holder| holder.id != other.id);
+                holders.insert(0, other);
+                return Ok(Some(range));
+            }
+        }
+        Ok(None)
     }
 
     async fn on_shelf(&self, index: u32) -> Option<Range> {
