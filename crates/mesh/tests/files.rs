@@ -172,6 +172,10 @@ async fn a_file_without_an_intact_copy_ends_with_an_error_before_the_damage() {
     let error = eve.get_file("f", &mut got).await.unwrap_err();
     assert_eq!(error.to_string(), "no node sends the file: ada sends wrong bytes");
     assert!(got == content[..2 * RANGE]);
+    // The holder withdraws its copy, and the right ranges are still found.
+    eventually(|| async { eve.files("").await.unwrap()[0].holders.is_empty() }).await;
+    got.clear();
+    assert!(eve.get_file("f", &mut got).await.is_err() && got == content[..2 * RANGE]);
 }
 
 #[tokio::test]
