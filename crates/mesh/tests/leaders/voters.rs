@@ -169,8 +169,10 @@ async fn the_group_shrinks_to_the_founder_when_the_others_stop_and_grows_again()
         assert_eq!((check.obstacle, check.only_voter), (None, Some("n0".into())));
         cluster.restart(1, true).await;
         cluster.restart(2, true).await;
-        // Until node 1 has caught up, it knows the three voters from before its stop.
+        // Node 1 may still know the voters from before its stop, and new voters are announced
+        // before the change is complete.
         cluster.complete(0, None, 3).await;
+        sleep(seconds(2)).await;
         cluster.complete(1, None, 3).await;
         cluster.kill(0).await;
         assert!(is_taken(&cluster.nodes[1], "before").await);
