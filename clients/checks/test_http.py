@@ -28,7 +28,9 @@ def test_schemathesis_finds_nothing_in_5000_requests(machine, command):
             *("--header", f"Authorization: Bearer {page['token']}"),
             *("--max-examples", "130", "--no-color"),
             # Each run sends the same requests, however long it takes to make them.
-            *("--seed", os.environ.get("HTTP_SEED", "1"), "--suppress-health-check", "too_slow"),
+            *("--seed", os.environ.get("HTTP_SEED", "1")),
+            # The name of a task has a slash, and schemathesis discards most such values for a path.
+            *("--suppress-health-check", "too_slow,filter_too_much"),
         ],
         cwd=machine.home,
         stdout=subprocess.PIPE,

@@ -51,7 +51,7 @@ async fn a_time_to_live_is_refused_where_it_has_no_effect() {
     let mut client = node.client().await;
     let increment = Request::new(Method::POST, "/v1/keys/n").body(r#"{"increment":1}"#);
     let removal = increment.clone().body(r#"{"remove":"m"}"#).with("ttl_ms", 1_000);
-    assert_eq!(ask(&mut client, removal).await.unwrap_err().kind(), Code::Usage);
+    assert_eq!(ask(&mut client, removal).await.unwrap_err().kind(), Code::Conflict);
     for (name, value) in [("ttl", "1000"), ("prefx", "a"), ("node", "one")] {
         let refused = ask(&mut client, increment.clone().with(name, value)).await.unwrap_err();
         assert!(refused.kind() == Code::Usage && refused.message.contains(name), "{refused:?}");

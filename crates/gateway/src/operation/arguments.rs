@@ -223,6 +223,9 @@ fn with_integers(value: Value) -> Value {
     if let Value::Object(fields) = value {
         return fields.into_iter().map(|(name, value)| (name, with_integers(value))).collect();
     }
+    if let Value::Array(items) = value {
+        return items.into_iter().map(with_integers).collect();
+    }
     // Beyond this, the number may have been rounded.
     let exact = 2_f64.powi(53);
     let whole = value.as_f64().filter(|x| value.is_f64() && x.fract() == 0.0 && x.abs() <= exact);

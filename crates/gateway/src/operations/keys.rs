@@ -295,7 +295,8 @@ async fn change_key(wanted: ChangeKey, call: Call) -> Result<Written, Error> {
         Change::Increment(by) => Update::Increment(by),
         Change::Add(member) => Update::Add(bytes(member)?),
         Change::Remove(_) if ttl_ms.is_some() => {
-            return Err(Error::usage("a removal does not expire: leave out ttl_ms"));
+            let message = "a removal does not expire";
+            return Err(Error::with_code(Code::Conflict, message, "leave out ttl_ms"));
         }
         Change::Remove(member) => Update::Remove(bytes(member)?),
         Change::Max(number) => Update::Max(number),

@@ -100,7 +100,15 @@ pub struct NewTask {
 #[non_exhaustive]
 pub struct NewTasks {
     /// Up to 256 of them with 48 KiB in all are added together or not at all.
+    #[serde(deserialize_with = "from_objects")]
     pub tasks: Vec<NewTask>,
+}
+
+/// serde would also read a task from a list.
+fn from_objects<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<NewTask>, D::Error> {
+    let objects = Vec::<serde_json::Map<String, serde_json::Value>>::deserialize(from)?;
+    let tasks = objects.into_iter().map(|object| serde_json::from_value(object.into()));
+    tasks.collect::<Result<_, _>>().map_err(serde::de::Error::custom)
 }
 
 impl From<Vec<NewTask>> for NewTasks {
