@@ -71,12 +71,15 @@ fn data_or_file(payload: Option<Payload>) -> (Option<Data>, Option<String>) {
 
 /// A file counts before the bytes.
 pub(super) fn payload(data: Option<Data>, file: Option<String>) -> Result<Payload, Error> {
-    match (data, file) {
-        (_, Some(name)) => Ok(Payload::File(name)),
-        (Some(data), None) => {
-            data.bytes().map(Payload::Bytes).ok_or_else(|| Error::usage("the base64 is not valid"))
+    let bytes = data.map_or(Some(Vec::new()), |data| data.bytes());
+    let bytes = bytes.ok_or_else(|| Error::usage("the base64 is not valid"))?;
+    match file {
+        Some(name) if (1..=240).contains(&name.len()) => Ok(Payload::File(name)),
+        Some(_) => {
+            let help = "the name of a file has 1 to 240 bytes";
+            Err(Error::with_code(Code::NotFound, "no file can have this name", help))
         }
-        (None, None) => Ok(Payload::Bytes(Vec::new())),
+        None => Ok(Payload::Bytes(bytes)),
     }
 }
 
@@ -267,9 +270,10 @@ operation! {
 async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(), Error> {
     let (queue, id) = queue_and_id(&task)?;
     let TaskAct { action, fence, ttl_ms, result, result_file, error } = act;
+    let result = payload(result, result_file)?;
     let action = match action {
         TaskVerb::Renew => TaskAction::Renew(fence, ttl(ttl_ms)),
-        TaskVerb::Finish => TaskAction::Finish(fence, payload(result, result_file)?),
+        TaskVerb::Finish => TaskAction::Finish(fence, result),
         TaskVerb::Fail => TaskAction::Fail(fence, error.unwrap_or_default()),
         TaskVerb::Release => TaskAction::Release(fence),
         TaskVerb::Retry => TaskAction::Retry,
