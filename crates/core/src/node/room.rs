@@ -25,10 +25,28 @@ pub(super) struct Agreements {
 }
 
 /// The authors whose member records say that they cannot accept everything.
+/// Most nodes know of none, so the sets are made when they are needed.
 #[derive(Default)]
-pub(super) struct Limited {
-    outdated: BTreeSet<NodeId>,
-    small_room: BTreeSet<NodeId>,
+pub(super) struct Limited(Option<Box<[BTreeSet<NodeId>; 2]>>);
+
+#[derive(Clone, Copy)]
+enum Limit {
+    Outdated,
+    SmallRoom,
+}
+
+impl Limited {
+    fn by(&self, limit: Limit) -> impl Iterator<Item = NodeId> {
+        self.0.iter().flat_map(move |sets| &sets[limit as usize]).copied()
+    }
+
+    fn note(&mut self, limit: Limit, author: &NodeId, applies: bool) {
+        if applies {
+            self.0.get_or_insert_default()[limit as usize].insert(*author);
+        } else if let Some(sets) = &mut self.0 {
+            sets[limit as usize].remove(author);
+        }
+    }
 }
 
 impl Node {
@@ -44,7 +62,7 @@ impl Node {
     pub fn members_with_other_room(&self) -> Vec<NodeId> {
         let is_small = self.presences.own.small_room;
         if !is_small {
-            return self.lasting_among(&self.limited.small_room).collect();
+            return self.lasting_with_small_room().collect();
         }
         let all = self.announced_by_members().filter(|(_, it)| it.protocol > 1);
         let large = all.filter(|(node, it)| !it.conduct.small_room && !self.is_ephemeral(node));
@@ -60,15 +78,18 @@ impl Node {
     /// Whether the mesh has moved to protocol version 2, and no older member has joined since.
     #[must_use]
     pub fn all_read_version_2(&self) -> bool {
-        self.mesh_version() >= 2 && !self.limited.outdated.iter().any(|node| self.is_present(node))
+        self.mesh_version() >= 2
+            && !self.limited.by(Limit::Outdated).any(|node| self.is_present(&node))
     }
 
     fn is_present(&self, node: &NodeId) -> bool {
         self.presence(node).is_some_and(|presence| presence != Presence::Gone)
     }
 
-    fn lasting_among(&self, nodes: &BTreeSet<NodeId>) -> impl Iterator<Item = NodeId> {
-        nodes.iter().copied().filter(|node| self.is_present(node) && !self.is_ephemeral(node))
+    fn lasting_with_small_room(&self) -> impl Iterator<Item = NodeId> {
+        self.limited
+            .by(Limit::SmallRoom)
+            .filter(|node| self.is_present(node) && !self.is_ephemeral(node))
     }
 
     /// Reads from the member record of `author` what it accepts.
@@ -79,13 +100,8 @@ impl Node {
             said.as_ref().is_some_and(|said| said.conduct.small_room),
         ];
         let has_left = self.member(author).is_some_and(|member| member.left);
-        let Limited { outdated, small_room } = &mut self.limited;
-        for (nodes, is_limited) in [outdated, small_room].into_iter().zip(is_limited) {
-            if is_limited && !has_left {
-                nodes.insert(*author)
-            } else {
-                nodes.remove(author)
-            };
+        for (limit, is_limited) in [Limit::Outdated, Limit::SmallRoom].into_iter().zip(is_limited) {
+            self.limited.note(limit, author, is_limited && !has_left);
         }
     }
 
@@ -98,8 +114,7 @@ impl Node {
         // A member that objects too late lacks records already, and must not take the room away.
         let is_wide = !self.has_small_room()
             && (self.replicas[scope as usize].writer.slots.uses_wide_slots()
-                || (self.all_read_version_2()
-                    && self.lasting_among(&self.limited.small_room).next().is_none()));
+                || (self.all_read_version_2() && self.lasting_with_small_room().next().is_none()));
         let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
         (writer, Room { store, me, now, is_wide })
     }
