@@ -112,6 +112,11 @@ impl Load {
         sleep(Duration::from_millis(500)).await;
         let after = victim.report();
         let (counted, budget, unit) = self.verdict(&before, &after, got, seconds);
+        let is_checked = matches!(
+            self,
+            Load::Frames | Load::FramesBothLanes | Load::BigFrames | Load::BadSignatures
+        );
+        assert!(!is_checked || counted > 0, "{}: no frame was checked: {after:?}", self.name());
         let offered = offered as f64 / seconds;
         Cost { name: self.name(), offered, counted, budget, unit, cpu }
     }

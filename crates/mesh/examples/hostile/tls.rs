@@ -133,6 +133,7 @@ pub(crate) async fn link(
     let welcome: Result<_, Box<dyn std::error::Error>> =
         tokio::time::timeout(Duration::from_secs(4), welcome).await?;
     welcome?;
+    stream(&connection, &wire::batch(wire::CONTROL, &[wire::admission(secret)])).await?;
     Ok(connection)
 }
 

@@ -12,6 +12,7 @@ pub(crate) const DELTA: u8 = 3;
 pub(crate) const BULK: u8 = 4;
 
 pub(crate) const DENIAL: u8 = 5;
+const PROOFS: u8 = 6;
 pub(crate) const HAVE: u8 = 17;
 pub(crate) const WANT: u8 = 18;
 pub(crate) const RECOVER: u8 = 21;
@@ -79,14 +80,27 @@ pub(crate) fn batch(lane: u8, messages: &[Vec<u8>]) -> Vec<u8> {
     batch
 }
 
-/// The hello of a member: a pass without an end, which the operator signed.
-pub(crate) fn hello(secret: [u8; 32]) -> Vec<u8> {
+/// A pass without an end, which the operator signed.
+fn pass(secret: [u8; 32]) -> Vec<u8> {
     let node = SigningKey::from_bytes(&secret).verifying_key().to_bytes();
     let terms = [node.as_slice(), &[0xff; 8], &[0]].concat();
     let signed = [b"knhk-mesh pass v2\0", mesh_id().as_slice(), &terms].concat();
     let signature = SigningKey::from_bytes(&ADMISSION_KEY).sign(&signed).to_bytes();
-    let pass = [&[PASS], terms.as_slice(), &signature].concat();
+    [terms.as_slice(), &signature].concat()
+}
+
+/// The hello of a member.
+pub(crate) fn hello(secret: [u8; 32]) -> Vec<u8> {
+    let pass = [&[PASS][..], &pass(secret)].concat();
     [&[VERSION][..], &batch(CONTROL, &[pass])].concat()
+}
+
+/// The proof that a member was admitted. Without it, its frames are refused before they cost
+/// anything.
+pub(crate) fn admission(secret: [u8; 32]) -> Vec<u8> {
+    let pass = pass(secret);
+    let length = (pass.len() as u16).to_le_bytes();
+    [&[PROOFS][..], &pass[..32], &now_ms().to_le_bytes(), &length, &pass].concat()
 }
 
 /// A message of 300 KB that passes the ratio of 64 by as much noise as that needs.
