@@ -11,6 +11,8 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
+from pydantic_core import to_json
+
 from . import _files
 from ._claim import FINAL, PASSING, RETRY, Claim
 from ._client import TIMEOUT, Client, Json, as_text, escape, ms
@@ -88,7 +90,8 @@ async def add(client: Client, queue: str, tasks: Iterable[NewTask]) -> list[str]
 
     async def send() -> None:
         try:
-            added = await insist(client, "POST", f"queues/{escape(queue)}", {"tasks": part})
+            body = to_json({"tasks": part})
+            added = await insist(client, "POST", f"queues/{escape(queue)}", body)
         except MeshError as error:
             error.details["added"] = ids
             raise
@@ -178,7 +181,7 @@ class Attempt(Claim):
         while True:
             now = max(0, min(end - time.monotonic(), WAIT))
             try:
-                body = {**request, "wait_ms": ms(now)}
+                body = to_json({**request, "wait_ms": ms(now)})
                 taken = await self._client.ask("POST", path, body, waiting=max(now, 1))
             except MeshError as error:
                 if error.code not in PASSING or time.monotonic() > patience:
@@ -215,7 +218,7 @@ class Attempt(Claim):
                 body |= self._result | {"action": "finish"}
             elif action == "release" and self._error is not None:
                 body |= {"action": "fail", "error": self._error[-1000:]}
-            await self._client.ask("POST", self._path, body, patient=False)
+            await self._client.ask("POST", self._path, to_json(body), patient=False)
         except MeshError as error:
             if error.code == "not_found":
                 raise Lost("lost", error.message, "take the next task") from None

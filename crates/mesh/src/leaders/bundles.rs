@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
 
 use super::members::reads_version_2;
@@ -78,7 +78,12 @@ async fn send_all(
     patience: Duration,
 ) {
     let mut taken = Vec::new();
-    while queue.recv_many(&mut taken, PAGE).await > 0 {
+    while let Some(first) = queue.recv().await {
+        // The first caller wakes this task before the others that arrived with it have run. It
+        // would leave alone, and they would wait for its commit.
+        yield_now().await;
+        taken.push(first);
+        taken.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(PAGE - 1));
         let mut by_leader: BTreeMap<(Leader, bool), Vec<Waiting>> = BTreeMap::new();
         for (leader, waiting) in taken.drain(..).filter(|(_, it)| !it.reply.is_closed()) {
             let is_order = matches!(waiting.wish, Wish::Order(_));

@@ -11,7 +11,7 @@ use knhk_mesh_core::rng::Rng;
 use openraft::error::RaftError;
 use openraft::{Config, LogId, Raft, RaftMetrics, SnapshotPolicy, StoredMembership, Vote};
 use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::log::{BYTES_A_REQUEST, Log};
@@ -316,6 +316,8 @@ impl Voter {
     pub(super) async fn write_batches(self: Arc<Self>, mut proposed: mpsc::Receiver<Proposal>) {
         let mut waiting = Vec::new();
         while let Some(first) = proposed.recv().await {
+            // Other requests of the same packets have not run yet, and can share this commit.
+            yield_now().await;
             let mut bytes = first.0.weight();
             waiting.push(first);
             // An entry has to fit into a message.
