@@ -235,7 +235,8 @@ async fn task_finish(Call { session, .. }: Call, finish: Finish) -> Answer {
     if ended.as_ref().err().is_none_or(|why| why.is_any(&[Code::Lost, Code::NotFound])) {
         lock(&session.tasks.0).retain(|_, held| held.fence != fence);
     }
-    ended.map(|()| if has_failed { json!({ "failed": true }) } else { json!({ "done": true }) })
+    // Only the attempt has failed. The task waits again if it has attempts left.
+    ended.map(|()| json!({ if has_failed { "attempt_failed" } else { "done" }: true }))
 }
 
 /// The texts of a task. A file that is too long for an answer is only named.

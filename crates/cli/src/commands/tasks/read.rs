@@ -171,7 +171,7 @@ pub(super) async fn wait(Wait { queue, ids, at }: Wait, json: bool) -> Result<()
         let help = "`knhk-mesh task list` shows the queues";
         return Err(Failure::new(Code::NotFound, &format!("the queue {queue} has no tasks"), help));
     }
-    let style = ProgressStyle::with_template("{bar:24} {pos} of {len}, {elapsed}: {wide_msg}");
+    let style = ProgressStyle::with_template("{bar:12} {pos} of {len}, {elapsed}: {wide_msg}");
     let style = style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("██░");
     let bar = ProgressBar::new(ids.len() as u64).with_style(style);
     let bar = bar.with_finish(ProgressFinish::AndClear);
