@@ -1,10 +1,14 @@
 # An OpenTelemetry Collector (otelcol-contrib) for one machine or region. See docs/OBSERVABILITY.md.
+# It needs no cloud as it is. On AWS, add the exporters that the comments of the pipelines name.
 receivers:
   otlp:
     protocols:
+      # For the nodes of other machines, use another address, and add to each protocol:
+      #   tls: {cert_file: server.crt, key_file: server.key, client_ca_file: ca.crt}
       grpc:
-        # Nodes send without TLS. For those of other machines, use an address in a private network.
         endpoint: 127.0.0.1:4317
+      http:
+        endpoint: 127.0.0.1:4318
 
 processors:
   memory_limiter:
@@ -18,8 +22,8 @@ exporters:
     # This turns the region of the resource into the label mesh_region.
     resource_to_telemetry_conversion:
       enabled: true
-  # Jaeger, Tempo or another store of traces that accepts OTLP.
-  otlp/traces:
+  # Jaeger, or another store of traces that accepts OTLP.
+  otlp/jaeger:
     endpoint: ${env:TRACES_ENDPOINT}
     tls:
       insecure: true
@@ -27,17 +31,48 @@ exporters:
   debug:
     verbosity: normal
 
+  # AWS X-Ray. This exporter and the next three find their credentials as every AWS program does.
+  awsxray:
+    region: ${env:AWS_REGION:-us-east-1}
+    indexed_attributes: [mesh.node.id, mesh.task.queue]
+  # CloudWatch metrics. Each series has a price, so only these become metrics.
+  awsemf:
+    region: ${env:AWS_REGION:-us-east-1}
+    namespace: knhk-mesh
+    log_group_name: /knhk-mesh/metrics
+    dimension_rollup_option: NoDimensionRollup
+    resource_to_telemetry_conversion:
+      enabled: true
+    metric_declarations:
+      - dimensions: [[mesh.region]]
+        metric_name_selectors: ['^mesh\.(nodes|health\..*|write\..*|hierarchy\.agents|file\.usage)$']
+      - dimensions: [[mesh.task.queue, mesh.task.state]]
+        metric_name_selectors: ['^mesh\.task\.count$']
+  # CloudWatch Logs, for the events.
+  awscloudwatchlogs:
+    region: ${env:AWS_REGION:-us-east-1}
+    log_group_name: /knhk-mesh/events
+    log_stream_name: events
+  # An archive in S3.
+  awss3:
+    s3uploader:
+      region: ${env:AWS_REGION:-us-east-1}
+      s3_bucket: ${env:ARCHIVE_BUCKET:-knhk-mesh-telemetry}
+      s3_prefix: knhk-mesh
+      compression: gzip
+    marshaler: otlp_json
+
 service:
   pipelines:
     metrics:
       receivers: [otlp]
       processors: [memory_limiter, batch]
-      exporters: [prometheus]
+      exporters: [prometheus] # on AWS: awsemf, awss3
     traces:
       receivers: [otlp]
       processors: [memory_limiter, batch]
-      exporters: [otlp/traces]
+      exporters: [otlp/jaeger] # on AWS: awsxray, awss3
     logs:
       receivers: [otlp]
       processors: [memory_limiter, batch]
-      exporters: [debug]
+      exporters: [debug] # on AWS: awscloudwatchlogs, awss3

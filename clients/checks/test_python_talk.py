@@ -4,7 +4,9 @@ import asyncio
 import os
 import socket
 import subprocess
+import sys
 import threading
+from types import SimpleNamespace
 
 import knhk_mesh
 import pytest
@@ -241,3 +243,25 @@ def test_a_child_process_is_told_to_connect_by_itself(ada):
                 os._exit(2)
         assert os.waitpid(child, 0)[1] == 0
         assert mesh.get("key") is None
+
+
+def test_letters_and_tasks_continue_the_trace_of_their_caller(ada, monkeypatch):
+    of_block, of_span, of_process = (f"00-{it:032x}-{it:016x}-01" for it in (1, 2, 3))
+    context = SimpleNamespace(is_valid=False, trace_id=2, span_id=2, trace_flags=1)
+    span = SimpleNamespace(get_span_context=lambda: context)
+    monkeypatch.setitem(
+        sys.modules, "opentelemetry.trace", SimpleNamespace(get_current_span=lambda: span)
+    )
+    monkeypatch.setenv("TRACEPARENT", of_process)
+    with connect("coder", data_dir=ada.data_dir) as coder, coder.inbox() as letters:
+        coder.send("coder", "a")
+        context.is_valid = True
+        coder.send("coder", "b")
+        with knhk_mesh.trace(of_block), knhk_mesh.trace(None):
+            coder.send("coder", "c")
+            coder.add_task("traced", "d")
+        assert [next(letters).traceparent for _ in "abc"] == [of_process, of_span, of_block]
+        with coder.take("traced") as task:
+            assert task.traceparent == of_block
+    with pytest.raises(ValueError, match="traceparent"), knhk_mesh.trace(f"{of_block}\nprefer: 1"):
+        pass

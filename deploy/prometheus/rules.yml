@@ -110,6 +110,56 @@ groups:
         annotations:
           summary: The totals of a coordinator cover less than 95 % of the nodes.
 
+      - alert: MeshNodeNotReady
+        expr: sum by (mesh_region) (mesh_nodes) - sum by (mesh_region) (mesh_health_ready) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Nodes cannot write or claim.
+
+      - alert: MeshCredentialEnds
+        expr: min by (mesh_region) (mesh_health_validity_seconds) < 2 * 86400
+        for: 1h
+        labels: {severity: critical}
+        annotations:
+          summary: A pass or a certificate ends within two days.
+
+      - alert: MeshRelayOverBudget
+        expr: sum by (mesh_region) (rate(mesh_relay_packets_total{mesh_relay_result="over_budget"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A relay keeps dropping packets, because a member is over its budget.
+
+      - alert: MeshQueueUnattended
+        expr: |
+          sum by (mesh_task_queue) (mesh_task_count{mesh_task_state="ready"}) > 0
+          unless sum by (mesh_task_queue) (mesh_task_count{mesh_task_state="held"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Tasks are ready, and no worker holds one.
+
+      - alert: MeshTasksFailed
+        expr: sum by (mesh_task_queue) (mesh_task_count{mesh_task_state="failed"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A queue has tasks that have failed for good.
+
+      - alert: MeshFileCopiesMissing
+        expr: sum by (mesh_region) (mesh_file_held{mesh_file_copies="too_few"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Files have fewer than two copies.
+
+      - alert: MeshFileUnavailable
+        expr: sum by (mesh_region) (increase(mesh_file_actions_total{mesh_file_action="unavailable"}[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A file could not be read, because no holder answered.
+
       - alert: MeshTelemetryDropped
         expr: sum by (mesh_region) (rate(mesh_telemetry_dropped_total[5m])) > 0
         for: 10m

@@ -1,5 +1,5 @@
-# Samples are a minute apart. Each alert is quiet at first, and then fires for the region `eu` or the
-# instance `a`, but not for the harmless series beside it.
+# Samples are a minute apart. Each alert is quiet at first, and then fires for the region `eu`, or the
+# instance or queue `a`, but not for the harmless series beside it.
 rule_files: [rules.yml]
 
 tests:
@@ -232,6 +232,119 @@ tests:
           - exp_labels: {severity: warning, mesh_region: eu}
             exp_annotations:
               summary: The totals of a coordinator cover less than 95 % of the nodes.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_nodes{mesh_region="eu"}
+        values: "3x20"
+      - series: mesh_health_ready{mesh_region="eu"}
+        values: "2x20"
+      - series: mesh_nodes{mesh_region="us"}
+        values: "3x20"
+      - series: mesh_health_ready{mesh_region="us"}
+        values: "3x20"
+    alert_rule_test:
+      - {alertname: MeshNodeNotReady, eval_time: 4m}
+      - alertname: MeshNodeNotReady
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu}
+            exp_annotations:
+              summary: Nodes cannot write or claim.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_health_validity_seconds{mesh_region="eu"}
+        values: "90000x70"
+      - series: mesh_health_validity_seconds{mesh_region="us"}
+        values: "900000x70"
+    alert_rule_test:
+      - {alertname: MeshCredentialEnds, eval_time: 59m}
+      - alertname: MeshCredentialEnds
+        eval_time: 62m
+        exp_alerts:
+          - exp_labels: {severity: critical, mesh_region: eu}
+            exp_annotations:
+              summary: A pass or a certificate ends within two days.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_relay_packets_total{mesh_region="eu", mesh_relay_result="over_budget"}
+        values: "0+9x20"
+      - series: mesh_relay_packets_total{mesh_region="us", mesh_relay_result="forwarded"}
+        values: "0+9x20"
+    alert_rule_test:
+      - {alertname: MeshRelayOverBudget, eval_time: 9m}
+      - alertname: MeshRelayOverBudget
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu}
+            exp_annotations:
+              summary: A relay keeps dropping packets, because a member is over its budget.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_task_count{mesh_task_queue="a", mesh_task_state="ready"}
+        values: "5x20"
+      - series: mesh_task_count{mesh_task_queue="a", mesh_task_state="held"}
+        values: "0x20"
+      - series: mesh_task_count{mesh_task_queue="b", mesh_task_state="ready"}
+        values: "5x20"
+      - series: mesh_task_count{mesh_task_queue="b", mesh_task_state="held"}
+        values: "1x20"
+    alert_rule_test:
+      - {alertname: MeshQueueUnattended, eval_time: 14m}
+      - alertname: MeshQueueUnattended
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_task_queue: a}
+            exp_annotations:
+              summary: Tasks are ready, and no worker holds one.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_task_count{mesh_task_queue="a", mesh_task_state="failed"}
+        values: "1x20"
+      - series: mesh_task_count{mesh_task_queue="b", mesh_task_state="done"}
+        values: "5x20"
+    alert_rule_test:
+      - {alertname: MeshTasksFailed, eval_time: 4m}
+      - alertname: MeshTasksFailed
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_task_queue: a}
+            exp_annotations:
+              summary: A queue has tasks that have failed for good.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_file_held{mesh_region="eu", mesh_file_copies="too_few"}
+        values: "1x20"
+      - series: mesh_file_held{mesh_region="us", mesh_file_copies="enough"}
+        values: "5x20"
+    alert_rule_test:
+      - {alertname: MeshFileCopiesMissing, eval_time: 14m}
+      - alertname: MeshFileCopiesMissing
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu}
+            exp_annotations:
+              summary: Files have fewer than two copies.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_file_actions_total{mesh_region="eu", mesh_file_action="unavailable"}
+        values: "0 0 0 1x17"
+      - series: mesh_file_actions_total{mesh_region="us", mesh_file_action="read"}
+        values: "0+9x20"
+    alert_rule_test:
+      - {alertname: MeshFileUnavailable, eval_time: 2m}
+      - alertname: MeshFileUnavailable
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu}
+            exp_annotations:
+              summary: A file could not be read, because no holder answered.
 
   - interval: 1m
     input_series:

@@ -1,6 +1,6 @@
 //! `knhk-mesh config`.
 
-use crate::common::{Folder, command, json, repository, run, text};
+use crate::common::{Folder, Node, command, json, repository, run, text};
 
 const SEVERAL_ERRORS: &str = "gossip:\n  fanout: 0\n  interval: 100\nnetwork:\n  port: nine\n";
 
@@ -93,4 +93,32 @@ fn the_help_says_what_overrides_what() {
     for part in ["Flags override", "--origin", "--bind"] {
         assert!(help.contains(part), "{part}\n{help}");
     }
+}
+
+#[test]
+fn no_output_has_characters_that_control_the_terminal() {
+    let (folder, odd) = (Folder::new(), "x\u{9b}\u{202e}\u{7f}");
+    let name = r#""x\x9b\u202e\x7f""#;
+    let right = folder.write(&format!("{odd}.yaml"), &format!("node: {{region: {name}}}"));
+    let wrong = folder.write("wrong.yaml", &format!("{name}: 1"));
+    let node = Node::start(&folder.path(odd), &["--region", odd]);
+    node.tell(&["set", odd, odd]);
+    let data = folder.at(odd);
+    let commands: [&[&str]; 8] = [
+        &["config", "show", "-c", &right],
+        &["config", "check", &right],
+        &["config", "check", &wrong],
+        &["doctor", "--data-dir", &data],
+        &["status", "--data-dir", &data],
+        &["list", "--data-dir", &data],
+        &["send", odd, "hello", "--data-dir", &data],
+        &["get", "a", "--data-dir", &format!("{data}/none")],
+    ];
+    for (arguments, form) in commands.iter().flat_map(|it| [(it, "text"), (it, "json")]) {
+        let output = command().args(*arguments).args(["-o", form]).output().unwrap();
+        let all = text(&[output.stdout, output.stderr].concat());
+        assert!(!all.is_empty() && !all.contains(|c| c != 'x' && odd.contains(c)), "{all:?}");
+    }
+    let checked = command().args(["config", "check", &right, "-o", "json"]).output().unwrap();
+    assert_eq!(json(&checked.stdout)["file"], right, "the JSON keeps its meaning");
 }

@@ -124,7 +124,7 @@ pub use node_task::topics::{Message, SubscribeError, Subscription};
 pub use node_task::watch::{Change, Watch, WatchError};
 pub use node_task::{LinkInfo, observer};
 pub use protocol::files::{MAX_FILE_NAME, MAX_FILE_SIZE};
-pub use protocol::{Agent, AgentState, Filter, Unanswerable};
+pub use protocol::{Agent, AgentState, Filter, NotATraceparent, TraceContext, Unanswerable};
 pub use start::{Identity, JoinError, MeshBuilder, data_folder};
 pub use storage::repeats::REMEMBERED_WRITES;
 pub use storage::shelf::{FILE_QUOTA, FileError};

@@ -35,6 +35,7 @@ mod room;
 mod shared_state;
 mod tcp;
 mod topics;
+mod traces;
 mod transport;
 mod versions;
 mod watching;

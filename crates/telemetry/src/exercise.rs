@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use knhk_mesh::status::PartitionStatus;
+use knhk_mesh::tasks::NewTask;
 use knhk_mesh::transport::quic::faults::Network;
-use knhk_mesh::{Agent, AgentError, Attached, Mesh};
+use knhk_mesh::{Agent, AgentError, Attached, Mesh, TraceContext};
 use knhk_mesh_core::messages::Message;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -44,6 +45,9 @@ pub async fn run(
     until(async || Ok(last.claim("exercise", Duration::from_secs(1)).await.is_ok())).await?;
     done("a refused write, a direct message and a claim");
 
+    converse(first, last).await?;
+    done("a message, a question and a task in one trace");
+
     first.report("exercise", 1)?;
     until(async || {
         Ok(last.aggregate().await.is_ok_and(|all| all.mesh.keys.contains_key("exercise")))
@@ -65,6 +69,34 @@ pub async fn run(
 
     lie(last, nodes).await?;
     done("a liar");
+    Ok(())
+}
+
+/// Lets `first` give work to `last`, as a caller whose span is sampled.
+async fn converse(first: &Mesh, last: &Mesh) -> Result<(), Error> {
+    let ids = std::array::from_fn(|at| first.node_id().0[at]);
+    let (caller, worker) = (first.in_trace(TraceContext::sampled(ids)), last.named("exercise"));
+    let (address, mut inbox) = (format!("exercise@{}", last.name()), worker.inbox());
+    caller.send(&address, "hello").await?;
+    inbox.next().await?;
+    let answering = async {
+        loop {
+            let question = inbox.next().await?;
+            // The question is asked again if it has failed.
+            let _ = worker.reply(question.id, "yes").await;
+        }
+    };
+    let asking = until(async || Ok(caller.ask(&address, "ready?", CUT).await.is_ok()));
+    let asked: Result<(), Error> = tokio::select! {
+        asked = asking => asked,
+        stopped = answering => stopped,
+    };
+    asked?;
+    let task = NewTask::new("work").id("exercise");
+    until(async || Ok(caller.queue("exercise").add(task.clone()).await.is_ok())).await?;
+    if let Some(attempt) = worker.queue("exercise").take_until_empty().await? {
+        attempt.finish("done").await?;
+    }
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   node ─> recorder ─once a second─> region ─┬─> prometheus   when it is asked
-//!              '──────spans, events─> queues ─┴─> export       drops what the collector refuses
+//!              '──────spans, events─> queues ─┴─> export       tries again, and drops what is too old
 //! ```
 #![forbid(unsafe_code)]
 
@@ -14,6 +14,7 @@ mod prometheus;
 mod recorder;
 mod region;
 mod registry;
+mod settings;
 mod table;
 
 use std::net::SocketAddr;
@@ -34,7 +35,10 @@ use export::Exporter;
 use recorder::Recorder;
 pub use region::Notice;
 use region::{Region, Regions, lock, unix_nanos};
+use registry::TelemetrySignal;
 pub use registry::{Event, Value};
+pub use settings::Otlp;
+use settings::Sampler;
 
 /// How long the last export may take.
 const LAST_EXPORT: Duration = Duration::from_secs(1);
@@ -44,6 +48,7 @@ const MAX_NOTICES: usize = 1_024;
 /// The telemetry of the nodes of a process. Dropping it ends the export.
 pub struct Telemetry {
     keys: Observability,
+    otlp: Otlp,
     topology: Topology,
     regions: Regions,
     runtime: Handle,
@@ -60,11 +65,24 @@ pub struct BindError(SocketAddr, std::io::Error);
 
 impl Telemetry {
     /// Serves `/metrics` if the keys name an address for it. The export runs on the present
-    /// runtime, which need not be that of the nodes.
+    /// runtime, which need not be that of the nodes. No `OTEL_*` variable is read.
     ///
     /// # Errors
     /// [`BindError`].
     pub async fn start(keys: Observability, topology: Topology) -> Result<Arc<Self>, BindError> {
+        let otlp = Otlp::of_keys(&keys);
+        Telemetry::start_with(keys, topology, otlp).await
+    }
+
+    /// Does the same as [`Telemetry::start`], and exports as `otlp` says.
+    ///
+    /// # Errors
+    /// [`BindError`].
+    pub async fn start_with(
+        keys: Observability,
+        topology: Topology,
+        otlp: Otlp,
+    ) -> Result<Arc<Self>, BindError> {
         let regions = Regions::default();
         let mut tasks = JoinSet::new();
         if let Some(address) = keys.metrics_bind {
@@ -75,6 +93,7 @@ impl Telemetry {
         let notices = broadcast::Sender::new(MAX_NOTICES);
         Ok(Arc::new(Telemetry {
             keys,
+            otlp,
             topology,
             regions,
             runtime: Handle::current(),
@@ -117,7 +136,7 @@ impl Telemetry {
         Recorder::new(self.region(node), &self.keys, self.notices.clone(), node, now)
     }
 
-    /// The region of `node`. The first node of a region starts its exporter.
+    /// The region of `node`. The first node of a region starts its exporters.
     fn region(&self, node: &Node) -> Arc<Region> {
         let name = &node.settings().region;
         let topology = match self.topology {
@@ -127,18 +146,24 @@ impl Telemetry {
             Topology::Hierarchical => registry::Topology::Hierarchical,
         };
         let start = || {
-            let collector = self.keys.collector(name);
+            let collectors = self.otlp.targets.each_ref().map(|target| {
+                let target = target.as_ref()?;
+                Some((target.url(&self.keys, name)?, target.clone()))
+            });
+            let has = |signal: TelemetrySignal| collectors[signal as usize].is_some();
             let region = Arc::new(Region {
                 entity: registry::entity::node("knhk-mesh", &node.id().to_string(), name, topology),
                 start: unix_nanos(),
-                has_collector: collector.is_some(),
+                resource: self.otlp.resource.clone(),
+                batches: self.otlp.batches,
+                sampler: if has(TelemetrySignal::Spans) { self.otlp.sampler } else { Sampler::OFF },
+                exports_events: has(TelemetrySignal::Events),
                 state: Mutex::default(),
             });
-            if let Some(collector) = collector {
-                let exporter = Exporter::new(collector, region.clone(), self.notices.clone());
-                let every = Duration::from_secs(self.keys.metrics_interval_sec);
-                lock(&self.tasks)
-                    .spawn_on(exporter.run(every, self.stop.subscribe()), &self.runtime);
+            for (signal, collector) in TelemetrySignal::ALL.into_iter().zip(collectors) {
+                let Some(to) = collector else { continue };
+                let exporter = Exporter::new(signal, to, region.clone(), self.notices.clone());
+                lock(&self.tasks).spawn_on(exporter.run(self.stop.subscribe()), &self.runtime);
             }
             region
         };

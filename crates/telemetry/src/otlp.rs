@@ -11,7 +11,8 @@ use opentelemetry_proto::tonic::metrics::v1::{
     ResourceMetrics, ScopeMetrics, Sum, number_data_point,
 };
 use opentelemetry_proto::tonic::resource::v1::Resource;
-use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span};
+use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
+use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span, Status};
 
 use crate::region::{Finished, Region, unix_nanos};
 use crate::registry::{Event, Instrument, Series, Value};
@@ -70,7 +71,7 @@ fn metric(points: &[(&Series, &Point)], start: u64, now: u64) -> Metric {
 }
 
 pub(crate) fn spans(region: &Region, all: &[Finished]) -> ExportTraceServiceRequest {
-    let convert = |Finished { span, context, parent, start, end }: &Finished| Span {
+    let convert = |Finished { span, context, parent, start, end, has_failed }: &Finished| Span {
         trace_id: context[..16].to_vec(),
         span_id: context[16..].to_vec(),
         parent_span_id: parent.map_or_else(Vec::new, |parent| parent[16..].to_vec()),
@@ -80,6 +81,7 @@ pub(crate) fn spans(region: &Region, all: &[Finished]) -> ExportTraceServiceRequ
         start_time_unix_nano: *start,
         end_time_unix_nano: *end,
         attributes: span.attributes.iter().map(pair).collect(),
+        status: has_failed.then(|| Status { code: StatusCode::Error.into(), ..Default::default() }),
         ..Default::default()
     };
     let spans = all.iter().map(convert).collect();
@@ -106,7 +108,11 @@ pub(crate) fn events(region: &Region, all: &[(u64, Event)]) -> ExportLogsService
 }
 
 fn resource(region: &Region) -> Option<Resource> {
-    let attributes = region.entity.attributes.iter().map(pair).collect();
+    let mut attributes = Vec::from_iter(region.entity.attributes.iter().map(pair));
+    for (key, value) in &region.resource {
+        attributes.retain(|earlier| earlier.key != *key);
+        attributes.push(pair(&(&key[..], Value::Text(value.clone().into()))));
+    }
     Some(Resource { attributes, ..Default::default() })
 }
 

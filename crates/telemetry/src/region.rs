@@ -1,16 +1,14 @@
 //! What the nodes of this process in one region have recorded, until it is exported.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use knhk_mesh::identity::NodeId;
 
 use crate::registry::{Entity, Event, Span, TelemetrySignal, metric};
+use crate::settings::{Batches, Sampler};
 use crate::table::Table;
-
-/// The most spans, and the most events, that wait for the collector.
-const MAX_WAITING: usize = 8_192;
 
 /// A span that has ended. Times are nanoseconds since 1970.
 pub(crate) struct Finished {
@@ -20,12 +18,18 @@ pub(crate) struct Finished {
     pub(crate) parent: Option<[u8; 24]>,
     pub(crate) start: u64,
     pub(crate) end: u64,
+    pub(crate) has_failed: bool,
 }
 
 pub(crate) struct Region {
     pub(crate) entity: Entity,
     pub(crate) start: u64,
-    pub(crate) has_collector: bool,
+    /// Attributes that add to those of the entity, or replace them.
+    pub(crate) resource: Vec<(String, String)>,
+    /// By [`TelemetrySignal`].
+    pub(crate) batches: [Batches; 3],
+    pub(crate) sampler: Sampler,
+    pub(crate) exports_events: bool,
     pub(crate) state: Mutex<State>,
 }
 
@@ -35,13 +39,18 @@ pub(crate) struct State {
     pub(crate) totals: Table,
     /// The present values of each running node.
     pub(crate) gauges: BTreeMap<NodeId, Table>,
-    pub(crate) spans: Vec<Finished>,
-    pub(crate) events: Vec<(u64, Event)>,
-    /// Whether the last export succeeded.
-    pub(crate) is_up: Option<bool>,
+    pub(crate) spans: VecDeque<Finished>,
+    pub(crate) events: VecDeque<(u64, Event)>,
+    /// Whether the last export of each [`TelemetrySignal`] succeeded.
+    pub(crate) exports: [Option<bool>; 3],
 }
 
 impl State {
+    /// Whether all of them did, if there was one.
+    pub(crate) fn is_up(&self) -> Option<bool> {
+        self.exports.iter().flatten().copied().min()
+    }
+
     pub(crate) fn count_dropped(&mut self, signal: TelemetrySignal, items: usize) {
         self.totals.record(metric::telemetry_dropped(signal), items as f64);
     }
@@ -52,7 +61,7 @@ impl Region {
         let state = lock(&self.state);
         let mut all = state.totals.clone();
         state.gauges.values().for_each(|node| all.merge(node));
-        if let Some(is_up) = state.is_up {
+        if let Some(is_up) = state.is_up() {
             all.record(metric::telemetry_collector_up(), is_up.into());
         }
         all
@@ -60,8 +69,8 @@ impl Region {
 
     pub(crate) fn add_span(&self, span: Finished) {
         let mut state = lock(&self.state);
-        if state.spans.len() < MAX_WAITING {
-            state.spans.push(span);
+        if state.spans.len() < self.batches[TelemetrySignal::Spans as usize].waiting {
+            state.spans.push_back(span);
         } else {
             state.count_dropped(TelemetrySignal::Spans, 1);
         }
@@ -69,8 +78,8 @@ impl Region {
 
     pub(crate) fn add_event(&self, event: Event) {
         let mut state = lock(&self.state);
-        if state.events.len() < MAX_WAITING {
-            state.events.push((crate::unix_nanos(), event));
+        if state.events.len() < self.batches[TelemetrySignal::Events as usize].waiting {
+            state.events.push_back((crate::unix_nanos(), event));
         } else {
             state.count_dropped(TelemetrySignal::Events, 1);
         }

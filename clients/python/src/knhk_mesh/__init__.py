@@ -9,6 +9,7 @@ from ._claim import Claim
 from ._errors import Done, Empty, Lost, MeshError, Missed, Taken
 from ._mesh import Mesh, connect
 from ._queues import Attempt, NewTask
+from ._trace import trace
 
 __all__ = [
     "Attempt",
@@ -24,4 +25,5 @@ __all__ = [
     "connect",
     "models",
     "sync",
+    "trace",
 ]

@@ -11,6 +11,7 @@ from urllib.parse import quote
 
 from pydantic_core import from_json
 
+from . import _trace
 from ._connection import LATE, LOST, Address, Call, Connection, OnEvent
 from ._errors import MeshError, parse_error
 from ._legacy import PlainHttp
@@ -82,6 +83,7 @@ class Client:
         self._is_closed = False
         self._session = secrets.token_hex(12)
         self._writes = 0
+        self._trace = _trace.of_process()
         self.lost = asyncio.Event()
         """Is set when a connection ends."""
 
@@ -153,6 +155,8 @@ class Client:
         if repeat == "keyed":
             self._writes += 1
             head += f"\nidempotency-key: {self._session}-{self._writes}"
+        if parent := _trace.current() or self._trace:
+            head += f"\ntraceparent: {parent}"
         if not isinstance(body, bytes):
             body = as_text(body).encode()
         if waiting:

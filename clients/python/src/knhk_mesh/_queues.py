@@ -145,6 +145,8 @@ class Attempt(Claim):
     body: Data
     number: int
     """1 for the first attempt."""
+    traceparent: str | None
+    """If the task belongs to a trace: the parent for the work on it."""
     result: Data
     """Set this. It becomes the result of the task at the end of the block."""
 
@@ -201,6 +203,7 @@ class Attempt(Claim):
             why = "waits or is held" if taken["empty"] else "is ready"
             raise Empty("empty", f"no task of {self._queue} {why}", "add tasks, or wait longer")
         self._task = task
+        self.traceparent = task.get("traceparent")
         self.id, self.fence, self.number = task["id"], task["fence"], task["attempts"]
         self._renewed = (time.monotonic(), time.time())
         self._ends = self._renewed[0] + task["limit_ms"] / 1000

@@ -73,6 +73,8 @@ class Letter(_Received):
     id: str
     answer_by_ms: int | None = None
     """Until when the sender of a question waits, in milliseconds since 1970."""
+    traceparent: str | None = None
+    """If it belongs to a trace: the parent for the work on it."""
 
     @property
     def is_question(self) -> bool:
@@ -110,6 +112,8 @@ class Task(BaseModel):
     result: Data | None
     result_file: str | None
     error: str | None
+    traceparent: str | None = None
+    """The trace in which it was added."""
 
 
 class Queue(BaseModel):

@@ -2,9 +2,10 @@
 //! between two requests.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use knhk_mesh::TraceContext;
 use knhk_mesh_gateway::operations::{Ask, GetInbox};
 use knhk_mesh_gateway::{
     Client, EventStream, Json, Operation, Scope, Streamed, WholeLetter, WholeUnread,
@@ -21,6 +22,10 @@ use crate::flags::{InScope, Reach, ScopeFlag, millis};
 
 /// The pause before a node that has stopped is tried again.
 const RECONNECT: Duration = Duration::from_millis(100);
+
+/// The trace in which this process runs. As with the header, a value that is not valid is ignored.
+static TRACE: LazyLock<Option<TraceContext>> =
+    LazyLock::new(|| std::env::var("TRACEPARENT").ok()?.parse().ok());
 
 /// An operation with one answer, and not with a stream of events.
 pub(crate) trait Question: Operation<Answer: Serialize + DeserializeOwned> + Clone {}
@@ -149,7 +154,8 @@ impl Link {
             Some(long) => self.share(&mut *long.lock().await).await?,
             None => connect(&self.socket).await?,
         };
-        Ok(client.at_node(self.reach.number).in_scope(self.scope).as_agent(self.agent.as_deref()))
+        let client = client.at_node(self.reach.number).in_scope(self.scope).in_trace(*TRACE);
+        Ok(client.as_agent(self.agent.as_deref()))
     }
 
     /// Returns a client on the `kept` connection, which is replaced if it has ended.

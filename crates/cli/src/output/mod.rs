@@ -10,12 +10,12 @@ use std::process::ExitCode;
 use serde_json::json;
 
 use crate::failure::{Failure, exit};
-use terminal::escaped_lines;
+use terminal::{escaped_lines, safe};
 
 /// Writes to standard error.
 pub(crate) fn eprint(text: &str) {
     // If standard error is closed, nothing can be reported.
-    let _ = io::stderr().lock().write_all(text.as_bytes());
+    let _ = io::stderr().lock().write_all(safe(text).as_bytes());
 }
 
 /// Prints why a command failed, and returns the exit code for that.

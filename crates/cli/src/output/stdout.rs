@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::time::Duration;
 
+use super::terminal::safe;
 use crate::failure::{Code, Failure};
 
 /// How often [`reader_gone`] checks.
@@ -27,7 +28,7 @@ pub(crate) fn columns() -> Option<usize> {
 
 /// Writes a result.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
-    write(text.as_bytes()).map(drop)
+    write(safe(text).as_bytes()).map(drop)
 }
 
 /// Whether anybody still reads standard output.

@@ -1,6 +1,8 @@
 //! Escapes text of other nodes for a terminal, so that it cannot move the cursor, forge a line or
 //! reverse the text beside it.
 
+use std::borrow::Cow;
+
 /// `text` with escapes for control characters except tabs, for line separators, and for characters
 /// that change the direction of writing.
 pub(crate) fn escaped(text: &str) -> String {
@@ -32,6 +34,17 @@ pub(crate) fn escaped_json(json: &str) -> String {
         }
     }
     out
+}
+
+/// Escapes those of these characters that a writer of JSON leaves as they are. All output passes
+/// this, so no command can forget it. JSON keeps its meaning, and line breaks and colours stay.
+pub(crate) fn safe(output: &str) -> Cow<'_, str> {
+    let is_left = |c: char| c > ' ' && controls_the_terminal(c);
+    if !output.contains(is_left) {
+        return output.into();
+    }
+    let piece = |c: char| if is_left(c) { escaped_json(&c.to_string()) } else { c.to_string() };
+    output.chars().map(piece).collect()
 }
 
 fn controls_the_terminal(c: char) -> bool {

@@ -25,7 +25,8 @@ pub(crate) const PATIENCE_WITH_EYES: Duration = Duration::from_secs(120);
 /// The binary, without variables that configure it.
 pub(crate) fn command() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_knhk-mesh"));
-    let ours = |name: &str| name.starts_with("KNHK_MESH_") || name == "NOTIFY_SOCKET";
+    let starts = ["KNHK_MESH_", "OTEL_", "NOTIFY_SOCKET", "TRACEPARENT"];
+    let ours = |name: &str| starts.iter().any(|start| name.starts_with(start));
     for (name, _) in std::env::vars().filter(|(name, _)| ours(name)) {
         command.env_remove(name);
     }

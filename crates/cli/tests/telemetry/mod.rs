@@ -1,7 +1,10 @@
 //! What is exported conforms to the registry, and a bad collector only loses telemetry.
 
 mod collector;
+mod delivery;
 mod registry;
+mod secured;
+mod traces;
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Write, read_to_string};
@@ -14,17 +17,18 @@ use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::config::{Config, Detect};
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Agent, Mesh, TransportKind, config_file};
-use knhk_mesh_telemetry::{Telemetry, exercise};
+use knhk_mesh_telemetry::{Otlp, Telemetry, exercise};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{sleep, timeout};
 
 use crate::common::{Folder, Node, command, until};
 use collector::{Collector, Mode};
 
-async fn start(collector: &Collector, keys: &str) -> Arc<Telemetry> {
+async fn start(collector: &Collector, keys: &str, variables: &[(&str, &str)]) -> Arc<Telemetry> {
     let file = format!("observability: {{otel_endpoint: '{}', {keys}}}", collector.url);
     let config = config_file::parse("test", &file, &[], []).unwrap();
-    Telemetry::start(config.observability, config.topology).await.unwrap()
+    let otlp = Otlp::read(&config, variables.iter().map(|(a, b)| ((*a).into(), (*b).into())));
+    Telemetry::start_with(config.observability, config.topology, otlp).await.unwrap()
 }
 
 /// The sum of the series whose lines contain `part`.
@@ -53,7 +57,7 @@ fn a_real_mesh_emits_the_signals_of_the_registry() {
 fn a_simulated_mesh_emits_them_too_and_traces_lead_from_node_to_node() {
     let (collector, runtime) = Collector::start();
     let keys = "trace_sample_rate: 0.05, metrics_interval_sec: 1, aggregation: true";
-    let telemetry = runtime.block_on(start(&collector, keys));
+    let telemetry = runtime.block_on(start(&collector, keys, &[]));
     let paused = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -107,7 +111,8 @@ fn a_collector_that_hangs_holds_up_no_writer_and_each_lost_span_is_counted() {
     const MESSAGES: f64 = 20_000.0;
     let (collector, runtime) = Collector::start();
     collector.lock().mode = Mode::Hangs;
-    let telemetry = runtime.block_on(start(&collector, "trace_sample_rate: 1"));
+    let variables = [("OTEL_EXPORTER_OTLP_TIMEOUT", "3000")];
+    let telemetry = runtime.block_on(start(&collector, "trace_sample_rate: 1", &variables));
     runtime.block_on(async {
         let node = Mesh::builder().join().await.unwrap();
         telemetry.observe(&node).await.unwrap();
@@ -116,11 +121,16 @@ fn a_collector_that_hangs_holds_up_no_writer_and_each_lost_span_is_counted() {
         }
     });
     let dropped = || sum(&telemetry.metrics(), "\"spans\"");
-    assert!(dropped() >= MESSAGES - 2.0 * 8_192.0, "one queue waits, and one is being sent");
+    assert!(
+        dropped() >= MESSAGES - 8_192.0 - 512.0,
+        "the queue waits, and one request is being sent"
+    );
     until("an export timed out", || (sum(&telemetry.metrics(), "\"metrics\"") > 0.0).then_some(()));
     collector.lock().mode = Mode::Works;
     until("it is back", || (sum(&telemetry.metrics(), "collector_up") == 1.0).then_some(()));
-    assert!(collector.lock().spans.len() as f64 + dropped() >= MESSAGES);
+    let arrived = || collector.lock().spans.len() as f64;
+    until("each span arrived or was counted", || (arrived() + dropped() >= MESSAGES).then_some(()));
+    assert!(arrived() >= 8_192.0, "those that waited were not lost");
 }
 
 #[test]
@@ -139,7 +149,7 @@ fn a_node_serves_metrics_and_dashboards_and_logs_the_state_of_its_collector() {
         write!(stream, "GET {path} HTTP/1.1\r\n\r\n").unwrap();
         read_to_string(stream).unwrap()
     };
-    let line = node.logged("collector not reached, telemetry is dropped");
+    let line = node.logged("collector not reached");
     assert!(line["why"].as_str().unwrap().contains("too busy"), "{line}");
     assert!(get("/metrics").contains("mesh_telemetry_collector_up{mesh_region=\"local\"} 0"));
     collector.lock().mode = Mode::Works;

@@ -15,10 +15,14 @@ use super::collector::Received;
 use crate::common::repository;
 
 /// The metrics that may be zero in each export of an exercise.
-const MAY_BE_ZERO: [&str; 10] = [
+const MAY_BE_ZERO: [&str; 13] = [
     "mesh.clock.offset",
     "mesh.disk.failed",
     "mesh.disk.usage",
+    // Its nodes have no data folders.
+    "mesh.file.actions",
+    "mesh.file.held",
+    "mesh.file.usage",
     "mesh.gossip.lag",
     "mesh.leader.unavailable",
     "mesh.peer.byzantine",

@@ -77,7 +77,7 @@ const SIM: Crate = Crate {
 const TELEMETRY: Crate = Crate {
     root: "crates/telemetry/src/lib.rs",
     layers: &[
-        &["registry"],
+        &["registry", "settings"],
         &["table"],
         &["region"],
         &["recorder", "otlp", "prometheus"],

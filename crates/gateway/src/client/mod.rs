@@ -12,6 +12,7 @@ use std::io;
 use std::path::Path;
 
 use hyper::body::Bytes;
+use knhk_mesh::TraceContext;
 use tokio::net::UnixStream;
 
 pub use request::Request;
@@ -33,6 +34,7 @@ pub struct Client {
     connection: Connection,
     process: Option<i32>,
     caller: Caller,
+    trace: Option<TraceContext>,
     /// The headers of the next operation.
     next_headers: Vec<(&'static str, String)>,
 }
@@ -51,7 +53,8 @@ async fn open_socket(path: &Path) -> io::Result<(UnixStream, Option<i32>)> {
 
 impl Client {
     fn new(connection: Connection, process: Option<i32>) -> Client {
-        Client { connection, process, caller: Caller::default(), next_headers: Vec::new() }
+        let caller = Caller::default();
+        Client { connection, process, caller, trace: None, next_headers: Vec::new() }
     }
 
     /// Connects to the node that listens at `path`, for one request at a time.
@@ -83,6 +86,7 @@ impl Client {
         match &self.connection {
             Connection::Long(long) if long.is_open() => Some(Client {
                 caller: self.caller.clone(),
+                trace: self.trace,
                 ..Client::new(Connection::Long(long.clone()), self.process)
             }),
             _ => None,

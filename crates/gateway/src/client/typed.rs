@@ -2,6 +2,7 @@
 
 use std::marker::PhantomData;
 
+use knhk_mesh::TraceContext;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -34,6 +35,14 @@ impl Client {
     #[must_use]
     pub fn as_agent(mut self, agent: Option<&str>) -> Self {
         self.caller.agent = agent.map(Into::into);
+        self
+    }
+
+    /// Lets later messages, questions, new tasks and writes continue this trace, or none. A node of
+    /// release 0.1.0 ignores it.
+    #[must_use]
+    pub fn in_trace(mut self, parent: Option<TraceContext>) -> Self {
+        self.trace = parent;
         self
     }
 
@@ -70,6 +79,7 @@ impl Client {
 
     fn request<O: Operation>(&mut self, operation: O) -> Request {
         let request = Request::of(operation, &self.caller);
+        self.next_headers.extend(self.trace.map(|parent| ("traceparent", parent.to_string())));
         self.next_headers.drain(..).fold(request, |it, (name, value)| it.header(name, &value))
     }
 

@@ -146,6 +146,9 @@ impl FromContext for Call {
         if let Some(key) = &headers.idempotency_key {
             node = node.once(key);
         }
+        if let Some(parent) = headers.traceparent.as_ref().and_then(|text| text.parse().ok()) {
+            node = node.in_trace(parent);
+        }
         Ok(Call { node, host, served, scope, agent, headers, answer })
     }
 }

@@ -24,6 +24,8 @@ const KEY: &str = "A random text. A repetition of the request under the same key
     writes.";
 const BRIEF_KEY: &str = "A random text. A repetition of the request under the same key has no \
     second effect and gets the same answer, until the node stops.";
+const TRACEPARENT: &str = "The request continues this trace (W3C Trace Context). A value that is \
+    not valid is ignored.";
 const IF_MATCH: &str = "The value has to have one of these ETags, or with `*` to exist. This is \
     checked at this node only: a write at another node can cross this one.";
 const IF_NONE_MATCH: &str = "The value has to have none of these ETags, or with `*` to be absent. \
@@ -35,6 +37,7 @@ pub(crate) struct Headers {
     /// How long the client wants to wait, if the operation waits (`Prefer`, RFC 7240).
     pub(crate) wait: Option<Duration>,
     pub(super) idempotency_key: Option<String>,
+    pub(super) traceparent: Option<String>,
     /// The id of the last event that the client has of this stream.
     last_event_id: Option<String>,
     if_match: Option<String>,
@@ -55,6 +58,8 @@ impl Headers {
             };
             if is("idempotency-key") {
                 append(&mut headers.idempotency_key);
+            } else if is("traceparent") {
+                append(&mut headers.traceparent);
             } else if is("prefer") {
                 headers.wait = headers.wait.or_else(|| preferred_wait(value));
             } else if is("last-event-id") && !value.trim().is_empty() {
@@ -73,6 +78,7 @@ impl Headers {
     /// Refuses what `route` cannot honour, and drops what has no meaning there.
     pub(super) fn fit(&mut self, route: &Route) -> Result<(), Error> {
         self.idempotency_key.take_if(|_| !route.counts_once);
+        self.traceparent.take_if(|_| !route.is_traced);
         if self.idempotency_key.as_ref().is_some_and(|key| !is_key(key)) {
             let message = "an Idempotency-Key has 1 to 255 characters of ASCII, and no spaces";
             return Err(Error::usage(message));
@@ -113,6 +119,7 @@ impl Headers {
                 if route.stores_key { KEY } else { BRIEF_KEY },
                 key,
             ),
+            (route.is_traced, "traceparent", TRACEPARENT, text()),
             (route.is_conditional, "If-Match", IF_MATCH, text()),
             (route.is_conditional, "If-None-Match", IF_NONE_MATCH, text()),
         ];

@@ -28,6 +28,7 @@ pub struct Route {
     pub(crate) has_optional_body: bool,
     pub(crate) selects_nodes: bool,
     pub(crate) transfers: bool,
+    pub(crate) is_traced: bool,
 }
 
 impl Route {
@@ -51,6 +52,7 @@ impl Route {
             has_optional_body: false,
             selects_nodes: false,
             transfers: false,
+            is_traced: false,
         }
     }
 
@@ -116,6 +118,12 @@ impl Route {
     /// The same, but the node forgets the key when it stops.
     pub(crate) const fn once_until_restart(mut self) -> Self {
         self.counts_once = true;
+        self.traced()
+    }
+
+    /// The operation continues the trace of the header `traceparent`, as all single writes do.
+    pub(crate) const fn traced(mut self) -> Self {
+        self.is_traced = true;
         self
     }
 

@@ -89,12 +89,16 @@ pub struct WholeLetter {
     /// Present if it is a question: until when its sender waits, in milliseconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub answer_by_ms: Option<u64>,
+    /// Present if it belongs to a trace: the parent for the work on it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub traceparent: Option<String>,
 }
 
 impl WholeLetter {
     pub(super) fn new(node: &Mesh, message: DirectMessage, sender_name: Option<String>) -> Self {
         let answer_by_ms = node.answer_by(message.id).map(|time| time.0);
-        WholeLetter { letter: letter(message, sender_name), answer_by_ms }
+        let traceparent = node.trace_of(message.id).map(|context| context.to_string());
+        WholeLetter { letter: letter(message, sender_name), answer_by_ms, traceparent }
     }
 }
 

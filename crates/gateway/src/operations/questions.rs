@@ -16,7 +16,7 @@ const USUAL_TIMEOUT_MS: u64 = 30_000;
 operation! {
     /// Asks a node, an agent or `agent@node` the question in the body, and waits for the answer.
     Ask {
-        route: post("/v1/questions/{address}").by_agent().waits_until_timeout(),
+        route: post("/v1/questions/{address}").by_agent().waits_until_timeout().traced(),
         path: { address: String = address_schema() },
         query: {
             /// How long to wait for the answer (default 30 s, at most seven days).
@@ -35,7 +35,8 @@ async fn ask(Ask { address, timeout_ms, content }: Ask, call: Call) -> Result<Wh
     let error = match call.node.ask(&address, content, timeout).await {
         Ok(answer) => {
             let name = call.host.name_of(answer.sender).await?;
-            return Ok(WholeLetter { letter: letter(answer, name), answer_by_ms: None });
+            let letter = letter(answer, name);
+            return Ok(WholeLetter { letter, answer_by_ms: None, traceparent: None });
         }
         Err(error) => error,
     };

@@ -132,7 +132,7 @@ pub struct Added {
 operation! {
     /// Adds tasks to a queue. The request can be repeated if they have ids.
     AddTasks {
-        route: post("/v1/queues/{name}").in_scope().by_agent(),
+        route: post("/v1/queues/{name}").in_scope().by_agent().traced(),
         path: { name: String = json!({ "pattern": NAME }) },
         body: { added: NewTasks },
         answer: Vec<Added>,

@@ -59,6 +59,9 @@ pub struct Task {
     pub result_file: Option<String>,
     /// Why the last failed attempt did so, or why the task got none.
     pub error: Option<String>,
+    /// Present if it belongs to a trace. For its worker, this is the parent of the work.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub traceparent: Option<String>,
 }
 
 fn data_or_file(payload: Option<Payload>) -> (Option<Data>, Option<String>) {
@@ -111,6 +114,7 @@ pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task
             result,
             result_file,
             error: task.error,
+            traceparent: task.trace.map(|context| context.to_string()),
         }
     };
     Ok(all.into_iter().map(describe).collect())

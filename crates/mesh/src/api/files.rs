@@ -17,6 +17,7 @@ use crate::blobs::securing::COPIES;
 use crate::error::Stopped;
 use crate::files::blocking;
 use crate::node_task::TaskContext;
+use crate::node_task::observer::Deed;
 use crate::protocol::files::{Content, RANGE};
 use crate::storage::shelf::{FileError, Intake};
 
@@ -158,6 +159,7 @@ impl Mesh {
     /// Fails if this node knows no such file.
     pub async fn open_file(&self, name: &str) -> Result<FileReader, FileError> {
         let info = self.file_at(name, catalogue::key_of(name)?).await?;
+        self.inner.monitor.tally.add(Deed::FileRead, 1);
         Ok(FileReader { mesh: self.clone(), info, offset: 0, download: None })
     }
 
@@ -278,6 +280,7 @@ impl FileWriter {
         // If only the announcement failed, the keeper repeats it.
         drop(announced);
         named?;
+        mesh.inner.monitor.tally.add(Deed::FilePut, 1);
         let now = mesh.with_node(|task| task.node.mesh_time(task.now)).await?;
         let mut holders = Vec::from_iter((!mesh.is_ephemeral().await?).then_some(own));
         let secured = blobs.secure(content, name, COPIES - holders.len()).await?;
@@ -381,7 +384,12 @@ impl FileReader {
             let indexes = (self.offset / RANGE) as u32..content.ranges();
             Download::new(Arc::clone(&self.mesh.inner.blobs), (content, Some(author)), indexes)
         });
-        let range = download.next().await.inspect_err(|_| self.download = None)?;
+        let range = download.next().await.inspect_err(|error| {
+            self.download = None;
+            if matches!(error, FileError::Unavailable(_)) {
+                self.mesh.inner.monitor.tally.add(Deed::FileUnavailable, 1);
+            }
+        })?;
         let bytes = range.map(|range| range.bytes.slice((self.offset % RANGE) as usize..));
         self.offset += bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
         Ok(bytes)

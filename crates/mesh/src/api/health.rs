@@ -87,7 +87,9 @@ impl Mesh {
     ) -> Result<(), Stopped> {
         let monitor = Arc::clone(&self.inner.monitor);
         let before = self.with_node(|task| {
-            task.effects.observer.replace((make(task.node, task.now), monitor)).is_some()
+            let observer = make(task.node, task.now);
+            task.effects.spans.set_tracer(observer.tracer());
+            task.effects.observer.replace((observer, monitor)).is_some()
         });
         if !before.await? {
             tokio::spawn(Arc::clone(&self.inner.monitor).tell_observer(self.inner.handle.clone()));

@@ -43,10 +43,10 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn unread(&self) -> Result<(Vec<DirectMessage>, usize), Stopped> {
         let (_reading, agent) = (Reading::begin(self), self.agent.clone());
-        let page = self
-            .inner
-            .handle
-            .at_once(move |task| task.effects.post.lock().page(&agent, task.node.inbox()));
+        let page = self.inner.handle.at_once(move |task| {
+            task.trace_arrivals();
+            task.effects.post.lock().page(&agent, task.node.inbox())
+        });
         page.await.ok_or(Stopped)
     }
 
@@ -237,6 +237,7 @@ impl Consumer {
     async fn fetch(&self) -> Result<(), Stopped> {
         let (agent, number) = (self.mesh.agent.clone(), self.number);
         let lent = self.mesh.inner.handle.at_once(move |task| {
+            task.trace_arrivals();
             task.effects.post.lock().lend(&agent, number, task.node.inbox());
         });
         lent.await.ok_or(Stopped)

@@ -31,6 +31,7 @@ pub(crate) mod questions;
 pub(crate) mod retire;
 pub mod tasks;
 mod topics;
+mod traces;
 pub(crate) mod update;
 mod values;
 pub(crate) mod versions;
@@ -46,6 +47,7 @@ use knhk_mesh_core::node::Status;
 
 use crate::error::Stopped;
 use crate::node_task::TaskContext;
+use crate::protocol::TraceContext;
 use crate::start::{self, JoinError, MeshBuilder, Running};
 use crate::storage::repeats::KeyHash;
 use crate::storage::{Health, OthersFile, OthersThread, Store};
@@ -70,6 +72,8 @@ pub struct Mesh {
     pub(crate) agent: Arc<str>,
     /// The idempotency key of its writes.
     once: Option<KeyHash>,
+    /// The trace that its requests continue.
+    trace: Option<TraceContext>,
 }
 
 impl MeshBuilder {
@@ -105,7 +109,8 @@ impl Mesh {
     }
 
     pub(crate) fn new(running: Running) -> Self {
-        Mesh { inner: Arc::new(running), scope: Scope::Mesh, agent: Arc::default(), once: None }
+        let inner = Arc::new(running);
+        Mesh { inner, scope: Scope::Mesh, agent: Arc::default(), once: None, trace: None }
     }
 
     /// Returns a handle for the agent with this name. Its writes, messages and claims name it, and

@@ -15,6 +15,7 @@ use super::Mesh;
 use crate::node_task::Command;
 use crate::node_task::guarded::{Check, Guarded};
 use crate::node_task::once::{Completes, Ticket};
+use crate::node_task::spans::Step;
 use crate::storage::repeats::KeyHash;
 
 pub(super) type Reply = oneshot::Sender<Result<Receipt, WriteError>>;
@@ -68,9 +69,10 @@ impl Mesh {
     ) -> Result<Receipt, WriteError> {
         let (reply, answer) = oneshot::channel();
         let command = match ticket {
-            None => write(reply),
+            None if self.trace.is_none() => write(reply),
             _ => Command::Guarded(Guarded {
                 writes: vec![(ticket, write(reply))],
+                trace: self.trace,
                 ..Guarded::default()
             }),
         };
@@ -100,6 +102,7 @@ impl Mesh {
         &self,
         (guarded, answers): (Guarded, Vec<Answer>),
     ) -> Vec<Result<Receipt, WriteError>> {
+        let guarded = Guarded { trace: self.trace, ..guarded };
         // If the node has stopped, each answer says so.
         let _ = self.inner.commands.send(Command::Guarded(guarded)).await;
         let mut results = Vec::with_capacity(answers.len());
@@ -122,7 +125,14 @@ impl Mesh {
         draft: Result<Draft, E>,
     ) -> Result<MailId, E> {
         let receipt = match draft {
-            Ok(draft) => self.submit(ticket, |reply| Command::Send { draft, reply }).await?,
+            Ok(draft) => {
+                let span = self.inner.spans.begin(self.trace, || Step::MailSent(draft.to));
+                let traced = span.context.map(|context| self.in_trace(context));
+                let sender = traced.as_ref().unwrap_or(self);
+                let receipt = sender.submit(ticket, |reply| Command::Send { draft, reply }).await?;
+                span.end(true);
+                receipt
+            }
             Err(why) if ticket.is_none() => return Err(why),
             Err(why) => {
                 // The check refuses all but a repetition, so this draft is never sent.

@@ -19,6 +19,7 @@ use crate::members::FindError;
 use crate::node_task::TaskContext;
 use crate::node_task::post::{DirectMessage, ReplyError};
 use crate::node_task::questions::{Answered, LONGEST_WAIT, Outgoing, Tried};
+use crate::node_task::spans::Step;
 use crate::protocol::{Question, Unanswerable};
 
 /// A member that may be there counts as absent if there is no link with it after this time.
@@ -133,16 +134,21 @@ impl Mesh {
         if len > MAX_VALUE {
             return Err(AskError::TooLarge { len, max: MAX_VALUE });
         }
+        let from_agent = self.sending_agent()?.into();
+        let span = self.inner.spans.begin(self.trace, || Step::Asked(address.into()));
         let question = Question {
-            from_agent: self.sending_agent()?.into(),
+            from_agent,
             to_agent: String::new(),
             within_ms: timeout.min(LONGEST_WAIT).as_millis() as u64,
             payload: payload.as_ref().to_vec(),
+            trace: span.context,
         };
         drop(payload);
         let deadline = Instant::now() + timeout.min(LONGEST_WAIT);
         let asking = timeout_at(deadline, self.put_question(address, question)).await;
-        asking.unwrap_or(Err(AskError::Timeout(timeout)))
+        let answer = asking.unwrap_or(Err(AskError::Timeout(timeout)));
+        span.end(answer.is_ok());
+        answer
     }
 
     async fn put_question(&self, address: &str, it: Question) -> Result<DirectMessage, AskError> {

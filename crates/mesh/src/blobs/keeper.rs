@@ -154,6 +154,7 @@ impl Keeper {
             self.retry_at.insert(content, Instant::now() + pause);
         }
         if view.is_ready {
+            self.count_copies(&view, &named);
             self.announce(&view, &named).await;
             for (content, item, name) in named {
                 self.look_after(&view, content, &item, name);
@@ -181,6 +182,20 @@ impl Keeper {
             self.retry_at.clear();
         }
         self.here = here;
+    }
+
+    fn count_copies(&self, view: &View, named: &[(Content, Item, String)]) {
+        let is_lost = |id| self.absent_since.get(id).is_some_and(|it| it.elapsed() >= ABSENCE);
+        let has_enough = |content: &Content| {
+            let range = (*content, NodeId([0; 32]))..=(*content, NodeId([0xff; 32]));
+            let peers = &view.peers[content.scope as usize];
+            let holders = view.claims.range(range).map(|(_, id)| id);
+            let others = holders.filter(|id| peers.iter().any(|it| it.id == **id) && !is_lost(*id));
+            others.count() + usize::from(view.is_lasting) >= COPIES
+        };
+        let whole = || named.iter().filter(|(_, item, _)| item.is_whole);
+        let enough = whole().filter(|(content, ..)| has_enough(content)).count();
+        self.blobs.lock().held = (enough, whole().count() - enough);
     }
 
     async fn announce(&self, view: &View, named: &[(Content, Item, String)]) {

@@ -54,6 +54,8 @@ struct State {
     confirmed: HashMap<(Content, NodeId), Instant>,
     /// Until when a peer is served without asking the node's task again.
     allowed: HashMap<(NodeId, Scope), Instant>,
+    /// How many whole contents of the last round had enough copies, and how many had not.
+    held: (usize, usize),
 }
 
 impl Blobs {
@@ -89,6 +91,11 @@ impl Blobs {
         function: impl FnOnce(&mut TaskContext<'_>) -> R + Send + 'static,
     ) -> Result<R, Stopped> {
         self.handle.with_node(function).await.ok_or(Stopped)
+    }
+
+    /// How many files here have enough copies, and how many have too few.
+    pub(crate) fn held(&self) -> (usize, usize) {
+        self.lock().held
     }
 
     /// How many bytes another node has of the copy that it is making for this one.

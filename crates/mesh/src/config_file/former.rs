@@ -177,7 +177,8 @@ impl Translated {
         if config.observability.collectors().any(|url| url.starts_with("https://")) {
             config.observability.otel_endpoint = None;
             config.observability.otel_endpoints.clear();
-            let why = "telemetry is sent without TLS, to a collector at `http://host:port`";
+            let why = "beside the keys of that release, OTEL_EXPORTER_OTLP_ENDPOINT has to name a \
+                       collector with TLS";
             ignore(config, "observability.otel_endpoint", why);
             ignore(config, "observability.otel_endpoints", why);
         }

@@ -140,17 +140,13 @@ impl NodeConfig {
     #[must_use]
     pub fn notes(&self) -> Vec<Note> {
         let mut notes = self.replaced();
+        notes.extend(self.described());
         let mut note = |path: &str, message: String| {
             let origin = self.origin(path);
             if origin != Origin::Default {
                 notes.push(Note { path: Some(path.into()), origin, message });
             }
         };
-        let telemetry = &self.observability;
-        if telemetry.otel_collector_per_region && telemetry.collectors().next().is_none() {
-            let message = "no collector is named: set `otel_endpoint` or `otel_endpoints`";
-            note("observability.otel_collector_per_region", message.into());
-        }
         let network = &self.network;
         let node = &self.node;
         if node.bind.is_some() {

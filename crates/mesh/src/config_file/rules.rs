@@ -24,6 +24,18 @@ pub(super) fn check(config: &NodeConfig) -> Vec<Diagnostic> {
     rules.found
 }
 
+/// Only a URL with TLS may leave out its port, because port 80 is hardly that of a collector.
+fn is_collector(url: &str) -> bool {
+    let secure = url.strip_prefix("https://");
+    let rest = secure.or_else(|| url.strip_prefix("http://"));
+    let address = rest.map_or(url.trim_end_matches('/'), |it| it.split('/').next().unwrap_or(it));
+    let (host, has_port) = match address.rsplit_once(':').filter(|_| !address.ends_with(']')) {
+        Some((host, port)) => (host, port.parse::<u16>().is_ok()),
+        None => (address, secure.is_some()),
+    };
+    has_port && !host.is_empty() && !host.contains('/') && !url.contains(['@', ' ', '?'])
+}
+
 struct Rules<'a> {
     config: &'a NodeConfig,
     found: Vec<Diagnostic>,
@@ -201,16 +213,11 @@ impl Rules<'_> {
                 self.conflict(&["observability.otel_collector_per_region"], message);
             }
         }
-        let is_plain = |url: &String| {
-            let address = url.trim_start_matches("http://").trim_end_matches('/');
-            address.rsplit_once(':').is_some_and(|(host, port)| {
-                !host.is_empty() && !host.contains(['/', '@', ' ']) && port.parse::<u16>().is_ok()
-            })
-        };
-        if !keys.collectors().all(is_plain) {
+        if !keys.collectors().all(|url| is_collector(url)) {
             let plural = if keys.otel_endpoint.is_some() { "" } else { "s" };
             let path = format!("observability.otel_endpoint{plural}");
-            let message = format!("`{path}` takes a host and a port, and no TLS, user or path");
+            let message =
+                format!("`{path}` takes host:port or a URL, and no user, password or query");
             self.conflict(&[&path], message);
         }
         if keys.metrics_bind.is_some_and(|address| !address.ip().is_loopback()) {

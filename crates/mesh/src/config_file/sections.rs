@@ -391,15 +391,15 @@ pub struct Security {
 #[derive(Clone, Debug, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Observability {
-    /// The collector that receives telemetry (OTLP/gRPC), as `host:port` or `http://host:port`;
-    /// `{region}` stands for the name of the region.
+    /// The collector that receives telemetry over OTLP, as `host:port`, `http://host:port` or with
+    /// TLS `https://host:port`; `{region}` stands for the name of the region.
     pub otel_endpoint: Option<String>,
     /// A collector for each region.
     pub otel_endpoints: Vec<BTreeMap<String, String>>,
     /// Whether each region has its own collector, so that `otel_endpoint` has to contain
     /// `{region}`.
     pub otel_collector_per_region: bool,
-    /// The share of the writes, messages on topics and rounds that is traced.
+    /// The share of the writes, messages, questions, tasks and rounds that begins a trace.
     #[schemars(range(min = 0, max = 1))]
     pub trace_sample_rate: f64,
     /// The time between two exports of metrics in seconds.

@@ -7,7 +7,9 @@ use crate::leaders::table::Table;
 use crate::protocol::tasks::{
     Draft, Look, Order, Payload, TaskAction, TaskOutcome, TaskState, Verb,
 };
-use crate::protocol::{Action, Answer, Batch, Command, Outcome, Query, Request, Rpc, encode};
+use crate::protocol::{
+    Action, Answer, Batch, Command, Outcome, Query, Request, Rpc, TraceContext, encode,
+};
 
 const TTL: Duration = Duration::from_secs(30);
 
@@ -19,6 +21,7 @@ fn orders() -> Vec<Order> {
         after: after.iter().map(ToString::to_string).collect(),
         max_attempts: 2,
         limit: 2 * TTL,
+        trace: (id == "a").then(|| TraceContext::sampled([7; 24]).into()),
     };
     let act = |id: &str, action| Verb::Act(id.into(), action);
     let drafts = ["a", "b", "c", "d"].map(|id| draft(id, &[])).into_iter();

@@ -113,7 +113,9 @@ fn requests() -> Samples {
         bytes
     };
     let (from_agent, to_agent) = ("adam".into(), "eve".into());
-    let question = Question { from_agent, to_agent, within_ms: 30_000, payload: vec![1, 2] };
+    let context = crate::protocol::TraceContext::sampled([7; 24]);
+    let (payload, trace) = (vec![1, 2], Some(context));
+    let question = Question { from_agent, to_agent, within_ms: 30_000, payload, trace };
     let rpc = |rpc| encode(&Request::Voter(8, Box::new(rpc)));
     let append = AppendEntriesRequest {
         vote: vote(),
@@ -152,6 +154,7 @@ fn requests() -> Samples {
         ("campaign", rpc(Rpc::Campaign(vote()))),
         ("holdings", encode(&Request::Holdings)),
         ("question", post(ForPost::Question(question))),
+        ("traces", post(ForPost::Traces(vec![((2, 300), context)]))),
         ("withdraw", post(ForPost::Withdraw(300))),
         ("seen_at", encode(&Request::SeenAt)),
         ("standing", post(ForPost::Standing("eve".into()))),

@@ -484,8 +484,14 @@ mod tests {
         let name = Name { region: String::new(), text: "q".into() };
         for index in 1..=600_u64 {
             let (body, limit) = (vec![1; 4_000].into(), std::time::Duration::MAX);
-            let draft =
-                Draft { id: index.to_string(), body, after: vec![], max_attempts: 1, limit };
+            let draft = Draft {
+                id: index.to_string(),
+                body,
+                after: vec![],
+                max_attempts: 1,
+                limit,
+                trace: None,
+            };
             let holder = Holder { node: [1; 32], agent: String::new(), nonce: 0 };
             let order = Order { name: name.clone(), holder, verb: Verb::Add(vec![draft]) };
             let batch = Batch { after: 0, elapsed: limit, commands: vec![Command::Order(order)] };

@@ -11,6 +11,7 @@
 
 mod answers;
 mod bundles;
+mod census;
 mod check;
 mod choice;
 mod claims;

@@ -13,6 +13,7 @@ mod claims;
 mod credentials;
 mod mail;
 mod quotas;
+mod work;
 mod writes;
 
 use std::cell::LazyCell;
@@ -29,13 +30,14 @@ use tokio::time::{sleep, timeout};
 use crate::agents::Agents;
 #[cfg(doc)]
 use crate::api::Mesh;
+use crate::blobs::Blobs;
 use crate::health::{Health, Problem};
 use crate::leaders::Leaders;
 use crate::members::{labels, members};
 use crate::node_task::observer::Services;
+use crate::node_task::spans::Spans;
 use crate::node_task::{NodeHandle, TaskContext};
 use crate::protocol::Group;
-use crate::storage::shelf::Shelf;
 
 /// [`Mesh::health`] does not ask a leader that has answered within this time.
 const FRESH: Duration = Duration::from_millis(500);
@@ -61,7 +63,9 @@ fn name_of(names: &Names<'_>, node: &NodeId) -> String {
 pub(crate) struct Monitor {
     leaders: Arc<Leaders>,
     agents: Arc<Agents>,
-    shelf: Option<Arc<Shelf>>,
+    blobs: Arc<Blobs>,
+    spans: Arc<Spans>,
+    pub(crate) tally: work::Tally,
     /// The free places for the connections and streams of a gateway, and their limits.
     pub(crate) places: OnceLock<[(crate::health::QuotaKind, Arc<Semaphore>, usize); 2]>,
 }
@@ -80,9 +84,11 @@ impl Monitor {
     pub(crate) fn new(
         leaders: Arc<Leaders>,
         agents: Arc<Agents>,
-        shelf: Option<Arc<Shelf>>,
+        blobs: Arc<Blobs>,
+        spans: Arc<Spans>,
     ) -> Arc<Self> {
-        Arc::new(Monitor { leaders, agents, shelf, places: OnceLock::new() })
+        let tally = work::Tally::default();
+        Arc::new(Monitor { leaders, agents, blobs, spans, tally, places: OnceLock::new() })
     }
 
     /// Asks the leaders, and waits a short time for their answers.
@@ -94,13 +100,15 @@ impl Monitor {
         let _ = timeout(patience, self.leaders.probed()).await;
     }
 
-    /// Tells the observer the health until the node stops.
+    /// Tells the observer the health and the work until the node stops.
     pub(crate) async fn tell_observer(self: Arc<Self>, handle: NodeHandle) -> Option<()> {
         loop {
-            let monitor = Arc::clone(&self);
+            self.spans.expire_attempts();
+            let (monitor, work) = (Arc::clone(&self), self.work());
             let told = handle.with_node(move |task| {
                 let health = monitor.recent(task);
                 task.effects.observe(|observer| observer.health(&health));
+                task.effects.observe(|observer| observer.work(&work));
             });
             told.await?;
             sleep(TELL_EVERY).await;

@@ -37,7 +37,7 @@ pub(super) fn all(
     }));
     all.extend(ephemeral_links(task));
     // A quota of 0 says that the node is not meant to hold files.
-    all.extend(monitor.shelf.iter().filter(|shelf| shelf.quota > 0).map(|shelf| {
+    all.extend(monitor.blobs.shelf.iter().filter(|shelf| shelf.quota > 0).map(|shelf| {
         let bytes = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
         Quota::new(QuotaKind::Files, bytes(shelf.used()), bytes(shelf.quota))
     }));

@@ -22,17 +22,20 @@ use tokio::sync::{Notify, oneshot};
 use super::arrivals::Arrivals;
 use super::dialler::Dialler;
 use super::guarded::Guarded;
+use super::mail_traces::MailTraces;
 use super::observer::{Observer, Services};
 use super::once::Once;
 use super::post::Post;
 use super::questions::Questions;
 use super::relays::Needs;
 use super::requests::Requests;
+use super::spans::Spans;
 use super::topics::Subscribers;
 use super::watch::Watchers;
 use super::withheld::Withheld;
 use super::writes::Writes;
 use crate::admission::AdmissionError;
+use crate::protocol::TraceContext;
 use crate::protocol::files::is_reserved;
 use crate::storage::backup::{BackupError, Summary};
 use crate::storage::{Answer, Health, OthersThread, Store};
@@ -48,6 +51,10 @@ pub(crate) struct Effects {
     pub(crate) arrivals: Arrivals,
     pub(crate) post: Arc<Post>,
     pub(super) questions: Questions,
+    pub(crate) spans: Arc<Spans>,
+    pub(super) mail_traces: MailTraces,
+    /// The trace that the present write continues.
+    pub(super) trace: Option<TraceContext>,
     /// Wakes the task that reads the announcements of leaders.
     pub(crate) announced: Arc<Notify>,
     /// Wakes the task that looks after files.
@@ -103,6 +110,9 @@ impl Effects {
             arrivals: Arrivals::default(),
             post: Arc::default(),
             questions: Questions::default(),
+            spans: Arc::default(),
+            mail_traces: MailTraces::default(),
+            trace: None,
             announced: Arc::default(),
             catalogue_changed: Arc::default(),
             requests,
@@ -213,6 +223,11 @@ impl Effects {
 
 impl Sink for Effects {
     fn send(&mut self, to: &[PeerIx], lane: Lane, message: &Message) {
+        if let Message::Mail(batch) = message
+            && let Some(contexts) = self.mail_traces.ahead_of(batch)
+        {
+            self.send(to, lane, &contexts);
+        }
         self.observe(|observer| observer.sent(to.len(), lane, message));
         // The next handshake sends the newest digest.
         self.hello_digest.update(message);
@@ -224,6 +239,7 @@ impl Sink for Effects {
 
     fn storing(&mut self, writes: &[(WriteId, Receipt)]) {
         self.once.storing(writes);
+        self.mail_traces.storing(writes);
     }
 
     fn persist(&mut self, mut batch: Persist) {
@@ -260,6 +276,7 @@ impl Sink for Effects {
         self.observe(|observer| observer.written(result.as_ref().map(|_| ())));
         self.writes.ended(&result);
         self.once.end(id, &result);
+        self.mail_traces.end(id);
         if let Some(reply) = self.replies.remove(&id) {
             // The caller may have stopped waiting; the write is made all the same.
             let _ = reply.send(result);
@@ -279,7 +296,7 @@ impl Sink for Effects {
     }
 
     fn call(&mut self, from: Caller, call: &Call) {
-        if !self.questions.receive(from.node, call) {
+        if !self.mail_traces.receive(from.node, call) && !self.questions.receive(from.node, call) {
             self.requests.receive(from, call);
         }
     }
@@ -313,7 +330,11 @@ impl Sink for Effects {
     }
 
     fn trace(&mut self, scope: Scope, len: usize) -> Option<[u8; 24]> {
-        self.observer.as_mut().and_then(|(observer, _)| observer.trace(scope, len))
+        let (observer, _) = self.observer.as_mut()?;
+        match self.trace {
+            Some(parent) => observer.trace_below(parent, scope, len),
+            None => observer.trace(scope, len),
+        }
     }
 
     fn emit(&mut self, event: Event) {

@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 
 use super::once::{Known, Ticket};
 use super::{Command, MAX_COMMANDS, NodeTask};
+use crate::protocol::TraceContext;
 
 type Reply = oneshot::Sender<Result<Receipt, WriteError>>;
 
@@ -27,6 +28,8 @@ pub(crate) struct Guarded {
     pub(crate) check: Option<Check>,
     /// The check also sees the writes to this key that are not acknowledged yet.
     pub(crate) settled: Option<(Scope, Key)>,
+    /// The trace that the writes continue.
+    pub(crate) trace: Option<TraceContext>,
 }
 
 impl Guarded {
@@ -104,9 +107,9 @@ impl NodeTask {
                 // The caller may have stopped waiting.
                 let _ = reply.send(Err(WriteError::Busy { waiting }));
             } else {
-                self.effects.once.next = ticket;
+                (self.effects.once.next, self.effects.trace) = (ticket, guarded.trace);
                 self.command(Some(write));
-                self.effects.once.next = None;
+                (self.effects.once.next, self.effects.trace) = (None, None);
             }
         }
     }

@@ -20,6 +20,7 @@ mod effects;
 pub(crate) mod guarded;
 mod handle;
 mod intake;
+mod mail_traces;
 pub mod observer;
 pub(crate) mod once;
 mod peer_cache;
@@ -29,6 +30,7 @@ pub(crate) mod questions;
 mod relays;
 mod requests;
 pub(crate) mod seeds;
+pub(crate) mod spans;
 mod tcp;
 pub(crate) mod topics;
 mod vigil;
@@ -374,6 +376,9 @@ impl NodeTask {
             Some(Command::Send { draft, reply }) => {
                 if let Some(id) = self.effects.expect_stored(reply, draft.from_agent == TO_FORWARD)
                 {
+                    if let Some(context) = self.effects.trace {
+                        self.effects.mail_traces.expect(id, context, draft.to, &self.node);
+                    }
                     self.input(Input::Send(id, &draft));
                 }
             }

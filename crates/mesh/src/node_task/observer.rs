@@ -1,6 +1,7 @@
 //! What a node does, for those who export it. The crate `knhk-mesh-telemetry` has an [`Observer`]
 //! for OpenTelemetry and Prometheus. A node without one measures nothing.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::error::WriteError;
@@ -13,9 +14,11 @@ use knhk_mesh_core::time::Now;
 use knhk_mesh_core::topics::Delivery;
 
 use super::effects::Links;
+pub use super::spans::{EndedSpan, Step, Tracer};
 #[cfg(doc)]
 use crate::api::Mesh;
-use crate::protocol::{ClaimError, Group};
+use crate::protocol::tasks::Counts;
+use crate::protocol::{ClaimError, Group, TraceContext};
 use crate::storage::{Health, OthersThread, Store};
 use crate::transport::{Path, Relaying, Traffic, Transport};
 
@@ -49,6 +52,65 @@ pub trait Observer: Send + Sync {
     fn turn(&mut self, node: &mut Node, now: Now, shell: &Shell<'_>);
     /// The health of the node, once a second.
     fn health(&mut self, _health: &crate::health::Health) {}
+    /// Its tasks and files, once a second.
+    fn work(&mut self, _work: &Work) {}
+    /// Does the same as [`Observer::trace`] for a record that continues the trace of a caller.
+    fn trace_below(&mut self, _parent: TraceContext, scope: Scope, len: usize) -> Option<[u8; 24]> {
+        self.trace(scope, len)
+    }
+    /// What records the spans of mail, questions and tasks. The node asks for it once.
+    fn tracer(&self) -> Option<Arc<dyn Tracer>> {
+        None
+    }
+}
+
+/// Something that a program has done through a node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Deed {
+    /// It added a task.
+    TaskAdded,
+    /// It took one.
+    TaskTaken,
+    /// It ended an attempt with a result.
+    TaskFinished,
+    /// It ended one with an error.
+    TaskFailed,
+    /// It put a file.
+    FilePut,
+    /// It opened one to read it.
+    FileRead,
+    /// It could not read on, because no holder answered.
+    FileUnavailable,
+}
+
+impl Deed {
+    pub(crate) const ALL: &[Deed] = &[
+        Self::TaskAdded,
+        Self::TaskTaken,
+        Self::TaskFinished,
+        Self::TaskFailed,
+        Self::FilePut,
+        Self::FileRead,
+        Self::FileUnavailable,
+    ];
+}
+
+/// The tasks and files of a node.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Work {
+    /// How often each deed was done since the start.
+    pub deeds: Vec<(Deed, u64)>,
+    /// The queues of the groups that the node leads. Beyond 64 of a group, they are added up under
+    /// an empty name.
+    pub queues: Vec<(String, Counts)>,
+    /// The room that files take in the data folder.
+    pub file_bytes: u64,
+    /// The number of files here that two lasting members hold.
+    pub secure_files: usize,
+    /// The number of the others. A holder counts until it has been absent for a minute.
+    pub lone_files: usize,
 }
 
 /// A signed message that a node has handled.

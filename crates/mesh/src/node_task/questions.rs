@@ -25,6 +25,7 @@ use tokio::time::Instant;
 
 use super::TaskContext;
 use super::post::{Asker, DirectMessage, Ending, ReplyError};
+use super::spans::Step;
 use crate::dropped::Dropped;
 use crate::protocol::{Answer, ForPost, Question, Request, Unanswerable, encode};
 
@@ -56,7 +57,7 @@ pub(crate) struct Questions {
     silent: BTreeSet<NodeId>,
     watch_at: Option<Instant>,
     /// The last stored message of which the readers were told.
-    told_of: MailId,
+    pub(super) told_of: MailId,
     pub(super) next_due: Option<Instant>,
 }
 
@@ -222,6 +223,7 @@ impl TaskContext<'_> {
 
     /// Does what has become due since the last turn of the node task.
     pub(super) fn serve_post(&mut self) {
+        self.trace_arrivals();
         let now = Instant::now();
         let (withdrawn, failed) = {
             let mut post = self.effects.post.lock();
@@ -280,7 +282,10 @@ impl TaskContext<'_> {
         let within = Duration::from_millis(it.within_ms).min(LONGEST_WAIT);
         let time = self.now.wall;
         let deadline = (Instant::now() + within, WallMs(time.0 + within.as_millis() as u64));
-        let Question { from_agent: sender_agent, to_agent: agent, payload, .. } = it;
+        let Question { from_agent: sender_agent, to_agent: agent, payload, trace, .. } = it;
+        if let Some(parent) = trace {
+            self.effects.spans.receive(place, parent, Step::QuestionReceived(from));
+        }
         let payload = payload.into();
         let message = DirectMessage { id: place, sender: from, sender_agent, agent, time, payload };
         self.effects.post.lock().ask(id, message, deadline)?;

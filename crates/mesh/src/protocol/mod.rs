@@ -12,6 +12,7 @@ mod groups;
 mod post;
 pub(crate) mod survey;
 pub(crate) mod tasks;
+mod trace;
 
 use std::net::SocketAddr;
 
@@ -30,6 +31,7 @@ use openraft::{LogId, Vote};
 pub use post::Unanswerable;
 pub(crate) use post::{ForPost, Question, Standing};
 use serde::{Deserialize, Serialize};
+pub use trace::{NotATraceparent, TraceContext};
 
 use survey::Report;
 
@@ -79,6 +81,11 @@ impl Request {
     /// Whether these are the bytes of a [`Request::Post`].
     pub(crate) fn is_for_post(bytes: &[u8]) -> bool {
         bytes.first() == Some(&10)
+    }
+
+    /// Whether these are the bytes of a [`ForPost::Traces`].
+    pub(crate) fn has_traces(bytes: &[u8]) -> bool {
+        bytes.starts_with(&[10, 3])
     }
 }
 

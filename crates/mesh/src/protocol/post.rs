@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::AgentState;
+use super::{AgentState, TraceContext};
 
 /// A request that concerns the inboxes of a node.
 #[derive(Debug, Serialize, Deserialize)]
@@ -12,6 +12,9 @@ pub(crate) enum ForPost {
     Withdraw(u64),
     /// Asks for the [`Standing`] of the agent with this name.
     Standing(String),
+    /// The contexts of the direct messages that follow, by the incarnations and positions of their
+    /// ids. This has no answer.
+    Traces(Vec<((u64, u64), TraceContext)>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -21,6 +24,7 @@ pub(crate) struct Question {
     /// How long the asker waits. A duration needs no common clock.
     pub(crate) within_ms: u64,
     pub(crate) payload: Vec<u8>,
+    pub(crate) trace: Option<TraceContext>,
 }
 
 /// How an agent is at a node.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Action, Holder, Name};
+use super::{Action, Holder, Name, TraceContext};
 
 /// The longest body or result in the log, in bytes.
 pub const MAX_INLINE: usize = 4_096;
@@ -101,12 +101,15 @@ pub(crate) struct Draft {
     pub(crate) after: Vec<String>,
     pub(crate) max_attempts: u32,
     pub(crate) limit: Duration,
+    /// In a box, because most tasks have none.
+    pub(crate) trace: Option<Box<TraceContext>>,
 }
 
 impl Draft {
     pub(crate) fn weight(&self) -> usize {
         let after: usize = self.after.iter().map(|id| id.len() + 2).sum();
-        24 + self.id.len() + self.body.weight() + after
+        let trace = if self.trace.is_some() { size_of::<TraceContext>() } else { 0 };
+        24 + self.id.len() + self.body.weight() + after + trace
     }
 }
 

@@ -46,6 +46,7 @@ use crate::monitor::Monitor;
 use crate::node_task::addresses::OwnAddresses;
 use crate::node_task::post::Post;
 use crate::node_task::seeds::SeedResolver;
+use crate::node_task::spans::Spans;
 use crate::node_task::{
     Command, Dialler, Effects, MAX_COMMANDS, NodeHandle, NodeTask, PeerCache, Requests, Vigil,
 };
@@ -75,6 +76,7 @@ pub(crate) struct Running {
     pub(crate) agents: Arc<Agents>,
     pub(crate) blobs: Arc<Blobs>,
     pub(crate) post: Arc<Post>,
+    pub(crate) spans: Arc<Spans>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) has_left: AtomicBool,
     _tasks: JoinSet<Option<()>>,
@@ -164,7 +166,7 @@ async fn launch(
     let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
     let leaders = Leaders::start(context, logs).await;
     let (agents, post) = (serve_requests(&handle, &leaders, asked, &effects), effects.post.clone());
-    let shelf = (folder.clone(), options.file_quota);
+    let (shelf, spans) = ((folder.clone(), options.file_quota), effects.spans.clone());
     let (blobs, tasks) = Blobs::start(&handle, &transport, &effects, shelf).await;
     let task = NodeTask {
         vigil: Vigil::begin(&mut node, &clock, is_copy),
@@ -193,11 +195,12 @@ async fn launch(
         name,
         local_addr,
         draws: AtomicU64::new(mix(random ^ 3)),
-        monitor: Monitor::new(leaders.clone(), agents.clone(), blobs.shelf.clone()),
+        monitor: Monitor::new(leaders.clone(), agents.clone(), blobs.clone(), spans.clone()),
         blobs,
         handle,
         agents,
         post,
+        spans,
         leaders,
     })
 }

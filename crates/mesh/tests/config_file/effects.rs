@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use knhk_mesh::config_file::{NodeConfig, keys};
+use knhk_mesh::config_file::{NodeConfig, Origin, keys};
 
-use super::{right, wrong};
+use super::{TOPOLOGIES, right, shipped, wrong};
 
 /// What reaches the node, without what differs by chance.
 fn started_with(config: &NodeConfig) -> String {
@@ -93,7 +93,12 @@ fn of_levels() -> Vec<Pair> {
         ("node.level", "aggregator"),
         ("node.parent", "'a:1'"),
     ];
-    values.map(with).into()
+    let edges = |nodes: u32, agents: u32| {
+        let edge = format!("edge_nodes_per_aggregator: {nodes}, agents_per_edge: {agents}");
+        format!("{levels}agent_count: 1000000\nhierarchy: {{level3_edge: {{{edge}}}}}")
+    };
+    let key = "hierarchy.level3_edge.agents_per_edge";
+    values.map(with).into_iter().chain([one(key, &edges(10, 2_000), &edges(1_000, 20))]).collect()
 }
 
 fn of_leaders() -> Vec<Pair> {
@@ -195,7 +200,7 @@ fn of_members() -> Vec<Pair> {
 
 /// Keys that only label something, size `dev`, cause a refusal, or concern files or the command
 /// line. Other tests cover them.
-const BY_REFUSAL: [&str; 18] = [
+const BY_REFUSAL: [&str; 17] = [
     "http.port",
     "http.token_file",
     "control_socket",
@@ -205,7 +210,6 @@ const BY_REFUSAL: [&str; 18] = [
     "hierarchy.level1_global.coordinators",
     "hierarchy.level2_regional.agents_per_aggregator",
     "hierarchy.level3_edge.edge_nodes_per_aggregator",
-    "hierarchy.level3_edge.agents_per_edge",
     "leaders.election",
     "regions[].location",
     "regions[].zones",
@@ -238,14 +242,47 @@ fn every_key_has_an_effect() {
 }
 
 #[test]
+fn each_key_of_the_four_files_has_an_effect_or_is_said_to_describe() {
+    let effective = BTreeSet::from_iter(pairs().iter().map(|(key, ..)| *key));
+    for name in TOPOLOGIES {
+        let config = right(&shipped(name));
+        let notes = config.notes();
+        let has_collector = config.observability.collectors().next().is_some();
+        // The tests of the command line show what these do to the export.
+        let exported =
+            ["otel_endpoint", "otel_endpoints", "trace_sample_rate", "metrics_interval_sec"];
+        let given =
+            Vec::from_iter(config.rows().into_iter().filter(|it| it.origin != Origin::Default));
+        assert!(given.len() > 10, "{name}");
+        for row in given {
+            let key = row.key.path.as_str();
+            let is_exported =
+                key.strip_prefix("observability.").is_some_and(|it| exported.contains(&it));
+            let has_effect = effective.contains(key) || (is_exported && has_collector);
+            let mut own = notes.iter().filter(|note| note.path.as_ref() == Some(&row.path));
+            let describes = own.any(|note| note.message.starts_with("only describes: "));
+            // Its one effect is that `run` demands an advertised address.
+            let is_both = key == "network.global_accelerator" && describes;
+            assert!(has_effect != describes || is_both, "{name}: {}", row.path);
+        }
+    }
+    let used = "observability: {otel_endpoint: 'a:1', metrics_bind: '127.0.0.1:1', \
+                aggregation: true, trace_sample_rate: 1, dashboards: [global_overview]}";
+    assert_eq!(right(used).notes(), []);
+}
+
+#[test]
 fn each_region_gets_its_collector_and_unusable_addresses_are_refused() {
     let of_eu = |keys| right(&format!("observability: {{{keys}}}")).observability.collector("eu");
     assert_eq!(of_eu("otel_endpoint: 'otel.{region}:1'").unwrap(), "otel.eu:1");
     assert_eq!(of_eu("otel_endpoints: [{us: 'a:1'}, {eu: 'b:1'}]").unwrap(), "b:1");
     assert_eq!(of_eu("otel_endpoints: [{us: 'a:1'}]"), None);
+    assert_eq!(of_eu("otel_endpoint: 'https://a/otlp'").unwrap(), "https://a/otlp");
     for keys in [
         "otel_endpoint: 'a:1', otel_collector_per_region: true",
-        "otel_endpoint: 'https://a:1'",
+        "otel_endpoint: 'ftp://a:1'",
+        "otel_endpoint: 'a'",
+        "otel_endpoint: 'https://a/?token=b'",
         "otel_endpoint: 'http://user:secret@a:1'",
         "metrics_bind: '0.0.0.0:1'",
         "dashboards: [other]",

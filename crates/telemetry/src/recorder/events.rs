@@ -29,7 +29,7 @@ pub(super) struct Convergence {
 
 impl Recorder {
     fn emit(&self, event: registry::Event) {
-        if self.region.has_collector {
+        if self.region.exports_events {
             self.region.add_event(event.clone());
         }
         // Nobody has to listen.
@@ -116,7 +116,7 @@ impl Recorder {
         let seconds = now.mono.since(since).as_secs_f64();
         self.new.record(metric::gossip_convergence_time(), seconds);
         self.new.record(metric::gossip_convergence_rounds(), (round - first_round).into());
-        if self.region.has_collector && now.mono >= last.next_event {
+        if self.region.exports_events && now.mono >= last.next_event {
             last.next_event = now.mono + CONVERGED_EVERY;
             self.region.add_event(event::gossip_converged(&self.id, round.into(), seconds));
         }

@@ -7,19 +7,21 @@ mod events;
 mod health;
 mod labels;
 mod state;
+mod tracer;
 mod traces;
+mod work;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use knhk_mesh::config_file::sections::Observability;
 use knhk_mesh::health::Health;
 use knhk_mesh::identity::{NodeId, Scope};
 use knhk_mesh::leaders::Group;
-use knhk_mesh::observer::{Handled, Observer, Shell};
-use knhk_mesh::{ClaimError, WriteError};
+use knhk_mesh::observer::{Handled, Observer, Shell, Tracer, Work};
+use knhk_mesh::{ClaimError, TraceContext, WriteError};
 use knhk_mesh_core::codec::Reader;
 use knhk_mesh_core::frame::SignedHeader;
 use knhk_mesh_core::messages::{Lane, Message};
@@ -31,9 +33,11 @@ use knhk_mesh_core::time::{Now, Time};
 use knhk_mesh_core::topics::Delivery;
 use tokio::sync::broadcast;
 
-use crate::region::{Notice, Region, lock, unix_nanos};
+use crate::region::{Finished, Notice, Region, lock, unix_nanos};
 use crate::registry::{FrameSize, HierarchyLevel, MessageType, TransportType, metric, span};
+use crate::settings::Sampler;
 use crate::table::Table;
+use tracer::NodeTracer;
 
 /// One verified frame in so many is timed.
 const TIME_EVERY: u64 = 16;
@@ -84,6 +88,8 @@ pub(crate) struct Recorder {
     /// The spans that each author has caused since the last flush.
     traced: BTreeMap<NodeId, usize>,
     health: health::Gauges,
+    work: work::Tables,
+    tracer: Arc<NodeTracer>,
 }
 
 /// What happens too often for a table, since the start.
@@ -105,14 +111,20 @@ impl Recorder {
         node: &Node,
         now: Now,
     ) -> Self {
+        let mut rng = Rng::new(unix_nanos() ^ Reader::new(&node.id().0).u64().unwrap_or(0));
+        let tracer = Arc::new(NodeTracer {
+            id: node.id().to_string(),
+            region: Arc::clone(&region),
+            rng: Mutex::new(Rng::new(rng.next_u64())),
+        });
         Recorder {
             node: node.id(),
             id: node.id().to_string(),
-            sample_rate: if region.has_collector { keys.trace_sample_rate } else { 0.0 },
+            sample_rate: region.sampler.rate,
             region,
             notices,
             aggregation: keys.aggregation,
-            rng: Rng::new(unix_nanos() ^ Reader::new(&node.id().0).u64().unwrap_or(0)),
+            rng,
             counts: Counts::default(),
             new: state::zeros(),
             flushed: Table::default(),
@@ -132,6 +144,8 @@ impl Recorder {
             keys: BTreeSet::new(),
             traced: BTreeMap::new(),
             health: health::Gauges::default(),
+            work: work::Tables::default(),
+            tracer,
         }
     }
 
@@ -208,6 +222,26 @@ impl Observer for Recorder {
         })
     }
 
+    fn trace_below(&mut self, parent: TraceContext, scope: Scope, len: usize) -> Option<[u8; 24]> {
+        let (context, end) = (self.tracer.begin(Some(parent))?.ids(), unix_nanos());
+        let (span, parent) =
+            (span::message_send(&self.id, scope.into(), len as i64), Some(parent.ids()));
+        self.region.add_span(Finished {
+            span,
+            context,
+            parent,
+            start: end,
+            end,
+            has_failed: false,
+        });
+        Some(context)
+    }
+
+    fn tracer(&self) -> Option<Arc<dyn Tracer>> {
+        let tracer: Arc<dyn Tracer> = self.tracer.clone();
+        Some(tracer).filter(|_| self.region.sampler != Sampler::OFF)
+    }
+
     fn sent(&mut self, peers: usize, lane: Lane, message: &Message) {
         self.counts.sent[labels::message(lane, message) as usize] += peers as u64;
         if let Message::Report(report) = message
@@ -236,7 +270,7 @@ impl Observer for Recorder {
         if let Some(arrived) = self.frame.take() {
             self.time_frame(frame, arrived.elapsed());
         }
-        if frame.is_traced && self.region.has_collector {
+        if frame.is_traced && self.region.sampler != Sampler::OFF {
             self.continue_traces(frame);
         }
     }
@@ -273,6 +307,10 @@ impl Observer for Recorder {
 
     fn health(&mut self, health: &Health) {
         self.health.set(health);
+    }
+
+    fn work(&mut self, work: &Work) {
+        self.work.set(work);
     }
 
     fn turn(&mut self, node: &mut Node, now: Now, shell: &Shell<'_>) {

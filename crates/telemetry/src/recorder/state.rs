@@ -59,6 +59,8 @@ impl Recorder {
         self.versions(&mut gauges, node);
         self.paths(&mut gauges, node, shell);
         gauges.merge(&self.health.table);
+        gauges.merge(&self.work.gauges);
+        counters.merge(&self.work.counters);
         if self.flushes.is_multiple_of(LINKS_EVERY) {
             self.sample_links(node);
         }

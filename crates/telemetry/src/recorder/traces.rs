@@ -30,7 +30,8 @@ impl Recorder {
     pub(super) fn begin_trace(&mut self, span: Span, end: u64, took: Duration) -> [u8; 24] {
         let context = std::array::from_fn(|_| self.rng.next_u64() as u8);
         let start = end.saturating_sub(took.as_nanos() as u64);
-        self.region.add_span(Finished { span, context, parent: None, start, end });
+        let has_failed = false;
+        self.region.add_span(Finished { span, context, parent: None, start, end, has_failed });
         context
     }
 
@@ -78,6 +79,7 @@ impl Recorder {
                 parent: Some(if peer == fields.author { first } else { context_at(&peer, first) }),
                 start: end,
                 end,
+                has_failed: false,
             });
         }
         lock(&self.region.state).count_dropped(TelemetrySignal::Spans, all.count());

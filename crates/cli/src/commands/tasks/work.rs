@@ -242,6 +242,10 @@ impl Crew {
         command.args(&words[1..]).env("KNHK_QUEUE", queue).env("KNHK_TASK", &task.id);
         command.env("KNHK_ATTEMPT", task.attempts.to_string());
         command.env("KNHK_FENCE", task.fence.to_string());
+        if let Some(parent) = &task.traceparent {
+            // The state belongs to the trace of this process.
+            command.env("TRACEPARENT", parent).env_remove("TRACESTATE");
+        }
         let started = Job::start(command, body).map_err(|error| {
             let message = format!("{}: {error}", words[0].display());
             Failure::new(Local::Command, &message, "check the command after --")

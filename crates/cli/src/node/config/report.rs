@@ -6,14 +6,22 @@ use knhk_mesh::config_file::{Diagnostic, Diagnostics, NodeConfig, Note, Origin};
 use serde_json::json;
 
 use crate::failure::{Failure, Local};
+use crate::node::telemetry;
 use crate::output::stdout::print;
+use crate::output::terminal::escaped;
 
 /// Prints the result of `config check`.
 pub(super) fn checked(file: &Path, config: &NodeConfig, json: bool) -> Result<(), Failure> {
     let waits_for = config.check_runnable().err();
     let name = file.display().to_string();
+    let mut notes = config.notes();
+    notes.extend(telemetry::warnings(config).into_iter().map(|(name, why)| Note {
+        path: None,
+        message: format!("{name}: {why}"),
+        origin: Origin::Environment(name),
+    }));
     if json {
-        let notes: Vec<_> = config.notes().iter().map(note_json).collect();
+        let notes: Vec<_> = notes.iter().map(note_json).collect();
         let object = json!({
             "file": name,
             "topology": config.topology,
@@ -24,9 +32,9 @@ pub(super) fn checked(file: &Path, config: &NodeConfig, json: bool) -> Result<()
         return print(&format!("{object}\n"));
     }
     let mut out = format!("{name}: ok, topology {}\n", config.topology);
-    for Note { path, origin, message } in config.notes() {
+    for Note { path, origin, message } in notes {
         let path = path.map_or(String::new(), |path| format!("{path} ({origin}): "));
-        out.push_str(&format!("  note: {path}{message}\n"));
+        out.push_str(&format!("  note: {path}{}\n", escaped(&message)));
     }
     print(&out)
 }

@@ -168,7 +168,7 @@ pub(crate) async fn serve(
     }
     // Programs expect `ready` as the first event.
     library_events.write_to(log);
-    warn_of_variables(log, &config);
+    warn_of_variables(log, &config, &export);
     warn_of_files(log, &config, &mesh);
     for Note { path, message, .. } in config.replaced() {
         log.warn("a key of release 5034089", &[("key", path.into()), ("help", message.into())]);
@@ -219,7 +219,8 @@ fn log_ready(log: Log, mesh: &Mesh, config: &NodeConfig, serving: &Serving) {
 }
 
 /// Logs the variables that look like ours and set no key, because their names may be mistyped.
-fn warn_of_variables(log: Log, config: &NodeConfig) {
+fn warn_of_variables(log: Log, config: &NodeConfig, export: &Export) {
+    export.warn();
     let stray = |note: Note| match (note.path, note.origin) {
         (None, Origin::Environment(name)) => Some(name),
         _ => None,

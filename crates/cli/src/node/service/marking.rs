@@ -14,6 +14,12 @@ use crate::node::{config, kept};
 /// The variables that configure a node besides those of the keys. Secrets are not among them.
 const VARIABLES: [&str; 3] = ["KNHK_MESH_CONFIG", "KNHK_MESH_CONTROL_SOCKET", "KNHK_MESH_LOG"];
 
+/// Whether a variable configures the export of telemetry, and holds no secret.
+fn is_of_otlp(name: &str, value: &str) -> bool {
+    let has_password = name.ends_with("ENDPOINT") && value.contains(['@', '?']);
+    name.starts_with("OTEL_") && !name.contains("HEADERS") && !has_password
+}
+
 /// The invocation of a node whose options are in `node.yaml`.
 pub(crate) fn invocation_of_up(folder: &Path) -> Invocation {
     let arguments = vec![format!("--config={}", kept::path(folder).display())];
@@ -28,7 +34,8 @@ pub(crate) fn note_run(run: &Run, config: &NodeConfig) -> Result<(), Failure> {
     run.node.data_dir = None;
     let of_keys = Vec::from_iter(keys::all().iter().filter_map(keys::Key::variable));
     let counts = |name: &String| VARIABLES.contains(&name.as_str()) || of_keys.contains(name);
-    let environment = config::environment().filter(|(name, _)| counts(name)).collect();
+    let is_kept = |(name, value): &(String, String)| counts(name) || is_of_otlp(name, value);
+    let environment = config::environment().filter(is_kept).collect();
     let directory = std::env::current_dir().unwrap_or_else(|_| folder.clone());
     let directory = directory.display().to_string();
     let run = Invocation { arguments: run.arguments(), environment, directory };

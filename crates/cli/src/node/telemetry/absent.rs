@@ -19,9 +19,15 @@ impl Export {
         Ok(Export)
     }
 
+    pub(crate) fn warn(&self) {}
+
     pub(crate) async fn observe(&self, _: &Mesh) {}
 
     pub(crate) async fn stop(&self) {}
+}
+
+pub(crate) fn warnings(_: &NodeConfig) -> Vec<(String, String)> {
+    Vec::new()
 }
 
 pub(crate) async fn exercise(

@@ -4,14 +4,21 @@ use std::sync::Arc;
 
 use knhk_mesh::Mesh;
 use knhk_mesh::config_file::NodeConfig;
-use knhk_mesh_telemetry::{Event, Notice, Telemetry, Value};
+use knhk_mesh_telemetry::{Event, Notice, Otlp, Telemetry, Value};
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::failure::{Failure, Local};
+use crate::node::config::environment;
 use crate::node::log::{Log, text};
 
-pub(crate) struct Export(Option<Arc<Telemetry>>);
+/// The telemetry if any is wanted, and the [`warnings`] with the log that gets them.
+pub(crate) struct Export(Option<Arc<Telemetry>>, Vec<(String, String)>, Log);
+
+/// The `OTEL_*` variables that are wrong or have no effect, each with the reason.
+pub(crate) fn warnings(config: &NodeConfig) -> Vec<(String, String)> {
+    Otlp::read(config, environment()).warnings().to_vec()
+}
 
 impl Export {
     /// The log gets the state of the collector, and the events of the nodes if `logs_events`.
@@ -20,16 +27,26 @@ impl Export {
         log: Log,
         logs_events: bool,
     ) -> Result<Self, Failure> {
-        if !super::is_wanted(config) {
-            return Ok(Export(None));
+        let otlp = Otlp::read(config, environment());
+        let warnings = otlp.warnings().to_vec();
+        if !super::is_wanted(config) && !otlp.exports() {
+            return Ok(Export(None, warnings, log));
         }
-        let started = Telemetry::start(config.observability.clone(), config.topology).await;
+        let keys = config.observability.clone();
+        let started = Telemetry::start_with(keys, config.topology, otlp).await;
         let help = "choose another port with --metrics 127.0.0.1:PORT";
         let telemetry = started.map_err(|error| Failure::new(Local::Bind, &error, help))?;
         let notices = telemetry.notices();
         // Standard error may block.
         tokio::task::spawn_blocking(move || log_notices(notices, log, logs_events));
-        Ok(Export(Some(telemetry)))
+        Ok(Export(Some(telemetry), warnings, log))
+    }
+
+    /// Logs the [`warnings`]. They do not stop a node, because other programs share the variables.
+    pub(crate) fn warn(&self) {
+        for (name, why) in &self.1 {
+            self.2.warn("a variable of OpenTelemetry", &[("name", text(name)), ("why", text(why))]);
+        }
     }
 
     pub(crate) async fn observe(&self, node: &Mesh) {
@@ -51,7 +68,7 @@ fn log_notices(mut notices: Receiver<Notice>, log: Log, logs_events: bool) {
         match notices.blocking_recv() {
             Ok(Notice::CollectorDown(collector, why)) => {
                 let fields = [("collector", collector.into()), ("why", why.into())];
-                log.warn("collector not reached, telemetry is dropped", &fields);
+                log.warn("collector not reached", &fields);
             }
             Ok(Notice::CollectorUp(collector)) => {
                 log.info("collector reached again", &[("collector", collector.into())]);

@@ -8,16 +8,17 @@ mod export;
 use knhk_mesh::config_file::{FlagValue, NodeConfig};
 
 #[cfg(not(feature = "telemetry"))]
-pub(crate) use absent::{Export, exercise};
+pub(crate) use absent::{Export, exercise, warnings};
 #[cfg(feature = "telemetry")]
-pub(crate) use export::Export;
+pub(crate) use export::{Export, warnings};
 #[cfg(feature = "telemetry")]
 pub(crate) use knhk_mesh_telemetry::exercise::run as exercise;
 
 /// Each overrides its key in the section `observability:`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct TelemetryFlags {
-    /// Send metrics, traces and events to this OTLP/gRPC collector, such as http://127.0.0.1:4317
+    /// Send metrics, traces and events to this OTLP collector, such as http://127.0.0.1:4317; with
+    /// https://, TLS is used. OTEL_* variables set the protocol, headers and certificates
     #[allow(rustdoc::bare_urls, reason = "this is a help text")]
     #[arg(long, value_name = "URL")]
     otel: Option<String>,

@@ -112,7 +112,7 @@ impl Queue {
             pledge.nonce = None;
             let counts = match outcome? {
                 Outcome::Task(TaskOutcome::Taken(task)) => {
-                    return Ok(Next::Task(Box::new((*task).into())));
+                    return Ok(Next::Task(Box::new(self.note_taken((*task).into(), ttl))));
                 }
                 Outcome::Task(TaskOutcome::Empty(counts)) => counts,
                 _ => return Err(ClaimError::Unavailable.into()),
@@ -132,7 +132,10 @@ impl Queue {
     /// # Errors
     /// After an error, the task is free when its lease ends.
     pub async fn give_back(&self, nonce: u64) -> Result<(), TaskError> {
-        self.order(nonce, Verb::GiveBack).await.map(drop)
+        if let Outcome::Granted(fence) = self.order(nonce, Verb::GiveBack).await? {
+            self.mesh.inner.spans.end_attempt((self.mesh.scope, fence), false);
+        }
+        Ok(())
     }
 }
 

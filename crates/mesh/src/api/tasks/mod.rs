@@ -22,6 +22,7 @@
 //! ```
 
 mod attempt;
+mod observed;
 mod payloads;
 mod types;
 
@@ -36,6 +37,7 @@ pub use types::{Added, NewTask, TaskError, TaskInfo};
 use super::Mesh;
 use crate::leaders::FORGOTTEN_AT_ONCE;
 use crate::leaders::orders::{MAX_ERROR, check_draft, check_id, check_queue};
+use crate::node_task::observer::{Deed, Step};
 pub use crate::protocol::tasks::{Counts, MAX_INLINE, Payload, TaskAction, TaskState};
 use crate::protocol::tasks::{Draft, Look, Order, PART_BYTES, Seen, TaskOutcome, Verb};
 use crate::protocol::{ClaimError, Name, Outcome, PAGE};
@@ -101,11 +103,14 @@ impl Queue {
     pub async fn add_all(&self, tasks: Vec<NewTask>) -> Result<Vec<Added>, TaskError> {
         check_queue(&self.name.text)?;
         let context = &self.mesh.inner.leaders.context;
+        let step = || Step::TasksAdded(self.name.text.clone(), tasks.len());
+        let span = self.mesh.inner.spans.begin(self.mesh.trace, step);
         let mut drafts = Vec::with_capacity(tasks.len());
         for NewTask { mut body, id, after, attempts, limit } in tasks {
             self.shorten(&mut body, Purpose::Body).await?;
             let id = id.unwrap_or_else(|| format!("{:016x}", context.random()));
-            let draft = Draft { id, body, after, max_attempts: attempts, limit };
+            let trace = span.context.map(Box::new);
+            let draft = Draft { id, body, after, max_attempts: attempts, limit, trace };
             check_draft(&draft)?;
             drafts.push(draft);
         }
@@ -124,8 +129,10 @@ impl Queue {
             let Outcome::Task(TaskOutcome::Added(are_new)) = outcome else {
                 return Err(ClaimError::Unavailable.into());
             };
+            self.count(Deed::TaskAdded, are_new.iter().filter(|is_new| **is_new).count());
             added.extend(ids.into_iter().zip(are_new).map(|(id, is_new)| Added { id, is_new }));
         }
+        span.end(true);
         Ok(added)
     }
 
@@ -142,7 +149,10 @@ impl Queue {
         if let TaskAction::Finish(_, result) = &mut action {
             self.shorten(result, Purpose::Result).await?;
         }
-        self.order(0, Verb::Act(id.into(), action)).await.map(drop)
+        let effect = observed::Effect::of(&action);
+        let result = self.order(0, Verb::Act(id.into(), action)).await.map(drop);
+        effect.into_iter().for_each(|effect| self.note_action(effect, &result));
+        result
     }
 
     /// Forgets the tasks that are done, failed or cancelled, and returns how many they were.

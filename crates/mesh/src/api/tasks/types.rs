@@ -6,8 +6,8 @@ use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::NodeId;
 
 use crate::leaders::orders::check_id;
-use crate::protocol::ClaimError;
 use crate::protocol::tasks::{Payload, Task, TaskState};
+use crate::protocol::{ClaimError, TraceContext};
 
 /// A task to add.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -100,6 +100,8 @@ pub struct TaskInfo {
     pub result: Option<Payload>,
     /// Why the last failed attempt did so, or why the task got none.
     pub error: Option<String>,
+    /// The trace in which it was added. For its worker, this is the parent of the work.
+    pub trace: Option<TraceContext>,
 }
 
 impl From<Task> for TaskInfo {
@@ -122,6 +124,7 @@ impl From<Task> for TaskInfo {
             left: due,
             result,
             error: Some(error).filter(|error| !error.is_empty()),
+            trace: draft.trace.map(|context| *context),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::{MAX_CLAIMS, Table};
 use crate::leaders::tasks::Shared;
-use crate::protocol::tasks::{Look, Order, Part, Seen, Task, Verb};
+use crate::protocol::tasks::{Counts, Look, Order, Part, Seen, Task, Verb};
 use crate::protocol::{Action, ClaimState, Command, Holder, Lease, Name, NodeKey, Outcome, encode};
 
 /// A table that can be encoded without its lock.
@@ -144,6 +144,10 @@ impl Table {
     /// Answers a question about tasks, `elapsed` after the last batch.
     pub(crate) fn look(&self, name: &Name, look: &Look, elapsed: Duration) -> Seen {
         self.tasks.look(name, look, self.clock.saturating_add(elapsed))
+    }
+
+    pub(crate) fn queues(&self) -> impl Iterator<Item = (&str, Counts)> {
+        self.tasks.all_counts()
     }
 
     pub(crate) fn tasks_of(&self, region: &str) -> Vec<Part> {

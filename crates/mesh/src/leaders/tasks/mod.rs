@@ -122,6 +122,11 @@ impl Tasks {
         self.queues.get(name).map(Queue::counts).unwrap_or_default()
     }
 
+    /// The name and the counts of each queue.
+    pub(super) fn all_counts(&self) -> impl Iterator<Item = (&str, Counts)> {
+        self.queues.iter().map(|(name, queue)| (&name.text[..], queue.counts()))
+    }
+
     pub(super) fn look(&self, name: &Name, look: &Look, clock: Duration) -> Seen {
         let queue = self.queues.get(name);
         let tasks = match look {

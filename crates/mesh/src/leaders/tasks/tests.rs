@@ -19,7 +19,7 @@ fn name() -> Name {
 
 fn draft(id: &str, after: &[&str]) -> Draft {
     let after = after.iter().map(ToString::to_string).collect();
-    Draft { id: id.into(), body: id.into(), after, max_attempts: 3, limit: 3 * TTL }
+    Draft { id: id.into(), body: id.into(), after, max_attempts: 3, limit: 3 * TTL, trace: None }
 }
 
 impl Bench {

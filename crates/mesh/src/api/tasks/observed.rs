@@ -1,0 +1,58 @@
+//! Counts what is done with tasks, and keeps the span of an attempt from its first request to its
+//! last one.
+
+use std::time::Duration;
+
+use super::{Queue, TaskAction, TaskError, TaskInfo};
+use crate::node_task::observer::{Deed, Step};
+
+/// What an action does to the attempt with a fence.
+#[derive(Clone, Copy)]
+pub(super) enum Effect {
+    Renews(u64, Duration),
+    Ends(u64, Option<Deed>),
+}
+
+impl Effect {
+    pub(super) const fn of(action: &TaskAction) -> Option<Self> {
+        Some(match action {
+            TaskAction::Renew(fence, ttl) => Effect::Renews(*fence, *ttl),
+            TaskAction::Finish(fence, _) => Effect::Ends(*fence, Some(Deed::TaskFinished)),
+            TaskAction::Fail(fence, _) => Effect::Ends(*fence, Some(Deed::TaskFailed)),
+            TaskAction::Release(fence) => Effect::Ends(*fence, None),
+            TaskAction::Retry | TaskAction::Cancel => return None,
+        })
+    }
+}
+
+impl Queue {
+    pub(super) fn count(&self, deed: Deed, count: usize) {
+        self.mesh.inner.monitor.tally.add(deed, count);
+    }
+
+    pub(super) fn note_taken(&self, mut task: TaskInfo, ttl: Duration) -> TaskInfo {
+        self.count(Deed::TaskTaken, 1);
+        if let Some(parent) = task.trace {
+            let step = || Step::Attempt(self.name.text.clone(), task.id.clone(), task.attempts);
+            let attempt = (self.mesh.scope, task.fence);
+            task.trace = self.mesh.inner.spans.begin_attempt(attempt, (parent, ttl), step);
+        }
+        task
+    }
+
+    pub(super) fn note_action(&self, effect: Effect, result: &Result<(), TaskError>) {
+        let (spans, scope) = (&self.mesh.inner.spans, self.mesh.scope);
+        match (effect, result) {
+            (Effect::Renews(fence, ttl), Ok(())) => spans.renew_attempt((scope, fence), ttl),
+            (Effect::Ends(fence, deed), Ok(())) => {
+                deed.into_iter().for_each(|deed| self.count(deed, 1));
+                spans.end_attempt((scope, fence), deed == Some(Deed::TaskFinished));
+            }
+            (Effect::Renews(fence, _) | Effect::Ends(fence, _), Err(TaskError::Lost)) => {
+                spans.end_attempt((scope, fence), false);
+            }
+            // The worker may try again.
+            (_, Err(_)) => {}
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! Requests that belong to a caller's trace.
+
+use knhk_mesh_core::mail::MailId;
+
+use super::Mesh;
+use crate::protocol::TraceContext;
+
+/// # Traces
+impl Mesh {
+    /// Returns a handle whose messages, questions, new tasks and writes continue the trace of
+    /// `parent`. Receivers find it with [`Mesh::trace_of`], and workers in
+    /// [`TaskInfo::trace`](crate::tasks::TaskInfo::trace).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let mesh = knhk_mesh::Mesh::builder().name("ada").join().await?;
+    /// let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".parse()?;
+    /// mesh.in_trace(parent).send(&mesh.node_id().to_string(), "hello").await?;
+    /// let message = mesh.inbox().next().await?;
+    /// assert_eq!(mesh.trace_of(message.id), Some(parent));
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn in_trace(&self, parent: TraceContext) -> Mesh {
+        Mesh { trace: Some(parent), ..self.clone() }
+    }
+
+    /// The parent for the work on the message or question with this `id` in an inbox, if it belongs
+    /// to a trace. A node knows this of the last 16,384 such messages since its start.
+    #[must_use]
+    pub fn trace_of(&self, id: MailId) -> Option<TraceContext> {
+        self.inner.spans.of_letter(id)
+    }
+}

@@ -1,0 +1,30 @@
+//! The queues of the groups that this node leads, for its telemetry.
+
+use super::Leaders;
+use crate::protocol::tasks::Counts;
+
+/// So many queues of a group are listed with their names.
+const NAMED: usize = 64;
+
+impl Leaders {
+    /// The queues and their counts. Further ones are added up under an empty name.
+    pub(crate) fn led_queues(&self) -> Vec<(String, Counts)> {
+        let own = self.led_scopes().filter(|(_, leader)| leader.0 == self.context.me);
+        let mut all = Vec::new();
+        for voter in own.filter_map(|(scope, _)| self.voter(scope)) {
+            let state = voter.log.state();
+            let mut queues = state.table.queues();
+            all.extend(queues.by_ref().take(NAMED).map(|(name, counts)| (name.into(), counts)));
+            let rest = queues.map(|(_, counts)| counts).reduce(|a, b| Counts {
+                waiting: a.waiting + b.waiting,
+                ready: a.ready + b.ready,
+                held: a.held + b.held,
+                done: a.done + b.done,
+                failed: a.failed + b.failed,
+                cancelled: a.cancelled + b.cancelled,
+            });
+            all.extend(rest.map(|counts| (String::new(), counts)));
+        }
+        all
+    }
+}

@@ -1,0 +1,183 @@
+//! The spans of mail, questions and tasks (ADR 0080). A node without a [`Tracer`] records none, and
+//! passes on the contexts that it gets.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::mail::MailId;
+use tokio::time::Instant;
+
+use crate::protocol::TraceContext;
+
+/// The most contexts in each table. Beyond it, traces break off, and nothing else is lost.
+pub(super) const MAX_CONTEXTS: usize = 16_384;
+
+/// Records spans. Any task may call it, so it has to return at once.
+pub trait Tracer: Send + Sync {
+    /// The context of a new span, if that is to be recorded.
+    fn begin(&self, parent: Option<TraceContext>) -> Option<TraceContext>;
+    /// Such a span has ended just now.
+    fn end(&self, span: &EndedSpan);
+}
+
+/// What a span stands for.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Step {
+    /// A direct message to this node is stored in the outbox.
+    MailSent(NodeId),
+    /// One from this node has arrived in an inbox.
+    MailReceived(NodeId),
+    /// A question to this address waits for its answer.
+    Asked(String),
+    /// One from this node has arrived in an inbox.
+    QuestionReceived(NodeId),
+    /// So many tasks are added to the queue with this name.
+    TasksAdded(String, usize),
+    /// A worker of this node holds a task: the queue, the id, and the number of the attempt.
+    Attempt(String, String, u32),
+}
+
+/// A span that has ended.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct EndedSpan {
+    /// What it stands for.
+    pub step: Step,
+    /// What [`Tracer::begin`] has returned.
+    pub context: TraceContext,
+    /// What it was given.
+    pub parent: Option<TraceContext>,
+    /// Its duration.
+    pub took: Duration,
+    /// Whether it has failed, or was given up.
+    pub has_failed: bool,
+}
+
+/// A span that has begun. It ends as a failure when it is dropped.
+pub(crate) struct Span {
+    /// The parent of what follows: this span, or its own parent if it is not recorded.
+    pub(crate) context: Option<TraceContext>,
+    recording: Option<Box<Recording>>,
+}
+
+struct Recording {
+    tracer: Arc<dyn Tracer>,
+    span: EndedSpan,
+    begun: Instant,
+}
+
+impl Span {
+    pub(crate) fn end(mut self, has_succeeded: bool) {
+        if let Some(recording) = &mut self.recording {
+            recording.span.has_failed = !has_succeeded;
+        }
+    }
+}
+
+impl Drop for Span {
+    fn drop(&mut self) {
+        if let Some(Recording { tracer, span, begun }) = self.recording.as_deref_mut() {
+            span.took = begun.elapsed();
+            tracer.end(span);
+        }
+    }
+}
+
+/// An attempt by its scope and its fence.
+pub(crate) type AttemptKey = (Scope, u64);
+
+/// What the node task and the handles know about traces.
+#[derive(Default)]
+pub(crate) struct Spans(Mutex<Tables>);
+
+#[derive(Default)]
+struct Tables {
+    tracer: Option<Arc<dyn Tracer>>,
+    /// The contexts of the last messages and questions that had one, by their places.
+    letters: BTreeMap<MailId, TraceContext>,
+    /// The attempts of this node's workers, and when their leases end.
+    attempts: BTreeMap<(usize, u64), (Span, Instant)>,
+}
+
+impl Spans {
+    fn lock(&self) -> MutexGuard<'_, Tables> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn set_tracer(&self, tracer: Option<Arc<dyn Tracer>>) {
+        self.lock().tracer = tracer;
+    }
+
+    pub(crate) fn begin(&self, parent: Option<TraceContext>, step: impl FnOnce() -> Step) -> Span {
+        let tracer = self.lock().tracer.clone();
+        let Some((context, tracer)) = tracer.and_then(|it| Some((it.begin(parent)?, it))) else {
+            return Span { context: parent, recording: None };
+        };
+        let span =
+            EndedSpan { step: step(), context, parent, took: Duration::ZERO, has_failed: true };
+        let recording = Some(Box::new(Recording { tracer, span, begun: Instant::now() }));
+        Span { context: Some(context), recording }
+    }
+
+    /// A message or a question with the context `parent` arrives at `place`.
+    pub(super) fn receive(&self, place: MailId, parent: TraceContext, step: Step) {
+        let span = self.begin(Some(parent), || step);
+        let context = span.context.unwrap_or(parent);
+        span.end(true);
+        let letters = &mut self.lock().letters;
+        if letters.len() >= MAX_CONTEXTS {
+            letters.pop_first();
+        }
+        letters.insert(place, context);
+    }
+
+    pub(crate) fn of_letter(&self, place: MailId) -> Option<TraceContext> {
+        self.lock().letters.get(&place).copied()
+    }
+
+    /// A worker has got a task with the context `parent` for `ttl`, maybe not for the first time.
+    /// Returns the context for its work.
+    pub(crate) fn begin_attempt(
+        &self,
+        (scope, fence): AttemptKey,
+        (parent, ttl): (TraceContext, Duration),
+        step: impl FnOnce() -> Step,
+    ) -> Option<TraceContext> {
+        let key = (scope as usize, fence);
+        let (open, is_full) = {
+            let attempts = &mut self.lock().attempts;
+            (attempts.remove(&key), attempts.len() >= MAX_CONTEXTS)
+        };
+        if is_full {
+            return Some(parent);
+        }
+        let span = open.map_or_else(|| self.begin(Some(parent), step), |(span, _)| span);
+        let context = span.context;
+        if span.recording.is_some() {
+            self.lock().attempts.insert(key, (span, Instant::now() + ttl));
+        }
+        context
+    }
+
+    pub(crate) fn renew_attempt(&self, (scope, fence): AttemptKey, ttl: Duration) {
+        if let Some((_, ends)) = self.lock().attempts.get_mut(&(scope as usize, fence)) {
+            *ends = Instant::now() + ttl;
+        }
+    }
+
+    pub(crate) fn end_attempt(&self, (scope, fence): AttemptKey, has_succeeded: bool) {
+        let open = self.lock().attempts.remove(&(scope as usize, fence));
+        if let Some((span, _)) = open {
+            span.end(has_succeeded);
+        }
+    }
+
+    /// Ends the attempts of workers that have stopped answering.
+    pub(crate) fn expire_attempts(&self) {
+        let now = Instant::now();
+        self.lock().attempts.retain(|_, (_, ends)| *ends > now);
+    }
+}

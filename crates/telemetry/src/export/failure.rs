@@ -1,0 +1,151 @@
+//! Why an export has failed, and whether OTLP allows another try.
+
+use std::error::Error;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use hyper::header::{HeaderMap, RETRY_AFTER};
+use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimeParser;
+use prost::Message;
+use tonic::Code;
+
+/// The most characters of a reason in the log.
+const MAX_WHY: usize = 300;
+
+pub(super) struct Failure {
+    pub(super) why: String,
+    /// The least pause before the next try, or `None` if there must be none.
+    pub(super) retry: Option<Duration>,
+}
+
+/// `google.rpc.Status`.
+#[derive(Clone, PartialEq, Message)]
+struct Status {
+    #[prost(string, tag = "2")]
+    message: String,
+    #[prost(message, repeated, tag = "3")]
+    details: Vec<Detail>,
+}
+
+/// `google.protobuf.Any`.
+#[derive(Clone, PartialEq, Message)]
+struct Detail {
+    #[prost(string, tag = "1")]
+    kind: String,
+    #[prost(bytes = "vec", tag = "2")]
+    value: Vec<u8>,
+}
+
+/// `google.rpc.RetryInfo`.
+#[derive(Clone, PartialEq, Message)]
+struct RetryInfo {
+    #[prost(message, optional, tag = "1")]
+    delay: Option<Delay>,
+}
+
+/// `google.protobuf.Duration`.
+#[derive(Clone, Copy, PartialEq, Message)]
+struct Delay {
+    #[prost(int64, tag = "1")]
+    seconds: i64,
+    #[prost(int32, tag = "2")]
+    nanos: i32,
+}
+
+impl Failure {
+    /// The collector was not reached, or has not answered.
+    pub(super) fn unanswered(why: &str) -> Self {
+        Failure { why: why.into(), retry: Some(Duration::ZERO) }
+    }
+
+    /// The same for the innermost error, because the outer ones only say "transport error".
+    pub(super) fn caused_by(error: &dyn Error) -> Self {
+        error.source().map_or_else(|| Failure::unanswered(&error.to_string()), Failure::caused_by)
+    }
+
+    pub(super) fn of_grpc(status: &tonic::Status) -> Self {
+        // tonic makes a status of a connection that fails, with any code.
+        if let Some(cause) = status.source() {
+            return Failure::caused_by(cause);
+        }
+        let delay = retry_delay(status.details());
+        let retry = match status.code() {
+            Code::Cancelled
+            | Code::DeadlineExceeded
+            | Code::Aborted
+            | Code::OutOfRange
+            | Code::Unavailable
+            | Code::DataLoss => Some(delay.unwrap_or_default()),
+            Code::ResourceExhausted => delay,
+            _ => None,
+        };
+        Failure { why: format!("{:?}: {}", status.code(), status.message()), retry }
+    }
+
+    pub(super) fn of_http(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> Self {
+        let may_pass = matches!(status.as_u16(), 429 | 502 | 503 | 504);
+        let message = Status::decode(body).map(|status| status.message).unwrap_or_default();
+        let why =
+            if message.is_empty() { status.to_string() } else { format!("{status}: {message}") };
+        Failure { why, retry: may_pass.then(|| retry_after(headers).unwrap_or_default()) }
+    }
+
+    /// The reason for the log. A collector may quote the token that it refuses.
+    pub(super) fn without(&self, secrets: &HeaderMap) -> String {
+        let values = secrets.values().filter_map(|value| value.to_str().ok());
+        let words = values.flat_map(str::split_whitespace);
+        let why = words.fold(self.why.clone(), |why, word| why.replace(word, "***"));
+        why.chars().take(MAX_WHY).collect()
+    }
+}
+
+fn retry_delay(details: &[u8]) -> Option<Duration> {
+    let details = Status::decode(details).ok()?.details;
+    let info = details.iter().find(|detail| detail.kind.ends_with("/google.rpc.RetryInfo"))?;
+    let Delay { seconds, nanos } =
+        RetryInfo::decode(&info.value[..]).ok()?.delay.unwrap_or_default();
+    let fraction = Duration::from_nanos(nanos.try_into().ok()?);
+    Duration::from_secs(seconds.try_into().ok()?).checked_add(fraction)
+}
+
+/// The header has seconds or a date.
+fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
+    text.parse().map(Duration::from_secs).ok().or_else(|| {
+        let time = DateTimeParser::new().parse_timestamp(text).ok()?;
+        time.duration_since(Timestamp::now()).try_into().ok()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_codes_that_otlp_names_are_tried_again() {
+        let is_retried = |code: &i32| {
+            Failure::of_grpc(&tonic::Status::new(Code::from(*code), "")).retry.is_some()
+        };
+        assert_eq!(Vec::from_iter((1..=16).filter(is_retried)), [1, 4, 10, 11, 14, 15]);
+        let is_retried = |code: &u16| {
+            let status = StatusCode::from_u16(*code).unwrap();
+            Failure::of_http(status, &HeaderMap::new(), b"").retry.is_some()
+        };
+        assert_eq!(Vec::from_iter((300..600).filter(is_retried)), [429, 502, 503, 504]);
+    }
+
+    #[test]
+    fn a_collector_can_name_the_pause() {
+        let kind = b"type.googleapis.com/google.rpc.RetryInfo";
+        let details = [&[0x1a, 48, 0x0a, 40][..], kind, &[0x12, 4, 0x0a, 2, 0x08, 30]].concat();
+        let status = tonic::Status::with_details(Code::ResourceExhausted, "", details.into());
+        assert_eq!(Failure::of_grpc(&status).retry, Some(Duration::from_secs(30)));
+        let pause = |text: &str| {
+            let headers = HeaderMap::from_iter([(RETRY_AFTER, text.parse().unwrap())]);
+            Failure::of_http(StatusCode::TOO_MANY_REQUESTS, &headers, b"").retry.unwrap().as_secs()
+        };
+        assert_eq!([pause("7"), pause("soon"), pause("Thu, 01 Jan 1970 00:00:00 GMT")], [7, 0, 0]);
+        assert!(pause("Fri, 01 Jan 2100 00:00:00 GMT") > 86_400);
+    }
+}

@@ -1,0 +1,191 @@
+//! Sends one signal of a region to its collector, one request at a time. A request with spans or
+//! events is repeated for five minutes while its failure may pass. Metrics are cumulative, so each
+//! try has the newest ones (ADR 0080).
+
+mod connection;
+mod failure;
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use knhk_mesh_core::rng::Rng;
+use tokio::sync::{broadcast, watch};
+use tokio::time::{Instant, timeout};
+
+use crate::otlp;
+use crate::region::{Notice, Region, lock, unix_nanos};
+use crate::registry::TelemetrySignal;
+use crate::settings::Target;
+use connection::{Connection, Request};
+use failure::Failure;
+
+/// The time until the first export, and the longest pause after a first failure.
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+/// The pause doubles up to this.
+const LONGEST_PAUSE: Duration = Duration::from_secs(8);
+/// How long a request is repeated, and the longest pause that a collector can ask for.
+const PATIENCE: Duration = Duration::from_secs(300);
+/// A failure stops counting after this time if there is nothing else to send.
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
+
+pub(crate) struct Exporter {
+    signal: TelemetrySignal,
+    url: String,
+    target: Target,
+    region: Arc<Region>,
+    notices: broadcast::Sender<Notice>,
+    /// The connection, as long as it works.
+    connection: Option<Connection>,
+    /// The request that is repeated.
+    unsent: Option<Batch>,
+    /// The pause after the next failure, before its jitter.
+    pause: Duration,
+    failed_at: Option<Instant>,
+    rng: Rng,
+}
+
+struct Batch {
+    request: Request,
+    items: usize,
+    made: Instant,
+}
+
+/// tonic panics if the details of a status are not valid base64.
+async fn without_panic(send: impl Future<Output = Result<i64, Failure>>) -> Result<i64, Failure> {
+    let mut send = std::pin::pin!(send);
+    let malformed = |_| Poll::Ready(Err(Failure::unanswered("the answer is malformed")));
+    poll_fn(|cx| {
+        catch_unwind(AssertUnwindSafe(|| send.as_mut().poll(cx))).unwrap_or_else(malformed)
+    })
+    .await
+}
+
+fn oldest<T>(waiting: &mut VecDeque<T>, most: usize) -> Vec<T> {
+    waiting.drain(..most.min(waiting.len())).collect()
+}
+
+impl Exporter {
+    pub(crate) fn new(
+        signal: TelemetrySignal,
+        (url, target): (String, Target),
+        region: Arc<Region>,
+        notices: broadcast::Sender<Notice>,
+    ) -> Self {
+        Exporter {
+            signal,
+            url,
+            target,
+            region,
+            notices,
+            connection: None,
+            unsent: None,
+            pause: FIRST_PAUSE,
+            failed_at: None,
+            rng: Rng::new(unix_nanos()),
+        }
+    }
+
+    /// Exports until `stop` changes, and then once more.
+    pub(crate) async fn run(mut self, mut stop: watch::Receiver<()>) {
+        let every = self.region.batches[self.signal as usize].every;
+        let mut pause = every.min(FIRST_PAUSE);
+        while timeout(pause, stop.changed()).await.is_err() {
+            pause = self.export().await.unwrap_or(every);
+        }
+        self.export().await;
+    }
+
+    /// Sends all that waits. After a failure that may pass, returns the time until the next try.
+    async fn export(&mut self) -> Option<Duration> {
+        let is_metrics = matches!(self.signal, TelemetrySignal::Metrics);
+        while let Some(batch) = self.unsent.take().or_else(|| self.next_batch()) {
+            let limit = self.target.timeout;
+            let result = timeout(limit, without_panic(self.send(&batch.request))).await;
+            match result.unwrap_or_else(|_| Err(Failure::unanswered("no answer in time"))) {
+                Ok(rejected) => {
+                    self.count_dropped(rejected.clamp(0, batch.items as i64) as usize);
+                    (self.pause, self.failed_at) = (FIRST_PAUSE, None);
+                    self.report(Some(Ok(())));
+                }
+                Err(failure) => {
+                    self.failed_at = Some(Instant::now());
+                    self.report(Some(Err(&failure)));
+                    if failure.retry.is_some() && !is_metrics && batch.made.elapsed() < PATIENCE {
+                        self.unsent = Some(batch);
+                    } else {
+                        self.count_dropped(batch.items);
+                    }
+                    return failure.retry.map(|least| self.back_off(least));
+                }
+            }
+            if is_metrics {
+                break;
+            }
+        }
+        if self.failed_at.take_if(|at| at.elapsed() >= FORGOTTEN_AFTER).is_some() {
+            self.report(None);
+        }
+        None
+    }
+
+    fn next_batch(&self) -> Option<Batch> {
+        let (region, size) = (&self.region, self.region.batches[self.signal as usize].size);
+        let (items, request) = match self.signal {
+            TelemetrySignal::Metrics => {
+                let all = Some(region.metrics()).filter(|all| !all.0.is_empty())?;
+                (all.0.len(), Request::Metrics(otlp::metrics(region, &all)))
+            }
+            TelemetrySignal::Spans => {
+                let all = oldest(&mut lock(&region.state).spans, size);
+                (all.first().map(|_| all.len())?, Request::Spans(otlp::spans(region, &all)))
+            }
+            TelemetrySignal::Events => {
+                let all = oldest(&mut lock(&region.state).events, size);
+                (all.first().map(|_| all.len())?, Request::Events(otlp::events(region, &all)))
+            }
+        };
+        Some(Batch { request, items, made: Instant::now() })
+    }
+
+    async fn send(&mut self, request: &Request) -> Result<i64, Failure> {
+        let connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => Connection::open(&self.url, &self.target).await?,
+        };
+        let rejected = connection.send(request, &self.target).await?;
+        self.connection = Some(connection);
+        Ok(rejected)
+    }
+
+    /// The jitter keeps the nodes of a fleet from returning at the same moment.
+    fn back_off(&mut self, least: Duration) -> Duration {
+        let half = self.pause / 2;
+        self.pause = LONGEST_PAUSE.min(self.pause * 2);
+        half.max(least.min(PATIENCE)) + self.rng.part_of(half)
+    }
+
+    fn count_dropped(&self, items: usize) {
+        lock(&self.region.state).count_dropped(self.signal, items);
+    }
+
+    /// Tells the log when the first signal fails, and when the last one works again.
+    fn report(&self, result: Option<Result<(), &Failure>>) {
+        let mut state = lock(&self.region.state);
+        let was_up = state.is_up() != Some(false);
+        state.exports[self.signal as usize] = result.map(|result| result.is_ok());
+        let url = self.url.clone();
+        let notice = match result {
+            Some(Err(why)) if was_up => {
+                Notice::CollectorDown(url, why.without(&self.target.headers))
+            }
+            _ if !was_up && state.is_up() == Some(true) => Notice::CollectorUp(url),
+            _ => return,
+        };
+        // Nobody has to listen.
+        let _ = self.notices.send(notice);
+    }
+}

@@ -1,0 +1,66 @@
+//! The spans of mail, questions and tasks, which any task of a node may begin and end.
+
+use std::sync::{Arc, Mutex};
+
+use knhk_mesh::TraceContext;
+use knhk_mesh::observer::{EndedSpan, Step, Tracer};
+use knhk_mesh_core::rng::Rng;
+
+use crate::region::{Finished, Region, lock, unix_nanos};
+use crate::registry::span;
+
+/// The most characters of an address in a span. The caller may name any text.
+const MAX_ADDRESS: usize = 129;
+
+pub(super) struct NodeTracer {
+    /// The id of the node.
+    pub(super) id: String,
+    pub(super) region: Arc<Region>,
+    pub(super) rng: Mutex<Rng>,
+}
+
+impl Tracer for NodeTracer {
+    fn begin(&self, parent: Option<TraceContext>) -> Option<TraceContext> {
+        let sampler = self.region.sampler;
+        let decided = parent.filter(|_| sampler.follows_parent).map(|it| it.is_sampled());
+        if !decided.unwrap_or(sampler.rate > 0.0) {
+            return None;
+        }
+        let mut ids = [0; 24];
+        let mut rng = lock(&self.rng);
+        ids.chunks_mut(8).for_each(|part| part.copy_from_slice(&rng.next_u64().to_be_bytes()));
+        if let Some(parent) = parent {
+            ids[..16].copy_from_slice(&parent.ids()[..16]);
+        }
+        // The last seven bytes of a trace id are random, so all nodes decide alike.
+        let draw = ids[9..16].iter().fold(0.0, |draw, byte| (draw + f64::from(*byte)) / 256.0);
+        let is_drawn = draw < sampler.rate || sampler.rate >= 1.0;
+        decided.unwrap_or(is_drawn).then(|| TraceContext::sampled(ids))
+    }
+
+    fn end(&self, ended: &EndedSpan) {
+        let id = &self.id;
+        let span = match &ended.step {
+            Step::MailSent(to) => span::mail_send(id, &to.to_string()),
+            Step::MailReceived(from) => span::mail_receive(id, &from.to_string()),
+            Step::Asked(address) => {
+                span::question_ask(id, &String::from_iter(address.chars().take(MAX_ADDRESS)))
+            }
+            Step::QuestionReceived(from) => span::question_receive(id, &from.to_string()),
+            Step::TasksAdded(queue, count) => span::task_add(id, queue, *count as i64),
+            Step::Attempt(queue, task, number) => {
+                span::task_attempt(id, queue, task, (*number).into())
+            }
+            _ => return,
+        };
+        let end = unix_nanos();
+        self.region.add_span(Finished {
+            span,
+            context: ended.context.ids(),
+            parent: ended.parent.map(|parent| parent.ids()),
+            start: end.saturating_sub(ended.took.as_nanos() as u64),
+            end,
+            has_failed: ended.has_failed,
+        });
+    }
+}
