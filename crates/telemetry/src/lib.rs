@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   node ─> recorder ─once a second─> region ─┬─> prometheus   when it is asked
-//!              '──────spans, events─> queues ─┴─> export       tries again, and drops what is too old
+//!              '──────spans, events─> queues ─┴─> export       repeats what may still succeed
 //! ```
 #![forbid(unsafe_code)]
 

@@ -23,11 +23,13 @@ fn all_signals_arrive_over_tls_with_a_token_and_an_outage_of_ten_seconds_loses_n
         let mut run = secured.command();
         run.env("OTEL_SERVICE_NAME", "fleet").env("OTEL_RESOURCE_ATTRIBUTES", "team=a%20b");
         let node = Node::start_with(&secured.folder.path("node"), &["--name", "ada"], &mut run);
-        let mut guests = Vec::new();
+        let (own, mut guests) = (node.json(&["status"])["node"].clone(), Vec::new());
         let mut cause_an_event_and_a_span = || {
             let folder = secured.folder.path(&format!("guest-{}", guests.len()));
             let guest = Node::start(&folder, &["--seeds", &node.address]);
-            guests.push(node.logged("mesh.peer.registered")["mesh.peer.id"].clone());
+            let id = guest.json(&["status"])["node"].clone();
+            while node.logged("mesh.peer.registered")["mesh.peer.id"] != id {}
+            guests.push(id);
             let parent = format!("00-{:032x}-{:016x}-01", guests.len(), 7);
             let sent = node.command(&["send", "ada", "hello"]).env("TRACEPARENT", parent).output();
             assert!(sent.unwrap().status.success());
@@ -37,7 +39,8 @@ fn all_signals_arrive_over_tls_with_a_token_and_an_outage_of_ten_seconds_loses_n
             let received = collector.lock();
             let events = received.log_records.iter();
             let joined = events.filter(|it| it.event_name == "mesh.peer.registered");
-            let peers = Vec::from_iter(joined.map(|it| attribute(&it.attributes, "mesh.peer.id")));
+            let peers = joined.map(|it| attribute(&it.attributes, "mesh.peer.id"));
+            let peers = Vec::from_iter(peers.filter(|peer| own != **peer));
             let spans = received.spans.iter().filter(|span| span.name == "mesh.mail.send");
             (peers, Vec::from_iter(spans.map(|span| span.trace_id[15])), received.metrics.len())
         };

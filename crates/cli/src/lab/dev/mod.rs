@@ -60,7 +60,7 @@ pub(crate) async fn run(mut args: Dev, output: Output) -> Result<(), Failure> {
         exercise::network(&plan)?;
     }
     header(output, &plan, seed)?;
-    plan.export.warn();
+    plan.export.begin_log();
     let needed = plan.shape.nodes() as u64 * if args.data_dir.is_some() { 4 } else { 2 } + 64;
     process::allow_open_files(needed).map_err(|limit| {
         let message = format!("{needed} open files are needed, {limit} are allowed");

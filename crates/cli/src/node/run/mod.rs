@@ -219,8 +219,9 @@ fn log_ready(log: Log, mesh: &Mesh, config: &NodeConfig, serving: &Serving) {
 }
 
 /// Logs the variables that look like ours and set no key, because their names may be mistyped.
+/// Those of OpenTelemetry begin the log of the export.
 fn warn_of_variables(log: Log, config: &NodeConfig, export: &Export) {
-    export.warn();
+    export.begin_log();
     let stray = |note: Note| match (note.path, note.origin) {
         (None, Origin::Environment(name)) => Some(name),
         _ => None,

@@ -19,7 +19,7 @@ impl Export {
         Ok(Export)
     }
 
-    pub(crate) fn warn(&self) {}
+    pub(crate) fn begin_log(&self) {}
 
     pub(crate) async fn observe(&self, _: &Mesh) {}
 

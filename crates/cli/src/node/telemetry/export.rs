@@ -5,6 +5,7 @@ use std::sync::Arc;
 use knhk_mesh::Mesh;
 use knhk_mesh::config_file::NodeConfig;
 use knhk_mesh_telemetry::{Event, Notice, Otlp, Telemetry, Value};
+use tokio::sync::Notify;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
@@ -12,8 +13,8 @@ use crate::failure::{Failure, Local};
 use crate::node::config::environment;
 use crate::node::log::{Log, text};
 
-/// The telemetry if any is wanted, and the [`warnings`] with the log that gets them.
-pub(crate) struct Export(Option<Arc<Telemetry>>, Vec<(String, String)>, Log);
+/// The telemetry if any is wanted, and what lets it write to the log.
+pub(crate) struct Export(Option<Arc<Telemetry>>, Arc<Notify>);
 
 /// The `OTEL_*` variables that are wrong or have no effect, each with the reason.
 pub(crate) fn warnings(config: &NodeConfig) -> Vec<(String, String)> {
@@ -28,25 +29,33 @@ impl Export {
         logs_events: bool,
     ) -> Result<Self, Failure> {
         let otlp = Otlp::read(config, environment());
-        let warnings = otlp.warnings().to_vec();
-        if !super::is_wanted(config) && !otlp.exports() {
-            return Ok(Export(None, warnings, log));
+        let (warnings, may_log) = (otlp.warnings().to_vec(), Arc::new(Notify::new()));
+        if !super::is_wanted(config) && !otlp.exports() && warnings.is_empty() {
+            return Ok(Export(None, may_log));
         }
         let keys = config.observability.clone();
         let started = Telemetry::start_with(keys, config.topology, otlp).await;
         let help = "choose another port with --metrics 127.0.0.1:PORT";
         let telemetry = started.map_err(|error| Failure::new(Local::Bind, &error, help))?;
         let notices = telemetry.notices();
-        // Standard error may block.
-        tokio::task::spawn_blocking(move || log_notices(notices, log, logs_events));
-        Ok(Export(Some(telemetry), warnings, log))
+        let allowed = Arc::clone(&may_log);
+        tokio::spawn(async move {
+            allowed.notified().await;
+            // Standard error may block.
+            tokio::task::spawn_blocking(move || {
+                for (name, why) in warnings {
+                    let fields = [("name", name.into()), ("why", why.into())];
+                    log.warn("a variable of OpenTelemetry", &fields);
+                }
+                log_notices(notices, log, logs_events);
+            });
+        });
+        Ok(Export(Some(telemetry), may_log))
     }
 
-    /// Logs the [`warnings`]. They do not stop a node, because other programs share the variables.
-    pub(crate) fn warn(&self) {
-        for (name, why) in &self.1 {
-            self.2.warn("a variable of OpenTelemetry", &[("name", text(name)), ("why", text(why))]);
-        }
+    /// Logs the [`warnings`], and all notices since the start. Programs expect `ready` before them.
+    pub(crate) fn begin_log(&self) {
+        self.1.notify_one();
     }
 
     pub(crate) async fn observe(&self, node: &Mesh) {
