@@ -4,14 +4,22 @@ use std::sync::Arc;
 
 use knhk_mesh::Mesh;
 use knhk_mesh::config_file::NodeConfig;
-use knhk_mesh_telemetry::{Event, Notice, Telemetry, Value};
+use knhk_mesh_telemetry::{Event, Notice, Otlp, Telemetry, Value};
+use tokio::sync::Notify;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::failure::{Failure, Local};
+use crate::node::config::environment;
 use crate::node::log::{Log, text};
 
-pub(crate) struct Export(Option<Arc<Telemetry>>);
+/// The telemetry if any is wanted, and what lets it write to the log.
+pub(crate) struct Export(Option<Arc<Telemetry>>, Arc<Notify>);
+
+/// The `OTEL_*` variables that are wrong or have no effect, each with the reason.
+pub(crate) fn warnings(config: &NodeConfig) -> Vec<(String, String)> {
+    Otlp::read(config, environment()).warnings().to_vec()
+}
 
 impl Export {
     /// The log gets the state of the collector, and the events of the nodes if `logs_events`.
@@ -20,16 +28,34 @@ impl Export {
         log: Log,
         logs_events: bool,
     ) -> Result<Self, Failure> {
-        if !super::is_wanted(config) {
-            return Ok(Export(None));
+        let otlp = Otlp::read(config, environment());
+        let (warnings, may_log) = (otlp.warnings().to_vec(), Arc::new(Notify::new()));
+        if !super::is_wanted(config) && !otlp.exports() && warnings.is_empty() {
+            return Ok(Export(None, may_log));
         }
-        let started = Telemetry::start(config.observability.clone(), config.topology).await;
+        let keys = config.observability.clone();
+        let started = Telemetry::start_with(keys, config.topology, otlp).await;
         let help = "choose another port with --metrics 127.0.0.1:PORT";
         let telemetry = started.map_err(|error| Failure::new(Local::Bind, &error, help))?;
         let notices = telemetry.notices();
-        // Standard error may block.
-        tokio::task::spawn_blocking(move || log_notices(notices, log, logs_events));
-        Ok(Export(Some(telemetry)))
+        let allowed = Arc::clone(&may_log);
+        tokio::spawn(async move {
+            allowed.notified().await;
+            // Standard error may block.
+            tokio::task::spawn_blocking(move || {
+                for (name, why) in warnings {
+                    let fields = [("name", name.into()), ("why", why.into())];
+                    log.warn("a variable of OpenTelemetry", &fields);
+                }
+                log_notices(notices, log, logs_events);
+            });
+        });
+        Ok(Export(Some(telemetry), may_log))
+    }
+
+    /// Logs the [`warnings`], and all notices since the start. Programs expect `ready` before them.
+    pub(crate) fn begin_log(&self) {
+        self.1.notify_one();
     }
 
     pub(crate) async fn observe(&self, node: &Mesh) {
@@ -51,7 +77,7 @@ fn log_notices(mut notices: Receiver<Notice>, log: Log, logs_events: bool) {
         match notices.blocking_recv() {
             Ok(Notice::CollectorDown(collector, why)) => {
                 let fields = [("collector", collector.into()), ("why", why.into())];
-                log.warn("collector not reached, telemetry is dropped", &fields);
+                log.warn("collector not reached", &fields);
             }
             Ok(Notice::CollectorUp(collector)) => {
                 log.info("collector reached again", &[("collector", collector.into())]);
