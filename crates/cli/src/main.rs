@@ -8,6 +8,7 @@
 //!   commands  mcp  lab     requests to a running node; the same for coding agents; dev, chaos, sim
 //!   operator               keys, certificates and restoring, without a running node
 //!   node                   up, run, down, service, config, doctor, and the log
+//!   remote                 backups in object storage
 //!   control                finds the nodes of this machine, and sends requests to them
 //!   flags  output  process shared options; printing; the runtime and limits of this process
 //!   failure                errors and exit codes
@@ -24,6 +25,7 @@ mod node;
 mod operator;
 mod output;
 mod process;
+mod remote;
 mod usage;
 
 fn main() -> std::process::ExitCode {

@@ -38,6 +38,8 @@ mod operations;
 mod options;
 mod partition;
 mod run;
+#[cfg(feature = "s3")]
+mod s3;
 #[cfg(target_os = "linux")]
 mod service;
 mod setup;

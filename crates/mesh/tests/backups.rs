@@ -140,6 +140,23 @@ async fn a_task_that_only_the_newest_backup_knows_stays_done() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn members_send_the_operator_to_the_restored_voter_and_not_to_themselves() {
+    let site = Site::new();
+    let [ada, bob] = site.two().await;
+    finish(&ada, "before").await;
+    ada.back_up_with(site.path("file"), Keys::Included).await.unwrap();
+    drop(ada);
+    sleep(Duration::from_secs(5)).await;
+    let ada = site.restored(1, "file", "again").await;
+    eventually(|| async { problems(&bob).await == ["copied_folder"] }).await;
+    let advice = bob.health().await.unwrap().problems[0].to_string();
+    assert!(advice.contains("recover --yes` on ") && !advice.contains("this node"), "{advice}");
+    eventually(|| async { problems(&ada).await == ["restored"] }).await;
+    ada.recover_leaders(None).await.unwrap();
+    eventually(|| is_done(&bob, "before")).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_member_that_is_restored_beside_its_leader_needs_no_command() {
     let site = Site::new();
     let [ada, bob] = site.two().await;

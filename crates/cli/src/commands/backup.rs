@@ -1,4 +1,4 @@
-//! `backup`: lets a running node copy what it holds into a file.
+//! `backup`: lets a running node copy what it holds into a file, or into object storage.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -8,36 +8,80 @@ use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use knhk_mesh_gateway::operations::{BackUp, ListFiles};
 
-use super::{absolute_path, print_json};
+use super::{absolute_path, print_json, until_interrupted};
 use crate::control::link::Link;
+use crate::control::place;
 use crate::failure::{Code, Failure};
 use crate::flags::{InScope, Reach, ScopeFlag};
-use crate::output::eprint;
+use crate::node::config::{self, NodeFlags};
+use crate::node::kept;
 use crate::output::words::counted;
+use crate::output::{eprint, stdout};
+use crate::remote::{self, RemoteFlags};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Copy what a running node holds into a new file
+    /// Copy what a running node holds into a new file, or into object storage
     ///
     /// The file has the records of all members, the node's mail, the claims and the files. With
     /// --with-keys, `knhk-mesh restore` needs no other file of the data folder. If the mesh has
     /// files, the command takes as long as it needs, unless --timeout is given.
+    ///
+    /// With s3://BUCKET/PREFIX, the backup has the keys, is encrypted with the secret, and gets a
+    /// new name under the prefix, which is printed. The section `backup` of the configuration makes
+    /// such backups on a schedule.
     Backup(Backup),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Backup {
-    /// The new file; an existing one is not overwritten
+    /// The new file, or s3://BUCKET/PREFIX; an existing file is not overwritten
     file: PathBuf,
     /// Add the node's key, its membership, the operator's key and node.yaml. The file is then a
     /// secret
     #[arg(long)]
     with_keys: bool,
+    /// With s3://, the configuration with the section `backup` [default: $KNHK_MESH_CONFIG, else
+    /// node.yaml in the data folder]
+    #[arg(short, long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    remote: RemoteFlags,
     #[command(flatten)]
     reach: Reach,
 }
 
-pub(crate) async fn run(Command::Backup(backup): Command, json: bool) -> Result<(), Failure> {
+pub(crate) fn run(Command::Backup(backup): Command, json: bool) -> Result<(), Failure> {
+    match remote::url(&backup.file) {
+        Some(url) => to_bucket(&backup, url, json),
+        None => backup.remote.refuse().and_then(|()| until_interrupted(to_file(backup, json))),
+    }
+}
+
+fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
+    let link = Link::to(&backup.reach)?;
+    // The node writes its copy there, and a hardened service may write nowhere else.
+    let folder = place::named_folder(backup.reach.data_dir.as_deref()).unwrap_or_else(|| {
+        link.socket.canonicalize().unwrap_or_else(|_| link.socket.clone()).with_file_name(".")
+    });
+    let folder = absolute_path(&folder)?;
+    let file = config::named(backup.config.as_deref()).or_else(|| kept::find(&folder));
+    let config = config::load_with(file.as_deref(), &NodeFlags::default(), backup.remote.values())?;
+    let answer = remote::back_up(link, &folder, url, &config.backup)?;
+    if json {
+        return stdout::print_line(&answer);
+    }
+    if answer["complete"] == false {
+        eprint(&format!(
+            "The backup is incomplete: it lacks {}, and may lack claims or records. Follow what \
+             `knhk-mesh status` says, start the holders of the files, and back up again.\n",
+            counted(answer["files_missing"].as_u64().unwrap_or_default() as usize, "file")
+        ));
+    }
+    stdout::print_line(&answer["file"].as_str().unwrap_or_default())
+}
+
+async fn to_file(backup: Backup, json: bool) -> Result<(), Failure> {
     let file = absolute_path(&backup.file)?.display().to_string();
     let request = BackUp::new(knhk_mesh_gateway::Backup::new(file, backup.with_keys));
     let mut link = Link::to(&backup.reach)?;

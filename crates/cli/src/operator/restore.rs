@@ -5,12 +5,12 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use knhk_mesh::config_file::{FlagValue, edit};
+use knhk_mesh::config_file::{FlagValue, NodeConfig, edit};
 use knhk_mesh::identity::Signer;
 use knhk_mesh::key_file::{self, KeyFileError};
 use knhk_mesh::storage::StoreError;
 use knhk_mesh::storage::backup::{self, Contents, RestoreError, Trust};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::control::{place, running};
 use crate::failure::{Code, Failure, Local};
@@ -18,11 +18,13 @@ use crate::node::config::{self, NodeFlags};
 use crate::node::kept;
 use crate::output::eprint;
 use crate::output::stdout;
+use crate::output::terminal::escaped;
+use crate::remote::{self, RemoteFlags};
 
 /// Options of `restore`.
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
-    /// The backup file
+    /// The backup file, or s3://BUCKET/PREFIX for the newest backup under it, or one object
     file: PathBuf,
     /// Data folder of the node [default: $KNHK_MESH_DATA_DIR, else from the configuration]
     #[arg(long, value_name = "DIR")]
@@ -37,6 +39,8 @@ pub(crate) struct Restore {
     /// would be lost
     #[arg(long)]
     newest: bool,
+    #[command(flatten)]
+    remote: RemoteFlags,
 }
 
 /// Runs `restore`.
@@ -48,33 +52,75 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
         flag("node.data_dir", "--data-dir", &restore.data_dir),
         flag("node.identity", "--identity", &restore.identity),
     ];
-    let flags = flags.into_iter().flatten();
+    let flags = flags.into_iter().flatten().chain(restore.remote.values());
     let config = config::load_with(restore.config.as_deref(), &NodeFlags::default(), flags)?;
+    if remote::url(&restore.file).is_none() && !remote::is_sealed(&restore.file) {
+        return from_file(restore, &config, (&restore.file, json!({})), json);
+    }
+    let folder = config.node.data_dir.clone().or_else(place::default_data_dir);
+    let folder = folder.ok_or_else(no_folder)?;
+    // The download may take long.
+    if folder.join("state.redb").symlink_metadata().is_ok() {
+        return Err(occupied(&folder));
+    }
+    remote::restore(&restore.file, &folder, &config.backup, |file, origin| {
+        if !json {
+            eprint(&where_from(&origin));
+        }
+        from_file(restore, &config, (file, origin), json)
+    })
+}
+
+/// Says which backup was taken, and why it was not a newer one.
+fn where_from(origin: &Value) -> String {
+    let name = |url: &Value| url.as_str().map(escaped);
+    let skipped = origin["skipped"].as_array().into_iter().flatten().filter_map(name);
+    let skipped = skipped.map(|url| format!("warning: {url} is damaged, and was passed over\n"));
+    let from = name(&origin["from"]).map(|url| format!("Restoring {url}\n"));
+    let complete = name(&origin["last_complete"]).map(|url| {
+        format!("warning: it may lack files, claims or records. The last complete one is {url}\n")
+    });
+    skipped.chain(from).chain(complete).collect()
+}
+
+fn no_folder() -> Failure {
+    let message = "the data folder of the node is not known";
+    let help = "give --data-dir DIR, or the node's configuration with -c FILE";
+    Failure::new(Code::Usage, &message, help)
+}
+
+fn occupied(folder: &Path) -> Failure {
+    let message = format!("{} holds a node already", folder.display());
+    let help = "restore into an empty folder: --data-dir DIR; nothing was changed";
+    Failure::new(Code::Conflict, &message, help)
+}
+
+/// Restores the plain backup `file`. `origin` has further fields for the result in JSON.
+fn from_file(
+    restore: &Restore,
+    config: &NodeConfig,
+    (file, origin): (&Path, Value),
+    json: bool,
+) -> Result<(), Failure> {
     // Whatever is wrong with the file is reported below, after what is wrong with the folder.
-    let contents = backup::inspect(&restore.file).ok().flatten();
+    let contents = backup::inspect(file).ok().flatten();
     let has_keys = contents.is_some_and(|contents| contents.has_keys);
     let default = || place::default_data_dir().filter(|_| has_keys);
-    let Some(folder) = config.node.data_dir.clone().or_else(default) else {
-        let message = "the data folder of the node is not known";
-        let help = "give --data-dir DIR, or the node's configuration with -c FILE";
-        return Err(Failure::new(Code::Usage, &message, help));
-    };
+    let folder = config.node.data_dir.clone().or_else(default).ok_or_else(no_folder)?;
     let trust = if restore.newest { Trust::Newest } else { Trust::AskPeers };
     let key = config.key_file().unwrap_or_else(|| folder.join(key_file::KEY_FILE));
     let restored = if has_keys {
-        let whole = backup::restore_with_keys(&restore.file, &folder, trust);
+        let whole = backup::restore_with_keys(file, &folder, trust);
         whole.map(|contents| (contents.node, contents.own))
     } else {
-        let node = key_file::load(&key).map_err(|error| no_key(&error, &restore.file))?.node_id();
-        config.restore(&restore.file, &folder, node, trust).map(|own| (node, own))
+        let node = key_file::load(&key).map_err(|error| no_key(&error, file))?.node_id();
+        config.restore(file, &folder, node, trust).map(|own| (node, own))
     };
     let (node, own) = restored.map_err(|error| match error {
         RestoreError::Exists { .. } | RestoreError::Copy(StoreError::Foreign { .. })
             if has_keys =>
         {
-            let message = format!("{} holds a node already", folder.display());
-            let help = "restore into an empty folder: --data-dir DIR; nothing was changed";
-            Failure::new(Code::Conflict, &message, help)
+            occupied(&folder)
         }
         _ => refused(&error),
     })?;
@@ -86,7 +132,7 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
     let recover = format!("knhk-mesh leaders recover --yes{flag}");
     let (records, asks) = (own.records, !restore.newest);
     if json {
-        return stdout::print_line(&json!({
+        let mut result = json!({
             "node": node.to_string(),
             "records": records,
             "incarnation": own.incarnation.0,
@@ -95,7 +141,11 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
             "with_keys": has_keys,
             "start": start,
             "recover": recover,
-        }));
+        });
+        for (name, value) in origin.as_object().into_iter().flatten() {
+            result[name] = value.clone();
+        }
+        return stdout::print_line(&result);
     }
     let next = if asks { "; at its start, the node takes newer ones from its peers" } else { "" };
     stdout::print_line(&format!("{records} records of node {node} restored{next}"))?;
@@ -146,7 +196,14 @@ fn what_is_missing(folder: &Path) -> Option<String> {
         let restored = folder.join(key_file::KEY_FILE);
         format!("Before the start, copy {} to {file}.\n", restored.display())
     });
-    let others = ["extends", "node.certificate", "mesh.ca_file"].into_iter().filter_map(missing);
+    let others = [
+        "extends",
+        "node.certificate",
+        "mesh.ca_file",
+        "backup.secret_file",
+        "backup.credentials_file",
+    ];
+    let others = others.into_iter().filter_map(missing);
     let others = others.map(|file| format!("Before the start, put {file} back.\n"));
     Some(key.into_iter().chain(others).collect())
 }

@@ -7,6 +7,7 @@ pub(crate) mod words;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use serde_json::json;
 
 use crate::failure::{Failure, exit};
@@ -16,6 +17,18 @@ use terminal::escaped_lines;
 pub(crate) fn eprint(text: &str) {
     // If standard error is closed, nothing can be reported.
     let _ = io::stderr().lock().write_all(text.as_bytes());
+}
+
+/// A bar on standard error, if that is a terminal. It vanishes when it is dropped.
+pub(crate) fn bar(stage: &'static str, size: Option<u64>) -> ProgressBar {
+    let template = match size {
+        Some(_) => "{msg} {bar:20} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left",
+        None => "{msg} {bytes}, {bytes_per_sec}",
+    };
+    let style = ProgressStyle::with_template(template);
+    let style = style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("██░");
+    let bar = ProgressBar::with_draw_target(size, ProgressDrawTarget::stderr_with_hz(10));
+    bar.with_style(style).with_message(stage).with_finish(ProgressFinish::AndClear)
 }
 
 /// Prints why a command failed, and returns the exit code for that.

@@ -134,11 +134,12 @@ enum Command {
     /// The operator keeps the key of the authority. Each node gets the certificate of the authority
     /// and one of its own.
     Cert(cert::Cert),
-    /// Restore a node from a file that `knhk-mesh backup` wrote
+    /// Restore a node from a backup in a file or in object storage
     ///
     /// If the backup has no keys, put node.key and membership back first. Existing records are not
     /// overwritten. When the node starts, it takes the records that are newer than the backup from
-    /// its peers, and accepts writes afterwards.
+    /// its peers, and accepts writes afterwards. A backup in object storage has the keys, and needs
+    /// only --secret-file and the credentials for the bucket.
     Restore(restore::Restore),
     /// Print the mesh id and the values that determine it
     ///
@@ -187,7 +188,7 @@ impl Cli {
             Command::Status(command) => until_interrupted(status::run(command, json)),
             Command::Peers(command) => until_interrupted(peers::run(command, json)),
             Command::Members(command) => members::run(command, json),
-            Command::Backup(command) => until_interrupted(backup::run(command, json)),
+            Command::Backup(command) => backup::run(command, json),
             Command::Keygen(keygen) => keygen::run(&keygen, json),
             Command::Cert(cert) => cert::run(&cert, json),
             Command::Genesis(genesis) => genesis::run(&genesis, json),

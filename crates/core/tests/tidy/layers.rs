@@ -105,6 +105,7 @@ const CLI: Crate = Crate {
         &["failure"],
         &["flags", "output", "process"],
         &["control"],
+        &["remote"],
         &["node"],
         &["operator"],
         &["commands", "mcp", "lab"],

@@ -65,6 +65,14 @@ impl Mesh {
         let _ = self.inner.monitor.places.set(places);
     }
 
+    /// Makes the cause and remedy of a failed backup a problem of this node; `None` ends it.
+    #[doc(hidden)]
+    pub fn report_backups(&self, failure: Option<(String, String)>) {
+        if let Ok(mut problem) = self.inner.monitor.backups.lock() {
+            *problem = failure.map(|(why, remedy)| Problem::BackupFailed { why, remedy });
+        }
+    }
+
     /// Whether this node is a member, who else is here or asleep, and what is wrong. The problems
     /// are those of [`Mesh::health`].
     ///

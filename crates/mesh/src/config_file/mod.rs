@@ -9,6 +9,7 @@
 //! assert_eq!(config.core_config().fanout, 7);
 //! ```
 
+mod backup;
 mod diagnostics;
 pub mod edit;
 mod former;

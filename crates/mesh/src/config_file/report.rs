@@ -151,6 +151,11 @@ impl NodeConfig {
             let message = "no collector is named: set `otel_endpoint` or `otel_endpoints`";
             note("observability.otel_collector_per_region", message.into());
         }
+        for path in ["backup.interval_sec", "backup.keep"] {
+            if self.backup.to.is_none() {
+                note(path, "no backups are scheduled: set `backup.to`".into());
+            }
+        }
         let network = &self.network;
         let node = &self.node;
         if node.bind.is_some() {

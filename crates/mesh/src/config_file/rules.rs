@@ -19,6 +19,9 @@ pub(super) fn check(config: &NodeConfig) -> Vec<Diagnostic> {
     rules.regions();
     rules.agents();
     rules.place_of_node();
+    for (path, message) in config.backup.conflicts() {
+        rules.conflict(&[path], message);
+    }
     rules.inside_sections();
     rules.telemetry();
     rules.found

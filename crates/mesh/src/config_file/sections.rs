@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 
 use super::Origin;
+pub use super::backup::Backup;
 use super::reach::HOST;
 pub use super::reach::Reach;
 use super::values::{
@@ -72,6 +73,8 @@ pub struct NodeConfig {
     pub http: Http,
     /// What a node keeps on its disk.
     pub storage: Storage,
+    /// Backups in object storage.
+    pub backup: Backup,
     /// The format of the log of the command line.
     #[schemars(extend("enum" = ["text", "json"]))]
     pub log: Option<String>,

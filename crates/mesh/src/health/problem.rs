@@ -294,6 +294,15 @@ pub enum Problem {
         /// The names of the first members with the other one.
         others: String,
     },
+    /// The last scheduled backup has failed.
+    #[error("scheduled backups fail: {why}. {}", capitalised(remedy))]
+    #[non_exhaustive]
+    BackupFailed {
+        /// The cause.
+        why: String,
+        /// What to do.
+        remedy: String,
+    },
 }
 
 fn how_to_read(address: &str) -> String {
@@ -347,6 +356,7 @@ impl Problem {
             Problem::Quota(_) => "quota",
             Problem::Ends(credential) => credential.kind.problem(),
             Problem::OtherRoom { .. } => "other_room",
+            Problem::BackupFailed { .. } => "backup_failed",
             Problem::Retired => "retired",
             Problem::NotCounted(_) => "not_counted",
         }

@@ -181,6 +181,8 @@ impl Leaders {
             (Some(Trouble::Disk(..)), _) => SeatState::Disk,
             (_, Some(voter)) if voter.log.owner.id == id => SeatState::Votes,
             (Some(Trouble::Copy), _) => SeatState::Copy,
+            // Its backup has the claims, so the others must not advise to recover without them.
+            _ if self.is_restored() => SeatState::Copy,
             _ => SeatState::Lost,
         }
     }

@@ -11,6 +11,7 @@ use knhk_mesh_core::node::{Phase, Status};
 use super::{Names, name_of};
 use crate::admission::Doubt;
 use crate::health::Problem;
+use crate::health::obstacle::ObstacleKind;
 use crate::leaders::Leaders;
 use crate::node_task::TaskContext;
 
@@ -77,12 +78,12 @@ pub(super) fn explain(
             Doubt::Certificate => Problem::PeerNotAdmitted { who, has_pass: false },
         }
     }));
-    if leaders.is_restored() && problems.iter().any(lacks_leader) {
+    if leaders.is_restored() && problems.iter().any(follows_restore) {
         let writes_wait = status.phase == Phase::Recovering;
         problems.retain(|problem| match problem {
             Problem::Partitioned { read_only, .. } => *read_only,
             Problem::Recovering { .. } => false,
-            other => !lacks_leader(other),
+            other => !follows_restore(other),
         });
         let is_of_region = leaders.led_scopes().count() > 1 && !leaders.known(Scope::Mesh).fails();
         problems.insert(0, Problem::Restored { writes_wait, is_of_region });
@@ -101,6 +102,12 @@ fn is_symptom(problem: &Problem) -> bool {
                 | Problem::Partitioned { read_only: false, .. }
                 | Problem::Ends(_)
         )
+}
+
+/// A restored voter counts as a copy of itself.
+fn follows_restore(problem: &Problem) -> bool {
+    lacks_leader(problem)
+        || matches!(problem, Problem::Voters(it) if it.kind == ObstacleKind::CopiedFolder)
 }
 
 fn lacks_leader(problem: &Problem) -> bool {

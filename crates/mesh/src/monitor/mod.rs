@@ -17,7 +17,7 @@ mod writes;
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
@@ -64,6 +64,8 @@ pub(crate) struct Monitor {
     shelf: Option<Arc<Shelf>>,
     /// The free places for the connections and streams of a gateway, and their limits.
     pub(crate) places: OnceLock<[(crate::health::QuotaKind, Arc<Semaphore>, usize); 2]>,
+    /// What is wrong with the scheduled backups, which the command line makes.
+    pub(crate) backups: Mutex<Option<Problem>>,
 }
 
 impl Services for Monitor {
@@ -82,7 +84,13 @@ impl Monitor {
         agents: Arc<Agents>,
         shelf: Option<Arc<Shelf>>,
     ) -> Arc<Self> {
-        Arc::new(Monitor { leaders, agents, shelf, places: OnceLock::new() })
+        Arc::new(Monitor {
+            leaders,
+            agents,
+            shelf,
+            places: OnceLock::new(),
+            backups: Mutex::default(),
+        })
     }
 
     /// Asks the leaders, and waits a short time for their answers.
@@ -136,6 +144,7 @@ impl Monitor {
         problems.extend(quotas::other_room(task, &names));
         let credentials = credentials::all(task, &names);
         problems.extend(credentials.iter().filter(|one| one.ends_soon).cloned().map(Problem::Ends));
+        problems.extend(self.backups.lock().ok().and_then(|problem| problem.clone()));
         // A cause may replace the problems that it explains.
         let writes_stop = problems.iter().any(Problem::stops_writes);
         causes::explain(task, &status, &self.leaders, &names, &mut problems);

@@ -233,7 +233,8 @@ fn every_key_has_an_effect() {
         // The tests of the command line cover the export of telemetry.
         let is_tested =
             tested.contains(key.path.as_str()) || key.path.starts_with("observability.");
-        assert!(is_tested, "{}", key.path);
+        // Those of the command line also cover backups in object storage.
+        assert!(is_tested || key.path.starts_with("backup."), "{}", key.path);
     }
 }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use indicatif::{HumanBytes, ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
+use indicatif::HumanBytes;
 use knhk_mesh_gateway::files::File;
 use knhk_mesh_gateway::operations::{DeleteFile, ListFiles};
 
@@ -18,6 +18,7 @@ use crate::control::link::Link;
 use crate::control::transfer::find;
 use crate::failure::{Failure, Local};
 use crate::flags::{InScope, duration};
+use crate::output::bar;
 use crate::output::words::{address, age, seconds_until};
 
 /// The widest column of names. Longer names move the rest of their row.
@@ -110,18 +111,6 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
 
 fn is_pipe(path: &Path) -> bool {
     path.as_os_str() == "-"
-}
-
-/// A bar on standard error, if that is a terminal. It vanishes when it is dropped.
-fn bar(stage: &'static str, size: Option<u64>) -> ProgressBar {
-    let template = match size {
-        Some(_) => "{msg} {bar:20} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left",
-        None => "{msg} {bytes}, {bytes_per_sec}",
-    };
-    let style = ProgressStyle::with_template(template);
-    let style = style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("██░");
-    let bar = ProgressBar::with_draw_target(size, ProgressDrawTarget::stderr_with_hz(10));
-    bar.with_style(style).with_message(stage).with_finish(ProgressFinish::AndClear)
 }
 
 fn table(files: &[File]) -> String {

@@ -45,6 +45,7 @@ use crate::node::up::invitation;
 use crate::node::up::warnings::about_reach;
 use crate::output;
 use crate::process::block_as_node;
+use crate::remote::Schedule;
 use options::has_own_port;
 pub(crate) use options::load;
 
@@ -312,6 +313,7 @@ struct Service<'a> {
     /// What was wrong with the file of others.
     others: Option<String>,
     problems: problems::Problems,
+    backups: Schedule,
     /// Whether the node was retired; `None` before the first look.
     is_retired: Option<bool>,
 }
@@ -321,6 +323,7 @@ impl<'a> Service<'a> {
         former_member::note_kept(config.node.data_dir.as_deref(), None);
         let started = config.clone();
         let current = config;
+        let backups = Schedule::start(&mesh, &started);
         Service {
             run,
             log,
@@ -335,6 +338,7 @@ impl<'a> Service<'a> {
             storage: Health::Good,
             others: None,
             problems: problems::Problems::default(),
+            backups,
             is_retired: None,
         }
     }
@@ -401,7 +405,8 @@ impl<'a> Service<'a> {
     }
 
     /// Stops the node, which remains a member unless it is ephemeral.
-    async fn close(&self, serving: Serving) {
+    async fn close(&mut self, serving: Serving) {
+        self.backups.stop().await;
         // Removing the socket could wait for a stalled disk, so the node stops meanwhile.
         let removal = tokio::task::spawn_blocking(move || drop(serving));
         // `down` reads the note when the folder is free, so it is written while the node runs.

@@ -1,0 +1,123 @@
+//! The address of the storage and the credentials for it, from the keys and the `AWS_*` variables.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::path::Path;
+use std::time::Duration;
+
+use knhk_mesh::config_file::sections::Backup;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::{ClientOptions, RetryConfig};
+
+use crate::failure::{Code, Failure, Local};
+
+const ID: &str = "aws_access_key_id";
+const KEY: &str = "aws_secret_access_key";
+const TOKEN: &str = "aws_session_token";
+/// The time for one request, which carries up to a part.
+const PATIENCE: Duration = Duration::from_secs(300);
+const LONGEST_FILE: u64 = 1 << 20;
+
+/// Prepares a client, and contacts nobody. `environment` has the variables of the process.
+pub(super) fn client(
+    keys: &Backup,
+    environment: impl Iterator<Item = (String, String)>,
+) -> Result<AmazonS3Builder, Failure> {
+    let ours = environment.filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty());
+    let mut all: BTreeMap<_, _> = ours.map(|(name, value)| (name.to_lowercase(), value)).collect();
+    if let Some(file) = &keys.credentials_file {
+        let found = credentials_in(file, all.get("aws_profile").map_or("default", |name| name))?;
+        all.remove(TOKEN);
+        all.extend(found);
+    }
+    let has_key = check_credentials(&all, keys.instance_role)?;
+    let mut first = |given: &Option<String>, names: &[&str]| {
+        let found = Vec::from_iter(names.iter().filter_map(|name| all.remove(*name)));
+        given.clone().or_else(|| found.into_iter().next())
+    };
+    let endpoint =
+        first(&keys.endpoint, &["aws_endpoint_url_s3", "aws_endpoint_url", "aws_endpoint"]);
+    let endpoint = endpoint.as_deref().map(checked_endpoint).transpose()?;
+    let region = first(&keys.region, &["aws_region", "aws_default_region"]);
+    let region = region.unwrap_or_else(|| "us-east-1".into());
+    if region.is_empty() || !region.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c)) {
+        let message = format!("{region:?} is not the name of a region");
+        return Err(Failure::new(Code::Usage, &message, "give one such as eu-west-1"));
+    }
+    // The objects are encrypted and the requests are signed, so whoever writes http:// may have it.
+    let is_plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http:"));
+    let options = ClientOptions::new().with_timeout(PATIENCE).with_allow_http(is_plain);
+    let options = options.with_no_system_certificates(is_plain && has_key);
+    let retry_timeout = Duration::from_secs(30);
+    let retry = RetryConfig { max_retries: 5, retry_timeout, ..RetryConfig::default() };
+    let mut client = AmazonS3Builder::new().with_client_options(options).with_retry(retry);
+    for (name, value) in all {
+        if let Ok(key) = name.parse::<AmazonS3ConfigKey>() {
+            client = client.with_config(key, value);
+        }
+    }
+    Ok(endpoint.into_iter().fold(client.with_region(region), AmazonS3Builder::with_endpoint))
+}
+
+/// Returns whether there is an access key. Without one, and without the token of a service account,
+/// the library would ask a metadata service.
+fn check_credentials(all: &BTreeMap<String, String>, may_ask: bool) -> Result<bool, Failure> {
+    let has = |name: &str| all.contains_key(name);
+    let is_usable = |name| all.get(name).is_none_or(|it| it.chars().all(|c| c.is_ascii_graphic()));
+    let has_account = has("aws_web_identity_token_file") && has("aws_role_arn");
+    let message = match (has(ID), has(KEY)) {
+        _ if !is_usable(ID) || !is_usable(TOKEN) => {
+            "the access key for the bucket has a space, a line break or a character beyond ASCII"
+        }
+        (true, true) => return Ok(true),
+        (false, false) if has_account || may_ask => return Ok(false),
+        (false, false) => "there are no credentials for the bucket",
+        (true, false) => "AWS_ACCESS_KEY_ID is set, and AWS_SECRET_ACCESS_KEY is not",
+        (false, true) => "AWS_SECRET_ACCESS_KEY is set, and AWS_ACCESS_KEY_ID is not",
+    };
+    let help = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or name a file with them \
+                (--credentials-file, `backup.credentials_file`), or let the node use the role of \
+                its machine (--instance-role, `backup.instance_role`)";
+    Err(Failure::new(Code::Denied, &message, help))
+}
+
+/// Reads lines of `name = value`, before any heading or below that of `profile`.
+fn credentials_in(file: &Path, profile: &str) -> Result<BTreeMap<String, String>, Failure> {
+    let failed = |why: &dyn std::fmt::Display| {
+        let message = format!("{} gives no credentials: {why}", file.display());
+        let help = "name a readable file with the lines AWS_ACCESS_KEY_ID=... and \
+                    AWS_SECRET_ACCESS_KEY=...; AWS_PROFILE chooses among its sections";
+        Failure::new(Local::Key, &message, help)
+    };
+    let mut text = String::new();
+    std::fs::File::open(file)
+        .and_then(|file| file.take(LONGEST_FILE).read_to_string(&mut text))
+        .map_err(|error| failed(&error))?;
+    let (mut found, mut counts) = (BTreeMap::new(), true);
+    for line in text.lines().map(str::trim) {
+        if let Some(heading) = line.strip_prefix('[') {
+            counts = heading.trim_end_matches(']').trim() == profile;
+        } else if let Some((name, value)) = line.split_once('=').filter(|_| counts) {
+            let name = name.trim_start_matches("export ").trim().to_lowercase();
+            if [ID, KEY, TOKEN].contains(&name.as_str()) {
+                found.insert(name, value.trim().trim_matches(['"', '\'']).to_owned());
+            }
+        }
+    }
+    let is_whole = found.contains_key(ID) && found.contains_key(KEY);
+    is_whole.then_some(found).ok_or_else(|| failed(&format!("it has no key for {profile:?}")))
+}
+
+fn checked_endpoint(text: &str) -> Result<String, Failure> {
+    let is_plain = |url: &reqwest::Url| {
+        ["http", "https"].contains(&url.scheme())
+            && url.username().is_empty()
+            && url.password().or(url.query()).or(url.fragment()).is_none()
+            && url.as_str().parse::<hyper::Uri>().is_ok()
+    };
+    // The text is not repeated, because it may have a password.
+    let message = "the endpoint of the storage is not a URL of http or https without a user";
+    let wrong = || Failure::new(Code::Usage, &message, "write it as https://HOST:PORT");
+    let url = reqwest::Url::parse(text).ok().filter(is_plain).ok_or_else(wrong)?;
+    Ok(url.as_str().trim_end_matches('/').into())
+}

@@ -1,0 +1,164 @@
+//! The parts of `backup` and `restore` that concern a bucket.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use std::time::Duration;
+
+use indicatif::ProgressBar;
+use knhk_mesh::config_file::sections::Backup;
+use knhk_mesh_gateway::operations::{BackUp, GetStatus};
+use serde_json::{Value, json};
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::bucket::{Bucket, Owner};
+use super::names::{self, Name};
+use super::seal::{HEAD, Opener, Secret, Unopened};
+use super::staging::Staged;
+use super::transfer::{PART, Unfinished, unreadable};
+use crate::control::link::Link;
+use crate::failure::{Failure, Local};
+use crate::output::bar;
+use crate::process::block_here;
+
+/// Runs `work` until a signal comes, so that what it has half made is removed.
+async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let listen = |kind| signal(kind).map_err(|error| Failure::new(Local::Signals, &error, ""));
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut terminate = listen(SignalKind::terminate())?;
+    tokio::select! {
+        result = work => result,
+        _ = interrupt.recv() => Err(Failure::interrupted()),
+        _ = terminate.recv() => Err(Failure::interrupted()),
+    }
+}
+
+/// Lets the node write a backup with its keys into `folder`, and uploads it. Returns the answer of
+/// the node, with the URL of the object as its `file`.
+pub(crate) fn back_up(
+    link: Link,
+    folder: &Path,
+    url: &str,
+    keys: &Backup,
+) -> Result<Value, Failure> {
+    let bucket = Bucket::open(url, keys)?;
+    block_here(async {
+        let mut unfinished = Unfinished::default();
+        let result = until_signal(upload(link, folder, &bucket, &mut unfinished)).await;
+        unfinished.abort().await;
+        result
+    })
+}
+
+async fn upload(
+    mut link: Link,
+    folder: &Path,
+    bucket: &Bucket,
+    unfinished: &mut Unfinished,
+) -> Result<Value, Failure> {
+    let whole = link.call(GetStatus::new()).await?;
+    let owner = Owner { name: whole.status.name, id: whole.status.node };
+    let Some(health) = whole.health else {
+        let message = "the node runs an older release, whose backups have no keys";
+        return Err(Failure::new(Local::Backup, &message, "restart it with this release"));
+    };
+    let spinner = ProgressBar::new_spinner().with_finish(indicatif::ProgressFinish::AndClear);
+    spinner.set_message("looking at the bucket");
+    spinner.enable_steady_tick(Duration::from_millis(100));
+    let before = bucket.list_own(&owner).await?;
+    spinner.set_message("the node writes its copy");
+    let staged = Staged::new(folder, &std::process::id().to_string());
+    link.reach.timeout.get_or_insert(Duration::MAX);
+    let wanted = knhk_mesh_gateway::Backup::new(staged.path().display().to_string(), true);
+    let done = link.call(BackUp::new(wanted)).await?;
+    let file = staged.take().map_err(|error| unreadable(&error))?;
+    drop(spinner);
+    let has_claims = done.claims.is_some() || health.claims == "off";
+    let name = Name {
+        at: names::time_after(before.first().and_then(|one| one.name.as_ref())),
+        node: names::short(&owner.id).into(),
+        is_scheduled: false,
+        is_complete: health.can_write && has_claims && done.files_missing == 0,
+    };
+    let path = bucket.folder_of(&owner).join(name.to_string());
+    let bytes = bucket.upload(file, &path, unfinished, &bar("uploading", Some(0))).await?;
+    let mut answer = json!(done);
+    answer["file"] = bucket.url(&path).into();
+    answer["bytes"] = bytes.into();
+    answer["complete"] = name.is_complete.into();
+    Ok(answer)
+}
+
+/// Decrypts the backup that `source` names into `folder`, and gives `then` the plain file and the
+/// fields of JSON that say where it came from. The file is removed afterwards.
+pub(crate) fn restore(
+    source: &Path,
+    folder: &Path,
+    keys: &Backup,
+    then: impl FnOnce(&Path, Value) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut staged = Staged::new(folder, "restore");
+    let origin = match super::url(source) {
+        Some(url) => {
+            let bucket = Bucket::open(url, keys)?;
+            block_here(until_signal(download(&bucket, &mut staged)))?
+        }
+        None => {
+            let secret = Secret::read(keys.secret_file.as_deref())?;
+            let name = source.display().to_string();
+            decrypt(source, &secret, &mut create(&mut staged)?)
+                .map_err(|why| why.failure(&name))?;
+            json!({ "from": name, "skipped": [] })
+        }
+    };
+    then(&staged.path(), origin)
+}
+
+fn create(staged: &mut Staged) -> Result<File, Failure> {
+    staged.create().map_err(|error| {
+        let message = format!("cannot write {}: {error}", staged.path().display());
+        Failure::new(Local::DataDir, &message, "choose a folder that this user can write to")
+    })
+}
+
+/// Takes the newest backup that is not damaged. Any other failure ends the search, so that a wrong
+/// secret or a bad network never leads to an older one.
+pub(super) async fn download(bucket: &Bucket, staged: &mut Staged) -> Result<Value, Failure> {
+    let candidates = bucket.candidates().await?;
+    let mut skipped = Vec::new();
+    for (at, one) in candidates.iter().enumerate() {
+        let (older, from) = (&candidates[at + 1..], bucket.url(&one.path));
+        let fetched =
+            bucket.download(one, &mut create(staged)?, &bar("downloading", Some(0))).await;
+        match fetched {
+            Err(why) if why.is(Local::Damaged) && !older.is_empty() => {
+                skipped.push(from);
+            }
+            Err(why) => return Err(why),
+            Ok(()) => {
+                let mut complete = candidates[at..].iter();
+                let complete =
+                    complete.find(|one| one.name.as_ref().is_some_and(|n| n.is_complete));
+                let complete = complete.map(|one| bucket.url(&one.path)).filter(|url| *url != from);
+                return Ok(json!({ "from": from, "skipped": skipped, "last_complete": complete }));
+            }
+        }
+    }
+    Err(Failure::new(Local::Backup, &"there is no backup", "check the name"))
+}
+
+/// Decrypts a copy of an object on this machine.
+fn decrypt(source: &Path, secret: &Secret, to: &mut File) -> Result<(), Unopened> {
+    let file = File::open(source).map_err(Unopened::Io)?;
+    let size = file.metadata().map_err(Unopened::Io)?.len();
+    let mut file = bar("decrypting", Some(size)).wrap_read(file);
+    let mut next = |most: u64| -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        file.by_ref().take(most).read_to_end(&mut bytes).map(|_| bytes)
+    };
+    let mut opener = Opener::new(&next(HEAD as u64).map_err(Unopened::Io)?, size, secret, None)?;
+    for _ in 0..size.div_ceil(PART) {
+        opener.write(&next(PART).map_err(Unopened::Io)?, to)?;
+    }
+    opener.finish()
+}

@@ -1,0 +1,171 @@
+//! Backs a running node up at intervals, and deletes its old backups. A failure never stops the
+//! node: it is a problem of its health until a backup succeeds.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use indicatif::ProgressBar;
+use jiff::Timestamp;
+use knhk_mesh::Mesh;
+use knhk_mesh::config_file::NodeConfig;
+use knhk_mesh::config_file::sections::Backup;
+use knhk_mesh::health::Claims;
+use knhk_mesh::storage::backup::Keys;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::bucket::{Bucket, Owner};
+use super::names::{self, Name};
+use super::staging::Staged;
+use super::transfer::{Unfinished, blocking, unreadable};
+use crate::failure::{Failure, Local};
+
+/// The pause after a failure. It doubles up to [`LONGEST_RETRY`], and never exceeds the interval.
+const FIRST_RETRY: Duration = Duration::from_secs(10);
+const LONGEST_RETRY: Duration = Duration::from_secs(900);
+/// How long a backup waits for a node that is not ready, as after its start.
+const READY_WITHIN: Duration = Duration::from_secs(30);
+
+pub(crate) struct Schedule(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
+
+impl Schedule {
+    pub(crate) fn start(mesh: &Mesh, config: &NodeConfig) -> Self {
+        let Some(url) = config.backup.to.clone() else { return Schedule(None) };
+        let folder = config.node.data_dir.clone();
+        let plan = Plan { mesh: mesh.clone(), folder, url, keys: config.backup.clone() };
+        let (stop, stopped) = oneshot::channel();
+        let task = tokio::spawn(async move {
+            let mut unfinished = Unfinished::default();
+            tokio::select! {
+                () = plan.follow(&mut unfinished) => {}
+                _ = stopped => {}
+            }
+            unfinished.abort().await;
+        });
+        Schedule(Some((stop, task)))
+    }
+
+    /// Gives up a backup that is under way.
+    pub(crate) async fn stop(&mut self) {
+        if let Some((stop, task)) = self.0.take() {
+            drop(stop);
+            let _ = task.await;
+        }
+    }
+}
+
+struct Plan {
+    mesh: Mesh,
+    folder: Option<PathBuf>,
+    url: String,
+    keys: Backup,
+}
+
+impl Plan {
+    fn interval(&self) -> Duration {
+        Duration::from_secs(self.keys.interval_sec)
+    }
+
+    async fn follow(&self, unfinished: &mut Unfinished) {
+        // Each would leave backups that no later node deletes, and others hold all that it wrote.
+        if self.mesh.is_ephemeral().await == Ok(true) {
+            return tracing::info!("an ephemeral node makes no scheduled backups");
+        }
+        let mut retry = FIRST_RETRY;
+        loop {
+            let result = self.turn(unfinished).await;
+            unfinished.abort().await;
+            let pause = match result {
+                Ok(pause) => {
+                    self.mesh.report_backups(None);
+                    retry = FIRST_RETRY;
+                    pause
+                }
+                Err(Failure { message, help, .. }) => {
+                    tracing::warn!(why = message.as_str(), "a scheduled backup failed");
+                    self.mesh.report_backups(Some((message, help)));
+                    let pause = retry.min(self.interval());
+                    retry = LONGEST_RETRY.min(2 * retry);
+                    pause
+                }
+            };
+            sleep(pause).await;
+        }
+    }
+
+    /// Makes a backup if one is due, and returns the time until the next. The bucket says when the
+    /// last one was made, so restarts neither add backups nor put them off.
+    async fn turn(&self, unfinished: &mut Unfinished) -> Result<Duration, Failure> {
+        let began = Instant::now();
+        // The secret and the credentials are read each time, so that they can be replaced.
+        let (url, keys) = (self.url.clone(), self.keys.clone());
+        let bucket = blocking(move || Bucket::open(&url, &keys)).await??;
+        let owner = Owner { name: self.mesh.name().into(), id: self.mesh.node_id().to_string() };
+        let before = bucket.list_own(&owner).await?;
+        let last = before.iter().find(|one| one.name.as_ref().is_some_and(|n| n.is_scheduled));
+        let age = last
+            .and_then(|one| one.name.as_ref())
+            .and_then(|name| Duration::try_from(Timestamp::now().duration_since(name.at)).ok());
+        let left = age.and_then(|age| self.interval().checked_sub(age));
+        let pause = match left.zip(last) {
+            // One that the present secret does not open is no reason to wait.
+            Some((left, last)) if bucket.opener(last).await?.is_ok() => left,
+            _ => {
+                let at = names::time_after(before.first().and_then(|one| one.name.as_ref()));
+                self.back_up(&bucket, &owner, at, unfinished).await?;
+                // Backups that take longer than the interval must not follow without a pause.
+                self.interval().saturating_sub(began.elapsed()).max(self.interval() / 10)
+            }
+        };
+        let deleted = bucket.prune(&owner, self.keys.keep as usize).await.map_err(|mut why| {
+            why.message = format!("they are made, but old ones are not deleted: {why}");
+            why
+        })?;
+        if deleted > 0 {
+            tracing::info!(deleted, "old backups deleted");
+        }
+        Ok(pause)
+    }
+
+    async fn back_up(
+        &self,
+        bucket: &Bucket,
+        owner: &Owner,
+        at: Timestamp,
+        unfinished: &mut Unfinished,
+    ) -> Result<(), Failure> {
+        let Some(folder) = self.folder.clone() else {
+            let help = "start the node with --data-dir";
+            return Err(Failure::new(Local::DataDir, &"the node has no data folder", help));
+        };
+        let ready = async {
+            while self.mesh.health().await.is_ok_and(|health| !health.is_ready()) {
+                sleep(Duration::from_millis(500)).await;
+            }
+        };
+        let _ = timeout(READY_WITHIN, ready).await;
+        let failed = |why: &dyn std::fmt::Display| {
+            Failure::new(Local::Backup, why, "the data folder needs room for a copy of the backup")
+        };
+        let health = self.mesh.health().await.map_err(|why| failed(&why))?;
+        let staged = blocking(move || Staged::new(&folder, "schedule")).await?;
+        let done = self.mesh.back_up_with(staged.path(), Keys::Included).await;
+        let file = blocking(move || staged.take()).await?;
+        let done = done.map_err(|why| failed(&why))?;
+        let file = file.map_err(|error| unreadable(&error))?;
+        let has_claims = done.claims.is_some() || health.claims == Claims::Off;
+        let is_complete = health.can_write && has_claims && done.files_missing == 0;
+        let name =
+            Name { at, node: names::short(&owner.id).into(), is_scheduled: true, is_complete };
+        let path = bucket.folder_of(owner).join(name.to_string());
+        let bytes = bucket.upload(file, &path, unfinished, &ProgressBar::hidden()).await?;
+        let url = bucket.url(&path);
+        let (to, files_missing) = (url.as_str(), done.files_missing);
+        match is_complete {
+            true => tracing::info!(to, bytes, "backed up"),
+            false => tracing::warn!(to, bytes, files_missing, has_claims, "backed up in part"),
+        }
+        Ok(())
+    }
+}

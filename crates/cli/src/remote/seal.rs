@@ -1,0 +1,223 @@
+//! The encryption of a backup. docs/BACKUPS.md describes the bytes.
+//!
+//! ```text
+//!   head: mark (16), u32 format, salt (32), u64 length, hash of the name (32), tag (16), check (8)
+//!   then: up to 64 KiB of the backup and their tag (16), as often as the length needs
+//! ```
+//!
+//! Each object has a key of its own, so the nonce can be the number of the piece. The check tells a
+//! damaged head from a wrong secret.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::Path;
+
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use ring::digest::{SHA256, digest};
+use ring::hkdf::{HKDF_SHA256, Salt};
+
+use super::MARK;
+use crate::failure::{Code, Failure, Local};
+
+const FORMAT: u32 = 1;
+pub(super) const HEAD: usize = 116;
+const PIECE: u64 = 64 << 10;
+const TAG: usize = 16;
+/// The key is not stretched, so the secret must be too long to guess.
+const SHORTEST_SECRET: usize = 32;
+const LONGEST_SECRET: usize = 4_096;
+
+pub(super) struct Secret(pub(super) Vec<u8>);
+
+impl Secret {
+    /// The content of `file` without white space at its ends. No error repeats it.
+    pub(super) fn read(file: Option<&Path>) -> Result<Self, Failure> {
+        let help = "make one with `(umask 077; head -c 32 /dev/urandom | base64 >FILE)`, and keep \
+                    a copy elsewhere. A restore needs the secret with which the backup was made";
+        let Some(file) = file else {
+            let message = "a backup in object storage is encrypted, so it needs --secret-file FILE";
+            return Err(Failure::new(Code::Usage, &message, help));
+        };
+        let failed = |why: &dyn std::fmt::Display| {
+            let message = format!("{} is no usable secret: {why}", file.display());
+            Failure::new(Local::Key, &message, help)
+        };
+        let mut bytes = Vec::new();
+        File::open(file)
+            .and_then(|file| file.take(LONGEST_SECRET as u64 + 1).read_to_end(&mut bytes))
+            .map_err(|error| failed(&error))?;
+        if bytes.trim_ascii().len() < SHORTEST_SECRET || bytes.len() > LONGEST_SECRET {
+            return Err(failed(&"it has to have 32 to 4,096 characters"));
+        }
+        Ok(Secret(bytes.trim_ascii().to_vec()))
+    }
+
+    fn key(&self, salt: &[u8]) -> io::Result<LessSafeKey> {
+        let material = Salt::new(HKDF_SHA256, salt).extract(&self.0);
+        let info: [&[u8]; 1] = [MARK];
+        let key = material.expand(&info, &AES_256_GCM).map_err(|_| refused())?;
+        Ok(LessSafeKey::new(UnboundKey::from(key)))
+    }
+}
+
+fn refused() -> io::Error {
+    io::Error::other("the cipher refuses its input")
+}
+
+/// The head has the number 0, and the pieces follow.
+fn nonce(number: u64) -> Nonce {
+    let mut bytes = [0; 12];
+    bytes[..8].copy_from_slice(&number.to_le_bytes());
+    Nonce::assume_unique_for_key(bytes)
+}
+
+/// The size of the object for a backup of `length` bytes.
+pub(super) const fn sealed_size(length: u64) -> u64 {
+    length.saturating_add(HEAD as u64 + length.div_ceil(PIECE) * TAG as u64)
+}
+
+/// Reads a backup, and gives it out encrypted.
+pub(super) struct Sealer<R> {
+    source: R,
+    key: LessSafeKey,
+    number: u64,
+    left: u64,
+    ready: Vec<u8>,
+}
+
+impl<R: Read> Sealer<R> {
+    /// `salt` has to be random. `name` is the last part of the name of the object.
+    pub(super) fn new(
+        (source, length): (R, u64),
+        secret: &Secret,
+        salt: [u8; 32],
+        name: &str,
+    ) -> io::Result<Self> {
+        let key = secret.key(&salt)?;
+        let name = digest(&SHA256, name.as_bytes());
+        let mut head =
+            [&MARK[..], &FORMAT.to_le_bytes(), &salt, &length.to_le_bytes(), name.as_ref()]
+                .concat();
+        let tag = key.seal_in_place_separate_tag(nonce(0), Aad::from(&head), &mut []);
+        head.extend(tag.map_err(|_| refused())?.as_ref());
+        let check = digest(&SHA256, &head);
+        head.extend(&check.as_ref()[..8]);
+        Ok(Sealer { source, key, number: 0, left: length, ready: head })
+    }
+
+    /// The next `size` bytes of the object, or fewer at its end.
+    pub(super) fn part(&mut self, size: usize) -> io::Result<Vec<u8>> {
+        while self.ready.len() < size && self.left > 0 {
+            let (start, length) = (self.ready.len(), self.left.min(PIECE));
+            self.ready.resize(start + length as usize, 0);
+            let piece = &mut self.ready[start..];
+            self.source.read_exact(piece)?;
+            self.number += 1;
+            self.left -= length;
+            let tag = self.key.seal_in_place_separate_tag(nonce(self.number), Aad::empty(), piece);
+            self.ready.extend(tag.map_err(|_| refused())?.as_ref());
+        }
+        let rest = self.ready.split_off(size.min(self.ready.len()));
+        Ok(std::mem::replace(&mut self.ready, rest))
+    }
+}
+
+/// Why an object gives no backup.
+#[derive(Debug)]
+pub(super) enum Unopened {
+    Damaged(&'static str),
+    WrongSecret,
+    Newer(u32),
+    Io(io::Error),
+}
+
+impl Unopened {
+    pub(super) fn failure(self, object: &str) -> Failure {
+        match self {
+            Unopened::Damaged(why) => {
+                let message = format!("{object} is damaged: {why}");
+                Failure::new(Local::Damaged, &message, "use another backup; nothing was changed")
+            }
+            Unopened::WrongSecret => {
+                let message = format!("{object} was encrypted with another secret");
+                let help = "give --secret-file the one that its node had; nothing was changed";
+                Failure::new(Code::Denied, &message, help)
+            }
+            Unopened::Newer(format) => {
+                let message = format!("{object} has the format {format} of a newer release");
+                Failure::new(Local::Backup, &message, "restore it with that release")
+            }
+            Unopened::Io(error) => {
+                let message = format!("cannot copy {object} into the data folder: {error}");
+                Failure::new(Local::DataDir, &message, "make room for twice its size on that disk")
+            }
+        }
+    }
+}
+
+/// Takes what follows the head of an object, and writes only bytes that are authentic.
+pub(super) struct Opener {
+    key: LessSafeKey,
+    number: u64,
+    left: u64,
+    waiting: Vec<u8>,
+}
+
+impl Opener {
+    /// Checks the `head` of an object of `size` bytes, and that it was written under `name`.
+    pub(super) fn new(
+        head: &[u8],
+        size: u64,
+        secret: &Secret,
+        name: Option<&str>,
+    ) -> Result<Self, Unopened> {
+        use Unopened::Damaged;
+        let head = head.get(..HEAD).ok_or(Damaged("its end is missing"))?;
+        if !head.starts_with(MARK) {
+            return Err(Damaged("it does not begin as an encrypted backup does"));
+        }
+        let (signed, tag, check) = (&head[..92], &head[92..108], &head[108..]);
+        if digest(&SHA256, &head[..108]).as_ref()[..8] != *check {
+            return Err(Damaged("its first bytes were changed"));
+        }
+        let number = |bytes: &[u8]| bytes.iter().rfold(0, |sum, byte| sum << 8 | u64::from(*byte));
+        let (format, left) = (number(&head[16..20]) as u32, number(&head[52..60]));
+        if format != FORMAT {
+            return Err(Unopened::Newer(format));
+        }
+        let key = secret.key(&head[20..52]).map_err(Unopened::Io)?;
+        if key.open_in_place(nonce(0), Aad::from(signed), &mut tag.to_vec()).is_err() {
+            return Err(Unopened::WrongSecret);
+        }
+        if name.is_some_and(|name| digest(&SHA256, name.as_bytes()).as_ref() != &head[60..92]) {
+            return Err(Damaged("it was written under another name"));
+        }
+        match size.cmp(&sealed_size(left)) {
+            std::cmp::Ordering::Less => Err(Damaged("its end is missing")),
+            std::cmp::Ordering::Greater => Err(Damaged("bytes follow its end")),
+            std::cmp::Ordering::Equal => Ok(Opener { key, number: 0, left, waiting: Vec::new() }),
+        }
+    }
+
+    pub(super) fn write(&mut self, bytes: &[u8], to: &mut impl Write) -> Result<(), Unopened> {
+        self.waiting.extend_from_slice(bytes);
+        let mut used = 0;
+        while self.left > 0
+            && let end = used + self.left.min(PIECE) as usize + TAG
+            && let Some(piece) = self.waiting.get_mut(used..end)
+        {
+            self.number += 1;
+            let plain = self.key.open_in_place(nonce(self.number), Aad::empty(), piece);
+            let plain = plain.map_err(|_| Unopened::Damaged("its bytes were changed"))?;
+            to.write_all(plain).map_err(Unopened::Io)?;
+            self.left -= plain.len() as u64;
+            used = end;
+        }
+        self.waiting.drain(..used);
+        Ok(())
+    }
+
+    pub(super) fn finish(&self) -> Result<(), Unopened> {
+        (self.left == 0).then_some(()).ok_or(Unopened::Damaged("its end is missing"))
+    }
+}

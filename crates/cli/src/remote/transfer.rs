@@ -1,0 +1,107 @@
+//! Moves a backup to and from a bucket, one part at a time. An object appears only when its last
+//! part has arrived, and each backup has a new name, so no upload can harm an earlier one.
+
+use std::fs::File;
+use std::io;
+use std::time::Duration;
+
+use indicatif::ProgressBar;
+use object_store::path::Path;
+use object_store::{MultipartUpload, ObjectStoreExt};
+use ring::rand::{SecureRandom, SystemRandom};
+
+use super::bucket::{Bucket, Stored};
+use super::seal::{HEAD, Sealer, sealed_size};
+use crate::failure::{Failure, Local};
+
+/// S3 wants at least 5 MiB in a part, and at most 10,000 parts.
+pub(super) const PART: u64 = 8 << 20;
+const MOST_PARTS: u64 = 10_000;
+const ABORT_WITHIN: Duration = Duration::from_secs(3);
+
+/// An upload that has begun. Its caller keeps it, to end it also after an interruption.
+#[derive(Default)]
+pub(super) struct Unfinished(Option<Box<dyn MultipartUpload>>);
+
+impl Unfinished {
+    /// Frees the parts, which would otherwise take room in the bucket unseen.
+    pub(super) async fn abort(&mut self) {
+        if let Some(mut upload) = self.0.take() {
+            let _ = tokio::time::timeout(ABORT_WITHIN, upload.abort()).await;
+        }
+    }
+}
+
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| Failure::new(Local::Runtime, &error, "try again"))
+}
+
+pub(super) fn unreadable(error: &io::Error) -> Failure {
+    let message = format!("cannot read the copy that the node has written: {error}");
+    Failure::new(Local::Backup, &message, "check the disk, and run this as the user of the node")
+}
+
+impl Bucket {
+    /// Encrypts `file` into the object at `path`, and returns the size of that.
+    pub(super) async fn upload(
+        &self,
+        (file, length): (File, u64),
+        path: &Path,
+        unfinished: &mut Unfinished,
+        bar: &ProgressBar,
+    ) -> Result<u64, Failure> {
+        let mut salt = [0; 32];
+        SystemRandom::new().fill(&mut salt).map_err(|_| {
+            Failure::new(Local::Backup, &"the system gives no random numbers", "try again")
+        })?;
+        let name = path.filename().unwrap_or_default();
+        let sealer = Sealer::new((file, length), &self.secret, salt, name);
+        let mut sealer = sealer.map_err(|error| unreadable(&error))?;
+        let size = sealed_size(length);
+        let part_size = PART.max(size.div_ceil(MOST_PARTS));
+        let failed = |error| self.failed(&error);
+        bar.set_length(size);
+        if size > part_size {
+            unfinished.0 = Some(self.store.put_multipart(path).await.map_err(failed)?);
+        }
+        for _ in 0..size.div_ceil(part_size) {
+            let part;
+            (part, sealer) = blocking(move || (sealer.part(part_size as usize), sealer)).await?;
+            let part = part.map_err(|error| unreadable(&error))?;
+            let sent = part.len() as u64;
+            match &mut unfinished.0 {
+                Some(upload) => upload.put_part(part.into()).await.map_err(failed)?,
+                None => drop(self.store.put(path, part.into()).await.map_err(failed)?),
+            }
+            bar.inc(sent);
+        }
+        if let Some(upload) = &mut unfinished.0 {
+            upload.complete().await.map_err(failed)?;
+        }
+        unfinished.0 = None;
+        Ok(size)
+    }
+
+    /// Decrypts an object into `file`. No node runs in this process, so the disk may block it.
+    pub(super) async fn download(
+        &self,
+        one: &Stored,
+        file: &mut impl io::Write,
+        bar: &ProgressBar,
+    ) -> Result<(), Failure> {
+        let url = self.url(&one.path);
+        let mut opener = self.opener(one).await?.map_err(|why| why.failure(&url))?;
+        bar.set_length(one.size);
+        for start in (HEAD as u64..one.size).step_by(PART as usize) {
+            let end = one.size.min(start + PART);
+            let part = self.store.get_range(&one.path, start..end).await;
+            let part = part.map_err(|error| self.failed(&error))?;
+            opener.write(&part, file).map_err(|why| why.failure(&url))?;
+            bar.set_position(end);
+        }
+        opener.finish().map_err(|why| why.failure(&url))
+    }
+}

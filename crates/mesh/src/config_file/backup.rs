@@ -1,0 +1,76 @@
+//! The keys of backups in object storage. The command line follows them.
+
+use std::path::PathBuf;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
+
+/// `backup`.
+#[derive(Clone, Debug, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Backup {
+    /// Where `run` and `up` put scheduled backups: `s3://BUCKET/PREFIX`. Nodes may share it.
+    pub to: Option<String>,
+    /// The absolute path of the file with the secret that encrypts backups in object storage.
+    pub secret_file: Option<PathBuf>,
+    /// The time between two scheduled backups.
+    #[default = 3_600]
+    #[schemars(range(min = 1, max = 2_592_000))]
+    pub interval_sec: u64,
+    /// How many of its scheduled backups a node keeps.
+    #[default = 24]
+    #[schemars(range(min = 1, max = 1_000))]
+    pub keep: u64,
+    /// The URL of a storage other than Amazon's. The default is `AWS_ENDPOINT_URL`.
+    pub endpoint: Option<String>,
+    /// The region of the bucket. The default is `AWS_REGION`, else us-east-1.
+    pub region: Option<String>,
+    /// The absolute path of a file with the access key. Without it, the `AWS_*` variables count.
+    pub credentials_file: Option<PathBuf>,
+    /// Whether a node without an access key asks the metadata service of its machine or container.
+    pub instance_role: bool,
+}
+
+impl Backup {
+    /// Splits `s3://BUCKET/PREFIX`. The prefix may be empty, and has no slash at its end.
+    #[must_use]
+    pub fn bucket_and_prefix(url: &str) -> Option<(&str, &str)> {
+        let rest = url.strip_prefix("s3://")?;
+        let rest = rest.strip_suffix('/').unwrap_or(rest);
+        let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+        let is_part = |part: &str| !["", ".", ".."].contains(&part);
+        let is_right = bucket.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
+            && rest.split('/').all(is_part)
+            && !prefix.contains(char::is_control);
+        is_right.then_some((bucket, prefix))
+    }
+
+    /// The keys whose values cannot work, and why.
+    pub(super) fn conflicts(&self) -> Vec<(&'static str, &'static str)> {
+        let is_relative = |file: &Option<PathBuf>| file.as_ref().is_some_and(|it| it.is_relative());
+        let is_web = |url: &String| url.starts_with("http://") || url.starts_with("https://");
+        let relative = "the path has to be absolute, because the next start may be elsewhere";
+        let all = [
+            (
+                self.to.as_ref().is_some_and(|url| Backup::bucket_and_prefix(url).is_none()),
+                ("backup.to", "`backup.to` has to be s3://BUCKET or s3://BUCKET/PREFIX"),
+            ),
+            (
+                self.to.is_some() && self.secret_file.is_none(),
+                ("backup.to", "backups are encrypted, so `backup.to` needs `backup.secret_file`"),
+            ),
+            (is_relative(&self.secret_file), ("backup.secret_file", relative)),
+            (is_relative(&self.credentials_file), ("backup.credentials_file", relative)),
+            (
+                self.endpoint.as_ref().is_some_and(|url| !is_web(url) || url.contains('@')),
+                (
+                    "backup.endpoint",
+                    "the endpoint begins with https:// or http://, and has no user",
+                ),
+            ),
+        ];
+        all.into_iter().filter_map(|(applies, conflict)| applies.then_some(conflict)).collect()
+    }
+}
