@@ -31,7 +31,7 @@ PYTHON ?= python3
 RELEASE := dbad84a2
 
 help: ## Prints this list.
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 test: fmt-check unit docs deny ## Runs all checks that need only Rust; .ci/run adds the others.
 	@echo "make test: all passed"
@@ -138,6 +138,7 @@ clients-test: binary ## Checks HTTP, MCP, Python, TypeScript and the page from o
 mypy: clients-python ## Checks the types of the Python client, the fault test, the network lab and the benchmarks.
 	target/clients/bin/mypy --strict --cache-dir target/mypy clients/python/src/knhk_mesh
 	target/clients/bin/mypy --strict --cache-dir target/mypy --exclude test_rules faults networks
+	target/clients/bin/mypy --strict --cache-dir target/mypy release
 	MYPYPATH=clients/python/src target/clients/bin/mypy --strict --cache-dir target/mypy bench/clients
 
 ruff: clients-python ## Lints the Python files that ruff.toml does not leave out, and checks their format.
@@ -206,6 +207,28 @@ compat-api: | $(COMPAT)/source ## Compares the Rust API with the released one.
 
 wheel: ## Builds the Python package into target/wheels, with a release build or KNHK_MESH_BIN in it.
 	$(PYTHON) -m pip wheel --no-deps -w target/wheels ./clients/python
+
+.PHONY: dist dist-check s3-lab unit-check
+DIST ?= target/dist
+DIST_PYTHON := target/dist-tools/bin/python -B
+target/dist-tools/requirements.txt: release/requirements.txt
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile -r $<
+	cp $< $@
+
+dist: target/dist-tools/requirements.txt ## Makes the archive, wheel, sdist and crates in DIST (target/dist); BINARY.
+	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
+	@$(DIST_PYTHON) -m release.pack "$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/knhk-mesh)" "$(DIST)"
+
+dist-check: target/dist-tools/requirements.txt ## Runs the README with each package of dist; CHECKS=quick, PROFILE=dev, TARGET_DIR.
+	@$(DIST_PYTHON) -m release.check "$(DIST)" $(CHECKS) --profile $(or $(PROFILE),release) \
+		--target-dir "$(or $(TARGET_DIR),target/dist-check)"
+
+s3-lab: $(if $(BINARY),,binary) ## Destroys a mesh, and restores it from SeaweedFS; BINARY, WEED (weed).
+	WEED="$(or $(WEED),weed)" $(PYTHON) -B -m networks "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)" s3
+
+unit-check: $(if $(BINARY),,binary) ## Rates the systemd unit, and runs a node within its limits; BINARY.
+	$(PYTHON) -B -m networks "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)" unit
 
 help-accept: ## Stores the current help texts of the command line as the expected ones.
 	UPDATE_EXPECTED=1 $(CARGO) test $(LOCKED) -p knhk-mesh-cli every_help_text

@@ -15,11 +15,14 @@ from pathlib import Path
 
 from faults.namespaces import UNSHARE, obstacle
 
-from . import addresses, agents, ordinary, relays, without_udp  # noqa: F401 (they add their cases)
+# These add their cases.
+from . import addresses, agents, ordinary, relays, s3, unit, without_udp  # noqa: F401
 from .lab import CASES, Finding, Lab, Stop
 
 LONGEST_CASE = 600
 FINDINGS = "findings.json"
+# The cases that need further programs, and run only if they are named.
+ON_REQUEST = ["agents", "s3", "unit"]
 
 
 def parse() -> argparse.Namespace:
@@ -31,7 +34,7 @@ def parse() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("binary", type=Path, help="the program knhk-mesh")
-    parser.add_argument("cases", nargs="*", help="without any, all except agents")
+    parser.add_argument("cases", nargs="*", help=f"without any, all except {ON_REQUEST}")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="cases that run at a time")
     parser.add_argument("--out", type=Path, default="target/networks", help="for the logs")
     parser.add_argument("-o", choices=["text", "json"], default="text", dest="form")
@@ -86,7 +89,7 @@ def report(name: str, findings: list[Finding], seconds: float) -> str:
 
 def main() -> int:
     options = parse()
-    names = list(dict.fromkeys(options.cases or [name for name in CASES if name != "agents"]))
+    names = list(dict.fromkeys(options.cases or [name for name in CASES if name not in ON_REQUEST]))
     if options.inside:
         run_inside(options.binary.resolve(), names[0], options.out.resolve() / names[0])
         return 0

@@ -8,7 +8,7 @@ use std::{env, fs};
 
 use serde_json::Value;
 
-const REGISTRY: &str = "../../registry/mesh-networking-schema.yaml";
+const REGISTRY: &str = "registry/mesh-networking-schema.yaml";
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={REGISTRY}");

@@ -165,5 +165,5 @@ pub mod status {
 
 /// The program of README.md compiles and runs.
 #[cfg(doctest)]
-#[doc = include_str!("../../../README.md")]
+#[doc = include_str!("../README.md")]
 struct Readme;

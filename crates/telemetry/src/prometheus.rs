@@ -63,7 +63,7 @@ fn answer(
 ) -> http::Result<Response<String>> {
     macro_rules! served {
         ($path:literal) => {
-            ($path, include_str!(concat!("../../../deploy/grafana", $path)))
+            ($path, include_str!(concat!("../grafana", $path)))
         };
     }
     let mut files = dashboards.iter().map(|dashboard| match dashboard {

@@ -9,6 +9,29 @@ use crate::node::run::CLOSE_WITHIN;
 /// A restart repairs none of these.
 const FINAL: [u8; 4] = [exit::CONFLICT, exit::DENIED, exit::BAD_CONFIGURATION, exit::KEY_IN_USE];
 
+/// Limits on system calls, which also the manager of a user can set. The node reads the addresses
+/// of its interfaces over netlink.
+const CALLS: &str = "\
+    LockPersonality=yes\n\
+    MemoryDenyWriteExecute=yes\n\
+    RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6 AF_NETLINK\n\
+    RestrictNamespaces=yes\n\
+    RestrictRealtime=yes\n\
+    RestrictSUIDSGID=yes\n\
+    SystemCallArchitectures=native\n\
+    SystemCallFilter=@system-service\n\
+    SystemCallErrorNumber=EPERM\n";
+/// What only the manager of the system can set. The file system stays as its user sees it, because
+/// the node writes backups wherever it is told to, and commands find it through /tmp.
+const KERNEL: &str = "\
+    PrivateDevices=yes\n\
+    ProtectClock=yes\n\
+    ProtectControlGroups=yes\n\
+    ProtectKernelLogs=yes\n\
+    ProtectKernelModules=yes\n\
+    ProtectKernelTunables=yes\n\
+    ProtectProc=invisible\n";
+
 /// The first line, by which the unit of a folder is found again.
 pub(super) fn heading(folder: &Path) -> String {
     let folder = serde_json::Value::from(folder.display().to_string());
@@ -44,6 +67,12 @@ pub(super) fn text(
     let directory = run.directory.replace('%', "%%").replace(char::is_control, "?");
     let variables = run.environment.iter().map(|(name, text)| quoted(&format!("{name}={text}")));
     let variables = String::from_iter(variables.map(|one| format!("Environment={one}\n")));
+    let limits = match owner {
+        // Root may need its capabilities to read the files that the configuration names.
+        Some((0, _)) => format!("{CALLS}{KERNEL}"),
+        Some(_) => format!("{CALLS}{KERNEL}CapabilityBoundingSet=CAP_NET_BIND_SERVICE\n"),
+        None => CALLS.into(),
+    };
     let codes = FINAL.map(|code| code.to_string()).join(" ");
     format!(
         "{heading}\
@@ -66,6 +95,7 @@ pub(super) fn text(
          RestartPreventExitStatus={codes}\n\
          TimeoutStopSec={stop}\n\
          NoNewPrivileges=yes\n\
+         {limits}\
          \n\
          [Install]\n\
          WantedBy={target}.target\n",

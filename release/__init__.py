@@ -1,0 +1,1 @@
+"""The packages of a release: `make dist` and `make dist-check`."""
