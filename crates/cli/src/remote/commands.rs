@@ -108,7 +108,7 @@ pub(crate) fn restore(
             let name = source.display().to_string();
             decrypt(source, &secret, &mut create(&mut staged)?)
                 .map_err(|why| why.failure(&name))?;
-            json!({ "from": name, "skipped": [] })
+            json!({ "from": name, "skipped": [], "last_complete": null })
         }
     };
     then(&staged.path(), origin)

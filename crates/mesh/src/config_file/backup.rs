@@ -47,28 +47,25 @@ impl Backup {
         is_right.then_some((bucket, prefix))
     }
 
-    /// The keys whose values cannot work, and why.
+    /// The keys whose values cannot work, each with the rest of a sentence that says why.
     pub(super) fn conflicts(&self) -> Vec<(&'static str, &'static str)> {
         let is_relative = |file: &Option<PathBuf>| file.as_ref().is_some_and(|it| it.is_relative());
         let is_web = |url: &String| url.starts_with("http://") || url.starts_with("https://");
-        let relative = "the path has to be absolute, because the next start may be elsewhere";
+        let relative = "has to be an absolute path, because the next start may be elsewhere";
         let all = [
             (
                 self.to.as_ref().is_some_and(|url| Backup::bucket_and_prefix(url).is_none()),
-                ("backup.to", "`backup.to` has to be s3://BUCKET or s3://BUCKET/PREFIX"),
+                ("backup.to", "has to be s3://BUCKET or s3://BUCKET/PREFIX"),
             ),
             (
                 self.to.is_some() && self.secret_file.is_none(),
-                ("backup.to", "backups are encrypted, so `backup.to` needs `backup.secret_file`"),
+                ("backup.to", "needs `backup.secret_file`, because backups are encrypted"),
             ),
             (is_relative(&self.secret_file), ("backup.secret_file", relative)),
             (is_relative(&self.credentials_file), ("backup.credentials_file", relative)),
             (
                 self.endpoint.as_ref().is_some_and(|url| !is_web(url) || url.contains('@')),
-                (
-                    "backup.endpoint",
-                    "the endpoint begins with https:// or http://, and has no user",
-                ),
+                ("backup.endpoint", "has to be a URL of https or http, without a user"),
             ),
         ];
         all.into_iter().filter_map(|(applies, conflict)| applies.then_some(conflict)).collect()

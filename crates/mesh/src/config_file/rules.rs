@@ -20,7 +20,7 @@ pub(super) fn check(config: &NodeConfig) -> Vec<Diagnostic> {
     rules.agents();
     rules.place_of_node();
     for (path, message) in config.backup.conflicts() {
-        rules.conflict(&[path], message);
+        rules.conflict(&[path], format!("`{path}` {message}"));
     }
     rules.inside_sections();
     rules.telemetry();
