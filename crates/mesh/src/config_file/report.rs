@@ -147,6 +147,11 @@ impl NodeConfig {
                 notes.push(Note { path: Some(path.into()), origin, message });
             }
         };
+        for path in ["backup.interval_sec", "backup.keep"] {
+            if self.backup.to.is_none() {
+                note(path, "no backups are scheduled: set `backup.to`".into());
+            }
+        }
         let network = &self.network;
         let node = &self.node;
         if node.bind.is_some() {

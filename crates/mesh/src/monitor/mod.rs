@@ -18,7 +18,7 @@ mod writes;
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
@@ -68,6 +68,8 @@ pub(crate) struct Monitor {
     pub(crate) tally: work::Tally,
     /// The free places for the connections and streams of a gateway, and their limits.
     pub(crate) places: OnceLock<[(crate::health::QuotaKind, Arc<Semaphore>, usize); 2]>,
+    /// What is wrong with the scheduled backups, which the command line makes.
+    pub(crate) backups: Mutex<Option<Problem>>,
 }
 
 impl Services for Monitor {
@@ -87,8 +89,8 @@ impl Monitor {
         blobs: Arc<Blobs>,
         spans: Arc<Spans>,
     ) -> Arc<Self> {
-        let tally = work::Tally::default();
-        Arc::new(Monitor { leaders, agents, blobs, spans, tally, places: OnceLock::new() })
+        let (tally, places, backups) = Default::default();
+        Arc::new(Monitor { leaders, agents, blobs, spans, tally, places, backups })
     }
 
     /// Asks the leaders, and waits a short time for their answers.
@@ -144,6 +146,7 @@ impl Monitor {
         problems.extend(quotas::other_room(task, &names));
         let credentials = credentials::all(task, &names);
         problems.extend(credentials.iter().filter(|one| one.ends_soon).cloned().map(Problem::Ends));
+        problems.extend(self.backups.lock().ok().and_then(|problem| problem.clone()));
         // A cause may replace the problems that it explains.
         let writes_stop = problems.iter().any(Problem::stops_writes);
         causes::explain(task, &status, &self.leaders, &names, &mut problems);
