@@ -7,7 +7,7 @@ SHELL := bash
 .PHONY: help test verify fmt-check unit docs deny fix coverage fuzz fuzz-keep fuzz-unpack bench \
 	bench-peers sim-check sim-accept sim-nightly help-accept kill-loop lives machines hostile attacker chaos \
 	leaders clients clients-python clients-typescript clients-test mypy ruff wheel binary faults faults-rules \
-	networks agents-lab bench-clients bench-queues bench-files bench-room \
+	networks cluster agents-lab bench-clients bench-queues bench-files bench-room \
 	compat compat-api compat-python compat-upgrade last-release
 
 CARGO ?= cargo
@@ -109,6 +109,9 @@ faults-rules: ## Checks that each rule of `make faults` finds a breach.
 networks: $(if $(BINARY),,binary) ## Runs real nodes behind routers, firewalls and proxies; CASES, BINARY, NETWORKS_ARGS.
 	$(PYTHON) -B -m networks "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)" $(CASES) $(NETWORKS_ARGS)
 
+cluster: $(if $(BINARY),,binary) ## Runs the Helm chart on a real control plane; needs root (docs/FLEETS.md); CASES, BINARY.
+	$(PYTHON) -B -m cluster "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)" $(CASES)
+
 agents-lab: $(if $(BINARY),,binary) clients-python ## Lets three MCP clients behind routers do 200 tasks, and photographs the page; BINARY.
 	target/clients/bin/python -B -m networks "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)" agents
 
@@ -137,7 +140,7 @@ clients-test: binary ## Checks HTTP, MCP, Python, TypeScript and the page from o
 
 mypy: clients-python ## Checks the types of the Python client, the fault test, the network lab and the benchmarks.
 	target/clients/bin/mypy --strict --cache-dir target/mypy clients/python/src/knhk_mesh
-	target/clients/bin/mypy --strict --cache-dir target/mypy --exclude test_rules faults networks
+	target/clients/bin/mypy --strict --cache-dir target/mypy --exclude test_rules faults networks cluster
 	MYPYPATH=clients/python/src target/clients/bin/mypy --strict --cache-dir target/mypy bench/clients
 
 ruff: clients-python ## Lints the Python files that ruff.toml does not leave out, and checks their format.

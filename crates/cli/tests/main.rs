@@ -22,6 +22,7 @@ mod doctor;
 mod explain;
 mod files;
 mod fixed_access;
+mod fleet;
 mod former;
 mod health;
 mod identity;

@@ -225,6 +225,32 @@ const ROWS: &[Row] = &[
     row("leave", "", "", "leave --data-dir DIR/none", 3, "unreachable"),
     row("retire", "", "", "retire B --data-dir A", 1, "no_admission_key"),
     row("denied", "denied --data-dir A", "", "denied --data-dir DIR/none", 3, "unreachable"),
+    row(
+        "fleet-found",
+        "fleet found DIR/fleet-N a b c",
+        "mesh nodes",
+        "fleet found DIR a b c",
+        6,
+        "conflict",
+    ),
+    row(
+        "fleet-add",
+        "fleet add DIR/fleet-1 d-N",
+        "mesh nodes",
+        "fleet add DIR/fleet-1 a",
+        6,
+        "conflict",
+    ),
+    row(
+        "fleet-invite",
+        "fleet invite DIR/fleet-1",
+        "invitation id until_ms",
+        "fleet invite DIR",
+        5,
+        "not_found",
+    ),
+    // tests/fleet.rs shows success, because this needs a member.
+    row("fleet-revoke", "", "", "fleet revoke DIR/run --data-dir A", 2, "invitation"),
     row("genesis", "genesis", "", "genesis -c DIR/broken.yaml", 78, "bad_configuration"),
     row(
         "doctor",
@@ -348,7 +374,7 @@ fn all_commands() -> Vec<String> {
     // These only have subcommands.
     names
         .filter(|name| {
-            !["config", "cert", "chaos", "file", "task", "service", "sim-drill"]
+            !["config", "cert", "chaos", "file", "fleet", "task", "service", "sim-drill"]
                 .contains(&name.as_str())
         })
         .collect()

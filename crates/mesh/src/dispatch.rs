@@ -121,6 +121,7 @@ impl Dispatcher {
             Request::HasLeader(region) => {
                 leaders.context.has_leader(&region).await.then_some(Answer::Yes)
             }
+            Request::Unled => leaders.is_unled().await?.then_some(Answer::Yes),
             // The node task answers these itself.
             Request::Post(_) => None,
             // Raft tolerates no liars, so the rest is for nodes whose pass allows them to lead.

@@ -16,6 +16,7 @@ mod common;
 mod config_file;
 mod durability;
 mod files;
+mod fleet;
 mod health;
 mod hostile;
 mod inbox;

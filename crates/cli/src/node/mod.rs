@@ -6,6 +6,7 @@ pub(crate) mod down;
 pub(crate) mod fixed_access;
 pub(crate) mod kept;
 pub(crate) mod log;
+pub(crate) mod probes;
 pub(crate) mod run;
 pub(crate) mod service;
 pub(crate) mod serving;

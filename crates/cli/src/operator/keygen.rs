@@ -112,7 +112,7 @@ pub(crate) fn unusable(error: &KeyFileError) -> Failure {
 }
 
 /// Creates `folder` and its missing parents, for their owner only.
-fn private_folder(folder: &Path) -> io::Result<()> {
+pub(crate) fn private_folder(folder: &Path) -> io::Result<()> {
     let mut builder = std::fs::DirBuilder::new();
     builder.recursive(true);
     #[cfg(unix)]

@@ -10,7 +10,7 @@ use super::shell_words;
 use crate::commands::{
     agents, backup, claims, files, keys, mail, members, peers, status, topics, until_interrupted,
 };
-use crate::commands::{setup, tasks};
+use crate::commands::{fleet, setup, tasks};
 use crate::flags::Output;
 use crate::lab::{chaos, dev, sim};
 use crate::node::{config, doctor, down, run, service, up};
@@ -20,7 +20,7 @@ use crate::{mcp, output};
 
 /// The commands by their job, the everyday ones first.
 const GROUPS: [(&str, &str); 9] = [
-    ("Start a mesh and look at it", "up join down invite status peers page"),
+    ("Start a mesh and look at it", "up join down invite status peers page fleet"),
     ("Connect agents", "mcp setup hook agents attach detach report aggregate"),
     ("Send messages", "send ask inbox reply sent pub sub"),
     ("Share values", "get set del list watch incr add remove file"),
@@ -84,7 +84,8 @@ enum Command {
     Chaos(chaos::Chaos),
     /// Run one node as a service, with a configuration file
     ///
-    /// It starts only as a member, or with an invitation in KNHK_MESH_INVITATION.
+    /// It starts only as a member, with an invitation in KNHK_MESH_INVITATION or
+    /// --invitation-file, or with --secret-file.
     ///
     /// Flags override KNHK_MESH_* variables, which override the file, which overrides the defaults.
     /// SIGTERM and Ctrl-C stop it. SIGHUP reads the configuration again.
@@ -112,6 +113,11 @@ enum Command {
     Peers(peers::Command),
     #[command(flatten)]
     Members(members::Command),
+    /// Found a mesh for machines that start unattended, and admit them
+    ///
+    /// This is for Kubernetes and auto-scaling groups. docs/FLEETS.md is a guide.
+    #[command(subcommand)]
+    Fleet(fleet::Command),
     #[command(flatten)]
     Backup(backup::Command),
     /// Simulate a mesh of up to a million nodes, deterministically
@@ -187,6 +193,7 @@ impl Cli {
             Command::Status(command) => until_interrupted(status::run(command, json)),
             Command::Peers(command) => until_interrupted(peers::run(command, json)),
             Command::Members(command) => members::run(command, json),
+            Command::Fleet(command) => fleet::run(command, json),
             Command::Backup(command) => until_interrupted(backup::run(command, json)),
             Command::Keygen(keygen) => keygen::run(&keygen, json),
             Command::Cert(cert) => cert::run(&cert, json),

@@ -75,7 +75,10 @@ impl Membership {
     }
 
     /// Replaces the membership in a data folder. Blocks on the disk.
-    pub(crate) fn write(&self, folder: &Path) -> Result<(), AdmissionError> {
+    ///
+    /// # Errors
+    /// [`AdmissionError::Io`]; the old file is unchanged.
+    pub fn write(&self, folder: &Path) -> Result<(), AdmissionError> {
         let path = folder.join(FILE);
         let written = new_file::replace(&path, &self.encode());
         written.map_err(|source| AdmissionError::Io { path, source })

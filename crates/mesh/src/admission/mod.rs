@@ -24,6 +24,7 @@
 //! # }
 //! ```
 
+mod armor;
 #[cfg(feature = "authority")]
 pub mod authority;
 pub(crate) mod certificates;
@@ -35,7 +36,9 @@ mod inviters;
 pub(crate) mod legacy;
 mod line;
 mod membership;
+mod node_secret;
 mod proof;
+mod standing;
 mod trust;
 
 use std::path::PathBuf;
@@ -55,12 +58,16 @@ pub use knhk_mesh_core::admission::{
 };
 pub use line::InvitationLine;
 pub use membership::Membership;
+pub use node_secret::{NodeSecret, NodeSecretError};
+pub use standing::{NotAStandingInvitation, StandingInvitation, StandingTerms};
 
 pub(crate) use chain::{Anchors, Proven, Unproven, names};
 pub(crate) use doubts::Doubt;
 pub(crate) use invitations::{Invitations, MAX_USES};
 pub(crate) use inviters::{addresses_of_inviter, inviters};
 pub(crate) use line::port_of;
+pub(crate) use node_secret::FirstGroup;
+pub(crate) use standing::{Application, Outlook};
 pub(crate) use trust::{Basis, Trust};
 
 /// The name of the operator's key in the data folder of the founder.
@@ -236,6 +243,12 @@ pub enum InvitationRefused {
         /// What it shows.
         shows: crate::clock::WallMs,
     },
+    /// The standing invitation was revoked.
+    #[error("the invitation was revoked: ask for a new one")]
+    Revoked,
+    /// No inviter has redeemed the standing invitation, for these causes. One may do so later.
+    #[error("no inviter has admitted this node: {0}. Check the seeds, and that an inviter runs")]
+    NoInviter(String),
 }
 
 /// Why a node cannot invite others.

@@ -3,9 +3,10 @@
 //! something changes.
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
 use knhk_mesh_core::messages::Message;
 use knhk_mesh_core::time::WallMs;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use webpki::KeyUsage;
 
@@ -23,8 +24,8 @@ use super::doubts::{Doubt, Doubts};
 use super::invitations::{self, Granted};
 use super::legacy::Gate;
 use super::{
-    AdmissionError, Credentials, InvitationRefused, Invitations, Membership, Proven, Unproven,
-    certificates,
+    AdmissionError, Application, Credentials, InvitationRefused, Invitations, Membership, Outlook,
+    Proven, StandingTerms, Unproven, certificates,
 };
 use crate::clock::WallClock;
 use crate::dropped::Dropped;
@@ -59,6 +60,8 @@ pub(crate) struct Trust {
     saving: Mutex<()>,
     /// Whether [`Trust::deny`] got the denials that were on disk.
     knows_denials: AtomicBool,
+    /// Asks the node what it knows of its mesh.
+    pub(crate) outlook: OnceLock<mpsc::Sender<oneshot::Sender<Outlook>>>,
 }
 
 #[derive(Default)]
@@ -121,6 +124,7 @@ impl Trust {
             update: Notify::new(),
             saving: Mutex::default(),
             knows_denials: AtomicBool::new(false),
+            outlook: OnceLock::new(),
         };
         match &trust.credentials {
             Credentials::None => {}
@@ -311,6 +315,37 @@ impl Trust {
             return Err(InvitationRefused::Busy);
         }
         self.admit(node, granted, None)
+    }
+
+    /// Gives `node` a pass for a standing invitation. If this node cannot sign such a pass, it
+    /// returns the addresses of other inviters.
+    pub(crate) async fn apply(
+        &self,
+        node: NodeId,
+        application: &Application,
+    ) -> Result<Result<Membership, Vec<SocketAddr>>, InvitationRefused> {
+        let StandingTerms { until, region, may_lead, ephemeral } =
+            application.voucher.terms.clone();
+        let is_signed = |key: NodeId| application.is_signed(&node, &key, &self.mesh);
+        if until <= self.now() || !self.admission_key.is_some_and(is_signed) {
+            return Err(InvitationRefused::Ended);
+        }
+        let (reply, outlook) = oneshot::channel();
+        let asked = self.outlook.get().and_then(|node| node.try_send(reply).ok());
+        asked.ok_or(InvitationRefused::Busy)?;
+        let outlook = outlook.await.map_err(|_| InvitationRefused::Busy)?;
+        let invitation = application.voucher.id;
+        self.check_node(&invitation).map_err(|_| InvitationRefused::Revoked)?;
+        self.check_node(&node).map_err(|_| InvitationRefused::Excluded)?;
+        let granted = Granted { region, inviter: false, may_lead, ephemeral, counted: false };
+        let Ok(given) = self.admit(node, granted, None) else { return Ok(Err(outlook.inviters)) };
+        // Members of protocol version 1 would count an ephemeral one for the quorum.
+        if !self.may_admit() || !outlook.is_informed || (ephemeral && outlook.version < 2) {
+            return Err(InvitationRefused::Busy);
+        }
+        // After a theft, this shows whom to deny. The limit of handshakes bounds the lines.
+        tracing::info!(target: "knhk_mesh", %node, %invitation, "admitted a node");
+        Ok(Ok(given))
     }
 
     /// Gives `node` a new pass for the valid one that it showed.

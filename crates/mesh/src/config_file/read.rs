@@ -105,7 +105,9 @@ impl Reader {
         let names: Vec<String> = keys::all().iter().filter_map(Key::variable).collect();
         for (name, text) in variables {
             let key = keys::all().iter().find(|key| key.variable().as_ref() == Some(&name));
-            if let Some(key) = key {
+            if name == "KNHK_MESH_ZONE" && text.is_empty() {
+                // Kubernetes sets this for a label that the pod does not have.
+            } else if let Some(key) = key {
                 self.set(key, &text, Origin::Environment(name));
             } else if !name.starts_with(PREFIX) || NOT_KEYS.contains(&name.as_str()) {
                 // It belongs to another program, or the command line reads it.

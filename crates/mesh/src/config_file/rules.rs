@@ -95,6 +95,18 @@ impl Rules<'_> {
                 self.conflict(&[path], message);
             }
         }
+        let has_secret = self.config.secret_file.is_some();
+        let has_invitation = self.config.invitation_file.is_some();
+        for (path, is_given, other, excludes) in [
+            ("invitation_file", has_invitation, "secret_file", has_secret),
+            ("node.identity", node.identity.is_some(), "secret_file", has_secret),
+            ("secret_file", has_secret, "mesh.admission: ca", certified),
+            ("invitation_file", has_invitation, "mesh.admission: ca", certified),
+        ] {
+            if is_given && excludes {
+                self.conflict(&[path], format!("`{path}` has no effect beside `{other}`"));
+            }
+        }
     }
 
     fn addresses(&mut self) {

@@ -68,6 +68,13 @@ pub struct NodeConfig {
     pub small_room: bool,
     /// The socket for commands. The default is `control.sock` in the data folder.
     pub control_socket: Option<PathBuf>,
+    /// A file with an invitation, with which this node joins unless it is a member.
+    pub invitation_file: Option<PathBuf>,
+    /// A file of `fleet found` or `fleet add`, with the key and the pass of this node.
+    pub secret_file: Option<PathBuf>,
+    /// The address, on any interface, for `/livez`, `/readyz`, `/startupz` and `/metrics`.
+    #[schemars(extend("format" = "ip:port, such as 0.0.0.0:9464"))]
+    pub probes: Option<SocketAddr>,
     /// The interface for programs on loopback.
     pub http: Http,
     /// What a node keeps on its disk.

@@ -112,6 +112,18 @@ pub fn load_or_create(path: &Path) -> Result<Loaded, KeyFileError> {
     }
 }
 
+/// Writes `keypair` into a new file. It counts as a key that may have been used.
+///
+/// # Errors
+/// [`KeyFileError::Io`], also if the file exists. It is not changed then.
+pub fn save(path: &Path, keypair: &Keypair) -> Result<(), KeyFileError> {
+    let mut text = text_of(keypair);
+    let saved = NewFile::create(path)
+        .and_then(|(new, mut file)| file.write_all(&text).and_then(|()| new.finish()));
+    wipe(&mut text);
+    saved.map_err(|source| KeyFileError::Io { path: path.into(), source })
+}
+
 /// Creates a key without a file.
 ///
 /// # Errors

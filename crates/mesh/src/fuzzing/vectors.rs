@@ -154,6 +154,7 @@ fn requests() -> Samples {
         ("question", post(ForPost::Question(question))),
         ("withdraw", post(ForPost::Withdraw(300))),
         ("seen_at", encode(&Request::SeenAt)),
+        ("unled", encode(&Request::Unled)),
         ("standing", post(ForPost::Standing("eve".into()))),
     ]
 }

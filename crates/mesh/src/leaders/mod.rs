@@ -15,6 +15,7 @@ mod check;
 mod choice;
 mod claims;
 mod duties;
+mod first;
 mod groups;
 mod hand_over;
 mod holds;

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   "seed.example:9000" ── lookup ──> addresses ──> dialler
-//!                            ^── pause: 30 s, after a failure 0.5 s .. 30 s
+//!                            ^── pause: 30 s, after a failure or without a link 0.5 s .. 30 s
 //! ```
 
 use std::net::SocketAddr;
@@ -66,6 +66,7 @@ impl Drop for SeedResolver {
 
 async fn resolve(handle: NodeHandle, local: SocketAddr, mut seeds: Vec<Seed>) -> Option<()> {
     update_dialler(&handle, &seeds).await?;
+    let mut lookups_alone = 0_u32;
     loop {
         for i in 0..seeds.len() {
             if seeds[i].is_name && seeds[i].look_up(local).await {
@@ -73,7 +74,11 @@ async fn resolve(handle: NodeHandle, local: SocketAddr, mut seeds: Vec<Seed>) ->
             }
         }
         let names = seeds.iter().filter(|seed| seed.is_name);
-        tokio::time::sleep(names.map(Seed::pause).min()?).await;
+        let pause = names.map(Seed::pause).min()?;
+        // Nodes that start together appear under their name one after the other.
+        let is_alone = handle.at_once(|task| task.effects.links.is_empty()).await?;
+        lookups_alone = if is_alone { lookups_alone.saturating_add(1) } else { 0 };
+        tokio::time::sleep(pause.min(pause_after(lookups_alone))).await;
     }
 }
 
@@ -138,10 +143,14 @@ impl Seed {
     }
 
     fn pause(&self) -> Duration {
-        match self.failures {
-            0 => LOOK_AGAIN,
-            failures => FIRST_PAUSE.saturating_mul(1 << (failures - 1).min(16)).min(LOOK_AGAIN),
-        }
+        pause_after(self.failures)
+    }
+}
+
+fn pause_after(failures: u32) -> Duration {
+    match failures {
+        0 => LOOK_AGAIN,
+        failures => FIRST_PAUSE.saturating_mul(1 << (failures - 1).min(16)).min(LOOK_AGAIN),
     }
 }
 

@@ -73,6 +73,8 @@ pub(crate) enum Request {
     Post(ForPost),
     /// From any member to any other: the address from which the packets of their link come.
     SeenAt,
+    /// From the node that may start the first group to any other: whether it has heard of none.
+    Unled,
 }
 
 impl Request {

@@ -11,7 +11,7 @@ use knhk_mesh_core::peer_registry::PeerInfo;
 
 use super::JoinError;
 use super::legacy::Former;
-use crate::admission::{Credentials, Invitation, Membership};
+use crate::admission::{Credentials, Invitation, Membership, NodeSecret, StandingInvitation};
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::clock::WallClock;
@@ -90,6 +90,8 @@ pub struct MeshBuilder {
     pub(crate) small_room: bool,
     pub(crate) relays: RelaySettings,
     pub(crate) invitation: Option<Invitation>,
+    pub(crate) standing: Option<StandingInvitation>,
+    pub(crate) secret: Option<NodeSecret>,
     pub(crate) zero_rtt: bool,
     pub(crate) insecure: bool,
     pub(crate) compression: bool,
@@ -124,6 +126,8 @@ impl MeshBuilder {
             small_room: false,
             relays: RelaySettings::default(),
             invitation: None,
+            standing: None,
+            secret: None,
             zero_rtt: true,
             insecure: false,
             compression: true,
@@ -396,7 +400,8 @@ impl MeshBuilder {
 
     /// Whether the node is a member of a mesh with passes or certificates, or becomes one.
     fn is_member(&self) -> Result<bool, JoinError> {
-        if self.found || self.invitation.is_some() || self.members_only || self.former.restricts() {
+        let enters = self.invitation.is_some() || self.standing.is_some() || self.secret.is_some();
+        if self.found || enters || self.members_only || self.former.restricts() {
             return Ok(true);
         }
         let kept = self.data_dir.as_ref().map(Membership::read).transpose()?.flatten();

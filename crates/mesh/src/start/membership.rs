@@ -34,10 +34,10 @@ use crate::transport::quic::ask::{Answer, Asker, Question};
 use crate::transport::{DialError, Settings, Target};
 
 /// How long a node tries to reach the inviter.
-const PATIENCE: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(250);
+pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const PAUSE: Duration = Duration::from_millis(250);
 /// Addresses that are asked for one invitation.
-const MAX_ASKED: usize = 32;
+pub(super) const MAX_ASKED: usize = 32;
 
 /// What a node needs besides its settings in order to be a member.
 #[derive(Default)]

@@ -10,6 +10,7 @@ mod builder;
 pub mod data_folder;
 mod ended_pass;
 mod error;
+mod fleet;
 pub(crate) mod legacy;
 mod membership;
 mod open;
@@ -77,7 +78,7 @@ pub(crate) struct Running {
     pub(crate) post: Arc<Post>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) has_left: AtomicBool,
-    _tasks: JoinSet<Option<()>>,
+    tasks: JoinSet<Option<()>>,
 }
 
 /// The key with which a node starts, and the seed of its random choices.
@@ -99,6 +100,10 @@ pub(crate) async fn node(
     options.check()?;
     let drawn = || getrandom::u64().map_err(|e| JoinError::Randomness(e.to_string()));
     let random = options.random_seed.map_or_else(drawn, Ok)?;
+    let secret = options.secret.take();
+    if let Some(secret) = &secret {
+        fleet::adopt(&mut options, secret).await?;
+    }
     let identity = std::mem::take(&mut options.identity);
     let key = open_key(identity, options.data_dir.clone()).await?;
     let keypair = Arc::new(key.keypair);
@@ -107,17 +112,25 @@ pub(crate) async fn node(
         blocking(move || data_folder::check(&folder, &keypair, mesh)).await?;
     }
     let new_key = key.made || key.unused.is_some();
+    let is_admitted = fleet::redeem(&mut options, &keypair).await?;
     let (options, joined, gate) = legacy::become_member(options, &keypair, new_key).await?;
     let founder = joined.operator.clone().filter(|_| joined.has_founded);
     let start = Start { keypair, new_key, unused_key: key.unused, random, founder, gate };
-    let running = launch(options, start, joined.operator, open_store).await?;
+    let has_pass = matches!(options.credentials, Credentials::Membership(_));
+    let mut running = launch(options, start, joined.operator, open_store).await?;
+    if has_pass {
+        running.tasks.spawn(fleet::receive_applications(running.handle.clone()));
+    }
+    if let Some(first) = secret.and_then(|secret| secret.first_group) {
+        running.tasks.spawn(Arc::clone(&running.leaders).start_first(first));
+    }
     if joined.has_founded {
         match running.leaders.init(None).await {
             Ok(()) | Err(FoundError::Exists) => {}
             Err(why) => return Err(why.into()),
         }
     }
-    if joined.is_new {
+    if joined.is_new || is_admitted {
         let ask = || running.handle.with_node(|task| task.node.has_joined(task.now));
         membership::until_member(|| async { ask().await.unwrap_or(true) }).await;
     }
@@ -184,7 +197,7 @@ async fn launch(
     tokio::spawn(task.run());
     Ok(Running {
         seeds: Mutex::new(SeedResolver::start(handle.clone(), local_addr, options.seeds)),
-        _tasks: tasks_beside(tasks, &agents, &leaders, &handle),
+        tasks: tasks_beside(tasks, &agents, &leaders, &handle),
         whereabouts: whereabouts.follow(&handle),
         has_left: AtomicBool::new(false),
         commands,

@@ -195,7 +195,10 @@ fn of_members() -> Vec<Pair> {
 
 /// Keys that only label something, size `dev`, cause a refusal, or concern files or the command
 /// line. Other tests cover them.
-const BY_REFUSAL: [&str; 18] = [
+const BY_REFUSAL: [&str; 21] = [
+    "invitation_file",
+    "secret_file",
+    "probes",
     "http.port",
     "http.token_file",
     "control_socket",

@@ -54,6 +54,16 @@ pub(crate) struct NodeFlags {
     /// start]
     #[arg(long, value_name = "FILE")]
     http_token_file: Option<String>,
+    /// File with an invitation, with which this node joins unless it is a member
+    #[arg(long, value_name = "FILE")]
+    invitation_file: Option<String>,
+    /// File of `fleet found` or `fleet add` with the key and the pass of this node
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<String>,
+    /// Serve /livez, /readyz, /startupz and /metrics to everybody who reaches this address, such as
+    /// 0.0.0.0:9464
+    #[arg(long, value_name = "IP:PORT")]
+    probes: Option<String>,
 }
 
 impl NodeFlags {
@@ -74,6 +84,9 @@ impl NodeFlags {
             ("always_on", "--always-on", &self.always_on.map(|is_on| is_on.to_string())),
             ("http.port", "--http-port", &self.http_port),
             ("http.token_file", "--http-token-file", &self.http_token_file),
+            ("invitation_file", "--invitation-file", &self.invitation_file),
+            ("secret_file", "--secret-file", &self.secret_file),
+            ("probes", "--probes", &self.probes),
         ];
         let given = all.into_iter().filter_map(|(key, flag, text)| {
             text.as_ref().map(|text| FlagValue::new(key, flag, text))

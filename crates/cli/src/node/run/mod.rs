@@ -7,6 +7,7 @@
 //! ```
 
 mod changes;
+pub(crate) mod entry;
 mod notify;
 mod options;
 mod problems;
@@ -18,7 +19,6 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use knhk_mesh::admission::Invitation;
 use knhk_mesh::config_file::{NodeConfig, Note, Origin};
 use knhk_mesh::data_folder::{self, Verdict};
 use knhk_mesh::identity::NodeId;
@@ -37,6 +37,7 @@ use crate::node::config::NodeFlags;
 use crate::node::fixed_access::{self, FixedAccess};
 use crate::node::kept;
 use crate::node::log::{Form, LibraryEvents, Log, text};
+use crate::node::probes::Probes;
 use crate::node::service::marking;
 use crate::node::serving::Serving;
 use crate::node::telemetry::{Export, TelemetryFlags};
@@ -45,6 +46,7 @@ use crate::node::up::invitation;
 use crate::node::up::warnings::about_reach;
 use crate::output;
 use crate::process::block_as_node;
+pub(crate) use entry::Entry;
 use options::has_own_port;
 pub(crate) use options::load;
 
@@ -79,26 +81,6 @@ pub(crate) struct Run {
     pub(crate) node: NodeFlags,
 }
 
-/// How a node becomes a member if its data folder holds no membership.
-#[derive(Clone, Debug)]
-pub(crate) enum Entry {
-    /// Not at all. The configuration may admit it in another way.
-    Member,
-    /// It founds a mesh.
-    Found,
-    /// By an invitation.
-    Invited(Invitation),
-}
-
-impl Entry {
-    pub(crate) fn invitation(&self) -> Option<&Invitation> {
-        match self {
-            Entry::Invited(invitation) => Some(invitation),
-            Entry::Member | Entry::Found => None,
-        }
-    }
-}
-
 /// Runs `run`.
 pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
     let log = Log::new(run.log, json);
@@ -109,12 +91,12 @@ pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
         kept::refuse_if_damaged(run.config.as_deref())?;
         let config = load(&run)?;
         let log = Log::new(run.log_form(&config), json)?;
-        if let Some(line) = line.as_ref().filter(|line| !line.hosts.is_empty()) {
-            let given = Vec::from_iter(config.reach.via.iter().map(ToString::to_string)).join(",");
-            run.node.via = invitation::via(line, Some(&*given).filter(|it| !it.is_empty()));
-        }
-        let entry = line.map_or(Entry::Member, |line| Entry::Invited(line.invitation));
-        if config.node.data_dir.is_none() && start::needs_pass(&config) {
+        let entry = match line {
+            Some(given) if config.secret_file.is_none() => Entry::by(given, &mut run, &config),
+            _ => Entry::of_files(&mut run, &config)?.unwrap_or(Entry::Member),
+        };
+        let needs_folder = start::needs_pass(&config) || matches!(entry, Entry::Secret(_));
+        if config.node.data_dir.is_none() && needs_folder {
             // `join` without a flag has put the membership there.
             let folder = place::default_data_dir();
             run.node.data_dir = folder.map(|folder| folder.display().to_string());
@@ -143,10 +125,12 @@ pub(crate) async fn serve(
     // The end of its terminal stops the node of `up`, unless `nohup` started it.
     let reloads = greeter.is_none().then(|| listen(SignalKind::hangup()));
     let mut reloads = reloads.transpose()?;
-    let addresses = start::addresses(&config, entry, greeter.is_some() && !has_own_port(&config))?;
+    let any_port = greeter.is_some() && !has_own_port(&config);
+    let joining = start::until_joined(&config, entry, any_port, greeter.is_none().then_some(log))?;
     let export = Export::start(&config, log, !log.is_for_a_person()).await?;
+    let probes = Probes::open(&config, export.metrics()).await?;
     let mesh = tokio::select! {
-        mesh = start::join(&config, entry, addresses) => mesh?,
+        mesh = joining => mesh?,
         ending = signals.ending() => {
             // Removing it could wait for a stalled disk. The next start replaces it.
             std::mem::forget(socket);
@@ -170,9 +154,8 @@ pub(crate) async fn serve(
     library_events.write_to(log);
     warn_of_variables(log, &config);
     warn_of_files(log, &config, &mesh);
-    for Note { path, message, .. } in config.replaced() {
-        log.warn("a key of release 5034089", &[("key", path.into()), ("help", message.into())]);
-    }
+    warn_of_former_keys(log, &config);
+    probes.node_runs(&mesh);
     notify::notify("READY=1");
     let mut service = Service::new(run, log, mesh, config);
     // A signal ends the process even if the service is waiting.
@@ -180,6 +163,7 @@ pub(crate) async fn serve(
         ending = signals.ending() => ending,
         ending = service.run(&mut reloads) => ending,
     };
+    probes.node_stops();
     notify::notify("STOPPING=1");
     if ending == Ending::Left {
         // The answer to `leave` is still on its way.
@@ -195,7 +179,12 @@ pub(crate) async fn serve(
         _ = signals.ending() => return Ok(ExitCode::from(exit::INTERRUPTED)),
     };
     export.stop().await;
-    if stopped {
+    log_stopped(log, stopped);
+    Ok(ending.exit_code())
+}
+
+fn log_stopped(log: Log, is_complete: bool) {
+    if is_complete {
         log.info("stopped", &[]);
     } else {
         log.warn(
@@ -203,7 +192,6 @@ pub(crate) async fn serve(
             &[("waited_s", CLOSE_WITHIN.as_secs().into())],
         );
     }
-    Ok(ending.exit_code())
 }
 
 fn log_ready(log: Log, mesh: &Mesh, config: &NodeConfig, serving: &Serving) {
@@ -227,6 +215,12 @@ fn warn_of_variables(log: Log, config: &NodeConfig) {
     let names: Vec<String> = config.notes().into_iter().filter_map(stray).collect();
     if !names.is_empty() {
         log.warn("environment variables set no key", &[("names", names.into())]);
+    }
+}
+
+fn warn_of_former_keys(log: Log, config: &NodeConfig) {
+    for Note { path, message, .. } in config.replaced() {
+        log.warn("a key of release 5034089", &[("key", path.into()), ("help", message.into())]);
     }
 }
 

@@ -1,6 +1,7 @@
 //! Starts a node from its configuration.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::time::Duration;
 
 use knhk_mesh::admission::{AdmissionError, Invitation, InvitationRefused, Membership};
 use knhk_mesh::config_file::{Diagnostic, NodeConfig, Origin, Transport};
@@ -11,10 +12,13 @@ use knhk_mesh::{Host, JoinError, Mesh, MeshBuilder, Proxy};
 use super::Entry;
 use crate::control::former_member::{mark, set_aside};
 use crate::failure::{Code, Failure, Local, exit};
+use crate::node::log::{Log, text};
 use crate::process;
 
 /// The first port that `up` tries.
 const FIRST_PORT: u16 = 9_000;
+/// The pause before a service tries its standing invitation again.
+const JOIN_AGAIN: Duration = Duration::from_secs(1);
 
 pub(crate) fn not_runnable(why: &Diagnostic) -> Failure {
     Failure::new(Local::NotRunnable, &why.message, &why.help)
@@ -34,7 +38,7 @@ pub(super) fn needs_pass(config: &NodeConfig) -> bool {
 ///
 /// # Errors
 /// The node is not a member, and has to be one.
-pub(super) fn addresses(
+fn addresses(
     config: &NodeConfig,
     entry: &Entry,
     any_port: bool,
@@ -73,25 +77,42 @@ pub(super) fn addresses(
     })))
 }
 
+/// Checks that the node may start, and returns the start. With a standing invitation and a `log`,
+/// it goes on until an inviter answers, because the machines of a fleet start in any order.
+pub(super) fn until_joined<'a>(
+    config: &'a NodeConfig,
+    entry: &'a Entry,
+    any_port: bool,
+    log: Option<Log>,
+) -> Result<impl Future<Output = Result<Mesh, Failure>> + 'a, Failure> {
+    let mut candidates = addresses(config, entry, any_port)?;
+    let log = log.filter(|_| matches!(entry, Entry::Standing(_)));
+    Ok(async move {
+        loop {
+            match (join(config, entry, candidates).await, log) {
+                (Err(why), Some(log)) if why.is(Code::Unreachable) => {
+                    log.warn("waiting for an inviter", &[("why", text(&why))]);
+                }
+                (joined, _) => return joined,
+            }
+            tokio::time::sleep(JOIN_AGAIN).await;
+            candidates = addresses(config, entry, any_port)?;
+        }
+    })
+}
+
 /// Starts the node at the first free one of `addresses`.
-pub(crate) async fn join(
+async fn join(
     config: &NodeConfig,
     entry: &Entry,
     addresses: impl Iterator<Item = SocketAddr>,
 ) -> Result<Mesh, Failure> {
     let mut last = None;
     let folder = config.node.data_dir.as_deref();
-    let begins_anew = || Ok::<_, Failure>(entry.invitation().is_some() && set_aside(folder)?);
+    let begins_anew = || Ok::<_, Failure>(entry.invited_to().is_some() && set_aside(folder)?);
     begins_anew()?;
     for bind in addresses {
-        let node = || {
-            let node = node(config)?.bind(bind);
-            Ok::<_, Failure>(match entry {
-                Entry::Member => node,
-                Entry::Found => node.found(),
-                Entry::Invited(invitation) => node.invitation(invitation.clone()),
-            })
-        };
+        let node = || Ok::<_, Failure>(entry.apply_to(node(config)?.bind(bind), config));
         let mut joined = node()?.join().await;
         if matches!(joined, Err(JoinError::Admission(AdmissionError::Left))) {
             mark(folder, true);
@@ -146,15 +167,13 @@ const FAULTS_OF_A_PROXY: [&str; 3] = ["(407)", "cannot be reached", "as an HTTP 
 
 /// Says why an invitation did not make the node a member.
 fn not_invited(error: &JoinError, entry: &Entry, via: &[Host]) -> Option<Failure> {
-    let (JoinError::Admission(AdmissionError::Invitation(why)), Entry::Invited(invitation)) =
-        (error, entry)
-    else {
-        return None;
+    let JoinError::Admission(AdmissionError::Invitation(why)) = error else { return None };
+    let causes = match why {
+        InvitationRefused::NoAnswer(causes) => causes,
+        InvitationRefused::NoInviter(_) => return Some(Failure::new(Code::Unreachable, error, "")),
+        _ => return Some(Failure::new(Local::Invitation, error, "").ending_with(exit::DENIED)),
     };
-    if !matches!(why, InvitationRefused::NoAnswer(_)) {
-        return Some(Failure::new(Local::Invitation, error, "").ending_with(exit::DENIED));
-    }
-    let InvitationRefused::NoAnswer(causes) = why else { return None };
+    let invitation = entry.invitation()?;
     Some(match Proxy::from_environment() {
         // A proxy refuses a private address too, for which `--via` is the remedy.
         _ if causes.contains("the proxy ")

@@ -19,6 +19,10 @@ impl Export {
         Ok(Export)
     }
 
+    pub(crate) fn metrics(&self) -> Option<super::Metrics> {
+        None
+    }
+
     pub(crate) async fn observe(&self, _: &Mesh) {}
 
     pub(crate) async fn stop(&self) {}

@@ -32,6 +32,11 @@ impl Export {
         Ok(Export(Some(telemetry)))
     }
 
+    pub(crate) fn metrics(&self) -> Option<super::Metrics> {
+        let telemetry = self.0.clone()?;
+        Some(Box::new(move || telemetry.metrics()))
+    }
+
     pub(crate) async fn observe(&self, node: &Mesh) {
         if let Some(telemetry) = &self.0 {
             // A node that stopped has nothing to export.

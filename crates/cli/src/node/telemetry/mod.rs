@@ -14,6 +14,9 @@ pub(crate) use export::Export;
 #[cfg(feature = "telemetry")]
 pub(crate) use knhk_mesh_telemetry::exercise::run as exercise;
 
+/// Makes the text of `/metrics`.
+pub(crate) type Metrics = Box<dyn Fn() -> String + Send + Sync>;
+
 /// Each overrides its key in the section `observability:`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct TelemetryFlags {
@@ -40,5 +43,5 @@ impl TelemetryFlags {
 
 fn is_wanted(config: &NodeConfig) -> bool {
     let keys = &config.observability;
-    keys.metrics_bind.is_some() || keys.collectors().next().is_some()
+    config.probes.is_some() || keys.metrics_bind.is_some() || keys.collectors().next().is_some()
 }

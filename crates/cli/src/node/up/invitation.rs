@@ -4,7 +4,7 @@
 use std::io::{BufRead, IsTerminal, Read, Write};
 
 use knhk_mesh::Host;
-use knhk_mesh::admission::InvitationLine;
+use knhk_mesh::admission::{InvitationLine, StandingInvitation};
 use knhk_mesh::config::is_name;
 
 use crate::failure::{Failure, Local, exit};
@@ -15,8 +15,14 @@ pub(crate) const VARIABLE: &str = "KNHK_MESH_INVITATION";
 /// The most that is read, which may be a whole mail.
 const MAX_BYTES: u64 = 65_536;
 
+/// An invitation of either kind.
+pub(crate) enum Given {
+    Line(InvitationLine),
+    Standing(Box<StandingInvitation>),
+}
+
 /// The invitation in the argument, else in the variable, else on standard input.
-pub(super) fn read(argument: Option<&str>, json: bool) -> Result<InvitationLine, Failure> {
+pub(super) fn read(argument: Option<&str>, json: bool) -> Result<Given, Failure> {
     if argument.is_none()
         && let Some(invitation) = from_environment()?
     {
@@ -57,7 +63,7 @@ fn options_in(text: &str) -> Vec<&str> {
 }
 
 /// The invitation in the environment, if there is one.
-pub(crate) fn from_environment() -> Result<Option<InvitationLine>, Failure> {
+pub(crate) fn from_environment() -> Result<Option<Given>, Failure> {
     let text = std::env::var_os(VARIABLE).filter(|text| !text.is_empty());
     text.map(|text| parse(&text.to_string_lossy())).transpose()
 }
@@ -83,9 +89,14 @@ fn from_input() -> Result<String, Failure> {
 }
 
 /// Finds the invitation in `text`, which may be all that `up` prints.
-fn parse(text: &str) -> Result<InvitationLine, Failure> {
-    text.parse().map_err(|error| {
-        let help = "`knhk-mesh up` and `knhk-mesh invite` print invitations; give only one";
-        Failure::new(Local::Invitation, &error, help).ending_with(exit::WRONG_USAGE)
-    })
+pub(crate) fn parse(text: &str) -> Result<Given, Failure> {
+    let wrong = |error: &dyn std::fmt::Display, help| {
+        Failure::new(Local::Invitation, error, help).ending_with(exit::WRONG_USAGE)
+    };
+    if text.split_whitespace().any(|word| word.starts_with(StandingInvitation::PREFIX)) {
+        let help = "`knhk-mesh fleet invite` prints it; give nothing else";
+        return text.parse().map(|it| Given::Standing(Box::new(it))).map_err(|e| wrong(&e, help));
+    }
+    let help = "`knhk-mesh up` and `knhk-mesh invite` print invitations; give only one";
+    text.parse().map(Given::Line).map_err(|error| wrong(&error, help))
 }

@@ -37,6 +37,7 @@ use crate::node::run::{self, Entry, Run};
 use crate::node::service::marking;
 use crate::process::{block_as_node, block_here, host_name};
 pub(crate) use greeting::{Greeter, where_it_leads};
+use invitation::Given;
 use options::Options;
 
 /// `reach.via` has eight hosts, and an invitation up to four.
@@ -70,12 +71,16 @@ pub(crate) fn up(up: &Up, json: bool) -> Result<ExitCode, Failure> {
 pub(crate) fn join(join: &Join, json: bool) -> Result<ExitCode, Failure> {
     // The shell splits an invitation that was broken into lines.
     let argument = Some(join.invitation.join(" ")).filter(|_| !join.invitation.is_empty());
-    let line = invitation::read(argument.as_deref(), json)?;
     let mut up = join.up.clone();
-    let configured = || (!line.hosts.is_empty()).then(|| configured_via(&up.run))?;
-    up.run.node.via =
-        invitation::via(&line, up.run.node.via.clone().or_else(configured).as_deref());
-    let entry = Entry::Invited(line.invitation);
+    let entry = match invitation::read(argument.as_deref(), json)? {
+        Given::Line(line) => {
+            let configured = || (!line.hosts.is_empty()).then(|| configured_via(&up.run))?;
+            up.run.node.via =
+                invitation::via(&line, up.run.node.via.clone().or_else(configured).as_deref());
+            Entry::Invited(line.invitation)
+        }
+        Given::Standing(invitation) => Entry::Standing(invitation),
+    };
     if argument.is_some()
         && !up.detach
         && let Ok(mut command) = up.command(&entry, json)
@@ -101,6 +106,10 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
     let options = Options::new(&up.run, &folder);
     let mut run = options.for_this_start(log)?;
     let config = run::load(&run)?;
+    // A node whose configuration names a secret or an invitation must not found a mesh.
+    let is_up = matches!(entry, Entry::Found);
+    let of_files = if is_up { Entry::of_files(&mut run, &config)? } else { None };
+    let entry = of_files.as_ref().unwrap_or(entry);
     let is_new = is_new(&folder, entry)?;
     if is_new && config.is_from_5034089() && !folder.join("genesis-5034089").exists() {
         let leaves = "this folder comes from release 5034089, and takes its records into a mesh \
@@ -110,7 +119,8 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
         log.warn(leaves, &[("help", help.into())]);
     }
     if config.node.name.is_none() {
-        run.node.name = Some(host_name());
+        let of_secret = if let Entry::Secret(it) = entry { Some(it.name().into()) } else { None };
+        run.node.name = Some(of_secret.unwrap_or_else(host_name));
     }
     if let Some(mark) =
         ServiceMark::read(&folder).filter(|_| running::has_ended(&place::in_folder(&folder)))
@@ -120,6 +130,7 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
     let joined_with = entry.invitation().filter(|invitation| invitation.for_many).cloned();
     let progress = progress(entry.invitation(), &config.reach.via);
     if let Some(invitation) = entry.invitation()
+        && !is_up
         && !is_new
         && !place::is_free(&place::in_folder(&folder))
         && block_here(reconnect::running_node(
@@ -133,7 +144,7 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
         options.remember_via(&config, log);
         return Ok(ExitCode::SUCCESS);
     }
-    let is_invited = entry.invitation().is_some();
+    let is_invited = !matches!(entry, Entry::Found);
     let greeter = Greeter {
         json,
         is_new,
@@ -144,6 +155,8 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
         progress,
     };
     if up.detach {
+        // The other process reads the files itself.
+        let entry = if is_up { &Entry::Found } else { entry };
         return detach::start(up, &folder, entry, &greeter, run.log_form(&config).is_some());
     }
     let log = Log::of_up(run.log_form(&config), json)?;
@@ -182,12 +195,12 @@ fn is_new(folder: &Path, entry: &Entry) -> Result<bool, Failure> {
         let error = error.into();
         Failure::new(Local::Membership, &error, "see the message").about_file(&error)
     };
-    if entry.invitation().is_some() && former_member::is_marked(folder) {
+    if entry.invited_to().is_some() && former_member::is_marked(folder) {
         return Ok(true);
     }
     let Some(kept) = Membership::read(folder).map_err(failed)? else { return Ok(true) };
-    match entry {
-        Entry::Invited(invitation) if invitation.mesh != kept.mesh_id() => {
+    match entry.invited_to() {
+        Some(mesh) if mesh != kept.mesh_id() => {
             let socket = place::in_folder(folder);
             let down = if place::is_free(&socket) {
                 String::new()
@@ -214,7 +227,10 @@ impl Up {
             Entry::Invited(invitation) => {
                 command.arg("join").env(invitation::VARIABLE, invitation.to_string());
             }
-            Entry::Found | Entry::Member => {
+            Entry::Standing(invitation) => {
+                command.arg("join").env(invitation::VARIABLE, invitation.to_string());
+            }
+            Entry::Found | Entry::Member | Entry::Secret(_) => {
                 command.arg("up");
             }
         }

@@ -22,8 +22,15 @@ use crate::node::log::Log;
 use crate::node::run::Run;
 
 /// The keys with paths. They are kept as absolute ones, because the next start may be elsewhere.
-const PATHS: [&str; 5] =
-    ["node.identity", "node.certificate", "mesh.ca_file", "control_socket", "http.token_file"];
+const PATHS: [&str; 7] = [
+    "node.identity",
+    "node.certificate",
+    "mesh.ca_file",
+    "control_socket",
+    "http.token_file",
+    "invitation_file",
+    "secret_file",
+];
 
 #[derive(Clone, Debug)]
 pub(crate) struct Options {

@@ -32,7 +32,7 @@ use super::relay::{self, guest};
 use super::streams::write_stream;
 use super::websocket::{Connector, HEAD_START, PATIENCE, TcpSettings};
 use super::{Quic, Shared, certificates_of, endpoint};
-use crate::admission::{Doubt, InvitationRefused, Membership, Trust};
+use crate::admission::{Application, Doubt, InvitationRefused, Membership, Trust};
 use crate::protocol::batch::{self, BatchError};
 use crate::transport::tls::{Tls, server_name};
 use crate::transport::{BindError, DialError, Event, Settings, Target};
@@ -47,7 +47,7 @@ const MAX_ADDRESSES: usize = 4;
 const LAST_PACKET: Duration = Duration::from_millis(10);
 
 /// What a node asks.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Question {
     /// For a pass, with the secret of an invitation.
     Redeem([u8; 16]),
@@ -57,6 +57,8 @@ pub(crate) enum Question {
     Find(NodeId),
     /// To be relayed to this inviter. An empty list of addresses grants it.
     Relay(NodeId),
+    /// For a pass, with a standing invitation. A member that is no inviter names some.
+    Apply(Box<Application>),
 }
 
 /// What it gets.
@@ -87,6 +89,7 @@ impl Answer {
                     InvitationRefused::Used => 1,
                     InvitationRefused::Excluded => 2,
                     InvitationRefused::Busy => 3,
+                    InvitationRefused::Revoked => 4,
                     _ => 0,
                 });
             }
@@ -114,6 +117,7 @@ impl Answer {
                 1 => InvitationRefused::Used,
                 2 => InvitationRefused::Excluded,
                 3 => InvitationRefused::Busy,
+                4 => InvitationRefused::Revoked,
                 _ => InvitationRefused::Ended,
             }),
             _ => return Err(unknown),
@@ -306,6 +310,11 @@ pub(super) async fn answer(
         Question::Renew => match pass {
             Some(pass) => trust.renew(node, pass).into(),
             None => Answer::Refused(InvitationRefused::Ended),
+        },
+        Question::Apply(application) => match trust.apply(node, &application).await {
+            Ok(Ok(given)) => Answer::Membership(Box::new(given)),
+            Ok(Err(inviters)) => Answer::Addresses(inviters),
+            Err(why) => Answer::Refused(why),
         },
         Question::Find(member) => Answer::Addresses(addresses_of_inviter(shared, member).await),
         Question::Relay(inviter) => {

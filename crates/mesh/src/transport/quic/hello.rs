@@ -21,6 +21,7 @@ use quinn::{Connection, RecvStream};
 use super::ask::Question;
 use super::close::{dial_error, malformed};
 use super::streams::write_stream;
+use crate::admission::Application;
 use crate::protocol::batch::{self, BatchError};
 use crate::transport::DialError;
 
@@ -29,6 +30,7 @@ const PASS: u8 = 34;
 const RENEW: u8 = 35;
 const FIND: u8 = 36;
 const RELAY: u8 = 37;
+const APPLY: u8 = 38;
 const MAX_BYTES: usize = 1_024;
 /// A pass, and a digest or a question.
 const MAX_MESSAGES: usize = 2;
@@ -58,6 +60,7 @@ impl Hello {
             Question::Renew => tagged(RENEW, &[]),
             Question::Find(node) => tagged(FIND, &node.0),
             Question::Relay(node) => tagged(RELAY, &node.0),
+            Question::Apply(application) => tagged(APPLY, &application.encode()),
         }));
         let lane = if messages.is_empty() { Lane::Digest } else { Lane::Control };
         messages.extend(self.digest.clone());
@@ -83,13 +86,16 @@ impl Hello {
                 PASS if lane == Lane::Control && hello.pass.is_none() => {
                     hello.pass = Some(Pass::decode(rest).map_err(|_| BatchError::Unknown)?);
                 }
-                REDEEM | RENEW | FIND | RELAY
+                REDEEM | RENEW | FIND | RELAY | APPLY
                     if lane == Lane::Control && hello.question.is_none() =>
                 {
                     hello.question = Some(match *tag {
                         REDEEM => Question::Redeem(rest.try_into().map_err(unknown)?),
                         FIND => Question::Find(NodeId(rest.try_into().map_err(unknown)?)),
                         RELAY => Question::Relay(NodeId(rest.try_into().map_err(unknown)?)),
+                        APPLY => Question::Apply(
+                            Application::decode(rest).map_err(|_| BatchError::Unknown)?.into(),
+                        ),
                         _ if rest.is_empty() => Question::Renew,
                         _ => return Err(BatchError::Unknown),
                     });

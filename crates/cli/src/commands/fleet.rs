@@ -1,0 +1,232 @@
+//! `fleet`: founds a mesh ahead of its nodes, and makes the secrets with which they start. Only
+//! `revoke` needs a running node.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use knhk_mesh::admission::{
+    InviteError, Membership, NEVER, NodeSecret, NodeSecretError, StandingInvitation, StandingTerms,
+};
+use knhk_mesh::clock::WallMs;
+use knhk_mesh::identity::{Genesis, Keypair, Signer};
+use knhk_mesh::key_file;
+use knhk_mesh_gateway::operations::{self, GetStatus};
+use serde_json::json;
+
+use super::{bytes_of, until_interrupted};
+use crate::control::link::Link;
+use crate::failure::{Code, Failure, Local, exit};
+use crate::flags::Reach;
+use crate::node::run::entry;
+use crate::operator::{key, keygen};
+use crate::output::{eprint, stdout};
+
+const OPERATOR_FILE: &str = "operator.key";
+/// The folder with one secret for each lasting node, and nothing else.
+const NODES: &str = "nodes";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Found a mesh, and write the secrets of its lasting nodes
+    ///
+    /// Writes DIR/operator.key, which no node needs, and DIR/nodes/NAME for each node, which starts
+    /// with `knhk-mesh run --secret-file FILE`. The leaders begin when all these nodes run.
+    Found(Found),
+    /// Write the secrets of further lasting nodes
+    Add(Nodes),
+    /// Print a standing invitation, which any inviter redeems
+    ///
+    /// It is a secret. Nodes use it with `knhk-mesh run --invitation-file FILE` or with `knhk-mesh
+    /// join`, and need --seeds or --via.
+    Invite(Invite),
+    /// Revoke a standing invitation; the nodes that have joined stay
+    ///
+    /// Run this at any member. It needs no key, because the invitation holds its own revocation.
+    Revoke(Revoke),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Nodes {
+    /// The folder with the operator's key
+    dir: PathBuf,
+    /// The names of the nodes, such as mesh-0 mesh-1 mesh-2
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Found {
+    #[command(flatten)]
+    nodes: Nodes,
+    /// How soon the nodes have to start. Later, nodes with empty disks start no leaders
+    #[arg(long, value_name = "D", value_parser = knhk_mesh::parse_duration, default_value = "7d")]
+    within: Duration,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Invite {
+    /// The folder of `fleet found`, or the data folder of the node that has founded the mesh
+    dir: PathBuf,
+    /// How long it can be used, such as 90d [default: until it is revoked]
+    #[arg(long, value_name = "D", value_parser = knhk_mesh::parse_duration)]
+    within: Option<Duration>,
+    /// The only region in which the machines become members [default: any]
+    #[arg(long, value_name = "NAME")]
+    region: Option<String>,
+    /// Never let the machines become leaders, which are trusted with claims
+    #[arg(long)]
+    no_lead: bool,
+    /// For short-lived machines: they never count for a quorum, and are gone when they stop
+    #[arg(long)]
+    ephemeral: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Revoke {
+    /// The file with the invitation; - reads standard input
+    file: PathBuf,
+    #[command(flatten)]
+    reach: Reach,
+}
+
+pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
+    match command {
+        Command::Found(options) => found(&options, json),
+        Command::Add(nodes) => add(&nodes, json),
+        Command::Invite(options) => invite(options, json),
+        Command::Revoke(options) => until_interrupted(revoke(&options, json)),
+    }
+}
+
+fn after(time: Duration) -> WallMs {
+    WallMs(key::now().0.saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
+}
+
+fn not_made(why: &NodeSecretError) -> Failure {
+    match why {
+        NodeSecretError::Randomness(why) => keygen::unusable(why),
+        _ => Failure::new(Code::Usage, why, "for example: mesh-0 mesh-1 mesh-2"),
+    }
+}
+
+fn found(Found { nodes: Nodes { dir, names }, within }: &Found, json: bool) -> Result<(), Failure> {
+    if std::fs::read_dir(dir).is_ok_and(|mut files| files.next().is_some()) {
+        let message = format!("{} is not empty, and a mesh is founded only once", dir.display());
+        let help = "`knhk-mesh fleet add` adds nodes to its mesh; another mesh needs a new folder";
+        return Err(Failure::new(Code::Conflict, &message, help));
+    }
+    let operator = key_file::fresh().map_err(|why| keygen::unusable(&why))?;
+    let secrets = NodeSecret::found(&operator, names, after(*within)).map_err(|e| not_made(&e))?;
+    make_folder(dir)?;
+    let path = dir.join(OPERATOR_FILE);
+    key_file::save(&path, &operator).map_err(|why| keygen::unusable(&why))?;
+    // The other commands read the genesis from it, as they do in the data folder of a founder.
+    let membership = Membership::found(&operator, Genesis::default(), operator.node_id());
+    membership.write(dir).map_err(|why| Failure::new(Local::File, &why, "make room there"))?;
+    write_secrets(dir, &secrets, json)?;
+    if !json {
+        let path = path.display();
+        eprint(&format!("Keep {path} safe, and off the nodes: it adds and excludes them.\n"));
+    }
+    Ok(())
+}
+
+fn add(Nodes { dir, names }: &Nodes, json: bool) -> Result<(), Failure> {
+    let (operator, genesis) = open(dir)?;
+    let secrets = names.iter().map(|name| NodeSecret::sign(&operator, &genesis, name));
+    let secrets = secrets.collect::<Result<Vec<_>, _>>().map_err(|why| not_made(&why))?;
+    if let Some(name) = names.iter().find(|name| dir.join(NODES).join(name).exists()) {
+        let message = format!("{name} has a secret already");
+        let help = "use that one, also after a lost disk. To replace a node whose secret was \
+                    stolen, deny it and delete its file first";
+        return Err(Failure::new(Code::Conflict, &message, help));
+    }
+    write_secrets(dir, &secrets, json)
+}
+
+fn make_folder(folder: &Path) -> Result<(), Failure> {
+    keygen::private_folder(folder).map_err(|why| {
+        let message = format!("{}: {why}", folder.display());
+        Failure::new(Local::Folder, &message, "choose a folder that this user can write to")
+    })
+}
+
+fn write_secrets(dir: &Path, secrets: &[NodeSecret], json: bool) -> Result<(), Failure> {
+    make_folder(&dir.join(NODES))?;
+    let (mut nodes, mut lines) = (Vec::new(), String::new());
+    for secret in secrets {
+        let path = dir.join(NODES).join(secret.name());
+        key::write(&path, &secret.to_string(), 0o600, false)?;
+        let (node, file) = (secret.node_id().to_string(), path.display().to_string());
+        lines += &format!("{node}  {file}\n");
+        nodes.push(json!({ "name": secret.name(), "node": node, "file": file }));
+    }
+    let mesh = secrets.first().map(|secret| secret.mesh_id().to_string());
+    match json {
+        true => stdout::print_line(&json!({ "mesh": mesh, "nodes": nodes })),
+        false => stdout::print(&lines),
+    }
+}
+
+/// The operator's key in `dir`, and the genesis of its mesh.
+fn open(dir: &Path) -> Result<(Keypair, Genesis), Failure> {
+    let help = "name the folder of `knhk-mesh fleet found`, or the data folder of the founder";
+    let kept = Membership::read(dir).map_err(|why| Failure::new(Local::Membership, &why, help))?;
+    let path = dir.join(OPERATOR_FILE);
+    let Some(Membership { genesis, .. }) = kept.filter(|_| path.exists()) else {
+        let message = format!("{} lacks {OPERATOR_FILE} or the file membership", dir.display());
+        return Err(Failure::new(Code::NotFound, &message, help));
+    };
+    let operator = key::load(&path)?;
+    if genesis.admission_key != Some(operator.node_id()) {
+        let message = format!("{} is the key of another mesh than its folder", path.display());
+        return Err(Failure::new(Code::Conflict, &message, help));
+    }
+    Ok((operator, genesis))
+}
+
+fn invite(options: Invite, json: bool) -> Result<(), Failure> {
+    let (operator, genesis) = open(&options.dir)?;
+    let until = options.within.map(after);
+    let mut terms = StandingTerms::default();
+    (terms.until, terms.region) = (until.unwrap_or(NEVER), options.region);
+    (terms.may_lead, terms.ephemeral) = (!options.no_lead, options.ephemeral);
+    let signed = StandingInvitation::sign(&operator, genesis.mesh_id(), terms, key::now());
+    let invitation = signed.map_err(|why| match why {
+        InviteError::Randomness(why) => keygen::unusable(&why),
+        _ => Failure::new(Code::Usage, &"a region has a name of 1 to 64 bytes", "check --region"),
+    })?;
+    let (id, invitation) = (invitation.id().to_string(), invitation.to_string());
+    if json {
+        let until = until.map(|until| until.0);
+        return stdout::print_line(
+            &json!({ "invitation": invitation, "id": id, "until_ms": until }),
+        );
+    }
+    eprint(&format!("Its id is {id}.\n`knhk-mesh fleet revoke FILE` revokes it.\n"));
+    stdout::print_line(&invitation)
+}
+
+async fn revoke(Revoke { file, reach }: &Revoke, json: bool) -> Result<(), Failure> {
+    let help = "without the invitation, use its id: knhk-mesh deny ID --key operator.key";
+    let text = match file == Path::new("-") {
+        true => String::from_utf8_lossy(&bytes_of("-")?).into(),
+        false => entry::read(file, help)?,
+    };
+    let invitation = text.parse::<StandingInvitation>().map_err(|why| {
+        Failure::new(Local::Invitation, &why, help).ending_with(exit::WRONG_USAGE)
+    })?;
+    let link = Link::to(reach)?;
+    if link.call(GetStatus::new()).await?.status.mesh != invitation.mesh_id().to_string() {
+        let message = "the invitation is for another mesh than this node";
+        return Err(Failure::new(Code::Conflict, &message, "run this at a member of that mesh"));
+    }
+    let denied = link.call(operations::Deny::new(invitation.revocation().encode())).await?;
+    let (id, new, ended) = (invitation.id().to_string(), denied.new, denied.invitations_ended);
+    if json {
+        return stdout::print_line(&json!({ "id": id, "new": new, "invitations_ended": ended }));
+    }
+    let more = if ended { " The invitations of this node have ended too." } else { "" };
+    stdout::print_line(&format!("{id} is revoked.\nNodes that have joined with it stay.{more}"))
+}

@@ -1,0 +1,177 @@
+//! Serves the probes and the metrics of a node on an address that may be open to the network
+//! (ADR 0079). No request needs a token, changes anything, or reaches the interface of the node.
+//!
+//! ```text
+//!               joins   runs                     stops
+//!   /livez      200     its task answers         200
+//!   /startupz   503     200                      200
+//!   /readyz     503     `Health::is_ready`       503
+//! ```
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use knhk_mesh::Mesh;
+use knhk_mesh::config_file::NodeConfig;
+use knhk_mesh::health::Health;
+use tokio::net::TcpListener;
+use tokio::sync::{Mutex, watch};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::telemetry::Metrics;
+use crate::failure::{Failure, Local};
+
+const MAX_CONNECTIONS: usize = 64;
+/// The most bytes of a request.
+const MAX_REQUEST: usize = 16 << 10;
+/// How long a connection may take for its one request.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// How long the node may take to tell its health.
+const NODE_PATIENCE: Duration = Duration::from_secs(3);
+/// For this long an answer is used again, so that a flood of requests does not reach the node.
+const FRESH: Duration = Duration::from_millis(250);
+/// The pause after the system refused a connection.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Clone)]
+enum Stage {
+    Joins,
+    Runs(Mesh),
+    Stops,
+}
+
+/// The server, if the configuration asks for one. Dropping it closes the port.
+pub(crate) struct Probes {
+    stage: watch::Sender<Stage>,
+    _server: JoinSet<()>,
+}
+
+impl Probes {
+    pub(crate) async fn open(
+        config: &NodeConfig,
+        metrics: Option<Metrics>,
+    ) -> Result<Self, Failure> {
+        let (sender, stage) = watch::channel(Stage::Joins);
+        let mut server = JoinSet::new();
+        if let Some(address) = config.probes {
+            let listener = TcpListener::bind(address).await.map_err(|why| {
+                let message = format!("cannot serve the probes on {address}: {why}");
+                Failure::new(Local::Bind, &message, "choose another address: --probes IP:PORT")
+            })?;
+            let (health, page) = Default::default();
+            server.spawn(serve(listener, Arc::new(Site { stage, metrics, health, page })));
+        }
+        Ok(Probes { stage: sender, _server: server })
+    }
+
+    /// Programs can use the node from now on.
+    pub(crate) fn node_runs(&self, mesh: &Mesh) {
+        self.stage.send_replace(Stage::Runs(mesh.clone()));
+    }
+
+    pub(crate) fn node_stops(&self) {
+        self.stage.send_replace(Stage::Stops);
+    }
+}
+
+async fn serve(listener: TcpListener, site: Arc<Site>) {
+    let mut connections = JoinSet::new();
+    let mut by_age: VecDeque<AbortHandle> = VecDeque::new();
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        while connections.try_join_next().is_some() {}
+        by_age.retain(|connection| !connection.is_finished());
+        // If a probe had to wait behind silent clients, these could get the node restarted.
+        if by_age.len() >= MAX_CONNECTIONS {
+            by_age.pop_front().iter().for_each(AbortHandle::abort);
+        }
+        let site = Arc::clone(&site);
+        let service = service_fn(move |request: Request<_>| {
+            let (site, (head, _)) = (Arc::clone(&site), request.into_parts());
+            async move { Ok::<_, Infallible>(site.respond(&head.method, head.uri.path()).await) }
+        });
+        let connection = http1::Builder::new()
+            .keep_alive(false)
+            .max_buf_size(MAX_REQUEST)
+            .serve_connection(TokioIo::new(stream), service);
+        by_age.push_back(connections.spawn(timeout(PATIENCE, connection)));
+        // The connection that was ended closes its socket, and the new one reads its request.
+        tokio::task::yield_now().await;
+    }
+}
+
+/// A value that is made again only when it is older than [`FRESH`].
+#[derive(Default)]
+struct Recent<T>(Mutex<Option<(Instant, T)>>);
+
+impl<T: Clone> Recent<T> {
+    async fn or(&self, make: impl Future<Output = T>) -> T {
+        let mut last = self.0.lock().await;
+        match &*last {
+            Some((at, value)) if at.elapsed() < FRESH => value.clone(),
+            _ => {
+                let value = make.await;
+                last.insert((Instant::now(), value)).1.clone()
+            }
+        }
+    }
+}
+
+struct Site {
+    stage: watch::Receiver<Stage>,
+    metrics: Option<Metrics>,
+    /// `None` if the node has not answered.
+    health: Recent<Option<Health>>,
+    page: Recent<String>,
+}
+
+impl Site {
+    async fn respond(&self, method: &Method, path: &str) -> Response<String> {
+        let (status, body) = match *method {
+            Method::GET | Method::HEAD => self.answer(path).await,
+            _ => (StatusCode::METHOD_NOT_ALLOWED, "use GET\n".into()),
+        };
+        let mut response = Response::new(body);
+        *response.status_mut() = status;
+        let kind = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+        response.headers_mut().insert(CONTENT_TYPE, kind);
+        response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+        response
+    }
+
+    async fn answer(&self, path: &str) -> (StatusCode, String) {
+        let not = |why: &str| (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n"));
+        let ok = (StatusCode::OK, "ok\n".to_owned());
+        let stage = self.stage.borrow().clone();
+        match (path, stage, &self.metrics) {
+            ("/metrics", _, Some(page)) => (StatusCode::OK, self.page.or(async { page() }).await),
+            ("/livez" | "/readyz", Stage::Runs(mesh), _) => {
+                let ask = async { timeout(NODE_PATIENCE, mesh.recent_health()).await.ok()?.ok() };
+                match self.health.or(ask).await {
+                    None => not("the node does not answer"),
+                    Some(health) if path == "/livez" || health.is_ready() => ok,
+                    // The texts of problems name members and addresses.
+                    Some(health) => {
+                        let names = Vec::from_iter(health.problems.iter().map(|it| it.name()));
+                        not(&format!("not ready: {}", names.join(", ")))
+                    }
+                }
+            }
+            ("/startupz" | "/readyz", Stage::Joins, _) => not("the node starts or joins"),
+            ("/readyz", Stage::Stops, _) => not("the node stops"),
+            ("/livez" | "/startupz", ..) => ok,
+            _ => (StatusCode::NOT_FOUND, "not found\n".into()),
+        }
+    }
+}

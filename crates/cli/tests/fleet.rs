@@ -1,0 +1,142 @@
+//! Nodes that start from files, and their probes.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt;
+use std::process::Stdio;
+
+use crate::common::{
+    Folder, Node, PATIENCE, PATIENCE_WITH_EYES, command, json, printed, run, text, until,
+    until_within,
+};
+use crate::docs::{Detached, Running, blocks, read, shell};
+
+fn free_address() -> String {
+    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
+}
+
+/// The status and the body of the answer to a request such as `GET /livez`.
+fn answer(address: &str, request: &str) -> Option<(u16, String)> {
+    let mut stream = TcpStream::connect(address).ok()?;
+    stream.set_read_timeout(Some(PATIENCE)).ok()?;
+    let request = format!("{request} HTTP/1.1\r\nHost: mesh-0.mesh.svc\r\n\r\n");
+    stream.write_all(request.as_bytes()).ok()?;
+    let mut whole = String::new();
+    stream.read_to_string(&mut whole).ok()?;
+    let (head, body) = whole.split_once("\r\n\r\n")?;
+    Some((head.split(' ').nth(1)?.parse().ok()?, body.into()))
+}
+
+fn probed(address: &str) -> [u16; 3] {
+    let status = |path| until(path, || answer(address, &format!("GET {path}"))).0;
+    ["/livez", "/startupz", "/readyz"].map(status)
+}
+
+#[test]
+fn a_first_node_that_is_alone_is_alive_founds_nothing_and_serves_only_its_probes() {
+    let (folder, probes) = (Folder::new(), free_address());
+    let founded =
+        json(printed(&format!("fleet found {} a b c -o json", folder.at("f"))).as_bytes());
+    let options = ["--secret-file", &folder.at("f/nodes/a"), "--probes", &probes];
+    let node = Node::start(&folder.path("a"), &options);
+    let status = node.json(&["status"]);
+    assert_eq!(
+        [&status["mesh"], &status["node"]],
+        [&founded["mesh"], &founded["nodes"][0]["node"]]
+    );
+    assert_eq!(status["name"], "a");
+    until("the start", || (probed(&probes) == [200, 200, 503]).then_some(()));
+    assert!(answer(&probes, "GET /readyz").unwrap().1.contains("recovering"));
+    #[cfg(feature = "telemetry")]
+    until("metrics", || answer(&probes, "GET /metrics").filter(|it| it.1.contains("# TYPE mesh_")));
+    for path in ["/", "/v1/status", "/metrics/../v1/keys", "/dashboards/global_overview.json"] {
+        assert_eq!(answer(&probes, &format!("GET {path}")).unwrap().0, 404, "{path}");
+    }
+    assert_eq!(answer(&probes, "POST /livez").unwrap().0, 405);
+
+    // Silent clients lose their places to newer ones.
+    let mut silent = Vec::from_iter((0..100).map(|_| TcpStream::connect(&probes).unwrap()));
+    assert_eq!(answer(&probes, "GET /livez").unwrap().0, 200);
+    silent[0].set_read_timeout(Some(PATIENCE)).unwrap();
+    assert_eq!(silent[0].read(&mut [0]).unwrap(), 0);
+
+    node.kill();
+    let other =
+        format!("run --secret-file {} --data-dir {}", folder.at("f/nodes/b"), folder.at("a"));
+    assert!(text(&run(&other).stderr).contains("belongs to another node key"));
+    // A volume of Kubernetes may come back with other modes.
+    let mode = std::fs::Permissions::from_mode(0o660);
+    std::fs::set_permissions(folder.path("a/node.key"), mode).unwrap();
+    let node = Node::start(&folder.path("a"), &options[..2]);
+    assert_eq!(node.json(&["status"])["node"], status["node"]);
+}
+
+#[test]
+fn a_service_waits_for_an_inviter_and_a_revoked_invitation_admits_nobody() {
+    let (folder, probes) = (Folder::new(), free_address());
+    let up = ["up", "--bind", "127.0.0.1:0"];
+    let (ada, _) = Node::member(&folder.path("ada"), &up, &mut command());
+    let invitation = printed(&format!("fleet invite {} --ephemeral", folder.at("ada")));
+    let file = folder.write("invitation", &invitation);
+    let line = |name: &str| {
+        let (data, seed) = (folder.at(name), &ada.address);
+        format!("run --bind 127.0.0.1:0 --invitation-file {file} --data-dir {data} --seeds {seed}")
+    };
+    ada.signal(rustix::process::Signal::STOP);
+    let mut worker = command();
+    worker.args(line("worker").split(' ')).args(["--probes", &probes]).stderr(Stdio::null());
+    let _worker = Running(worker.spawn().unwrap());
+    assert_eq!(probed(&probes), [200, 503, 503]);
+    ada.signal(rustix::process::Signal::CONT);
+    until("readiness", || (probed(&probes) == [200; 3]).then_some(()));
+
+    let join = ["join", &invitation, "--bind", "127.0.0.1:0", "--via", &ada.address];
+    let (laptop, greeting) = Node::member(&folder.path("laptop"), &join, &mut command());
+    assert_eq!(greeting["ephemeral"], true);
+    assert_eq!(laptop.json(&["fleet", "revoke", &file])["new"], true);
+    until("the revocation", || ada.tell(&["denied"]).contains("denied").then_some(()));
+    let refused = run(&line("late"));
+    assert_eq!(refused.status.code(), Some(8));
+    assert!(text(&refused.stderr).contains("revoked"), "{}", text(&refused.stderr));
+}
+
+#[test]
+fn unusable_secrets_are_named_and_found_no_mesh() {
+    let folder = Folder::new();
+    printed(&format!("fleet found {} a b c", folder.at("f")));
+    let whole = std::fs::read_to_string(folder.path("f/nodes/a")).unwrap();
+    let cut = folder.write("cut", &whole[..whole.len() - 9]);
+    let invitation =
+        folder.write("invitation", &printed(&format!("fleet invite {}", folder.at("f"))));
+    for (options, told) in [
+        (format!("--secret-file {cut}"), "not the whole secret"),
+        (format!("--secret-file {}", folder.at("f/nodes")), "is a folder"),
+        (format!("--invitation-file {}", folder.at("none")), "none"),
+        (format!("--invitation-file {invitation}"), "holds no address"),
+        (format!("--invitation-file {invitation} --secret-file {cut}"), "no effect"),
+    ] {
+        for start in ["run", "up"] {
+            let output = run(&format!("{start} {options} --data-dir {}", folder.at("data")));
+            let said = text(&output.stderr);
+            assert_eq!(output.status.code(), Some(78), "{start} {options}: {said}");
+            assert!(said.contains(told) && !said.contains("knhkn1a"), "{said}");
+            assert!(!folder.path("data/membership").exists());
+        }
+    }
+    for names in ["a b", "a b a", "a b ../c"] {
+        let output = run(&format!("fleet found {} {names}", folder.at("g")));
+        assert!(output.status.code() == Some(2) && !folder.path("g").exists(), "{names}");
+    }
+}
+
+#[test]
+fn three_lasting_nodes_and_a_worker_start_at_once_as_the_guide_says() {
+    let nodes = Detached(Folder::new());
+    let script = blocks(&read("docs/FLEETS.md"), "Try it on one machine").concat();
+    let log = std::fs::File::create(nodes.0.path("log")).unwrap();
+    let mut guide = shell(&nodes.0.0, &script);
+    let mut guide = Running(guide.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
+    let ended = until_within(PATIENCE_WITH_EYES, "its end", || guide.0.try_wait().unwrap());
+    let said = std::fs::read_to_string(nodes.0.path("log")).unwrap();
+    assert!(ended.success() && said.contains("\nfirst\n") && said.contains("is revoked"), "{said}");
+}

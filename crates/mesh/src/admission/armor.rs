@@ -1,0 +1,21 @@
+//! The text of the secrets that are kept in files: a prefix, and base32 of the content and a
+//! checksum. White space and lines that begin with `#` are skipped.
+
+use data_encoding::BASE32_NOPAD;
+use sha2::{Digest as _, Sha256};
+
+const CHECKSUM_BYTES: usize = 4;
+
+pub(super) fn encode(prefix: &str, content: &[u8]) -> String {
+    let whole = [content, &Sha256::digest(content)[..CHECKSUM_BYTES]].concat();
+    format!("{prefix}{}", BASE32_NOPAD.encode(&whole).to_ascii_lowercase())
+}
+
+pub(super) fn decode(prefix: &str, text: &str) -> Option<Vec<u8>> {
+    let lines = text.lines().filter(|line| !line.starts_with('#'));
+    let word = String::from_iter(lines.flat_map(str::split_whitespace));
+    let mut whole =
+        BASE32_NOPAD.decode(word.strip_prefix(prefix)?.to_ascii_uppercase().as_bytes()).ok()?;
+    let sum = whole.split_off(whole.len().checked_sub(CHECKSUM_BYTES)?);
+    (sum == Sha256::digest(&whole)[..CHECKSUM_BYTES]).then_some(whole)
+}

@@ -1,0 +1,108 @@
+//! Starts the first group of a mesh that was founded ahead of its nodes (ADR 0079). An empty disk
+//! does not show whether there has been a group, so all nodes of the founding are asked.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::node::{Contacts, Phase};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::Leaders;
+use super::duties::announcement;
+use super::table::Table;
+use crate::admission::FirstGroup;
+use crate::dropped::Dropped;
+use crate::protocol::{Answer, GroupId, Request};
+
+const ASK_EVERY: Duration = Duration::from_millis(500);
+/// After so many rounds without all answers, the log says what the node waits for.
+const QUIET_ROUNDS: u32 = 30;
+
+impl Leaders {
+    /// Whether nothing that this node has or has heard shows that the mesh has had a group. Returns
+    /// `None` while it cannot tell, because it does not have its own records.
+    pub(crate) async fn is_unled(&self) -> Option<bool> {
+        let phase = self.context.handle.with_node(|task| task.node.status(task.now).phase).await;
+        self.context.read_announcements().await;
+        let has_log = |scope| self.voter(scope).is_some() || self.trouble(scope).is_some();
+        if self.is_restored() || !self.groups().is_empty() || Scope::ALL.into_iter().any(has_log) {
+            return Some(false);
+        }
+        (phase == Some(Phase::Ready)).then_some(true)
+    }
+
+    /// Starts the group, unless this node hears of one before all the others say that they have
+    /// not.
+    pub(crate) async fn start_first(self: Arc<Self>, first: FirstGroup) -> Option<()> {
+        let mut rounds = 0_u32;
+        loop {
+            sleep(ASK_EVERY).await;
+            match self.is_unled().await {
+                Some(false) => return None,
+                Some(true) => {}
+                None => continue,
+            }
+            let missing = self.not_unled(&first.others).await;
+            if missing.is_empty() && self.is_unled().await == Some(true) {
+                break;
+            }
+            rounds = rounds.saturating_add(1);
+            if rounds == QUIET_ROUNDS {
+                let nodes = Vec::from_iter(missing.iter().map(NodeId::short)).join(", ");
+                tracing::warn!(target: "knhk_mesh", %nodes, "the first leaders wait for nodes");
+            }
+        }
+        if self.context.clock.now() >= first.until {
+            let help = "if all disks were lost, restore a backup. To go on without the claims and \
+                        tasks, run `knhk-mesh leaders recover --key operator.key --yes`";
+            tracing::warn!(target: "knhk_mesh", help, "it is too late to start the first leaders");
+            return None;
+        }
+        self.begin(first.group).await?;
+        self.move_to_newest_version().await
+    }
+
+    /// Those of `nodes` that know of a group, or do not answer.
+    async fn not_unled(&self, nodes: &[NodeId]) -> Vec<NodeId> {
+        let asked = JoinSet::from_iter(nodes.iter().map(|&node| {
+            let (handle, limit) = (self.context.handle.clone(), self.context.settings.failover);
+            async move {
+                let answer = handle.ask(node.0, &Request::Unled, limit).await;
+                (!matches!(answer, Some(Answer::Yes))).then_some(node)
+            }
+        }));
+        asked.join_all().await.into_iter().flatten().collect()
+    }
+
+    async fn begin(&self, group: GroupId) -> Option<()> {
+        let table = Table::default();
+        let parts = table.bequeath(None, group.epoch);
+        let voter = self.join(group, table).await.or_warn("the first leader cannot start")?;
+        for part in parts {
+            voter.found(part).await?;
+        }
+        announcement(&voter).into_iter().for_each(|own| self.context.learn(own));
+        Some(())
+    }
+
+    /// All nodes of the founding have answered, so a seed that has not hides no outdated member.
+    async fn move_to_newest_version(&self) -> Option<()> {
+        // An outdated member may have joined already.
+        for _ in 0..QUIET_ROUNDS {
+            let moved = self.context.handle.with_node(|task| {
+                task.node.has_joined(task.now);
+                task.node.set_contacts(Contacts::Answered);
+                task.node.update_mesh_version(task.now, task.effects);
+                task.node.set_contacts(task.effects.dialler.contacts());
+                task.node.mesh_version() == knhk_mesh_core::PROTOCOL_VERSION
+            });
+            if moved.await? {
+                break;
+            }
+            sleep(ASK_EVERY).await;
+        }
+        Some(())
+    }
+}

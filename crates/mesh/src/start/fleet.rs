@@ -1,0 +1,230 @@
+//! The start of nodes that nobody attends (ADR 0079): lasting ones from their secret, and all
+//! others with a standing invitation.
+//!
+//! ```text
+//!   secret ──► key and membership in the data folder ──► own records from the peers
+//!   standing invitation ──► all seeds at once ──► any inviter ──► pass, stored
+//!                                             └─► another member ──► addresses of inviters ─► ...
+//! ```
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use knhk_mesh_core::config::OutOfRange;
+use knhk_mesh_core::identity::{Keypair, Signer};
+use knhk_mesh_core::node::Phase;
+use tokio::net::lookup_host;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::membership::{MAX_ASKED, PATIENCE, PAUSE};
+use super::{Identity, JoinError, MeshBuilder};
+use crate::admission::{
+    AdmissionError, Application, Credentials, InvitationRefused, Membership, NodeSecret, Outlook,
+    StandingInvitation, inviters,
+};
+use crate::files::key_file::{self, KEY_FILE, KeyFileError};
+use crate::files::{StoreError, blocking, new_file};
+use crate::host::USUAL_PORT;
+use crate::node_task::NodeHandle;
+use crate::transport::quic::ask::{Answer, Asker, Question};
+use crate::transport::{DialError, Settings, Target};
+
+/// The most applications that wait for the node's task.
+const MAX_APPLICATIONS: usize = 64;
+/// How many inviters a member names.
+const NAMED_INVITERS: usize = 4;
+
+impl MeshBuilder {
+    /// Makes this the node of `secret`, with its name. Its key and its membership are put into the
+    /// data folder if they are not there. With an empty folder, the node writes when another member
+    /// has returned its records.
+    pub fn secret(mut self, secret: NodeSecret) -> Self {
+        self.config.name = secret.name().into();
+        self.secret = Some(secret);
+        self
+    }
+
+    /// Does the same as [`MeshBuilder::invitation`] with an invitation that any inviter redeems.
+    /// The node asks its seeds and the hosts of [`MeshBuilder::via`].
+    pub fn standing_invitation(mut self, invitation: StandingInvitation) -> Self {
+        self.standing = Some(invitation);
+        self
+    }
+}
+
+/// Gives a node the key and the membership of its secret.
+pub(super) async fn adopt(options: &mut MeshBuilder, secret: &NodeSecret) -> Result<(), JoinError> {
+    let Some(folder) = options.data_dir.clone() else {
+        options.identity = Identity::Existing(secret.keypair());
+        options.credentials = Credentials::Membership(secret.membership.clone());
+        return Ok(());
+    };
+    options.identity = Identity::Auto;
+    let secret = secret.clone();
+    blocking(move || install(&folder, &secret)).await
+}
+
+fn install(folder: &Path, secret: &NodeSecret) -> Result<(), JoinError> {
+    crate::storage::create_folder(folder)
+        .map_err(|reason| StoreError::Unusable { path: folder.into(), reason })?;
+    let foreign = || StoreError::Foreign { path: folder.into(), what: "node key" }.into();
+    let kept = Membership::read(folder)?;
+    if kept.as_ref().is_some_and(|kept| kept.pass.terms().node != secret.node_id()) {
+        return Err(foreign());
+    }
+    let path = folder.join(KEY_FILE);
+    let is_intact = match key_file::load(&path) {
+        Ok(key) if key.node_id() == secret.node_id() => true,
+        Ok(_) => return Err(foreign()),
+        // Kubernetes may open all files of a volume to the group of the pod.
+        Err(KeyFileError::Exposed { .. }) if kept.is_some() => false,
+        Err(KeyFileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => false,
+        Err(error) => return Err(error.into()),
+    };
+    if !is_intact {
+        // The key is not marked as unused, because the node may have run on another disk.
+        let written = new_file::replace(&path, &key_file::text_of(&secret.keypair()));
+        written.map_err(|source| KeyFileError::Io { path, source })?;
+    }
+    if kept.is_none() {
+        secret.membership.write(folder)?;
+    }
+    Ok(())
+}
+
+/// Exchanges the standing invitation of `options` for a membership, unless the node has a valid
+/// one. Returns whether it has got one now.
+pub(super) async fn redeem(
+    options: &mut MeshBuilder,
+    keypair: &Arc<Keypair>,
+) -> Result<bool, JoinError> {
+    let needs_one = matches!(options.credentials, Credentials::None);
+    let Some(invitation) = options.standing.take().filter(|_| needs_one) else { return Ok(false) };
+    let own = keypair.node_id();
+    match options.data_dir.as_ref().map(Membership::read).transpose()?.flatten() {
+        Some(kept) if kept.mesh_id() != invitation.mesh_id() => {
+            return Err(AdmissionError::OtherMesh(kept.mesh_id()).into());
+        }
+        Some(kept) if kept.check(&own, options.clock.now()).is_ok() => return Ok(false),
+        _ => {}
+    }
+    if options.seeds.is_empty() && options.via.is_empty() {
+        let allowed = "at least one, because a standing invitation holds no address";
+        return Err(OutOfRange { key: "bootstrap.seeds", value: "none".into(), allowed }.into());
+    }
+    let settings = options.transport_settings(keypair, invitation.mesh_id());
+    let bind = SocketAddr::new(settings.bind.ip(), 0);
+    let settings = Settings { bind, folder: None, ..settings };
+    let asker = Arc::new(Asker::open(&settings, &options.tcp)?);
+    let application = invitation.application_of(&own);
+    let is_valid = |given: &Membership| {
+        given.mesh_id() == invitation.mesh_id() && given.check(&own, settings.clock.now()).is_ok()
+    };
+    let deadline = Instant::now() + PATIENCE;
+    let mut pause = PAUSE;
+    let given = loop {
+        match ask_all(&asker, &application, look_up(options).await, &is_valid).await {
+            Err(InvitationRefused::NoInviter(_)) if Instant::now() + pause < deadline => {}
+            Err(why) => {
+                let shows = settings.clock.now();
+                let clock = |behind: i64| InvitationRefused::Clock { ahead_ms: -behind, shows };
+                return Err(AdmissionError::from(asker.far_clock().map_or(why, clock)).into());
+            }
+            Ok(given) => break given,
+        }
+        sleep(pause).await;
+        // A whole fleet may be waiting, and an inviter limits its handshakes.
+        pause = (2 * pause).min(8 * PAUSE);
+    };
+    match &options.data_dir {
+        Some(folder) => given.write(folder)?,
+        None => options.credentials = Credentials::Membership(given),
+    }
+    Ok(true)
+}
+
+/// The present addresses of the seeds and further hosts, and why some have none.
+async fn look_up(options: &MeshBuilder) -> (Vec<SocketAddr>, Vec<String>) {
+    let (mut addresses, mut unknown) = (Vec::new(), Vec::new());
+    let via = options.via.iter().map(|host| host.or_port(USUAL_PORT).to_string());
+    for host in Vec::from_iter(via.chain(options.seeds.iter().cloned())) {
+        match lookup_host(&host).await {
+            Ok(found) => addresses.extend(found),
+            Err(why) => unknown.push(format!("{host} ({})", DialError::NotFound(why.to_string()))),
+        }
+    }
+    (addresses, unknown)
+}
+
+/// Asks all addresses at once, and the inviters that other members name.
+async fn ask_all(
+    asker: &Arc<Asker>,
+    application: &Application,
+    (addresses, mut causes): (Vec<SocketAddr>, Vec<String>),
+    is_valid: &impl Fn(&Membership) -> bool,
+) -> Result<Membership, InvitationRefused> {
+    let mut asked = BTreeSet::new();
+    let mut asking = JoinSet::new();
+    let mut ask = |asking: &mut JoinSet<_>, addr: SocketAddr| {
+        if asked.len() < MAX_ASKED && asked.insert(addr) {
+            let (asker, question) = (asker.clone(), Question::Apply(application.clone().into()));
+            let target = Target { node: None, addr };
+            asking.spawn(async move { (addr, asker.ask(target, |_| question).await) });
+        }
+    };
+    // The rest is left for the addresses of inviters.
+    addresses.into_iter().take(MAX_ASKED / 2).for_each(|addr| ask(&mut asking, addr));
+    let mut refusal = None;
+    while let Some(Ok((addr, answer))) = asking.join_next().await {
+        let cause = match answer {
+            Ok(Answer::Membership(given)) if is_valid(&given) => return Ok(*given),
+            Ok(Answer::Membership(_)) => "its pass for this node is not valid".into(),
+            Ok(Answer::Addresses(found)) => {
+                found.into_iter().for_each(|addr| ask(&mut asking, addr));
+                "it is no inviter for this invitation".into()
+            }
+            Ok(Answer::Refused(InvitationRefused::Busy)) => {
+                "it is starting, or its mesh is not at protocol version 2".into()
+            }
+            // Anybody may answer at an address, so a pass from another one counts more.
+            Ok(Answer::Refused(why)) => refusal.insert(why).to_string(),
+            Err(why) => why.to_string(),
+        };
+        causes.push(format!("{addr} ({cause})"));
+    }
+    Err(refusal.unwrap_or_else(|| InvitationRefused::NoInviter(causes.join(", "))))
+}
+
+/// Tells the links what the node knows of its mesh, whenever another node applies for a pass.
+pub(super) async fn receive_applications(handle: NodeHandle) -> Option<()> {
+    let (sender, mut asked) = mpsc::channel::<oneshot::Sender<Outlook>>(MAX_APPLICATIONS);
+    let trust = handle.with_node(|task| task.transport.trust()).await?;
+    trust.outlook.set(sender).ok()?;
+    drop(trust);
+    let mut had_seen = false;
+    loop {
+        let reply = asked.recv().await?;
+        let look = handle.with_node(move |task| {
+            let node = &*task.node;
+            let has_seen = had_seen || node.has_seen_mesh();
+            // A node without links has nobody to catch up with.
+            let is_informed = node.status(task.now).phase == Phase::Ready
+                && !node.is_retired(&node.id())
+                && (has_seen || task.effects.links.is_empty());
+            let mut others = Vec::from_iter(inviters(node));
+            others.sort_by_key(|(id, _)| !task.effects.links.has(Some(id)));
+            let others = others.iter().filter_map(|(_, addresses)| addresses.first().copied());
+            let inviters = others.take(NAMED_INVITERS).collect();
+            (has_seen, Outlook { is_informed, version: node.mesh_version(), inviters })
+        });
+        let (has_seen, outlook) = look.await?;
+        had_seen = has_seen;
+        // The node that applied may have given up.
+        let _ = reply.send(outlook);
+    }
+}

@@ -1,0 +1,168 @@
+//! Meshes that are founded ahead of their nodes, and standing invitations.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use knhk_mesh::admission::{
+    AdmissionError, Grant, InvitationRefused, NEVER, NodeSecret, StandingInvitation, StandingTerms,
+};
+use knhk_mesh::clock::WallMs;
+use knhk_mesh::identity::Keypair;
+use knhk_mesh::transport::quic::faults::Network;
+use knhk_mesh::{ClaimError, JoinError, Mesh, key_file};
+use tokio::time::sleep;
+
+use crate::common::{eventually, over};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Three lasting nodes without disks, so each start is one after a lost disk.
+struct Fleet {
+    net: Network,
+    operator: Keypair,
+    secrets: Vec<NodeSecret>,
+    starts: u64,
+}
+
+fn address(i: usize) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], 7_000 + i as u16))
+}
+
+impl Fleet {
+    fn found(until: WallMs) -> Self {
+        let operator = key_file::fresh().unwrap();
+        let secrets = NodeSecret::found(&operator, &["n0", "n1", "n2"], until).unwrap();
+        let secrets = secrets.iter().map(|secret| secret.to_string().parse().unwrap()).collect();
+        Fleet { net: Network::in_memory(1), operator, secrets, starts: 0 }
+    }
+
+    async fn start(&mut self, i: usize) -> Mesh {
+        self.starts += 1;
+        // Nobody listens at the fourth seed.
+        let node = over(&self.net, self.starts).bind(address(i)).seeds((0..4).map(address));
+        node.always_on(true).secret(self.secrets[i].clone()).join().await.unwrap()
+    }
+
+    async fn start_all(&mut self) -> [Mesh; 3] {
+        let nodes = [self.start(0).await, self.start(1).await, self.start(2).await];
+        for node in &nodes {
+            eventually(|| async { node.leaders().iter().any(|it| it.voters.len() == 3) }).await;
+        }
+        nodes
+    }
+
+    fn invite(&self, change: impl FnOnce(&mut StandingTerms)) -> StandingInvitation {
+        let mut terms = StandingTerms::default();
+        change(&mut terms);
+        let mesh = self.secrets[0].mesh_id();
+        let signed = StandingInvitation::sign(&self.operator, mesh, terms, WallMs(1));
+        signed.unwrap().to_string().parse().unwrap()
+    }
+
+    async fn join(
+        &mut self,
+        invitation: &StandingInvitation,
+        seed: SocketAddr,
+    ) -> Result<Mesh, InvitationRefused> {
+        self.starts += 1;
+        let node = over(&self.net, self.starts).seed(seed).standing_invitation(invitation.clone());
+        node.join().await.map_err(|error| match error {
+            JoinError::Admission(AdmissionError::Invitation(why)) => why,
+            other => panic!("{other}"),
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_node_starts_the_leaders_once_and_returns_as_itself_without_its_disk() {
+    let mut fleet = Fleet::found(NEVER);
+    let [first, second] = [fleet.start(0).await, fleet.start(1).await];
+    sleep(MINUTE).await;
+    assert!(first.leaders().is_empty(), "the third node may know of a group");
+    let third = fleet.start(2).await;
+    eventually(|| async { third.leaders().iter().any(|group| group.voters.len() == 3) }).await;
+    eventually(|| async { second.versions().await.unwrap().require(2).is_ok() }).await;
+    first.set("before", "kept").await.unwrap();
+    first.claim("task", HOUR).await.unwrap().done().await.unwrap();
+    eventually(|| async { third.get("before").await.unwrap().is_some() }).await;
+
+    let id = first.node_id();
+    first.vanish().await;
+    drop(first);
+    fleet.net.cut([address(0)], false);
+    let first = fleet.start(0).await;
+    sleep(MINUTE).await;
+    assert!(first.leaders().is_empty() && !first.health().await.unwrap().is_ready());
+    fleet.net.heal();
+    eventually(|| async { first.health().await.unwrap().is_ready() }).await;
+    assert_eq!((first.node_id(), first.name()), (id, "n0"));
+    assert_eq!(first.get("before").await.unwrap().unwrap().value, "kept");
+    assert!(matches!(first.claim("task", HOUR).await, Err(ClaimError::Done)));
+    assert_eq!(second.status().await.unwrap().members, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_nodes_without_disks_start_no_leaders_whether_the_third_answers_or_not() {
+    let mut fleet = Fleet::found(NEVER);
+    let [first, second, third] = fleet.start_all().await;
+    fleet.net.cut([address(2)], false);
+    for node in [first, second] {
+        node.vanish().await;
+    }
+    let [first, _second] = [fleet.start(0).await, fleet.start(1).await];
+    sleep(MINUTE).await;
+    assert!(first.leaders().is_empty());
+    fleet.net.heal();
+    sleep(MINUTE).await;
+    assert_eq!(first.leaders(), third.leaders());
+    assert!(first.claim("task", HOUR).await.is_err(), "the majority is lost");
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_the_time_of_the_founding_only_the_operator_starts_leaders() {
+    let mut fleet = Fleet::found(WallMs(1));
+    let nodes = [fleet.start(0).await, fleet.start(1).await, fleet.start(2).await];
+    sleep(MINUTE).await;
+    assert!(nodes.iter().all(|node| node.leaders().is_empty()));
+    nodes[1].recover_leaders(Some(&fleet.operator)).await.unwrap();
+    eventually(|| async { nodes[0].health().await.unwrap().is_ready() }).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn any_inviter_redeems_a_standing_invitation_on_its_terms_until_it_is_revoked() {
+    let mut fleet = Fleet::found(NEVER);
+    let invitation = fleet.invite(|terms| terms.ephemeral = true);
+    let early = fleet.join(&invitation, address(1)).await;
+    assert!(matches!(early, Err(InvitationRefused::NoInviter(_))), "{early:?}");
+    let [first, second, third] = fleet.start_all().await;
+    first.close().await;
+    drop(first);
+    let worker = fleet.join(&invitation, address(1)).await.unwrap();
+    assert!(worker.is_ephemeral().await.unwrap() && worker.invite(Grant::default()).await.is_err());
+    // A member that is no inviter names those that are.
+    let lasting = fleet.invite(|terms| terms.region = Some("eu".into()));
+    let laptop = fleet.join(&lasting, worker.local_addr()).await.unwrap();
+    assert!(!laptop.is_ephemeral().await.unwrap());
+    assert_eq!(laptop.status().await.unwrap().region, "eu");
+
+    let ended = fleet.invite(|terms| terms.until = WallMs(2));
+    assert_eq!(fleet.join(&ended, address(2)).await.err(), Some(InvitationRefused::Ended));
+    let (stranger, terms) = (key_file::fresh().unwrap(), StandingTerms::default());
+    let forged = StandingInvitation::sign(&stranger, third.mesh_id(), terms, WallMs(1)).unwrap();
+    assert_eq!(fleet.join(&forged, address(2)).await.err(), Some(InvitationRefused::Ended));
+
+    assert!(worker.deny(invitation.revocation()).await.unwrap());
+    for node in [&second, &third] {
+        eventually(|| async { node.denials().await.unwrap().len() == 1 }).await;
+    }
+    // The first node has lost its disk, and must not admit before it has heard of the revocation.
+    let _first = fleet.start(0).await;
+    for i in 0..3 {
+        let refused = fleet.join(&invitation, address(i)).await.err();
+        assert_eq!(refused, Some(InvitationRefused::Revoked), "at {i}");
+    }
+    worker.set("still", "a member").await.unwrap();
+    eventually(|| async { third.get("still").await.unwrap().is_some() }).await;
+    assert!(fleet.join(&lasting, address(2)).await.is_ok(), "other invitations stay");
+}

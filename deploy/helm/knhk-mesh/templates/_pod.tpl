@@ -1,0 +1,167 @@
+{{/* Each of these takes a dict: `root`, and `kind`, which is "lasting" or "ephemeral". */}}
+
+{{- define "knhk-mesh.selector" -}}
+app.kubernetes.io/name: knhk-mesh
+app.kubernetes.io/instance: {{ .root.Release.Name | quote }}
+app.kubernetes.io/component: {{ .kind }}
+{{- end }}
+
+{{- define "knhk-mesh.config" -}}
+{{ mergeOverwrite (deepCopy .root.Values.config) (deepCopy (get .root.Values .kind).config) | toYaml }}
+{{- end }}
+
+{{- define "knhk-mesh.node" -}}
+{{- $all := .root.Values }}
+{{- $own := get $all .kind }}
+{{- $release := .root.Release }}
+{{- $seed := printf "%s.%s.svc.%s:9000" $release.Name $release.Namespace $all.clusterDomain -}}
+name: node
+image: "{{ required "set image.repository to your build of deploy/Containerfile" $all.image.repository }}:{{ $all.image.tag | default .root.Chart.AppVersion }}"
+imagePullPolicy: {{ $all.image.pullPolicy }}
+command: [knhk-mesh, run]
+args:
+  - --config=/etc/knhk-mesh/config/{{ .kind }}.yaml
+  - --name=$(POD_NAME)
+  - --data-dir=/var/lib/knhk-mesh/node
+  - --seeds={{ prepend $all.seeds $seed | join "," }}
+  - --probes={{ ternary "[::]" "0.0.0.0" $all.ipv6 }}:9464
+  - --log=json
+  {{- with $all.region }}
+  - --region={{ . }}
+  {{- end }}
+  {{- if eq .kind "lasting" }}
+  - --always-on
+  - --secret-file=/etc/knhk-mesh/secret
+  {{- with $own.level }}
+  - --level={{ . }}
+  {{- end }}
+  {{- else }}
+  - --invitation-file=/etc/knhk-mesh/secret/invitation
+  {{- end }}
+env:
+  - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+  - {name: KNHK_MESH_CONTROL_SOCKET, value: /run/knhk-mesh/control.sock}
+  # Kubernetes copies this label from the machine if it has the feature PodTopologyLabelsAdmission.
+  - name: KNHK_MESH_ZONE
+    valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+  {{- with concat $all.extraEnv $own.extraEnv }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+{{- with concat $all.envFrom $own.envFrom }}
+envFrom: {{- toYaml . | nindent 2 }}
+{{- end }}
+ports:
+  - {name: mesh, containerPort: 9000, protocol: UDP}
+  - {name: mesh-tcp, containerPort: 9000, protocol: TCP}
+  - {name: metrics, containerPort: 9464, protocol: TCP}
+# A node may read a large disk, or wait for an inviter. Its agents start after that.
+startupProbe:
+  httpGet: {path: /startupz, port: metrics}
+  periodSeconds: 2
+  timeoutSeconds: 5
+  failureThreshold: 900
+livenessProbe:
+  httpGet: {path: /livez, port: metrics}
+  periodSeconds: 10
+  timeoutSeconds: 5
+  failureThreshold: 6
+readinessProbe:
+  httpGet: {path: /readyz, port: metrics}
+  periodSeconds: 5
+  timeoutSeconds: 5
+  failureThreshold: 2
+resources: {{- toYaml $own.resources | nindent 2 }}
+securityContext: {{- toYaml $all.securityContext | nindent 2 }}
+volumeMounts:
+  - {name: data, mountPath: /var/lib/knhk-mesh}
+  - {name: socket, mountPath: /run/knhk-mesh}
+  - {name: tmp, mountPath: /tmp}
+  - {name: config, mountPath: /etc/knhk-mesh/config, readOnly: true}
+  - name: secret
+    mountPath: /etc/knhk-mesh/secret
+    readOnly: true
+    {{- if eq .kind "lasting" }}
+    # A node sees only its own key.
+    subPathExpr: $(POD_NAME)
+    {{- end }}
+  {{- with $all.extraVolumeMounts }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+{{- end }}
+
+{{- define "knhk-mesh.pod" -}}
+{{- $all := .root.Values }}
+{{- $own := get $all .kind }}
+{{- $name := .root.Release.Name }}
+{{- $isLasting := eq .kind "lasting" -}}
+metadata:
+  labels: {{- include "knhk-mesh.selector" . | nindent 4 }}
+  annotations:
+    checksum/config: {{ include "knhk-mesh.config" . | sha256sum | quote }}
+    kubectl.kubernetes.io/default-container: node
+    prometheus.io/scrape: "true"
+    prometheus.io/port: "9464"
+    {{- with $own.podAnnotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  serviceAccountName: {{ $name }}
+  automountServiceAccountToken: false
+  # A Service called knhk-mesh would otherwise set variables that begin with KNHK_MESH_.
+  enableServiceLinks: false
+  terminationGracePeriodSeconds: {{ $all.terminationGracePeriodSeconds }}
+  securityContext: {{- toYaml $all.podSecurityContext | nindent 4 }}
+  imagePullSecrets: {{- toYaml $all.imagePullSecrets | nindent 4 }}
+  nodeSelector: {{- toYaml $own.nodeSelector | nindent 4 }}
+  tolerations: {{- toYaml $own.tolerations | nindent 4 }}
+  topologySpreadConstraints:
+    - topologyKey: topology.kubernetes.io/zone
+      maxSkew: 1
+      whenUnsatisfiable: {{ $own.whenZonesAreUneven | default "ScheduleAnyway" }}
+      labelSelector:
+        matchLabels: {{- include "knhk-mesh.selector" . | nindent 10 }}
+    - topologyKey: kubernetes.io/hostname
+      maxSkew: 1
+      whenUnsatisfiable: ScheduleAnyway
+      labelSelector:
+        matchLabels: {{- include "knhk-mesh.selector" . | nindent 10 }}
+  {{- if $own.agents }}
+  initContainers:
+    - restartPolicy: Always
+      {{- include "knhk-mesh.node" . | nindent 6 }}
+  containers:
+    {{- range $own.agents }}
+    {{- $agent := deepCopy . }}
+    {{- $variable := dict "name" "KNHK_MESH_CONTROL_SOCKET" "value" "/run/knhk-mesh/control.sock" }}
+    {{- $mount := dict "name" "socket" "mountPath" "/run/knhk-mesh" }}
+    {{- $_ := set $agent "env" (prepend (.env | default list) $variable) }}
+    {{- $mounts := prepend (.volumeMounts | default list) $mount }}
+    {{- if not (contains "\"mountPath\":\"/tmp\"" (toJson $mounts)) }}
+    {{- $mounts = append $mounts (dict "name" "tmp" "mountPath" "/tmp") }}
+    {{- end }}
+    {{- $_ := set $agent "volumeMounts" $mounts }}
+    {{- $security := mergeOverwrite (deepCopy $all.securityContext) (.securityContext | default dict) }}
+    {{- $_ := set $agent "securityContext" $security }}
+    {{- list $agent | toYaml | nindent 4 }}
+    {{- end }}
+  {{- else }}
+  containers:
+    - {{- include "knhk-mesh.node" . | nindent 6 }}
+  {{- end }}
+  volumes:
+    - {name: tmp, emptyDir: {}}
+    - {name: socket, emptyDir: {medium: Memory, sizeLimit: 1Mi}}
+    - name: config
+      configMap:
+        name: {{ $name }}
+    - name: secret
+      secret:
+        secretName: {{ $own.secret | default (printf "%s-%s" $name (ternary "nodes" "invitation" $isLasting)) }}
+        defaultMode: 0440
+    {{- if not $isLasting }}
+    - {name: data, emptyDir: {}}
+    {{- end }}
+    {{- with $all.extraVolumes }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+{{- end }}

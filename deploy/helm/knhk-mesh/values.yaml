@@ -1,0 +1,103 @@
+# One release is one region. These values are for a mesh of a single region; multi-region.yaml and
+# hierarchical.yaml have the other topologies. docs/FLEETS.md is the guide.
+
+image:
+  # No image is published. Build deploy/Containerfile, and push it to your registry.
+  repository: ""
+  # The default is the appVersion of the chart.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# The configuration file of all nodes (docs/CONFIGURATION.md). Any section can be added here.
+config:
+  topology: single_region_mesh
+  # It also sets how many links a node accepts. Each ephemeral node needs one with each lasting node.
+  agent_count: 100-1000
+  gossip: {fanout: 10}
+
+# The region of this release, if `config` has several.
+region: ""
+# HOST:PORT of lasting nodes in other clusters. Those of this release are always seeds.
+seeds: []
+clusterDomain: cluster.local
+# Set this if the pods have IPv6 addresses, so that the probes listen there too.
+ipv6: false
+
+# Variables for all nodes, in the form of a container's `env` and `envFrom`.
+extraEnv: []
+envFrom: []
+# Further volumes of all pods, and where the nodes mount them.
+extraVolumes: []
+extraVolumeMounts: []
+
+# The always-on nodes, which vote, invite, and keep the data. Their names are RELEASE-0 and so on.
+lasting:
+  replicas: 3
+  # A Secret with the files of `knhk-mesh fleet found`, one key for each pod [RELEASE-nodes].
+  secret: ""
+  # aggregator or coordinator, in a hierarchy.
+  level: ""
+  # Kubernetes does not let an upgrade change these two.
+  storage: {size: 10Gi, className: ""}
+  # Sections and variables for these nodes only, such as those of backups.
+  config: {}
+  extraEnv: []
+  envFrom: []
+  resources:
+    requests: {cpu: 500m, memory: 512Mi}
+  # Containers beside each node; see `ephemeral.agents`.
+  agents: []
+  # DoNotSchedule keeps a pod pending rather than let the zones become uneven.
+  whenZonesAreUneven: ScheduleAnyway
+  nodeSelector: {}
+  tolerations: []
+  podAnnotations: {}
+
+# The nodes that come and go with the agents beside them.
+ephemeral:
+  # With null, the chart leaves the number to an autoscaler or to `kubectl scale`.
+  replicas: 0
+  # A Secret whose key `invitation` is from `knhk-mesh fleet invite --ephemeral` [RELEASE-invitation].
+  secret: ""
+  config: {}
+  extraEnv: []
+  envFrom: []
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+  # Containers beside each node. Each gets the socket of the node in KNHK_MESH_CONTROL_SOCKET, and
+  # runs as the same user. For example:
+  #   - name: worker
+  #     image: registry.example.org/reviewer
+  #     command: [knhk-mesh, work, review, --, ./review-it]
+  agents: []
+  autoscaling:
+    enabled: false
+    minReplicas: 1
+    maxReplicas: 100
+    metrics:
+      - type: Resource
+        resource: {name: cpu, target: {type: Utilization, averageUtilization: 70}}
+  nodeSelector: {}
+  tolerations: []
+  podAnnotations: {}
+
+serviceAccount:
+  # For example, the role with which backups are written.
+  annotations: {}
+
+# The agents stop first, and the node then needs up to 15 s.
+terminationGracePeriodSeconds: 60
+
+# These meet the restricted level of the Pod Security Standards.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
