@@ -8,6 +8,7 @@ use knhk_mesh::admission::{
 };
 use knhk_mesh::clock::WallMs;
 use knhk_mesh::identity::Keypair;
+use knhk_mesh::leaders::ClaimState;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{ClaimError, JoinError, Mesh, key_file};
 use tokio::time::sleep;
@@ -98,7 +99,8 @@ async fn the_first_node_starts_the_leaders_once_and_returns_as_itself_without_it
     eventually(|| async { first.health().await.unwrap().is_ready() }).await;
     assert_eq!((first.node_id(), first.name()), (id, "n0"));
     assert_eq!(first.get("before").await.unwrap().unwrap().value, "kept");
-    assert!(matches!(first.claim("task", HOUR).await, Err(ClaimError::Done)));
+    let again = first.claim("task", HOUR).await;
+    assert!(matches!(again, Err(ClaimError::Taken(it)) if it.state == ClaimState::Done));
     assert_eq!(second.status().await.unwrap().members, 3);
 }
 

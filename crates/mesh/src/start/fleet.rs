@@ -210,10 +210,11 @@ pub(super) async fn receive_applications(handle: NodeHandle) -> Option<()> {
     loop {
         let reply = asked.recv().await?;
         let look = handle.with_node(move |task| {
+            let phase = task.node.status(task.now).phase;
             let node = &*task.node;
             let has_seen = had_seen || node.has_seen_mesh();
             // A node without links has nobody to catch up with.
-            let is_informed = node.status(task.now).phase == Phase::Ready
+            let is_informed = phase == Phase::Ready
                 && !node.is_retired(&node.id())
                 && (has_seen || task.effects.links.is_empty());
             let mut others = Vec::from_iter(inviters(node));
