@@ -157,6 +157,7 @@ fn requests() -> Samples {
         ("traces", post(ForPost::Traces(vec![((2, 300), context)]))),
         ("withdraw", post(ForPost::Withdraw(300))),
         ("seen_at", encode(&Request::SeenAt)),
+        ("unled", encode(&Request::Unled)),
         ("standing", post(ForPost::Standing("eve".into()))),
     ]
 }

@@ -21,6 +21,10 @@ impl Export {
 
     pub(crate) fn begin_log(&self) {}
 
+    pub(crate) fn metrics(&self) -> Option<super::Metrics> {
+        None
+    }
+
     pub(crate) async fn observe(&self, _: &Mesh) {}
 
     pub(crate) async fn stop(&self) {}
