@@ -5,7 +5,9 @@ use std::net::UdpSocket;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use crate::common::{Folder, PATIENCE_WITH_EYES, json, repository, text, until, until_within};
+use crate::common::{
+    Folder, PATIENCE_WITH_EYES, json, remove_settings, repository, text, until, until_within,
+};
 
 /// The shell blocks of one section of a document.
 pub(crate) fn blocks(document: &str, section: &str) -> Vec<String> {
@@ -22,10 +24,7 @@ pub(crate) fn shell(folder: &Path, script: &str) -> Command {
     let mut command = Command::new("sh");
     command.args(["-euc", script]).current_dir(folder).env("PATH", path);
     command.env("XDG_RUNTIME_DIR", folder).env("HOME", folder.join("no-home"));
-    command.env_remove("HTTPS_PROXY").env_remove("https_proxy");
-    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("KNHK_MESH_")) {
-        command.env_remove(name);
-    }
+    remove_settings(&mut command);
     command
 }
 

@@ -54,12 +54,6 @@ fn a_first_node_that_is_alone_is_alive_founds_nothing_and_serves_only_its_probes
     }
     assert_eq!(answer(&probes, "POST /livez").unwrap().0, 405);
 
-    // Silent clients lose their places to newer ones.
-    let mut silent = Vec::from_iter((0..100).map(|_| TcpStream::connect(&probes).unwrap()));
-    assert_eq!(answer(&probes, "GET /livez").unwrap().0, 200);
-    silent[0].set_read_timeout(Some(PATIENCE)).unwrap();
-    assert_eq!(silent[0].read(&mut [0]).unwrap(), 0);
-
     node.kill();
     let other =
         format!("run --secret-file {} --data-dir {}", folder.at("f/nodes/b"), folder.at("a"));

@@ -11,6 +11,7 @@ use knhk_mesh::identity::Keypair;
 use knhk_mesh::leaders::ClaimState;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{ClaimError, JoinError, Mesh, key_file};
+use knhk_mesh_core::node::Phase;
 use tokio::time::sleep;
 
 use crate::common::{eventually, over};
@@ -119,6 +120,41 @@ async fn two_nodes_without_disks_start_no_leaders_whether_the_third_answers_or_n
     sleep(MINUTE).await;
     assert_eq!(first.leaders(), third.leaders());
     assert!(first.claim("task", HOUR).await.is_err(), "the majority is lost");
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_the_founding_two_empty_disks_wait_for_the_node_that_has_their_records() {
+    let mut fleet = Fleet::found(WallMs(1));
+    let [first, second, third] = [fleet.start(0).await, fleet.start(1).await, fleet.start(2).await];
+    sleep(MINUTE).await;
+    third.recover_leaders(Some(&fleet.operator)).await.unwrap();
+    eventually(|| async { first.set("before", "kept").await.is_ok() }).await;
+    eventually(|| async { third.get("before").await.unwrap().is_some() }).await;
+    fleet.net.cut([address(2)], false);
+    for node in [first, second] {
+        node.vanish().await;
+    }
+    let [first, _second] = [fleet.start(0).await, fleet.start(1).await];
+    sleep(MINUTE).await;
+    assert_eq!(first.status().await.unwrap().phase, Phase::Recovering);
+    fleet.net.heal();
+    eventually(|| async { first.set("after", "new").await.is_ok() }).await;
+    eventually(|| async { third.get("after").await.unwrap().is_some() }).await;
+    assert_eq!(third.get("before").await.unwrap().unwrap().value, "kept");
+}
+
+#[tokio::test(start_paused = true)]
+async fn fences_keep_rising_if_all_disks_are_lost_during_the_founding() {
+    let mut fleet = Fleet::found(NEVER);
+    let mut fences = Vec::new();
+    for _ in 0..2 {
+        let nodes = fleet.start_all().await;
+        fences.push(nodes[0].claim("task", HOUR).await.unwrap().fence());
+        for node in nodes {
+            node.vanish().await;
+        }
+    }
+    assert!(fences[0] < fences[1], "{fences:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -65,6 +65,11 @@ fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
         link.socket.canonicalize().unwrap_or_else(|_| link.socket.clone()).with_file_name(".")
     });
     let folder = absolute_path(&folder)?;
+    if link.socket.exists() && !folder.join("state.redb").exists() {
+        let message = format!("{} is not the data folder of a node", folder.display());
+        let help = "name it with --data-dir: the plain copy with the keys is written only there";
+        return Err(Failure::new(Code::Usage, &message, help));
+    }
     let file = config::named(backup.config.as_deref()).or_else(|| kept::find(&folder));
     let config = config::load_with(file.as_deref(), &NodeFlags::default(), backup.remote.values())?;
     let answer = remote::back_up(link, &folder, url, &config.backup)?;

@@ -67,7 +67,11 @@ impl Probes {
                 Failure::new(Local::Bind, &message, "choose another address: --probes IP:PORT")
             })?;
             let (health, page) = Default::default();
-            server.spawn(serve(listener, Arc::new(Site { stage, metrics, health, page })));
+            server.spawn(serve(
+                listener,
+                Arc::new(Site { stage, metrics, health, page }),
+                PATIENCE,
+            ));
         }
         Ok(Probes { stage: sender, _server: server })
     }
@@ -82,7 +86,7 @@ impl Probes {
     }
 }
 
-async fn serve(listener: TcpListener, site: Arc<Site>) {
+async fn serve(listener: TcpListener, site: Arc<Site>, patience: Duration) {
     let mut connections = JoinSet::new();
     let mut by_age: VecDeque<AbortHandle> = VecDeque::new();
     loop {
@@ -105,7 +109,7 @@ async fn serve(listener: TcpListener, site: Arc<Site>) {
             .keep_alive(false)
             .max_buf_size(MAX_REQUEST)
             .serve_connection(TokioIo::new(stream), service);
-        by_age.push_back(connections.spawn(timeout(PATIENCE, connection)));
+        by_age.push_back(connections.spawn(timeout(patience, connection)));
         // The connection that was ended closes its socket, and the new one reads its request.
         tokio::task::yield_now().await;
     }
@@ -172,6 +176,35 @@ impl Site {
             ("/readyz", Stage::Stops, _) => not("the node stops"),
             ("/livez" | "/startupz", ..) => ok,
             _ => (StatusCode::NOT_FOUND, "not found\n".into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_oldest_silent_client_loses_its_place_to_a_probe() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let ((_sender, stage), (health, page)) = (watch::channel(Stage::Joins), Default::default());
+        let site = Arc::new(Site { stage, metrics: None, health, page });
+        tokio::spawn(serve(listener, site, Duration::from_secs(86_400)));
+        let mut clients = Vec::new();
+        for _ in 0..=MAX_CONNECTIONS {
+            clients.push(TcpStream::connect(address).await.unwrap());
+        }
+        let closed = timeout(Duration::from_secs(60), clients[0].read(&mut [0])).await;
+        assert_eq!(closed.unwrap().unwrap(), 0);
+        for kept in [1, MAX_CONNECTIONS] {
+            let mut answer = String::new();
+            clients[kept].write_all(b"GET /livez HTTP/1.1\r\n\r\n").await.unwrap();
+            clients[kept].read_to_string(&mut answer).await.unwrap();
+            assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         }
     }
 }

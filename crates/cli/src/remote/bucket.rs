@@ -122,7 +122,8 @@ impl Bucket {
         // Two machines that took the newest of all would have one key.
         let message = format!("{} has backups of {} nodes", self.url(&self.prefix), newest.len());
         let help = format!(
-            "name the folder of one node, or one backup. The newest of each node are:{}",
+            "name one backup, or a folder that only one node has written to. The newest of each \
+             node are:{}",
             newest[..newest.len().min(MOST_NAMED)].concat()
         );
         Err(Failure::new(Code::Ambiguous, &message, &help))

@@ -22,15 +22,20 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 /// nodes start to count again.
 pub(crate) const PATIENCE_WITH_EYES: Duration = Duration::from_secs(120);
 
-/// The binary, without variables that configure it.
-pub(crate) fn command() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_knhk-mesh"));
-    let starts = ["KNHK_MESH_", "OTEL_", "NOTIFY_SOCKET", "TRACEPARENT"];
+/// Keeps the variables that configure a node from `command`.
+pub(crate) fn remove_settings(command: &mut Command) {
+    let starts = ["KNHK_MESH_", "OTEL_", "AWS_", "NOTIFY_SOCKET", "TRACEPARENT"];
     let ours = |name: &str| starts.iter().any(|start| name.starts_with(start));
     for (name, _) in std::env::vars().filter(|(name, _)| ours(name)) {
         command.env_remove(name);
     }
     command.env_remove("HTTPS_PROXY").env_remove("https_proxy");
+}
+
+/// The binary, without variables that configure it.
+pub(crate) fn command() -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_knhk-mesh"));
+    remove_settings(&mut command);
     // The tests neither find the nodes of this machine nor leave theirs in its home.
     let home = std::env::temp_dir().join(format!("knhk-home-{}", std::process::id()));
     command.env("XDG_RUNTIME_DIR", &home).env("XDG_DATA_HOME", &home).env("HOME", home);

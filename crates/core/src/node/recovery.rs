@@ -50,6 +50,8 @@ pub(super) struct Recovery {
     done: Vec<NodeId>,
     /// Whether a node of this region has answered, which also sent the records of the region.
     region_done: bool,
+    /// Whether peers get no answers to their own requests until this recovery has ended.
+    is_silent: bool,
     seeds: Vec<NodeId>,
     records: u32,
     first_link: Option<Time>,
@@ -147,6 +149,21 @@ impl Recovery {
 }
 
 impl Node {
+    /// Makes a node that waits for its own records leave the same request of a peer unanswered
+    /// meanwhile. Otherwise two nodes with empty disks can tell each other that there is nothing.
+    /// Nodes that start a mesh together have to do just that.
+    pub const fn answer_only_when_recovered(&mut self) {
+        if let Some(recovery) = &mut self.recovery {
+            recovery.is_silent = true;
+        }
+    }
+
+    /// Whether the node is in such a recovery, which nodes that are all like it never end.
+    #[must_use]
+    pub fn recovers_silently(&self) -> bool {
+        self.recovery.as_ref().is_some_and(|recovery| recovery.is_silent)
+    }
+
     /// Requests the records of this node from a peer whose link was opened.
     pub(super) fn request_own_records(
         &mut self,
@@ -180,7 +197,10 @@ impl Node {
     ) {
         let Some(node) = self.registry.get(from).map(|peer| peer.id) else { return };
         let fresh = self.writer.started_within(ANSWER_TIMEOUT, now.mono);
-        if fresh || !self.debts.allows(from, Request::Recovery, now.mono) {
+        if fresh
+            || self.recovers_silently()
+            || !self.debts.allows(from, Request::Recovery, now.mono)
+        {
             return;
         }
         self.debts.charge(from, Request::Recovery, RECOVERY, now.mono);

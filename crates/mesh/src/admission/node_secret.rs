@@ -21,7 +21,6 @@ pub(crate) struct FirstGroup {
     pub(crate) group: GroupId,
     /// The other nodes with which the mesh was founded. None of them may know of a group.
     pub(crate) others: Vec<NodeId>,
-    pub(crate) until: WallMs,
 }
 
 /// All that a lasting node needs in order to be a member and an inviter: see
@@ -32,6 +31,8 @@ pub struct NodeSecret {
     name: String,
     key: [u8; 32],
     pub(crate) membership: Membership,
+    /// Until then, an empty disk may mean that the mesh is new. It is 0 for a node that was added.
+    pub(crate) founding_ends: WallMs,
     pub(crate) first_group: Option<FirstGroup>,
 }
 
@@ -70,7 +71,8 @@ impl NodeSecret {
         }
         let key = key_file::fresh().map_err(NodeSecretError::Randomness)?;
         let membership = Membership::found(operator, genesis.clone(), key.node_id());
-        Ok(NodeSecret { name: name.into(), key: key.secret(), membership, first_group: None })
+        let (name, key) = (name.into(), key.secret());
+        Ok(NodeSecret { name, key, membership, founding_ends: WallMs(0), first_group: None })
     }
 
     /// Founds the mesh of a new operator's key with nodes of these names. The first of them starts
@@ -92,7 +94,8 @@ impl NodeSecret {
         let mut group = GroupId::new(0, String::new(), all[0].node_id().0, 0);
         group.sign(&all[0].mesh_id(), operator);
         let others = all[1..].iter().map(Self::node_id).collect();
-        all[0].first_group = Some(FirstGroup { group, others, until });
+        all[0].first_group = Some(FirstGroup { group, others });
+        all.iter_mut().for_each(|secret| secret.founding_ends = until);
         Ok(all)
     }
 
@@ -122,8 +125,9 @@ impl NodeSecret {
         let mut w = Writer::default();
         let membership = self.membership.encode();
         w.text(&self.name).bytes(&self.key).u16(membership.len() as u16).bytes(&membership);
-        if let Some(FirstGroup { group, others, until }) = &self.first_group {
-            w.u64(until.0).u64(group.random).bytes(&group.signature);
+        w.u64(self.founding_ends.0);
+        if let Some(FirstGroup { group, others }) = &self.first_group {
+            w.u64(group.random).bytes(&group.signature);
             for other in others {
                 w.bytes(&other.0);
             }
@@ -136,15 +140,16 @@ impl NodeSecret {
         let (name, key) = (r.text()?.to_owned(), r.array()?);
         let len = usize::from(r.u16()?);
         let membership = Membership::decode(r.take(len)?).map_err(|_| Refused::Malformed)?;
-        let mut secret = NodeSecret { name, key, membership, first_group: None };
+        let founding_ends = WallMs(r.u64()?);
+        let mut secret = NodeSecret { name, key, membership, founding_ends, first_group: None };
         if r.remaining() > 0 {
-            let (until, random, signature) = (WallMs(r.u64()?), r.u64()?, r.take(64)?.to_vec());
+            let (random, signature) = (r.u64()?, r.take(64)?.to_vec());
             let group = GroupId { epoch: 0, random, region: String::new(), signature };
             let mut others = Vec::new();
             while r.remaining() > 0 {
                 others.push(NodeId(r.array()?));
             }
-            secret.first_group = Some(FirstGroup { group, others, until });
+            secret.first_group = Some(FirstGroup { group, others });
         }
         let checked = secret.membership.check(&secret.keypair().node_id(), WallMs(0));
         checked.map(|()| secret).map_err(|_| Refused::Malformed)

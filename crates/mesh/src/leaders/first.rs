@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::{Contacts, Phase};
+use knhk_mesh_core::time::WallMs;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -35,7 +36,11 @@ impl Leaders {
 
     /// Starts the group, unless this node hears of one before all the others say that they have
     /// not.
-    pub(crate) async fn start_first(self: Arc<Self>, first: FirstGroup) -> Option<()> {
+    pub(crate) async fn start_first(
+        self: Arc<Self>,
+        first: FirstGroup,
+        until: WallMs,
+    ) -> Option<()> {
         let mut rounds = 0_u32;
         loop {
             sleep(ASK_EVERY).await;
@@ -54,7 +59,7 @@ impl Leaders {
                 tracing::warn!(target: "knhk_mesh", %nodes, "the first leaders wait for nodes");
             }
         }
-        if self.context.clock.now() >= first.until {
+        if self.context.clock.now() >= until {
             let help = "if all disks were lost, restore a backup. To go on without the claims and \
                         tasks, run `knhk-mesh leaders recover --key operator.key --yes`";
             tracing::warn!(target: "knhk_mesh", help, "it is too late to start the first leaders");
@@ -77,7 +82,9 @@ impl Leaders {
     }
 
     async fn begin(&self, group: GroupId) -> Option<()> {
-        let table = Table::default();
+        let mut table = Table::default();
+        // If all disks were lost, workers may still have fences of the group before.
+        table.skip_fences(group.epoch, self.context.clock.now().0);
         let parts = table.bequeath(None, group.epoch);
         let voter = self.join(group, table).await.or_warn("the first leader cannot start")?;
         for part in parts {

@@ -149,6 +149,13 @@ impl Leaders {
         if !context.accepts(&group) {
             return Err(FoundError::NoOperatorKey);
         }
+        // The operator says that no node with a disk will return.
+        let go_on = context.handle.with_node(|task| {
+            if task.node.recovers_silently() {
+                task.node.end_recovery(task.effects);
+            }
+        });
+        go_on.await;
         self.add_backup_to(&mut table).await?;
         let parts = table.bequeath((scope == Scope::Region).then_some(&group.region), epoch);
         let voter = self.join(group, table).await?;

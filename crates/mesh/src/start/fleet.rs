@@ -201,7 +201,7 @@ async fn ask_all(
 }
 
 /// Tells the links what the node knows of its mesh, whenever another node applies for a pass.
-pub(super) async fn receive_applications(handle: NodeHandle) -> Option<()> {
+pub(super) async fn receive_applications(handle: NodeHandle, is_of_fleet: bool) -> Option<()> {
     let (sender, mut asked) = mpsc::channel::<oneshot::Sender<Outlook>>(MAX_APPLICATIONS);
     let trust = handle.with_node(|task| task.transport.trust()).await?;
     trust.outlook.set(sender).ok()?;
@@ -213,11 +213,11 @@ pub(super) async fn receive_applications(handle: NodeHandle) -> Option<()> {
             let phase = task.node.status(task.now).phase;
             let node = &*task.node;
             let has_seen = had_seen || node.has_seen_mesh();
-            // A node without links has nobody to catch up with.
-            let is_informed = phase == Phase::Ready
-                && !node.is_retired(&node.id())
-                && (has_seen || task.effects.links.is_empty());
-            let mut others = Vec::from_iter(inviters(node));
+            let mut others = Vec::from_iter(inviters(node).filter(|(id, _)| *id != node.id()));
+            // Any other inviter has to catch up first, or it might miss a revocation.
+            let is_alone = !is_of_fleet && others.is_empty() && task.effects.links.is_empty();
+            let is_informed =
+                phase == Phase::Ready && !node.is_retired(&node.id()) && (has_seen || is_alone);
             others.sort_by_key(|(id, _)| !task.effects.links.has(Some(id)));
             let others = others.iter().filter_map(|(_, addresses)| addresses.first().copied());
             let inviters = others.take(NAMED_INVITERS).collect();

@@ -102,7 +102,7 @@ pub(crate) async fn node(
     options.check()?;
     let drawn = || getrandom::u64().map_err(|e| JoinError::Randomness(e.to_string()));
     let random = options.random_seed.map_or_else(drawn, Ok)?;
-    let secret = options.secret.take();
+    let secret = options.secret.clone();
     if let Some(secret) = &secret {
         fleet::adopt(&mut options, secret).await?;
     }
@@ -121,10 +121,10 @@ pub(crate) async fn node(
     let has_pass = matches!(options.credentials, Credentials::Membership(_));
     let mut running = launch(options, start, joined.operator, open_store).await?;
     if has_pass {
-        running.tasks.spawn(fleet::receive_applications(running.handle.clone()));
+        running.tasks.spawn(fleet::receive_applications(running.handle.clone(), secret.is_some()));
     }
-    if let Some(first) = secret.and_then(|secret| secret.first_group) {
-        running.tasks.spawn(Arc::clone(&running.leaders).start_first(first));
+    if let Some((Some(first), until)) = secret.map(|it| (it.first_group, it.founding_ends)) {
+        running.tasks.spawn(Arc::clone(&running.leaders).start_first(first, until));
     }
     if joined.has_founded {
         match running.leaders.init(None).await {
@@ -157,6 +157,7 @@ async fn launch(
     let (node_id, name) = (keypair.node_id(), options.config.name.clone());
     // A key in a read-only folder always looks new, but the store shows that the node has run.
     let founder = founder.filter(|_| restored.incarnation.is_none());
+    let is_empty = restored.incarnation.is_none() && restored.records.is_empty();
     let restored = Restored { new_key, ..restored };
     let (clock, trust) = (Clock::start(options.clock.clone()), transport.trust());
     let (whereabouts, addresses) = Whereabouts::find(&options, &transport, &clock).await;
@@ -169,6 +170,9 @@ async fn launch(
         return Err(give_up(why, others, store).await);
     }
     founder.iter().for_each(|operator| node.found_mesh(operator));
+    if is_empty && options.secret.is_some_and(|secret| now.wall >= secret.founding_ends) {
+        node.answer_only_when_recovered();
+    }
     node.set_always_on(options.always_on);
     node.set_small_room(options.small_room);
     let dialler = Dialler::new(mix(random ^ 2)).expecting(&options.seeds);

@@ -62,6 +62,9 @@ impl Pem {
     }
 }
 
+/// Stands for the number of rejected items if the collector does not know the signal.
+pub(super) const UNKNOWN_SIGNAL: i64 = i64::MAX;
+
 impl Connection {
     /// Reads the files for TLS anew, so that a renewed certificate needs no restart.
     pub(super) async fn open(url: &str, target: &Target) -> Result<Self, Failure> {
@@ -83,7 +86,7 @@ impl Connection {
         match self {
             Connection::Grpc(channel) => match call(channel.clone(), request, target).await {
                 // A collector that only takes some signals still gets those.
-                Err(status) if status.code() == tonic::Code::Unimplemented => Ok(i64::MAX),
+                Err(status) if status.code() == tonic::Code::Unimplemented => Ok(UNKNOWN_SIGNAL),
                 answer => answer.map_err(|status| Failure::of_grpc(&status)),
             },
             Connection::Http(client, url) => post(client.post(url.clone()), request, target).await,

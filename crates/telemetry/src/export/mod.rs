@@ -20,7 +20,7 @@ use crate::otlp;
 use crate::region::{Notice, Region, lock, unix_nanos};
 use crate::registry::TelemetrySignal;
 use crate::settings::Target;
-use connection::{Connection, Request};
+use connection::{Connection, Request, UNKNOWN_SIGNAL};
 use failure::Failure;
 
 /// The time until the first export, and the longest pause after a first failure.
@@ -45,6 +45,8 @@ pub(crate) struct Exporter {
     /// The pause after the next failure, before its jitter.
     pause: Duration,
     failed_at: Option<Instant>,
+    /// Whether the log has said that the collector does not take this signal.
+    has_warned: bool,
     rng: Rng,
 }
 
@@ -85,6 +87,7 @@ impl Exporter {
             unsent: None,
             pause: FIRST_PAUSE,
             failed_at: None,
+            has_warned: false,
             rng: Rng::new(unix_nanos()),
         }
     }
@@ -107,6 +110,9 @@ impl Exporter {
             let result = timeout(limit, without_panic(self.send(&batch.request))).await;
             match result.unwrap_or_else(|_| Err(Failure::unanswered("no answer in time"))) {
                 Ok(rejected) => {
+                    if rejected == UNKNOWN_SIGNAL {
+                        self.warn_of_unknown_signal();
+                    }
                     self.count_dropped(rejected.clamp(0, batch.items as i64) as usize);
                     (self.pause, self.failed_at) = (FIRST_PAUSE, None);
                     self.report(Some(Ok(())));
@@ -166,6 +172,16 @@ impl Exporter {
         let half = self.pause / 2;
         self.pause = LONGEST_PAUSE.min(self.pause * 2);
         half.max(least.min(PATIENCE)) + self.rng.part_of(half)
+    }
+
+    /// An endpoint for OTLP over HTTP gives the same answer as a collector of other signals.
+    fn warn_of_unknown_signal(&mut self) {
+        if !std::mem::replace(&mut self.has_warned, true) {
+            let signal = ["metrics", "spans", "events"][self.signal as usize];
+            let help = "if it speaks only HTTP, set OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf";
+            let collector = &self.url[..];
+            tracing::warn!(collector, signal, help, "the collector does not take a signal");
+        }
     }
 
     fn count_dropped(&self, items: usize) {

@@ -1,5 +1,5 @@
-//! What is exported, where to and how. Flags and `KNHK_MESH_*` variables count first, then the
-//! `OTEL_*` variables, and then the file (ADR 0080).
+//! What is exported, where to and how. A key of the node that is set counts before the `OTEL_*`
+//! variables, which may be meant for other programs (ADR 0080).
 
 mod target;
 #[cfg(test)]
@@ -62,7 +62,7 @@ impl Otlp {
     ) -> Self {
         let is_chosen = |key: &str| {
             let origin = config.origin(&format!("observability.{key}"));
-            matches!(origin, Origin::Flag(_) | Origin::Environment(_))
+            !matches!(origin, Origin::Default)
         };
         Otlp::combine(&config.observability, is_chosen, Variables::new(environment))
     }
@@ -83,7 +83,7 @@ impl Otlp {
         &self.warnings
     }
 
-    /// `is_chosen` tells whether a key was set for this process, and not in the file.
+    /// `is_chosen` tells whether a key was set, and does not only have its default.
     fn combine(keys: &Observability, is_chosen: impl Fn(&str) -> bool, mut all: Variables) -> Self {
         if all.get("OTEL_SDK_DISABLED", BOOLEAN, boolean) == Some(true) {
             all = Variables::new([]);
@@ -100,9 +100,7 @@ impl Otlp {
                 warnings: all.warnings,
             };
         }
-        let has_endpoint = is_chosen("otel_endpoint") || is_chosen("otel_endpoints");
-        let targets =
-            ["METRICS", "TRACES", "LOGS"].map(|it| Target::read(&mut all, it, keys, has_endpoint));
+        let targets = ["METRICS", "TRACES", "LOGS"].map(|it| Target::read(&mut all, it, keys));
         let interval = pause(&mut all, "OTEL_METRIC_EXPORT_INTERVAL");
         let interval = interval.filter(|_| !is_chosen("metrics_interval_sec"));
         let every = interval.unwrap_or(Duration::from_secs(keys.metrics_interval_sec));

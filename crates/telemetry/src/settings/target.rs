@@ -41,13 +41,11 @@ pub(crate) struct Target {
 type Refusal = (String, &'static str);
 
 impl Target {
-    /// `signal` is `TRACES`, `METRICS` or `LOGS`. `keys` name a collector that `is_chosen` for this
-    /// process, or one of the file.
+    /// `signal` is `TRACES`, `METRICS` or `LOGS`.
     pub(super) fn read(
         variables: &mut Variables,
         signal: &str,
         keys: &Observability,
-        is_chosen: bool,
     ) -> Option<Self> {
         let selection = format!("OTEL_{signal}_EXPORTER");
         let is_wanted = variables.get(&selection, "otlp or none", |text| {
@@ -55,7 +53,18 @@ impl Target {
             if has("otlp") { Some(true) } else { has("none").then_some(false) }
         });
         let has_keys = keys.collectors().next().is_some();
-        let read = Target::options(variables, signal, is_chosen, has_keys);
+        // The token and the protocol of one collector must not be used with another one.
+        let mut none = Variables::new([]);
+        let variables = match variables.strict(signal, "ENDPOINT").filter(|_| has_keys) {
+            Some((name, _)) => {
+                let why = "it is ignored with its options, because the node's configuration names \
+                           a collector; unset one of the two";
+                variables.warn(&name, why);
+                &mut none
+            }
+            None => variables,
+        };
+        let read = Target::options(variables, signal, has_keys);
         let mut target = match read {
             _ if is_wanted == Some(false) => return None,
             Ok(target) => target,
@@ -82,12 +91,7 @@ impl Target {
         Some(target)
     }
 
-    fn options(
-        variables: &mut Variables,
-        signal: &str,
-        is_chosen: bool,
-        has_keys: bool,
-    ) -> Result<Self, Refusal> {
+    fn options(variables: &mut Variables, signal: &str, has_keys: bool) -> Result<Self, Refusal> {
         let word = |text: &str| text.to_ascii_lowercase();
         let protocol = variables.option((signal, "PROTOCOL"), "grpc or http/protobuf", |text| {
             match &word(text)[..] {
@@ -103,7 +107,6 @@ impl Target {
         let [endpoint, headers, authority, certificate, key] =
             ["ENDPOINT", "HEADERS", "CERTIFICATE", "CLIENT_CERTIFICATE", "CLIENT_KEY"]
                 .map(|option| variables.strict(signal, option));
-        let endpoint = endpoint.filter(|_| !is_chosen);
         let is_whole = endpoint.as_ref().is_some_and(|(name, _)| name.contains(signal));
         let url = endpoint.map(|(name, text)| url(&text, is_insecure).map_err(|why| (name, why)));
         let url = url.transpose()?;

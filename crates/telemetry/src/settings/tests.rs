@@ -30,17 +30,26 @@ fn of_spans(file: &str, variables: &str) -> Target {
 }
 
 #[test]
-fn a_flag_counts_before_the_variables_and_they_before_the_file() {
+fn a_key_counts_before_the_variables() {
     let variables = "_ENDPOINT=http://all:4318/base/ _TRACES_ENDPOINT=https://{region}.spans";
     let all =
         ["http://all:4318/base/v1/metrics", "https://eu.spans", "http://all:4318/base/v1/logs"];
-    assert_eq!(urls(FILE, None, variables), all);
+    assert_eq!(urls("", None, variables), all);
+    assert_eq!(urls(FILE, None, variables), ["http://file:1"; 3]);
     assert_eq!(urls(FILE, Some("https://flag"), variables), ["https://flag"; 3]);
     let own = format!("{variables} KNHK_MESH_OBSERVABILITY__OTEL_ENDPOINT=own:1");
     assert_eq!(urls(FILE, None, &own), ["http://own:1"; 3]);
     assert_eq!(urls(FILE, None, "_ENDPOINT="), ["http://file:1"; 3]);
     assert_eq!(urls(FILE, None, "_PROTOCOL=http/protobuf")[2], "http://file:1/v1/logs");
     assert_eq!(urls("", None, "_LOGS_ENDPOINT=http://a/b"), ["", "", "http://a/b"]);
+}
+
+#[test]
+fn the_options_of_another_collector_are_not_used() {
+    let variables = "_ENDPOINT=https://other _HEADERS=token=secret _PROTOCOL=http/protobuf";
+    let target = of_spans(FILE, variables);
+    assert_eq!((target.protocol, target.headers.len()), (Grpc, 0));
+    assert!(read(FILE, None, variables).0.warnings()[0].0.ends_with("_ENDPOINT"));
 }
 
 #[test]
@@ -70,7 +79,7 @@ fn the_options_of_a_signal_replace_the_general_ones() {
 #[test]
 fn the_endpoint_decides_about_the_usual_protocol_and_about_tls() {
     assert_eq!(of_spans(FILE, "").protocol, Grpc);
-    assert_eq!(of_spans(FILE, "_ENDPOINT=https://a").protocol, Http);
+    assert_eq!(of_spans("", "_ENDPOINT=https://a").protocol, Http);
     assert_eq!(urls("", None, "_ENDPOINT=a:4317")[0], "https://a:4317");
     assert_eq!(urls("", None, "_ENDPOINT=a:4317 _INSECURE=true")[0], "http://a:4317");
     assert_eq!(urls("", None, "_ENDPOINT=https://a:4317 _INSECURE=true")[0], "https://a:4317");
@@ -79,10 +88,11 @@ fn the_endpoint_decides_about_the_usual_protocol_and_about_tls() {
 #[test]
 fn the_sampler_the_batches_and_the_resource_follow_their_variables() {
     let sampler = |variables| {
-        let Sampler { rate, follows_parent } = read(FILE, None, variables).0.sampler;
+        let Sampler { rate, follows_parent } = read("", None, variables).0.sampler;
         (rate, follows_parent)
     };
-    assert_eq!(sampler(""), (0.5, true));
+    assert_eq!(sampler(""), (0.0, true));
+    assert_eq!(read(FILE, None, "OTEL_TRACES_SAMPLER=always_on").0.sampler.rate, 0.5);
     assert_eq!(sampler("OTEL_TRACES_SAMPLER=always_off"), (0.0, false));
     let ratio = "OTEL_TRACES_SAMPLER=parentbased_traceidratio OTEL_TRACES_SAMPLER_ARG=0.25";
     assert_eq!(sampler(ratio), (0.25, true));
@@ -114,7 +124,8 @@ fn a_wrong_variable_is_named_without_its_value() {
         ("_ENDPOINT=secret://a", false),
         ("_CLIENT_KEY=/secret", false),
     ] {
-        let otlp = read(FILE, None, variable).0;
+        let otlp =
+            read(if variable.starts_with("_ENDPOINT") { "" } else { FILE }, None, variable).0;
         let [(name, why)] = otlp.warnings() else { panic!("{variable}: {:?}", otlp.warnings()) };
         assert!(name.ends_with(variable.split('=').next().unwrap()) && !why.contains("secret"));
         assert_eq!(otlp.exports(), still_exports, "{variable}");
