@@ -170,11 +170,8 @@ async fn launch(
         return Err(give_up(why, others, store).await);
     }
     founder.iter().for_each(|operator| node.found_mesh(operator));
-    if is_empty && options.secret.is_some_and(|secret| now.wall >= secret.founding_ends) {
-        node.answer_only_when_recovered();
-    }
-    node.set_always_on(options.always_on);
-    node.set_small_room(options.small_room);
+    let secret = options.secret.as_ref().filter(|_| is_empty);
+    set_conduct(&mut node, (options.always_on, options.small_room), secret, now);
     let dialler = Dialler::new(mix(random ^ 2)).expecting(&options.seeds);
     let (commands, received) = mpsc::channel(MAX_COMMANDS);
     let (handle, (incoming, asked)) = (NodeHandle::new(&commands), mpsc::channel(MAX_REQUESTS));
