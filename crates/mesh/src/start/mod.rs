@@ -158,20 +158,18 @@ async fn launch(
     // A key in a read-only folder always looks new, but the store shows that the node has run.
     let founder = founder.filter(|_| restored.incarnation.is_none());
     let is_empty = restored.incarnation.is_none() && restored.records.is_empty();
-    let restored = Restored { new_key, ..restored };
+    let restored = (Restored { new_key, ..restored }, kept);
     let (clock, trust) = (Clock::start(options.clock.clone()), transport.trust());
     let (whereabouts, addresses) = Whereabouts::find(&options, &transport, &clock).await;
-    let config = complete(options.config, &addresses, &options.credentials, &trust);
+    let config = complete(options.config.clone(), &addresses, &options.credentials, &trust);
     let (config, now) = (config::Settings::new(config)?, clock.now());
-    let new = move || open::restore(config, keypair, (restored, kept), mix(random ^ 1), now);
+    let new = move || open::restore(config, keypair, restored, mix(random ^ 1), now);
     // Without a folder there is nothing to restore.
     let mut node = if folder.is_some() { blocking(new).await } else { new() };
     if let Err(why) = check_restored(&node, now, folder.as_deref()) {
         return Err(give_up(why, others, store).await);
     }
-    founder.iter().for_each(|operator| node.found_mesh(operator));
-    let secret = options.secret.as_ref().filter(|_| is_empty);
-    set_conduct(&mut node, (options.always_on, options.small_room), secret, now);
+    prepare(&mut node, &options, founder.as_deref(), is_empty, now);
     let dialler = Dialler::new(mix(random ^ 2)).expecting(&options.seeds);
     let (commands, received) = mpsc::channel(MAX_COMMANDS);
     let (handle, (incoming, asked)) = (NodeHandle::new(&commands), mpsc::channel(MAX_REQUESTS));
@@ -217,6 +215,22 @@ async fn launch(
         spans,
         leaders,
     })
+}
+
+/// Tells a node what the options mean for it. `is_empty` says that its disk had nothing.
+fn prepare(
+    node: &mut Node,
+    options: &MeshBuilder,
+    founder: Option<&Keypair>,
+    is_empty: bool,
+    now: Now,
+) {
+    founder.iter().for_each(|operator| node.found_mesh(operator));
+    node.set_always_on(options.always_on);
+    node.set_small_room(options.small_room);
+    if is_empty && options.secret.as_ref().is_some_and(|it| now.wall >= it.founding_ends) {
+        node.answer_only_when_recovered();
+    }
 }
 
 /// Frees the folder, because the caller may try again with it, for example at another address.
