@@ -161,7 +161,7 @@ impl Site {
         match (path, stage, &self.metrics) {
             ("/metrics", _, Some(page)) => (StatusCode::OK, self.page.or(async { page() }).await),
             ("/livez" | "/readyz", Stage::Runs(mesh), _) => {
-                let ask = async { timeout(NODE_PATIENCE, mesh.recent_health()).await.ok()?.ok() };
+                let ask = async { timeout(NODE_PATIENCE, mesh.health()).await.ok()?.ok() };
                 match self.health.or(ask).await {
                     None => not("the node does not answer"),
                     Some(health) if path == "/livez" || health.is_ready() => ok,
