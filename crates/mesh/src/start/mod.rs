@@ -225,7 +225,7 @@ fn prepare(
     is_empty: bool,
     now: Now,
 ) {
-    founder.iter().for_each(|operator| node.found_mesh(operator));
+    founder.into_iter().for_each(|operator| node.found_mesh(operator));
     node.set_always_on(options.always_on);
     node.set_small_room(options.small_room);
     if is_empty && options.secret.as_ref().is_some_and(|it| now.wall >= it.founding_ends) {
