@@ -68,6 +68,8 @@ impl NodeConfig {
         let values = self.values();
         // The text has the order of the sections, and `values` is sorted by name.
         let text = serde_json::to_string(self).unwrap_or_default();
+        // YAML refuses control characters that JSON allows, and only the paths are needed.
+        let text = text.replace(char::is_control, "?");
         let paths = read::places(&text).unwrap_or_default().into_iter().map(|(path, _)| path);
         let row = |path: String| {
             let key = keys::find(&path).filter(|key| key.has_meaning_in(self.topology))?;
