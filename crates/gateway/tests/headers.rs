@@ -107,9 +107,16 @@ async fn the_document_declares_the_headers() {
         Vec::from_iter(names).join(" ")
     };
     assert_eq!(headers("get", "/v1/watch"), "Prefer Last-Event-ID");
-    assert_eq!(headers("put", "/v1/keys/{key}"), "Idempotency-Key If-Match If-None-Match");
+    assert_eq!(
+        headers("put", "/v1/keys/{key}"),
+        "Idempotency-Key traceparent If-Match If-None-Match"
+    );
     assert_eq!(headers("get", "/v1/status"), "");
-    assert_eq!(headers("post", "/v1/questions/{address}"), "", "`timeout_ms` is its only limit");
+    assert_eq!(
+        headers("post", "/v1/questions/{address}"),
+        "traceparent",
+        "`timeout_ms` is its only limit"
+    );
     let text = node.client().await.ask(Request::new(Method::GET, "/v1/openapi.json")).await;
     let text = text.unwrap();
     assert!(["\"Link\"", "\"ETag\"", "\"Retry-After\""].iter().all(|name| text.contains(name)));
