@@ -134,3 +134,16 @@ fn three_lasting_nodes_and_a_worker_start_at_once_as_the_guide_says() {
     let said = std::fs::read_to_string(nodes.0.path("log")).unwrap();
     assert!(ended.success() && said.contains("\nfirst\n") && said.contains("is revoked"), "{said}");
 }
+
+#[test]
+fn the_key_for_a_recovery_can_come_through_a_pipe() {
+    let folder = Folder::new();
+    printed(&format!("fleet found {} a b c", folder.at("f")));
+    let node = Node::start(&folder.path("a"), &["--secret-file", &folder.at("f/nodes/a")]);
+    let mut recover = node.command(&["leaders", "recover", "--key", "/dev/stdin", "--yes"]);
+    let mut recover = recover.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let key = std::fs::read(folder.path("f/operator.key")).unwrap();
+    recover.stdin.take().unwrap().write_all(&key).unwrap();
+    let output = recover.wait_with_output().unwrap();
+    assert!(output.status.success() && text(&output.stdout).contains("epoch 1"));
+}

@@ -120,6 +120,9 @@ async fn two_nodes_without_disks_start_no_leaders_whether_the_third_answers_or_n
     sleep(MINUTE).await;
     assert_eq!(first.leaders(), third.leaders());
     assert!(first.claim("task", HOUR).await.is_err(), "the majority is lost");
+    let refused = first.recover_leaders(Some(&fleet.operator)).await.unwrap_err();
+    assert!(refused.to_string().contains("that n2 holds would be lost"), "{refused}");
+    third.recover_leaders(Some(&fleet.operator)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -137,6 +140,8 @@ async fn after_the_founding_two_empty_disks_wait_for_the_node_that_has_their_rec
     let [first, _second] = [fleet.start(0).await, fleet.start(1).await];
     sleep(MINUTE).await;
     assert_eq!(first.status().await.unwrap().phase, Phase::Recovering);
+    let advice = first.health().await.unwrap().problems;
+    assert!(advice.iter().any(|it| it.to_string().contains("recover --key")), "{advice:?}");
     fleet.net.heal();
     eventually(|| async { first.set("after", "new").await.is_ok() }).await;
     eventually(|| async { third.get("after").await.unwrap().is_some() }).await;

@@ -21,7 +21,7 @@ use crate::remote::{self, RemoteFlags};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Copy what a running node holds into a new file, or into object storage
+    /// Copy what a running node holds into a new file or a bucket
     ///
     /// The file has the records of all members, the node's mail, the claims and the files. With
     /// --with-keys, `knhk-mesh restore` needs no other file of the data folder. If the mesh has

@@ -177,7 +177,7 @@ fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> Strin
         }
         false => {
             "Only if most of the leaders were lost too, run this once, on the node that has \
-             operator.key:"
+             operator.key, or on any with --key and a copy of it:"
         }
     };
     format!("\nStart the node:\n\n  {start}\n\n{when}\n\n  {recover}\n\n{files}{claims}\n")

@@ -163,9 +163,19 @@ impl Bucket {
     /// Deletes the scheduled backups of `owner` except the newest `keep` and the newest complete
     /// one, and returns their number. An object counts only if its head proves that a holder of the
     /// secret wrote it under its name, and if it has its whole size.
-    pub(super) async fn prune(&self, owner: &Owner, keep: usize) -> Result<u64, Failure> {
+    ///
+    /// Those from before `since` stay. If the disk was lost then, they may have what no later one
+    /// has.
+    pub(super) async fn prune(
+        &self,
+        owner: &Owner,
+        keep: usize,
+        since: jiff::Timestamp,
+    ) -> Result<u64, Failure> {
         let mut own = self.list_own(owner).await?;
-        own.retain(|one| one.name.as_ref().is_some_and(|name| name.is_scheduled));
+        own.retain(|one| {
+            one.name.as_ref().is_some_and(|name| name.is_scheduled && name.at >= since)
+        });
         let (mut kept, mut has_complete, mut deleted) = (0, false, 0);
         for one in own.iter().filter(|_| own.len() > keep) {
             if self.opener(one).await?.is_err() {

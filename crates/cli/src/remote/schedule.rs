@@ -67,6 +67,12 @@ impl Plan {
         Duration::from_secs(self.keys.interval_sec)
     }
 
+    /// When the store of the node was made, if the file system says so.
+    fn disk_since(&self) -> Timestamp {
+        let made = || self.folder.as_ref()?.join("state.redb").metadata().ok()?.created().ok();
+        made().and_then(|at| at.try_into().ok()).unwrap_or(Timestamp::MIN)
+    }
+
     async fn follow(&self, unfinished: &mut Unfinished) {
         // Each would leave backups that no later node deletes, and others hold all that it wrote.
         if self.mesh.is_ephemeral().await == Ok(true) {
@@ -118,10 +124,13 @@ impl Plan {
                 self.interval().saturating_sub(began.elapsed()).max(self.interval() / 10)
             }
         };
-        let deleted = bucket.prune(&owner, self.keys.keep as usize).await.map_err(|mut why| {
-            why.message = format!("they are made, but old ones are not deleted: {why}");
-            why
-        })?;
+        let deleted = bucket
+            .prune(&owner, self.keys.keep as usize, self.disk_since())
+            .await
+            .map_err(|mut why| {
+                why.message = format!("they are made, but old ones are not deleted: {why}");
+                why
+            })?;
         if deleted > 0 {
             tracing::info!(deleted, "old backups deleted");
         }

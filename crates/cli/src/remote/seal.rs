@@ -49,6 +49,10 @@ impl Secret {
         if bytes.trim_ascii().len() < SHORTEST_SECRET || bytes.len() > LONGEST_SECRET {
             return Err(failed(&"it has to have 32 to 4,096 characters"));
         }
+        // `run` has a flag of the same name for that file.
+        if bytes.starts_with(b"# knhk-mesh secret of ") {
+            return Err(failed(&"it is the secret of a node"));
+        }
         Ok(Secret(bytes.trim_ascii().to_vec()))
     }
 

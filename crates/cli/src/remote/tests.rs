@@ -195,7 +195,10 @@ async fn retention_deletes_only_its_own_and_keeps_the_last_complete_backup() {
     let cut = put(&bucket, &ada, 9, "scheduled").await;
     let start = bytes_of(&bucket, &cut).await[..HEAD + 1].to_vec();
     bucket.store.put(&cut, start.into()).await.unwrap();
-    assert_eq!(bucket.prune(&ada, 2).await.unwrap(), 2);
+    let new_disk = Name::parse(go[1].filename().unwrap()).unwrap().at;
+    assert_eq!(bucket.prune(&ada, 2, new_disk).await.unwrap(), 1);
+    assert!(bucket.store.head(&go[0]).await.is_ok(), "it is of an earlier disk");
+    assert_eq!(bucket.prune(&ada, 2, jiff::Timestamp::MIN).await.unwrap(), 1);
     for path in stay.iter().chain(&go) {
         assert_eq!(bucket.store.head(path).await.is_ok(), stay.contains(path), "{path}");
     }

@@ -364,6 +364,9 @@ async fn start_leaders(
                 "nothing was changed. Check the network of this node; `knhk-mesh leaders` on that \
                  member shows the leader",
             ),
+            FoundError::LogElsewhere { .. } => {
+                (Code::Conflict, "nothing was changed. Run the command on that node")
+            }
             FoundError::NoOperatorKey => (Code::Denied, "name a copy of operator.key: --key FILE"),
             FoundError::MayNotLead => (Code::Denied, "run the command on another node"),
             _ => (Code::Failed, "check the node and its disk, and try again"),

@@ -41,7 +41,8 @@ impl NodeConfig {
                 "`{region}` in `otel_endpoint`, or `otel_endpoints`, chooses the collector"
             }
             "observability.otel_collector_per_region" => {
-                "no collector is named: set `otel_endpoint` with `{region}`, or `otel_endpoints`"
+                "no key names a collector: put `{region}` into `otel_endpoint` or into \
+                 OTEL_EXPORTER_OTLP_ENDPOINT, or set `otel_endpoints`"
             }
             "observability.trace_sample_rate" | "observability.metrics_interval_sec"
                 if !has_collector =>

@@ -101,9 +101,12 @@ pub enum Problem {
     },
     /// The node waits for a peer to return its own records.
     #[error(
-        "writes wait, because this node has lost its records or was restored, and a member may \
-         hold newer ones. {}",
-        if *is_alone {
+        "writes wait, because the disk of this node is new or was restored, and a member may hold \
+         newer records. {}",
+        if *is_empty_in_fleet {
+            "Start a member that has its disk. If none has, restore a backup, or begin again \
+             without one: run `knhk-mesh leaders recover --key operator.key --yes` on one node"
+        } else if *is_alone {
             "It knows no other member. If there is none, run `knhk-mesh leaders recover --yes` \
              where `restore` has named that; otherwise stop it, move state.redb away, and run \
              `knhk-mesh restore BACKUP --newest`"
@@ -116,6 +119,8 @@ pub enum Problem {
     Recovering {
         /// Whether it knows neither a member nor a seed.
         is_alone: bool,
+        /// Whether it was started from a secret with an empty disk, after the founding.
+        is_empty_in_fleet: bool,
     },
     /// The node reaches its quorum again, and refuses writes until it has caught up.
     #[error(

@@ -205,7 +205,12 @@ impl Context {
     }
 
     /// What the voter `id` on another node has answered; `None` if it has not.
-    fn state_of(&self, task: &TaskContext<'_>, id: VoterId, node: NodeKey) -> Option<SeatState> {
+    pub(super) fn state_of(
+        &self,
+        task: &TaskContext<'_>,
+        id: VoterId,
+        node: NodeKey,
+    ) -> Option<SeatState> {
         match lock(&self.seats).get(&id) {
             Some(state) => Some(*state),
             None if is_gone(task.node, node) => Some(SeatState::Lost),

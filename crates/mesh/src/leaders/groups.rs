@@ -1,6 +1,8 @@
 //! Lists the groups of leaders, and starts new ones.
 
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use knhk_mesh_core::identity::{Keypair, NodeId, Scope};
 
@@ -13,7 +15,7 @@ use super::{Context, Leaders};
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::error::Stopped;
-use crate::protocol::{Announcement, Answer, Group, GroupId, Query, Request};
+use crate::protocol::{Announcement, Answer, Group, GroupId, Query, Request, SeatState};
 
 /// Why no group was started.
 #[derive(Debug, thiserror::Error)]
@@ -42,6 +44,13 @@ pub enum FoundError {
     #[non_exhaustive]
     WorksElsewhere {
         /// The name of that member.
+        member: String,
+    },
+    /// This node of a fleet has no log, and a voter that runs has one.
+    #[error("this node has no log, so the claims and tasks that {member} holds would be lost")]
+    #[non_exhaustive]
+    LogElsewhere {
+        /// The name of that voter.
         member: String,
     },
 }
@@ -111,8 +120,27 @@ impl Leaders {
                 .ok_or(Stopped)?;
             return Err(FoundError::WorksElsewhere { member });
         }
+        if let Some(member) = self.voter_that_knows_more(scope).await {
+            return Err(FoundError::LogElsewhere { member });
+        }
         let last = self.groups().iter().map(|group| group.epoch).max();
         self.found(scope, last.unwrap_or(0).saturating_add(1), operator).await
+    }
+
+    /// The name of a voter that has its log, if this node of a fleet has none. From outside, a node
+    /// that has lost its disk looks like one that has not.
+    async fn voter_that_knows_more(&self, scope: Scope) -> Option<String> {
+        let has_nothing = !self.is_restored() && !self.last_table(scope).await.ok()?.is_open;
+        (has_nothing && self.is_of_fleet.load(Relaxed)).then_some(())?;
+        let context = Arc::clone(&self.context);
+        let voters = context.announced(context.region_of(scope))?.voters;
+        let find = self.context.handle.with_node(move |task| {
+            let votes = |&(id, node): &(_, _)| {
+                node != context.me && context.state_of(task, id, node) == Some(SeatState::Votes)
+            };
+            voters.into_iter().find(votes).map(|(_, node)| label(task.node, node))
+        });
+        find.await?
     }
 
     async fn found(
@@ -138,7 +166,8 @@ impl Leaders {
         // A restored log may be of a later epoch than all announcements that this node has.
         let epoch = if table.is_open { epoch.max(table.epoch().saturating_add(1)) } else { epoch };
         let epoch = self.epoch_after_backup(epoch);
-        if self.is_restored() || matches!(self.trouble(source), Some(Trouble::Copy)) {
+        let may_have_forgotten = self.is_restored() || self.is_of_fleet.load(Relaxed);
+        if may_have_forgotten || matches!(self.trouble(source), Some(Trouble::Copy)) {
             table.skip_fences(epoch, context.clock.now().0);
         }
         let region = context.region_of(scope).to_owned();

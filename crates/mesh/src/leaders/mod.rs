@@ -283,6 +283,8 @@ pub(crate) struct Leaders {
     tasks: [tokio::sync::Mutex<JoinSet<()>>; 2],
     has_stopped: watch::Sender<bool>,
     is_restored: std::sync::atomic::AtomicBool,
+    /// Whether the node was started from a secret. It then returns as itself after a lost disk.
+    pub(crate) is_of_fleet: std::sync::atomic::AtomicBool,
 }
 
 impl Leaders {
@@ -298,6 +300,7 @@ impl Leaders {
             troubles: Mutex::default(),
             tasks: Default::default(),
             has_stopped: watch::Sender::new(false),
+            is_of_fleet: false.into(),
             is_restored: restored.is_some().into(),
         });
         for (log, is_original) in logs {

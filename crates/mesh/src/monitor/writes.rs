@@ -61,7 +61,10 @@ pub(super) fn problems(
         problems.push(Problem::WritesRefused(why.clone()));
     }
     if status.phase == Phase::Recovering {
-        problems.push(Problem::Recovering { is_alone: is_alone() && dialler.seeds().is_empty() });
+        problems.push(Problem::Recovering {
+            is_alone: is_alone() && dialler.seeds().is_empty(),
+            is_empty_in_fleet: task.node.recovers_silently(),
+        });
     }
     problems.extend(
         not_counted(task, status, names).or(partition(status, claims)).filter(|_| takes_part),

@@ -19,7 +19,7 @@ mod whereabouts;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use knhk_mesh_core::config::{self, Admission, Config};
@@ -120,6 +120,7 @@ pub(crate) async fn node(
     let start = Start { keypair, new_key, unused_key: key.unused, random, founder, gate };
     let has_pass = matches!(options.credentials, Credentials::Membership(_));
     let mut running = launch(options, start, joined.operator, open_store).await?;
+    running.leaders.is_of_fleet.store(secret.is_some(), Ordering::Relaxed);
     if has_pass {
         running.tasks.spawn(fleet::receive_applications(running.handle.clone(), secret.is_some()));
     }

@@ -129,6 +129,9 @@ async fn leaders(Leaders { action, key, yes, at }: Leaders, json: bool) -> Resul
         let help = "if more than half of the voters are gone for good, add --yes";
         return Err(Failure::new(Code::Usage, &RISKS, help));
     }
+    // The node opens the file, and has another standard input.
+    let own_input = PathBuf::from(format!("/proc/{}/fd/0", std::process::id()));
+    let key = key.map(|key| if key.as_os_str() == "/dev/stdin" { own_input } else { key });
     let key = key.as_deref().map(absolute_path).transpose()?;
     let found = StartLeaders::new(Founding { recover, key });
     show(&Link::in_scope(&at)?, found, json, text).await

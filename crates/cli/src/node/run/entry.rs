@@ -51,7 +51,8 @@ impl Entry {
             && !config.node.data_dir.as_deref().is_some_and(former_member::is_marked);
         let is_gone = |file: &Path| is_member && file.try_exists().is_ok_and(|exists| !exists);
         if let Some(file) = config.secret_file.as_deref().filter(|file| !is_gone(file)) {
-            let help = "`knhk-mesh fleet add` makes the secret of a further node";
+            let help =
+                "`knhk-mesh fleet found` and `fleet add` write the secrets into FOLDER/nodes";
             let secret = read(file, help)?.parse().map_err(|why| unusable(file, &why, help))?;
             return Ok(Some(Entry::Secret(Box::new(secret))));
         }
