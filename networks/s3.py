@@ -191,8 +191,13 @@ def s3(lab: Lab) -> None:
         do(lab, "restore", vm, "leaders recover --yes --timeout 50s")
         verify(lab, folder)
 
-        def is_replaced() -> bool:
-            now = storage.backups(vm)
-            return len(now) == 1 and now != old
+        seen: set[str] = set()
 
-        lab.expect("retention", "one new backup is left", is_replaced, 90)
+        def is_replaced() -> bool:
+            now = set(storage.backups(vm))
+            seen.update(new := now - set(old))
+            return len(seen) > len(new) == 1 and now >= set(old)
+
+        lab.expect(
+            "retention", "one new backup is left, and those of the lost disk", is_replaced, 90
+        )
