@@ -29,9 +29,10 @@ use core::time::Duration;
 
 use super::{CatchingUp, Context, Gossip, PROBE_EVERY};
 use crate::crdt::store::EntryIx;
-use crate::digest::{Position, Prefix};
+use crate::digest::{Position, Prefix, author_salt};
 use crate::error::Refused;
-use crate::identity::PeerIx;
+use crate::frame::Slot;
+use crate::identity::{PeerIx, Scope};
 use crate::links::Link;
 use crate::messages::{Lane, Message, Range, RangeContent, Ranges, Sink};
 use crate::security::{Request, SESSION, price_of};
@@ -177,15 +178,37 @@ impl Gossip {
             return false;
         }
         let id = context.rng.next_u64() as u32;
-        let children = context.store.children(Prefix::ROOT);
         let mut reply = Reply::default();
-        reply.add(Prefix::ROOT, RangeContent::Branches(Box::new(children)));
+        if let Some(prefix) = self.missing_member_record(context, peer) {
+            reply.add(prefix, RangeContent::Items { answer: false, items: Vec::new() });
+        } else {
+            let children = context.store.children(Prefix::ROOT);
+            reply.add(Prefix::ROOT, RangeContent::Branches(Box::new(children)));
+        }
         let session = Session::new(peer, id, true, context.now.mono);
-        sessions.running.push(Session { digest_bytes: reply.bytes, ..session });
+        self.sessions.running.push(Session { digest_bytes: reply.bytes, ..session });
         context.debts.charge(peer, Request::Session, SESSION, context.now.mono);
         context.counters.sessions += 1;
         self.send_step(context, peer, (id, 0), reply.ranges);
         true
+    }
+
+    /// The place of the member record of `peer`, if a session should ask for that alone. Nodes of
+    /// protocol version 2 send no proof of their own admission, so their records are refused until
+    /// that record arrives, and it may never be among the first [`MAX_RECORD_BYTES`]. Half of the
+    /// sessions stay complete, because the peer may not have written the record yet.
+    fn missing_member_record<S: Sink>(
+        &self,
+        context: &mut Context<'_, S>,
+        peer: PeerIx,
+    ) -> Option<Prefix> {
+        let node = context.registry.get(peer)?.id;
+        let is_missing = self.scope == Scope::Mesh
+            && context.counters.refused_for(Refused::NotAdmitted) > 0
+            && !context.admitted.contains(&node)
+            && context.rng.below(2) == 0;
+        let position = || Position::of(author_salt(&node.0), Slot::MEMBER.0);
+        is_missing.then(|| Prefix::of(position(), Prefix::MAX_DEPTH))
     }
 
     /// Whether an active session makes a digest for `peer` unnecessary. A peer so slow that its

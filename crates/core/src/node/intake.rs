@@ -325,13 +325,14 @@ impl Node {
     }
 
     pub(super) fn member_changed(&mut self, now: Now, author: &NodeId, sink: &mut impl Sink) {
-        if *author == self.id() {
-            return;
-        }
         let Some(live) = self.store(Scope::Mesh).record(author, Slot::MEMBER) else { return };
         let Ok(member) = Member::decode(live.record.payload) else { return };
+        // The node's own proof is kept too: repair sends it before the node's own records.
         if let Some(proof) = proof_in(author, &live.record) {
             self.admitted.renew(&self.settings, &proof);
+        }
+        if *author == self.id() {
+            return;
         }
         if member.left {
             if self.forget_member(author, Close::Leaving, sink) {

@@ -42,8 +42,9 @@ pub(super) struct MeshVersion {
     /// Only the founder has it.
     founded: Option<Box<Founded>>,
     contacts: Contacts,
-    /// The node was alone, so it counts as a new mesh until it meets an outdated member.
-    seems_new: bool,
+    /// A node that was alone assumes the newest version. Each outdated member that it meets lowers
+    /// this to the version which that member reads.
+    assumed: u8,
     /// The disk held other members at the start.
     knew_members: bool,
     check_at: Time,
@@ -56,7 +57,7 @@ impl MeshVersion {
             announced: 1,
             founded: None,
             contacts: Contacts::default(),
-            seems_new: false,
+            assumed: 1,
             knew_members: false,
             check_at: Time::ZERO,
         }
@@ -75,7 +76,8 @@ impl Node {
     /// The protocol version of the mesh. A node that is alone assumes the newest one.
     #[must_use]
     pub const fn mesh_version(&self) -> u8 {
-        if self.version.seems_new { PROTOCOL_VERSION } else { self.version.reached }
+        let MeshVersion { assumed, reached, .. } = self.version;
+        if assumed > reached { assumed } else { reached }
     }
 
     /// What the member record of `node` says about versions.
@@ -119,6 +121,11 @@ impl Node {
     /// Whether the node knows its mesh well enough to tell that no member is outdated.
     #[must_use]
     pub fn has_seen_mesh(&self) -> bool {
+        self.has_seen_mesh_for(2)
+    }
+
+    /// Whether the node knows its mesh well enough to tell that all members read `version`.
+    fn has_seen_mesh_for(&self, version: u8) -> bool {
         let MeshVersion { contacts, knew_members, .. } = self.version;
         let is_known = |peer| self.registry.get(peer).is_some_and(|peer| peer.is_member());
         // Under steady writes, a node may never agree with all of its peers at once. One is enough
@@ -128,7 +135,7 @@ impl Node {
             && self.linked().all(is_known)
             && ((self.has_joined && contacts != Contacts::Unanswered)
                 || knew_members
-                || self.announced_by_members().any(|(_, other)| other.mesh > 1))
+                || self.announced_by_members().any(|(_, other)| other.mesh >= version))
     }
 
     /// Whether there can be no members besides those that the node knows.
@@ -148,6 +155,10 @@ impl Node {
         }
         let others: Vec<Announced> = self.announced_by_members().map(|(_, one)| one).collect();
         let read_by_all = others.iter().map(|other| other.protocol).min().unwrap_or(1);
+        // A member that has moved to an earlier version says nothing about who reads a later one.
+        let read_by_all = (2..=read_by_all.min(PROTOCOL_VERSION))
+            .rfind(|version| self.has_seen_mesh_for(*version))
+            .unwrap_or(1);
         let mut reached: Vec<u8> = others.iter().map(|other| other.mesh).collect();
         reached.push(self.version.reached);
         reached.sort_unstable();
@@ -184,8 +195,8 @@ impl Node {
             self.registry.is_known(author) || self.presences.stopped.contains_key(author);
         let other = self.announced_by(author).filter(|_| is_member);
         let Some(other) = other else { return };
-        if other.protocol < PROTOCOL_VERSION {
-            self.version.seems_new = false;
+        self.version.assumed = self.version.assumed.min(other.protocol);
+        if other.protocol < self.version.reached {
             self.announce_version(now, sink);
         }
         if let (Some(founded), Some(operator)) =
@@ -200,14 +211,14 @@ impl Node {
     /// A node without any other member is a new mesh, or what is left of an old one. It may also be
     /// a seed whose mesh has not dialled it yet, so it neither stores nor announces this.
     fn notice_solitude(&mut self) {
-        let MeshVersion { contacts, knew_members, seems_new, .. } = self.version;
-        if !seems_new
+        let MeshVersion { contacts, knew_members, assumed, .. } = self.version;
+        if assumed < PROTOCOL_VERSION
             && (contacts == Contacts::None || knew_members || self.has_joined)
             && self.phase != Phase::Recovering
             && self.links.is_empty()
+            && self.announced_by_members().next().is_none()
         {
-            let is_alone = self.announced_by_members().next().is_none();
-            self.version.seems_new = is_alone;
+            self.version.assumed = PROTOCOL_VERSION;
         }
     }
 
