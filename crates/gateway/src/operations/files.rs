@@ -29,6 +29,9 @@ pub struct File {
     pub size: u64,
     /// Its BLAKE3 hash in hexadecimal, as `b3sum` prints it.
     pub hash: String,
+    /// Whether it is a program, to be saved with the executable bit.
+    #[serde(default)]
+    pub executable: bool,
     /// The node that put it.
     pub author: String,
     /// What to call the author.
@@ -58,6 +61,7 @@ impl File {
             name: info.name,
             size: info.size,
             hash: HEXLOWER.encode(&info.hash),
+            executable: info.executable,
             author: info.author.to_string(),
             author_name: names.get(&info.author).cloned(),
             agent: Some(info.agent).filter(|agent| !agent.is_empty()),
@@ -84,6 +88,11 @@ pub(super) fn failed(error: FileError) -> Error {
         FileError::Write(error) => return error.into(),
         FileError::Stopped(error) => return error.into(),
         FileError::NameLength(_) => (Code::KeyLength, "choose another name"),
+        FileError::NotFound(ref name) if !name.is_ascii() => (
+            Code::NotFound,
+            "an accent has two Unicode forms, and names are compared byte by byte: copy the name \
+             from `knhk-mesh file list`",
+        ),
         FileError::NotFound(_) => (
             Code::NotFound,
             "`knhk-mesh file list` shows the files of a scope; if another node put it just now, \
@@ -154,6 +163,8 @@ operation! {
         query: {
             /// The milliseconds after which the file is deleted.
             ttl_ms: Option<u64> = json!({ "minimum": 1 }),
+            /// Whether the file is a program, to be saved with the executable bit.
+            executable: bool,
         },
         body: { content: Upload },
         answer: File,
@@ -162,13 +173,15 @@ operation! {
     }
 }
 
-async fn put_file(PutFile { name, ttl_ms, content }: PutFile, call: Call) -> Result<File, Error> {
+async fn put_file(put: PutFile, call: Call) -> Result<File, Error> {
+    let PutFile { name, ttl_ms, executable, content } = put;
     let mut body = content.into_body();
     let received = receive(&call.node, name, ttl_ms, &mut body).await;
-    let writer = received.inspect_err(|_| {
+    let mut writer = received.inspect_err(|_| {
         let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
         tokio::spawn(tokio::time::timeout(DISCARD_FOR, discard));
     })?;
+    writer.set_executable(executable);
     let stored = writer.finish().await.map_err(failed)?;
     Ok(File { shortfall: stored.shortfall, ..File::new(stored.file, &call.node.names().await?) })
 }

@@ -2,15 +2,18 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::membership::Presence;
+use knhk_mesh_core::node::Node;
 
 use super::Mesh;
+use super::backup_files::needed_contents;
 use crate::error::Stopped;
 use crate::files::blocking;
 use crate::files::new_file::NewFile;
-use crate::storage::backup::{BackupError, Contents, Keys, Summary};
+use crate::storage::backup::{BackupError, Contents, Keys, Summary, own_records};
 use crate::storage::packed::PackedFiles;
 use crate::storage::restored::Note;
 
@@ -51,22 +54,35 @@ impl Mesh {
         let failed = |reason: String| BackupError::Io { path: to.clone(), reason };
         let new = NewFile::named(&to).map_err(|error| failed(error.to_string()))?;
         let part = new.temporary().to_owned();
+        let pause = self.inner.blobs.shelf.as_ref().map(|shelf| shelf.pause_removal());
+        // The claims come first, so that the backup has all that was written before one was done.
+        let claims = self.inner.leaders.save_claims().await;
         let own = self.with_node(move |task| task.effects.back_up(part)).await.map_err(stopped)?;
         let summary = match own.await.unwrap_or(Err(BackupError::Stopped)) {
             Err(BackupError::Io { reason, .. }) => return Err(failed(reason)),
             own => own?,
         };
         let (messages, was_alone) = self.records_of_others().await.map_err(stopped)?;
-        let note = Note { was_alone, claims: self.inner.leaders.save_claims().await };
+        let note = Note { was_alone, claims };
+        let view = self.with_node(|task| {
+            (Arc::clone(task.node.settings()), task.now, task.node.mesh_time(task.now))
+        });
+        let (settings, now, time) = view.await.map_err(stopped)?;
         let (node, mesh) = (self.node_id(), self.mesh_id());
         let contents = Contents::new(node, mesh, summary, &note, keys == Keys::Included);
         let pack = move || {
             let files = PackedFiles::gather(&folder, &trust.keypair, mesh, &messages, &note, keys)?;
             files.add_to(new.temporary()).map_err(io::Error::other)?;
-            io::Result::Ok(new)
+            drop(files);
+            // The running node has gone on since, so only this one knows what the backup names.
+            let own = own_records(new.temporary()).map_err(io::Error::other)?;
+            let signer = Box::new(Arc::clone(&trust.keypair));
+            let restored = Node::restoring(settings, signer, own, messages, 0, now);
+            io::Result::Ok((new, needed_contents(&restored, time)))
         };
         let finish = async {
-            let (new, head) = self.add_files(blocking(pack).await?, to.clone()).await?;
+            let (new, needed) = blocking(pack).await?;
+            let (new, head) = self.add_files(new, to.clone(), needed, pause).await?;
             blocking(move || new.finish()).await.map(|()| head)
         };
         match finish.await {

@@ -1,11 +1,15 @@
 //! Adds the files of the mesh to a backup.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::node::Node;
+use knhk_mesh_core::time::WallMs;
 
 use super::Mesh;
 use crate::blobs::catalogue;
@@ -15,6 +19,7 @@ use crate::files::blocking;
 use crate::files::new_file::NewFile;
 use crate::members::{Presence, presence};
 use crate::protocol::files::Content;
+use crate::storage::shelf::RemovalPause;
 use crate::storage::with_files::Head;
 
 /// After so many files that nobody sends, only those of this node are added. Each takes seconds.
@@ -22,17 +27,32 @@ const MOST_FAILURES: usize = 3;
 /// The backup is flushed after so many ranges, so that the commits of the node do not wait long.
 const FLUSH_EVERY: u32 = 128;
 
+/// The contents that a backup needs, each once and the newest first. `restored` is the node that
+/// the records of the backup make.
+pub(super) fn needed_contents(restored: &Node, now: WallMs) -> Vec<Content> {
+    let mut files = Vec::from_iter(catalogue::all(restored, now));
+    files.sort_by_key(|file| Reverse(file.entry.clock));
+    let mut seen = BTreeSet::new();
+    files.into_iter().map(|file| file.content).filter(|content| seen.insert(*content)).collect()
+}
+
 impl Mesh {
-    /// Returns a backup with `database` and the files, or `database` itself if there are none.
+    /// Returns a backup with `database` and the `needed` files, or `database` itself if there are none.
     /// Those that this node does not hold are fetched, as far as they would fit into its quota.
     pub(super) async fn add_files(
         &self,
         database: NewFile,
         to: PathBuf,
+        needed: Vec<Content>,
+        pause: Option<RemovalPause>,
     ) -> io::Result<(NewFile, Head)> {
         let blobs = &self.inner.blobs;
-        let names = blobs.names().await.map_err(io::Error::other)?;
-        let Some(shelf) = blobs.shelf.as_ref().filter(|_| !names.is_empty()) else {
+        let pinned = |content| (content, pause.as_ref().and_then(|pause| pause.pin(content)));
+        let mut needed = Vec::from_iter(needed.into_iter().map(pinned));
+        drop(pause);
+        // Other nodes remove a file soon after it is replaced, so theirs are fetched first.
+        needed.sort_by_key(|(_, pin)| pin.is_some());
+        let Some(shelf) = blobs.shelf.as_ref().filter(|_| !needed.is_empty()) else {
             return Ok((database, Head::default()));
         };
         let (new, mut file, mut head) = blocking(move || {
@@ -43,8 +63,8 @@ impl Mesh {
         })
         .await?;
         let (mut room, mut failures) = (shelf.quota.saturating_sub(shelf.used()), 0);
-        for content in names.into_keys() {
-            let is_held = shelf.item(&content).is_some();
+        for (content, pin) in needed {
+            let is_held = pin.is_some();
             // A file whose holders are away must not use up the tries of the others.
             let is_offered = self.with_node(move |task| {
                 let is_here = |node: &NodeId| {

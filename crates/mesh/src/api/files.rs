@@ -34,6 +34,8 @@ pub struct FileInfo {
     pub size: u64,
     /// Its BLAKE3 hash.
     pub hash: [u8; 32],
+    /// Whether it is a program: see [`FileWriter::set_executable`].
+    pub executable: bool,
     /// The node that put it.
     pub author: NodeId,
     /// The agent of that node; empty if it was the node itself.
@@ -50,11 +52,12 @@ pub struct FileInfo {
 
 impl FileInfo {
     fn new(task: &TaskContext<'_>, named: Named) -> Self {
-        let Named { name, content, expires, entry } = named;
+        let Named { name, content, expires, executable, entry } = named;
         FileInfo {
             name,
             size: content.size,
             hash: content.hash,
+            executable,
             author: entry.author,
             agent: entry.agent,
             written: entry.clock.wall(),
@@ -133,7 +136,7 @@ impl Mesh {
         self.versions().await?.require(2)?;
         let intake = Some(blocking(move || Intake::begin(shelf, scope)).await?);
         let (mesh, name) = (self.clone(), name.into());
-        Ok(FileWriter { mesh, name, key, ttl, intake, buffer: Vec::new() })
+        Ok(FileWriter { mesh, name, key, ttl, executable: false, intake, buffer: Vec::new() })
     }
 
     /// Writes the file `name` to `target`. Only verified bytes are written.
@@ -223,6 +226,7 @@ pub struct FileWriter {
     name: String,
     key: Key,
     ttl: Option<Duration>,
+    executable: bool,
     /// `None` after a failure.
     intake: Option<Intake>,
     buffer: Vec<u8>,
@@ -237,6 +241,11 @@ impl FileWriter {
         let intake = self.take()?;
         self.intake = Some(self.with_room(intake, size).await?);
         Ok(())
+    }
+
+    /// Marks the file as a program, so that `knhk-mesh file get` saves it with the executable bit.
+    pub const fn set_executable(&mut self, executable: bool) {
+        self.executable = executable;
     }
 
     /// Appends `bytes`.
@@ -275,7 +284,7 @@ impl FileWriter {
         let (blobs, own) = (&mesh.inner.blobs, mesh.node_id());
         let (announced, named) = tokio::join!(
             blobs.announce(vec![(content, true)]),
-            mesh.write(catalogue::naming(key.clone(), &content, *ttl)),
+            mesh.write(catalogue::naming(key.clone(), &content, *ttl, self.executable)),
         );
         // If only the announcement failed, the keeper repeats it.
         drop(announced);
@@ -294,6 +303,7 @@ impl FileWriter {
             name: name.clone(),
             size: content.size,
             hash: content.hash,
+            executable: self.executable,
             author: own,
             agent: mesh.agent.to_string(),
             written: now,

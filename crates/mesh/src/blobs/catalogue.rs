@@ -2,7 +2,7 @@
 //! them, so whatever does not fit is ignored, and a holder counts only by its own signature.
 //!
 //! ```text
-//!   CATALOGUE 'f' name           ─► content (41), u64 milliseconds to live or 0
+//!   CATALOGUE 'f' name           ─► content (41), u64 milliseconds to live or 0, [u8 flags]
 //!   CATALOGUE 'h' content node   ─► nothing
 //! ```
 
@@ -12,6 +12,7 @@ use bytes::Bytes;
 use knhk_mesh_core::crdt::{Entry, Key, Op, ValueKind};
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::WallMs;
 use tokio::sync::oneshot;
 
@@ -22,6 +23,8 @@ use crate::storage::shelf::FileError;
 
 const NAMES: &[u8] = b"f";
 const HOLDERS: &[u8] = b"h";
+/// The flag of a file that can be run.
+const EXECUTABLE: u8 = 1;
 /// The longest life of a record in milliseconds: 13 years.
 const LONGEST_LIFE: u64 = 100 * u32::MAX as u64;
 
@@ -31,6 +34,7 @@ pub(crate) struct Named {
     pub(crate) name: String,
     pub(crate) content: Content,
     pub(crate) expires: Option<WallMs>,
+    pub(crate) executable: bool,
     pub(crate) entry: Entry,
 }
 
@@ -42,9 +46,10 @@ pub(crate) fn key_of(name: &str) -> Result<Key, FileError> {
 }
 
 /// The write that gives `content` the name of `key`.
-pub(crate) fn naming(key: Key, content: &Content, ttl: Option<Duration>) -> Op {
+pub(crate) fn naming(key: Key, content: &Content, ttl: Option<Duration>, executable: bool) -> Op {
     let life = ttl.map(|ttl| ttl.as_millis().clamp(1, LONGEST_LIFE.into()) as u64);
-    let value = [&content.encode()[..], &life.unwrap_or(0).to_le_bytes()].concat().into();
+    let flags: &[u8] = if executable { &[EXECUTABLE] } else { &[] };
+    let value = [&content.encode()[..], &life.unwrap_or(0).to_le_bytes(), flags].concat().into();
     Op::Set { key, value, ttl: life.map(Duration::from_millis) }
 }
 
@@ -66,12 +71,27 @@ fn name_in(key: &Key) -> &[u8] {
 }
 
 pub(crate) fn named(task: &TaskContext<'_>, scope: Scope, key: &Key) -> Option<Named> {
-    let name = str::from_utf8(name_in(key)).ok()?;
-    let entry = entry(task, scope, key).filter(|_| (1..=MAX_FILE_NAME).contains(&name.len()))?;
+    decode(scope, key, entry(task, scope, key)?)
+}
+
+fn decode(scope: Scope, key: &Key, entry: Entry) -> Option<Named> {
+    let name = str::from_utf8(name_in(key)).ok();
+    let name = name.filter(|name| (1..=MAX_FILE_NAME).contains(&name.len()))?.into();
     let (content, rest) = Content::decode(&entry.value)?;
     let life = u64::from_le_bytes(*rest.first_chunk()?).min(LONGEST_LIFE);
     let expires = (life > 0).then(|| WallMs(entry.clock.wall().0.saturating_add(life)));
-    (content.scope == scope).then(|| Named { name: name.into(), content, expires, entry })
+    let executable = rest.get(8).is_some_and(|flags| flags & EXECUTABLE != 0);
+    (content.scope == scope).then_some(Named { name, content, expires, executable, entry })
+}
+
+/// The files of both scopes that `node` knows at the time `now`.
+pub(crate) fn all(node: &Node, now: WallMs) -> impl Iterator<Item = Named> {
+    Scope::ALL.into_iter().flat_map(move |scope| {
+        let store = node.store(scope);
+        let keys = store.keys(&[CATALOGUE, NAMES].concat()).into_iter();
+        let registers = keys.filter(|(_, kind)| *kind == ValueKind::Lww);
+        registers.filter_map(move |(key, _)| decode(scope, &key, store.get(&key, now)?))
+    })
 }
 
 /// The first `limit` files whose names begin with `prefix` and follow `after`.

@@ -188,6 +188,11 @@ pub fn restore(
     restore_for(from, folder, node, (mesh, None), trust)
 }
 
+/// The node's own records in the database of a backup that is being written. Blocks on the disk.
+pub(crate) fn own_records(database: &Path) -> Result<knhk_mesh_core::node::Restored, redb::Error> {
+    file::read(&redb::Database::builder().set_cache_size(database::CACHE_BYTES).open(database)?)
+}
+
 /// Verifies the backup `from`, and says what it holds; `None` for one of release 5034089. The
 /// files in it are verified only when it is restored.
 ///

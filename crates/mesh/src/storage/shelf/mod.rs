@@ -56,6 +56,8 @@ struct State {
     used: u64,
     /// Rises whenever a pin ends.
     epoch: u64,
+    /// The number of [`RemovalPause`]s.
+    pauses: usize,
 }
 
 /// What is known about a content that is here.
@@ -104,7 +106,29 @@ impl Drop for Pin {
     }
 }
 
+/// Keeps all contents from being removed, while a backup finds out which ones it needs.
+pub(crate) struct RemovalPause(Arc<Shelf>);
+
+impl RemovalPause {
+    /// Pins `content`, if it is here.
+    pub(crate) fn pin(&self, content: Content) -> Option<Pin> {
+        self.0.lock().items.get_mut(&content)?.pins += 1;
+        Some(Pin { shelf: Arc::clone(&self.0), content })
+    }
+}
+
+impl Drop for RemovalPause {
+    fn drop(&mut self) {
+        self.0.lock().pauses -= 1;
+    }
+}
+
 impl Shelf {
+    pub(crate) fn pause_removal(self: &Arc<Self>) -> RemovalPause {
+        self.lock().pauses += 1;
+        RemovalPause(Arc::clone(self))
+    }
+
     /// A shelf that knows nothing of what is in `data_folder`. It creates no folder yet.
     pub(crate) fn new(data_folder: &Path, quota: u64) -> Arc<Self> {
         let (state, renaming) = Default::default();
@@ -213,7 +237,8 @@ impl Shelf {
     pub(crate) fn remove(&self, content: &Content, epoch: u64) {
         let _renaming = self.renaming();
         let mut state = self.lock();
-        if state.items.get(content).is_none_or(|item| item.pins > 0 || item.unpinned > epoch) {
+        let is_kept = |item: &Item| state.pauses > 0 || item.pins > 0 || item.unpinned > epoch;
+        if state.items.get(content).is_none_or(is_kept) {
             return;
         }
         state.items.remove(content);
