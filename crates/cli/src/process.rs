@@ -44,6 +44,24 @@ fn run<T>(
     result
 }
 
+/// Lets SIGTERM end this process also if it is process 1 of a container, which gets only the signals
+/// that it handles. It takes a thread, because the command may block on a read or a write.
+pub(crate) fn end_on_sigterm() {
+    use tokio::signal::unix::{SignalKind, signal};
+    /// What a shell reports for a process that SIGTERM has ended.
+    const TERMINATED: i32 = 128 + 15;
+    if std::process::id() == 1 {
+        std::thread::spawn(|| {
+            block_here(async {
+                let terminate = signal(SignalKind::terminate());
+                terminate.map_err(|error| Failure::new(Local::Signals, &error, ""))?.recv().await;
+                Ok(())
+            })
+            .map(|()| std::process::exit(TERMINATED))
+        });
+    }
+}
+
 /// The name of this host without its domain, as the name of a node.
 pub(crate) fn host_name() -> String {
     #[cfg(unix)]

@@ -34,10 +34,11 @@ use crate::output::stdout::{self, Reader};
 use crate::output::terminal::{escaped, escaped_json};
 use crate::process::block_here;
 
-/// Runs `command` until it ends or Ctrl-C interrupts it.
+/// Runs `command` until it ends or Ctrl-C or SIGTERM interrupts it.
 pub(crate) fn until_interrupted(
     command: impl Future<Output = Result<(), Failure>>,
 ) -> Result<(), Failure> {
+    crate::process::end_on_sigterm();
     block_here(async {
         tokio::select! {
             // A command reads standard input before its first request. Ctrl-C ends that read only

@@ -1,5 +1,6 @@
 //! What commands print. Results go to standard output, and everything else to standard error.
 
+pub(crate) mod pipe;
 pub(crate) mod stdout;
 pub(crate) mod terminal;
 pub(crate) mod words;

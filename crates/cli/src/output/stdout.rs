@@ -64,7 +64,7 @@ pub(crate) async fn reader_gone() {
 }
 
 #[cfg(unix)]
-fn is_read() -> bool {
+pub(super) fn is_read() -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let out = io::stdout();
     let mut polled = [PollFd::new(&out, PollFlags::empty())];
@@ -74,6 +74,6 @@ fn is_read() -> bool {
 }
 
 #[cfg(not(unix))]
-fn is_read() -> bool {
+pub(super) fn is_read() -> bool {
     true
 }

@@ -174,6 +174,17 @@ impl Cli {
         let Cli { command, output } = self;
         let json = output == Output::Json;
         let failed = |failure| output::failed(&failure, json);
+        // The other commands that can take long handle the signal themselves.
+        if let Command::Down(_)
+        | Command::Doctor(_)
+        | Command::Setup(_)
+        | Command::Members(_)
+        | Command::Dev(_)
+        | Command::Chaos(_)
+        | Command::Sim(_) = command
+        {
+            crate::process::end_on_sigterm();
+        }
         let result = match command {
             Command::Up(up) => return up::up(&up, json).unwrap_or_else(failed),
             Command::Join(join) => return up::join(&join, json).unwrap_or_else(failed),

@@ -1,4 +1,4 @@
-//! `send`, `inbox` and `sent`: direct messages. One is removed from the inbox after it was printed,
+//! `send`, `inbox` and `sent`: direct messages. One is removed from the inbox after it was read,
 //! and until then no other reader gets it.
 
 mod questions;
@@ -6,7 +6,7 @@ mod wake;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use knhk_mesh_gateway::operations::{ListSent, SendMail};
@@ -19,6 +19,7 @@ use crate::control::link::Link;
 use crate::failure::{Failure, Local};
 use crate::flags::Reach;
 use crate::output::eprint;
+use crate::output::pipe::Confirmed;
 use crate::output::stdout::{self, Reader};
 use crate::output::terminal::escaped_json;
 use crate::output::words::{address, age, line_of};
@@ -26,8 +27,9 @@ use wake::Wake;
 
 /// For how many other agents `inbox` says that messages wait.
 const MOST_AGENTS: usize = 10;
-/// How many messages are printed before they are removed.
+/// Printed messages are removed in batches of at most this size and age.
 const AT_A_TIME: usize = 256;
+const BATCH_AGE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -47,7 +49,8 @@ pub(crate) enum Command {
     ///
     /// With --as, it prints those to that agent.
     ///
-    /// If several commands read one inbox, each message goes to one of them.
+    /// If several commands read one inbox, each message goes to one of them. Those that the reader
+    /// of a pipe does not take, as with `| head -n 1`, stay in the inbox.
     Inbox(Inbox),
     /// List the last messages of this node, and what became of them
     Sent(Reach),
@@ -82,6 +85,9 @@ pub(crate) struct Inbox {
     /// Leave the messages in the inbox, and print only the first 256 KiB
     #[arg(long)]
     keep: bool,
+    /// Take at most this many messages, the oldest first [default: all]
+    #[arg(long, value_name = "N", conflicts_with = "how")]
+    count: Option<std::num::NonZeroUsize>,
     #[command(flatten)]
     wake: Wake,
     #[command(flatten)]
@@ -117,10 +123,8 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
 /// Prints the unread messages and removes them.
 async fn read(link: &Link, inbox: &Inbox, json: bool) -> Result<(), Failure> {
     let limit = inbox.reach.timeout.unwrap_or(Duration::MAX);
-    let print = |letters: &[WholeLetter]| {
-        let text = |letter| if json { in_json(letter) } else { in_lines(link, letter) };
-        stdout::write(String::from_iter(letters.iter().map(text)).as_bytes())
-    };
+    let text = |letter: &WholeLetter| if json { in_json(letter) } else { in_lines(link, letter) };
+    let mut wanted = inbox.count.map_or(usize::MAX, usize::from);
     let mut letters = Letters::default();
     if inbox.wait && inbox.keep {
         let unread = timeout(limit, link.until_unread()).await.map_err(|_| no_message(limit))??;
@@ -132,18 +136,35 @@ async fn read(link: &Link, inbox: &Inbox, json: bool) -> Result<(), Failure> {
             letters =
                 timeout(limit, Letters::first(link)).await.map_err(|_| no_message(limit))??;
         }
-        letters.fill(link, AT_A_TIME).await?;
+        letters.fill(link, wanted.min(AT_A_TIME)).await?;
     }
     if letters.all.is_empty() && !json {
         tell_of_others(&link.unread().await?.others);
     }
-    while !letters.all.is_empty() && print(&letters.all)? == Reader::There && !inbox.keep {
-        letters.remove(link, letters.all.len()).await?;
-        if letters.has_more {
-            letters.fill(link, AT_A_TIME).await?;
+    if inbox.keep {
+        let all = String::from_iter(letters.all.iter().take(wanted).map(text));
+        return stdout::write(all.as_bytes()).map(drop);
+    }
+    let (mut output, mut reader) = (Confirmed::new(), Ok(Reader::There));
+    while wanted > 0 && !letters.all.is_empty() && matches!(reader, Ok(Reader::There)) {
+        let (began, mut taken) = (Instant::now(), 0);
+        for letter in letters.all.iter().take(wanted) {
+            reader = output.write(text(letter).as_bytes()).await;
+            if !matches!(reader, Ok(Reader::There)) {
+                break;
+            }
+            taken += 1;
+            if began.elapsed() >= BATCH_AGE {
+                break;
+            }
+        }
+        letters.remove(link, taken).await?;
+        wanted -= taken;
+        if letters.all.is_empty() && letters.has_more {
+            letters.fill(link, wanted.min(AT_A_TIME)).await?;
         }
     }
-    Ok(())
+    reader.map(drop)
 }
 
 fn no_message(timeout: Duration) -> Failure {
