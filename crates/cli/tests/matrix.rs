@@ -32,8 +32,9 @@ const fn row(
 
 const LISTED: &str = "key type value author author_name at_ms concurrent";
 const GOT: &str = "key type value author at_ms concurrent node node_name";
-const FILE: &str = "name size hash author author_name agent at_ms expires_ms holders";
-const FETCHED: &str = "name size hash author author_name agent at_ms expires_ms holders resumed_at";
+const FILE: &str = "name size hash executable author author_name agent at_ms expires_ms holders";
+const FETCHED: &str =
+    "name size hash executable author author_name agent at_ms expires_ms holders resumed_at";
 const WRITTEN: &str = "key author incarnation seq";
 const STATUS: &str = "name node incarnation mesh region state problems others members links \
                       converged lag_ms root records clock_skew_ms partition partition_mode \

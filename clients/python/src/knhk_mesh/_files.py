@@ -2,10 +2,16 @@
 
 import asyncio
 import errno
+import hashlib
 import io
+import itertools
 import os
 import secrets
+import shutil
+import stat
 import time
+import unicodedata
+import warnings
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
@@ -16,6 +22,11 @@ from ._errors import MeshError, parse_error
 from .models import File
 
 PIECE = 512 << 10
+# The files of /proc and /sys state a size up to this one, which is not theirs.
+PAGE = 4096
+# The coarsest timestamps of a file system, in seconds.
+TIME_STEP = 2
+MAX_LINKS = 40
 
 Place: TypeAlias = str | os.PathLike[str] | BinaryIO
 """The path of a file on this machine, or a file that is open in binary mode."""
@@ -25,6 +36,17 @@ async def find(client: Client, name: str) -> File | None:
     # A name comes before all that begin with it.
     first = await client.ask("GET", "files", prefix=name, limit=1)
     return File.model_validate(first[0]) if first and first[0]["name"] == name else None
+
+
+async def _find_as_typed(client: Client, name: str) -> File | None:
+    """Returns the file `name`, or else the newest whose name differs only in its Unicode form."""
+    if (file := await find(client, name)) or name.isascii():
+        return file
+    wanted = unicodedata.normalize("NFC", name)
+    common = "".join(itertools.takewhile(str.isascii, wanted))
+    files = map(File.model_validate, await client.ask("GET", "files", prefix=common))
+    similar = (it for it in files if unicodedata.normalize("NFC", it.name) == wanted)
+    return max(similar, key=lambda it: it.at_ms, default=None)
 
 
 def _lost(why: object) -> MeshError:
@@ -72,6 +94,53 @@ async def _answer(reader: asyncio.StreamReader) -> int:
     return length
 
 
+class _Source:
+    """Reads a file on a disk, and fails unless the bytes are one whole version of it.
+
+    Of a file that grows, it gives the bytes that were there at the start.
+    """
+
+    def __init__(self, file: BinaryIO, opened: os.stat_result) -> None:
+        self._file, self._opened, self._start = file, opened, file.tell()
+        self._was_just_written = time.time() - opened.st_mtime < TIME_STEP
+        self._hash = hashlib.sha256()
+        self.has_grown = False
+
+    def read(self, size: int) -> bytes:
+        piece = self._file.read(max(0, min(size, self._opened.st_size - self._file.tell())))
+        self._hash.update(piece)
+        if not piece and not self._is_unchanged():
+            help = "nothing was stored: try again when nothing writes to the file"
+            raise MeshError("conflict", f"{self._file.name} changed while it was read", help)
+        return piece
+
+    def _is_unchanged(self) -> bool:
+        then, now = self._opened, os.fstat(self._file.fileno())
+        self.has_grown = now.st_size > then.st_size
+        stamps = {(it.st_size, it.st_mtime_ns, it.st_ctime_ns) for it in (then, now)}
+        if len(stamps) == 1 and not self._was_just_written:
+            return True
+        # Appending or renaming does no harm, so the bytes decide.
+        again = hashlib.sha256()
+        for at in range(self._start, then.st_size, PIECE):
+            again.update(os.pread(self._file.fileno(), min(PIECE, then.st_size - at), at))
+        return self._file.tell() >= then.st_size and again.digest() == self._hash.digest()
+
+
+def _on_disk(source: BinaryIO) -> os.stat_result | None:
+    """The status of a plain file. A wrapper such as `GzipFile` has other bytes than its file."""
+    raw: object = getattr(source, "raw", source)
+    status = os.fstat(raw.fileno()) if isinstance(raw, io.FileIO) else None
+    return status if status and stat.S_ISREG(status.st_mode) else None
+
+
+async def _keeps_executable_bit(client: Client) -> bool:
+    if (await client.ask("GET", "status")).get("protocol", 1) >= 3:
+        return True
+    warnings.warn("the executable bit is lost: the node runs an older release", stacklevel=2)
+    return False
+
+
 async def put(client: Client, name: str, source: Place | bytes, ttl_ms: int | None) -> File:
     if isinstance(source, str | os.PathLike):
         with open(source, "rb") as file:
@@ -79,7 +148,20 @@ async def put(client: Client, name: str, source: Place | bytes, ttl_ms: int | No
     if isinstance(source, bytes | bytearray | memoryview):
         return await put(client, name, io.BytesIO(source), ttl_ms)
     await find(client, name)
-    head = client.head("PUT", f"files/{escape(name)}", {"ttl_ms": ttl_ms})
+    query: dict[str, object] = {"ttl_ms": ttl_ms}
+    status = _on_disk(source)
+    if status and status.st_mode & stat.S_IXUSR and await _keeps_executable_bit(client):
+        query["executable"] = True
+    checked = _Source(source, status) if status and status.st_size > PAGE else None
+    head = client.head("PUT", f"files/{escape(name)}", query)
+    stored = await _upload(client, head, checked or source)
+    if checked and checked.has_grown:
+        grew = f"{source.name} grew while it was read; its first {stored.size} bytes are stored"
+        warnings.warn(grew, stacklevel=2)
+    return stored
+
+
+async def _upload(client: Client, head: str, source: BinaryIO | _Source) -> File:
     async with _request(client, head, "Transfer-Encoding: chunked\r\n") as (reader, writer):
         # The node may refuse the file before its end.
         answer = asyncio.ensure_future(_answer(reader))
@@ -100,28 +182,105 @@ async def put(client: Client, name: str, source: Place | bytes, ttl_ms: int | No
             answer.cancel()
 
 
-@contextmanager
-def _replacing(path: Path) -> Iterator[BinaryIO]:
-    """Yields a new file that takes the place of `path` at the end, unless the block fails."""
-    if path.exists() and not path.is_file():
-        # A device or a pipe must not be replaced.
-        with open(path, "wb") as device:
-            yield device
+def _descriptor(path: Path) -> int | None:
+    """The open descriptor for which a path such as /dev/stdout stands."""
+    for _ in range(MAX_LINKS):
+        if path.name.isdigit() and os.path.realpath(path.parent) == os.path.realpath("/dev/fd"):
+            return int(path.name)
+        if not path.is_symlink():
+            break
+        path = path.parent / os.readlink(path)
+    return None
+
+
+def _copy_owner(path: Path, old: os.stat_result, part: BinaryIO) -> bool:
+    """Gives `part` the owner and the extended attributes of `path`, if this user can."""
+    try:
+        with suppress(AttributeError):  # Only Linux has these functions.
+            for name in set(_attributes(path)) - {"security.capability"}:
+                os.setxattr(part.fileno(), name, os.getxattr(path, name))
+        new = os.fstat(part.fileno())
+        if (new.st_uid, new.st_gid) != (old.st_uid, old.st_gid):
+            os.fchown(part.fileno(), old.st_uid, old.st_gid)
+    except OSError:
+        return False
+    return True
+
+
+def _attributes(path: Path) -> list[str]:
+    try:
+        return os.listxattr(path)
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+        return []
+
+
+def _overwrite(path: Path, part: BinaryIO, mode: int) -> None:
+    size = part.seek(0, os.SEEK_END)
+    with open(os.open(path, os.O_WRONLY), "wb") as target:
+        # A full disk has to show before the old bytes are gone.
+        before = os.fstat(target.fileno()).st_size
+        if size > before and hasattr(os, "posix_fallocate"):
+            try:
+                os.posix_fallocate(target.fileno(), before, size - before)
+            except OSError as error:
+                target.truncate(before)
+                if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                    raise
+        part.seek(0)
+        shutil.copyfileobj(part, target, PIECE)
+        target.truncate()
+        with suppress(PermissionError):
+            os.fchmod(target.fileno(), mode)
+        os.fsync(target.fileno())
+
+
+def _replace(path: Path, part: BinaryIO, executable: bool) -> None:
+    """Renames `part` if that keeps the owner and the links of `path`, and otherwise copies it."""
+    old = path.stat() if path.exists() else None
+    mode = (old or os.fstat(part.fileno())).st_mode & 0o777
+    if executable:
+        mode |= (mode & 0o444) >> 2
+    if old and (old.st_nlink > 1 or not _copy_owner(path, old, part)):
+        _overwrite(path, part, mode)
         return
+    with suppress(PermissionError):
+        os.fchmod(part.fileno(), mode)
+    try:
+        os.replace(part.name, path)
+    except OSError as error:
+        # A single file in a container is a mount point.
+        if error.errno not in (errno.EBUSY, errno.EXDEV):
+            raise
+        _overwrite(path, part, mode)
+
+
+@contextmanager
+def _replacing(path: Path, executable: bool) -> Iterator[BinaryIO]:
+    """Yields a new file that takes the place of `path` at the end, unless the block fails."""
+    descriptor = _descriptor(path)
+    if descriptor is not None or (path.exists() and not path.is_file()):
+        # An open descriptor, a device or a pipe must not be replaced.
+        with open(path if descriptor is None else os.dup(descriptor), "wb") as stream:
+            yield stream
+        return
+    if path.exists() and not os.access(path, os.W_OK):
+        raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), os.fspath(path))
     path = path.resolve()
     part = path.with_name(f".knhk-mesh-{secrets.token_hex(8)}.part")
     try:
-        with open(part, "xb") as file:
+        with open(part, "x+b") as file:
             with suppress(FileNotFoundError):
-                part.chmod(path.stat().st_mode & 0o777)
+                part.chmod(path.stat().st_mode & 0o666 | 0o600)
             yield file
-        part.replace(path)
+            _replace(path, file, executable)
     finally:
         part.unlink(missing_ok=True)
 
 
 async def get(client: Client, name: str, target: Place) -> File:
-    file = await find(client, name)
+    file = await _find_as_typed(client, name)
     if file is None:
         help = "if another node put it just now, try again"
         raise MeshError("not_found", f"this node knows no file {name!r}", help)
@@ -132,10 +291,10 @@ async def get(client: Client, name: str, target: Place) -> File:
     if not os.path.isdir(os.path.dirname(target) or "."):
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), os.fspath(target))
     try:
-        with _replacing(Path(target)) as part:
+        with _replacing(Path(target), file.executable) as part:
             await _fetch(client, file, part)
             part.flush()
-            if os.path.isfile(part.name):
+            if _on_disk(part):
                 await asyncio.to_thread(os.fsync, part.fileno())
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):

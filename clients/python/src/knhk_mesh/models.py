@@ -38,6 +38,7 @@ class File(BaseModel):
     name: str
     size: int
     hash: str
+    executable: bool = False
     author: str
     author_name: str | None
     agent: str | None

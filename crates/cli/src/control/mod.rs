@@ -9,9 +9,11 @@ pub(crate) mod link;
 pub(crate) mod payloads;
 pub(crate) mod place;
 pub(crate) mod project;
+pub(crate) mod replace;
 pub(crate) mod running;
 pub(crate) mod service_mark;
 pub(crate) mod sessions;
+pub(crate) mod source;
 pub(crate) mod transfer;
 pub(crate) mod worker;
 

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use hyper::body::Bytes;
 use knhk_mesh_gateway::files::File;
-use knhk_mesh_gateway::operations::{GetFile, ListFiles, PutFile};
-use tokio::sync::mpsc;
+use knhk_mesh_gateway::operations::{GetFile, GetStatus, ListFiles, PutFile};
+use tokio::sync::{mpsc, oneshot};
+use unicode_normalization::UnicodeNormalization;
 
 use super::link::Link;
-use crate::failure::{Code, Failure};
+use super::source::Source;
+use crate::failure::{Code, Failure, Local};
 use crate::flags::millis;
 
 const PIECE: u64 = 256 << 10;
@@ -18,6 +20,26 @@ pub(crate) async fn find(link: &Link, name: &str) -> Result<Option<File>, Failur
     // A name comes before all that begin with it.
     let first = link.call(ListFiles::new().prefix(name).limit(1_usize)).await?.pop();
     Ok(first.filter(|file| file.name == name))
+}
+
+/// The files whose names begin with `prefix`, in whichever Unicode form their accents are.
+pub(crate) async fn list_normalized(link: &Link, prefix: &str) -> Result<Vec<File>, Failure> {
+    let wanted = String::from_iter(prefix.nfc());
+    // Up to the first accent, all forms are the same.
+    let common = String::from_iter(wanted.chars().take_while(char::is_ascii));
+    let mut files = link.call(ListFiles::new().prefix(common)).await?;
+    files.retain(|file| String::from_iter(file.name.nfc()).starts_with(&wanted));
+    Ok(files)
+}
+
+/// The file `name`, or else the newest one whose name differs only in its Unicode form.
+pub(crate) async fn find_as_typed(link: &Link, name: &str) -> Result<File, Failure> {
+    let mut found = find(link, name).await?;
+    if found.is_none() && !name.is_ascii() {
+        let similar = list_normalized(link, name).await?.into_iter();
+        found = similar.filter(|file| file.name.nfc().eq(name.nfc())).max_by_key(|file| file.at_ms);
+    }
+    found.ok_or_else(|| unknown(name))
 }
 
 pub(crate) fn unknown(name: &str) -> Failure {
@@ -79,4 +101,73 @@ pub(crate) async fn store(
     });
     let request = PutFile::new(name, Bytes::new()).ttl_ms(life.map(millis));
     Ok(link.brief().client().await?.upload(request, Some(size), pieces).await?.parse()?)
+}
+
+pub(crate) fn unreadable(path: &dyn std::fmt::Display, error: &io::Error) -> Failure {
+    let message = format!("cannot read {path}: {error}");
+    let help = "nothing was stored: name a file that you can read, or - for standard input";
+    match error.kind() {
+        io::ErrorKind::NotFound => Failure::new(Code::NotFound, &message, help),
+        io::ErrorKind::ResourceBusy => {
+            let help = "nothing was stored: try again when nothing writes to the file";
+            Failure::new(Code::Conflict, &message, help)
+        }
+        _ => Failure::new(Local::Input, &message, help),
+    }
+}
+
+/// Stores the local file `path`, which `source` reads, and tells `progress` the bytes that were
+/// read. Returns the answer of the node, and what to warn of.
+pub(crate) async fn upload(
+    link: &Link,
+    (name, life): (&str, Option<Duration>),
+    (mut source, path): (Source, &str),
+    progress: impl Fn(u64) + Send + 'static,
+) -> Result<(knhk_mesh_gateway::Json<File>, Vec<String>), Failure> {
+    // A node that hangs or knows no files shows before any input is used up.
+    find(link, name).await?;
+    let (size, mut executable, mut warnings) = (source.size(), source.is_executable(), Vec::new());
+    if executable && link.call(GetStatus::new()).await?.versions.is_none_or(|it| it.protocol < 3) {
+        executable = false;
+        warnings.push("the executable bit is lost, because the node runs an older release".into());
+    }
+    let ((send, pieces), (report, mut outcome)) = (mpsc::channel(4), oneshot::channel());
+    // A read of standard input cannot be cancelled, so the runtime must not wait for it.
+    std::thread::spawn(move || {
+        let last = send_all_but_last(&mut source, &send, progress);
+        let (last, result) = match last {
+            Ok(last) => (Ok(last), Ok(source.has_grown())),
+            Err(error) => (Err(io::ErrorKind::Other.into()), Err(error)),
+        };
+        // Nobody receives if the node has refused the file.
+        let _ = (report.send(result), send.blocking_send(last));
+    });
+    let request = PutFile::new(name, Bytes::new()).ttl_ms(life.map(millis)).executable(executable);
+    let answer = link.brief().client().await?.upload(request, size, pieces).await;
+    if outcome.try_recv().unwrap_or(Ok(false)).map_err(|error| unreadable(&path, &error))? {
+        let size = size.unwrap_or_default();
+        warnings.push(format!("{path} grew while it was read; its first {size} bytes are stored"));
+    }
+    Ok((answer?, warnings))
+}
+
+/// Returns the last piece, which makes the node store the file.
+fn send_all_but_last(
+    source: &mut Source,
+    send: &mpsc::Sender<io::Result<Bytes>>,
+    progress: impl Fn(u64),
+) -> io::Result<Bytes> {
+    let mut read = 0;
+    loop {
+        let mut piece = Vec::with_capacity(PIECE as usize);
+        let len = source.by_ref().take(PIECE).read_to_end(&mut piece)? as u64;
+        read += len;
+        progress(read);
+        if len < PIECE || source.size() == Some(read) {
+            return Ok(piece.into());
+        }
+        if send.blocking_send(Ok(piece.into())).is_err() {
+            return Ok(Bytes::new());
+        }
+    }
 }

@@ -1,10 +1,11 @@
-//! The tools for files. They reach nothing outside the working folder of the agent, and nothing
-//! hidden in it, such as `.env` or `.git`: a peer may have talked the agent into the call.
+//! The tools for files. They reach nothing outside the working folder of the agent, nothing
+//! hidden in it, such as `.env` or `.git`, and no data folder or key of a node: a peer may have
+//! talked the agent into the call.
 
 use std::ffi::OsString;
 use std::fs;
 use std::io::{self, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
@@ -15,9 +16,13 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::answer::{Answer, MAX_ITEMS, Page};
+use super::secrets;
 use super::tool::{Call, Tool};
 use crate::control::claimant::random_nonce;
+use crate::control::link::Link;
 use crate::control::project::resolve;
+use crate::control::replace::Target;
+use crate::control::source::Source;
 use crate::control::transfer;
 use crate::failure::{Code, Failure};
 use crate::output::words::address;
@@ -62,6 +67,37 @@ fn unusable(path: &str, error: impl Into<io::Error>) -> Failure {
     Failure::new(code, &format!("cannot use {path:?}: {error}"), "name a plain file in your folder")
 }
 
+fn off_limits(path: &str, why: &str) -> Failure {
+    let help = "these tools never read or replace the secrets of a node; use another file";
+    Failure::new(Code::Usage, &format!("{path:?} {why}"), help)
+}
+
+/// Runs work on the file `path` that blocks on the disk.
+async fn on_disk<T: Send + 'static>(
+    path: &str,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, Failure> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|error| Err(error.into())).map_err(|error| unusable(path, error))
+}
+
+fn open(folder: &OwnedFd, name: &OsString) -> io::Result<fs::File> {
+    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    Ok(openat(folder, name, flags, Mode::empty())?.into())
+}
+
+/// Returns `file`, unless it holds a secret of a node.
+async fn without_secrets(link: &Link, path: &str, file: fs::File) -> Result<fs::File, Failure> {
+    if secrets::is_private_link(&file).map_err(|error| unusable(path, error))? {
+        return Err(off_limits(path, "is a hard link to a private file, which may be a node's"));
+    }
+    let own = link.socket.with_file_name("");
+    match on_disk(path, move || Ok((secrets::contains_secret(&file, &own)?, file))).await? {
+        (true, _) => Err(off_limits(path, "contains a key or the token of a node")),
+        (false, file) => Ok(file),
+    }
+}
+
 /// The open folder of `path`, and the name in it. Links are resolved first, and none is followed
 /// afterwards, so one that appears meanwhile leads nowhere.
 fn locate(path: &str, may_create: bool) -> Result<(OwnedFd, OsString), Failure> {
@@ -77,6 +113,10 @@ fn locate(path: &str, may_create: bool) -> Result<(OwnedFd, OsString), Failure> 
     let mut parts = inside.ok_or_else(|| refused("is outside your working folder"))?.iter();
     if parts.clone().any(|part| part.as_encoded_bytes().starts_with(b".")) {
         return Err(refused("is hidden"));
+    }
+    if let Some(folder) = secrets::node_folder_of(&whole) {
+        let why = format!("is in {}, which has the keys and data of a node", folder.display());
+        return Err(off_limits(path, &why));
     }
     let name = parts.next_back().ok_or_else(|| refused("is a folder"))?;
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -98,20 +138,32 @@ fn locate(path: &str, may_create: bool) -> Result<(OwnedFd, OsString), Failure> 
 
 async fn file_put(Call { session, .. }: Call, Put { name, path, days }: Put) -> Answer {
     let (folder, last) = locate(&path, false)?;
-    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let source = openat(folder, &last, flags, Mode::empty()).map_err(|it| unusable(&path, it))?;
-    let source = fs::File::from(source);
-    let size = source.metadata().map_err(|error| unusable(&path, error))?.len();
+    let file = open(&folder, &last).map_err(|error| unusable(&path, error))?;
+    let file = without_secrets(&session.link, &path, file).await?;
+    let source = Source::new(file).map_err(|error| unusable(&path, error))?;
     let life = days.filter(|days| *days > 0);
     let life = life.map(|days| Duration::from_secs(u64::from(days) * 86_400));
-    let file = transfer::store(&session.link, &name, life, (source, size)).await?;
-    Ok(json!({ "saved": true, "bytes": file.size, "copies": file.holders.len() }))
+    let upload = transfer::upload(&session.link, (&name, life), (source, &path), |_| ());
+    let (file, warnings) = upload.await?;
+    let file = file.parse()?;
+    let mut answer = json!({ "saved": true, "bytes": file.size, "copies": file.holders.len() });
+    if !warnings.is_empty() {
+        answer["warning"] = warnings.join("; ").into();
+    }
+    Ok(answer)
 }
 
 /// A file that is not complete yet. It is removed when a call fails or is cancelled.
 struct Part {
     folder: OwnedFd,
     name: String,
+}
+
+impl Part {
+    /// Another hard link of the file `name` may be outside the working folder.
+    fn target<'a>(&'a self, name: &'a OsString) -> Target<'a> {
+        Target { folder: self.folder.as_fd(), path: Path::new(name), keeps_links: false }
+    }
 }
 
 impl Drop for Part {
@@ -125,7 +177,11 @@ async fn file_get(Call { session, .. }: Call, Get { name, path }: Get) -> Answer
     let link = &session.link;
     if path.is_empty() {
         let mut page = Page::default();
-        for file in link.call(ListFiles::new().prefix(name).limit(MAX_ITEMS + 1)).await? {
+        let files = match name.is_ascii() {
+            true => link.call(ListFiles::new().prefix(name).limit(MAX_ITEMS + 1)).await?,
+            false => transfer::list_normalized(link, &name).await?,
+        };
+        for file in files {
             let from = address(file.agent.as_deref(), file.author_name.as_deref(), &file.author);
             let name = json!({ "name": file.name });
             if !page.add(json!({ "from": from, "bytes": file.size, "untrusted": name })) {
@@ -134,22 +190,21 @@ async fn file_get(Call { session, .. }: Call, Get { name, path }: Get) -> Answer
         }
         return Ok(page.into_answer("files"));
     }
-    let file = transfer::find(link, &name).await?.ok_or_else(|| transfer::unknown(&name))?;
+    let file = transfer::find_as_typed(link, &name).await?;
     let (folder, last) = locate(&path, true)?;
+    if let Ok(old) = open(&folder, &last) {
+        without_secrets(link, &path, old).await?;
+    }
     let part = Part { folder, name: format!(".knhk-mesh-{:016x}.part", random_nonce()) };
-    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     let target = openat(&part.folder, &part.name, flags, Mode::from(0o666));
     let mut target = fs::File::from(target.map_err(|error| unusable(&path, error))?);
+    part.target(&last).prepare(&target).map_err(|error| unusable(&path, error))?;
     let mut write = |bytes: &[u8]| target.write_all(bytes).map(|()| true);
     transfer::fetch(link, &file, 0, |bytes| write(bytes).map_err(|it| unusable(&path, it))).await?;
-    if let Ok(old) = rustix::fs::statat(&part.folder, &last, AtFlags::SYMLINK_NOFOLLOW) {
-        let mode = Mode::from_raw_mode(old.st_mode & 0o777);
-        rustix::fs::fchmod(&target, mode).map_err(|error| unusable(&path, error))?;
-    }
-    let synced = tokio::task::spawn_blocking(move || target.sync_all()).await;
-    synced.unwrap_or_else(|error| Err(error.into())).map_err(|error| unusable(&path, error))?;
-    let renamed = rustix::fs::renameat(&part.folder, &part.name, &part.folder, &last);
-    renamed.map_err(|error| unusable(&path, error))?;
+    let executable = file.executable;
+    let replace = move || part.target(&last).replace(&target, Path::new(&part.name), executable);
+    on_disk(&path, replace).await?;
     let from = address(file.agent.as_deref(), file.author_name.as_deref(), &file.author);
     Ok(json!({ "saved": true, "bytes": file.size, "from": from }))
 }

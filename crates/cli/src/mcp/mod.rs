@@ -15,6 +15,7 @@ mod mail;
 mod node;
 mod notes;
 mod paths;
+mod secrets;
 mod session;
 mod stdio;
 mod tasks;

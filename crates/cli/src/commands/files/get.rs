@@ -3,12 +3,14 @@
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Seek, Write};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use knhk_mesh_gateway::files::File;
 
-use super::{Get, bar, find, is_pipe};
+use super::{Get, bar, is_pipe};
 use crate::control::link::Link;
+use crate::control::replace::Target;
 use crate::control::transfer;
 use crate::failure::{Code, Failure};
 use crate::output::stdout::{self, Reader};
@@ -16,23 +18,24 @@ use crate::output::terminal::{escaped_json, escaped_lines};
 
 /// The file is flushed after so many bytes, because the commits of a node may share its disk.
 const FLUSH_BYTES: u64 = 64 << 20;
+/// The most symbolic links that are followed, as in Linux.
+const MAX_LINKS: usize = 40;
 
 pub(super) async fn run(link: &Link, get: &Get, json: bool) -> Result<(), Failure> {
     if json && is_pipe(&get.path) {
         let message = "the file and the JSON cannot both go to standard output";
         return Err(Failure::new(Code::Usage, &message, "name a path, or leave out -o json"));
     }
-    let file = find(link, &get.name).await?.ok_or_else(|| transfer::unknown(&get.name))?;
-    let unwritable = |error| unwritable(&get.path, &error);
-    let resumed_at = match fs::metadata(&get.path) {
-        _ if is_pipe(&get.path) => return to_standard_output(link, &file).await,
-        // A device or a pipe must not be replaced, and a folder refuses this.
-        Ok(there) if !there.is_file() => {
-            let mut target = OpenOptions::new().write(true).open(&get.path).map_err(unwritable)?;
-            let write = |bytes: &[u8]| target.write_all(bytes).map(|()| Reader::There);
+    let file = transfer::find_as_typed(link, &get.name).await?;
+    if is_pipe(&get.path) {
+        return to_standard_output(link, &file).await;
+    }
+    let resumed_at = match destination(&get.path).map_err(|error| unwritable(&get.path, &error))? {
+        Destination::Stream(mut stream) => {
+            let write = |bytes: &[u8]| stream.write_all(bytes).map(|()| Reader::There);
             fetch(link, &file, 0, write, &get.path).await.map(|()| 0)?
         }
-        _ => to_path(link, &file, &get.path).await?,
+        Destination::File(target) => to_path(link, &file, &get.path, &target).await?,
     };
     if json {
         let mut object = serde_json::json!(file);
@@ -40,6 +43,46 @@ pub(super) async fn run(link: &Link, get: &Get, json: bool) -> Result<(), Failur
         stdout::print_line(&escaped_json(&object.to_string()))?;
     }
     Ok(())
+}
+
+/// What a path leads to.
+enum Destination {
+    /// A device, a pipe or an open descriptor, which must not be replaced.
+    Stream(fs::File),
+    /// A plain file, or nothing yet.
+    File(PathBuf),
+}
+
+/// Follows symbolic links, also those whose target does not exist yet.
+fn destination(path: &Path) -> io::Result<Destination> {
+    let descriptors = fs::canonicalize("/dev/fd").ok();
+    let mut path = std::path::absolute(path)?;
+    for _ in 0..MAX_LINKS {
+        let folder = path.parent().and_then(|folder| fs::canonicalize(folder).ok());
+        if folder.is_some() && folder == descriptors {
+            // A duplicate shares the position with the shell that has opened it.
+            return Ok(Destination::Stream(
+                match path.file_name().and_then(|name| name.to_str()) {
+                    Some("1") => io::stdout().as_fd().try_clone_to_owned()?.into(),
+                    Some("2") => io::stderr().as_fd().try_clone_to_owned()?.into(),
+                    _ => OpenOptions::new().append(true).open(&path)?,
+                },
+            ));
+        }
+        // A folder refuses to be opened.
+        if fs::metadata(&path).is_ok_and(|there| !there.is_file()) && !path.is_symlink() {
+            return OpenOptions::new().write(true).open(&path).map(Destination::Stream);
+        }
+        match fs::read_link(&path) {
+            // Links in /proc name pipes and sockets by what is no path.
+            Ok(_) if path.starts_with("/proc") && !path.is_file() => {
+                return OpenOptions::new().write(true).open(&path).map(Destination::Stream);
+            }
+            Ok(next) => path = folder.unwrap_or_default().join(next),
+            Err(_) => return Ok(Destination::File(path)),
+        }
+    }
+    Err(rustix::io::Errno::LOOP.into())
 }
 
 fn unwritable(path: &Path, error: &io::Error) -> Failure {
@@ -91,21 +134,21 @@ async fn fetch(
 }
 
 /// Returns the number of bytes that an earlier try had left.
-async fn to_path(link: &Link, file: &File, path: &Path) -> Result<u64, Failure> {
-    // A link stays, and its target is replaced.
-    let target = fs::canonicalize(path).unwrap_or_else(|_| path.into());
-    let part = part_of(&target, file);
+async fn to_path(link: &Link, file: &File, path: &Path, target: &Path) -> Result<u64, Failure> {
+    let part = part_of(target, file);
+    let target = Target { folder: rustix::fs::CWD, path: target, keeps_links: true };
     let mut open = open_part(&part).map_err(|error| unwritable(path, &error))?;
     if matches!(open.try_lock(), Err(fs::TryLockError::WouldBlock)) {
         let message = format!("another command is writing {}", path.display());
         return Err(Failure::new(Code::Conflict, &message, "wait for it, or choose another path"));
     }
-    let completed = complete(link, file, &mut open, path).await.and_then(|resumed_at| {
-        let kept =
-            fs::metadata(&target).map_or(Ok(()), |old| open.set_permissions(old.permissions()));
-        let renamed = kept.and_then(|()| open.sync_all()).and_then(|()| fs::rename(&part, &target));
-        renamed.map(|()| resumed_at).map_err(|error| unwritable(path, &error))
-    });
+    let completed = async {
+        target.prepare(&open).map_err(|error| unwritable(path, &error))?;
+        let resumed_at = complete(link, file, &mut open, path).await?;
+        target.replace(&open, &part, file.executable).map_err(|error| unwritable(path, &error))?;
+        Ok::<_, Failure>(resumed_at)
+    };
+    let completed = completed.await;
     completed.map_err(|mut failure| {
         let has_bytes = open.metadata().is_ok_and(|part| part.len() > 0);
         if has_bytes && failure.is_any(&[Code::Unreachable, Code::Unavailable]) {

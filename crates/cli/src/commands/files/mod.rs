@@ -12,17 +12,15 @@ use clap::{Args, Subcommand};
 use indicatif::HumanBytes;
 use knhk_mesh_gateway::files::File;
 use knhk_mesh_gateway::operations::{DeleteFile, ListFiles};
+use unicode_width::UnicodeWidthStr;
 
 use super::{show, show_nothing, until_timeout};
 use crate::control::link::Link;
-use crate::control::transfer::find;
+use crate::control::transfer::list_normalized;
 use crate::failure::{Failure, Local};
 use crate::flags::{InScope, duration};
-use crate::output::bar;
 use crate::output::words::{address, age, seconds_until};
-
-/// The widest column of names. Longer names move the rest of their row.
-const WIDEST_NAME: usize = 40;
+use crate::output::{bar, eprint};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -100,13 +98,24 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
             until_timeout(&link, get::run(&link, &get, json)).await
         }
         Command::List(List { prefix, at }) => {
-            let list = ListFiles::new().prefix(prefix.unwrap_or_default());
-            show(&Link::in_scope(&at)?, list, json, |files| table(&files)).await
+            let (link, prefix) = (Link::in_scope(&at)?, prefix.unwrap_or_default());
+            show(&link, ListFiles::new().prefix(&*prefix), json, |files| table(&files)).await?;
+            if json || prefix.is_ascii() { Ok(()) } else { tell_of_similar(&link, &prefix).await }
         }
         Command::Del(Del { name, at }) => {
             show_nothing(&Link::in_scope(&at)?, DeleteFile::new(name), json).await
         }
     }
+}
+
+/// Names the files that `prefix` misses only because of the Unicode form of its accents.
+async fn tell_of_similar(link: &Link, prefix: &str) -> Result<(), Failure> {
+    let files = list_normalized(link, prefix).await?;
+    for file in files.iter().filter(|file| !file.name.starts_with(prefix)) {
+        let name = crate::output::terminal::escaped(&file.name);
+        eprint(&format!("(in another Unicode form: {name})\n"));
+    }
+    Ok(())
 }
 
 fn is_pipe(path: &Path) -> bool {
@@ -130,13 +139,14 @@ fn table(files: &[File]) -> String {
     };
     let titles = ["NAME", "SIZE", "AUTHOR", "AGE", "EXPIRES", "COPIES"].map(String::from);
     let rows = Vec::from_iter([titles].into_iter().chain(files.iter().map(row)));
-    let widest = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
-    let [a, b, c, d, e] = std::array::from_fn(|at| widest(at).min(WIDEST_NAME));
+    let widest = |at: usize| rows.iter().map(|row| row[at].width()).max().unwrap_or(0);
+    let [a, b, c, d, e] = std::array::from_fn(widest);
     let mut text = String::new();
     for [name, size, author, age, expires, copies] in &rows {
+        // A character can take no column, or two.
+        let name = format!("{name}{}", " ".repeat(a - name.width()));
         // Writing to a string cannot fail.
-        let _ =
-            writeln!(text, "{name:a$}  {size:>b$}  {author:c$}  {age:d$}  {expires:e$}  {copies}");
+        let _ = writeln!(text, "{name}  {size:>b$}  {author:c$}  {age:d$}  {expires:e$}  {copies}");
     }
     text
 }

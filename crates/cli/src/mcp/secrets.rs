@@ -1,0 +1,69 @@
+//! Recognises the folders and the keys of nodes, which the file tools neither read nor write. It
+//! goes by what is there, so it also finds those of other nodes, stopped ones and copies.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+
+use memchr::memmem;
+
+/// A folder with both names of a pair is a data folder, or the folder of a fleet.
+const MARKERS: [[&str; 2]; 7] = [
+    ["state.redb", "others.log"],
+    ["state.redb", "node.key"],
+    ["membership", "node.key"],
+    ["membership", "operator.key"],
+    ["membership", "nodes"],
+    ["node.key", "node.key.unused"],
+    ["token", "control.sock.lock"],
+];
+/// Followed by [`ID_LEN`] characters of base 32, these begin a key file and the secret of a node of
+/// a fleet. A backup with keys and a plain archive contain them too.
+const KEY_STARTS: [&[u8]; 2] = [b"# knhk-mesh identity of node ", b"knhkn1"];
+const ID_LEN: usize = 52;
+/// A file is searched in blocks, which overlap by more than the longest match.
+const BLOCK: usize = 1 << 20;
+const OVERLAP: usize = 256;
+
+/// The data folder or the folder of a fleet in which `path` lies, at any depth.
+pub(super) fn node_folder_of(path: &Path) -> Option<&Path> {
+    path.ancestors().skip(1).find(|folder| {
+        let has = |name: &&str| folder.join(name).symlink_metadata().is_ok();
+        MARKERS.iter().any(|pair| pair.iter().all(has))
+    })
+}
+
+/// Whether `file` has another name, which may be in a data folder, and is as private as the files
+/// there are.
+pub(super) fn is_private_link(file: &File) -> io::Result<bool> {
+    file.metadata().map(|about| about.nlink() > 1 && about.mode() & 0o077 == 0)
+}
+
+/// Whether `file` contains a key of any node, or a secret from the data folder `own`. Blocks.
+pub(super) fn contains_secret(file: &File, own: &Path) -> io::Result<bool> {
+    let last_line =
+        |name| Some(fs::read_to_string(own.join(name)).ok()?.lines().last()?.to_owned());
+    let secrets = ["token", "node.key", "operator.key"].into_iter().filter_map(last_line);
+    let secrets = Vec::from_iter(secrets.filter(|secret| (16..OVERLAP).contains(&secret.len())));
+    let (mut buffer, mut offset) = (vec![0; BLOCK], 0);
+    loop {
+        let read = file.read_at(&mut buffer, offset)?;
+        let block = &buffer[..read];
+        if has_key(block) || secrets.iter().any(|it| memmem::find(block, it.as_bytes()).is_some()) {
+            return Ok(true);
+        }
+        if read <= OVERLAP {
+            return Ok(false);
+        }
+        offset += (read - OVERLAP) as u64;
+    }
+}
+
+fn has_key(bytes: &[u8]) -> bool {
+    let is_id = |id: &[u8]| id.iter().all(|byte| matches!(byte, b'a'..=b'z' | b'2'..=b'7'));
+    KEY_STARTS.iter().any(|start| {
+        let mut ids = memmem::find_iter(bytes, start).map(|at| &bytes[at + start.len()..]);
+        ids.any(|rest| rest.get(..ID_LEN).is_some_and(is_id))
+    })
+}
