@@ -5,23 +5,29 @@ A duration is a number of seconds, a `timedelta`, or a text such as `"1h30m"`.
 """
 
 from . import models, sync
+from ._attempt import Attempt
 from ._claim import Claim
-from ._errors import Done, Empty, Lost, MeshError, Missed, Taken
+from ._errors import Done, Empty, Incomplete, Lost, MeshError, Missed, Taken
+from ._logs import LogWriter
 from ._mesh import Mesh, connect
-from ._queues import Attempt, NewTask
+from ._queues import NewTask
 from ._trace import trace
+from .models import as_bytes
 
 __all__ = [
     "Attempt",
     "Claim",
     "Done",
     "Empty",
+    "Incomplete",
+    "LogWriter",
     "Lost",
     "Mesh",
     "MeshError",
     "Missed",
     "NewTask",
     "Taken",
+    "as_bytes",
     "connect",
     "models",
     "sync",

@@ -1,4 +1,4 @@
-"""Takes, renews and ends a claim. The client renews it, so that it expires if the client dies.
+"""Takes, renews and ends a claim. The keeper renews it, so that it expires if the client dies.
 
 The rule is that of `knhk_mesh::lease` in Rust: renew when a third of the time is over, and try
 again 200 ms after a failure. The claim is lost when the leader says so, or when only a reserve of
@@ -11,16 +11,18 @@ import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from typing import TypeVar
 
-from ._client import TIMEOUT, Client, escape, ms
+from ._client import PASSING, RETRY, TIMEOUT, Client, escape, ms
 from ._errors import Lost, MeshError
-from ._tasks import Background
+from ._session import Session
 
-RETRY = 0.2
-# These errors pass when the leaders have held an election, or the node is less busy.
-PASSING = {"no_majority", "no_leaders", "partitioned", "busy", "timeout"}
+# After these errors of a request to take, it is unknown whether it had its effect.
+DOUBTFUL = {"no_majority", "timeout", "unreachable", "left"}
 # After these errors it is of no use to ask again that the work be marked as done.
 FINAL = {"usage", "conflict", "quota_exceeded", "too_large", "no_store", "disk_full"}
+
+C = TypeVar("C", bound="Claim")
 
 
 class Claim:
@@ -30,20 +32,33 @@ class Claim:
     fence: int
     """Greater than the fences of all earlier holders, so that a resource can refuse those."""
 
-    def __init__(self, client: Client, name: str, ttl: float, done_for: int | None = None) -> None:
+    def __init__(
+        self, session: Session, name: str, ttl: float, done_for: int | None = None
+    ) -> None:
         self.name = name
         self._path = f"claims/{escape(name)}"
-        self._client = client
+        self._session = session
+        self._client = session.client
         self._ttl = ttl
         self._done_for = done_for
         self._nonce = secrets.randbits(53)
         self._renewed = (0.0, 0.0)
         self._lost = False
         self._cancelled = False
+        self._is_granted = False
+        # The task that runs the block, while it does.
+        self._owner: asyncio.Task[object] | None = None
+        self._has_left = False
+        # How the lease is to end, once that is decided: "done" or "release".
+        self._ending: str | None = None
+        self._settling: asyncio.Task[None] | None = None
 
     @property
     def lost(self) -> bool:
         """Whether the work has to stop. This is true a fifth of `ttl` before the claim expires."""
+        return self._has_left or self._is_lost()
+
+    def _is_lost(self) -> bool:
         if self._left() <= self._ttl / 5:
             self._lost = True
         return self._lost
@@ -60,11 +75,11 @@ class Claim:
         monotonic, wall = self._renewed
         return self._ttl * 0.99 - max(time.monotonic() - monotonic, time.time() - wall)
 
-    async def _act(self, action: str) -> None:
+    async def _act(self, client: Client, action: str) -> None:
         asked = (time.monotonic(), time.time())
         body = f'{{"action":"{action}","nonce":{self._nonce},"ttl_ms":{ms(self._ttl)}}}'
         # The other actions have their own loop, which ends with the claim.
-        answer = await self._client.ask(
+        answer = await client.ask(
             "POST", self._path, body, patient=action == "take", done_for_ms=self._done_for
         )
         if action == "take":
@@ -75,11 +90,15 @@ class Claim:
 
     async def _take(self, wait: float) -> None:
         began = time.monotonic()
+        late_grants = 0
         while True:
             try:
-                await self._act("take")
+                await self._act(self._client, "take")
                 if self._left() > self._ttl / 2:
                     return
+                # The answer may have waited for an event loop that was blocked.
+                if (late_grants := late_grants + 1) <= 3:
+                    continue
                 raise MeshError("timeout", "the claim was granted too late", "choose a longer ttl")
             except MeshError as error:
                 waited = time.monotonic() - began
@@ -88,58 +107,182 @@ class Claim:
                     raise
             await asyncio.sleep(RETRY)
 
-    async def _repeat(self, action: str) -> bool:
+    async def _repeat(self, client: Client, action: str) -> bool:
         """Tries until the claim is lost, and returns whether the action succeeded."""
-        while not self.lost:
+        while not self._is_lost() and self._ending != "release":
             try:
-                await self._act(action)
+                await self._act(client, action)
                 return True
             except Lost:
-                self._lost = True
+                # A renewal also fails if it arrives just after `done`.
+                self._lost = self._lost or action == "done" or self._ending is None
+                break
             except MeshError as error:
                 if action == "done" and error.code in FINAL:
                     raise
+                self._note_failure(error)
                 await asyncio.sleep(RETRY)
         return False
 
-    async def _keep(self, owner: asyncio.Task[object]) -> None:
-        async def renew() -> None:
-            while not self.lost:
-                early = self._left() - self._ttl * 2 / 3
-                if early > 0:
-                    await asyncio.sleep(min(early, RETRY))
-                else:
-                    await self._repeat("renew")
+    def _note_failure(self, error: MeshError) -> None:
+        """Is called before a request is repeated."""
 
+    async def _renew(self) -> None:
+        while True:
+            early = self._left() - self._ttl * 2 / 3
+            if early > 0:
+                await asyncio.sleep(min(early, RETRY))
+            elif not await self._repeat(self._session.spare, "renew"):
+                return
+
+    async def _keep(self) -> None:
+        """Runs on the keeper until the lease has ended."""
         # A renewal may hang for longer than the claim lasts.
-        async with Background(renew):
-            while not self.lost:
-                await asyncio.sleep(min(RETRY, self._ttl / 20))
-            # In `knhk_mesh.sync` this does nothing, because the task has only entered the block.
-            self._cancelled = owner.cancel()
+        renewing = asyncio.create_task(self._renew())
+        while self in self._session.leases and self._ending != "release":
+            if self._is_lost():
+                with suppress(RuntimeError):
+                    self._client.loop.call_soon_threadsafe(self._interrupt)
+                break
+            await asyncio.sleep(min(RETRY, self._ttl / 20))
+        renewing.cancel()
+
+    def _interrupt(self) -> None:
+        # In `knhk_mesh.sync` this does nothing, because the task has only entered the block.
+        if self._owner:
+            self._cancelled = self._owner.cancel()
+
+    def _abort(self) -> None:
+        """Stops a block that still runs when its session is closed."""
+        self._lost = self._lost or self._ending is None
+        if self._owner and self._owner is not asyncio.current_task():
+            self._owner.cancel()
+
+    def _note_stop(self, cause: BaseException | None, is_exit: bool) -> None:
+        """Is called on the keeper if the session ends first."""
+
+    async def _prepare(self) -> None:
+        """Runs between the grant and the block."""
+
+    async def _note_error(self, error: BaseException) -> None:
+        """Is called if the block or its completion has raised `error`."""
 
     @asynccontextmanager
-    async def _hold(self, wait: float, lock: bool) -> AsyncIterator["Claim"]:
+    async def _hold(self: C, wait: float, lock: bool) -> AsyncIterator[C]:
         owner = asyncio.current_task()
         assert owner is not None
-        await self._take(wait)
-        is_done = False
+        await self._acquire(wait)
         try:
-            # Many claims end before there is anything to renew or to check.
-            async with Background(lambda: self._keep(owner), after=min(RETRY, self._ttl / 20)):
+            try:
+                self._owner = owner
+                await self._prepare()
                 yield self
-            is_done = not lock and await self._repeat("done")
-            if not is_done:
-                self.check()
-        except asyncio.CancelledError:
-            if self._cancelled and (sys.version_info < (3, 11) or owner.cancelling() == 1):
-                self.check()
+            finally:
+                self._owner = None
+            if not self._client.is_inherited:
+                await self._complete(lock)
+        except BaseException as error:
+            if not self._client.is_inherited:
+                await self._note_error(error)
+                is_ours = self._cancelled and isinstance(error, asyncio.CancelledError)
+                if is_ours and (sys.version_info < (3, 11) or owner.cancelling() == 1):
+                    self.check()
             raise
         finally:
             if sys.version_info >= (3, 11) and self._cancelled:
                 owner.uncancel()
-            self._lost = True
-            if not is_done:
-                # If this fails, the claim expires.
-                with suppress(MeshError, asyncio.TimeoutError):
-                    await asyncio.wait_for(self._act("release"), self._left())
+            await self._end()
+
+    async def _acquire(self, wait: float) -> None:
+        self._client.check_caller()
+        self._session.leases.add(self)
+        try:
+            if self._client.is_stopping:
+                await self._client.refuse_while_stopping()
+            await self._take(wait)
+            if self._client.is_stopping:
+                await self._client.refuse_while_stopping()
+        except BaseException as error:
+            if not isinstance(error, MeshError):
+                await self._end()
+            elif error.code in DOUBTFUL:
+                self._end_later()
+            else:
+                self._forget()
+            raise
+        self._is_granted = True
+        self._session.keeper.defer(self._keep)
+
+    async def _complete(self, lock: bool) -> None:
+        """Ends a block that has raised nothing. After a cancellation, the keeper does the rest."""
+        if not lock and self._ending is None:
+            self._ending = "done"
+            try:
+                if await self._repeat(self._client, "done"):
+                    return self._forget()
+            except Exception:
+                # A session that is closed meanwhile has handed the result to the keeper.
+                self._ending = "done" if self._client.is_closed else "release"
+                raise
+            self._ending = "release"
+        self._lost = self._lost or self._ending == "release"
+        self.check()
+
+    def _forget(self) -> None:
+        self._session.leases.discard(self)
+        self._session.keeper.drop(self._keep)
+
+    async def _end(self) -> None:
+        """Releases the lease. If that fails or is cancelled, the keeper does it."""
+        self._has_left = True
+        if self not in self._session.leases or self._client.is_inherited:
+            return
+        try:
+            if self._releases_at_once():
+                self._ending = "release"
+                with suppress(MeshError):
+                    await self._release(self._client)
+                    # A request to take that was cancelled may arrive after this one.
+                    if self._is_granted:
+                        self._forget()
+        finally:
+            self._end_later()
+
+    def _releases_at_once(self) -> bool:
+        return self._ending != "done" and not self._client.is_stopping
+
+    async def _release(self, client: Client) -> None:
+        with suppress(Lost):
+            await self._act(client, "release")
+
+    def _end_later(self) -> None:
+        if self in self._session.leases:
+            self._session.keeper.loop.call_soon_threadsafe(self._hand_over)
+
+    def _hand_over(self) -> asyncio.Task[None]:
+        """Runs on the keeper, and returns the task that ends the lease."""
+        if self._settling is None:
+            self._settling = self._session.keeper.spawn(self._settle())
+        return self._settling
+
+    async def _settle(self) -> None:
+        spare = self._session.spare
+        try:
+            if self._ending == "done":
+                with suppress(Exception):
+                    if await self._repeat(spare, "done"):
+                        return
+            self._ending = "release"
+            if not self._is_granted:
+                # The node may still be working on the request to take.
+                await asyncio.sleep(RETRY / 2)
+            expires = time.monotonic() + self._ttl
+            while time.monotonic() < expires:
+                try:
+                    return await self._release(spare)
+                except MeshError as error:
+                    if error.code in FINAL:
+                        return
+                await asyncio.sleep(RETRY)
+        finally:
+            self._forget()

@@ -2,11 +2,12 @@
 
 import asyncio
 import json
+import logging
 import math
 import secrets
 import time
 from functools import lru_cache
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, NoReturn, TypeAlias
 from urllib.parse import quote
 
 from pydantic_core import from_json
@@ -19,6 +20,9 @@ from ._time import Duration, seconds
 from ._waiting import Waiting
 
 TIMEOUT = 10.0
+RETRY = 0.2
+# These errors pass when the leaders have held an election, or the node is less busy.
+PASSING = {"no_majority", "no_leaders", "partitioned", "busy", "timeout"}
 # The time that stands for no limit, where a node has to be told one.
 YEAR = 365 * 24 * 3600
 # The limits of a message on the long connection, with room for its id.
@@ -31,7 +35,11 @@ STOPPING = {"unreachable", "left"}
 # The node says this for a moment after its start, and has then done nothing.
 STARTING = {"partitioned", "no_leaders"}
 ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
+FORKED = "the mesh is used after a fork: call `connect` in the child"
+UNPICKLABLE = "a mesh cannot be sent to another process: call `connect` in the child"
 NEWER = "this needs a later release of the node: upgrade it, and restart it"
+
+logger = logging.getLogger("knhk_mesh")
 
 Json: TypeAlias = Any
 """What a node answered. Its shape depends on the request."""
@@ -70,7 +78,10 @@ def _unreachable(why: object, help: str = "check it with `knhk-mesh status`") ->
 class Client:
     """The way to one node, for one agent and scope."""
 
-    def __init__(self, address: Address, reconnect: float, **query: object) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, address: Address, reconnect: float, **query: object
+    ) -> None:
+        self.loop = loop
         self._address = address
         self._reconnect = reconnect
         self._query = _parameters(query)[1:]
@@ -80,18 +91,43 @@ class Client:
         self._places_to_wait = asyncio.Semaphore(WAITING_AT_ONCE)
         self._waiting = Waiting()
         self._connected_at = -math.inf
-        self._is_closed = False
+        self.is_closed = False
+        self.is_stopping = False
+        self.is_inherited = False
         self._session = secrets.token_hex(12)
         self._writes = 0
         self._trace = _trace.of_process()
         self.lost = asyncio.Event()
         """Is set when a connection ends."""
 
+    def clone(self, loop: asyncio.AbstractEventLoop) -> "Client":
+        """Returns a client of the same agent for another event loop."""
+        other = Client(loop, self._address, self._reconnect)
+        other._query = self._query
+        return other
+
+    def check_caller(self) -> None:
+        """Raises an error where a call would wait for ever, or disturb another process."""
+        if self.is_inherited:
+            raise RuntimeError(FORKED)
+        if asyncio.get_running_loop() is not self.loop and not self.is_closed:
+            raise RuntimeError("the mesh belongs to another event loop: call `connect` in this one")
+
+    async def refuse_while_stopping(self) -> NoReturn:
+        if not self.is_closed:
+            # The process is about to end, and its other threads should not print errors meanwhile.
+            await asyncio.sleep(TIMEOUT / 2)
+        raise (
+            _closed()
+            if self.is_closed
+            else MeshError("usage", "the program ends", "start it again")
+        )
+
     async def connect(self) -> Connection:
         """Returns the connection, and tries once to open it if there is none."""
         async with self._connecting:
-            if self._is_closed:
-                raise MeshError("usage", "the mesh is used after its block", "connect again")
+            if self.is_closed:
+                raise _closed()
             if not (self._connection and self._connection.is_open):
                 is_again = self._connection is not None
                 self._connection = await self._open()
@@ -100,21 +136,60 @@ class Client:
 
     async def _open(self) -> Connection:
         connection = Connection(lambda: self.lost.set() if connection is self._connection else None)
+        opening = asyncio.create_task(connection.open(self._address))
         try:
-            if await asyncio.wait_for(connection.open(self._address), TIMEOUT):
+            # Before Python 3.12, `wait_for` can swallow a cancellation.
+            if not (await asyncio.wait([opening], timeout=TIMEOUT))[0]:
+                raise _late()
+            if opening.result():
                 return connection
-        except asyncio.TimeoutError:
-            raise _late() from None
+        except asyncio.CancelledError:
+            if opening.done() and not opening.cancelled() and not opening.exception():
+                connection.close()
+            raise
         except OSError as error:
             place = self._address.socket or self._address.url
             raise _unreachable(f"{error.strerror or error} at {place}") from None
+        finally:
+            opening.cancel()
         return PlainHttp(self.lost.set, self._address)
 
     def close(self) -> None:
-        self._is_closed = True
+        self.is_closed = self.is_stopping = True
         self._waiting.close()
-        if self._connection:
+        if self._connection and not self.loop.is_closed():
             self._connection.close()
+
+    def interrupt(self) -> None:
+        """Ends streams and waiting requests for good, from any thread. Other calls reconnect."""
+        self.is_stopping = True
+        if self._connection:
+            self._connection.shut_down()
+
+    def disown(self) -> None:
+        self.is_inherited = True
+        if self._connection:
+            self._connection.disown()
+
+    @property
+    def lacks_logs(self) -> bool:
+        """Whether `has_logs` has returned False for this connection."""
+        connection = self._connection
+        return connection is not None and connection.is_open and connection.has_logs is False
+
+    async def has_logs(self) -> bool:
+        """False if the node is of release 0.1.1, which lacks logs, workers and payloads."""
+        if self._connection is None or self._connection.has_logs is None:
+            try:
+                await self.ask("GET", "workers", queue="knhk-mesh")
+                is_known = True
+            except MeshError as error:
+                if error.code in STOPPING or error.code == "timeout":
+                    raise
+                is_known = error.code != "no_such_path"
+            assert self._connection is not None
+            self._connection.has_logs = is_known
+        return self._connection.has_logs
 
     @property
     def address(self) -> Address:
@@ -180,9 +255,12 @@ class Client:
     ) -> tuple[Call, bytes]:
         """Sends a request until it succeeds or must not be repeated, and returns its answer."""
         _check_size(head, body)
+        self.check_caller()
         failed_at = None
         pause = 0.005
         while True:
+            if self.is_stopping and (waiting or on_event):
+                await self.refuse_while_stopping()
             try:
                 connection = self._connection
                 if not (connection and connection.is_open):
@@ -219,6 +297,20 @@ class Client:
         return TIMEOUT if error.code == "busy" and "retry_after_ms" in error.details else 0
 
 
+async def insist(
+    client: Client, method: str, path: str, body: object = None, **query: Json
+) -> Json:
+    """Sends a request that can be repeated, also through an election."""
+    began = time.monotonic()
+    while True:
+        try:
+            return await client.ask(method, path, body, **query)
+        except MeshError as error:
+            if error.code not in PASSING or time.monotonic() - began > TIMEOUT:
+                raise
+        await asyncio.sleep(RETRY)
+
+
 def _check_size(head: str, body: bytes) -> None:
     """The node would close the connection, which other requests use."""
     if len(body) > MAX_BODY:
@@ -226,6 +318,10 @@ def _check_size(head: str, body: bytes) -> None:
         raise MeshError("too_large", f"the request has more than {MAX_BODY} bytes", help)
     if len(head) > MAX_HEAD:
         raise MeshError("key_length", "the name is too long", "choose one of 1 to 255 bytes")
+
+
+def _closed() -> MeshError:
+    return MeshError("usage", "the mesh is used after its block", "connect again")
 
 
 def _late() -> MeshError:
@@ -240,6 +336,8 @@ def _error_of(status: bytes, answer: bytes, connection: Connection) -> MeshError
         help = "check it with `knhk-mesh status`; the request may still have had its effect"
         return _unreachable("the connection has ended", help)
     error = parse_error(answer)
+    if connection.is_current and error.code == "no_such_path":
+        error.help = NEWER
     if not connection.is_current and (error.code == "no_such_path" or status == b"405"):
         return MeshError("no_such_path", "the node is of release 0.1.0", NEWER)
     return error

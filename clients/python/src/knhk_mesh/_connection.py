@@ -1,9 +1,13 @@
 """One connection to a node, which carries many calls at once (docs/HTTP.md)."""
 
 import asyncio
+import os
+import socket
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from urllib.parse import urlsplit
+from weakref import WeakSet
 
 from ._errors import MeshError, parse_error
 from ._websocket import WebSocket, handshake
@@ -15,6 +19,19 @@ LOST, LATE = b"LOST", b"LATE"
 
 OnEvent = Callable[["Call", bytes, bytes | None, int], None]
 """Gets a call, the id of an event, its JSON or None at the end of the stream, and its size."""
+
+_transports: WeakSet[asyncio.Transport] = WeakSet()
+
+
+def drop_inherited_sockets() -> None:
+    """Runs in a forked child, whose copies would keep the connections open after the parent."""
+    null = os.open(os.devnull, os.O_RDWR)
+    for transport in list(_transports):
+        # A closed transport has no socket. The number of an open one must not be used again.
+        with suppress(AttributeError, OSError, ValueError):
+            os.dup2(null, transport.get_extra_info("socket").fileno(), inheritable=False)
+    os.close(null)
+    _transports.clear()
 
 
 @dataclass(frozen=True, repr=False)
@@ -37,6 +54,11 @@ class Address:
 
     async def dial(self, protocol: asyncio.BaseProtocol) -> asyncio.Transport:
         """Returns the transport. It uses no proxy, which would see the token."""
+        transport = await self._dial(protocol)
+        _transports.add(transport)
+        return transport
+
+    async def _dial(self, protocol: asyncio.BaseProtocol) -> asyncio.Transport:
         loop = asyncio.get_running_loop()
         if self.socket:
             return (await loop.create_unix_connection(lambda: protocol, self.socket))[0]
@@ -92,6 +114,8 @@ class Connection:
         self._on_close = on_close
         self._calls: dict[int, Call] = {}
         self._last_id = 0
+        self.has_logs: bool | None = None
+        """False if the node is of release 0.1.1 or earlier, and None until it has been asked."""
 
     async def open(self, address: Address) -> bool:
         """Returns False if the node does not know long connections."""
@@ -131,10 +155,20 @@ class Connection:
             self._socket.send(b"%d CANCEL" % call.id, at_once=True)
 
     def allow(self, call: Call, size: int) -> None:
-        self._socket.send(b"%d MORE %d" % (call.id, size), at_once=True)
+        if self.is_open:
+            self._socket.send(b"%d MORE %d" % (call.id, size), at_once=True)
 
     def close(self) -> None:
         self._socket.transport.abort()
+
+    def shut_down(self) -> None:
+        """Ends the connection from any thread, without the help of its event loop."""
+        with suppress(AttributeError, OSError):
+            self._socket.transport.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+
+    def disown(self) -> None:
+        """Runs in a forked child, which must send nothing."""
+        self.is_open, self._calls = False, {}
 
     def _receive(self, message: bytes) -> None:
         head, _, body = message.partition(b"\n\n")

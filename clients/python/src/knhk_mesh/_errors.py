@@ -34,6 +34,14 @@ class Empty(MeshError):
     """The queue has no task for this worker."""
 
 
+class Incomplete(MeshError):
+    """Some results of a queue are missing.
+
+    `details["results"]` has the others, `details["missing"]` the reason for each id without one,
+    and `details["forgotten"]` the number of tasks that the queue no longer knows.
+    """
+
+
 class Missed(MeshError):
     """A stream has skipped `details["count"]` items, or an unknown number if that is 0.
 

@@ -3,28 +3,31 @@
 import asyncio
 import logging
 import math
-import secrets
 from base64 import b64encode
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from contextlib import (
-    AbstractAsyncContextManager,
-    AsyncExitStack,
-    asynccontextmanager,
-    closing,
-    suppress,
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
 )
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, closing
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
-from . import _files, _node
-from ._claim import RETRY, Claim
-from ._client import MAX_BODY, Client, Repeat, as_text, escape, ms
+from . import _files, _logs, _node, _process, _queues
+from ._attempt import Attempt
+from ._claim import Claim
+from ._client import MAX_BODY, UNPICKLABLE, Client, Repeat, as_text, escape, insist, ms
 from ._connection import Address
 from ._errors import MeshError
 from ._paths import Reservation
-from ._queues import Attempt, NewTask, add, insist, listed, whole
+from ._queues import NewTask
+from ._session import Session
 from ._streams import Inbox, events
-from ._tasks import Background
 from ._time import Duration, seconds
 from .models import (
     ClaimInfo,
@@ -33,6 +36,8 @@ from .models import (
     Found,
     Item,
     Letter,
+    Log,
+    LogChunk,
     Message,
     Queue,
     State,
@@ -40,16 +45,38 @@ from .models import (
     Summary,
     Task,
     Value,
+    Worker,
+    as_bytes,
 )
 
-# An agent counts as asleep if its program has been silent for this time.
-AGENT_TTL = 15
 # The most entries in one request.
 MAX_BATCH = 256
 
 
-@asynccontextmanager
-async def connect(
+class Connecting(AbstractAsyncContextManager["Mesh"]):
+    """What `connect` returns: use it with `async with`, or `await` it."""
+
+    def __init__(self, open: Callable[[], Coroutine[Any, Any, "Mesh"]]) -> None:
+        self._open = open
+
+    def __await__(self) -> Generator[Any, None, "Mesh"]:
+        return self._open().__await__()
+
+    async def __aenter__(self) -> "Mesh":
+        self._mesh = await self._open()
+        return self._mesh
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        await self._mesh._session.close(error)
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> NoReturn:
+            help = "write `mesh = await connect()` or `async with connect() as mesh`"
+            raise AttributeError(f"the mesh is not connected, so it has no {name!r}: {help}")
+
+
+def connect(
     agent: str | None = None,
     *,
     skills: Sequence[str] = (),
@@ -59,8 +86,11 @@ async def connect(
     token: str | None = None,
     scope: Literal["mesh", "region"] = "mesh",
     reconnect: Duration = 30,
-) -> AsyncIterator["Mesh"]:
+) -> Connecting:
     """Connects to a node, and attaches `agent` until the end of the block.
+
+    Without a block, as in a notebook, write `mesh = await connect()`, or with `knhk_mesh.sync`
+    `mesh = connect()`. That lasts until `close`, or until the end of the program.
 
     Without `agent`, the program acts in the name of the node. The node is found as the command
     line finds it, unless `url` and `token` name it. If none runs, `start` runs `knhk-mesh up`,
@@ -72,21 +102,27 @@ async def connect(
     """
     if isinstance(skills, str):
         raise TypeError(f"skills is a list, such as [{skills!r}]")
-    path = None if url else await asyncio.to_thread(_node.find, data_dir, start)
-    async with AsyncExitStack() as stack:
+
+    async def open() -> Mesh:
+        path = None if url else await asyncio.to_thread(_node.find, data_dir, start)
+        patience, stack = seconds(reconnect), ExitStack()
         socket = stack.enter_context(_node.short(path)) if path else None
         address = Address(socket, url or "http://localhost", token)
-        client = Client(address, seconds(reconnect), agent=agent, scope=scope)
-        stack.callback(client.close)
-        await client.connect()
-        mesh = Mesh(client, agent, skills)
-        if agent is None:
-            mesh.address = (await mesh.status()).name
-        else:
-            await mesh.set_state("idle")
-            stack.push_async_callback(mesh._detach)
-            await stack.enter_async_context(Background(mesh._stay_attached))
-        yield mesh
+        client = Client(asyncio.get_running_loop(), address, patience, agent=agent, scope=scope)
+        mesh = Mesh(Session(client, agent, skills, stack.close))
+        try:
+            _process.current.handle_signals()
+            await client.connect()
+            if agent is None:
+                mesh.address = (await mesh.status()).name
+            else:
+                await mesh.set_state("idle")
+        except BaseException:
+            await mesh.close()
+            raise
+        return mesh
+
+    return Connecting(open)
 
 
 class Mesh:
@@ -98,19 +134,27 @@ class Mesh:
     address: str
     """Where others send messages for this agent or node."""
 
-    def __init__(self, client: Client, agent: str | None, skills: Sequence[str]) -> None:
-        self._client = client
-        self._agent = escape(agent or "")
-        self._description = {"skills": list(skills), "ttl_ms": ms(AGENT_TTL)}
-        self._attaching = asyncio.Lock()
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._client = session.client
         self._last_warning = ""
-        # Several programs can share a name, and the agent stays until the last of them ends.
-        self._number = secrets.randbits(53)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(UNPICKLABLE)
+
+    async def close(self) -> None:
+        """Gives back all that this connection holds, and ends it. The end of its block does too."""
+        await self._session.close()
 
     async def get(self, key: Data) -> Value | None:
         """Returns the value of a key, or None if this node has none."""
         found = await self._if_present("GET", key)
         return Item.model_validate(found).value if found else None
+
+    async def get_bytes(self, key: Data) -> bytes | None:
+        """Returns a single value as bytes, also if it is valid UTF-8."""
+        value = await self.get(key)
+        return None if value is None else as_bytes(value)
 
     async def items(self, prefix: str = "") -> list[Item]:
         """Returns the keys that begin with `prefix`, with their values and authors."""
@@ -289,7 +333,7 @@ class Mesh:
         If the claim cannot be renewed, the block raises `Lost`. An `async with` block is cancelled
         for that. A `with` block cannot be, so it should call `Claim.check` between its steps.
         """
-        return Claim(self._client, name, seconds(ttl), ms(done_for))._hold(seconds(wait), lock)
+        return Claim(self._session, name, seconds(ttl), ms(done_for))._hold(seconds(wait), lock)
 
     async def reopen(self, name: str) -> bool:
         """Frees a claim that is done. Returns False if it was free already."""
@@ -302,7 +346,7 @@ class Mesh:
 
         Raises `Taken` if one overlaps a path of somebody else, and otherwise acts as `claim`.
         """
-        return Reservation(self._client, paths, project, seconds(ttl))._hold(seconds(wait), True)
+        return Reservation(self._session, paths, project, seconds(ttl))._hold(seconds(wait), True)
 
     async def add_task(
         self,
@@ -313,54 +357,99 @@ class Mesh:
         after: Sequence[str] = (),
         attempts: int = 3,
         limit: Duration = 1800,
+        priority: int = 0,
+        delay: Duration = 0,
     ) -> str:
-        """Adds a task, and returns its id. Adding an id again changes nothing.
+        """Adds a task, and returns its id.
 
-        The task waits until the earlier ones in `after` are done. Each of its `attempts` may take
-        `limit` seconds.
+        The task waits for `delay` seconds, and until the earlier tasks or batches in `after` are
+        done. A higher `priority` is taken first. Each of its `attempts` may take `limit` seconds.
+
+        Adding an id again changes nothing. If the body differs, the logger `knhk_mesh` warns.
         """
-        return (await add(self._client, queue, [NewTask(body, id, after, attempts, limit)]))[0]
+        task = NewTask(body, id, after, attempts, limit, priority, delay)
+        return await _queues.add_one(self._client, queue, task)
 
-    async def add_tasks(self, queue: str, tasks: Iterable[Data | NewTask]) -> list[str]:
+    async def add_tasks(
+        self,
+        queue: str,
+        tasks: Iterable[Data | NewTask],
+        *,
+        batch: str | None = None,
+        after: Sequence[str] = (),
+        attempts: int = 3,
+        limit: Duration = 1800,
+        priority: int = 0,
+        delay: Duration = 0,
+    ) -> list[str]:
         """Adds many tasks in their order, much faster than one by one, and returns their ids.
 
-        After a failure, `details["added"]` has the ids of those that are known to be added.
+        With `batch="x"`, the ids are `x-1`, `x-2` and so on, and `after=["x"]` waits for them all.
+        The other options are those of `add_task`, and apply to each task that is no `NewTask`.
+
+        If the queue has one of the ids with another body, the code is `conflict`, and nothing is
+        added. After a failure, `details["added"]` has the ids of those that are known to be added.
         """
         if isinstance(tasks, (str, bytes)):
             raise TypeError("tasks is a list; `add_task` takes a single one")
-        each = (it if isinstance(it, NewTask) else NewTask(it) for it in tasks)
-        return await add(self._client, queue, each)
+        options = (None, after, attempts, limit, priority, delay)
+        each = (it if isinstance(it, NewTask) else NewTask(it, *options) for it in tasks)
+        named = each if batch is None else _queues.numbered(each, batch)
+        return await _queues.add_many(self._client, queue, named, isinstance(tasks, Iterator))
 
     def take(
         self, queue: str, *, wait: Duration = math.inf, until_empty: bool = False, ttl: Duration = 30
     ) -> AbstractAsyncContextManager[Attempt]:
         """Holds the next task during a block, and finishes it with `Attempt.result` at its end.
 
-        An exception fails the attempt and is raised again. A cancellation gives the task back.
-        Raises `Empty` if no task is ready within `wait` seconds, or with `until_empty` as soon as
-        none waits or is held. `ttl` and `Lost` are as in `claim`.
+        An exception, `sys.exit` or an asyncio timeout fails the attempt, and is raised again.
+        Ctrl-C, SIGTERM or a cancellation gives the task back. Raises `Empty` if no task is ready
+        within `wait` seconds, or with `until_empty` as soon as none waits or is held.
+
+        If the program dies, the task is free after `ttl` seconds. The block raises `Lost` as in
+        `claim`, but only if the task is cancelled, over its limit, or taken by another worker.
         """
-        return Attempt(self._client, queue, seconds(ttl), until_empty)._run(seconds(wait))
+        return Attempt(self._session, queue, seconds(ttl), until_empty)._hold(seconds(wait), False)
 
     async def task(self, queue: str, id: str) -> Task:
-        """Returns one task, also with a long body or result."""
-        return await whole(self._client, queue, id)
+        """Returns one task with its history, also with a long body or result."""
+        return await _queues.whole(self._client, queue, id)
 
     async def tasks(self, queue: str, state: str | None = None) -> list[Task]:
         """Returns the tasks of a queue, or those in one state, in the order of their adding."""
-        return await listed(self._client, queue, state)
+        return await _queues.listed(self._client, queue, state)
+
+    async def results(self, queue: str, *, batch: str | None = None) -> dict[str, Data]:
+        """Returns the results of a queue or a batch by their ids, in the order of their adding.
+
+        Raises `Incomplete`, which has the other results, if a task is not done or was forgotten.
+        """
+        return await _queues.results(self._client, queue, batch)
+
+    async def logs(self, queue: str, id: str, *, fence: int = 0) -> Log:
+        """Returns the output of the last attempt, or of the one with a `fence` of `Task.history`."""
+        return await _logs.read(self._client, queue, id, fence)
+
+    def follow_logs(
+        self, queue: str, id: str
+    ) -> AbstractAsyncContextManager[AsyncIterator[LogChunk]]:
+        """Opens the output of the last attempt and of later ones, until the task is finished."""
+        return _logs.follow(self._client, queue, id)
+
+    async def workers(self, queue: str | None = None) -> list[Worker]:
+        """Returns the workers of one queue or of all, with the tasks that they hold."""
+        found = await insist(self._client, "GET", "workers", queue=queue)
+        return list(map(Worker.model_validate, found))
 
     async def queues(self) -> list[Queue]:
         """Returns the queues."""
         return list(map(Queue.model_validate, await insist(self._client, "GET", "queues")))
 
-    async def wait_for_tasks(self, queue: str) -> Queue:
-        """Waits until no task of a queue waits or is held, and returns its counts."""
-        while True:
-            counts = await insist(self._client, "GET", f"queues/{escape(queue)}")
-            if not counts["waiting"] + counts["held"]:
-                return Queue.model_validate(counts)
-            await asyncio.sleep(RETRY)
+    async def wait_for_tasks(self, queue: str, *, batch: str | None = None) -> Queue:
+        """Waits until no task of a queue or a batch waits or is held, and returns its counts."""
+        if batch is None:
+            return await _queues.wait(self._client, queue)
+        return await _queues.wait_for_batch(self._client, queue, batch)
 
     async def retry_task(self, queue: str, id: str) -> None:
         """Gives a failed or cancelled task all its attempts again."""
@@ -397,9 +486,9 @@ class Mesh:
 
     async def set_state(self, state: State, note: str = "") -> None:
         """Tells others what this agent does."""
-        if not self._agent:
+        if not self._session.agent:
             raise MeshError("usage", "the agent has no name", "pass one to `connect`")
-        await self._attach(state=state, note=note)
+        self.address = await self._session.attach(state=state, note=note)
 
     async def report(self, key: str, value: float, *, weight: float = 1) -> None:
         """Sets the number that this agent contributes to `aggregate`."""
@@ -449,38 +538,6 @@ class Mesh:
                     error.message = error.message.replace(f"{index}:", f"{count + index}:", 1)
                 raise
             count += len(batch)
-
-    @property
-    def _program(self) -> int | None:
-        """A node of release 0.1.0 refuses this parameter."""
-        return self._number if self._client.is_current else None
-
-    async def _attach(self, *, patient: bool = True, **changes: str) -> None:
-        async with self._attaching:
-            # All fields are sent, because the node may have been restarted.
-            description: dict[str, Any] = {**self._description, **changes}
-            attached = await self._client.ask(
-                "PUT", f"agents/{self._agent}", description, patient=patient, program=self._program
-            )
-            self.address, self._description = attached["address"], description
-
-    async def _stay_attached(self) -> None:
-        while True:
-            # A node that starts again has forgotten its agents.
-            with suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._client.lost.wait(), AGENT_TTL / 3)
-            self._client.lost.clear()
-            try:
-                await self._attach(patient=False)
-            except MeshError as error:
-                if error.code == "unreachable":
-                    await asyncio.sleep(RETRY)
-                    self._client.lost.set()
-
-    async def _detach(self) -> None:
-        with suppress(MeshError):
-            path = f"agents/{self._agent}"
-            await self._client.ask("DELETE", path, patient=False, program=self._program)
 
 
 def _batches(entries: Iterable[tuple[Data, Data]]) -> Iterator[list[list[object]]]:

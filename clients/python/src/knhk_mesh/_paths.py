@@ -9,6 +9,7 @@ from pathlib import Path
 from ._claim import Claim
 from ._client import Client, escape, ms
 from ._errors import MeshError
+from ._session import Session
 
 
 def _git(*arguments: str) -> str | None:
@@ -36,21 +37,21 @@ class Reservation(Claim):
     """Paths that this program has reserved. `name` is that of their project."""
 
     def __init__(
-        self, client: Client, paths: Iterable[str | Path], project: str | None, ttl: float
+        self, session: Session, paths: Iterable[str | Path], project: str | None, ttl: float
     ) -> None:
         found, root = _project()
-        super().__init__(client, project or found, ttl)
+        super().__init__(session, project or found, ttl)
         self._path = f"reservations/{escape(self.name)}"
         try:
             self._paths = [str(Path(path).resolve().relative_to(root)) for path in paths]
         except ValueError as error:
             raise MeshError("usage", str(error), "name files or folders of this project") from None
 
-    async def _act(self, action: str) -> None:
+    async def _act(self, client: Client, action: str) -> None:
         asked = (time.monotonic(), time.time())
         body = {"action": action, "nonce": self._nonce, "ttl_ms": ms(self._ttl)}
         request = {**body, "paths": self._paths}
-        answer = await self._client.ask("POST", self._path, request, patient=action == "take")
+        answer = await client.ask("POST", self._path, request, patient=action == "take")
         if action == "take":
             self.fence = answer["fence"]
         self._renewed = asked

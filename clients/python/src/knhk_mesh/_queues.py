@@ -1,32 +1,30 @@
-"""Adds tasks to queues, and holds one while it is done. Its lease is kept as that of a claim."""
+"""Adds tasks to queues, and reads them and their results."""
 
 import asyncio
-import hashlib
-import io
-import math
+import re
 import secrets
 import time
-from base64 import b64decode, b64encode
-from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
 
 from pydantic_core import to_json
 
-from . import _files
-from ._claim import FINAL, PASSING, RETRY, Claim
-from ._client import TIMEOUT, Client, Json, as_text, escape, ms
-from ._errors import Empty, Lost, MeshError
+from . import _payloads
+from ._client import NEWER, RETRY, TIMEOUT, Client, Json, escape, insist, logger, ms
+from ._errors import Incomplete, MeshError
 from ._time import Duration
-from .models import Data, Task
+from .models import Data, Queue, Task
 
 # So many tasks and bytes are added together or not at all.
 TASKS_AT_ONCE, BYTES_AT_ONCE = 256, 40_000
 PAGE = 500
-# A longer body or result is a file, which is kept for so many days.
-MAX_INLINE, DAYS = 4096, {"body": 30, "result": 8}
-# How long one request waits for a task.
-WAIT = 60
+# So many long results are read at a time.
+LOADS_AT_ONCE = 8
+STATES = ("waiting", "held", "done", "failed", "cancelled")
+
+Fields = dict[str, object]
 
 
 @dataclass
@@ -38,217 +36,244 @@ class NewTask:
     after: Sequence[str] = ()
     attempts: int = 3
     limit: Duration = 1800
+    priority: int = 0
+    delay: Duration = 0
 
 
-async def insist(
-    client: Client, method: str, path: str, body: object = None, **query: Json
-) -> Json:
-    """Sends a request that can be repeated, also through an election."""
-    began = time.monotonic()
-    while True:
-        try:
-            return await client.ask(method, path, body, **query)
-        except MeshError as error:
-            if error.code not in PASSING or time.monotonic() - began > TIMEOUT:
-                raise
-        await asyncio.sleep(RETRY)
+async def _fields(client: Client, queue: str, task: NewTask) -> Fields:
+    if isinstance(task.after, str):
+        raise TypeError(f"after is a list, such as [{task.after!r}]")
+    fields = await _payloads.store(client, queue, "body", _payloads.to_bytes(task.body))
+    # With an id, a repetition adds nothing twice.
+    fields["id"] = secrets.token_hex(8) if task.id is None else task.id
+    fields |= {"after": list(task.after), "attempts": task.attempts, "limit_ms": ms(task.limit)}
+    if task.priority:
+        fields["priority"] = task.priority
+    if task.delay:
+        fields["delay_ms"] = ms(task.delay)
+    if (task.priority or task.delay) and not await client.has_logs():
+        raise MeshError("usage", "this node knows no priorities and delays", NEWER)
+    return fields
 
 
-async def _stored(client: Client, queue: str, field: str, data: Data) -> dict[str, object]:
-    """The field of a request for a body or a result."""
-    raw = data if isinstance(data, bytes) else as_text(data).encode()
-    if len(raw) > MAX_INLINE:
-        # With this name, a late attempt cannot replace the result of another.
-        name = f"tasks/{queue}/{field}-{hashlib.sha256(raw).hexdigest()[:32]}"
-        await _files.put(client, name, raw, DAYS[field] * 86_400_000)
-        return {f"{field}_file": name}
-    try:
-        return {field: raw.decode()}
-    except UnicodeDecodeError:
-        return {field: {"base64": b64encode(raw).decode()}}
-
-
-async def _loaded(client: Client, task: Json, field: str) -> Data | None:
-    data, name = task[field], task[f"{field}_file"]
-    if name is None:
-        return b64decode(data["base64"]) if isinstance(data, dict) else data
-    # The name of the file reaches this node on another way than its task, and may come later.
-    end = time.monotonic() + TIMEOUT
-    while await _files.find(client, name) is None and time.monotonic() < end:
-        await asyncio.sleep(RETRY)
-    target = io.BytesIO()
-    await _files.get(client, name, target)
-    try:
-        return target.getvalue().decode()
-    except UnicodeDecodeError:
-        return target.getvalue()
-
-
-async def add(client: Client, queue: str, tasks: Iterable[NewTask]) -> list[str]:
-    ids: list[str] = []
-    part: list[dict[str, object]] = []
-
-    async def send() -> None:
-        try:
-            body = to_json({"tasks": part})
-            added = await insist(client, "POST", f"queues/{escape(queue)}", body)
-        except MeshError as error:
-            error.details["added"] = ids
-            raise
-        ids.extend(one["id"] for one in added)
-        part.clear()
-
+async def _parts(
+    client: Client, queue: str, tasks: Iterable[NewTask]
+) -> AsyncIterator[list[Fields]]:
+    """Splits tasks into requests that a node takes."""
+    part: list[Fields] = []
     size = 0
     for task in tasks:
-        if isinstance(task.after, str):
-            raise TypeError(f"after is a list, such as [{task.after!r}]")
-        fields = await _stored(client, queue, "body", task.body)
-        size += len(str(fields)) + sum(map(len, task.after)) + 100
-        # With an id, a repetition adds nothing twice.
-        fields["id"] = secrets.token_hex(8) if task.id is None else task.id
-        fields |= {"after": list(task.after), "attempts": task.attempts, "limit_ms": ms(task.limit)}
-        part.append(fields)
+        part.append(await _fields(client, queue, task))
+        size += len(str(part[-1]))
         if len(part) == TASKS_AT_ONCE or size >= BYTES_AT_ONCE:
-            await send()
-            size = 0
+            yield part
+            part, size = [], 0
     if part:
-        await send()
+        yield part
+
+
+async def _post(client: Client, queue: str, tasks: list[Fields], **options: object) -> Json:
+    body = to_json({"tasks": tasks, **options})
+    return await insist(client, "POST", f"queues/{escape(queue)}", body)
+
+
+async def add_one(client: Client, queue: str, task: NewTask) -> str:
+    (added,) = await _post(client, queue, [await _fields(client, queue, task)])
+    differs = added.get("differs")
+    if differs is None and not added["new"]:
+        differs = await _has_other_body(client, await _get(client, queue, added["id"]), task)
+    if differs:
+        logger.warning(
+            "the task was not added, because %s has the id %s with another body; choose a new id, "
+            "or clear the queue",
+            *(queue, added["id"]),
+        )
+    return str(added["id"])
+
+
+def numbered(tasks: Iterable[NewTask], batch: str) -> Iterator[NewTask]:
+    for number, task in enumerate(tasks, 1):
+        if task.id is not None:
+            raise MeshError("usage", f"{task.id} is an id in a batch", "pass either ids or batch")
+        yield replace(task, id=f"{batch}-{number}")
+
+
+def _checked_together(tasks: Iterable[NewTask], is_lazy: bool) -> Iterator[list[NewTask]]:
+    """An iterator may be slow or endless, so it is read ahead only from its first id on."""
+    rest = iter(tasks)
+    while group := list(islice(rest, TASKS_AT_ONCE if is_lazy else None)):
+        yield [*group, *rest] if any(task.id is not None for task in group) else group
+
+
+async def add_many(
+    client: Client, queue: str, tasks: Iterable[NewTask], is_lazy: bool
+) -> list[str]:
+    ids: list[str] = []
+    try:
+        for group in _checked_together(tasks, is_lazy):
+            parts = [part async for part in _parts(client, queue, group)]
+            if any(task.id is not None for task in group):
+                await _refuse_conflicts(client, queue, group, parts)
+            for part in parts:
+                added = await _post(client, queue, part)
+                _refuse(queue, [one["id"] for one in added if one.get("differs")])
+                ids.extend(one["id"] for one in added)
+    except MeshError as error:
+        error.details["added"] = ids
+        raise
     return ids
 
 
-async def listed(client: Client, queue: str, state: str | None) -> list[Task]:
-    tasks: list[Task] = []
+async def _refuse_conflicts(
+    client: Client, queue: str, tasks: list[NewTask], parts: list[list[Fields]]
+) -> None:
+    by_id: dict[str, NewTask] = {}
+    for task in tasks:
+        first = task if task.id is None else by_id.setdefault(task.id, task)
+        if first is not task and _payloads.to_bytes(first.body) != _payloads.to_bytes(task.body):
+            message = f"the list has the id {task.id} with two bodies, so nothing was added"
+            raise MeshError("conflict", message, "give each task its own id", ids=[task.id])
+    differing: list[str] = []
+    if await client.has_logs():
+        for part in parts:
+            checked = await _post(client, queue, part, check=True)
+            differing += [one["id"] for one in checked if one["differs"]]
+    else:
+        for known in await _list(client, queue):
+            if known["id"] in by_id and await _has_other_body(client, known, by_id[known["id"]]):
+                differing.append(known["id"])
+    _refuse(queue, differing)
+
+
+async def _has_other_body(client: Client, known: Json, task: NewTask) -> bool:
+    """A node of release 0.1.1 does not compare bodies."""
+    body = await _payloads.load(client, known, "body")
+    return _payloads.to_bytes(body) != _payloads.to_bytes(task.body)
+
+
+def _refuse(queue: str, ids: list[str]) -> None:
+    if ids:
+        message = f"the list is refused, because {queue} has other bodies under {_some(ids)}"
+        raise MeshError("conflict", message, "choose new ids, or clear the queue", ids=ids)
+
+
+def _some(ids: Sequence[str]) -> str:
+    return ", ".join(ids[:3]) + (f" and {len(ids) - 3} more" if len(ids) > 3 else "")
+
+
+async def _get(client: Client, queue: str, id: str) -> Json:
+    return await insist(client, "GET", f"tasks/{escape(queue)}/{escape(id)}")
+
+
+async def _page(client: Client, queue: str, state: str | None, after: int) -> Json:
+    return await insist(client, "GET", "tasks", queue=queue, state=state, limit=PAGE, after=after)
+
+
+async def _list(client: Client, queue: str, state: str | None = None) -> list[Json]:
+    found: list[Json] = []
     while True:
-        after = tasks[-1].number if tasks else 0
-        page = await insist(
-            client, "GET", "tasks", queue=queue, state=state, limit=PAGE, after=after
-        )
-        for found in page:
-            task = Task.model_validate(found)
-            # One file that has expired does not hide the other tasks.
-            if task.result_file and await _files.find(client, task.result_file):
-                task.result = await _loaded(client, found, "result")
-            tasks.append(task)
+        page = await _page(client, queue, state, found[-1]["number"] if found else 0)
+        found += page
         if len(page) < PAGE:
-            return tasks
+            return found
+
+
+async def _batch(client: Client, queue: str, batch: str) -> list[Json]:
+    form = re.compile(re.escape(batch) + "-[0-9]+")
+    if members := [it for it in await _list(client, queue) if form.fullmatch(it["id"])]:
+        return members
+    help = "add it first; finished tasks are forgotten after seven days or when room is short"
+    raise MeshError("not_found", f"{queue} has no batch {batch}", help)
+
+
+async def _with_results(client: Client, found: list[Json]) -> tuple[list[Task], dict[str, str]]:
+    """Returns the tasks with their long results, and why some of those cannot be read."""
+    tasks = list(map(Task.model_validate, found))
+    long = ((task, it) for task, it in zip(tasks, found, strict=True) if task.result_file)
+    unreadable: dict[str, str] = {}
+    # Files that are gone cost this time once, and not each.
+    end = time.monotonic() + TIMEOUT
+
+    async def load() -> None:
+        for task, it in long:
+            try:
+                task.result = await _payloads.load(client, it, "result", end - time.monotonic())
+            except MeshError as error:
+                if error.code not in ("not_found", "unavailable"):
+                    raise
+                unreadable[task.id] = error.message
+
+    loads = [asyncio.create_task(load()) for _ in range(LOADS_AT_ONCE)]
+    try:
+        await asyncio.gather(*loads)
+    finally:
+        for one in loads:
+            one.cancel()
+    return tasks, unreadable
+
+
+async def listed(client: Client, queue: str, state: str | None) -> list[Task]:
+    tasks, unreadable = await _with_results(client, await _list(client, queue, state))
+    # One file that is gone does not hide the other tasks.
+    if unreadable:
+        logger.warning("the results of %s in %s cannot be read", _some(list(unreadable)), queue)
+    return tasks
 
 
 async def whole(client: Client, queue: str, id: str) -> Task:
-    found = await insist(client, "GET", f"tasks/{escape(queue)}/{escape(id)}")
+    found = await _get(client, queue, id)
     task = Task.model_validate(found)
-    task.body = await _loaded(client, found, "body")
-    task.result = await _loaded(client, found, "result")
+    task.body = await _payloads.load(client, found, "body")
+    task.result = await _payloads.load(client, found, "result")
     return task
 
 
-class Attempt(Claim):
-    """A task that this program holds. `fence`, `lost` and `check` are those of a claim."""
+async def _counts(client: Client, queue: str) -> Queue:
+    return Queue.model_validate(await insist(client, "GET", f"queues/{escape(queue)}"))
 
-    id: str
-    body: Data
-    number: int
-    """1 for the first attempt."""
-    traceparent: str | None
-    """If the task belongs to a trace: the parent for the work on it."""
-    result: Data
-    """Set this. It becomes the result of the task at the end of the block."""
 
-    def __init__(self, client: Client, queue: str, ttl: float, until_empty: bool) -> None:
-        super().__init__(client, queue, ttl)
-        self.result = ""
-        self._result: dict[str, object] = {}
-        self._queue = queue
-        self._until_empty = until_empty
-        self._ends = math.inf
-        self._error: str | None = None
+async def results(client: Client, queue: str, batch: str | None) -> dict[str, Data]:
+    found = await (_list(client, queue) if batch is None else _batch(client, queue, batch))
+    # This is asked second, so that it includes tasks that were forgotten during the listing.
+    forgotten = (await _counts(client, queue)).forgotten
+    tasks, missing = await _with_results(client, found)
+    missing |= {it.id: it.error or it.state for it in tasks if it.state != "done"}
+    done = {it.id: it.result or "" for it in tasks if it.id not in missing}
+    if batch is not None:
+        numbers = {int(it.id.rpartition("-")[2]) for it in tasks}
+        # Tasks that were forgotten or cleared leave gaps, except at the end of the batch.
+        forgotten = max(max(numbers) - len(numbers), forgotten)
+    if not (missing or forgotten):
+        return done
+    lacks = [f"{_some(list(missing))} gave no result"] if missing else []
+    lacks += [f"{forgotten} finished tasks were forgotten"] if forgotten else []
+    message = f"the results of {queue} are incomplete: {', and '.join(lacks)}"
+    help = 'call `wait_for_tasks` first, or retry what failed; details["results"] has the others'
+    raise Incomplete(
+        "incomplete", message, help, results=done, missing=missing, forgotten=forgotten
+    )
 
-    @property
-    def lost(self) -> bool:
-        """Whether the work has to stop: the lease is lost, or the attempt is over its limit."""
-        if time.monotonic() >= self._ends:
-            self._error, self._lost = "the attempt reached its time limit", True
-        return super().lost
 
-    def check(self) -> None:
-        """Raises `Lost` if the work has to stop."""
-        if self.lost:
-            message = f"the task {self.id} was cancelled, took too long, or could not be kept"
-            raise Lost("lost", message, "take the next task") from None
+async def wait(client: Client, queue: str) -> Queue:
+    while True:
+        counts = await _counts(client, queue)
+        if not counts.waiting + counts.held:
+            return counts
+        await asyncio.sleep(RETRY)
 
-    async def _ask_for_task(self, wait: float) -> Json:
-        end = time.monotonic() + wait
-        path = f"attempts/{escape(self._queue)}"
-        request = {"nonce": self._nonce, "ttl_ms": ms(self._ttl), "until_empty": self._until_empty}
-        patience = max(end, time.monotonic() + TIMEOUT)
-        while True:
-            now = max(0, min(end - time.monotonic(), WAIT))
-            try:
-                body = to_json({**request, "wait_ms": ms(now)})
-                taken = await self._client.ask("POST", path, body, waiting=max(now, 1))
-            except MeshError as error:
-                if error.code not in PASSING or time.monotonic() > patience:
-                    raise
+
+async def wait_for_batch(client: Client, queue: str, batch: str) -> Queue:
+    while True:
+        members = await _batch(client, queue, batch)
+        if not (open := {it["number"] for it in members if it["state"] in STATES[:2]}):
+            states = Counter(it["state"] for it in members)
+            forgotten = (await _counts(client, queue)).forgotten
+            return Queue(name=queue, ready=0, forgotten=forgotten, **{s: states[s] for s in STATES})
+        # Only the page of the first open task is polled.
+        while open:
+            page = await _page(client, queue, None, min(open) - 1)
+            still_open = {it["number"] for it in page if it["state"] in STATES[:2]}
+            last = page[-1]["number"] if len(page) == PAGE else max(open)
+            open = {number for number in open if number in still_open or number > last}
+            if open and min(open) <= last:
                 await asyncio.sleep(RETRY)
-                continue
-            if taken["task"] or (taken["empty"] and self._until_empty) or time.monotonic() >= end:
-                return taken
-
-    async def _take(self, wait: float) -> None:
-        try:
-            taken = await self._ask_for_task(wait)
-        except BaseException:
-            # The request may have taken a task all the same. If this fails, the attempt expires.
-            with suppress(MeshError):
-                path = f"attempts/{escape(self._queue)}"
-                await self._client.ask("DELETE", path, patient=False, nonce=self._nonce)
-            raise
-        if not (task := taken["task"]):
-            why = "waits or is held" if taken["empty"] else "is ready"
-            raise Empty("empty", f"no task of {self._queue} {why}", "add tasks, or wait longer")
-        self._task = task
-        self.traceparent = task.get("traceparent")
-        self.id, self.fence, self.number = task["id"], task["fence"], task["attempts"]
-        self._renewed = (time.monotonic(), time.time())
-        self._ends = self._renewed[0] + task["limit_ms"] / 1000
-        # Both consist of characters that a path may have, but a proxy would remove `..` from it.
-        self._path = f"tasks/{self._queue}/{self.id.replace('.', '%2E')}"
-
-    async def _act(self, action: str) -> None:
-        asked = (time.monotonic(), time.time())
-        body: dict[str, object] = {"action": action, "fence": self.fence, "ttl_ms": ms(self._ttl)}
-        try:
-            if action == "done":
-                body |= self._result | {"action": "finish"}
-            elif action == "release" and self._error is not None:
-                body |= {"action": "fail", "error": self._error[-1000:]}
-            await self._client.ask("POST", self._path, to_json(body), patient=False)
-        except MeshError as error:
-            if error.code == "not_found":
-                raise Lost("lost", error.message, "take the next task") from None
-            if error.code in FINAL:
-                self._error = f"the result cannot be stored: {error.message}"
-            raise
-        self._renewed = asked
-
-    async def _body(self) -> Data:
-        """Waits for the holders of a long body, because a failure would use up an attempt."""
-        while True:
-            try:
-                return await _loaded(self._client, self._task, "body") or ""
-            except MeshError as error:
-                if error.code != "unavailable" or time.monotonic() >= self._ends:
-                    raise
-            await asyncio.sleep(RETRY)
-
-    @asynccontextmanager
-    async def _run(self, wait: float) -> AsyncIterator["Attempt"]:
-        async with self._hold(wait, lock=False):
-            try:
-                self.body = await self._body()
-                yield self
-                # The lease is renewed while a long result is stored.
-                self._result = await _stored(self._client, self._queue, "result", self.result)
-            except Exception as error:
-                told = f"{type(error).__name__}: {error}"
-                self._error = self._error or told.encode(errors="replace").decode()
-                raise

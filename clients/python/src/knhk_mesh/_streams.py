@@ -67,7 +67,7 @@ class Events(AsyncIterator[M]):
     def close(self) -> None:
         self._is_closed = True
         self._queue.put_nowait(_ended())
-        if self._resuming:
+        if self._resuming and not self._client.is_inherited:
             self._resuming.cancel()
         if self._call:
             self._call.connection.cancel(self._call)
@@ -94,6 +94,7 @@ class Events(AsyncIterator[M]):
 
     async def __anext__(self) -> M:
         if self._queue.empty():
+            self._client.check_caller()
             if self._is_closed:
                 raise _ended()
             if self._has_failed:
@@ -123,6 +124,7 @@ class Inbox(AsyncIterator[Letter]):
         self._is_closed = False
 
     async def __anext__(self) -> Letter:
+        self._client.check_caller()
         async with self._reading:
             if self._is_closed:
                 raise _ended()
@@ -134,7 +136,7 @@ class Inbox(AsyncIterator[Letter]):
             return self._read
 
     async def remove_read(self) -> None:
-        if self._read:
+        if self._read and not self._client.is_inherited:
             only = self._client.is_current or None
             await self._client.ask("DELETE", f"inbox/{escape(self._read.id)}", only=only)
             self._read = None

@@ -12,6 +12,8 @@ from ._connection import LATE, Call
 
 # A call polls if it follows the last answer within this time, and for at most this time.
 POLL = 0.000_2
+# A timer that is so late shows that the event loop was blocked. Calls then get some more time.
+BLOCKED, GRACE = 0.5, 5.0
 
 
 class Waiting:
@@ -60,6 +62,9 @@ class Waiting:
 
     def _expire(self) -> None:
         now = time.monotonic()
+        if now - self._timer_at > BLOCKED:
+            # A request may be unsent, or its answer unread.
+            self._deadlines = {call: max(at, now + GRACE) for call, at in self._deadlines.items()}
         self._timer_at = math.inf
         for call, deadline in self._deadlines.items():
             if deadline <= now:

@@ -18,6 +18,17 @@ Value: TypeAlias = Data | int | list[Data]
 
 State: TypeAlias = Literal["starting", "idle", "working", "waiting", "asleep", "gone"]
 
+Stream: TypeAlias = Literal["stdout", "stderr"]
+
+
+def as_bytes(data: Value) -> bytes:
+    """Returns the bytes that were stored, also if they came back as a text."""
+    if isinstance(data, str):
+        return data.encode()
+    if not isinstance(data, bytes):
+        raise TypeError(f"a {type(data).__name__} is not a single value, so it has no bytes")
+    return data
+
 
 class Item(BaseModel):
     """A key and its value, which is None after a deletion."""
@@ -30,6 +41,11 @@ class Item(BaseModel):
     agent: str | None = None
     at_ms: int | None
     concurrent: bool
+
+    @property
+    def value_bytes(self) -> bytes | None:
+        """A single value as bytes, also if it is valid UTF-8."""
+        return None if self.value is None else as_bytes(self.value)
 
 
 class File(BaseModel):
@@ -55,6 +71,11 @@ class _Received(BaseModel):
     sender_name: str | None
     sender_agent: str | None = None
     at_ms: int
+
+    @property
+    def message_bytes(self) -> bytes:
+        """The message as bytes, also if it is valid UTF-8."""
+        return as_bytes(self.message)
 
     @property
     def reply_to(self) -> str:
@@ -94,6 +115,19 @@ class ClaimInfo(BaseModel):
     left_ms: int
 
 
+class PastAttempt(BaseModel):
+    """An attempt in the history of a task."""
+
+    number: int
+    fence: int
+    worker: str
+    started_ms: int
+    duration_ms: int | None = None
+    end: str | None = None
+    """None while it runs, else `done`, `failed`, `timeout`, `lost`, `released` or `cancelled`."""
+    error: str | None = None
+
+
 class Task(BaseModel):
     """A task. In a list, a long body is None, and `body_file` names the file that has it."""
 
@@ -115,6 +149,69 @@ class Task(BaseModel):
     error: str | None
     traceparent: str | None = None
     """The trace in which it was added."""
+    priority: int = 0
+    author: str | None = None
+    added_ms: int | None = None
+    history: list[PastAttempt] = []
+    """Its attempts, the oldest first. Only `Mesh.task` returns them."""
+
+    @property
+    def body_bytes(self) -> bytes | None:
+        """The body as bytes, also if it is valid UTF-8."""
+        return None if self.body is None else as_bytes(self.body)
+
+    @property
+    def result_bytes(self) -> bytes | None:
+        """The result as bytes, also if it is valid UTF-8."""
+        return None if self.result is None else as_bytes(self.result)
+
+
+class Log(BaseModel):
+    """The end of both outputs of an attempt. `attempt` is 0 before the first one."""
+
+    attempt: int
+    fence: int
+    ended: bool
+    """Whether nothing more follows."""
+    stdout_bytes: bytes
+    stderr_bytes: bytes
+    stdout_skipped: int
+    """How many earlier bytes are no longer kept."""
+    stderr_skipped: int
+
+    @property
+    def stdout(self) -> str:
+        """The standard output as a text."""
+        return self.stdout_bytes.decode(errors="replace")
+
+    @property
+    def stderr(self) -> str:
+        """The standard error as a text."""
+        return self.stderr_bytes.decode(errors="replace")
+
+
+class LogChunk(BaseModel):
+    """New output of an attempt, as a text and as bytes."""
+
+    attempt: int
+    stream: Stream
+    text: str
+    data: bytes
+    skipped: int
+    """How many bytes before it are no longer kept."""
+
+
+class Worker(BaseModel):
+    """A process that serves a queue."""
+
+    queue: str
+    name: str
+    id: int
+    tasks: list[str]
+    """The ids of the tasks that it holds."""
+    failures: int
+    """How many of its attempts have failed in a row."""
+    paused_ms: int | None = None
 
 
 class Queue(BaseModel):
@@ -127,6 +224,8 @@ class Queue(BaseModel):
     done: int
     failed: int
     cancelled: int
+    forgotten: int = 0
+    """Finished tasks that were dropped for age or room since the queue was last cleared."""
 
 
 class Agent(BaseModel):

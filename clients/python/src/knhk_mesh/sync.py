@@ -1,19 +1,21 @@
 """The client for programs without asyncio. Threads can share it, and processes cannot.
 
-It runs the asynchronous client on a thread, which renews claims while the program works.
+It runs the asynchronous client on a thread, so it also works inside a running event loop.
 """
 
 import asyncio
 import os
+import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager as AsyncContext
 from contextlib import AbstractContextManager as Context
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
 
-from . import _mesh
+from . import _mesh, _process
+from ._client import FORKED, UNPICKLABLE
 from ._mesh import Mesh as _Async
 
 __all__ = ["Mesh", "connect"]
@@ -28,6 +30,7 @@ class _Loop:
     def __init__(self) -> None:
         started = threading.Event()
         self._process = os.getpid()
+        self._is_closed = False
 
         async def run() -> None:
             self._loop, self._closed = asyncio.get_running_loop(), asyncio.Event()
@@ -38,20 +41,31 @@ class _Loop:
         self._thread.start()
         started.wait()
 
+    @property
+    def _is_running(self) -> bool:
+        # A child has no copy of the thread, and an interpreter that exits has stopped it.
+        return os.getpid() == self._process and not self._is_closed and not sys.is_finalizing()
+
+    @property
+    def _may_wait(self) -> bool:
+        """False if the garbage collector ends a block on a thread that the block needs."""
+        return threading.current_thread() not in (self._thread, _process.current.keeper.thread)
+
     def close(self) -> None:
-        if os.getpid() == self._process:
+        if self._is_running:
+            self._is_closed = True
             self._loop.call_soon_threadsafe(self._closed.set)
-            self._thread.join()
+            if self._may_wait:
+                self._thread.join(_process.STOP_TIMEOUT)
 
     def call(self, function: Callable[[], Awaitable[T]]) -> T:
         async def run() -> T:
             return await function()
 
         if os.getpid() != self._process:
-            # A child has no copy of the thread, so the call would wait for ever.
-            raise RuntimeError("the mesh is used after a fork: call `connect` in the child")
-        if self._closed.is_set():
-            raise RuntimeError("the mesh is used after the end of its `with` block")
+            raise RuntimeError(FORKED)
+        if self._is_closed or sys.is_finalizing():
+            raise RuntimeError("the mesh is used after the end of its `with` block, or `close`")
         future = asyncio.run_coroutine_threadsafe(run(), self._loop)
         try:
             return future.result()
@@ -59,18 +73,34 @@ class _Loop:
             # This ends the request after Ctrl-C.
             future.cancel()
 
+    def finish(self, function: Callable[[], Awaitable[object]]) -> bool:
+        """Ends a block, unless that belongs to a parent process. Ctrl-C does not cancel this."""
+
+        async def run() -> bool:
+            return bool(await function())
+
+        if not self._is_running:
+            return False
+        future = asyncio.run_coroutine_threadsafe(run(), self._loop)
+        return self._may_wait and future.result()
+
     @contextmanager
     def enter(self, context: AsyncContext[T]) -> Iterator[T]:
+        is_entered = False
+
+        async def enter() -> T:
+            nonlocal is_entered
+            entered = await context.__aenter__()
+            is_entered = True
+            return entered
+
+        async def leave(*error: Any) -> bool | None:
+            return is_entered and await context.__aexit__(*error)
+
         with ExitStack() as stack:
-            entered = self.call(context.__aenter__)
-
-            def leave(*error: Any) -> bool | None:
-                # The claims and letters of a block belong to the process that entered it.
-                is_own = os.getpid() == self._process
-                return is_own and self.call(lambda: context.__aexit__(*error))
-
-            stack.push(leave)
-            yield entered
+            # Ctrl-C may come just after the other thread has entered the block.
+            stack.push(lambda *error: self.finish(lambda: leave(*error)))
+            yield self.call(enter)
 
     def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
         return iter(lambda: self.call(lambda: anext(items, None)), None)
@@ -115,7 +145,26 @@ class Mesh:
         self._mesh = mesh
         self.address: str = mesh.address
 
+    def __enter__(self) -> "Mesh":
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        try:
+            self._loop.finish(lambda: self._mesh._session.close(error))
+        finally:
+            self._loop.close()
+        if not sys.is_finalizing():
+            _process.current.restore_signals()
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(UNPICKLABLE)
+
+    def close(self) -> None:
+        """Gives back all that this connection holds, and ends it. The end of its block does too."""
+        self.__exit__(None, None, None)
+
     get = _call(_Async.get)
+    get_bytes = _call(_Async.get_bytes)
     items = _call(_Async.items)
     set = _call(_Async.set)
     set_many = _call(_Async.set_many)
@@ -144,6 +193,10 @@ class Mesh:
     take = _block(_Async.take)
     task = _call(_Async.task)
     tasks = _call(_Async.tasks)
+    results = _call(_Async.results)
+    logs = _call(_Async.logs)
+    follow_logs = _stream(_Async.follow_logs)
+    workers = _call(_Async.workers)
     queues = _call(_Async.queues)
     wait_for_tasks = _call(_Async.wait_for_tasks)
     retry_task = _call(_Async.retry_task)
@@ -156,13 +209,20 @@ class Mesh:
     status = _call(_Async.status)
 
 
-def _connect(function: Callable[P, AsyncContext[_Async]]) -> Callable[P, Context[Mesh]]:
+def _connect(function: Callable[P, Awaitable[_Async]]) -> Callable[P, Mesh]:
     @wraps(function)
-    def connect(*args: P.args, **kwargs: P.kwargs) -> Iterator[Mesh]:
-        with closing(_Loop()) as loop, loop.enter(function(*args, **kwargs)) as mesh:
-            yield Mesh(loop, mesh)
+    def connect(*args: P.args, **kwargs: P.kwargs) -> Mesh:
+        connecting = function(*args, **kwargs)
+        loop = _Loop()
+        try:
+            mesh = Mesh(loop, loop.call(lambda: connecting))
+        except BaseException:
+            loop.close()
+            raise
+        _process.current.handle_signals()
+        return mesh
 
-    return contextmanager(connect)
+    return connect
 
 
 connect = _connect(_mesh.connect)

@@ -1,0 +1,307 @@
+"""Holds a task while it is done.
+
+A task may run twice anyway. So unlike a claim, an attempt goes on while no leader answers, and is
+lost only when the leader says so, or at its time limit.
+"""
+
+import asyncio
+import math
+import time
+import traceback
+from contextlib import suppress
+
+from pydantic_core import to_json
+
+from . import _faults, _payloads
+from ._claim import FINAL, Claim
+from ._client import PASSING, RETRY, STOPPING, TIMEOUT, Client, Json, escape, logger, ms
+from ._errors import Empty, Lost, MeshError
+from ._logs import LogWriter, Output
+from ._session import Session
+from .models import Data, as_bytes
+
+# How long one request waits for a task.
+WAIT = 60
+# How often new output is sent to the node.
+LOG_INTERVAL = 0.25
+# A cancellation has no known cause. It is blamed on a task that has run for so many seconds, and
+# that this process has given back so often before.
+MIN_RUN, FREE_CANCELLATIONS = 0.1, 2
+# How long a block whose generator was closed waits to see how the program goes on.
+GENERATOR_GRACE = 0.5
+MAX_REMEMBERED = 1_024
+
+_cancellations: dict[tuple[int, str, int], int] = {}
+# When the pause of a worker ends, for each queue.
+_pauses: dict[tuple[int, str], float] = {}
+
+
+class Attempt(Claim):
+    """A task that this program holds. `fence`, `lost` and `check` are those of a claim."""
+
+    id: str
+    body: Data
+    number: int
+    """1 for the first attempt."""
+    traceparent: str | None
+    """If the task belongs to a trace: the parent for the work on it."""
+    result: Data
+    """Set this. It becomes the result of the task at the end of the block."""
+
+    def __init__(self, session: Session, queue: str, ttl: float, until_empty: bool) -> None:
+        super().__init__(session, queue, ttl)
+        self.result = ""
+        self._result: dict[str, object] | None = None
+        self._queue = queue
+        self._until_empty = until_empty
+        self._task: Json = None
+        self._began = self._ends = math.inf
+        self._error: str | None = None
+        self._output: Output | None = None
+        self._is_taking = self._was_blocked = self._is_abandoned = self._has_warned = False
+
+    @property
+    def body_bytes(self) -> bytes:
+        """The body as bytes, also if it is valid UTF-8."""
+        return as_bytes(self.body)
+
+    @property
+    def stdout(self) -> LogWriter:
+        """A file for the log of this attempt, as in `print("step 1", file=task.stdout)`."""
+        return self._open_output().writers["stdout"]
+
+    @property
+    def stderr(self) -> LogWriter:
+        """The same for errors. The traceback of an exception is added to it."""
+        return self._open_output().writers["stderr"]
+
+    def _open_output(self) -> Output:
+        if self._client.is_inherited:
+            raise RuntimeError("a forked child cannot write the log of its parent's attempt")
+        if self._output is None:
+            self._output = Output(self._queue, self.id, self.fence)
+            self._session.keeper.defer(self._send_output)
+        return self._output
+
+    async def _send_output(self) -> None:
+        while self._output and self._ending is None:
+            try:
+                await self._output.send(self._session.spare)
+            except MeshError as error:
+                if error.code == "no_such_path":
+                    logger.warning("the log of the task %s is not kept: %s", self.id, error.help)
+                    return
+            await asyncio.sleep(LOG_INTERVAL)
+
+    def _is_lost(self) -> bool:
+        if time.monotonic() >= self._ends and not self._lost:
+            self._error, self._lost = "the attempt reached its time limit", True
+        return self._lost
+
+    def check(self) -> None:
+        """Raises `Lost` if the work has to stop."""
+        if self.lost:
+            message = f"the task {self.id} was cancelled, took too long, or could not be kept"
+            raise Lost("lost", message, "take the next task") from None
+
+    async def _request_task(self, client: Client, wait: float) -> Json:
+        path = f"attempts/{escape(self._queue)}"
+        request = {"nonce": self._nonce, "ttl_ms": ms(self._ttl), "until_empty": self._until_empty}
+        request["wait_ms"] = ms(wait)
+        if not client.lacks_logs:
+            try:
+                body = to_json({**request, "worker": self._session.process.worker})
+                return await client.ask("POST", path, body, waiting=max(wait, 1))
+            except MeshError as error:
+                if error.code != "usage" or client.is_closed or await client.has_logs():
+                    raise
+        return await client.ask("POST", path, to_json(request), waiting=max(wait, 1))
+
+    async def _wait_for_task(self, wait: float) -> Json:
+        end = time.monotonic() + wait
+        patience = max(end, time.monotonic() + TIMEOUT)
+        while True:
+            try:
+                left = max(0, min(end - time.monotonic(), WAIT))
+                taken = await self._request_task(self._client, left)
+            except MeshError as error:
+                if error.code not in PASSING or time.monotonic() > patience:
+                    raise
+                await asyncio.sleep(RETRY)
+                continue
+            if paused := taken.get("paused"):
+                self._tell_of_pause(paused["failures"], paused["left_ms"] / 1000)
+            is_over = (taken["empty"] and self._until_empty) or time.monotonic() >= end
+            if taken["task"] or self._task or is_over:
+                return taken
+
+    def _tell_of_pause(self, failures: int, left: float) -> None:
+        key, now = (self._session.process.worker, self._queue), time.monotonic()
+        if now + left > _pauses.get(key, -math.inf) + 1:
+            logger.warning(
+                "this worker pauses for %.0f s, because %d tasks of %s failed here in a row while "
+                "other workers succeed; `knhk-mesh task list %s` shows the errors",
+                *(math.ceil(left), failures, self._queue, self._queue),
+            )
+        if len(_pauses) >= MAX_REMEMBERED:
+            _pauses.clear()
+        _pauses[key] = now + left
+
+    async def _take(self, wait: float) -> None:
+        self._is_taking = True
+        self._session.keeper.defer(self._guard_take)
+        try:
+            taken = await self._wait_for_task(wait)
+        finally:
+            self._is_taking = False
+            self._session.keeper.drop(self._guard_take)
+        if taken["task"]:
+            self._adopt(taken["task"])
+        elif self._task is None:
+            if self._was_blocked:
+                await self._end()
+            why = "waits or is held" if taken["empty"] else "is ready"
+            why += " for this worker, which is paused" if taken.get("paused") else ""
+            raise Empty("empty", f"no task of {self._queue} {why}", "add tasks, or wait longer")
+
+    async def _guard_take(self) -> None:
+        """Runs on the keeper. A task may be granted while the event loop cannot read the answer."""
+        while self._is_taking and not self._client.is_stopping:
+            responded: list[bool] = []
+            with suppress(RuntimeError):
+                self._client.loop.call_soon_threadsafe(responded.append, True)
+            await asyncio.sleep(self._ttl / 6)
+            if not self._is_taking or self._client.is_stopping:
+                return
+            with suppress(MeshError):
+                if self._task:
+                    await self._act(self._session.spare, "renew")
+                elif not responded:
+                    self._was_blocked = True
+                    # With the same nonce, the node returns the task that it has granted.
+                    task = (await self._request_task(self._session.spare, 0))["task"]
+                    if task and self._is_taking:
+                        self._adopt(task)
+
+    def _adopt(self, task: Json) -> None:
+        if self._task and self.fence >= task["fence"]:
+            return
+        self.traceparent = task.get("traceparent")
+        self.id, self.fence, self.number = task["id"], task["fence"], task["attempts"]
+        self._renewed = (time.monotonic(), time.time())
+        self._ends = self._renewed[0] + task["limit_ms"] / 1000
+        # Both consist of characters that a path may have, but a proxy would remove `..` from it.
+        self._path = f"tasks/{self._queue}/{self.id.replace('.', '%2E')}"
+        self._task = task
+
+    async def _prepare(self) -> None:
+        """Waits for the holders of a long body, because a failure would use up an attempt."""
+        while True:
+            try:
+                self.body = await _payloads.load(self._client, self._task, "body") or ""
+                self._began = time.monotonic()
+                return
+            except MeshError as error:
+                if error.code not in ("unavailable", "unreachable") or self._is_lost():
+                    raise
+            await asyncio.sleep(RETRY)
+
+    async def _act(self, client: Client, action: str) -> None:
+        asked = (time.monotonic(), time.time())
+        body: dict[str, object] = {"action": action, "fence": self.fence, "ttl_ms": ms(self._ttl)}
+        try:
+            if action == "done":
+                if self._result is None:
+                    raw = _payloads.to_bytes(self.result)
+                    self._result = await _payloads.store(client, self._queue, "result", raw)
+                body |= self._result | {"action": "finish"}
+            elif action == "release" and self._error is not None:
+                error = self._error[-1000:].encode(errors="replace").decode()
+                body |= {"action": "fail", "error": error}
+            if self._output and action != "renew":
+                await self._send_last_output(client, self._output)
+            await client.ask("POST", self._path, to_json(body), patient=False)
+        except MeshError as error:
+            if error.code == "not_found":
+                raise Lost("lost", error.message, "take the next task") from None
+            if action == "done" and error.code in FINAL and not client.is_closed:
+                self._error = f"the result cannot be stored: {error.message}"
+            raise
+        self._renewed = asked
+
+    async def _send_last_output(self, client: Client, output: Output) -> None:
+        try:
+            await output.send(client, is_last=True)
+        except MeshError as error:
+            # A log that the node refuses must not cost the result.
+            if error.code == "unreachable":
+                raise
+
+    async def _release(self, client: Client) -> None:
+        if self._is_granted:
+            await super()._release(client)
+        else:
+            path = f"attempts/{escape(self._queue)}"
+            await client.ask("DELETE", path, patient=False, nonce=self._nonce)
+
+    def _note_failure(self, error: MeshError) -> None:
+        if self._left() > 0:
+            return
+        if error.code not in PASSING | STOPPING:
+            # The node answers, and has refused the request for a whole lease.
+            self._lost = True
+            logger.warning("the task %s is given up: %s", self.id, error)
+        elif not self._has_warned:
+            self._has_warned = True
+            logger.warning("the task %s goes on without its lease: %s", self.id, error)
+
+    def _fail(self, error: BaseException, text: str | None = None) -> None:
+        self._error = self._error or text or _faults.describe(error)
+        if self._output is None:
+            self._output = Output(self._queue, self.id, self.fence)
+        self.stderr.write("".join(traceback.format_exception(error)))
+
+    async def _note_error(self, error: BaseException) -> None:
+        if self._client.is_stopping or _faults.is_stop(error):
+            return
+        if self._lost:
+            # `fail` lets the node store the log at once.
+            self._fail(error, "the attempt was lost")
+        elif isinstance(error, GeneratorExit):
+            self._is_abandoned = True
+        elif not isinstance(error, asyncio.CancelledError):
+            self._fail(error)
+        elif self._ending is None and self._began < math.inf:
+            if self._is_cancelled_again():
+                self._fail(error, "CancelledError: the worker has cancelled the task repeatedly")
+            elif await _faults.is_timeout():
+                self._fail(error, "TimeoutError: the task ran into a timeout of its worker")
+
+    def _is_cancelled_again(self) -> bool:
+        if time.monotonic() - self._began < MIN_RUN:
+            return False
+        key = (self._session.process.worker, f"{self._queue}/{self.id}", self._task["number"])
+        if len(_cancellations) >= MAX_REMEMBERED:
+            _cancellations.clear()
+        count = _cancellations[key] = _cancellations.get(key, 0) + 1
+        return count > FREE_CANCELLATIONS
+
+    def _releases_at_once(self) -> bool:
+        return not self._is_abandoned and super()._releases_at_once()
+
+    def _note_stop(self, cause: BaseException | None, is_exit: bool) -> None:
+        """A generator that yields tasks does not see the exceptions of the loop that reads it."""
+        is_only = is_exit and sum(isinstance(it, Attempt) for it in self._session.leases) == 1
+        is_suspect = self._is_abandoned or (is_only and self._is_granted and not self._has_left)
+        is_fault = isinstance(cause, Exception | SystemExit | GeneratorExit)
+        if cause and is_suspect and is_fault and not _faults.is_stop(cause):
+            self._fail(cause)
+
+    async def _settle(self) -> None:
+        if self._is_abandoned:
+            end = time.monotonic() + GENERATOR_GRACE
+            while time.monotonic() < end and not self._client.is_stopping:
+                await asyncio.sleep(GENERATOR_GRACE / 10)
+            if not self._client.is_stopping and self._is_cancelled_again():
+                self._error = "GeneratorExit: the worker has left the task repeatedly"
+        await super()._settle()

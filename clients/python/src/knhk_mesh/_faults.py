@@ -1,0 +1,89 @@
+"""Tells a fault of a task, which costs it an attempt, from a stop of its worker, which does not."""
+
+import asyncio
+import gc
+import signal
+import sys
+import traceback
+from collections.abc import Iterator
+from types import CoroutineType, FrameType, MethodType
+
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+
+_scans: dict[asyncio.AbstractEventLoop, asyncio.Future[set[object]]] = {}
+
+
+def describe(error: BaseException) -> str:
+    """The `error` of the task."""
+    if isinstance(error, SystemExit):
+        return f"SystemExit: the task called sys.exit({error.code!r})"
+    try:
+        return f"{type(error).__name__}: {error}"
+    except Exception:
+        return type(error).__name__
+
+
+def is_stop(error: BaseException | None) -> bool:
+    """Whether Ctrl-C or the handler of a stop signal raised `error`, or led to it."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+        if isinstance(error, KeyboardInterrupt) or any(map(_handles_stop_signal, frames)):
+            return True
+        error = error.__context__
+    return False
+
+
+def _handles_stop_signal(frame: FrameType) -> bool:
+    """A handler is known by its arguments, because it may have uninstalled itself."""
+    code = frame.f_code
+    # One more name is that of `*args`, if the function has it.
+    values = [frame.f_locals.get(name) for name in code.co_varnames[: code.co_argcount + 1]]
+    arguments = [it for value in values for it in (value if type(value) is tuple else [value])]
+    return any(
+        isinstance(number, int) and number in STOP_SIGNALS and isinstance(after, FrameType)
+        for number, after in zip(arguments, arguments[1:], strict=False)
+    )
+
+
+async def is_timeout() -> bool:
+    """Whether `asyncio.timeout` or `asyncio.wait_for` has cancelled the current task.
+
+    A `CancelledError` does not tell. But a timeout stays in the state of expiring until the work
+    that it has cancelled ends, so one that is still expiring a moment later waits for this task.
+    """
+    if not (expiring := await _scan()):
+        return False
+    await asyncio.sleep(0.02)
+    return bool(expiring & await _scan())
+
+
+async def _scan() -> set[object]:
+    """The timeouts that are expiring. All tasks that are cancelled together share one scan."""
+    loop = asyncio.get_running_loop()
+
+    def scan() -> None:
+        found, tasks = _scans.pop(loop), asyncio.all_tasks(loop)
+        found.set_result({it for task in tasks for it in _expiring(task.get_coro())})
+
+    if loop not in _scans:
+        _scans[loop] = loop.create_future()
+        # Only the stack of a suspended coroutine can be inspected.
+        loop.call_soon(scan)
+    return await asyncio.shield(_scans[loop])
+
+
+def _expiring(coroutine: object) -> Iterator[object]:
+    while isinstance(coroutine, CoroutineType):
+        if coroutine.cr_code is asyncio.wait_for.__code__ and coroutine.cr_frame:
+            # Before Python 3.12, the timer of `wait_for` completes this future.
+            waiter = coroutine.cr_frame.f_locals.get("waiter")
+            if isinstance(waiter, asyncio.Future) and waiter.done() and not waiter.cancelled():
+                yield waiter
+        if sys.version_info >= (3, 11):
+            for held in gc.get_referents(coroutine):
+                manager = held.__self__ if type(held) is MethodType else held
+                if type(manager) is asyncio.Timeout and "expiring" in repr(manager):
+                    yield manager
+        coroutine = coroutine.cr_await

@@ -1,0 +1,84 @@
+"""The background thread that renews and releases leases, whatever the program's event loop does."""
+
+import asyncio
+import socket
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextvars import Context
+from typing import Any
+
+# A deferred job starts within this time. Most leases end sooner, and then cost no thread switch.
+DELAY = 0.05
+
+Work = Coroutine[Any, Any, None]
+
+
+class _Loop(asyncio.SelectorEventLoop):
+    async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:  # noqa: ANN401
+        try:
+            return await super().getaddrinfo(host, port, **options)
+        except RuntimeError:
+            # Thread pools refuse work while the interpreter exits.
+            return socket.getaddrinfo(host, port, **options)
+
+
+class Keeper:
+    """An event loop on a daemon thread. It takes no locks, because signal handlers call it."""
+
+    def __init__(self) -> None:
+        self.loop: asyncio.AbstractEventLoop = _Loop()
+        self._deferred: set[Callable[[], Work]] = set()
+        self._has_timer = False
+        # An event loop has only weak references to its tasks.
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.thread = threading.Thread(target=self.loop.run_forever, name="knhk-mesh", daemon=True)
+        self.thread.start()
+
+    def submit(self, work: Work) -> Future[None]:
+        """Starts `work` from any thread. Cancelling the future does not stop it."""
+        ended: Future[None] = Future()
+        ended.set_running_or_notify_cancel()
+
+        def start() -> None:
+            self.spawn(work).add_done_callback(lambda _: ended.set_result(None))
+
+        self.loop.call_soon_threadsafe(start)
+        return ended
+
+    def spawn(self, work: Work) -> asyncio.Task[None]:
+        """Starts `work` from the keeper's own thread."""
+        task = self.loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def defer(self, job: Callable[[], Work]) -> None:
+        """Starts `job` within `DELAY`, unless it is dropped before."""
+        self._deferred.add(job)
+        if not self._has_timer:
+            self._has_timer = True
+            self.loop.call_soon_threadsafe(
+                self.loop.call_later, DELAY, self._start_deferred, context=Context()
+            )
+
+    def drop(self, job: Callable[[], Work]) -> None:
+        self._deferred.discard(job)
+
+    def _start_deferred(self) -> None:
+        self._has_timer = False
+        for job in self._deferred.copy():
+            self._deferred.discard(job)
+            self.spawn(job())
+
+
+async def wait_for_thread(ended: Future[None]) -> None:
+    """Unlike `asyncio.wrap_future`, this logs no error if the waiting loop is closed first."""
+    loop, is_set = asyncio.get_running_loop(), asyncio.Event()
+
+    def wake(_: object) -> None:
+        if not loop.is_closed():
+            loop.call_soon_threadsafe(is_set.set)
+
+    ended.add_done_callback(wake)
+    await is_set.wait()

@@ -1,0 +1,82 @@
+"""Bodies and results of tasks. The node keeps long ones as files that go with their task."""
+
+import asyncio
+import hashlib
+import io
+import time
+from base64 import b64decode, b64encode
+from contextlib import suppress
+
+from pydantic_core import from_json
+
+from . import _files
+from ._client import RETRY, TIMEOUT, Client, Json, as_text, escape
+from .models import Data
+
+# A longer body or result is uploaded before its request.
+MAX_INLINE = 32 << 10
+# With a node of release 0.1.1, such an upload is an ordinary file, kept for so many days.
+DAYS = {"body": 30, "result": 8}
+
+
+def to_bytes(value: object) -> bytes:
+    return value if isinstance(value, bytes) else as_text(value).encode()
+
+
+def to_data(raw: bytes) -> Data:
+    try:
+        return raw.decode()
+    except UnicodeDecodeError:
+        return raw
+
+
+def encode(raw: bytes) -> object:
+    data = to_data(raw)
+    return data if isinstance(data, str) else {"base64": b64encode(raw).decode()}
+
+
+def decode(data: Json) -> Data | None:
+    return b64decode(data["base64"]) if isinstance(data, dict) else data
+
+
+async def store(client: Client, queue: str, field: str, raw: bytes) -> dict[str, object]:
+    """Returns the field of a request for a body or a result."""
+    if len(raw) <= MAX_INLINE:
+        return {field: encode(raw)}
+    if await client.has_logs():
+        name = await _upload(client, queue, field, raw)
+    else:
+        # With this name, a late attempt cannot replace the result of another.
+        name = f"tasks/{queue}/{field}-{hashlib.sha256(raw).hexdigest()[:32]}"
+        await _files.put(client, name, raw, DAYS[field] * 86_400_000)
+    return {f"{field}_file": name}
+
+
+async def _upload(client: Client, queue: str, field: str, raw: bytes) -> str:
+    head = client.head("PUT", f"payloads/{escape(queue)}", {"purpose": field})
+    async with _files._request(client, head, f"Content-Length: {len(raw)}\r\n") as (reader, writer):
+        # The node may refuse the upload before its end.
+        answer = asyncio.ensure_future(_files._answer(reader))
+        try:
+            with suppress(OSError):
+                for at in range(0, len(raw), _files.PIECE):
+                    if answer.done():
+                        break
+                    writer.write(raw[at : at + _files.PIECE])
+                    await writer.drain()
+            return str(from_json(await _files._read(reader, await answer))["file"])
+        finally:
+            answer.cancel()
+
+
+async def load(client: Client, task: Json, field: str, patience: float = TIMEOUT) -> Data | None:
+    data, name = task[field], task[f"{field}_file"]
+    if name is None:
+        return decode(data)
+    # The name of the file reaches this node on another way than its task, and may come later.
+    end = time.monotonic() + patience
+    while await _files.find(client, name) is None and time.monotonic() < end:
+        await asyncio.sleep(RETRY)
+    target = io.BytesIO()
+    await _files.get(client, name, target)
+    return to_data(target.getvalue())

@@ -1,0 +1,161 @@
+"""Releases what the process holds when it exits or is terminated, and resets that after a fork."""
+
+import asyncio
+import atexit
+import os
+import secrets
+import signal
+import socket
+import sys
+import threading
+from concurrent import futures
+from contextlib import suppress
+from typing import Protocol
+
+from . import _connection
+from ._keeper import Keeper
+
+# The longest time for which a program that ends waits for its node.
+STOP_TIMEOUT = 3.0
+SIGNALS = (signal.SIGTERM, signal.SIGHUP)
+# This signal, which is ignored by default, tests whether the main thread runs Python handlers.
+PROBE, PROBE_TIMEOUT = signal.SIGURG, 0.5
+
+
+class Holder(Protocol):
+    """A session, as the process sees it."""
+
+    async def stop(self, cause: BaseException | None) -> None: ...
+
+    def disown(self) -> None: ...
+
+
+class Process:
+    """What all sessions of a process share. A forked child has a new one."""
+
+    def __init__(self) -> None:
+        self.worker = secrets.randbelow(2**53 - 1) + 1
+        self.sessions: set[Holder] = set()
+        self._keeper: Keeper | None = None
+        self._starting = threading.RLock()
+        self._wakeup: tuple[socket.socket, socket.socket] | None = None
+        self.was_probed = False
+
+    @property
+    def keeper(self) -> Keeper:
+        if self._keeper is None:
+            with self._starting:
+                if self._keeper is None:
+                    self._keeper = Keeper()
+                    self._stop_with_multiprocessing()
+        return self._keeper
+
+    def _stop_with_multiprocessing(self) -> None:
+        """A child of `multiprocessing` runs no `atexit` functions."""
+        if (module := sys.modules.get("multiprocessing")) and module.parent_process():
+            from multiprocessing.util import Finalize
+
+            Finalize(None, self.stop, exitpriority=-100)
+
+    async def _stop_sessions(self, cause: BaseException | None) -> None:
+        await asyncio.gather(*(session.stop(cause) for session in self.sessions.copy()))
+
+    def stop(self, cause: BaseException | None = None) -> None:
+        if self.sessions:
+            futures.wait([self.keeper.submit(self._stop_sessions(cause))], STOP_TIMEOUT + 1)
+
+    def handle_signals(self) -> None:
+        """Handles the signals that would otherwise end the process at once."""
+        if threading.current_thread() is not threading.main_thread():
+            return
+        for number in SIGNALS:
+            if signal.getsignal(number) == signal.SIG_DFL:
+                signal.signal(number, _on_signal)
+                self._watch_signals()
+
+    def _watch_signals(self) -> None:
+        """A Python handler does not run during a long call into C, so the keeper listens too."""
+        if signal.getsignal(PROBE) == signal.SIG_DFL:
+            signal.signal(PROBE, _on_probe)
+        if self._wakeup is None:
+            reader, writer = self._wakeup = socket.socketpair()
+            reader.setblocking(False)
+            writer.setblocking(False)
+            loop = self.keeper.loop
+            loop.call_soon_threadsafe(loop.add_reader, reader, self._read_signals, reader)
+        if (other := signal.set_wakeup_fd(self._wakeup[1].fileno())) != -1:
+            signal.set_wakeup_fd(other)
+
+    def _read_signals(self, reader: socket.socket) -> None:
+        for number in reader.recv(256):
+            if number in SIGNALS and signal.getsignal(number) is _on_signal:
+                self.keeper.spawn(self._terminate(number))
+
+    async def _terminate(self, number: int) -> None:
+        """Does the work of `_on_signal` if the main thread cannot."""
+        if signal.getsignal(PROBE) is not _on_probe:
+            return
+        self.was_probed = False
+        signal.pthread_kill(threading.main_thread().ident or 0, PROBE)
+        await asyncio.sleep(PROBE_TIMEOUT)
+        if self.was_probed or signal.getsignal(number) is not _on_signal:
+            return
+        await self._stop_sessions(None)
+        with suppress(ImportError, AttributeError):
+            import ctypes
+
+            # `signal.signal` works only on the main thread.
+            ctypes.pythonapi.PyOS_setsig(number, None)
+            signal.raise_signal(number)
+        os._exit(128 + number)
+
+    def restore_signals(self) -> None:
+        if self.sessions or threading.current_thread() is not threading.main_thread():
+            return
+        for number in (*SIGNALS, PROBE):
+            if signal.getsignal(number) in (_on_signal, _on_probe):
+                signal.signal(number, signal.SIG_DFL)
+        if self._wakeup and (other := signal.set_wakeup_fd(-1)) != self._wakeup[1].fileno():
+            signal.set_wakeup_fd(other)
+
+
+current = Process()
+# Finalizers of the parent's objects must not run in a child.
+_inherited: list[object] = []
+
+
+def _on_signal(number: int, _frame: object) -> None:
+    # A handler that the program installed later may call the one that it replaced.
+    if signal.getsignal(number) is not _on_signal:
+        return
+    # A second signal ends the process at once.
+    signal.signal(number, signal.SIG_DFL)
+    try:
+        current.stop()
+    finally:
+        signal.raise_signal(number)
+        # Process 1 ignores a signal that has no handler.
+        os._exit(128 + number)
+
+
+def _on_probe(_number: int, _frame: object) -> None:
+    current.was_probed = True
+
+
+def _at_exit() -> None:
+    is_interactive = hasattr(sys, "ps1")
+    current.stop(None if is_interactive else getattr(sys, "last_value", None))
+
+
+def _after_fork() -> None:
+    global current
+    parent, current = current, Process()
+    _inherited.append((parent, parent.sessions.copy()))
+    _connection.drop_inherited_sockets()
+    while parent.sessions:
+        parent.sessions.pop().disown()
+    parent.restore_signals()
+
+
+atexit.register(_at_exit)
+os.register_at_fork(after_in_child=_after_fork)
