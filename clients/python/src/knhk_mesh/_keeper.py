@@ -8,8 +8,9 @@ from concurrent.futures import Future
 from contextvars import Context
 from typing import Any
 
-# A deferred job starts within this time. Most leases end sooner, and then cost no thread switch.
-DELAY = 0.05
+# A deferred job starts after this time, or at most twice as late. Most leases end sooner, and then
+# cost no thread switch.
+DELAY = 0.1
 
 Work = Coroutine[Any, Any, None]
 
@@ -28,7 +29,9 @@ class Keeper:
 
     def __init__(self) -> None:
         self.loop: asyncio.AbstractEventLoop = _Loop()
-        self._deferred: set[Callable[[], Work]] = set()
+        # Each job has the tick at which it was deferred.
+        self._deferred: dict[Callable[[], Work], int] = {}
+        self._tick = 0
         self._has_timer = False
         # An event loop has only weak references to its tasks.
         self._tasks: set[asyncio.Task[None]] = set()
@@ -54,22 +57,29 @@ class Keeper:
         return task
 
     def defer(self, job: Callable[[], Work]) -> None:
-        """Starts `job` within `DELAY`, unless it is dropped before."""
-        self._deferred.add(job)
+        """Starts `job` after `DELAY`, unless it is dropped before."""
+        self._deferred[job] = self._tick
+        self._set_timer()
+
+    def drop(self, job: Callable[[], Work]) -> None:
+        self._deferred.pop(job, None)
+
+    def _set_timer(self) -> None:
         if not self._has_timer:
             self._has_timer = True
             self.loop.call_soon_threadsafe(
                 self.loop.call_later, DELAY, self._start_deferred, context=Context()
             )
 
-    def drop(self, job: Callable[[], Work]) -> None:
-        self._deferred.discard(job)
-
     def _start_deferred(self) -> None:
         self._has_timer = False
-        for job in self._deferred.copy():
-            self._deferred.discard(job)
-            self.spawn(job())
+        for job, tick in self._deferred.copy().items():
+            if tick < self._tick:
+                self.drop(job)
+                self.spawn(job())
+        self._tick += 1
+        if self._deferred:
+            self._set_timer()
 
 
 async def wait_for_thread(ended: Future[None]) -> None:
