@@ -108,12 +108,12 @@ class Attempt(Claim):
         path = f"attempts/{escape(self._queue)}"
         request = {"nonce": self._nonce, "ttl_ms": ms(self._ttl), "until_empty": self._until_empty}
         request["wait_ms"] = ms(wait)
-        if not client.lacks_logs:
+        if not client.lacks_protocol_3:
             try:
                 body = to_json({**request, "worker": self._session.process.worker})
                 return await client.ask("POST", path, body, waiting=max(wait, 1))
             except MeshError as error:
-                if error.code != "usage" or client.is_closed or await client.has_logs():
+                if error.code != "usage" or client.is_closed or await client.has_protocol_3():
                     raise
         return await client.ask("POST", path, to_json(request), waiting=max(wait, 1))
 

@@ -172,24 +172,18 @@ class Client:
             self._connection.disown()
 
     @property
-    def lacks_logs(self) -> bool:
-        """Whether `has_logs` has returned False for this connection."""
+    def lacks_protocol_3(self) -> bool:
+        """Whether `has_protocol_3` has returned False for this connection."""
         connection = self._connection
-        return connection is not None and connection.is_open and connection.has_logs is False
+        return connection is not None and connection.is_open and 0 < connection.protocol < 3
 
-    async def has_logs(self) -> bool:
-        """False if the node is of release 0.1.1, which lacks logs, workers and payloads."""
-        if self._connection is None or self._connection.has_logs is None:
-            try:
-                await self.ask("GET", "workers", queue="knhk-mesh")
-                is_known = True
-            except MeshError as error:
-                if error.code in STOPPING or error.code == "timeout":
-                    raise
-                is_known = error.code != "no_such_path"
+    async def has_protocol_3(self) -> bool:
+        """False if the node is of release 0.1.1, which lacks workers, logs and payloads."""
+        if not (self._connection and self._connection.is_open and self._connection.protocol):
+            status = await self.ask("GET", "status")
             assert self._connection is not None
-            self._connection.has_logs = is_known
-        return self._connection.has_logs
+            self._connection.protocol = status.get("protocol", 1)
+        return self._connection.protocol >= 3
 
     @property
     def address(self) -> Address:

@@ -114,8 +114,8 @@ class Connection:
         self._on_close = on_close
         self._calls: dict[int, Call] = {}
         self._last_id = 0
-        self.has_logs: bool | None = None
-        """False if the node is of release 0.1.1 or earlier, and None until it has been asked."""
+        self.protocol = 0
+        """The highest protocol version of the node, or 0 until it has been asked."""
 
     async def open(self, address: Address) -> bool:
         """Returns False if the node does not know long connections."""

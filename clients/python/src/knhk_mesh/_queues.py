@@ -51,7 +51,7 @@ async def _fields(client: Client, queue: str, task: NewTask) -> Fields:
         fields["priority"] = task.priority
     if task.delay:
         fields["delay_ms"] = ms(task.delay)
-    if (task.priority or task.delay) and not await client.has_logs():
+    if (task.priority or task.delay) and not await client.has_protocol_3():
         raise MeshError("usage", "this node knows no priorities and delays", NEWER)
     return fields
 
@@ -80,7 +80,7 @@ async def _post(client: Client, queue: str, tasks: list[Fields], **options: obje
 async def add_one(client: Client, queue: str, task: NewTask) -> str:
     (added,) = await _post(client, queue, [await _fields(client, queue, task)])
     differs = added.get("differs")
-    if differs is None and not added["new"]:
+    if not added["new"] and not await client.has_protocol_3():
         differs = await _has_other_body(client, await _get(client, queue, added["id"]), task)
     if differs:
         logger.warning(
@@ -134,10 +134,10 @@ async def _refuse_conflicts(
             message = f"the list has the id {task.id} with two bodies, so nothing was added"
             raise MeshError("conflict", message, "give each task its own id", ids=[task.id])
     differing: list[str] = []
-    if await client.has_logs():
+    if await client.has_protocol_3():
         for part in parts:
             checked = await _post(client, queue, part, check=True)
-            differing += [one["id"] for one in checked if one["differs"]]
+            differing += [one["id"] for one in checked if one.get("differs")]
     else:
         for known in await _list(client, queue):
             if known["id"] in by_id and await _has_other_body(client, known, by_id[known["id"]]):
