@@ -10,6 +10,7 @@
 //!   node                   up, run, down, service, config, doctor, and the log
 //!   remote                 backups in object storage
 //!   control                finds the nodes of this machine, and sends requests to them
+//!   supervisor             runs the commands of work and claim, and ends their descendants
 //!   flags  output  process shared options; printing; the runtime and limits of this process
 //!   failure                errors and exit codes
 //! ```
@@ -26,11 +27,13 @@ mod operator;
 mod output;
 mod process;
 mod remote;
+mod supervisor;
 mod usage;
 
 fn main() -> std::process::ExitCode {
     hide_panics_of_the_store_check();
-    usage::run(std::env::args_os().collect())
+    let arguments = Vec::from_iter(std::env::args_os());
+    supervisor::run_if_asked(&arguments).unwrap_or_else(|| usage::run(arguments))
 }
 
 /// Hides the panics of the thread that checks a store: a damaged file is reported as an error.

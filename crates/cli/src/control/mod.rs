@@ -15,6 +15,7 @@ pub(crate) mod service_mark;
 pub(crate) mod sessions;
 pub(crate) mod source;
 pub(crate) mod transfer;
+pub(crate) mod work_options;
 pub(crate) mod worker;
 
 use std::io;

@@ -85,6 +85,11 @@ impl Failure {
         Failure::new(Local::Interrupted, &"", "")
     }
 
+    /// The end after another process has printed the error.
+    pub(crate) fn already_printed(exit_code: u8) -> Self {
+        Failure::interrupted().ending_with(exit_code)
+    }
+
     pub(crate) fn to_json(&self) -> serde_json::Value {
         let mut error = serde_json::json!({
             "code": self.cause.name(), "message": self.message, "help": self.help,

@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use serde_json::json;
 
-use crate::failure::{Failure, exit};
+use crate::failure::{Failure, Local, exit};
 use terminal::{escaped_lines, safe};
 
 /// Writes to standard error.
@@ -35,7 +35,7 @@ pub(crate) fn bar(stage: &'static str, size: Option<u64>) -> ProgressBar {
 /// Prints why a command failed, and returns the exit code for that.
 pub(crate) fn failed(failure: &Failure, json: bool) -> ExitCode {
     match &failure.text {
-        _ if failure.exit_code == exit::INTERRUPTED => {}
+        _ if failure.exit_code == exit::INTERRUPTED || failure.is(Local::Interrupted) => {}
         _ if json => eprint(&format!("{}\n", json!({ "error": failure.to_json() }))),
         Some(text) => eprint(text),
         None => {

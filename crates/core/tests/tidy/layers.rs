@@ -104,6 +104,7 @@ const CLI: Crate = Crate {
     layers: &[
         &["failure"],
         &["flags", "output", "process"],
+        &["supervisor"],
         &["control"],
         &["remote"],
         &["node"],

@@ -1,20 +1,15 @@
-//! `claim` and `reserve` run a command while they hold a claim or paths. A small shell process
-//! guards the command, and ends it when its pipe closes. So it also ends if this process is killed.
+//! `claim` and `reserve` run a command while they hold a claim or paths.
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal, Write};
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::io::{self, IsTerminal};
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use clap::Args;
 use knhk_mesh::lease::{self, Deadline};
 use knhk_mesh_gateway::claims::Verb;
 use knhk_mesh_gateway::operations::ListQueues;
-use rustix::process::{Pid, WaitOptions};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use crate::control::claimant::{Claimant, NO_QUORUM, random_nonce};
@@ -24,29 +19,10 @@ use crate::failure::{Code, Failure, Local, exit};
 use crate::flags::{InScope, duration};
 use crate::output::terminal::escaped;
 use crate::output::{eprint, stdout};
+use crate::supervisor::{self, foreground};
 
 /// The pause before a request is repeated.
 const RETRY: Duration = Duration::from_millis(200);
-/// The longest time between SIGTERM and SIGKILL.
-const GRACE: Duration = Duration::from_secs(5);
-/// Reads the id of a process, and then a line that says that it has succeeded. Without that line,
-/// it ends the process and its descendants within `$1` twentieths of a second. They have no process
-/// group of their own, because they could not use the terminal then.
-const GUARD: &str = r#"
-children() { cat /proc/$1/task/*/children || pgrep -P $1; }
-tree() { for p; do [ $p = $$ ] || (echo $p; tree $(children $p)); done; }
-running() { for p; do kill -0 $p && ! grep -q '^State:.Z' /proc/$p/status && echo $p; done; }
-read -r all || exit
-read -r _ && exit
-all=$(running $(tree $all $(children $PPID) | sort -u))
-kill -TERM $all
-left=$1
-while [ -n "$all" ] && [ $((left -= 1)) -gt 0 ]; do
-    sleep 0.05
-    all=$(running $all)
-done
-[ -z "$all" ] || kill -KILL $(tree $all)
-"#;
 
 #[derive(Debug, Args)]
 #[command(mut_arg("timeout", |arg| {
@@ -143,7 +119,7 @@ async fn hold(holder: Holder, taken: (u64, Deadline), json: bool) -> Result<(), 
     let (fence, mut deadline) = taken;
     let result = match holder.claim.command.is_empty() {
         true => holder.keep(fence, &mut deadline, json).await,
-        false => holder.supervise(fence, &mut deadline).await,
+        false => holder.supervise(fence, &mut deadline, json).await,
     };
     if result.is_err() || holder.claim.lock {
         // If this fails, the claim expires after its time.
@@ -151,9 +127,7 @@ async fn hold(holder: Holder, taken: (u64, Deadline), json: bool) -> Result<(), 
         if result.as_ref().is_err_and(|why| why.exit_code == exit::INTERRUPTED)
             && io::stdin().is_terminal()
         {
-            // A shell ends its loop only if the signal has ended this process, and a new program
-            // has no handler for it.
-            let _ = Command::new("/bin/sh").args(["-c", "kill -INT $$"]).exec();
+            supervisor::die_of_interrupt();
         }
         return result;
     }
@@ -257,89 +231,28 @@ impl Holder {
         Ok(())
     }
 
-    /// The time that the command gets to end, which has to be over before the claim is.
-    fn grace(&self) -> Duration {
-        GRACE.min(self.claim.ttl / 6)
-    }
-
     /// Runs the command until it ends, the claim is lost, or a signal arrives.
-    async fn supervise(&self, fence: u64, deadline: &mut Deadline) -> Result<(), Failure> {
-        let not_run = |error: io::Error| {
-            let message = format!("{}: {error}", self.claim.command[0].display());
-            Failure::new(Local::Command, &message, "check the command after --")
-                .ending_with(exit::NOT_RUN)
-        };
+    async fn supervise(
+        &self,
+        fence: u64,
+        deadline: &mut Deadline,
+        json: bool,
+    ) -> Result<(), Failure> {
+        let not_run = |error| supervisor::not_started(&self.claim.command[0], &error);
         let mut interrupt = signal(SignalKind::interrupt()).map_err(not_run)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(not_run)?;
-        let (child, mut guard) = self.start(fence).map_err(not_run)?;
-        let reserve = self.grace() * 5 / 4;
-        let result = tokio::select! {
-            Ok(Ok(status)) = spawn_blocking(move || wait_and_reap(&child)) => {
-                result_of(status).map(|()| tell(&mut guard, "succeeded"))
+        let grace = supervisor::grace(self.claim.ttl);
+        let stop = async {
+            tokio::select! {
+                _ = lease::keep(deadline, grace * 5 / 4, |_| self.claimant.renew(Some(fence))) => {
+                    lost("the claim could not be renewed, so the command was ended")
+                }
+                // A terminal sends Ctrl-C to the command as well, which may go on after it.
+                _ = interrupt.recv(), if !io::stdin().is_terminal() => Failure::interrupted(),
+                _ = terminate.recv() => Failure::interrupted(),
             }
-            _ = lease::keep(deadline, reserve, |_| self.claimant.renew(Some(fence))) => {
-                Err(lost("the claim could not be renewed, so the command was ended"))
-            }
-            // A terminal sends Ctrl-C to the command as well, which may go on after it.
-            _ = interrupt.recv(), if !io::stdin().is_terminal() => Err(Failure::interrupted()),
-            _ = terminate.recv() => Err(Failure::interrupted()),
         };
-        // Waiting closes the pipe. The guard has no result.
-        let _ = spawn_blocking(move || guard.wait()).await;
-        result
-    }
-
-    /// Starts the command and its guard.
-    fn start(&self, fence: u64) -> io::Result<(Child, Child)> {
-        // Orphans of the command become children of this process, where the guard finds them.
-        #[cfg(target_os = "linux")]
-        let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
-        let steps = (self.grace().as_millis() / 50).to_string();
-        let mut guard = Command::new("/bin/sh")
-            .args(["-c", GUARD, "guard", &steps])
-            .process_group(0)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()?;
-        let mut command = Command::new(&self.claim.command[0]);
-        let child =
-            command.args(&self.claim.command[1..]).env("KNHK_FENCE", fence.to_string()).spawn()?;
-        tell(&mut guard, &child.id().to_string());
-        Ok((child, guard))
-    }
-}
-
-/// Waits for `child`, and meanwhile for the orphans that this process has adopted. They would stay
-/// in the table of processes otherwise.
-fn wait_and_reap(child: &Child) -> io::Result<ExitStatus> {
-    loop {
-        match rustix::process::wait(WaitOptions::empty()) {
-            Ok(Some((pid, status))) if pid == Pid::from_child(child) => {
-                return Ok(ExitStatus::from_raw(status.as_raw()));
-            }
-            Ok(_) | Err(rustix::io::Errno::INTR) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-}
-
-/// Writes a line to the guard.
-fn tell(guard: &mut Child, line: &str) {
-    if let Some(pipe) = &mut guard.stdin {
-        // This fails only if somebody killed the guard.
-        let _ = writeln!(pipe, "{line}");
-    }
-}
-
-/// Passes the exit code of the command on, as a shell does.
-fn result_of(status: ExitStatus) -> Result<(), Failure> {
-    match status.code().or_else(|| Some(128 + status.signal()?)) {
-        Some(0) => Ok(()),
-        code => {
-            let failure =
-                Failure::new(Local::Command, &format!("the command failed ({status})"), "");
-            Err(failure.told_as(String::new()).ending_with(code.map_or(exit::FAILED, |c| c as u8)))
-        }
+        let variable = ("KNHK_FENCE", fence.to_string());
+        foreground::run(&self.claim.command, variable, grace, json, stop).await
     }
 }

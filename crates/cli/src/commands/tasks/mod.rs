@@ -1,7 +1,6 @@
 //! `task` and `work`: queues.
 
 mod add;
-mod job;
 mod read;
 mod work;
 
@@ -34,14 +33,19 @@ pub(crate) enum Command {
     Task(Task),
     /// Do the tasks of a queue with a command
     ///
-    /// For example: `knhk-mesh work review -j 4 -- ./review-it`
+    /// For example: `knhk-mesh work lint -j 4 -I{} --ok-exit 0,1 -- pyflakes {}`
     ///
     /// The command gets the body of a task on standard input, and KNHK_QUEUE, KNHK_TASK,
     /// KNHK_ATTEMPT and KNHK_FENCE. If it succeeds, its standard output is the result. Otherwise
-    /// the end of its standard error is kept, and the task is tried again after a pause.
+    /// the end of its output is kept, and the task is tried again after a pause. It has no
+    /// terminal, so a prompt for a password fails at once.
     ///
-    /// The command and all that it has started are ended when the task is cancelled, lost or over
-    /// its limit. Ctrl-C ends them too, and gives the tasks back.
+    /// With -I, the body is an argument instead, byte for byte and without a shell. If a body may
+    /// begin with a hyphen, end the options of the command first: `-- wc -l -- {}`.
+    ///
+    /// All that the command has started ends with it, and both are ended when the task is
+    /// cancelled, lost or over its limit. Ctrl-C and SIGTERM end them too and give the tasks back,
+    /// unless --drain lets them finish.
     Work(work::Work),
 }
 

@@ -1,4 +1,4 @@
-//! `service install` and `service uninstall`: a unit of systemd that starts a node at boot.
+//! `service`: units of systemd that start a node and its workers at boot.
 //!
 //! ```text
 //!   install:  write the unit ─> enable ─> mark the folder ─> stop the node ─> start the unit
@@ -10,6 +10,7 @@
 pub(crate) mod marking;
 mod systemd;
 mod unit;
+mod worker;
 
 use std::fs;
 use std::io;
@@ -25,13 +26,16 @@ use serde_json::json;
 
 use crate::control::running::{self, word};
 use crate::control::service_mark::{Invocation, ServiceMark};
+use crate::control::work_options::WorkOptions;
 use crate::control::{known, place};
 use crate::failure::{Code, Failure, Local};
+use crate::flags::ScopeFlag;
 use crate::node::down;
 use crate::node::kept;
 use crate::output::stdout;
 use crate::output::terminal::escaped_lines;
 use systemd::Systemd;
+use worker::Worker;
 
 /// Options of `service`.
 #[derive(Debug, Args)]
@@ -42,22 +46,50 @@ pub(crate) struct Service {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Let systemd run the node, now and after each boot
+    /// Let systemd run the node or a worker, now and after each boot
     ///
     /// The node keeps the options with which `up`, `join` or `run` last started it. If it runs, it
     /// is stopped, and systemd starts it again.
-    Install {
-        #[command(flatten)]
-        target: Target,
-        /// Only print the unit
-        #[arg(long)]
-        print: bool,
+    ///
+    /// With --work, the unit is one for `knhk-mesh work`, and the node stays as it is. The command
+    /// runs in the current folder, with the current PATH and no other variable of this shell:
+    /// `knhk-mesh service install --work review --drain 5m -- ./review-it`
+    Install(Install),
+    /// List the units of the node and its workers, with their states
+    Status {
+        /// Data folder of the node [default: $KNHK_MESH_DATA_DIR, else ~/.local/share/knhk-mesh]
+        #[arg(long, value_name = "DIR")]
+        data_dir: Option<PathBuf>,
     },
-    /// Stop the node and remove its unit; it keeps its data and stays a member
+    /// Stop the node and its workers and remove their units; it keeps its data and stays a member
     Uninstall {
         #[command(flatten)]
         target: Target,
+        /// Only stop and remove the worker of this queue
+        #[arg(long, value_name = "QUEUE")]
+        work: Option<String>,
     },
+}
+
+#[derive(Debug, Args)]
+#[command(mut_group("WorkOptions", |group| group.requires("work")))]
+struct Install {
+    #[command(flatten)]
+    target: Target,
+    /// Only print the unit
+    #[arg(long)]
+    print: bool,
+    /// Install a worker for this queue, and not the node
+    #[arg(long, value_name = "QUEUE", requires = "command")]
+    work: Option<String>,
+    #[command(flatten)]
+    options: WorkOptions,
+    /// The queues of the whole mesh, or those of the region
+    #[arg(long, value_enum, default_value_t = ScopeFlag::Mesh, requires = "work")]
+    scope: ScopeFlag,
+    /// The command of the worker, and its arguments
+    #[arg(last = true, requires = "work")]
+    command: Vec<String>,
 }
 
 #[derive(Debug, Args)]
@@ -75,25 +107,63 @@ struct Target {
 
 /// Runs `service`.
 pub(crate) async fn run(Service { action }: Service, json: bool) -> Result<(), Failure> {
-    let (Action::Install { target, .. } | Action::Uninstall { target }) = &action;
-    let manager = if target.system { Systemd::System } else { Systemd::User };
-    let folder = place::named_folder(target.data_dir.as_deref()).or_else(place::default_data_dir);
-    let folder = folder.ok_or_else(|| {
-        Failure::new(
-            Code::Usage,
-            &"this user has no home folder",
-            "name the folder: --data-dir DIR",
-        )
-    })?;
-    let node = Node { folder: whole(&folder), manager };
+    let print = |text: String| match json {
+        true => stdout::print_line(&json!({ "text": text })),
+        false => stdout::print(&text),
+    };
     match action {
-        Action::Install { print: true, .. } => {
-            let text = node.unit()?;
-            if json { stdout::print_line(&json!({ "text": text })) } else { stdout::print(&text) }
+        Action::Install(Install { target, print: only_print, work, options, scope, command }) => {
+            let node = target.node()?;
+            let Some(queue) = &work else {
+                return if only_print { print(node.unit()?) } else { node.install(json).await };
+            };
+            let worker = Worker { node: &node, queue, options: &options, scope, command: &command };
+            worker.check(json)?;
+            if only_print { print(worker.unit()?) } else { worker.install(json) }
         }
-        Action::Install { .. } => node.install(json).await,
-        Action::Uninstall { .. } => node.uninstall(json),
+        Action::Status { data_dir } => status(&data_folder(data_dir.as_deref())?, json),
+        Action::Uninstall { target, work: None } => target.node()?.uninstall(json),
+        Action::Uninstall { target, work: Some(queue) } => {
+            worker::uninstall(&target.node()?, &queue, json)
+        }
     }
+}
+
+impl Target {
+    fn node(&self) -> Result<Node, Failure> {
+        let manager = if self.system { Systemd::System } else { Systemd::User };
+        Ok(Node { folder: data_folder(self.data_dir.as_deref())?, manager })
+    }
+}
+
+fn data_folder(named: Option<&Path>) -> Result<PathBuf, Failure> {
+    let folder = place::named_folder(named).or_else(place::default_data_dir);
+    folder.map(|folder| whole(&folder)).ok_or_else(|| {
+        let help = "name the folder: --data-dir DIR";
+        Failure::new(Code::Usage, &"this user has no home folder", help)
+    })
+}
+
+/// Lists the units for `folder` of both managers.
+fn status(folder: &Path, json: bool) -> Result<(), Failure> {
+    let (mut units, mut lines) = (Vec::new(), Vec::new());
+    for manager in [Systemd::User, Systemd::System] {
+        let node = manager.find(folder).map(|file| (None, file));
+        let workers = manager.workers(folder).into_iter().map(|(queue, file)| (Some(queue), file));
+        for (queue, file) in node.into_iter().chain(workers) {
+            let (unit, state) = (systemd::name(&file), manager.state(&file));
+            let what = queue.as_ref().map_or("node".into(), |queue| format!("worker of {queue}"));
+            lines.push(format!("{what}: {state}, {}", file.display()));
+            units.push(json!({ "unit": unit, "file": file, "queue": queue, "state": state }));
+        }
+    }
+    if json {
+        return stdout::print_line(&json!(units));
+    }
+    if lines.is_empty() {
+        lines.push(format!("The node in {} has no units.", folder.display()));
+    }
+    stdout::print_line(&escaped_lines(&lines.join("\n")))
 }
 
 /// One name for a folder, however it was written.
@@ -174,9 +244,7 @@ impl Node {
             let help = format!("let that user run `knhk-mesh service uninstall {}`", self.flag());
             return Err(Failure::new(Code::Conflict, &"this node has a unit of its user", &help));
         }
-        let is_default = place::default_data_dir().is_some_and(|it| whole(&it) == self.folder);
-        let file = self.manager.file_for(&self.folder, is_default);
-        let file = file.ok_or_else(|| failed(&"there is no place for the unit"))?;
+        let file = self.file()?;
         let name = systemd::name(&file);
         let is_new = !file.exists();
         let socket = place::in_folder(&self.folder);
@@ -196,19 +264,12 @@ impl Node {
         if let Err(why) = started {
             return Err(self.undo(&why, &file, is_new.then_some(before), was_running));
         }
-        let user = rustix::process::getuid().as_raw().to_string();
-        let lingers = self.manager == Systemd::System || systemd::linger(&user).is_ok();
-        let to_do = (!lingers).then(|| format!("sudo loginctl enable-linger {user}"));
+        let (to_do, when) = self.linger();
         if json {
-            let done = json!({ "unit": name, "file": file, "at_boot": lingers, "to_do": to_do });
+            let at_boot = to_do.is_none();
+            let done = json!({ "unit": name, "file": file, "at_boot": at_boot, "to_do": to_do });
             return stdout::print_line(&done);
         }
-        let when = match to_do {
-            None => "It starts at boot.".into(),
-            Some(to_do) => {
-                format!("It runs only while you are logged in, until you run `{to_do}`.")
-            }
-        };
         let (file, log) = (file.display(), self.log_command(&name));
         let mut said = format!("The node runs as {file}.\n{when}\n`{log}` shows its log.");
         if matches!(knhk_mesh::Proxy::from_environment(), Ok(Some(_))) {
@@ -219,6 +280,24 @@ impl Node {
         stdout::print_line(&escaped_lines(&said))
     }
 
+    /// The file that the unit of the node has, or would get.
+    fn file(&self) -> Result<PathBuf, Failure> {
+        let is_default = place::default_data_dir().is_some_and(|it| whole(&it) == self.folder);
+        let file = self.manager.file_for(&self.folder, is_default);
+        file.ok_or_else(|| failed(&"there is no place for the unit"))
+    }
+
+    /// Lets units start at boot. Returns the command that is left to do that, and a sentence on it.
+    fn linger(&self) -> (Option<String>, String) {
+        let user = rustix::process::getuid().as_raw().to_string();
+        if self.manager == Systemd::System || systemd::linger(&user).is_ok() {
+            return (None, "It starts at boot.".into());
+        }
+        let to_do = format!("sudo loginctl enable-linger {user}");
+        let when = format!("It runs only while you are logged in, until you run `{to_do}`.");
+        (Some(to_do), when)
+    }
+
     fn log_command(&self, name: &str) -> String {
         let whose = if self.manager == Systemd::User { " --user" } else { "" };
         format!("journalctl{whose} -u {name}")
@@ -226,11 +305,7 @@ impl Node {
 
     fn enable(&self, file: &Path, text: &str) -> io::Result<()> {
         let name = systemd::name(file);
-        let written = file.parent().map_or(Ok(()), fs::create_dir_all);
-        let written = written.and_then(|()| fs::write(file, text));
-        written.map_err(|error| io::Error::other(format!("{}: {error}", file.display())))?;
-        self.manager.run(&["daemon-reload"])?;
-        self.manager.run(&["enable", &name])?;
+        self.manager.enable(file, text)?;
         // From here on, no agent starts the node while it is stopped.
         let start = format!("{} start {name}", self.manager.command());
         let run = ServiceMark::read(&self.folder).and_then(|mark| mark.run);
@@ -278,33 +353,37 @@ impl Node {
     fn uninstall(&self, json: bool) -> Result<(), Failure> {
         let mark = ServiceMark::read(&self.folder).filter(|mark| mark.unit.is_some());
         let file = self.manager.find(&self.folder);
-        if file.is_some() || Systemd::System.find(&self.folder).is_some() {
+        let workers = Vec::from_iter(self.manager.workers(&self.folder).into_values());
+        if file.is_some() || !workers.is_empty() || Systemd::System.find(&self.folder).is_some() {
             self.check("uninstall")?;
         }
         // Somebody may have removed the unit by hand, which leaves the mark.
         let is_ours = |mark: &ServiceMark| mark.start.starts_with(self.manager.command());
-        if file.is_none() && !mark.as_ref().is_some_and(is_ours) {
+        let has_unit = file.is_some() || mark.as_ref().is_some_and(is_ours);
+        if !has_unit && workers.is_empty() {
             let message = format!("the node in {} has no such unit", self.folder.display());
             let help = "give the same --data-dir, and --user or --system, as to `service install`";
             return Err(Failure::new(Code::NotFound, &message, help));
         }
-        let left = mark.and_then(|mark| mark.run).map(|run| ServiceMark::of_run(run, &self.folder));
-        let remove = || {
-            if let Some(file) = &file {
-                self.manager.run(&["disable", "--now", &systemd::name(file)])?;
-                fs::remove_file(file)?;
-                self.manager.run(&["daemon-reload"])?;
-            }
-            ServiceMark::write(left.as_ref(), &self.folder)
-        };
-        remove().map_err(|error| failed(&error))?;
-        let start = left.map_or_else(|| self.up(), |mark| mark.start);
-        if json {
-            return stdout::print_line(&json!({ "file": file, "start": start }));
+        // The workers go first, because they need the node to report their tasks.
+        let removed = workers.iter().chain(&file).try_for_each(|it| self.manager.remove(it));
+        removed.map_err(|error| failed(&error))?;
+        let mut said = Vec::from_iter(workers.iter().map(|worker| {
+            format!("The worker {} is stopped, and its unit is removed.", systemd::name(worker))
+        }));
+        let mut start = None;
+        if has_unit {
+            let left = mark.and_then(|it| it.run).map(|run| ServiceMark::of_run(run, &self.folder));
+            ServiceMark::write(left.as_ref(), &self.folder).map_err(|error| failed(&error))?;
+            let start = start.insert(left.map_or_else(|| self.up(), |mark| mark.start));
+            said.push(format!("The unit is removed. `{start}` starts the node."));
         }
-        stdout::print_line(&escaped_lines(&format!(
-            "The unit is removed. `{start}` starts the node."
-        )))
+        if json {
+            return stdout::print_line(
+                &json!({ "file": file, "start": start, "workers": workers }),
+            );
+        }
+        stdout::print_line(&escaped_lines(&said.join("\n")))
     }
 }
 

@@ -1,5 +1,6 @@
 //! The manager of a user or of the system, and the folder of its units.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -35,15 +36,31 @@ impl Systemd {
         Some(config.or_else(|| Some(std::env::home_dir()?.join(".config")))?.join("systemd/user"))
     }
 
+    /// The units that this command may have written, each with its first line.
+    fn headings(self) -> impl Iterator<Item = (PathBuf, String)> {
+        let entries = self.units().and_then(|units| fs::read_dir(units).ok());
+        let files = entries.into_iter().flatten().flatten().map(|entry| entry.path());
+        let is_unit = |name: String| name.starts_with("knhk-mesh") && name.ends_with(".service");
+        files.filter(move |file| is_unit(name(file)) && file.is_file()).filter_map(|file| {
+            let heading = fs::read_to_string(&file).ok()?.split_inclusive('\n').next()?.into();
+            Some((file, heading))
+        })
+    }
+
     /// The file of the unit that was written for `folder`.
     pub(super) fn find(self, folder: &Path) -> Option<PathBuf> {
-        let heading = unit::heading(folder);
-        let files = fs::read_dir(self.units()?).ok()?.flatten().map(|entry| entry.path());
-        let mut files = files.filter(|file| name(file).starts_with("knhk-mesh") && file.is_file());
-        files.find(|file| {
-            name(file).ends_with(".service")
-                && fs::read_to_string(file).is_ok_and(|text| text.starts_with(&heading))
-        })
+        let wanted = unit::heading(folder);
+        self.headings().find(|(_, heading)| *heading == wanted).map(|(file, _)| file)
+    }
+
+    /// The queues for which the node in `folder` has a worker, and the files of these units.
+    pub(super) fn workers(self, folder: &Path) -> BTreeMap<String, PathBuf> {
+        let worker = |(file, heading): (_, String)| Some((unit::queue_of(&heading, folder)?, file));
+        self.headings().filter_map(worker).collect()
+    }
+
+    pub(super) fn find_worker(self, folder: &Path, queue: &str) -> Option<PathBuf> {
+        self.workers(folder).remove(queue)
     }
 
     /// The file for the unit of `folder`. It never is that of another unit.
@@ -52,11 +69,47 @@ impl Systemd {
         let own = String::from_iter(name(folder).chars().filter(is_allowed).take(40));
         let is_plain = is_default || own.is_empty() || own == "knhk-mesh";
         let stem = if is_plain { "knhk-mesh".into() } else { format!("knhk-mesh-{own}") };
+        self.find(folder).or_else(|| self.free_file(&stem))
+    }
+
+    /// A file for a new unit whose name begins with `stem`.
+    pub(super) fn free_file(self, stem: &str) -> Option<PathBuf> {
         let units = self.units()?;
         let numbered = (2..=MOST_ALIKE).map(|number| format!("{stem}-{number}"));
-        let stems = [stem.clone()].into_iter().chain(numbered);
+        let stems = [stem.to_owned()].into_iter().chain(numbered);
         let mut files = stems.map(|stem| units.join(format!("{stem}.service")));
-        self.find(folder).or_else(|| files.find(|file| file.symlink_metadata().is_err()))
+        files.find(|file| file.symlink_metadata().is_err())
+    }
+
+    /// Writes a unit, and lets it start at boot.
+    pub(super) fn enable(self, file: &Path, text: &str) -> io::Result<()> {
+        let written = file.parent().map_or(Ok(()), fs::create_dir_all);
+        let written = written.and_then(|()| fs::write(file, text));
+        written.map_err(|error| io::Error::other(format!("{}: {error}", file.display())))?;
+        self.run(&["daemon-reload"])?;
+        self.run(&["enable", &name(file)])
+    }
+
+    /// Stops a unit, and deletes its file.
+    pub(super) fn remove(self, file: &Path) -> io::Result<()> {
+        self.run(&["disable", "--now", &name(file)])?;
+        fs::remove_file(file)?;
+        self.run(&["daemon-reload"])
+    }
+
+    /// The state of a unit, such as `active` or `failed`.
+    pub(super) fn state(self, file: &Path) -> String {
+        let mut command = Command::new("systemctl");
+        let output = command.args([self.flag(), "is-active", &name(file)]).output();
+        let state = output.map(|it| String::from_utf8_lossy(&it.stdout).trim().to_owned());
+        state.ok().filter(|state| !state.is_empty()).unwrap_or_else(|| "unknown".into())
+    }
+
+    const fn flag(self) -> &'static str {
+        match self {
+            Systemd::User => "--user",
+            Systemd::System => "--system",
+        }
     }
 
     /// Checks that the manager answers.
@@ -77,8 +130,7 @@ impl Systemd {
 
     /// Runs `systemctl`.
     pub(super) fn run(self, arguments: &[&str]) -> io::Result<()> {
-        let whose = if self == Systemd::User { "--user" } else { "--system" };
-        run("systemctl", &[&[whose], arguments].concat())
+        run("systemctl", &[&[self.flag()], arguments].concat())
     }
 }
 

@@ -1,6 +1,7 @@
 //! The text of a unit, as systemd.service(5) and systemd.syntax(7) describe it.
 
 use std::path::Path;
+use std::time::Duration;
 
 use crate::control::service_mark::Invocation;
 use crate::failure::exit;
@@ -32,6 +33,10 @@ const KERNEL: &str = "\
     ProtectKernelTunables=yes\n\
     ProtectProc=invisible\n";
 
+const WORKER_HEADING: &str = "# `knhk-mesh service install` wrote this for a worker of ";
+/// The time in which a worker ends its commands and gives their tasks back.
+const WORKER_STOP: Duration = Duration::from_secs(30);
+
 /// The first line, by which the unit of a folder is found again.
 pub(super) fn heading(folder: &Path) -> String {
     let folder = serde_json::Value::from(folder.display().to_string());
@@ -46,11 +51,7 @@ pub(super) fn text(
     run: &Invocation,
     owner: Option<(u32, u32)>,
 ) -> String {
-    // systemd refuses these characters in the name of a program, but not in an argument.
-    let is_plain = !program.contains(|c: char| c.is_control() || "\"'\\$*?[".contains(c));
-    let through = (!is_plain).then(|| "/usr/bin/env".to_owned());
-    let words = through.into_iter().chain([program.into()]).chain(run.words(folder));
-    let command = Vec::from_iter(words.map(|word| quoted(&word).replace('$', "$$"))).join(" ");
+    let command = command_line(program, run.words(folder));
     let (needs, target, user) = match owner {
         Some((user, group)) => (
             format!(
@@ -63,8 +64,7 @@ pub(super) fn text(
         ),
         None => (String::new(), "default", String::new()),
     };
-    // This setting takes no quotes. With the last slash, no space or backslash ends its line.
-    let directory = run.directory.replace('%', "%%").replace(char::is_control, "?");
+    let directory = working_directory(&run.directory);
     let variables = run.environment.iter().map(|(name, text)| quoted(&format!("{name}={text}")));
     let variables = String::from_iter(variables.map(|one| format!("Environment={one}\n")));
     let limits = match owner {
@@ -85,7 +85,7 @@ pub(super) fn text(
          [Service]\n\
          Type=notify\n\
          {user}\
-         WorkingDirectory=-{directory}/\n\
+         WorkingDirectory=-{directory}\n\
          {variables}\
          ExecStart={command}\n\
          ExecReload=/bin/kill -HUP $MAINPID\n\
@@ -102,6 +102,88 @@ pub(super) fn text(
         heading = heading(folder),
         stop = 4 * CLOSE_WITHIN.as_secs(),
     )
+}
+
+/// The queue of the worker whose unit has this first line, if its node is in `folder`.
+pub(super) fn queue_of(heading: &str, folder: &Path) -> Option<String> {
+    let queue = heading.strip_prefix(WORKER_HEADING)?.split(' ').next()?;
+    (heading == worker_heading(folder, queue)).then(|| queue.into())
+}
+
+fn worker_heading(folder: &Path, queue: &str) -> String {
+    let folder = serde_json::Value::from(folder.display().to_string());
+    format!("{WORKER_HEADING}{queue} at the node in {folder}.\n")
+}
+
+/// The unit of a worker. It has none of the limits of a node, because its command can be anything.
+pub(super) struct Worker<'a> {
+    pub(super) program: &'a str,
+    pub(super) words: Vec<String>,
+    pub(super) folder: &'a Path,
+    pub(super) queue: &'a str,
+    pub(super) node_unit: &'a str,
+    pub(super) directory: &'a str,
+    pub(super) path: Option<String>,
+    pub(super) drain: Duration,
+    pub(super) owner: Option<(u32, u32)>,
+}
+
+impl Worker<'_> {
+    pub(super) fn text(self) -> String {
+        let Worker { program, words, folder, queue, node_unit, directory, path, drain, owner } =
+            self;
+        let user = owner.map(|(user, group)| format!("User={user}\nGroup={group}\n"));
+        let path = path.map(|path| format!("Environment={}\n", quoted(&format!("PATH={path}"))));
+        format!(
+            "{heading}\
+             [Unit]\n\
+             Description=knhk-mesh worker for the queue {queue}\n\
+             # At shutdown, the node runs until the worker has reported its tasks.\n\
+             After={node_unit}\n\
+             StartLimitIntervalSec=0\n\
+             \n\
+             [Service]\n\
+             Type=exec\n\
+             {user}\
+             WorkingDirectory={directory}\n\
+             {path}\
+             ExecStart={command}\n\
+             Restart=always\n\
+             RestartSec=5\n\
+             RestartPreventExitStatus={usage}\n\
+             SuccessExitStatus={interrupted}\n\
+             # Only the worker gets SIGTERM. It drains or ends its commands itself.\n\
+             KillMode=mixed\n\
+             TimeoutStopSec={stop}\n\
+             # A command that runs out of memory fails its own task.\n\
+             OOMPolicy=continue\n\
+             \n\
+             [Install]\n\
+             WantedBy={target}.target\n",
+            heading = worker_heading(folder, queue),
+            target = if owner.is_some() { "multi-user" } else { "default" },
+            user = user.unwrap_or_default(),
+            directory = working_directory(directory),
+            path = path.unwrap_or_default(),
+            command = command_line(program, words),
+            usage = exit::WRONG_USAGE,
+            interrupted = exit::INTERRUPTED,
+            stop = (drain + WORKER_STOP).as_secs(),
+        )
+    }
+}
+
+fn command_line(program: &str, arguments: Vec<String>) -> String {
+    // systemd refuses these characters in the name of a program, but not in an argument.
+    let is_plain = !program.contains(|c: char| c.is_control() || "\"'\\$*?[".contains(c));
+    let through = (!is_plain).then(|| "/usr/bin/env".to_owned());
+    let words = through.into_iter().chain([program.into()]).chain(arguments);
+    Vec::from_iter(words.map(|word| quoted(&word).replace('$', "$$"))).join(" ")
+}
+
+/// This setting takes no quotes. With the last slash, no space or backslash ends its line.
+fn working_directory(directory: &str) -> String {
+    format!("{}/", directory.replace('%', "%%").replace(char::is_control, "?"))
 }
 
 /// Lets the node of a system unit listen below port 1024. `NoNewPrivileges` keeps `setcap` from

@@ -1,0 +1,358 @@
+//! One attempt at a task: runs the command, keeps the lease, and reports the outcome.
+
+use std::cell::Cell;
+use std::io;
+use std::os::unix::process::ExitStatusExt;
+use std::pin::pin;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use knhk_mesh::clock::WallClock;
+use knhk_mesh::lease::{Deadline, Renewal};
+use knhk_mesh::tasks::Purpose;
+use knhk_mesh_gateway::tasks::{Task, TaskAct, TaskVerb};
+use rustix::process::Signal;
+use serde_json::json;
+use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::logs::Logs;
+use super::{Phase, Shared, WAIT, Work};
+use crate::control::payloads::{self, MAX_PAYLOAD};
+use crate::control::work_options::TOO_LONG;
+use crate::control::worker::{RETRY, Worker, patient};
+use crate::failure::{Code, Failure};
+use crate::output::stdout;
+use crate::output::terminal::{escaped, escaped_json};
+use crate::supervisor::slot::Slot;
+use crate::supervisor::{self, End, Request, Stream};
+
+/// How long a worker that stops waits for the leaders and for its standard output.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How much later than a command the worker may get a signal that was sent to all processes.
+const SIGNAL_DELAY: Duration = Duration::from_secs(1);
+/// How long a result waits for room, which a node frees some seconds after `task clear`.
+const ROOM_TIMEOUT: Duration = Duration::from_secs(10);
+const ROOM_RETRY: Duration = Duration::from_secs(2);
+
+/// What is to be reported.
+enum Outcome {
+    Done(Vec<u8>),
+    Failed(String),
+    TimedOut,
+    Lost,
+    /// The worker stops, which is not the fault of the task.
+    Interrupted,
+}
+
+/// The word for how an attempt has ended, and the reason.
+type Line = (&'static str, Option<String>);
+
+pub(super) struct Attempt<'a> {
+    shared: &'a Shared,
+    worker: &'a Worker,
+    task: &'a Task,
+    limit: Instant,
+    logs: Logs,
+    /// Holds a permit once the leaders have refused a renewal.
+    lost: Notify,
+}
+
+/// Whether the node cannot store a result that another one could.
+pub(super) fn lacks_room(why: &Failure) -> bool {
+    why.is_any(&[Code::QuotaExceeded, Code::DiskFull, Code::NoStore])
+}
+
+impl<'a> Attempt<'a> {
+    pub(super) fn new(shared: &'a Shared, worker: &'a Worker, task: &'a Task) -> Self {
+        let limit = Instant::now() + Duration::from_millis(task.limit_ms);
+        Attempt { shared, worker, task, limit, logs: Logs::default(), lost: Notify::new() }
+    }
+
+    /// Fails if the worker is at fault. It has given the task back then.
+    pub(super) async fn run(&self, slot: &mut Slot) -> Result<(), Failure> {
+        let working = async {
+            let outcome = self.execute(slot).await?;
+            tokio::select! {
+                biased;
+                line = self.report(outcome) => line,
+                () = self.until_given_up() => {
+                    Ok(("stopped", Some("the leaders did not answer".into())))
+                }
+            }
+        };
+        let mut working = pin!(working);
+        let line = tokio::select! {
+            biased;
+            line = &mut working => line,
+            () = self.keep_lease() => {
+                self.lost.notify_one();
+                working.await
+            }
+        };
+        if line.is_err() {
+            self.worker.give_back().await;
+        }
+        self.print(line?).await
+    }
+
+    /// Returns when the leaders refuse a renewal. While they do not answer, the work goes on: they
+    /// accept a late result unless another worker has taken the task.
+    async fn keep_lease(&self) {
+        let ttl = self.worker.ttl;
+        let mut deadline = Deadline::after(ttl, WallClock::system());
+        loop {
+            deadline.until_left(ttl * 2 / 3).await;
+            let next = Deadline::after(ttl, WallClock::system());
+            match self.worker.renew(&self.task.id, self.task.fence).await {
+                Renewal::Granted => deadline = next,
+                Renewal::Failed => sleep(RETRY).await,
+                Renewal::Refused => return,
+            }
+        }
+    }
+
+    /// Returns when the command has to end, with the reason.
+    async fn until_stopped(&self) -> Outcome {
+        tokio::select! {
+            biased;
+            () = sleep_until(self.limit) => Outcome::TimedOut,
+            () = self.lost.notified() => Outcome::Lost,
+            () = self.shared.until(Phase::Stopping) => Outcome::Interrupted,
+        }
+    }
+
+    async fn until_given_up(&self) {
+        self.shared.until(Phase::Stopping).await;
+        sleep(REPORT_TIMEOUT).await;
+    }
+
+    async fn load_body(&self) -> Result<Vec<u8>, Failure> {
+        let (data, file) = (self.task.body.as_ref(), self.task.body_file.as_deref());
+        loop {
+            let load = async || payloads::load(&self.shared.link, data, file).await;
+            match self.shared.retry(load).await {
+                // Its holders may come back, and the limit of the attempt ends this.
+                Err(why) if why.is(Code::Unavailable) => sleep(RETRY).await,
+                loaded => return loaded,
+            }
+        }
+    }
+
+    /// Fails only if the command cannot be started.
+    async fn execute(&self, slot: &mut Slot) -> Result<Outcome, Failure> {
+        let body = tokio::select! {
+            biased;
+            outcome = self.until_stopped() => return Ok(outcome),
+            body = self.load_body() => match body {
+                Ok(body) => body,
+                Err(why) => return Ok(Outcome::Failed(format!("the body cannot be read: {why}"))),
+            },
+        };
+        let Work { options, command, .. } = &self.shared.work;
+        let hint = if options.replace.is_some() { hint_for_argument(&body) } else { "" };
+        let (request, input) = match options.apply(&command[1..], body) {
+            Ok((arguments, input)) => (self.request(arguments), input),
+            Err(why) => return Ok(Outcome::Failed(why.into())),
+        };
+        let (mut result, too_long, stopped) = (Vec::new(), Notify::new(), Cell::new(None));
+        let stop = async {
+            tokio::select! {
+                outcome = self.until_stopped() => stopped.set(Some(outcome)),
+                () = too_long.notified() => {}
+            }
+        };
+        let output = async |stream, bytes: &[u8]| {
+            self.logs.append(stream, bytes);
+            match stream {
+                Stream::Stderr => self.shared.stderr.write(bytes).await,
+                Stream::Stdout if result.len() <= MAX_PAYLOAD => result.extend(bytes),
+                Stream::Stdout => too_long.notify_one(),
+            }
+        };
+        let end = match slot.run(&request, input, stop, output).await {
+            Ok(end) => end,
+            Err(_) if self.is_stop_signalled().await => return Ok(Outcome::Interrupted),
+            Err(why) => return Err(why),
+        };
+        match stopped.take() {
+            Some(outcome) => Ok(outcome),
+            None => self.judge(end, result, hint).await,
+        }
+    }
+
+    fn request(&self, arguments: Vec<std::ffi::OsString>) -> Request {
+        let Task { id, attempts, fence, traceparent, .. } = self.task;
+        let mut environment = vec![
+            ("KNHK_QUEUE".into(), Some(self.worker.queue.clone())),
+            ("KNHK_TASK".into(), Some(id.clone())),
+            ("KNHK_ATTEMPT".into(), Some(attempts.to_string())),
+            ("KNHK_FENCE".into(), Some(fence.to_string())),
+        ];
+        if traceparent.is_some() {
+            // The state belongs to the trace of this process.
+            environment.push(("TRACESTATE".into(), None));
+            environment.push(("TRACEPARENT".into(), traceparent.clone()));
+        }
+        let program = self.shared.work.command[0].clone();
+        Request { program, arguments, environment, grace: supervisor::grace(self.worker.ttl) }
+    }
+
+    /// The outcome of a command that has ended by itself.
+    async fn judge(&self, end: End, result: Vec<u8>, hint: &str) -> Result<Outcome, Failure> {
+        let Work { options, command, .. } = &self.shared.work;
+        let (cause, may_be_stop) = match end {
+            _ if result.len() > MAX_PAYLOAD => {
+                return Ok(Outcome::Failed(format!(
+                    "the output is longer than the {} MiB that a result may have; store it with \
+                     `knhk-mesh file put`, and print its name",
+                    MAX_PAYLOAD >> 20
+                )));
+            }
+            End::Exited { status, was_signalled } => {
+                let status = ExitStatus::from_raw(status);
+                let is_ok = options.ok_exit.iter().any(|ok| status.code() == Some((*ok).into()));
+                let may_be_stop = was_signalled || ended_by_stop_signal(status);
+                if !is_ok {
+                    (format!("{status}{hint}"), may_be_stop)
+                } else if may_be_stop && self.is_stop_signalled().await {
+                    // It may have exited early, with a part of its output.
+                    return Ok(Outcome::Interrupted);
+                } else {
+                    return Ok(Outcome::Done(result));
+                }
+            }
+            End::NotStarted(code) => {
+                let error = io::Error::from_raw_os_error(code);
+                if options.replace.is_none() || error.kind() != io::ErrorKind::ArgumentListTooLong {
+                    return Err(supervisor::not_started(&command[0], &error));
+                }
+                (TOO_LONG.into(), false)
+            }
+            End::Incomplete(why) => return Ok(Outcome::Failed(why)),
+            End::Stopped | End::SupervisorDied => {
+                ("the supervisor of the command was killed".into(), true)
+            }
+        };
+        if self.shared.is_in(Phase::Stopping) || (may_be_stop && self.is_stop_signalled().await) {
+            return Ok(Outcome::Interrupted);
+        }
+        Ok(Outcome::Failed(self.logs.error(&cause)))
+    }
+
+    /// Whether the worker has been told to stop, or is in a moment.
+    async fn is_stop_signalled(&self) -> bool {
+        timeout(SIGNAL_DELAY, self.shared.until(Phase::Draining)).await.is_ok()
+    }
+
+    /// Fails only if the node has no room for the result.
+    async fn report(&self, outcome: Outcome) -> Result<Line, Failure> {
+        let stopped = |why: &str| Ok(("stopped", Some(why.into())));
+        let error = match outcome {
+            Outcome::Done(result) => match self.finish(result).await {
+                Ok(()) => return Ok(("done", None)),
+                Err(why) if why.is_any(&[Code::Lost, Code::NotFound]) => {
+                    return Ok(("refused", Some(why.message)));
+                }
+                Err(mut why) if lacks_room(&why) => {
+                    let id = &self.task.id;
+                    why.message =
+                        format!("no room for the result of {id}, so it waits again: {why}");
+                    return Err(why);
+                }
+                Err(why) => format!("the result cannot be stored: {why}"),
+            },
+            Outcome::Failed(error) => error,
+            Outcome::TimedOut => {
+                // The leaders end the attempt themselves, and may refuse this.
+                let _ = self.fail(self.logs.error("the attempt reached its time limit")).await;
+                return stopped("it reached its time limit");
+            }
+            Outcome::Lost => {
+                // This only tells the node that the logs are complete.
+                let _ = self.fail(self.logs.error("the attempt was lost")).await;
+                return stopped("it was cancelled, or its attempt has expired");
+            }
+            Outcome::Interrupted => {
+                self.worker.give_back().await;
+                return stopped("it was given back, and does not count");
+            }
+        };
+        Ok(match self.fail(error.clone()).await {
+            Ok(()) => ("failed", Some(error)),
+            Err(why) => ("refused", Some(why.message)),
+        })
+    }
+
+    async fn finish(&self, result: Vec<u8>) -> Result<(), Failure> {
+        let Worker { link, queue, .. } = self.worker;
+        let store = async || payloads::store(link, queue, Purpose::Result, result.clone()).await;
+        let mut give_up = None;
+        loop {
+            let finishing = async {
+                let mut act = TaskAct::new(TaskVerb::Finish, self.task.fence);
+                (act.result, act.result_file) = self.shared.retry(store).await?;
+                self.end(act).await
+            };
+            let why = match finishing.await {
+                Err(why) if lacks_room(&why) => why,
+                finished => return finished,
+            };
+            // To wait until the limit would cost an attempt.
+            let end = *give_up.get_or_insert_with(|| self.limit.min(Instant::now() + ROOM_TIMEOUT));
+            if Instant::now() + 2 * ROOM_RETRY > end
+                || timeout(ROOM_RETRY, self.shared.until(Phase::Draining)).await.is_ok()
+            {
+                return Err(why);
+            }
+        }
+    }
+
+    async fn fail(&self, error: String) -> Result<(), Failure> {
+        let mut act = TaskAct::new(TaskVerb::Fail, self.task.fence);
+        act.error = Some(error);
+        self.end(act).await
+    }
+
+    async fn end(&self, act: TaskAct) -> Result<(), Failure> {
+        let link = patient(&self.shared.link, WAIT);
+        let end = async || link.call(self.worker.request(&self.task.id, act.clone())).await;
+        self.shared.retry(end).await
+    }
+
+    /// Prints one line about the attempt. If nobody reads it, only this job waits.
+    async fn print(&self, (outcome, why): Line) -> Result<(), Failure> {
+        let Task { id, attempts, max_attempts, .. } = self.task;
+        let line = match why {
+            _ if self.shared.json => {
+                let told = json!({ "id": id, "attempt": attempts, "outcome": outcome, "why": why });
+                escaped_json(&told.to_string())
+            }
+            None => escaped(&format!("{id} {outcome}")),
+            Some(why) => {
+                let why = why.lines().next().unwrap_or_default();
+                escaped(&format!("{id} {outcome} in attempt {attempts} of {max_attempts}: {why}"))
+            }
+        };
+        tokio::select! {
+            printed = spawn_blocking(move || stdout::print_line(&line)) => printed.unwrap_or(Ok(())),
+            () = self.until_given_up() => Ok(()),
+        }
+    }
+}
+
+/// Whether SIGTERM, SIGINT or SIGHUP has ended the command, or the last command of a shell.
+fn ended_by_stop_signal(status: ExitStatus) -> bool {
+    let signal = status.signal().or_else(|| Some(status.code()? - 128));
+    [Signal::TERM, Signal::INT, Signal::HUP].iter().any(|it| signal == Some(it.as_raw()))
+}
+
+/// What may have surprised a command that got `body` as an argument.
+fn hint_for_argument(body: &[u8]) -> &'static str {
+    match body {
+        [.., b'\n' | b'\r'] => " (the body ends with a newline, and so does the argument)",
+        [b'-', ..] => " (the body begins with -, so the command may have taken it for an option)",
+        _ => "",
+    }
+}

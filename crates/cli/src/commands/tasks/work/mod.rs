@@ -1,0 +1,231 @@
+//! `work`: takes tasks, runs a command for each, and reports how it ended. It outlasts elections
+//! and restarts of its node.
+
+mod agent;
+mod attempt;
+mod logs;
+mod stderr;
+
+use std::cell::Cell;
+use std::ffi::OsString;
+use std::rc::Rc;
+use std::time::Duration;
+
+use clap::Args;
+use knhk_mesh_gateway::operations::GetQueue;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
+use tokio::task::{JoinSet, LocalSet};
+use tokio::time::sleep;
+
+use super::SCOPE;
+use super::read::has_no_tasks;
+use crate::control::link::Link;
+use crate::control::work_options::WorkOptions;
+use crate::control::worker::{RETRY, Worker, may_pass};
+use crate::failure::{Code, Failure, Local};
+use crate::flags::InScope;
+use crate::output::eprint;
+use crate::output::terminal::escaped;
+use crate::supervisor::{self, slot::Slot};
+use agent::Agent;
+use attempt::Attempt;
+use stderr::Stderr;
+
+/// How long one request waits for a task.
+const WAIT: Duration = Duration::from_secs(60);
+/// The first and the longest pause of a job whose node has no room for results.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
+
+#[derive(Debug, Args)]
+#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+pub(crate) struct Work {
+    /// The name of the queue
+    queue: String,
+    #[command(flatten)]
+    options: WorkOptions,
+    /// End when no task waits or is held
+    #[arg(long)]
+    until_empty: bool,
+    #[command(flatten)]
+    at: InScope,
+    /// The command and its arguments
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+/// A worker goes through these in order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    Working,
+    /// It finishes the tasks that it holds, and takes no others.
+    Draining,
+    /// It ends its commands, and gives their tasks back.
+    Stopping,
+}
+
+/// What the jobs of a worker share.
+struct Shared {
+    work: Work,
+    link: Link,
+    json: bool,
+    phase: watch::Sender<Phase>,
+    stderr: Stderr,
+    /// Whether the user knows that the node or the leaders do not answer.
+    has_complained: Cell<bool>,
+}
+
+pub(super) async fn run(work: Work, json: bool) -> Result<(), Failure> {
+    if let Some(warning) = work.options.check(&work.command)?.filter(|_| !json) {
+        eprint(&warning);
+    }
+    let link = Link::in_scope(&work.at)?.for_agent(work.options.as_agent.clone()).lasting();
+    // Only now does a missing node end the command. Later it means that the node restarts.
+    match link.call(GetQueue::new(&work.queue)).await {
+        Err(why) if !may_pass(&why) || why.is(Code::Unreachable) => return Err(why),
+        Ok(queue) if has_no_tasks(&queue) && !json => {
+            eprint(&format!("the queue {} has no tasks yet\n", work.queue));
+        }
+        _ => {}
+    }
+    let [Ok(interrupt), Ok(terminate)] =
+        [SignalKind::interrupt(), SignalKind::terminate()].map(signal)
+    else {
+        return Err(Failure::new(Local::Signals, &"signals cannot be handled", "try again"));
+    };
+    let agent = Agent::new(&link);
+    let shared = Rc::new(Shared {
+        work,
+        link,
+        json,
+        phase: watch::Sender::new(Phase::Working),
+        stderr: Stderr::default(),
+        has_complained: Cell::new(false),
+    });
+    let background = async {
+        let signals = shared.handle_signals(interrupt, terminate);
+        tokio::join!(signals, agent.stay_attached(), supervisor::reap_forever());
+        std::future::pending().await
+    };
+    let jobs = LocalSet::new();
+    let result = tokio::select! {
+        biased;
+        never = background => never,
+        result = jobs.run_until(Rc::clone(&shared).run_jobs()) => result,
+    };
+    agent.leave().await;
+    result
+}
+
+impl Shared {
+    async fn run_jobs(self: Rc<Self>) -> Result<(), Failure> {
+        let mut jobs = JoinSet::new();
+        for _ in 0..self.work.options.jobs {
+            jobs.spawn_local(Rc::clone(&self).run_job());
+        }
+        let mut result = Ok(());
+        while let Some(ended) = jobs.join_next().await {
+            let ended = ended.unwrap_or_else(|_| Err(Failure::interrupted()));
+            if ended.is_err() {
+                self.enter(Phase::Stopping);
+            }
+            result = result.and(ended);
+        }
+        result?;
+        if self.is_in(Phase::Stopping) { Err(Failure::interrupted()) } else { Ok(()) }
+    }
+
+    async fn handle_signals(&self, mut interrupt: Signal, mut terminate: Signal) {
+        let mut next_signal = async || {
+            tokio::select! {
+                _ = interrupt.recv() => {}
+                _ = terminate.recv() => {}
+            }
+        };
+        next_signal().await;
+        if let Some(time) = self.work.options.drain {
+            self.enter(Phase::Draining);
+            let notice = format!(
+                "draining: running commands get {time:?} to finish; a second signal ends them"
+            );
+            let draining = async { tokio::join!(self.notify(&notice), sleep(time)) };
+            tokio::select! {
+                _ = draining => {}
+                () = next_signal() => {}
+            }
+        }
+        self.enter(Phase::Stopping);
+    }
+
+    fn enter(&self, phase: Phase) {
+        self.phase.send_modify(|now| *now = phase.max(*now));
+    }
+
+    /// Whether the worker is in `phase`, or beyond it.
+    fn is_in(&self, phase: Phase) -> bool {
+        *self.phase.borrow() >= phase
+    }
+
+    async fn until(&self, phase: Phase) {
+        // The sender is a part of `self`.
+        let _ = self.phase.subscribe().wait_for(|now| *now >= phase).await;
+    }
+
+    /// Prints a line for people on standard error.
+    async fn notify(&self, line: &str) {
+        if !self.json {
+            self.stderr.write(format!("{}\n", escaped(line)).as_bytes()).await;
+        }
+    }
+
+    /// Repeats a request until the node and the leaders answer it.
+    async fn retry<T>(&self, request: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
+        loop {
+            match request().await {
+                Err(why) if may_pass(&why) => {
+                    if !self.has_complained.replace(true) {
+                        self.notify(&format!("waiting: {why}")).await;
+                    }
+                }
+                result => {
+                    self.has_complained.set(false);
+                    return result;
+                }
+            }
+            sleep(RETRY).await;
+        }
+    }
+
+    /// Does one task after the other.
+    async fn run_job(self: Rc<Self>) -> Result<(), Failure> {
+        let Work { queue, options, until_empty, .. } = &self.work;
+        let (mut slot, mut backoff) = (Slot::default(), BACKOFF.0);
+        while !self.is_in(Phase::Draining) {
+            let worker = Worker::new(&self.link, queue, options.ttl);
+            let taken = tokio::select! {
+                biased;
+                () = self.until(Phase::Draining) => {
+                    worker.give_back().await;
+                    break;
+                }
+                taken = self.retry(async || worker.take(WAIT, *until_empty).await) => taken?,
+            };
+            let task = match taken.task {
+                Some(task) => task,
+                None if taken.empty && *until_empty => break,
+                None => continue,
+            };
+            match Attempt::new(&self, &worker, &task).run(&mut slot).await {
+                Ok(()) => backoff = BACKOFF.0,
+                // With --until-empty, somebody waits for the end, which might never come.
+                Err(why) if attempt::lacks_room(&why) && !until_empty => {
+                    self.notify(&format!("paused for {backoff:?}: {why}; {}", why.help)).await;
+                    let _ = tokio::time::timeout(backoff, self.until(Phase::Draining)).await;
+                    backoff = BACKOFF.1.min(backoff * 2);
+                }
+                Err(why) => return Err(why),
+            }
+        }
+        Ok(())
+    }
+}

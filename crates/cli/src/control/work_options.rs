@@ -1,0 +1,115 @@
+//! The options of a worker, which `work` and `service install --work` share.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+
+use crate::failure::{Code, Failure};
+use crate::flags::{duration, millis};
+
+/// The longest argument that Linux passes to a program.
+const MAX_ARGUMENT: usize = (128 << 10) - 1;
+pub(crate) const TOO_LONG: &str =
+    "the body is too long for an argument; without -I, the command gets it on standard input";
+const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "ksh", "zsh"];
+
+#[derive(Debug, Args)]
+pub(crate) struct WorkOptions {
+    /// How many tasks to do at a time, up to 100
+    #[arg(short, long, value_name = "N", default_value_t = 1)]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=100))]
+    pub(crate) jobs: u8,
+    /// Put the body in place of this text in the arguments, as in -I{}, and not on standard input
+    #[arg(short = 'I', long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) replace: Option<String>,
+    /// The exit codes with which a task is done, such as 0,1
+    #[arg(long, value_name = "CODES", value_delimiter = ',', default_value = "0")]
+    pub(crate) ok_exit: Vec<u8>,
+    /// After SIGTERM or Ctrl-C, take no new task, and give running commands this time to finish
+    #[arg(long, value_name = "D", value_parser = duration)]
+    pub(crate) drain: Option<Duration>,
+    /// How long others have to wait if the worker dies, from 1s to 24h
+    #[arg(long, value_name = "D", value_parser = duration, default_value = "30s")]
+    pub(crate) ttl: Duration,
+    /// Work as this agent, which is attached meanwhile [default: the node itself]
+    #[arg(long = "as", value_name = "AGENT")]
+    pub(crate) as_agent: Option<String>,
+}
+
+impl WorkOptions {
+    /// The arguments that give these options to `work`.
+    pub(crate) fn arguments(&self) -> Vec<String> {
+        let WorkOptions { jobs, replace, ok_exit, drain, ttl, as_agent } = self;
+        let codes = Vec::from_iter(ok_exit.iter().map(u8::to_string)).join(",");
+        let mut all = vec![format!("--jobs={jobs}"), format!("--ok-exit={codes}")];
+        all.push(format!("--ttl={}ms", millis(*ttl)));
+        all.extend(replace.iter().map(|text| format!("--replace={text}")));
+        all.extend(drain.map(|time| format!("--drain={}ms", millis(time))));
+        all.extend(as_agent.iter().map(|name| format!("--as={name}")));
+        all
+    }
+
+    /// Refuses a `command` that does not fit `-I`. Returns a warning if it is unsafe with it.
+    pub(crate) fn check(&self, command: &[OsString]) -> Result<Option<String>, Failure> {
+        let (Some(text), [program, arguments @ ..]) = (&self.replace, command) else {
+            return Ok(None);
+        };
+        let has_text = |word: &OsString| find(word.as_bytes(), text).is_some();
+        if has_text(program) {
+            let message =
+                format!("{text} is in the name of the program, so a body would choose it");
+            let help = format!("use it in an argument: -- PROGRAM {text}");
+            return Err(Failure::new(Code::Usage, &message, &help));
+        }
+        if !arguments.iter().any(has_text) {
+            let message = format!("no argument of the command contains {text}");
+            let help = format!("put {text} where the body belongs, or leave out -I");
+            return Err(Failure::new(Code::Usage, &message, &help));
+        }
+        let is_shell = |word: &OsString| {
+            Path::new(word).file_name().is_some_and(|name| SHELLS.iter().any(|it| name == *it))
+        };
+        let is_script =
+            |two: &[OsString]| matches!(two[0].as_bytes(), [b'-', .., b'c']) && has_text(&two[1]);
+        let shell = command.iter().position(is_shell).unwrap_or(command.len());
+        Ok(command[shell..].windows(2).any(is_script).then(|| {
+            format!(
+                "warning: {text} is inside a shell script, so a body runs as shell code\n  \
+                 help: pass it as an argument: sh -c 'COMMAND \"$1\"' sh {text}\n"
+            )
+        }))
+    }
+
+    /// The arguments and the standard input for a task, or why its body can be no argument.
+    pub(crate) fn apply(
+        &self,
+        arguments: &[OsString],
+        body: Vec<u8>,
+    ) -> Result<(Vec<OsString>, Vec<u8>), &'static str> {
+        let Some(text) = &self.replace else { return Ok((arguments.into(), body)) };
+        if body.len() > MAX_ARGUMENT {
+            return Err(TOO_LONG);
+        }
+        if body.contains(&0) {
+            return Err("the body has a NUL byte, which no argument can; without -I, the command \
+                        gets it on standard input");
+        }
+        let replaced = |word: &OsString| {
+            let (mut new, mut rest) = (Vec::new(), word.as_bytes());
+            while let Some(at) = find(rest, text) {
+                new.extend(rest[..at].iter().chain(&body));
+                rest = &rest[at + text.len()..];
+            }
+            OsString::from_vec([&new, rest].concat())
+        };
+        Ok((arguments.iter().map(replaced).collect(), Vec::new()))
+    }
+}
+
+fn find(word: &[u8], text: &str) -> Option<usize> {
+    word.windows(text.len()).position(|part| part == text.as_bytes())
+}

@@ -1,0 +1,148 @@
+//! `service install --work`: a unit that runs `work` beside the node. Such units are found by their
+//! first line, so the data folder has no record of them.
+
+use std::ffi::OsString;
+use std::fs;
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use knhk_mesh::config::is_name;
+use serde_json::json;
+
+use super::systemd::{self, Systemd};
+use super::{Node, failed, unit};
+use crate::control::known;
+use crate::control::work_options::WorkOptions;
+use crate::failure::{Code, Failure};
+use crate::flags::ScopeFlag;
+use crate::output::terminal::escaped_lines;
+use crate::output::{eprint, stdout};
+use crate::supervisor;
+
+/// A worker of `node`.
+pub(super) struct Worker<'a> {
+    pub(super) node: &'a Node,
+    pub(super) queue: &'a str,
+    pub(super) options: &'a WorkOptions,
+    pub(super) scope: ScopeFlag,
+    pub(super) command: &'a [String],
+}
+
+impl Worker<'_> {
+    /// Refuses what would make the worker fail at each start.
+    pub(super) fn check(&self, json: bool) -> Result<(), Failure> {
+        let mut names = [self.queue].into_iter().chain(self.options.as_agent.as_deref());
+        if let Some(name) = names.find(|name| !is_name(name)) {
+            let help = "a name has up to 64 letters, digits, dots, hyphens and underscores";
+            return Err(Failure::new(Code::Usage, &format!("{name:?} is not a valid name"), help));
+        }
+        if !(1_000..=86_400_000).contains(&self.options.ttl.as_millis()) {
+            return Err(Failure::new(Code::Usage, &"--ttl is out of range", "use 1s to 24h"));
+        }
+        if !known::has_node(&self.node.folder) {
+            let message = format!("{} holds no node", self.node.folder.display());
+            let help = "start one with `knhk-mesh up --detach` or `join`, or name its folder: \
+                        --data-dir DIR";
+            return Err(Failure::new(Code::NotFound, &message, help));
+        }
+        let command = Vec::from_iter(self.command.iter().map(OsString::from));
+        if let Some(warning) = self.options.check(&command)?.filter(|_| !json) {
+            eprint(&warning);
+        }
+        Ok(())
+    }
+
+    pub(super) fn unit(&self) -> Result<String, Failure> {
+        let Node { folder, manager } = self.node;
+        let text = |path: io::Result<PathBuf>| {
+            let path = path.map_err(|error| failed(&error))?.into_os_string();
+            path.into_string().map_err(|path| failed(&format!("{path:?} is not UTF-8")))
+        };
+        let mut words = vec!["work".into(), self.queue.into()];
+        words.push(format!("--data-dir={}", folder.display()));
+        words.extend((self.scope == ScopeFlag::Region).then(|| "--scope=region".into()));
+        words.extend([self.options.arguments(), vec!["--".into()], self.command.into()].concat());
+        let owner = folder.metadata().map_err(|error| failed(&error))?;
+        Ok(unit::Worker {
+            program: &text(std::env::current_exe())?,
+            words,
+            folder,
+            queue: self.queue,
+            node_unit: &systemd::name(&self.node.file()?),
+            directory: &text(std::env::current_dir())?,
+            path: std::env::var("PATH").ok(),
+            drain: self.options.drain.unwrap_or_default(),
+            owner: (*manager == Systemd::System).then(|| (owner.uid(), owner.gid())),
+        }
+        .text())
+    }
+
+    pub(super) fn install(&self, json: bool) -> Result<(), Failure> {
+        let Node { folder, manager } = self.node;
+        let text = self.unit()?;
+        self.node.check("install --work QUEUE")?;
+        if let Some(program) = self.command.first().filter(|program| !is_executable(program)) {
+            return Err(supervisor::not_started(program.as_ref(), &"no such program"));
+        }
+        let node_unit = systemd::name(&self.node.file()?);
+        let stem = format!("{}-work-{}", node_unit.trim_end_matches(".service"), self.queue);
+        let file = manager.find_worker(folder, self.queue).or_else(|| manager.free_file(&stem));
+        let file = file.ok_or_else(|| failed(&"there is no place for the unit"))?;
+        let (name, is_new) = (systemd::name(&file), !file.exists());
+        let started = manager.enable(&file, &text).and_then(|()| manager.run(&["restart", &name]));
+        if let Err(error) = started {
+            if is_new && manager.remove(&file).is_err() {
+                let _ = fs::remove_file(&file);
+            }
+            return Err(failed(&error));
+        }
+        let (to_do, when) = self.node.linger();
+        let has_node = manager.find(folder).is_some();
+        let system = if *manager == Systemd::System { " --system" } else { "" };
+        let for_node = format!("knhk-mesh service install{system} {}", self.node.flag());
+        if json {
+            let at_boot = to_do.is_none();
+            let to_do = to_do.or((!has_node).then_some(for_node));
+            let done = json!({ "unit": name, "file": file, "at_boot": at_boot, "to_do": to_do });
+            return stdout::print_line(&done);
+        }
+        let (file, log) = (file.display(), self.node.log_command(&name));
+        let mut said = format!("The worker runs as {file}.\n{when}\n`{log}` shows its log.");
+        if !is_new {
+            said += "\nIt has replaced the worker that this queue had.";
+        }
+        if !has_node {
+            said += &format!("\nIt needs the node, which has no unit here: `{for_node}` adds one.");
+        }
+        stdout::print_line(&escaped_lines(&said))
+    }
+}
+
+/// Stops the worker of `queue`, and removes its unit.
+pub(super) fn uninstall(node: &Node, queue: &str, json: bool) -> Result<(), Failure> {
+    let Some(file) = node.manager.find_worker(&node.folder, queue) else {
+        let message = format!("the node in {} has no worker for {queue}", node.folder.display());
+        let help = "`knhk-mesh service status` lists the units; give the same --data-dir, and \
+                    --user or --system, as to `service install`";
+        return Err(Failure::new(Code::NotFound, &message, help));
+    };
+    node.check("uninstall --work QUEUE")?;
+    node.manager.remove(&file).map_err(|error| failed(&error))?;
+    match json {
+        true => stdout::print_line(&json!({ "file": file })),
+        false => stdout::print_line(&"The worker is stopped, and its unit is removed."),
+    }
+}
+
+/// Whether the worker will find `program`, with the folder and the PATH of this process.
+fn is_executable(program: &str) -> bool {
+    let is_program = |file: &Path| {
+        file.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+    };
+    match std::env::var_os("PATH") {
+        _ if program.contains('/') => is_program(program.as_ref()),
+        Some(path) => std::env::split_paths(&path).any(|folder| is_program(&folder.join(program))),
+        None => true,
+    }
+}

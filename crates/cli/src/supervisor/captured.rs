@@ -1,0 +1,234 @@
+//! The supervisor of `work`. It reads requests from the socket that is its standard input, and
+//! relays the output of each command. When the socket closes, it ends the command and exits.
+
+use std::cell::Cell;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf, pipe};
+use tokio::signal::unix::{self, SignalKind};
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, sleep};
+
+use super::frames::{self, End, Request};
+use super::leftovers::{Leftovers, Verdict};
+use super::tree::{self, Children, Process};
+
+const CHUNK: usize = 64 << 10;
+/// How often the processes that keep the output open are looked at.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest time between SIGTERM and SIGKILL for what a command has left running.
+const LEFTOVER_GRACE: Duration = Duration::from_secs(1);
+
+pub(super) fn main() -> ExitCode {
+    // Without a controlling terminal, a command that opens /dev/tty fails at once. In the session
+    // of `work`, it would be stopped until its limit.
+    let _ = rustix::process::setsid();
+    tree::adopt_orphans();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    // The usual end is that the socket closes.
+    let _ = runtime.and_then(|runtime| runtime.block_on(serve()));
+    ExitCode::SUCCESS
+}
+
+struct Supervisor {
+    from: BufReader<OwnedReadHalf>,
+    to: Mutex<OwnedWriteHalf>,
+    children: Children,
+    /// These do not end the supervisor, because `work` decides what a signal means.
+    signals: [unix::Signal; 2],
+}
+
+async fn serve() -> io::Result<()> {
+    let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    socket.set_nonblocking(true)?;
+    let (from, mut to) = UnixStream::from_std(socket)?.into_split();
+    let signals = [unix::signal(SignalKind::terminate())?, unix::signal(SignalKind::interrupt())?];
+    let children = Children::new()?;
+    frames::write(&mut to, frames::READY, &[]).await?;
+    let mut own = Supervisor { from: BufReader::new(from), to: Mutex::new(to), children, signals };
+    loop {
+        let request = serde_json::from_slice(&frames::read(&mut own.from).await?.1)?;
+        let input = frames::read(&mut own.from).await?.1;
+        let end = own.run(&request, input).await.unwrap_or_else(|error| {
+            End::NotStarted(error.raw_os_error().unwrap_or(Errno::INVAL.raw_os_error()))
+        });
+        // A process that cannot be killed would count as one of the next command.
+        let is_reusable = !own.children.reap();
+        let end = serde_json::to_vec(&(end, is_reusable))?;
+        frames::write(own.to.get_mut(), frames::END, &end).await?;
+    }
+}
+
+impl Supervisor {
+    async fn run(&mut self, request: &Request, input: Vec<u8>) -> io::Result<End> {
+        let ((stdin, feed), (out, stdout), (err, stderr)) = (io::pipe()?, io::pipe()?, io::pipe()?);
+        let mut feed = pipe::Sender::from_owned_fd(feed.into())?;
+        let [out, err] = [out, err].map(|it| pipe::Receiver::from_owned_fd(OwnedFd::from(it)));
+        let (out, err, stdin_inode) = (out?, err?, rustix::fs::fstat(&stdin)?.st_ino);
+        let child =
+            self.children.spawn(command(request).stdin(stdin).stdout(stdout).stderr(stderr));
+        let group = Pid::from_child(&child?);
+        let output = Output::new(&self.to);
+        let feeding = async {
+            tokio::select! {
+                // A command need not read its input.
+                _ = feed.write_all(&input) => drop(feed),
+                () = output.until_cut() => {}
+            }
+        };
+        let (children, from) = (&mut self.children, &mut self.from);
+        let supervising = async {
+            let running = async {
+                let status = children.wait().await.into_raw();
+                let leftovers = Leftovers::new(group, stdin_inode);
+                output.wait_until_whole(leftovers, children).await.map(|()| status)
+            };
+            let ended = tokio::select! {
+                ended = running => Some(ended),
+                _ = from.read_u8() => None,
+            };
+            let mut grace = request.grace;
+            if ended.is_some() {
+                // What a daemon prints as it ends is no part of the result.
+                output.cut.send_replace(true);
+                grace = grace.min(LEFTOVER_GRACE);
+            }
+            terminate(children, group, grace).await;
+            output.cut.send_replace(true);
+            ended
+        };
+        let (out, err) = (output.relay(out, frames::STDOUT), output.relay(err, frames::STDERR));
+        let (ended, ..) = tokio::join!(supervising, feeding, out, err);
+        let [terminate, interrupt] = &mut self.signals;
+        let was_signalled = tokio::select! {
+            biased;
+            _ = terminate.recv() => true,
+            _ = interrupt.recv() => true,
+            () = std::future::ready(()) => false,
+        };
+        Ok(match ended {
+            Some(Ok(status)) => End::Exited { status, was_signalled },
+            Some(Err(why)) => End::Incomplete(why),
+            None => End::Stopped,
+        })
+    }
+}
+
+fn command(request: &Request) -> Command {
+    let mut command = Command::new(&request.program);
+    // In a group of its own, `kill 0` in a script does not reach the supervisor.
+    command.args(&request.arguments).process_group(0);
+    for (name, value) in &request.environment {
+        match value {
+            Some(value) => command.env(name, value),
+            None => command.env_remove(name),
+        };
+    }
+    command
+}
+
+/// Ends all descendants. Where orphans are not adopted or not listed, their group still finds most.
+async fn terminate(children: &mut Children, group: Pid, grace: Duration) {
+    let is_done = children.terminate(grace).await;
+    if (!is_done || cfg!(not(target_os = "linux"))) && test_kill_process_group(group).is_ok() {
+        tree::terminate(grace, Process::is_child).await;
+        let _ = kill_process_group(group, Signal::KILL);
+    }
+}
+
+/// Both outputs of one command.
+struct Output<'a> {
+    to: &'a Mutex<OwnedWriteHalf>,
+    /// How many of the two pipes are open.
+    open: watch::Sender<u8>,
+    is_stdout_open: Cell<bool>,
+    /// When standard output was last relayed; `None` while that is under way.
+    last_stdout: Cell<Option<Instant>>,
+    /// Tells the relays to pass on what is in their pipes, and to end.
+    cut: watch::Sender<bool>,
+}
+
+impl<'a> Output<'a> {
+    fn new(to: &'a Mutex<OwnedWriteHalf>) -> Self {
+        Output {
+            to,
+            open: watch::Sender::new(2),
+            is_stdout_open: Cell::new(true),
+            last_stdout: Cell::new(Some(Instant::now())),
+            cut: watch::Sender::new(false),
+        }
+    }
+
+    async fn until_cut(&self) {
+        let _ = self.cut.subscribe().wait_for(|cut| *cut).await;
+    }
+
+    async fn send(&self, kind: u8, bytes: &[u8]) {
+        // If `work` is gone, the command is being ended.
+        let _ = frames::write(&mut *self.to.lock().await, kind, bytes).await;
+    }
+
+    async fn relay(&self, mut pipe: pipe::Receiver, kind: u8) {
+        let (mut buffer, is_stdout) = (Vec::with_capacity(CHUNK), kind == frames::STDOUT);
+        loop {
+            buffer.clear();
+            tokio::select! {
+                biased;
+                () = self.until_cut() => break,
+                read = pipe.read_buf(&mut buffer) => if !matches!(read, Ok(1..)) { break },
+            }
+            if is_stdout {
+                self.last_stdout.set(None);
+            }
+            self.send(kind, &buffer).await;
+            if is_stdout {
+                self.last_stdout.set(Some(Instant::now()));
+            }
+        }
+        // One read takes all that a pipe holds.
+        buffer.resize(rustix::io::ioctl_fionread(&pipe).unwrap_or(0) as usize, 0);
+        if let Ok(length @ 1..) = rustix::io::read(&pipe, &mut buffer[..]) {
+            self.send(kind, &buffer[..length]).await;
+        }
+        self.is_stdout_open.set(self.is_stdout_open.get() && !is_stdout);
+        self.open.send_modify(|open| *open -= 1);
+    }
+
+    /// After the command has exited, waits until both pipes close or only daemons hold them.
+    async fn wait_until_whole(
+        &self,
+        mut leftovers: Leftovers,
+        children: &mut Children,
+    ) -> Result<(), String> {
+        let mut open = self.open.subscribe();
+        loop {
+            tokio::select! {
+                biased;
+                _ = open.wait_for(|open| *open == 0) => return Ok(()),
+                () = sleep(POLL_INTERVAL) => {}
+            }
+            children.reap();
+            let last_stdout = self.last_stdout.get().unwrap_or_else(Instant::now);
+            let verdict = leftovers.judge(self.is_stdout_open.get().then_some(last_stdout));
+            if let Some(notice) = leftovers.take_notice() {
+                self.send(frames::STDERR, format!("knhk-mesh: {notice}\n").as_bytes()).await;
+            }
+            match verdict {
+                Verdict::Wait => {}
+                Verdict::Terminate(roots) => {
+                    tree::terminate(LEFTOVER_GRACE, |it| roots.contains(&it.pid)).await;
+                }
+                Verdict::Whole => return Ok(()),
+                Verdict::Incomplete(why) => return Err(why),
+            }
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! The supervisor of `claim` and `reserve`, and their side of it. The command keeps the terminal,
+//! the process group and the standard streams, and what it leaves running after a success stays.
+//!
+//! No descriptor is free for a socket. So SIGTERM or the end of its parent stops the supervisor,
+//! it prints why a command has failed itself, and its exit code is that of the command.
+
+use std::ffi::OsString;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, ExitCode, ExitStatus};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, getpid, getppid, kill_process, setpgid};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{sleep, timeout};
+
+use super::tree::{self, Children};
+use super::{no_supervisor, not_started, own_binary};
+use crate::failure::{Failure, Local, exit};
+use crate::flags::millis;
+use crate::output;
+use crate::process::block_here;
+
+/// How often the supervisor checks that its parent lives.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Runs `words` with one more `variable`, until the command ends or `stop` completes. Unless the
+/// command succeeds, none of its descendants runs afterwards.
+pub(crate) async fn run(
+    words: &[OsString],
+    variable: (&str, String),
+    grace: Duration,
+    json: bool,
+    stop: impl Future<Output = Failure>,
+) -> Result<(), Failure> {
+    // If the supervisor is killed, its descendants become those of this process.
+    tree::adopt_orphans();
+    let mut children = Children::new().map_err(|error| no_supervisor(&error))?;
+    let mut command = own_binary("foreground");
+    command.args([std::process::id().to_string(), millis(grace).to_string(), json.to_string()]);
+    let child = children.spawn(command.args(words).env(variable.0, variable.1));
+    let supervisor = Pid::from_child(&child.map_err(|error| no_supervisor(&error))?);
+    let stopped = tokio::select! {
+        biased;
+        _ = children.wait() => None,
+        why = stop => Some(why),
+    };
+    if stopped.is_some() {
+        // It has not been reaped, so the id is still its own.
+        let _ = kill_process(supervisor, Signal::TERM);
+    }
+    let status = timeout(grace + grace / 8, children.wait()).await.ok();
+    match status.map(|status| (status, status.code())) {
+        Some((_, Some(code))) => match stopped {
+            Some(why) => Err(why),
+            None if code == 0 => Ok(()),
+            None => Err(Failure::already_printed(code as u8)),
+        },
+        Some((status, None)) => {
+            children.terminate(grace).await;
+            let message = format!("the supervisor of the command was killed ({status})");
+            let died =
+                Failure::new(Local::Command, &message, "the command was ended; run it again");
+            Err(stopped.unwrap_or_else(|| died.ending_with(exit_code(status))))
+        }
+        None => {
+            children.terminate(Duration::ZERO).await;
+            Err(stopped.unwrap_or_else(Failure::interrupted))
+        }
+    }
+}
+
+/// The supervisor; `None` if the arguments are not those of [`run`].
+pub(super) fn main(arguments: &[OsString]) -> Option<ExitCode> {
+    let [parent, grace, json, program, arguments @ ..] = arguments else { return None };
+    let parent = Pid::from_raw(parent.to_str()?.parse::<u32>().ok()?.try_into().ok()?);
+    let grace = Duration::from_millis(grace.to_str()?.parse().ok()?);
+    Some(match block_here(supervise(Command::new(program).args(arguments), parent, grace)) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => output::failed(&failure, json == "true"),
+    })
+}
+
+async fn supervise(
+    command: &mut Command,
+    parent: Option<Pid>,
+    grace: Duration,
+) -> Result<(), Failure> {
+    tree::adopt_orphans();
+    let failed = |error| no_supervisor(&error);
+    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+    // Ctrl-C is for the command and for the parent.
+    let _interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+    let mut children = Children::new().map_err(failed)?;
+    children.spawn(command).map_err(|error| not_started(command.get_program(), &error))?;
+    // Outside of the group, this process survives a SIGKILL for all of it.
+    let _ = setpgid(None, Some(getpid()));
+    let orphaned = async {
+        while getppid() == parent {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    let failure = tokio::select! {
+        biased;
+        _ = terminate.recv() => Failure::interrupted(),
+        status = children.wait() => {
+            if status.success() {
+                return Ok(());
+            }
+            let message = format!("the command failed ({status})");
+            let failure = Failure::new(Local::Command, &message, "");
+            failure.told_as(String::new()).ending_with(exit_code(status))
+        }
+        () = orphaned => Failure::interrupted(),
+    };
+    children.terminate(grace).await;
+    // With `stty tostop`, only the foreground group may print.
+    if let Some(group) = tree::group_of(parent) {
+        let _ = setpgid(None, Some(group));
+    }
+    Err(failure)
+}
+
+/// The exit code as a shell reports it.
+fn exit_code(status: ExitStatus) -> u8 {
+    let code = status.code().or_else(|| Some(128 + status.signal()?));
+    code.map_or(exit::FAILED, |code| code as u8)
+}

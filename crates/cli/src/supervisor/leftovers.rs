@@ -1,0 +1,120 @@
+//! Decides when the output is whole, if a command has exited and its pipes are still open.
+//!
+//! | what the command has left | known by | is waited for |
+//! |---|---|---|
+//! | a filter, as in `> >(sort)` | its standard input is a pipe | until it ends |
+//! | a daemon | it has another session | not at all |
+//! | a background job | neither, or both | until it is idle; the attempt fails if it stays active |
+
+use std::collections::HashSet;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::time::Duration;
+
+use rustix::process::{Pid, getpid, test_kill_process_group};
+use tokio::time::Instant;
+
+use super::tree::{self, Process};
+
+/// The time in which a new process sets up its session and its standard input.
+const SETTLE: Duration = Duration::from_millis(500);
+/// A background job that prints nothing for so long, and does not compute, counts as a daemon.
+const IDLE: Duration = Duration::from_secs(5);
+/// The longest wait for a background job.
+const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);
+const REMEDY: &str = "let the command `wait` for it, or redirect its output";
+
+pub(super) enum Verdict {
+    Wait,
+    /// End these processes, because they may keep the input of a filter open.
+    Terminate(Vec<Pid>),
+    Whole,
+    Incomplete(String),
+}
+
+pub(super) struct Leftovers {
+    group: Pid,
+    /// The pipe with the body, which makes no process a filter.
+    stdin_inode: u64,
+    exited: Instant,
+    /// When there last was something to wait for.
+    awaited: Instant,
+    filters: HashSet<Pid>,
+    notice: Option<String>,
+    has_notified: bool,
+}
+
+impl Leftovers {
+    pub(super) fn new(group: Pid, stdin_inode: u64) -> Self {
+        let (now, filters) = (Instant::now(), HashSet::new());
+        let (exited, awaited) = (now, now);
+        Leftovers {
+            group,
+            stdin_inode,
+            exited,
+            awaited,
+            filters,
+            notice: None,
+            has_notified: false,
+        }
+    }
+
+    /// `last_stdout` is when standard output last had data, or `None` if it is closed.
+    pub(super) fn judge(&mut self, last_stdout: Option<Instant>) -> Verdict {
+        let all = tree::processes();
+        let is_daemon = |process: &Process| process.session != Some(getpid());
+        let children = all.iter().filter(|process| process.is_child());
+        // A filter stays one while it redirects its input for a moment.
+        let (filters, others): (Vec<_>, Vec<_>) = children.partition(|process| {
+            self.filters.contains(&process.pid) || (!is_daemon(process) && self.reads_pipe(process))
+        });
+        self.filters = filters.iter().map(|process| process.pid).collect();
+        let jobs = others.iter().filter(|process| !is_daemon(process) || self.reads_pipe(process));
+        let jobs = HashSet::<Pid>::from_iter(jobs.map(|process| process.pid));
+        let jobs = tree::subtrees(&all, |process| jobs.contains(&process.pid));
+        let is_unlisted = all.is_empty() && test_kill_process_group(self.group).is_ok();
+        if let Some(last_stdout) = last_stdout.filter(|_| is_unlisted || !jobs.is_empty()) {
+            let job = jobs.first().map_or_else(String::new, |job| format!(" ({})", job.name));
+            let is_idle = last_stdout.max(self.exited).elapsed() >= IDLE
+                && jobs.iter().all(|process| !process.is_busy);
+            if !is_idle && self.exited.elapsed() < BACKGROUND_TIMEOUT {
+                return Verdict::Wait;
+            }
+            if !is_idle {
+                return Verdict::Incomplete(format!(
+                    "the output is not whole: a background process{job} was still active {} s \
+                     after the command had ended; {REMEDY}",
+                    BACKGROUND_TIMEOUT.as_secs()
+                ));
+            }
+            self.notify(format!("ending an idle background process{job}; {REMEDY}"));
+        }
+        let Some(filter) = filters.first() else {
+            return if self.awaited.elapsed() >= SETTLE { Verdict::Whole } else { Verdict::Wait };
+        };
+        self.awaited = Instant::now();
+        if !others.is_empty() && self.exited.elapsed() >= SETTLE {
+            return Verdict::Terminate(others.iter().map(|process| process.pid).collect());
+        }
+        if self.exited.elapsed() >= IDLE {
+            let name = &filter.name;
+            self.notify(format!("the command has ended; waiting for its output filter ({name})"));
+        }
+        Verdict::Wait
+    }
+
+    /// What the user should know. There is one notice at most.
+    pub(super) fn take_notice(&mut self) -> Option<String> {
+        self.notice.take()
+    }
+
+    fn notify(&mut self, notice: String) {
+        if !std::mem::replace(&mut self.has_notified, true) {
+            self.notice = Some(notice);
+        }
+    }
+
+    fn reads_pipe(&self, process: &Process) -> bool {
+        let stdin = std::fs::metadata(format!("/proc/{}/fd/0", process.pid.as_raw_nonzero()));
+        stdin.is_ok_and(|stdin| stdin.file_type().is_fifo() && stdin.ino() != self.stdin_inode)
+    }
+}
