@@ -7,7 +7,7 @@ SHELL := bash
 .PHONY: help test verify fmt-check unit docs deny fix coverage fuzz fuzz-keep fuzz-unpack bench \
 	bench-peers sim-check sim-accept sim-nightly help-accept kill-loop lives machines hostile attacker chaos \
 	leaders clients clients-python clients-typescript clients-test mypy ruff wheel binary faults faults-rules \
-	networks cluster agents-lab bench-clients bench-queues bench-files bench-room \
+	networks cluster agents-lab bench-clients bench-queues bench-work bench-files bench-room \
 	compat compat-api compat-python compat-upgrade last-release
 
 CARGO ?= cargo
@@ -304,6 +304,10 @@ bench-clients: clients-python ## Measures Python agents beside NATS, and 2,000 a
 bench-queues: clients-python ## Measures only the queues of bench-clients; BINARY, BENCH_ARGS.
 	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
 	@$(BENCH_CLIENTS).queues $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
+
+bench-work: ## Compares the cost of a command in `work` with GNU parallel; BINARY, BENCH_ARGS.
+	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
+	@python3 -B -m bench.clients.work $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
 
 bench-files: ## Moves a large file between processes, with faults, beside plain quinn; BINARY, MIB (1024).
 	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli

@@ -123,3 +123,47 @@ fn a_waiting_claim_outlasts_a_restart_of_its_node() {
     let _ada = Node::start(&folder.path("ada"), &[]);
     assert_eq!(waiter.wait().unwrap().code(), Some(0));
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn descendants_end_with_a_failure_or_a_killed_holder_and_outlive_a_success() {
+    use crate::work::{ESCAPING, is_running, pids};
+    let folder = Folder::new();
+    let ada = Node::start(&folder.path("ada"), &[]);
+    ada.tell(&["leaders", "init"]);
+    let hold = |name: &str, end: &str| {
+        let script = format!("cd {}; exec >log 2>&1; {ESCAPING}; {end}", folder.at(name));
+        std::fs::create_dir(folder.path(name)).unwrap();
+        let holder = start(&ada, &[name, "--wait", "--ttl", "6s"], &script);
+        (holder, pids(&folder.path(name).join("pids"), 3))
+    };
+    let (mut holder, left) = hold("failure", "exit 3");
+    assert_eq!(holder.wait().unwrap().code(), Some(3));
+    assert!(!left.iter().any(is_running));
+
+    let (mut holder, left) = hold("killed", "wait");
+    holder.kill().unwrap();
+    holder.wait().unwrap();
+    until("the end of all", || (!left.iter().any(is_running)).then_some(()));
+
+    let (mut holder, left) = hold("success", "true");
+    assert_eq!(holder.wait().unwrap().code(), Some(0));
+    assert!(left.iter().all(is_running));
+    for pid in left {
+        rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
+    }
+}
+
+#[test]
+fn a_command_that_fails_or_cannot_start_gives_one_error() {
+    let folder = Folder::new();
+    let ada = Node::start(&folder.path("ada"), &[]);
+    ada.tell(&["leaders", "init"]);
+    for (program, code, message) in [("./missing", 127, "./missing: "), ("false", 1, "status: 1")] {
+        let mut claim = ada.command(&["claim", "task", "--wait", "-o", "json"]);
+        let output = claim.args(["--", program]).output().unwrap();
+        assert_eq!(output.status.code(), Some(code));
+        let error = &crate::common::json(&output.stderr)["error"];
+        assert!(error["code"] == "command" && error["message"].to_string().contains(message));
+    }
+}

@@ -51,3 +51,5 @@ mod tasks;
 mod telemetry;
 #[cfg(target_os = "linux")]
 mod three_machines;
+#[cfg(target_os = "linux")]
+mod work;

@@ -135,3 +135,55 @@ fn an_agent_neither_founds_a_second_mesh_nor_starts_the_node_of_run() {
     drop(node);
     assert!(home.tell("up --detach").1.contains("does not use the options of `run`"));
 }
+
+#[test]
+fn a_worker_has_a_unit_beside_that_of_its_node() {
+    const WORKER: &str = ".config/systemd/user/knhk-mesh-work-q.service";
+    let home = Home::new();
+    home.tell(UP);
+    let install = |options: &str, failing: &str| {
+        // The mocks are in place after the first call, and `-o` has to stand before `--`.
+        service(&home, "status", "nothing");
+        let mut command = home.command(&format!("service install -o json {options}"));
+        command.env("PATH", home.0.path("bin")).env("FAILING", failing).output().unwrap()
+    };
+    for wrong in ["-j 2", "--work q", "--work q/x -- /bin/echo", "--work q -I{} -- /bin/echo"] {
+        assert_eq!(install(wrong, "nothing").status.code(), Some(2), "{wrong}");
+    }
+    assert_eq!(install("--work q -- missing", "nothing").status.code(), Some(127));
+    assert_eq!(install("--work q -- /bin/echo", "restart").status.code(), Some(1));
+    assert!(!home.0.path(WORKER).exists());
+
+    let options = "--work q -j 2 -I{} --ok-exit 0,1 --drain 5m -- /bin/echo 100%$x\"; {}";
+    let done = json(&install(options, "nothing").stdout);
+    assert!(done["to_do"].as_str().unwrap().contains("service install"), "{done}");
+    assert!(home.read("calls").contains("--user restart knhk-mesh-work-q.service\n"));
+    let unit = home.read(WORKER);
+    let value = |name| unit.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+    assert_eq!(
+        ["KillMode=", "TimeoutStopSec=", "After="].map(value),
+        ["mixed", "330", "knhk-mesh.service"]
+    );
+    assert_eq!(value("Environment="), format!("\"PATH={}\"", home.0.at("bin")));
+    let words = shlex::split(&value("ExecStart=").replace("%%", "%").replace("$$", "$")).unwrap();
+    let mut worker = home.command("");
+    worker.args(&words[1..]).current_dir(value("WorkingDirectory=")).stdout(Stdio::null());
+    let worker = Running(worker.stderr(Stdio::null()).spawn().unwrap());
+    home.tell("task add q body --id a");
+    home.tell("task wait q");
+    assert_eq!(home.tell("task result q a").0, "100%$x\"; body\n");
+    drop(worker);
+
+    assert!(install("--work other -- /bin/echo", "nothing").status.success());
+    assert!(install("", "nothing").status.success());
+    let queues = || {
+        let units = json(&service(&home, "status", "nothing").stdout);
+        json!(Vec::from_iter(units.as_array().unwrap().iter().map(|unit| &unit["queue"])))
+    };
+    assert_eq!(queues(), json!([null, "other", "q"]));
+    assert!(service(&home, "uninstall --work other", "nothing").status.success());
+    assert_eq!(service(&home, "uninstall --work other", "nothing").status.code(), Some(5));
+    assert_eq!(queues(), json!([null, "q"]));
+    assert!(service(&home, "uninstall", "nothing").status.success());
+    assert_eq!(queues(), json!([]));
+}

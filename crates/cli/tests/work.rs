@@ -1,0 +1,324 @@
+//! How `work` runs its commands: their descendants, their output, their arguments, and its stop.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+
+use crate::common::{Folder, Node, text, until};
+use crate::docs::Running;
+
+/// Starts three processes that note their ids in `pids`: one in another process group, an orphan in
+/// another session, and one that ignores SIGTERM.
+pub(crate) const ESCAPING: &str = r#"note='echo $$ >>pids; exec sleep 600'
+    timeout 600 sh -c "$note" & (setsid sh -c "$note" &); (trap '' TERM; sh -c "$note") &
+    until [ "$(cat pids 2>/dev/null | wc -l)" -ge 3 ]; do sleep 0.05; done"#;
+
+/// Waits until `file` has `count` ids of processes.
+pub(crate) fn pids(file: &Path, count: usize) -> Vec<Pid> {
+    until("the ids of processes", || {
+        let all = fs::read_to_string(file).ok()?;
+        let all = all.split_whitespace().map(|pid| Pid::from_raw(pid.parse().unwrap()).unwrap());
+        Some(Vec::from_iter(all)).filter(|all| all.len() >= count)
+    })
+}
+
+pub(crate) fn is_running(pid: &Pid) -> bool {
+    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
+    stat.is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+/// A node with the queue `q`, and the folder in which commands run.
+struct Site {
+    node: Node,
+    folder: Folder,
+}
+
+impl Site {
+    fn new() -> Self {
+        let folder = Folder::new();
+        let node = Node::start(&folder.path("ada"), &["--name", "ada"]);
+        node.tell(&["leaders", "init"]);
+        Site { node, folder }
+    }
+
+    /// Adds a task with one attempt, whose id is its body.
+    fn add(&self, id: &str, more: &[&str]) {
+        self.node.tell(&[&["task", "add", "q", id, "--id", id, "--attempts", "1"], more].concat());
+    }
+
+    fn add_bytes(&self, id: &str, body: &[u8]) {
+        fs::write(self.folder.path("body"), body).unwrap();
+        let mut add = self.node.command(&["task", "add", "q", "-", "--id", id, "--attempts", "1"]);
+        let added = add.stdin(fs::File::open(self.folder.path("body")).unwrap()).output().unwrap();
+        assert!(added.status.success(), "{}", text(&added.stderr));
+    }
+
+    fn command(&self, options: &str, words: &[&str]) -> Command {
+        let options = Vec::from_iter(["work", "q"].into_iter().chain(options.split_whitespace()));
+        let mut command = self.node.command(&options);
+        command.arg("--").args(words).current_dir(&self.folder.0).stdin(Stdio::null());
+        command
+    }
+
+    fn start(&self, options: &str, script: &str) -> Running {
+        let mut command = self.command(options, &["bash", "-c", script]);
+        Running(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+    }
+
+    fn work_off(&self, options: &str, script: &str) {
+        assert_eq!(exit_code(self.start(&format!("--until-empty {options}"), script)), Some(0));
+    }
+
+    fn task(&self, id: &str) -> Value {
+        let all = self.node.json(&["task", "list", "q"]);
+        all.as_array().unwrap().iter().find(|task| task["id"] == id).unwrap().clone()
+    }
+
+    fn state(&self, id: &str) -> Value {
+        let task = self.task(id);
+        json!([task["state"], task["attempts"]])
+    }
+
+    fn error(&self, id: &str) -> String {
+        self.task(id)["error"].as_str().unwrap().into()
+    }
+
+    fn result(&self, id: &str) -> Vec<u8> {
+        let output = self.node.ask(&["task", "result", "q", id]);
+        assert!(output.status.success(), "{}", self.task(id));
+        output.stdout
+    }
+
+    fn pids(&self, file: &str, count: usize) -> Vec<Pid> {
+        pids(&self.folder.path(file), count)
+    }
+}
+
+fn signal(worker: &Running, signal: Signal) {
+    kill_process(Pid::from_child(&worker.0), signal).unwrap();
+}
+
+fn exit_code(mut worker: Running) -> Option<i32> {
+    until("the end of the worker", || worker.0.try_wait().unwrap()).code()
+}
+
+#[test]
+fn a_cancellation_ends_all_descendants_and_none_of_another_attempt() {
+    let site = Site::new();
+    site.add("a", &[]);
+    site.add("b", &[]);
+    let script = format!("mkdir $KNHK_TASK; cd $KNHK_TASK; {ESCAPING}; wait");
+    let worker = site.start("-j 2 --ttl 3s", &script);
+    let [a, b] = ["a/pids", "b/pids"].map(|file| site.pids(file, 3));
+    site.node.tell(&["task", "cancel", "q", "a"]);
+    until("the end of a", || (!a.iter().any(is_running)).then_some(()));
+    assert!(b.iter().all(is_running));
+    signal(&worker, Signal::KILL);
+    until("the end of b", || (!b.iter().any(is_running)).then_some(()));
+}
+
+#[test]
+fn a_limit_ends_all_descendants() {
+    let site = Site::new();
+    site.add("a", &["--limit", "5s"]);
+    site.work_off("--ttl 6s", &format!("echo last words; {ESCAPING}; wait"));
+    assert!(!site.pids("pids", 3).iter().any(is_running));
+    assert!(site.error("a").starts_with("the attempt reached its time limit"));
+}
+
+#[test]
+fn a_result_waits_for_filters_and_background_jobs_but_not_for_daemons() {
+    let site = Site::new();
+    let ids = ["filter", "job", "daemon", "idle", "both"];
+    for id in ids {
+        site.add(id, &[]);
+    }
+    let script = r#"daemon() { "$@" sh -c 'echo $$ >>pids; exec sleep 600' & }
+        case $(cat) in
+        filter) exec > >(sleep 7; cat); echo whole;;
+        job) (sleep 1; echo whole) & ;;
+        daemon) daemon setsid; echo whole;;
+        idle) daemon; echo whole;;
+        both) exec > >(sort); daemon setsid; echo whole;;
+        esac"#;
+    site.work_off("-j 5", script);
+    for id in ids {
+        assert_eq!(text(&site.result(id)), "whole\n", "{id}");
+    }
+    assert!(!site.pids("pids", 3).iter().any(is_running));
+}
+
+#[test]
+fn a_command_has_no_terminal_and_the_loss_of_its_supervisor_fails_only_its_task() {
+    let site = Site::new();
+    for id in ["killer", "group", "session"] {
+        site.add(id, &[]);
+    }
+    let script = r#"case $(cat) in
+        killer) echo $$ >pids; kill -KILL $PPID; exec sleep 600;;
+        group) kill -KILL 0;;
+        session) cut -d' ' -f6,7 /proc/$$/stat | sed "s/^$PPID /own /";;
+        esac"#;
+    site.work_off("", script);
+    assert_eq!(site.error("killer"), "the supervisor of the command was killed");
+    assert!(!site.pids("pids", 1).iter().any(is_running));
+    assert_eq!(site.error("group"), "signal: 9 (SIGKILL)");
+    assert_eq!(text(&site.result("session")), "own 0\n");
+}
+
+#[test]
+fn a_drain_finishes_what_is_held_and_takes_nothing_new() {
+    let site = Site::new();
+    site.add("a", &[]);
+    site.add("b", &[]);
+    let script = "echo $$ >>pids; until [ -e go ]; do sleep 0.05; done; echo ok";
+    let start = |drain: &str| {
+        let _ = fs::remove_file(site.folder.path("pids"));
+        let mut worker = site.command(&format!("--drain {drain}"), &["sh", "-c", script]);
+        let said = site.folder.path("said");
+        worker.stdout(Stdio::null()).stderr(fs::File::create(&said).unwrap());
+        let worker = Running(worker.spawn().unwrap());
+        site.pids("pids", 1);
+        signal(&worker, Signal::TERM);
+        until("the drain", || fs::read_to_string(&said).ok().filter(|it| it.contains("draining")));
+        worker
+    };
+    assert_eq!(exit_code(start("100ms")), Some(130));
+    let impatient = start("1h");
+    signal(&impatient, Signal::TERM);
+    assert_eq!(exit_code(impatient), Some(130));
+    assert_eq!(site.state("a"), json!(["waiting", 0]));
+    let worker = start("1h");
+    site.folder.write("go", "");
+    assert_eq!(exit_code(worker), Some(0));
+    assert_eq!([site.state("a"), site.state("b")], [json!(["done", 1]), json!(["waiting", 0])]);
+}
+
+#[test]
+fn a_signal_to_all_processes_costs_no_attempt_and_gives_no_partial_result() {
+    let site = Site::new();
+    let ids = ["-", "exit 0", "exit 1"].map(|trap| (trap.replace([' ', '-'], "x"), trap));
+    for (id, trap) in &ids {
+        site.add_bytes(id, trap.as_bytes());
+    }
+    for options in ["-j 3", "-j 3 --drain 1h"] {
+        let _ = fs::remove_file(site.folder.path("pids"));
+        let script = r#"trap "$(cat)" TERM; echo part; sleep 600 >&- 2>&- &
+            echo $PPID $$ >>pids; wait"#;
+        let worker = site.start(options, script);
+        let all = site.pids("pids", 6);
+        signal(&worker, Signal::STOP);
+        signal(&worker, Signal::TERM);
+        for pid in &all {
+            kill_process(*pid, Signal::TERM).unwrap();
+        }
+        until("the commands", || (!all.iter().skip(1).step_by(2).any(is_running)).then_some(()));
+        signal(&worker, Signal::CONT);
+        exit_code(worker);
+        for (id, _) in &ids {
+            assert_eq!(site.state(id), json!(["waiting", 0]), "{id} with {options}");
+        }
+    }
+}
+
+#[test]
+fn a_body_is_one_argument_byte_for_byte_or_fails_its_task() {
+    let site = Site::new();
+    let bodies: [&[u8]; 4] = [b"a b; $(touch x) '{}'", b"-n", b"\xff\xfe!", b"line\n"];
+    site.add_bytes("nul", b"a\0b");
+    site.add_bytes("long", &vec![b'x'; 200_000]);
+    site.add_bytes("twice", &vec![b'x'; 100_000]);
+    for (number, body) in bodies.iter().enumerate() {
+        site.add_bytes(&format!("t{number}"), body);
+    }
+    let worked = site.command("--until-empty -I{}", &["printf", "%s", "<{}|{}>"]).output().unwrap();
+    assert!(worked.status.success(), "{}", text(&worked.stderr));
+    for (number, body) in bodies.into_iter().enumerate() {
+        assert_eq!(site.result(&format!("t{number}")), [b"<", body, b"|", body, b">"].concat());
+    }
+    assert!(site.error("nul").contains("NUL"));
+    assert!(site.error("long").contains("too long") && site.error("twice").contains("too long"));
+
+    site.add("plain", &[]);
+    for words in [&["echo"][..], &["./{}", "{}"]] {
+        assert_eq!(site.command("-I{}", words).output().unwrap().status.code(), Some(2));
+    }
+    site.command("--until-empty", &["echo", "{}"]).output().unwrap();
+    assert_eq!(site.result("plain"), b"{}\n");
+    let unsafe_use = site.command("--until-empty -I{}", &["sh", "-ec", "cat {}"]).output().unwrap();
+    assert!(text(&unsafe_use.stderr).contains("runs as shell code"));
+}
+
+#[test]
+fn chosen_exit_codes_count_as_done_and_an_error_has_the_end_of_the_output() {
+    let site = Site::new();
+    for id in ["0", "1", "2"] {
+        site.add(id, &[]);
+    }
+    site.work_off("--ok-exit 0,1", "echo finding; exit $(cat)");
+    assert_eq!([site.result("0"), site.result("1")], [b"finding\n"; 2]);
+    assert_eq!(site.error("2"), "exit status: 2: finding");
+}
+
+#[test]
+fn a_command_that_cannot_start_costs_no_attempt() {
+    let site = Site::new();
+    site.add("a", &[]);
+    let output = site.command("-j 2", &["./missing"]).output().unwrap();
+    assert_eq!(output.status.code(), Some(127));
+    assert!(text(&output.stderr).contains("./missing: No such file"), "{}", text(&output.stderr));
+    assert_eq!(site.state("a"), json!(["waiting", 0]));
+}
+
+#[test]
+fn endless_output_fails_its_task_and_a_blocked_stderr_holds_nothing_up() {
+    let site = Site::new();
+    site.add("endless", &[]);
+    site.add("noisy", &[]);
+    let script = "[ $(cat) = noisy ] || exec yes; head -c 400000000 /dev/zero >&2; echo ok";
+    let mut worker = site.command("", &["sh", "-c", script]);
+    let worker = Running(worker.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap());
+    until("the result", || (site.task("noisy")["state"] == "done").then_some(()));
+    assert!(site.error("endless").contains("longer than the 64 MiB"));
+    let status = fs::read_to_string(format!("/proc/{}/status", worker.0.id())).unwrap();
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+    assert!(peak.trim_end_matches("kB").trim().parse::<u64>().unwrap() < 250_000, "{peak}");
+    signal(&worker, Signal::TERM);
+    assert_eq!(exit_code(worker), Some(130));
+}
+
+#[test]
+fn a_worker_leaves_its_agent_as_it_found_it() {
+    let site = Site::new();
+    site.node.tell(&["attach", "coder", "--skill", "review"]);
+    site.node.tell(&["attach", "plain"]);
+    for name in ["coder", "plain", "new"] {
+        site.add(name, &[]);
+        let listed = format!("\"$0\" agents --data-dir ada | grep -q {name}@ada");
+        let script = format!("until {listed}; do sleep 0.05; done");
+        let words = ["sh", "-c", &script, env!("CARGO_BIN_EXE_knhk-mesh")];
+        site.command(&format!("--until-empty --as {name}"), &words).output().unwrap();
+    }
+    let agents = until("the detachment", || {
+        Some(site.node.tell(&["agents"])).filter(|agents| !agents.contains("new@ada"))
+    });
+    assert!(agents.contains("plain@ada") && agents.contains("review"), "{agents}");
+}
+
+#[test]
+fn a_node_without_room_for_a_result_costs_no_attempt() {
+    let folder = Folder::new();
+    let mut run = crate::common::command();
+    run.env("KNHK_MESH_STORAGE__FILE_QUOTA_MIB", "1");
+    let site = Site { node: Node::start_with(&folder.path("ada"), &[], &mut run), folder };
+    site.node.tell(&["leaders", "init"]);
+    site.add("a", &[]);
+    let words = ["head", "-c", "3000000", "/dev/urandom"];
+    let output = site.command("--until-empty", &words).output().unwrap();
+    assert!(text(&output.stderr).contains("no room for the result of a"), "{output:?}");
+    assert!(!output.status.success());
+    assert_eq!(site.state("a"), json!(["waiting", 0]));
+}
