@@ -378,6 +378,38 @@ def test_an_exit_in_a_task_costs_an_attempt(mesh, error):
     assert state(mesh) == ("failed", 1)
 
 
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="Task.cancelling needs Python 3.11")
+def test_a_cancellation_that_the_task_raises_itself_costs_an_attempt(mesh):
+    mesh.add_task("q", "x", id="a", attempts=1)
+    with pytest.raises(asyncio.CancelledError), mesh.take("q"):
+        raise asyncio.CancelledError
+    assert state(mesh) == ("failed", 1)
+
+
+@pytest.mark.parametrize(
+    ("work", "expected"),
+    [
+        ("await asyncio.gather(leave())", ("failed", 1)),
+        ("subprocess.run(['sh', '-c', 'kill -INT $PPID $$'], check=True)", ("waiting", 0)),
+        ("os.wait() if os.fork() else sys.exit(0)", ("done", 1)),
+    ],
+)
+def test_the_end_of_a_subtask_or_child_is_blamed_on_its_cause(mesh, program, work, expected):
+    mesh.add_task("q", "x", id="a", attempts=1)
+    worker = program(f"""
+        import subprocess
+        async def leave():
+            sys.exit(3)
+        async def main():
+            async with knhk_mesh.connect("w") as mesh, mesh.take("q"):
+                ready()
+                {work}
+        asyncio.run(main())
+    """)
+    worker.wait(PATIENCE)
+    assert state(mesh) == expected
+
+
 @pytest.mark.parametrize("kind", ["wait_for", "wait_for of gather", "timeout", "cancel"])
 def test_a_timeout_of_the_worker_costs_an_attempt_and_a_cancellation_none(ada, mesh, kind):
     if kind == "timeout" and sys.version_info < (3, 11):

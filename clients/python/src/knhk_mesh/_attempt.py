@@ -269,10 +269,19 @@ class Attempt(Claim):
             self._fail(error, "the attempt was lost")
         elif isinstance(error, GeneratorExit):
             self._is_abandoned = True
+        elif isinstance(error, SystemExit):
+            setattr(error, _faults.BLAMED, True)
+            self._fail(error)
         elif not isinstance(error, asyncio.CancelledError):
+            # Ctrl-C during a blocking call also ends a subprocess, and only then cancels the block.
+            await asyncio.sleep(0)
             self._fail(error)
         elif self._ending is None and self._began < math.inf:
-            if self._is_cancelled_again():
+            if not _faults.is_cancelling():
+                self._fail(error, "CancelledError: something that the task awaited was cancelled")
+            elif exit := await _faults.failed_subtask():
+                self._fail(exit)
+            elif self._is_cancelled_again():
                 self._fail(error, "CancelledError: the worker has cancelled the task repeatedly")
             elif await _faults.is_timeout():
                 self._fail(error, "TimeoutError: the task ran into a timeout of its worker")

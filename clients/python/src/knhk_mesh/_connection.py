@@ -7,7 +7,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from urllib.parse import urlsplit
-from weakref import WeakSet
 
 from ._errors import MeshError, parse_error
 from ._websocket import WebSocket, handshake
@@ -20,18 +19,33 @@ LOST, LATE = b"LOST", b"LATE"
 OnEvent = Callable[["Call", bytes, bytes | None, int], None]
 """Gets a call, the id of an event, its JSON or None at the end of the stream, and its size."""
 
-_transports: WeakSet[asyncio.Transport] = WeakSet()
+# The inode of each socket that was opened, by its descriptor, which may have been reused since.
+_sockets: dict[int, tuple[int, int]] = {}
+
+
+def _inode(descriptor: int) -> tuple[int, int] | None:
+    try:
+        status = os.fstat(descriptor)
+    except OSError:
+        return None
+    return status.st_dev, status.st_ino
+
+
+def _descriptor(transport: asyncio.BaseTransport) -> int:
+    """Is -1 after the end of the connection."""
+    opened = None if transport.is_closing() else transport.get_extra_info("socket")
+    return opened.fileno() if opened else -1
 
 
 def drop_inherited_sockets() -> None:
     """Runs in a forked child, whose copies would keep the connections open after the parent."""
-    null = os.open(os.devnull, os.O_RDWR)
-    for transport in list(_transports):
-        # A closed transport has no socket. The number of an open one must not be used again.
-        with suppress(AttributeError, OSError, ValueError):
-            os.dup2(null, transport.get_extra_info("socket").fileno(), inheritable=False)
-    os.close(null)
-    _transports.clear()
+    for descriptor, inode in _sockets.items():
+        if _inode(descriptor) == inode:
+            # The descriptor stays in use, because its socket object will close it.
+            null = os.open(os.devnull, os.O_RDWR)
+            os.dup2(null, descriptor, inheritable=False)
+            os.close(null)
+    _sockets.clear()
 
 
 @dataclass(frozen=True, repr=False)
@@ -55,7 +69,8 @@ class Address:
     async def dial(self, protocol: asyncio.BaseProtocol) -> asyncio.Transport:
         """Returns the transport. It uses no proxy, which would see the token."""
         transport = await self._dial(protocol)
-        _transports.add(transport)
+        if inode := _inode(descriptor := _descriptor(transport)):
+            _sockets[descriptor] = inode
         return transport
 
     async def _dial(self, protocol: asyncio.BaseProtocol) -> asyncio.Transport:
@@ -163,8 +178,10 @@ class Connection:
 
     def shut_down(self) -> None:
         """Ends the connection from any thread, without the help of its event loop."""
-        with suppress(AttributeError, OSError):
-            self._socket.transport.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+        with suppress(OSError):
+            # The socket objects of uvloop have no `shutdown`.
+            with socket.socket(fileno=os.dup(_descriptor(self._socket.transport))) as copy:
+                copy.shutdown(socket.SHUT_RDWR)
 
     def disown(self) -> None:
         """Runs in a forked child, which must send nothing."""

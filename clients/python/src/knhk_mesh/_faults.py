@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import inspect
 import signal
 import sys
 import traceback
@@ -9,6 +10,8 @@ from collections.abc import Iterator
 from types import CoroutineType, FrameType, MethodType
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+# The attribute of a `SystemExit` that has cost a task its attempt.
+BLAMED = "_knhk_mesh_blamed"
 
 _scans: dict[asyncio.AbstractEventLoop, asyncio.Future[set[object]]] = {}
 
@@ -33,6 +36,30 @@ def is_stop(error: BaseException | None) -> bool:
             return True
         error = error.__context__
     return False
+
+
+def is_cancelling() -> bool:
+    """False if a `CancelledError` comes from the work itself. Python 3.10 cannot tell."""
+    if sys.version_info >= (3, 11) and (task := asyncio.current_task()):
+        return task.cancelling() > 0
+    return True
+
+
+async def failed_subtask() -> SystemExit | None:
+    """The `sys.exit` with an error in another asyncio task that has ended the loop, if any.
+
+    It does not pass through the block that awaits that task, which is cancelled instead.
+    """
+    # `asyncio.run` handles that exception while it cancels the rest, and a callback sees it.
+    handled: list[BaseException | None] = []
+    asyncio.get_running_loop().call_soon(lambda: handled.append(sys.exc_info()[1]))
+    await asyncio.sleep(0)
+    cause = handled[0]
+    if not isinstance(cause, SystemExit) or not cause.code or is_stop(cause):
+        return None
+    codes = [frame.f_code for frame, _ in traceback.walk_tb(cause.__traceback__)]
+    is_in_task = any(code.co_flags & inspect.CO_COROUTINE for code in codes)
+    return cause if is_in_task and not hasattr(cause, BLAMED) else None
 
 
 def _handles_stop_signal(frame: FrameType) -> bool:

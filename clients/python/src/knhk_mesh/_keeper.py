@@ -5,13 +5,15 @@ import socket
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import Context
-from typing import Any
+from typing import Any, TypeVar
 
 # A deferred job starts after this time, or at most twice as late. Most leases end sooner, and then
 # cost no thread switch.
 DELAY = 0.1
 
+T = TypeVar("T")
 Work = Coroutine[Any, Any, None]
 
 
@@ -82,13 +84,33 @@ class Keeper:
             self._set_timer()
 
 
-async def wait_for_thread(ended: Future[None]) -> None:
+async def wait_for_thread(ended: Future[T]) -> T:
     """Unlike `asyncio.wrap_future`, this logs no error if the waiting loop is closed first."""
-    loop, is_set = asyncio.get_running_loop(), asyncio.Event()
+    loop, is_due = asyncio.get_running_loop(), asyncio.Event()
 
     def wake(_: object) -> None:
-        if not loop.is_closed():
-            loop.call_soon_threadsafe(is_set.set)
+        with suppress(RuntimeError):
+            loop.call_soon_threadsafe(is_due.set)
 
     ended.add_done_callback(wake)
-    await is_set.wait()
+    while not ended.done():
+        # Threads cannot wake a loop after a forked child has closed its copy of it.
+        timer = loop.call_later(DELAY, is_due.set)
+        await is_due.wait()
+        timer.cancel()
+        is_due.clear()
+    return ended.result()
+
+
+async def in_thread(function: Callable[[], T]) -> T:
+    """Like `asyncio.to_thread`, but the end of the loop or the program does not wait for it."""
+    ended: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            ended.set_result(function())
+        except Exception as error:
+            ended.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return await wait_for_thread(ended)

@@ -36,6 +36,9 @@ class PlainHttp(Connection):
         if allowed := self._allowed.get(call.id):
             allowed.put_nowait(size)
 
+    def shut_down(self) -> None:
+        """Does nothing, because such a node lends no letters and has no queues."""
+
     def close(self) -> None:
         for task in self._tasks.values():
             task.cancel()

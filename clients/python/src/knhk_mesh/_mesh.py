@@ -24,6 +24,7 @@ from ._claim import Claim
 from ._client import MAX_BODY, UNPICKLABLE, Client, Repeat, as_text, escape, insist, ms
 from ._connection import Address
 from ._errors import MeshError
+from ._keeper import in_thread
 from ._paths import Reservation
 from ._queues import NewTask
 from ._session import Session
@@ -104,7 +105,7 @@ def connect(
         raise TypeError(f"skills is a list, such as [{skills!r}]")
 
     async def open() -> Mesh:
-        path = None if url else await asyncio.to_thread(_node.find, data_dir, start)
+        path = None if url else await in_thread(lambda: _node.find(data_dir, start))
         patience, stack = seconds(reconnect), ExitStack()
         socket = stack.enter_context(_node.short(path)) if path else None
         address = Address(socket, url or "http://localhost", token)
