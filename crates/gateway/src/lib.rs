@@ -58,7 +58,7 @@ pub use operations::topics::{Heard, Message};
 pub use operations::versions::{Release, Versions};
 pub use operations::watch::Event;
 pub use operations::{agents, claims, files, health, life, peers, topology};
-pub use operations::{queues, reservations, tasks};
+pub use operations::{logs, queues, reservations, tasks, workers};
 pub use server::{Loopback, Token, serve};
 pub use state::{MAX_CONNECTIONS, Nodes, Served};
 pub use types::{Access, Content, Data, Problem, faults};

@@ -20,6 +20,7 @@ use crate::leaders::Leaders;
 use crate::node_task::NodeHandle;
 use crate::protocol::tasks::Look;
 use crate::protocol::{Answer, PAGE, Query, Request};
+use crate::task_storage::live::LiveLogs;
 use crate::{finding, life, survey};
 
 /// The most requests that wait until they are handled.
@@ -63,6 +64,7 @@ pub(crate) struct Dispatcher {
     pub(crate) handle: NodeHandle,
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) agents: Arc<Agents>,
+    pub(crate) live_logs: Arc<LiveLogs>,
 }
 
 impl Dispatcher {
@@ -97,7 +99,7 @@ impl Dispatcher {
     }
 
     async fn answer(&self, from: &Caller, request: Request) -> Option<Answer> {
-        let Dispatcher { handle, leaders, agents } = self;
+        let Dispatcher { handle, leaders, agents, live_logs } = self;
         let asker = from.node;
         match request {
             Request::Agents(filter, after) => {
@@ -122,6 +124,10 @@ impl Dispatcher {
                 leaders.context.has_leader(&region).await.then_some(Answer::Yes)
             }
             Request::Unled => leaders.is_unled().await?.then_some(Answer::Yes),
+            Request::LiveLog(queue, fence, offsets) => {
+                (queue.region.is_empty() || queue.region == from.region).then_some(())?;
+                Some(Answer::LiveLog(live_logs.read(&(queue, fence), offsets)?.into()))
+            }
             // The node task answers these itself.
             Request::Post(_) => None,
             // Raft tolerates no liars, so the rest is for nodes whose pass allows them to lead.

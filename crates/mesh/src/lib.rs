@@ -55,6 +55,7 @@ pub mod leaders;
 mod life;
 #[doc(hidden)]
 pub mod survey;
+mod task_storage;
 
 mod finding;
 mod members;

@@ -1,5 +1,7 @@
 //! Files have two copies, arrive intact or not at all, and free their room.
 
+mod of_tasks;
+
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,20 +1,25 @@
-//! The bodies and results of tasks. Long ones are files.
+//! The bodies and results of tasks. The node stores long ones, which are read like files.
 
-use std::io::Cursor;
 use std::time::Duration;
 
-use knhk_mesh::tasks::{MAX_INLINE, Purpose};
+use hyper::body::Bytes;
+use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::files::File;
+use knhk_mesh_gateway::operations::{GetStatus, PutFile, PutPayload};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use super::link::Link;
+use super::link::{Link, Question};
 use super::transfer;
 use super::worker::RETRY;
 use crate::failure::{Code, Failure};
+use crate::flags::millis;
 
 /// The longest body or result that a command handles. It holds them in memory.
 pub(crate) const MAX_PAYLOAD: usize = 64 << 20;
+/// A longer one is uploaded before its request.
+const MAX_IN_JSON: usize = 32 << 10;
 /// The longest file that the answer of a tool shows.
 const MAX_SHOWN: u64 = 32_000;
 /// The name of a file reaches a node on another way than its task, and may come so much later.
@@ -25,22 +30,37 @@ fn too_large() -> Failure {
     Failure::new(Code::TooLarge, &message, "use `knhk-mesh file`, and pass the name of the file")
 }
 
-/// Returns the bytes as a request carries them, or else the name of a file that has them.
+/// Returns the bytes as a request carries them, or else the name under which the node has them.
 pub(crate) async fn store(
     link: &Link,
     queue: &str,
     purpose: Purpose,
     bytes: Vec<u8>,
 ) -> Result<(Option<Data>, Option<String>), Failure> {
-    if bytes.len() <= MAX_INLINE {
+    if bytes.len() <= MAX_IN_JSON {
         return Ok((Some(bytes[..].into()), None));
     }
     if bytes.len() > MAX_PAYLOAD {
         return Err(too_large());
     }
-    let (name, size) = (purpose.file_name(queue, &bytes), bytes.len() as u64);
-    transfer::store(link, &name, Some(purpose.life()), (Cursor::new(bytes), size)).await?;
+    // An upload has no time limit, so this request also shows a node that hangs.
+    let name = if link.call(GetStatus::new()).await?.versions.is_some_and(|it| it.protocol >= 3) {
+        let purpose = if purpose == Purpose::Body { "body" } else { "result" };
+        let put = PutPayload::new(queue, Bytes::new()).purpose(purpose.to_owned());
+        upload(link, put, bytes).await?.file
+    } else {
+        let put = PutFile::new(purpose.file_name(queue, &bytes), Bytes::new());
+        upload(link, put.ttl_ms(millis(purpose.life())), bytes).await?.name
+    };
     Ok((None, Some(name)))
+}
+
+async fn upload<O: Question>(link: &Link, put: O, bytes: Vec<u8>) -> Result<O::Answer, Failure> {
+    let (size, (send, pieces)) = (bytes.len() as u64, mpsc::channel(1));
+    // The channel has room for it.
+    let _ = send.try_send(Ok(bytes.into()));
+    drop(send);
+    Ok(link.brief().client().await?.upload(put, Some(size), pieces).await?.parse()?)
 }
 
 /// The bytes of a body or a result.

@@ -75,34 +75,6 @@ pub(crate) async fn fetch(
     Ok(())
 }
 
-/// Stores the first `size` bytes of `source`. If it has fewer, nothing is stored.
-pub(crate) async fn store(
-    link: &Link,
-    name: &str,
-    life: Option<Duration>,
-    (source, size): (impl Read + Send + 'static, u64),
-) -> Result<File, Failure> {
-    // What follows has no time limit, so a node that hangs has to show here.
-    find(link, name).await?;
-    let (send, pieces) = mpsc::channel(4);
-    tokio::task::spawn_blocking(move || {
-        let mut source = source.take(size);
-        while source.limit() > 0 {
-            let mut piece = Vec::new();
-            let piece = match source.by_ref().take(PIECE).read_to_end(&mut piece) {
-                Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
-                read => read.map(|_| Bytes::from(piece)),
-            };
-            let is_last = piece.is_err();
-            if send.blocking_send(piece).is_err() || is_last {
-                break;
-            }
-        }
-    });
-    let request = PutFile::new(name, Bytes::new()).ttl_ms(life.map(millis));
-    Ok(link.brief().client().await?.upload(request, Some(size), pieces).await?.parse()?)
-}
-
 pub(crate) fn unreadable(path: &dyn std::fmt::Display, error: &io::Error) -> Failure {
     let message = format!("cannot read {path}: {error}");
     let help = "nothing was stored: name a file that you can read, or - for standard input";

@@ -1,10 +1,12 @@
 //! The requests about tasks that the commands and the tools of `mcp` share.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use knhk_mesh::lease::Renewal;
 use knhk_mesh_gateway::operations::{ActOnTask, AddTasks, GiveBackTask, TakeTask};
-use knhk_mesh_gateway::queues::{Added, NewTask};
+use knhk_mesh_gateway::queues::{Added, NewTask, NewTasks};
 use knhk_mesh_gateway::tasks::{Taken, Taking, TaskAct, TaskVerb};
 use tokio::time::{Instant, sleep};
 
@@ -18,6 +20,9 @@ pub(crate) const RETRY: Duration = Duration::from_millis(200);
 /// So many tasks and bytes are added together or not at all.
 const TASKS_AT_ONCE: usize = 256;
 const BYTES_AT_ONCE: usize = 40_000;
+
+/// Tells the leader which attempts belong to this process.
+static WORKER_ID: LazyLock<u64> = LazyLock::new(|| (random_nonce() >> 11).max(1));
 
 /// Whether an error may end with an election or a restart of the node.
 pub(crate) fn may_pass(why: &Failure) -> bool {
@@ -50,21 +55,66 @@ pub(crate) async fn add(
     tasks: impl IntoIterator<Item = NewTask>,
     mut told: impl FnMut(Vec<Added>) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let mut tasks = tasks.into_iter().peekable();
-    while tasks.peek().is_some() {
+    // With an id, a repetition adds nothing twice.
+    let with_id = |mut task: NewTask| {
+        task.id.get_or_insert_with(|| format!("{:016x}", random_nonce()));
+        task
+    };
+    // The node waits for the second copies of long bodies.
+    let link = patient(link, Duration::from_secs(30));
+    for part in parts(tasks.into_iter().map(with_id)) {
+        told(insist(&link, AddTasks::new(queue, part)).await?)?;
+    }
+    Ok(())
+}
+
+/// The ids that the queue or the list itself has with another body. A node of release a472501b
+/// cannot tell.
+pub(crate) async fn check(
+    link: &Link,
+    queue: &str,
+    tasks: &[NewTask],
+) -> Result<Vec<String>, Failure> {
+    let (mut differing, mut bodies) = (Vec::new(), BTreeMap::new());
+    for task in tasks {
+        let body = (&task.body, &task.body_file);
+        let id = task.id.as_ref().filter(|id| *bodies.entry(*id).or_insert(body) != body);
+        differing.extend(id.cloned());
+    }
+    let with_ids = Vec::from_iter(tasks.iter().filter(|task| task.id.is_some()).cloned());
+    for part in parts(with_ids.into_iter()) {
+        let mut part = NewTasks::from(part);
+        part.check = true;
+        match insist(link, AddTasks::new(queue, part)).await {
+            Ok(all) => differing.extend(all.into_iter().filter(|it| it.differs).map(|it| it.id)),
+            Err(why) if is_unknown_field(&why, "check") => break,
+            Err(why) => return Err(why),
+        }
+    }
+    let mut seen = BTreeSet::new();
+    differing.retain(|id| seen.insert(id.clone()));
+    Ok(differing)
+}
+
+fn parts(tasks: impl Iterator<Item = NewTask>) -> impl Iterator<Item = Vec<NewTask>> {
+    let mut tasks = tasks.peekable();
+    std::iter::from_fn(move || {
+        tasks.peek()?;
         let (mut part, mut bytes) = (Vec::new(), 0);
         while part.len() < TASKS_AT_ONCE
             && bytes < BYTES_AT_ONCE
-            && let Some(mut task) = tasks.next()
+            && let Some(task) = tasks.next()
         {
-            // With an id, a repetition adds nothing twice.
-            task.id.get_or_insert_with(|| format!("{:016x}", random_nonce()));
             bytes += serde_json::to_vec(&task).map_or(0, |json| json.len());
             part.push(task);
         }
-        told(insist(link, AddTasks::new(queue, part)).await?)?;
-    }
-    Ok(())
+        Some(part)
+    })
+}
+
+/// Whether a node of an older release has refused a request for this field.
+fn is_unknown_field(why: &Failure, field: &str) -> bool {
+    why.is(Code::Usage) && why.message.contains(&format!("unknown field `{field}`"))
 }
 
 /// Somebody who wants one task of `queue`, or holds it.
@@ -86,7 +136,15 @@ impl Worker {
         let mut taking = Taking::default();
         (taking.nonce, taking.ttl_ms) = (self.nonce, Some(millis(self.ttl)));
         (taking.wait_ms, taking.until_empty) = (millis(wait), until_empty);
-        patient(&self.link, wait).call(TakeTask::new(&self.queue, taking)).await
+        let link = patient(&self.link, wait);
+        let mut with_id = taking;
+        with_id.worker = *WORKER_ID;
+        match link.call(TakeTask::new(&self.queue, with_id)).await {
+            Err(why) if is_unknown_field(&why, "worker") => {
+                link.call(TakeTask::new(&self.queue, taking)).await
+            }
+            taken => taken,
+        }
     }
 
     /// Frees what this worker has taken. If that fails, the attempt expires.

@@ -65,9 +65,12 @@ struct Wanted {
     /// A name without spaces. Adding it again changes nothing.
     #[serde(default)]
     id: String,
-    /// The ids of earlier tasks that have to be done first.
+    /// The ids of earlier tasks that have to be done first. `x` can stand for x-1, x-2 ...
     #[serde(default)]
     after: Vec<String>,
+    /// Higher ones are taken first.
+    #[serde(default)]
+    priority: i32,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -128,17 +131,25 @@ struct Held {
 
 async fn task_add(Call { session, .. }: Call, Add { queue, tasks, limit_minutes }: Add) -> Answer {
     let mut all = Vec::new();
-    for Wanted { text, id, after } in tasks {
+    for Wanted { text, id, after, priority } in tasks {
         let mut task = NewTask::default();
         let stored = payloads::store(&session.link, &queue, Purpose::Body, text.into_bytes());
         (task.body, task.body_file) = stored.await?;
         (task.id, task.after) = (Some(id).filter(|id| !id.is_empty()), after);
         task.limit_ms = limit_minutes.map(|minutes| u64::from(minutes) * 60_000);
+        task.priority = priority;
         all.push(task);
     }
-    let (mut ids, mut existed) = (Vec::new(), Vec::new());
+    if all.len() > 1
+        && let Some(id) = worker::check(&session.link, &queue, &all).await?.first()
+    {
+        let message = format!("the id {id} is in use with another text, so nothing was added");
+        return Err(Failure::new(Code::Conflict, &message, "use another id"));
+    }
+    let (mut ids, mut existed, mut differs) = (Vec::new(), Vec::new(), false);
     let added = worker::add(&session.link, &queue, all, |part| {
         existed.extend(part.iter().filter(|added| !added.new).map(|added| added.id.clone()));
+        differs |= part.iter().any(|added| added.differs);
         ids.extend(part.into_iter().map(|added| added.id));
         Ok(())
     })
@@ -146,6 +157,10 @@ async fn task_add(Call { session, .. }: Call, Add { queue, tasks, limit_minutes 
     let mut answer = json!({ "ids": ids });
     if !existed.is_empty() {
         answer["existed"] = existed.into();
+    }
+    if differs {
+        answer["warning"] =
+            "Not added: this id is in use with another text. Use another id.".into();
     }
     if let Err(why) = added {
         answer["error"] = why.to_json();
@@ -171,6 +186,7 @@ async fn task_take(Call { session, id }: Call, Take { queue, wait_seconds }: Tak
             _ = input.changed() => Err(Failure::interrupted()),
         };
         match taken {
+            Ok(taken) if taken.paused.is_some() && Instant::now() < end => {}
             Ok(taken) => break taken,
             Err(why) if may_pass(&why) && Instant::now() < end => sleep(RETRY).await,
             Err(why) => {
@@ -182,7 +198,14 @@ async fn task_take(Call { session, id }: Call, Take { queue, wait_seconds }: Tak
     };
     let Some(task) = taken.task else {
         let mut answer = json!({ "task": null, "empty": taken.empty });
-        if !taken.empty {
+        if let Some(paused) = taken.paused {
+            answer["paused"] = json!(paused);
+            answer["help"] = "You are paused, because your last tasks failed and those of other \
+                workers did not. Tell your user, or mend the cause and call again later."
+                .into();
+        } else if !taken.empty && !session.tasks.held().is_empty() {
+            answer["help"] = "No task is ready for you. Finish yours, and call again.".into();
+        } else if !taken.empty {
             answer["help"] = "The other tasks are held or not ready yet. Call again.".into();
         }
         return Ok(answer);

@@ -50,6 +50,7 @@ const MESH: Crate = Crate {
         &["node_task"],
         &["members", "finding"],
         &["agents", "blobs", "leaders", "life", "survey"],
+        &["task_storage"],
         &["dispatch", "monitor"],
         &["start"],
         &["api", "fuzzing"],

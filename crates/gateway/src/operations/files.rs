@@ -101,12 +101,13 @@ pub(super) fn failed(error: FileError) -> Error {
         FileError::NoFolder => (Code::NoStore, "start the node with --data-dir, or use another"),
         FileError::Quota { .. } => (
             Code::QuotaExceeded,
-            "nothing was stored: delete files with `knhk-mesh file del`, or raise \
-             `storage.file_quota_mib` and restart the node",
+            "nothing was stored: delete files with `knhk-mesh file del`, forget finished tasks \
+             with `knhk-mesh task clear`, or raise `storage.file_quota_mib` and restart the node",
         ),
-        FileError::TooMany(_) => {
-            (Code::QuotaExceeded, "nothing was stored: delete files with `knhk-mesh file del`")
-        }
+        FileError::TooMany(_) => (
+            Code::QuotaExceeded,
+            "nothing was stored: use `knhk-mesh file del` or `knhk-mesh task clear`",
+        ),
         FileError::DiskFull(_) => (
             Code::DiskFull,
             "nothing was stored: make room on that disk, or delete files with `knhk-mesh file del`",
@@ -175,30 +176,35 @@ operation! {
 
 async fn put_file(put: PutFile, call: Call) -> Result<File, Error> {
     let PutFile { name, ttl_ms, executable, content } = put;
-    let mut body = content.into_body();
-    let received = receive(&call.node, name, ttl_ms, &mut body).await;
-    let mut writer = received.inspect_err(|_| {
-        let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
-        tokio::spawn(tokio::time::timeout(DISCARD_FOR, discard));
-    })?;
+    let mut writer = receive(create(&call.node, name, ttl_ms).await, content).await?;
     writer.set_executable(executable);
     let stored = writer.finish().await.map_err(failed)?;
     Ok(File { shortfall: stored.shortfall, ..File::new(stored.file, &call.node.names().await?) })
 }
 
-async fn receive(
-    node: &Mesh,
-    name: Vec<u8>,
-    ttl_ms: Option<u64>,
-    body: &mut Body,
-) -> Result<FileWriter, Error> {
+async fn create(node: &Mesh, name: Vec<u8>, ttl_ms: Option<u64>) -> Result<FileWriter, Error> {
     if ttl_ms == Some(0) {
         return Err(Error::usage("ttl_ms is at least 1; without it, the file does not expire"));
     }
     let (name, ttl) = (text_of(name)?, ttl_ms.map(Duration::from_millis));
-    let size = body.size_hint().lower();
-    let mut writer = node.create_file(&name, ttl).await.map_err(failed)?;
-    writer.reserve(size).await.map_err(failed)?;
+    node.create_file(&name, ttl).await.map_err(failed)
+}
+
+/// Writes `content` into `writer`, if that could be made.
+pub(super) async fn receive(
+    writer: Result<FileWriter, Error>,
+    content: Upload,
+) -> Result<FileWriter, Error> {
+    let mut body = content.into_body();
+    let received = async { write_all(writer?, &mut body).await }.await;
+    received.inspect_err(|_| {
+        let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
+        tokio::spawn(tokio::time::timeout(DISCARD_FOR, discard));
+    })
+}
+
+async fn write_all(mut writer: FileWriter, body: &mut Body) -> Result<FileWriter, Error> {
+    writer.reserve(body.size_hint().lower()).await.map_err(failed)?;
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|why| Error::usage(format!("the file broke off: {why}")))?;
         writer.write(&frame.into_data().unwrap_or_default()).await.map_err(failed)?;

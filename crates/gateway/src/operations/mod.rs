@@ -14,6 +14,7 @@ pub mod health;
 pub mod inbox;
 pub mod keys;
 pub mod life;
+pub mod logs;
 pub mod mail;
 pub mod many;
 mod openapi;
@@ -29,6 +30,7 @@ pub mod topics;
 pub mod topology;
 pub mod versions;
 pub mod watch;
+pub mod workers;
 
 use crate::operation::Entry;
 
@@ -55,8 +57,10 @@ table! {
     agents: FindAgents, GetAgent, AttachAgent, DetachAgent, GetSummary, ReportNumber;
     claims: ListClaims, ActOnClaim, ReopenClaim, ListLeaders, StartLeaders;
     reservations: ActOnPaths;
-    queues: ListQueues, GetQueue, AddTasks, ClearQueue, GetPictureQueues;
+    queues: ListQueues, GetQueue, AddTasks, ClearQueue, GetPictureQueues, PutPayload;
     tasks: ListTasks, GetTask, ActOnTask, TakeTask, GiveBackTask;
+    logs: GetLog, AppendLog;
+    workers: ListWorkers;
     status: GetStatus, GetDigest;
     health: GetReady;
     peers: ListNodes, GetNode;

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use knhk_mesh::tasks::{self, Counts};
+use knhk_mesh::tasks::{self, Counts, Purpose};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::tasks::{ID, OF_LEADERS, OF_PAYLOADS, Task, advised, describe, payload};
+use super::files::{failed, receive};
+use super::tasks::{ID, OF_LEADERS, OF_PAYLOADS, Task, advised, describe, is_default, payload};
 use crate::error::Error;
-use crate::operation::{Call, JsonBody, operation};
+use crate::operation::{Call, JsonBody, Upload, operation};
 use crate::types::{Data, NAME};
 
 /// The most queues of each scope on the page.
@@ -33,11 +34,15 @@ pub struct Queue {
     pub failed: u64,
     /// Those that were cancelled.
     pub cancelled: u64,
+    /// The finished tasks that were dropped for their age or for room since the queue was last
+    /// cleared. Only the request for one queue has this, and only if there are any.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub forgotten: u64,
 }
 
 fn queue((name, counts): (String, Counts)) -> Queue {
-    let Counts { waiting, ready, held, done, failed, cancelled, .. } = counts;
-    Queue { name, waiting, ready, held, done, failed, cancelled }
+    let Counts { waiting, ready, held, done, failed, cancelled, forgotten, .. } = counts;
+    Queue { name, waiting, ready, held, done, failed, cancelled, forgotten }
 }
 
 operation! {
@@ -77,13 +82,14 @@ async fn get_queue(GetQueue { name }: GetQueue, call: Call) -> Result<Queue, Err
 pub struct NewTask {
     /// What to do.
     pub body: Option<Data>,
-    /// The name of a file that is the body instead.
+    /// The name of a file or of an uploaded payload that is the body instead.
     #[schemars(length(min = 1, max = 240))]
     pub body_file: Option<String>,
     /// Its id; without one, a random one. Adding an id again changes nothing.
     #[schemars(pattern(ID))]
     pub id: Option<String>,
-    /// The ids of earlier tasks of the queue that have to be done first.
+    /// The ids of earlier tasks of the queue that have to be done first. If no task has the id
+    /// `X`, it stands for the batch of all earlier tasks `X-1`, `X-2` and so on.
     #[schemars(length(max = 256), inner(pattern(ID)))]
     pub after: Vec<String>,
     /// How often it is tried (default 3).
@@ -92,6 +98,14 @@ pub struct NewTask {
     /// How long one attempt may take (default 30 minutes).
     #[schemars(range(min = 1_000, max = 604_800_000))]
     pub limit_ms: Option<u64>,
+    /// Of the tasks that are ready, those with a higher one are taken first (default 0).
+    #[serde(skip_serializing_if = "is_default")]
+    #[schemars(range(min = i32::MIN, max = i32::MAX))]
+    pub priority: i32,
+    /// How long it waits before it is ready.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(max = 31_536_000_000_u64))]
+    pub delay_ms: Option<u64>,
 }
 
 /// Tasks to add, in their order.
@@ -102,6 +116,9 @@ pub struct NewTasks {
     /// Up to 256 of them with 48 KiB in all are added together or not at all.
     #[serde(deserialize_with = "from_objects")]
     pub tasks: Vec<NewTask>,
+    /// Adds nothing, and only tells which tasks are new and which have another body.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub check: bool,
 }
 
 /// serde would also read a task from a list.
@@ -113,7 +130,7 @@ fn from_objects<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<NewTask
 
 impl From<Vec<NewTask>> for NewTasks {
     fn from(tasks: Vec<NewTask>) -> Self {
-        NewTasks { tasks }
+        NewTasks { tasks, check: false }
     }
 }
 
@@ -127,10 +144,14 @@ pub struct Added {
     pub id: String,
     /// False if the queue had it already, which includes a repetition during an election.
     pub new: bool,
+    /// Present if the queue has another body under this id.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub differs: bool,
 }
 
 operation! {
-    /// Adds tasks to a queue. The request can be repeated if they have ids.
+    /// Adds tasks to a queue. The request can be repeated if they have ids. Several tasks are
+    /// refused together if one has a known id and another body.
     AddTasks {
         route: post("/v1/queues/{name}").in_scope().by_agent().traced(),
         path: { name: String = json!({ "pattern": NAME }) },
@@ -143,15 +164,59 @@ operation! {
 
 async fn add_tasks(AddTasks { name, added }: AddTasks, call: Call) -> Result<Vec<Added>, Error> {
     let mut all = Vec::new();
-    for NewTask { body, body_file, id, after, attempts, limit_ms } in added.tasks {
+    for NewTask { body, body_file, id, after, attempts, limit_ms, priority, delay_ms } in
+        added.tasks
+    {
         let mut task = tasks::NewTask::new(payload(body, body_file)?);
         (task.id, task.after) = (id, after);
         task.attempts = attempts.unwrap_or(task.attempts);
         task.limit = limit_ms.map_or(task.limit, Duration::from_millis);
+        (task.priority, task.delay) = (priority, Duration::from_millis(delay_ms.unwrap_or(0)));
         all.push(task);
     }
-    let added = advised(&call, call.node.queue(&name).add_all(all).await).await?;
-    Ok(added.into_iter().map(|one| Added { id: one.id, new: one.is_new }).collect())
+    let queue = call.node.queue(&name);
+    let added = if added.check { queue.compare(all).await } else { queue.add_all(all).await };
+    let added = advised(&call, added).await?.into_iter();
+    Ok(added.map(|one| Added { id: one.id, new: one.is_new, differs: one.differs }).collect())
+}
+
+/// A body or a result that the node has stored.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct StoredPayload {
+    /// Its name, for `body_file` or `result_file`.
+    pub file: String,
+}
+
+operation! {
+    /// Stores a body or a result that is too long for JSON. Give it to a task within an hour; it
+    /// then goes with that task.
+    PutPayload {
+        route: put("/v1/payloads/{queue}").in_scope().by_agent().transfers(),
+        path: { queue: String = json!({ "pattern": NAME }) },
+        query: {
+            /// What it is for (default `body`).
+            purpose: Option<String> = json!({ "enum": ["body", "result"] }),
+        },
+        body: { content: Upload },
+        answer: StoredPayload,
+        errors: [Conflict; OF_PAYLOADS, crate::Code::OF_WRITES],
+        handler: put_payload,
+    }
+}
+
+async fn put_payload(put: PutPayload, call: Call) -> Result<StoredPayload, Error> {
+    let PutPayload { queue, purpose, content } = put;
+    let writer = async {
+        let purpose = match purpose.as_deref() {
+            None | Some("body") => Purpose::Body,
+            Some("result") => Purpose::Result,
+            Some(_) => return Err(Error::usage("a purpose is body or result")),
+        };
+        advised(&call, call.node.queue(&queue).create_payload(purpose).await).await
+    };
+    let stored = receive(writer.await, content).await?.finish().await.map_err(failed)?;
+    Ok(StoredPayload { file: stored.file.name })
 }
 
 /// What was cleared.

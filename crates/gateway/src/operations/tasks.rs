@@ -1,11 +1,13 @@
 //! `/v1/tasks` and `/v1/attempts`: the tasks of a queue, and the requests of a worker. It renews
 //! its attempt itself, so that the task is free if it dies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use knhk_mesh::identity::NodeId;
-use knhk_mesh::tasks::{Next, Payload, TaskAction, TaskError, TaskInfo, TaskState};
+use knhk_mesh::tasks::{
+    AttemptInfo, Next, Payload, TakeOptions, TaskAction, TaskError, TaskInfo, TaskState,
+};
 use knhk_mesh::{ClaimError, Stopped};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -35,9 +37,9 @@ pub struct Task {
     pub number: u64,
     /// `waiting`, `held`, `done`, `failed` or `cancelled`.
     pub state: String,
-    /// What to do; null if that is in a file.
+    /// What to do; null if that is longer than 4,096 bytes, or a file.
     pub body: Option<Data>,
-    /// The name of that file.
+    /// The name under which `/v1/files` has it then.
     pub body_file: Option<String>,
     /// The ids of its dependencies. They are left out when it is taken.
     pub after: Vec<String>,
@@ -53,15 +55,45 @@ pub struct Task {
     pub fence: u64,
     /// What is left of its pause, of its lease, or of the time for which it is kept.
     pub left_ms: Option<u64>,
-    /// The accepted result; null if there is none, or if it is in a file.
+    /// The accepted result; null if there is none, or if it is longer than 4,096 bytes, or a file.
     pub result: Option<Data>,
-    /// The name of that file.
+    /// The name under which `/v1/files` has it then.
     pub result_file: Option<String>,
     /// Why the last failed attempt did so, or why the task got none.
     pub error: Option<String>,
     /// Present if it belongs to a trace. For its worker, this is the parent of the work.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub traceparent: Option<String>,
+    /// Of the tasks that are ready, those with a higher one are taken first.
+    #[serde(default)]
+    pub priority: i32,
+    /// Who added it: the name of a node, or `agent@node`; null if an older release did.
+    pub author: Option<String>,
+    /// When it was added, in milliseconds since 1970; null if its author is.
+    pub added_ms: Option<u64>,
+    /// Its attempts, the oldest first. Only the request for one task has them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub history: Vec<PastAttempt>,
+}
+
+/// One attempt in the history of a task.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct PastAttempt {
+    /// Its number, from 1. After an attempt that does not count, the next one has the same.
+    pub number: u32,
+    /// Its fence, by which `/v1/logs` has its output.
+    pub fence: u64,
+    /// Who made it: the name of a node, or `agent@node`.
+    pub worker: String,
+    /// When it began, in milliseconds since 1970.
+    pub started_ms: u64,
+    /// How long it took, or has taken so far.
+    pub duration_ms: u64,
+    /// `done`, `failed`, `timeout`, `lost`, `released` or `cancelled`; null while it runs.
+    pub end: Option<String>,
+    /// What went wrong.
+    pub error: Option<String>,
 }
 
 fn data_or_file(payload: Option<Payload>) -> (Option<Data>, Option<String>) {
@@ -86,20 +118,45 @@ pub(super) fn payload(data: Option<Data>, file: Option<String>) -> Result<Payloa
     }
 }
 
-pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task>, Stopped> {
-    let mut names: BTreeMap<NodeId, String> = BTreeMap::new();
-    for node in all.iter().filter_map(|task| task.node) {
-        if let std::collections::btree_map::Entry::Vacant(place) = names.entry(node) {
-            place.insert(call.host.name_of(node).await?.unwrap_or_else(|| node.short()));
+/// The names of nodes, for `agent@node`.
+pub(super) struct Names(BTreeMap<NodeId, String>);
+
+impl Names {
+    pub(super) async fn of(call: &Call, nodes: BTreeSet<NodeId>) -> Result<Self, Stopped> {
+        let mut names = BTreeMap::new();
+        for node in nodes {
+            names.insert(node, call.host.name_of(node).await?.unwrap_or_else(|| node.short()));
         }
+        Ok(Names(names))
     }
+
+    pub(super) fn address(&self, node: NodeId, agent: &str) -> String {
+        let at = if agent.is_empty() { "" } else { "@" };
+        format!("{agent}{at}{}", self.0.get(&node).map_or("", String::as_str))
+    }
+}
+
+pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task>, Stopped> {
+    let nodes = all.iter().flat_map(|task| {
+        let workers = task.history.iter().map(|attempt| attempt.node);
+        workers.chain(task.node).chain(task.author.as_ref().map(|(node, _)| *node))
+    });
+    let nodes = BTreeSet::from_iter(nodes);
+    let names = Names::of(call, nodes).await?;
+    let past = |attempt: AttemptInfo| PastAttempt {
+        number: attempt.number,
+        fence: attempt.fence,
+        worker: names.address(attempt.node, &attempt.agent),
+        started_ms: attempt.started.0,
+        duration_ms: attempt.duration.as_millis() as u64,
+        end: attempt.end.map(|end| end.name().into()),
+        error: attempt.error,
+    };
     let describe = |task: TaskInfo| {
         let (body, body_file) = data_or_file(Some(task.body));
         let (result, result_file) = data_or_file(task.result);
-        let at = if task.agent.is_empty() { "" } else { "@" };
-        let node = task.node.and_then(|node| names.get(&node));
         Task {
-            holder: node.map(|node| format!("{}{at}{node}", task.agent)),
+            holder: task.node.map(|node| names.address(node, &task.agent)),
             id: task.id,
             number: task.number,
             state: task.state.name().into(),
@@ -115,6 +172,10 @@ pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task
             result_file,
             error: task.error,
             traceparent: task.trace.map(|context| context.to_string()),
+            priority: task.priority,
+            author: task.author.map(|(node, agent)| names.address(node, &agent)),
+            added_ms: task.added.map(|at| at.0),
+            history: task.history.into_iter().map(past).collect(),
         }
     };
     Ok(all.into_iter().map(describe).collect())
@@ -141,17 +202,26 @@ pub(super) async fn advised<T>(call: &Call, result: Result<T, TaskError>) -> Res
         ),
         TaskError::State(_) => (Code::Conflict, "to do the work again, add a task with a new id"),
         TaskError::Blocked(_) => (Code::Conflict, "retry that task, which retries this one too"),
+        TaskError::OtherBody(_) => (
+            Code::Conflict,
+            "nothing was added: use other ids, or forget the finished tasks with `knhk-mesh task \
+             clear QUEUE`",
+        ),
+        TaskError::NoLog(_) => {
+            (Code::Unavailable, "`knhk-mesh task show QUEUE ID` lists the attempts")
+        }
+        TaskError::TooManyLogs => (Code::Busy, "run fewer tasks at a time at this node"),
         _ => (Code::Failed, "see the message and the log of the node"),
     };
     Err(Error::with_code(code, error, help))
 }
 
-fn task_schema() -> Value {
+pub(super) fn task_schema() -> Value {
     let pattern = format!("{}/{}", NAME.trim_end_matches('$'), &ID[1..]);
     json!({ "pattern": pattern, "description": "The queue, a `/`, and the id of the task." })
 }
 
-fn queue_and_id(task: &str) -> Result<(&str, &str), Error> {
+pub(super) fn queue_and_id(task: &str) -> Result<(&str, &str), Error> {
     task.split_once('/').ok_or_else(|| Error::usage("the path has to end with QUEUE/ID"))
 }
 
@@ -306,9 +376,28 @@ pub struct Taking {
     /// Whether the wait ends when no task waits or is held.
     #[serde(default)]
     pub until_empty: bool,
+    /// A random number for the life of the worker's process. With it, a task whose worker died
+    /// runs alone, and the answer tells of a pause.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub worker: u64,
 }
 
 impl JsonBody for Taking {}
+
+/// Nodes of older releases refuse fields that they do not know.
+pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Why a worker gets no task for now: it fails where others do not.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Paused {
+    /// How many of its attempts have failed in a row.
+    pub failures: u32,
+    /// The time until it gets one task to try again.
+    pub left_ms: u64,
+}
 
 /// What a worker gets.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -318,10 +407,13 @@ pub struct Taken {
     pub task: Option<Task>,
     /// Whether no task waits or is held.
     pub empty: bool,
+    /// Present if the worker is paused. It should say so, and ask again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub paused: Option<Paused>,
 }
 
 operation! {
-    /// Takes the oldest task of a queue that is ready, or waits for one.
+    /// Takes the next task of a queue that is ready, or waits for one.
     TakeTask {
         route: post("/v1/attempts/{queue}").in_scope().by_agent().waits(),
         path: { queue: String = json!({ "pattern": NAME }) },
@@ -334,13 +426,26 @@ operation! {
 
 async fn take_task(TakeTask { queue, taking }: TakeTask, call: Call) -> Result<Taken, Error> {
     let _place = call.served.place_for_events()?;
-    let Taking { nonce, ttl_ms, wait_ms, until_empty } = taking;
-    let wait = Duration::from_millis(wait_ms).min(call.headers.patience());
-    let next = call.node.queue(&queue).take_as(nonce, ttl(ttl_ms), wait, until_empty).await;
-    Ok(match advised(&call, next).await? {
-        Next::Task(task) => Taken { task: describe(&call, vec![*task]).await?.pop(), empty: false },
-        next => Taken { task: None, empty: matches!(next, Next::Nothing(all) if all.is_empty()) },
-    })
+    let Taking { nonce, ttl_ms, wait_ms, until_empty, worker } = taking;
+    let (queue, wait) =
+        (call.node.queue(&queue), Duration::from_millis(wait_ms).min(call.headers.patience()));
+    let mut options = TakeOptions::new(nonce, worker);
+    (options.ttl, options.wait, options.until_empty) = (ttl(ttl_ms), wait, until_empty);
+    let next = match worker {
+        0 => queue.take_as(nonce, options.ttl, wait, until_empty).await,
+        _ => queue.take_with(options).await,
+    };
+    let mut taken = Taken { task: None, empty: false, paused: None };
+    match advised(&call, next).await? {
+        Next::Task(task) => taken.task = describe(&call, vec![*task]).await?.pop(),
+        Next::Paused(pause, counts) => {
+            let left_ms = pause.left.as_millis() as u64;
+            taken.paused = Some(Paused { failures: pause.failures, left_ms });
+            taken.empty = counts.is_empty();
+        }
+        next => taken.empty = matches!(next, Next::Nothing(counts) if counts.is_empty()),
+    }
+    Ok(taken)
 }
 
 operation! {

@@ -78,7 +78,7 @@ impl Mesh {
             let own = own_records(new.temporary()).map_err(io::Error::other)?;
             let signer = Box::new(Arc::clone(&trust.keypair));
             let restored = Node::restoring(settings, signer, own, messages, 0, now);
-            io::Result::Ok((new, needed_contents(&restored, time)))
+            io::Result::Ok((new, needed_contents(&restored, time, note.claims.as_ref())))
         };
         let finish = async {
             let (new, needed) = blocking(pack).await?;

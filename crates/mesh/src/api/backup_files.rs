@@ -1,4 +1,4 @@
-//! Adds the files of the mesh to a backup.
+//! Adds the files of the mesh, and the long bodies, results and logs of its tasks, to a backup.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -7,7 +7,7 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::WallMs;
 
@@ -18,7 +18,9 @@ use crate::dropped::Dropped;
 use crate::files::blocking;
 use crate::files::new_file::NewFile;
 use crate::members::{Presence, presence};
+use crate::protocol::SavedClaims;
 use crate::protocol::files::Content;
+use crate::protocol::tasks::Task;
 use crate::storage::shelf::RemovalPause;
 use crate::storage::with_files::Head;
 
@@ -29,15 +31,28 @@ const FLUSH_EVERY: u32 = 128;
 
 /// The contents that a backup needs, each once and the newest first. `restored` is the node that
 /// the records of the backup make.
-pub(super) fn needed_contents(restored: &Node, now: WallMs) -> Vec<Content> {
+pub(super) fn needed_contents(
+    restored: &Node,
+    now: WallMs,
+    saved: Option<&SavedClaims>,
+) -> Vec<Content> {
     let mut files = Vec::from_iter(catalogue::all(restored, now));
     files.sort_by_key(|file| Reverse(file.entry.clock));
     let mut seen = BTreeSet::new();
-    files.into_iter().map(|file| file.content).filter(|content| seen.insert(*content)).collect()
+    let of_tasks = saved.into_iter().flat_map(|saved| &saved.tasks).flat_map(|(queue, tasks)| {
+        let scope = if queue.region.is_empty() { Scope::Mesh } else { Scope::Region };
+        tasks.iter().flat_map(Task::stored).map(move |name| name.content(scope))
+    });
+    files
+        .into_iter()
+        .map(|file| file.content)
+        .chain(of_tasks)
+        .filter(|content| seen.insert(*content))
+        .collect()
 }
 
 impl Mesh {
-    /// Returns a backup with `database` and the `needed` files, or `database` itself if there are none.
+    /// Returns a backup with `database` and the `needed` files, or else `database` itself.
     /// Those that this node does not hold are fetched, as far as they would fit into its quota.
     pub(super) async fn add_files(
         &self,
@@ -70,7 +85,7 @@ impl Mesh {
                 let is_here = |node: &NodeId| {
                     presence(task, node, task.effects.links.has(Some(node))) == Presence::Here
                 };
-                catalogue::holders(task, &content).iter().any(is_here)
+                content.of_task || catalogue::holders(task, &content).iter().any(is_here)
             });
             let may_fetch = content.size <= room && failures < MOST_FAILURES;
             let mut is_added = is_held || (may_fetch && is_offered.await == Ok(true));

@@ -11,6 +11,7 @@ use knhk_mesh_core::time::WallMs;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::Mesh;
+use super::tasks::Purpose;
 use crate::blobs::catalogue::{self, Named};
 use crate::blobs::download::Download;
 use crate::blobs::securing::COPIES;
@@ -18,8 +19,9 @@ use crate::error::Stopped;
 use crate::files::blocking;
 use crate::node_task::TaskContext;
 use crate::node_task::observer::Deed;
-use crate::protocol::files::{Content, RANGE};
+use crate::protocol::files::{Content, RANGE, StoredName};
 use crate::storage::shelf::{FileError, Intake};
+use crate::task_storage;
 
 /// A new file goes to the disk in pieces of this many bytes.
 const PIECE: usize = 512 << 10;
@@ -51,6 +53,25 @@ pub struct FileInfo {
 }
 
 impl FileInfo {
+    /// The content of a task, of which only the name is known.
+    pub(super) fn of_task(name: &str) -> Option<Self> {
+        let StoredName { hash, size, node: author } = StoredName::parse(name)?;
+        let (executable, agent, expires, holders, copied) = Default::default();
+        let (name, written) = (name.into(), WallMs(0));
+        Some(FileInfo {
+            name,
+            size,
+            hash,
+            executable,
+            author,
+            agent,
+            written,
+            expires,
+            holders,
+            copied,
+        })
+    }
+
     fn new(task: &TaskContext<'_>, named: Named) -> Self {
         let Named { name, content, expires, executable, entry } = named;
         FileInfo {
@@ -66,6 +87,17 @@ impl FileInfo {
             copied: None,
         }
     }
+}
+
+/// What a [`FileWriter`] writes.
+#[derive(Debug)]
+pub(crate) enum Target {
+    /// A file with this name and this time to live.
+    File(String, Option<Duration>),
+    /// The content of a task, whose name begins like this.
+    Task(String),
+    /// The same in protocol version 2: a file that is named after this queue and its hash.
+    TaskFile(String, Purpose),
 }
 
 /// A file that was put.
@@ -130,13 +162,18 @@ impl Mesh {
         name: &str,
         ttl: Option<Duration>,
     ) -> Result<FileWriter, FileError> {
-        let key = catalogue::key_of(name)?;
-        let (shelf, scope) = (self.inner.blobs.shelf.clone(), self.scope);
-        let shelf = shelf.ok_or(FileError::NoFolder)?;
-        self.versions().await?.require(2)?;
-        let intake = Some(blocking(move || Intake::begin(shelf, scope)).await?);
-        let (mesh, name) = (self.clone(), name.into());
-        Ok(FileWriter { mesh, name, key, ttl, executable: false, intake, buffer: Vec::new() })
+        catalogue::key_of(name)?;
+        self.create_writer(Target::File(name.into(), ttl)).await
+    }
+
+    pub(crate) async fn create_writer(&self, target: Target) -> Result<FileWriter, FileError> {
+        let shelf = self.inner.blobs.shelf.clone().ok_or(FileError::NoFolder)?;
+        let area = (self.scope, matches!(target, Target::Task(_)));
+        if !area.1 {
+            self.versions().await?.require(2)?;
+        }
+        let intake = Some(blocking(move || Intake::begin(shelf, area)).await?);
+        Ok(FileWriter { mesh: self.clone(), target, executable: false, intake, buffer: Vec::new() })
     }
 
     /// Writes the file `name` to `target`. Only verified bytes are written.
@@ -161,12 +198,16 @@ impl Mesh {
     /// # Errors
     /// Fails if this node knows no such file.
     pub async fn open_file(&self, name: &str) -> Result<FileReader, FileError> {
-        let info = self.file_at(name, catalogue::key_of(name)?).await?;
+        let info = match FileInfo::of_task(name) {
+            Some(info) => info,
+            None => self.file_at(name, catalogue::key_of(name)?).await?,
+        };
         self.inner.monitor.tally.add(Deed::FileRead, 1);
         Ok(FileReader { mesh: self.clone(), info, offset: 0, download: None })
     }
 
-    /// The files whose names begin with `prefix`, sorted.
+    /// The files whose names begin with `prefix`, sorted. Under a prefix that begins with `tasks/`,
+    /// these include the long bodies and results of tasks, as far as the leaders answer.
     ///
     /// # Errors
     /// Fails only if the node has stopped.
@@ -184,6 +225,8 @@ impl Mesh {
         after: &str,
         limit: usize,
     ) -> Result<Vec<FileInfo>, Stopped> {
+        let mut of_tasks = self.task_files(prefix).await;
+        of_tasks.retain(|file| file.name.as_str() > after);
         let (prefix, after, scope) = (prefix.to_owned(), after.to_owned(), self.scope);
         let blobs = Arc::clone(&self.inner.blobs);
         self.with_node(move |task| {
@@ -191,19 +234,25 @@ impl Mesh {
                 copied: blobs.progress(&named.content),
                 ..FileInfo::new(task, named)
             };
-            catalogue::list(task, scope, (&prefix, &after), limit)
-                .into_iter()
-                .map(describe)
-                .collect()
+            let named = catalogue::list(task, scope, (&prefix, &after), limit).into_iter();
+            let mut all = Vec::from_iter(named.map(describe).chain(of_tasks));
+            all.sort_by(|a, b| a.name.cmp(&b.name));
+            all.dedup_by(|a, b| a.name == b.name);
+            all.truncate(limit);
+            all
         })
         .await
     }
 
-    /// Deletes the file `name` at every node, and returns what it was.
+    /// Deletes the file `name` at every node, and returns what it was. The long body or result of a
+    /// task stays until its task is [cleared](crate::tasks::Queue::clear).
     ///
     /// # Errors
     /// Fails if this node knows no such file, or cannot write.
     pub async fn delete_file(&self, name: &str) -> Result<FileInfo, FileError> {
+        if let Some(info) = FileInfo::of_task(name) {
+            return Ok(info);
+        }
         let key = catalogue::key_of(name)?;
         let info = self.file_at(name, key.clone()).await?;
         self.write(Op::Delete { key }).await?;
@@ -223,9 +272,7 @@ impl Mesh {
 /// or is cancelled, nothing of the file remains.
 pub struct FileWriter {
     mesh: Mesh,
-    name: String,
-    key: Key,
-    ttl: Option<Duration>,
+    target: Target,
     executable: bool,
     /// `None` after a failure.
     intake: Option<Intake>,
@@ -273,18 +320,40 @@ impl FileWriter {
         let intake = self.take()?;
         let intake = self.flush(intake).await?;
         let pin = blocking(move || intake.finish()).await?;
-        let stored = self.name_and_secure(pin.content).await;
+        let stored = match &self.target {
+            Target::File(name, ttl) => self.name_and_secure(pin.content, name, *ttl).await,
+            Target::TaskFile(queue, purpose) => {
+                let name = purpose.name_for_hash(queue, pin.content.hash.into());
+                self.name_and_secure(pin.content, &name, Some(purpose.life())).await
+            }
+            Target::Task(stem) => return self.secure_for_task(pin.content, stem).await,
+        };
         drop(pin);
         self.mesh.inner.blobs.changed.notify_one();
         stored
     }
 
-    async fn name_and_secure(&self, content: Content) -> Result<StoredFile, FileError> {
-        let FileWriter { mesh, name, key, ttl, .. } = self;
+    async fn secure_for_task(&self, content: Content, stem: &str) -> Result<StoredFile, FileError> {
+        let (blobs, name) =
+            (&self.mesh.inner.blobs, content.stored_name(stem, self.mesh.node_id()));
+        blobs.begin_upload(content);
+        let has_copy = blobs.secure_task_content(content).await?;
+        let shortfall = (!has_copy).then(|| "no other lasting member has taken a copy".into());
+        let file = FileInfo::of_task(&name).ok_or(FileError::NotFound(name))?;
+        Ok(StoredFile { file, shortfall })
+    }
+
+    async fn name_and_secure(
+        &self,
+        content: Content,
+        name: &str,
+        ttl: Option<Duration>,
+    ) -> Result<StoredFile, FileError> {
+        let (mesh, key) = (&self.mesh, catalogue::key_of(name)?);
         let (blobs, own) = (&mesh.inner.blobs, mesh.node_id());
         let (announced, named) = tokio::join!(
             blobs.announce(vec![(content, true)]),
-            mesh.write(catalogue::naming(key.clone(), &content, *ttl, self.executable)),
+            mesh.write(catalogue::naming(key, &content, ttl, self.executable)),
         );
         // If only the announcement failed, the keeper repeats it.
         drop(announced);
@@ -300,7 +369,7 @@ impl FileWriter {
         });
         let life = |ttl: Duration| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         let file = FileInfo {
-            name: name.clone(),
+            name: name.into(),
             size: content.size,
             hash: content.hash,
             executable: self.executable,
@@ -319,14 +388,16 @@ impl FileWriter {
         self.intake.take().ok_or_else(failed)
     }
 
-    /// Files that were just deleted or replaced may still hold the room.
+    /// Files that were just deleted or replaced, and tasks that were cleared, may still hold the room.
     async fn with_room(&self, mut intake: Intake, size: u64) -> Result<Intake, FileError> {
         let reserved;
         (reserved, intake) = blocking(move || (intake.reserve(size), intake)).await;
         if reserved.is_ok() {
             return Ok(intake);
         }
-        self.mesh.inner.blobs.sweep().await?;
+        let inner = &self.mesh.inner;
+        inner.blobs.sweep().await?;
+        Box::pin(task_storage::collect_all(&inner.blobs, &inner.leaders.context)).await;
         blocking(move || intake.reserve(size).map(|()| intake)).await
     }
 
@@ -354,7 +425,7 @@ impl Drop for FileWriter {
 
 impl fmt::Debug for FileWriter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "FileWriter({:?})", self.name)
+        write!(f, "FileWriter({:?})", self.target)
     }
 }
 
@@ -390,7 +461,8 @@ impl FileReader {
             return Ok(None);
         }
         let download = self.download.get_or_insert_with(|| {
-            let content = Content { scope: self.mesh.scope, hash, size };
+            let of_task = StoredName::parse(&self.info.name).is_some();
+            let content = Content { of_task, scope: self.mesh.scope, hash, size };
             let indexes = (self.offset / RANGE) as u32..content.ranges();
             Download::new(Arc::clone(&self.mesh.inner.blobs), (content, Some(author)), indexes)
         });

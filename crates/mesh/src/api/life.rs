@@ -68,7 +68,8 @@ impl Mesh {
     pub async fn depart(&self, force: bool) -> Result<Handover, LeaveError> {
         let _leaving =
             Leaving::begin(self.with_node(|task| task.effects.is_leaving.clone()).await?);
-        let files_unconfirmed = self.inner.blobs.hand_over().await?;
+        let files_unconfirmed =
+            self.inner.blobs.hand_over().await? + self.hand_over_task_contents().await?;
         let mut handover = hand_over(&self.inner.handle).await.ok_or(Stopped)?;
         handover.files_unconfirmed = files_unconfirmed;
         if force || handover.losses().is_empty() {

@@ -81,7 +81,13 @@ fn decode(scope: Scope, key: &Key, entry: Entry) -> Option<Named> {
     let life = u64::from_le_bytes(*rest.first_chunk()?).min(LONGEST_LIFE);
     let expires = (life > 0).then(|| WallMs(entry.clock.wall().0.saturating_add(life)));
     let executable = rest.get(8).is_some_and(|flags| flags & EXECUTABLE != 0);
-    (content.scope == scope).then_some(Named { name, content, expires, executable, entry })
+    (content.scope == scope && !content.of_task).then_some(Named {
+        name,
+        content,
+        expires,
+        executable,
+        entry,
+    })
 }
 
 /// The files of both scopes that `node` knows at the time `now`.

@@ -64,6 +64,9 @@ impl Blobs {
                 }
             }
             blobs.lock().copying.remove(&content);
+            if content.of_task {
+                blobs.task_content_added.notify_one();
+            }
         });
         Some(state)
     }
@@ -106,6 +109,9 @@ impl Blobs {
             tell.send_replace(Reply::Copying(done));
         }
         blocking(move || part.finish()).await?;
+        if content.of_task {
+            return Ok(());
+        }
         // The keeper tries again.
         self.announce(vec![(content, true)]).await.or_debug("a copy was not announced");
         self.changed.notify_one();

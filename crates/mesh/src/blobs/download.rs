@@ -9,7 +9,7 @@ use knhk_mesh_core::identity::NodeId;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::peers::{Miss, Peer, peers};
+use super::peers::{Miss, Peer, peers_for};
 use super::{Blobs, catalogue};
 use crate::error::Stopped;
 use crate::files::blocking;
@@ -133,11 +133,10 @@ impl Source {
     /// Asks the members that are not known as holders. A holder withdraws a damaged copy, which
     /// still has most of its ranges, and all holders may have done so.
     async fn at_other_members(&self, index: u32, until: Instant) -> Result<Option<Range>, Stopped> {
-        let scope = self.content.scope;
-        let mut others = self.blobs.with_node(move |task| peers(task, scope)).await?;
+        let content = self.content;
+        let mut others = self.blobs.with_node(move |task| peers_for(task, &content)).await?;
         let known = Vec::from_iter(self.lock().holders.iter().map(|holder| holder.id));
         others.retain(|peer| peer.is_here && peer.is_lasting && !known.contains(&peer.id));
-        others.sort_by_key(|peer| !peer.is_always_on);
         for other in others.into_iter().take_while(|_| Instant::now() < until) {
             if let Ok(range) = self.ask(&other, index).await {
                 let holders = &mut self.lock().holders;
@@ -163,8 +162,7 @@ impl Source {
     async fn find_holders(&self) -> Result<(), Stopped> {
         let (content, hint) = (self.content, self.hint);
         let found = self.blobs.with_node(move |task| {
-            let (claims, mut all) =
-                (catalogue::holders(task, &content), peers(task, content.scope));
+            let (claims, mut all) = (catalogue::holders(task, &content), peers_for(task, &content));
             all.retain(|peer| claims.contains(&peer.id) || Some(peer.id) == hint);
             all
         });

@@ -6,6 +6,7 @@
 //!   peer ─► serving.rs ──► a range from the shelf, or copying.rs ──► download.rs ──► shelf
 //!   get ──► download.rs: the shelf, or else any holder
 //!   keeper.rs: removes what has no name, tells what is here, and replaces lost copies
+//!   task_contents.rs: the same for the contents of tasks, which have no names
 //! ```
 
 pub(crate) mod catalogue;
@@ -15,6 +16,7 @@ mod keeper;
 mod peers;
 pub(crate) mod securing;
 mod serving;
+mod task_contents;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -41,6 +43,8 @@ pub(crate) struct Blobs {
     pub(crate) shelf: Option<Arc<Shelf>>,
     /// Wakes the keeper.
     pub(crate) changed: Arc<Notify>,
+    /// Tells that a content of a task has arrived.
+    pub(crate) task_content_added: Notify,
     state: Mutex<State>,
 }
 
@@ -56,6 +60,7 @@ struct State {
     allowed: HashMap<(NodeId, Scope), Instant>,
     /// How many whole contents of the last round had enough copies, and how many had not.
     held: (usize, usize),
+    tasks: task_contents::Tracker,
 }
 
 impl Blobs {
@@ -73,8 +78,9 @@ impl Blobs {
                 Some(folder) => Some(blocking(move || Shelf::open(&folder, quota)).await),
                 None => None,
             };
+            let (task_content_added, state) = Default::default();
             let blobs =
-                Arc::new(Blobs { handle, exchange, shelf, changed, state: Mutex::default() });
+                Arc::new(Blobs { handle, exchange, shelf, changed, task_content_added, state });
             let mut tasks = JoinSet::new();
             tasks.spawn(Arc::clone(&blobs).serve(requests));
             tasks.spawn(keeper::run(Arc::clone(&blobs)));

@@ -52,8 +52,23 @@ pub(super) fn is_in(task: &TaskContext<'_>, node: &NodeId, scope: Scope) -> bool
 }
 
 pub(super) fn peers(task: &TaskContext<'_>, scope: Scope) -> Vec<Peer> {
+    peers_in_version(task, scope, 2)
+}
+
+/// The members that could hold `content`, in the order in which they are asked for a copy: the
+/// always-on ones, and then by rendezvous hashing.
+pub(super) fn peers_for(task: &TaskContext<'_>, content: &Content) -> Vec<Peer> {
+    let mut all = peers_in_version(task, content.scope, if content.of_task { 3 } else { 2 });
+    all.sort_by_cached_key(|peer| {
+        let distance: [u8; 32] = std::array::from_fn(|at| peer.id.0[at] ^ content.hash[at]);
+        (!peer.is_always_on, distance)
+    });
+    all
+}
+
+fn peers_in_version(task: &TaskContext<'_>, scope: Scope, version: u8) -> Vec<Peer> {
     let node = &*task.node;
-    let is_current = |id: &NodeId| node.announced_by(id).is_some_and(|it| it.protocol >= 2);
+    let is_current = |id: &NodeId| node.announced_by(id).is_some_and(|it| it.protocol >= version);
     let others = member_states(task).into_iter().filter(|member| !member.is_self);
     others
         .filter(|member| is_current(&member.id) && is_in(task, &member.id, scope))

@@ -7,7 +7,7 @@ use std::time::Duration;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use tokio::time::{Instant, sleep};
 
-use super::peers::{Miss, Peer, peers};
+use super::peers::{Miss, Peer, peers_for};
 use super::{Blobs, catalogue};
 use crate::error::Stopped;
 use crate::protocol::files::{Ask, Content, Reply};
@@ -58,13 +58,9 @@ impl Blobs {
         wanted: usize,
     ) -> Result<Secured, Stopped> {
         let found = self.with_node(move |task| {
-            let (claims, mut all) =
-                (catalogue::holders(task, &content), peers(task, content.scope));
+            let (claims, mut all) = (catalogue::holders(task, &content), peers_for(task, &content));
             all.retain(|peer| peer.is_lasting);
-            all.sort_by_cached_key(|peer| {
-                let distance: [u8; 32] = std::array::from_fn(|at| peer.id.0[at] ^ content.hash[at]);
-                (!peer.is_here, !claims.contains(&peer.id), !peer.is_always_on, distance)
-            });
+            all.sort_by_key(|peer| (!peer.is_here, !claims.contains(&peer.id)));
             all
         });
         let mut secured = Secured::default();
@@ -74,7 +70,9 @@ impl Blobs {
             }
             match self.confirm(&peer, content, name).await {
                 Ok(()) => {
-                    self.lock().confirmed.insert((content, peer.id), Instant::now());
+                    if !content.of_task {
+                        self.lock().confirmed.insert((content, peer.id), Instant::now());
+                    }
                     secured.holders.push(peer.id);
                 }
                 Err(why) => secured.refusals.push(format!("{} {why}", peer.name)),
@@ -104,7 +102,7 @@ impl Blobs {
                     self.lock().progress.insert(content, content.bytes_before(done));
                 }
                 None if unanswered >= MOST_UNANSWERED => return Err(Miss::Silent.to_string()),
-                Some(Reply::Later) if !self.has_name(content, name).await => {
+                Some(Reply::Later) if !content.of_task && !self.has_name(content, name).await => {
                     return Err("was not waited for, because the file has changed".into());
                 }
                 _ => sleep(PAUSE).await,

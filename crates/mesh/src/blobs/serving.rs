@@ -85,14 +85,15 @@ impl Blobs {
         Some(is_allowed)
     }
 
-    /// Makes a copy of a file that the catalogue names, and tells how far it is.
+    /// Makes a copy of a file that the catalogue names, or of the content of a task, and tells how far it is.
     async fn keep(self: &Arc<Self>, asker: NodeId, content: Content, name: &str) -> Option<Reply> {
         let Some(shelf) = &self.shelf else { return Some(Reply::Declined(Declined::NoFolder)) };
-        let key = catalogue::key_of(name).ok()?;
+        let key = if content.of_task { None } else { Some(catalogue::key_of(name).ok()?) };
         let look = self.handle.with_node(move |task| {
             let is_leaving = task.effects.is_leaving.load(Ordering::Relaxed)
                 || task.node.is_ephemeral(&task.node.id());
-            (is_leaving, catalogue::named(task, content.scope, &key).map(|named| named.content))
+            let named = |key| Some(catalogue::named(task, content.scope, &key)?.content);
+            (is_leaving, key.map_or(Some(content), named))
         });
         let (is_leaving, named) = look.await?;
         if is_leaving {
@@ -101,6 +102,7 @@ impl Blobs {
         if named != Some(content) {
             return Some(Reply::Later);
         }
+        self.note_copy_request(content, asker);
         if shelf.keep(&content) {
             return Some(Reply::Kept);
         }
@@ -110,6 +112,7 @@ impl Blobs {
         let has_ended = |state: &Reply| !matches!(state, Reply::Copying(_));
         // Whatever ends the wait, the newest state is the reply.
         drop(timeout(TELL_EVERY, state.wait_for(has_ended)).await);
+        self.note_copy_request(content, asker);
         Some(state.borrow().clone())
     }
 }
@@ -127,7 +130,7 @@ mod tests {
         let ada = ada.join().await.unwrap();
         let hash = ada.region().put_file("f", &b"x"[..], None).await.unwrap().file.hash;
         let ask = async |node: &Mesh, scope| {
-            let (blobs, content) = (&node.inner.blobs, Content { scope, hash, size: 1 });
+            let (blobs, content) = (&node.inner.blobs, Content::new(scope, hash, 1).unwrap());
             let link = blobs.link(ada.node_id()).await.unwrap();
             blobs.exchange.ask(&link, content, Ask::Range(0), Duration::from_secs(60)).await
         };

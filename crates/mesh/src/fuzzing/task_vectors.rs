@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use super::vectors::{Samples, batch, holder, name};
 use crate::leaders::table::Table;
+use crate::protocol::attempts::{Pause, Schedule, Taking, WorkerRow};
 use crate::protocol::tasks::{
-    Draft, Look, Order, Payload, TaskAction, TaskOutcome, TaskState, Verb,
+    Draft, Look, Order, Payload, Seen, TaskAction, TaskOutcome, TaskState, Verb,
 };
 use crate::protocol::{
     Action, Answer, Batch, Command, Outcome, Query, Request, Rpc, TraceContext, encode,
@@ -44,6 +45,75 @@ fn orders() -> Vec<Order> {
         Verb::Reopen,
     ];
     verbs.map(|verb| Order { name: name("q"), holder: holder(), verb }).into()
+}
+
+/// What version 3 adds.
+pub(super) fn of_version_3() -> [(&'static str, Samples); 4] {
+    let draft = |id: &str, after: &[&str]| Draft {
+        id: id.into(),
+        body: Payload::File(format!("tasks/q/body-{0}-5000-{0}", "07".repeat(32))),
+        after: after.iter().map(ToString::to_string).collect(),
+        max_attempts: 2,
+        limit: 2 * TTL,
+        trace: None,
+    };
+    let later = Schedule { priority: -2, delay: TTL };
+    let taking = Taking {
+        ttl: TTL,
+        worker: 5,
+        wait: TTL,
+        until_empty: true,
+        others: vec![6],
+        is_failing: true,
+    };
+    let logs = Box::new([(0, "out".into()), (9, Payload::File("f".into()))]);
+    let verbs = [
+        Verb::Submit(vec![(draft("a-1", &[]), Schedule::default()), (draft("b", &["a"]), later)]),
+        Verb::TakeAs(taking),
+        Verb::Log("a-1".into(), 1, logs.clone()),
+        Verb::Act("a-1".into(), TaskAction::Fail(1, "why".into())),
+    ];
+    let orders =
+        verbs.map(|verb| Command::Order(Order { name: name("q"), holder: holder(), verb }));
+    let commands = [&[Command::WallClock(1_800_000_000_000)], &orders[..]].concat();
+    let mut table = Table::default();
+    table.is_open = true;
+    let mut outcomes = table.apply(Batch { after: 0, elapsed: TTL, commands: commands.clone() });
+    let pause = Pause { failures: 3, left: TTL };
+    outcomes.push(Outcome::Task(TaskOutcome::Paused(pause, Default::default())));
+    let looks = [
+        ("all_counts", Look::AllCounts),
+        ("tasks_in_full", Look::TasksInFull(None, 1, false)),
+        ("task_in_full", Look::TaskInFull("a-1".into())),
+        (
+            "compare",
+            Look::Compare(
+                ["a-1", "b", "c"]
+                    .into_iter()
+                    .zip(7..)
+                    .map(|(id, n)| (id.into(), [n; 16]))
+                    .collect(),
+            ),
+        ),
+        ("in_use", Look::InUse(vec![[7; 16], [8; 16]])),
+    ];
+    let query = |look| encode(&Request::Leader("eu".into(), Query::Look(name("q"), look)));
+    let mut requests = Vec::from_iter(looks.clone().map(|(at, look)| (at, query(look))));
+    requests.push(("workers", query(Look::Workers)));
+    requests.push(("live_log", encode(&Request::LiveLog(name("q"), 1, [2, 3]))));
+    let seen = |look| encode(&Answer::Seen(table.look(&name("q"), &look, Duration::ZERO)));
+    let mut answers = Vec::from_iter(looks.map(|(at, look)| (at, seen(look))));
+    let (queue, agent, tasks) = ("q".into(), "w".into(), vec!["a".into()]);
+    let worker =
+        WorkerRow { queue, node: [1; 32], agent, key: 5, tasks, failures: 3, pause: Some(TTL) };
+    answers.extend([
+        ("workers", encode(&Answer::Seen(Seen::Workers(vec![worker])))),
+        ("live_log", encode(&Answer::LiveLog(logs))),
+        ("of_orders_3", encode(&Answer::Outcomes(outcomes.into_iter().map(Some).collect()))),
+    ]);
+    let entries = vec![("orders_3", encode(&batch(commands)))];
+    let tables = vec![("history", table.freeze().encode())];
+    [("request", requests), ("answer", answers), ("entry", entries), ("table", tables)]
 }
 
 pub(super) fn all() -> [(&'static str, Samples); 4] {

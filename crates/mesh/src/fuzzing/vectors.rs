@@ -263,7 +263,11 @@ fn samples() -> BTreeSet<String> {
         ("vote", vec![("row", encode(&vote()))]),
     ];
     let mut lines = BTreeSet::new();
-    for (kind, samples) in kinds.into_iter().chain(super::task_vectors::all()) {
+    for (kind, samples) in kinds
+        .into_iter()
+        .chain(super::task_vectors::all())
+        .chain(super::task_vectors::of_version_3())
+    {
         for (name, bytes) in samples {
             lines.insert(format!("{kind} {name} {}", HEXLOWER.encode(&bytes)));
         }

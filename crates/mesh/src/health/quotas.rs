@@ -33,7 +33,7 @@ pub enum QuotaKind {
     EphemeralLinks,
     /// The keys of this node with values of up to 4 KiB that are neither small nor large.
     MediumValues(Scope),
-    /// The bytes of the files in the data folder.
+    /// The bytes of the files in the data folder, with the long bodies, results and logs of tasks.
     Files,
 }
 
@@ -133,7 +133,9 @@ impl Quota {
             ),
             QuotaKind::Files => (
                 "bytes of files".into(),
-                "Delete some with `knhk-mesh file del`, or raise `storage.file_quota_mib`".into(),
+                "Delete some with `knhk-mesh file del`, forget the results and logs of finished \
+                 tasks with `knhk-mesh task clear`, or raise `storage.file_quota_mib`"
+                    .into(),
             ),
             QuotaKind::Connections => (
                 "connections of agents".into(),

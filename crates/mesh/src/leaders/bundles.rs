@@ -39,9 +39,9 @@ impl Wish {
             Wish::Claim(name, holder, _) => {
                 FIXED_BYTES + name.region.len() + name.text.len() + holder.agent.len()
             }
-            Wish::Order(order @ Order { verb: Verb::Take(_) | Verb::Paths(..), .. }) => {
-                order.weight().max(ANSWERED_BYTES)
-            }
+            Wish::Order(
+                order @ Order { verb: Verb::Take(_) | Verb::TakeAs(_) | Verb::Paths(..), .. },
+            ) => order.weight().max(ANSWERED_BYTES),
             Wish::Order(order) => order.weight(),
         }
     }

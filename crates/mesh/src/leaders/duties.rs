@@ -38,7 +38,7 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
             voter.propose(Command::Tick).await;
         }
         let wants_version_2 = voter.log.state().table.wants_version_2();
-        if wants_version_2 && voter.may_use_version_2().await {
+        if wants_version_2 && voter.may_use_version(2).await {
             voter.propose(Command::Upgrade).await;
         }
         if announcement(&voter).is_some_and(|new| announced != Some(new)) {

@@ -56,7 +56,11 @@ pub(super) fn is_gone(node: &Node, key: NodeKey) -> bool {
 
 /// Whether a node reads the requests of protocol version 2.
 pub(super) fn reads_version_2(node: &Node, key: NodeKey) -> bool {
-    key == node.id().0 || node.announced_by(&NodeId(key)).is_some_and(|told| told.protocol >= 2)
+    reads_version(node, key, 2)
+}
+
+pub(super) fn reads_version(node: &Node, key: NodeKey, version: u8) -> bool {
+    key == node.id().0 || node.announced_by(&NodeId(key)).is_some_and(|it| it.protocol >= version)
 }
 
 /// What to call a node: see [`Mesh::names`](crate::Mesh::names).
@@ -70,7 +74,8 @@ pub(super) fn label(node: &Node, key: NodeKey) -> String {
     labels(&alike).remove(&id).unwrap_or_default()
 }
 
-/// Whether a node is known to read only protocol version 1.
-pub(super) fn is_outdated(node: &Node, key: NodeKey) -> bool {
-    key != node.id().0 && node.announced_by(&NodeId(key)).is_some_and(|told| told.protocol < 2)
+/// Whether a node is known not to read the protocol version `version`.
+pub(super) fn is_outdated(node: &Node, key: NodeKey, version: u8) -> bool {
+    key != node.id().0
+        && node.announced_by(&NodeId(key)).is_some_and(|told| told.protocol < version)
 }

@@ -26,6 +26,7 @@ mod members;
 pub(crate) mod orders;
 mod pace;
 pub(crate) mod probe;
+mod queue_service;
 mod recruiter;
 mod remote;
 mod repair;
@@ -34,6 +35,7 @@ mod snapshots;
 pub(crate) mod table;
 mod tasks;
 mod voter;
+pub(crate) mod workers;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -188,11 +190,6 @@ impl Context {
         let until = Instant::now() + 2 * self.settings.failover;
         let mut moments = lock(&self.moments);
         (moments.hands_over_until, moments.patient_until) = (until, until);
-    }
-
-    /// The end of a lease that begins now.
-    pub(crate) fn deadline(&self, ttl: Duration) -> Deadline {
-        Deadline::after(ttl, self.clock.clone())
     }
 
     pub(crate) fn random(&self) -> u64 {

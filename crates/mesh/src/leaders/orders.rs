@@ -1,29 +1,28 @@
-//! Orders and questions of protocol version 2: how a member sends them, and how a leader answers.
-//!
-//! A worker without a task causes no entry in the log. The leader refuses its order from the table,
-//! and then holds its question until a task is ready.
+//! Orders and questions of protocol versions 2 and 3: how they are checked, and how a member sends
+//! them. `queue_service.rs` answers them.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use knhk_mesh_core::config::is_name;
-use knhk_mesh_core::node::Node;
-use tokio::time::{Instant, sleep, timeout_at};
+use knhk_mesh_core::identity::NodeId;
+use tokio::time::{Instant, sleep};
 
-use super::members::{is_outdated, label, reads_version_2};
+use super::members::label;
 use super::pace::Pace;
-use super::voter::Voter;
+use super::queue_service::HOLD;
 use super::{Context, claims, lock};
 use crate::error::{Stopped, VersionError};
+use crate::members::{labels, members};
+use crate::protocol::attempts::{MAX_INLINE_LOG, MAX_OTHERS, Taking};
 use crate::protocol::tasks::{
-    Draft, Look, MAX_INLINE, Order, PART_BYTES, Payload, Seen, Task, TaskAction, TaskOutcome, Verb,
+    Draft, Look, MAX_INLINE, Order, PART_BYTES, Payload, Seen, Task, TaskAction, TaskOutcome,
+    TaskState, Verb,
 };
-use crate::protocol::{
-    Action, Answer, ClaimError, Command, Name, NodeKey, Outcome, Query, Request,
-};
+use crate::protocol::{Action, Answer, ClaimError, Name, Outcome, Query, Request};
 
 /// The longest error of an attempt, in bytes.
 pub(crate) const MAX_ERROR: usize = 1_024;
@@ -33,9 +32,10 @@ const MAX_PATH: usize = 512;
 const LIMITS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(7 * 86_400);
 const DONE_FOR: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(365 * 86_400);
-/// How long a leader holds the question of an idle worker.
-const HOLD: Duration = Duration::from_secs(10);
-/// The pause after such a question got no answer.
+const MAX_DELAY: Duration = Duration::from_secs(365 * 86_400);
+/// For how long a refusal of version 3 is cached.
+const RECHECK: Duration = Duration::from_secs(1);
+/// The pause after the question of an idle worker got no answer.
 const RETRY: Duration = Duration::from_millis(200);
 
 type Checked = Result<(), ClaimError>;
@@ -74,15 +74,24 @@ fn check_payload(payload: &Payload) -> Checked {
 pub(crate) fn check_draft(Draft { id, after, max_attempts, limit, .. }: &Draft) -> Checked {
     require((1..=100).contains(max_attempts), "a task has 1 to 100 attempts")?;
     require(LIMITS.contains(limit), "the limit of an attempt is from one second to seven days")?;
-    require(after.len() <= 256, "a task depends on up to 256 others")?;
+    require(
+        after.len() <= 256,
+        "a task names up to 256 dependencies; the batch `part` stands for part-1, part-2 and so on",
+    )?;
     after.iter().chain([id]).try_for_each(|id| check_id(id))
+}
+
+pub(crate) fn check_delay(delay: Duration) -> Checked {
+    require(delay <= MAX_DELAY, "a task can be delayed for up to 365 days")
 }
 
 /// Checks an order. Its sender does so, and the leader does it again.
 pub(super) fn check(order: &Order) -> Checked {
     let Order { name, holder, verb } = order;
     let action = match verb {
-        Verb::Take(ttl) | Verb::Act(_, TaskAction::Renew(_, ttl)) => Action::Take(*ttl),
+        Verb::Take(ttl)
+        | Verb::TakeAs(Taking { ttl, .. })
+        | Verb::Act(_, TaskAction::Renew(_, ttl)) => Action::Take(*ttl),
         Verb::Paths(_, action) => *action,
         _ => Action::Release,
     };
@@ -110,15 +119,29 @@ pub(super) fn check(order: &Order) -> Checked {
             check_id(id).and(require(error.len() <= MAX_ERROR, "an error has up to 1,024 bytes"))
         }
         Verb::Act(id, _) => check_id(id),
+        Verb::Submit(tasks) => {
+            require(order.weight() <= 2 * PART_BYTES, "too many tasks are added at once")?;
+            tasks.iter().try_for_each(|(draft, schedule)| {
+                check_draft(draft).and(check_payload(&draft.body)).and(check_delay(schedule.delay))
+            })
+        }
+        Verb::TakeAs(taking) => require(taking.others.len() <= MAX_OTHERS, "too many workers"),
+        Verb::Log(id, _, logs) => logs.iter().try_for_each(|(_, tail)| {
+            check_id(id).and(require(tail.weight() <= MAX_INLINE_LOG, "a log is too long"))
+        }),
         _ => Ok(()),
     }
 }
 
 /// What a node keeps for its own orders.
 pub(super) struct Orders {
-    /// By scope: whether the leaders have understood the last request.
-    understood: [AtomicBool; 2],
+    /// By scope: the highest version in which the leaders have lately understood a request.
+    understood: [AtomicU8; 2],
+    /// By scope: why version 3 was last refused, and until when this is not checked again.
+    refused: Mutex<[Option<(VersionError, Instant)>; 2]>,
     pace: Pace,
+    /// The id of the workers in this process, once one has asked.
+    worker_id: OnceLock<u64>,
     /// Of the workers that wait for the same thing, one at a time asks the leader.
     turns: Mutex<BTreeMap<(Name, bool), Weak<Turn>>>,
 }
@@ -126,61 +149,100 @@ pub(super) struct Orders {
 impl Orders {
     pub(super) fn new(rate_limit_per_peer: u32) -> Self {
         let pace = Pace::of_requests(rate_limit_per_peer);
-        Orders { understood: Default::default(), pace, turns: Mutex::default() }
+        let (understood, refused, worker_id, turns) = Default::default();
+        Orders { understood, refused, pace, worker_id, turns }
     }
 }
 
 impl Context {
-    /// Fails if a member keeps the mesh at version 1, or a voter for `region` reads only that.
-    async fn require_version_2(&self, region: &str) -> Checked {
+    pub(crate) fn worker_id(&self) -> u64 {
+        *self.orders.worker_id.get_or_init(|| self.random().max(1))
+    }
+
+    /// Fails if a member keeps the mesh below `needed`, or a voter for `region` does not read it.
+    async fn require_version(&self, region: &str, needed: u8) -> Checked {
         let voters = self.deciding(region).map(|known| known.voters).unwrap_or_default();
         let outdated = self.handle.with_node(move |task| {
             let node = &*task.node;
-            let all = node.announced_by_members().filter(|(_, told)| told.protocol < 2);
-            let counts = |id: &_| node.mesh_version() < 2 || voters.iter().any(|it| it.1 == *id);
-            Vec::from_iter(all.map(|(id, _)| id.0).filter(counts).map(|id| label(node, id)))
+            let all = node.announced_by_members().filter(|(_, told)| told.protocol < needed);
+            let counts = |id: &NodeId| {
+                node.mesh_version() < needed || voters.iter().any(|voter| voter.1 == id.0)
+            };
+            let outdated = Vec::from_iter(all.map(|(id, _)| id).filter(counts));
+            let mut names =
+                if outdated.is_empty() { BTreeMap::new() } else { labels(&members(node)) };
+            let name = |id: &NodeId| names.remove(id).unwrap_or_else(|| label(node, id.0));
+            Vec::from_iter(outdated.iter().map(name))
         });
         let mut machines = outdated.await.ok_or(Stopped)?;
         machines.sort_unstable();
         match machines.is_empty() {
             true => Ok(()),
-            false => Err(VersionError::Outdated { needed: 2, machines }.into()),
+            false => Err(VersionError::Outdated { needed, machines }.into()),
         }
     }
 
-    /// Asks the leader something that version 1 lacks. `bytes` is the length of the request.
-    async fn ask_anew(
+    /// Asks the leader something that needs `version`. `bytes` is the length of the request.
+    async fn ask_in_version(
+        &self,
+        (region, version): (&str, u8),
+        query: Query,
+        bytes: usize,
+    ) -> Result<Answer, ClaimError> {
+        let scope = usize::from(!region.is_empty());
+        // During an upgrade, each request tries version 3 before it falls back.
+        if version >= 3
+            && let Some((why, until)) = &lock(&self.orders.refused)[scope]
+            && Instant::now() < *until
+        {
+            return Err(why.clone().into());
+        }
+        let understood = &self.orders.understood[scope];
+        let answer = async {
+            if understood.load(Ordering::Relaxed) < version {
+                self.require_version(region, version).await?;
+            }
+            match self.ask_paced(region, query, bytes).await? {
+                Answer::Outcome(Outcome::Outdated) => {
+                    self.require_version(region, version).await?;
+                    Err(VersionError::MeshNotSeen { needed: version }.into())
+                }
+                answer => Ok(answer),
+            }
+        };
+        let answer = answer.await;
+        match &answer {
+            Ok(_) => drop(understood.fetch_max(version, Ordering::Relaxed)),
+            Err(ClaimError::Version(why)) if version >= 3 => {
+                understood.fetch_min(version - 1, Ordering::Relaxed);
+                lock(&self.orders.refused)[scope] = Some((why.clone(), Instant::now() + RECHECK));
+            }
+            Err(_) => understood.store(0, Ordering::Relaxed),
+        }
+        answer
+    }
+
+    async fn ask_paced(
         &self,
         region: &str,
         query: Query,
         bytes: usize,
     ) -> Result<Answer, ClaimError> {
-        let understood = &self.orders.understood[usize::from(!region.is_empty())];
-        if !understood.load(Ordering::Relaxed) {
-            self.require_version_2(region).await?;
+        if self.deciding(region).is_none_or(|known| known.leader == self.me) {
+            return self.ask(region, query).await;
         }
-        let is_remote = self.deciding(region).is_some_and(|known| known.leader != self.me);
-        if is_remote {
-            self.orders.pace.admit(bytes).await;
-        }
-        let answer = match self.ask(region, query).await {
-            Ok(Answer::Outcome(Outcome::Outdated)) => {
-                let unseen = VersionError::MeshNotSeen { needed: 2 }.into();
-                Err(self.require_version_2(region).await.err().unwrap_or(unseen))
-            }
-            answer => answer,
-        };
-        understood.store(answer.is_ok(), Ordering::Relaxed);
+        self.orders.pace.admit(bytes).await;
+        let answer = self.ask(region, query).await?;
         match &answer {
-            Ok(Answer::Seen(Seen::Tasks(tasks))) if is_remote => {
+            Answer::Seen(Seen::Tasks(tasks)) => {
                 self.orders.pace.admit(tasks.iter().map(Task::weight).sum()).await;
             }
-            Ok(Answer::Outcome(Outcome::Task(TaskOutcome::Taken(task)))) if is_remote => {
+            Answer::Outcome(Outcome::Task(TaskOutcome::Taken(task))) => {
                 self.orders.pace.admit(task.draft.weight()).await;
             }
             _ => {}
         }
-        answer
+        Ok(answer)
     }
 
     /// Has the leader carry out `order`.
@@ -188,12 +250,16 @@ impl Context {
         check(&order)?;
         let Order { name, holder, verb } = &order;
         let query = Query::Orders(vec![order.clone()]);
-        let answer = self.ask_anew(&name.region, query, order.weight()).await;
+        let answer =
+            self.ask_in_version((&name.region, verb.version()), query, order.weight()).await;
         self.note_result(&name.region, &answer.as_ref().map(|_| None).map_err(Clone::clone));
         let Answer::Outcome(outcome) = answer? else { return Err(ClaimError::Unavailable) };
         let note = |name: &str, number, ttl| self.holds.note(&holder.agent, name, number, ttl);
         match (verb, &outcome) {
-            (Verb::Take(ttl), Outcome::Task(TaskOutcome::Taken(task))) => {
+            (
+                Verb::Take(ttl) | Verb::TakeAs(Taking { ttl, .. }),
+                Outcome::Task(TaskOutcome::Taken(task)),
+            ) => {
                 note(&name.text, task.fence, Some(*ttl));
             }
             (Verb::Act(_, TaskAction::Renew(fence, ttl)), _) => {
@@ -214,10 +280,36 @@ impl Context {
     }
 
     pub(crate) async fn look(&self, name: &Name, look: Look) -> Result<Seen, ClaimError> {
-        match self.ask_anew(&name.region, Query::Look(name.clone(), look), 0).await? {
+        let (version, bytes) = (look.version(), look.weight());
+        let query = Query::Look(name.clone(), look);
+        match self.ask_in_version((&name.region, version), query, bytes).await? {
             Answer::Seen(seen) => Ok(seen),
             _ => Err(ClaimError::Unavailable),
         }
+    }
+
+    /// Asks `old` instead of `new` while the leaders lack version 3.
+    pub(crate) async fn look_or(
+        &self,
+        name: &Name,
+        new: Look,
+        old: Look,
+    ) -> Result<Seen, ClaimError> {
+        match self.look(name, new).await {
+            Err(ClaimError::Version(_)) => self.look(name, old).await,
+            seen => seen,
+        }
+    }
+
+    /// A page of the tasks in a state that follow a number.
+    pub(crate) async fn page(
+        &self,
+        name: &Name,
+        (state, after): (Option<TaskState>, u64),
+        with_history: bool,
+    ) -> Result<Seen, ClaimError> {
+        let new = Look::TasksInFull(state, after, with_history);
+        self.look_or(name, new, Look::Tasks(state, after)).await
     }
 
     /// Returns when it may be worth asking for a task again.
@@ -249,70 +341,5 @@ impl Context {
             }
         }
         sleep(RETRY).await;
-    }
-}
-
-impl Voter {
-    /// Whether the log may get commands of version 2. A voter of version 1 would not take them.
-    pub(super) async fn may_use_version_2(&self) -> bool {
-        if self.log.state().table.is_version_2 {
-            return true;
-        }
-        let members = self.members();
-        let all_read_it = self.context.handle.with_node(move |task| {
-            task.node.update_mesh_version(task.now, task.effects);
-            task.node.mesh_version() >= 2
-                && members.nodes().all(|(_, node)| reads_version_2(task.node, *node))
-        });
-        all_read_it.await == Some(true)
-    }
-
-    /// Whether `node` cannot keep this log.
-    pub(super) fn excludes(&self, own: &Node, node: NodeKey) -> bool {
-        is_outdated(own, node) && self.log.state().table.is_version_2
-    }
-
-    /// Carries out the orders that are allowed.
-    pub(super) async fn on_orders(&self, all: Vec<Option<Order>>) -> Answer {
-        if self.has_quorum() && !self.may_use_version_2().await {
-            return Answer::Outcomes(all.iter().map(|_| Some(Outcome::Outdated)).collect());
-        }
-        let is_current = self.is_current();
-        let (known, commands): (Vec<_>, Vec<_>) = {
-            let table = &self.log.state().table;
-            let sort = |order: Option<Order>| {
-                let decided =
-                    order.as_ref().filter(|it| is_current && table.decides(&it.name.region));
-                match decided.and_then(|order| table.tasks.has_nothing_for(order)) {
-                    Some(counts) => (Some(Outcome::Task(TaskOutcome::Empty(counts))), None),
-                    None => (None, order.map(Command::Order)),
-                }
-            };
-            all.into_iter().map(sort).unzip()
-        };
-        let outcomes = self.propose_all(commands).await.into_iter().zip(known);
-        Answer::Outcomes(outcomes.map(|(outcome, known)| outcome.or(known)).collect())
-    }
-
-    pub(super) async fn on_look(&self, name: &Name, look: &Look) -> Option<Answer> {
-        let (mut changes, end) = (self.raft.metrics(), Instant::now() + HOLD);
-        loop {
-            self.is_current().then_some(())?;
-            let seen = {
-                let state = self.log.state();
-                state.table.decides(&name.region).then_some(())?;
-                let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
-                state.table.look(name, look, elapsed)
-            };
-            let goes_on = match (look, &seen) {
-                (Look::Wait { until_empty }, Seen::Counts(counts)) => {
-                    counts.ready == 0 && !(*until_empty && counts.is_empty())
-                }
-                _ => false,
-            };
-            if !goes_on || !matches!(timeout_at(end, changes.changed()).await, Ok(Ok(()))) {
-                return Some(Answer::Seen(seen));
-            }
-        }
     }
 }

@@ -46,7 +46,7 @@ impl Context {
             for (queue, _) in queues {
                 name.text = queue;
                 let mut after = 0;
-                while let Seen::Tasks(page) = self.look(&name, Look::Tasks(None, after)).await?
+                while let Seen::Tasks(page) = self.page(&name, (None, after), true).await?
                     && let Some(last) = page.last().filter(|last| last.number > after)
                 {
                     after = last.number;

@@ -84,6 +84,10 @@ impl Table {
                 self.is_version_2 = true;
                 self.tasks.import(part, self.clock);
             }
+            Command::WallClock(unix_ms) => {
+                self.is_version_2 = true;
+                self.tasks.set_wall_clock(unix_ms, self.clock);
+            }
             Command::Moved(region) => self.tasks.forget_region(&region),
             Command::Import(_) | Command::Tasks(_) | Command::Tick => {}
         }

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use super::log::{BYTES_A_REQUEST, Log};
 use super::recruiter::Stop;
 use super::remote::{Peers, Remote};
+use super::workers::Workers;
 use super::{Context, lock};
 use crate::dropped::Dropped;
 use crate::protocol::{Answer, Batch, Command, NodeKey, Outcome, PAGE, Query, Rpc, Types, VoterId};
@@ -37,6 +38,7 @@ pub(super) struct Voter {
     timers: Mutex<Timers>,
     /// Moves the timer of the campaign, so that an idle follower wakes up only for heartbeats.
     postponed: Notify,
+    pub(super) workers: Mutex<Workers>,
 }
 
 struct Timers {
@@ -95,8 +97,8 @@ impl Voter {
             resigned: None,
             rng: Rng::new(context.random()),
         });
-        let postponed = Notify::new();
-        let voter = Voter { context, raft, log, proposals, stops, timers, postponed };
+        let (postponed, workers) = Default::default();
+        let voter = Voter { context, raft, log, proposals, stops, timers, postponed, workers };
         voter.postpone_campaign(voter.context.settings.silence());
         Ok((Arc::new(voter), proposed))
     }

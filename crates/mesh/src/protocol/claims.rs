@@ -157,6 +157,9 @@ pub(crate) enum Command {
     Tasks(Part),
     /// Forgets the tasks of a region, whose own group has them now.
     Moved(String),
+    /// The leader's time in milliseconds since 1970, for the history of tasks. It also marks the
+    /// table as one of version 3. Voters of version 2 cannot read it.
+    WallClock(u64),
 }
 
 impl Command {
@@ -184,7 +187,7 @@ pub(crate) enum Outcome {
     Full,
     /// This group does not decide about the claim, or not yet.
     Elsewhere,
-    /// The mesh or a voter does not read version 2.
+    /// The mesh or a voter does not read the version of the order.
     Outdated,
     Task(TaskOutcome),
 }

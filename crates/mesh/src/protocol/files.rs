@@ -4,11 +4,12 @@
 //! ```text
 //! request   0xf0, u64 id, content (41), u8 what, then a u32 range or the name of the file
 //! reply     0xf1, u64 id, u8 what, then a range with its proof, a u32 or nothing
-//! content   u8 scope, BLAKE3 hash (32), u64 size
+//! content   u8 scope (plus 2 if it belongs to tasks), BLAKE3 hash (32), u64 size
 //! ```
 
 use bytes::Bytes;
-use knhk_mesh_core::identity::Scope;
+use data_encoding::HEXLOWER;
+use knhk_mesh_core::identity::{NodeId, Scope};
 
 /// The keys of the catalogue of files begin like this. It is not UTF-8.
 pub(crate) const CATALOGUE: &[u8] = b"\xff\xfeknhk\x00";
@@ -36,6 +37,8 @@ pub(super) fn is_reply(message: &[u8]) -> bool {
 /// cannot give access to the bytes of another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Content {
+    /// Whether tasks refer to it, instead of names in the catalogue. Since version 3.
+    pub(crate) of_task: bool,
     pub(crate) scope: Scope,
     pub(crate) hash: [u8; 32],
     pub(crate) size: u64,
@@ -48,20 +51,27 @@ impl Content {
     pub(crate) fn new(scope: Scope, hash: [u8; 32], size: u64) -> Option<Self> {
         // An empty file has no range that would prove its hash.
         let is_possible = size <= MAX_FILE_SIZE && (size > 0 || blake3::hash(b"") == hash);
-        is_possible.then_some(Content { scope, hash, size })
+        is_possible.then_some(Content { of_task: false, scope, hash, size })
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        [&[self.scope as u8][..], &self.hash, &self.size.to_le_bytes()].concat()
+        let kind = self.scope as u8 + 2 * u8::from(self.of_task);
+        [&[kind][..], &self.hash, &self.size.to_le_bytes()].concat()
     }
 
     /// Reads the start of `bytes`, and also returns the rest.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
-        let (scope, rest) = bytes.split_first()?;
+        let (kind, rest) = bytes.split_first().filter(|(kind, _)| **kind < 4)?;
         let (hash, rest) = rest.split_first_chunk()?;
         let (size, rest) = rest.split_first_chunk()?;
-        let scope = *Scope::ALL.get(usize::from(*scope))?;
-        Some((Content::new(scope, *hash, u64::from_le_bytes(*size))?, rest))
+        let scope = *Scope::ALL.get(usize::from(kind % 2))?;
+        let content = Content::new(scope, *hash, u64::from_le_bytes(*size))?;
+        Some((Content { of_task: *kind >= 2, ..content }, rest))
+    }
+
+    /// Its [`StoredName`] at `node`. `stem` is `tasks/QUEUE/PURPOSE`.
+    pub(crate) fn stored_name(&self, stem: &str, node: NodeId) -> String {
+        format!("{stem}-{}-{}-{}", HEXLOWER.encode(&self.hash), self.size, HEXLOWER.encode(&node.0))
     }
 
     pub(crate) const fn ranges(&self) -> u32 {
@@ -74,6 +84,33 @@ impl Content {
     }
 }
 
+/// The name by which a task refers to a content: `tasks/QUEUE/PURPOSE-HASH-SIZE-NODE`. It can be
+/// read like the name of a file, but is in no catalogue, so nobody can replace it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct StoredName {
+    pub(crate) hash: [u8; 32],
+    pub(crate) size: u64,
+    /// The node that stored it, which readers ask first.
+    pub(crate) node: NodeId,
+}
+
+impl StoredName {
+    pub(crate) fn parse(name: &str) -> Option<Self> {
+        let bytes = |hex: &str| HEXLOWER.decode(hex.as_bytes()).ok()?.try_into().ok();
+        let (_queue, rest) = name.strip_prefix("tasks/")?.split_once('/')?;
+        let (_purpose, rest) = rest.split_once('-')?;
+        let (hash, rest) = rest.split_once('-')?;
+        let (size, node) = rest.split_once('-')?;
+        let Content { hash, size, .. } =
+            Content::new(Scope::Mesh, bytes(hash)?, size.parse().ok()?)?;
+        Some(StoredName { hash, size, node: NodeId(bytes(node)?) })
+    }
+
+    pub(crate) const fn content(&self, scope: Scope) -> Content {
+        Content { of_task: true, scope, hash: self.hash, size: self.size }
+    }
+}
+
 /// What a node asks about a content.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Ask {
@@ -81,7 +118,7 @@ pub(crate) enum Ask {
     Range(u32),
     /// This range was wrong, so check your copy.
     Check(u32),
-    /// Keep a copy of the file with this name.
+    /// Keep a copy of the file with this name, which is empty for the content of a task.
     Keep(String),
 }
 

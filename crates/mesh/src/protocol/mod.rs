@@ -5,6 +5,7 @@
 //! part of the protocol. `fuzzing/vectors.txt` pins their bytes.
 
 mod agents;
+pub(crate) mod attempts;
 pub mod batch;
 mod claims;
 pub(crate) mod files;
@@ -77,6 +78,9 @@ pub(crate) enum Request {
     SeenAt,
     /// From the node that may start the first group to any other: whether it has heard of none.
     Unled,
+    /// From any member to the node of a worker: the output of the attempt with this fence in this
+    /// queue, from these positions on. Since version 3.
+    LiveLog(Name, u64, [u64; 2]),
 }
 
 impl Request {
@@ -125,4 +129,5 @@ pub(crate) enum Answer {
     /// One for each action of a [`Query::Claims`]; `None` stands for [`Answer::No`].
     Outcomes(Vec<Option<Outcome>>),
     Seen(tasks::Seen),
+    LiveLog(Box<attempts::Logs>),
 }

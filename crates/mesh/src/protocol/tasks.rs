@@ -1,10 +1,14 @@
 //! Tasks, reserved paths and the later actions on claims: what nodes ask a leader, and what its log
-//! holds. All of this needs protocol version 2.
+//! holds. All of this needs protocol version 2, and what is marked so needs version 3.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::attempts::{
+    Details, Fingerprint, Logs, Novelty, Pause, Schedule, Taking, WorkerRow, weight_of_logs,
+};
+use super::files::StoredName;
 use super::{Action, Holder, Name, TraceContext};
 
 /// The longest body or result in the log, in bytes.
@@ -60,7 +64,7 @@ impl TaskState {
 pub enum Payload {
     /// The bytes themselves.
     Bytes(#[serde(with = "whole")] Vec<u8>),
-    /// The name of a file of the mesh, in the scope of the queue.
+    /// A name under which the bytes can be read as a file, in the scope of the queue.
     File(String),
 }
 
@@ -71,6 +75,33 @@ impl Payload {
             Payload::File(name) => name.len(),
         }
     }
+
+    /// The content that a node has stored for it.
+    pub(crate) fn stored(&self) -> Option<StoredName> {
+        match self {
+            Payload::Bytes(_) => None,
+            Payload::File(name) => StoredName::parse(name),
+        }
+    }
+
+    /// Equal bytes have the same fingerprint, whether they are inline, stored, or in a file that
+    /// is named after their hash, as in version 2.
+    pub(crate) fn fingerprint(&self) -> Fingerprint {
+        let name = match self {
+            Payload::Bytes(bytes) => return fingerprint(blake3::hash(bytes).as_bytes()),
+            Payload::File(name) => name,
+        };
+        let in_name = || {
+            let (_, hex) = name.strip_prefix("tasks/")?.rsplit_once('-')?;
+            data_encoding::HEXLOWER.decode(hex.as_bytes()).ok()?.try_into().ok()
+        };
+        let of_name = || fingerprint(blake3::keyed_hash(&[0; 32], name.as_bytes()).as_bytes());
+        self.stored().map(|it| fingerprint(&it.hash)).or_else(in_name).unwrap_or_else(of_name)
+    }
+}
+
+pub(crate) fn fingerprint(hash: &[u8; 32]) -> Fingerprint {
+    std::array::from_fn(|at| hash[at])
 }
 
 impl<T: Into<Vec<u8>>> From<T> for Payload {
@@ -132,8 +163,7 @@ pub(crate) struct Task {
     pub(crate) result: Option<Payload>,
     /// Why the last attempt that failed did so.
     pub(crate) error: String,
-    /// The dependency because of which it failed.
-    pub(crate) blocked_by: Option<String>,
+    pub(crate) details: Details,
 }
 
 impl Task {
@@ -144,8 +174,18 @@ impl Task {
 
     pub(crate) fn weight(&self) -> usize {
         let agent = self.holder.as_ref().map_or(0, |holder| holder.agent.len());
-        let texts = agent + self.error.len() + self.blocked_by.as_ref().map_or(0, String::len);
+        let Details { blocked_by, author, .. } = &self.details;
+        let author = author.as_ref().map_or(0, |(_, agent)| 56 + agent.len());
+        let details = author + blocked_by.as_ref().map_or(0, String::len) + self.details.weight();
+        let texts = agent + self.error.len() + details;
         FIXED_BYTES + self.draft.weight() + self.result.as_ref().map_or(0, Payload::weight) + texts
+    }
+
+    /// The contents that nodes store for its body, its result and its logs.
+    pub(crate) fn stored(&self) -> impl Iterator<Item = StoredName> {
+        let logs = self.details.history.iter().filter_map(|attempt| attempt.logs.as_deref());
+        let logs = logs.flatten().map(|(_, tail)| tail);
+        logs.chain([&self.draft.body]).chain(&self.result).filter_map(Payload::stored)
     }
 }
 
@@ -180,6 +220,20 @@ pub(crate) enum Verb {
     DoneFor(Duration),
     /// Frees a claim that is done.
     Reopen,
+    /// Like [`Verb::Add`], but adds nothing if a known id has another body, and a dependency may be
+    /// a batch. Since version 3, like all that follow.
+    Submit(Vec<(Draft, Schedule)>),
+    /// Like [`Verb::Take`], with the rules for fair attempts.
+    TakeAs(Taking),
+    /// Keeps the output of the attempt with this fence at the task with this id.
+    Log(String, u64, Box<Logs>),
+}
+
+impl Verb {
+    /// The protocol version that has it.
+    pub(crate) const fn version(&self) -> u8 {
+        if matches!(self, Verb::Submit(_) | Verb::TakeAs(_) | Verb::Log(..)) { 3 } else { 2 }
+    }
 }
 
 /// What to do with one task. A fence names an attempt, on which only its own node can act.
@@ -209,6 +263,9 @@ impl Order {
             Verb::Act(id, TaskAction::Finish(_, result)) => id.len() + result.weight(),
             Verb::Act(id, TaskAction::Fail(_, error)) => id.len() + error.len(),
             Verb::Act(id, _) => id.len(),
+            Verb::Submit(tasks) => tasks.iter().map(|(draft, _)| draft.weight() + 16).sum(),
+            Verb::TakeAs(taking) => 32 + 10 * taking.others.len(),
+            Verb::Log(id, _, logs) => id.len() + weight_of_logs(logs),
             Verb::Paths(names, _) => names.iter().map(|name| name.len() + 2).sum(),
             _ => 0,
         };
@@ -232,6 +289,10 @@ pub(crate) enum TaskOutcome {
     State(TaskState),
     /// This dependency has to be done first.
     Blocked(String),
+    /// The outcome of a [`Verb::Submit`]. Since version 3, like the next one.
+    Submitted(Vec<Novelty>),
+    /// The worker gets no task for now.
+    Paused(Pause, Counts),
 }
 
 /// How many tasks of a queue are in each state.
@@ -250,9 +311,20 @@ pub struct Counts {
     pub failed: u64,
     /// Those that were cancelled.
     pub cancelled: u64,
+    /// How many finished tasks were dropped for their age or for room since the queue was last
+    /// cleared. Only [`Queue::counts`](crate::tasks::Queue::counts) tells this.
+    #[serde(skip)]
+    pub forgotten: u64,
 }
 
 impl Counts {
+    /// How many tasks the queue has.
+    #[must_use]
+    pub const fn total(&self) -> u64 {
+        let finished = self.done.saturating_add(self.failed).saturating_add(self.cancelled);
+        finished.saturating_add(self.waiting).saturating_add(self.held)
+    }
+
     /// Whether no task waits or is held.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
@@ -276,6 +348,38 @@ pub(crate) enum Look {
     Task(String),
     /// Some held, failed and done tasks, with the starts of their texts.
     Sample,
+    /// The counts, and the number of forgotten tasks. Since version 3, like all that follow.
+    AllCounts,
+    /// Like [`Look::Tasks`] with the details, and with the history if that is wanted.
+    TasksInFull(Option<TaskState>, u64, bool),
+    TaskInFull(String),
+    /// How these ids and bodies compare with the tasks of the queue.
+    Compare(Vec<(String, Fingerprint)>),
+    /// The workers of the queue, or of all queues of the region if the name is empty.
+    Workers,
+    /// Which of these stored contents a task of the region refers to.
+    InUse(Vec<Fingerprint>),
+}
+
+impl Look {
+    /// The protocol version that has it.
+    pub(crate) const fn version(&self) -> u8 {
+        use Look::{Counts, Queues, Sample, Task, Tasks, Wait};
+        if matches!(self, Counts | Wait { .. } | Queues | Tasks(..) | Task(_) | Sample) {
+            2
+        } else {
+            3
+        }
+    }
+
+    /// About its encoded length, if that can be large.
+    pub(crate) fn weight(&self) -> usize {
+        match self {
+            Look::Compare(tasks) => tasks.iter().map(|(id, _)| id.len() + 18).sum(),
+            Look::InUse(contents) => size_of_val(&contents[..]),
+            _ => 0,
+        }
+    }
 }
 
 /// The answer to a [`Look`].
@@ -284,4 +388,9 @@ pub(crate) enum Seen {
     Counts(Counts),
     Queues(Vec<(String, Counts)>),
     Tasks(Vec<Task>),
+    AllCounts(Counts, u64),
+    Compared(Vec<Novelty>),
+    Workers(Vec<WorkerRow>),
+    /// Also has a digest of all contents in use. While it stays the same, so do the answers.
+    InUse(Vec<bool>, u64),
 }

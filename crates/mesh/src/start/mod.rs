@@ -52,6 +52,7 @@ use crate::node_task::{
     Command, Dialler, Effects, MAX_COMMANDS, NodeHandle, NodeTask, PeerCache, Requests, Vigil,
 };
 use crate::storage::{OthersThread, Store};
+use crate::task_storage::{self, live::LiveLogs};
 use crate::transport::{self, BindError, Event, Profile, Settings, Transport};
 use open::{OpenStore, Opened, open_in, open_key, release};
 use whereabouts::Whereabouts;
@@ -76,6 +77,7 @@ pub(crate) struct Running {
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) agents: Arc<Agents>,
     pub(crate) blobs: Arc<Blobs>,
+    pub(crate) live_logs: Arc<LiveLogs>,
     pub(crate) post: Arc<Post>,
     pub(crate) spans: Arc<Spans>,
     pub(crate) monitor: Arc<Monitor>,
@@ -154,8 +156,7 @@ async fn launch(
         Ok(bound) => bound,
         Err(error) => return Err(give_up(error.into(), others, store).await),
     };
-    let local_addr = transport.local_addr();
-    let (node_id, name) = (keypair.node_id(), options.config.name.clone());
+    let (local_addr, node_id) = (transport.local_addr(), keypair.node_id());
     // A key in a read-only folder always looks new, but the store shows that the node has run.
     let founder = founder.filter(|_| restored.incarnation.is_none());
     let is_empty = restored.incarnation.is_none() && restored.records.is_empty();
@@ -178,8 +179,9 @@ async fn launch(
     let effects = Effects::new(store, others, dialler, requests, transport.hello_digest());
     let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
     let leaders = Leaders::start(context, logs).await;
-    let (agents, post) = (serve_requests(&handle, &leaders, asked, &effects), effects.post.clone());
-    let (shelf, spans) = ((folder.clone(), options.file_quota), effects.spans.clone());
+    let (agents, live_logs) = serve_requests(&handle, &leaders, asked, &effects);
+    let (post, spans) = (effects.post.clone(), effects.spans.clone());
+    let shelf = (folder.clone(), options.file_quota);
     let (blobs, tasks) = Blobs::start(&handle, &transport, &effects, shelf).await;
     let task = NodeTask {
         vigil: Vigil::begin(&mut node, &clock, is_copy),
@@ -199,17 +201,18 @@ async fn launch(
     tokio::spawn(task.run());
     Ok(Running {
         seeds: Mutex::new(SeedResolver::start(handle.clone(), local_addr, options.seeds)),
-        tasks: tasks_beside(tasks, &agents, &leaders, &handle),
+        tasks: tasks_beside(tasks, (&agents, &blobs), &leaders, &handle),
         whereabouts: whereabouts.follow(&handle),
         has_left: AtomicBool::new(false),
         commands,
         node: node_id,
         mesh,
-        name,
+        name: options.config.name,
         local_addr,
         draws: AtomicU64::new(mix(random ^ 3)),
         monitor: Monitor::new(leaders.clone(), agents.clone(), blobs.clone(), spans.clone()),
         blobs,
+        live_logs,
         handle,
         agents,
         post,
@@ -256,29 +259,31 @@ fn bind(
     Ok((transport, events))
 }
 
-/// Starts the task that answers requests and follows the leaders. Returns the table of agents.
+/// Starts the task that answers requests and follows the leaders. Returns what it reads.
 fn serve_requests(
     handle: &NodeHandle,
     leaders: &Arc<Leaders>,
     requests: mpsc::Receiver<(Caller, Call)>,
     effects: &Effects,
-) -> Arc<Agents> {
-    let agents = Arc::<Agents>::default();
+) -> (Arc<Agents>, Arc<LiveLogs>) {
+    let shared: (Arc<Agents>, Arc<LiveLogs>) = Default::default();
+    let (agents, live_logs) = shared.clone();
     let dispatcher =
-        Dispatcher { handle: handle.clone(), leaders: leaders.clone(), agents: agents.clone() };
+        Dispatcher { handle: handle.clone(), leaders: leaders.clone(), agents, live_logs };
     tokio::spawn(leaders.clone().run(dispatcher.serve(requests), effects.announced.clone()));
-    agents
+    shared
 }
 
-/// Adds the tasks that publish the agents and carry parcels.
+/// Adds the tasks that publish the agents, carry parcels and look after the contents of tasks.
 fn tasks_beside(
     mut tasks: JoinSet<Option<()>>,
-    agents: &Arc<Agents>,
+    (agents, blobs): (&Arc<Agents>, &Arc<Blobs>),
     leaders: &Leaders,
     handle: &NodeHandle,
 ) -> JoinSet<Option<()>> {
     tasks.spawn(Arc::clone(agents).publish(handle.clone()));
     tasks.spawn(courier::run(handle.clone()));
+    tasks.spawn(task_storage::run(Arc::clone(blobs), Arc::clone(&leaders.context)));
     let (agents, context) = (Arc::clone(agents), Arc::clone(&leaders.context));
     tasks.spawn(async move {
         context.holds.follow(|holders| agents.change(|table| table.set_holders(holders))).await

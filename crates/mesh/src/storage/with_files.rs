@@ -6,6 +6,7 @@
 //!   for each file: its content (41) and its bytes
 //! ```
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
@@ -67,12 +68,14 @@ pub(super) fn unpack(backup: &Path, folder: &Path) -> Result<(), RestoreError> {
     let mut file = File::open(backup).map_err(cut_off)?;
     file.seek(SeekFrom::Start(HEAD_BYTES.saturating_add(head.database_bytes))).map_err(cut_off)?;
     let shelf = Shelf::open(folder, u64::MAX);
-    let (before, _) = shelf.items();
+    let all = || BTreeSet::from_iter(shelf.items().0.into_keys().chain(shelf.task_contents().0));
+    let before = all();
     let mut buffer = vec![0; RANGE as usize];
     let mut next = || {
         file.read_exact(&mut buffer[..Content::LEN]).map_err(cut_off)?;
         let (content, _) = Content::decode(&buffer).ok_or_else(|| broken(&"a file has no hash"))?;
-        let mut intake = Intake::begin(shelf.clone(), content.scope).map_err(unwritten)?;
+        let mut intake =
+            Intake::begin(shelf.clone(), (content.scope, content.of_task)).map_err(unwritten)?;
         while intake.size < content.size {
             let part = &mut buffer[..RANGE.min(content.size - intake.size) as usize];
             file.read_exact(part).map_err(cut_off)?;
@@ -82,7 +85,6 @@ pub(super) fn unpack(backup: &Path, folder: &Path) -> Result<(), RestoreError> {
         is_right.then_some(()).ok_or_else(|| broken(&"a file in it does not match its hash"))
     };
     (0..head.files).try_for_each(|_| next()).inspect_err(|_| {
-        let added = shelf.items().0.into_keys().filter(|content| !before.contains_key(content));
-        added.for_each(|content| shelf.remove(&content, u64::MAX));
+        all().difference(&before).for_each(|content| shelf.remove(content, u64::MAX));
     })
 }

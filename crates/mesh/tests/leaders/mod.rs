@@ -1,5 +1,6 @@
 //! Leaders and claims, in virtual time. `make leaders` runs more histories and failovers.
 
+mod attempts;
 mod cluster;
 mod histories;
 mod recovery;

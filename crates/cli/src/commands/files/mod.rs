@@ -103,7 +103,16 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
             if json || prefix.is_ascii() { Ok(()) } else { tell_of_similar(&link, &prefix).await }
         }
         Command::Del(Del { name, at }) => {
-            show_nothing(&Link::in_scope(&at)?, DeleteFile::new(name), json).await
+            let link = Link::in_scope(&at)?;
+            show_nothing(&link, DeleteFile::new(name.as_str()), json).await?;
+            if name.starts_with("tasks/")
+                && crate::control::transfer::find(&link, &name).await?.is_some()
+            {
+                eprint(
+                    "this belongs to a task, and stays until `knhk-mesh task clear` forgets that\n",
+                );
+            }
+            Ok(())
         }
     }
 }

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{Counts, Payload, Purpose, Queue, TaskAction, TaskError, TaskInfo};
-use crate::lease::{self, Deadline, Renewal};
+use super::{Counts, Pause, Payload, Purpose, Queue, Stream, TaskAction, TaskError, TaskInfo};
+use crate::leaders::workers::REFRESH;
+use crate::protocol::attempts::Taking;
 use crate::protocol::tasks::{TaskOutcome, Verb};
 use crate::protocol::{ClaimError, Outcome};
 
@@ -15,6 +16,33 @@ const TTL: Duration = Duration::from_secs(30);
 const FOR_EVER: Duration = Duration::from_secs(u32::MAX as u64);
 /// The pause before a request is repeated.
 const RETRY: Duration = Duration::from_millis(200);
+/// How often a paused worker asks whether its pause is over.
+const PAUSE_CHECK: Duration = Duration::from_secs(1);
+
+/// How a worker in another process asks for a task: see [`Queue::take_with`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct TakeOptions {
+    /// A random number for each attempt. While a task is held under it, that one is returned.
+    pub nonce: u64,
+    /// A random number for the life of the process, other than 0. A task whose worker died is given
+    /// only to a process that holds no other.
+    pub worker: u64,
+    /// How long the attempt lasts without a renewal (default 30 s).
+    pub ttl: Duration,
+    /// How long to wait if no task is ready (default: without a limit).
+    pub wait: Duration,
+    /// Whether the wait ends when no task waits or is held.
+    pub until_empty: bool,
+}
+
+impl TakeOptions {
+    /// The defaults.
+    #[must_use]
+    pub const fn new(nonce: u64, worker: u64) -> Self {
+        TakeOptions { nonce, worker, ttl: TTL, wait: FOR_EVER, until_empty: false }
+    }
+}
 
 /// What a worker that asks for a task gets.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -24,6 +52,9 @@ pub enum Next {
     Task(Box<TaskInfo>),
     /// No task is ready. The queue has these.
     Nothing(Counts),
+    /// It gets no task for now, because it fails where others do not. Only [`Queue::take_with`]
+    /// returns this.
+    Paused(Pause, Counts),
 }
 
 /// Gives back the task of a holder when it is dropped, unless the nonce was taken out.
@@ -43,10 +74,6 @@ impl Drop for Pledge {
         // If this fails, the attempt expires.
         runtime.spawn(async move { context.order(order).await });
     }
-}
-
-const fn may_pass(error: &TaskError) -> bool {
-    matches!(error, TaskError::Leaders(ClaimError::Unavailable | ClaimError::NoLeaders))
 }
 
 impl Queue {
@@ -73,16 +100,23 @@ impl Queue {
     async fn attempt(&self, until_empty: bool) -> Result<Option<Attempt>, TaskError> {
         let context = &self.mesh.inner.leaders.context;
         let nonce = context.random();
+        let options = TakeOptions { until_empty, ..TakeOptions::new(nonce, context.worker_id()) };
         let mut pledge = Pledge { queue: self.clone(), nonce: None };
         loop {
-            match self.take_as(nonce, TTL, FOR_EVER, until_empty).await {
+            match self.take_through_pauses(options).await {
                 Ok(Next::Task(task)) => {
                     pledge.nonce = Some(nonce);
-                    let (deadline, ends) = (context.deadline(TTL), Instant::now() + task.limit);
-                    return Ok(Some(Attempt { task: *task, pledge, deadline, ends }));
+                    let (renew_at, ends) = (Instant::now() + TTL / 3, Instant::now() + task.limit);
+                    return Ok(Some(Attempt {
+                        task: *task,
+                        pledge,
+                        renew_at,
+                        ends,
+                        written: Default::default(),
+                    }));
                 }
-                Ok(Next::Nothing(_)) => return Ok(None),
-                Err(error) if may_pass(&error) => pledge.nonce = Some(nonce),
+                Ok(_) => return Ok(None),
+                Err(error) if error.may_pass() => pledge.nonce = Some(nonce),
                 Err(error) => return Err(error),
             }
             sleep(RETRY).await;
@@ -105,26 +139,82 @@ impl Queue {
         wait: Duration,
         until_empty: bool,
     ) -> Result<Next, TaskError> {
-        let end = Instant::now() + wait.min(FOR_EVER);
+        self.take_through_pauses(TakeOptions { nonce, worker: 0, ttl, wait, until_empty }).await
+    }
+
+    /// Waits through the pauses of the worker, and logs them.
+    async fn take_through_pauses(&self, mut options: TakeOptions) -> Result<Next, TaskError> {
+        let (end, mut logged) = (Instant::now() + options.wait.min(FOR_EVER), 0);
         loop {
-            let mut pledge = Pledge { queue: self.clone(), nonce: Some(nonce) };
-            let outcome = self.order(nonce, Verb::Take(ttl)).await;
-            pledge.nonce = None;
-            let counts = match outcome? {
-                Outcome::Task(TaskOutcome::Taken(task)) => {
-                    return Ok(Next::Task(Box::new(self.note_taken((*task).into(), ttl))));
-                }
-                Outcome::Task(TaskOutcome::Empty(counts)) => counts,
-                _ => return Err(ClaimError::Unavailable.into()),
+            let (pause, counts) = match self.take_with(options).await? {
+                Next::Paused(pause, counts) => (pause, counts),
+                next => return Ok(next),
             };
-            let work = self.mesh.inner.leaders.context.until_work(&self.name, until_empty);
-            if (until_empty && counts.is_empty())
-                || Instant::now() >= end
-                || timeout_at(end, work).await.is_err()
-            {
+            if std::mem::replace(&mut logged, pause.failures) != pause.failures {
+                let (queue, failures) = (&self.name.text, pause.failures);
+                tracing::warn!(target: "knhk_mesh", queue, failures, "a worker is paused: it fails where others do not");
+            }
+            options.wait = end.saturating_duration_since(Instant::now());
+            if options.wait.is_zero() {
                 return Ok(Next::Nothing(counts));
             }
         }
+    }
+
+    /// Does the same as [`Queue::take_as`] for a worker with an id. If that worker is paused, this
+    /// says so after a second.
+    ///
+    /// # Errors
+    /// Fails like [`Queue::take_as`].
+    pub async fn take_with(&self, options: TakeOptions) -> Result<Next, TaskError> {
+        let TakeOptions { wait, until_empty, ttl, .. } = options;
+        let end = Instant::now() + wait.min(FOR_EVER);
+        let until_work = || self.mesh.inner.leaders.context.until_work(&self.name, until_empty);
+        // The leader holds this question. It stays open while the worker shows that it is there.
+        let mut work = Box::pin(until_work());
+        loop {
+            let wait = end.saturating_duration_since(Instant::now()).min(REFRESH);
+            let (counts, pause) = match self.ask_for_task(TakeOptions { wait, ..options }).await? {
+                Outcome::Task(TaskOutcome::Taken(task)) => {
+                    return Ok(Next::Task(Box::new(self.note_taken((*task).into(), ttl))));
+                }
+                Outcome::Task(TaskOutcome::Empty(counts)) => (counts, None),
+                Outcome::Task(TaskOutcome::Paused(pause, counts)) => (counts, Some(pause)),
+                _ => return Err(ClaimError::Unavailable.into()),
+            };
+            if until_empty && counts.is_empty() {
+                return Ok(Next::Nothing(counts));
+            }
+            if let Some(pause) = pause {
+                sleep(wait.min(PAUSE_CHECK)).await;
+                return Ok(Next::Paused(pause, counts));
+            }
+            if counts.ready > 0 {
+                // They are for other workers, as long as those are there.
+                work.set(until_work());
+                sleep(wait.min(RETRY)).await;
+            } else if !wait.is_zero() && timeout(wait, &mut work).await.is_ok() {
+                work.set(until_work());
+                continue;
+            }
+            if Instant::now() >= end {
+                return Ok(Next::Nothing(counts));
+            }
+        }
+    }
+
+    async fn ask_for_task(&self, options: TakeOptions) -> Result<Outcome, TaskError> {
+        let TakeOptions { nonce, worker, ttl, wait, until_empty } = options;
+        let taking = Taking { ttl, worker, wait, until_empty, ..Taking::default() };
+        let mut pledge = Pledge { queue: self.clone(), nonce: Some(nonce) };
+        let outcome = match self.order(nonce, Verb::TakeAs(taking)).await {
+            Err(TaskError::Leaders(ClaimError::Version(_))) => {
+                self.order(nonce, Verb::Take(ttl)).await
+            }
+            outcome => outcome,
+        };
+        pledge.nonce = None;
+        outcome
     }
 
     /// Frees the task that was taken with this nonce, if there is one. The attempt does not count.
@@ -140,14 +230,30 @@ impl Queue {
 }
 
 /// A task that this worker holds. It expires within 30 s unless it is [kept](Attempt::keep).
-/// Dropping it gives the task back, and the attempt does not count.
+/// Dropping it gives the task back, and the attempt does not count. A panic fails the attempt.
 #[derive(Debug)]
 #[must_use = "dropping an attempt gives its task back"]
 pub struct Attempt {
     task: TaskInfo,
     pledge: Pledge,
-    deadline: Deadline,
+    renew_at: Instant,
     ends: Instant,
+    /// The bytes of each output stream so far.
+    written: [u64; 2],
+}
+
+impl Drop for Attempt {
+    fn drop(&mut self) {
+        if std::thread::panicking()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+            && self.pledge.nonce.take().is_some()
+        {
+            let (queue, id) = (self.pledge.queue.clone(), self.task.id.clone());
+            let action = TaskAction::Fail(self.task.fence, "the worker panicked".into());
+            // If this fails, the attempt expires.
+            runtime.spawn(async move { queue.act(&id, action).await });
+        }
+    }
 }
 
 impl Attempt {
@@ -157,26 +263,41 @@ impl Attempt {
         &self.task
     }
 
-    /// Renews the lease, and returns when the work has to stop: the lease is lost, the task was
-    /// cancelled, or the attempt has reached its limit. Cancel safe.
+    /// Adds to the output of the attempt, which [`Queue::log`] reads on any node.
+    ///
+    /// # Errors
+    /// Fails like [`Queue::write_log`].
+    pub fn write_log(&mut self, stream: Stream, bytes: &[u8]) -> Result<(), TaskError> {
+        let offset = self.written[stream as usize];
+        self.written[stream as usize] += bytes.len() as u64;
+        self.pledge.queue.write_log((&self.task.id, self.task.fence), stream, offset, bytes)
+    }
+
+    /// Renews the lease, and returns when the work has to stop: the task has gone to another
+    /// worker or was cancelled, or the attempt has reached its limit. A task may run twice anyway,
+    /// so the work goes on while no leader answers. Cancel safe.
     pub async fn keep(&mut self) {
         let (queue, TaskInfo { id, fence, .. }) = (&self.pledge.queue, &self.task);
-        let renew = |_| async move {
-            match queue.act(id, TaskAction::Renew(*fence, TTL)).await {
-                Ok(()) => Renewal::Granted,
-                Err(error) if may_pass(&error) => Renewal::Failed,
-                Err(_) => Renewal::Refused,
+        let renewing = async {
+            loop {
+                sleep_until(self.renew_at).await;
+                let asked_at = Instant::now();
+                self.renew_at = match queue.act(id, TaskAction::Renew(*fence, TTL)).await {
+                    Ok(()) => asked_at + TTL / 3,
+                    Err(error) if error.may_pass() => Instant::now() + RETRY,
+                    Err(_) => break,
+                };
             }
         };
         tokio::select! {
-            _ = lease::keep(&mut self.deadline, Duration::ZERO, renew) => {}
+            () = renewing => {}
             // This attempt has to count.
             () = sleep_until(self.ends) => self.pledge.nonce = None,
         }
     }
 
-    /// Ends the attempt with a result. If the leaders do not answer, this tries again for the time
-    /// of the lease that is left.
+    /// Ends the attempt with a result. If the leaders do not answer, this tries again until
+    /// the limit of the attempt.
     ///
     /// # Errors
     /// After [`TaskError::Lost`], the result does not count.
@@ -210,7 +331,7 @@ impl Attempt {
         self.pledge.nonce = None;
         loop {
             match self.pledge.queue.act(&self.task.id, action.clone()).await {
-                Err(error) if may_pass(&error) && !self.deadline.left().is_zero() => {}
+                Err(error) if error.may_pass() && Instant::now() < self.ends => sleep(RETRY).await,
                 result => return result,
             }
         }

@@ -21,7 +21,9 @@
 //! # }
 //! ```
 
+mod add;
 mod attempt;
+mod logs;
 mod observed;
 mod payloads;
 mod types;
@@ -30,22 +32,21 @@ use std::time::Duration;
 
 use knhk_mesh_core::config::is_name;
 
-pub use attempt::{Attempt, Next};
+pub use attempt::{Attempt, Next, TakeOptions};
+pub use logs::{Log, LogChunk, Stream};
 pub use payloads::Purpose;
-pub use types::{Added, NewTask, TaskError, TaskInfo};
+pub use types::{Added, AttemptInfo, NewTask, TaskError, TaskInfo, WorkerInfo};
 
 use super::Mesh;
 use crate::leaders::FORGOTTEN_AT_ONCE;
-use crate::leaders::orders::{MAX_ERROR, check_draft, check_id, check_queue};
-use crate::node_task::observer::{Deed, Step};
+use crate::leaders::orders::{MAX_ERROR, check_id, check_queue};
+pub use crate::protocol::attempts::{AttemptEnd, MAX_LOG, Pause};
 pub use crate::protocol::tasks::{Counts, MAX_INLINE, Payload, TaskAction, TaskState};
-use crate::protocol::tasks::{Draft, Look, Order, PART_BYTES, Seen, TaskOutcome, Verb};
+use crate::protocol::tasks::{Look, Order, Seen, TaskOutcome, Verb};
 use crate::protocol::{ClaimError, Name, Outcome, PAGE};
 
 /// How often [`Queue::wait`] asks.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// The most tasks that one entry of the log adds, so that applying it holds up nothing else.
-const ADDED_AT_ONCE: usize = 256;
 
 /// # Tasks
 ///
@@ -75,9 +76,25 @@ impl Mesh {
             }
         }
     }
+
+    /// The workers of all queues of the handle's scope: about the first thousand, sorted by queue.
+    ///
+    /// # Errors
+    /// Fails if no leader with a majority answers in time, or if the mesh needs an upgrade.
+    pub async fn workers(&self) -> Result<Vec<WorkerInfo>, TaskError> {
+        self.workers_of(&self.name_of_claim("")).await
+    }
+
+    async fn workers_of(&self, queue: &Name) -> Result<Vec<WorkerInfo>, TaskError> {
+        match self.inner.leaders.context.look(queue, Look::Workers).await? {
+            Seen::Workers(rows) => Ok(rows.into_iter().map(WorkerInfo::from).collect()),
+            _ => Err(ClaimError::Unavailable.into()),
+        }
+    }
 }
 
-/// A queue of tasks: see [`Mesh::queue`]. Workers get the oldest task that is ready.
+/// A queue of tasks: see [`Mesh::queue`]. Of the tasks that are ready, workers get the oldest one
+/// with the highest priority.
 #[derive(Clone, Debug)]
 pub struct Queue {
     mesh: Mesh,
@@ -85,57 +102,6 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// Adds a task, and returns its id. A body or a result above [`MAX_INLINE`] bytes becomes a
-    /// file, which [`Queue::read`] fetches.
-    ///
-    /// # Errors
-    /// [`TaskError::Unknown`] names a dependency that the queue lacks.
-    pub async fn add(&self, task: NewTask) -> Result<String, TaskError> {
-        let added = self.add_all(vec![task]).await?.pop();
-        Ok(added.ok_or(ClaimError::Unavailable)?.id)
-    }
-
-    /// Adds tasks in their order, much faster than one by one.
-    ///
-    /// # Errors
-    /// Fails like [`Queue::add`]. Up to 256 tasks with 48 KiB in all are added together or not at
-    /// all. Of a longer list, the first ones may have been added.
-    pub async fn add_all(&self, tasks: Vec<NewTask>) -> Result<Vec<Added>, TaskError> {
-        check_queue(&self.name.text)?;
-        let context = &self.mesh.inner.leaders.context;
-        let step = || Step::TasksAdded(self.name.text.clone(), tasks.len());
-        let span = self.mesh.inner.spans.begin(self.mesh.trace, step);
-        let mut drafts = Vec::with_capacity(tasks.len());
-        for NewTask { mut body, id, after, attempts, limit } in tasks {
-            self.shorten(&mut body, Purpose::Body).await?;
-            let id = id.unwrap_or_else(|| format!("{:016x}", context.random()));
-            let trace = span.context.map(Box::new);
-            let draft = Draft { id, body, after, max_attempts: attempts, limit, trace };
-            check_draft(&draft)?;
-            drafts.push(draft);
-        }
-        let (mut added, mut drafts) = (Vec::new(), drafts.into_iter().peekable());
-        while drafts.peek().is_some() {
-            let (mut part, mut bytes) = (Vec::new(), 0);
-            while part.len() < ADDED_AT_ONCE
-                && bytes <= PART_BYTES
-                && let Some(draft) = drafts.next()
-            {
-                bytes += draft.weight();
-                part.push(draft);
-            }
-            let ids = Vec::from_iter(part.iter().map(|draft| draft.id.clone()));
-            let outcome = self.order(0, Verb::Add(part)).await?;
-            let Outcome::Task(TaskOutcome::Added(are_new)) = outcome else {
-                return Err(ClaimError::Unavailable.into());
-            };
-            self.count(Deed::TaskAdded, are_new.iter().filter(|is_new| **is_new).count());
-            added.extend(ids.into_iter().zip(are_new).map(|(id, is_new)| Added { id, is_new }));
-        }
-        span.end(true);
-        Ok(added)
-    }
-
     /// Acts on a task. Each action can be repeated.
     ///
     /// # Errors
@@ -146,11 +112,30 @@ impl Queue {
             let start = (least..=error.len()).find(|at| error.is_char_boundary(*at));
             error.drain(..start.unwrap_or(0));
         }
-        if let TaskAction::Finish(_, result) = &mut action {
+        let effect = observed::Effect::of(&action);
+        let live_logs = &self.mesh.inner.live_logs;
+        let ending =
+            effect.and_then(observed::Effect::ended_fence).map(|it| (self.name.clone(), it));
+        let with_output = ending.filter(|attempt| live_logs.ends(attempt).is_some());
+        let mut result = if let TaskAction::Finish(_, it) = &mut action { Some(it) } else { None };
+        if let Some((_, fence)) = &with_output {
+            Box::pin(self.store_log(id, *fence, result.as_deref())).await?;
+        }
+        if let Some(result) = &mut result {
             self.shorten(result, Purpose::Result).await?;
         }
-        let effect = observed::Effect::of(&action);
-        let result = self.order(0, Verb::Act(id.into(), action)).await.map(drop);
+        let (has_result, uploads) = (result.is_some(), self.uploads(result.as_deref()));
+        let order = self.order(0, Verb::Act(id.into(), action));
+        let result = self.with_uploads(&uploads, order).await.map(drop);
+        if let Some(attempt) =
+            with_output.filter(|_| matches!(result, Ok(()) | Err(TaskError::Lost)))
+        {
+            if has_result && result.is_err() {
+                // Standard output was left out as the result, which has been refused.
+                Box::pin(self.store_log(id, attempt.1, None)).await?;
+            }
+            live_logs.remove(&attempt);
+        }
         effect.into_iter().for_each(|effect| self.note_action(effect, &result));
         result
     }
@@ -175,19 +160,30 @@ impl Queue {
     /// # Errors
     /// Fails if no leader with a majority answers in time.
     pub async fn counts(&self) -> Result<Counts, TaskError> {
-        match self.look(Look::Counts).await? {
+        match self.look_or(Look::AllCounts, Look::Counts).await? {
+            Seen::AllCounts(counts, forgotten) => Ok(Counts { forgotten, ..counts }),
             Seen::Counts(counts) => Ok(counts),
             _ => Err(ClaimError::Unavailable.into()),
         }
     }
 
-    /// The task with this id.
+    /// The workers that wait for a task of the queue or hold one.
+    ///
+    /// # Errors
+    /// Fails like [`Mesh::workers`].
+    pub async fn workers(&self) -> Result<Vec<WorkerInfo>, TaskError> {
+        check_queue(&self.name.text)?;
+        self.mesh.workers_of(&self.name).await
+    }
+
+    /// The task with this id, with its history.
     ///
     /// # Errors
     /// [`TaskError::Unknown`] if it was never added, or has been forgotten.
     pub async fn get(&self, id: &str) -> Result<TaskInfo, TaskError> {
         check_id(id)?;
-        let found = self.tasks(Look::Task(id.into())).await?.pop();
+        let seen = self.look_or(Look::TaskInFull(id.into()), Look::Task(id.into())).await?;
+        let found = tasks_in(seen)?.pop();
         found.ok_or_else(|| TaskError::Unknown(id.into()))
     }
 
@@ -216,9 +212,11 @@ impl Queue {
         mut after: u64,
         limit: usize,
     ) -> Result<Vec<TaskInfo>, TaskError> {
+        check_queue(&self.name.text)?;
         let mut all = Vec::new();
         while all.len() < limit {
-            let page = self.tasks(Look::Tasks(state, after)).await?;
+            let page = self.mesh.inner.leaders.context.page(&self.name, (state, after), false);
+            let page = tasks_in(page.await?)?;
             let Some(last) = page.last().filter(|last| last.number > after) else { break };
             after = last.number;
             all.extend(page);
@@ -233,14 +231,12 @@ impl Queue {
     /// # Errors
     /// Fails if no leader with a majority answers in time.
     pub async fn sample(&self) -> Result<Vec<TaskInfo>, TaskError> {
-        self.tasks(Look::Sample).await
+        tasks_in(self.look(Look::Sample).await?)
     }
 
-    async fn tasks(&self, look: Look) -> Result<Vec<TaskInfo>, TaskError> {
-        match self.look(look).await? {
-            Seen::Tasks(tasks) => Ok(tasks.into_iter().map(TaskInfo::from).collect()),
-            _ => Err(ClaimError::Unavailable.into()),
-        }
+    async fn look_or(&self, new: Look, old: Look) -> Result<Seen, ClaimError> {
+        check_queue(&self.name.text)?;
+        self.mesh.inner.leaders.context.look_or(&self.name, new, old).await
     }
 
     async fn look(&self, look: Look) -> Result<Seen, ClaimError> {
@@ -261,5 +257,12 @@ impl Queue {
             Outcome::Task(TaskOutcome::Blocked(id)) => Err(TaskError::Blocked(id)),
             outcome => Ok(outcome),
         }
+    }
+}
+
+fn tasks_in(seen: Seen) -> Result<Vec<TaskInfo>, TaskError> {
+    match seen {
+        Seen::Tasks(tasks) => Ok(tasks.into_iter().map(TaskInfo::from).collect()),
+        _ => Err(ClaimError::Unavailable.into()),
     }
 }

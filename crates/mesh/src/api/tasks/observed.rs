@@ -23,6 +23,13 @@ impl Effect {
             TaskAction::Retry | TaskAction::Cancel => return None,
         })
     }
+
+    pub(super) const fn ended_fence(self) -> Option<u64> {
+        match self {
+            Effect::Ends(fence, _) => Some(fence),
+            Effect::Renews(..) => None,
+        }
+    }
 }
 
 impl Queue {

@@ -1,11 +1,17 @@
-//! Bodies and results that are too long for the log of the leaders are files.
+//! Bodies, results and logs that are too long for the log of the leaders. The node stores them, and
+//! they go with their task. While a member lacks protocol version 3, they are files that expire.
 
 use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::{MAX_INLINE, Payload, Queue, TaskError};
+use super::{MAX_INLINE, Payload, Queue, TaskError, check_queue};
+use crate::api::Mesh;
+use crate::api::files::{FileInfo, FileWriter, Target};
+use crate::error::Stopped;
+use crate::protocol::files::Content;
 use crate::storage::shelf::FileError;
+use crate::task_storage;
 
 const DAY: u64 = 24 * 3_600;
 /// The name of a file reaches this node on another way than its task, and may come later.
@@ -23,11 +29,19 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    /// The name of the file for these bytes. A late attempt cannot replace the result of another.
+    /// The name of the file for these bytes in protocol version 2. A late attempt cannot replace
+    /// the result of another.
     #[must_use]
     pub fn file_name(self, queue: &str, bytes: &[u8]) -> String {
-        let word = if self == Purpose::Body { "body" } else { "result" };
-        format!("tasks/{queue}/{word}-{}", &blake3::hash(bytes).to_hex()[..32])
+        self.name_for_hash(queue, blake3::hash(bytes))
+    }
+
+    pub(crate) fn name_for_hash(self, queue: &str, hash: blake3::Hash) -> String {
+        format!("{}-{}", self.stem(queue), &hash.to_hex()[..32])
+    }
+
+    fn stem(self, queue: &str) -> String {
+        format!("tasks/{queue}/{}", if self == Purpose::Body { "body" } else { "result" })
     }
 
     /// How long that file is kept. A result outlasts its task.
@@ -37,11 +51,47 @@ impl Purpose {
     }
 }
 
+impl Mesh {
+    /// The stored bodies and results whose names begin with `prefix`, if that is a whole name, or
+    /// reaches from `tasks/` at most to the hash.
+    pub(crate) async fn task_files(&self, prefix: &str) -> Vec<FileInfo> {
+        let Some(rest) = prefix.strip_prefix("tasks/") else { return Vec::new() };
+        let queues = match rest.split_once('/') {
+            None => self.queues().await.unwrap_or_default().into_iter().map(|it| it.0).collect(),
+            Some((queue, rest)) if ["body-", "result-"].iter().any(|it| it.starts_with(rest)) => {
+                vec![queue.to_owned()]
+            }
+            Some(_) => return Vec::from_iter(FileInfo::of_task(prefix)),
+        };
+        let mut files = Vec::new();
+        for queue in queues.iter().filter(|name| rest.contains('/') || name.starts_with(rest)) {
+            for task in self.queue(queue).list(None, 0, usize::MAX).await.unwrap_or_default() {
+                let (author, written) =
+                    (task.author.map(|it| it.1).unwrap_or_default(), task.added);
+                let stored = [(Some(task.body), author), (task.result, task.agent)].into_iter();
+                files.extend(stored.filter_map(|(payload, agent)| match payload? {
+                    Payload::File(name) if name.starts_with(prefix) => {
+                        let file = FileInfo::of_task(&name)?;
+                        Some(FileInfo { agent, written: written.unwrap_or(file.written), ..file })
+                    }
+                    _ => None,
+                }));
+            }
+        }
+        files
+    }
+
+    pub(crate) async fn hand_over_task_contents(&self) -> Result<usize, Stopped> {
+        task_storage::collect_all(&self.inner.blobs, &self.inner.leaders.context).await;
+        self.inner.blobs.hand_over_task_contents().await
+    }
+}
+
 impl Queue {
-    /// The bytes of a body or a result, also if they are in a file.
+    /// The bytes of a body or a result, also of a long one, which are checked against their hash.
     ///
     /// # Errors
-    /// [`TaskError::File`] if the file has expired, or if no node that holds it answers.
+    /// [`TaskError::File`] if they are gone, or if no node that holds them answers.
     pub async fn read(&self, payload: &Payload) -> Result<Vec<u8>, TaskError> {
         let name = match payload {
             Payload::Bytes(bytes) => return Ok(bytes.clone()),
@@ -58,7 +108,26 @@ impl Queue {
         Ok(bytes)
     }
 
-    /// Moves long bytes into a file.
+    /// Begins a body or a result whose bytes come piece by piece. Give the name that
+    /// [`FileWriter::finish`] returns to a task as a [`Payload::File`], within an hour.
+    ///
+    /// # Errors
+    /// [`TaskError::File`] if the node has no data folder.
+    pub async fn create_payload(&self, purpose: Purpose) -> Result<FileWriter, TaskError> {
+        check_queue(&self.name.text)?;
+        let all_read_it = self.mesh.with_node(|task| {
+            task.node.update_mesh_version(task.now, task.effects);
+            task.node.mesh_version() >= 3
+                && task.node.announced_by_members().all(|(_, it)| it.protocol >= 3)
+        });
+        let target = match all_read_it.await.map_err(FileError::from)? {
+            true => Target::Task(purpose.stem(&self.name.text)),
+            false => Target::TaskFile(self.name.text.clone(), purpose),
+        };
+        Ok(self.mesh.create_writer(target).await?)
+    }
+
+    /// Stores `payload` if it is too long to be inline.
     pub(super) async fn shorten(
         &self,
         payload: &mut Payload,
@@ -67,12 +136,50 @@ impl Queue {
         if let Payload::Bytes(bytes) = payload
             && bytes.len() > MAX_INLINE
         {
-            super::check_queue(&self.name.text)?;
-            let name = purpose.file_name(&self.name.text, bytes);
             // The writer is large, and most payloads need none.
-            Box::pin(self.mesh.put_file(&name, &bytes[..], Some(purpose.life()))).await?;
-            *payload = Payload::File(name);
+            let stored = async {
+                Ok::<_, TaskError>(store(self.create_payload(purpose).await?, bytes).await?)
+            };
+            *payload = Box::pin(stored).await?;
         }
         Ok(())
     }
+
+    /// The contents among `payloads` that this node has stored.
+    pub(super) fn uploads<'a>(
+        &self,
+        payloads: impl IntoIterator<Item = &'a Payload>,
+    ) -> Vec<Content> {
+        let own = payloads.into_iter().filter_map(Payload::stored);
+        let own = own.filter(|name| name.node == self.mesh.node_id());
+        own.map(|name| name.content(self.mesh.scope)).collect()
+    }
+
+    /// Sends the `request` that gives `uploads` to tasks. Before that, this checks that they are
+    /// still here, and renews their second copies.
+    pub(super) async fn with_uploads<T>(
+        &self,
+        uploads: &[Content],
+        request: impl Future<Output = Result<T, TaskError>>,
+    ) -> Result<T, TaskError> {
+        let blobs = &self.mesh.inner.blobs;
+        for content in uploads {
+            if !blobs.shelf.as_ref().is_some_and(|shelf| shelf.keep(content)) {
+                let name = content.stored_name("tasks/...", self.mesh.node_id());
+                return Err(FileError::NotFound(name).into());
+            }
+            Box::pin(blobs.secure_task_content(*content)).await.map_err(FileError::from)?;
+        }
+        let result = request.await;
+        // After an error of the leaders, the request may still take effect, or be repeated.
+        if !matches!(result, Err(TaskError::Leaders(_))) {
+            uploads.iter().for_each(|content| blobs.end_upload(content));
+        }
+        result
+    }
+}
+
+pub(super) async fn store(mut writer: FileWriter, bytes: &[u8]) -> Result<Payload, FileError> {
+    writer.write(bytes).await?;
+    Ok(Payload::File(writer.finish().await?.file.name))
 }

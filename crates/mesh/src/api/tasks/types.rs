@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::time::WallMs;
 
 use crate::leaders::orders::check_id;
+use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Details, Logs, WorkerRow};
 use crate::protocol::tasks::{Payload, Task, TaskState};
 use crate::protocol::{ClaimError, TraceContext};
 
@@ -17,19 +19,37 @@ pub struct NewTask {
     pub body: Payload,
     /// Its id in its queue; without one, a random one. Adding an id again changes nothing.
     pub id: Option<String>,
-    /// The ids of up to 256 earlier tasks of the queue that have to be done first.
+    /// The ids of up to 256 earlier tasks of the queue that have to be done first. If no task
+    /// has the id `X`, it stands for the batch of all earlier tasks `X-1`, `X-2` and so on.
     pub after: Vec<String>,
     /// How often it is tried, from 1 to 100 (default 3).
     pub attempts: u32,
     /// How long one attempt may take, from one second to seven days (default 30 minutes).
     pub limit: Duration,
+    /// Of the tasks that are ready, those with a higher priority are taken first (default 0).
+    pub priority: i32,
+    /// How long it waits before it is ready, up to 365 days.
+    pub delay: Duration,
 }
 
 impl NewTask {
     /// A task with the defaults.
     pub fn new(body: impl Into<Payload>) -> Self {
         let limit = Duration::from_secs(30 * 60);
-        NewTask { body: body.into(), id: None, after: Vec::new(), attempts: 3, limit }
+        let (id, after, priority, delay) = Default::default();
+        NewTask { body: body.into(), id, after, attempts: 3, limit, priority, delay }
+    }
+
+    /// Sets the priority.
+    #[must_use]
+    pub fn priority(self, priority: i32) -> Self {
+        NewTask { priority, ..self }
+    }
+
+    /// Sets the delay.
+    #[must_use]
+    pub fn delay(self, delay: Duration) -> Self {
+        NewTask { delay, ..self }
     }
 
     /// Sets the id.
@@ -66,6 +86,8 @@ pub struct Added {
     pub id: String,
     /// False if the queue had it already, which includes a repetition during an election.
     pub is_new: bool,
+    /// Whether the queue has another body under this id.
+    pub differs: bool,
 }
 
 /// A task as the leaders know it.
@@ -102,19 +124,99 @@ pub struct TaskInfo {
     pub error: Option<String>,
     /// The trace in which it was added. For its worker, this is the parent of the work.
     pub trace: Option<TraceContext>,
+    /// Its priority.
+    pub priority: i32,
+    /// The node and the agent that added it; `None` if that was before protocol version 3.
+    pub author: Option<(NodeId, String)>,
+    /// When it was added, if its author is known.
+    pub added: Option<WallMs>,
+    /// Its attempts, the oldest first. Only [`Queue::get`](super::Queue::get) has them.
+    pub history: Vec<AttemptInfo>,
+}
+
+/// One attempt in the history of a task.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct AttemptInfo {
+    /// Its number, from 1. After an attempt that does not count, the next one has the same.
+    pub number: u32,
+    /// Its fence.
+    pub fence: u64,
+    /// The node of its worker.
+    pub node: NodeId,
+    /// The agent of its worker; empty for the node itself.
+    pub agent: String,
+    /// When it began, by the clock of the leader.
+    pub started: WallMs,
+    /// How long it took, or has taken so far.
+    pub duration: Duration,
+    /// Why it ended; `None` while it runs.
+    pub end: Option<AttemptEnd>,
+    /// What went wrong.
+    pub error: Option<String>,
+    pub(super) logs: Option<Box<Logs>>,
+}
+
+impl From<AttemptRecord> for AttemptInfo {
+    fn from(record: AttemptRecord) -> Self {
+        AttemptInfo {
+            number: record.number,
+            fence: record.fence,
+            node: NodeId(record.node),
+            agent: checked_name(record.agent),
+            started: WallMs(record.started_ms),
+            duration: Duration::from_millis(record.duration_ms),
+            end: record.end,
+            error: Some(record.error).filter(|error| !error.is_empty()),
+            logs: record.logs,
+        }
+    }
+}
+
+/// A worker that waits for a task of a queue or holds one.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct WorkerInfo {
+    /// The name of the queue.
+    pub queue: String,
+    /// Its node.
+    pub node: NodeId,
+    /// Its agent; empty for the node itself.
+    pub agent: String,
+    /// Tells the processes of one agent apart.
+    pub id: u64,
+    /// The ids of the tasks that it holds.
+    pub tasks: Vec<String>,
+    /// How many of its attempts have failed in a row.
+    pub failures: u32,
+    /// What is left of its pause, if it fails where others do not.
+    pub pause: Option<Duration>,
+}
+
+impl From<WorkerRow> for WorkerInfo {
+    fn from(WorkerRow { queue, node, agent, key, mut tasks, failures, pause }: WorkerRow) -> Self {
+        tasks.retain(|id| check_id(id).is_ok());
+        let (queue, agent) = (checked_name(queue), checked_name(agent));
+        WorkerInfo { queue, node: NodeId(node), agent, id: key, tasks, failures, pause }
+    }
+}
+
+/// A leader must not put text of its own before a language model.
+fn checked_name(name: String) -> String {
+    if is_name(&name) { name } else { String::new() }
 }
 
 impl From<Task> for TaskInfo {
     fn from(task: Task) -> Self {
         let Task { number, draft, state, attempts, holder, fence, due, result, error, .. } = task;
-        // A leader must not put text of its own before a language model.
-        let agent = holder.as_ref().map(|it| it.agent.clone()).filter(|agent| is_name(agent));
+        let Details { author, added_ms, priority, after_batches, history, .. } = task.details;
+        let agent = holder.as_ref().map(|it| checked_name(it.agent.clone()));
         TaskInfo {
             id: if check_id(&draft.id).is_ok() { draft.id } else { String::new() },
             number,
             state,
             body: draft.body,
-            after: draft.after,
+            after: [draft.after, after_batches].concat(),
             attempts,
             max_attempts: draft.max_attempts,
             limit: draft.limit,
@@ -125,6 +227,10 @@ impl From<Task> for TaskInfo {
             result,
             error: Some(error).filter(|error| !error.is_empty()),
             trace: draft.trace.map(|context| *context),
+            priority,
+            added: author.as_ref().map(|_| WallMs(added_ms)),
+            author: author.map(|(node, agent)| (NodeId(node), checked_name(agent))),
+            history: history.into_iter().map(AttemptInfo::from).collect(),
         }
     }
 }
@@ -155,4 +261,20 @@ pub enum TaskError {
     /// The file of a long body or result cannot be stored or read.
     #[error(transparent)]
     File(#[from] crate::storage::shelf::FileError),
+    /// A task of a list has a known id and another body, so the list was refused.
+    #[error("the id {0} is in the queue or in the list with another body")]
+    OtherBody(String),
+    /// The output of the attempt cannot be read, for this reason.
+    #[error("the output cannot be read: {0}")]
+    NoLog(&'static str),
+    /// The node keeps the output of as many attempts as it can.
+    #[error("this node keeps the output of 1,024 running attempts, and has no room for more")]
+    TooManyLogs,
+}
+
+impl TaskError {
+    /// Whether the error may end with an election.
+    pub(super) const fn may_pass(&self) -> bool {
+        matches!(self, TaskError::Leaders(ClaimError::Unavailable | ClaimError::NoLeaders))
+    }
 }

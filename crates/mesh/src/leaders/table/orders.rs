@@ -2,11 +2,12 @@
 //!
 //! Voters of version 1 would compute another table. So the first command of version 2 marks the
 //! table, and only a marked table follows the new rules or has more bytes in its snapshot.
+//! Version 3 has a second such mark.
 
 use std::time::Duration;
 
 use super::{MAX_CLAIMS, Table};
-use crate::leaders::tasks::Shared;
+use crate::leaders::tasks::{Shared, Version3};
 use crate::protocol::tasks::{Counts, Look, Order, Part, Seen, Task, Verb};
 use crate::protocol::{Action, ClaimState, Command, Holder, Lease, Name, NodeKey, Outcome, encode};
 
@@ -14,25 +15,29 @@ use crate::protocol::{Action, ClaimState, Command, Holder, Lease, Name, NodeKey,
 pub(crate) struct Frozen {
     claims: Vec<u8>,
     tasks: Option<Shared>,
+    version_3: Option<Version3>,
 }
 
 impl Frozen {
-    /// The bytes of version 1, and behind them the tasks of a marked table.
+    /// The bytes of version 1, behind them the tasks, and then the rest of version 3.
     pub(crate) fn encode(self) -> Vec<u8> {
-        let Frozen { mut claims, tasks: Some(all) } = self else { return self.claims };
+        let Frozen { mut claims, tasks: Some(all), version_3 } = self else { return self.claims };
         let all: Vec<(&Name, Vec<&Task>)> = all
             .iter()
             .map(|(name, tasks)| (name, tasks.iter().map(|it| &**it).collect()))
             .collect();
         claims.reserve(all.iter().flat_map(|queue| &queue.1).map(|task| task.weight()).sum());
         // Encoding fails only for sequences of unknown length.
-        postcard::to_extend(&all, claims).unwrap_or_default()
+        let mut bytes = postcard::to_extend(&all, claims).unwrap_or_default();
+        bytes.extend(version_3.iter().flat_map(encode));
+        bytes
     }
 }
 
 impl Table {
     pub(crate) fn freeze(&self) -> Frozen {
-        Frozen { claims: encode(self), tasks: self.is_version_2.then(|| self.tasks.share()) }
+        let tasks = self.is_version_2.then(|| self.tasks.share());
+        Frozen { claims: encode(self), tasks, version_3: self.tasks.version_3() }
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> postcard::Result<Table> {
@@ -43,10 +48,23 @@ impl Table {
         }
         table.is_version_2 = !rest.is_empty();
         if table.is_version_2 {
-            let parts: Vec<Part> = postcard::from_bytes(rest)?;
+            let (parts, rest): (Vec<Part>, _) = postcard::take_from_bytes(rest)?;
             parts.into_iter().for_each(|part| table.tasks.import(part, Duration::ZERO));
+            if !rest.is_empty() {
+                table.tasks.restore(postcard::from_bytes(rest)?);
+            }
         }
         Ok(table)
+    }
+
+    /// The protocol version that a voter has to read.
+    pub(crate) fn version(&self) -> u8 {
+        if self.tasks.is_version_3() { 3 } else { 1 + u8::from(self.is_version_2) }
+    }
+
+    /// The time that the history of a task would get `elapsed` after the last batch.
+    pub(crate) fn unix_ms(&self, elapsed: Duration) -> Option<u64> {
+        self.tasks.unix_ms(self.clock.saturating_add(elapsed))
     }
 
     /// Whether done claims may soon take the room of others, as they do in version 1.

@@ -1,4 +1,4 @@
-//! The rules by which the tasks of one queue change.
+//! The rules by which the tasks of one queue change. Those for attempts are in `attempts.rs`.
 //!
 //! ```text
 //!   add ─► waiting ──take──► held ──finish──► done
@@ -7,19 +7,18 @@
 //!           └── retry ◄── cancelled ◄── cancel, while it waits or is held
 //! ```
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::queue::Queue;
+use super::batch::batch_name;
+use super::queue::{Queue, turn_of};
 use super::{FORGOTTEN_AT_ONCE, Ledger, OPEN_BYTES, RETENTION};
+use crate::protocol::attempts::{Details, Novelty, Schedule};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
-use crate::protocol::tasks::{Draft, Task, TaskAction, TaskOutcome};
+use crate::protocol::tasks::{Draft, Task, TaskOutcome, fingerprint};
 use crate::protocol::{Holder, Name, Outcome};
 
-/// The pause after the first failed attempt. It doubles with each further one.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(300);
 /// What a task counts as besides its texts, because of its fields and indexes.
 const BYTES_A_TASK: usize = 256;
 /// The same for each of its dependencies.
@@ -38,10 +37,11 @@ fn room_for(draft: &Draft) -> usize {
 }
 
 fn room_of(task: &Task) -> usize {
-    room_for(&task.draft) + task.error.len() + task.result.as_ref().map_or(0, |it| it.weight())
+    let result = task.result.as_ref().map_or(0, |it| it.weight());
+    room_for(&task.draft) + task.error.len() + result + task.details.weight()
 }
 
-fn set<T: Ord>(all: &mut BTreeSet<T>, member: T, is_in: bool) {
+pub(super) fn set<T: Ord>(all: &mut BTreeSet<T>, member: T, is_in: bool) {
     let _ = if is_in { all.insert(member) } else { all.remove(&member) };
 }
 
@@ -53,7 +53,8 @@ impl Desk<'_> {
             *bytes = if is_in { *bytes + room_of(task) } else { *bytes - room_of(task) };
         };
         let is_ready = is_in && queue.is_ready(task);
-        set(&mut queue.ready, task.number, is_ready);
+        set(&mut queue.ready, turn_of(task), is_ready);
+        queue.index_in_batch(task, is_in);
         set(&mut queue.by_state[task.state as usize], task.number, is_in);
         let timers = if task.state.is_finished() {
             let of = usize::from(task.state != Done);
@@ -72,10 +73,19 @@ impl Desk<'_> {
                 true => queue.holders.insert(holder.clone(), task.number),
                 false => queue.holders.remove(holder),
             };
+            if let Some(attempt) = task.details.history.last() {
+                set(&mut queue.by_worker, (attempt.worker, task.number), is_in);
+            }
+        }
+        if !task.state.is_finished() && task.details.failed_at().next().is_some() {
+            set(&mut queue.retried, task.number, is_in);
+        }
+        for stored in task.stored() {
+            ledger.count_reference(&name.region, fingerprint(&stored.hash), is_in);
         }
     }
 
-    fn change(&mut self, number: u64, change: impl FnOnce(&mut Task)) {
+    pub(super) fn change(&mut self, number: u64, change: impl FnOnce(&mut Task)) {
         let Some(mut task) = self.queue.tasks.remove(&number) else { return };
         self.index(&task, false);
         change(Arc::make_mut(&mut task));
@@ -84,12 +94,13 @@ impl Desk<'_> {
     }
 
     fn insert(&mut self, mut task: Task) {
+        self.queue.add_to_batches(&task);
         // The pages of a backup are read one after the other, so they may disagree.
         if let Some(obstacle) = self.queue.obstacle(&task).filter(|_| task.state == Waiting) {
             let obstacle = obstacle.draft.id.clone();
             block(&mut task, obstacle, self.clock);
         }
-        let pairs = self.queue.dependencies(&task).map(|it| (it.number, task.number));
+        let pairs = self.queue.named_dependencies(&task).map(|it| (it.number, task.number));
         let pairs = Vec::from_iter(pairs);
         self.queue.dependents.extend(pairs);
         self.index(&task, true);
@@ -109,108 +120,104 @@ impl Desk<'_> {
         let Some(task) = self.queue.tasks.remove(&number) else { return };
         self.index(&task, false);
         self.queue.by_id.remove(&task.draft.id);
-        let earlier = self.queue.dependencies(&task).map(|it| (it.number, number));
-        let later = self.queue.dependents_of(number).into_iter().map(|it| (number, it));
+        self.queue.remove_from_batches(&task);
+        let earlier = self.queue.named_dependencies(&task).map(|it| (it.number, number));
+        let later = self.queue.named_dependents_of(number).into_iter().map(|it| (number, it));
         for pair in Vec::from_iter(earlier.chain(later)) {
             self.queue.dependents.remove(&pair);
         }
     }
 
-    pub(super) fn add(&mut self, drafts: Vec<Draft>) -> Outcome {
-        let mut ids = BTreeSet::new();
-        let (mut are_new, mut bytes) = (Vec::new(), 0);
-        for draft in &drafts {
-            let exists = |id: &String| ids.contains(id) || self.queue.by_id.contains_key(id);
-            let is_new = !exists(&draft.id);
-            if let Some(unknown) = draft.after.iter().find(|id| is_new && !exists(id)) {
-                return Outcome::Task(TaskOutcome::Unknown(unknown.clone()));
-            }
-            bytes += if is_new { room_for(draft) } else { 0 };
-            are_new.push(is_new);
-            ids.insert(&draft.id);
+    /// Adds the tasks whose ids are new, or none. `version` is that of the order.
+    pub(super) fn add(
+        &mut self,
+        by: &Holder,
+        mut tasks: Vec<(Draft, Schedule)>,
+        version: u8,
+    ) -> Outcome {
+        let novelties = self.compare(&tasks, version);
+        let outcome = Outcome::Task(match version {
+            2 => TaskOutcome::Added(novelties.iter().map(|it| *it == Novelty::New).collect()),
+            _ => TaskOutcome::Submitted(novelties.clone()),
+        });
+        if novelties.contains(&Novelty::OtherBody) {
+            return outcome;
         }
+        let mut novelties = novelties.into_iter();
+        tasks.retain(|_| novelties.next() == Some(Novelty::New));
+        if let Some(unknown) = self.unknown_dependency(&tasks, version) {
+            return Outcome::Task(TaskOutcome::Unknown(unknown));
+        }
+        let bytes: usize = tasks.iter().map(|(draft, _)| room_for(draft)).sum();
         if bytes > 0 && self.ledger.open_bytes + self.queue.open_bytes + 2 * bytes > OPEN_BYTES {
             return Outcome::Full;
         }
-        for (draft, _) in drafts.into_iter().zip(&are_new).filter(|(_, is_new)| **is_new) {
+        for (draft, schedule) in tasks {
             let last = self.queue.tasks.keys().next_back().copied().unwrap_or(0);
             let Some(number) = last.checked_add(1) else { return Outcome::Full };
-            self.insert(Task {
-                number,
-                draft,
-                state: Waiting,
-                attempts: 0,
-                holder: None,
-                fence: 0,
-                due: None,
-                ends: Duration::ZERO,
-                result: None,
-                error: String::new(),
-                blocked_by: None,
-            });
+            let task = self.new_task(number, draft, schedule, by);
+            self.insert(task);
         }
-        Outcome::Task(TaskOutcome::Added(are_new))
-    }
-
-    pub(super) fn take(&mut self, holder: Holder, ttl: Duration, fence: &mut u64) -> Outcome {
-        let own = self.queue.holders.get(&holder).copied();
-        let Some(number) = own.or_else(|| self.queue.ready.first().copied()) else {
-            return Outcome::Task(TaskOutcome::Empty(self.queue.counts()));
-        };
-        let clock = self.clock;
-        let mut outcome = Outcome::Lost;
-        self.change(number, |task| {
-            if own.is_none() {
-                *fence = fence.saturating_add(1);
-                (task.state, task.holder, task.fence) = (Held, Some(holder), *fence);
-                task.attempts = task.attempts.saturating_add(1);
-                task.ends = clock.saturating_add(task.draft.limit);
-            }
-            extend(task, clock.saturating_add(ttl));
-            let mut seen = task.seen_at(clock);
-            seen.draft.after.clear();
-            outcome = Outcome::Task(TaskOutcome::Taken(Box::new(seen)));
-        });
         outcome
     }
 
-    pub(super) fn give_back(&mut self, holder: &Holder) -> Outcome {
-        let Some(number) = self.queue.holders.get(holder).copied() else { return Outcome::Applied };
-        self.change(number, release);
-        Outcome::Granted(self.queue.tasks.get(&number).map_or(0, |task| task.fence))
+    /// Compares each task with the queue and with those before it. Version 2 ignores the bodies.
+    fn compare(&self, tasks: &[(Draft, Schedule)], version: u8) -> Vec<Novelty> {
+        let mut earlier = BTreeMap::new();
+        let novelties = tasks.iter().map(|(Draft { id, body, .. }, _)| {
+            let known = self.queue.find(id).map(|task| &task.draft.body);
+            match known.or_else(|| earlier.get(id).copied()) {
+                None => earlier.insert(id, body).map_or(Novelty::New, |_| Novelty::SameBody),
+                Some(known) if version < 3 || known.fingerprint() == body.fingerprint() => {
+                    Novelty::SameBody
+                }
+                Some(_) => Novelty::OtherBody,
+            }
+        });
+        novelties.collect()
     }
 
-    pub(super) fn act(&mut self, id: String, by: &Holder, action: TaskAction) -> Outcome {
-        use TaskAction::{Cancel, Fail, Finish, Release, Renew, Retry};
-        let Some(task) = self.queue.find(&id) else {
-            return Outcome::Task(TaskOutcome::Unknown(id));
-        };
-        let (number, state, clock) = (task.number, task.state, self.clock);
-        if let Renew(fence, _) | Finish(fence, _) | Fail(fence, _) | Release(fence) = &action
-            && (*fence != task.fence || task.holder.as_ref().is_none_or(|it| it.node != by.node))
-        {
-            return Outcome::Lost;
-        }
-        match (action, state) {
-            (Renew(_, ttl), Held) => {
-                self.change(number, |it| extend(it, clock.saturating_add(ttl)));
+    fn unknown_dependency(&self, tasks: &[(Draft, Schedule)], version: u8) -> Option<String> {
+        let (mut ids, mut batches) = (BTreeSet::new(), BTreeSet::new());
+        for (draft, _) in tasks {
+            for id in &draft.after {
+                if ids.contains(id) || self.queue.by_id.contains_key(id) {
+                    continue;
+                }
+                let is_batch =
+                    || batches.contains(&id[..]) || self.queue.members(id).next().is_some();
+                if version < 3 || !is_batch() {
+                    return Some(id.clone());
+                }
+                batches.insert(&id[..]);
             }
-            (Finish(_, result), Held) => self.finish(number, |task| {
-                (task.state, task.result) = (Done, Some(result));
-            }),
-            (Fail(_, error), Held) => self.fail(number, error),
-            (Release(_), Held) => self.change(number, release),
-            (Cancel, Waiting | Held) => self.finish(number, |task| task.state = Cancelled),
-            (Retry, Failed | Cancelled) => return self.retry(number),
-            // These repeat what has happened.
-            (Finish(..), Done)
-            | (Fail(..) | Release(_), Waiting | Failed)
-            | (Cancel, Cancelled)
-            | (Retry, Waiting | Held) => {}
-            (Cancel | Retry, _) => return Outcome::Task(TaskOutcome::State(state)),
-            _ => return Outcome::Lost,
+            ids.insert(&draft.id);
+            batches.extend(batch_name(&draft.id));
         }
-        Outcome::Applied
+        None
+    }
+
+    fn new_task(&self, number: u64, mut draft: Draft, schedule: Schedule, by: &Holder) -> Task {
+        let mut details = Details::default();
+        if let Some(added_ms) = self.ledger.unix_ms(self.clock) {
+            let is_batch = |id: &mut String| !self.queue.by_id.contains_key(id);
+            details.after_batches = draft.after.extract_if(.., is_batch).collect();
+            details.author = Some((by.node, by.agent.clone()));
+            (details.added_ms, details.priority) = (added_ms, schedule.priority);
+        }
+        Task {
+            number,
+            draft,
+            state: Waiting,
+            attempts: 0,
+            holder: None,
+            fence: 0,
+            due: (!schedule.delay.is_zero()).then(|| self.clock.saturating_add(schedule.delay)),
+            ends: Duration::ZERO,
+            result: None,
+            error: String::new(),
+            details,
+        }
     }
 
     pub(super) fn clear(&mut self) -> Outcome {
@@ -218,30 +225,12 @@ impl Desk<'_> {
         let finished =
             Vec::from_iter(finished.into_iter().flatten().copied().take(FORGOTTEN_AT_ONCE));
         finished.iter().for_each(|number| self.remove(*number));
+        self.queue.forgotten = 0;
         Outcome::Task(TaskOutcome::Removed(finished.len() as u64))
     }
 
-    /// The lease or the pause of a task is over.
-    pub(super) fn ring(&mut self, number: u64) {
-        match self.queue.tasks.get(&number).map(|it| (it.state, it.due == Some(it.ends))) {
-            Some((Held, true)) => self.fail(number, "the attempt reached its time limit".into()),
-            Some((Held, false)) => self.fail(number, "the worker stopped answering".into()),
-            _ => self.change(number, |task| task.due = None),
-        }
-    }
-
-    fn fail(&mut self, number: u64, error: String) {
-        let Some(task) = self.queue.tasks.get(&number) else { return };
-        if task.attempts >= task.draft.max_attempts {
-            return self.finish(number, |task| (task.state, task.error) = (Failed, error));
-        }
-        let pause = FIRST_PAUSE * (1 << task.attempts.saturating_sub(1).min(16));
-        let due = Some(self.clock.saturating_add(pause.min(LONGEST_PAUSE)));
-        self.change(number, |task| (task.state, task.due, task.error) = (Waiting, due, error));
-    }
-
     /// Gives a task its last state, and draws the consequences for those that wait for it.
-    fn finish(&mut self, number: u64, change: impl FnOnce(&mut Task)) {
+    pub(super) fn finish(&mut self, number: u64, change: impl FnOnce(&mut Task)) {
         let clock = self.clock;
         self.change(number, |task| {
             change(task);
@@ -255,7 +244,7 @@ impl Desk<'_> {
                 self.change(number, |task| block(task, obstacle, clock));
                 left.extend(self.queue.dependents_of(number));
             } else if self.queue.is_ready(task) {
-                self.queue.ready.insert(number);
+                self.queue.ready.insert(turn_of(task));
             }
         }
     }
@@ -264,12 +253,12 @@ impl Desk<'_> {
     fn blocker(&self, number: u64) -> Option<String> {
         let task = self.queue.tasks.get(&number)?;
         let obstacle = self.queue.obstacle(task).map(|it| it.draft.id.clone());
-        let is_kept = |id: &String| self.queue.dependencies(task).any(|it| it.draft.id == *id);
-        obstacle.or_else(|| task.blocked_by.clone().filter(|id| !is_kept(id)))
+        let is_kept = |id: &String| self.queue.find(id).is_some_and(|it| it.number < number);
+        obstacle.or_else(|| task.details.blocked_by.clone().filter(|id| !is_kept(id)))
     }
 
     /// Lets a task wait again, and with it those that failed because of it.
-    fn retry(&mut self, number: u64) -> Outcome {
+    pub(super) fn retry(&mut self, number: u64) -> Outcome {
         if let Some(blocker) = self.blocker(number) {
             return Outcome::Task(TaskOutcome::Blocked(blocker));
         }
@@ -282,29 +271,21 @@ impl Desk<'_> {
             }
             self.change(number, |task| {
                 (task.state, task.attempts, task.due) = (Waiting, 0, None);
-                if task.blocked_by.take().is_some() {
+                if task.details.blocked_by.take().is_some() {
                     task.error.clear();
                 }
             });
-            let is_blocked =
-                |it: &u64| self.queue.tasks.get(it).is_some_and(|it| it.blocked_by.is_some());
+            let is_blocked = |it: &u64| {
+                self.queue.tasks.get(it).is_some_and(|it| it.details.blocked_by.is_some())
+            };
             left.extend(self.queue.dependents_of(number).into_iter().filter(is_blocked));
         }
         Outcome::Applied
     }
 }
 
-fn extend(task: &mut Task, until: Duration) {
-    task.due = Some(until.max(task.due.unwrap_or_default()).min(task.ends));
-}
-
-fn release(task: &mut Task) {
-    (task.state, task.due) = (Waiting, None);
-    task.attempts = task.attempts.saturating_sub(1);
-}
-
 fn block(task: &mut Task, obstacle: String, clock: Duration) {
     task.error = format!("its dependency {obstacle} failed or was cancelled");
-    (task.state, task.blocked_by) = (Failed, Some(obstacle));
+    (task.state, task.details.blocked_by) = (Failed, Some(obstacle));
     task.due = Some(clock.saturating_add(RETENTION));
 }

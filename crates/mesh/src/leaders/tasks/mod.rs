@@ -1,8 +1,11 @@
 //! The queues of a group: a part of its table, on the same clock and with the same fences
 //! (ADR 0076). Only the tasks are stored, and all indexes follow from them.
 
+mod attempts;
+mod batch;
 mod desk;
 mod queue;
+mod select;
 #[cfg(test)]
 mod tests;
 
@@ -12,8 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use desk::Desk;
-use queue::Queue;
+use queue::Detail;
+pub(super) use queue::Queue;
 
+use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Taking};
 use crate::protocol::tasks::{Counts, Look, Order, PART_BYTES, Part, Seen, Task, Verb};
 use crate::protocol::{Name, Outcome, PAGE};
 
@@ -21,6 +26,8 @@ use crate::protocol::{Name, Outcome, PAGE};
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// The room for finished tasks. Beyond it, the oldest ones are forgotten early.
 const FINISHED_BYTES: usize = 64 << 20;
+/// The same in version 3, where tasks also have a history.
+const FINISHED_BYTES_3: usize = 128 << 20;
 /// The room for all other tasks. One queue gets at most half of what the others leave.
 const OPEN_BYTES: usize = 128 << 20;
 const MAX_QUEUES: usize = 16_384;
@@ -31,6 +38,10 @@ pub(crate) const FORGOTTEN_AT_ONCE: usize = 4_096;
 type Timer = (Duration, Name, u64);
 /// All tasks, which a table shares with its snapshot while that is encoded.
 pub(super) type Shared = Vec<(Name, Vec<Arc<Task>>)>;
+
+/// What a snapshot of version 3 has besides the tasks: the time at which the table's clock began,
+/// and how many tasks each queue has forgotten.
+pub(super) type Version3 = (u64, Vec<(Name, u64)>);
 
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Tasks {
@@ -47,6 +58,36 @@ struct Ledger {
     finished: [BTreeSet<Timer>; 2],
     open_bytes: usize,
     finished_bytes: [usize; 2],
+    /// The time at which the table's clock began, in milliseconds since 1970. A table follows the
+    /// rules of version 3 once it has one.
+    origin_ms: Option<u64>,
+    /// How many references there are to each stored content, by region.
+    in_use: BTreeMap<(Fingerprint, String), usize>,
+    /// The sum of the first eight bytes of these contents.
+    in_use_digest: u64,
+}
+
+impl Ledger {
+    fn unix_ms(&self, clock: Duration) -> Option<u64> {
+        Some(self.origin_ms?.saturating_add(millis(clock)))
+    }
+
+    fn count_reference(&mut self, region: &str, content: Fingerprint, is_added: bool) {
+        let key = (content, region.into());
+        let before = self.in_use.remove(&key).unwrap_or(0);
+        let after = if is_added { before + 1 } else { before - 1 };
+        self.in_use.extend((after > 0).then_some((key, after)));
+        let start = u64::from_le_bytes(std::array::from_fn(|at| content[at]));
+        self.in_use_digest = match (before, after) {
+            (0, _) => self.in_use_digest.wrapping_add(start),
+            (_, 0) => self.in_use_digest.wrapping_sub(start),
+            _ => self.in_use_digest,
+        };
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Tasks {
@@ -63,30 +104,76 @@ impl Tasks {
     /// Carries out an order about a queue. `fence` is the last one of the table.
     pub(super) fn execute(&mut self, order: Order, clock: Duration, fence: &mut u64) -> Outcome {
         let Order { name, holder, verb } = order;
-        let is_new = matches!(verb, Verb::Add(_)) && !self.queues.contains_key(&name);
+        let is_new =
+            matches!(verb, Verb::Add(_) | Verb::Submit(_)) && !self.queues.contains_key(&name);
         if is_new && self.queues.len() >= MAX_QUEUES {
             return Outcome::Full;
         }
+        if verb.version() >= 3 {
+            self.ledger.origin_ms.get_or_insert(0);
+        }
         let outcome = self.at(&name, clock, |desk| match verb {
-            Verb::Add(drafts) => desk.add(drafts),
-            Verb::Take(ttl) => desk.take(holder, ttl, fence),
+            Verb::Add(drafts) => {
+                let tasks = drafts.into_iter().map(|draft| (draft, Schedule::default()));
+                desk.add(&holder, tasks.collect(), 2)
+            }
+            Verb::Submit(tasks) => desk.add(&holder, tasks, 3),
+            Verb::Take(ttl) => {
+                desk.take(holder, &Taking { ttl, ..Taking::default() }, Detail::Version2, fence)
+            }
+            Verb::TakeAs(taking) => desk.take(holder, &taking, Detail::NoHistory, fence),
+            Verb::Log(id, fence, logs) => desk.keep_logs(id, &holder, fence, logs),
             Verb::GiveBack => desk.give_back(&holder),
             Verb::Act(id, action) => desk.act(id, &holder, action),
             Verb::Clear => desk.clear(),
             Verb::Paths(..) | Verb::DoneFor(_) | Verb::Reopen => Outcome::Applied,
         });
+        let room = if self.is_version_3() { FINISHED_BYTES_3 } else { FINISHED_BYTES };
         // Results do not displace failures, or a queue would seem to have succeeded.
         while let [done, failed] = self.ledger.finished_bytes
-            && done + failed > FINISHED_BYTES
-            && self.forget_oldest(usize::from(failed > FINISHED_BYTES / 2), clock)
+            && done + failed > room
+            && self.forget_oldest(usize::from(failed > room / 2), clock)
         {}
         outcome
     }
 
     fn forget_oldest(&mut self, of: usize, clock: Duration) -> bool {
         let Some((_, name, number)) = self.ledger.finished[of].pop_first() else { return false };
-        self.at(&name, clock, |desk| desk.remove(number));
+        self.at(&name, clock, |desk| {
+            desk.remove(number);
+            let counts = u64::from(desk.ledger.origin_ms.is_some());
+            desk.queue.forgotten = desk.queue.forgotten.saturating_add(counts);
+        });
         true
+    }
+
+    pub(super) const fn is_version_3(&self) -> bool {
+        self.ledger.origin_ms.is_some()
+    }
+
+    pub(super) fn set_wall_clock(&mut self, unix_ms: u64, clock: Duration) {
+        self.ledger.origin_ms = Some(unix_ms.saturating_sub(millis(clock)));
+    }
+
+    pub(super) fn unix_ms(&self, clock: Duration) -> Option<u64> {
+        self.ledger.unix_ms(clock)
+    }
+
+    pub(super) fn version_3(&self) -> Option<Version3> {
+        let forgetful = self.queues.iter().filter(|(_, queue)| queue.forgotten > 0);
+        let forgotten = forgetful.map(|(name, queue)| (name.clone(), queue.forgotten));
+        Some((self.ledger.origin_ms?, forgotten.collect()))
+    }
+
+    pub(super) fn restore(&mut self, (origin_ms, forgotten): Version3) {
+        self.ledger.origin_ms = Some(origin_ms);
+        for (name, count) in forgotten {
+            self.queues.entry(name).and_modify(|queue| queue.forgotten = count);
+        }
+    }
+
+    pub(super) fn queue(&self, name: &Name) -> Option<&Queue> {
+        self.queues.get(name)
     }
 
     /// Does what is due at `clock`.
@@ -95,7 +182,7 @@ impl Tasks {
         while is_due(&self.ledger.timers)
             && let Some((_, name, number)) = self.ledger.timers.pop_first()
         {
-            self.at(&name, clock, |desk| desk.ring(number));
+            self.at(&name, clock, |desk| desk.on_timer(number));
         }
         for _ in 0..FORGOTTEN_AT_ONCE {
             let due = self.ledger.finished.iter().position(is_due);
@@ -112,10 +199,15 @@ impl Tasks {
 
     /// The counts of the queue if `order` asks for a task and would get none.
     pub(super) fn has_nothing_for(&self, order: &Order) -> Option<Counts> {
-        matches!(order.verb, Verb::Take(_)).then_some(())?;
+        let taking = match &order.verb {
+            Verb::Take(_) => &Taking::default(),
+            Verb::TakeAs(taking) => taking,
+            _ => return None,
+        };
         let Some(queue) = self.queues.get(&order.name) else { return Some(Counts::default()) };
-        (queue.ready.is_empty() && !queue.holders.contains_key(&order.holder))
-            .then(|| queue.counts())
+        (!queue.holders.contains_key(&order.holder)
+            && queue.select(&order.holder, taking).is_none())
+        .then(|| queue.counts())
     }
 
     pub(super) fn counts(&self, name: &Name) -> Counts {
@@ -129,6 +221,9 @@ impl Tasks {
 
     pub(super) fn look(&self, name: &Name, look: &Look, clock: Duration) -> Seen {
         let queue = self.queues.get(name);
+        let page =
+            |state, after, detail| queue.map(|queue| queue.page(state, after, detail, clock));
+        let one = |id, detail: Detail| Some(vec![detail.of(queue?.find(id)?, clock)]);
         let tasks = match look {
             Look::Counts | Look::Wait { .. } => return Seen::Counts(self.counts(name)),
             Look::Queues => {
@@ -136,8 +231,27 @@ impl Tasks {
                 let page = later.take_while(|(other, _)| other.region == name.region).take(PAGE);
                 return Seen::Queues(page.map(|(it, of)| (it.text.clone(), of.counts())).collect());
             }
-            Look::Tasks(state, after) => queue.map(|queue| queue.page(*state, *after, clock)),
-            Look::Task(id) => queue.and_then(|it| Some(vec![it.find(id)?.seen_at(clock)])),
+            Look::AllCounts => {
+                return Seen::AllCounts(self.counts(name), queue.map_or(0, |it| it.forgotten));
+            }
+            Look::Compare(tasks) => {
+                let novelty = |(id, body): &(String, Fingerprint)| {
+                    queue.map_or(Novelty::New, |queue| queue.novelty(id, || *body))
+                };
+                return Seen::Compared(tasks.iter().map(novelty).collect());
+            }
+            Look::InUse(contents) => {
+                let Ledger { in_use, in_use_digest, .. } = &self.ledger;
+                let is_used = |it: &Fingerprint| in_use.contains_key(&(*it, name.region.clone()));
+                return Seen::InUse(contents.iter().map(is_used).collect(), *in_use_digest);
+            }
+            // The leader knows the workers, and the table does not.
+            Look::Workers => return Seen::Workers(Vec::new()),
+            Look::Tasks(state, after) => page(*state, *after, Detail::Version2),
+            Look::TasksInFull(state, after, false) => page(*state, *after, Detail::NoHistory),
+            Look::TasksInFull(state, after, true) => page(*state, *after, Detail::All),
+            Look::Task(id) => one(id, Detail::Version2),
+            Look::TaskInFull(id) => one(id, Detail::All),
             Look::Sample => queue.map(|queue| queue.sample(clock)),
         };
         Seen::Tasks(tasks.unwrap_or_default())
@@ -151,6 +265,9 @@ impl Tasks {
 
     /// Adds tasks whose times count from `clock`, except those that are here already.
     pub(super) fn import(&mut self, (name, tasks): Part, clock: Duration) {
+        if tasks.iter().any(|task| task.details.needs_version_3()) {
+            self.ledger.origin_ms.get_or_insert(0);
+        }
         self.at(&name, clock, |desk| tasks.into_iter().for_each(|task| desk.import(task)));
     }
 
@@ -171,7 +288,7 @@ impl Tasks {
         parts
     }
 
-    fn names_in(&self, region: &str) -> impl Iterator<Item = &Name> {
+    pub(super) fn names_in(&self, region: &str) -> impl Iterator<Item = &Name> {
         let first = Name { region: region.into(), text: String::new() };
         self.queues.range(first..).map(|(name, _)| name).take_while(move |it| it.region == region)
     }

@@ -1,11 +1,14 @@
 //! The tasks of one queue with their indexes, and how they are read.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::batch::Batch;
 use crate::protocol::Holder;
+use crate::protocol::attempts::{Fingerprint, Novelty, WorkerKey};
 use crate::protocol::tasks::{Counts, PART_BYTES, Payload, Task, TaskState};
 
 /// The most bytes of a body, a result or an error in a sample.
@@ -14,28 +17,80 @@ const PREVIEW: usize = 200;
 const SAMPLED: [(TaskState, usize); 3] =
     [(TaskState::Held, 20), (TaskState::Failed, 5), (TaskState::Done, 5)];
 
+/// The order in which ready tasks are taken: by priority, and then by number.
+pub(super) type Turn = (Reverse<i32>, u64);
+
+pub(super) const fn turn_of(task: &Task) -> Turn {
+    (Reverse(task.details.priority), task.number)
+}
+
+/// How much of a task a reader gets.
+#[derive(Clone, Copy)]
+pub(super) enum Detail {
+    Version2,
+    NoHistory,
+    All,
+}
+
+impl Detail {
+    pub(super) fn of(self, task: &Task, clock: Duration) -> Task {
+        let mut seen = task.seen_at(clock);
+        match self {
+            Detail::Version2 => seen.details = task.details.for_version_2(),
+            Detail::NoHistory => seen.details.history = Vec::new(),
+            Detail::All => super::attempts::set_duration(&mut seen, Duration::ZERO),
+        }
+        seen
+    }
+}
+
 #[derive(Clone, Default, Debug)]
-pub(super) struct Queue {
+pub(in crate::leaders) struct Queue {
     pub(super) tasks: BTreeMap<u64, Arc<Task>>,
     pub(super) by_id: BTreeMap<String, u64>,
     pub(super) by_state: [BTreeSet<u64>; TaskState::ALL.len()],
     /// The waiting tasks that have no pause, and no dependency that is not done.
-    pub(super) ready: BTreeSet<u64>,
+    pub(super) ready: BTreeSet<Turn>,
     /// The task that each holder has.
     pub(super) holders: BTreeMap<Holder, u64>,
     /// A task, and one that depends on it.
     pub(super) dependents: BTreeSet<(u64, u64)>,
     pub(super) open_bytes: usize,
+    /// The batches that tasks wait for, by their names.
+    pub(super) batches: BTreeMap<String, Batch>,
+    /// The held tasks of each worker.
+    pub(super) by_worker: BTreeSet<(WorkerKey, u64)>,
+    /// The tasks that are not finished, and have had a failed attempt.
+    pub(super) retried: BTreeSet<u64>,
+    /// How many tasks were dropped for their age or for room since it was last cleared.
+    pub(super) forgotten: u64,
 }
 
 impl Queue {
-    pub(super) fn find(&self, id: &str) -> Option<&Task> {
+    pub(in crate::leaders) fn find(&self, id: &str) -> Option<&Task> {
         self.tasks.get(self.by_id.get(id)?).map(Arc::as_ref)
     }
 
-    /// The dependencies that are still kept. A later task with the id of a forgotten one is none.
-    pub(super) fn dependencies<'a>(&'a self, of: &'a Task) -> impl Iterator<Item = &'a Task> {
+    pub(super) fn novelty(&self, id: &str, body: impl FnOnce() -> Fingerprint) -> Novelty {
+        match self.find(id) {
+            None => Novelty::New,
+            Some(known) if known.draft.body.fingerprint() == body() => Novelty::SameBody,
+            Some(_) => Novelty::OtherBody,
+        }
+    }
+
+    /// The single dependencies that are still kept. A later task with the id of a forgotten one is
+    /// none.
+    pub(super) fn named_dependencies<'a>(&'a self, of: &'a Task) -> impl Iterator<Item = &'a Task> {
         of.draft.after.iter().filter_map(|id| self.find(id)).filter(|it| it.number < of.number)
+    }
+
+    /// The same, and of each batch the tasks that decide whether `of` waits or fails.
+    pub(super) fn dependencies<'a>(&'a self, of: &'a Task) -> impl Iterator<Item = &'a Task> {
+        let batches = of.details.after_batches.iter().filter_map(|name| self.batches.get(name));
+        let numbers = batches.flat_map(|batch| batch.in_the_way_of(of.number));
+        let tasks = numbers.filter_map(|number| self.tasks.get(&number).map(Arc::as_ref));
+        self.named_dependencies(of).chain(tasks)
     }
 
     /// A dependency that failed or was cancelled.
@@ -44,8 +99,38 @@ impl Queue {
             .find(|it| matches!(it.state, TaskState::Failed | TaskState::Cancelled))
     }
 
-    pub(super) fn dependents_of(&self, number: u64) -> Vec<u64> {
+    pub(super) fn named_dependents_of(&self, number: u64) -> Vec<u64> {
         self.dependents.range((number, 0)..=(number, u64::MAX)).map(|pair| pair.1).collect()
+    }
+
+    /// The tasks that the present state of this one may affect.
+    pub(super) fn dependents_of(&self, number: u64) -> Vec<u64> {
+        let mut all = self.named_dependents_of(number);
+        if let Some(task) = self.tasks.get(&number)
+            && let Some(batch) = self.batch_of(task)
+        {
+            all.extend(batch.affected_by(task));
+        }
+        all
+    }
+
+    /// The tasks that a worker holds.
+    pub(in crate::leaders) fn held_by(&self, worker: WorkerKey) -> impl Iterator<Item = &Task> {
+        let held = self.by_worker.range((worker, 0)..=(worker, u64::MAX));
+        held.filter_map(|(_, number)| self.tasks.get(number).map(Arc::as_ref))
+    }
+
+    pub(in crate::leaders) fn held(&self) -> impl Iterator<Item = &Task> {
+        self.holders.values().filter_map(|number| self.tasks.get(number).map(Arc::as_ref))
+    }
+
+    pub(in crate::leaders) fn is_holder(&self, holder: &Holder) -> bool {
+        self.holders.contains_key(holder)
+    }
+
+    /// Whether it matters to any task which other workers there are.
+    pub(in crate::leaders) fn has_retries(&self) -> bool {
+        !self.retried.is_empty()
     }
 
     pub(super) fn is_ready(&self, task: &Task) -> bool {
@@ -57,10 +142,17 @@ impl Queue {
     pub(super) fn counts(&self) -> Counts {
         let [waiting, held, done, failed, cancelled] =
             self.by_state.each_ref().map(|numbers| numbers.len() as u64);
-        Counts { waiting, ready: self.ready.len() as u64, held, done, failed, cancelled }
+        let ready = self.ready.len() as u64;
+        Counts { waiting, ready, held, done, failed, cancelled, forgotten: 0 }
     }
 
-    pub(super) fn page(&self, state: Option<TaskState>, after: u64, clock: Duration) -> Vec<Task> {
+    pub(super) fn page(
+        &self,
+        state: Option<TaskState>,
+        after: u64,
+        detail: Detail,
+        clock: Duration,
+    ) -> Vec<Task> {
         let later = (Bound::Excluded(after), Bound::Unbounded);
         let numbers: Box<dyn Iterator<Item = &u64>> = match state {
             Some(state) => Box::new(self.by_state[state as usize].range(later)),
@@ -68,8 +160,9 @@ impl Queue {
         };
         let (mut page, mut bytes) = (Vec::new(), 0);
         for task in numbers.filter_map(|number| self.tasks.get(number)) {
-            page.push(task.seen_at(clock));
-            bytes += task.weight();
+            let seen = detail.of(task, clock);
+            bytes += seen.weight();
+            page.push(seen);
             if bytes >= PART_BYTES {
                 break;
             }
@@ -82,7 +175,7 @@ impl Queue {
             self.by_state[state as usize].iter().rev().take(most)
         };
         let tasks = SAMPLED.into_iter().flat_map(last).filter_map(|number| self.tasks.get(number));
-        tasks.map(|task| preview(task.seen_at(clock))).collect()
+        tasks.map(|task| preview(Detail::Version2.of(task, clock))).collect()
     }
 }
 

@@ -1,5 +1,7 @@
 //! The rules of queues, on a table without Raft.
 
+mod fairness;
+
 use proptest::prelude::*;
 
 use super::*;

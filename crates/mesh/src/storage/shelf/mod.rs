@@ -6,6 +6,7 @@
 //!              HASH-SIZE.part   a copy that is unfinished or damaged
 //!              HASH-SIZE.tree   the hashes that prove its ranges
 //!              *.new            a file that is being put; a start removes it
+//!   files/mesh-tasks/           the same for bodies, results and logs; so is region-tasks/
 //! ```
 //!
 //! The methods that say so block on the disk. The others never wait for it.
@@ -35,10 +36,15 @@ pub(crate) use writing::{Intake, Part};
 pub const FILE_QUOTA: u64 = 10 << 30;
 /// The most contents. Each takes a record, and some memory.
 const MOST_ITEMS: usize = 10_000;
+/// The same for the contents of tasks, which take no record.
+const MAX_TASK_ITEMS: usize = 500_000;
 
 const WHOLE: &str = "";
 const PART: &str = ".part";
 const TREE: &str = ".tree";
+
+/// A folder of contents: their scope, and whether they belong to tasks.
+pub(crate) type Area = (Scope, bool);
 
 /// The contents in one data folder.
 pub(crate) struct Shelf {
@@ -52,6 +58,8 @@ pub(crate) struct Shelf {
 #[derive(Default)]
 struct State {
     items: BTreeMap<Content, Item>,
+    /// How many of them belong to tasks.
+    task_items: usize,
     /// The sizes of all items, and what is reserved for new ones.
     used: u64,
     /// Rises whenever a pin ends.
@@ -78,6 +86,7 @@ impl State {
     fn item(&mut self, content: Content) -> &mut Item {
         self.items.entry(content).or_insert_with(|| {
             self.used += content.size;
+            self.task_items += usize::from(content.of_task);
             Item {
                 is_whole: false,
                 was_whole: false,
@@ -138,8 +147,8 @@ impl Shelf {
     /// Finds the contents in `data_folder`, and removes what a crash left behind. Blocks.
     pub(crate) fn open(data_folder: &Path, quota: u64) -> Arc<Self> {
         let shelf = Shelf::new(data_folder, quota);
-        for scope in Scope::ALL {
-            match shelf.scan(scope) {
+        for area in Scope::ALL.into_iter().flat_map(|scope| [(scope, false), (scope, true)]) {
+            match shelf.scan(area) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 scanned => drop(scanned.or_warn("the folder of files cannot be read")),
             }
@@ -147,12 +156,12 @@ impl Shelf {
         shelf
     }
 
-    fn scan(&self, scope: Scope) -> io::Result<()> {
-        for entry in fs::read_dir(self.folder_of(scope))? {
+    fn scan(&self, area: Area) -> io::Result<()> {
+        for entry in fs::read_dir(self.folder_of(area))? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             let (stem, ending) = name.split_at(name.find('.').unwrap_or(name.len()));
-            let is_left_over = match (parse(scope, stem), ending) {
+            let is_left_over = match (parse(area, stem), ending) {
                 (Some(content), WHOLE | PART) => {
                     self.lock().item(content).is_whole |= ending == WHOLE;
                     false
@@ -175,13 +184,13 @@ impl Shelf {
         self.renaming.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn folder_of(&self, scope: Scope) -> PathBuf {
-        self.folder.join(scope.name())
+    fn folder_of(&self, (scope, of_task): Area) -> PathBuf {
+        self.folder.join(format!("{}{}", scope.name(), if of_task { "-tasks" } else { "" }))
     }
 
     fn path(&self, content: &Content, ending: &str) -> PathBuf {
         let name = format!("{}-{}{ending}", HEXLOWER.encode(&content.hash), content.size);
-        self.folder_of(content.scope).join(name)
+        self.folder_of((content.scope, content.of_task)).join(name)
     }
 
     /// In doubt, the file is there.
@@ -214,10 +223,29 @@ impl Shelf {
         item.is_whole
     }
 
-    /// All contents, and the epoch for [`Shelf::remove`].
+    /// The contents of all files, and the epoch for [`Shelf::remove`].
     pub(crate) fn items(&self) -> (BTreeMap<Content, Item>, u64) {
         let state = self.lock();
-        (state.items.clone(), state.epoch)
+        let files = state.items.iter().take_while(|(content, _)| !content.of_task);
+        (files.map(|(content, item)| (*content, *item)).collect(), state.epoch)
+    }
+
+    /// The same for the contents of tasks.
+    pub(crate) fn task_contents(&self) -> (Vec<Content>, u64) {
+        let state = self.lock();
+        let all = state.items.keys().rev().take_while(|content| content.of_task);
+        (all.copied().collect(), state.epoch)
+    }
+
+    pub(crate) fn incomplete_task_contents(&self) -> Vec<Content> {
+        let state = self.lock();
+        let all = state.items.iter().rev().take_while(|(content, _)| content.of_task);
+        all.filter(|(_, item)| !item.is_whole && item.pins == 0).map(|(it, _)| *it).collect()
+    }
+
+    pub(crate) fn has_task_contents(&self, scope: Scope) -> bool {
+        let first = Content { of_task: true, scope, hash: [0; 32], size: 0 };
+        self.lock().items.range(first..).next().is_some_and(|(it, _)| it.scope == scope)
     }
 
     pub(crate) fn note_name(&self, content: &Content) {
@@ -243,6 +271,7 @@ impl Shelf {
         }
         state.items.remove(content);
         state.used -= content.size;
+        state.task_items -= usize::from(content.of_task);
         drop(state);
         for ending in [WHOLE, PART, TREE] {
             remove_if_there(&self.path(content, ending)).or_warn("a file cannot be removed");
@@ -305,10 +334,10 @@ fn is_bad_sector(error: &io::Error) -> bool {
     cfg!(unix) && error.raw_os_error() == Some(5)
 }
 
-fn parse(scope: Scope, stem: &str) -> Option<Content> {
+fn parse((scope, of_task): Area, stem: &str) -> Option<Content> {
     let (hash, size) = stem.split_once('-')?;
     let hash = HEXLOWER.decode(hash.as_bytes()).ok()?.try_into().ok()?;
-    Content::new(scope, hash, size.parse().ok()?)
+    Some(Content { of_task, ..Content::new(scope, hash, size.parse().ok()?)? })
 }
 
 fn remove_if_there(path: &Path) -> io::Result<()> {

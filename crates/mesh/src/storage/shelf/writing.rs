@@ -6,10 +6,11 @@ use std::io::{self, Seek, Write};
 use std::path::Path;
 use std::sync::Arc;
 
-use knhk_mesh_core::identity::Scope;
-
 use super::ranges::{self, Pair, Range};
-use super::{FileError, MOST_ITEMS, PART, Pin, Shelf, State, TREE, WHOLE, remove_if_there};
+use super::{
+    Area, FileError, MAX_TASK_ITEMS, MOST_ITEMS, PART, Pin, Shelf, State, TREE, WHOLE,
+    remove_if_there,
+};
 use crate::files::new_file::{NewFile, sync_folder_of};
 use crate::protocol::files::{Content, MAX_FILE_SIZE};
 use crate::storage::create_folder;
@@ -24,14 +25,24 @@ const KEPT_FREE: u64 = 256 << 20;
 impl Shelf {
     /// Checks that `needed` bytes fit into so many `tenths` of the quota, besides `own` ones that
     /// are counted already.
-    fn fits(&self, state: &State, needed: u64, own: u64, tenths: u64) -> Result<(), FileError> {
+    fn fits(
+        &self,
+        state: &State,
+        (needed, of_task): (u64, bool),
+        own: u64,
+        tenths: u64,
+    ) -> Result<(), FileError> {
         let (used, quota) = (state.used - own, self.quota);
         let room = u128::from(quota) * u128::from(tenths) / 10;
         if needed > MAX_FILE_SIZE || u128::from(used) + u128::from(needed) > room {
             return Err(FileError::Quota { needed, used, quota });
         }
-        if state.items.len() >= MOST_ITEMS / 10 * tenths as usize {
-            return Err(FileError::TooMany(state.items.len()));
+        let (count, most) = match of_task {
+            true => (state.task_items, MAX_TASK_ITEMS),
+            false => (state.items.len() - state.task_items, MOST_ITEMS),
+        };
+        if count >= most / 10 * tenths as usize {
+            return Err(FileError::TooMany(count));
         }
         Ok(())
     }
@@ -43,8 +54,8 @@ impl Shelf {
         }
     }
 
-    fn create_folder_of(&self, scope: Scope) -> io::Result<()> {
-        let folder = self.folder_of(scope);
+    fn create_folder_of(&self, area: Area) -> io::Result<()> {
+        let folder = self.folder_of(area);
         if !folder.exists() {
             create_folder(&folder)?;
             sync_folder_of(&folder)?;
@@ -70,7 +81,7 @@ fn free_bytes(_: &Path) -> Option<u64> {
 /// A file that is being put. Nothing of it remains if it is dropped.
 pub(crate) struct Intake {
     shelf: Arc<Shelf>,
-    scope: Scope,
+    area: Area,
     new: NewFile,
     file: File,
     pub(crate) size: u64,
@@ -79,18 +90,18 @@ pub(crate) struct Intake {
 }
 
 impl Intake {
-    pub(crate) fn begin(shelf: Arc<Shelf>, scope: Scope) -> Result<Self, FileError> {
-        let name = shelf.folder_of(scope).join("put");
-        let created = shelf.create_folder_of(scope).and_then(|()| NewFile::create(&name));
+    pub(crate) fn begin(shelf: Arc<Shelf>, area: Area) -> Result<Self, FileError> {
+        let name = shelf.folder_of(area).join("put");
+        let created = shelf.create_folder_of(area).and_then(|()| NewFile::create(&name));
         let (new, file) = created.map_err(|error| shelf.failed(error))?;
-        Ok(Intake { shelf, scope, new, file, size: 0, reserved: 0 })
+        Ok(Intake { shelf, area, new, file, size: 0, reserved: 0 })
     }
 
     /// Takes the room for a file of `size` bytes in all.
     pub(crate) fn reserve(&mut self, size: u64) -> Result<(), FileError> {
         self.shelf.check_disk(size.saturating_sub(self.size))?;
         let mut state = self.shelf.lock();
-        self.shelf.fits(&state, size, self.reserved, 10)?;
+        self.shelf.fits(&state, (size, self.area.1), self.reserved, 10)?;
         state.used += size.saturating_sub(self.reserved);
         self.reserved = self.reserved.max(size);
         Ok(())
@@ -114,10 +125,11 @@ impl Intake {
 
     fn commit(&mut self) -> io::Result<Pin> {
         let shelf = &self.shelf;
-        let (new_tree, mut tree) = NewFile::create(&shelf.folder_of(self.scope).join("tree"))?;
+        let (new_tree, mut tree) = NewFile::create(&shelf.folder_of(self.area).join("tree"))?;
         self.file.rewind()?;
         let hash = ranges::write_tree(&self.file, self.size, &mut tree)?;
-        let content = Content { scope: self.scope, hash, size: self.size };
+        let (scope, of_task) = self.area;
+        let content = Content { of_task, scope, hash, size: self.size };
         self.file.sync_all()?;
         tree.sync_all()?;
         let renaming = shelf.renaming();
@@ -149,7 +161,7 @@ impl Part {
     /// Returns `None` if the content is whole.
     pub(crate) fn begin(shelf: &Arc<Shelf>, content: Content) -> Result<Option<Self>, FileError> {
         let failed = |error| shelf.failed(error);
-        shelf.create_folder_of(content.scope).map_err(failed)?;
+        shelf.create_folder_of((content.scope, content.of_task)).map_err(failed)?;
         let _renaming = shelf.renaming();
         if shelf.is_whole(&content) {
             return Ok(None);
@@ -158,7 +170,7 @@ impl Part {
         shelf.check_disk(content.size.saturating_sub(there))?;
         if shelf.item(&content).is_none() {
             let mut state = shelf.lock();
-            shelf.fits(&state, content.size, 0, 9)?;
+            shelf.fits(&state, (content.size, content.of_task), 0, 9)?;
             state.item(content);
         }
         let pin = shelf.pin(content, false);

@@ -1,0 +1,189 @@
+//! Adding tasks, and comparing them with those that a queue has.
+
+use std::collections::BTreeMap;
+
+use super::{Added, NewTask, Purpose, Queue, TaskError};
+use crate::leaders::orders::{check_delay, check_draft, check_queue};
+use crate::node_task::observer::{Deed, Step};
+use crate::protocol::attempts::{Fingerprint, Novelty, Schedule};
+use crate::protocol::tasks::{
+    Draft, Look, MAX_INLINE, PART_BYTES, Payload, Seen, TaskOutcome, Verb,
+};
+use crate::protocol::{ClaimError, Outcome};
+
+/// The most tasks that one entry of the log adds, so that applying it holds up nothing else.
+const ADDED_AT_ONCE: usize = 256;
+
+type Part = Vec<(Draft, Schedule)>;
+
+fn added(id: String, novelty: Novelty) -> Added {
+    Added { id, is_new: novelty == Novelty::New, differs: novelty == Novelty::OtherBody }
+}
+
+/// Splits tasks into the parts that are added together or not at all. A long body counts as if it
+/// were inline, so that its second copy does not wait long for its task.
+fn split(tasks: Part) -> Vec<Part> {
+    let (mut parts, mut bytes): (Vec<Part>, _) = (Vec::new(), 0);
+    for task in tasks {
+        let body = &task.0.body;
+        let size = if body.stored().is_some() { MAX_INLINE } else { body.weight().min(MAX_INLINE) };
+        let weight = task.0.weight() - body.weight() + size;
+        match parts.last_mut() {
+            Some(part) if part.len() < ADDED_AT_ONCE && bytes <= PART_BYTES => {
+                part.push(task);
+                bytes += weight;
+            }
+            _ => {
+                parts.push(vec![task]);
+                bytes = weight;
+            }
+        }
+    }
+    parts
+}
+
+impl Queue {
+    /// Adds a task, and returns its id. The node stores a body or a result above [`MAX_INLINE`]
+    /// bytes, which [`Queue::read`] fetches. If the id is known, nothing changes, and a warning is
+    /// logged if the body is another one.
+    ///
+    /// # Errors
+    /// [`TaskError::Unknown`] names a dependency that the queue lacks.
+    pub async fn add(&self, task: NewTask) -> Result<String, TaskError> {
+        let added = self.add_all(vec![task]).await?.pop().ok_or(ClaimError::Unavailable)?;
+        if added.differs {
+            let (queue, id) = (&self.name.text, &added.id);
+            tracing::warn!(target: "knhk_mesh", queue, id, "a task was not added: its id has another body");
+        }
+        Ok(added.id)
+    }
+
+    /// Adds tasks in their order, much faster than one by one.
+    ///
+    /// # Errors
+    /// Fails like [`Queue::add`]. If one of several tasks has a known id and another body, none is
+    /// added: [`TaskError::OtherBody`]. Up to 256 tasks with 48 KiB in all are added together or
+    /// not at all. Of a longer list, the first ones may have been added.
+    pub async fn add_all(&self, tasks: Vec<NewTask>) -> Result<Vec<Added>, TaskError> {
+        check_queue(&self.name.text)?;
+        let step = || Step::TasksAdded(self.name.text.clone(), tasks.len());
+        let span = self.mesh.inner.spans.begin(self.mesh.trace, step);
+        let (is_list, has_ids) = (tasks.len() > 1, tasks.iter().any(|task| task.id.is_some()));
+        let mut drafts = self.drafts(tasks)?;
+        drafts.iter_mut().for_each(|(draft, _)| draft.trace = span.context.map(Box::new));
+        let refuse = |all: &[Added]| match all.iter().find(|added| added.differs && is_list) {
+            Some(first) => Err(TaskError::OtherBody(first.id.clone())),
+            None => Ok(()),
+        };
+        let parts = split(drafts);
+        if has_ids && parts.len() > 1 {
+            refuse(&self.compare_drafts(&Vec::from_iter(parts.iter().flatten())).await?)?;
+        }
+        let mut all = Vec::new();
+        for mut part in parts {
+            for (draft, _) in &mut part {
+                self.shorten(&mut draft.body, Purpose::Body).await?;
+            }
+            let uploads = self.uploads(part.iter().map(|(draft, _)| &draft.body));
+            let added = self.with_uploads(&uploads, self.submit(part, (has_ids, is_list))).await?;
+            refuse(&added)?;
+            self.count(Deed::TaskAdded, added.iter().filter(|added| added.is_new).count());
+            all.extend(added);
+        }
+        span.end(true);
+        Ok(all)
+    }
+
+    /// Tells for each task whether it would be new, or has a known id and another body. Adds none.
+    ///
+    /// # Errors
+    /// Fails if a task is not valid, or if no leader with a majority answers in time.
+    pub async fn compare(&self, tasks: Vec<NewTask>) -> Result<Vec<Added>, TaskError> {
+        self.compare_drafts(&Vec::from_iter(&self.drafts(tasks)?)).await
+    }
+
+    fn drafts(&self, tasks: Vec<NewTask>) -> Result<Part, TaskError> {
+        let draft = |NewTask { body, id, after, attempts, limit, priority, delay }| {
+            let id =
+                id.unwrap_or_else(|| format!("{:016x}", self.mesh.inner.leaders.context.random()));
+            let draft = Draft { id, body, after, max_attempts: attempts, limit, trace: None };
+            check_draft(&draft).and(check_delay(delay))?;
+            Ok((draft, Schedule { priority, delay }))
+        };
+        tasks.into_iter().map(draft).collect()
+    }
+
+    async fn submit(
+        &self,
+        part: Part,
+        (has_ids, is_list): (bool, bool),
+    ) -> Result<Vec<Added>, TaskError> {
+        let ids = Vec::from_iter(part.iter().map(|(draft, _)| draft.id.clone()));
+        let needs_version_3 = part.iter().any(|(_, schedule)| *schedule != Schedule::default());
+        let outdated = match self.order(0, Verb::Submit(part.clone())).await {
+            Ok(Outcome::Task(TaskOutcome::Submitted(all))) if all.len() == ids.len() => {
+                return Ok(ids.into_iter().zip(all).map(|(id, it)| added(id, it)).collect());
+            }
+            Ok(_) => return Err(ClaimError::Unavailable.into()),
+            Err(error @ TaskError::Leaders(ClaimError::Version(_))) if !needs_version_3 => error,
+            Err(error) => return Err(error),
+        };
+        // Leaders of version 2 do not compare bodies.
+        if has_ids && self.counts().await?.total() > 0 {
+            let compared = self.compare_drafts(&Vec::from_iter(&part)).await?;
+            if compared.iter().any(|it| it.differs) || (!is_list && !compared[0].is_new) {
+                return Ok(compared);
+            }
+        }
+        match self.order(0, Verb::Add(part.into_iter().map(|(draft, _)| draft).collect())).await {
+            Ok(Outcome::Task(TaskOutcome::Added(are_new))) => {
+                let added = |(id, is_new)| Added { id, is_new, differs: false };
+                Ok(ids.into_iter().zip(are_new).map(added).collect())
+            }
+            Ok(_) => Err(ClaimError::Unavailable.into()),
+            Err(TaskError::Unknown(id)) if self.get(&format!("{id}-1")).await.is_ok() => {
+                Err(outdated)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn compare_drafts(&self, tasks: &[&(Draft, Schedule)]) -> Result<Vec<Added>, TaskError> {
+        let (mut all, mut earlier) = (Vec::new(), BTreeMap::new());
+        for page in tasks.chunks(ADDED_AT_ONCE) {
+            let page =
+                Vec::from_iter(page.iter().map(|(it, _)| (it.id.clone(), it.body.fingerprint())));
+            let novelties = match self.look(Look::Compare(page.clone())).await {
+                Ok(Seen::Compared(novelties)) if novelties.len() == page.len() => novelties,
+                Ok(_) => return Err(ClaimError::Unavailable.into()),
+                Err(ClaimError::Version(_)) => self.compare_one_by_one(&page).await?,
+                Err(error) => return Err(error.into()),
+            };
+            for ((id, body), novelty) in page.into_iter().zip(novelties) {
+                let in_list = earlier.insert(id.clone(), body).filter(|_| novelty == Novelty::New);
+                all.push(added(id, in_list.map_or(novelty, |other| compared(other, body))));
+            }
+        }
+        Ok(all)
+    }
+
+    async fn compare_one_by_one(
+        &self,
+        tasks: &[(String, Fingerprint)],
+    ) -> Result<Vec<Novelty>, TaskError> {
+        let mut all = Vec::new();
+        for some in tasks.chunks(32) {
+            let asked = some.iter().map(async |(id, body)| match self.get(id).await {
+                Ok(known) => Ok(compared(Payload::fingerprint(&known.body), *body)),
+                Err(TaskError::Unknown(_)) => Ok(Novelty::New),
+                Err(error) => Err(error),
+            });
+            all.extend(futures_util::future::try_join_all(Vec::from_iter(asked)).await?);
+        }
+        Ok(all)
+    }
+}
+
+fn compared(known: Fingerprint, new: Fingerprint) -> Novelty {
+    if known == new { Novelty::SameBody } else { Novelty::OtherBody }
+}

@@ -1,0 +1,300 @@
+//! The output of attempts. It stays at the node of the worker while the attempt runs, and is then
+//! stored with the task.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use knhk_mesh_core::identity::Scope;
+use tokio::time::sleep;
+
+use super::payloads::store;
+use super::{AttemptEnd, Payload, Queue, TaskError, TaskInfo, TaskState};
+use crate::api::Mesh;
+use crate::api::files::Target;
+use crate::dropped::Dropped;
+use crate::leaders::orders::{check_id, check_queue};
+use crate::protocol::attempts::{Logs, MAX_INLINE_LOG, MAX_LOG, Tail};
+use crate::protocol::tasks::Verb;
+use crate::protocol::{Answer, ClaimError, Name, Request};
+use crate::start::Running;
+use crate::storage::shelf::FileError;
+
+/// How often the node checks whether an attempt has ended without a word from its worker.
+const CHECK_EVERY: Duration = Duration::from_secs(5);
+/// For so many checks the output of such an attempt stays in memory, because more may follow.
+const IDLE_CHECKS: u32 = 12;
+/// How long the node of a worker has to answer.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An output stream of an attempt.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Stream {
+    /// Standard output. If a worker writes none, it is the result.
+    Stdout,
+    /// Standard error.
+    Stderr,
+}
+
+/// A part of an output stream.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct LogChunk {
+    /// The position of its first byte in the stream. If that is beyond the one that was asked for,
+    /// the bytes before it are no longer kept.
+    pub offset: u64,
+    /// The bytes.
+    pub bytes: Vec<u8>,
+}
+
+/// The output of an attempt: see [`Queue::log`].
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Log {
+    /// The fence of the attempt; 0 if the task has had none.
+    pub fence: u64,
+    /// The number of the attempt.
+    pub attempt: u32,
+    /// Standard output.
+    pub stdout: LogChunk,
+    /// Standard error.
+    pub stderr: LogChunk,
+    /// Whether nothing more follows for this attempt.
+    pub has_ended: bool,
+}
+
+impl Queue {
+    /// Adds `bytes` at the position `offset` to the output of an attempt of this node. Repeats,
+    /// overlaps and gaps are fine. The last [`MAX_LOG`] bytes of each stream are kept.
+    ///
+    /// # Errors
+    /// Fails if a name is not valid, or if 1,024 attempts have output at this node.
+    pub fn write_log(
+        &self,
+        (id, fence): (&str, u64),
+        stream: Stream,
+        offset: u64,
+        bytes: &[u8],
+    ) -> Result<(), TaskError> {
+        check_queue(&self.name.text).and(check_id(id))?;
+        let Mesh { inner, scope, .. } = &self.mesh;
+        let written =
+            inner.live_logs.write(&(self.name.clone(), fence), stream as usize, offset, bytes);
+        if written.ok_or(TaskError::TooManyLogs)? {
+            let (node, scope, name, id) =
+                (Arc::downgrade(inner), *scope, self.name.clone(), id.to_owned());
+            tokio::spawn(store_when_abandoned(node, (scope, name), id, fence));
+        }
+        Ok(())
+    }
+
+    /// The output of the attempt with `fence`, or of the last one for 0, from these positions in
+    /// standard output and standard error on. To follow it, ask again from the ends of the chunks.
+    ///
+    /// # Errors
+    /// [`TaskError::NoLog`] if the attempt is unknown, or its output is at a node that is away.
+    pub async fn log(&self, id: &str, fence: u64, offsets: [u64; 2]) -> Result<Log, TaskError> {
+        let task = self.get(id).await?;
+        let fence = if fence == 0 { task.fence } else { fence };
+        let Some(attempt) = task.history.iter().find(|attempt| attempt.fence == fence) else {
+            return self.log_without_history(&task, fence, offsets).await;
+        };
+        let log = Log { fence, attempt: attempt.number, ..Log::default() };
+        // A worker that ends its attempt itself has stored the output before.
+        let is_final = matches!(attempt.end, Some(AttemptEnd::Done | AttemptEnd::Failed));
+        if is_final || (attempt.end.is_some() && attempt.logs.is_some()) {
+            return self.stored_log(&task, log, offsets).await;
+        }
+        match self.live_log(attempt.node.0, fence, offsets).await? {
+            Some(tails) => self.with_chunks(log, tails, offsets).await,
+            // The node may have stored it since the task was read.
+            None => self.stored_log(&self.get(id).await?, log, offsets).await,
+        }
+    }
+
+    /// In protocol version 2, only the node of the worker has the output, while the attempt runs.
+    async fn log_without_history(
+        &self,
+        task: &TaskInfo,
+        fence: u64,
+        offsets: [u64; 2],
+    ) -> Result<Log, TaskError> {
+        if fence != task.fence {
+            return Err(TaskError::NoLog("the task has no record of this attempt"));
+        }
+        let log = Log { fence, attempt: task.attempts, ..Log::default() };
+        let live = match task.node.filter(|_| task.state == TaskState::Held) {
+            Some(node) => self.live_log(node.0, fence, offsets).await?,
+            None if fence == 0 || task.state == TaskState::Done => None,
+            None => {
+                return Err(TaskError::NoLog(
+                    "the attempt ran before all members had protocol version 3",
+                ));
+            }
+        };
+        match live {
+            Some(tails) => self.with_chunks(log, tails, offsets).await,
+            None => self.stored_log(task, log, offsets).await,
+        }
+    }
+
+    async fn live_log(
+        &self,
+        node: [u8; 32],
+        fence: u64,
+        offsets: [u64; 2],
+    ) -> Result<Option<Logs>, TaskError> {
+        let request = Request::LiveLog(self.name.clone(), fence, offsets);
+        match self.mesh.inner.handle.ask(node, &request, TIMEOUT).await {
+            Some(Answer::LiveLog(tails)) => Ok(Some(*tails).filter(|it| it.iter().all(is_inline))),
+            Some(_) => Ok(None),
+            None => Err(TaskError::NoLog("it is at the node of the worker, which does not answer")),
+        }
+    }
+
+    async fn stored_log(
+        &self,
+        task: &TaskInfo,
+        mut log: Log,
+        offsets: [u64; 2],
+    ) -> Result<Log, TaskError> {
+        let attempt = task.history.iter().find(|attempt| attempt.fence == log.fence);
+        let is_last = log.fence == task.fence;
+        log.has_ended = log.fence != 0 && !(is_last && task.state == TaskState::Held);
+        let stored = attempt.and_then(|attempt| attempt.logs.as_deref()).cloned();
+        let mut tails = stored.unwrap_or([(0, EMPTY), (0, EMPTY)]);
+        if let Some(result) = task.result.as_ref().filter(|_| is_last && tails[0] == (0, EMPTY)) {
+            tails[0].1 = result.clone();
+        }
+        self.with_chunks(log, tails, offsets).await
+    }
+
+    async fn with_chunks(
+        &self,
+        log: Log,
+        [out, err]: Logs,
+        offsets: [u64; 2],
+    ) -> Result<Log, TaskError> {
+        let (stdout, stderr) =
+            (self.chunk(out, offsets[0]).await?, self.chunk(err, offsets[1]).await?);
+        Ok(Log { stdout, stderr, ..log })
+    }
+
+    /// Reads `tail` from the position `wanted` on, but no more than its last [`MAX_LOG`] bytes.
+    async fn chunk(&self, (start, tail): Tail, wanted: u64) -> Result<LogChunk, TaskError> {
+        let skipped =
+            |size: u64| wanted.saturating_sub(start).max(size.saturating_sub(MAX_LOG as u64));
+        let (skipped, bytes) = match tail {
+            Payload::Bytes(bytes) => {
+                let skipped = skipped(bytes.len() as u64);
+                (skipped, bytes[skipped.min(bytes.len() as u64) as usize..].to_vec())
+            }
+            Payload::File(name) => {
+                let (mut reader, mut bytes) = (self.mesh.open_file(&name).await?, Vec::new());
+                let skipped = skipped(reader.info().size);
+                reader.seek(skipped);
+                while let Some(piece) = reader.next().await? {
+                    bytes.extend(piece);
+                }
+                (skipped, bytes)
+            }
+        };
+        Ok(LogChunk { offset: start.saturating_add(skipped), bytes })
+    }
+
+    async fn store_tail(&self, bytes: &[u8]) -> Result<Payload, FileError> {
+        let target = Target::Task(format!("tasks/{}/log", self.name.text));
+        store(self.mesh.create_writer(target).await?, bytes).await
+    }
+
+    /// Stores the output of an attempt with its task. Standard output is left out if it is the
+    /// `result`. Fails only if the leaders do not answer, so that the caller tries again.
+    pub(super) async fn store_log(
+        &self,
+        id: &str,
+        fence: u64,
+        result: Option<&Payload>,
+    ) -> Result<(), TaskError> {
+        let Some(mut tails) = self.mesh.inner.live_logs.read(&(self.name.clone(), fence), [0; 2])
+        else {
+            return Ok(());
+        };
+        if result.is_some_and(|result| is_end_of(result, &tails[0])) {
+            tails[0] = (0, EMPTY);
+        }
+        let version = self.mesh.with_node(|task| task.node.mesh_version());
+        if tails.iter().all(|(_, tail)| *tail == EMPTY)
+            || version.await.map_err(ClaimError::from)? < 3
+        {
+            return Ok(());
+        }
+        for (start, tail) in &mut tails {
+            let Payload::Bytes(bytes) = tail else { continue };
+            let excess = bytes.len().saturating_sub(MAX_INLINE_LOG);
+            let stored = match excess {
+                0 => None,
+                _ => self.store_tail(bytes).await.or_warn("the log of an attempt is cut"),
+            };
+            if let Some(stored) = stored {
+                *tail = stored;
+            } else {
+                // Without room or without a disk, the task keeps the last lines.
+                bytes.drain(..excess);
+                *start = start.saturating_add(excess as u64);
+            }
+        }
+        let uploads = self.uploads(tails.iter().map(|(_, tail)| tail));
+        let order = self.order(0, Verb::Log(id.into(), fence, tails.into()));
+        match self.with_uploads(&uploads, order).await {
+            Err(error) if error.may_pass() => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
+
+const EMPTY: Payload = Payload::Bytes(Vec::new());
+
+const fn is_inline((_, tail): &Tail) -> bool {
+    matches!(tail, Payload::Bytes(_))
+}
+
+/// Whether a stream is the result. Of a stored result, only the size is compared.
+fn is_end_of(result: &Payload, (start, tail): &Tail) -> bool {
+    let size = start.saturating_add(tail.weight() as u64);
+    match (result, tail) {
+        (Payload::Bytes(result), Payload::Bytes(tail)) => {
+            result.len() as u64 == size && result.ends_with(tail)
+        }
+        _ => result.stored().is_some_and(|stored| stored.size == size),
+    }
+}
+
+/// Stores the output of an attempt whose worker was killed. Does not keep the node running.
+async fn store_when_abandoned(
+    node: Weak<Running>,
+    (scope, name): (Scope, Name),
+    id: String,
+    fence: u64,
+) -> Option<()> {
+    let (key, mut stored_ends, mut idle_checks) = ((name.clone(), fence), None, 0);
+    loop {
+        sleep(CHECK_EVERY).await;
+        let inner = node.upgrade()?;
+        let ends = inner.live_logs.ends(&key)?;
+        if stored_ends == Some(ends) && idle_checks < IDLE_CHECKS {
+            idle_checks += 1;
+            continue;
+        }
+        let mesh = Mesh { inner, scope, agent: Arc::default(), once: None, trace: None };
+        let queue = Queue { mesh, name: name.clone() };
+        match queue.get(&id).await {
+            Ok(task) if task.state == TaskState::Held && task.fence == fence => {}
+            Ok(_) if stored_ends != Some(ends) => {
+                let is_stored = queue.store_log(&id, fence, None).await.is_ok();
+                (stored_ends, idle_checks) = (is_stored.then_some(ends), 0);
+            }
+            Err(error) if error.may_pass() => {}
+            _ => break,
+        }
+    }
+    node.upgrade().map(|node| node.live_logs.remove(&key))
+}

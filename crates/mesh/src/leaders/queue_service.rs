@@ -1,0 +1,151 @@
+//! How a leader answers orders and questions about tasks.
+//!
+//! A worker without a task causes no entry in the log. The leader refuses its order from the table,
+//! and then holds its question until a task is ready.
+
+use std::time::Duration;
+
+use knhk_mesh_core::node::Node;
+use tokio::time::{Instant, timeout_at};
+
+use super::lock;
+use super::members::{is_outdated, reads_version};
+use super::table::Table;
+use super::voter::Voter;
+use super::workers::{Report, Workers};
+use crate::protocol::tasks::{Look, Order, Seen, TaskOutcome, Verb};
+use crate::protocol::{Answer, Command, Name, NodeKey, Outcome};
+
+/// How long a leader holds the question of an idle worker.
+pub(super) const HOLD: Duration = Duration::from_secs(10);
+/// The wall clock of the table is set again if it is off by more milliseconds.
+const MAX_DRIFT_MS: u64 = 250;
+
+impl Voter {
+    /// Whether the log may get commands of `version`. An older voter would not take them.
+    pub(super) async fn may_use_version(&self, version: u8) -> bool {
+        if self.log.state().table.version() >= version {
+            return true;
+        }
+        let members = self.members();
+        let all_read_it = self.context.handle.with_node(move |task| {
+            task.node.update_mesh_version(task.now, task.effects);
+            task.node.mesh_version() >= version
+                && members.nodes().all(|(_, node)| reads_version(task.node, *node, version))
+        });
+        all_read_it.await == Some(true)
+    }
+
+    /// Whether `node` cannot keep this log.
+    pub(super) fn excludes(&self, own: &Node, node: NodeKey) -> bool {
+        is_outdated(own, node, self.log.state().table.version())
+    }
+
+    async fn usable_version(&self) -> u8 {
+        for version in [3, 2] {
+            if self.may_use_version(version).await {
+                return version;
+            }
+        }
+        1
+    }
+
+    /// Carries out the orders that are allowed.
+    pub(super) async fn on_orders(&self, mut all: Vec<Option<Order>>) -> Answer {
+        if !self.has_quorum() {
+            return Answer::Outcomes(vec![None; all.len()]);
+        }
+        let (version, is_current) = (self.usable_version().await, self.is_current());
+        let (known, wall_clock) = {
+            let (state, workers) = (self.log.state(), &mut lock(&self.workers));
+            let decide = |order: &mut Option<Order>| {
+                let outcome = match order.as_mut()? {
+                    order if order.verb.version() > version => Outcome::Outdated,
+                    order => answer_without_commit(&state.table, workers, order, is_current)?,
+                };
+                *order = None;
+                Some(outcome)
+            };
+            let known = Vec::from_iter(all.iter_mut().map(decide));
+            let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
+            let now = self.context.clock.now().0;
+            let is_off =
+                state.table.unix_ms(elapsed).is_none_or(|it| it.abs_diff(now) > MAX_DRIFT_MS);
+            let is_needed = version >= 3 && is_off && all.iter().any(Option::is_some);
+            (known, is_needed.then_some(Command::WallClock(now)))
+        };
+        let reports = Vec::from_iter(all.iter().map(|order| match order {
+            Some(Order { name, verb: Verb::Act(id, action), .. }) => {
+                Report::of(action).map(|report| (name.clone(), id.clone(), report))
+            }
+            _ => None,
+        }));
+        let commands = all.into_iter().map(|order| order.map(Command::Order));
+        let mut outcomes =
+            self.propose_all([wall_clock].into_iter().chain(commands).collect()).await;
+        outcomes.remove(0);
+        let (state, workers) = (self.log.state(), &mut lock(&self.workers));
+        for (report, outcome) in reports.into_iter().zip(&outcomes) {
+            if let (Some((name, id, report)), Some(Outcome::Applied)) = (report, outcome) {
+                workers.on_report(&state.table.tasks, (&name, &id), report, Instant::now());
+            }
+        }
+        Answer::Outcomes(
+            outcomes.into_iter().zip(known).map(|(new, known)| new.or(known)).collect(),
+        )
+    }
+
+    pub(super) async fn on_look(&self, name: &Name, look: &Look) -> Option<Answer> {
+        let (mut changes, end) = (self.raft.metrics(), Instant::now() + HOLD);
+        loop {
+            self.is_current().then_some(())?;
+            let seen = {
+                let state = self.log.state();
+                state.table.decides(&name.region).then_some(())?;
+                let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
+                match look {
+                    Look::Workers => Seen::Workers(lock(&self.workers).list(
+                        &state.table.tasks,
+                        name,
+                        Instant::now(),
+                    )),
+                    _ => state.table.look(name, look, elapsed),
+                }
+            };
+            let goes_on = match (look, &seen) {
+                (Look::Wait { until_empty }, Seen::Counts(counts)) => {
+                    counts.ready == 0 && !(*until_empty && counts.is_empty())
+                }
+                _ => false,
+            };
+            if !goes_on || !matches!(timeout_at(end, changes.changed()).await, Ok(Ok(()))) {
+                return Some(Answer::Seen(seen));
+            }
+        }
+    }
+}
+
+/// Notes what `order` says about its worker. Returns its outcome if it asks for a task in vain.
+fn answer_without_commit(
+    table: &Table,
+    workers: &mut Workers,
+    order: &mut Order,
+    is_current: bool,
+) -> Option<Outcome> {
+    let Order { name, holder, verb } = order;
+    let pause = match verb {
+        Verb::TakeAs(taking) => {
+            workers.on_take(&table.tasks, (name, holder), taking, Instant::now())
+        }
+        Verb::GiveBack => {
+            workers.on_give_back(name, holder, Instant::now());
+            None
+        }
+        _ => None,
+    };
+    (is_current && table.decides(&name.region)).then_some(())?;
+    Some(Outcome::Task(match pause {
+        Some(pause) => TaskOutcome::Paused(pause, table.tasks.counts(name)),
+        None => TaskOutcome::Empty(table.tasks.has_nothing_for(order)?),
+    }))
+}

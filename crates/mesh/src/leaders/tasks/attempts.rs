@@ -1,0 +1,271 @@
+//! How attempts begin and end, and their history. Only a table of version 3 records one, and the
+//! rules of that version apply only to attempts with a record.
+
+use std::time::Duration;
+
+use super::desk::Desk;
+use super::millis;
+use super::queue::Detail;
+use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Logs, Taking, worker_key};
+use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
+use crate::protocol::tasks::{Task, TaskAction, TaskOutcome};
+use crate::protocol::{Holder, Outcome};
+
+/// The backoff after the first failed attempt. It doubles with each further one.
+const FIRST_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
+/// A task that is released more often in a row backs off too, or it could block its queue for ever.
+const RELEASES_WITHOUT_BACKOFF: usize = 2;
+const MAX_BACKOFF_AFTER_RELEASE: Duration = Duration::from_secs(30);
+/// Beyond these bytes, the oldest attempts lose their errors and logs, and then their records.
+const MAX_HISTORY_BYTES: usize = 24 << 10;
+/// So many of the last attempts keep their errors and logs.
+const KEPT_WHOLE: usize = 3;
+
+impl Desk<'_> {
+    pub(super) fn take(
+        &mut self,
+        holder: Holder,
+        taking: &Taking,
+        detail: Detail,
+        fence: &mut u64,
+    ) -> Outcome {
+        let own = self.queue.holders.get(&holder).copied();
+        let Some(number) = own.or_else(|| self.queue.select(&holder, taking)) else {
+            return Outcome::Task(TaskOutcome::Empty(self.queue.counts()));
+        };
+        if own.is_none() {
+            *fence = fence.saturating_add(1);
+            self.begin(number, holder, taking, *fence);
+        }
+        let clock = self.clock;
+        let mut outcome = Outcome::Lost;
+        self.change(number, |task| {
+            extend(task, clock.saturating_add(taking.ttl));
+            let mut seen = detail.of(task, clock);
+            seen.draft.after.clear();
+            seen.details.after_batches.clear();
+            outcome = Outcome::Task(TaskOutcome::Taken(Box::new(seen)));
+        });
+        outcome
+    }
+
+    fn begin(&mut self, number: u64, holder: Holder, taking: &Taking, fence: u64) {
+        let (clock, unix_ms) = (self.clock, self.ledger.unix_ms(self.clock));
+        let worker = worker_key(&holder, taking.worker);
+        let beside = self.queue.held_by(worker).filter(|_| taking.worker != 0);
+        let beside = Vec::from_iter(beside.take(2).map(|task| task.number));
+        // If there are more, all of them are marked already.
+        if let [only] = beside[..] {
+            self.change(only, |task| running(task).into_iter().for_each(|it| it.is_shared = true));
+        }
+        self.change(number, |task| {
+            task.attempts = task.attempts.saturating_add(1);
+            if let Some(started_ms) = unix_ms {
+                task.details.history.reserve_exact(1);
+                task.details.history.push(AttemptRecord {
+                    number: task.attempts,
+                    fence,
+                    node: holder.node,
+                    agent: holder.agent.clone(),
+                    worker,
+                    is_shared: !beside.is_empty(),
+                    started_ms,
+                    duration_ms: 0,
+                    end: None,
+                    error: String::new(),
+                    logs: None,
+                });
+                trim_history(task);
+            }
+            (task.state, task.holder, task.fence) = (Held, Some(holder), fence);
+            task.ends = clock.saturating_add(task.draft.limit);
+        });
+    }
+
+    pub(super) fn give_back(&mut self, holder: &Holder) -> Outcome {
+        let Some(number) = self.queue.holders.get(holder).copied() else { return Outcome::Applied };
+        self.release(number);
+        Outcome::Granted(self.queue.tasks.get(&number).map_or(0, |task| task.fence))
+    }
+
+    pub(super) fn act(&mut self, id: String, by: &Holder, action: TaskAction) -> Outcome {
+        use TaskAction::{Cancel, Fail, Finish, Release, Renew, Retry};
+        let Some(task) = self.queue.find(&id) else {
+            return Outcome::Task(TaskOutcome::Unknown(id));
+        };
+        let (number, mut state, clock) = (task.number, task.state, self.clock);
+        if let Renew(fence, _) | Finish(fence, _) | Fail(fence, _) | Release(fence) = &action
+            && (*fence != task.fence || task.holder.as_ref().is_none_or(|it| it.node != by.node))
+        {
+            return Outcome::Lost;
+        }
+        if matches!(action, Renew(..) | Finish(..)) && self.can_resume(task) {
+            self.change(number, resume);
+            state = Held;
+        }
+        match (action, state) {
+            (Renew(_, ttl), Held) => {
+                self.change(number, |it| extend(it, clock.saturating_add(ttl)));
+            }
+            (Finish(_, result), Held) => self.finish(number, |task| {
+                end_attempt(task, AttemptEnd::Done, "", clock);
+                (task.state, task.result) = (Done, Some(result));
+            }),
+            (Fail(_, error), Held) => self.fail(number, AttemptEnd::Failed, error),
+            (Release(_), Held) => self.release(number),
+            (Cancel, Waiting | Held) => self.finish(number, |task| {
+                end_attempt(task, AttemptEnd::Cancelled, "", clock);
+                task.state = Cancelled;
+            }),
+            (Retry, Failed | Cancelled) => return self.retry(number),
+            (Fail(_, error), Waiting | Failed) => {
+                self.change(number, |it| explain_timeout(it, error));
+            }
+            // These repeat what has happened.
+            (Finish(..), Done)
+            | (Release(_), Waiting | Failed)
+            | (Cancel, Cancelled)
+            | (Retry, Waiting | Held) => {}
+            (Cancel | Retry, _) => return Outcome::Task(TaskOutcome::State(state)),
+            _ => return Outcome::Lost,
+        }
+        Outcome::Applied
+    }
+
+    /// Whether the last attempt has only lost its lease, and nothing has happened to the task since.
+    fn can_resume(&self, task: &Task) -> bool {
+        let is_lost = |last: &AttemptRecord| {
+            last.end == Some(AttemptEnd::Lost)
+                && task.attempts.saturating_add(last.is_shared.into()) == last.number
+        };
+        task.state == Waiting
+            && self.clock < task.ends
+            && task.details.history.last().is_some_and(is_lost)
+            && task.holder.as_ref().is_some_and(|holder| !self.queue.is_holder(holder))
+    }
+
+    /// Keeps the output of an attempt, which may have ended already.
+    pub(super) fn keep_logs(
+        &mut self,
+        id: String,
+        by: &Holder,
+        fence: u64,
+        logs: Box<Logs>,
+    ) -> Outcome {
+        let Some(task) = self.queue.find(&id) else {
+            return Outcome::Task(TaskOutcome::Unknown(id));
+        };
+        let is_own = |attempt: &AttemptRecord| attempt.fence == fence && attempt.node == by.node;
+        let Some(at) = task.details.history.iter().position(is_own) else { return Outcome::Lost };
+        self.change(task.number, |task| {
+            task.details.history[at].logs = Some(logs);
+            trim_history(task);
+        });
+        Outcome::Applied
+    }
+
+    /// The lease, the backoff or the delay of a task is over.
+    pub(super) fn on_timer(&mut self, number: u64) {
+        match self.queue.tasks.get(&number).map(|it| (it.state, it.due == Some(it.ends))) {
+            Some((Held, true)) => {
+                self.fail(number, AttemptEnd::Timeout, "the attempt reached its time limit".into());
+            }
+            Some((Held, false)) => {
+                self.fail(number, AttemptEnd::Lost, "the worker stopped answering".into());
+            }
+            _ => self.change(number, |task| task.due = None),
+        }
+    }
+
+    fn fail(&mut self, number: u64, end: AttemptEnd, error: String) {
+        let clock = self.clock;
+        self.change(number, |task| {
+            // Any task of a worker that died may be the cause. Each runs alone next, and then counts.
+            if end == AttemptEnd::Lost && running(task).is_some_and(|it| it.is_shared) {
+                task.attempts = task.attempts.saturating_sub(1);
+            }
+            end_attempt(task, end, &error, clock);
+            let pause = backoff(task.attempts as usize).min(MAX_BACKOFF);
+            (task.state, task.due, task.error) =
+                (Waiting, Some(clock.saturating_add(pause)), error);
+        });
+        if self.queue.tasks.get(&number).is_some_and(|it| it.attempts >= it.draft.max_attempts) {
+            self.finish(number, |task| task.state = Failed);
+        }
+    }
+
+    fn release(&mut self, number: u64) {
+        let clock = self.clock;
+        self.change(number, |task| {
+            end_attempt(task, AttemptEnd::Released, "", clock);
+            let last = task.details.history.iter().rev();
+            let releases = last.take_while(|it| it.end == Some(AttemptEnd::Released)).count();
+            let excess = releases.saturating_sub(RELEASES_WITHOUT_BACKOFF);
+            let pause = (excess > 0).then(|| backoff(excess).min(MAX_BACKOFF_AFTER_RELEASE));
+            (task.state, task.due) = (Waiting, pause.map(|pause| clock.saturating_add(pause)));
+            task.attempts = task.attempts.saturating_sub(1);
+        });
+    }
+}
+
+fn backoff(times: usize) -> Duration {
+    FIRST_BACKOFF * (1 << times.saturating_sub(1).min(16))
+}
+
+fn extend(task: &mut Task, until: Duration) {
+    task.due = Some(until.max(task.due.unwrap_or_default()).min(task.ends));
+}
+
+fn running(task: &mut Task) -> Option<&mut AttemptRecord> {
+    task.details.history.last_mut().filter(|attempt| attempt.end.is_none())
+}
+
+/// Notes how long the running attempt has taken at `clock`.
+pub(super) fn set_duration(task: &mut Task, clock: Duration) {
+    let duration = task.draft.limit.saturating_sub(task.ends.saturating_sub(clock));
+    running(task).into_iter().for_each(|attempt| attempt.duration_ms = millis(duration));
+}
+
+fn end_attempt(task: &mut Task, end: AttemptEnd, error: &str, clock: Duration) {
+    set_duration(task, clock);
+    if let Some(attempt) = running(task) {
+        (attempt.end, attempt.error) = (Some(end), error.into());
+        trim_history(task);
+    }
+}
+
+/// Undoes the expiry of the lease, because the worker is alive.
+fn resume(task: &mut Task) {
+    let [earlier @ .., last] = &mut task.details.history[..] else { return };
+    (last.end, last.error) = (None, String::new());
+    let errors = earlier.iter().map(|attempt| &attempt.error);
+    task.error = errors.rev().find(|error| !error.is_empty()).cloned().unwrap_or_default();
+    (task.state, task.attempts, task.due) = (Held, last.number, None);
+}
+
+/// The leader's timer is faster than the worker, whose error has the end of the output.
+fn explain_timeout(task: &mut Task, error: String) {
+    let last = task.details.history.last_mut().filter(|it| it.end == Some(AttemptEnd::Timeout));
+    if let Some(last) = last.filter(|_| error.contains("time limit")) {
+        last.error.clone_from(&error);
+        task.error = error;
+    }
+}
+
+fn trim_history(task: &mut Task) {
+    let history = &mut task.details.history;
+    let mut bytes: usize = history.iter().map(AttemptRecord::weight).sum();
+    let old = history.len().saturating_sub(KEPT_WHOLE);
+    for attempt in &mut history[..old] {
+        if bytes <= MAX_HISTORY_BYTES {
+            return;
+        }
+        bytes -= attempt.weight();
+        (attempt.error, attempt.logs) = (String::new(), None);
+        bytes += attempt.weight();
+    }
+    while bytes > MAX_HISTORY_BYTES && history.len() > KEPT_WHOLE {
+        bytes -= history.remove(0).weight();
+    }
+}

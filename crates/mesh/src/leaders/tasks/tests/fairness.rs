@@ -1,0 +1,328 @@
+//! The rules of version 3: history, priorities, batches, and which worker gets which task.
+
+use tokio::time::Instant;
+
+use super::*;
+use crate::leaders::workers::{Report, Workers};
+use crate::protocol::attempts::{AttemptEnd, Pause, worker_key};
+use crate::protocol::tasks::{Payload, fingerprint};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A table of version 3, with the workers that its leader knows.
+struct Leader {
+    bench: Bench,
+    workers: Workers,
+    now: Instant,
+    nonce: u64,
+}
+
+fn holder(nonce: u64) -> Holder {
+    Holder { node: [1; 32], agent: String::new(), nonce }
+}
+
+impl Leader {
+    fn with(ids: &[&str]) -> Self {
+        let mut bench = Bench::with(Vec::new());
+        bench.apply(Duration::ZERO, vec![Command::WallClock(1_000_000)]);
+        let mut leader =
+            Leader { bench, workers: Workers::default(), now: Instant::now(), nonce: 0 };
+        ids.iter().for_each(|id| drop(leader.submit(draft(id, &[]), Schedule::default())));
+        leader
+    }
+
+    fn submit(&mut self, draft: Draft, schedule: Schedule) -> Outcome {
+        self.bench.order(0, Verb::Submit(vec![(draft, schedule)]))
+    }
+
+    fn pass(&mut self, time: Duration) {
+        self.now += time;
+        self.bench.pass(time);
+    }
+
+    fn ask(&mut self, worker: u64) -> Result<Option<String>, Pause> {
+        self.nonce += 1;
+        let mut taking = Taking { ttl: TTL, worker, wait: TTL, ..Taking::default() };
+        let by = (&name(), &holder(self.nonce));
+        self.workers.on_take(&self.bench.0.tasks, by, &mut taking, self.now).map_or(Ok(()), Err)?;
+        Ok(match self.bench.order(self.nonce, Verb::TakeAs(taking)) {
+            Outcome::Task(TaskOutcome::Taken(task)) => Some(task.draft.id),
+            _ => None,
+        })
+    }
+
+    /// The id of the task that `worker` gets, or `-`.
+    fn take(&mut self, worker: u64) -> String {
+        self.ask(worker).unwrap().unwrap_or_else(|| "-".into())
+    }
+
+    fn end(&mut self, id: &str, action: impl Fn(u64) -> TaskAction) -> Outcome {
+        let action = action(self.bench.task(id).fence);
+        let (report, outcome) = (Report::of(&action), self.bench.act(id, action));
+        if let Some(report) = report.filter(|_| outcome == Outcome::Applied) {
+            self.workers.on_report(&self.bench.0.tasks, (&name(), id), report, self.now);
+        }
+        outcome
+    }
+
+    fn finish(&mut self, id: &str) -> Outcome {
+        self.end(id, |fence| Finish(fence, "r".into()))
+    }
+
+    fn fail(&mut self, id: &str) {
+        self.end(id, |fence| Fail(fence, "e".repeat(1_000)));
+    }
+
+    fn ends(&self, id: &str) -> Vec<Option<AttemptEnd>> {
+        self.bench.task(id).details.history.iter().map(|attempt| attempt.end).collect()
+    }
+}
+
+#[test]
+fn a_higher_priority_goes_first_and_a_delay_holds_a_task_back() {
+    let mut leader = Leader::with(&["old"]);
+    for (id, priority, delay) in [("low", -1, 0), ("high", 1, 0), ("later", 2, 5)] {
+        leader.submit(draft(id, &[]), Schedule { priority, delay: delay * SECOND });
+    }
+    assert_eq!([1; 4].map(|it| leader.take(it)), ["high", "old", "low", "-"]);
+    leader.pass(5 * SECOND);
+    assert_eq!(leader.take(1), "later");
+}
+
+#[test]
+fn a_list_with_another_body_under_a_known_id_adds_nothing() {
+    let mut leader = Leader::with(&["a"]);
+    let other = Draft { body: "other".into(), ..draft("a", &[]) };
+    let list = [draft("b", &[]), draft("b", &[]), other].map(|it| (it, Schedule::default()));
+    let novelties = vec![Novelty::New, Novelty::SameBody, Novelty::OtherBody];
+    let outcome = leader.bench.order(0, Verb::Submit(list.into()));
+    assert_eq!(outcome, Outcome::Task(TaskOutcome::Submitted(novelties)));
+    assert_eq!(leader.bench.states(), [Waiting]);
+}
+
+#[test]
+fn a_task_waits_for_a_batch_fails_with_it_and_is_retried_with_it() {
+    let mut leader = Leader::with(&["part-1", "part-2", "part-x", "part-2-1"]);
+    let unknown = leader.submit(draft("sum", &["par"]), Schedule::default());
+    assert_eq!(unknown, Outcome::Task(TaskOutcome::Unknown("par".into())));
+    leader.submit(draft("sum", &["part"]), Schedule { priority: 9, delay: Duration::ZERO });
+    leader.submit(draft("part-3", &[]), Schedule::default());
+    for id in ["part-1", "part-2"] {
+        leader.bench.act(id, Cancel);
+    }
+    for id in ["part-1", "part-2"] {
+        assert_eq!(leader.bench.task("sum").state, Failed);
+        leader.bench.act(id, Retry);
+    }
+    assert_eq!([1; 2].map(|it| leader.take(it)), ["part-1", "part-2"]);
+    leader.finish("part-2");
+    assert_eq!(leader.take(1), "part-x");
+    leader.finish("part-1");
+    assert_eq!(leader.take(1), "sum");
+}
+
+#[test]
+fn a_task_avoids_the_worker_where_it_failed_only_while_another_one_is_there() {
+    let mut leader = Leader::with(&["a"]);
+    assert_eq!([1, 2].map(|it| leader.take(it)), ["a", "-"]);
+    leader.fail("a");
+    leader.pass(SECOND);
+    assert_eq!([1, 2].map(|it| leader.take(it)), ["-", "a"]);
+    leader.fail("a");
+    leader.pass(2 * SECOND);
+    assert_eq!(leader.take(1), "a", "both have tried it");
+
+    let mut leader = Leader::with(&["a"]);
+    assert_eq!([1, 2].map(|it| leader.take(it)), ["a", "-"]);
+    leader.fail("a");
+    leader.pass(2 * TTL);
+    assert_eq!(leader.take(1), "a", "the other worker has gone");
+}
+
+#[test]
+fn only_the_task_that_kills_its_worker_loses_attempts() {
+    let mut leader = Leader::with(&["poison", "a"]);
+    assert_eq!([1; 2].map(|it| leader.take(it)), ["poison", "a"]);
+    leader.submit(draft("b", &[]), Schedule::default());
+    for worker in 2..=4 {
+        leader.pass(TTL);
+        leader.pass(TTL);
+        assert_eq!([worker; 2].map(|it| leader.take(it)), ["poison", "-"]);
+    }
+    leader.pass(TTL);
+    leader.pass(TTL);
+    assert_eq!([5; 2].map(|it| leader.take(it)), ["a", "-"]);
+    leader.finish("a");
+    assert_eq!(leader.bench.states(), [Failed, Done, Waiting]);
+    assert_eq!(leader.bench.task("a").attempts, 1);
+    assert_eq!(leader.ends("a"), [Some(AttemptEnd::Lost), Some(AttemptEnd::Done)]);
+}
+
+#[test]
+fn one_busy_worker_makes_room_for_a_task_that_runs_alone_and_the_other_goes_on() {
+    let mut leader = Leader::with(&["lost", "a", "b", "c", "d"]);
+    assert_eq!(leader.take(1), "lost");
+    leader.pass(TTL - SECOND);
+    assert_eq!([2, 3, 3].map(|it| leader.take(it)), ["a", "b", "c"]);
+    leader.pass(SECOND);
+    leader.pass(4 * SECOND);
+    assert_eq!([2, 3].map(|it| leader.take(it)), ["-", "d"]);
+    leader.finish("a");
+    assert_eq!(leader.take(2), "lost");
+}
+
+#[test]
+fn a_late_result_counts_unless_the_task_has_gone_on() {
+    let mut leader = Leader::with(&["a", "b"]);
+    assert_eq!([1; 2].map(|it| leader.take(it)), ["a", "b"]);
+    leader.pass(TTL);
+    leader.pass(TTL);
+    assert_eq!(leader.take(2), "a");
+    assert_eq!(leader.bench.act("a", Finish(1, "late".into())), Outcome::Lost);
+    assert_eq!(leader.finish("b"), Outcome::Applied);
+    let task = leader.bench.task("b");
+    assert_eq!((task.state, task.attempts, &task.error[..]), (Done, 1, ""));
+    let [attempt] = &task.details.history[..] else { panic!("{task:?}") };
+    assert_eq!((attempt.started_ms, attempt.duration_ms), (1_000_000, 20_000));
+    assert_eq!(attempt.worker, worker_key(&holder(0), 1));
+}
+
+#[test]
+fn a_worker_pauses_while_another_one_does_not_fail_and_until_it_succeeds() {
+    let mut leader = Leader::with(&["own", "a", "b", "c", "d", "e"]);
+    assert_eq!(leader.take(1), "own");
+    for id in ["a", "b", "c"] {
+        assert_eq!(leader.take(2), id);
+        leader.fail(id);
+        leader.fail(id);
+    }
+    assert_eq!(leader.ask(2), Err(Pause { failures: 3, left: 5 * SECOND }));
+    leader.pass(5 * SECOND);
+    assert_eq!(leader.take(2), "d");
+    assert!(leader.ask(2).is_err(), "it tries one task at a time");
+    leader.fail("d");
+    assert_eq!(leader.ask(2), Err(Pause { failures: 4, left: 10 * SECOND }));
+    leader.finish("own");
+    assert_eq!(leader.take(1), "a");
+    leader.finish("a");
+    leader.pass(9 * SECOND);
+    leader.workers.on_give_back(&name(), &holder(leader.nonce), leader.now);
+    assert!(leader.ask(2).is_err(), "it is known to be broken, also without the other one");
+    leader.pass(SECOND);
+    assert_eq!(leader.take(2), "b");
+    leader.finish("b");
+    assert_eq!([2; 2].map(|it| leader.take(it)), ["c", "d"]);
+}
+
+#[test]
+fn nobody_pauses_if_the_tasks_fail_everywhere() {
+    let ids = Vec::from_iter((0..20).map(|n| n.to_string()));
+    let mut leader = Leader::with(&Vec::from_iter(ids.iter().map(String::as_str)));
+    for worker in [1, 2].repeat(10) {
+        let id = leader.take(worker);
+        leader.fail(&id);
+    }
+    assert_eq!(leader.bench.0.tasks.counts(&name()).ready, 0);
+}
+
+#[test]
+fn a_task_that_is_released_again_and_again_lets_the_others_pass() {
+    let mut leader = Leader::with(&["a", "b"]);
+    for _ in 0..3 {
+        assert_eq!(leader.take(1), "a");
+        leader.end("a", Release);
+    }
+    assert_eq!((leader.take(1), leader.bench.task("a").attempts), ("b".into(), 0));
+}
+
+#[test]
+fn a_history_is_bounded_and_readers_of_version_2_get_none() {
+    let mut leader = Leader::with(&["a"]);
+    for _ in 0..400 {
+        leader.take(1);
+        leader.fail("a");
+        leader.bench.act("a", Retry);
+        leader.pass(TTL);
+    }
+    let details = &leader.bench.task("a").details;
+    assert!(details.history.len() > 100 && details.weight() <= 24 << 10);
+    assert_eq!(details.history.last().map(|it| (it.fence, it.error.len())), Some((400, 1_000)));
+    for look in [Look::Task("a".into()), Look::Tasks(None, 0)] {
+        let Seen::Tasks(tasks) = leader.bench.0.look(&name(), &look, TTL) else { panic!() };
+        assert!(!tasks[0].details.needs_version_3());
+    }
+    let Outcome::Task(TaskOutcome::Taken(task)) = leader.bench.order(0, Verb::Take(TTL)) else {
+        panic!()
+    };
+    assert!(!task.details.needs_version_3());
+}
+
+fn stored(n: u8) -> Payload {
+    Payload::File(format!("tasks/q/body-{0}-5000-{0}", format!("{n:02x}").repeat(32)))
+}
+
+#[test]
+fn a_content_is_in_use_until_its_last_task_goes_and_forgotten_tasks_are_counted() {
+    let mut leader = Leader::with(&[]);
+    for id in ["a", "b"] {
+        leader.submit(Draft { body: stored(1), ..draft(id, &[]) }, Schedule::default());
+    }
+    leader.take(1);
+    leader.bench.order(0, Verb::Log("a".into(), 1, [(0, stored(2)), (0, "".into())].into()));
+    leader.end("a", |fence| Finish(fence, stored(3)));
+    let in_use = |leader: &Leader| {
+        let look = Look::InUse([1, 2, 3, 4].map(|n| fingerprint(&[n; 32])).into());
+        let Seen::InUse(are_in_use, digest) = leader.bench.0.look(&name(), &look, TTL) else {
+            panic!()
+        };
+        (are_in_use, digest)
+    };
+    let before = in_use(&leader);
+    leader.pass(RETENTION);
+    let after = in_use(&leader);
+    assert_eq!([before.0, after.0], [[true, true, true, false], [true, false, false, false]]);
+    assert_ne!(before.1, after.1);
+    assert!(matches!(leader.bench.0.look(&name(), &Look::AllCounts, TTL), Seen::AllCounts(_, 1)));
+}
+
+proptest! {
+    /// A voter that starts from a snapshot has to decide as those that never stopped.
+    #[test]
+    fn the_indexes_of_version_3_follow_from_the_tasks(
+        steps in prop::collection::vec((0..16_u8, 0..6_u8, 0..6_u8), 0..150),
+    ) {
+        let mut leader = Leader::with(&[]);
+        for (kind, a, b) in steps {
+            let id_of = |n: u8| format!("{}-{n}", n % 2);
+            let (id, batch) = (id_of(a), (b % 2).to_string());
+            let schedule = Schedule { priority: (b % 3).into(), delay: u32::from(b / 5) * TTL };
+            let task = leader.bench.0.tasks.queues.get(&name()).and_then(|queue| queue.find(&id));
+            let fence = task.map_or(0, |task| task.fence);
+            let logs = [(0, stored(b)), (0, stored(a))].into();
+            match kind {
+                0 => drop(leader.submit(Draft { body: stored(b), ..draft(&id, &[]) }, schedule)),
+                1 => drop(leader.submit(draft(&id, &[&id_of(b)]), schedule)),
+                2 | 3 => drop(leader.submit(draft(&id, &[&batch]), schedule)),
+                4..=6 => drop(leader.ask((a % 3).into())),
+                7 | 8 => drop(leader.bench.act(&id, Finish(fence, stored(b)))),
+                9 => drop(leader.bench.act(&id, [Fail(fence, "e".into()), Renew(fence, TTL)][usize::from(b % 2)].clone())),
+                10 => drop(leader.bench.act(&id, Release(fence))),
+                11 => drop(leader.bench.act(&id, Cancel)),
+                12 => drop(leader.bench.act(&id, Retry)),
+                13 => drop(leader.bench.order(0, Verb::Log(id, fence, logs))),
+                14 if a == 0 => drop(leader.bench.order(0, Verb::Clear)),
+                _ => leader.pass(if a == 0 { RETENTION / 2 } else { TTL / 2 }),
+            }
+            let table = &leader.bench.0;
+            let copy = Table::decode(&table.freeze().encode()).unwrap();
+            prop_assert_eq!(format!("{copy:?}"), format!("{table:?}"));
+            for queue in table.tasks.queues.values() {
+                for task in queue.held() {
+                    let members = task.details.after_batches.iter().flat_map(|it| queue.members(it));
+                    let mut earlier = members.filter(|member| member.number < task.number);
+                    prop_assert!(earlier.all(|member| member.state == Done));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! The workers that a leader knows, and the circuit breaker that pauses one which fails where
+//! others do not (ADR 0084). None of this is replicated, because an idle worker causes no writes.
+//! After an election, the workers are known again as soon as they ask.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::tasks::{Queue, Tasks};
+use crate::protocol::attempts::{MAX_OTHERS, Pause, Taking, WorkerKey, WorkerRow, worker_key};
+use crate::protocol::tasks::{PART_BYTES, TaskAction};
+use crate::protocol::{Holder, Name, NodeKey};
+
+/// A worker that waits asks again after this time, which shows that it is still there.
+pub(crate) const REFRESH: Duration = Duration::from_secs(10);
+/// How long a worker counts as present beyond the time at which it should ask again.
+const GRACE: Duration = Duration::from_secs(3);
+/// How long the failures of an absent worker are remembered.
+const EXPIRY: Duration = Duration::from_secs(600);
+/// The most workers that are known, in all and of one node. Further ones get tasks all the same.
+const MAX_WORKERS: usize = 32_768;
+const MAX_OF_A_NODE: usize = 2_048;
+/// So many failures in a row pause a worker that has never succeeded, and one that has.
+const FAILURES_OF_NEW: u32 = 3;
+const FAILURES_OF_PROVEN: u32 = 6;
+/// The first pause. It doubles with each task that the worker tries in vain.
+const FIRST_PAUSE: Duration = Duration::from_secs(5);
+/// The longest pause, before and after another worker has done a task at which this one failed.
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+const MAX_PAUSE_OF_BROKEN: Duration = Duration::from_secs(300);
+
+struct Worker {
+    /// Its last request for a task.
+    holder: Holder,
+    present_until: Instant,
+    has_succeeded: bool,
+    streak: Option<Streak>,
+}
+
+/// The attempts of a worker that have failed in a row.
+struct Streak {
+    failures: u32,
+    last_fence: u64,
+    /// When the last pause began, and how many there were.
+    paused_at: Instant,
+    pauses: u32,
+    /// Whether another worker has done one of these tasks.
+    is_broken: bool,
+}
+
+impl Streak {
+    fn pause_left(&self, now: Instant) -> Duration {
+        let most = if self.is_broken { MAX_PAUSE_OF_BROKEN } else { MAX_PAUSE };
+        let pause = self.pauses.checked_sub(1).map(|times| FIRST_PAUSE * (1 << times.min(8)));
+        (self.paused_at + pause.unwrap_or_default().min(most)).saturating_duration_since(now)
+    }
+}
+
+/// How a worker has ended an attempt.
+#[derive(Clone, Copy)]
+pub(super) enum Report {
+    Success,
+    Failure,
+    Stop,
+}
+
+impl Report {
+    pub(super) const fn of(action: &TaskAction) -> Option<(Report, u64)> {
+        match action {
+            TaskAction::Finish(fence, _) => Some((Report::Success, *fence)),
+            TaskAction::Fail(fence, _) => Some((Report::Failure, *fence)),
+            TaskAction::Release(fence) => Some((Report::Stop, *fence)),
+            _ => None,
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Workers {
+    queues: BTreeMap<Name, BTreeMap<WorkerKey, Worker>>,
+    by_node: BTreeMap<NodeKey, usize>,
+    count: usize,
+    next_expiry: Option<Instant>,
+}
+
+/// The workers of one queue at one moment.
+struct View<'a> {
+    workers: &'a BTreeMap<WorkerKey, Worker>,
+    queue: Option<&'a Queue>,
+    now: Instant,
+}
+
+impl View<'_> {
+    fn is_busy(&self, key: WorkerKey) -> bool {
+        self.queue.is_some_and(|queue| queue.held_by(key).next().is_some())
+    }
+
+    fn present(&self) -> impl Iterator<Item = (WorkerKey, &Worker)> {
+        let all = self.workers.iter().map(|(key, worker)| (*key, worker));
+        all.filter(|(key, worker)| self.now < worker.present_until || self.is_busy(*key))
+    }
+
+    fn has_healthy(&self) -> bool {
+        self.present().any(|(_, worker)| worker.streak.is_none())
+    }
+
+    /// If all workers fail, the tasks are the likely cause, and nobody pauses.
+    fn pause(&self, key: WorkerKey, has_healthy: impl FnOnce() -> bool) -> Option<Pause> {
+        let streak = self.workers.get(&key)?.streak.as_ref().filter(|it| it.pauses > 0)?;
+        let left = streak.pause_left(self.now);
+        // After a pause, it tries one task at a time.
+        let is_paused =
+            (!left.is_zero() || self.is_busy(key)) && (streak.is_broken || has_healthy());
+        is_paused.then_some(Pause { failures: streak.failures, left })
+    }
+}
+
+impl Workers {
+    /// Notes a request for a task, and completes it. Returns the worker's pause, if it has one.
+    pub(super) fn on_take(
+        &mut self,
+        tasks: &Tasks,
+        (name, holder): (&Name, &Holder),
+        taking: &mut Taking,
+        now: Instant,
+    ) -> Option<Pause> {
+        let (key, queue) = (worker_key(holder, taking.worker), tasks.queue(name));
+        let leaves = taking.until_empty && tasks.counts(name).is_empty();
+        self.expire(tasks, now);
+        if let Some(worker) = self.register(name, key, holder, now) {
+            let until = (now + taking.wait.min(REFRESH) + GRACE).max(worker.present_until);
+            worker.present_until = if leaves { now } else { until };
+        }
+        (taking.others, taking.is_failing) = (Vec::new(), false);
+        let view = View { workers: self.queues.get(name)?, queue, now };
+        let is_repeated = queue.is_some_and(|queue| queue.is_holder(holder));
+        let pause = view.pause(key, || view.has_healthy()).filter(|_| !is_repeated);
+        if pause.is_none() && queue.is_some_and(Queue::has_retries) {
+            let has_healthy = view.has_healthy();
+            let has_only_failed = |it: &Worker| it.streak.is_some() && !it.has_succeeded;
+            taking.is_failing = has_healthy && view.workers.get(&key).is_some_and(has_only_failed);
+            let others = view.present().filter(|(other, worker)| {
+                *other != key
+                    && !(taking.is_failing && has_only_failed(worker))
+                    && view.pause(*other, || has_healthy).is_none()
+            });
+            taking.others = others.map(|(other, _)| other).take(MAX_OTHERS).collect();
+        }
+        pause
+    }
+
+    fn register(
+        &mut self,
+        name: &Name,
+        key: WorkerKey,
+        holder: &Holder,
+        now: Instant,
+    ) -> Option<&mut Worker> {
+        if self.queues.get(name).is_none_or(|workers| !workers.contains_key(&key)) {
+            let of_node = self.by_node.entry(holder.node).or_default();
+            (self.count < MAX_WORKERS && *of_node < MAX_OF_A_NODE).then_some(())?;
+            (self.count, *of_node) = (self.count + 1, *of_node + 1);
+            let holder = holder.clone();
+            let worker = Worker { holder, present_until: now, has_succeeded: false, streak: None };
+            self.queues.entry(name.clone()).or_default().insert(key, worker);
+        }
+        let worker = self.queues.get_mut(name)?.get_mut(&key)?;
+        worker.holder.nonce = holder.nonce;
+        Some(worker)
+    }
+
+    fn expire(&mut self, tasks: &Tasks, now: Instant) {
+        if self.next_expiry.is_some_and(|at| now < at) {
+            return;
+        }
+        self.next_expiry = Some(now + REFRESH);
+        self.queues.retain(|name, workers| {
+            workers.retain(|key, worker| {
+                let kept = if worker.streak.is_some() { EXPIRY } else { REFRESH };
+                now < worker.present_until + kept
+                    || tasks.queue(name).is_some_and(|it| it.held_by(*key).next().is_some())
+            });
+            !workers.is_empty()
+        });
+        self.by_node.clear();
+        for worker in self.queues.values().flat_map(BTreeMap::values) {
+            *self.by_node.entry(worker.holder.node).or_default() += 1;
+        }
+        self.count = self.by_node.values().sum();
+    }
+
+    /// A worker has withdrawn its request, so it is about to stop.
+    pub(super) fn on_give_back(&mut self, name: &Name, holder: &Holder, now: Instant) {
+        let workers = self.queues.get_mut(name).into_iter().flat_map(BTreeMap::values_mut);
+        workers.filter(|worker| worker.holder == *holder).for_each(|it| it.present_until = now);
+    }
+
+    /// The table has accepted the end of the attempt with `fence` at the task `id`.
+    pub(super) fn on_report(
+        &mut self,
+        tasks: &Tasks,
+        (name, id): (&Name, &str),
+        (report, fence): (Report, u64),
+        now: Instant,
+    ) -> Option<()> {
+        let details = &tasks.queue(name)?.find(id)?.details;
+        let key = details.history.last().filter(|last| last.fence == fence)?.worker;
+        let workers = self.queues.get_mut(name)?;
+        let earlier = Vec::from_iter(details.failed_at().filter(|other| *other != key));
+        let worker = workers.get_mut(&key)?;
+        worker.present_until = worker.present_until.max(now + GRACE);
+        match report {
+            Report::Stop => worker.present_until = now,
+            Report::Success => {
+                (worker.has_succeeded, worker.streak) = (true, None);
+                for other in &earlier {
+                    let streak = workers.get_mut(other).and_then(|it| it.streak.as_mut());
+                    streak.into_iter().for_each(|streak| streak.is_broken = true);
+                }
+            }
+            // The task also fails at a worker that can succeed, so it is the task's fault.
+            Report::Failure
+                if worker.has_succeeded && worker.streak.is_none() && !earlier.is_empty() =>
+            {
+                for other in &earlier {
+                    if let Some(other) = workers.get_mut(other) {
+                        other.streak.take_if(|streak| !streak.is_broken);
+                    }
+                }
+            }
+            Report::Failure => worker.count_failure(fence, now),
+        }
+        Some(())
+    }
+
+    /// The workers of the queue `of`, or of all queues of its region if its text is empty.
+    pub(super) fn list(&self, tasks: &Tasks, of: &Name, now: Instant) -> Vec<WorkerRow> {
+        let mut rows: BTreeMap<(&Name, WorkerKey), WorkerRow> = BTreeMap::new();
+        let is_wanted =
+            |name: &Name| name == of || (name.region == of.region && of.text.is_empty());
+        let row = |name: &Name, key, holder: &Holder| WorkerRow {
+            queue: name.text.clone(),
+            node: holder.node,
+            agent: holder.agent.clone(),
+            key,
+            tasks: Vec::new(),
+            failures: 0,
+            pause: None,
+        };
+        for (name, workers) in self.queues.iter().filter(|(name, _)| is_wanted(name)) {
+            let view = View { workers, queue: tasks.queue(name), now };
+            let has_healthy = view.has_healthy();
+            for (key, worker) in view.present() {
+                let failures = worker.streak.as_ref().map_or(0, |streak| streak.failures);
+                let pause = view.pause(key, || has_healthy).map(|pause| pause.left);
+                rows.insert(
+                    (name, key),
+                    WorkerRow { failures, pause, ..row(name, key, &worker.holder) },
+                );
+            }
+        }
+        for name in tasks.names_in(&of.region).filter(|name| is_wanted(name)) {
+            for task in tasks.queue(name).into_iter().flat_map(Queue::held) {
+                let Some(holder) = &task.holder else { continue };
+                let last = task.details.history.last();
+                let key = last.map_or_else(|| worker_key(holder, 0), |last| last.worker);
+                let row = rows.entry((name, key)).or_insert_with(|| row(name, key, holder));
+                row.tasks.push(task.draft.id.clone());
+            }
+        }
+        let mut bytes = 0;
+        let fits = |row: &WorkerRow| {
+            let ids: usize = row.tasks.iter().map(|id| id.len() + 2).sum();
+            bytes += 64 + row.queue.len() + row.agent.len() + ids;
+            bytes <= 3 * PART_BYTES
+        };
+        rows.into_values().take_while(fits).collect()
+    }
+}
+
+impl Worker {
+    fn count_failure(&mut self, fence: u64, now: Instant) {
+        let limit = if self.has_succeeded { FAILURES_OF_PROVEN } else { FAILURES_OF_NEW };
+        let new =
+            Streak { failures: 0, last_fence: 0, paused_at: now, pauses: 0, is_broken: false };
+        let streak = self.streak.get_or_insert(new);
+        if std::mem::replace(&mut streak.last_fence, fence) != fence {
+            streak.failures = streak.failures.saturating_add(1);
+            if streak.failures >= limit && streak.pause_left(now).is_zero() {
+                (streak.paused_at, streak.pauses) = (now, streak.pauses.saturating_add(1));
+            }
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! What protocol version 3 adds to tasks: priorities, batches, the history of attempts with their
+//! output, and workers.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::tasks::Payload;
+use super::{Holder, NodeKey};
+
+/// How many bytes of the end of each output stream are kept for an attempt.
+pub const MAX_LOG: usize = 64 << 10;
+/// The longest end of a stream that the task itself holds. A longer one is stored like a result.
+pub(crate) const MAX_INLINE_LOG: usize = 1_024;
+/// The most other workers that a [`Taking`] names.
+pub(crate) const MAX_OTHERS: usize = 32;
+/// More than an [`AttemptRecord`] takes when it is encoded, besides its texts.
+const RECORD_BYTES: usize = 96;
+
+/// Identifies a worker process: a hash of its node, its agent and the id that it chose.
+pub(crate) type WorkerKey = u64;
+/// The first half of the BLAKE3 hash of a body, a result or a log.
+pub(crate) type Fingerprint = [u8; 16];
+
+pub(crate) fn worker_key(holder: &Holder, id: u64) -> WorkerKey {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&holder.node).update(&id.to_le_bytes()).update(holder.agent.as_bytes());
+    u64::from_le_bytes(std::array::from_fn({
+        let hash = hasher.finalize();
+        move |at| hash.as_bytes()[at]
+    }))
+}
+
+/// The last field of a task. In version 2 it is only `blocked_by`, and it keeps that encoding while
+/// all other fields have their defaults. So logs, snapshots and backups need no second format.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub(crate) struct Details {
+    /// The dependency because of which the task failed.
+    pub(crate) blocked_by: Option<String>,
+    /// The node and the agent that added it.
+    pub(crate) author: Option<(NodeKey, String)>,
+    /// When it was added, in milliseconds since 1970.
+    pub(crate) added_ms: u64,
+    pub(crate) priority: i32,
+    /// The batches that it waits for.
+    pub(crate) after_batches: Vec<String>,
+    /// Its attempts, the oldest first.
+    pub(crate) history: Vec<AttemptRecord>,
+}
+
+impl Details {
+    /// The part that a node of version 2 can read.
+    pub(crate) fn for_version_2(&self) -> Details {
+        Details { blocked_by: self.blocked_by.clone(), ..Details::default() }
+    }
+
+    pub(crate) fn needs_version_3(&self) -> bool {
+        *self != self.for_version_2()
+    }
+
+    /// The bytes of the parts that can grow.
+    pub(crate) fn weight(&self) -> usize {
+        let batches: usize = self.after_batches.iter().map(|name| name.len() + 2).sum();
+        batches + self.history.iter().map(AttemptRecord::weight).sum::<usize>()
+    }
+
+    /// Whether a worker has died with the task, which may have been the cause.
+    pub(crate) fn runs_alone(&self) -> bool {
+        self.history.iter().any(|attempt| attempt.end == Some(AttemptEnd::Lost))
+    }
+
+    /// The workers at which an attempt failed, timed out or was lost.
+    pub(crate) fn failed_at(&self) -> impl Iterator<Item = WorkerKey> {
+        use AttemptEnd::{Failed, Lost, Timeout};
+        let failed =
+            self.history.iter().filter(|it| matches!(it.end, Some(Failed | Timeout | Lost)));
+        failed.map(|attempt| attempt.worker)
+    }
+}
+
+/// Postcard encodes the first two variants as it does an `Option<String>`.
+#[derive(Serialize, Deserialize)]
+enum Encoded<Text, All> {
+    Empty,
+    BlockedBy(Text),
+    All(All),
+}
+
+#[derive(Serialize)]
+struct Borrowed<'a>(#[serde(serialize_with = "Details::serialize")] &'a Details);
+
+#[derive(Deserialize)]
+struct Owned(#[serde(deserialize_with = "Details::deserialize")] Details);
+
+impl Serialize for Details {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let encoded = match &self.blocked_by {
+            _ if self.needs_version_3() => Encoded::All(Borrowed(self)),
+            Some(id) => Encoded::BlockedBy(id),
+            None => Encoded::Empty,
+        };
+        encoded.serialize(to)
+    }
+}
+
+impl<'de> Deserialize<'de> for Details {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Ok(match Encoded::deserialize(from)? {
+            Encoded::Empty => Details::default(),
+            Encoded::BlockedBy(id) => Details { blocked_by: Some(id), ..Details::default() },
+            Encoded::All(Owned(details)) => details,
+        })
+    }
+}
+
+/// Why an attempt ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum AttemptEnd {
+    /// Its result was accepted.
+    Done,
+    /// Its worker reported an error.
+    Failed,
+    /// It reached the time limit of the task.
+    Timeout,
+    /// Its lease expired, because the worker died or was cut off.
+    Lost,
+    /// Its worker gave the task back.
+    Released,
+    /// The task was cancelled.
+    Cancelled,
+}
+
+impl AttemptEnd {
+    /// The name in JSON and on the command line.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Done => "done",
+            Self::Failed => "failed",
+            Self::Timeout => "timeout",
+            Self::Lost => "lost",
+            Self::Released => "released",
+            Self::Cancelled => "cancelled",
+        }
+    }
+}
+
+/// One attempt in the history of a task.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct AttemptRecord {
+    pub(crate) number: u32,
+    pub(crate) fence: u64,
+    pub(crate) node: NodeKey,
+    pub(crate) agent: String,
+    pub(crate) worker: WorkerKey,
+    /// Whether the worker held other tasks meanwhile.
+    pub(crate) is_shared: bool,
+    pub(crate) started_ms: u64,
+    pub(crate) duration_ms: u64,
+    pub(crate) end: Option<AttemptEnd>,
+    pub(crate) error: String,
+    pub(crate) logs: Option<Box<Logs>>,
+}
+
+impl AttemptRecord {
+    pub(crate) fn weight(&self) -> usize {
+        let logs = self.logs.as_deref().map_or(0, weight_of_logs);
+        RECORD_BYTES + self.agent.len() + self.error.len() + logs
+    }
+}
+
+/// The end of an output stream, and the position of its first byte in the stream.
+pub(crate) type Tail = (u64, Payload);
+/// The ends of standard output and of standard error.
+pub(crate) type Logs = [Tail; 2];
+
+pub(crate) fn weight_of_logs(logs: &Logs) -> usize {
+    logs.iter().map(|(_, tail)| 16 + tail.weight()).sum()
+}
+
+/// When a new task gets its turn.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Schedule {
+    pub(crate) priority: i32,
+    pub(crate) delay: Duration,
+}
+
+/// How a task compares with the one that has its id in the queue.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Novelty {
+    New,
+    SameBody,
+    OtherBody,
+}
+
+/// A worker's request for a task.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Taking {
+    pub(crate) ttl: Duration,
+    /// The id of the worker's process; 0 if it has not told one.
+    pub(crate) worker: u64,
+    /// For how long it waits if it gets no task.
+    pub(crate) wait: Duration,
+    /// Whether it leaves when the queue is empty.
+    pub(crate) until_empty: bool,
+    /// The other workers of the queue. The leader fills this in, because idle ones are in no log.
+    pub(crate) others: Vec<WorkerKey>,
+    /// Whether the worker has only failed so far, so that retries go to `others`. Also the leader's.
+    pub(crate) is_failing: bool,
+}
+
+/// Why a worker gets no task for now: it fails where others do not.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Pause {
+    /// How many of its attempts have failed in a row.
+    pub failures: u32,
+    /// The time until it gets one task to try again.
+    pub left: Duration,
+}
+
+/// A worker as its leader sees it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct WorkerRow {
+    pub(crate) queue: String,
+    pub(crate) node: NodeKey,
+    pub(crate) agent: String,
+    pub(crate) key: WorkerKey,
+    pub(crate) tasks: Vec<String>,
+    pub(crate) failures: u32,
+    pub(crate) pause: Option<Duration>,
+}

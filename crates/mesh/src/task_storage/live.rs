@@ -1,0 +1,118 @@
+//! The output of the attempts that run at this node: the last [`MAX_LOG`] bytes of each stream.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use crate::protocol::Name;
+use crate::protocol::attempts::{Logs, MAX_LOG, Tail};
+use crate::protocol::tasks::Payload;
+
+/// The most attempts with output.
+pub(crate) const MAX_ATTEMPTS: usize = 1_024;
+
+/// A queue, and the fence of an attempt.
+pub(crate) type AttemptKey = (Name, u64);
+
+/// A ring buffer with the end of a stream.
+#[derive(Default)]
+struct Buffer {
+    start: u64,
+    bytes: VecDeque<u8>,
+}
+
+impl Buffer {
+    fn end(&self) -> u64 {
+        self.start.saturating_add(self.bytes.len() as u64)
+    }
+
+    /// Merges `bytes`, which may repeat or overlap earlier ones. After a gap, only they are kept.
+    fn write(&mut self, offset: u64, bytes: &[u8]) {
+        let end = offset.saturating_add(bytes.len() as u64);
+        if offset > self.end() && !bytes.is_empty() {
+            *self = Buffer { start: offset, bytes: VecDeque::new() };
+        }
+        if end > self.end() && offset <= self.end() {
+            self.bytes.extend(&bytes[(self.end() - offset) as usize..]);
+        }
+        if offset < self.start && end >= self.start {
+            let earlier = &bytes[..(self.start - offset) as usize];
+            earlier.iter().rev().for_each(|byte| self.bytes.push_front(*byte));
+            self.start = offset;
+        }
+        let excess = self.bytes.len().saturating_sub(MAX_LOG);
+        self.bytes.drain(..excess);
+        self.bytes.shrink_to(MAX_LOG);
+        self.start = self.start.saturating_add(excess as u64);
+    }
+
+    fn read(&self, offset: u64) -> Tail {
+        let offset = offset.max(self.start);
+        let skipped = (offset.min(self.end()) - self.start) as usize;
+        (offset, Payload::Bytes(self.bytes.range(skipped..).copied().collect()))
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct LiveLogs(Mutex<BTreeMap<AttemptKey, [Buffer; 2]>>);
+
+impl LiveLogs {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<AttemptKey, [Buffer; 2]>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds to one stream. Returns whether the attempt is new, or `None` if there is no room for it.
+    pub(crate) fn write(
+        &self,
+        key: &AttemptKey,
+        stream: usize,
+        offset: u64,
+        bytes: &[u8],
+    ) -> Option<bool> {
+        let mut all = self.lock();
+        let is_new = !all.contains_key(key);
+        (!is_new || all.len() < MAX_ATTEMPTS).then_some(())?;
+        all.entry(key.clone()).or_default()[stream].write(offset, bytes);
+        Some(is_new)
+    }
+
+    /// Both streams from these positions on, or from the first ones that are still kept.
+    pub(crate) fn read(&self, key: &AttemptKey, [out, err]: [u64; 2]) -> Option<Logs> {
+        self.lock().get(key).map(|[stdout, stderr]| [stdout.read(out), stderr.read(err)])
+    }
+
+    /// The lengths of both streams, if the attempt has output.
+    pub(crate) fn ends(&self, key: &AttemptKey) -> Option<[u64; 2]> {
+        self.lock().get(key).map(|buffers| buffers.each_ref().map(Buffer::end))
+    }
+
+    pub(crate) fn remove(&self, key: &AttemptKey) {
+        self.lock().remove(key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_buffer_has_the_end_of_its_stream_whatever_is_repeated_or_skipped(
+            writes in prop::collection::vec((0..150_000_usize, 1..70_000_usize), 1..8),
+        ) {
+            let stream = Vec::from_iter((0..220_000).map(|at| (at % 251) as u8));
+            let (mut buffer, mut end) = (Buffer::default(), 0);
+            for (offset, len) in writes {
+                buffer.write(offset as u64, &stream[offset..offset + len]);
+                end = end.max(offset + len);
+                let (start, tail) = buffer.read(0);
+                prop_assert!(tail == stream[start as usize..end].into());
+                prop_assert!(end - start as usize <= MAX_LOG);
+            }
+            let start = end.saturating_sub(MAX_LOG);
+            buffer.write(start as u64, &stream[start..end]);
+            prop_assert!(buffer.read(0) == (start as u64, stream[start..end].into()));
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! What a node stores for tasks outside the log of the leaders (ADR 0085): the output of running
+//! attempts in memory, and long bodies, results and logs on disk. This module is the garbage
+//! collector for the latter: a content goes when no task refers to it any more.
+
+pub(crate) mod live;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::Scope;
+use tokio::time::sleep;
+
+use crate::blobs::Blobs;
+use crate::leaders::Context;
+use crate::protocol::Name;
+use crate::protocol::files::Content;
+use crate::protocol::tasks::{Look, Seen, fingerprint};
+
+const COLLECT_EVERY: Duration = Duration::from_secs(5);
+/// The most contents in one question to the leader.
+const PAGE: usize = 2_048;
+
+/// Runs until the node stops. A node without such contents asks nothing.
+pub(crate) async fn run(blobs: Arc<Blobs>, leaders: Arc<Context>) -> Option<()> {
+    let shelf = blobs.shelf.clone()?;
+    let mut digests = [None; 2];
+    loop {
+        while !Scope::ALL.into_iter().any(|scope| shelf.has_task_contents(scope)) {
+            blobs.task_content_added.notified().await;
+        }
+        for (scope, digest) in Scope::ALL.into_iter().zip(&mut digests) {
+            *digest = collect(&blobs, &leaders, scope, *digest).await;
+        }
+        blobs.replicate_task_contents().await.ok()?;
+        sleep(COLLECT_EVERY).await;
+    }
+}
+
+/// Removes the unused contents now. Without an answer of the leaders, all stay.
+pub(crate) async fn collect_all(blobs: &Blobs, leaders: &Context) {
+    for scope in Scope::ALL {
+        collect(blobs, leaders, scope, None).await;
+    }
+}
+
+/// Removes the unused contents of `scope`. If the leaders' digest is still `known`, those that were
+/// in use still are. Returns the digest for which that holds now.
+async fn collect(
+    blobs: &Blobs,
+    leaders: &Context,
+    scope: Scope,
+    known: Option<u64>,
+) -> Option<u64> {
+    blobs.shelf.as_ref()?.has_task_contents(scope).then_some(())?;
+    let region = Name { region: leaders.region_of(scope).into(), text: String::new() };
+    let ask = async |contents: &[Content]| {
+        let question = Look::InUse(contents.iter().map(|it| fingerprint(&it.hash)).collect());
+        match leaders.look(&region, question).await {
+            Ok(Seen::InUse(answers, digest)) if answers.len() == contents.len() => {
+                Some((answers, digest))
+            }
+            _ => None,
+        }
+    };
+    let (_, digest) = ask(&[]).await?;
+    let candidates = blobs.task_candidates(scope, known != Some(digest));
+    let (mut are_in_use, mut is_stable) = (Vec::new(), true);
+    for page in candidates.contents.chunks(PAGE) {
+        let (answers, now) = ask(page).await?;
+        are_in_use.extend(answers);
+        is_stable &= now == digest;
+    }
+    blobs.remove_unused(candidates, are_in_use).await;
+    is_stable.then_some(digest)
+}

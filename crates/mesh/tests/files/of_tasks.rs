@@ -1,0 +1,81 @@
+//! Long bodies and results have two copies, and go with their tasks.
+
+use knhk_mesh::tasks::{NewTask, Payload, Purpose, Queue, TaskError};
+
+use super::*;
+
+impl Site {
+    fn task_contents(&self, name: &str) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.path(name).join("files/mesh-tasks")).into_iter().flatten();
+        entries.map(|it| it.unwrap().path()).filter(|path| path.extension().is_none()).collect()
+    }
+}
+
+async fn queue_of(node: &Mesh) -> Queue {
+    eventually(|| async {
+        node.versions().await.unwrap().mesh >= 3 && node.workers().await.is_ok()
+    })
+    .await;
+    node.queue("q")
+}
+
+/// Adds a task, and finishes it with `result`.
+async fn done(queue: &Queue, result: Vec<u8>) -> Result<Payload, TaskError> {
+    let id = queue.add(NewTask::new("x").attempts(1)).await?;
+    queue.take().await?.finish(result).await?;
+    Ok(queue.get(&id).await?.result.unwrap())
+}
+
+#[tokio::test]
+async fn a_result_outlasts_its_worker_is_verified_and_is_in_a_backup() {
+    let site = Site::new();
+    let [ada, bob] = mesh([site.node("ada").always_on(true), site.node("bob")]).await;
+    let content = bytes(2 * RANGE, 1);
+    let result = done(&queue_of(&bob).await, content.clone()).await.unwrap();
+    let Payload::File(name) = &result else { panic!("{result:?}") };
+    assert!(name.starts_with("tasks/q/result-") && ada.files("").await.unwrap().is_empty());
+    ada.put_file(name, &b"forged"[..], None).await.unwrap();
+    damage(&site.task_contents("bob")[0], 7);
+    assert!(bob.queue("q").read(&result).await.unwrap() == content);
+    bob.vanish().await;
+    let contents = ada.back_up_with(site.path("copy"), Keys::Included).await.unwrap();
+    assert_eq!((contents.files, contents.files_missing), (2, 0));
+    ada.vanish().await;
+    backup::restore_with_keys(&site.path("copy"), &site.path("new"), Trust::Newest).unwrap();
+    let ada = site.node("new").join().await.unwrap();
+    assert!(ada.queue("q").read(&result).await.unwrap() == content);
+}
+
+#[tokio::test]
+async fn cleared_results_free_the_quota_and_an_upload_waits_for_its_task() {
+    let site = Site::new();
+    let [ada] = mesh([site.node("ada").file_quota(100_000)]).await;
+    let queue = queue_of(&ada).await;
+    let mut upload = queue.create_payload(Purpose::Body).await.unwrap();
+    upload.write(&bytes(10_000, 0)).await.unwrap();
+    let body = Payload::File(upload.finish().await.unwrap().file.name);
+    for seed in 1..=3 {
+        let result = done(&queue, bytes(80_000, seed)).await.unwrap();
+        let refused = done(&queue, bytes(80_000, 9)).await;
+        assert!(matches!(refused, Err(TaskError::File(FileError::Quota { .. }))), "{refused:?}");
+        let quotas = ada.health().await.unwrap().quotas;
+        assert_eq!(quotas.iter().find(|it| it.kind == QuotaKind::Files).unwrap().used, 90_000);
+        assert!(queue.read(&result).await.unwrap() == bytes(80_000, seed));
+        queue.clear().await.unwrap();
+    }
+    eventually(|| async { site.task_contents("ada").len() == 1 }).await;
+    queue.add(NewTask::new(body.clone())).await.unwrap();
+    assert!(queue.read(&body).await.unwrap() == bytes(10_000, 0));
+}
+
+#[tokio::test]
+async fn a_node_that_leaves_hands_over_the_results_that_only_it_has() {
+    let site = Site::new();
+    let [ada] = mesh([site.node("ada")]).await;
+    let result = done(&queue_of(&ada).await, bytes(5_000, 1)).await.unwrap();
+    let invitation = ada.invite(Grant::default()).await.unwrap();
+    let nodes = [ada, site.node("bob").invitation(invitation).join().await.unwrap()];
+    linked(&nodes).await;
+    assert_eq!(nodes[0].depart(true).await.unwrap().files_unconfirmed, 0);
+    assert!(nodes[1].queue("q").read(&result).await.unwrap() == bytes(5_000, 1));
+}
