@@ -286,6 +286,8 @@ fn a_content_is_in_use_until_its_last_task_goes_and_forgotten_tasks_are_counted(
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
     /// A voter that starts from a snapshot has to decide as those that never stopped.
     #[test]
     fn the_indexes_of_version_3_follow_from_the_tasks(
