@@ -28,7 +28,7 @@ CLIENTS_ARGS ?=
 CLIENTS_FILES ?= clients/checks
 PYTHON ?= python3
 # The commit of the last release; docs/COMPATIBILITY.md says how the next one is added.
-RELEASE := dbad84a2
+RELEASE := a472501b
 
 help: ## Prints this list.
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -184,7 +184,8 @@ compat-upgrade: $(RELEASED_BIN) clients-python ## Replaces three processes of th
 
 compat-python: binary clients-python | $(COMPAT)/source ## Runs today's node with the released Python client.
 	KNHK_MESH_BIN=$${KNHK_MESH_BIN:-target/debug/knhk-mesh} target/clients/bin/pytest \
-		-o pythonpath=$(abspath $(COMPAT))/source/clients/python/src clients/checks/test_python.py
+		-o pythonpath=$(abspath $(COMPAT))/source/clients/python/src \
+		$(addprefix $(COMPAT)/source/clients/checks/test_python,.py _tasks.py _files.py)
 
 # Left to itself, cargo-semver-checks would build all dependencies again for each crate. It is shown
 # today's hidden items as public ones, so that hiding a released item passes and changing it does not.

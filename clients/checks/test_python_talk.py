@@ -182,8 +182,7 @@ def test_the_client_works_with_a_node_of_the_last_release_and_after_its_upgrade(
         mesh.send("coder@ada", "one")
         with mesh.inbox(wait=0) as letters, mesh.claim("task", wait=PATIENCE):
             assert [letter.message for letter in letters] == ["one"]
-        with pytest.raises(MeshError, match="upgrade"):
-            mesh.set_many({"k": "v"})
+        mesh.set_many({"k": "old"})
         machine.run("down")
         machine.run("up", "--detach")
         with pytest.raises(knhk_mesh.Missed):

@@ -15,6 +15,7 @@ const DONE: Option<i32> = Some(10);
 
 /// The unpacked folders of one release.
 struct Unpacked {
+    release: &'static str,
     folder: Folder,
     clock_shift: i64,
     /// The time at which the files seem to be created. The originals have 1.
@@ -32,8 +33,13 @@ impl Unpacked {
             cc.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/then.c"));
             assert!(tar.status().unwrap().success() && cc.status().unwrap().success());
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-            Unpacked { folder, clock_shift: THEN - now.cast_signed(), birth_time: 1 }
+            Unpacked { release, folder, clock_shift: THEN - now.cast_signed(), birth_time: 1 }
         })
+    }
+
+    /// The folders of the releases that have tasks and files.
+    fn with_tasks() -> impl Iterator<Item = Unpacked> {
+        Self::all().filter(|old| old.release != "dbad84a2")
     }
 
     /// The binary, at the time of the folders.
@@ -165,6 +171,62 @@ fn an_open_mesh_and_one_with_certificates_keep_their_ids_values_and_claims() {
             old.assert_same_node(name, &node);
             assert_eq!(node.get(&format!("note/{name}")), Some(format!("from {name}")));
             assert_eq!(claim(&node, &format!("task/{name}")), DONE);
+        }
+    }
+}
+
+/// What `seq` prints.
+fn numbers(last: u32) -> String {
+    String::from_iter((1..=last).map(|number| format!("{number}\n")))
+}
+
+/// The node has all files, and the tasks in their states. Those that wait can be done.
+fn assert_holds_files_and_tasks(node: &Node) {
+    assert!(node.tell(&["file", "get", "docs/long", "-"]) == "0".repeat(199_999) + "7");
+    assert_eq!(node.tell(&["file", "get", "near", "-", "--scope", "region"]), "here\n");
+    assert_eq!(node.ask(&["file", "get", "deleted", "-"]).status.code(), Some(5));
+
+    let tasks = node.json(&["task", "list", "jobs", "--timeout", "2m"]);
+    let task = |id: &str| tasks.as_array().unwrap().iter().find(|it| it["id"] == id).unwrap();
+    for id in ["done", "done-long", "failed", "cancelled", "held", "waiting-long"] {
+        assert_eq!(task(id)["state"], id.trim_end_matches("-long"));
+    }
+    assert_eq!(task("blocked")["after"][0], "waiting-long");
+    assert!(task("failed")["error"].as_str().unwrap().contains("broken"));
+
+    node.tell(&["task", "cancel", "jobs", "held"]);
+    node.tell(&["task", "retry", "jobs", "failed"]);
+    let mut work = node.command(&["work", "jobs", "--until-empty"]);
+    assert!(work.args(["--", "cat"]).output().unwrap().status.success());
+    let result = |id| node.tell(&["task", "result", "jobs", id]).trim_end().to_owned();
+    assert_eq!(["done", "failed", "blocked"].map(result), ["short", "short", "last"]);
+    assert!(["done-long", "waiting-long"].map(result) == [numbers(9_000).trim_end(); 2]);
+}
+
+#[test]
+fn files_tasks_and_the_messages_of_topics_are_kept() {
+    for old in Unpacked::with_tasks() {
+        for file in ["ada/topics.log", "ada/others.size", "ada/invitations", "pat/service.json"] {
+            assert!(old.folder.path(file).exists(), "{file}");
+        }
+        let ada = old.up("ada", None);
+        let kept = ada.tell(&["sub", "news", "--since", "2h", "--count", "1", "--timeout", "1m"]);
+        assert!(kept.contains("on a topic"), "{kept}");
+        assert_holds_files_and_tasks(&ada);
+    }
+}
+
+#[test]
+fn files_and_tasks_come_back_from_a_backup_and_from_a_folder_that_the_release_restored() {
+    for mut old in Unpacked::with_tasks() {
+        old.birth_time = 2;
+        old.run("restore keys.backup --newest --data-dir new");
+        for name in ["new", "restored"] {
+            let ada = old.up(name, None);
+            old.assert_same_node("ada", &ada);
+            assert_holds_all_values(&ada);
+            ada.tell(&["leaders", "recover", "--yes", "--timeout", "1m"]);
+            assert_holds_files_and_tasks(&ada);
         }
     }
 }

@@ -5,6 +5,7 @@ mod additions;
 #[cfg(target_os = "linux")]
 mod folders;
 mod interface;
+mod joining;
 mod rolling_upgrade;
 
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use std::process::Command;
 use crate::common::command;
 
 /// The releases whose interface and data are kept, the oldest first.
-const RELEASES: [&str; 1] = ["dbad84a2"];
+const RELEASES: [&str; 2] = ["dbad84a2", "a472501b"];
 
 /// A file in the folder of a release.
 fn released(release: &str, file: &str) -> PathBuf {

@@ -1,5 +1,6 @@
 //! Three processes of the last release are replaced one by one, while a program at each of them
-//! writes, sends mail and competes for tasks.
+//! writes, sends mail and competes for claims. Between the steps, commands of both releases add
+//! tasks and work on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use crate::common::{text, until_within};
 
 const NAMES: [&str; 3] = ["ada", "bob", "eve"];
 /// The protocol version of the last release, and that of this one.
-const VERSIONS: [u64; 2] = [1, 2];
+const VERSIONS: [u64; 2] = [2, 3];
 /// Each state of the mesh lasts until each running node has acknowledged so many rounds of work.
 const ROUNDS: usize = 40;
 /// The pause between two rounds, which leaves time for the timers of the nodes to act.
@@ -95,6 +96,9 @@ struct Mesh {
     nodes: BTreeMap<usize, Node>,
     id: Value,
     upgraded: BTreeSet<usize>,
+    /// The queue, the id and the body of each task.
+    tasks: Vec<[String; 3]>,
+    steps: usize,
 }
 
 impl Mesh {
@@ -115,7 +119,7 @@ impl Mesh {
         }
     }
 
-    fn let_work(&self, ledgers: &[Mutex<Ledger>; 3]) {
+    fn let_work(&mut self, ledgers: &[Mutex<Ledger>; 3]) {
         let rounds = |i: usize| ledgers[i].lock().unwrap().rounds;
         let goals = [0, 1, 2].map(|i| rounds(i) + ROUNDS);
         await_that(&format!("work after the upgrade of {:?}", self.upgraded), || {
@@ -123,7 +127,52 @@ impl Mesh {
             std::thread::sleep(PAUSE);
             self.nodes.keys().all(|i| rounds(*i) >= goals[*i])
         });
+        self.pass_tasks();
     }
+
+    /// Each node does the tasks that its neighbour has added in an earlier step, and adds new ones.
+    /// The commands of the two releases take turns, so each meets nodes of both.
+    fn pass_tasks(&mut self) {
+        self.steps += 1;
+        for (i, node) in &self.nodes {
+            let binary: Binary =
+                if (self.steps + i).is_multiple_of(2) { last_release } else { command };
+            do_tasks(binary, node, NAMES[(i + 2) % 3]);
+        }
+        for (i, node) in &self.nodes {
+            let binary: Binary =
+                if (self.steps / 2 + i).is_multiple_of(2) { last_release } else { command };
+            for repeats in [1, 2_000] {
+                let (queue, id) = (NAMES[*i], format!("t{}", self.tasks.len()));
+                let body = format!("{id} of {queue};").repeat(repeats);
+                tell(binary, node, &["task", "add", queue, &body, "--id", &id]);
+                self.tasks.push([queue.into(), id, body]);
+            }
+        }
+    }
+
+    /// Every task is done, and both releases read its whole result at any node.
+    fn assert_has_results(&self) {
+        NAMES.iter().for_each(|queue| do_tasks(command, &self.nodes[&0], queue));
+        let numbers = String::from_iter((1..=9_000).map(|number| format!("{number}\n")));
+        for (n, [queue, id, body]) in self.tasks.iter().enumerate() {
+            for binary in [last_release, command] as [Binary; 2] {
+                let result = tell(binary, &self.nodes[&(n % 3)], &["task", "result", queue, id]);
+                assert!(result.trim_end() == format!("{numbers}{body}"), "{id} of {queue}");
+            }
+        }
+    }
+}
+
+/// Runs a command of `binary` at `node`, and returns what it printed.
+fn tell(binary: Binary, node: &Node, args: &[&str]) -> String {
+    let output = binary().env("KNHK_MESH_DATA_DIR", &node.data).args(args).output().unwrap();
+    assert!(output.status.success(), "{:?}: {}", &args[..3], text(&output.stderr));
+    text(&output.stdout)
+}
+
+fn do_tasks(binary: Binary, node: &Node, queue: &str) {
+    tell(binary, node, &["work", queue, "--until-empty", "--", "sh", "-c", "seq 9000; cat"]);
 }
 
 /// Replaces the nodes in this order. `start` starts a node again, at its address.
@@ -139,7 +188,8 @@ fn upgrade(nodes: [Node; 3], order: [usize; 3], start: impl Fn(usize, &str, Bina
     }
     let folders: [PathBuf; 3] = nodes.each_ref().map(|node| node.data.clone());
     let id = nodes[0].json(&["status"])["mesh"].clone();
-    let mut mesh = Mesh { nodes: (0..).zip(nodes).collect(), id, upgraded: BTreeSet::new() };
+    let (upgraded, tasks, steps) = Default::default();
+    let mut mesh = Mesh { nodes: (0..).zip(nodes).collect(), id, upgraded, tasks, steps };
     let ledgers: [Mutex<Ledger>; 3] = Default::default();
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -176,6 +226,7 @@ fn upgrade(nodes: [Node; 3], order: [usize; 3], start: impl Fn(usize, &str, Bina
         assert_has_mail(&mesh.nodes[&((i + 1) % 3)], ledger);
     }
     assert_done_tasks_stay_done(&folders[order[0]], &ledgers);
+    mesh.assert_has_results();
     mesh.examine();
 }
 

@@ -28,12 +28,37 @@ mesh send ada "unread by ada" --data-dir bob
 mesh send reviewer@bob "unread by bob" --as coder --data-dir ada
 mesh inbox --wait --keep --data-dir ada
 mesh inbox --wait --keep --as reviewer --data-dir bob
+# What release 0.1.1 adds. `seq 9000` is too long for the leaders' log, so it is kept as a file.
+if mesh task --help &>/dev/null; then
+    printf '%0200000d' 7 | mesh file put docs/long - --data-dir bob
+    echo here | mesh file put near - --scope region --ttl 7d --data-dir ada
+    mesh file put deleted /dev/null --data-dir ada && mesh file del deleted --data-dir ada
+    mesh pub news "on a topic" --data-dir ada
+    mesh task add jobs short --id done --data-dir bob
+    seq 9000 | mesh task add jobs - --id done-long --data-dir bob
+    mesh work jobs --until-empty --data-dir bob -- cat
+    mesh task add jobs short --id failed --attempts 1 --data-dir ada
+    mesh work jobs --until-empty --data-dir ada -- sh -c 'echo broken >&2; exit 3' || true
+    mesh task add jobs short --id cancelled --data-dir ada
+    mesh task cancel jobs cancelled --data-dir ada
+    mesh task add jobs short --id held --limit 7d --data-dir ada
+    curl -fsS --unix-socket ada/control.sock -H 'content-type: application/json' \
+        -d '{"nonce":1,"ttl_ms":86400000}' http://localhost/v1/attempts/jobs
+    seq 9000 | mesh task add jobs - --id waiting-long --data-dir ada
+    mesh task add jobs last --id blocked --after waiting-long --data-dir ada
+fi
 agree() { [ "$(mesh digest --scope "$1" --data-dir ada)" = "$(mesh digest --scope "$1" --data-dir bob)" ]; }
 await agree mesh && await agree region
 mesh down --data-dir bob
 mesh send bob "not delivered yet" --data-dir ada
 mesh invite --uses 1 --data-dir ada >invitation
 mesh backup ada.backup --data-dir ada
+restored=()
+if mesh task --help &>/dev/null; then
+    mesh backup keys.backup --with-keys --data-dir ada
+    mesh restore keys.backup --newest --data-dir restored
+    restored=(keys.backup restored)
+fi
 
 # A mesh with certificates and an open one, whose ids are not stored but derived.
 printf 'mesh:\n  admission: ca\n  admission_key: %s\n  ca_file: authority/ca.crt\n' \
@@ -55,4 +80,5 @@ wait
 # No later start reads the logs, tokens and locks.
 tar --create --sort=name --owner=0 --group=0 --numeric-owner --mtime=@1767225600 \
     --exclude=log --exclude=token --exclude='*.lock' --exclude='*.sock' \
-    ada bob gil pat authority/ca.crt ada.backup invitation ./*.json ./*.yaml | gzip -9n >"$archive"
+    ada bob gil pat authority/ca.crt ada.backup "${restored[@]}" invitation ./*.json ./*.yaml |
+    gzip -9n >"$archive"

@@ -1,0 +1,67 @@
+//! A node of the last release and one of this release form a mesh, whichever of them founds it.
+
+use std::os::unix::fs::PermissionsExt;
+
+use data_encoding::HEXLOWER;
+use knhk_mesh_gateway::{Method, Request};
+use serde_json::json;
+
+use super::{Binary, last_release};
+use crate::common::{Folder, Node, PATIENCE, Wire, command, until};
+
+/// More than one repair carries.
+const KEYS: usize = 20_000;
+
+fn start(folder: &Folder, name: &str, args: &[&str], binary: Binary) -> (Node, serde_json::Value) {
+    let args = [args, &["--name", name, "--bind", "127.0.0.1:0"]].concat();
+    Node::member(&folder.path(name), &args, &mut binary())
+}
+
+fn write_keys(node: &Node) {
+    let mut wire = Wire::open(&node.data).unwrap();
+    for first in (0..KEYS).step_by(200) {
+        let value = |n: usize| HEXLOWER.encode(blake3::hash(&n.to_le_bytes()).as_bytes()).repeat(6);
+        let entries = Vec::from_iter((first..first + 200).map(|n| (format!("k/{n}"), value(n))));
+        let request = Request::new(Method::POST, "/v1/keys").json(&json!({ "entries": entries }));
+        wire.ask(request, PATIENCE).unwrap();
+    }
+}
+
+/// Returns the founder ada and the joiner bob, when bob has all keys.
+fn catch_up(folder: &Folder, founder: Binary, joiner: Binary) -> [Node; 2] {
+    let (ada, greeting) = start(folder, "ada", &["up"], founder);
+    write_keys(&ada);
+    let (bob, _) =
+        start(folder, "bob", &["join", greeting["invitation"].as_str().unwrap()], joiner);
+    until("all keys", || (bob.json(&["status"])["records"].as_u64()? > KEYS as u64).then_some(()));
+    [ada, bob]
+}
+
+#[test]
+#[ignore = "make compat"]
+fn a_joiner_catches_up_and_files_pass_between_the_releases() {
+    // Whether a repair reaches the founder's member record depends on its key.
+    for founder_is_old in [true, false, true, false, true] {
+        let folder = Folder::new();
+        let ([old, new], outdated) = if founder_is_old {
+            (catch_up(&folder, last_release, command), "ada")
+        } else {
+            let [new, old] = catch_up(&folder, command, last_release);
+            ([old, new], "bob")
+        };
+        new.await_members(2);
+        until("version 2", || (old.json(&["status"])["mesh_version"] == 2).then_some(()));
+        let status = new.json(&["status"]);
+        assert_eq!(status["mesh_version"], if founder_is_old { 2 } else { 3 });
+        assert!(status["upgrade"].as_str().unwrap().ends_with(outdated), "{status}");
+
+        let script = folder.write("script", "#!/bin/sh\n");
+        std::fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
+        for (name, from, to) in [("of-old", &old, &new), ("of-new", &new, &old)] {
+            from.tell(&["file", "put", name, &script]);
+            until(name, || {
+                (to.ask(&["file", "get", name, "-"]).stdout == b"#!/bin/sh\n").then_some(())
+            });
+        }
+    }
+}
