@@ -86,3 +86,51 @@ def test_loopback_streams_a_file_and_its_rest(ada):
         assert http.get(url, params={"hash": "0"}).status_code == 412
         assert http.get(url, params={"offset": len(CONTENT) + 1}).status_code == 409
         assert http.put(url, content=b"", headers={"Authorization": ""}).status_code == 401
+
+
+def test_a_program_stays_executable_and_a_name_is_found_in_either_unicode_form(ada, tmp_path):
+    (tmp_path / "run").write_text("#!/bin/sh\n")
+    (tmp_path / "run").chmod(0o700)
+    with sync.connect(data_dir=ada.data_dir) as mesh:
+        assert mesh.put_file("cafe\u0301", tmp_path / "run").executable
+        assert not mesh.put_file("plain", b"x").executable
+        mesh.get_file("caf\u00e9", tmp_path / "copy")
+        mesh.get_file("plain", tmp_path / "plain")
+    assert [os.access(tmp_path / name, os.X_OK) for name in ("copy", "plain")] == [True, False]
+
+
+def test_a_get_keeps_the_owner_the_links_and_an_open_descriptor(ada, tmp_path):
+    one, two, owned, log = (tmp_path / name for name in ("one", "two", "owned", "log"))
+    for path in (one, owned, log):
+        path.write_text("older\n")
+    os.link(one, two)
+    owner = (1234, 4321) if os.geteuid() == 0 else (os.geteuid(), os.getegid())
+    os.chown(owned, *owner)
+    with sync.connect(data_dir=ada.data_dir) as mesh, open(log, "ab") as appended:
+        mesh.put_file("f", b"new\n")
+        for target in (one, owned, f"/dev/fd/{appended.fileno()}"):
+            mesh.get_file("f", target)
+    assert [path.read_text() for path in (two, owned, log)] == ["new\n", "new\n", "older\nnew\n"]
+    assert (owned.stat().st_uid, owned.stat().st_gid) == owner
+    assert len(os.listdir(tmp_path)) == 4
+
+
+def test_a_file_that_changes_while_it_is_read_is_refused_unless_it_only_grows(ada, tmp_path):
+    class Changing(io.FileIO):
+        def read(self, size):
+            piece = super().read(size)
+            os.pwrite(self.fileno(), b"changed", self.place)
+            return piece
+
+    def put(name, place):
+        (tmp_path / name).write_bytes(CONTENT)
+        with Changing(tmp_path / name, "r+") as file:
+            file.place = place
+            return mesh.put_file(name, file)
+
+    with sync.connect(data_dir=ada.data_dir) as mesh:
+        with pytest.raises(MeshError, match="changed while it was read"):
+            put("database", 0)
+        with pytest.warns(UserWarning, match="grew"):
+            assert put("log", len(CONTENT)).size == len(CONTENT)
+        assert [file.name for file in mesh.files()] == ["log"]

@@ -121,3 +121,58 @@ fn a_full_disk_gives_a_clear_error_and_leaves_no_part_of_a_file() {
     let code = |line: &str| json(line.as_bytes())["error"]["code"].clone();
     assert_eq!(Vec::from_iter(printed.lines().map(code)), ["disk_full"; 3], "{printed}");
 }
+
+/// Runs a script beside a new node, and returns what it printed.
+fn printed_by(script: &str) -> String {
+    let folder = Folder::new();
+    let ada = Node::start(&folder.path("ada"), &[]);
+    let script = format!("umask 022; echo new | knhk-mesh file put f -\n{script}");
+    let output = shell(&folder.0, &script).env("KNHK_MESH_DATA_DIR", &ada.data).output().unwrap();
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    text(&output.stdout)
+}
+
+#[test]
+fn a_program_stays_executable() {
+    let script = "echo 'echo ok' >run; chmod 700 run; knhk-mesh file put run run
+        echo old >private; chmod 600 private
+        knhk-mesh file get run copy; knhk-mesh file get run private; knhk-mesh file get f plain
+        ls -l copy plain private | cut -c 1-10";
+    assert_eq!(printed_by(script), "-rwxr-xr-x\n-rw-r--r--\n-rwx------\n");
+}
+
+#[test]
+fn a_get_keeps_links_and_what_its_output_is_written_to() {
+    let script = "echo older >one; ln one two; ln -s later link
+        knhk-mesh file get f one; knhk-mesh file get f link; cat two later; test -L link
+        { echo a; knhk-mesh file get f /dev/stdout; echo b; } >log
+        knhk-mesh file get f /dev/stderr 2>>log; knhk-mesh file get f /dev/fd/3 3>>log
+        cat log; knhk-mesh file get f /dev/stdout | cat; ls -A | grep -c part || true";
+    assert_eq!(printed_by(script), "new\nnew\na\nnew\nb\nnew\nnew\nnew\n0\n");
+}
+
+#[test]
+fn a_get_keeps_the_owner_as_root_and_otherwise_refuses_a_write_protected_file() {
+    if rustix::process::geteuid().is_root() {
+        let script = "echo old >t; chown 1234:4321 t; chmod 4640 t; knhk-mesh file get f t
+            ls -ln t | awk '{ print substr($1, 1, 10), $3, $4 }'; cat t";
+        assert_eq!(printed_by(script), "-rw-r----- 1234 4321\nnew\n");
+    } else {
+        let script = "echo old >t; chmod 444 t; knhk-mesh file get f t || cat t";
+        assert_eq!(printed_by(script), "old\n");
+    }
+}
+
+#[test]
+fn a_name_is_found_in_either_unicode_form_and_the_columns_of_the_list_line_up() {
+    let long = "n".repeat(60);
+    let script = format!(
+        "echo menu | knhk-mesh file put 'cafe\u{301}' -; echo | knhk-mesh file put {long} -
+        knhk-mesh file get 'caf\u{e9}' -; knhk-mesh file list"
+    );
+    let printed = printed_by(&script).replace('\u{301}', "");
+    let (content, table) = printed.split_once('\n').unwrap();
+    let columns = table.lines().map(|line| line.find("EXPIRES").or(line.find("never")).unwrap());
+    let columns = Vec::from_iter(columns);
+    assert_eq!((content, &columns[..]), ("menu", &[columns[0]; 4][..]));
+}

@@ -1,5 +1,6 @@
 //! `send`, `ask`, `inbox`, `reply` and `sent`, and messages that survive `kill -9`.
 
+use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -103,4 +104,59 @@ fn a_thousand_messages_arrive_once_each_after_the_sender_was_killed() {
     std::thread::sleep(Duration::from_secs(1));
     assert_eq!(bob.tell(&["inbox"]), "", "none arrives twice");
     assert_eq!(got, texts);
+}
+
+#[test]
+fn messages_that_nobody_has_read_stay_in_the_inbox() {
+    let folder = Folder::new();
+    let ada = start(&folder, "ada", &[]);
+    (1..=6).for_each(|n| drop(ada.tell(&["send", "ada", &format!("m{n}")])));
+    until("the delivery", || (!ada.tell(&["sent"]).contains("queued")).then_some(()));
+    let words = |text: &str| String::from_iter(text.lines().filter_map(|it| it.rsplit(' ').next()));
+    assert_eq!(words(&ada.tell(&["inbox", "--keep", "--count", "1"])), "m1");
+    assert_eq!(words(&ada.tell(&["inbox", "--wait", "--count", "2"])), "m1m2");
+
+    let mut inbox = ada.command(&["inbox"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut line = String::new();
+    BufReader::new(inbox.stdout.take().unwrap()).read_line(&mut line).unwrap();
+    assert!(inbox.wait().unwrap().success());
+    assert_eq!(words(&line), "m3");
+    until("the others", || (words(&ada.tell(&["inbox", "--keep"])) == "m4m5m6").then_some(()));
+
+    // This reader waits for the end of the command before it reads.
+    let mut inbox = ada.command(&["inbox"]).stdout(Stdio::piped()).spawn().unwrap();
+    assert!(inbox.wait().unwrap().success());
+    assert_eq!(words(&text(&inbox.wait_with_output().unwrap().stdout)), "m4m5m6");
+}
+
+/// Needs a PID namespace, and passes without one.
+#[test]
+#[cfg(target_os = "linux")]
+fn sigterm_ends_a_waiting_command_that_is_process_1() {
+    use rustix::process::{Pid, Signal, kill_process};
+    let unshare = || {
+        let mut unshare = std::process::Command::new("unshare");
+        unshare.args(["--map-current-user", "--pid", "--fork", "--kill-child"]);
+        unshare
+    };
+    if !unshare().arg("true").status().is_ok_and(|status| status.success()) {
+        return println!("skipped: this user cannot have a PID namespace");
+    }
+    let folder = Folder::new();
+    let ada = start(&folder, "ada", &[]);
+    // The last one blocks on its standard input.
+    for line in ["inbox --exec true", "watch", "send ada -"] {
+        let mut boxed = unshare();
+        boxed.arg(env!("CARGO_BIN_EXE_knhk-mesh")).args(line.split(' '));
+        let boxed = boxed.arg("--data-dir").arg(&ada.data).stdin(Stdio::piped()).spawn();
+        let mut boxed = crate::docs::Running(boxed.unwrap());
+        let children = format!("/proc/{0}/task/{0}/children", boxed.0.id());
+        let status = until(line, || {
+            let child = std::fs::read_to_string(&children).unwrap_or_default();
+            let child = child.trim().parse().ok().and_then(Pid::from_raw);
+            child.map(|child| kill_process(child, Signal::TERM));
+            boxed.0.try_wait().unwrap()
+        });
+        assert_eq!(status.code(), Some(143), "{line}");
+    }
 }

@@ -310,6 +310,36 @@ fn files_stay_within_the_working_folder_and_long_texts_of_tasks_arrive() {
     assert_eq!(shown["task"]["untrusted"]["result"], long);
 }
 
+#[test]
+fn the_file_tools_reach_no_data_folder_and_no_copy_of_a_key() {
+    let folder = Folder::new();
+    let at = |path: &str| folder.path(path);
+    let up = |name| Node::member(&at(name), &["up", "--bind", "127.0.0.1:0"], &mut command()).0;
+    let ada = up("ada");
+    up("stopped").kill();
+    printed(&format!("fleet found {} a b c", folder.at("fleet")));
+    ada.tell(&["backup", &folder.at("backup"), "--with-keys"]);
+    std::os::unix::fs::symlink("ada", at("link")).unwrap();
+    std::fs::hard_link(at("stopped/membership"), at("hard")).unwrap();
+    for (from, to) in [("stopped/node.key", "key"), ("ada/token", "t"), ("fleet/nodes/a", "a")] {
+        std::fs::copy(at(from), at(to)).unwrap();
+    }
+    folder.write("notes", "# knhk-mesh identity of node is how a key file begins");
+    let mut mcp = command();
+    mcp.arg("mcp").arg("--data-dir").arg(&ada.data).current_dir(&folder.0);
+    let mut eve = Client::of(mcp);
+    let file = |path: &str| json!({ "name": "f", "path": path });
+    assert_eq!(eve.call("file_put", file("notes"))["saved"], true);
+    let paths = "ada/operator.key ada/node.yaml ada/files/new link/token stopped/state.redb \
+                 fleet/membership fleet/nodes/b backup hard key t a";
+    for path in paths.split(' ') {
+        for tool in ["file_put", "file_get"] {
+            assert_eq!(eve.call(tool, file(path))["error"]["code"], "usage", "{tool} {path}");
+        }
+    }
+    assert_eq!(eve.call("file_get", file("notes"))["saved"], true);
+}
+
 fn waker(node: &Node, how: &str, what: &str) -> Running {
     let mut inbox = node.command(&["inbox", "--as", "eve", "--every", "1s", how, what]);
     Running(inbox.stderr(Stdio::null()).spawn().unwrap())

@@ -144,3 +144,17 @@ async fn only_the_operator_can_deny_a_node() {
     assert!(ada.denials().await.unwrap().is_empty());
     assert!(free.denials().await.unwrap().is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_joiner_gets_more_records_of_a_lone_founder_than_one_repair_carries() {
+    for seed in 0..3 {
+        let net = Network::in_memory(seed);
+        let ada = over(&net, 2 * seed + 1).found().join().await.unwrap();
+        for n in 0..1_500 {
+            ada.set(format!("k/{n}"), vec![n as u8; 4_000]).await.unwrap();
+        }
+        let invitation = ada.invite(Default::default()).await.unwrap();
+        let bob = over(&net, 2 * seed + 2).invitation(invitation).join().await.unwrap();
+        common::eventually(|| async { bob.list("k/").await.unwrap().len() == 1_500 }).await;
+    }
+}

@@ -332,3 +332,46 @@ async fn a_holder_that_has_lost_its_bytes_gets_them_again() {
     let _bob = site.node("bob").seed(ada.local_addr()).join().await.unwrap();
     site.has("bob", &bytes(3 * RANGE, 1)).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_has_the_bytes_of_a_file_that_is_replaced_all_the_time() {
+    let site = Site::new();
+    let [ada] = mesh([site.node("ada")]).await;
+    for seed in 0..10 {
+        put(&ada, &format!("other/{seed}"), &bytes(2 * RANGE, seed)).await;
+    }
+    put(&ada, "busy", b"first").await;
+    let writer = ada.clone();
+    let writer = tokio::spawn(async move {
+        for version in 0_u64.. {
+            put(&writer, "busy", &version.to_le_bytes()).await;
+        }
+    });
+    let names = ["one", "two", "three"];
+    for name in names {
+        let contents = ada.back_up_with(site.path(name), Keys::Included).await.unwrap();
+        assert_eq!((contents.files, contents.files_missing), (11, 0));
+    }
+    writer.abort();
+    ada.close().await;
+    for name in names {
+        let folder = format!("from-{name}");
+        backup::restore_with_keys(&site.path(name), &site.path(&folder), Trust::Newest).unwrap();
+        let restored = site.node(&folder).join().await.unwrap();
+        get(&restored, "busy").await.unwrap();
+        restored.close().await;
+    }
+}
+
+#[tokio::test]
+async fn other_nodes_learn_that_a_file_is_executable() {
+    let site = Site::new();
+    let nodes = mesh([site.node("ada"), site.node("bob")]).await;
+    let mut writer = nodes[0].create_file("run", None).await.unwrap();
+    writer.set_executable(true);
+    assert!(writer.finish().await.unwrap().file.executable);
+    put(&nodes[0], "text", b"").await;
+    agree(&nodes).await;
+    let files = nodes[1].files("").await.unwrap();
+    assert_eq!(Vec::from_iter(files.iter().map(|file| file.executable)), [true, false]);
+}

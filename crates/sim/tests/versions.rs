@@ -1,6 +1,7 @@
 //! The protocol version of a mesh with outdated and lying members, and messages of later versions.
 
 use bytes::Bytes;
+use knhk_mesh_core::PROTOCOL_VERSION;
 use knhk_mesh_core::config::Config;
 use knhk_mesh_core::error::Refused;
 use knhk_mesh_core::frame::{Kind, RecordHead, Slot};
@@ -50,8 +51,27 @@ fn a_mesh_moves_when_its_last_member_is_upgraded_also_if_that_one_failed_long_ag
         assert_eq!(versions(&world), [1; 4], "seed {seed}");
         announce(&mut world, &mut outdated[1], Some(Announced::new(1)));
         world.run_for(seconds(10));
-        assert_eq!(versions(&world), [2; 4], "seed {seed}");
+        assert_eq!(versions(&world), [PROTOCOL_VERSION; 4], "seed {seed}");
     }
+}
+
+/// What a node of protocol version 2 announces.
+fn of_version_2() -> Announced {
+    let mut announced = Announced::new(1);
+    announced.protocol = 2;
+    announced
+}
+
+#[test]
+fn a_mesh_stays_at_version_2_until_its_last_member_reads_version_3() {
+    let mut outdated = [Author::new(&[1; 32], 1)];
+    let mut world = mixed(&mut outdated, 3);
+    announce(&mut world, &mut outdated[0], Some(of_version_2()));
+    world.run_for(seconds(60));
+    assert_eq!(versions(&world), [2; 4]);
+    announce(&mut world, &mut outdated[0], Some(Announced::new(2)));
+    world.run_for(seconds(10));
+    assert_eq!(versions(&world), [3; 4]);
 }
 
 #[test]
@@ -76,7 +96,7 @@ fn a_mesh_of_restarted_nodes_moves_under_steady_writes() {
     assert_eq!(versions(&world), [1; 8]);
     announce(&mut world, &mut outdated, Some(Announced::new(1)));
     (0..15).for_each(|_| write_for_a_second(&mut world));
-    assert_eq!(versions(&world), [2; 8]);
+    assert_eq!(versions(&world), [PROTOCOL_VERSION; 8]);
 }
 
 #[test]
@@ -85,7 +105,7 @@ fn a_mesh_moves_when_its_last_outdated_member_is_forgotten() {
     let mut world = mixed(&mut outdated, 5);
     world.deny(0, outdated[0].key.node_id(), Incarnation(1));
     world.run_for(seconds(10));
-    assert_eq!(versions(&world), [2; 4]);
+    assert_eq!(versions(&world), [PROTOCOL_VERSION; 4]);
 }
 
 #[test]
@@ -102,17 +122,17 @@ fn members_that_lie_about_the_version_of_the_mesh_do_not_move_it() {
 #[test]
 fn a_mesh_never_moves_back_and_later_nodes_follow_it() {
     let mut world = settled(4, Config::default(), 7);
-    assert_eq!(versions(&world), [2; 4]);
+    assert_eq!(versions(&world), [PROTOCOL_VERSION; 4]);
     announce(&mut world, &mut Author::new(&[1; 32], 1), None);
     world.run_for(seconds(5));
     world.kill(0);
     world.restart(0, true, &[1]);
-    assert_eq!(versions(&world), [2; 4], "it is on the disk");
+    assert_eq!(versions(&world), [PROTOCOL_VERSION; 4], "it is on the disk");
     world.kill(1);
     world.restart(1, false, &[0, 2, 3]);
     world.add();
     world.run_for(seconds(30));
-    assert_eq!(versions(&world), [2; 5]);
+    assert_eq!(versions(&world), [PROTOCOL_VERSION; 5]);
 }
 
 #[test]
