@@ -4,10 +4,11 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use knhk_mesh_gateway::{Method, Request};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::common::{Folder, Node, text, until};
+use crate::common::{Folder, Node, PATIENCE, Wire, text, until};
 use crate::docs::Running;
 
 /// Starts three processes that note their ids in `pids`: one in another process group, an orphan in
@@ -92,6 +93,11 @@ impl Site {
         output.stdout
     }
 
+    fn log(&self, id: &str) -> Value {
+        let request = Request::named(Method::GET, "/v1/logs/q", id);
+        Wire::open(&self.node.data).unwrap().ask(request, PATIENCE).unwrap()
+    }
+
     fn pids(&self, file: &str, count: usize) -> Vec<Pid> {
         pids(&self.folder.path(file), count)
     }
@@ -126,7 +132,7 @@ fn a_limit_ends_all_descendants() {
     site.add("a", &["--limit", "5s"]);
     site.work_off("--ttl 6s", &format!("echo last words; {ESCAPING}; wait"));
     assert!(!site.pids("pids", 3).iter().any(is_running));
-    assert!(site.error("a").starts_with("the attempt reached its time limit"));
+    assert_eq!(site.error("a"), "the attempt reached its time limit: last words");
 }
 
 #[test]
@@ -321,4 +327,62 @@ fn a_node_without_room_for_a_result_costs_no_attempt() {
     assert!(text(&output.stderr).contains("no room for the result of a"), "{output:?}");
     assert!(!output.status.success());
     assert_eq!(site.state("a"), json!(["waiting", 0]));
+}
+
+#[test]
+fn both_outputs_reach_the_node_while_the_command_runs_and_after_any_end() {
+    let site = Site::new();
+    site.add("cancelled", &[]);
+    site.add("done", &[]);
+    site.add("long", &[]);
+    let script = r#"case $(cat) in
+        cancelled) trap 'echo bye >&2; exit' TERM; echo out; echo err >&2; sleep 600 & wait;;
+        done) echo out; echo err >&2;;
+        long) seq 100000; seq 100000 >&2; exit 1;;
+        esac"#;
+    let worker = site.start("--until-empty --ttl 6s", script);
+    let outputs = |id| {
+        let log = site.log(id);
+        json!([log["stdout"]["data"], log["stderr"]["data"]])
+    };
+    until("live output", || (outputs("cancelled") == json!(["out\n", "err\n"])).then_some(()));
+    site.node.tell(&["task", "cancel", "q", "cancelled"]);
+    assert_eq!(exit_code(worker), Some(0));
+    assert_eq!(outputs("cancelled"), json!(["out\n", "err\nbye\n"]));
+    assert_eq!(outputs("done"), json!(["out\n", "err\n"]));
+    let all = String::from_iter((1..=100_000).map(|number| format!("{number}\n")));
+    let end = &all[all.len() - (64 << 10)..];
+    assert!(outputs("long") == json!([end, end]));
+}
+
+#[test]
+fn a_command_outlasts_its_lease_while_the_node_is_away_and_its_result_counts() {
+    let site = Site::new();
+    site.node.tell(&["task", "add", "q", "x", "--id", "a"]);
+    let script = "echo early >&2; echo $$ >>pids; until [ -e go ]; do sleep 0.05; done
+        sleep 3; echo ok; echo $$ >ended";
+    let worker = site.start("--until-empty --ttl 2s", script);
+    until("the log", || (site.log("a")["stderr"]["data"] == "early\n").then_some(()));
+    let Site { node, folder } = site;
+    node.kill();
+    folder.write("go", "");
+    pids(&folder.path("ended"), 1);
+    let site = Site { node: Node::start(&folder.path("ada"), &["--name", "ada"]), folder };
+    assert_eq!(exit_code(worker), Some(0));
+    assert_eq!((site.result("a"), site.pids("pids", 1).len()), (b"ok\n".into(), 1));
+    assert_eq!(site.log("a")["stderr"]["data"], "early\n");
+}
+
+#[test]
+fn a_worker_says_that_it_is_paused() {
+    let site = Site::new();
+    let _sound = site.start("", "true");
+    let said = site.folder.path("said");
+    let mut broken = site.command("", &["false"]);
+    broken.stdout(Stdio::null()).stderr(fs::File::create(&said).unwrap());
+    let _broken = Running(broken.spawn().unwrap());
+    until("the notice", || {
+        site.node.tell(&["task", "add", "q", "x"]);
+        fs::read_to_string(&said).ok().filter(|said| said.contains("paused for"))
+    });
 }

@@ -54,7 +54,7 @@ pub(super) struct Attempt<'a> {
     worker: &'a Worker,
     task: &'a Task,
     limit: Instant,
-    logs: Logs,
+    logs: Logs<'a>,
     /// Holds a permit once the leaders have refused a renewal.
     lost: Notify,
 }
@@ -67,7 +67,8 @@ pub(super) fn lacks_room(why: &Failure) -> bool {
 impl<'a> Attempt<'a> {
     pub(super) fn new(shared: &'a Shared, worker: &'a Worker, task: &'a Task) -> Self {
         let limit = Instant::now() + Duration::from_millis(task.limit_ms);
-        Attempt { shared, worker, task, limit, logs: Logs::default(), lost: Notify::new() }
+        let logs = Logs::new(&shared.link, format!("{}/{}", worker.queue, task.id), task.fence);
+        Attempt { shared, worker, task, limit, logs, lost: Notify::new() }
     }
 
     /// Fails if the worker is at fault. It has given the task back then.
@@ -92,7 +93,7 @@ impl<'a> Attempt<'a> {
             }
         };
         if line.is_err() {
-            self.worker.give_back().await;
+            self.give_back().await;
         }
         self.print(line?).await
     }
@@ -171,7 +172,15 @@ impl<'a> Attempt<'a> {
                 Stream::Stdout => too_long.notify_one(),
             }
         };
-        let end = match slot.run(&request, input, stop, output).await {
+        let streaming = async {
+            self.logs.stream().await;
+            std::future::pending().await
+        };
+        let end = tokio::select! {
+            end = slot.run(&request, input, stop, output) => end,
+            never = streaming => never,
+        };
+        let end = match end {
             Ok(end) => end,
             Err(_) if self.is_stop_signalled().await => return Ok(Outcome::Interrupted),
             Err(why) => return Err(why),
@@ -265,7 +274,7 @@ impl<'a> Attempt<'a> {
             },
             Outcome::Failed(error) => error,
             Outcome::TimedOut => {
-                // The leaders end the attempt themselves, and may refuse this.
+                // The leaders have ended the attempt already, and take only the error.
                 let _ = self.fail(self.logs.error("the attempt reached its time limit")).await;
                 return stopped("it reached its time limit");
             }
@@ -275,7 +284,7 @@ impl<'a> Attempt<'a> {
                 return stopped("it was cancelled, or its attempt has expired");
             }
             Outcome::Interrupted => {
-                self.worker.give_back().await;
+                self.give_back().await;
                 return stopped("it was given back, and does not count");
             }
         };
@@ -315,9 +324,17 @@ impl<'a> Attempt<'a> {
         self.end(act).await
     }
 
+    async fn give_back(&self) {
+        self.logs.flush(false).await;
+        self.worker.give_back().await;
+    }
+
     async fn end(&self, act: TaskAct) -> Result<(), Failure> {
         let link = patient(&self.shared.link, WAIT);
-        let end = async || link.call(self.worker.request(&self.task.id, act.clone())).await;
+        let end = async || {
+            self.logs.flush(act.action == TaskVerb::Finish).await;
+            link.call(self.worker.request(&self.task.id, act.clone())).await
+        };
         self.shared.retry(end).await
     }
 

@@ -1,16 +1,32 @@
-//! The ends of both outputs of an attempt.
+//! The ends of both outputs of an attempt, and their way to the node.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
 
+use knhk_mesh_gateway::logs::{Chunk, LogAppend};
+use knhk_mesh_gateway::operations::AppendLog;
+use tokio::time::sleep;
+
+use crate::control::link::Link;
+use crate::control::worker::may_pass;
+use crate::failure::Failure;
 use crate::supervisor::Stream;
 
+const SEND_EVERY: Duration = Duration::from_millis(250);
+/// The most bytes of each output in one request.
+const CHUNK: usize = 32 << 10;
 /// How much of each output a node keeps.
 const KEPT: usize = 64 << 10;
 /// How much of an output goes into the error of a task.
 const ERROR_BYTES: usize = 800;
 
-#[derive(Default)]
-pub(super) struct Logs {
+pub(super) struct Logs<'a> {
+    link: &'a Link,
+    /// `QUEUE/ID`.
+    task: String,
+    fence: u64,
+    /// Whether the node may have a part of standard output.
+    has_streamed: Cell<bool>,
     stdout: RefCell<Tail>,
     stderr: RefCell<Tail>,
 }
@@ -20,9 +36,57 @@ struct Tail {
     bytes: Vec<u8>,
     /// The position of `bytes` in the stream.
     offset: u64,
+    /// The position up to which the node has the stream.
+    sent: u64,
 }
 
-impl Logs {
+impl<'a> Logs<'a> {
+    pub(super) fn new(link: &'a Link, task: String, fence: u64) -> Self {
+        let (has_streamed, stdout, stderr) = Default::default();
+        Logs { link, task, fence, has_streamed, stdout, stderr }
+    }
+
+    /// Sends new output a few times a second. Returns if the node takes no logs.
+    pub(super) async fn stream(&self) {
+        loop {
+            sleep(SEND_EVERY).await;
+            if self.send(true).await.is_err_and(|why| !may_pass(&why)) {
+                return;
+            }
+        }
+    }
+
+    /// Sends all that is kept, because the node may have restarted. If standard output `is_result`,
+    /// the node needs it only to complete what it has. No outcome is held up for its logs.
+    pub(super) async fn flush(&self, is_result: bool) {
+        for tail in [&self.stdout, &self.stderr] {
+            tail.borrow_mut().sent = 0;
+        }
+        let _ = self.send(!is_result || self.has_streamed.get()).await;
+    }
+
+    async fn send(&self, with_stdout: bool) -> Result<(), Failure> {
+        // Output that comes meanwhile waits for the next call, which limits the rate of requests.
+        for _ in 0..KEPT / CHUNK {
+            let stdout = self.stdout.borrow().unsent().filter(|_| with_stdout);
+            let stderr = self.stderr.borrow().unsent();
+            if stdout.is_none() && stderr.is_none() {
+                break;
+            }
+            let ends = [&stdout, &stderr].map(|it| it.as_ref().map(|(_, end)| *end));
+            self.has_streamed.set(self.has_streamed.get() || stdout.is_some());
+            let mut append = LogAppend::default();
+            append.fence = self.fence;
+            (append.stdout, append.stderr) = (stdout.map(|it| it.0), stderr.map(|it| it.0));
+            self.link.call(AppendLog::new(&self.task, append)).await?;
+            for (tail, end) in [&self.stdout, &self.stderr].into_iter().zip(ends) {
+                let mut tail = tail.borrow_mut();
+                tail.sent = end.unwrap_or(tail.sent);
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn append(&self, stream: Stream, bytes: &[u8]) {
         let tail = if stream == Stream::Stdout { &self.stdout } else { &self.stderr };
         let mut tail = tail.borrow_mut();
@@ -46,6 +110,15 @@ impl Logs {
 }
 
 impl Tail {
+    /// The next chunk for the node, and the position of its end. It skips what no node would keep.
+    fn unsent(&self) -> Option<(Chunk, u64)> {
+        let sent = self.sent.saturating_sub(self.offset) as usize;
+        let start = sent.max(self.bytes.len().saturating_sub(KEPT));
+        let bytes = self.bytes[start..].chunks(CHUNK).next()?;
+        let offset = self.offset + start as u64;
+        Some((Chunk::new(offset, bytes), offset + bytes.len() as u64))
+    }
+
     fn last_words(&self) -> String {
         let bytes = self.bytes.trim_ascii();
         // Bytes that are not UTF-8 grow, so the text is cut again.

@@ -13,6 +13,8 @@ use std::time::Duration;
 
 use clap::Args;
 use knhk_mesh_gateway::operations::GetQueue;
+use knhk_mesh_gateway::tasks::{Paused, Taken};
+use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
@@ -27,6 +29,7 @@ use crate::failure::{Code, Failure, Local};
 use crate::flags::InScope;
 use crate::output::eprint;
 use crate::output::terminal::escaped;
+use crate::output::words::counted;
 use crate::supervisor::{self, slot::Slot};
 use agent::Agent;
 use attempt::Attempt;
@@ -73,6 +76,8 @@ struct Shared {
     stderr: Stderr,
     /// Whether the user knows that the node or the leaders do not answer.
     has_complained: Cell<bool>,
+    /// The number of failures for which the user was last told of a pause.
+    paused_for: Cell<Option<u32>>,
 }
 
 pub(super) async fn run(work: Work, json: bool) -> Result<(), Failure> {
@@ -101,6 +106,7 @@ pub(super) async fn run(work: Work, json: bool) -> Result<(), Failure> {
         phase: watch::Sender::new(Phase::Working),
         stderr: Stderr::default(),
         has_complained: Cell::new(false),
+        paused_for: Cell::new(None),
     });
     let background = async {
         let signals = shared.handle_signals(interrupt, terminate);
@@ -196,6 +202,28 @@ impl Shared {
         }
     }
 
+    /// Says once for each pause that the leaders have paused this worker.
+    async fn note_pause(&self, taken: &Taken) {
+        let Some(Paused { failures, left_ms, .. }) = taken.paused else {
+            self.paused_for.set(self.paused_for.get().filter(|_| taken.task.is_none()));
+            return;
+        };
+        if self.paused_for.replace(Some(failures)) == Some(failures) {
+            return;
+        }
+        // Standard output has only attempts, also in JSON.
+        let line = match self.json {
+            true => json!({ "paused": { "failures": failures, "left_ms": left_ms } }).to_string(),
+            false => format!(
+                "paused for {} s: this worker has failed {} in a row while others succeed; check \
+                 the command on this machine",
+                left_ms.div_ceil(1_000),
+                counted(failures as usize, "attempt"),
+            ),
+        };
+        self.stderr.write(format!("{line}\n").as_bytes()).await;
+    }
+
     /// Does one task after the other.
     async fn run_job(self: Rc<Self>) -> Result<(), Failure> {
         let Work { queue, options, until_empty, .. } = &self.work;
@@ -210,6 +238,7 @@ impl Shared {
                 }
                 taken = self.retry(async || worker.take(WAIT, *until_empty).await) => taken?,
             };
+            self.note_pause(&taken).await;
             let task = match taken.task {
                 Some(task) => task,
                 None if taken.empty && *until_empty => break,
