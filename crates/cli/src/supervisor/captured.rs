@@ -76,7 +76,7 @@ impl Supervisor {
         let child =
             self.children.spawn(command(request).stdin(stdin).stdout(stdout).stderr(stderr));
         let group = Pid::from_child(&child?);
-        let output = Output::new(&self.to);
+        let (output, limit) = (Output::new(&self.to), Instant::now() + request.limit);
         let feeding = async {
             tokio::select! {
                 // A command need not read its input.
@@ -88,7 +88,7 @@ impl Supervisor {
         let supervising = async {
             let running = async {
                 let status = children.wait().await.into_raw();
-                let leftovers = Leftovers::new(group, stdin_inode);
+                let leftovers = Leftovers::new(group, stdin_inode, limit);
                 output.wait_until_whole(leftovers, children).await.map(|()| status)
             };
             let ended = tokio::select! {

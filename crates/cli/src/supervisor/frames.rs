@@ -33,6 +33,8 @@ pub(crate) struct Request {
     pub(crate) environment: Vec<(String, Option<String>)>,
     /// The time between SIGTERM and SIGKILL.
     pub(crate) grace: Duration,
+    /// The time after which the command will be stopped.
+    pub(crate) limit: Duration,
 }
 
 /// How a command has ended. None of its descendants runs any more.

@@ -36,6 +36,8 @@ pub(super) struct Leftovers {
     /// The pipe with the body, which makes no process a filter.
     stdin_inode: u64,
     exited: Instant,
+    /// [`IDLE`], or less if that would let the attempt reach its limit.
+    idle: Duration,
     /// When there last was something to wait for.
     awaited: Instant,
     filters: HashSet<Pid>,
@@ -44,13 +46,14 @@ pub(super) struct Leftovers {
 }
 
 impl Leftovers {
-    pub(super) fn new(group: Pid, stdin_inode: u64) -> Self {
+    pub(super) fn new(group: Pid, stdin_inode: u64, limit: Instant) -> Self {
         let (now, filters) = (Instant::now(), HashSet::new());
-        let (exited, awaited) = (now, now);
+        let (exited, awaited, idle) = (now, now, IDLE.min((limit - now) / 2));
         Leftovers {
             group,
             stdin_inode,
             exited,
+            idle,
             awaited,
             filters,
             notice: None,
@@ -74,7 +77,7 @@ impl Leftovers {
         let is_unlisted = all.is_empty() && test_kill_process_group(self.group).is_ok();
         if let Some(last_stdout) = last_stdout.filter(|_| is_unlisted || !jobs.is_empty()) {
             let job = jobs.first().map_or_else(String::new, |job| format!(" ({})", job.name));
-            let is_idle = last_stdout.max(self.exited).elapsed() >= IDLE
+            let is_idle = last_stdout.max(self.exited).elapsed() >= self.idle
                 && jobs.iter().all(|process| !process.is_busy);
             if !is_idle && self.exited.elapsed() < BACKGROUND_TIMEOUT {
                 return Verdict::Wait;

@@ -205,7 +205,8 @@ impl<'a> Attempt<'a> {
             environment.push(("TRACEPARENT".into(), traceparent.clone()));
         }
         let program = self.shared.work.command[0].clone();
-        Request { program, arguments, environment, grace: supervisor::grace(self.worker.ttl) }
+        let (grace, limit) = (supervisor::grace(self.worker.ttl), self.limit - Instant::now());
+        Request { program, arguments, environment, grace, limit }
     }
 
     /// The outcome of a command that has ended by itself.
