@@ -353,8 +353,9 @@ impl<'a> Attempt<'a> {
                 escaped(&format!("{id} {outcome} in attempt {attempts} of {max_attempts}: {why}"))
             }
         };
+        let printing = spawn_blocking(move || stdout::print_line(&line));
         tokio::select! {
-            printed = spawn_blocking(move || stdout::print_line(&line)) => printed.unwrap_or(Ok(())),
+            printed = printing => printed.unwrap_or(Ok(())),
             () = self.until_given_up() => Ok(()),
         }
     }
