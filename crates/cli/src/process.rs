@@ -44,8 +44,8 @@ fn run<T>(
     result
 }
 
-/// Lets SIGTERM end this process also if it is process 1 of a container, which gets only the signals
-/// that it handles. It takes a thread, because the command may block on a read or a write.
+/// Lets SIGTERM end this process also if it is process 1 of a container, which gets only the
+/// signals that it handles. It takes a thread, because the command may block on a read or a write.
 pub(crate) fn end_on_sigterm() {
     use tokio::signal::unix::{SignalKind, signal};
     /// What a shell reports for a process that SIGTERM has ended.

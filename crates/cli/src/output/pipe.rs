@@ -28,7 +28,7 @@ impl Confirmed {
         Confirmed { waits: kind == Ok(FileType::Fifo), has_read: false }
     }
 
-    /// Writes `bytes`, and returns [`Reader::Gone`] if the reader has ended before it took them all.
+    /// Writes `bytes`, and returns [`Reader::Gone`] if the reader ends before it takes them all.
     pub(crate) async fn write(&mut self, bytes: &[u8]) -> Result<Reader, Failure> {
         if stdout::write(bytes)? == Reader::Gone {
             return Ok(Reader::Gone);
