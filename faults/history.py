@@ -94,6 +94,30 @@ class FinalState:
 
 
 @dataclass
+class Attempt:
+    """An attempt as its task remembers it."""
+
+    worker: str
+    began: float
+    ended: float
+    end: str | None
+    error: str | None = None
+
+
+@dataclass
+class CommandTask:
+    """A task for `knhk-mesh work` at the end of a run. Its command prints so many `lines`."""
+
+    id: str
+    lines: int
+    state: str
+    attempts: int
+    max_attempts: int
+    result: str | None
+    history: list[Attempt]
+
+
+@dataclass
 class History:
     calls: list[Call] = field(default_factory=list)
     letters: list[Letter] = field(default_factory=list)
@@ -105,6 +129,9 @@ class History:
     tasks: list[dict[str, Any]] | None = None
     # The dependencies of each task that was added.
     added: dict[str, list[str]] = field(default_factory=dict)
+    commands: list[CommandTask] = field(default_factory=list)
+    # For each worker that got SIGTERM, the time from the signal to its end.
+    stops: list[Span] = field(default_factory=list)
     # The members that have gone for good.
     gone: list[str] = field(default_factory=list)
     # Commands that failed, processes that ended by themselves, and what did not recover.

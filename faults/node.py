@@ -55,6 +55,10 @@ class Node:
         self._process: subprocess.Popen[bytes] | None = None
         self._outage: Span | None = None
 
+    @property
+    def is_guest(self) -> bool:
+        return self.name.startswith("guest")
+
     def _command(self, *words: str) -> list[str]:
         binary = str(self.setting.binary)
         return [*self.machine.enter.split(), binary, *words, "--data-dir", str(self.folder)]
@@ -88,6 +92,17 @@ class Node:
             text=True,
             timeout=2 * PATIENCE,
         )
+
+    def spawn(self, log: str, words: list[str], command: list[str]) -> subprocess.Popen[bytes]:
+        """Starts a command of the binary for this node, with `command` after its `--`."""
+        with open(self.setting.logs / f"{log}.log", "ab") as out:
+            return subprocess.Popen(
+                [*self._command(*words), "--", *command],
+                env=self.setting.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=out,
+                stderr=out,
+            )
 
     def send(self, number: signal.Signals) -> None:
         assert self._process

@@ -14,16 +14,17 @@ from random import Random
 
 from . import faults, machines, rules
 from .clients import publish
+from .commands import Commands
 from .history import FinalState, History, Span, now
 from .mesh import Mesh
 from .node import PATIENCE, Setting, until
 from .rules import health, messages
-from .rules.tasks import summary
 from .workers import Workload
 
 MACHINES = 7
 FIRST_MEMBERS = 5
 SHOWN_OF_A_RULE = 3
+TASKS_FOR_A_COMMAND = 40
 
 
 def _say(text: str) -> None:
@@ -93,7 +94,8 @@ def _report(seed: int, history: History) -> bool:
     print(
         f"seed {seed}: {sum(map(len, found.values()))} violations in {len(history.calls)} requests "
         f"and {len(history.faults)} faults; status checked {failing} times in a lasting failure "
-        f"and {calm} times after one{summary(history)}"
+        f"and {calm} times after one{rules.tasks.summary(history)}"
+        f"{rules.commands.summary(history)}"
     )
     return not found
 
@@ -114,11 +116,15 @@ def run(binary: Path, seed: int, only: list[faults.Fault], tasks: int, folder: P
         for node in mesh.members:
             mesh.use(node)
         steps = faults.plan(Random(seed), only)
-        workload = Workload(mesh, tasks, sum(step.seconds + step.calm for step in steps))
+        seconds = sum(step.seconds + step.calm for step in steps)
+        workload = Workload(mesh, tasks, seconds)
+        commands = Commands(mesh, tasks // TASKS_FOR_A_COMMAND, seconds)
         workload.start()
+        commands.start()
         time.sleep(2)
         _make_faults(mesh, steps, Random(f"{seed} victims"))
         workload.finish()
+        commands.finish()
         _settle(mesh)
     except (RuntimeError, subprocess.TimeoutExpired) as error:
         history.mishaps.append(f"the run ended early: {error}")

@@ -3,7 +3,7 @@
 import unittest
 
 from . import rules
-from .history import Call, FinalState, History, Letter, Span, Subscription
+from .history import Attempt, Call, CommandTask, FinalState, History, Letter, Span, Subscription
 
 PROBLEM = [{"code": "disk_failed", "message": "the disk is full"}]
 
@@ -19,6 +19,20 @@ def taken(at, name, fence, attempts):
 def task(name, state, attempts, fence, result=None, error=None):
     fields = {"id": name, "state": state, "attempts": attempts, "max_attempts": max(attempts, 1)}
     return fields | {"fence": fence, "result": result, "error": error}
+
+
+def command(name, state, attempts, result, *history):
+    return CommandTask(name, 2, state, attempts, 3, result, [Attempt(*one) for one in history])
+
+
+def commands():
+    broken, stopped = ("broken@ada", 1, 2, "failed"), ("stopped0@bob", 4, 5.1, "released")
+    # The disk of ada is full from 20 to 35 s.
+    lost = [("stopped1@ada", 21, 31, "lost"), ("steady@ada", 33, 43, "lost")]
+    return [
+        command("x", "done", 2, "1\n2\nend of x\n", broken, stopped, ("steady@ada", 6, 7, "done")),
+        command("y", "failed", 3, None, broken, *lost),
+    ]
 
 
 def good():
@@ -64,6 +78,8 @@ def good():
         # Both share their keys, so that a change is made at both.
         finals=[FinalState(node, keys, {"task": 2}) for node in ("ada", "bob")],
         gone=["guest"],
+        commands=commands(),
+        stops=[Span("stop", ["stopped0@bob"], 5, 5.2), Span("stop", ["stopped1@ada"], 22, 27)],
         added={"a": [], "b": ["a"], "c": ["b"]},
         tasks=[
             task("a", "done", 2, 12, result="a 12"),
@@ -127,6 +143,15 @@ BREACHES = [
     ("failure_has_a_cause", lambda h: h.tasks[1].update(max_attempts=3)),
     ("failure_has_a_cause", lambda h: h.tasks[2].update(error=None)),
     ("attempts_are_limited", lambda h: h.calls.append(taken(10, "b", 15, 2))),
+    ("task_ends", lambda h: setattr(h.commands[0], "state", "waiting")),
+    ("result_is_whole", lambda h: setattr(h.commands[0], "result", "1\n2\n")),
+    ("result_is_whole", lambda h: setattr(h.commands[0], "result", "1\nend of x\n")),
+    ("result_is_whole", lambda h: setattr(h.commands[0], "result", None)),
+    ("stop_costs_no_attempt", lambda h: setattr(h.commands[0], "attempts", 3)),
+    ("stop_costs_no_attempt", lambda h: setattr(h.commands[0].history[1], "end", "failed")),
+    ("stop_costs_no_attempt", lambda h: setattr(h.commands[0].history[1], "end", "lost")),
+    ("sound_task_is_done", lambda h: setattr(h.commands[1].history[2], "worker", "broken@ada")),
+    ("sound_task_is_done", lambda h: h.faults.clear()),
     ("problem_ends", lambda h: setattr(find(h, "status", 46), "answer", PROBLEM)),
 ]
 
