@@ -8,6 +8,7 @@ SHELL := bash
 	bench-peers sim-check sim-accept sim-nightly help-accept kill-loop lives machines hostile attacker chaos \
 	leaders clients clients-python clients-typescript clients-test mypy ruff wheel binary faults faults-rules \
 	networks cluster agents-lab bench-clients bench-queues bench-work bench-files bench-room \
+	bench-checker bench-turnover \
 	compat compat-api compat-python compat-upgrade last-release
 
 CARGO ?= cargo
@@ -319,6 +320,14 @@ bench-files: ## Moves a large file between processes, with faults, beside plain 
 bench-room: clients-python ## Measures three nodes with 11,100 and with 111,000 keys; BINARY, BENCH_ARGS="-o json".
 	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
 	@$(BENCH_CLIENTS).room $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
+
+bench-checker: clients-python ## Compares `task run` of pyflakes with a plain loop, while workers fail; BINARY, BENCH_ARGS.
+	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
+	@$(BENCH_CLIENTS).checker $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
+
+bench-turnover: clients-python ## Adds, does and clears 100,000 tasks with results of 5 KB; BINARY, BENCH_ARGS.
+	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
+	@$(BENCH_CLIENTS).turnover $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
 
 sim-nightly: SEEDS ?= 1000
 sim-nightly: ## Runs all scenarios, and SEEDS (1000) random ones, on all cores.

@@ -51,6 +51,17 @@ def mesh(
         yield pids
 
 
+@contextmanager
+def worker(binary: str, data_dir: Path, *words: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Runs `knhk-mesh work` with these arguments."""
+    command = [binary, "work", "--data-dir", str(data_dir), *words]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
 def _until_voters(binary: str, data_dir: Path, count: int) -> None:
     """Claims are measured with a majority of several voters, and not at the founder alone."""
     command = [binary, "leaders", "--data-dir", str(data_dir), "-o", "json"]
