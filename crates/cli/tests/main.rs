@@ -46,6 +46,8 @@ mod service;
 mod setup;
 mod shell_words;
 mod sim;
+mod task_jobs;
+mod task_lists;
 mod tasks;
 #[cfg(feature = "telemetry")]
 mod telemetry;

@@ -138,6 +138,11 @@ const ROWS: &[Row] = &[
     // tests/tasks.rs and tests/setup.rs show success, because these need a command or a home.
     row("task-wait", "", "", "task wait none --data-dir A", 5, "not_found"),
     row("task-result", "", "", "task result q t-1 --data-dir A", 5, "not_found"),
+    row("task-run", "", "", "task run q --from DIR/none --data-dir A", 1, "input"),
+    row("task-results", "", "", "task results none --data-dir A", 5, "not_found"),
+    row("task-show", "", "", "task show q x --data-dir A", 5, "not_found"),
+    row("task-logs", "", "", "task logs q x --data-dir A", 5, "not_found"),
+    row("task-workers", "", "", "task workers --data-dir DIR/none", 3, "unreachable"),
     row("work", "", "", "work q --data-dir A", 2, "usage"),
     row("reserve", "", "", "reserve /dev/null --data-dir A", 2, "usage"),
     row("setup", "", "", "setup vim", 2, "usage"),

@@ -9,13 +9,13 @@ use serde_json::json;
 use crate::common::{Folder, Node, text, until};
 use crate::docs::{Detached, Running, blocks, read, shell};
 
-fn leader(folder: &Folder) -> Node {
+pub(crate) fn leader(folder: &Folder) -> Node {
     let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);
     ada.tell(&["leaders", "init"]);
     ada
 }
 
-fn work(node: &Node, args: &[&str], script: &str) -> Command {
+pub(crate) fn work(node: &Node, args: &[&str], script: &str) -> Command {
     let mut command = node.command(&[&["work", "q"], args].concat());
     command.args(["--", "sh", "-c", script]);
     command

@@ -1,7 +1,15 @@
 //! `task` and `work`: queues.
 
 mod add;
+mod batch;
+mod lines;
+mod logs;
+mod outcome;
 mod read;
+mod results;
+mod run;
+mod show;
+mod table;
 mod work;
 
 use clap::{Args, Subcommand};
@@ -10,13 +18,14 @@ use knhk_mesh_gateway::tasks::{TaskAct, TaskVerb};
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use super::{show, until_interrupted};
+use super::until_interrupted;
 use crate::control::link::Link;
 use crate::control::worker::insist;
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
-use crate::output::stdout;
+use crate::output::terminal::escaped;
 use crate::output::words::counted;
+use crate::output::{eprint, stdout};
 use crate::process::block_here;
 
 /// How many tasks are retried or cancelled at a time.
@@ -53,6 +62,15 @@ pub(crate) enum Command {
 pub(crate) enum Task {
     /// Add a task, and print its id
     Add(add::Add),
+    /// Add a task for each line of a list, and print their results in the order of the lines
+    ///
+    /// For example: `ls *.py | knhk-mesh task run lint`, while `knhk-mesh work lint ...` runs on
+    /// any machines.
+    ///
+    /// A result is printed as soon as all earlier ones are there, with nothing between them.
+    /// Standard error shows the progress, and the lines that failed. The exit code is 1 unless all
+    /// are done. After Ctrl-C, the tasks stay in the queue, and the command says how to go on.
+    Run(run::Run),
     /// List the tasks of a queue, or the queues
     List(read::List),
     /// Wait until the tasks of a queue are finished
@@ -61,6 +79,20 @@ pub(crate) enum Task {
     Wait(read::Wait),
     /// Print the result of a task
     Result(read::OneTask),
+    /// Print the results of all tasks, in the order in which these were added
+    ///
+    /// Nothing is printed between them. The exit code is 1 if a task is unfinished, has failed, was
+    /// cancelled, or was forgotten since the last `task clear`.
+    Results(results::Results),
+    /// Show a task with its author, and each attempt with its worker, times and end
+    Show(read::OneTask),
+    /// Print what the command of a task has written to standard output and standard error
+    ///
+    /// Each goes to the same stream of this command. The last 64 KiB of each are kept, however the
+    /// attempt ends.
+    Logs(logs::Logs),
+    /// List the workers, with the tasks that they hold and their pauses
+    Workers(show::Workers),
     /// Give failed or cancelled tasks all their attempts again
     ///
     /// Tasks that failed because of them wait again too. With --all, it takes the failed ones.
@@ -79,11 +111,14 @@ pub(crate) struct Chosen {
     /// The name of the queue
     queue: String,
     /// The ids of the tasks
-    #[arg(value_name = "ID", required_unless_present = "all")]
+    #[arg(value_name = "ID", required_unless_present_any = ["all", "batch"])]
     ids: Vec<String>,
     /// All tasks of the queue for which this is possible
     #[arg(long, conflicts_with = "ids")]
     all: bool,
+    /// Like --all, but only among the tasks NAME-1, NAME-2 and so on
+    #[arg(long, value_name = "NAME", conflicts_with = "ids")]
+    batch: Option<String>,
     #[command(flatten)]
     at: InScope,
 }
@@ -101,6 +136,8 @@ pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         // It ends its commands when a signal arrives.
         Command::Work(options) => block_here(work::run(options, json)),
+        // It says how to go on when a signal arrives.
+        Command::Task(command @ Task::Run(_)) => block_here(task(command, json)),
         Command::Task(command) => until_interrupted(task(command, json)),
     }
 }
@@ -111,15 +148,27 @@ async fn task(command: Task, json: bool) -> Result<(), Failure> {
         Task::List(options) => read::list(options, json).await,
         Task::Wait(options) => read::wait(options, json).await,
         Task::Result(options) => read::result(options, json).await,
+        Task::Run(options) => run::run(options, json).await,
+        Task::Results(options) => results::run(options, json).await,
+        Task::Show(options) => show::task(options, json).await,
+        Task::Logs(options) => logs::run(options, json).await,
+        Task::Workers(options) => show::workers(options, json).await,
         Task::Retry(chosen) => act(chosen, TaskVerb::Retry, json).await,
         Task::Cancel(chosen) => act(chosen, TaskVerb::Cancel, json).await,
         Task::Clear(Clear { queue, at }) => {
-            show(&Link::in_scope(&at)?, ClearQueue::new(queue), json, |cleared| {
+            super::show(&Link::in_scope(&at)?, ClearQueue::new(queue), json, |cleared| {
                 format!("forgot {}\n", counted(cleared.removed as usize, "task"))
             })
             .await
         }
     }
+}
+
+/// Writes a line to standard error. With `json`, it is an object.
+fn warn(text: &str, json: bool) {
+    let message = text.trim_start_matches("warning: ");
+    let line = if json { json!({ "warning": message }).to_string() } else { escaped(text) };
+    eprint(&format!("{line}\n"));
 }
 
 /// Fails for an unknown id before anything changes, and leaves out what needs no retry.
@@ -140,13 +189,17 @@ async fn possible(
 }
 
 async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> {
-    let Chosen { queue, mut ids, all, at } = chosen;
+    let Chosen { queue, mut ids, all, batch, at } = chosen;
+    let all = all || batch.is_some();
     let link = Link::in_scope(&at)?.lasting();
     let is_retry = verb == TaskVerb::Retry;
     if all {
         let mut tasks = Vec::new();
         for state in if is_retry { &["failed"][..] } else { &["waiting", "held"] } {
             tasks.extend(read::all(&link, &queue, Some(state)).await?);
+        }
+        if let Some(batch) = &batch {
+            tasks.retain(|task| batch::index(batch, &task.id).is_some());
         }
         // Dependencies are retried first and cancelled last, so that no other task fails for them.
         tasks.sort_by_key(|task| if is_retry { task.number } else { u64::MAX - task.number });

@@ -1,18 +1,16 @@
 //! `task list`, `task wait` and `task result`.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListQueues, ListTasks};
 use knhk_mesh_gateway::queues::Queue;
 use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::SCOPE;
+use super::{SCOPE, table};
 use crate::commands::{show, until_timeout};
 use crate::control::link::{Link, Question};
 use crate::control::payloads;
@@ -20,13 +18,11 @@ use crate::control::worker::{RETRY, insist, may_pass, patient};
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
 use crate::output::terminal::{escaped, escaped_json};
-use crate::output::words::{line_of, whole};
+use crate::output::words::whole;
 use crate::output::{eprint, stdout};
 
-const NO_LIMIT: &str = "Give up after this time, such as 2m [default: never]";
-const PAGE: usize = 500;
-/// The most characters of a body, a result or an error in the table.
-const WIDEST: usize = 40;
+pub(super) const NO_LIMIT: &str = "Give up after this time, such as 2m [default: never]";
+pub(super) const PAGE: usize = 500;
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
@@ -58,11 +54,23 @@ pub(crate) struct Wait {
 #[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
 pub(crate) struct OneTask {
     /// The name of the queue
-    queue: String,
+    pub(super) queue: String,
     /// The id of the task
-    id: String,
+    pub(super) id: String,
     #[command(flatten)]
-    at: InScope,
+    pub(super) at: InScope,
+}
+
+/// Up to [`PAGE`] tasks whose numbers follow `after`.
+pub(super) async fn page(
+    link: &Link,
+    queue: &str,
+    state: Option<&str>,
+    after: u64,
+) -> Result<Vec<Task>, Failure> {
+    let list = ListTasks::new().queue(queue.to_owned()).state(state.map(String::from));
+    // Long pages come at the rate that the leader allows.
+    insist(&patient(link, Duration::from_secs(5)), list.limit(PAGE).after(after)).await
 }
 
 pub(super) async fn all(
@@ -71,12 +79,8 @@ pub(super) async fn all(
     state: Option<&str>,
 ) -> Result<Vec<Task>, Failure> {
     let mut all: Vec<Task> = Vec::new();
-    // Long pages come at the rate that the leader allows.
-    let link = patient(link, Duration::from_secs(5));
     loop {
-        let list = ListTasks::new().queue(queue.to_owned()).state(state.map(String::from));
-        let after = all.last().map_or(0, |last| last.number);
-        let page = insist(&link, list.limit(PAGE).after(after)).await?;
+        let page = page(link, queue, state, all.last().map_or(0, |last| last.number)).await?;
         let is_last = page.len() < PAGE;
         all.extend(page);
         if is_last {
@@ -100,12 +104,16 @@ pub(super) async fn list(List { queue, state, at }: List, json: bool) -> Result<
     }
     match json {
         true => stdout::print_line(&escaped_json(&json!(tasks).to_string())),
-        false => stdout::print(&table(&tasks)),
+        false => stdout::print(&table::of_tasks(&tasks, stdout::columns())),
     }
 }
 
+pub(super) fn total(queue: &Queue) -> u64 {
+    queue.waiting + queue.held + queue.done + queue.failed + queue.cancelled
+}
+
 pub(super) fn has_no_tasks(queue: &Queue) -> bool {
-    queue.waiting + queue.held + queue.done + queue.failed + queue.cancelled == 0
+    total(queue) == 0
 }
 
 fn in_words(queue: &Queue) -> String {
@@ -116,48 +124,26 @@ fn in_words(queue: &Queue) -> String {
     others.fold(format!("{done} done"), |text, (count, state)| format!("{text}, {count} {state}"))
 }
 
-fn clipped(text: String, most: usize) -> String {
-    match text.char_indices().nth(most) {
-        Some((end, _)) => format!("{}...", &text[..end]),
-        None => text,
-    }
+/// Whether an error may end with an election or a restart of the node, or comes from its stop.
+pub(super) fn is_transient(why: &Failure) -> bool {
+    may_pass(why) || why.is_any(&[Code::Left, Code::TooLate])
 }
 
-fn table(tasks: &[Task]) -> String {
-    let text = |data: &Option<Data>, file: &Option<String>| {
-        let file = file.as_ref().map(|name| format!("(file {})", escaped(name)));
-        file.or_else(|| data.as_ref().map(line_of))
-    };
-    let row = |task: &Task| {
-        let error = || task.error.as_deref().map(|error| escaped(error.trim_end()));
-        [
-            escaped(&task.id),
-            escaped(&task.state),
-            format!("{} of {}", task.attempts, task.max_attempts),
-            escaped(task.holder.as_deref().unwrap_or_default()),
-            clipped(text(&task.body, &task.body_file).unwrap_or_default(), WIDEST / 2),
-            clipped(text(&task.result, &task.result_file).or_else(error).unwrap_or_default(), 60),
-        ]
-    };
-    let titles = ["id", "state", "attempts", "worker", "body", "result or error"].map(String::from);
-    let titles = Some(titles).filter(|_| !tasks.is_empty());
-    let rows = Vec::from_iter(titles.into_iter().chain(tasks.iter().map(row)));
-    let widest = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
-    let [a, b, c, d, e] = std::array::from_fn(|at| widest(at).min(WIDEST));
-    let mut out = String::new();
-    for [id, state, attempts, worker, body, end] in &rows {
-        let line = format!("{id:a$}  {state:b$}  {attempts:c$}  {worker:d$}  {body:e$}  {end}");
-        // Writing into a text cannot fail.
-        let _ = writeln!(out, "{}", line.trim_end());
-    }
-    out
+pub(super) fn progress_bar(length: u64) -> ProgressBar {
+    let style = ProgressStyle::with_template("{bar:12} {pos} of {len}, {elapsed}: {wide_msg}");
+    let style = style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("██░");
+    ProgressBar::new(length).with_style(style).with_finish(ProgressFinish::AndClear)
 }
 
 /// Asks until the node and the leaders answer, and shows on `bar` why they do not.
-async fn outlast<O: Question>(link: &Link, bar: &ProgressBar, it: O) -> Result<O::Answer, Failure> {
+pub(super) async fn outlast<O: Question>(
+    link: &Link,
+    bar: &ProgressBar,
+    it: O,
+) -> Result<O::Answer, Failure> {
     loop {
         match link.call(it.clone()).await {
-            Err(why) if may_pass(&why) => bar.set_message(escaped(&why.message)),
+            Err(why) if is_transient(&why) => bar.set_message(escaped(&why.message)),
             result => return result,
         }
         sleep(RETRY).await;
@@ -171,10 +157,7 @@ pub(super) async fn wait(Wait { queue, ids, at }: Wait, json: bool) -> Result<()
         let help = "`knhk-mesh task list` shows the queues";
         return Err(Failure::new(Code::NotFound, &format!("the queue {queue} has no tasks"), help));
     }
-    let style = ProgressStyle::with_template("{bar:12} {pos} of {len}, {elapsed}: {wide_msg}");
-    let style = style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("██░");
-    let bar = ProgressBar::new(ids.len() as u64).with_style(style);
-    let bar = bar.with_finish(ProgressFinish::AndClear);
+    let bar = progress_bar(ids.len() as u64);
     until_timeout(&link, async {
         let counts = match ids.is_empty() {
             true => whole_queue(&link, &bar, &queue).await?,

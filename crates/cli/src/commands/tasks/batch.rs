@@ -1,0 +1,70 @@
+//! A batch: the tasks BATCH-1, BATCH-2 and so on, which were added as one list.
+
+use knhk_mesh_gateway::operations::GetTask;
+
+use crate::control::claimant::random_nonce;
+use crate::control::link::Link;
+use crate::control::worker::insist;
+use crate::failure::{Code, Failure};
+
+/// The most entries of `after` that a node accepts.
+const MAX_DEPENDENCIES: usize = 256;
+
+pub(super) fn random_name() -> String {
+    format!("{:012x}", random_nonce() & 0xffff_ffff_ffff)
+}
+
+/// The id of the task at `index`, which counts from 0.
+pub(super) fn id(batch: &str, index: usize) -> String {
+    format!("{batch}-{}", index + 1)
+}
+
+/// The batch and the index that [`id`] has made this id of.
+fn parse(id: &str) -> Option<(&str, usize)> {
+    let (batch, number) = id.rsplit_once('-')?;
+    let index = number.parse::<usize>().ok()?.checked_sub(1)?;
+    (!number.starts_with(['0', '+'])).then_some((batch, index))
+}
+
+/// The index of a task, if it belongs to `batch`.
+pub(super) fn index(batch: &str, id: &str) -> Option<usize> {
+    parse(id).filter(|(name, _)| *name == batch).map(|(_, index)| index)
+}
+
+/// Shortens too many dependencies: the name of a batch replaces the ids of all its tasks.
+pub(super) async fn dependencies(
+    link: &Link,
+    queue: &str,
+    mut ids: Vec<String>,
+) -> Result<Vec<String>, Failure> {
+    if ids.len() <= MAX_DEPENDENCIES {
+        return Ok(ids);
+    }
+    let exists = async |id: &str| match insist(link, GetTask::new(format!("{queue}/{id}"))).await {
+        Err(why) if why.is(Code::NotFound) => Ok(false),
+        answer => answer.map(|_| true),
+    };
+    ids.sort_unstable();
+    ids.dedup();
+    let firsts = ids.iter().filter_map(|id| parse(id)).filter(|(_, index)| *index == 0);
+    for batch in Vec::from_iter(firsts.map(|(batch, _)| batch.to_owned())) {
+        let indexes = Vec::from_iter(ids.iter().filter_map(|id| index(&batch, id)));
+        let count = indexes.len();
+        if ids.len() > MAX_DEPENDENCIES
+            && indexes.iter().all(|index| *index < count)
+            && exists(&id(&batch, count - 1)).await?
+            && !exists(&id(&batch, count)).await?
+            && !exists(&batch).await?
+        {
+            ids.retain(|id| index(&batch, id).is_none());
+            ids.push(batch);
+        }
+    }
+    if ids.len() <= MAX_DEPENDENCIES {
+        return Ok(ids);
+    }
+    let message = format!("--after takes up to {MAX_DEPENDENCIES} ids, and got {}", ids.len());
+    let help = "wait for a whole batch: add its tasks with `--lines --id NAME`, and then use \
+                `--after NAME`";
+    Err(Failure::new(Code::Usage, &message, help))
+}

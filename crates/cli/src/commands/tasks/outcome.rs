@@ -1,0 +1,163 @@
+//! How `task run` and `task results` print what became of each task.
+
+use std::fmt::Write as _;
+
+use knhk_mesh_gateway::tasks::Task;
+use serde_json::json;
+use tokio::task::JoinHandle;
+
+use super::table::{payload, shortened};
+use crate::control::link::Link;
+use crate::control::payloads;
+use crate::failure::{Code, Failure};
+use crate::output::stdout;
+use crate::output::terminal::{escaped, escaped_json, escaped_lines};
+use crate::output::words::whole;
+
+/// How many long results are fetched at a time.
+pub(super) const FETCHED_AT_ONCE: usize = 8;
+/// The most characters of a body in a remark.
+const BODY_SHOWN: usize = 200;
+
+/// What became of a task.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum End {
+    Done,
+    Failed,
+    Cancelled,
+    Unfinished,
+    /// It is done, but its long result cannot be fetched.
+    Unreadable,
+    /// It was cleared, or dropped for its age or for room.
+    Forgotten,
+}
+
+impl End {
+    pub(super) fn of(task: &Task) -> End {
+        match task.state.as_str() {
+            "done" => End::Done,
+            "failed" => End::Failed,
+            "cancelled" => End::Cancelled,
+            _ => End::Unfinished,
+        }
+    }
+}
+
+/// What is printed for one task.
+pub(super) struct Outcome {
+    pub(super) end: End,
+    /// For standard output.
+    pub(super) output: Vec<u8>,
+    /// For standard error.
+    pub(super) remark: String,
+}
+
+/// Begins to fetch the result of a task. One that is not done has no bytes.
+pub(super) fn fetch(link: &Link, task: &Task) -> JoinHandle<Result<Vec<u8>, Failure>> {
+    let (link, data, file) = (link.clone(), task.result.clone(), task.result_file.clone());
+    tokio::spawn(async move { payloads::load(&link, data.as_ref(), file.as_deref()).await })
+}
+
+/// Awaits what [`fetch`] has begun.
+pub(super) async fn fetched(it: JoinHandle<Result<Vec<u8>, Failure>>) -> Result<Vec<u8>, Failure> {
+    it.await.unwrap_or_else(|error| Err(Failure::new(Code::Failed, &error, "")))
+}
+
+fn json_line(object: &serde_json::Value) -> Vec<u8> {
+    format!("{}\n", escaped_json(&object.to_string())).into_bytes()
+}
+
+fn remark(id: &str, body: Option<String>, what: &str) -> String {
+    let body = body.map(|body| format!(" ({})", shortened(&body, BODY_SHOWN))).unwrap_or_default();
+    // Further lines are indented, so that the output of a task cannot pass for a remark.
+    format!("{}{body} {}\n", escaped(id), escaped_lines(what.trim_end()).replace('\n', "\n    "))
+}
+
+impl Outcome {
+    pub(super) fn new(mut task: Task, result: Result<Vec<u8>, Failure>, json: bool) -> Outcome {
+        let end = if result.is_ok() { End::of(&task) } else { End::Unreadable };
+        match &result {
+            Ok(bytes) if json && end == End::Done => task.result = Some(bytes[..].into()),
+            Ok(_) => {}
+            Err(why) => task.error = Some(format!("its result cannot be read: {why}")),
+        }
+        if json {
+            return Outcome { end, output: json_line(&json!(task)), remark: String::new() };
+        }
+        let error = task.error.as_deref().unwrap_or_default();
+        let what = match end {
+            End::Done => {
+                let mut output = result.unwrap_or_default();
+                if !output.is_empty() && stdout::is_terminal() {
+                    output = whole(&output[..].into(), true);
+                }
+                return Outcome { end, output, remark: String::new() };
+            }
+            End::Failed => format!("failed: {error}"),
+            End::Cancelled => "was cancelled".into(),
+            End::Unreadable => format!("is done, but {error}"),
+            End::Unfinished | End::Forgotten => format!("is {}", task.state),
+        };
+        let body = payload(task.body.as_ref(), task.body_file.as_deref());
+        Outcome { end, output: Vec::new(), remark: remark(&task.id, body, &what) }
+    }
+
+    pub(super) fn forgotten(id: &str, body: Option<String>, json: bool) -> Outcome {
+        let (output, remark) = match json {
+            true => (json_line(&json!({ "id": id, "state": "forgotten" })), String::new()),
+            false => (Vec::new(), remark(id, body, "is no longer in the queue")),
+        };
+        Outcome { end: End::Forgotten, output, remark }
+    }
+}
+
+/// How many tasks had each [`End`].
+#[derive(Default)]
+pub(super) struct Tally([u64; 6]);
+
+impl Tally {
+    pub(super) fn add(&mut self, end: End, count: u64) {
+        self.0[end as usize] += count;
+    }
+
+    pub(super) fn of(&self, end: End) -> u64 {
+        self.0[end as usize]
+    }
+
+    pub(super) fn total(&self) -> u64 {
+        self.0.iter().sum()
+    }
+
+    /// Fails unless all are done. `retry` is the advice for failed tasks.
+    pub(super) fn verdict(&self, queue: &str, retry: &str) -> Result<(), Failure> {
+        let failed = format!("`knhk-mesh task logs {queue} ID` has the output of a task; {retry}");
+        let unfinished = format!("`knhk-mesh task wait {queue}` waits");
+        let unreadable = "start the node that has the long results, and try again";
+        let forgotten = "finished tasks are forgotten by `task clear`, after 7 days, and when they \
+                         exceed 64 MiB";
+        let kinds = [
+            (End::Cancelled, "cancelled", "`knhk-mesh task retry` takes the id of a cancelled one"),
+            (End::Unfinished, "unfinished", &unfinished),
+            (End::Unreadable, "unreadable", unreadable),
+            (End::Forgotten, "forgotten", forgotten),
+            // Its advice may end with a command.
+            (End::Failed, "failed", &failed[..]),
+        ];
+        let (total, done) = (self.total(), self.of(End::Done));
+        let mut message = format!("no result for {} of {total} tasks", total - done);
+        let (mut help, mut details) = (Vec::new(), serde_json::Map::new());
+        for (end, word, advice) in kinds {
+            details.insert(word.into(), self.of(end).into());
+            if self.of(end) > 0 {
+                let separator = if help.is_empty() { ':' } else { ',' };
+                // Writing into a text cannot fail.
+                let _ = write!(message, "{separator} {} {word}", self.of(end));
+                help.push(advice);
+            }
+        }
+        if help.is_empty() {
+            return Ok(());
+        }
+        Err(Failure::new(Code::Failed, &message, &help.join("; ")).with_details(details))
+    }
+}

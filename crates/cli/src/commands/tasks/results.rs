@@ -1,0 +1,77 @@
+//! `task results`: the results that a queue has now.
+
+use std::collections::VecDeque;
+
+use clap::Args;
+use knhk_mesh_gateway::operations::GetQueue;
+
+use super::outcome::{End, FETCHED_AT_ONCE, Outcome, Tally, fetch, fetched};
+use super::read::{PAGE, page, total};
+use super::{SCOPE, batch, warn};
+use crate::control::link::Link;
+use crate::control::worker::insist;
+use crate::failure::{Code, Failure};
+use crate::flags::InScope;
+use crate::output::eprint;
+use crate::output::stdout::{self, Reader};
+use crate::output::words::counted;
+
+#[derive(Debug, Args)]
+#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+pub(crate) struct Results {
+    /// The name of the queue
+    queue: String,
+    /// Only the tasks NAME-1, NAME-2 and so on
+    #[arg(long, value_name = "NAME")]
+    batch: Option<String>,
+    #[command(flatten)]
+    at: InScope,
+}
+
+pub(super) async fn run(Results { queue, batch, at }: Results, json: bool) -> Result<(), Failure> {
+    let link = Link::in_scope(&at)?.lasting();
+    let before = insist(&link, GetQueue::new(&queue)).await?;
+    let (mut tally, mut after, mut batch_size) = (Tally::default(), 0, 0);
+    loop {
+        let mut tasks = page(&link, &queue, None, after).await?;
+        let is_last = tasks.len() < PAGE;
+        after = tasks.last().map_or(after, |last| last.number);
+        if let Some(batch) = &batch {
+            tasks.retain(|task| {
+                let index = batch::index(batch, &task.id);
+                index.inspect(|index| batch_size = batch_size.max(*index as u64 + 1)).is_some()
+            });
+        }
+        let (mut tasks, mut ahead) = (tasks.into_iter(), VecDeque::new());
+        loop {
+            let next = tasks.by_ref().take(FETCHED_AT_ONCE - ahead.len());
+            ahead.extend(next.map(|task| (fetch(&link, &task), task)));
+            let Some((fetching, task)) = ahead.pop_front() else { break };
+            let outcome = Outcome::new(task, fetched(fetching).await, json);
+            tally.add(outcome.end, 1);
+            // A queue that has just been filled would name all its tasks.
+            if outcome.end != End::Unfinished {
+                eprint(&outcome.remark);
+            }
+            if stdout::write(&outcome.output)? == Reader::Gone {
+                return Ok(());
+            }
+        }
+        if is_last {
+            break;
+        }
+    }
+    let expected = if batch.is_some() { batch_size } else { total(&before) + before.forgotten };
+    tally.add(End::Forgotten, expected.saturating_sub(tally.total()));
+    if batch.is_some() && before.forgotten > 0 {
+        let count = counted(before.forgotten as usize, "finished task");
+        warn(&format!("warning: the queue has forgotten {count}, perhaps of this batch"), json);
+    }
+    if tally.total() == 0 {
+        let of = batch.map(|name| format!(" of the batch {name}")).unwrap_or_default();
+        let help = "`knhk-mesh task list` shows the queues, and with a queue its tasks";
+        let message = format!("the queue {queue} has no tasks{of}");
+        return Err(Failure::new(Code::NotFound, &message, help));
+    }
+    tally.verdict(&queue, &format!("`knhk-mesh task retry {queue} --all` tries them again"))
+}

@@ -1,0 +1,219 @@
+//! Finds the finished tasks of a run, in any order, and puts their outcomes into the spool.
+//!
+//! A cursor goes through the queue once, by task number. The unfinished tasks that it has passed
+//! are polled, in pages where they lie close together. It stops while there are enough of them.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListTasks};
+use knhk_mesh_gateway::tasks::Task;
+use tokio::time::sleep;
+
+use super::super::batch;
+use super::super::outcome::{End, FETCHED_AT_ONCE, Outcome, fetch, fetched};
+use super::super::read::{PAGE, outlast};
+use super::Job;
+use super::progress::Progress;
+use crate::control::worker::RETRY;
+use crate::failure::{Code, Failure};
+
+/// The cursor stops at so many unfinished tasks beyond those that are held.
+const WINDOW: usize = 128;
+/// Equal counts of the queue may hide a change, so the tasks are also read so often.
+const REFRESH_EVERY: Duration = Duration::from_secs(2);
+/// How long the node that has a long result may be away.
+const FETCH_FOR: Duration = Duration::from_secs(120);
+
+/// A task whose outcome is not known yet.
+struct Open {
+    index: usize,
+    /// When its result could first not be fetched.
+    unreadable_since: Option<Instant>,
+}
+
+pub(super) struct Collector<'a> {
+    job: &'a Job,
+    /// The number of the last task that was passed.
+    cursor: u64,
+    /// How many tasks had been added when the cursor was last at the start of the queue.
+    covered: usize,
+    /// For each task of the run, whether the cursor has passed it.
+    seen: Vec<bool>,
+    first_unseen: usize,
+    /// By task number.
+    open: BTreeMap<u64, Open>,
+    finished: usize,
+    failed: u64,
+}
+
+impl<'a> Collector<'a> {
+    pub(super) fn new(job: &'a Job) -> Self {
+        let skipped = job.printed.get();
+        Collector {
+            job,
+            cursor: 0,
+            covered: 0,
+            seen: (0..job.count).map(|index| index < skipped).collect(),
+            first_unseen: skipped,
+            open: BTreeMap::new(),
+            finished: skipped,
+            failed: 0,
+        }
+    }
+
+    pub(super) async fn run(mut self) -> Result<(), Failure> {
+        let job = self.job;
+        while job.added.get() == 0 {
+            sleep(RETRY / 20).await;
+        }
+        // Earlier tasks of the queue need not be read.
+        match self.get(self.first_unseen).await? {
+            Some(first) => self.cursor = first.number.saturating_sub(1),
+            None => self.covered = job.added.get(),
+        }
+        let (mut progress, mut last) = (Progress::new(), None::<(_, Instant)>);
+        loop {
+            let queue = outlast(&job.link, &job.bar, GetQueue::new(&job.queue)).await?;
+            if last.as_ref().is_none_or(|(it, at)| *it != queue || at.elapsed() >= REFRESH_EVERY) {
+                self.refresh().await?;
+                self.advance(WINDOW + queue.held as usize).await?;
+                last = Some((queue.clone(), Instant::now()));
+            }
+            if self.finished == job.count {
+                return Ok(());
+            }
+            progress.show(job, &queue, self.finished as u64, self.failed).await;
+            sleep(RETRY).await;
+        }
+    }
+
+    async fn get(&self, index: usize) -> Result<Option<Task>, Failure> {
+        let Job { link, bar, queue, batch, .. } = self.job;
+        let request = GetTask::new(format!("{queue}/{}", batch::id(batch, index)));
+        match outlast(link, bar, request).await {
+            Err(why) if why.is(Code::NotFound) => Ok(None),
+            answer => answer.map(Some),
+        }
+    }
+
+    async fn page(&self, after: u64, limit: usize) -> Result<Vec<Task>, Failure> {
+        let Job { link, bar, queue, .. } = self.job;
+        outlast(link, bar, ListTasks::new().queue(queue.clone()).after(after).limit(limit)).await
+    }
+
+    /// Reads the open tasks again.
+    async fn refresh(&mut self) -> Result<(), Failure> {
+        let mut from = 0;
+        while let Some((&first, open)) = self.open.range(from..).next() {
+            let near = self.open.range(first..first.saturating_add(PAGE as u64));
+            let mut absent = BTreeMap::from_iter(near.map(|(number, open)| (*number, open.index)));
+            let last = absent.keys().next_back().copied().unwrap_or(first);
+            let mut tasks = match last - first {
+                0 => Vec::from_iter(self.get(open.index).await?),
+                span => self.page(first.saturating_sub(1), span as usize + 1).await?,
+            };
+            // After a clear, another task may have the same number.
+            tasks.retain(|task| {
+                let index = batch::index(&self.job.batch, &task.id);
+                index.is_some()
+                    && absent.get(&task.number).copied() == index
+                    && absent.remove(&task.number).is_some()
+            });
+            for (number, index) in absent {
+                self.open.remove(&number);
+                self.finish(index, self.job.forgotten(index))?;
+            }
+            self.settle(tasks).await?;
+            let Some(next) = last.checked_add(1) else { break };
+            from = next;
+        }
+        Ok(())
+    }
+
+    /// Moves the cursor until `window` tasks are open, or all that were added have been seen.
+    async fn advance(&mut self, window: usize) -> Result<(), Failure> {
+        while self.open.len() < window && self.first_unseen < self.job.added.get() {
+            let added = self.job.added.get();
+            let tasks = self.page(self.cursor, PAGE).await?;
+            let is_end = tasks.len() < PAGE;
+            self.cursor = tasks.last().map_or(self.cursor, |last| last.number);
+            let tasks = self.admit(tasks)?;
+            self.settle(tasks).await?;
+            self.job.bar.set_position(self.finished as u64);
+            if is_end {
+                for index in self.first_unseen..self.covered {
+                    if !std::mem::replace(&mut self.seen[index], true) {
+                        self.finish(index, self.job.forgotten(index))?;
+                    }
+                }
+            }
+            self.first_unseen +=
+                self.seen[self.first_unseen..].iter().take_while(|it| **it).count();
+            if is_end && self.first_unseen < added {
+                // A task that was added again, or after a clear, may lie before the cursor.
+                (self.cursor, self.covered) = (0, added);
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens and returns the tasks that belong to the run and are seen for the first time.
+    fn admit(&mut self, tasks: Vec<Task>) -> Result<Vec<Task>, Failure> {
+        let mut admitted = Vec::new();
+        for task in tasks {
+            let index = batch::index(&self.job.batch, &task.id);
+            let Some(index) = index.filter(|it| self.seen.get(*it) == Some(&false)) else {
+                continue;
+            };
+            // An older node does not compare bodies, so the result may be that of another line.
+            let body = self.job.tasks.get(index).and_then(|line| line.body.as_ref());
+            if body.zip(task.body.as_ref()).is_some_and(|(line, known)| line != known) {
+                let message = format!("the queue has the id {} with another body", task.id);
+                return Err(Failure::new(Code::Conflict, &message, "use another --id, or none"));
+            }
+            self.seen[index] = true;
+            if let Some(cleared) =
+                self.open.insert(task.number, Open { index, unreadable_since: None })
+            {
+                self.finish(cleared.index, self.job.forgotten(cleared.index))?;
+            }
+            admitted.push(task);
+        }
+        Ok(admitted)
+    }
+
+    /// Finishes those of these open tasks that have ended, and whose results can be fetched.
+    async fn settle(&mut self, mut tasks: Vec<Task>) -> Result<(), Failure> {
+        tasks.retain(|task| End::of(task) != End::Unfinished);
+        for part in tasks.chunks(FETCHED_AT_ONCE) {
+            let fetching = Vec::from_iter(part.iter().map(|task| fetch(&self.job.link, task)));
+            for (task, fetching) in part.iter().zip(fetching) {
+                let result = fetched(fetching).await;
+                let Some(open) = self.open.get_mut(&task.number) else { continue };
+                if let Err(why) = &result
+                    && !why.is(Code::TooLarge)
+                    && open.unreadable_since.get_or_insert_with(Instant::now).elapsed() < FETCH_FOR
+                {
+                    self.job.stalled.replace(Some(format!("cannot fetch a result yet: {why}")));
+                    continue;
+                }
+                let index = open.index;
+                self.open.remove(&task.number);
+                self.finish(index, Outcome::new(task.clone(), result, self.job.json))?;
+            }
+        }
+        if self.open.values().all(|open| open.unreadable_since.is_none()) {
+            self.job.stalled.take();
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, index: usize, outcome: Outcome) -> Result<(), Failure> {
+        self.finished += 1;
+        self.failed += u64::from(outcome.end != End::Done);
+        self.job.spool.borrow_mut().put(index, outcome)?;
+        self.job.spooled.notify_one();
+        Ok(())
+    }
+}

@@ -1,0 +1,93 @@
+//! The progress bar of `task run`, and why a run does not advance.
+
+use std::time::{Duration, Instant};
+
+use indicatif::{HumanDuration, ProgressBar};
+use knhk_mesh_gateway::operations::ListWorkers;
+use knhk_mesh_gateway::queues::Queue;
+
+use super::Job;
+use crate::output::eprint;
+use crate::output::terminal::escaped;
+use crate::output::words::counted;
+
+/// How often the workers are listed.
+const WORKERS_EVERY: Duration = Duration::from_secs(2);
+/// Without a terminal, an obstacle is told when it has lasted so long.
+const TELL_AFTER: Duration = Duration::from_secs(5);
+
+pub(super) struct Progress {
+    /// When the work began, and how many tasks were finished by then.
+    start: Option<(Instant, u64)>,
+    /// When a task was last held or finished.
+    active: Instant,
+    workers_listed: Instant,
+    paused: usize,
+    told: Option<String>,
+}
+
+impl Progress {
+    pub(super) fn new() -> Self {
+        let now = Instant::now();
+        Progress { start: None, active: now, workers_listed: now, paused: 0, told: None }
+    }
+
+    /// Shows that `finished` tasks of the job have ended, of which `failed` have no result.
+    pub(super) async fn show(&mut self, job: &Job, queue: &Queue, finished: u64, failed: u64) {
+        let (bar, now) = (&job.bar, Instant::now());
+        if queue.held > 0 || finished > bar.position() {
+            self.active = now;
+        }
+        bar.set_position(finished);
+        if self.start.is_none_or(|(_, before)| before == finished && queue.held == 0) {
+            self.start = Some((now, finished));
+        }
+        if now - self.workers_listed >= WORKERS_EVERY {
+            // An older node lists none.
+            let list = ListWorkers::new().queue(job.queue.clone());
+            let workers = job.link.call(list).await.unwrap_or_default();
+            self.paused = workers.iter().filter(|worker| worker.paused_ms.is_some()).count();
+            self.workers_listed = now;
+        }
+        let obstacle = self.obstacle(job, queue);
+        let is_lasting = self.active.elapsed() >= TELL_AFTER;
+        if let Some(text) = obstacle.as_ref().filter(|_| bar.is_hidden() && is_lasting && !job.json)
+            && self.told.replace(text.clone()).as_ref() != Some(text)
+        {
+            eprint(&format!("{text}\n"));
+        }
+        let failed = Some(format!("{failed} failed")).filter(|_| failed > 0);
+        let parts = [self.time_left(bar), failed, obstacle];
+        let mut parts = Vec::from_iter(parts.into_iter().flatten());
+        if parts.is_empty() {
+            parts.push(format!("{} held", queue.held));
+        }
+        bar.set_message(parts.join("; "));
+    }
+
+    /// From the average rate, because single tasks may take longer than indicatif looks back.
+    fn time_left(&self, bar: &ProgressBar) -> Option<String> {
+        let (began, before) = self.start?;
+        let (finished, left) = (bar.position() - before, bar.length()? - bar.position());
+        let seconds = began.elapsed().as_secs_f64() * left as f64 / finished as f64;
+        Some(format!("{:#} left", HumanDuration(Duration::try_from_secs_f64(seconds).ok()?)))
+    }
+
+    fn obstacle(&self, job: &Job, queue: &Queue) -> Option<String> {
+        let (name, is_idle) = (&job.queue, self.active.elapsed() >= WORKERS_EVERY);
+        if let Some(why) = job.stalled.borrow().as_deref() {
+            Some(escaped(why))
+        } else if self.paused > 0 {
+            let paused = counted(self.paused, "worker");
+            Some(format!("{paused} paused after failures: see `knhk-mesh task workers {name}`"))
+        } else if is_idle && queue.ready > 0 {
+            Some("nobody works on the queue: see `knhk-mesh work`".into())
+        } else if job.is_full.get() {
+            Some("the queue is full, so the rest is added later".into())
+        } else if is_idle && queue.waiting > 0 {
+            Some("waiting for a retry, a delay or a dependency".into())
+        } else {
+            None
+        }
+    }
+}

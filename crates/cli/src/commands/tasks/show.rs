@@ -1,0 +1,128 @@
+//! `task show` and `task workers`.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use clap::Args;
+use jiff::Timestamp;
+use knhk_mesh_gateway::operations::{GetTask, ListWorkers};
+use knhk_mesh_gateway::tasks::{PastAttempt, Task};
+use knhk_mesh_gateway::workers::Worker;
+use serde_json::json;
+
+use super::SCOPE;
+use super::read::OneTask;
+use super::table::{aligned, payload};
+use crate::control::link::Link;
+use crate::control::worker::insist;
+use crate::failure::Failure;
+use crate::flags::InScope;
+use crate::output::terminal::{escaped, escaped_json};
+use crate::output::words::{age, counted};
+use crate::output::{eprint, stdout};
+
+#[derive(Debug, Args)]
+#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+pub(crate) struct Workers {
+    /// The name of the queue [default: all queues]
+    queue: Option<String>,
+    #[command(flatten)]
+    at: InScope,
+}
+
+/// A time in UTC, as the log of a node has it.
+fn time(ms: u64) -> String {
+    let time = Timestamp::from_second((ms / 1_000) as i64);
+    time.map(|time| time.to_string()).unwrap_or_default()
+}
+
+fn length(ms: u64) -> String {
+    match Duration::from_millis(ms).as_secs() {
+        0 => format!("{ms} ms"),
+        1..60 => format!("{:.1} s", ms as f64 / 1_000.0),
+        s @ 60..3_600 => format!("{} min {} s", s / 60, s % 60),
+        s => format!("{} h {} min", s / 3_600, s / 60 % 60),
+    }
+}
+
+fn facts(task: &Task) -> Vec<[String; 2]> {
+    let state = match (task.state.as_str(), task.left_ms, &task.holder) {
+        ("waiting", Some(left), _) => format!("waiting, for at least {}", length(left)),
+        ("held", _, Some(holder)) => format!("held by {holder}"),
+        (state, ..) => state.into(),
+    };
+    let added = task.added_ms.map(|ms| format!("{}, {} ago", time(ms), age(ms)));
+    let attempts =
+        format!("{} of {}, each up to {}", task.attempts, task.max_attempts, length(task.limit_ms));
+    let facts = [
+        ("id", Some(task.id.clone())),
+        ("state", Some(state)),
+        ("author", task.author.clone()),
+        ("added", added),
+        ("priority", (task.priority != 0).then(|| task.priority.to_string())),
+        ("after", (!task.after.is_empty()).then(|| task.after.join(", "))),
+        ("attempts", Some(attempts)),
+        ("body", payload(task.body.as_ref(), task.body_file.as_deref())),
+        ("result", payload(task.result.as_ref(), task.result_file.as_deref())),
+        ("error", task.error.clone().filter(|_| task.state != "done")),
+    ];
+    let row = |(name, text): (&str, Option<String>)| Some([name.into(), escaped(text?.trim_end())]);
+    facts.into_iter().filter_map(row).collect()
+}
+
+fn attempts(history: &[PastAttempt]) -> String {
+    let row = |attempt: &PastAttempt| {
+        let end = attempt.end.as_deref().unwrap_or("running");
+        let error = attempt.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+        [
+            attempt.number.to_string(),
+            attempt.fence.to_string(),
+            escaped(&attempt.worker),
+            time(attempt.started_ms),
+            length(attempt.duration_ms),
+            escaped(format!("{end}{error}").trim_end()),
+        ]
+    };
+    let titles = ["attempt", "fence", "worker", "started", "took", "end"].map(String::from);
+    aligned(&Vec::from_iter([titles].into_iter().chain(history.iter().map(row))))
+}
+
+pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Result<(), Failure> {
+    let task = insist(&Link::in_scope(&at)?, GetTask::new(format!("{queue}/{id}"))).await?;
+    if json {
+        return stdout::print_line(&escaped_json(&json!(task).to_string()));
+    }
+    let mut text = aligned(&facts(&task));
+    if !task.history.is_empty() {
+        // Writing into a text cannot fail.
+        let _ = write!(text, "\n{}", attempts(&task.history));
+    } else if task.fence > 0 {
+        eprint("attempts are recorded only while all members run a release that does so\n");
+    }
+    stdout::print(&text)
+}
+
+pub(super) async fn workers(Workers { queue, at }: Workers, json: bool) -> Result<(), Failure> {
+    let workers = insist(&Link::in_scope(&at)?, ListWorkers::new().queue(queue.clone())).await?;
+    if json {
+        return stdout::print_line(&escaped_json(&json!(workers).to_string()));
+    }
+    if workers.is_empty() {
+        let on = queue.map_or_else(|| "any queue".into(), |name| format!("the queue {name}"));
+        eprint(&format!("nobody works on {on}\n"));
+        return Ok(());
+    }
+    let row = |worker: &Worker| {
+        let mut state = match worker.paused_ms {
+            Some(left) => format!("paused for {}", length(left)),
+            None if worker.tasks.is_empty() => "idle".into(),
+            None => "working".into(),
+        };
+        if worker.failures > 0 {
+            state += &format!(", after {}", counted(worker.failures as usize, "failure"));
+        }
+        [&worker.queue, &worker.name, &state, &worker.tasks.join(" ")].map(|text| escaped(text))
+    };
+    let titles = ["queue", "worker", "state", "holds"].map(String::from);
+    stdout::print(&aligned(&Vec::from_iter([titles].into_iter().chain(workers.iter().map(row)))))
+}

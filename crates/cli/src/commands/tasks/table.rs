@@ -1,0 +1,100 @@
+//! The tables of `task list`, `task show` and `task workers`.
+
+use knhk_mesh_gateway::Data;
+use knhk_mesh_gateway::tasks::Task;
+
+use crate::output::terminal::escaped;
+use crate::output::words::line_of;
+
+/// A longer cell does not widen its column.
+const WIDEST: usize = 120;
+/// What a body and a result keep on a narrow terminal.
+const NARROWEST: usize = 12;
+const GAP: &str = "  ";
+const CUT: &str = "...";
+
+fn width<const N: usize>(rows: &[[String; N]], column: usize) -> usize {
+    rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0)
+}
+
+/// Aligns the columns.
+pub(super) fn aligned<const N: usize>(rows: &[[String; N]]) -> String {
+    let widths: [usize; N] = std::array::from_fn(|column| width(rows, column).min(WIDEST));
+    let line = |row: &[String; N]| {
+        let cells = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}{GAP}"));
+        format!("{}\n", String::from_iter(cells).trim_end())
+    };
+    rows.iter().map(line).collect()
+}
+
+fn keep_start(text: &str, most: usize) -> String {
+    if text.chars().count() <= most {
+        return text.into();
+    }
+    text.chars().take(most.saturating_sub(CUT.len())).chain(CUT.chars()).collect()
+}
+
+/// Shortens a body. Paths and addresses differ at their ends, and sentences at their starts.
+pub(super) fn shortened(body: &str, most: usize) -> String {
+    let length = body.chars().count();
+    if length <= most || (body.contains(' ') && !body.contains('/')) {
+        return keep_start(body, most);
+    }
+    CUT.chars().chain(body.chars().skip(length + CUT.len() - most)).collect()
+}
+
+/// A body or a result in one line.
+pub(super) fn payload(data: Option<&Data>, file: Option<&str>) -> Option<String> {
+    file.map(|name| format!("(file {})", escaped(name))).or_else(|| data.map(line_of))
+}
+
+/// Lists tasks. Only on a terminal, which has `columns`, bodies and results are cut.
+pub(super) fn of_tasks(tasks: &[Task], columns: Option<usize>) -> String {
+    let row = |task: &Task| {
+        let error = || task.error.as_deref().map(|error| escaped(error.trim_end()));
+        let result = payload(task.result.as_ref(), task.result_file.as_deref());
+        [
+            escaped(&task.id),
+            escaped(&task.state),
+            format!("{} of {}", task.attempts, task.max_attempts),
+            escaped(task.holder.as_deref().unwrap_or_default()),
+            payload(task.body.as_ref(), task.body_file.as_deref()).unwrap_or_default(),
+            result.or_else(error).unwrap_or_default(),
+        ]
+    };
+    let titles = ["id", "state", "attempts", "worker", "body", "result or error"].map(String::from);
+    let titles = Some(titles).filter(|_| !tasks.is_empty());
+    let mut rows = Vec::from_iter(titles.into_iter().chain(tasks.iter().map(row)));
+    let Some(columns) = columns else { return aligned(&rows) };
+    let fixed: usize = (0..4).map(|column| width(&rows, column) + GAP.len()).sum();
+    let free = columns.saturating_sub(fixed + GAP.len()).max(2 * NARROWEST);
+    // Each of the two gets half, and what the other does not need.
+    let of_body = width(&rows, 4).min((free / 2).max(free.saturating_sub(width(&rows, 5))));
+    for [.., body, end] in &mut rows {
+        // A tab has no fixed width.
+        *body = shortened(&body.replace('\t', " "), of_body);
+        *end = keep_start(&end.replace('\t', " "), free - of_body);
+    }
+    aligned(&rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_terminal_shows_the_end_of_a_path_within_its_width_and_a_pipe_gets_all() {
+        let path = format!("{}transport/quic.rs", "network/".repeat(12));
+        let task = serde_json::json!({
+            "id": "a", "number": 1, "state": "done", "body": path, "after": [], "attempts": 1,
+            "max_attempts": 3, "limit_ms": 1, "holder": "ada", "fence": 1, "result": "x".repeat(99),
+        });
+        let tasks = [serde_json::from_value(task).unwrap()];
+        assert!(of_tasks(&tasks, None).contains(&path));
+        assert!(of_tasks(&tasks, Some(300)).contains(&path));
+        let narrow = of_tasks(&tasks, Some(80));
+        assert!(narrow.contains("transport/quic.rs  xxx"), "{narrow}");
+        assert_eq!(narrow.lines().map(str::len).max(), Some(80));
+        assert_eq!(shortened("fix the parser of dates", 12), "fix the p...");
+    }
+}

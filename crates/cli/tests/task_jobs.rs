@@ -1,0 +1,186 @@
+//! `task run`, `task results`, `task show`, `task logs` and `task workers`.
+
+use std::io::{BufRead, BufReader, Read};
+use std::process::{Child, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+
+use crate::common::{Folder, Node, json, text, until};
+use crate::docs::{Running, shell};
+use crate::task_lists::fed;
+use crate::tasks::{leader, work};
+
+fn worker(node: &Node, args: &[&str], script: &str) -> Running {
+    Running(work(node, args, script).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+}
+
+fn run(node: &Node, args: &[&str], list: &str) -> Child {
+    fed(node.command(&[&["task", "run", "q"], args].concat()), list.as_bytes())
+}
+
+/// A command that ends when the file exists.
+fn gate(folder: &Folder) -> String {
+    format!("until [ -e {} ]; do sleep 0.05; done", folder.at("gate"))
+}
+
+fn await_count(node: &Node, state: &str, count: u64) {
+    until(state, || (node.json(&["task", "list"])[0][state] == count).then_some(()));
+}
+
+fn next_bytes(child: &mut Child, count: usize) -> String {
+    let mut bytes = vec![0; count];
+    child.stdout.as_mut().unwrap().read_exact(&mut bytes).unwrap();
+    text(&bytes)
+}
+
+fn numbers(last: usize) -> String {
+    (1..=last).map(|number| format!("{number}\n")).collect()
+}
+
+#[test]
+fn a_run_prints_its_own_results_in_order_and_names_the_lines_that_failed() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    ada.tell(&["task", "add", "q", "other"]);
+    let script = format!(
+        r"b=$(cat); case $b in slow) {};; bad) echo why >&2; exit 3;; long) seq 20000;;
+        raw) printf '\377\033';; esac; printf %s $b",
+        gate(&folder)
+    );
+    let _worker = worker(&ada, &["-j", "3"], &script);
+    let mut running = run(&ada, &["--attempts", "1"], "first\nslow\nbad\n\nlong\nraw\n");
+    assert_eq!(next_bytes(&mut running, 5), "first");
+    await_count(&ada, "done", 4);
+    folder.write("gate", "");
+    let output = running.wait_with_output().unwrap();
+    let expected = [b"slow", numbers(20_000).as_bytes(), b"long\xff\x1braw"].concat();
+    assert!(output.stdout == expected);
+    let said = text(&output.stderr);
+    assert!(said.contains("-3 (bad) failed: exit status: 3: why\n"), "{said}");
+    assert_eq!(output.status.code(), Some(1));
+
+    let all = ada.ask(&["task", "results", "q"]);
+    assert!(all.stdout == [b"otherfirst", &expected[..]].concat());
+    assert!(all.status.code() == Some(1) && text(&all.stderr).contains("(bad) failed"));
+    let all = text(&ada.ask(&["task", "results", "q", "-o", "json"]).stdout);
+    assert_eq!(json(all.lines().nth(4).unwrap().as_bytes())["result"], numbers(20_000) + "long");
+}
+
+#[test]
+fn the_same_list_runs_again_unless_it_has_an_id() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    let _worker = worker(&ada, &[], &format!("echo >> {0}; wc -l < {0}", folder.at("runs")));
+    let printed = |args: &[&str]| text(&run(&ada, args, "x\n").wait_with_output().unwrap().stdout);
+    let named = &["--id", "a"][..];
+    assert_eq!([&[], &[], named, named].map(printed), ["1\n", "2\n", "3\n", "3\n"]);
+    assert_eq!(ada.tell(&["task", "results", "q", "--batch", "a"]), "3\n");
+}
+
+#[test]
+fn a_list_of_several_pages_keeps_its_order_among_other_tasks() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    // The second line of the list lies before all others in the queue.
+    ada.tell(&["task", "add", "q", "2", "--id", "a-2"]);
+    let other = folder.write("other", &numbers(600));
+    ada.tell(&["task", "add", "q", "--from", &other, "--in", "10h"]);
+    let _worker = worker(&ada, &["-j", "8"], "cat; echo");
+    let output = run(&ada, &["--id", "a"], &numbers(700)).wait_with_output().unwrap();
+    assert!(output.status.success() && text(&output.stdout) == numbers(700));
+    let all = ada.ask(&["task", "results", "q"]);
+    assert!(all.status.code() == Some(1) && text(&all.stderr).contains("600 unfinished"));
+}
+
+#[test]
+fn after_ctrl_c_the_printed_command_goes_on_and_nothing_runs_twice() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    let runs = folder.at("runs");
+    let script = format!("b=$(cat); echo $b | tee -a {runs}; [ $b = 1 ] || {}", gate(&folder));
+    let _worker = worker(&ada, &[], &script);
+    let mut running = run(&ada, &[], &numbers(3));
+    assert_eq!(next_bytes(&mut running, 2), "1\n");
+    kill_process(Pid::from_child(&running), Signal::INT).unwrap();
+    let output = running.wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(130));
+    let said = text(&output.stderr);
+    let command = said.lines().find(|line| line.contains("--resume")).unwrap();
+    folder.write("gate", "");
+    for (more, expected) in [("", "1\n2\n3\n"), ("--skip 1", "2\n3\n"), ("--skip 3", "")] {
+        let resumed = shell(&folder.0, &format!("{command} {more}")).output().unwrap();
+        assert!(resumed.status.success(), "{}", text(&resumed.stderr));
+        assert_eq!(text(&resumed.stdout), expected);
+    }
+    assert_eq!(std::fs::read_to_string(runs).unwrap(), numbers(3));
+
+    ada.tell(&["task", "clear", "q"]);
+    let resumed = shell(&folder.0, command).output().unwrap();
+    assert!(resumed.status.code() == Some(1) && text(&resumed.stderr).contains("3 forgotten"));
+}
+
+#[test]
+fn a_run_fails_if_its_tasks_vanish() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    let running = run(&ada, &["--id", "a"], "x\ny\n");
+    await_count(&ada, "waiting", 2);
+    kill_process(Pid::from_child(&running), Signal::STOP).unwrap();
+    ada.tell(&["task", "cancel", "q", "--batch", "a"]);
+    ada.tell(&["task", "clear", "q"]);
+    // These get the same numbers.
+    ada.tell(&["task", "add", "q", "--lines", "u\nv"]);
+    work(&ada, &["--until-empty"], "cat").output().unwrap();
+    kill_process(Pid::from_child(&running), Signal::CONT).unwrap();
+    let output = running.wait_with_output().unwrap();
+    assert_eq!((output.status.code(), text(&output.stdout)), (Some(1), String::new()));
+    assert!(text(&output.stderr).contains("a-2 (y) is no longer in the queue"));
+}
+
+#[test]
+fn a_run_says_that_nobody_works_and_outlasts_a_restart_of_its_node() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    let mut running = run(&ada, &[], &numbers(3));
+    let mut said = BufReader::new(running.stderr.take().unwrap()).lines();
+    assert!(said.next().unwrap().unwrap().starts_with("nobody works on the queue"));
+    ada.kill();
+    let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);
+    let _worker = worker(&ada, &[], "cat");
+    let output = running.wait_with_output().unwrap();
+    assert_eq!((output.status.code(), text(&output.stdout)), (Some(0), "123".into()));
+}
+
+#[test]
+fn the_attempts_of_a_task_and_their_output_can_be_followed_and_read_afterwards() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    ada.tell(&["task", "add", "q", "x", "--id", "t", "--attempts", "2"]);
+    let mut following = fed(ada.command(&["task", "logs", "q", "t", "-f"]), b"");
+    let script =
+        format!("echo out$KNHK_ATTEMPT; echo err$KNHK_ATTEMPT >&2; {}; exit 1", gate(&folder));
+    let _worker = worker(&ada, &["--as", "coder"], &script);
+    assert_eq!(next_bytes(&mut following, 5), "out1\n");
+    let workers = ada.json(&["task", "workers", "q"]);
+    assert_eq!(json!([workers[0]["name"], workers[0]["tasks"]]), json!(["coder@ada", ["t"]]));
+    assert!(ada.tell(&["task", "workers"]).ends_with("coder@ada  working  t\n"));
+    folder.write("gate", "");
+    let output = following.wait_with_output().unwrap();
+    assert_eq!(text(&output.stdout), "out2\n");
+    assert!(text(&output.stderr).starts_with("err1\n(attempt 2 at coder@ada)\nerr2\n"));
+
+    for (more, number) in [(&[][..], 2), (&["--attempt", "1"], 1)] {
+        let output = ada.ask(&[&["task", "logs", "q", "t"], more].concat());
+        let expected = [format!("out{number}\n"), format!("err{number}\n")];
+        assert_eq!([text(&output.stdout), text(&output.stderr)], expected);
+    }
+    assert_eq!(ada.json(&["task", "logs", "q", "t"])["stderr"]["data"], "err2\n");
+    assert_eq!(ada.ask(&["task", "logs", "q", "t", "--attempt", "3"]).status.code(), Some(5));
+    let shown = ada.tell(&["task", "show", "q", "t"]);
+    assert!(shown.contains("author    ada\n"), "{shown}");
+    for number in 1..=2 {
+        let row = shown.lines().find(|line| line.starts_with(&format!("{number} "))).unwrap();
+        assert!(row.contains("coder@ada") && row.ends_with(&format!("err{number}")), "{shown}");
+    }
+}

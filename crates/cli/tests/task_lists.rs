@@ -1,0 +1,107 @@
+//! `task add` with lists, batches, priorities and delays.
+
+use std::io::Write;
+use std::process::{Child, Command, Output, Stdio};
+
+use serde_json::{Value, json};
+
+use crate::common::{Folder, Node, json, text};
+use crate::tasks::{leader, work};
+
+/// Starts a command, and gives it all of `input`.
+pub(crate) fn fed(mut command: Command, input: &[u8]) -> Child {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    child.stdin.take().unwrap().write_all(input).unwrap();
+    child
+}
+
+fn add(node: &Node, args: &[&str], input: &[u8]) -> Output {
+    fed(node.command(&[&["task", "add"], args].concat()), input).wait_with_output().unwrap()
+}
+
+fn bodies(node: &Node, queue: &str) -> Value {
+    let tasks = node.json(&["task", "list", queue]);
+    tasks.as_array().unwrap().iter().map(|task| task["body"].clone()).collect()
+}
+
+#[test]
+fn a_list_comes_from_a_file_or_with_nul_bytes_and_a_single_body_stays_as_it_is() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    let saved = "\u{feff}a.rs\r\nb.rs\r\n";
+    let file = folder.write("list.txt", saved);
+    ada.tell(&["task", "add", "file", "--from", &file]);
+    assert_eq!(bodies(&ada, "file"), json!(["a.rs", "b.rs"]));
+    add(&ada, &["nul", "-0"], b"a\nb\0c\0");
+    assert_eq!(bodies(&ada, "nul"), json!(["a\nb", "c"]));
+    add(&ada, &["one"], saved.as_bytes());
+    let data = folder.at("ada");
+    crate::common::printed(&format!("task add one --data-dir {data} -- -0"));
+    assert_eq!(bodies(&ada, "one"), json!([saved, "-0"]));
+
+    assert!(text(&add(&ada, &["padded", "--lines"], b"a \n").stderr).contains("spaces at the end"));
+    assert_eq!(bodies(&ada, "padded"), json!(["a "]));
+
+    let refused = add(&ada, &["none", "--lines"], b"a\0b\0");
+    assert!(refused.status.code() == Some(2) && text(&refused.stderr).contains("use -0"));
+    assert_eq!(bodies(&ada, "none"), json!([]));
+    assert!(text(&ada.ask(&["task", "add", "name", "--lines", &file]).stderr).contains("--from"));
+}
+
+#[test]
+fn a_list_in_which_an_id_has_another_body_is_refused_whole() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    ada.tell(&["task", "add", "q", "old", "--id", "t-300"]);
+    let list = String::from_iter((1..=301).map(|line| format!("{line}\n")));
+    let refused = add(&ada, &["q", "--lines", "--id", "t"], list.as_bytes());
+    assert!(refused.status.code() == Some(6) && text(&refused.stderr).contains("t-300"));
+    assert_eq!(bodies(&ada, "q"), json!(["old"]));
+
+    let single = ada.ask(&["task", "add", "q", "new", "--id", "t-300", "-o", "json"]);
+    assert!(single.status.success() && json(&single.stdout)["differs"] == true);
+    assert!(json(&single.stderr)["warning"].as_str().unwrap().contains("another body"));
+
+    for list in ["a\n", "a\nb\n"] {
+        assert!(add(&ada, &["grows", "--lines", "--id", "t"], list.as_bytes()).status.success());
+    }
+    assert_eq!(bodies(&ada, "grows"), json!(["a", "b"]));
+}
+
+#[test]
+fn the_ids_of_a_whole_batch_may_be_more_than_256_dependencies() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    let ids = text(&add(&ada, &["q", "--lines"], "x\n".repeat(300).as_bytes()).stdout);
+    let ids = Vec::from_iter(ids.lines());
+    ada.tell(&["task", "add", "q", "sum", "--id", "sum", "--after", &ids.join(",")]);
+    let refused = ada.ask(&["task", "add", "q", "some", "--after", &ids[..299].join(",")]);
+    assert!(text(&refused.stderr).contains("--after NAME"));
+    ada.tell(&["task", "cancel", "q", ids[299]]);
+    assert_eq!(ada.json(&["task", "show", "q", "sum"])["state"], "failed");
+}
+
+#[test]
+fn priorities_order_tasks_and_a_delay_holds_one_back() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    for (body, priority) in [("low", "-1"), ("usual", "0"), ("high", "5")] {
+        ada.tell(&["task", "add", "q", body, "--priority", priority]);
+    }
+    let order = folder.at("order");
+    work(&ada, &["--until-empty"], &format!("echo $(cat) >> {order}")).output().unwrap();
+    assert_eq!(std::fs::read_to_string(order).unwrap(), "high\nusual\nlow\n");
+    ada.tell(&["task", "add", "q", "later", "--in", "10h"]);
+    let queue = &ada.json(&["task", "list"])[0];
+    assert_eq!(json!([queue["waiting"], queue["ready"]]), json!([1, 0]));
+}
+
+#[test]
+fn a_pipe_gets_whole_bodies() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    let path = format!("{}quic.rs", "network/".repeat(30));
+    ada.tell(&["task", "add", "q", &path]);
+    assert!(ada.tell(&["task", "list", "q"]).contains(&path));
+}
