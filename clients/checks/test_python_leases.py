@@ -469,3 +469,14 @@ def test_an_attempt_outlasts_its_lease_while_nobody_answers_but_not_its_limit(ad
             assert time.monotonic() - began > 2
         finally:
             signal_node(ada, signal.SIGCONT)
+
+
+def test_a_node_may_start_between_connect_and_its_block(machine):
+    early, failing = (sync.connect(data_dir=machine.data_dir) for _ in range(2))
+    with pytest.raises(knhk_mesh.MeshError, match="node"), failing:
+        pass
+    failing.close()
+    machine.run("up", "--detach", "--name", "ada", "--bind", "127.0.0.1:0")
+    with early as mesh:
+        mesh.set("k", "v")
+    assert machine.run("get", "k").stdout.strip() == "v"

@@ -16,6 +16,7 @@ from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
 
 from . import _mesh, _process
 from ._client import FORKED, UNPICKLABLE
+from ._errors import MeshError
 from ._mesh import Mesh as _Async
 
 __all__ = ["Mesh", "connect"]
@@ -209,9 +210,29 @@ class Mesh:
     status = _call(_Async.status)
 
 
+class _Unconnected(Mesh):
+    """What `connect` returns if it fails. Its block or its first call tries again, and raises."""
+
+    def __init__(self, retry: Callable[[], Mesh]) -> None:
+        self._retry = retry
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in ("_loop", "_mesh", "address"):
+            raise AttributeError(name)
+        vars(self).update(vars(self._retry()))
+        return vars(self)[name]
+
+    def __enter__(self) -> Mesh:
+        _ = self._mesh
+        return self
+
+    def close(self) -> None:
+        if "_mesh" in vars(self):
+            super().close()
+
+
 def _connect(function: Callable[P, Awaitable[_Async]]) -> Callable[P, Mesh]:
-    @wraps(function)
-    def connect(*args: P.args, **kwargs: P.kwargs) -> Mesh:
+    def now(*args: P.args, **kwargs: P.kwargs) -> Mesh:
         connecting = function(*args, **kwargs)
         loop = _Loop()
         try:
@@ -221,6 +242,14 @@ def _connect(function: Callable[P, Awaitable[_Async]]) -> Callable[P, Mesh]:
             raise
         _process.current.handle_signals()
         return mesh
+
+    @wraps(function)
+    def connect(*args: P.args, **kwargs: P.kwargs) -> Mesh:
+        try:
+            return now(*args, **kwargs)
+        except MeshError:
+            # A program may start its node between this call and its `with`.
+            return _Unconnected(lambda: now(*args, **kwargs))
 
     return connect
 
