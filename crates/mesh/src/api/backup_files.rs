@@ -1,7 +1,7 @@
 //! Adds the files of the mesh, and the long bodies, results and logs of its tasks, to a backup.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
 use std::path::PathBuf;
@@ -29,25 +29,28 @@ const MOST_FAILURES: usize = 3;
 /// The backup is flushed after so many ranges, so that the commits of the node do not wait long.
 const FLUSH_EVERY: u32 = 128;
 
+/// A content, and for that of a task the node that stored it.
+type Needed = (Content, Option<NodeId>);
+
 /// The contents that a backup needs, each once and the newest first. `restored` is the node that
 /// the records of the backup make.
 pub(super) fn needed_contents(
     restored: &Node,
     now: WallMs,
     saved: Option<&SavedClaims>,
-) -> Vec<Content> {
+) -> Vec<Needed> {
     let mut files = Vec::from_iter(catalogue::all(restored, now));
     files.sort_by_key(|file| Reverse(file.entry.clock));
     let mut seen = BTreeSet::new();
     let of_tasks = saved.into_iter().flat_map(|saved| &saved.tasks).flat_map(|(queue, tasks)| {
         let scope = if queue.region.is_empty() { Scope::Mesh } else { Scope::Region };
-        tasks.iter().flat_map(Task::stored).map(move |name| name.content(scope))
+        tasks.iter().flat_map(Task::stored).map(move |name| (name.content(scope), Some(name.node)))
     });
     files
         .into_iter()
-        .map(|file| file.content)
+        .map(|file| (file.content, None))
         .chain(of_tasks)
-        .filter(|content| seen.insert(*content))
+        .filter(|(content, _)| seen.insert(*content))
         .collect()
 }
 
@@ -58,11 +61,11 @@ impl Mesh {
         &self,
         database: NewFile,
         to: PathBuf,
-        needed: Vec<Content>,
+        needed: Vec<Needed>,
         pause: Option<RemovalPause>,
     ) -> io::Result<(NewFile, Head)> {
         let blobs = &self.inner.blobs;
-        let pinned = |content| (content, pause.as_ref().and_then(|pause| pause.pin(content)));
+        let pinned = |it: Needed| (it, pause.as_ref().and_then(|pause| pause.pin(it.0)));
         let mut needed = Vec::from_iter(needed.into_iter().map(pinned));
         drop(pause);
         // Other nodes remove a file soon after it is replaced, so theirs are fetched first.
@@ -77,8 +80,10 @@ impl Mesh {
             io::Result::Ok((new, file, Head { database_bytes, ..Head::default() }))
         })
         .await?;
-        let (mut room, mut failures) = (shelf.quota.saturating_sub(shelf.used()), 0);
-        for (content, pin) in needed {
+        let (mut room, mut failures) = (shelf.quota.saturating_sub(shelf.used()), BTreeMap::new());
+        for ((content, origin), pin) in needed {
+            // Nobody lists the holders for tasks, so their failures are counted by origin.
+            let failures: &mut usize = failures.entry(origin).or_default();
             let is_held = pin.is_some();
             // A file whose holders are away must not use up the tries of the others.
             let is_offered = self.with_node(move |task| {
@@ -87,11 +92,11 @@ impl Mesh {
                 };
                 content.of_task || catalogue::holders(task, &content).iter().any(is_here)
             });
-            let may_fetch = content.size <= room && failures < MOST_FAILURES;
+            let may_fetch = content.size <= room && *failures < MOST_FAILURES;
             let mut is_added = is_held || (may_fetch && is_offered.await == Ok(true));
             if is_added {
-                (file, is_added) = self.add_file(file, content).await?;
-                failures += usize::from(!is_added);
+                (file, is_added) = self.add_file(file, (content, origin)).await?;
+                *failures += usize::from(!is_added);
             }
             room -= if is_added && !is_held { content.size } else { 0 };
             head.files += u64::from(is_added);
@@ -102,11 +107,15 @@ impl Mesh {
     }
 
     /// Returns false if the content cannot be had. The backup is then as it was.
-    async fn add_file(&self, mut file: File, content: Content) -> io::Result<(File, bool)> {
+    async fn add_file(
+        &self,
+        mut file: File,
+        (content, origin): Needed,
+    ) -> io::Result<(File, bool)> {
         let start = file.stream_position()?;
         file = blocking(move || file.write_all(&content.encode()).map(|()| file)).await?;
         let blobs = Arc::clone(&self.inner.blobs);
-        let mut download = Download::new(blobs, (content, None), 0..content.ranges());
+        let mut download = Download::new(blobs, (content, origin), 0..content.ranges());
         while let Some(next) = download.next().await.or_warn("a file is missing from a backup") {
             let Some(range) = next else { return Ok((file, true)) };
             file = blocking(move || {

@@ -250,16 +250,16 @@ impl Mesh {
     /// # Errors
     /// Fails if this node knows no such file, or cannot write.
     pub async fn delete_file(&self, name: &str) -> Result<FileInfo, FileError> {
-        if let Some(info) = FileInfo::of_task(name) {
-            return Ok(info);
-        }
         let key = catalogue::key_of(name)?;
-        let info = self.file_at(name, key.clone()).await?;
+        let info = match self.file_at(name, key.clone()).await {
+            Ok(info) => info,
+            Err(error) => return FileInfo::of_task(name).ok_or(error),
+        };
         self.write(Op::Delete { key }).await?;
         Ok(info)
     }
 
-    async fn file_at(&self, name: &str, key: Key) -> Result<FileInfo, FileError> {
+    pub(super) async fn file_at(&self, name: &str, key: Key) -> Result<FileInfo, FileError> {
         let scope = self.scope;
         let found = self.with_node(move |task| {
             catalogue::named(task, scope, &key).map(|named| FileInfo::new(task, named))

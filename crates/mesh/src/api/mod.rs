@@ -110,6 +110,10 @@ impl Mesh {
 
     pub(crate) fn new(running: Running) -> Self {
         let inner = Arc::new(running);
+        tokio::spawn(tasks::export::run(
+            Arc::downgrade(&inner),
+            inner.blobs.task_rounds.subscribe(),
+        ));
         Mesh { inner, scope: Scope::Mesh, agent: Arc::default(), once: None, trace: None }
     }
 

@@ -23,7 +23,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use knhk_mesh_core::identity::{NodeId, Scope};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -45,6 +45,8 @@ pub(crate) struct Blobs {
     pub(crate) changed: Arc<Notify>,
     /// Tells that a content of a task has arrived.
     pub(crate) task_content_added: Notify,
+    /// Changes after each round of their garbage collection.
+    pub(crate) task_rounds: watch::Sender<()>,
     state: Mutex<State>,
 }
 
@@ -78,9 +80,16 @@ impl Blobs {
                 Some(folder) => Some(blocking(move || Shelf::open(&folder, quota)).await),
                 None => None,
             };
-            let (task_content_added, state) = Default::default();
-            let blobs =
-                Arc::new(Blobs { handle, exchange, shelf, changed, task_content_added, state });
+            let (task_content_added, task_rounds, state) = Default::default();
+            let blobs = Arc::new(Blobs {
+                handle,
+                exchange,
+                shelf,
+                changed,
+                task_content_added,
+                task_rounds,
+                state,
+            });
             let mut tasks = JoinSet::new();
             tasks.spawn(Arc::clone(&blobs).serve(requests));
             tasks.spawn(keeper::run(Arc::clone(&blobs)));

@@ -66,7 +66,7 @@ pub(super) fn peers_for(task: &TaskContext<'_>, content: &Content) -> Vec<Peer> 
     all
 }
 
-fn peers_in_version(task: &TaskContext<'_>, scope: Scope, version: u8) -> Vec<Peer> {
+pub(super) fn peers_in_version(task: &TaskContext<'_>, scope: Scope, version: u8) -> Vec<Peer> {
     let node = &*task.node;
     let is_current = |id: &NodeId| node.announced_by(id).is_some_and(|it| it.protocol >= version);
     let others = member_states(task).into_iter().filter(|member| !member.is_self);

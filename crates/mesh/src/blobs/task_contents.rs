@@ -10,7 +10,7 @@ use knhk_mesh_core::identity::{NodeId, Scope};
 use tokio::time::Instant;
 
 use super::Blobs;
-use super::peers::peers;
+use super::peers::peers_in_version;
 use super::securing::COPIES;
 use crate::error::Stopped;
 use crate::files::blocking;
@@ -154,19 +154,27 @@ impl Blobs {
         }
     }
 
-    /// The contents in use that no other member is known to hold, if any could take a copy.
-    /// A holder that has been absent for less than `absence` counts.
-    async fn lone_task_contents(&self, absence: Duration) -> Result<Vec<Content>, Stopped> {
-        let mut others = self.with_node(|task| peers(task, Scope::Mesh)).await?;
-        others.retain(|peer| peer.is_lasting);
+    /// The contents in use that no other member is known to hold, if one could take a copy.
+    async fn lone_task_contents(&self) -> Result<Vec<Content>, Stopped> {
+        let lasting = self.with_node(|task| {
+            Scope::ALL.map(|scope| {
+                Vec::from_iter(
+                    peers_in_version(task, scope, 3).into_iter().filter(|it| it.is_lasting),
+                )
+            })
+        });
+        let lasting = lasting.await?;
+        let has_takers = lasting.each_ref().map(|peers| peers.iter().any(|peer| peer.is_here));
+        let others = &lasting[Scope::Mesh as usize];
         let Tracker { contents, absent_since, .. } = &mut self.lock().tasks;
         let since = |id| absent_since.get(&id).copied().unwrap_or_else(Instant::now);
         let absent = others.iter().filter(|peer| !peer.is_here);
         *absent_since = absent.map(|peer| (peer.id, since(peer.id))).collect();
-        others.retain(|peer| absent_since.get(&peer.id).is_none_or(|it| it.elapsed() < absence));
-        let holders = BTreeSet::from_iter(others.iter().map(|peer| peer.id));
-        let lone = contents.iter().filter(|(_, tracked)| {
-            tracked.is_in_use != Some(false)
+        let counts = |id: &NodeId| absent_since.get(id).is_none_or(|it| it.elapsed() < ABSENCE);
+        let holders = BTreeSet::from_iter(others.iter().map(|peer| peer.id).filter(counts));
+        let lone = contents.iter().filter(|(content, tracked)| {
+            has_takers[content.scope as usize]
+                && tracked.is_in_use != Some(false)
                 && tracked.other.is_none_or(|(id, _)| !holders.contains(&id))
         });
         Ok(lone.map(|(content, _)| *content).collect())
@@ -175,7 +183,7 @@ impl Blobs {
     /// Repairs damaged contents, and replaces the copies of members that are gone.
     pub(crate) async fn replicate_task_contents(self: &Arc<Self>) -> Result<(), Stopped> {
         let Some(shelf) = &self.shelf else { return Ok(()) };
-        let mut lone = self.lone_task_contents(ABSENCE).await?;
+        let mut lone = self.lone_task_contents().await?;
         let failed = self.lock().tasks.failed;
         if failed.is_some_and(|(_, retry_at)| Instant::now() < retry_at) {
             return Ok(());
@@ -204,8 +212,10 @@ impl Blobs {
     pub(crate) async fn hand_over_task_contents(&self) -> Result<usize, Stopped> {
         let Some(shelf) = &self.shelf else { return Ok(0) };
         let mut unconfirmed = 0;
-        for content in self.lone_task_contents(Duration::ZERO).await? {
-            if shelf.is_whole(&content) {
+        // A known holder is asked too, because it may be leaving as well.
+        for content in shelf.task_contents().0 {
+            let is_in_use = self.lock().tasks.contents.get(&content).and_then(|it| it.is_in_use);
+            if is_in_use != Some(false) && shelf.is_whole(&content) {
                 unconfirmed += usize::from(!self.copy_task_content(content, 1).await?);
             }
         }

@@ -159,14 +159,16 @@ impl Context {
         *self.orders.worker_id.get_or_init(|| self.random().max(1))
     }
 
-    /// Fails if a member keeps the mesh below `needed`, or a voter for `region` does not read it.
-    async fn require_version(&self, region: &str, needed: u8) -> Checked {
+    /// Fails if a voter for `region` does not read `needed`, or with `of_all` if another member
+    /// keeps the mesh below it.
+    async fn require_version(&self, region: &str, needed: u8, of_all: bool) -> Checked {
         let voters = self.deciding(region).map(|known| known.voters).unwrap_or_default();
         let outdated = self.handle.with_node(move |task| {
             let node = &*task.node;
             let all = node.announced_by_members().filter(|(_, told)| told.protocol < needed);
             let counts = |id: &NodeId| {
-                node.mesh_version() < needed || voters.iter().any(|voter| voter.1 == id.0)
+                (of_all && node.mesh_version() < needed)
+                    || voters.iter().any(|voter| voter.1 == id.0)
             };
             let outdated = Vec::from_iter(all.map(|(id, _)| id).filter(counts));
             let mut names =
@@ -200,11 +202,12 @@ impl Context {
         let understood = &self.orders.understood[scope];
         let answer = async {
             if understood.load(Ordering::Relaxed) < version {
-                self.require_version(region, version).await?;
+                // An answer of version 2 lacks details, so only the leader decides against 3.
+                self.require_version(region, version, version < 3).await?;
             }
             match self.ask_paced(region, query, bytes).await? {
                 Answer::Outcome(Outcome::Outdated) => {
-                    self.require_version(region, version).await?;
+                    self.require_version(region, version, true).await?;
                     Err(VersionError::MeshNotSeen { needed: version }.into())
                 }
                 answer => Ok(answer),

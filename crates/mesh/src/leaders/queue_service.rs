@@ -96,6 +96,9 @@ impl Voter {
     }
 
     pub(super) async fn on_look(&self, name: &Name, look: &Look) -> Option<Answer> {
+        if look.version() >= 3 && self.is_current() && !self.may_use_version(3).await {
+            return Some(Answer::Outcome(Outcome::Outdated));
+        }
         let (mut changes, end) = (self.raft.metrics(), Instant::now() + HOLD);
         loop {
             self.is_current().then_some(())?;

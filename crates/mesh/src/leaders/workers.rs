@@ -2,7 +2,7 @@
 //! others do not (ADR 0084). None of this is replicated, because an idle worker causes no writes.
 //! After an election, the workers are known again as soon as they ask.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -26,7 +26,7 @@ const FAILURES_OF_NEW: u32 = 3;
 const FAILURES_OF_PROVEN: u32 = 6;
 /// The first pause. It doubles with each task that the worker tries in vain.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
-/// The longest pause, before and after another worker has done a task at which this one failed.
+/// The longest pause, before and after others have done tasks at which this worker failed.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 const MAX_PAUSE_OF_BROKEN: Duration = Duration::from_secs(300);
 
@@ -45,13 +45,18 @@ struct Streak {
     /// When the last pause began, and how many there were.
     paused_at: Instant,
     pauses: u32,
-    /// Whether another worker has done one of these tasks.
-    is_broken: bool,
+    /// How many of these tasks other workers have done.
+    done_elsewhere: u32,
 }
 
 impl Streak {
+    /// One such task may just be flaky.
+    const fn is_broken(&self) -> bool {
+        self.done_elsewhere >= 2
+    }
+
     fn pause_left(&self, now: Instant) -> Duration {
-        let most = if self.is_broken { MAX_PAUSE_OF_BROKEN } else { MAX_PAUSE };
+        let most = if self.is_broken() { MAX_PAUSE_OF_BROKEN } else { MAX_PAUSE };
         let pause = self.pauses.checked_sub(1).map(|times| FIRST_PAUSE * (1 << times.min(8)));
         (self.paused_at + pause.unwrap_or_default().min(most)).saturating_duration_since(now)
     }
@@ -111,7 +116,7 @@ impl View<'_> {
         let left = streak.pause_left(self.now);
         // After a pause, it tries one task at a time.
         let is_paused =
-            (!left.is_zero() || self.is_busy(key)) && (streak.is_broken || has_healthy());
+            (!left.is_zero() || self.is_busy(key)) && (streak.is_broken() || has_healthy());
         is_paused.then_some(Pause { failures: streak.failures, left })
     }
 }
@@ -207,7 +212,7 @@ impl Workers {
         let details = &tasks.queue(name)?.find(id)?.details;
         let key = details.history.last().filter(|last| last.fence == fence)?.worker;
         let workers = self.queues.get_mut(name)?;
-        let earlier = Vec::from_iter(details.failed_at().filter(|other| *other != key));
+        let earlier = BTreeSet::from_iter(details.failed_at().filter(|other| *other != key));
         let worker = workers.get_mut(&key)?;
         worker.present_until = worker.present_until.max(now + GRACE);
         match report {
@@ -216,7 +221,7 @@ impl Workers {
                 (worker.has_succeeded, worker.streak) = (true, None);
                 for other in &earlier {
                     let streak = workers.get_mut(other).and_then(|it| it.streak.as_mut());
-                    streak.into_iter().for_each(|streak| streak.is_broken = true);
+                    streak.into_iter().for_each(|streak| streak.done_elsewhere += 1);
                 }
             }
             // The task also fails at a worker that can succeed, so it is the task's fault.
@@ -225,7 +230,7 @@ impl Workers {
             {
                 for other in &earlier {
                     if let Some(other) = workers.get_mut(other) {
-                        other.streak.take_if(|streak| !streak.is_broken);
+                        other.streak.take_if(|streak| !streak.is_broken());
                     }
                 }
             }
@@ -283,7 +288,7 @@ impl Worker {
     fn count_failure(&mut self, fence: u64, now: Instant) {
         let limit = if self.has_succeeded { FAILURES_OF_PROVEN } else { FAILURES_OF_NEW };
         let new =
-            Streak { failures: 0, last_fence: 0, paused_at: now, pauses: 0, is_broken: false };
+            Streak { failures: 0, last_fence: 0, paused_at: now, pauses: 0, done_elsewhere: 0 };
         let streak = self.streak.get_or_insert(new);
         if std::mem::replace(&mut streak.last_fence, fence) != fence {
             streak.failures = streak.failures.saturating_add(1);

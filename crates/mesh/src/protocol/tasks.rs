@@ -158,7 +158,7 @@ pub(crate) struct Task {
     pub(crate) fence: u64,
     /// The end of its pause, of its lease, or of the time for which it is kept.
     pub(crate) due: Option<Duration>,
-    /// When the last attempt reaches its limit.
+    /// When the last attempt reaches its limit. Before the first one, the end of its delay.
     pub(crate) ends: Duration,
     pub(crate) result: Option<Payload>,
     /// Why the last attempt that failed did so.

@@ -32,6 +32,7 @@ pub(crate) async fn run(blobs: Arc<Blobs>, leaders: Arc<Context>) -> Option<()> 
             *digest = collect(&blobs, &leaders, scope, *digest).await;
         }
         blobs.replicate_task_contents().await.ok()?;
+        blobs.task_rounds.send_replace(());
         sleep(COLLECT_EVERY).await;
     }
 }

@@ -79,3 +79,14 @@ async fn a_node_that_leaves_hands_over_the_results_that_only_it_has() {
     assert_eq!(nodes[0].depart(true).await.unwrap().files_unconfirmed, 0);
     assert!(nodes[1].queue("q").read(&result).await.unwrap() == bytes(5_000, 1));
 }
+
+#[tokio::test]
+async fn both_holders_of_a_body_can_leave_at_once() {
+    let site = Site::new();
+    let [ada, bob, eve] = mesh([site.node("ada"), site.node("bob"), site.node("eve")]).await;
+    let bodies = (0..10).map(|seed| NewTask::new(bytes(6_000, seed)));
+    queue_of(&bob).await.add_all(bodies.collect()).await.unwrap();
+    let (first, second) = tokio::join!(bob.depart(true), eve.depart(true));
+    assert_eq!([first, second].map(|it| it.unwrap().files_unconfirmed), [0, 0]);
+    assert_eq!(site.task_contents("ada").len(), 10);
+}

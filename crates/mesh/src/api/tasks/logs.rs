@@ -4,7 +4,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::identity::{NodeId, Scope};
 use tokio::time::sleep;
 
 use super::payloads::store;
@@ -143,6 +143,10 @@ impl Queue {
         fence: u64,
         offsets: [u64; 2],
     ) -> Result<Option<Logs>, TaskError> {
+        let told = self.mesh.with_node(move |task| task.node.announced_by(&NodeId(node)));
+        if told.await.map_err(ClaimError::from)?.is_some_and(|it| it.protocol < 3) {
+            return Err(TaskError::NoLog("the node of the worker runs a release that keeps none"));
+        }
         let request = Request::LiveLog(self.name.clone(), fence, offsets);
         match self.mesh.inner.handle.ask(node, &request, TIMEOUT).await {
             Some(Answer::LiveLog(tails)) => Ok(Some(*tails).filter(|it| it.iter().all(is_inline))),

@@ -23,6 +23,7 @@
 
 mod add;
 mod attempt;
+pub(super) mod export;
 mod logs;
 mod observed;
 mod payloads;

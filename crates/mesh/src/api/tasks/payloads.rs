@@ -8,6 +8,7 @@ use tokio::time::sleep;
 use super::{MAX_INLINE, Payload, Queue, TaskError, check_queue};
 use crate::api::Mesh;
 use crate::api::files::{FileInfo, FileWriter, Target};
+use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::protocol::files::Content;
 use crate::storage::shelf::FileError;
@@ -17,6 +18,7 @@ const DAY: u64 = 24 * 3_600;
 /// The name of a file reaches this node on another way than its task, and may come later.
 const TRIES: u32 = 50;
 const PAUSE: Duration = Duration::from_millis(200);
+const UNLISTED: &str = "a list of files lacks the bodies and results of tasks";
 
 /// What a [`Payload`] is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,7 +59,9 @@ impl Mesh {
     pub(crate) async fn task_files(&self, prefix: &str) -> Vec<FileInfo> {
         let Some(rest) = prefix.strip_prefix("tasks/") else { return Vec::new() };
         let queues = match rest.split_once('/') {
-            None => self.queues().await.unwrap_or_default().into_iter().map(|it| it.0).collect(),
+            None => {
+                self.queues().await.or_warn(UNLISTED).into_iter().flatten().map(|it| it.0).collect()
+            }
             Some((queue, rest)) if ["body-", "result-"].iter().any(|it| it.starts_with(rest)) => {
                 vec![queue.to_owned()]
             }
@@ -65,7 +69,13 @@ impl Mesh {
         };
         let mut files = Vec::new();
         for queue in queues.iter().filter(|name| rest.contains('/') || name.starts_with(rest)) {
-            for task in self.queue(queue).list(None, 0, usize::MAX).await.unwrap_or_default() {
+            for task in self
+                .queue(queue)
+                .list(None, 0, usize::MAX)
+                .await
+                .or_warn(UNLISTED)
+                .unwrap_or_default()
+            {
                 let (author, written) =
                     (task.author.map(|it| it.1).unwrap_or_default(), task.added);
                 let stored = [(Some(task.body), author), (task.result, task.agent)].into_iter();

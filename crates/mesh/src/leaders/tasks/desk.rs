@@ -198,6 +198,7 @@ impl Desk<'_> {
     }
 
     fn new_task(&self, number: u64, mut draft: Draft, schedule: Schedule, by: &Holder) -> Task {
+        let start = (!schedule.delay.is_zero()).then(|| self.clock.saturating_add(schedule.delay));
         let mut details = Details::default();
         if let Some(added_ms) = self.ledger.unix_ms(self.clock) {
             let is_batch = |id: &mut String| !self.queue.by_id.contains_key(id);
@@ -212,8 +213,8 @@ impl Desk<'_> {
             attempts: 0,
             holder: None,
             fence: 0,
-            due: (!schedule.delay.is_zero()).then(|| self.clock.saturating_add(schedule.delay)),
-            ends: Duration::ZERO,
+            due: start,
+            ends: start.unwrap_or_default(),
             result: None,
             error: String::new(),
             details,
@@ -269,8 +270,10 @@ impl Desk<'_> {
                 self.change(number, |task| block(task, blocker, clock));
                 continue;
             }
+            let clock = self.clock;
             self.change(number, |task| {
-                (task.state, task.attempts, task.due) = (Waiting, 0, None);
+                let delay = Some(task.ends).filter(|start| task.fence == 0 && *start > clock);
+                (task.state, task.attempts, task.due) = (Waiting, 0, delay);
                 if task.details.blocked_by.take().is_some() {
                     task.error.clear();
                 }

@@ -85,6 +85,9 @@ fn a_higher_priority_goes_first_and_a_delay_holds_a_task_back() {
         leader.submit(draft(id, &[]), Schedule { priority, delay: delay * SECOND });
     }
     assert_eq!([1; 4].map(|it| leader.take(it)), ["high", "old", "low", "-"]);
+    leader.bench.act("later", Cancel);
+    leader.bench.act("later", Retry);
+    assert_eq!(leader.take(1), "-");
     leader.pass(5 * SECOND);
     assert_eq!(leader.take(1), "later");
 }
@@ -203,15 +206,17 @@ fn a_worker_pauses_while_another_one_does_not_fail_and_until_it_succeeds() {
     leader.fail("d");
     assert_eq!(leader.ask(2), Err(Pause { failures: 4, left: 10 * SECOND }));
     leader.finish("own");
-    assert_eq!(leader.take(1), "a");
-    leader.finish("a");
+    for id in ["a", "b"] {
+        assert_eq!(leader.take(1), id);
+        leader.finish(id);
+    }
     leader.pass(9 * SECOND);
     leader.workers.on_give_back(&name(), &holder(leader.nonce), leader.now);
     assert!(leader.ask(2).is_err(), "it is known to be broken, also without the other one");
     leader.pass(SECOND);
-    assert_eq!(leader.take(2), "b");
-    leader.finish("b");
-    assert_eq!([2; 2].map(|it| leader.take(it)), ["c", "d"]);
+    assert_eq!(leader.take(2), "c");
+    leader.finish("c");
+    assert_eq!([2; 2].map(|it| leader.take(it)), ["d", "e"]);
 }
 
 #[test]

@@ -1,0 +1,71 @@
+//! A node of protocol version 2 that joins a mesh of version 3 cannot read the contents of tasks.
+//! So their holders also put them as files, under the same names.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use knhk_mesh_core::identity::Scope;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::{Payload, Purpose, TaskError};
+use crate::api::Mesh;
+use crate::blobs::catalogue;
+use crate::dropped::Dropped;
+use crate::start::Running;
+
+/// No new contents are made while such a node is a member, so this only finds retried tasks.
+const EXPORT_EVERY: Duration = Duration::from_secs(60);
+/// The most results of one queue, because a node holds only 10,000 files.
+const MAX_RESULTS: usize = 1_000;
+
+/// Runs until the node stops, and does not keep it running. `rounds` changes while it has contents.
+pub(crate) async fn run(node: Weak<Running>, mut rounds: watch::Receiver<()>) -> Option<()> {
+    let mut next = Instant::now();
+    loop {
+        rounds.changed().await.ok()?;
+        let inner = node.upgrade()?;
+        let mesh =
+            Mesh { inner, scope: Scope::Mesh, agent: Arc::default(), once: None, trace: None };
+        let is_needed =
+            mesh.with_node(|task| task.node.announced_by_members().any(|(_, it)| it.protocol < 3));
+        if Instant::now() >= next && is_needed.await.ok()? {
+            next = Instant::now() + EXPORT_EVERY;
+            for mesh in [mesh.region(), mesh] {
+                export(&mesh).await.or_warn("a member of an older release cannot read all tasks");
+            }
+        }
+    }
+}
+
+async fn export(mesh: &Mesh) -> Result<(), TaskError> {
+    let Some(shelf) = mesh.inner.blobs.shelf.as_ref().filter(|it| it.has_task_contents(mesh.scope))
+    else {
+        return Ok(());
+    };
+    for (name, _) in mesh.queues().await? {
+        let queue = mesh.queue(&name);
+        let (mut bodies, mut results) = (Vec::new(), Vec::new());
+        for task in queue.list(None, 0, usize::MAX).await? {
+            match task.state.is_finished() {
+                true => results.extend(task.result.filter(|it| it.stored().is_some())),
+                false => bodies.push(task.body),
+            }
+        }
+        let newest = results.split_off(results.len().saturating_sub(MAX_RESULTS));
+        for (purpose, payloads) in [(Purpose::Body, bodies), (Purpose::Result, newest)] {
+            for payload in payloads {
+                let (Payload::File(name), Some(stored)) = (&payload, payload.stored()) else {
+                    continue;
+                };
+                if shelf.is_whole(&stored.content(mesh.scope))
+                    && mesh.file_at(name, catalogue::key_of(name)?).await.is_err()
+                {
+                    let bytes = queue.read(&payload).await?;
+                    mesh.put_file(name, &bytes[..], Some(purpose.life())).await?;
+                }
+            }
+        }
+    }
+    Ok(())
+}
