@@ -388,7 +388,7 @@ impl FileWriter {
         self.intake.take().ok_or_else(failed)
     }
 
-    /// Files that were just deleted or replaced, and tasks that were cleared, may still hold the room.
+    /// Files that were just deleted or replaced, and cleared tasks, may still hold the room.
     async fn with_room(&self, mut intake: Intake, size: u64) -> Result<Intake, FileError> {
         let reserved;
         (reserved, intake) = blocking(move || (intake.reserve(size), intake)).await;

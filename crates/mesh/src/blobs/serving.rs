@@ -85,7 +85,7 @@ impl Blobs {
         Some(is_allowed)
     }
 
-    /// Makes a copy of a file that the catalogue names, or of the content of a task, and tells how far it is.
+    /// Copies a file that the catalogue names, or the content of a task, and tells how far it is.
     async fn keep(self: &Arc<Self>, asker: NodeId, content: Content, name: &str) -> Option<Reply> {
         let Some(shelf) = &self.shelf else { return Some(Reply::Declined(Declined::NoFolder)) };
         let key = if content.of_task { None } else { Some(catalogue::key_of(name).ok()?) };

@@ -207,7 +207,7 @@ pub(crate) struct Taking {
     pub(crate) until_empty: bool,
     /// The other workers of the queue. The leader fills this in, because idle ones are in no log.
     pub(crate) others: Vec<WorkerKey>,
-    /// Whether the worker has only failed so far, so that retries go to `others`. Also the leader's.
+    /// Set by the leader if the worker has only failed so far, so that retries go to `others`.
     pub(crate) is_failing: bool,
 }
 

@@ -53,7 +53,7 @@ impl Queue {
         let added = self.add_all(vec![task]).await?.pop().ok_or(ClaimError::Unavailable)?;
         if added.differs {
             let (queue, id) = (&self.name.text, &added.id);
-            tracing::warn!(target: "knhk_mesh", queue, id, "a task was not added: its id has another body");
+            tracing::warn!(target: "knhk_mesh", queue, id, "not added: the id has another body");
         }
         Ok(added.id)
     }

@@ -152,7 +152,7 @@ impl Queue {
             };
             if std::mem::replace(&mut logged, pause.failures) != pause.failures {
                 let (queue, failures) = (&self.name.text, pause.failures);
-                tracing::warn!(target: "knhk_mesh", queue, failures, "a worker is paused: it fails where others do not");
+                tracing::warn!(target: "knhk_mesh", queue, failures, "a failing worker is paused");
             }
             options.wait = end.saturating_duration_since(Instant::now());
             if options.wait.is_zero() {

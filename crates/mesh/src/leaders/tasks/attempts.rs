@@ -133,7 +133,7 @@ impl Desk<'_> {
         Outcome::Applied
     }
 
-    /// Whether the last attempt has only lost its lease, and nothing has happened to the task since.
+    /// Whether the last attempt has only lost its lease, and nothing has happened since.
     fn can_resume(&self, task: &Task) -> bool {
         let is_lost = |last: &AttemptRecord| {
             last.end == Some(AttemptEnd::Lost)
@@ -181,7 +181,7 @@ impl Desk<'_> {
     fn fail(&mut self, number: u64, end: AttemptEnd, error: String) {
         let clock = self.clock;
         self.change(number, |task| {
-            // Any task of a worker that died may be the cause. Each runs alone next, and then counts.
+            // Any task of a dead worker may be the cause. Each runs alone next, and then counts.
             if end == AttemptEnd::Lost && running(task).is_some_and(|it| it.is_shared) {
                 task.attempts = task.attempts.saturating_sub(1);
             }

@@ -312,7 +312,8 @@ proptest! {
                 2 | 3 => drop(leader.submit(draft(&id, &[&batch]), schedule)),
                 4..=6 => drop(leader.ask((a % 3).into())),
                 7 | 8 => drop(leader.bench.act(&id, Finish(fence, stored(b)))),
-                9 => drop(leader.bench.act(&id, [Fail(fence, "e".into()), Renew(fence, TTL)][usize::from(b % 2)].clone())),
+                9 if b < 3 => drop(leader.bench.act(&id, Fail(fence, "e".into()))),
+                9 => drop(leader.bench.act(&id, Renew(fence, TTL))),
                 10 => drop(leader.bench.act(&id, Release(fence))),
                 11 => drop(leader.bench.act(&id, Cancel)),
                 12 => drop(leader.bench.act(&id, Retry)),
@@ -325,7 +326,8 @@ proptest! {
             prop_assert_eq!(format!("{copy:?}"), format!("{table:?}"));
             for queue in table.tasks.queues.values() {
                 for task in queue.held() {
-                    let members = task.details.after_batches.iter().flat_map(|it| queue.members(it));
+                    let batches = task.details.after_batches.iter();
+                    let members = batches.flat_map(|it| queue.members(it));
                     let mut earlier = members.filter(|member| member.number < task.number);
                     prop_assert!(earlier.all(|member| member.state == Done));
                 }
