@@ -83,7 +83,7 @@ async fn a_node_that_leaves_hands_over_the_results_that_only_it_has() {
 #[tokio::test]
 async fn both_holders_of_a_body_can_leave_at_once() {
     let site = Site::new();
-    let [ada, bob, eve] = mesh([site.node("ada"), site.node("bob"), site.node("eve")]).await;
+    let [_ada, bob, eve] = mesh([site.node("ada"), site.node("bob"), site.node("eve")]).await;
     let bodies = (0..10).map(|seed| NewTask::new(bytes(6_000, seed)));
     queue_of(&bob).await.add_all(bodies.collect()).await.unwrap();
     let (first, second) = tokio::join!(bob.depart(true), eve.depart(true));
