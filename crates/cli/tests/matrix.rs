@@ -54,7 +54,7 @@ const AGENT: &str = "address node region skills state note";
 const GROUP: &str = "region epoch term leader voters silent";
 const CLAIM: &str = "name state holder node fence left_ms";
 const TASK: &str = "id number state body body_file after attempts max_attempts limit_ms holder \
-                    fence left_ms result result_file error";
+                    fence left_ms result result_file error priority author added_ms";
 const SENT: &str = "id to to_name agent at_ms state";
 const CERTIFICATE: &str = "kind subject issuer key mesh node not_before not_after state";
 const DEV: &str = "agents nodes transport interval_ms fanout setup_ms updates lost misdirected \
@@ -366,6 +366,7 @@ const ROWS: &[Row] = &[
     // tests/service.rs shows success, because this needs a service manager.
     row("service-install", "", "", "service install --data-dir DIR/none", 5, "not_found"),
     row("service-uninstall", "", "", "service uninstall --data-dir DIR/none", 5, "not_found"),
+    row("service-status", "", "", "service status --all-of-them", 2, "usage"),
     row("mcp", "", "", "mcp --name a@b", 2, "usage"),
     row("sub", "", "", "sub t --data-dir DIR/none", 3, "unreachable"),
 ];

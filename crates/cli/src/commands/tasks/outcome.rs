@@ -134,7 +134,7 @@ impl Tally {
         let unfinished = format!("`knhk-mesh task wait {queue}` waits");
         let unreadable = "start the node that has the long results, and try again";
         let forgotten = "finished tasks are forgotten by `task clear`, after 7 days, and when they \
-                         exceed 64 MiB";
+                         exceed their room";
         let kinds = [
             (End::Cancelled, "cancelled", "`knhk-mesh task retry` takes the id of a cancelled one"),
             (End::Unfinished, "unfinished", &unfinished),

@@ -18,6 +18,7 @@ use clap::Args;
 use indicatif::ProgressBar;
 use knhk_mesh_gateway::operations::GetQueue;
 use knhk_mesh_gateway::queues::{Added, NewTask};
+use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -31,10 +32,10 @@ use crate::control::link::Link;
 use crate::control::worker::{self, RETRY, insist};
 use crate::failure::{Code, Failure, Local};
 use crate::flags::{InScope, ScopeFlag};
+use crate::output::eprint;
 use crate::output::stdout::{self, Reader};
 use crate::output::terminal::escaped;
 use crate::output::words::counted;
-use crate::output::{eprint, failed};
 use collect::Collector;
 use spool::Spool;
 
@@ -307,9 +308,11 @@ impl Run {
                 let message =
                     format!("interrupted after {} of {} tasks", job.printed.get(), job.count);
                 let told = with_advice(Failure::new(Local::Interrupted, &message, ""));
-                let text = format!("{message}; {}\n", told.help);
-                // With its own exit code, this failure would not be printed.
-                failed(&told.told_as(text).ending_with(0), job.json);
+                // Otherwise nothing is printed after a signal.
+                match job.json {
+                    true => eprint(&format!("{}\n", json!({ "error": told.to_json() }))),
+                    false => eprint(&format!("{message}; {}\n", told.help)),
+                }
                 Err(why)
             }
             Err(why) if why.is(Code::Conflict) => Err(why),
