@@ -480,3 +480,16 @@ def test_a_node_may_start_between_connect_and_its_block(machine):
     with early as mesh:
         mesh.set("k", "v")
     assert machine.run("get", "k").stdout.strip() == "v"
+
+
+def test_a_signal_leaves_a_claim_to_a_subprocess_that_goes_on(mesh, program):
+    worker = program("""
+        import subprocess
+        with connect("w") as mesh, mesh.claim("job", ttl="1h"):
+            child = subprocess.Popen(["cat"])
+            ready()
+            child.wait()
+    """)
+    worker.terminate()
+    assert worker.wait(PATIENCE) == -signal.SIGTERM
+    assert [claim.state for claim in mesh.claims()] == ["held"]

@@ -68,6 +68,20 @@ fn a_run_prints_its_own_results_in_order_and_names_the_lines_that_failed() {
 }
 
 #[test]
+fn a_run_warns_of_a_checker_that_crashes_with_an_accepted_exit_code() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    let _worker = worker(&ada, &["--ok-exit", "0,1"], "echo 'no such module' >&2; exit 1");
+    let output = run(&ada, &["--id", "a"], "x\ny\n").wait_with_output().unwrap();
+    let said = text(&output.stderr);
+    assert_eq!(said.matches("standard error ends with: no such module").count(), 1, "{said}");
+    assert_eq!(ada.tell(&["task", "wait", "q", "--batch", "a"]), "2 done\n");
+    for command in ["wait", "retry", "cancel"] {
+        assert_eq!(ada.ask(&["task", command, "q", "--batch", "typo"]).status.code(), Some(5));
+    }
+}
+
+#[test]
 fn the_same_list_runs_again_unless_it_has_an_id() {
     let folder = Folder::new();
     let ada = leader(&folder);

@@ -138,7 +138,7 @@ fn a_limit_ends_all_descendants() {
 #[test]
 fn a_result_waits_for_filters_and_background_jobs_but_not_for_daemons() {
     let site = Site::new();
-    let ids = ["filter", "job", "daemon", "idle", "both"];
+    let ids = ["filter", "job", "daemon", "idle", "both", "input"];
     for id in ids {
         site.add(id, &[]);
     }
@@ -148,9 +148,10 @@ fn a_result_waits_for_filters_and_background_jobs_but_not_for_daemons() {
         job) (sleep 1; echo whole) & ;;
         daemon) daemon setsid; echo whole;;
         idle) daemon; echo whole;;
+        input) sleep 600 <<<config >/dev/null & echo whole;;
         both) exec > >(sort); daemon setsid; echo whole;;
         esac"#;
-    site.work_off("-j 5", script);
+    site.work_off("-j 6", script);
     for id in ids {
         assert_eq!(text(&site.result(id)), "whole\n", "{id}");
     }

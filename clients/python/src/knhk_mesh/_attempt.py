@@ -48,6 +48,8 @@ class Attempt(Claim):
     result: Data
     """Set this. It becomes the result of the task at the end of the block."""
 
+    _promises_exclusion = False
+
     def __init__(self, session: Session, queue: str, ttl: float, until_empty: bool) -> None:
         super().__init__(session, queue, ttl)
         self.result = ""
@@ -224,7 +226,9 @@ class Attempt(Claim):
         except MeshError as error:
             if error.code == "not_found":
                 raise Lost("lost", error.message, "take the next task") from None
-            if action == "done" and error.code in FINAL and not client.is_closed:
+            # A node without room is not the fault of the task, which is given back.
+            is_fault = error.code in FINAL - {"quota_exceeded", "disk_full", "no_store"}
+            if action == "done" and is_fault and not client.is_closed:
                 self._error = f"the result cannot be stored: {error.message}"
             raise
         self._renewed = asked

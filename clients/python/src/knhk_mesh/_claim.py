@@ -31,6 +31,7 @@ class Claim:
     name: str
     fence: int
     """Greater than the fences of all earlier holders, so that a resource can refuse those."""
+    _promises_exclusion = True
 
     def __init__(
         self, session: Session, name: str, ttl: float, done_for: int | None = None

@@ -395,8 +395,9 @@ class Mesh:
             raise TypeError("tasks is a list; `add_task` takes a single one")
         options = (None, after, attempts, limit, priority, delay)
         each = (it if isinstance(it, NewTask) else NewTask(it, *options) for it in tasks)
+        is_lazy = isinstance(tasks, Iterator) and batch is None
         named = each if batch is None else _queues.numbered(each, batch)
-        return await _queues.add_many(self._client, queue, named, isinstance(tasks, Iterator))
+        return await _queues.add_many(self._client, queue, named, is_lazy)
 
     def take(
         self, queue: str, *, wait: Duration = math.inf, until_empty: bool = False, ttl: Duration = 30

@@ -35,6 +35,7 @@ class Process:
 
     def __init__(self) -> None:
         self.worker = secrets.randbelow(2**53 - 1) + 1
+        self.is_signalled = False
         self.sessions: set[Holder] = set()
         self._keeper: Keeper | None = None
         self._starting = threading.RLock()
@@ -100,6 +101,7 @@ class Process:
         await asyncio.sleep(PROBE_TIMEOUT)
         if self.was_probed or signal.getsignal(number) is not _on_signal:
             return
+        self.is_signalled = True
         await self._stop_sessions(None)
         with suppress(ImportError, AttributeError):
             import ctypes
@@ -124,12 +126,22 @@ current = Process()
 _inherited: list[object] = []
 
 
+def has_children() -> bool:
+    """Whether this process has a child. Python before 3.13 cannot tell on macOS."""
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except (ChildProcessError, AttributeError):
+        return False
+    return True
+
+
 def _on_signal(number: int, _frame: object) -> None:
     # A handler that the program installed later may call the one that it replaced.
     if signal.getsignal(number) is not _on_signal:
         return
     # A second signal ends the process at once.
     signal.signal(number, signal.SIG_DFL)
+    current.is_signalled = True
     try:
         current.stop()
     finally:

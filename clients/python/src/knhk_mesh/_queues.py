@@ -99,10 +99,10 @@ def numbered(tasks: Iterable[NewTask], batch: str) -> Iterator[NewTask]:
 
 
 def _checked_together(tasks: Iterable[NewTask], is_lazy: bool) -> Iterator[list[NewTask]]:
-    """An iterator may be slow or endless, so it is read ahead only from its first id on."""
+    """An iterator may be slow or endless, so it is checked and added in groups."""
     rest = iter(tasks)
     while group := list(islice(rest, TASKS_AT_ONCE if is_lazy else None)):
-        yield [*group, *rest] if any(task.id is not None for task in group) else group
+        yield group
 
 
 async def add_many(
@@ -242,7 +242,10 @@ async def results(client: Client, queue: str, batch: str | None) -> dict[str, Da
     if batch is not None:
         numbers = {int(it.id.rpartition("-")[2]) for it in tasks}
         # Tasks that were forgotten or cleared leave gaps, except at the end of the batch.
-        forgotten = max(max(numbers) - len(numbers), forgotten)
+        gaps = max(numbers) - len(numbers)
+        if forgotten and not gaps:
+            logger.warning("%s has forgotten %d tasks, perhaps of %s", queue, forgotten, batch)
+        forgotten = gaps
     if not (missing or forgotten):
         return done
     lacks = [f"{_some(list(missing))} gave no result"] if missing else []

@@ -22,6 +22,7 @@ class Lease(Protocol):
     """A claim or an attempt, as its session sees it."""
 
     _is_granted: bool
+    _promises_exclusion: bool
 
     def _abort(self) -> None: ...
 
@@ -153,6 +154,9 @@ class Session:
         # A request that still waits for a task would take the next one that is given back.
         if waiting := [lease._hand_over() for lease in leases if not lease._is_granted]:
             await asyncio.wait(waiting, timeout=STOP_TIMEOUT / 3)
+        if self.process.is_signalled and _process.has_children():
+            # A subprocess may go on with the work, so its claim has to last until it expires.
+            leases = {it for it in leases if not (it._promises_exclusion and it._is_granted)}
         ending = [lease._hand_over() for lease in leases]
         if self._attached_at is not None:
             ending.append(self.keeper.spawn(self._detach()))

@@ -53,10 +53,13 @@ impl WorkOptions {
         all
     }
 
-    /// Refuses a `command` that does not fit `-I`. Returns a warning if it is unsafe with it.
+    /// Refuses a `command` that does not fit `-I`. Returns a warning if it is unsafe with it, or
+    /// seems to lack it.
     pub(crate) fn check(&self, command: &[OsString]) -> Result<Option<String>, Failure> {
         let (Some(text), [program, arguments @ ..]) = (&self.replace, command) else {
-            return Ok(None);
+            let has_braces =
+                matches!(command, [program, .., last] if last == "{}" && program != "xargs");
+            return Ok(has_braces.then(|| "warning: without -I{}, {} stays as it is\n".into()));
         };
         let has_text = |word: &OsString| find(word.as_bytes(), text).is_some();
         if has_text(program) {

@@ -5,7 +5,9 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use knhk_mesh::lease::Renewal;
-use knhk_mesh_gateway::operations::{ActOnTask, AddTasks, GiveBackTask, TakeTask};
+use knhk_mesh::tasks::Purpose;
+use knhk_mesh_gateway::Data;
+use knhk_mesh_gateway::operations::{ActOnTask, AddTasks, GiveBackTask, ListTasks, TakeTask};
 use knhk_mesh_gateway::queues::{Added, NewTask, NewTasks};
 use knhk_mesh_gateway::tasks::{Taken, Taking, TaskAct, TaskVerb};
 use tokio::time::{Instant, sleep};
@@ -68,8 +70,7 @@ pub(crate) async fn add(
     Ok(())
 }
 
-/// The ids that the queue or the list itself has with another body. A node of release a472501b
-/// cannot tell.
+/// The ids that the queue or the list itself has with another body.
 pub(crate) async fn check(
     link: &Link,
     queue: &str,
@@ -87,13 +88,39 @@ pub(crate) async fn check(
         part.check = true;
         match insist(link, AddTasks::new(queue, part)).await {
             Ok(all) => differing.extend(all.into_iter().filter(|it| it.differs).map(|it| it.id)),
-            Err(why) if is_unknown_field(&why, "check") => break,
+            Err(why) if is_unknown_field(&why, "check") => {
+                differing.extend(compare_with_list(link, queue, tasks).await?);
+                break;
+            }
             Err(why) => return Err(why),
         }
     }
     let mut seen = BTreeSet::new();
     differing.retain(|id| seen.insert(id.clone()));
     Ok(differing)
+}
+
+/// A node of release 0.1.1 does not compare bodies. It names the file of a long one after its hash.
+async fn compare_with_list(
+    link: &Link,
+    queue: &str,
+    tasks: &[NewTask],
+) -> Result<Vec<String>, Failure> {
+    let by_id: BTreeMap<_, _> = tasks.iter().filter_map(|it| Some((it.id.as_ref()?, it))).collect();
+    let (mut differing, mut after) = (Vec::new(), 0);
+    loop {
+        let page = insist(link, ListTasks::new().queue(queue.to_owned()).after(after)).await?;
+        let Some(last) = page.last() else { return Ok(differing) };
+        after = last.number;
+        for known in page {
+            let Some(new) = by_id.get(&known.id) else { continue };
+            let bytes = new.body.as_ref().and_then(Data::bytes).unwrap_or_default();
+            let file =
+                new.body_file.clone().unwrap_or_else(|| Purpose::Body.file_name(queue, &bytes));
+            let is_same = known.body_file.map_or(known.body == new.body, |name| name == file);
+            differing.extend((!is_same).then_some(known.id));
+        }
+    }
 }
 
 fn parts(tasks: impl Iterator<Item = NewTask>) -> impl Iterator<Item = Vec<NewTask>> {

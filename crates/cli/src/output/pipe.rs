@@ -12,6 +12,8 @@ use crate::failure::Failure;
 
 /// A reader that has read nothing for so long may be waiting for this process to end first.
 const FIRST_READ: Duration = Duration::from_secs(3);
+/// The same for one that has read before, and may be busy with that.
+const LATER_READ: Duration = Duration::from_secs(30);
 /// A quick reader is awaited without a timer, whose shortest time is a millisecond.
 const SPIN: Duration = Duration::from_micros(300);
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
@@ -45,7 +47,7 @@ impl Confirmed {
                 return Ok(Reader::Gone);
             }
             let waited = began.elapsed();
-            self.waits = self.has_read || waited < FIRST_READ;
+            self.waits = waited < if self.has_read { LATER_READ } else { FIRST_READ };
             if waited < SPIN {
                 std::thread::yield_now();
             } else {

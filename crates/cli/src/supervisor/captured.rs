@@ -100,6 +100,9 @@ impl Supervisor {
                 // What a daemon prints as it ends is no part of the result.
                 output.cut.send_replace(true);
                 grace = grace.min(LEFTOVER_GRACE);
+                if children.reap() {
+                    output.report_leftovers().await;
+                }
             }
             terminate(children, group, grace).await;
             output.cut.send_replace(true);
@@ -174,6 +177,16 @@ impl<'a> Output<'a> {
     async fn send(&self, kind: u8, bytes: &[u8]) {
         // If `work` is gone, the command is being ended.
         let _ = frames::write(&mut *self.to.lock().await, kind, bytes).await;
+    }
+
+    /// Names the processes that outlive the command, because they are about to be ended.
+    async fn report_leftovers(&self) {
+        let left = tree::processes().into_iter().filter(Process::is_child);
+        let names = Vec::from_iter(left.take(5).map(|process| process.name)).join(", ");
+        if !names.is_empty() {
+            let notice = format!("knhk-mesh: ending what the command has left running ({names})\n");
+            self.send(frames::STDERR, notice.as_bytes()).await;
+        }
     }
 
     async fn relay(&self, mut pipe: pipe::Receiver, kind: u8) {

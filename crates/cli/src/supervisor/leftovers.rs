@@ -2,7 +2,7 @@
 //!
 //! | what the command has left | known by | is waited for |
 //! |---|---|---|
-//! | a filter, as in `> >(sort)` | its standard input is a pipe | until it ends |
+//! | a filter, as in `> >(sort)` | its standard input is a pipe | until it ends, or is idle without standard output |
 //! | a daemon | it has another session | not at all |
 //! | a background job | neither, or both | until it is idle; the attempt fails if it stays active |
 
@@ -91,7 +91,12 @@ impl Leftovers {
             }
             self.notify(format!("ending an idle background process{job}; {REMEDY}"));
         }
-        let Some(filter) = filters.first() else {
+        // Once standard output is closed, the result is whole, and an idle filter is a daemon.
+        let is_idle = self.exited.elapsed() >= self.idle
+            && tree::subtrees(&all, |it| self.filters.contains(&it.pid))
+                .iter()
+                .all(|it| !it.is_busy);
+        let Some(filter) = filters.first().filter(|_| last_stdout.is_some() || !is_idle) else {
             return if self.awaited.elapsed() >= SETTLE { Verdict::Whole } else { Verdict::Wait };
         };
         self.awaited = Instant::now();

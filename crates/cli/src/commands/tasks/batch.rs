@@ -1,6 +1,7 @@
 //! A batch: the tasks BATCH-1, BATCH-2 and so on, which were added as one list.
 
 use knhk_mesh_gateway::operations::GetTask;
+use knhk_mesh_gateway::tasks::Task;
 
 use crate::control::claimant::random_nonce;
 use crate::control::link::Link;
@@ -29,6 +30,18 @@ fn parse(id: &str) -> Option<(&str, usize)> {
 /// The index of a task, if it belongs to `batch`.
 pub(super) fn index(batch: &str, id: &str) -> Option<usize> {
     parse(id).filter(|(name, _)| *name == batch).map(|(_, index)| index)
+}
+
+/// The tasks of `batch` in the queue. Fails if there is none, because the name may be mistyped.
+pub(super) async fn tasks(link: &Link, queue: &str, batch: &str) -> Result<Vec<Task>, Failure> {
+    let mut tasks = super::read::all(link, queue, None).await?;
+    tasks.retain(|task| index(batch, &task.id).is_some());
+    if tasks.is_empty() {
+        let message = format!("the queue {queue} has no tasks of the batch {batch}");
+        let help = format!("`knhk-mesh task list {queue}` shows the ids");
+        return Err(Failure::new(Code::NotFound, &message, &help));
+    }
+    Ok(tasks)
 }
 
 /// Shortens too many dependencies: the name of a batch replaces the ids of all its tasks.

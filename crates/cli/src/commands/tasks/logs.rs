@@ -1,6 +1,7 @@
 //! `task logs`.
 
 use std::io::{self, IsTerminal, Write};
+use std::time::Duration;
 
 use clap::Args;
 use indicatif::ProgressBar;
@@ -15,7 +16,7 @@ use super::read::outlast;
 use super::{SCOPE, warn};
 use crate::commands::until_timeout;
 use crate::control::link::Link;
-use crate::control::worker::{RETRY, insist};
+use crate::control::worker::{RETRY, insist, patient};
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
 use crate::output::stdout;
@@ -166,8 +167,10 @@ impl Reader {
 
 pub(super) async fn run(logs: Logs, json: bool) -> Result<(), Failure> {
     let Logs { queue, id, follow, attempt, fence, at } = logs;
-    let reader =
-        Reader { link: Link::in_scope(&at)?.lasting(), path: format!("{queue}/{id}"), json };
+    // The node waits for that of the worker, and then says why there is no output.
+    let link = patient(&Link::in_scope(&at)?.lasting(), Duration::from_secs(10));
+    let limit = Link::in_scope(&at)?;
+    let reader = Reader { link, path: format!("{queue}/{id}"), json };
     let task = insist(&reader.link, GetTask::new(reader.path.as_str())).await?;
     let is_chosen = |it: &&PastAttempt| Some(it.number) == attempt || Some(it.fence) == fence;
     let chosen = task.history.iter().rfind(is_chosen).map(|it| it.fence);
@@ -183,7 +186,7 @@ pub(super) async fn run(logs: Logs, json: bool) -> Result<(), Failure> {
         }
         return reader.print(&log, &mut streams);
     }
-    until_timeout(&reader.link, async {
+    until_timeout(&limit, async {
         tokio::select! {
             () = stdout::reader_gone() => Ok(()),
             result = async {

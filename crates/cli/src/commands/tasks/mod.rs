@@ -195,11 +195,14 @@ async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> 
     let is_retry = verb == TaskVerb::Retry;
     if all {
         let mut tasks = Vec::new();
-        for state in if is_retry { &["failed"][..] } else { &["waiting", "held"] } {
-            tasks.extend(read::all(&link, &queue, Some(state)).await?);
-        }
+        let states = if is_retry { &["failed"][..] } else { &["waiting", "held"] };
         if let Some(batch) = &batch {
-            tasks.retain(|task| batch::index(batch, &task.id).is_some());
+            tasks = batch::tasks(&link, &queue, batch).await?;
+            tasks.retain(|task| states.contains(&task.state.as_str()));
+        } else {
+            for state in states {
+                tasks.extend(read::all(&link, &queue, Some(state)).await?);
+            }
         }
         // Dependencies are retried first and cancelled last, so that no other task fails for them.
         tasks.sort_by_key(|task| if is_retry { task.number } else { u64::MAX - task.number });

@@ -18,6 +18,8 @@ use crate::output::words::whole;
 pub(super) const FETCHED_AT_ONCE: usize = 8;
 /// The most characters of a body in a remark.
 const BODY_SHOWN: usize = 200;
+/// The most lines from the end of an error in a remark.
+const LINES_SHOWN: usize = 12;
 
 /// What became of a task.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -73,6 +75,15 @@ fn remark(id: &str, body: Option<String>, what: &str) -> String {
     format!("{}{body} {}\n", escaped(id), escaped_lines(what.trim_end()).replace('\n', "\n    "))
 }
 
+/// The cause with which an error begins, and its last lines.
+fn abridged(error: &str) -> String {
+    let lines = Vec::from_iter(error.trim_end().lines());
+    match lines.len().checked_sub(LINES_SHOWN) {
+        Some(skipped @ 2..) => format!("{}\n...\n{}", lines[0], lines[skipped..].join("\n")),
+        _ => error.into(),
+    }
+}
+
 impl Outcome {
     pub(super) fn new(mut task: Task, result: Result<Vec<u8>, Failure>, json: bool) -> Outcome {
         let end = if result.is_ok() { End::of(&task) } else { End::Unreadable };
@@ -93,7 +104,7 @@ impl Outcome {
                 }
                 return Outcome { end, output, remark: String::new() };
             }
-            End::Failed => format!("failed: {error}"),
+            End::Failed => format!("failed: {}", abridged(error)),
             End::Cancelled => "was cancelled".into(),
             End::Unreadable => format!("is done, but {error}"),
             End::Unfinished | End::Forgotten => format!("is {}", task.state),

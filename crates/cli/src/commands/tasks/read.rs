@@ -46,6 +46,9 @@ pub(crate) struct Wait {
     /// Only these tasks
     #[arg(value_name = "ID")]
     ids: Vec<String>,
+    /// Only the tasks NAME-1, NAME-2 and so on
+    #[arg(long, value_name = "NAME", conflicts_with = "ids")]
+    batch: Option<String>,
     #[command(flatten)]
     at: InScope,
 }
@@ -150,12 +153,16 @@ pub(super) async fn outlast<O: Question>(
     }
 }
 
-pub(super) async fn wait(Wait { queue, ids, at }: Wait, json: bool) -> Result<(), Failure> {
+pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
+    let Wait { queue, mut ids, batch, at } = wait;
     let link = Link::in_scope(&at)?.lasting();
     let first = insist(&link, GetQueue::new(&queue)).await?;
     if has_no_tasks(&first) {
         let help = "`knhk-mesh task list` shows the queues";
         return Err(Failure::new(Code::NotFound, &format!("the queue {queue} has no tasks"), help));
+    }
+    if let Some(batch) = batch {
+        ids.extend(super::batch::tasks(&link, &queue, &batch).await?.into_iter().map(|it| it.id));
     }
     let bar = progress_bar(ids.len() as u64);
     until_timeout(&link, async {

@@ -37,10 +37,17 @@ pub(super) async fn run(Results { queue, batch, at }: Results, json: bool) -> Re
         let is_last = tasks.len() < PAGE;
         after = tasks.last().map_or(after, |last| last.number);
         if let Some(batch) = &batch {
-            tasks.retain(|task| {
-                let index = batch::index(batch, &task.id);
-                index.inspect(|index| batch_size = batch_size.max(*index as u64 + 1)).is_some()
-            });
+            tasks.retain(|task| batch::index(batch, &task.id).is_some());
+            for index in tasks.iter().filter_map(|task| batch::index(batch, &task.id)) {
+                if std::mem::replace(&mut batch_size, index as u64 + 1) > index as u64 {
+                    let id = batch::id(batch, index);
+                    let message = format!("{id} was added after later tasks of its batch");
+                    let help = format!(
+                        "`task run {queue} --resume {batch} --count N` prints them in order"
+                    );
+                    return Err(Failure::new(Code::Conflict, &message, &help));
+                }
+            }
         }
         let (mut tasks, mut ahead) = (tasks.into_iter(), VecDeque::new());
         loop {

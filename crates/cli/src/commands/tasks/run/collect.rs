@@ -6,17 +6,18 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListTasks};
+use knhk_mesh_gateway::operations::{GetLog, GetQueue, GetTask, ListTasks};
 use knhk_mesh_gateway::tasks::Task;
 use tokio::time::sleep;
 
-use super::super::batch;
 use super::super::outcome::{End, FETCHED_AT_ONCE, Outcome, fetch, fetched};
 use super::super::read::{PAGE, outlast};
+use super::super::{batch, warn};
 use super::Job;
 use super::progress::Progress;
 use crate::control::worker::RETRY;
 use crate::failure::{Code, Failure};
+use crate::output::words::bytes;
 
 /// The cursor stops at so many unfinished tasks beyond those that are held.
 const WINDOW: usize = 128;
@@ -24,6 +25,8 @@ const WINDOW: usize = 128;
 const REFRESH_EVERY: Duration = Duration::from_secs(2);
 /// How long the node that has a long result may be away.
 const FETCH_FOR: Duration = Duration::from_secs(120);
+/// So many of the first empty results of each worker are checked.
+const CHECKED_OF_A_WORKER: u8 = 5;
 
 /// A task whose outcome is not known yet.
 struct Open {
@@ -45,6 +48,8 @@ pub(super) struct Collector<'a> {
     open: BTreeMap<u64, Open>,
     finished: usize,
     failed: u64,
+    /// For each worker, how many of its empty results were checked for error messages.
+    checked: BTreeMap<String, u8>,
 }
 
 impl<'a> Collector<'a> {
@@ -59,6 +64,7 @@ impl<'a> Collector<'a> {
             open: BTreeMap::new(),
             finished: skipped,
             failed: 0,
+            checked: BTreeMap::new(),
         }
     }
 
@@ -200,6 +206,9 @@ impl<'a> Collector<'a> {
                 }
                 let index = open.index;
                 self.open.remove(&task.number);
+                if End::of(task) == End::Done && result.as_ref().is_ok_and(Vec::is_empty) {
+                    self.check_empty(task).await;
+                }
                 self.finish(index, Outcome::new(task.clone(), result, self.job.json))?;
             }
         }
@@ -207,6 +216,30 @@ impl<'a> Collector<'a> {
             self.job.stalled.take();
         }
         Ok(())
+    }
+
+    /// Warns if a task has printed only to standard error. With `--ok-exit 1`, a worker whose
+    /// checker crashes would otherwise make every file look clean.
+    async fn check_empty(&mut self, task: &Task) {
+        let Job { link, bar, queue, json, .. } = self.job;
+        let worker = task.holder.clone().unwrap_or_default();
+        let checked = self.checked.entry(worker.clone()).or_default();
+        if *checked >= CHECKED_OF_A_WORKER {
+            return;
+        }
+        *checked += 1;
+        // An older node keeps no logs.
+        let Ok(log) = link.call(GetLog::new(format!("{queue}/{}", task.id))).await else { return };
+        let errors = bytes(&log.stderr.data);
+        if let Some(last) = String::from_utf8_lossy(&errors).trim_end().lines().last() {
+            *checked = CHECKED_OF_A_WORKER;
+            let text = format!(
+                "warning: {} is done at {worker} with an empty result, but its standard error ends \
+                 with: {last:.200}",
+                task.id
+            );
+            bar.suspend(|| warn(&text, *json));
+        }
     }
 
     fn finish(&mut self, index: usize, outcome: Outcome) -> Result<(), Failure> {

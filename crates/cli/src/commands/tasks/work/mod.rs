@@ -208,7 +208,8 @@ impl Shared {
             self.paused_for.set(self.paused_for.get().filter(|_| taken.task.is_none()));
             return;
         };
-        if self.paused_for.replace(Some(failures)) == Some(failures) {
+        // Without time left, it only waits for the one task that it tries.
+        if left_ms == 0 || self.paused_for.replace(Some(failures)) == Some(failures) {
             return;
         }
         // Standard output has only attempts, also in JSON.
