@@ -2,9 +2,11 @@
 //!
 //! | what the command has left | known by | is waited for |
 //! |---|---|---|
-//! | a filter, as in `> >(sort)` | its standard input is a pipe | until it ends, or is idle without standard output |
+//! | a filter, as in `> >(sort)` | its standard input is a pipe | until it ends |
 //! | a daemon | it has another session | not at all |
 //! | a background job | neither, or both | until it is idle; the attempt fails if it stays active |
+//!
+//! A filter that does not hold standard output is waited for only until it is idle.
 
 use std::collections::HashSet;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};

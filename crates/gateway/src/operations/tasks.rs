@@ -192,8 +192,8 @@ pub(super) async fn advised<T>(call: &Call, result: Result<T, TaskError>) -> Res
     let (code, help) = match error {
         TaskError::Unknown(_) => (
             Code::NotFound,
-            "`knhk-mesh task list QUEUE` shows its tasks; a dependency has to be added first, and \
-             a finished task is forgotten after seven days",
+            "`knhk-mesh task list QUEUE` shows its tasks; a finished one is forgotten after seven \
+             days, and --after can name only what was added before",
         ),
         TaskError::Lost => (Code::Lost, "stop the work, and take the next task"),
         TaskError::Full => (

@@ -48,6 +48,8 @@ struct Tracked {
     other: Option<(NodeId, Instant)>,
     /// What the leaders said last; `None` before they were asked.
     is_in_use: Option<bool>,
+    /// Their digest of all contents in use at that time. While it stays, so does their answer.
+    digest: u64,
     /// Until when it is kept, unless it has been in use, because its origin is unknown.
     found_until: Option<Instant>,
 }
@@ -114,8 +116,8 @@ impl Blobs {
         Ok(holder.is_some())
     }
 
-    /// The contents of `scope`: all, or only those that are not known to be in use.
-    pub(crate) fn task_candidates(&self, scope: Scope, wants_all: bool) -> Candidates {
+    /// The contents of `scope`: all but those that are known to be in use under `digest`.
+    pub(crate) fn task_candidates(&self, scope: Scope, digest: u64) -> Candidates {
         let (mut contents, epoch) =
             self.shelf.as_ref().map(|it| it.task_contents()).unwrap_or_default();
         let (now, mut unprotected) = (Instant::now(), BTreeSet::new());
@@ -123,24 +125,24 @@ impl Blobs {
         contents.retain(|content| {
             let found = || Tracked { found_until: Some(now + FOUND_KEPT), ..Tracked::default() };
             let tracked = all.entry(*content).or_insert_with(found);
-            let is_wanted =
-                content.scope == scope && (wants_all || tracked.is_in_use != Some(true));
+            let is_wanted = content.scope == scope
+                && (tracked.is_in_use != Some(true) || tracked.digest != digest);
             unprotected.extend((is_wanted && !tracked.is_protected(now)).then_some(*content));
             is_wanted
         });
         Candidates { contents, unprotected, epoch }
     }
 
-    /// Takes the answer of the leaders for each candidate, and removes what nobody needs.
-    pub(crate) async fn remove_unused(&self, candidates: Candidates, are_in_use: Vec<bool>) {
+    /// Takes the answer and the digest of the leaders for each candidate, and removes what nobody needs.
+    pub(crate) async fn remove_unused(&self, candidates: Candidates, answers: Vec<(bool, u64)>) {
         let Some(shelf) = self.shelf.clone() else { return };
         let Candidates { contents, unprotected, epoch } = candidates;
         let mut unused = Vec::new();
         {
             let (all, now) = (&mut self.lock().tasks.contents, Instant::now());
-            for (content, is_in_use) in contents.into_iter().zip(are_in_use) {
+            for (content, (is_in_use, digest)) in contents.into_iter().zip(answers) {
                 let Some(tracked) = all.get_mut(&content) else { continue };
-                tracked.is_in_use = Some(is_in_use);
+                (tracked.is_in_use, tracked.digest) = (Some(is_in_use), digest);
                 if is_in_use {
                     tracked.found_until = None;
                 } else if unprotected.contains(&content) && !tracked.is_protected(now) {

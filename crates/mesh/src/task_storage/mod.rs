@@ -23,14 +23,11 @@ const PAGE: usize = 2_048;
 /// Runs until the node stops. A node without such contents asks nothing.
 pub(crate) async fn run(blobs: Arc<Blobs>, leaders: Arc<Context>) -> Option<()> {
     let shelf = blobs.shelf.clone()?;
-    let mut digests = [None; 2];
     loop {
         while !Scope::ALL.into_iter().any(|scope| shelf.has_task_contents(scope)) {
             blobs.task_content_added.notified().await;
         }
-        for (scope, digest) in Scope::ALL.into_iter().zip(&mut digests) {
-            *digest = collect(&blobs, &leaders, scope, *digest).await;
-        }
+        collect_all(&blobs, &leaders).await;
         blobs.replicate_task_contents().await.ok()?;
         blobs.task_rounds.send_replace(());
         sleep(COLLECT_EVERY).await;
@@ -40,18 +37,11 @@ pub(crate) async fn run(blobs: Arc<Blobs>, leaders: Arc<Context>) -> Option<()> 
 /// Removes the unused contents now. Without an answer of the leaders, all stay.
 pub(crate) async fn collect_all(blobs: &Blobs, leaders: &Context) {
     for scope in Scope::ALL {
-        collect(blobs, leaders, scope, None).await;
+        collect(blobs, leaders, scope).await;
     }
 }
 
-/// Removes the unused contents of `scope`. If the leaders' digest is still `known`, those that were
-/// in use still are. Returns the digest for which that holds now.
-async fn collect(
-    blobs: &Blobs,
-    leaders: &Context,
-    scope: Scope,
-    known: Option<u64>,
-) -> Option<u64> {
+async fn collect(blobs: &Blobs, leaders: &Context, scope: Scope) -> Option<()> {
     blobs.shelf.as_ref()?.has_task_contents(scope).then_some(())?;
     let region = Name { region: leaders.region_of(scope).into(), text: String::new() };
     let ask = async |contents: &[Content]| {
@@ -64,13 +54,11 @@ async fn collect(
         }
     };
     let (_, digest) = ask(&[]).await?;
-    let candidates = blobs.task_candidates(scope, known != Some(digest));
-    let (mut are_in_use, mut is_stable) = (Vec::new(), true);
+    let (candidates, mut answers) = (blobs.task_candidates(scope, digest), Vec::new());
     for page in candidates.contents.chunks(PAGE) {
-        let (answers, now) = ask(page).await?;
-        are_in_use.extend(answers);
-        is_stable &= now == digest;
+        let (are_in_use, digest) = ask(page).await?;
+        answers.extend(are_in_use.into_iter().map(|is_in_use| (is_in_use, digest)));
     }
-    blobs.remove_unused(candidates, are_in_use).await;
-    is_stable.then_some(digest)
+    blobs.remove_unused(candidates, answers).await;
+    Some(())
 }
