@@ -74,8 +74,10 @@ async fn every_type_expires_and_is_deleted_at_all_nodes() {
     let bob = on(&hub, 2).clock(clock).seed(ada.local_addr()).join().await.unwrap();
     let nodes = [ada, bob];
     agree(&nodes).await;
-    eventually(|| async { nodes[0].versions().await.unwrap().mesh == 2 }).await;
-    eventually(|| async { nodes[1].versions().await.unwrap().mesh == 2 }).await;
+    eventually(|| async { nodes[0].versions().await.unwrap().mesh == knhk_mesh::PROTOCOL_VERSION })
+        .await;
+    eventually(|| async { nodes[1].versions().await.unwrap().mesh == knhk_mesh::PROTOCOL_VERSION })
+        .await;
     let (ada, bob, value) = (&nodes[0], &nodes[1], bytes::Bytes::from("v"));
     let updates = [
         Update::Set { value: value.clone(), ttl: None },
