@@ -133,7 +133,7 @@ impl Blobs {
         Candidates { contents, unprotected, epoch }
     }
 
-    /// Takes the answer and the digest of the leaders for each candidate, and removes what nobody needs.
+    /// Takes the answer and the digest of the leaders for each candidate, and removes the unused.
     pub(crate) async fn remove_unused(&self, candidates: Candidates, answers: Vec<(bool, u64)>) {
         let Some(shelf) = self.shelf.clone() else { return };
         let Candidates { contents, unprotected, epoch } = candidates;
