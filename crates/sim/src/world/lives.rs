@@ -4,6 +4,7 @@ use core::time::Duration;
 
 use knhk_mesh_core::crdt::{Key, Op};
 use knhk_mesh_core::identity::{Keypair, NodeId, Scope};
+use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::{Node, NotRetired, Restored};
 
 use super::{NodeIx, World};
@@ -74,7 +75,8 @@ impl World {
             let written = Vec::from_iter(alive.extract_if(.., |(_, key)| has(key)).map(|(i, _)| i));
             let has_left = |i: &mut NodeIx| {
                 let id = world.id(*i);
-                at_a_peer(world, &|node| node.member(&id).is_some_and(|member| member.left))
+                // A peer may drop the goodbye record in the step in which it arrives.
+                at_a_peer(world, &|node| node.presence(&id) == Some(Presence::Gone))
             };
             let left = Vec::from_iter(leaving.extract_if(.., has_left));
             let (killed, orderly): (Vec<_>, Vec<_>) = written.into_iter().partition(|i| i % 3 == 0);
