@@ -211,7 +211,7 @@ class Mesh:
 
 
 class _Unconnected(Mesh):
-    """What `connect` returns if it fails. Its block or its first call tries again, and raises."""
+    """What `connect` returns if it fails. Its block or its first call raises the error."""
 
     def __init__(self, retry: Callable[[], Mesh]) -> None:
         self._retry = retry
@@ -247,9 +247,16 @@ def _connect(function: Callable[P, Awaitable[_Async]]) -> Callable[P, Mesh]:
     def connect(*args: P.args, **kwargs: P.kwargs) -> Mesh:
         try:
             return now(*args, **kwargs)
-        except MeshError:
+        except MeshError as error:
+            first = error
+
+        def retry() -> Mesh:
             # A program may start its node between this call and its `with`.
-            return _Unconnected(lambda: now(*args, **kwargs))
+            if first.code != "unreachable":
+                raise first
+            return now(*args, **kwargs)
+
+        return _Unconnected(retry)
 
     return connect
 
