@@ -5,10 +5,8 @@ SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
 .PHONY: help test verify fmt-check unit docs deny fix coverage fuzz fuzz-keep fuzz-unpack bench \
-	bench-peers sim-check sim-accept sim-nightly help-accept kill-loop lives machines hostile attacker chaos \
-	leaders clients clients-python clients-typescript clients-test mypy ruff wheel binary faults faults-rules \
-	networks cluster agents-lab bench-clients bench-queues bench-work bench-files bench-room \
-	bench-checker bench-turnover \
+	sim-check sim-accept sim-nightly help-accept kill-loop lives machines hostile attacker chaos \
+	leaders clients clients-python clients-typescript clients-test mypy ruff wheel binary \
 	compat compat-api compat-python compat-upgrade last-release
 
 CARGO ?= cargo
@@ -24,7 +22,6 @@ export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN)))
 BENCH ?= hot_path
 BENCH_ARGS ?=
 HOSTILE_ARGS ?=
-PEERS_ARGS ?=
 CLIENTS_ARGS ?=
 CLIENTS_FILES ?= clients/checks
 PYTHON ?= python3
@@ -99,23 +96,6 @@ chaos: ## Runs whole nodes with faults in virtual time; CHAOS_NODES (50, at most
 leaders: ## Checks 200 histories of claims under faults, and kills leaders 100 times; part of test with fewer.
 	HISTORIES=200 FAILOVERS=100 RESTARTS=20 $(CARGO) test $(LOCKED) -p knhk-mesh --test all leaders:: -- --nocapture
 
-faults: SEEDS ?= 10
-faults: $(if $(BINARY),,binary) faults-rules ## Runs real nodes under faults; SEEDS (10) or SEED, BINARY, FAULTS_ARGS.
-	$(PYTHON) -B -m faults "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)" \
-		--seeds "$(if $(SEED),$(SEED)-$(SEED),$(SEEDS))" $(FAULTS_ARGS)
-
-faults-rules: ## Checks that each rule of `make faults` finds a breach.
-	$(PYTHON) -B -m unittest -q faults.test_rules
-
-networks: $(if $(BINARY),,binary) ## Runs real nodes behind routers, firewalls and proxies; CASES, BINARY, NETWORKS_ARGS.
-	$(PYTHON) -B -m networks "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)" $(CASES) $(NETWORKS_ARGS)
-
-cluster: $(if $(BINARY),,binary) ## Runs the Helm chart on a real control plane; needs root (docs/FLEETS.md); CASES, BINARY.
-	$(PYTHON) -B -m cluster "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)" $(CASES)
-
-agents-lab: $(if $(BINARY),,binary) clients-python ## Lets three MCP clients behind routers do 200 tasks, and photographs the page; BINARY.
-	target/clients/bin/python -B -m networks "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)" agents
-
 hostile: ## Checks what a hostile node can make another one store, send and compute; HOSTILE_ARGS="-o json".
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh --example hostile -- $(HOSTILE_ARGS)
 attacker: hostile
@@ -141,8 +121,8 @@ clients-test: binary ## Checks HTTP, MCP, Python, TypeScript and the page from o
 
 mypy: clients-python ## Checks the types of the Python client, the fault test, the network lab and the benchmarks.
 	target/clients/bin/mypy --strict --cache-dir target/mypy clients/python/src/knhk_mesh
-	target/clients/bin/mypy --strict --cache-dir target/mypy --exclude test_rules faults networks cluster release
-	MYPYPATH=clients/python/src target/clients/bin/mypy --strict --cache-dir target/mypy bench/clients
+	target/clients/bin/mypy --strict --cache-dir target/mypy --exclude test_rules labs/faults labs/networks labs/cluster release
+	MYPYPATH=clients/python/src target/clients/bin/mypy --strict --cache-dir target/mypy labs/bench/clients
 
 ruff: clients-python ## Lints the Python files that ruff.toml does not leave out, and checks their format.
 	target/clients/bin/ruff check
@@ -212,7 +192,7 @@ compat-api: | $(COMPAT)/source ## Compares the Rust API with the released one.
 wheel: ## Builds the Python package into target/wheels, with a release build or KNHK_MESH_BIN in it.
 	$(PYTHON) -m pip wheel --no-deps -w target/wheels ./clients/python
 
-.PHONY: dist dist-check s3-lab unit-check
+.PHONY: dist dist-check
 DIST ?= target/dist
 DIST_PYTHON := target/dist-tools/bin/python -B
 target/dist-tools/requirements.txt: release/requirements.txt
@@ -227,12 +207,6 @@ dist: target/dist-tools/requirements.txt ## Makes the archive, wheel, sdist and 
 dist-check: target/dist-tools/requirements.txt ## Runs the README with each package of dist; CHECKS=quick, PROFILE=dev, TARGET_DIR.
 	@$(DIST_PYTHON) -m release.check "$(DIST)" $(CHECKS) --profile $(or $(PROFILE),release) \
 		--target-dir "$(or $(TARGET_DIR),target/dist-check)"
-
-s3-lab: $(if $(BINARY),,binary) ## Destroys a mesh, and restores it from SeaweedFS; BINARY, WEED (weed).
-	WEED="$(or $(WEED),weed)" $(PYTHON) -B -m networks "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)" s3
-
-unit-check: $(if $(BINARY),,binary) ## Rates the systemd unit, and runs a node within its limits; BINARY.
-	$(PYTHON) -B -m networks "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)" unit
 
 help-accept: ## Stores the current help texts of the command line as the expected ones.
 	UPDATE_EXPECTED=1 $(CARGO) test $(LOCKED) -p knhk-mesh-cli every_help_text
@@ -293,42 +267,8 @@ fuzz-keep: fuzz-unpack ## Adds the inputs of `make fuzz` that reach new code to 
 bench: ## Measures the cost of a record; BENCH (hot_path), BENCH_ARGS (--json).
 	$(CARGO) bench $(LOCKED) -p knhk-mesh-core --bench $(BENCH) -- $(BENCH_ARGS)
 
-bench-peers: ## Measures the mesh beside iroh-gossip and prints one table; PEERS_ARGS="--nodes 10".
-	cd bench/peers && $(CARGO) run $(LOCKED) --release -- $(PEERS_ARGS)
-
-BENCH_CLIENTS := PYTHONPATH=clients/python/src target/clients/bin/python -B -m bench.clients
-bench-clients: clients-python ## Measures Python agents beside NATS, and 2,000 at a node; BINARY, BENCH_ARGS="-o json".
-	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
-	@$(BENCH_CLIENTS).beside_nats $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
-	@$(BENCH_CLIENTS).crowd $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
-	@$(BENCH_CLIENTS).queues $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
-
-bench-queues: clients-python ## Measures only the queues of bench-clients; BINARY, BENCH_ARGS.
-	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
-	@$(BENCH_CLIENTS).queues $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
-
-bench-work: ## Compares the cost of a command in `work` with GNU parallel; BINARY, BENCH_ARGS.
-	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
-	@python3 -B -m bench.clients.work $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
-
-bench-files: ## Moves a large file between processes, with faults, beside plain quinn; BINARY, MIB (1024).
-	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
-	@[ -n "$(QUINN_STREAM)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh --example quinn_stream
-	@QUINN_STREAM=$(or $(QUINN_STREAM),target/release/examples/quinn_stream) \
-		$(PYTHON) -B -m bench.clients.files $(or $(BINARY),target/release/knhk-mesh) $(or $(MIB),1024)
-
-bench-room: clients-python ## Measures three nodes with 11,100 and with 111,000 keys; BINARY, BENCH_ARGS="-o json".
-	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
-	@$(BENCH_CLIENTS).room $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
-
-bench-checker: clients-python ## Compares `task run` of pyflakes with a plain loop, while workers fail; BINARY, BENCH_ARGS.
-	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
-	@$(BENCH_CLIENTS).checker $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
-
-bench-turnover: clients-python ## Adds, does and clears 100,000 tasks with results of 5 KB; BINARY, BENCH_ARGS.
-	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
-	@$(BENCH_CLIENTS).turnover $(or $(BINARY),target/release/knhk-mesh) $(BENCH_ARGS)
-
 sim-nightly: SEEDS ?= 1000
 sim-nightly: ## Runs all scenarios, and SEEDS (1000) random ones, on all cores.
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh-sim --example nightly -- --files --seeds $(SEEDS)
+
+include labs/labs.mk

@@ -131,7 +131,7 @@ fn dashboard_queries() -> Vec<String> {
 /// The names of the registry's metrics in Prometheus, each with its labels.
 fn series_of_the_registry() -> BTreeMap<String, Vec<String>> {
     let plain = |name: &Value| name.as_str().unwrap().replace('.', "_");
-    let registry = yaml("registry/mesh-networking-schema.yaml");
+    let registry = yaml("deploy/registry/mesh-networking-schema.yaml");
     let mut series = BTreeMap::new();
     for metric in items(&registry["groups"]).filter(|group| group["type"] == "metric") {
         let unit = match metric["unit"].as_str().unwrap() {

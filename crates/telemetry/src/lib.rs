@@ -1,5 +1,5 @@
 //! Exports what nodes do: metrics, traces and events over OTLP, and `/metrics` for Prometheus. The
-//! folder registry/ defines all signals (ADR 0052).
+//! folder deploy/registry/ defines all signals (ADR 0052).
 //!
 //! ```text
 //!   node ─> recorder ─once a second─> region ─┬─> prometheus   when it is asked

@@ -33,7 +33,7 @@ const MAY_BE_ZERO: [&str; 13] = [
 ];
 
 static REGISTRY: LazyLock<Value> = LazyLock::new(|| {
-    let path = repository().join("registry/mesh-networking-schema.yaml");
+    let path = repository().join("deploy/registry/mesh-networking-schema.yaml");
     serde_saphyr::from_str(&fs::read_to_string(path).unwrap()).unwrap()
 });
 

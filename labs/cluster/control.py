@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from networks.wiring import run
+from labs.networks.wiring import run
 
 SERVER = "https://127.0.0.1:6443"
 ZONE = "topology.kubernetes.io/zone"

@@ -9,8 +9,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from faults.namespaces import UNSHARE, obstacle
-from networks.wiring import prepare, run
+from labs.faults.namespaces import UNSHARE, obstacle
+from labs.networks.wiring import prepare, run
 
 from .cases import CASES, Lab
 from .control import ControlPlane, Failed
@@ -23,7 +23,7 @@ PACKAGES = "etcd kubernetes-server kubernetes-client kubernetes-helm prometheus"
 def parse() -> argparse.Namespace:
     listed = "\n".join(f"  {name:15}{case.__doc__}" for name, case in CASES.items())
     parser = argparse.ArgumentParser(
-        prog="python3 -m cluster",
+        prog="python3 -m labs.cluster",
         description=__doc__,
         epilog=f"cases:\n{listed}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -79,7 +79,7 @@ def main() -> int:
     if why:
         print(f"cluster: the test cannot run here: {why}", file=sys.stderr)
         return 2
-    line = [*UNSHARE, sys.executable, "-B", "-m", "cluster", *sys.argv[1:], "--inside"]
+    line = [*UNSHARE, sys.executable, "-B", "-m", "labs.cluster", *sys.argv[1:], "--inside"]
     return subprocess.run(line).returncode
 
 

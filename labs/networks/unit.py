@@ -11,7 +11,7 @@ from pathlib import Path
 from .lab import Lab, case
 from .wiring import run
 
-UNIT = Path(__file__).resolve().parents[1] / "deploy/knhk-mesh.service"
+UNIT = Path(__file__).resolve().parents[2] / "deploy/knhk-mesh.service"
 MOST_EXPOSURE = 3.0
 # As ProtectSystem=strict and an empty CapabilityBoundingSet do; /run has the homes of the lab.
 CONFINE = (

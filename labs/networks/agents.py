@@ -57,7 +57,7 @@ async def _divide(lab: Lab) -> int:
     """Returns the number of all calls."""
     # The browser needs some seconds, and then waits until a quarter of the tasks is done.
     words = [lab.home.read("page")["url"], str(lab.logs / "page.png")]
-    line = [*lab.home.enter, sys.executable, "-B", "-m", "networks.agents", *words]
+    line = [*lab.home.enter, sys.executable, "-B", "-m", "labs.networks.agents", *words]
     camera = subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     assert camera.stdout
     first = camera.stdout.readline()

@@ -1,6 +1,6 @@
 """An HTTP proxy that knows only CONNECT. It prints a line for each request.
 
-usage: python3 -m networks.proxy PORT ALLOWED_PORT [USER:PASSWORD]
+usage: python3 -m labs.networks.proxy PORT ALLOWED_PORT [USER:PASSWORD]
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Moves a large file between real processes, with crashes and a holder that sends wrong bytes.
 
-usage: python3 -m bench.clients.files BINARY [MIB]
+usage: python3 -m labs.bench.clients.files BINARY [MIB]
 
 The plain quinn stream is the program `examples/quinn_stream` beside BINARY, or $QUINN_STREAM. The
 folder of temporary files needs room for five times the size. The exit code is 1 if a check fails;

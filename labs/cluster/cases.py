@@ -11,12 +11,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from networks.wiring import Box, run
+from labs.networks.wiring import Box, run
 
 from .control import Failed, Object, spawn, until
 from .pods import Kubelet, Pod, get
 
-CHART = Path(__file__).parent.parent / "deploy/helm/knhk-mesh"
+CHART = Path(__file__).resolve().parents[2] / "deploy/helm/knhk-mesh"
 JOB = 'sleep 1 && knhk-mesh set "did/$KNHK_TASK" yes && echo "$HOSTNAME $KNHK_FENCE"'
 WORKER = {
     "name": "worker",

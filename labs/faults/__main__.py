@@ -30,7 +30,7 @@ def seeds(text: str) -> list[int]:
 
 
 def parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python3 -m faults", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python3 -m labs.faults", description=__doc__)
     parser.add_argument("binary", type=Path, help="the program knhk-mesh")
     parser.add_argument("--seeds", type=seeds, default="10", help=seeds.__doc__)
     cores = os.cpu_count() or 1
@@ -47,7 +47,16 @@ def run_in_namespaces(options: argparse.Namespace, seed: int) -> bool:
     folder = options.out / str(seed)
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
-    line = [*UNSHARE, sys.executable, "-B", "-m", "faults", *sys.argv[1:], "--inside", str(seed)]
+    line = [
+        *UNSHARE,
+        sys.executable,
+        "-B",
+        "-m",
+        "labs.faults",
+        *sys.argv[1:],
+        "--inside",
+        str(seed),
+    ]
     log = folder / "run.log"
     with open(log, "w") as out:
         try:

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from pathlib import Path
 
-from faults.namespaces import UNSHARE, obstacle
+from labs.faults.namespaces import UNSHARE, obstacle
 
 # These add their cases.
 from . import addresses, agents, ordinary, relays, s3, unit, without_udp  # noqa: F401
@@ -28,7 +28,7 @@ ON_REQUEST = ["agents", "s3", "unit"]
 def parse() -> argparse.Namespace:
     listed = "\n".join(f"  {name:18}{case.__doc__}" for name, case in CASES.items())
     parser = argparse.ArgumentParser(
-        prog="python3 -m networks",
+        prog="python3 -m labs.networks",
         description=__doc__,
         epilog=f"cases:\n{listed}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -60,7 +60,7 @@ def run_in_namespaces(options: argparse.Namespace, name: str) -> list[Finding]:
     folder = options.out / name
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
-    line = [*UNSHARE, sys.executable, "-B", "-m", "networks", str(options.binary), name]
+    line = [*UNSHARE, sys.executable, "-B", "-m", "labs.networks", str(options.binary), name]
     line += ["--out", str(options.out), "--inside"]
     began = time.monotonic()
     try:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from faults.node import until
+from labs.faults.node import until
 
 from .machine import Machine
 from .wiring import Box, hide_behind, prepare
@@ -76,7 +76,7 @@ class Lab:
         """Runs a module of this package in `box`, waits for its first line, and returns its log."""
         log = self.logs / f"{module}.log"
         with open(log, "w") as out:
-            line = [*box.enter, sys.executable, "-B", "-u", "-m", f"networks.{module}", *words]
+            line = [*box.enter, sys.executable, "-B", "-u", "-m", f"labs.networks.{module}", *words]
             subprocess.Popen(line, stdout=out, stderr=out)
         if not until(log.read_text):
             raise RuntimeError(f"{module} does not start")

@@ -8,7 +8,7 @@ import signal
 import statistics
 import time
 
-from faults.node import until
+from labs.faults.node import until
 
 from .checks import can_claim, mail_arrives, sharing
 from .lab import PUBLIC, VM, Lab, case

@@ -12,7 +12,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from faults.node import until
+from labs.faults.node import until
 
 from .lab import Lab, case
 from .machine import Machine

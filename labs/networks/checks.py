@@ -7,7 +7,7 @@ import os
 import signal
 import time
 
-from faults.node import until
+from labs.faults.node import until
 
 from .lab import PATIENCE, Lab
 from .machine import Machine

@@ -17,7 +17,7 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from networks.wiring import Box, Switch, run
+from labs.networks.wiring import Box, Switch, run
 
 from .control import ControlPlane, Object, spawn
 from .names import NameServer

@@ -1,0 +1,1 @@
+"""Experiments with real processes: faults, networks, a cluster and benchmarks."""

@@ -1,0 +1,63 @@
+# The targets of the labs. The Makefile includes this file, so run them from the repository's root.
+
+.PHONY: faults faults-rules networks cluster agents-lab s3-lab unit-check bench-peers bench-clients \
+	bench-queues bench-work bench-files bench-room bench-checker bench-turnover release-binary
+
+# The labs run BINARY. Without it, tests build and run a debug binary, and benchmarks a release one.
+LAB_BUILD := $(if $(BINARY),,binary)
+LAB_BINARY := "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)"
+BENCH_BINARY := "$(or $(BINARY),target/release/knhk-mesh)"
+BENCH_CLIENTS := PYTHONPATH=clients/python/src target/clients/bin/python -B -m labs.bench.clients
+
+faults: SEEDS ?= 10
+faults: $(LAB_BUILD) faults-rules ## Runs real nodes under faults; SEEDS (10) or SEED, BINARY, FAULTS_ARGS.
+	$(PYTHON) -B -m labs.faults $(LAB_BINARY) --seeds "$(if $(SEED),$(SEED)-$(SEED),$(SEEDS))" $(FAULTS_ARGS)
+
+faults-rules: ## Checks that each rule of `make faults` finds a violation.
+	$(PYTHON) -B -m unittest -q labs.faults.test_rules
+
+networks: $(LAB_BUILD) ## Runs real nodes behind routers, firewalls and proxies; CASES, BINARY, NETWORKS_ARGS.
+	$(PYTHON) -B -m labs.networks $(LAB_BINARY) $(CASES) $(NETWORKS_ARGS)
+
+cluster: $(LAB_BUILD) ## Runs the Helm chart on a real control plane; needs root; CASES, BINARY.
+	$(PYTHON) -B -m labs.cluster $(LAB_BINARY) $(CASES)
+
+agents-lab: $(LAB_BUILD) clients-python ## Lets three MCP clients behind routers do 200 tasks, and takes a screenshot of the page; BINARY.
+	target/clients/bin/python -B -m labs.networks $(LAB_BINARY) agents
+
+s3-lab: $(LAB_BUILD) ## Destroys a mesh, and restores it from SeaweedFS; BINARY, WEED (weed).
+	WEED="$(or $(WEED),weed)" $(PYTHON) -B -m labs.networks $(LAB_BINARY) s3
+
+unit-check: $(LAB_BUILD) ## Rates the systemd unit, and runs a node within its limits; BINARY.
+	$(PYTHON) -B -m labs.networks $(LAB_BINARY) unit
+
+release-binary:
+	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
+
+bench-peers: ## Measures the mesh beside iroh-gossip and prints one table; PEERS_ARGS="--nodes 10".
+	cd labs/bench/peers && $(CARGO) run $(LOCKED) --release -- $(PEERS_ARGS)
+
+bench-clients: release-binary clients-python ## Measures Python agents beside NATS, and 2,000 at a node; BINARY, BENCH_ARGS="-o json".
+	@$(BENCH_CLIENTS).beside_nats $(BENCH_BINARY) $(BENCH_ARGS)
+	@$(BENCH_CLIENTS).crowd $(BENCH_BINARY) $(BENCH_ARGS)
+	@$(BENCH_CLIENTS).queues $(BENCH_BINARY) $(BENCH_ARGS)
+
+bench-queues: release-binary clients-python ## Measures only the queues of bench-clients; BINARY, BENCH_ARGS.
+	@$(BENCH_CLIENTS).queues $(BENCH_BINARY) $(BENCH_ARGS)
+
+bench-work: release-binary ## Compares the cost of a command in `work` with GNU parallel; BINARY, BENCH_ARGS.
+	@$(PYTHON) -B -m labs.bench.clients.work $(BENCH_BINARY) $(BENCH_ARGS)
+
+bench-files: release-binary ## Moves a large file between processes, with faults, beside plain quinn; BINARY, MIB (1024).
+	@[ -n "$(QUINN_STREAM)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh --example quinn_stream
+	@QUINN_STREAM=$(or $(QUINN_STREAM),target/release/examples/quinn_stream) \
+		$(PYTHON) -B -m labs.bench.clients.files $(BENCH_BINARY) $(or $(MIB),1024)
+
+bench-room: release-binary clients-python ## Measures three nodes with 11,100 and with 111,000 keys; BINARY, BENCH_ARGS="-o json".
+	@$(BENCH_CLIENTS).room $(BENCH_BINARY) $(BENCH_ARGS)
+
+bench-checker: release-binary clients-python ## Compares `task run` of pyflakes with a plain loop, while workers fail; BINARY, BENCH_ARGS.
+	@$(BENCH_CLIENTS).checker $(BENCH_BINARY) $(BENCH_ARGS)
+
+bench-turnover: release-binary clients-python ## Adds, does and clears 100,000 tasks with results of 5 KB; BINARY, BENCH_ARGS.
+	@$(BENCH_CLIENTS).turnover $(BENCH_BINARY) $(BENCH_ARGS)
