@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::marks::{AgentTag, Progress, note};
 use super::{CAPACITY, Entry, MAX_BATCH, MAX_MAILS, Mail, MailId, OnDisk, QUEUED, Status};
 use super::{deleted, key_of, oldest};
+use crate::backoff::Backoff;
 use crate::identity::NodeId;
 use crate::time::{Now, Time, WallMs};
 
@@ -124,7 +125,7 @@ struct Queue {
     paced: Time,
     /// When the last batch left, if there was a link.
     left: Option<Time>,
-    pause: Duration,
+    backoff: Backoff,
     /// When the first message was queued, the last one was delivered, or the receiver came back.
     since: Time,
     is_full: bool,
@@ -140,8 +141,19 @@ struct Line {
 impl Queue {
     fn new(now: Time) -> Self {
         let (mails, lines, full, size, left, is_full) = Default::default();
-        let pause = FIRST_PAUSE;
-        Queue { mails, size, lines, full, next: now, paced: now, left, pause, since: now, is_full }
+        let backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+        Queue {
+            mails,
+            size,
+            lines,
+            full,
+            next: now,
+            paced: now,
+            left,
+            backoff,
+            since: now,
+            is_full,
+        }
     }
 
     fn insert(&mut self, mail: Mail) {
@@ -178,7 +190,7 @@ impl Queue {
 
     fn send_now(&mut self, now: Time) {
         self.next = self.paced.max(now);
-        self.pause = FIRST_PAUSE;
+        self.backoff.reset();
         self.since = now;
     }
 
@@ -206,8 +218,7 @@ impl Queue {
             true => LONGEST_PAUSE,
             false => FIRST_PAUSE + Duration::from_secs(len as u64 / REPEATED_A_SECOND),
         };
-        self.next = now + self.pause.min(longest);
-        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
+        self.next = now + self.backoff.next_delay().min(longest);
         let time = Duration::from_nanos(len as u64 * (1_000_000_000 / BYTES_A_SECOND));
         let is_early = has_token && !batch.is_empty();
         self.paced = now + if is_early { time } else { time.max(PACE) };

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use knhk_mesh_core::backoff::Backoff;
 use tokio::time::Instant;
 
 use super::tasks::{Queue, Tasks};
@@ -57,8 +58,8 @@ impl Streak {
 
     fn pause_left(&self, now: Instant) -> Duration {
         let most = if self.is_broken() { MAX_PAUSE_OF_BROKEN } else { MAX_PAUSE };
-        let pause = self.pauses.checked_sub(1).map(|times| FIRST_PAUSE * (1 << times.min(8)));
-        (self.paused_at + pause.unwrap_or_default().min(most)).saturating_duration_since(now)
+        let pause = Backoff::new(FIRST_PAUSE, most).delay_after(self.pauses);
+        (self.paused_at + pause).saturating_duration_since(now)
     }
 }
 

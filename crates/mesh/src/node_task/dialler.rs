@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Close;
 use knhk_mesh_core::node::Contacts;
@@ -62,7 +63,7 @@ pub(crate) struct OtherVersion {
 #[cfg_attr(test, derive(Clone))]
 struct Seed {
     addr: SocketAddr,
-    backoff: Backoff,
+    backoff: DialBackoff,
     state: State,
     /// The newest link with it.
     link: Option<LinkId>,
@@ -76,7 +77,7 @@ struct Member {
     addresses: Vec<SocketAddr>,
     /// How many of the addresses are being dialled.
     open: usize,
-    backoff: Backoff,
+    backoff: DialBackoff,
     state: State,
 }
 
@@ -130,7 +131,7 @@ impl Dialler {
             }
             if self.seeds.iter().all(|seed| seed.addr != addr) {
                 self.random = self.random.wrapping_add(1);
-                let backoff = Backoff::new(self.random);
+                let backoff = DialBackoff::new(self.random);
                 let state = State::Due(now);
                 let has_answered = false;
                 self.seeds.push(Seed {
@@ -162,7 +163,7 @@ impl Dialler {
         let member = self.members.entry(node).or_insert_with(|| Member {
             addresses: Vec::new(),
             open: 0,
-            backoff: Backoff::new(random),
+            backoff: DialBackoff::new(random),
             state: State::Idle(now),
         });
         let State::Idle(not_before) = member.state else { return };
@@ -182,7 +183,7 @@ impl Dialler {
 
     /// Whether the last dial of a member has failed.
     pub(crate) fn has_failed(&self, node: &NodeId) -> bool {
-        self.members.get(node).is_some_and(|member| member.backoff.failures > 0)
+        self.members.get(node).is_some_and(|member| member.backoff.delays.failures() > 0)
     }
 
     /// Ends the pause of a member and forgets its failures.
@@ -422,34 +423,29 @@ impl Member {
     }
 }
 
-/// The pauses between dials of one target: 200 ms, doubled up to 30 s. A jitter of +-25 % keeps
-/// nodes that lost the same peer from dialling it at the same moment.
+/// The backoff between dials of one target, with its own source of jitter. The jitter keeps nodes
+/// that lost the same peer from dialling it at the same moment.
 #[derive(Clone)]
-struct Backoff {
-    failures: u32,
+struct DialBackoff {
+    delays: Backoff,
     rng: Rng,
 }
 
-impl Backoff {
+impl DialBackoff {
     const FIRST: Duration = Duration::from_millis(200);
     const LONGEST: Duration = Duration::from_secs(30);
-    /// The jitter takes one of so many steps.
-    const STEPS: u32 = 1 << 16;
 
     fn new(random: u64) -> Self {
-        Backoff { failures: 0, rng: Rng::new(random) }
+        DialBackoff { delays: Backoff::new(Self::FIRST, Self::LONGEST), rng: Rng::new(random) }
     }
 
     /// The pause after one more failure.
     fn next_pause(&mut self) -> Duration {
-        let doubled = Self::FIRST.saturating_mul(1 << self.failures.min(16)).min(Self::LONGEST);
-        self.failures = self.failures.saturating_add(1);
-        let jitter = f64::from(self.rng.below(Self::STEPS + 1)) / f64::from(Self::STEPS);
-        doubled.mul_f64(0.75 + 0.5 * jitter)
+        self.delays.next_delay_with_jitter(&mut self.rng)
     }
 
     fn reset(&mut self) {
-        self.failures = 0;
+        self.delays.reset();
     }
 }
 
@@ -545,15 +541,15 @@ mod tests {
     proptest! {
         #[test]
         fn pauses_double_up_to_the_longest_within_their_jitter(random: u64) {
-            let mut backoff = Backoff::new(random);
+            let mut backoff = DialBackoff::new(random);
             for failure in 0..40 {
-                let plain = Backoff::FIRST.saturating_mul(1 << failure.min(16));
-                let plain = plain.min(Backoff::LONGEST);
+                let plain = DialBackoff::FIRST.saturating_mul(1 << failure.min(16));
+                let plain = plain.min(DialBackoff::LONGEST);
                 let pause = backoff.next_pause();
                 prop_assert!(pause >= plain.mul_f64(0.75) && pause <= plain.mul_f64(1.25));
             }
             backoff.reset();
-            prop_assert!(backoff.next_pause() <= Backoff::FIRST.mul_f64(1.25));
+            prop_assert!(backoff.next_pause() <= DialBackoff::FIRST.mul_f64(1.25));
         }
     }
 }

@@ -9,6 +9,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::config::OutOfRange;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -150,7 +151,7 @@ impl Seed {
 fn pause_after(failures: u32) -> Duration {
     match failures {
         0 => LOOK_AGAIN,
-        failures => FIRST_PAUSE.saturating_mul(1 << (failures - 1).min(16)).min(LOOK_AGAIN),
+        failures => Backoff::new(FIRST_PAUSE, LOOK_AGAIN).delay_after(failures),
     }
 }
 

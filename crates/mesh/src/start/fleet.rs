@@ -13,6 +13,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::config::OutOfRange;
 use knhk_mesh_core::identity::{Keypair, Signer};
 use knhk_mesh_core::node::Phase;
@@ -126,8 +127,10 @@ pub(super) async fn redeem(
         given.mesh_id() == invitation.mesh_id() && given.check(&own, settings.clock.now()).is_ok()
     };
     let deadline = Instant::now() + PATIENCE;
-    let mut pause = PAUSE;
+    // A whole fleet may be waiting, and an inviter limits its handshakes.
+    let mut backoff = Backoff::new(PAUSE, 8 * PAUSE);
     let given = loop {
+        let pause = backoff.next_delay();
         match ask_all(&asker, &application, look_up(options).await, &is_valid).await {
             Err(InvitationRefused::NoInviter(_)) if Instant::now() + pause < deadline => {}
             Err(why) => {
@@ -138,8 +141,6 @@ pub(super) async fn redeem(
             Ok(given) => break given,
         }
         sleep(pause).await;
-        // A whole fleet may be waiting, and an inviter limits its handshakes.
-        pause = (2 * pause).min(8 * PAUSE);
     };
     match &options.data_dir {
         Some(folder) => given.write(folder)?,

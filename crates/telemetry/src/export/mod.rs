@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::rng::Rng;
 use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, timeout};
@@ -42,8 +43,7 @@ pub(crate) struct Exporter {
     connection: Option<Connection>,
     /// The request that is repeated.
     unsent: Option<Batch>,
-    /// The pause after the next failure, before its jitter.
-    pause: Duration,
+    backoff: Backoff,
     failed_at: Option<Instant>,
     /// Whether the log has said that the collector does not take this signal.
     has_warned: bool,
@@ -85,7 +85,7 @@ impl Exporter {
             notices,
             connection: None,
             unsent: None,
-            pause: FIRST_PAUSE,
+            backoff: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
             failed_at: None,
             has_warned: false,
             rng: Rng::new(unix_nanos()),
@@ -114,7 +114,8 @@ impl Exporter {
                         self.warn_of_unknown_signal();
                     }
                     self.count_dropped(rejected.clamp(0, batch.items as i64) as usize);
-                    (self.pause, self.failed_at) = (FIRST_PAUSE, None);
+                    self.backoff.reset();
+                    self.failed_at = None;
                     self.report(Some(Ok(())));
                 }
                 Err(failure) => {
@@ -169,8 +170,7 @@ impl Exporter {
 
     /// The jitter keeps the nodes of a fleet from returning at the same moment.
     fn back_off(&mut self, least: Duration) -> Duration {
-        let half = self.pause / 2;
-        self.pause = LONGEST_PAUSE.min(self.pause * 2);
+        let half = self.backoff.next_delay() / 2;
         half.max(least.min(PATIENCE)) + self.rng.part_of(half)
     }
 
