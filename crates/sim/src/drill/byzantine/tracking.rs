@@ -83,12 +83,12 @@ impl Writes {
         rng: &mut Rng,
     ) {
         self.begun += 1;
-        let (key, expected, op) = match self.begun % 8 {
-            3 | 6 => self.increment(i),
-            // A node that has just started does not know yet what it could delete.
-            5 if let Some(key) = measured_at.and_then(|_| self.take_settled(world, i, rng)) => {
-                (key.clone(), Expected::Nothing, Op::Delete { key })
-            }
+        // A node that has just started does not know yet what it could delete.
+        let may_delete = self.begun % 8 == 5 && measured_at.is_some();
+        let to_delete = if may_delete { self.take_settled(world, i, rng) } else { None };
+        let (key, expected, op) = match (self.begun % 8, to_delete) {
+            (3 | 6, _) => self.increment(i),
+            (_, Some(key)) => (key.clone(), Expected::Nothing, Op::Delete { key }),
             _ => {
                 let name = format!("w{}", self.begun);
                 let key = key(&name);
