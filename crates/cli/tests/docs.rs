@@ -108,14 +108,13 @@ fn the_two_nodes_of_the_readme_exchange_a_key_and_the_examples_work_against_them
         panic!("{} blocks", blocks_of_readme.len())
     };
     follow(&folder.0, session);
-    for block in blocks(&read("docs/CLI.md"), "Examples") {
-        // The commands of the README have used this counter, so the examples get another one.
-        follow(&folder.0, &block.replace("visits", "visits-of-the-examples"));
+    for block in blocks(&read("docs/reference/cli.md"), "Examples") {
+        follow(&folder.0, &block);
     }
     // These use curl, which not every machine has.
     if Command::new("curl").arg("--version").output().is_ok() {
         for section in ["On the socket", "On loopback"] {
-            follow(&folder.0, &blocks(&read("docs/HTTP.md"), section)[0]);
+            follow(&folder.0, &blocks(&read("docs/reference/http.md"), section)[0]);
         }
     }
     for file in ["list.txt", "peers.txt", "status.json", "digest.txt", "ping.txt"] {
@@ -145,7 +144,7 @@ fn follow_with_nodes(folder: &Path, block: &str, nodes: &mut Vec<Running>) {
 
 #[test]
 fn the_examples_of_admission_work() {
-    let document = read("docs/CLI.md");
+    let document = read("docs/reference/members.md");
     let folder = Folder::new();
     let sockets = [0; 6].map(|_| UdpSocket::bind("127.0.0.1:0").unwrap());
     let ports = sockets.each_ref().map(|socket| socket.local_addr().unwrap().port());
@@ -173,7 +172,7 @@ fn a_node_is_restored_from_its_backup() {
     let folder = &nodes.0.0;
     follow(folder, &blocks(&read("README.md"), "Two nodes on one machine")[0]);
     let [backup, restore] =
-        blocks(&read("docs/DURABILITY.md"), "Backup and restore").try_into().unwrap();
+        blocks(&read("docs/BACKUPS.md"), "Back up to a file").try_into().unwrap();
     follow(folder, &backup);
     follow(folder, "knhk-mesh down --data-dir ada");
     follow(folder, &restore);
@@ -187,7 +186,7 @@ fn the_commands_of_the_configuration_work() {
     let folder = Folder::new();
     let deploy = repository().canonicalize().unwrap().join("deploy");
     std::os::unix::fs::symlink(deploy, folder.0.join("deploy")).unwrap();
-    follow(&folder.0, &blocks(&read("docs/CONFIGURATION.md"), "Commands")[0]);
+    follow(&folder.0, &blocks(&read("docs/reference/configuration.md"), "Commands")[0]);
 }
 
 #[test]
@@ -196,8 +195,10 @@ fn a_mesh_grows_to_three_regions_and_to_a_hierarchy_and_loses_nothing() {
     let folder = &nodes.0.0;
     // The system does not hand these ports to other tests.
     let ports = format!("127.0.0.1:{}", 2_000 + std::process::id() % 1_000);
-    let guide = read("docs/MIGRATION.md");
-    let script = ["Steps", "To a hierarchy"].map(|part| blocks(&guide, part).concat()).concat();
+    let guide = read("docs/reference/topologies.md");
+    let script = ["From three nodes to three regions", "To a hierarchy"]
+        .map(|part| blocks(&guide, part).concat())
+        .concat();
     let script = script.replace("127.0.0.1:900", &ports);
     let mut steps = Running(shell(folder, &script).stdout(Stdio::null()).spawn().unwrap());
     assert!(

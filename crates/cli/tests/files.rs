@@ -26,7 +26,7 @@ fn found(folder: &Path, ending: &str) -> Vec<PathBuf> {
 fn the_examples_of_files_work() {
     let folder = Folder::new();
     let ada = Node::start(&folder.path("ada"), &[]);
-    let script = blocks(&read("docs/FILES.md"), "Commands").concat();
+    let script = blocks(&read("docs/SHARING.md"), "Share files").concat();
     let mut shell = shell(&folder.0, &script);
     let output = shell.env("KNHK_MESH_DATA_DIR", &ada.data).output().unwrap();
     assert!(output.status.success(), "{}", text(&output.stderr));

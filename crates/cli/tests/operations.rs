@@ -94,7 +94,7 @@ fn an_operator_builds_upgrades_recovers_and_examines_three_regions() {
             assert!(commands.len() > 10);
             for command in commands {
                 if !command.starts_with("curl") || is_installed("curl") {
-                    step(folder, command, None);
+                    step(folder, &format!("KNHK_MESH_DATA_DIR=n1 {command}"), None);
                 }
             }
         }
@@ -176,7 +176,8 @@ fn dashboards_and_rules_name_only_metrics_and_labels_of_the_registry() {
 
 #[test]
 fn each_alert_is_tested_and_explained() {
-    let (cases, guide) = (read("deploy/prometheus/rules_test.yml"), read("docs/OBSERVABILITY.md"));
+    let (cases, guide) =
+        (read("deploy/prometheus/rules_test.yml"), read("docs/reference/telemetry.md"));
     let rules = read("deploy/prometheus/rules.yml");
     for (_, alert) in rules.lines().filter_map(|line| line.split_once("- alert: ")) {
         assert!(cases.contains(&format!("alertname: {alert}\n")), "{alert} has no test");
@@ -202,7 +203,7 @@ fn promtool_accepts_the_rules_and_the_queries_of_the_dashboards() {
         return;
     }
     let folder = folder_with_deploy();
-    follow(&folder, &blocks(&read("docs/OBSERVABILITY.md"), "Alerts").concat());
+    follow(&folder, &blocks(&read("docs/reference/telemetry.md"), "Alerts").concat());
     let rule = |(i, query)| json!({ "record": format!("query_{i}"), "expr": query });
     let rules = Vec::from_iter(dashboard_queries().into_iter().enumerate().map(rule));
     let file = json!({ "groups": [{ "name": "dashboards", "rules": rules }] });

@@ -117,12 +117,14 @@ fn a_backup_keeps_tasks() {
 
 #[test]
 fn the_examples_of_the_guide_print_what_they_say() {
-    ["A whole job", "A first queue"].into_iter().for_each(example_prints_what_it_says);
+    ["A whole job", "Tasks that depend on others"]
+        .into_iter()
+        .for_each(example_prints_what_it_says);
 }
 
 fn example_prints_what_it_says(heading: &str) {
     let nodes = Detached(Folder::new());
-    let block = blocks(&read("docs/TASKS.md"), heading).remove(0);
+    let block = blocks(&read("docs/TASKS.md"), heading).concat();
     let expected = block.lines().filter_map(|line| line.strip_prefix("# "));
     let script = format!("knhk-mesh up --detach --bind 127.0.0.1:0 >/dev/null\n{block}");
     let mut run = shell(&nodes.0.0, &script);

@@ -1,4 +1,4 @@
-//! Every test that docs/GUARANTEES.md and docs/SECURITY.md name is there: a promise whose test was
+//! Every test that the manual names for a guarantee or a threat exists, so a promise whose test was
 //! renamed or dropped is noticed.
 
 use std::fs;
@@ -30,7 +30,7 @@ fn the_tests_that_documents_name_exist() {
     let mut files = Vec::new();
     rust_files(&root.join("crates"), &mut files);
     let code: String = files.iter().map(|file| fs::read_to_string(file).unwrap()).collect();
-    for document in ["docs/GUARANTEES.md", "docs/SECURITY.md"] {
+    for document in ["docs/TESTING.md", "docs/internals/threats.md"] {
         let text = fs::read_to_string(root.join(document)).unwrap();
         let missing: Vec<&str> =
             named(&text).filter(|name| !code.contains(&format!("fn {name}("))).collect();

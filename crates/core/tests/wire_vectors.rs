@@ -22,7 +22,7 @@ const WALL: WallMs = WallMs(1_800_000_000_000);
 /// The vectors of the document: a name, two spaces, hexadecimal digits that go on in lines that
 /// begin with a space.
 fn documented() -> BTreeMap<String, Vec<u8>> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/WIRE.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/internals/wire.md");
     let text = std::fs::read_to_string(path).unwrap();
     let section = text.split("\n## Test vectors\n").nth(1).expect("the section of the vectors");
     let block = section.split("```").nth(1).expect("its block");

@@ -207,7 +207,7 @@ fn assert_only_additions(file: &str, today: &Value, side: Side) {
         assert!(
             found.is_empty(),
             "this breaks programs that were written against {release} ({file}):\n  {}\n\
-             Keep what was released, and add beside it: docs/COMPATIBILITY.md",
+             Keep what was released, and add beside it: docs/UPGRADING.md",
             found.join("\n  ")
         );
     }
@@ -248,7 +248,7 @@ fn vectors(block: &str) -> BTreeMap<String, String> {
 /// A test of core holds the code to the vectors of the document, and this one holds the document.
 #[test]
 fn every_released_wire_vector_is_kept() {
-    let document = read("docs/WIRE.md");
+    let document = read("docs/internals/wire.md");
     let (_, section) = document.split_once("\n## Test vectors\n").unwrap();
     let today = vectors(section.split("```").nth(1).unwrap());
     for release in RELEASES {

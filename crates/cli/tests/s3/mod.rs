@@ -73,7 +73,7 @@ fn the_commands_of_the_manual_bring_a_node_back_and_upload_nothing_readable() {
     };
     site.home.tell(UP);
     site.home.tell("set plan a-value-that-nobody-may-read --data-dir ada");
-    follow("Back up");
+    follow("Back up to S3");
     let key = site.home.read("ada/operator.key");
     let object = site.storage.objects().first_key_value().unwrap().1.clone();
     for plain in [key.lines().last().unwrap(), "a-value-that-nobody-may-read"] {
@@ -81,7 +81,7 @@ fn the_commands_of_the_manual_bring_a_node_back_and_upload_nothing_readable() {
     }
     site.home.tell("down --data-dir ada");
     std::fs::remove_dir_all(site.home.0.path("ada")).unwrap();
-    follow("Restore");
+    follow("Restore from S3");
     assert_eq!(site.home.tell("get plan --data-dir ada").0, "a-value-that-nobody-may-read\n");
     assert!(site.home.read("ada/operator.key") == key && !site.has_plain_copy("ada"));
 

@@ -144,7 +144,7 @@ fn the_documentation_lists_every_signal() {
         let (keys, brief) = (keys(signal).join(", "), text(&signal["brief"]));
         table += &format!("| `{name}` | {kind} | {keys} | {brief} |\n");
     }
-    let path = repository().join("docs/OBSERVABILITY.md");
+    let path = repository().join("docs/reference/telemetry.md");
     let mut page = fs::read_to_string(&path).unwrap();
     let begin = "<!-- signals -->\n";
     let place = page.find(begin).unwrap() + begin.len()..page.find("<!-- /signals -->").unwrap();

@@ -23,7 +23,7 @@ fn row(key: &Key) -> String {
 
 #[test]
 fn the_documentation_lists_every_key_as_it_is() {
-    let path = format!("{}/../../docs/CONFIGURATION.md", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/../../docs/reference/configuration.md", env!("CARGO_MANIFEST_DIR"));
     let text = std::fs::read_to_string(&path).unwrap();
     let (before, rest) = text.split_once(BEGIN).unwrap();
     let (listed, after) = rest.split_once(END).unwrap();
@@ -38,7 +38,7 @@ fn the_documentation_lists_every_key_as_it_is() {
 
 #[test]
 fn the_example_of_the_documentation_is_right() {
-    let path = format!("{}/../../docs/CONFIGURATION.md", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/../../docs/reference/configuration.md", env!("CARGO_MANIFEST_DIR"));
     let text = std::fs::read_to_string(&path).unwrap();
     let (_, rest) = text.split_once("```yaml\n").unwrap();
     let (example, _) = rest.split_once("```").unwrap();

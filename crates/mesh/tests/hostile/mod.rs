@@ -32,7 +32,7 @@ async fn victim() {
 
 /// Lines of the vectors at the end of docs/WIRE.md, those that continue included.
 fn vector(name: &str) -> Vec<u8> {
-    let text = include_str!("../../../../docs/WIRE.md");
+    let text = include_str!("../../../../docs/internals/wire.md");
     let mut lines = text.lines().skip_while(|line| !line.starts_with(&format!("{name}  ")));
     let first = lines.next().unwrap().strip_prefix(name).unwrap().trim().to_owned();
     let rest = lines.take_while(|line| line.starts_with("  ")).map(str::trim);

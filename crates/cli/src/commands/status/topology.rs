@@ -70,7 +70,7 @@ mod tests {
                 "rtt_ms": 80.3, "cause": "slower"}],
         });
         let text = super::text(&serde_json::from_value(topology).unwrap());
-        let manual = include_str!("../../../../../docs/CLI.md");
+        let manual = include_str!("../../../../../docs/reference/cli.md");
         assert!(manual.contains(&format!("```text{text}```")), "{text}");
     }
 }
