@@ -27,6 +27,7 @@ pub mod security;
 pub mod summary;
 pub mod telemetry;
 pub mod time;
+pub mod token_bucket;
 pub mod topics;
 pub mod topology;
 

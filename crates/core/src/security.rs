@@ -14,6 +14,7 @@ use core::time::Duration;
 use crate::error::Refused;
 use crate::identity::{NodeId, PeerIx};
 use crate::time::Time;
+use crate::token_bucket::TokenBucket;
 
 /// The longest message on a link in bytes.
 pub const MAX_MESSAGE: usize = 300 * 1024;
@@ -71,14 +72,13 @@ pub struct Accounts {
 #[derive(Debug)]
 struct Account {
     peer: PeerIx,
-    /// The time until which the tokens are used up.
-    paid_at: Time,
+    bucket: TokenBucket,
     blames: Vec<Blame>,
 }
 
 impl Account {
     fn is_idle(&self, now: Time) -> bool {
-        self.paid_at <= now && self.blames.is_empty()
+        self.bucket.is_full(now) && self.blames.is_empty()
     }
 }
 
@@ -93,10 +93,10 @@ impl Accounts {
             self.accounts.retain(|account| !account.is_idle(now));
             if self.accounts.len() == MAX_ACCOUNTS {
                 let all = self.accounts.iter().enumerate();
-                let oldest = all.min_by_key(|(_, account)| account.paid_at);
+                let oldest = all.min_by_key(|(_, account)| account.bucket.full_at());
                 self.accounts.swap_remove(oldest.map_or(0, |(at, _)| at));
             }
-            self.accounts.push(Account { peer, paid_at: now, blames: Vec::new() });
+            self.accounts.push(Account { peer, bucket: TokenBucket::new(now), blames: Vec::new() });
             self.accounts.len() - 1
         });
         &mut self.accounts[at]
@@ -105,13 +105,12 @@ impl Accounts {
     /// Whether `peer` has tokens left.
     #[must_use]
     pub fn allows(&self, peer: PeerIx, now: Time) -> bool {
-        self.of(peer).is_none_or(|account| account.paid_at.since(now) < BURST)
+        self.of(peer).is_none_or(|account| account.bucket.has_tokens(now, BURST))
     }
 
     /// Charges `peer` for a message of `len` bytes; it gets `rate` tokens a second.
     pub fn charge(&mut self, peer: PeerIx, len: usize, rate: u32, now: Time) {
-        let account = self.account(peer, now);
-        account.paid_at = account.paid_at.max(now) + tokens_for(len, rate);
+        self.account(peer, now).bucket.charge(now, tokens_for(len, rate));
     }
 
     /// Records that `peer` lost `amount` of its reputation because of `why`.
@@ -190,7 +189,7 @@ pub struct Debts(Vec<Debt>);
 #[derive(Debug)]
 struct Debt {
     peer: PeerIx,
-    paid_at: [Time; 3],
+    buckets: [TokenBucket; 3],
 }
 
 pub(crate) fn price_of(len: usize) -> Duration {
@@ -198,33 +197,32 @@ pub(crate) fn price_of(len: usize) -> Duration {
 }
 
 impl Debts {
-    fn of(&self, peer: PeerIx, request: Request, now: Time) -> Duration {
+    fn is_below(&self, limit: Duration, peer: PeerIx, request: Request, now: Time) -> bool {
         let debt = self.0.iter().find(|debt| debt.peer == peer);
-        debt.map_or(Duration::ZERO, |debt| debt.paid_at[request as usize].since(now))
+        debt.is_none_or(|debt| debt.buckets[request as usize].has_tokens(now, limit))
     }
 
     pub(crate) fn allows(&self, peer: PeerIx, request: Request, now: Time) -> bool {
-        self.of(peer, request, now) < CREDIT
+        self.is_below(CREDIT, peer, request, now)
     }
 
     /// Whether this node may start a session with `peer`. Half of the credit is left for sessions
     /// that the peer starts. Otherwise two nodes could use it up with sessions that the other one
     /// refuses, and would never repair anything.
     pub(crate) fn allows_own_session(&self, peer: PeerIx, now: Time) -> bool {
-        self.of(peer, Request::Session, now) < CREDIT / 2
+        self.is_below(CREDIT / 2, peer, Request::Session, now)
     }
 
     pub(crate) fn charge(&mut self, peer: PeerIx, request: Request, price: Duration, now: Time) {
-        self.0.retain(|debt| debt.paid_at.iter().any(|at| *at > now));
+        self.0.retain(|debt| debt.buckets.iter().any(|bucket| !bucket.is_full(now)));
         if price.is_zero() {
             return;
         }
         let at = self.0.iter().position(|debt| debt.peer == peer).unwrap_or_else(|| {
-            self.0.push(Debt { peer, paid_at: [now; 3] });
+            self.0.push(Debt { peer, buckets: [TokenBucket::new(now); 3] });
             self.0.len() - 1
         });
-        let paid_at = &mut self.0[at].paid_at[request as usize];
-        *paid_at = (*paid_at).max(now) + price;
+        self.0[at].buckets[request as usize].charge(now, price);
     }
 }
 

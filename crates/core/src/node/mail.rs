@@ -178,7 +178,7 @@ impl Node {
         let mut on_disk = Vec::new();
         let by_mesh_time = Now { wall: self.compared_time(now), ..now };
         let steps =
-            outbox.due_at_pace(by_mesh_time, self.spare.has_token(now), reach, &mut on_disk);
+            outbox.due_at_pace(by_mesh_time, self.send_budget.has_token(now), reach, &mut on_disk);
         self.mail.outbox = outbox;
         self.store_mail(on_disk, sink);
         for (to, batch) in steps {

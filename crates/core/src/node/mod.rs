@@ -39,8 +39,8 @@ mod restore;
 mod retirement;
 mod room;
 mod saved_topics;
+mod send_budget;
 mod slots;
-mod spare;
 mod status;
 mod summaries;
 mod tidy;
@@ -84,8 +84,8 @@ use presence::Presences;
 use recovery::Recovery;
 pub use retirement::NotRetired;
 use retirement::Retirements;
+use send_budget::SendBudget;
 pub use slots::SlotUse;
-use spare::Spare;
 pub use status::{Standing, Status};
 pub use topology::{PeerDistance, TopologyStatus};
 pub use version::Contacts;
@@ -122,7 +122,7 @@ pub struct Node {
     membership: Membership,
     writer: Writer,
     outgoing: Outgoing,
-    spare: Spare,
+    send_budget: SendBudget,
     recovery: Option<Recovery>,
     mail: Mailbox,
     hierarchy: Hierarchy,
@@ -255,7 +255,7 @@ impl Node {
             membership: Membership::new(&settings, &mut rng, now.mono),
             writer: Writer::new(now.mono),
             outgoing: Outgoing::new(),
-            spare: Spare::default(),
+            send_budget: SendBudget::default(),
             recovery: None,
             mail: Mailbox::default(),
             hierarchy: Hierarchy::default(),

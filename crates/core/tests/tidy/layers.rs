@@ -22,7 +22,7 @@ const CORE: Crate = Crate {
     root: "crates/core/src/lib.rs",
     layers: &[
         &["error", "time", "rng", "codec", "hash", "digest"],
-        &["identity", "config", "telemetry", "backoff"],
+        &["identity", "config", "telemetry", "token_bucket", "backoff"],
         &["admission", "frame", "peer_registry"],
         &["crdt", "topics", "mail", "topology", "partition", "summary"],
         &["links", "messages", "security"],

@@ -30,6 +30,7 @@ use crate::messages::sink::WriteId;
 use crate::messages::{Receipt, Sink};
 use crate::security::{BURST, tokens_for};
 use crate::time::{Hlc, Time};
+use crate::token_bucket::TokenBucket;
 
 /// The most writes and messages that wait for their receipts.
 pub(super) const MAX_WAITING: usize = 1_024;
@@ -69,8 +70,8 @@ pub(super) struct Outgoing {
     is_urgent: bool,
     /// When to look whether the frames can be signed.
     look_at: Time,
-    /// The time until which these frames have used up the tokens of this node at its peers.
-    paid_at: Time,
+    /// The part of the peers' rate limit that the frames of this node have used.
+    rate: TokenBucket,
     /// How often this node signed its frames.
     signings: u64,
 }
@@ -104,7 +105,7 @@ impl Outgoing {
             quiet_at: Time::ZERO,
             is_urgent: false,
             look_at: Time::ZERO,
-            paid_at: Time::ZERO,
+            rate: TokenBucket::new(Time::ZERO),
             signings: 0,
         }
     }
@@ -259,7 +260,7 @@ impl Node {
         let Some(last) = self.outgoing.last_signed else { return true };
         if self.next_frames().all(|frame| frame.has_room(self.settings.batch_size)) {
             // In virtual time a commit takes none, and the writes of one moment still share frames.
-            let earliest = self.spare.next().max(last + Duration::from_nanos(1));
+            let earliest = self.send_budget.next().max(last + Duration::from_nanos(1));
             let early = if self.is_urgent() { earliest } else { Time::NEVER };
             self.outgoing.look_at = early.min(last + COALESCE);
             if now < self.outgoing.look_at || sink.has_more() {
@@ -267,7 +268,7 @@ impl Node {
             }
         }
         // Peers refuse what exceeds their rate limit.
-        let is_too_fast = self.outgoing.paid_at.since(now) > BURST / 2;
+        let is_too_fast = self.outgoing.rate.ready_at(now, BURST / 2) > now;
         let size: usize = self.next_frames().map(|frame| frame.size).sum();
         let patience = PATIENCE.min(PATIENCE_A_BYTE * size as u32);
         if now < last + patience && (is_too_fast || sink.is_busy()) {
@@ -281,8 +282,8 @@ impl Node {
     pub(super) fn charge_own(&mut self, now: Now, frame: &Verified) {
         let len = self.work_of(frame.header(), frame.bytes());
         let price = tokens_for(len, self.settings.rate_limit_per_peer);
-        let paid_at = self.outgoing.paid_at.max(now.mono) + price + price / 10;
-        self.outgoing.paid_at = paid_at.min(now.mono + BURST);
+        self.outgoing.rate.charge(now.mono, price + price / 10);
+        self.outgoing.rate.limit_debt(now.mono, BURST);
         self.spend_time(now, price);
     }
 
