@@ -68,16 +68,15 @@ pub mod transport;
 
 pub mod admission;
 
-mod files;
 pub mod health;
+pub mod key_file;
 #[doc(hidden)]
 pub mod lease;
 mod protocol;
 
 pub mod clock;
-mod dropped;
-mod error;
-mod host;
+
+use knhk_mesh_base::{dropped, error, fs, host};
 
 pub use agents::{AgentError, Found, FoundAgent};
 pub use api::address::Address;
@@ -99,11 +98,11 @@ pub use api::tasks;
 pub use api::update::{Update, UpdateError};
 pub use api::versions::{MemberVersion, Versions};
 pub use api::{Mesh, peer_registry};
-pub use clock::duration::{NotADuration, parse_duration};
 pub use error::{Stopped, UpgradeError, VersionError};
-pub use files::key_file;
 pub use health::Problem;
 pub use host::{Host, NotAHost};
+pub use knhk_mesh_base::clock::duration::{NotADuration, parse_duration};
+pub use knhk_mesh_base::protocol::files::{MAX_FILE_NAME, MAX_FILE_SIZE};
 pub use knhk_mesh_core::crdt::{Entry, Key, Value, ValueKind};
 pub use knhk_mesh_core::error::WriteError;
 #[doc(hidden)]
@@ -115,6 +114,8 @@ pub use knhk_mesh_core::summary::{Aggregate, Stats, Totals};
 pub use knhk_mesh_core::{PROTOCOL_VERSION, RELEASE};
 #[doc(inline)]
 pub use knhk_mesh_core::{config, identity};
+pub use knhk_mesh_store::blob_store::{FILE_QUOTA, FileError};
+pub use knhk_mesh_store::repeats::REMEMBERED_WRITES;
 pub use leaders::{Claim, ClaimError};
 pub use life::Handover;
 pub use members::{FindError, MemberStatus, Presence};
@@ -124,11 +125,8 @@ pub use node_task::seeds::SeedStatus;
 pub use node_task::topics::{Message, SubscribeError, Subscription};
 pub use node_task::watch::{Change, Watch, WatchError};
 pub use node_task::{LinkInfo, observer};
-pub use protocol::files::{MAX_FILE_NAME, MAX_FILE_SIZE};
 pub use protocol::{Agent, AgentState, Filter, NotATraceparent, TraceContext, Unanswerable};
 pub use start::{Identity, JoinError, MeshBuilder, data_folder};
-pub use storage::repeats::REMEMBERED_WRITES;
-pub use storage::shelf::{FILE_QUOTA, FileError};
 #[doc(inline)]
 pub use transport::{
     BindError, Datagrams, DialError, NotAProxy, Path, Profile, Proxy, Relaying, TcpStatus, Traffic,

@@ -37,6 +37,5 @@ mod shared_state;
 mod tcp;
 mod topics;
 mod traces;
-mod transport;
 mod versions;
 mod watching;

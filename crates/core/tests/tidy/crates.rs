@@ -1,14 +1,17 @@
-//! The arrows between the crates: cli -> gateway -> mesh -> core <- sim <- cli. The command line
-//! also uses mesh and core directly, and telemetry stands beside the gateway.
+//! The arrows between the crates: cli -> gateway -> mesh -> net, store -> base -> core <- sim <-
+//! cli. The command line also uses mesh and core directly, and telemetry stands beside the gateway.
 
 use super::source::Source;
 use super::tree::Tree;
 use super::{Violation, found, holds};
 
 /// Each crate's folder, and the crates of this repository that it may depend on.
-const ARROWS: [(&str, &[&str]); 6] = [
+const ARROWS: [(&str, &[&str]); 9] = [
     ("core", &[]),
-    ("mesh", &["knhk-mesh-core"]),
+    ("base", &["knhk-mesh-core"]),
+    ("net", &["knhk-mesh-base", "knhk-mesh-core"]),
+    ("store", &["knhk-mesh-base", "knhk-mesh-core"]),
+    ("mesh", &["knhk-mesh-base", "knhk-mesh-core", "knhk-mesh-net", "knhk-mesh-store"]),
     ("sim", &["knhk-mesh-core"]),
     ("gateway", &["knhk-mesh"]),
     ("telemetry", &["knhk-mesh", "knhk-mesh-core"]),

@@ -40,11 +40,20 @@ const CORE: Crate = Crate {
     ],
 };
 
+const BASE: Crate = Crate {
+    root: "crates/base/src/lib.rs",
+    layers: &[&["error", "dropped", "clock", "host"], &["fs", "protocol"]],
+    beside: &[],
+};
+
+const NET: Crate =
+    Crate { root: "crates/net/src/lib.rs", layers: &[&["admission"], &["transport"]], beside: &[] };
+
 const MESH: Crate = Crate {
     root: "crates/mesh/src/lib.rs",
     layers: &[
-        &["error", "dropped", "clock", "host"],
-        &["files", "protocol", "health", "lease"],
+        &["clock", "key_file"],
+        &["protocol", "health", "lease"],
         &["admission"],
         &["transport", "storage"],
         &["node_task"],
@@ -116,7 +125,7 @@ const CLI: Crate = Crate {
     beside: &[],
 };
 
-const CRATES: &[Crate] = &[CORE, MESH, SIM, TELEMETRY, GATEWAY, CLI];
+const CRATES: &[Crate] = &[CORE, BASE, NET, MESH, SIM, TELEMETRY, GATEWAY, CLI];
 
 impl Crate {
     /// The folder of its sources, with the final `/`.

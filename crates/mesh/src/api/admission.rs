@@ -12,7 +12,7 @@ use crate::admission::{
     Pass, inviters,
 };
 use crate::error::Stopped;
-use crate::files::key_file;
+use crate::fs::key_file;
 use crate::node_task::Command;
 use crate::transport::BindError;
 

@@ -11,8 +11,8 @@ use knhk_mesh_core::node::Node;
 use super::Mesh;
 use super::backup_files::needed_contents;
 use crate::error::Stopped;
-use crate::files::blocking;
-use crate::files::new_file::NewFile;
+use crate::fs::blocking;
+use crate::fs::new_file::NewFile;
 use crate::storage::backup::{BackupError, Contents, Keys, Summary, own_records};
 use crate::storage::packed::PackedFiles;
 use crate::storage::restored::Note;
@@ -69,9 +69,10 @@ impl Mesh {
         });
         let (settings, now, time) = view.await.map_err(stopped)?;
         let (node, mesh) = (self.node_id(), self.mesh_id());
-        let contents = Contents::new(node, mesh, summary, &note, keys == Keys::Included);
+        let file = note.to_file();
+        let contents = Contents::new(node, mesh, summary, &file, keys == Keys::Included);
         let pack = move || {
-            let files = PackedFiles::gather(&folder, &trust.keypair, mesh, &messages, &note, keys)?;
+            let files = PackedFiles::gather(&folder, &trust.keypair, mesh, &messages, &file, keys)?;
             files.add_to(new.temporary()).map_err(io::Error::other)?;
             drop(files);
             // The running node has gone on since, so only this one knows what the backup names.

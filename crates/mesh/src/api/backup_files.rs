@@ -15,13 +15,13 @@ use super::Mesh;
 use crate::blobs::catalogue;
 use crate::blobs::download::Download;
 use crate::dropped::Dropped;
-use crate::files::blocking;
-use crate::files::new_file::NewFile;
+use crate::fs::blocking;
+use crate::fs::new_file::NewFile;
 use crate::members::{Presence, presence};
 use crate::protocol::SavedClaims;
 use crate::protocol::files::Content;
 use crate::protocol::tasks::Task;
-use crate::storage::shelf::RemovalPause;
+use crate::storage::blob_store::RemovalPause;
 use crate::storage::with_files::Head;
 
 /// After so many files that nobody sends, only those of this node are added. Each takes seconds.

@@ -16,11 +16,11 @@ use crate::blobs::catalogue::{self, Named};
 use crate::blobs::download::Download;
 use crate::blobs::securing::COPIES;
 use crate::error::Stopped;
-use crate::files::blocking;
+use crate::fs::blocking;
 use crate::node_task::TaskContext;
 use crate::node_task::observer::Deed;
 use crate::protocol::files::{Content, RANGE, StoredName};
-use crate::storage::shelf::{FileError, Intake};
+use crate::storage::blob_store::{BlobWriter, FileError};
 use crate::task_storage;
 
 /// A new file goes to the disk in pieces of this many bytes.
@@ -172,7 +172,7 @@ impl Mesh {
         if !area.1 {
             self.versions().await?.require(2)?;
         }
-        let intake = Some(blocking(move || Intake::begin(shelf, area)).await?);
+        let intake = Some(blocking(move || BlobWriter::begin(shelf, area)).await?);
         Ok(FileWriter { mesh: self.clone(), target, executable: false, intake, buffer: Vec::new() })
     }
 
@@ -275,7 +275,7 @@ pub struct FileWriter {
     target: Target,
     executable: bool,
     /// `None` after a failure.
-    intake: Option<Intake>,
+    intake: Option<BlobWriter>,
     buffer: Vec<u8>,
 }
 
@@ -383,13 +383,13 @@ impl FileWriter {
         Ok(StoredFile { file, shortfall })
     }
 
-    fn take(&mut self) -> Result<Intake, FileError> {
+    fn take(&mut self) -> Result<BlobWriter, FileError> {
         let failed = || FileError::Io(std::io::Error::other("an earlier write has failed"));
         self.intake.take().ok_or_else(failed)
     }
 
     /// Files that were just deleted or replaced, and cleared tasks, may still hold the room.
-    async fn with_room(&self, mut intake: Intake, size: u64) -> Result<Intake, FileError> {
+    async fn with_room(&self, mut intake: BlobWriter, size: u64) -> Result<BlobWriter, FileError> {
         let reserved;
         (reserved, intake) = blocking(move || (intake.reserve(size), intake)).await;
         if reserved.is_ok() {
@@ -401,7 +401,7 @@ impl FileWriter {
         blocking(move || intake.reserve(size).map(|()| intake)).await
     }
 
-    async fn flush(&mut self, intake: Intake) -> Result<Intake, FileError> {
+    async fn flush(&mut self, intake: BlobWriter) -> Result<BlobWriter, FileError> {
         let mut piece = std::mem::take(&mut self.buffer);
         let size = intake.size + piece.len() as u64;
         let mut intake = self.with_room(intake, size).await?;

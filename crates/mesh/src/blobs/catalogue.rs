@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use super::Blobs;
 use crate::node_task::{Command, TaskContext};
 use crate::protocol::files::{CATALOGUE, Content, MAX_FILE_NAME};
-use crate::storage::shelf::FileError;
+use crate::storage::blob_store::FileError;
 
 const NAMES: &[u8] = b"f";
 const HOLDERS: &[u8] = b"h";

@@ -11,9 +11,9 @@ use super::Blobs;
 use super::download::Download;
 use super::securing::deadline_after;
 use crate::dropped::Dropped;
-use crate::files::blocking;
+use crate::fs::blocking;
 use crate::protocol::files::{Content, Declined, Reply};
-use crate::storage::shelf::{FileError, Part, Shelf};
+use crate::storage::blob_store::{BlobStore, FileError, Part};
 
 /// The most copies that are made at once: for all other nodes, and for one or for this one.
 const MOST: usize = 12;
@@ -73,7 +73,7 @@ impl Blobs {
 
     async fn copy(
         self: &Arc<Self>,
-        shelf: &Arc<Shelf>,
+        shelf: &Arc<BlobStore>,
         (content, asker): (Content, Option<NodeId>),
         tell: &watch::Sender<Reply>,
     ) -> Result<(), FileError> {
@@ -128,7 +128,7 @@ const fn declined(error: &FileError) -> Declined {
 }
 
 /// An unfinished copy must not keep the disk full. A damaged one may have the last right ranges.
-fn remove_part(shelf: &Shelf, content: &Content) {
+fn remove_part(shelf: &BlobStore, content: &Content) {
     if shelf.item(content).is_some_and(|item| !item.is_whole && !item.was_whole) {
         shelf.remove(content, u64::MAX);
     }

@@ -12,10 +12,10 @@ use tokio::time::{Instant, sleep};
 use super::peers::{Miss, Peer, peers_for};
 use super::{Blobs, catalogue};
 use crate::error::Stopped;
-use crate::files::blocking;
+use crate::fs::blocking;
 use crate::protocol::files::Content;
-use crate::storage::shelf::FileError;
-use crate::storage::shelf::ranges::Range;
+use crate::storage::blob_store::FileError;
+use crate::storage::blob_store::ranges::Range;
 use crate::transport::Link;
 
 /// The most ranges that are under way or wait for the reader.

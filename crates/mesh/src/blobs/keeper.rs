@@ -16,10 +16,10 @@ use super::securing::COPIES;
 use super::{Blobs, catalogue};
 use crate::dropped::Dropped;
 use crate::error::Stopped;
-use crate::files::blocking;
+use crate::fs::blocking;
 use crate::node_task::TaskContext;
 use crate::protocol::files::Content;
-use crate::storage::shelf::{Item, Shelf};
+use crate::storage::blob_store::{BlobStore, Item};
 
 /// The usual and the shortest time between two rounds.
 const ROUND_EVERY: Duration = Duration::from_secs(5);
@@ -63,7 +63,7 @@ impl View {
 
 struct Keeper {
     blobs: Arc<Blobs>,
-    shelf: Arc<Shelf>,
+    shelf: Arc<BlobStore>,
     absent_since: HashMap<NodeId, Instant>,
     /// The members that were here in the last round.
     here: BTreeSet<NodeId>,

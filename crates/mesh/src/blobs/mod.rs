@@ -28,10 +28,10 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::error::Stopped;
-use crate::files::blocking;
+use crate::fs::blocking;
 use crate::node_task::{Effects, NodeHandle, TaskContext};
 use crate::protocol::files::Content;
-use crate::storage::shelf::Shelf;
+use crate::storage::blob_store::BlobStore;
 use crate::transport::Transport;
 use crate::transport::exchange::Exchange;
 
@@ -40,7 +40,7 @@ pub(crate) struct Blobs {
     handle: NodeHandle,
     exchange: Arc<Exchange>,
     /// `None` without a data folder.
-    pub(crate) shelf: Option<Arc<Shelf>>,
+    pub(crate) shelf: Option<Arc<BlobStore>>,
     /// Wakes the keeper.
     pub(crate) changed: Arc<Notify>,
     /// Tells that a content of a task has arrived.
@@ -77,7 +77,7 @@ impl Blobs {
         let (handle, changed) = (handle.clone(), Arc::clone(&effects.catalogue_changed));
         async move {
             let shelf = match folder {
-                Some(folder) => Some(blocking(move || Shelf::open(&folder, quota)).await),
+                Some(folder) => Some(blocking(move || BlobStore::open(&folder, quota)).await),
                 None => None,
             };
             let (task_content_added, task_rounds, state) = Default::default();

@@ -7,11 +7,11 @@ use knhk_mesh_core::membership::Presence as Said;
 use tokio::time::{Instant, sleep};
 
 use super::Blobs;
-use crate::files::blocking;
+use crate::fs::blocking;
 use crate::members::{Presence, member_states};
 use crate::node_task::TaskContext;
 use crate::protocol::files::{Ask, Content, Reply};
-use crate::storage::shelf::ranges::{self, Range};
+use crate::storage::blob_store::ranges::{self, Range};
 use crate::transport::Link;
 
 /// How long a dial may take, and how often its result is looked at.

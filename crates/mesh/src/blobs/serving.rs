@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::peers::is_in;
 use super::{Blobs, catalogue};
-use crate::files::blocking;
+use crate::fs::blocking;
 use crate::protocol::files::{Ask, Content, Declined, Reply};
 use crate::transport::exchange::Asked;
 

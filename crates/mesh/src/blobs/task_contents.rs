@@ -13,7 +13,7 @@ use super::Blobs;
 use super::peers::peers_in_version;
 use super::securing::COPIES;
 use crate::error::Stopped;
-use crate::files::blocking;
+use crate::fs::blocking;
 use crate::protocol::files::Content;
 
 /// How long an upload waits for the request that gives it to a task.

@@ -14,7 +14,7 @@ use super::diagnostics::{Diagnostic, Diagnostics, Origin, wrong_value};
 use super::read::{self, Reader};
 use super::sections::NodeConfig;
 use super::{edit, keys};
-use crate::files::text_file;
+use crate::fs::text_file;
 
 /// The most files that extend each other. This also ends a circle.
 const MOST_LAYERS: usize = 8;

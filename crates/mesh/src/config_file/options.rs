@@ -13,7 +13,7 @@ use super::values::{
     Admission, Compression, Detect, HostPort, Mode, Strategy, Topology, Transport,
 };
 use crate::admission::{Credentials, Membership};
-use crate::files::key_file::{self, KEY_FILE, KeyFileError};
+use crate::fs::key_file::{self, KEY_FILE, KeyFileError};
 use crate::host::USUAL_PORT;
 use crate::leaders::LeaderSettings;
 use crate::start::{Identity, MeshBuilder};

@@ -23,7 +23,7 @@ use super::values::{
     Admission, Compression, Dashboard, Detect, HostPort, Member, Mode, NodeName, NumberRange,
     Strategy, Topology, Transport,
 };
-use crate::storage::shelf::FILE_QUOTA;
+use crate::storage::blob_store::FILE_QUOTA;
 
 const REGIONAL: [Topology; 2] = [Topology::MultiRegionLeaders, Topology::Hierarchical];
 const ONE_GROUP: [Topology; 2] = [Topology::FlatMesh, Topology::SingleRegionMesh];

@@ -5,37 +5,7 @@ use std::time::Duration;
 use knhk_mesh_core::error::in_words;
 use knhk_mesh_core::time::WallMs;
 
-/// What admits a node.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub enum CredentialKind {
-    /// Its pass, which an inviter renews.
-    Pass,
-    /// Its certificate, which an authority issues.
-    Certificate,
-    /// The certificate of that authority; of several, the one that ends last.
-    Authority,
-}
-
-impl CredentialKind {
-    /// The name in JSON and in metrics.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            CredentialKind::Pass => "pass",
-            CredentialKind::Certificate => "certificate",
-            CredentialKind::Authority => "authority",
-        }
-    }
-
-    pub(super) const fn problem(self) -> &'static str {
-        match self {
-            CredentialKind::Pass => "pass_ends",
-            CredentialKind::Certificate => "certificate_ends",
-            CredentialKind::Authority => "authority_ends",
-        }
-    }
-}
+pub use knhk_mesh_net::admission::CredentialKind;
 
 /// A pass or a certificate that ends.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -73,7 +43,8 @@ impl Credential {
                 "the certificate of this node {ends}, and the others refuse a node without a valid \
                  one. Renew it with `knhk-mesh cert rotate`, and restart the node"
             ),
-            CredentialKind::Authority => format!(
+            // `CredentialKind::Authority`
+            _ => format!(
                 "the certificate of the authority {ends}. Add a newer one to the file of roots, \
                  and restart the node"
             ),

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use super::lock;
 use super::snapshots::{Growth, read_parts};
 use super::table::Table;
-use crate::files::{StoreError, blocking};
+use crate::fs::{StoreError, blocking};
 use crate::protocol::{Command, GroupId, NodeKey, Outcome, Types, VoterId, encode};
 use crate::storage::damaged;
 use crate::storage::database::{self, FORMAT, META, OneSync};

@@ -54,7 +54,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::clock::WallClock;
 use crate::dropped::Dropped;
-use crate::files::StoreError;
+use crate::fs::StoreError;
 use crate::node_task::NodeHandle;
 use crate::protocol::{Announcement, GroupId, NodeKey};
 use log::Log;

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::log::{self, Log};
 use super::voter::Voter;
 use super::{Leaders, lock};
-use crate::files::new_file::NewFile;
+use crate::fs::new_file::NewFile;
 use crate::protocol::GroupId;
 
 /// The time between two attempts, and for which a voter has to run until it counts as repaired.

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use super::table::Table;
 use super::{Context, Leaders};
 use crate::dropped::Dropped;
-use crate::files::blocking;
+use crate::fs::blocking;
 use crate::protocol::tasks::{Look, Part, Seen};
 use crate::protocol::{
     Action, Answer, ClaimError, ClaimState, Holder, Lease, Name, Outcome, Query, SavedClaims,

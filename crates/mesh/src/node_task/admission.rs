@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::NodeTask;
 use crate::admission::{AdmissionError, Denial, Trust, inviters};
 use crate::dropped::Dropped;
-use crate::files::blocking;
+use crate::fs::blocking;
 use crate::transport::quic::ask::{Answer, Asker, Question};
 use crate::transport::{Link, Target};
 

@@ -57,7 +57,7 @@ use tokio::time::Instant;
 use crate::admission::{Trust, addresses_of_inviter};
 use crate::clock::Clock;
 use crate::dropped::Dropped;
-use crate::files::key_file;
+use crate::fs::key_file;
 use crate::protocol::TO_FORWARD;
 use crate::storage::{Answer, OthersThread, Request};
 use crate::transport::{Event, Transport};

@@ -25,8 +25,8 @@ use knhk_mesh_core::rng::Rng;
 use tokio::time::Instant;
 
 use crate::dropped::Dropped;
-use crate::files::new_file;
-use crate::files::text_file::{self, Condition};
+use crate::fs::new_file;
+use crate::fs::text_file::{self, Condition};
 use crate::transport::Link;
 
 const NOT_WRITTEN: &str = "the file `peers` cannot be written";

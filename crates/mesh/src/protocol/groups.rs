@@ -2,19 +2,16 @@
 
 use std::io::Cursor;
 
-use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Scope, Signer};
+use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::Now;
 use openraft::raft::{AppendEntriesRequest, InstallSnapshotRequest, VoteRequest};
 use openraft::{LogId, Vote};
 use serde::{Deserialize, Serialize};
 
-use super::{Batch, Import, Outcome, encode};
+use super::{Batch, Import, Outcome};
 
-const DOMAIN: &[u8] = b"knhk-mesh group v1\0";
-
-/// The key of a node.
-pub(crate) type NodeKey = [u8; 32];
+pub(crate) use knhk_mesh_base::protocol::group_id::{GroupId, NodeKey};
 
 /// The id of a voter, which is drawn when its log is created.
 pub(crate) type VoterId = u64;
@@ -23,54 +20,6 @@ openraft::declare_raft_types!(
     pub(crate) Types: D = Batch, R = Vec<Outcome>, NodeId = VoterId, Node = NodeKey,
     SnapshotData = Cursor<Vec<u8>>
 );
-
-/// Identifies a group. Of two groups of one scope, the greater one replaces the other.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(crate) struct GroupId {
-    pub(crate) epoch: u16,
-    /// Its upper half is the start of the founder's key, except in groups of release 0.1.0.
-    pub(crate) random: u64,
-    /// Empty for the group of the mesh.
-    pub(crate) region: String,
-    /// By the operator's key, if the mesh has one. The group of the mesh passes its own on to the
-    /// groups that it founds.
-    pub(crate) signature: Vec<u8>,
-}
-
-impl GroupId {
-    /// The id of a new group, which is not signed yet.
-    pub(crate) fn new(epoch: u16, region: String, founder: NodeKey, random: u64) -> Self {
-        let random = Self::mark_of(founder) << 32 | random >> 32;
-        GroupId { epoch, random, region, signature: Vec::new() }
-    }
-
-    fn mark_of([a, b, c, d, ..]: NodeKey) -> u64 {
-        u32::from_be_bytes([a, b, c, d]).into()
-    }
-
-    /// Whether `node` began this group, or the group of the mesh that founded it.
-    pub(crate) fn was_founded_by(&self, node: NodeKey) -> bool {
-        self.random >> 32 == Self::mark_of(node)
-    }
-
-    pub(crate) const fn scope(&self) -> Scope {
-        if self.region.is_empty() { Scope::Mesh } else { Scope::Region }
-    }
-
-    fn statement(&self, mesh: &MeshId, region: &str) -> Vec<u8> {
-        [DOMAIN, &encode(&(mesh.0, self.epoch, self.random, region))].concat()
-    }
-
-    pub(crate) fn sign(&mut self, mesh: &MeshId, operator: &Keypair) {
-        self.signature = operator.sign(&self.statement(mesh, &self.region)).to_vec();
-    }
-
-    pub(crate) fn is_signed(&self, mesh: &MeshId, operator: &NodeId) -> bool {
-        let Ok(signature) = self.signature[..].try_into() else { return false };
-        let covers = |region| operator.has_signed(&self.statement(mesh, region), signature);
-        covers("") || covers(&self.region)
-    }
-}
 
 /// What a leader tells the mesh about its group. A greater announcement is a newer one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]

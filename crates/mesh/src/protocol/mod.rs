@@ -1,4 +1,4 @@
-//! What nodes ask each other outside the gossip of core, and how messages are packed for a link.
+//! What nodes ask each other outside the gossip of core.
 //! The types are below the features, so that one enum can hold the requests of all of them.
 //!
 //! Postcard encodes requests and answers without names, so the order of all fields and variants is
@@ -6,9 +6,7 @@
 
 mod agents;
 pub(crate) mod attempts;
-pub mod batch;
 mod claims;
-pub(crate) mod files;
 mod groups;
 mod post;
 pub(crate) mod survey;
@@ -26,6 +24,7 @@ pub use groups::Group;
 pub(crate) use groups::{
     Announcement, GroupId, NodeKey, Parting, Rpc, Seat, SeatState, Types, VoterId,
 };
+pub(crate) use knhk_mesh_base::protocol::files;
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{AppendEntriesResponse, InstallSnapshotResponse, VoteResponse};
 use openraft::{LogId, Vote};

@@ -18,7 +18,7 @@ use crate::clock::WallClock;
 use crate::host::Host;
 use crate::leaders::LeaderSettings;
 use crate::node_task::seeds;
-use crate::storage::shelf::FILE_QUOTA;
+use crate::storage::blob_store::FILE_QUOTA;
 use crate::transport::{
     self, Profile, Proxy, RelaySettings, Settings, TcpSettings, TransportKind, check_exposure,
 };

@@ -17,9 +17,9 @@ use knhk_mesh_core::identity::{Keypair, MeshId, Scope, Signer};
 
 use super::JoinError;
 use crate::admission::{AdmissionError, Invitations, Membership, OPERATOR_FILE};
-use crate::files::key_file::{self, KeyFileError};
-use crate::files::text_file::{self, Condition};
-use crate::files::{StoreError, advice};
+use crate::fs::key_file::{self, KeyFileError};
+use crate::fs::text_file::{self, Condition};
+use crate::fs::{StoreError, advice};
 use crate::leaders::inspect_log;
 use crate::node_task::PeerCache;
 use crate::storage::{Age, age_of_state, inspect_others};
@@ -199,7 +199,7 @@ impl Examined {
                 let known = text_file::FORMAT.into();
                 self.errors.push(StoreError::Version { path, found: found.into(), known }.into());
             }
-            Some((path, Condition::Changed | Condition::Flipped | Condition::Cut)) => {
+            Some((path, _)) => {
                 let problem = format!("{} is damaged, and is not used", path.display());
                 let advice = "start the node: it writes the file again when a seed or a member \
                               answers";

@@ -4,8 +4,8 @@ use knhk_mesh_core::config::OutOfRange;
 
 use crate::admission::AdmissionError;
 use crate::error::UpgradeError;
-use crate::files::StoreError;
-use crate::files::key_file::KeyFileError;
+use crate::fs::StoreError;
+use crate::fs::key_file::KeyFileError;
 use crate::leaders::FoundError;
 use crate::transport::BindError;
 

@@ -28,8 +28,8 @@ use crate::admission::{
     AdmissionError, Application, Credentials, InvitationRefused, Membership, NodeSecret, Outlook,
     StandingInvitation, inviters,
 };
-use crate::files::key_file::{self, KEY_FILE, KeyFileError};
-use crate::files::{StoreError, blocking, new_file};
+use crate::fs::key_file::{self, KEY_FILE, KeyFileError};
+use crate::fs::{StoreError, blocking, new_file};
 use crate::host::USUAL_PORT;
 use crate::node_task::NodeHandle;
 use crate::transport::quic::ask::{Answer, Asker, Question};

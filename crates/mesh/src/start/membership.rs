@@ -26,7 +26,7 @@ use crate::admission::{
     AdmissionError, Credentials, InvitationRefused, Membership, OPERATOR_FILE, port_of,
 };
 use crate::dropped::Dropped;
-use crate::files::key_file;
+use crate::fs::key_file;
 use crate::host::Host;
 use crate::node_task::PeerCache;
 use crate::storage::{Age, age_of_state};

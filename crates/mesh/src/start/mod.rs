@@ -40,7 +40,7 @@ use crate::api::Mesh;
 use crate::blobs::Blobs;
 use crate::clock::Clock;
 use crate::dispatch::{Dispatcher, MAX_REQUESTS};
-use crate::files::{StoreError, blocking};
+use crate::fs::blocking;
 use crate::leaders::{Context, FoundError, Leaders};
 use crate::life::courier;
 use crate::monitor::Monitor;
@@ -315,7 +315,7 @@ fn complete(
 /// Refuses the records of a folder that is damaged, and of a node that left for good.
 fn check_restored(node: &Node, now: Now, folder: Option<&Path>) -> Result<(), JoinError> {
     if let (1.., Some(folder)) = (node.counters().refused_total(), folder) {
-        return Err(StoreError::not_as_signed(folder).into());
+        return Err(crate::storage::not_as_signed(folder).into());
     }
     let denial = node.store(Scope::Mesh).denial_of(&node.id());
     let left =

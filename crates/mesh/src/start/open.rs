@@ -9,8 +9,8 @@ use knhk_mesh_core::node::{Node, Restored};
 use knhk_mesh_core::time::Now;
 
 use super::{Identity, JoinError, data_folder};
-use crate::files::key_file::{self, KEY_FILE, Loaded};
-use crate::files::{StoreError, blocking};
+use crate::fs::key_file::{self, KEY_FILE, Loaded};
+use crate::fs::{StoreError, blocking};
 use crate::leaders::Logs;
 use crate::storage::{Messages, OthersThread, Store};
 

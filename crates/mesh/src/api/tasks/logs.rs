@@ -17,7 +17,7 @@ use crate::protocol::attempts::{Logs, MAX_INLINE_LOG, MAX_LOG, Tail};
 use crate::protocol::tasks::Verb;
 use crate::protocol::{Answer, ClaimError, Name, Request};
 use crate::start::Running;
-use crate::storage::shelf::FileError;
+use crate::storage::blob_store::FileError;
 
 /// How often the node checks whether an attempt has ended without a word from its worker.
 const CHECK_EVERY: Duration = Duration::from_secs(5);

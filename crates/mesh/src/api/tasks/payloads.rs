@@ -11,7 +11,7 @@ use crate::api::files::{FileInfo, FileWriter, Target};
 use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::protocol::files::Content;
-use crate::storage::shelf::FileError;
+use crate::storage::blob_store::FileError;
 use crate::task_storage;
 
 const DAY: u64 = 24 * 3_600;

@@ -260,7 +260,7 @@ pub enum TaskError {
     Blocked(String),
     /// The file of a long body or result cannot be stored or read.
     #[error(transparent)]
-    File(#[from] crate::storage::shelf::FileError),
+    File(#[from] crate::storage::blob_store::FileError),
     /// A task of a list has a known id and another body, so the list was refused.
     #[error("the id {0} is in the queue or in the list with another body")]
     OtherBody(String),

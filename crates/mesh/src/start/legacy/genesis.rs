@@ -16,8 +16,8 @@ use sha2::{Digest as _, Sha256};
 
 use super::Former;
 use crate::error::UpgradeError;
-use crate::files::sealed::{self, Unreadable};
-use crate::files::{StoreError, new_file};
+use crate::fs::sealed::{self, Unreadable};
+use crate::fs::{StoreError, new_file};
 use crate::start::JoinError;
 use crate::storage::database::unusable;
 

@@ -22,7 +22,7 @@ use super::{JoinError, MeshBuilder};
 use crate::admission::legacy::{Gate, is_certified_for};
 use crate::admission::{Credentials, Membership, OPERATOR_FILE};
 use crate::error::UpgradeError;
-use crate::files::{blocking, key_file};
+use crate::fs::{blocking, key_file};
 use crate::storage::legacy::{Locked, ORIGINAL_FILE, STATE_FILE, Void};
 use genesis::{Limits, OldGenesis};
 

@@ -16,7 +16,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::genesis::OldGenesis;
 use crate::error::UpgradeError;
-use crate::files::new_file;
+use crate::fs::new_file;
 use crate::start::JoinError;
 use crate::storage::database::unusable;
 use crate::storage::legacy::Void;

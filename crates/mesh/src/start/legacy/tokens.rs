@@ -11,7 +11,7 @@ use super::genesis::OldGenesis;
 use crate::admission::legacy::{BY_TOKEN, Tokens};
 use crate::dropped::Dropped;
 use crate::error::UpgradeError;
-use crate::files::new_file;
+use crate::fs::new_file;
 use crate::start::JoinError;
 use crate::storage::database::unusable;
 

@@ -1,0 +1,54 @@
+//! What to do about a file of a data folder that is damaged or newer. The library's errors, the
+//! start of the command and `doctor` all give this advice.
+
+use std::path::Path;
+
+/// The remedy for a file of a newer release.
+pub const FOR_NEWER: &str =
+    "start the node with that release or a later one; the file was not changed";
+
+/// What is wrong with a file of a newer release.
+pub fn newer(path: &Path, found: u64, known: u64) -> String {
+    format!(
+        "{} was written by a newer release of knhk-mesh (it has the format {found}, and this \
+         release reads up to {known})",
+        path.display()
+    )
+}
+
+/// The remedy for the damaged file at `path`, which depends on its name.
+pub fn for_damage(path: &Path) -> String {
+    let recover = |scope| {
+        format!(
+            "move it away and start the node again. If most voters are other nodes, they send the \
+             claims again within a minute. If not, claims stay stopped until you run `knhk-mesh \
+             leaders recover --yes{scope}`, on another voter if one is left. On this node, that \
+             forgets which tasks are done, so that they can run again, unless you first put a copy \
+             of the file in its place"
+        )
+    };
+    match path.file_name().and_then(|name| name.to_str()).unwrap_or_default() {
+        "leaders.redb" => recover(""),
+        "leaders-region.redb" => recover(" --scope region"),
+        "membership" => "put a copy of it back. Or move it away, and run `knhk-mesh up` if the \
+            folder has the file operator.key, and otherwise `knhk-mesh join` with a new invitation"
+            .into(),
+        "invitations" => "move it away and start the node again. The invitations that this node \
+            made then admit nobody, so make new ones. Do not put a copy back: used ones would \
+            admit again"
+            .into(),
+        "restored" => "restore the backup again, in an empty folder. Or move it away: the claims \
+            of the backup are then lost, and fences can repeat"
+            .into(),
+        "operator.key" => "put a copy of it back. Or move it away: the node then runs without it, \
+            and cannot remove nodes, make inviters or recover the leaders"
+            .into(),
+        "node.key" => "put a copy of it back. Without one this node is lost: move its whole data \
+            folder away, and join again with an invitation"
+            .into(),
+        _ => "move it away and start with the same key file: the node then gets its records back \
+            from its peers before it writes. If it has no peers, restore a backup before that \
+            start, with `knhk-mesh restore FILE --newest`, or else begin again in a new data folder"
+            .into(),
+    }
+}

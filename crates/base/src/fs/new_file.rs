@@ -1,0 +1,82 @@
+//! Files that are created completely or not at all. A file is written under a temporary name and
+//! gets its own name when it is complete. The temporary name is random, so a file that a killed
+//! process left behind causes no conflict.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+
+/// A file under a temporary name, which is removed when this value is dropped.
+pub struct NewFile {
+    temporary: PathBuf,
+    name: PathBuf,
+}
+
+impl NewFile {
+    /// Creates an empty file, readable by its owner only, that is going to be called `name`.
+    pub fn create(name: &Path) -> io::Result<(NewFile, File)> {
+        let new = NewFile::named(name)?;
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create_new(true);
+        #[cfg(unix)]
+        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+        let file = options.open(&new.temporary)?;
+        Ok((new, file))
+    }
+
+    /// Chooses the temporary name of a file that the caller creates.
+    pub fn named(name: &Path) -> io::Result<NewFile> {
+        let random = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
+        let mut temporary = name.as_os_str().to_owned();
+        temporary.push(format!(".{random:016x}.new"));
+        Ok(NewFile { temporary: temporary.into(), name: name.into() })
+    }
+
+    pub fn temporary(&self) -> &Path {
+        &self.temporary
+    }
+
+    /// Gives the file its name, and makes both durable.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::AlreadyExists`] if there is a file of that name; it is not overwritten.
+    pub fn finish(self) -> io::Result<()> {
+        File::open(&self.temporary)?.sync_all()?;
+        // Unlike a rename, a link does not overwrite a file.
+        fs::hard_link(&self.temporary, &self.name)?;
+        sync_folder_of(&self.name)
+    }
+}
+
+impl Drop for NewFile {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.temporary);
+    }
+}
+
+/// Replaces the content of the file at `path`, or creates it. It is durable on return.
+pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let (new, mut file) = NewFile::create(path)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(new.temporary(), path)?;
+    sync_folder_of(path)
+}
+
+/// Reads at most `max` bytes of a file; `None` if there is no such file.
+pub fn read(path: &Path, max: u64) -> io::Result<Option<Vec<u8>>> {
+    let file = match File::open(path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let mut bytes = Vec::new();
+    file.take(max).read_to_end(&mut bytes)?;
+    Ok(Some(bytes))
+}
+
+/// Makes the names in the folder of `path` durable.
+pub fn sync_folder_of(path: &Path) -> io::Result<()> {
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+}

@@ -1,0 +1,153 @@
+//! The frame of a text file, with the number of its format and a check. Both are comments, so
+//! people can still edit the file.
+//!
+//! ```text
+//!   # knhk-mesh format 1
+//!   content
+//!   # end, check 8 bytes of the SHA-256 of the content, in hex
+//! ```
+
+use std::io;
+use std::path::Path;
+
+use data_encoding::HEXLOWER;
+use sha2::{Digest as _, Sha256};
+
+use super::new_file;
+
+/// The format of all text files so far, and of those without a frame.
+pub const FORMAT: u32 = 1;
+/// Only in a content of up to this size is a flipped bit searched for.
+const MAX_SEARCHED: usize = 1_024;
+const HEAD: &str = "# knhk-mesh format ";
+const END: &str = "# end, check ";
+
+/// What the frame says about a file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Condition {
+    /// It is as it was written, or it has no frame.
+    Intact,
+    /// It was edited or damaged.
+    Changed,
+    /// Its content differs in exactly one bit from what was written, which few edits do. Changing a
+    /// digit into another one is such an edit, so that counts as [`Condition::Changed`].
+    Flipped,
+    /// Its end is missing.
+    Cut,
+    /// It has this format.
+    Newer(u32),
+}
+
+/// Replaces the file at `path` at once. `content` has to consist of whole lines.
+///
+/// # Errors
+/// The system's error.
+pub fn write(path: &Path, content: &str) -> io::Result<()> {
+    let text = format!("{}{content}{}", head(), end(content.as_bytes()));
+    new_file::replace(path, text.as_bytes())
+}
+
+/// Returns `text` without the lines of the frame, wherever an editor has left them.
+#[must_use]
+pub fn content(text: &str) -> String {
+    let lines = text.split_inclusive('\n');
+    let mut content: String =
+        lines.filter(|line| !line.starts_with(HEAD) && !line.starts_with(END)).collect();
+    if !content.is_empty() && !content.ends_with('\n') {
+        content.push('\n');
+    }
+    content
+}
+
+/// In a file that is [`Condition::Flipped`], the place of the byte that differs and its old value.
+#[must_use]
+pub fn flipped_byte(bytes: &[u8]) -> Option<(usize, u8)> {
+    let (start, content) = framed(bytes).filter(|(_, content)| content.len() <= MAX_SEARCHED)?;
+    (0..8 * content.len()).find_map(|bit| {
+        let at = bit / 8;
+        let mut mended = content.to_vec();
+        mended[at] ^= 1 << (bit % 8);
+        let is_other_digit = content[at].is_ascii_digit() && mended[at].is_ascii_digit();
+        let fits = !is_other_digit && bytes.ends_with(end(&mended).as_bytes());
+        fits.then(|| (start + at, mended[at]))
+    })
+}
+
+fn end_at(bytes: &[u8]) -> Option<usize> {
+    bytes.windows(END.len()).rposition(|window| window == END.as_bytes())
+}
+
+/// What is between the first line and the check, and where it begins.
+fn framed(bytes: &[u8]) -> Option<(usize, &[u8])> {
+    let before = &bytes[..end_at(bytes)?];
+    let start = before.iter().position(|byte| *byte == b'\n')? + 1;
+    Some((start, &before[start..]))
+}
+
+/// Compares the bytes of a file with its frame.
+#[must_use]
+pub fn condition(bytes: &[u8]) -> Condition {
+    let format = format_in(bytes);
+    let end_at = end_at(bytes);
+    let is_checked = framed(bytes).is_some_and(|(_, all)| bytes.ends_with(end(all).as_bytes()));
+    match (format, end_at) {
+        (Some(found), _) if is_newer(found, is_checked) => Condition::Newer(found),
+        (Some(FORMAT), _) if is_checked => Condition::Intact,
+        (_, Some(_)) if flipped_byte(bytes).is_some() => Condition::Flipped,
+        (_, Some(_)) => Condition::Changed,
+        (Some(_), None) => Condition::Cut,
+        (None, None) if HEAD.as_bytes().starts_with(bytes) => Condition::Cut,
+        (None, None) => Condition::Intact,
+    }
+}
+
+/// The line with the number of the format.
+pub(crate) fn head() -> String {
+    format!("{HEAD}{FORMAT}\n")
+}
+
+/// The number in that line, if the file has it.
+pub fn format_in(bytes: &[u8]) -> Option<u32> {
+    let mut lines = bytes.split(|byte| *byte == b'\n');
+    let number = lines.find_map(|line| line.strip_prefix(HEAD.as_bytes()))?;
+    str::from_utf8(number).ok()?.trim().parse().ok()
+}
+
+/// Whether a file that names the format `found` is newer. If its content passes the check of this
+/// format and the number differs in one bit, that bit was flipped.
+pub(crate) const fn is_newer(found: u32, is_checked: bool) -> bool {
+    found > FORMAT && !(is_checked && (found ^ FORMAT).is_power_of_two())
+}
+
+fn end(content: &[u8]) -> String {
+    format!("{END}{}\n", HEXLOWER.encode(&Sha256::digest(content)[..8]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_flipped_bit_and_every_cut_is_noticed_and_none_is_taken_for_a_newer_format() {
+        let content = "node:\n  name: ada\n  bind: 127.0.0.1:9000\n";
+        let whole = format!("{}{content}{}", head(), end(content.as_bytes()));
+        assert_eq!(whole.lines().next(), Some("# knhk-mesh format 1"));
+        assert_eq!(condition(whole.as_bytes()), Condition::Intact);
+        assert_eq!(condition(content.as_bytes()), Condition::Intact);
+        assert_eq!(condition(whole.replace("ada", "bob").as_bytes()), Condition::Changed);
+        assert_eq!(condition(whole.replace("ada", "adc").as_bytes()), Condition::Flipped);
+        assert_eq!(condition(whole.replace("9000", "9001").as_bytes()), Condition::Changed);
+        assert_eq!(condition(whole.replace("mat 1", "mat 2").as_bytes()), Condition::Newer(2));
+        let is_noticed =
+            |bytes: &[u8]| !matches!(condition(bytes), Condition::Intact | Condition::Newer(_));
+        for at in 0..whole.len() {
+            assert!(is_noticed(&whole.as_bytes()[..at]), "cut at {at}");
+            for bit in 0..8 {
+                let mut bytes = whole.clone().into_bytes();
+                bytes[at] ^= 1 << bit;
+                assert!(is_noticed(&bytes), "byte {at}, bit {bit}");
+            }
+        }
+    }
+}

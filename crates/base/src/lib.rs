@@ -1,0 +1,14 @@
+//! What the transport, the store and the node share: clocks, host names, atomic file writes, common
+//! errors and wire formats.
+//!
+//! This crate is a part of `knhk-mesh`, which re-exports what is stable. Depend on that one.
+#![forbid(unsafe_code)]
+#![allow(missing_docs, reason = "only knhk-mesh uses this crate")]
+
+pub mod fs;
+pub mod protocol;
+
+pub mod clock;
+pub mod dropped;
+pub mod error;
+pub mod host;

@@ -1,0 +1,273 @@
+//! What nodes send each other about files. These messages travel in batches like those of core, but
+//! never reach the node's task. Numbers are little-endian.
+//!
+//! ```text
+//! request   0xf0, u64 id, content (41), u8 what, then a u32 range or the name of the file
+//! reply     0xf1, u64 id, u8 what, then a range with its proof, a u32 or nothing
+//! content   u8 scope (plus 2 if it belongs to tasks), BLAKE3 hash (32), u64 size
+//! ```
+
+use bytes::Bytes;
+use data_encoding::HEXLOWER;
+use knhk_mesh_core::identity::{NodeId, Scope};
+
+/// The keys of the catalogue of files begin like this. It is not UTF-8.
+pub const CATALOGUE: &[u8] = b"\xff\xfeknhk\x00";
+/// The longest name of a file in bytes.
+pub const MAX_FILE_NAME: usize = 240;
+/// The largest file in bytes: 1 TiB.
+pub const MAX_FILE_SIZE: u64 = 1 << 40;
+/// Files are sent and verified in ranges of this many bytes.
+pub const RANGE: u64 = 128 << 10;
+
+const REQUEST: u8 = 0xf0;
+const REPLY: u8 = 0xf1;
+
+/// Whether `key` belongs to the catalogue, which programs neither see nor write.
+#[inline]
+pub fn is_reserved(key: &[u8]) -> bool {
+    key.starts_with(CATALOGUE)
+}
+
+/// Whether `message` is a reply, which is not worth compressing on the thread that serves links.
+pub(super) fn is_reply(message: &[u8]) -> bool {
+    message.first() == Some(&REPLY)
+}
+
+/// The bytes of a file, whatever its name. The scope is part of this, so that a name in one scope
+/// cannot give access to the bytes of another.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Content {
+    /// Whether tasks refer to it, instead of names in the catalogue. Since version 3.
+    pub of_task: bool,
+    pub scope: Scope,
+    pub hash: [u8; 32],
+    pub size: u64,
+}
+
+impl Content {
+    pub const LEN: usize = 41;
+
+    /// Returns `None` if no file can have this hash and size.
+    pub fn new(scope: Scope, hash: [u8; 32], size: u64) -> Option<Self> {
+        // An empty file has no range that would prove its hash.
+        let is_possible = size <= MAX_FILE_SIZE && (size > 0 || blake3::hash(b"") == hash);
+        is_possible.then_some(Content { of_task: false, scope, hash, size })
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        let kind = self.scope as u8 + 2 * u8::from(self.of_task);
+        [&[kind][..], &self.hash, &self.size.to_le_bytes()].concat()
+    }
+
+    /// Reads the start of `bytes`, and also returns the rest.
+    pub fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
+        let (kind, rest) = bytes.split_first().filter(|(kind, _)| **kind < 4)?;
+        let (hash, rest) = rest.split_first_chunk()?;
+        let (size, rest) = rest.split_first_chunk()?;
+        let scope = *Scope::ALL.get(usize::from(kind % 2))?;
+        let content = Content::new(scope, *hash, u64::from_le_bytes(*size))?;
+        Some((Content { of_task: *kind >= 2, ..content }, rest))
+    }
+
+    /// Its [`StoredName`] at `node`. `stem` is `tasks/QUEUE/PURPOSE`.
+    pub fn stored_name(&self, stem: &str, node: NodeId) -> String {
+        format!("{stem}-{}-{}-{}", HEXLOWER.encode(&self.hash), self.size, HEXLOWER.encode(&node.0))
+    }
+
+    pub const fn ranges(&self) -> u32 {
+        self.size.div_ceil(RANGE) as u32
+    }
+
+    /// The number of bytes in the ranges before `index`.
+    pub fn bytes_before(&self, index: u32) -> u64 {
+        self.size.min(u64::from(index) * RANGE)
+    }
+}
+
+/// The name by which a task refers to a content: `tasks/QUEUE/PURPOSE-HASH-SIZE-NODE`. It can be
+/// read like the name of a file, but is in no catalogue, so nobody can replace it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct StoredName {
+    pub hash: [u8; 32],
+    pub size: u64,
+    /// The node that stored it, which readers ask first.
+    pub node: NodeId,
+}
+
+impl StoredName {
+    pub fn parse(name: &str) -> Option<Self> {
+        let bytes = |hex: &str| HEXLOWER.decode(hex.as_bytes()).ok()?.try_into().ok();
+        let (_queue, rest) = name.strip_prefix("tasks/")?.split_once('/')?;
+        let (_purpose, rest) = rest.split_once('-')?;
+        let (hash, rest) = rest.split_once('-')?;
+        let (size, node) = rest.split_once('-')?;
+        let Content { hash, size, .. } =
+            Content::new(Scope::Mesh, bytes(hash)?, size.parse().ok()?)?;
+        Some(StoredName { hash, size, node: NodeId(bytes(node)?) })
+    }
+
+    pub const fn content(&self, scope: Scope) -> Content {
+        Content { of_task: true, scope, hash: self.hash, size: self.size }
+    }
+}
+
+/// What a node asks about a content.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Ask {
+    /// Send this range.
+    Range(u32),
+    /// This range was wrong, so check your copy.
+    Check(u32),
+    /// Keep a copy of the file with this name, which is empty for the content of a task.
+    Keep(String),
+}
+
+/// Why a node keeps no copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Declined {
+    #[error("has no data folder")]
+    NoFolder,
+    #[error("has no room in its quota for files")]
+    Quota,
+    #[error("has a disk that is full or fails")]
+    Disk,
+    #[error("is leaving")]
+    Leaving,
+    #[error("could not fetch it")]
+    NotFetched,
+}
+
+const DECLINED: [Declined; 5] =
+    [Declined::NoFolder, Declined::Quota, Declined::Disk, Declined::Leaving, Declined::NotFetched];
+
+/// The answer to an [`Ask`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Reply {
+    /// The range with its proof.
+    Range(Bytes),
+    /// The node has no such range for the asker.
+    Missing,
+    /// It has a whole copy.
+    Kept,
+    /// It has so many ranges, and fetches the others.
+    Copying(u32),
+    /// It does not know the name yet, or makes too many copies.
+    Later,
+    Declined(Declined),
+}
+
+/// A message about files. The number links a reply with its request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Message {
+    Request(u64, Content, Ask),
+    Reply(u64, Reply),
+}
+
+impl Message {
+    pub fn encode(&self) -> Bytes {
+        let parts = match self {
+            Message::Request(id, content, ask) => {
+                let (what, rest): (u8, &[u8]) = match ask {
+                    Ask::Range(index) => (0, &index.to_le_bytes()),
+                    Ask::Check(index) => (1, &index.to_le_bytes()),
+                    Ask::Keep(name) => (2, name.as_bytes()),
+                };
+                [&[REQUEST][..], &id.to_le_bytes(), &content.encode(), &[what], rest].concat()
+            }
+            Message::Reply(id, reply) => {
+                let (what, rest): (u8, &[u8]) = match reply {
+                    Reply::Range(bytes) => (0, bytes),
+                    Reply::Missing => (1, &[]),
+                    Reply::Kept => (2, &[]),
+                    Reply::Copying(ranges) => (3, &ranges.to_le_bytes()),
+                    Reply::Later => (4, &[]),
+                    Reply::Declined(why) => (5 + *why as u8, &[]),
+                };
+                [&[REPLY][..], &id.to_le_bytes(), &[what], rest].concat()
+            }
+        };
+        parts.into()
+    }
+
+    /// Returns `None` for any other message.
+    pub fn decode(message: &Bytes) -> Option<Self> {
+        let (tag, rest) = message.split_first()?;
+        let (id, rest) = rest.split_first_chunk()?;
+        let id = u64::from_le_bytes(*id);
+        let number = |bytes: &[u8]| bytes.try_into().ok().map(u32::from_le_bytes);
+        match *tag {
+            REQUEST => {
+                let (content, rest) = Content::decode(rest)?;
+                let index = |bytes| number(bytes).filter(|index| *index < content.ranges());
+                let ask = match rest.split_first()? {
+                    (0, rest) => Ask::Range(index(rest)?),
+                    (1, rest) => Ask::Check(index(rest)?),
+                    (2, name) if name.len() <= MAX_FILE_NAME => {
+                        Ask::Keep(str::from_utf8(name).ok()?.into())
+                    }
+                    _ => return None,
+                };
+                Some(Message::Request(id, content, ask))
+            }
+            REPLY => {
+                let reply = match rest.split_first()? {
+                    (0, rest) => Reply::Range(message.slice_ref(rest)),
+                    (1, []) => Reply::Missing,
+                    (2, []) => Reply::Kept,
+                    (3, rest) => Reply::Copying(number(rest)?),
+                    (4, []) => Reply::Later,
+                    (why @ 5.., []) => Reply::Declined(*DECLINED.get(usize::from(why - 5))?),
+                    _ => return None,
+                };
+                Some(Message::Reply(id, reply))
+            }
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn samples() -> Vec<Message> {
+        let content = Content::new(Scope::Region, [7; 32], 3 * RANGE).unwrap();
+        let asks = [Ask::Range(2), Ask::Check(0), Ask::Keep("a/b".into())];
+        let replies = [
+            Reply::Range("x".into()),
+            Reply::Missing,
+            Reply::Kept,
+            Reply::Copying(9),
+            Reply::Later,
+        ];
+        let replies = replies.into_iter().chain(DECLINED.map(Reply::Declined));
+        let requests = asks.into_iter().map(|ask| Message::Request(1, content, ask));
+        requests.chain(replies.map(|reply| Message::Reply(2, reply))).collect()
+    }
+
+    #[test]
+    fn the_bytes_of_messages_about_files_never_change() {
+        let hex = |message: &Message| data_encoding::HEXLOWER.encode(&message.encode());
+        let request = format!("f0010000000000000001{}0000060000000000", "07".repeat(32));
+        let asks = ["0002000000", "0100000000", "02612f62"].map(|ask| format!("{request}{ask}"));
+        let replies = ["0078", "01", "02", "0309000000", "04", "05", "06", "07", "08", "09"];
+        let replies = replies.map(|reply| format!("f10200000000000000{reply}"));
+        assert_eq!(Vec::from_iter(samples().iter().map(hex)), [&asks[..], &replies].concat());
+    }
+
+    #[test]
+    fn a_changed_message_about_files_is_refused_or_has_one_encoding() {
+        for sample in samples() {
+            let bytes = sample.encode();
+            assert_eq!(Message::decode(&bytes), Some(sample));
+            for (at, byte) in (0..bytes.len()).flat_map(|at| (0..=255).map(move |it| (at, it))) {
+                let mut changed = bytes.to_vec();
+                changed[at] = byte;
+                for changed in [Bytes::from(changed), bytes.slice(..at)] {
+                    assert!(Message::decode(&changed).is_none_or(|it| it.encode() == changed));
+                }
+            }
+        }
+    }
+}

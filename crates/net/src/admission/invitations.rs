@@ -1,0 +1,291 @@
+//! The invitations that this node made and that have not ended, in a file of its data folder. Of a
+//! secret only the hash is kept. Each use of a counted invitation is on disk before the node gets
+//! its pass, and a node that asks again gets its pass again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::Duration;
+
+use knhk_mesh_core::admission::Pass;
+use knhk_mesh_core::codec::{Reader, Writer};
+use knhk_mesh_core::error::Refused;
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::time::WallMs;
+use sha2::{Digest as _, Sha256};
+
+use super::{AdmissionError, InvitationRefused};
+use crate::dropped::Dropped;
+use crate::fs::new_file;
+use crate::fs::sealed::{self, Unreadable};
+
+/// The name of the file.
+pub(crate) const FILE: &str = "invitations";
+/// It has the content of format 1, in a frame.
+const FORMAT: u32 = 2;
+/// Invitations that are kept. Another one replaces the one that ends first.
+const MAX_OPEN: usize = 256;
+/// The most uses that are counted.
+pub const MAX_USES: u32 = 1_000;
+/// More than the file ever has.
+const MAX_BYTES: u64 = 16 << 20;
+
+/// What an invitation grants.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Grant {
+    /// How many nodes may use it, 1-1,000; `None` sets no limit.
+    pub uses: Option<u32>,
+    /// How long it can be used.
+    pub within: Duration,
+    /// The only region in which the nodes become members; `None` for any region.
+    pub region: Option<String>,
+    /// Whether the nodes may invite others. Only the node with the operator's key can grant that.
+    pub inviter: bool,
+    /// Whether the nodes may become leaders, which are trusted with claims. Inviters always may.
+    pub may_lead: bool,
+}
+
+/// Admits any number of nodes for 24 hours.
+impl Default for Grant {
+    fn default() -> Self {
+        let within = Duration::from_secs(24 * 3_600);
+        Grant { uses: None, within, region: None, inviter: false, may_lead: true }
+    }
+}
+
+/// An invitation that has not ended.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Open {
+    until: WallMs,
+    uses: Option<u32>,
+    region: Option<String>,
+    inviter: bool,
+    may_lead: bool,
+    ephemeral: bool,
+    /// The nodes that used it, if uses are counted.
+    used_by: BTreeSet<NodeId>,
+}
+
+/// What a node gets for its invitation.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Granted {
+    pub(crate) region: Option<String>,
+    pub(crate) inviter: bool,
+    pub(crate) may_lead: bool,
+    pub(crate) ephemeral: bool,
+    /// Whether the use has to be on disk before the pass leaves.
+    pub(crate) counted: bool,
+}
+
+/// All open invitations, by the hashes of their secrets.
+#[derive(Default, PartialEq, Eq, Debug)]
+pub struct Invitations(BTreeMap<[u8; 32], Open>);
+
+fn id(secret: &[u8; 16]) -> [u8; 32] {
+    Sha256::digest(secret).into()
+}
+
+impl Invitations {
+    /// Reads the file in `folder`, and says whether it has an older format.
+    pub fn read(folder: &Path) -> Result<(Self, bool), AdmissionError> {
+        let path = folder.join(FILE);
+        let read = new_file::read(&path, MAX_BYTES);
+        let bytes = read.map_err(|source| AdmissionError::Io { path: path.clone(), source })?;
+        let Some(bytes) = bytes else { return Ok((Self::default(), false)) };
+        Self::of_file(&bytes).map_err(|why| AdmissionError::unreadable(path, why, FORMAT))
+    }
+
+    /// Reads the file in `folder`, and migrates it.
+    pub(crate) fn open(folder: &Path) -> Result<Self, AdmissionError> {
+        let (all, is_older) = Self::read(folder)?;
+        if is_older {
+            // If the disk is full, the old file is still there, and the next start tries again.
+            new_file::replace(&folder.join(FILE), &all.to_file())
+                .or_warn("the file of invitations cannot be migrated");
+        }
+        Ok(all)
+    }
+
+    fn of_file(bytes: &[u8]) -> Result<(Self, bool), Unreadable> {
+        // Format 1 is empty without invitations. A file that was cut to nothing admits nobody.
+        if bytes.is_empty() {
+            return Ok((Self::default(), true));
+        }
+        let (format, content) = sealed::open(bytes, FORMAT)?;
+        Ok((Self::decode(content).map_err(|_| Unreadable::Damaged)?, format < FORMAT))
+    }
+
+    pub(crate) fn to_file(&self) -> Vec<u8> {
+        sealed::seal(FORMAT, &self.encode())
+    }
+
+    pub fn add(&mut self, secret: &[u8; 16], grant: Grant, until: WallMs) {
+        let first = self.0.iter().min_by_key(|(_, open)| open.until).map(|(id, _)| *id);
+        if let Some(first) = first.filter(|_| self.0.len() >= MAX_OPEN) {
+            self.0.remove(&first);
+        }
+        let Grant { uses, region, inviter, may_lead, .. } = grant;
+        let may_lead = may_lead || inviter;
+        let used_by = BTreeSet::new();
+        let open = Open { until, uses, region, inviter, may_lead, ephemeral: false, used_by };
+        self.0.insert(id(secret), open);
+    }
+
+    /// Makes the invitation with this secret one for ephemeral members.
+    pub fn make_ephemeral(&mut self, secret: &[u8; 16]) {
+        if let Some(open) = self.0.get_mut(&id(secret)) {
+            (open.ephemeral, open.may_lead) = (true, false);
+        }
+    }
+
+    /// Lets those that end after `since` end `by_ms` earlier. Returns whether there were any.
+    pub(crate) fn set_back(&mut self, since: WallMs, by_ms: u64) -> bool {
+        let later = self.0.values_mut().filter(|open| open.until > since);
+        later.map(|open| open.until.0 = open.until.0.saturating_sub(by_ms)).count() > 0
+    }
+
+    /// Counts a use by `node`, unless it used the invitation before.
+    pub(crate) fn redeem(
+        &mut self,
+        secret: &[u8; 16],
+        node: NodeId,
+        now: WallMs,
+    ) -> Result<Granted, InvitationRefused> {
+        self.0.retain(|_, open| open.until > now);
+        let open = self.0.get_mut(&id(secret)).ok_or(InvitationRefused::Ended)?;
+        if let Some(uses) = open.uses {
+            let is_known = open.used_by.contains(&node);
+            if !is_known && open.used_by.len() >= uses as usize {
+                return Err(InvitationRefused::Used);
+            }
+            open.used_by.insert(node);
+        }
+        let Open { region, inviter, may_lead, ephemeral, uses, .. } = open;
+        Ok(Granted {
+            region: region.clone(),
+            inviter: *inviter,
+            may_lead: *may_lead,
+            ephemeral: *ephemeral,
+            counted: uses.is_some(),
+        })
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut w = Writer::default();
+        for (id, open) in &self.0 {
+            w.bytes(id).u64(open.until.0).u32(open.uses.unwrap_or(0));
+            let [inviter, no_lead, ephemeral] =
+                [open.inviter, !open.may_lead, open.ephemeral].map(u8::from);
+            w.u8(inviter | no_lead << 1 | ephemeral << 2);
+            let region = open.region.as_deref().unwrap_or_default();
+            w.u8(region.len() as u8).bytes(region.as_bytes());
+            w.u16(open.used_by.len() as u16);
+            for node in &open.used_by {
+                w.bytes(&node.0);
+            }
+        }
+        w.into_vec()
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, Refused> {
+        let mut r = Reader::new(bytes);
+        let mut all = BTreeMap::new();
+        while r.remaining() > 0 {
+            let id = r.array()?;
+            let until = WallMs(r.u64()?);
+            let uses = Some(r.u32()?).filter(|uses| *uses > 0);
+            let flags = r.u8()?;
+            let inviter = flags & 1 != 0;
+            let may_lead = flags & 2 == 0;
+            let ephemeral = flags & 4 != 0;
+            let region = usize::from(r.u8()?).min(Pass::MAX_REGION);
+            let region = core::str::from_utf8(r.take(region)?).map_err(|_| Refused::Malformed)?;
+            let region = Some(region.to_owned()).filter(|region| !region.is_empty());
+            let count = r.count(MAX_USES as usize, 32)?;
+            let used_by = (0..count).map(|_| r.array().map(NodeId)).collect::<Result<_, _>>()?;
+            all.insert(id, Open { until, uses, region, inviter, may_lead, ephemeral, used_by });
+        }
+        Ok(Invitations(all))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: WallMs = WallMs(1_000_000);
+
+    fn node(number: u16) -> NodeId {
+        let [a, b] = number.to_le_bytes();
+        let mut id = [0; 32];
+        id[..2].copy_from_slice(&[a, b]);
+        NodeId(id)
+    }
+
+    #[test]
+    fn as_many_nodes_as_granted_use_an_invitation_and_the_disk_remembers_them() {
+        let mut all = Invitations::default();
+        let region = Some("eu".to_owned());
+        let two =
+            Grant { uses: Some(2), region: region.clone(), inviter: true, ..Grant::default() };
+        all.add(&[1; 16], two, WallMs(NOW.0 + 10));
+        all.add(&[2; 16], Grant::default(), WallMs(NOW.0 + 5));
+        for again in [false, true] {
+            for number in [1, 2] {
+                let granted = all.redeem(&[1; 16], node(number), NOW);
+                let expected = Granted {
+                    region: region.clone(),
+                    inviter: true,
+                    may_lead: true,
+                    ephemeral: false,
+                    counted: true,
+                };
+                assert_eq!(granted, Ok(expected), "again: {again}");
+            }
+            assert_eq!(all.redeem(&[1; 16], node(3), NOW), Err(InvitationRefused::Used));
+            all = Invitations::decode(&all.encode()).unwrap();
+        }
+        assert!((0..2_000).all(|i| all.redeem(&[2; 16], node(i), NOW).is_ok()));
+        assert_eq!(all.redeem(&[3; 16], node(1), NOW), Err(InvitationRefused::Ended));
+        let late = WallMs(NOW.0 + 5);
+        assert_eq!(all.redeem(&[2; 16], node(1), late), Err(InvitationRefused::Ended));
+        assert!(all.redeem(&[1; 16], node(1), late).is_ok());
+        let bytes = all.encode();
+        assert!((1..bytes.len()).all(|cut| Invitations::decode(&bytes[..cut]).is_err()));
+    }
+
+    #[test]
+    fn every_flipped_bit_and_every_cut_of_the_file_is_damage_and_the_first_format_is_read() {
+        let mut all = Invitations::default();
+        all.add(&[1; 16], Grant { uses: Some(1), ..Grant::default() }, WallMs(NOW.0 + 10));
+        all.add(&[2; 16], Grant::default(), WallMs(NOW.0 + 5));
+        all.make_ephemeral(&[2; 16]);
+        all.redeem(&[1; 16], node(1), NOW).unwrap();
+        let whole = all.to_file();
+        assert_eq!(Invitations::of_file(&[]), Ok((Invitations::default(), true)));
+        for at in 0..whole.len() {
+            let cut = Invitations::of_file(&whole[..at.max(1)]);
+            assert_eq!(cut, Err(Unreadable::Damaged), "{at}");
+            for bit in 0..8 {
+                let mut bytes = whole.clone();
+                bytes[at] ^= 1 << bit;
+                assert_eq!(Invitations::of_file(&bytes), Err(Unreadable::Damaged), "{at} {bit}");
+            }
+        }
+        assert_eq!(Invitations::of_file(&sealed::seal(3, &[])), Err(Unreadable::Newer(3)));
+        let (first, is_older) = Invitations::of_file(&all.encode()).unwrap();
+        assert!(is_older && first == all);
+        assert_eq!(Invitations::of_file(&whole), Ok((all, false)));
+    }
+
+    #[test]
+    fn the_number_of_invitations_is_bounded_and_the_one_that_ends_first_goes() {
+        let mut all = Invitations::default();
+        let secret = |number: usize| (number as u128).to_le_bytes();
+        for number in 0..=MAX_OPEN {
+            all.add(&secret(number), Grant::default(), WallMs(NOW.0 + 1_000 - number as u64));
+        }
+        assert_eq!(all.0.len(), MAX_OPEN);
+        assert!(all.redeem(&secret(MAX_OPEN), node(1), NOW).is_ok(), "the newest stays");
+        assert_eq!(all.redeem(&secret(MAX_OPEN - 1), node(1), NOW), Err(InvitationRefused::Ended));
+    }
+}

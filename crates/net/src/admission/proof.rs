@@ -1,0 +1,56 @@
+//! The proof of admission in a member record. A node has to prove to all members that it is
+//! admitted, and not only to the peers of its links. Otherwise it is not counted as a member.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use knhk_mesh_core::config::CheckProof;
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::time::WallMs;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use webpki::KeyUsage;
+
+use super::{Credentials, Trust};
+
+impl Trust {
+    /// The proof of this node; empty if it has none or needs none.
+    pub fn own_proof(&self) -> Bytes {
+        match &self.credentials {
+            Credentials::None if self.gate.uses_tokens() => self.lock().chain.clone(),
+            Credentials::None => Bytes::new(),
+            Credentials::Membership(_) => {
+                self.pass().map(|pass| pass.encode().into()).unwrap_or_default()
+            }
+            Credentials::Certificate { .. } => self.lock().chain.clone(),
+        }
+    }
+
+    /// Sets the certificates of the proof: the length of the leaf, the leaf, and the identity that
+    /// signed it.
+    pub(crate) fn certificates_changed(&self, chain: &[CertificateDer<'_>]) {
+        if let [leaf, identity] = chain {
+            let length = (leaf.len() as u16).to_le_bytes();
+            self.lock().chain = [&length, &leaf[..], identity].concat().into();
+            self.update.notify_one();
+        }
+    }
+}
+
+/// Checks the certificates in member records. Passes are checked by the core.
+impl CheckProof for Trust {
+    fn check(&self, node: &NodeId, proof: &[u8], at: WallMs) -> bool {
+        if self.gate.refuses(node) {
+            return false;
+        }
+        if matches!(self.credentials, Credentials::None) && !self.gate.uses_tokens() {
+            // The list of members is all that counts.
+            return true;
+        }
+        let Some((length, both)) = proof.split_first_chunk() else { return false };
+        let length = usize::from(u16::from_le_bytes(*length));
+        let Some((leaf, identity)) = both.split_at_checked(length) else { return false };
+        let chain = [leaf, identity].map(CertificateDer::from);
+        let at = UnixTime::since_unix_epoch(Duration::from_millis(at.0));
+        self.prove(&chain, at, KeyUsage::client_auth()).is_ok_and(|proven| proven.node == *node)
+    }
+}

@@ -1,0 +1,271 @@
+//! Standing invitations, which any inviter redeems (ADR 0079). One has a key of its own, whose
+//! terms the operator has signed, so no inviter has to know it beforehand.
+//!
+//! ```text
+//!   operator's key ──signs──► voucher: the id of the invitation's key, and the terms
+//!                  ──signs──► denial of that id, which revokes it when a member gets it
+//!   invitation's key ──signs──► the id of the node that joins
+//! ```
+//!
+//! The secret never leaves the node that joins. What it sends is of no use to another node.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::str::FromStr;
+
+use knhk_mesh_core::codec::{Reader, Writer};
+use knhk_mesh_core::error::Refused;
+use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
+use knhk_mesh_core::time::WallMs;
+
+use super::{Denial, InviteError, NEVER, Pass, armor};
+use crate::fs::key_file;
+
+const VOUCHER: &[u8] = b"knhk-mesh standing invitation v1\0";
+const APPLICATION: &[u8] = b"knhk-mesh application v1\0";
+const NO_LEAD: u8 = 1;
+const EPHEMERAL: u8 = 2;
+
+/// What a standing invitation grants. By default it has no end, and admits lasting members.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct StandingTerms {
+    /// When it ends.
+    pub until: WallMs,
+    /// The only region in which the nodes become members; `None` for any region.
+    pub region: Option<String>,
+    /// Whether the nodes may become leaders. Ephemeral ones never do.
+    pub may_lead: bool,
+    /// Whether the nodes are ephemeral members.
+    pub ephemeral: bool,
+}
+
+impl Default for StandingTerms {
+    fn default() -> Self {
+        StandingTerms { until: NEVER, region: None, may_lead: true, ephemeral: false }
+    }
+}
+
+/// The terms of an invitation under the operator's signature.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Voucher {
+    pub(crate) id: NodeId,
+    pub(crate) terms: StandingTerms,
+    signature: [u8; 64],
+}
+
+impl Voucher {
+    fn fields(&self) -> Vec<u8> {
+        let StandingTerms { until, region, may_lead, ephemeral } = &self.terms;
+        let flags = (u8::from(!may_lead) * NO_LEAD) | (u8::from(*ephemeral) * EPHEMERAL);
+        let region = region.as_deref().unwrap_or_default();
+        let mut w = Writer::default();
+        w.bytes(&self.id.0).u64(until.0).u8(flags).u8(region.len() as u8).bytes(region.as_bytes());
+        w.into_vec()
+    }
+
+    fn statement(&self, mesh: &MeshId) -> Vec<u8> {
+        [VOUCHER, &mesh.0, &self.fields()].concat()
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        [&self.fields()[..], &self.signature].concat()
+    }
+
+    fn read(r: &mut Reader<'_>) -> Result<Self, Refused> {
+        let (id, until, flags) = (NodeId(r.array()?), WallMs(r.u64()?), r.u8()?);
+        let len = usize::from(r.u8()?);
+        if flags & !(NO_LEAD | EPHEMERAL) != 0 || len > Pass::MAX_REGION {
+            return Err(Refused::Malformed);
+        }
+        let region = str::from_utf8(r.take(len)?).map_err(|_| Refused::Malformed)?;
+        let region = (len > 0).then(|| region.to_owned());
+        let (may_lead, ephemeral) = (flags & NO_LEAD == 0, flags & EPHEMERAL != 0);
+        let terms = StandingTerms { until, region, may_lead, ephemeral };
+        Ok(Voucher { id, terms, signature: r.array()? })
+    }
+}
+
+/// What a node shows in order to get a pass for a standing invitation.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Application {
+    pub(crate) voucher: Voucher,
+    signature: [u8; 64],
+}
+
+impl Application {
+    fn statement(mesh: &MeshId, node: &NodeId) -> Vec<u8> {
+        [APPLICATION, &mesh.0, &node.0].concat()
+    }
+
+    /// Whether `operator` has made the invitation, and its holder applies for `node`.
+    pub(crate) fn is_signed(&self, node: &NodeId, operator: &NodeId, mesh: &MeshId) -> bool {
+        operator.has_signed(&self.voucher.statement(mesh), &self.voucher.signature)
+            && self.voucher.id.has_signed(&Self::statement(mesh, node), &self.signature)
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        [&self.voucher.encode()[..], &self.signature].concat()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Refused> {
+        let mut r = Reader::new(bytes);
+        let application = Application { voucher: Voucher::read(&mut r)?, signature: r.array()? };
+        r.end().map(|()| application)
+    }
+}
+
+/// What a node that gets an application knows about its mesh.
+#[derive(Debug)]
+pub struct Outlook {
+    /// Whether it has caught up with its peers, and so knows what was revoked.
+    pub is_informed: bool,
+    /// The protocol version of the mesh.
+    pub version: u8,
+    /// One address each of some other inviters.
+    pub inviters: Vec<SocketAddr>,
+}
+
+/// Admits any number of nodes, at any inviter, until it ends or is revoked. It holds no address, so
+/// a node also needs a seed. It is a secret, which [`fmt::Display`] shows and [`fmt::Debug`] does
+/// not.
+#[derive(Clone, PartialEq, Eq)]
+pub struct StandingInvitation {
+    mesh: MeshId,
+    secret: [u8; 32],
+    voucher: Voucher,
+    revocation: Denial,
+}
+
+impl StandingInvitation {
+    /// The beginning of its text.
+    pub const PREFIX: &str = "knhks1";
+
+    /// Makes an invitation to `mesh` with the operator's key. No node has to run.
+    ///
+    /// # Errors
+    /// Fails if the name of the region is empty or too long, or there are no random numbers.
+    pub fn sign(
+        operator: &impl Signer,
+        mesh: MeshId,
+        terms: StandingTerms,
+        now: WallMs,
+    ) -> Result<Self, InviteError> {
+        if !(1..=Pass::MAX_REGION).contains(&terms.region.as_ref().map_or(1, String::len)) {
+            return Err(InviteError::OutOfRange);
+        }
+        let key = key_file::fresh().map_err(InviteError::Randomness)?;
+        let mut voucher = Voucher { id: key.node_id(), terms, signature: [0; 64] };
+        voucher.signature = operator.sign(&voucher.statement(&mesh));
+        let revocation = Denial::sign(operator, &mesh, voucher.id, now);
+        Ok(StandingInvitation { mesh, secret: key.secret(), voucher, revocation })
+    }
+
+    /// The mesh to which it admits.
+    #[must_use]
+    pub const fn mesh_id(&self) -> MeshId {
+        self.mesh
+    }
+
+    /// Its id, which is not secret. The operator's denial of this id revokes it.
+    #[must_use]
+    pub const fn id(&self) -> NodeId {
+        self.voucher.id
+    }
+
+    /// What it grants.
+    #[must_use]
+    pub const fn terms(&self) -> &StandingTerms {
+        &self.voucher.terms
+    }
+
+    /// The denial that revokes it, for `Mesh::deny`. Nodes that have joined
+    /// stay members.
+    #[must_use]
+    pub fn revocation(&self) -> Denial {
+        self.revocation.clone()
+    }
+
+    #[doc(hidden)]
+    pub fn application_of(&self, node: &NodeId) -> Application {
+        let statement = Application::statement(&self.mesh, node);
+        let signature = Keypair::from_secret(&self.secret).sign(&statement);
+        Application { voucher: self.voucher.clone(), signature }
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut r = Reader::new(bytes);
+        let (mesh, secret) = (MeshId(r.array().ok()?), r.array().ok()?);
+        let voucher = Voucher::read(&mut r).ok()?;
+        let revocation = Denial::decode(r.rest()).ok()?;
+        // Whoever revokes an invitation must not exclude a node by that.
+        let id = Keypair::from_secret(&secret).node_id();
+        (voucher.id == id && revocation.node == id).then_some(())?;
+        Some(StandingInvitation { mesh, secret, voucher, revocation })
+    }
+}
+
+/// The text is not a [`StandingInvitation`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("this is not one whole standing invitation, which begins with `knhks1`")]
+#[non_exhaustive]
+pub struct NotAStandingInvitation;
+
+impl FromStr for StandingInvitation {
+    type Err = NotAStandingInvitation;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let bytes = armor::decode(Self::PREFIX, text);
+        bytes.and_then(|bytes| Self::decode(&bytes)).ok_or(NotAStandingInvitation)
+    }
+}
+
+impl fmt::Display for StandingInvitation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (voucher, revocation) = (self.voucher.encode(), self.revocation.encode());
+        let content = [&self.mesh.0[..], &self.secret, &voucher, &revocation].concat();
+        f.write_str(&armor::encode(Self::PREFIX, &content))
+    }
+}
+
+impl fmt::Debug for StandingInvitation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "StandingInvitation({:?} to {:?})", self.id(), self.mesh)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_application_holds_for_one_node_and_mesh_and_no_bit_of_it_can_be_changed() {
+        let operator = Keypair::from_secret(&[1; 32]);
+        let (by, mesh, node) = (operator.node_id(), MeshId([2; 32]), NodeId([3; 32]));
+        let region = Some("eu".into());
+        let terms = StandingTerms { region, ephemeral: true, ..StandingTerms::default() };
+        let invitation = StandingInvitation::sign(&operator, mesh, terms, WallMs(4)).unwrap();
+        let application = invitation.application_of(&node);
+        assert!(application.is_signed(&node, &by, &mesh));
+        assert!(!application.is_signed(&NodeId([4; 32]), &by, &mesh));
+        assert!(!application.is_signed(&node, &invitation.id(), &mesh));
+        assert!(!application.is_signed(&node, &by, &MeshId([4; 32])));
+        let whole = application.encode();
+        assert_eq!(Application::decode(&whole), Ok(application));
+        for at in 0..whole.len() {
+            assert!(Application::decode(&whole[..at]).is_err());
+            for bit in [0, 1, 7] {
+                let mut bytes = whole.clone();
+                bytes[at] ^= 1 << bit;
+                let changed = Application::decode(&bytes);
+                assert!(!changed.is_ok_and(|it| it.is_signed(&node, &by, &mesh)), "{at} {bit}");
+            }
+        }
+        let text = invitation.to_string();
+        assert!((0..text.len()).all(|cut| text[..cut].parse::<StandingInvitation>().is_err()));
+        assert_eq!(format!("{}\n{}\n", &text[..80], &text[80..]).parse(), Ok(invitation.clone()));
+        let revocation = Denial::sign(&operator, &mesh, node, WallMs(4));
+        let forged = StandingInvitation { revocation, ..invitation }.to_string();
+        assert_eq!(forged.parse::<StandingInvitation>(), Err(NotAStandingInvitation));
+    }
+}

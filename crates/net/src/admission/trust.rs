@@ -1,0 +1,535 @@
+//! Decides whether a node is admitted. Nodes are checked by TLS during a handshake; after each
+//! handshake, because a resumed session skips the verifier of TLS; and on every live link when
+//! something changes.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use knhk_mesh_core::admission::{Denial, NEVER, NotAdmitted, Pass, Terms};
+use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
+use knhk_mesh_core::messages::Message;
+use knhk_mesh_core::time::WallMs;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::time::Instant;
+use webpki::KeyUsage;
+
+use super::chain::{self, Anchors};
+use super::doubts::{Doubt, Doubts};
+use super::invitations::{self, Granted};
+use super::legacy::Gate;
+use super::{
+    AdmissionError, Application, Credentials, InvitationRefused, Invitations, Membership, Outlook,
+    Proven, StandingTerms, Unproven, certificates,
+};
+use crate::clock::WallClock;
+use crate::dropped::Dropped;
+use crate::fs::new_file;
+
+/// Nodes whose passes are remembered for as long as their sessions may be resumed.
+const MAX_SHOWN: usize = 8_192;
+/// How often a denied node that dials gets the proof. In between, TLS refuses it.
+const SEND_DENIAL_EVERY: Duration = Duration::from_secs(10);
+/// How often a node asks for a new pass.
+const RENEW_EVERY: Duration = Duration::from_secs(30);
+
+pub struct Trust {
+    pub keypair: Arc<Keypair>,
+    own: NodeId,
+    pub mesh: MeshId,
+    /// The id of the operator's key, if the mesh has one.
+    admission_key: Option<NodeId>,
+    /// The operator's key, at the node that founded the mesh.
+    pub operator: Option<Arc<Keypair>>,
+    pub credentials: Credentials,
+    pub gate: Gate,
+    clock: WallClock,
+    pub folder: Option<PathBuf>,
+    state: Mutex<State>,
+    doubts: Mutex<Doubts>,
+    anchors: RwLock<Arc<Anchors>>,
+    /// Counts the changes after which every live link is checked again.
+    changes: watch::Sender<u64>,
+    /// Notifies the node task of a new own proof or a denial of this node.
+    pub update: Notify,
+    saving: Mutex<()>,
+    /// Whether [`Trust::deny`] got the denials that were on disk.
+    knows_denials: AtomicBool,
+    /// Asks the node what it knows of its mesh.
+    pub outlook: OnceLock<mpsc::Sender<oneshot::Sender<Outlook>>>,
+}
+
+#[derive(Default)]
+pub struct State {
+    /// The denials in the node's state.
+    denials: HashMap<NodeId, Denial>,
+    /// A denial of this node that a peer sent when it closed a connection.
+    own_denial: Option<Denial>,
+    pub invitations: Invitations,
+    pass: Option<Pass>,
+    /// When this node asked for a new pass.
+    asked: Option<Instant>,
+    /// The certificates that TLS shows.
+    pub(crate) chain: Bytes,
+    /// When the last of the roots ends.
+    pub(crate) roots_end: Option<WallMs>,
+    /// The valid passes that nodes showed.
+    shown: HashMap<NodeId, Pass>,
+    /// When denied nodes that dialled got the proof.
+    denial_sent: HashMap<NodeId, Instant>,
+}
+
+impl State {
+    /// Whether an inviter on whom `pass` depends was denied.
+    fn is_of_denied(&self, pass: &Pass) -> bool {
+        let mut denials = pass.inviters().filter_map(|node| self.denials.get(&node));
+        denials.any(|denial| denial.voids(pass))
+    }
+}
+
+/// What a node knows about admission when it starts. The fields are those of [`Trust`].
+pub(crate) struct Basis {
+    pub(crate) keypair: Arc<Keypair>,
+    pub(crate) mesh: MeshId,
+    pub(crate) admission_key: Option<NodeId>,
+    pub(crate) operator: Option<Arc<Keypair>>,
+    pub(crate) credentials: Credentials,
+    pub(crate) clock: WallClock,
+    pub(crate) folder: Option<PathBuf>,
+}
+
+impl Trust {
+    /// Reads the open invitations from the data folder. Blocks on the disk.
+    pub(crate) fn open(basis: Basis, gate: Gate) -> Result<Arc<Self>, AdmissionError> {
+        let Basis { keypair, mesh, admission_key, operator, credentials, clock, folder } = basis;
+        let trust = Trust {
+            own: keypair.node_id(),
+            keypair,
+            mesh,
+            admission_key,
+            operator,
+            credentials,
+            gate,
+            clock,
+            folder,
+            state: Mutex::default(),
+            doubts: Mutex::default(),
+            anchors: RwLock::new(Arc::new(Anchors::Themselves)),
+            changes: watch::Sender::new(0),
+            update: Notify::new(),
+            saving: Mutex::default(),
+            knows_denials: AtomicBool::new(false),
+            outlook: OnceLock::new(),
+        };
+        match &trust.credentials {
+            Credentials::None => {}
+            Credentials::Membership(membership) => {
+                // A pass that seems to have ended is shown as a problem. The clock may be wrong.
+                membership.check(&trust.own, WallMs(0)).map_err(AdmissionError::OwnPass)?;
+                let mut state = trust.lock();
+                state.pass = Some(membership.pass.clone());
+                state.invitations = trust.load_invitations()?;
+            }
+            Credentials::Certificate { roots, .. } => {
+                trust.note_end_of_roots(roots);
+                let roots = Anchors::Roots(trust.mesh, certificates::read_roots(roots)?);
+                *trust.anchors.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(roots);
+            }
+        }
+        Ok(Arc::new(trust))
+    }
+
+    fn load_invitations(&self) -> Result<Invitations, AdmissionError> {
+        self.folder.as_deref().map_or_else(|| Ok(Invitations::default()), Invitations::open)
+    }
+
+    pub fn now(&self) -> WallMs {
+        self.clock.now()
+    }
+
+    /// Changes whenever every live link has to be checked again.
+    pub fn changes(&self) -> watch::Receiver<u64> {
+        self.changes.subscribe()
+    }
+
+    /// Finds out which node a chain of certificates proves.
+    pub(crate) fn prove(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+        usage: KeyUsage,
+    ) -> Result<Proven, Unproven> {
+        let wall = WallMs(now.as_secs().saturating_mul(1_000));
+        self.gate.prove(&self.anchors(), chain, wall, |anchors| anchors.prove(chain, now, usage))
+    }
+
+    /// Does the same for a node in a handshake, and notes if its dates are wrong.
+    pub(crate) fn prove_peer(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+        usage: KeyUsage,
+    ) -> Result<Proven, Unproven> {
+        let proven = self.prove(chain, now, usage);
+        if proven == Err(Unproven::Expired) {
+            self.doubt_dates(chain, WallMs(now.as_secs().saturating_mul(1_000)));
+        }
+        proven
+    }
+
+    pub fn doubts(&self) -> MutexGuard<'_, Doubts> {
+        self.doubts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn anchors(&self) -> Arc<Anchors> {
+        self.anchors.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Checks a node without its pass. After an error, no pass would admit it.
+    pub(crate) fn check_node(&self, node: &NodeId) -> Result<(), NotAdmitted> {
+        // Not `Denied`, because there is no denial that the node could be shown.
+        if self.gate.refuses(node) {
+            return Err(NotAdmitted::OtherNode);
+        }
+        let denied = self.lock().denials.get(node).is_some_and(Denial::is_for_ever);
+        if denied { Err(NotAdmitted::Denied) } else { Ok(()) }
+    }
+
+    /// Whether a node that proved its key is admitted now, and until when.
+    pub(crate) fn admits(&self, node: &NodeId) -> Result<WallMs, NotAdmitted> {
+        self.check_node(node)?;
+        if !self.uses_passes() {
+            return Ok(NEVER);
+        }
+        let state = self.lock();
+        let shown = state.shown.get(node).ok_or(NotAdmitted::OtherNode)?;
+        if state.is_of_denied(shown) {
+            return Err(NotAdmitted::Denied);
+        }
+        let until = shown.terms().until;
+        if until <= self.now() { Err(NotAdmitted::Expired) } else { Ok(until) }
+    }
+
+    /// Checks whether the node with these certificates is admitted now, and until when. TLS may
+    /// have verified them long ago.
+    pub(crate) fn admits_chain(&self, chain: &[CertificateDer<'_>]) -> Result<Proven, NotAdmitted> {
+        let proven = self.identify(chain)?;
+        let until = self.admits(&proven.node)?.min(proven.until);
+        Ok(Proven { until, ..proven })
+    }
+
+    /// Finds out which node has these certificates, which TLS has verified. It may still have to
+    /// show a pass.
+    pub(crate) fn identify(&self, chain: &[CertificateDer<'_>]) -> Result<Proven, NotAdmitted> {
+        let now = self.now();
+        let again = |anchors: &Anchors| anchors.prove_again(chain, now);
+        let proven =
+            self.gate.prove(&self.anchors(), chain, now, again).map_err(|why| match why {
+                Unproven::Expired => NotAdmitted::Expired,
+                Unproven::BadProof | Unproven::NotIssued => NotAdmitted::Signature,
+            })?;
+        self.check_node(&proven.node).map(|()| proven)
+    }
+
+    /// Whether links begin with passes.
+    pub fn uses_passes(&self) -> bool {
+        matches!(self.credentials, Credentials::Membership(_))
+    }
+
+    /// The pass of this node, if it has one.
+    pub fn pass(&self) -> Option<Pass> {
+        self.lock().pass.clone()
+    }
+
+    /// Checks a pass that `node` showed, and remembers it.
+    pub(crate) fn check_pass(&self, node: &NodeId, pass: &Pass) -> Result<(), NotAdmitted> {
+        let key = self.admission_key.as_ref().ok_or(NotAdmitted::Signature)?;
+        let now = self.now();
+        if self.lock().is_of_denied(pass) {
+            return Err(NotAdmitted::Denied);
+        }
+        let checked = pass.check(node, key, &self.mesh, now);
+        if checked == Err(NotAdmitted::Expired) {
+            pass.check(node, key, &self.mesh, WallMs(0))?;
+            self.doubts().note(*node, Doubt::Pass);
+        }
+        checked?;
+        let mut state = self.lock();
+        if state.shown.len() >= MAX_SHOWN {
+            state.shown.retain(|_, shown| shown.terms().until > now);
+        }
+        if state.shown.len() >= MAX_SHOWN
+            && let Some(first) = state.shown.keys().next().copied()
+        {
+            state.shown.remove(&first);
+        }
+        state.shown.insert(*node, pass.clone());
+        Ok(())
+    }
+
+    /// Whether this node should ask for a new pass now.
+    pub fn wants_renewal(&self) -> bool {
+        let now = Instant::now();
+        let wall = self.now();
+        let mut state = self.lock();
+        let wanted = state.pass.as_ref().is_some_and(|pass| pass.is_half_over(wall))
+            && state.asked.is_none_or(|asked| now >= asked + RENEW_EVERY);
+        if wanted {
+            state.asked = Some(now);
+        }
+        wanted
+    }
+
+    /// Stores a new pass of this node. Blocks on the disk.
+    pub fn store_pass(&self, pass: Pass) -> Result<(), AdmissionError> {
+        let Credentials::Membership(Membership { genesis, .. }) = &self.credentials else {
+            return Err(AdmissionError::NoPasses);
+        };
+        let renewed = Membership { genesis: genesis.clone(), pass };
+        renewed.check(&self.own, self.now())?;
+        if let Some(folder) = &self.folder {
+            renewed.write(folder)?;
+        }
+        self.lock().pass = Some(renewed.pass);
+        self.update.notify_one();
+        Ok(())
+    }
+
+    /// Gives `node` a pass for the secret of an invitation. A counted use is on disk before this
+    /// returns.
+    pub async fn redeem(
+        self: &Arc<Self>,
+        node: NodeId,
+        secret: &[u8; 16],
+    ) -> Result<Membership, InvitationRefused> {
+        self.check_node(&node).map_err(|_| InvitationRefused::Excluded)?;
+        let granted = self.lock().invitations.redeem(secret, node, self.now())?;
+        // After a failure the use stays with the node, which can ask again.
+        let what = "the use of an invitation cannot be stored";
+        if granted.counted && self.save_invitations().await.or_debug(what).is_none() {
+            return Err(InvitationRefused::Busy);
+        }
+        self.admit(node, granted, None)
+    }
+
+    /// Gives `node` a pass for a standing invitation. If this node cannot sign such a pass, it
+    /// returns the addresses of other inviters.
+    pub async fn apply(
+        &self,
+        node: NodeId,
+        application: &Application,
+    ) -> Result<Result<Membership, Vec<SocketAddr>>, InvitationRefused> {
+        let StandingTerms { until, region, may_lead, ephemeral } =
+            application.voucher.terms.clone();
+        let is_signed = |key: NodeId| application.is_signed(&node, &key, &self.mesh);
+        if until <= self.now() || !self.admission_key.is_some_and(is_signed) {
+            return Err(InvitationRefused::Ended);
+        }
+        let (reply, outlook) = oneshot::channel();
+        let asked = self.outlook.get().and_then(|node| node.try_send(reply).ok());
+        asked.ok_or(InvitationRefused::Busy)?;
+        let outlook = outlook.await.map_err(|_| InvitationRefused::Busy)?;
+        let invitation = application.voucher.id;
+        self.check_node(&invitation).map_err(|_| InvitationRefused::Revoked)?;
+        self.check_node(&node).map_err(|_| InvitationRefused::Excluded)?;
+        let granted = Granted { region, inviter: false, may_lead, ephemeral, counted: false };
+        let Ok(given) = self.admit(node, granted, None) else { return Ok(Err(outlook.inviters)) };
+        // Members of protocol version 1 would count an ephemeral one for the quorum.
+        if !self.may_admit() || !outlook.is_informed || (ephemeral && outlook.version < 2) {
+            return Err(InvitationRefused::Busy);
+        }
+        // After a theft, this shows whom to deny. The limit of handshakes bounds the lines.
+        tracing::info!(target: "knhk_mesh", %node, %invitation, "admitted a node");
+        Ok(Ok(given))
+    }
+
+    /// Gives `node` a new pass for the valid one that it showed.
+    pub(crate) fn renew(&self, node: NodeId, pass: &Pass) -> Result<Membership, InvitationRefused> {
+        let valid = self.check_node(&node).and_then(|()| self.check_pass(&node, pass));
+        valid.map_err(|_| InvitationRefused::Excluded)?;
+        let Terms { region, inviter, .. } = pass.terms().clone();
+        let (may_lead, ephemeral) = (pass.may_lead(), pass.is_ephemeral());
+        self.admit(
+            node,
+            Granted { region, inviter, may_lead, ephemeral, counted: false },
+            Some(pass),
+        )
+    }
+
+    /// Signs a pass, which may renew the pass `old`: with the operator's key if this node has it,
+    /// so that the pass does not depend on this node.
+    fn admit(
+        &self,
+        node: NodeId,
+        Granted { region, inviter, may_lead, ephemeral, .. }: Granted,
+        old: Option<&Pass>,
+    ) -> Result<Membership, InvitationRefused> {
+        let (Credentials::Membership(Membership { genesis, .. }), Some(own)) =
+            (&self.credentials, self.pass())
+        else {
+            return Err(InvitationRefused::Ended);
+        };
+        let lasts = if ephemeral { Pass::LASTS_EPHEMERAL } else { Pass::LASTS }.as_millis() as u64;
+        let until = if inviter { NEVER } else { WallMs(self.now().0.saturating_add(lasts)) };
+        let terms = Terms { node, region, inviter, may_lead, until };
+        let (signer, own) = match &self.operator {
+            Some(operator) => (operator, None),
+            None => (&self.keypair, Some(own)),
+        };
+        let pass = Pass::sign(&**signer, own, &self.mesh, terms, old);
+        let pass = if ephemeral { pass.into_ephemeral(&**signer, &self.mesh) } else { pass };
+        let given = Membership { genesis: genesis.clone(), pass };
+        // This node may not be an inviter, or not one for this region.
+        given.check(&node, self.now()).map_err(|_| InvitationRefused::Ended)?;
+        Ok(given)
+    }
+
+    /// Adds a denial from the node's state.
+    pub fn deny(&self, denial: Denial) {
+        // The link of a node that leaves ends with its goodbye, which is still on its way.
+        let leaves = denial.is_of_itself();
+        self.lock().denials.insert(denial.node, denial);
+        if !leaves {
+            self.changes.send_modify(|count| *count += 1);
+        }
+    }
+
+    /// The denials that were on disk are known, so this node may give passes.
+    pub fn begin_to_admit(&self) {
+        self.knows_denials.store(true, Ordering::Release);
+    }
+
+    /// Whether this node may give passes.
+    pub(crate) fn may_admit(&self) -> bool {
+        self.knows_denials.load(Ordering::Acquire)
+    }
+
+    /// Returns the message that proves that the node with these certificates is denied; empty if it
+    /// is not.
+    pub fn denial_of(&self, chain: &[CertificateDer<'_>]) -> Bytes {
+        let node = chain.get(1).and_then(chain::public_key);
+        let denial = node.and_then(|node| self.lock().denials.get(&node).cloned());
+        let denial = denial.filter(Denial::is_for_ever);
+        denial.map(|denial| Message::Denial(denial).encode()).unwrap_or_default()
+    }
+
+    /// Keeps `reason`, with which a peer closed a connection, if it is a valid denial of this node.
+    pub(crate) fn receive_denial(&self, reason: &Bytes) {
+        if let Ok(Message::Denial(denial)) = Message::decode(reason)
+            && denial.node == self.own
+            && self.admission_key.is_some_and(|key| denial.check(&key, &self.mesh).is_ok())
+        {
+            self.lock().own_denial = Some(denial);
+            self.update.notify_one();
+        }
+    }
+
+    /// Takes the denial that [`Trust::receive_denial`] kept.
+    pub fn take_own_denial(&self) -> Option<Denial> {
+        self.lock().own_denial.take()
+    }
+
+    /// Checks a node that dials, during the handshake. A denied node may pass now and then, so that
+    /// it gets the proof afterwards.
+    pub(crate) fn may_dial(&self, node: &NodeId) -> Result<(), NotAdmitted> {
+        let may = self.check_node(node);
+        if may != Err(NotAdmitted::Denied) {
+            return may;
+        }
+        let now = Instant::now();
+        let mut state = self.lock();
+        // There are no more entries than denials.
+        match state.denial_sent.insert(*node, now) {
+            Some(last) if now < last + SEND_DENIAL_EVERY => {
+                state.denial_sent.insert(*node, last);
+                may
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits until the node has to look at [`Trust::own_proof`] and [`Trust::take_own_denial`]
+    /// again.
+    pub async fn updated(&self) {
+        self.update.notified().await;
+    }
+
+    /// The clock was set back by `by_ms`. Invitations that were made since it showed `since` would
+    /// last so much longer than they were meant to.
+    pub fn set_invitations_back(self: &Arc<Self>, since: WallMs, by_ms: u64) {
+        if self.lock().invitations.set_back(since, by_ms) {
+            let trust = Arc::clone(self);
+            // After a failure they are written with the next invitation.
+            tokio::spawn(async move { trust.save_invitations().await });
+        }
+    }
+
+    /// Writes the open invitations to the disk.
+    pub async fn save_invitations(self: &Arc<Self>) -> Result<(), AdmissionError> {
+        let Some(folder) = &self.folder else { return Ok(()) };
+        let path = folder.join(invitations::FILE);
+        let trust = Arc::clone(self);
+        let write = move || {
+            // The caller may have given up, so only this function knows when the write ends.
+            let _one_at_a_time = trust.saving.lock().unwrap_or_else(PoisonError::into_inner);
+            let bytes = trust.lock().invitations.to_file();
+            new_file::replace(&path, &bytes)
+                .map_err(|source| AdmissionError::Io { path: path.clone(), source })
+        };
+        tokio::task::spawn_blocking(write).await.unwrap_or(Err(AdmissionError::Stopped))
+    }
+
+    /// Reads this node's certificate, if an authority issues it. Blocks on the disk.
+    pub fn certificate(&self) -> Result<Option<CertificateDer<'static>>, AdmissionError> {
+        let Credentials::Certificate { certificate: path, .. } = &self.credentials else {
+            return Ok(self.gate.certificate(&self.keypair)?);
+        };
+        let first = certificates::read(path)?.into_iter().next();
+        Ok(first)
+    }
+
+    /// Checks this node's own certificates as a peer would.
+    pub(crate) fn check_own(&self, chain: &[CertificateDer<'_>]) -> Result<(), AdmissionError> {
+        let now = UnixTime::since_unix_epoch(Duration::from_millis(self.now().0));
+        let reason = match self.prove(chain, now, KeyUsage::client_auth()) {
+            Ok(proven) if proven.node == self.own => return Ok(()),
+            Ok(_) => "it is for another node".to_owned(),
+            Err(why @ Unproven::Expired) => format!(
+                "{why} by this machine's clock, which shows {}. Set the clock if that is wrong",
+                crate::clock::in_utc(self.now())
+            ),
+            Err(why) => why.to_string(),
+        };
+        let path = match &self.credentials {
+            Credentials::Certificate { certificate, .. } => certificate.clone(),
+            _ => PathBuf::new(),
+        };
+        Err(AdmissionError::NotOurs { path, reason })
+    }
+
+    /// Reads the roots again and checks every link. Blocks on the disk.
+    pub(crate) fn reload_roots(&self) -> Result<(), AdmissionError> {
+        if let Credentials::Certificate { roots, .. } = &self.credentials {
+            self.note_end_of_roots(roots);
+            let roots = Anchors::Roots(self.mesh, certificates::read_roots(roots)?);
+            *self.anchors.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(roots);
+            self.changes.send_modify(|count| *count += 1);
+        }
+        Ok(())
+    }
+
+    pub fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl std::fmt::Debug for Trust {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Trust({:?})", self.credentials)
+    }
+}

@@ -1,0 +1,11 @@
+//! The links between nodes, and the admission control that decides who gets one.
+//!
+//! This crate is a part of `knhk-mesh`, which re-exports what is stable. Depend on that one.
+#![forbid(unsafe_code)]
+#![allow(missing_docs, reason = "only knhk-mesh uses this crate")]
+
+pub mod transport;
+
+pub mod admission;
+
+use knhk_mesh_base::{clock, dropped, error, fs, host, protocol};

@@ -1,0 +1,104 @@
+//! Chooses a transport, and binds it with all that decides about admission in place.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use knhk_mesh_core::identity::NodeId;
+use tokio::sync::mpsc;
+
+use super::memory::{Memory, MemoryHub};
+use super::quic::Quic;
+use super::quic::faults::Network;
+use super::tcp::Tcp;
+use super::{BindError, Event, Settings, TcpSettings, TcpStatus, Transport};
+use crate::admission::legacy::Gate;
+use crate::admission::{AdmissionError, Basis, Credentials, Trust};
+
+/// The transport of the links.
+#[derive(Clone, Default)]
+pub enum TransportKind {
+    /// QUIC with TLS 1.3 over UDP.
+    #[default]
+    Quic,
+    /// TCP in clear, for development on one host.
+    Tcp,
+    /// Channels inside this process, for tests. Nodes with clones of one hub reach each other.
+    Memory(MemoryHub),
+    /// QUIC over a network with faults, for tests of the whole stack.
+    #[doc(hidden)]
+    QuicOver(Network),
+}
+
+impl fmt::Debug for TransportKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            TransportKind::Quic => "Quic",
+            TransportKind::Tcp => "Tcp",
+            TransportKind::Memory(_) => "Memory",
+            TransportKind::QuicOver(_) => "QuicOver",
+        })
+    }
+}
+
+impl Settings {
+    /// What admits the peers of a transport with these settings. Blocks on the disk.
+    pub(super) fn trust(&self, gate: Gate) -> Result<Arc<Trust>, AdmissionError> {
+        let Settings { keypair, mesh, admission_key, operator, credentials, clock, folder, .. } =
+            self.clone();
+        Trust::open(
+            Basis { keypair, mesh, admission_key, operator, credentials, clock, folder },
+            gate,
+        )
+    }
+}
+
+/// QUIC over TCP. The other transports have none.
+impl Transport {
+    /// Begins to accept and dial over TCP.
+    #[doc(hidden)]
+    pub fn open_tcp(&self, settings: &TcpSettings) {
+        if let Transport::Quic(quic) = self {
+            quic.open_tcp(settings);
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn tcp_status(&self) -> TcpStatus {
+        if let Transport::Quic(quic) = self { quic.tcp_status() } else { TcpStatus::default() }
+    }
+
+    /// Replaces the link with `node` if it answers over UDP.
+    #[doc(hidden)]
+    pub fn try_udp(&self, node: NodeId, addresses: &[SocketAddr]) {
+        if let Transport::Quic(quic) = self {
+            quic.try_udp(node, addresses);
+        }
+    }
+}
+
+impl Transport {
+    #[doc(hidden)]
+    pub fn behind(
+        gate: Gate,
+        kind: TransportKind,
+        settings: Settings,
+        events: mpsc::Sender<Event>,
+    ) -> Result<Self, BindError> {
+        let has_tls = matches!(kind, TransportKind::Quic | TransportKind::QuicOver(_));
+        if !has_tls && (gate.uses_tokens() || !matches!(settings.credentials, Credentials::None)) {
+            return Err(AdmissionError::NeedsQuic.into());
+        }
+        settings.check(settings.bind, matches!(kind, TransportKind::Tcp))?;
+        let trust = settings.trust(gate)?;
+        Ok(match kind {
+            TransportKind::Quic | TransportKind::QuicOver(_) => {
+                Transport::Quic(Quic::bind_with(trust, settings, events)?)
+            }
+            TransportKind::Tcp => Transport::Tcp(Tcp::bind_with(trust, settings, events)?),
+            TransportKind::Memory(hub) => {
+                Transport::Memory(Memory::bind_with(trust, settings, events, hub)?)
+            }
+        })
+    }
+}

@@ -1,0 +1,446 @@
+//! From an address to a link: both ends prove their keys, check each other's admission, and make
+//! sure that there is only one link.
+//!
+//! ```text
+//!   dialler                                   acceptor
+//!   TLS: certificates          ─────────────► verify               (a new peer: two round trips)
+//!   hello: pass, digest ────────────────────► check again, add the link
+//!   Up ◄──────────────────────────────────── hello: pass, digest
+//!
+//!   ticket; early hello: digest ────────────► check, reply at once (a known peer: one round trip)
+//!   Up ◄──────────────────────────────────── hello: digest
+//!   end of TLS                 ─────────────► check again, add the link
+//! ```
+//!
+//! The dialler knows that it is admitted only when it has the acceptor's hello: in TLS 1.3 the
+//! client is done before the server has seen its certificate. A resumed session does not verify
+//! certificates, so the peer is checked again after every handshake. The acceptor adds the link
+//! only after the end of the handshake, which a replay of early data cannot reach. A hello may also
+//! hold a question, which [`super::ask`] answers instead.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use knhk_mesh_core::admission::NotAdmitted;
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::messages::{Close, Lane};
+use quinn::{Connection, Incoming, ZeroRttAccepted};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
+
+use super::super::limits::{HalfOpen, HandshakeRefused};
+use super::super::state::{Dial, Handshake, TransportState};
+use super::super::tls::server_name;
+use super::super::{DialError, Down, Event, Link, LinkId, Path, Target};
+use super::carrier::is_stand_in;
+use super::close::{self, close_for, code, dial_error, malformed};
+use super::hello::Hello;
+use super::{QuicConnection, Shared, ask, endpoint, relay, streams};
+use crate::admission::Proven;
+use crate::host::canonical;
+
+/// Most digests and heartbeats that wait for the owner, on a link that relays may use.
+const WAITING_DATAGRAMS: usize = 64;
+
+/// An admitted peer and its hello.
+struct Admitted {
+    peer: Proven,
+    hello: Hello,
+    /// The hello was early data.
+    early: bool,
+    /// The acceptor has sent its own hello already.
+    answered: bool,
+}
+
+/// Creates a hello with the newest digest. The dialler's asks for one, the acceptor's is a `reply`.
+fn hello_with_digest(local: &TransportState, reply: bool) -> Hello {
+    Hello::of_digest(local.hello_digest.encode(reply, local.trust.now()))
+}
+
+/// Creates a hello with the pass of this node, if it has one.
+fn whole_hello(local: &TransportState, reply: bool) -> Hello {
+    Hello { pass: local.trust.pass(), ..hello_with_digest(local, reply) }
+}
+
+/// Accepts connections until the endpoint closes.
+pub(super) async fn accept_loop(shared: Arc<Shared>) {
+    while let Some(incoming) = shared.endpoint.accept().await {
+        let ip = shared.carriers.origin(incoming.remote_address()).ip();
+        let proved = incoming.remote_address_validated();
+        match shared.local.begin_handshake(ip, proved, Instant::now()) {
+            Ok(half_open) => {
+                tokio::spawn(accept(shared.clone(), half_open, incoming));
+            }
+            Err(HandshakeRefused::NotProved) if incoming.may_retry() => {
+                let _ = incoming.retry();
+            }
+            Err(_) => incoming.refuse(),
+        }
+    }
+}
+
+/// Accepts a connection and reads from it until the link ends.
+async fn accept(shared: Arc<Shared>, half_open: HalfOpen, incoming: Incoming) {
+    let local = &shared.local;
+    let begun = Instant::now();
+    shared.tls.follow_clock();
+    let connection = match incoming.accept() {
+        Ok(connecting) => connecting.into_0rtt(),
+        Err(error) => return local.count_failure(&dial_error(&error)),
+    };
+    let Ok((connection, established)) = connection else { return };
+    let admitted = accept_hello(&shared, &connection, established);
+    let admitted = match timeout(local.settings.handshake_timeout, admitted).await {
+        Ok(Ok(Some(admitted))) => admitted,
+        Ok(Ok(None)) => return,
+        Ok(Err(why)) => {
+            close::close(&connection, close_for(&why), &local.trust);
+            if let (DialError::OtherVersion(version), Ok(peer)) =
+                (&why, shared.identify(&connection))
+            {
+                let addr = canonical(shared.carriers.origin(connection.remote_address()));
+                let other = Event::OtherVersion { node: peer.node, addr, version: *version };
+                // If the node has stopped, nobody needs to know.
+                let _ = local.events.send(other).await;
+            }
+            return local.count_failure(&why);
+        }
+        Err(_) => {
+            connection.close(code(Close::Leaving), b"");
+            return local.count_failure(&DialError::TimedOut);
+        }
+    };
+    drop(half_open);
+    // A dialler that makes a whole handshake knows the links that came up before it. One that sends
+    // early data may not know the newest.
+    let length = if admitted.early { local.settings.handshake_timeout } else { begun.elapsed() };
+    let handshake = Handshake { length, early: admitted.early };
+    let added = local.admits(admitted.peer.node);
+    let added =
+        added.and_then(|()| add_link(&shared, &connection, admitted.peer, false, handshake));
+    let (link, replaced) = match added {
+        Ok(added) => added,
+        Err(why) => {
+            local.count_failure(&DialError::from(why));
+            return close::close(&connection, why, &local.trust);
+        }
+    };
+    if !admitted.answered {
+        // A new connection has credit, so this does not wait.
+        if whole_hello(local, true).send(&connection).await.is_err() {
+            link.end(Down::Lost);
+        }
+    }
+    endpoint::widen(&connection, local.settings.profile);
+    run(&shared, connection, link, replaced, admitted.hello.digest).await;
+}
+
+/// Waits for the dialler's hello and checks its admission. Returns `None` if the hello was a
+/// question, which is answered then.
+async fn accept_hello(
+    shared: &Shared,
+    connection: &Connection,
+    established: ZeroRttAccepted,
+) -> Result<Option<Admitted>, DialError> {
+    let local = &shared.local;
+    let mut stream = connection.accept_uni().await.map_err(|error| dial_error(&error))?;
+    let early = stream.is_0rtt();
+    let mut answered = false;
+    let mut early_hello = None;
+    if early {
+        let Ok(peer) = shared.admitted(connection) else {
+            // Before the end of the handshake, QUIC cannot tell the peer the reason.
+            established.await;
+            return Err(DialError::NotAdmitted);
+        };
+        let hello = Hello::read(&mut stream).await.map_err(|error| malformed(&error))?;
+        if local.links.has_room(&peer.node) {
+            hello_with_digest(local, true).send(connection).await?;
+            answered = true;
+        }
+        early_hello = Some(hello);
+    }
+    if !established.await
+        && let Some(error) = connection.close_reason()
+    {
+        return Err(dial_error(&error));
+    }
+    let hello = match early_hello {
+        Some(hello) => hello,
+        None => Hello::read(&mut stream).await.map_err(|error| malformed(&error))?,
+    };
+    let node = shared.identify(connection).map_err(|_| DialError::NotAdmitted)?.node;
+    if let Some(question) = hello.question {
+        ask::answer(shared, connection, node, question, hello.pass.as_ref()).await?;
+        return Ok(None);
+    }
+    if !early {
+        check_pass(shared, node, &hello)?;
+    }
+    let peer = shared.admitted(connection).map_err(|_| DialError::NotAdmitted)?;
+    Ok(Some(Admitted { peer, hello, early, answered }))
+}
+
+/// Checks the pass of a peer, if nodes need one.
+fn check_pass(shared: &Shared, node: NodeId, hello: &Hello) -> Result<(), DialError> {
+    let trust = &shared.local.trust;
+    if !trust.uses_passes() {
+        return Ok(());
+    }
+    let shown = hello.pass.as_ref().ok_or(NotAdmitted::Malformed);
+    shown.and_then(|pass| trust.check_pass(&node, pass)).map_err(|why| match why {
+        NotAdmitted::Expired => DialError::PassEnded,
+        _ => DialError::NotAdmitted,
+    })
+}
+
+/// Dials a target and reads from it until the link ends. A dial that `renews` a link reports no
+/// failure, because the old link is still up or ends by itself, or another dial is under way. If it
+/// `resumes`, it uses an earlier session if there is one.
+pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resumes: bool) {
+    match shared.local.links.begin_dial(target, renews) {
+        Ok(dial) => follow_dial(&shared, target, dial, renews, resumes).await,
+        Err(why) => {
+            target.node.inspect(|node| shared.relays.end_search(node));
+            if !renews {
+                let addr = shared.carriers.origin(target.addr);
+                shared.local.dial_failed(Target { addr, ..target }, why).await;
+            }
+        }
+    }
+}
+
+/// Dials like one that renews a link, but gives way if the `silent` link is heard again.
+pub(super) async fn dial_unless_heard(
+    shared: Arc<Shared>,
+    target: Target,
+    silent: Option<(LinkId, u64)>,
+) {
+    if let Ok(mut dial) = shared.local.links.begin_dial(target, true) {
+        dial.silent = silent;
+        follow_dial(&shared, target, dial, true, false).await;
+    }
+}
+
+async fn follow_dial(
+    shared: &Arc<Shared>,
+    target: Target,
+    mut dial: Dial<'_>,
+    renews: bool,
+    resumes: bool,
+) {
+    let path = shared.carriers.path(target.addr);
+    dial.set_path(path);
+    let connected = connect(shared, target, &mut dial, resumes && !renews).await;
+    if let (Some(node), None) = (&target.node, path.relay())
+        && connected.as_ref().map_or_else(is_of_target, |_| true)
+    {
+        shared.relays.end_search(node);
+    }
+    let added = connected.and_then(|(connection, admitted)| {
+        let handshake = Handshake { length: dial.age(), early: false };
+        match add_link(shared, &connection, admitted.peer, true, handshake) {
+            Ok((link, replaced)) => Ok((connection, link, replaced, admitted.hello.digest)),
+            Err(why) => {
+                connection.close(code(why), b"");
+                Err(DialError::from(why))
+            }
+        }
+    });
+    drop(dial);
+    match added {
+        Ok((connection, link, replaced, digest)) => {
+            run(shared, connection, link, replaced, digest).await;
+        }
+        Err(error) if renews => {
+            tracing::debug!(target: "knhk_mesh", %error, "a link cannot be renewed")
+        }
+        Err(why) => {
+            let addr = shared.carriers.origin(target.addr);
+            shared.local.dial_failed(Target { addr, ..target }, why).await;
+        }
+    }
+}
+
+/// Whether the target itself has refused a dial, as it would through a relay. Other errors may come
+/// from another machine with the same private address.
+const fn is_of_target(why: &DialError) -> bool {
+    matches!(
+        why,
+        DialError::AlreadyLinked
+            | DialError::AlreadyDialling
+            | DialError::NotAdmitted
+            | DialError::PassEnded
+            | DialError::OtherVersion(_)
+            | DialError::Full
+    )
+}
+
+/// Connects with a target, under an earlier session if there is one. A dial that `renews` a link
+/// shows the pass again, which may be a new one.
+async fn connect(
+    shared: &Shared,
+    target: Target,
+    dial: &mut Dial<'_>,
+    resumes: bool,
+) -> Result<(Connection, Admitted), DialError> {
+    let limit = shared.local.settings.handshake_timeout;
+    shared.tls.follow_clock();
+    // All seeds have the same name, so a session found under it could be that of another node.
+    let mut resumed = target.node.is_some() && resumes;
+    let connected = timeout(limit, connect_once(shared, target, dial, &mut resumed)).await;
+    match connected.unwrap_or(Err(DialError::TimedOut)) {
+        // The session may be outdated: certificates were renewed, or the peer has forgotten a pass.
+        // A whole handshake shows both again.
+        Err(DialError::NotAdmitted) if resumed => {
+            let connected = timeout(limit, connect_once(shared, target, dial, &mut false)).await;
+            connected.unwrap_or(Err(DialError::TimedOut))
+        }
+        other => other,
+    }
+}
+
+/// Connects under an earlier session if `resume` is set, and sets it to whether there was one. If
+/// this is cancelled, quinn closes the connection with code 0, [`Close::Leaving`].
+async fn connect_once(
+    shared: &Shared,
+    target: Target,
+    dial: &mut Dial<'_>,
+    resume: &mut bool,
+) -> Result<(Connection, Admitted), DialError> {
+    let config = if *resume { &shared.client } else { &shared.without_resumption };
+    let connecting = shared
+        .endpoint
+        .connect_with(config.clone(), target.addr, &server_name(target.node))
+        .map_err(|error| DialError::Unreachable(error.to_string()))?;
+    let (connection, early) = match connecting.into_0rtt() {
+        Ok((connection, accepted)) => (connection, Some(accepted)),
+        Err(connecting) => (connecting.await.map_err(|error| dial_error(&error))?, None),
+    };
+    *resume = early.is_some();
+    let admitted = match early {
+        None => exchange_hellos(shared, &connection, dial).await,
+        Some(accepted) => exchange_early_hellos(shared, &connection, accepted, dial).await,
+    };
+    if let Err(why) = &admitted {
+        close::receive_denial(&connection, &shared.local.trust);
+        connection.close(code(close_for(why)), b"");
+    }
+    Ok((connection, admitted?))
+}
+
+/// Sends a hello with the first packet, under an earlier session.
+async fn exchange_early_hellos(
+    shared: &Shared,
+    connection: &Connection,
+    accepted: ZeroRttAccepted,
+    dial: &mut Dial<'_>,
+) -> Result<Admitted, DialError> {
+    let sent = hello_with_digest(&shared.local, false).send(connection).await;
+    if !accepted.await {
+        if let Some(error) = connection.close_reason() {
+            return Err(dial_error(&error));
+        }
+        // The peer has lost the session, and drops the early data.
+        return exchange_hellos(shared, connection, dial).await;
+    }
+    sent?;
+    let peer = shared.admitted(connection).map_err(|_| DialError::NotAdmitted)?;
+    dial.set_node(peer.node)?;
+    let hello = Hello::receive(connection).await?;
+    Ok(Admitted { peer, hello, early: true, answered: true })
+}
+
+/// Sends a hello after a whole handshake.
+async fn exchange_hellos(
+    shared: &Shared,
+    connection: &Connection,
+    dial: &mut Dial<'_>,
+) -> Result<Admitted, DialError> {
+    let peer = shared.identify(connection).map_err(|_| DialError::NotAdmitted)?;
+    dial.take_turn(peer.node).await?;
+    let sent = whole_hello(&shared.local, false).send(connection).await;
+    let hello = Hello::receive(connection).await;
+    if matches!(hello, Err(DialError::Dates)) {
+        shared.local.trust.dates_refused_by(peer.node);
+    }
+    let hello = hello?;
+    sent?;
+    check_pass(shared, peer.node, &hello)?;
+    let peer = shared.admitted(connection).map_err(|_| DialError::NotAdmitted)?;
+    Ok(Admitted { peer, hello, early: false, answered: true })
+}
+
+/// Adds a link to the table. Returns it and the link that it replaces.
+fn add_link(
+    shared: &Shared,
+    connection: &Connection,
+    peer: Proven,
+    dialled: bool,
+    handshake: Handshake,
+) -> Result<(Link, Option<Link>), Close> {
+    let local = &shared.local;
+    let remote = connection.remote_address();
+    let stand_in = shared.carriers.find(remote);
+    let addr = match stand_in.as_ref().map(|stand_in| stand_in.carrier()) {
+        Some(carrier) => match carrier.path() {
+            Path::Relayed(_) => SocketAddr::from(([0; 4], 0)),
+            Path::Direct | Path::Tcp => carrier.origin(),
+        },
+        // Its carrier has ended during the handshake.
+        None if is_stand_in(remote) => return Err(Close::Leaving),
+        None => remote,
+    };
+    let (connection, trust) = (connection.clone(), local.trust.clone());
+    let connection = QuicConnection { connection, trust, stand_in };
+    let link = Link::new(peer.node, addr, dialled, connection);
+    link.set_admitted_until(peer.until, local.trust.now());
+    link.set_handshake(handshake.length);
+    let replaced = local.links.add(&link, handshake)?;
+    Ok((link, replaced))
+}
+
+/// Reports a new link, reads from it until it ends, and reports its end.
+async fn run(
+    shared: &Arc<Shared>,
+    connection: Connection,
+    link: Link,
+    replaced: Option<Link>,
+    digest: Option<Bytes>,
+) {
+    let local = &shared.local;
+    let was_relayed = |old: &Link| old.path().relay().is_some();
+    let is_punched = replaced
+        .as_ref()
+        .is_some_and(|old| was_relayed(old) || shared.relays.is_punched(&link.node()));
+    if local.up(&link, replaced).await {
+        tokio::spawn(streams::write_batches(
+            link.clone(),
+            connection.clone(),
+            local.settings.compression,
+            endpoint::uni_streams(local.settings.profile),
+        ));
+        let digest: Vec<Bytes> = digest.into_iter().collect();
+        let bytes = digest.iter().map(Bytes::len).sum();
+        let reads = async |sorted| {
+            if local.deliver(&link, bytes, Lane::Digest, digest).await {
+                streams::read_batches(local, &link, &connection, sorted).await;
+            }
+        };
+        let (sorter, sorted) =
+            relay::is_offered(&connection).then(|| mpsc::channel(WAITING_DATAGRAMS)).unzip();
+        // The box keeps the tasks of other links small.
+        let serves = async {
+            let Some(sorter) = sorter else { return std::future::pending().await };
+            Box::pin(relay::serve(shared, &link, &connection, is_punched, sorter)).await;
+        };
+        tokio::select! {
+            biased;
+            () = reads(sorted) => {}
+            () = serves => {}
+        }
+    }
+    close::receive_denial(&connection, &local.trust);
+    local.down(&link, close::link_error(&connection)).await;
+}

@@ -1,0 +1,310 @@
+//! Relays: a member carries the QUIC packets of two others that do not reach each other. TLS is
+//! between those two, and nothing above the link knows the difference (ADR 0068).
+//!
+//! ```text
+//!   A ══════════════ relayed link: a connection of its own ══════════════ B
+//!   A ── hop: forward(B, packet) ──► relay ── hop: deliver(A, packet) ──► B
+//! ```
+//!
+//! A hop is a link that is not relayed itself, and whose ends have both offered this in their TLS
+//! handshake. Other links never get a datagram of this module.
+//!
+//! quinn calls a carrier while it holds the lock of a connection, and the carrier locks [`Relays`].
+//! So no connection is used while that is locked. Nor does a carrier use its hop's connection,
+//! because a peer can move any connection onto a relay, even that of the hop itself.
+
+pub(super) mod guest;
+mod hop;
+mod routes;
+pub(super) mod search;
+mod service;
+mod watch;
+pub mod wire;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use knhk_mesh_core::identity::NodeId;
+use quinn::Connection;
+use quinn::crypto::rustls::HandshakeData;
+use tokio::sync::{Semaphore, mpsc};
+
+use super::Shared;
+use super::carrier::Carriers;
+use crate::host::is_private;
+use crate::transport::tls::WITH_RELAYS;
+use crate::transport::{Down, Link, Path, RelaySettings, Relaying};
+use guest::Guest;
+use hop::Hop;
+use routes::Route;
+use search::Sought;
+use service::{Account, Budget};
+use wire::{Datagram, Halves};
+
+/// Most relayed links whose peers are dialled at a time, which leaves room for other dials. New
+/// links have as many places of their own, so that hopeless ones do not delay them.
+const MAX_PUNCHES: usize = 8;
+/// Most packets of this node that wait for a hop.
+const MAX_OUTGOING: usize = 512;
+
+/// Makes the packets that a relay sends for one that it has got.
+#[cfg(test)]
+type Tamper = Box<dyn FnMut(&[u8]) -> Vec<Vec<u8>> + Send>;
+
+/// The relays of a node, and what it relays itself.
+pub struct Relays {
+    carriers: Arc<Carriers>,
+    state: Mutex<State>,
+    counters: Counters,
+    punches: Semaphore,
+    first_punches: Semaphore,
+    #[cfg(test)]
+    pub(super) tamper: Mutex<Option<Tamper>>,
+}
+
+/// The maps are sorted, so that a run with the same seed does the same.
+struct State {
+    settings: RelaySettings,
+    hops: BTreeMap<NodeId, Arc<Hop>>,
+    /// At most as many as there may be handshakes.
+    guests: BTreeMap<NodeId, Guest>,
+    guest_budget: Budget,
+    /// By relay and peer.
+    routes: BTreeMap<(NodeId, NodeId), Route>,
+    sought: BTreeMap<NodeId, Sought>,
+    searches: u64,
+}
+
+#[derive(Default)]
+struct Counters {
+    packets: AtomicU64,
+    bytes: AtomicU64,
+    over_budget: AtomicU64,
+    undelivered: AtomicU64,
+}
+
+/// A link that can carry relayed ones, as the owner of the transport sees it.
+pub struct HopInfo {
+    pub link: Link,
+    /// Whether a dial has reached one end without the help of a relay.
+    pub is_plain: bool,
+    /// Whether the peer has said that it relays.
+    pub serves: bool,
+    /// Whether it has carried a packet since the last call.
+    pub has_carried: bool,
+}
+
+impl Relays {
+    pub(super) fn new(carriers: Arc<Carriers>) -> Arc<Self> {
+        let state = State {
+            settings: RelaySettings::default(),
+            hops: BTreeMap::new(),
+            guests: BTreeMap::new(),
+            guest_budget: Budget::new(u64::MAX),
+            routes: BTreeMap::new(),
+            sought: BTreeMap::new(),
+            searches: 0,
+        };
+        Arc::new(Relays {
+            carriers,
+            state: Mutex::new(state),
+            counters: Counters::default(),
+            punches: Semaphore::new(MAX_PUNCHES),
+            first_punches: Semaphore::new(MAX_PUNCHES),
+            #[cfg(test)]
+            tamper: Mutex::default(),
+        })
+    }
+
+    pub fn configure(&self, settings: RelaySettings) {
+        self.lock().settings = settings;
+    }
+
+    pub fn settings(&self) -> RelaySettings {
+        self.lock().settings
+    }
+
+    pub fn relaying(&self) -> Relaying {
+        let Counters { packets, bytes, over_budget, undelivered } = &self.counters;
+        let [packets, bytes, over_budget, undelivered] =
+            [packets, bytes, over_budget, undelivered].map(|count| count.load(Ordering::Relaxed));
+        Relaying { budget: self.settings().budget(), packets, bytes, over_budget, undelivered }
+    }
+
+    /// Lists the hops. If `takes_carried`, the next call knows only of later packets.
+    pub fn hops(&self, takes_carried: bool) -> Vec<HopInfo> {
+        let describe = |hop: &Arc<Hop>| {
+            Some(HopInfo {
+                link: hop.link.clone()?,
+                is_plain: !hop.is_punched,
+                serves: hop.serves.load(Ordering::Relaxed),
+                has_carried: takes_carried && hop.take_carried(),
+            })
+        };
+        self.lock().hops.values().filter_map(describe).collect()
+    }
+
+    /// Asks `relay` whether it relays for `own`, which is this node.
+    pub fn ask_for_service(&self, relay: &NodeId, own: NodeId) {
+        self.hop(relay).inspect(|hop| _ = hop.send(Datagram::Seek(own)));
+    }
+
+    /// Whether the link with `node` or one before it has replaced a relayed one.
+    pub(super) fn is_punched(&self, node: &NodeId) -> bool {
+        self.hop(node).is_some_and(|hop| hop.is_punched)
+    }
+
+    fn hop(&self, node: &NodeId) -> Option<Arc<Hop>> {
+        self.lock().hops.get(node).cloned()
+    }
+
+    fn receive(self: &Arc<Self>, hop: &Hop, account: &mut Account, datagram: Datagram<'_>) {
+        match datagram {
+            Datagram::Forward(to, packet) => self.forward(hop, account, to, packet),
+            Datagram::Deliver(from, packet) => self.deliver(hop, from, packet, false),
+            Datagram::OfGuest(from, packet) => self.deliver(hop, from, packet, true),
+            Datagram::Seek(node) => self.answer_seek(hop, account, node),
+            Datagram::Found(node, seen) => {
+                hop.serves.store(true, Ordering::Relaxed);
+                self.found(hop.node, &node);
+                if let Some(route) = self.lock().routes.get_mut(&(hop.node, node)) {
+                    route.seen = seen.filter(|seen| can_see(hop.origin, *seen));
+                }
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Hop {
+    fn is_dialled(&self) -> bool {
+        self.link.as_ref().is_some_and(Link::dialled)
+    }
+}
+
+/// A hop that others may use until this value is dropped.
+struct Listed<'a>(&'a Relays, Arc<Hop>);
+
+impl<'a> Listed<'a> {
+    fn new(relays: &'a Relays, hop: Arc<Hop>) -> Self {
+        let mut state = relays.lock();
+        state.end_pauses();
+        // The task of a link may start after that of the link which has replaced it.
+        let id = |hop: &Hop| hop.link.as_ref().map(Link::id);
+        if state.hops.get(&hop.node).is_none_or(|other| id(other) < id(&hop)) {
+            let replaced = state.hops.insert(hop.node, Arc::clone(&hop));
+            drop((state, replaced));
+        }
+        Listed(relays, hop)
+    }
+}
+
+impl Drop for Listed<'_> {
+    fn drop(&mut self) {
+        let State { hops, routes, .. } = &mut *self.0.lock();
+        hops.retain(|_, hop| !Arc::ptr_eq(hop, &self.1));
+        routes.retain(|(relay, _), route| route.is_held() || hops.contains_key(relay));
+    }
+}
+
+/// Whether both ends of `connection` know relays.
+pub(super) fn is_offered(connection: &Connection) -> bool {
+    let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
+    data.and_then(|data| data.protocol).is_some_and(|name| name.ends_with(WITH_RELAYS.as_bytes()))
+}
+
+/// Whether `addr` is outside of loopback and of the ranges for private networks.
+pub fn is_public(addr: SocketAddr) -> bool {
+    !is_private(addr.ip())
+}
+
+/// Whether a relay at `relay` can see a member at `seen`, which this node would dial.
+fn can_see(relay: SocketAddr, seen: SocketAddr) -> bool {
+    let is_local = |addr: SocketAddr| match addr.ip().to_canonical() {
+        IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_loopback() || ip.is_unicast_link_local(),
+    };
+    !is_local(seen) || is_local(relay)
+}
+
+/// Sends the packets of this node's relayed links through a hop.
+async fn send_own(
+    shared: &Shared,
+    hop: &Hop,
+    connection: &Connection,
+    mut queue: mpsc::Receiver<(NodeId, Bytes)>,
+) {
+    let mut packets = Vec::new();
+    while queue.recv_many(&mut packets, 32).await > 0 {
+        // The packets of a hop that its peer has moved onto a relay could go round in a circle.
+        if shared.carriers.path(connection.remote_address()).relay().is_some() {
+            hop.link.iter().for_each(|link| link.end(Down::Lost));
+            return;
+        }
+        for (to, packet) in packets.drain(..) {
+            hop.send(Datagram::Forward(to, &packet));
+        }
+    }
+}
+
+/// Does all that relays need of a link, which may have replaced a relayed one (`is_punched`). The
+/// datagrams that hold batches go to `batches`. They are read here because relayed packets must not
+/// wait for the owner of the transport. Never returns.
+pub(super) async fn serve(
+    shared: &Arc<Shared>,
+    link: &Link,
+    connection: &Connection,
+    is_punched: bool,
+    batches: mpsc::Sender<Bytes>,
+) {
+    let relay = link.path().relay();
+    let (outgoing, queue) = mpsc::channel(MAX_OUTGOING);
+    let mut hop = Hop::new(link.node(), link.addr(), connection);
+    (hop.link, hop.is_punched, hop.outgoing) = (Some(link.clone()), is_punched, Some(outgoing));
+    let hop = Arc::new(hop);
+    let sends = send_own(shared, &hop, connection, queue);
+    let hop = Arc::clone(&hop);
+    let reads = async move {
+        let listed = relay.is_none().then(|| Listed::new(&shared.relays, hop));
+        let (mut halves, mut account) = (Halves::default(), Account::new());
+        while let Ok(bytes) = connection.read_datagram().await {
+            if !wire::is_for_relays(&bytes) {
+                // If the owner is behind, the digest is lost, and the next one replaces it. Without
+                // a copy, the much larger buffer of the packet would be kept.
+                let _ = batches.try_send(Bytes::copy_from_slice(&bytes));
+            } else if let Some(Listed(_, hop)) = &listed
+                && let Some(datagram) = halves.join(bytes).as_deref().and_then(Datagram::decode)
+            {
+                shared.relays.receive(hop, &mut account, datagram);
+            }
+            if shared.carriers.is_crowded() {
+                // So a hop that floods loses its own packets, and not those of the others.
+                tokio::task::yield_now().await;
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+    };
+    let watches = async {
+        // Links inside a private network rarely break alone, so their heartbeats are enough.
+        if is_punched || link.path() != Path::Direct || is_public(link.addr()) {
+            watch::keep_working(shared, link, connection).await;
+        }
+    };
+    let improves = async {
+        if let Some(relay) = relay {
+            watch::find_direct_path(shared, link, relay).await;
+        }
+    };
+    tokio::join!(biased; reads, sends, watches, improves);
+    std::future::pending::<()>().await;
+}

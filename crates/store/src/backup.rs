@@ -1,0 +1,264 @@
+//! Backups, and how to restore them. A backup holds the records of its node and of all others, the
+//! node's direct messages, the claims, the files, and on request the keys. Its store is marked as
+//! outdated. A node that starts with a marked store gets its newest records back from its peers
+//! before it writes, like a node that lost its data folder. So an old backup can neither fork the
+//! node's chain nor reset a counter.
+//!
+//! ```text
+//!   running node ──back_up──> FILE (marked) ──restore──> DIR/state.redb (marked) ──start──> peers
+//! ```
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use knhk_mesh_core::identity::{Incarnation, MeshId, NodeId};
+
+use super::file::{self, FILE_NAME, StateFile};
+use super::packed::PackedFiles;
+use super::restored::NoteFile;
+use super::with_files::{self, Head};
+use super::{database, legacy};
+use crate::fs::StoreError;
+use crate::fs::new_file::NewFile;
+
+/// What a backup holds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Summary {
+    /// Own records.
+    pub records: u64,
+    /// The highest incarnation.
+    pub incarnation: Incarnation,
+}
+
+/// Whether a backup holds the secrets of its node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Keys {
+    /// It does not, so they have to be kept elsewhere.
+    LeftOut,
+    /// It holds the node's key, and from its data folder the membership or certificate, the
+    /// operator's key and the options. Whoever reads the file can act as the node and the operator.
+    Included,
+}
+
+/// All that a backup holds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Contents {
+    /// The node.
+    pub node: NodeId,
+    /// Its mesh.
+    pub mesh: MeshId,
+    /// Its own records.
+    pub own: Summary,
+    /// Whether it was the only member, so that it waits for no peers when it is restored.
+    pub was_alone: bool,
+    /// The number of claims; `None` if no leader answered and the node had no log of them.
+    pub claims: Option<u64>,
+    /// Whether it holds the keys.
+    pub has_keys: bool,
+    /// The number of files. Those with the same bytes count as one.
+    pub files: u64,
+    /// The number of files that it names and lacks: no node sent them, or they exceed the quota.
+    pub files_missing: u64,
+}
+
+impl Contents {
+    #[doc(hidden)]
+    pub fn new(node: NodeId, mesh: MeshId, own: Summary, note: &NoteFile, keys: bool) -> Self {
+        Contents {
+            node,
+            mesh,
+            own,
+            was_alone: note.was_alone,
+            claims: note.claims,
+            has_keys: keys,
+            files: 0,
+            files_missing: 0,
+        }
+    }
+
+    #[doc(hidden)]
+    pub const fn with_files(self, head: Head) -> Self {
+        Contents { files: head.files, files_missing: head.missing, ..self }
+    }
+}
+
+/// Why there is no backup. No file was left behind.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// The node has no data folder.
+    #[error("the node has no data folder: there is nothing to back up")]
+    NoStore,
+    /// The node's store has failed.
+    #[error("the store of the node has failed: its status shows why")]
+    Failed,
+    /// Too many backups are being written.
+    #[error("other backups are being written: try again")]
+    Busy,
+    /// The node stopped.
+    #[error("the node stopped")]
+    Stopped,
+    /// The file exists. It is not overwritten.
+    #[error("{path} exists and is not overwritten")]
+    Exists {
+        /// The file.
+        path: PathBuf,
+    },
+    /// The backup could not be written.
+    #[error("cannot write {path}: {reason}")]
+    Io {
+        /// The file.
+        path: PathBuf,
+        /// The system's error.
+        reason: String,
+    },
+}
+
+/// Why nothing was restored. The data folder was not changed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RestoreError {
+    /// The backup is damaged, or belongs to another node or mesh.
+    #[error(transparent)]
+    Copy(StoreError),
+    /// The data folder has a store, which is not overwritten.
+    #[error("{path} exists and is not overwritten: move it away first")]
+    Exists {
+        /// The file.
+        path: PathBuf,
+    },
+    /// The store could not be written.
+    #[error("cannot write {path}: {reason}")]
+    Io {
+        /// The file.
+        path: PathBuf,
+        /// The system's error.
+        reason: String,
+    },
+}
+
+/// Whether a restored node asks its peers for newer records.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Trust {
+    /// The node asks its peers before it writes.
+    AskPeers,
+    /// The backup holds the newest records. If that is wrong, later writes are lost.
+    Newest,
+}
+
+/// Writes a backup of `store` to `to`.
+pub(super) fn write(store: &StateFile, to: &Path) -> Result<Summary, BackupError> {
+    let failed = |reason: String| BackupError::Io { path: to.into(), reason };
+    let found = store.read().map_err(|error| failed(error.to_string()))?;
+    let (copy, file) = NewFile::create(to).map_err(|error| failed(error.to_string()))?;
+    let records =
+        store.copy_to(file, Trust::AskPeers).map_err(|error| failed(error.to_string()))?;
+    copy.finish().map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists => BackupError::Exists { path: to.into() },
+        _ => failed(error.to_string()),
+    })?;
+    Ok(Summary { records, incarnation: found.incarnation.unwrap_or_default() })
+}
+
+/// Restores the backup `from` in `folder`. It has to be one of this node and mesh. A backup of
+/// release 5034089 is upgraded by the next start, which also checks its mesh.
+///
+/// # Errors
+/// Fails if the backup is damaged or of another node or mesh, if the folder has a store already, or
+/// if it cannot be written.
+pub fn restore(
+    from: &Path,
+    folder: &Path,
+    node: NodeId,
+    mesh: MeshId,
+    trust: Trust,
+) -> Result<Summary, RestoreError> {
+    restore_for(from, folder, node, (mesh, None), trust)
+}
+
+/// The node's own records in the database of a backup that is being written. Blocks on the disk.
+pub fn own_records(database: &Path) -> Result<knhk_mesh_core::node::Restored, redb::Error> {
+    file::read(&redb::Database::builder().set_cache_size(database::CACHE_BYTES).open(database)?)
+}
+
+/// Verifies the backup `from`, and says what it holds; `None` for one of release 5034089. The
+/// files in it are verified only when it is restored.
+///
+/// # Errors
+/// Fails if the file cannot be read or is damaged.
+pub fn inspect(from: &Path) -> Result<Option<Contents>, RestoreError> {
+    let head = Head::of(from);
+    if head.is_none() && legacy::is_format_2(from) {
+        return Ok(None);
+    }
+    let describe = |copy: &redb::Database| {
+        let read = || Ok((file::owner(copy)?, file::read(copy)?, PackedFiles::read(copy)?));
+        let (owner, found, packed) =
+            read().map_err(|why: redb::Error| file::damaged(from, &why))?;
+        let Some(((node, mesh), incarnation)) = owner.zip(found.incarnation) else {
+            return Err(file::damaged(from, &"it was never used"));
+        };
+        let own = Summary { records: found.records.len() as u64, incarnation };
+        Ok(Contents::new(node, mesh, own, &packed.note(from)?, packed.has_keys()))
+    };
+    if let Some(head) = head {
+        let backup = std::fs::File::open(from);
+        let backup =
+            backup.map_err(|reason| RestoreError::Copy(database::unusable(from, reason)))?;
+        let section = head.database_in(&backup);
+        let examined = database::examine(section, from, file::FORMAT_KNOWN, describe);
+        return Ok(Some(examined.map_err(RestoreError::Copy)?.0.with_files(head)));
+    }
+    let contents = database::look(from, file::FORMAT_KNOWN, describe);
+    let missing = || database::unusable(from, io::ErrorKind::NotFound.into());
+    contents.and_then(|found| found.ok_or_else(missing)).map(Some).map_err(RestoreError::Copy)
+}
+
+/// Restores a backup of `mesh`, whose id in release 5034089 was `former`, if that is known.
+pub fn restore_for(
+    from: &Path,
+    folder: &Path,
+    node: NodeId,
+    (mesh, former): (MeshId, Option<MeshId>),
+    trust: Trust,
+) -> Result<Summary, RestoreError> {
+    let to = folder.join(FILE_NAME);
+    if to.symlink_metadata().is_ok() {
+        return Err(RestoreError::Exists { path: to });
+    }
+    let failed = |reason: String| RestoreError::Io { path: to.clone(), reason };
+    file::create_folder(folder).map_err(|error| failed(error.to_string()))?;
+    if Head::of(from).is_none() && legacy::is_format_2(from) {
+        return legacy::restore(from, &to, node, former, trust);
+    }
+    let (copy, mut file) = NewFile::create(&to).map_err(|error| failed(error.to_string()))?;
+    // The check writes to the file. The backup itself may be on a read-only medium.
+    with_files::database(from)
+        .and_then(|mut backup| io::copy(&mut backup, &mut file))
+        .map_err(|reason| RestoreError::Copy(StoreError::Unusable { path: from.into(), reason }))?;
+    drop(file);
+    let read = file::catch_panic(from, || {
+        let store = file::open_existing(copy.temporary(), from)?;
+        let store = StateFile::check(store, from, node, mesh)?;
+        let incarnation = store.read()?.incarnation;
+        let incarnation = incarnation.ok_or_else(|| file::damaged(from, &"it was never used"))?;
+        let packed = store.packed_files()?;
+        Ok((store, incarnation, packed.note(from)?, packed))
+    });
+    let (store, incarnation, note, packed) = read.map_err(RestoreError::Copy)?;
+    // A new file, because the free pages of the copy would still hold the keys.
+    let (new, file) = NewFile::create(&to).map_err(|error| failed(error.to_string()))?;
+    let records = store.copy_to(file, trust).map_err(|error| failed(error.to_string()))?;
+    with_files::unpack(from, folder)?;
+    // The store comes last, so that the same command completes a restore that was interrupted.
+    let unpacked = packed.unpack(folder).and_then(|()| note.write(folder));
+    unpacked
+        .map_err(|error| RestoreError::Io { path: folder.into(), reason: error.to_string() })?;
+    new.finish().map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists => RestoreError::Exists { path: to.clone() },
+        _ => failed(error.to_string()),
+    })?;
+    Ok(Summary { records, incarnation })
+}

@@ -1,0 +1,255 @@
+//! The thread that writes to the file of a store. Batches that arrive while the disk is busy share
+//! the next commit. Only the newest message of each key waits, so a stalled disk needs a bounded
+//! amount of memory.
+//!
+//! ```text
+//!   Good ──a commit fails──> Failed: batches are refused and kept, the file is closed
+//!    ^                          │ after 2 s .. 30 s: open it again, commit what was kept
+//!    └──────────────────────────┘
+//! ```
+//!
+//! The file is closed because after a failed sync nobody knows what is on the disk. Opening it
+//! again verifies every page.
+
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use knhk_mesh_core::error::StoreFault;
+use knhk_mesh_core::identity::Incarnation;
+use knhk_mesh_core::messages::Persist;
+use knhk_mesh_core::messages::sink::PersistId;
+use tokio::sync::{mpsc, oneshot};
+
+use super::Answer;
+use super::backup::{self, BackupError, Summary};
+use super::file::{Changes, StateFile};
+use super::repeats::Remembered;
+use crate::fs::StoreError;
+
+/// Most backups that wait.
+const MAX_BACKUPS: usize = 4;
+/// The pause after a failure. An observer that looks every second sees the failure. If opening the
+/// file takes long, the pause is ten times as long as that, up to [`LONGEST_PAUSE`].
+const FIRST_PAUSE: Duration = Duration::from_secs(2);
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
+type Reply = oneshot::Sender<Result<Summary, BackupError>>;
+
+/// The handle of the thread.
+pub struct DiskThread {
+    queue: Arc<Queue>,
+    /// One answer for each commit. The channel ends when the file is closed.
+    answers: mpsc::Receiver<Answer>,
+    /// Whether there are batches for which the thread was not woken yet.
+    has_news: AtomicBool,
+    /// The idempotency keys that were in the file, until the node takes them.
+    pub(super) remembered: Remembered,
+}
+
+#[derive(Default)]
+struct State {
+    /// The changes of the next commit, and its last batch.
+    waiting: Option<(PersistId, Changes)>,
+    backups: VecDeque<(PathBuf, Reply)>,
+    failure: Option<StoreFault>,
+    closing: bool,
+}
+
+#[derive(Default)]
+struct Queue {
+    state: Mutex<State>,
+    wake: Condvar,
+}
+
+enum Work {
+    Commit(PersistId, Changes),
+    BackUp(PathBuf, Reply),
+    /// Open the file again.
+    Retry,
+    End,
+}
+
+impl Queue {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for work, at most until `retry`.
+    fn next(&self, retry: Option<Instant>) -> Work {
+        let mut state = self.lock();
+        loop {
+            if let Some((last, changes)) = state.waiting.take() {
+                return Work::Commit(last, changes);
+            }
+            if let Some((to, reply)) = state.backups.pop_front() {
+                return Work::BackUp(to, reply);
+            }
+            if state.closing {
+                return Work::End;
+            }
+            state = match retry {
+                None => self.wake.wait(state).unwrap_or_else(PoisonError::into_inner),
+                Some(at) => {
+                    let left = at.saturating_duration_since(Instant::now());
+                    if left.is_zero() {
+                        return Work::Retry;
+                    }
+                    self.wake.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0
+                }
+            };
+        }
+    }
+}
+
+impl DiskThread {
+    /// Starts the thread with an open file. After a failure, `open` opens it again.
+    pub(super) fn start(
+        file: StateFile,
+        open: impl Fn() -> Result<StateFile, StoreError> + Send + 'static,
+    ) -> Result<DiskThread, StoreError> {
+        let queue = Arc::new(Queue::default());
+        let path = file.path().to_owned();
+        let (sender, answers) = mpsc::channel(1);
+        let disk = Disk::Good(file);
+        let worker = Worker { queue: Arc::clone(&queue), open, disk, answers: sender };
+        std::thread::Builder::new()
+            .name("knhk-mesh-store".into())
+            .spawn(move || worker.run())
+            .map_err(|reason| StoreError::Unusable { path, reason })?;
+        let has_news = AtomicBool::new(false);
+        Ok(DiskThread { queue, answers, has_news, remembered: Remembered::default() })
+    }
+
+    pub(super) fn persist(&self, batch: Persist) {
+        let mut state = self.queue.lock();
+        let (last, changes) = state.waiting.get_or_insert((batch.id, Changes::default()));
+        *last = batch.id;
+        let records = batch.records.into_iter().map(|record| (record.key, record.bytes));
+        changes.add(batch.incarnation, records);
+        self.has_news.store(true, Ordering::Relaxed);
+    }
+
+    /// An idle thread begins only here, so that all batches of a turn of the node share a commit.
+    pub(super) fn answers(&mut self) -> &mut mpsc::Receiver<Answer> {
+        if std::mem::take(self.has_news.get_mut()) {
+            self.queue.wake.notify_one();
+        }
+        &mut self.answers
+    }
+
+    pub(super) fn failure(&self) -> Option<StoreFault> {
+        self.queue.lock().failure.clone()
+    }
+
+    pub(super) fn back_up(&self, to: PathBuf, reply: Reply) {
+        let mut state = self.queue.lock();
+        if state.backups.len() >= MAX_BACKUPS {
+            return drop(reply.send(Err(BackupError::Busy)));
+        }
+        state.backups.push_back((to, reply));
+        self.queue.wake.notify_one();
+    }
+
+    pub(super) fn close(&self) {
+        self.queue.lock().closing = true;
+        self.queue.wake.notify_one();
+    }
+}
+
+enum Disk {
+    Good(StateFile),
+    Failed { kept: Changes, retry: Instant },
+}
+
+/// What the thread owns.
+struct Worker<O> {
+    queue: Arc<Queue>,
+    open: O,
+    disk: Disk,
+    /// Declared after the file, so that it is dropped when the file is closed.
+    answers: mpsc::Sender<Answer>,
+}
+
+impl<O: Fn() -> Result<StateFile, StoreError>> Worker<O> {
+    fn run(mut self) {
+        loop {
+            let retry = match &self.disk {
+                Disk::Good(_) => None,
+                Disk::Failed { retry, .. } => Some(*retry),
+            };
+            match self.queue.next(retry) {
+                Work::Commit(last, changes) => self.commit(last, changes),
+                Work::BackUp(to, reply) => {
+                    let done = match &self.disk {
+                        Disk::Good(file) => backup::write(file, &to),
+                        Disk::Failed { .. } => Err(BackupError::Failed),
+                    };
+                    // The caller may have stopped waiting. The file is complete all the same.
+                    let _ = reply.send(done);
+                }
+                Work::Retry => self.retry(),
+                // After a failure this is the last chance to write what was kept.
+                Work::End => return self.retry(),
+            }
+        }
+    }
+
+    fn commit(&mut self, last: PersistId, changes: Changes) {
+        let result = match &mut self.disk {
+            Disk::Good(file) => match file.commit(&changes) {
+                Ok(()) => Ok(()),
+                Err(error) => Err(self.fail(changes, StoreFault(error.to_string()))),
+            },
+            Disk::Failed { kept, .. } => {
+                kept.add(changes.incarnation, changes.records);
+                let failure = self.queue.lock().failure.clone();
+                Err(failure.unwrap_or_else(|| StoreFault("the disk failed".into())))
+            }
+        };
+        // The node may have ended.
+        let _ = self.answers.blocking_send((last, result));
+    }
+
+    /// Closes the file. The failure is visible in the store's health before any batch is answered.
+    fn fail(&mut self, kept: Changes, fault: StoreFault) -> StoreFault {
+        self.queue.lock().failure = Some(fault.clone());
+        let retry = Instant::now() + FIRST_PAUSE;
+        self.disk = Disk::Failed { kept, retry };
+        fault
+    }
+
+    /// After a failure, opens the file again and commits what was kept.
+    fn retry(&mut self) {
+        let Disk::Failed { kept, retry } = &mut self.disk else { return };
+        let begun = Instant::now();
+        let stored = (self.open)().map_err(|error| error.to_string()).and_then(|file| {
+            file.commit(kept).map_err(|error| error.to_string())?;
+            Ok(file)
+        });
+        match stored {
+            Ok(file) => {
+                self.disk = Disk::Good(file);
+                self.queue.lock().failure = None;
+            }
+            Err(reason) => {
+                *retry = Instant::now() + (10 * begun.elapsed()).clamp(FIRST_PAUSE, LONGEST_PAUSE);
+                self.queue.lock().failure = Some(StoreFault(reason));
+            }
+        }
+    }
+}
+
+impl Changes {
+    fn add(
+        &mut self,
+        incarnation: Option<Incarnation>,
+        records: impl IntoIterator<Item = (Bytes, Bytes)>,
+    ) {
+        self.incarnation = self.incarnation.max(incarnation);
+        self.records.extend(records);
+    }
+}

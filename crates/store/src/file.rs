@@ -1,0 +1,342 @@
+//! The file of a store: a redb database that belongs to one node and one mesh. Commits have two
+//! phases, so a crash leaves the newest commit intact. A file that does not verify is therefore
+//! damaged, and is reported instead of being rolled back.
+
+use std::fs::{DirBuilder, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::{Bytes, BytesMut};
+use knhk_mesh_core::identity::{Incarnation, MeshId, NodeId};
+use knhk_mesh_core::node::Restored;
+use knhk_mesh_core::time::WallMs;
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
+
+use super::backup::Trust;
+use super::database::{self, CACHE_BYTES, FORMAT, META};
+use super::packed::PackedFiles;
+use super::repeats::{self, Remembered};
+use crate::fs::StoreError;
+
+pub(super) use super::database::catch_panic;
+
+/// Own records, denials and direct messages, under keys that the node chooses.
+const OWN: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("own");
+const INCARNATION: &str = "incarnation";
+const MESH: &str = "mesh";
+const NODE: &str = "node";
+/// Present in a restored backup until an incarnation is committed.
+const OUTDATED: &str = "outdated";
+
+/// The format of this version. It also changes with the signatures of the wire (docs/adr/0018).
+pub(super) const FORMAT_KNOWN: u64 = 3;
+/// The format of a file that does not name one.
+const FORMAT_FIRST: u64 = 1;
+/// The oldest format that a release wrote. It is migrated before the store is opened.
+const FORMAT_MIGRATED: u64 = 2;
+/// All but the first records are read into blocks, which the allocator gives back to the system
+/// when the node has merged them. It would keep the memory of anything up to 32 MiB.
+const FEW_RECORDS: usize = 128;
+const BLOCK_BYTES: usize = 33 << 20;
+/// The file inside the data folder.
+pub(super) const FILE_NAME: &str = "state.redb";
+
+/// An open store of this node and mesh.
+#[derive(Debug)]
+pub(super) struct StateFile {
+    database: Database,
+    path: PathBuf,
+}
+
+/// What one commit writes.
+#[derive(Clone, Default)]
+pub(super) struct Changes {
+    pub(super) incarnation: Option<Incarnation>,
+    /// By key. Empty bytes delete the key.
+    pub(super) records: std::collections::BTreeMap<Bytes, Bytes>,
+}
+
+impl StateFile {
+    /// Verifies every page of `database` and that it belongs to this node and mesh. A new one is
+    /// marked as theirs.
+    pub(super) fn check(
+        mut database: Database,
+        path: &Path,
+        node: NodeId,
+        mesh: MeshId,
+    ) -> Result<Self, StoreError> {
+        database::verify(&mut database, path)?;
+        let state = StateFile { database, path: path.to_owned() };
+        state.claim(node, mesh)?;
+        Ok(state)
+    }
+
+    fn claim(&self, node: NodeId, mesh: MeshId) -> Result<(), StoreError> {
+        let claimed = (|| -> Result<Option<Mismatch>, redb::Error> {
+            let transaction = self.begin_write()?;
+            let mismatch = {
+                let mut meta = transaction.open_table(META)?;
+                transaction.open_table(OWN)?;
+                let mismatch = mismatch(&meta, Some(node), Some(mesh))?;
+                if mismatch.is_none() && meta.get(NODE)?.is_none() {
+                    meta.insert(FORMAT, FORMAT_KNOWN.to_le_bytes().as_slice())?;
+                    meta.insert(NODE, node.0.as_slice())?;
+                    meta.insert(MESH, mesh.0.as_slice())?;
+                }
+                mismatch
+            };
+            match mismatch {
+                None => transaction.commit()?,
+                Some(_) => transaction.abort()?,
+            }
+            Ok(mismatch)
+        })();
+        to_result(&self.path, claimed)
+    }
+
+    fn begin_write(&self) -> Result<redb::WriteTransaction, redb::Error> {
+        database::begin_write(&self.database)
+    }
+
+    /// Makes `changes` durable, all or nothing. An incarnation ends the mark
+    /// that the store is outdated.
+    pub(super) fn commit(&self, changes: &Changes) -> Result<(), redb::Error> {
+        let transaction = self.begin_write()?;
+        {
+            let mut own = transaction.open_table(OWN)?;
+            repeats::write(&transaction, &changes.records)?;
+            for (key, bytes) in &changes.records {
+                if repeats::number_in(key).is_some() {
+                    continue;
+                }
+                if bytes.is_empty() {
+                    own.remove(key.as_ref())?;
+                } else {
+                    own.insert(key.as_ref(), bytes.as_ref())?;
+                }
+            }
+            let mut meta = transaction.open_table(META)?;
+            if let Some(incarnation) = changes.incarnation {
+                // Each page that changes has to be written and synced.
+                if number(&meta, INCARNATION)? != Some(incarnation.0) {
+                    meta.insert(INCARNATION, incarnation.0.to_le_bytes().as_slice())?;
+                }
+                meta.remove(OUTDATED)?;
+            }
+        }
+        transaction.commit()?;
+        Ok(())
+    }
+
+    pub(super) fn read(&self) -> Result<Restored, StoreError> {
+        read(&self.database).map_err(|error| damaged(&self.path, &error))
+    }
+
+    pub(super) fn remembered(&self) -> Result<Remembered, StoreError> {
+        Remembered::read(&self.database).map_err(|error| damaged(&self.path, &error))
+    }
+
+    /// Copies the store into the empty file `to`, and marks the copy as outdated unless it is the
+    /// newest. Returns the number of records.
+    pub(super) fn copy_to(&self, to: File, trust: Trust) -> Result<u64, redb::Error> {
+        let copy = Database::builder().set_cache_size(CACHE_BYTES).create_file(to)?;
+        let source = self.database.begin_read()?;
+        let mut transaction = copy.begin_write()?;
+        transaction.set_two_phase_commit(true);
+        let mut records = 0;
+        {
+            let mut meta = transaction.open_table(META)?;
+            for entry in source.open_table(META)?.iter()? {
+                let (name, value) = entry?;
+                meta.insert(name.value(), value.value())?;
+            }
+            match trust {
+                Trust::AskPeers => drop(meta.insert(OUTDATED, [1].as_slice())?),
+                Trust::Newest => drop(meta.remove(OUTDATED)?),
+            }
+            let mut own = transaction.open_table(OWN)?;
+            for entry in source.open_table(OWN)?.iter()? {
+                let (key, bytes) = entry?;
+                own.insert(key.value(), bytes.value())?;
+                records += 1;
+            }
+        }
+        transaction.commit()?;
+        Ok(records)
+    }
+
+    /// The files that a backup holds besides the store.
+    pub(super) fn packed_files(&self) -> Result<PackedFiles, StoreError> {
+        PackedFiles::read(&self.database).map_err(|error| damaged(&self.path, &error))
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+/// Why this node cannot use a file.
+enum Mismatch {
+    Format(u64),
+    Owner(&'static str),
+}
+
+/// Compares `meta` with the format, the node and the mesh. `None` matches every node or mesh.
+fn mismatch(
+    meta: &impl ReadableTable<&'static str, &'static [u8]>,
+    node: Option<NodeId>,
+    mesh: Option<MeshId>,
+) -> Result<Option<Mismatch>, redb::Error> {
+    let is_new = meta.get(NODE)?.is_none();
+    let format = number(meta, FORMAT)?.unwrap_or(FORMAT_FIRST);
+    if format != FORMAT_KNOWN && !is_new {
+        return Ok(Some(Mismatch::Format(format)));
+    }
+    let differs = |name: &str, value: &[u8]| -> Result<bool, redb::Error> {
+        Ok(meta.get(name)?.is_some_and(|held| held.value() != value))
+    };
+    if let Some(node) = node
+        && differs(NODE, &node.0)?
+    {
+        return Ok(Some(Mismatch::Owner("node key")));
+    }
+    match mesh {
+        Some(mesh) if differs(MESH, &mesh.0)? => Ok(Some(Mismatch::Owner("mesh"))),
+        _ => Ok(None),
+    }
+}
+
+fn to_result(path: &Path, result: Result<Option<Mismatch>, redb::Error>) -> Result<(), StoreError> {
+    match result {
+        Ok(None) => Ok(()),
+        Ok(Some(Mismatch::Owner(what))) => Err(StoreError::Foreign { path: path.into(), what }),
+        Ok(Some(Mismatch::Format(found))) => {
+            Err(StoreError::Version { path: path.into(), found, known: FORMAT_KNOWN })
+        }
+        Err(redb::Error::Io(reason)) => Err(StoreError::Unusable { path: path.into(), reason }),
+        Err(error) => Err(damaged(path, &error)),
+    }
+}
+
+fn number(
+    meta: &impl ReadableTable<&'static str, &'static [u8]>,
+    name: &str,
+) -> Result<Option<u64>, redb::Error> {
+    let Some(held) = meta.get(name)? else { return Ok(None) };
+    let bytes = held.value().try_into();
+    let wrong = |_| redb::Error::Corrupted(format!("{name} does not have 8 bytes"));
+    Ok(Some(u64::from_le_bytes(bytes.map_err(wrong)?)))
+}
+
+pub(super) fn read(database: &Database) -> Result<Restored, redb::Error> {
+    let transaction = database.begin_read()?;
+    let meta = transaction.open_table(META)?;
+    let incarnation = number(&meta, INCARNATION)?.map(Incarnation);
+    let outdated = meta.get(OUTDATED)?.is_some();
+    let (mut records, mut block) = (Vec::new(), BytesMut::new());
+    for entry in transaction.open_table(OWN)?.iter()? {
+        let (_, record) = entry?;
+        let record = record.value();
+        if block.capacity() < record.len() {
+            let size = if records.len() < FEW_RECORDS { 0 } else { BLOCK_BYTES };
+            block = BytesMut::with_capacity(size);
+        }
+        block.extend_from_slice(record);
+        records.push(block.split().freeze());
+    }
+    Ok(Restored { incarnation, outdated, records, ..Restored::default() })
+}
+
+/// The node and the mesh to which a store belongs, if it was ever opened.
+pub(super) fn owner(database: &Database) -> Result<Option<(NodeId, MeshId)>, redb::Error> {
+    let meta = database.begin_read()?.open_table(META)?;
+    let id = |name| meta.get(name).map(|held| held.and_then(|id| id.value().try_into().ok()));
+    Ok(id(NODE)?.map(NodeId).zip(id(MESH)?.map(MeshId)))
+}
+
+/// Whether the store in `folder` was created after the last start that it holds, as a copy is. A
+/// copy of a whole disk is not recognised.
+pub fn is_copy(folder: &Path, restored: &Restored) -> bool {
+    let created = folder.join(FILE_NAME).metadata().and_then(|file| file.created()).ok();
+    let created = created.and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
+    let created = created.map(|at| Incarnation::after(None, WallMs(at.as_millis() as u64)));
+    !restored.outdated && restored.incarnation.is_some_and(|last| Some(last) < created)
+}
+
+/// Opens or creates the file in `folder`. One of another node or mesh is left untouched.
+pub(super) fn open_in(folder: &Path, node: NodeId, mesh: MeshId) -> Result<Database, StoreError> {
+    let path = folder.join(FILE_NAME);
+    database::create(&path)?;
+    let accept = |copy: &Database| compare(copy, &path, Some(node), Some(mesh));
+    Ok(database::open(&path, &path, FORMAT_KNOWN, accept)?.0)
+}
+
+/// Opens the existing store at `path`, which may have an older format. Errors mention `name`
+/// instead.
+pub(super) fn open_existing(path: &Path, name: &Path) -> Result<Database, StoreError> {
+    Ok(database::open(path, name, FORMAT_KNOWN, |_| Ok(()))?.0)
+}
+
+pub fn damaged(path: &Path, reason: &dyn std::fmt::Display) -> StoreError {
+    StoreError::Damaged { path: path.into(), reason: reason.to_string() }
+}
+
+/// Checks whether a node of `mesh` with the key `node` (`None`: any key) could start with the file
+/// `state.redb` in `folder`. Changes nothing. `data_folder::examine`
+/// checks all files.
+///
+/// # Errors
+/// The [`StoreError`] that a start would return.
+pub fn inspect(folder: &Path, node: Option<NodeId>, mesh: MeshId) -> Result<(), StoreError> {
+    age_of_state(folder, node, Some(mesh)).map(drop)
+}
+
+/// How the file of a store relates to this release.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Age {
+    /// There is no file, or no node has used it.
+    Unused,
+    /// It has this format, which has to be migrated. Its mesh was not compared.
+    Older(u64),
+    Current,
+}
+
+/// Verifies the store in `folder`, and compares it with `node` and `mesh` unless they are `None`.
+/// Changes nothing.
+pub fn age_of_state(
+    folder: &Path,
+    node: Option<NodeId>,
+    mesh: Option<MeshId>,
+) -> Result<Age, StoreError> {
+    let path = folder.join(FILE_NAME);
+    let age = database::look(&path, FORMAT_KNOWN, |copy| {
+        match database::format_of(copy).map_err(|error| damaged(&path, &error))? {
+            Some(FORMAT_MIGRATED) => Ok(Age::Older(FORMAT_MIGRATED)),
+            Some(_) => compare(copy, &path, node, mesh).map(|()| Age::Current),
+            None => compare(copy, &path, node, mesh).map(|()| Age::Unused),
+        }
+    });
+    Ok(age?.unwrap_or(Age::Unused))
+}
+
+fn compare(
+    database: &Database,
+    path: &Path,
+    node: Option<NodeId>,
+    mesh: Option<MeshId>,
+) -> Result<(), StoreError> {
+    let compared = (|| match database.begin_read()?.open_table(META) {
+        Err(redb::TableError::TableDoesNotExist(_)) => Ok(None),
+        meta => mismatch(&meta?, node, mesh),
+    })();
+    to_result(path, compared)
+}
+
+/// Creates a folder that only its owner can read.
+pub fn create_folder(folder: &Path) -> io::Result<()> {
+    let mut builder = DirBuilder::new();
+    builder.recursive(true);
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder.create(folder)
+}

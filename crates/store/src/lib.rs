@@ -1,0 +1,169 @@
+//! The disk of a node, which holds everything that the node holds. A node without a data folder
+//! stores nothing.
+//!
+//! ```text
+//!   own records, denials, incarnation: every write is acknowledged
+//!   node task ──Persist──> DiskThread: one transaction, one fsync ──> state.redb
+//!                             │ after a failure: reported in `Health`, tried again
+//!                             └─ backup: a copy of the file, marked as outdated
+//!
+//!   records of others: peers hold them as well, nobody waits
+//!   node task ──keep──> OthersThread ──> others.log
+//!                             └─ at the stop: messages on topics ──> topics.log
+//! ```
+//!
+//! This crate is a part of `knhk-mesh`, which re-exports what is stable. Depend on that one.
+#![forbid(unsafe_code)]
+#![allow(missing_docs, reason = "only knhk-mesh uses this crate")]
+
+pub mod backup;
+pub mod blob_store;
+pub mod database;
+mod disk_thread;
+mod file;
+pub mod legacy;
+mod others;
+mod others_thread;
+mod overlay;
+pub mod packed;
+pub mod repeats;
+pub mod restored;
+mod topics;
+pub mod with_files;
+
+use std::path::{Path, PathBuf};
+
+use knhk_mesh_base::{dropped, error, fs, protocol};
+use knhk_mesh_core::error::StoreFault;
+use knhk_mesh_core::identity::{MeshId, NodeId};
+use knhk_mesh_core::messages::Persist;
+use knhk_mesh_core::messages::sink::PersistId;
+use knhk_mesh_core::node::Restored;
+use tokio::sync::oneshot;
+
+use disk_thread::DiskThread;
+use repeats::Remembered;
+
+pub use crate::fs::StoreError;
+pub use database::CHECK_THREAD;
+pub use file::inspect;
+pub use file::{Age, age_of_state, create_folder, damaged, is_copy};
+pub use others::{Messages, inspect as inspect_others};
+pub use others_thread::OthersFile;
+pub use others_thread::{OthersThread, Request};
+
+/// The error for a state file in `folder` that is intact, but has invalid signatures.
+pub fn not_as_signed(folder: &Path) -> StoreError {
+    file::damaged(&folder.join(file::FILE_NAME), &"some records are not validly signed")
+}
+
+/// The state of a node's store.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Health {
+    /// The node has no data folder.
+    Memory,
+    /// Everything that was acknowledged is on disk.
+    Good,
+    /// The disk failed. The node refuses writes, and goes on with reads and the records of others.
+    /// The store is opened again from time to time until it works.
+    Failed(StoreFault),
+}
+
+/// The result for all batches since the last answer, up to this one.
+pub type Answer = (PersistId, Result<(), StoreFault>);
+
+pub enum Store {
+    Memory,
+    Disk(DiskThread),
+}
+
+impl Store {
+    /// Opens or creates the store in `folder`. Blocks on the disk.
+    pub fn open(
+        folder: &Path,
+        node: NodeId,
+        mesh: MeshId,
+    ) -> Result<(Store, Restored), StoreError> {
+        let folder = folder.to_owned();
+        let path = folder.join(file::FILE_NAME);
+        Self::open_with(path, node, mesh, move || file::open_in(&folder, node, mesh))
+    }
+
+    /// Opens the store in the database that `open` returns. `open` is called again after a failure.
+    pub fn open_with(
+        path: PathBuf,
+        node: NodeId,
+        mesh: MeshId,
+        open: impl Fn() -> Result<redb::Database, StoreError> + Send + Sync + 'static,
+    ) -> Result<(Store, Restored), StoreError> {
+        let open =
+            move || file::catch_panic(&path, || file::StateFile::check(open()?, &path, node, mesh));
+        let state = open()?;
+        let found = file::catch_panic(state.path(), || state.read())?;
+        let remembered = state.remembered()?;
+        let mut disk = DiskThread::start(state, open)?;
+        disk.remembered = remembered;
+        Ok((Store::Disk(disk), found))
+    }
+
+    /// Returns the idempotency keys that the store had when it was opened.
+    pub fn take_remembered(&mut self) -> Remembered {
+        match self {
+            Store::Memory => Remembered::default(),
+            Store::Disk(disk) => std::mem::take(&mut disk.remembered),
+        }
+    }
+
+    /// Stores a batch. Returns the answer if there is no disk; otherwise [`Store::answer`] does.
+    pub fn persist(&self, batch: Persist) -> Option<Answer> {
+        match self {
+            Store::Memory => Some((batch.id, Ok(()))),
+            Store::Disk(disk) => {
+                disk.persist(batch);
+                None
+            }
+        }
+    }
+
+    /// Begins to commit, and waits for the next answer. Returns `None` if there is no disk, or if
+    /// the store is closed.
+    pub async fn answer(&mut self) -> Option<Answer> {
+        match self {
+            Store::Memory => None,
+            Store::Disk(disk) => disk.answers().recv().await,
+        }
+    }
+
+    pub fn health(&self) -> Health {
+        match self {
+            Store::Memory => Health::Memory,
+            Store::Disk(disk) => disk.failure().map_or(Health::Good, Health::Failed),
+        }
+    }
+
+    /// Copies the store into a new file.
+    pub fn back_up(
+        &self,
+        to: PathBuf,
+    ) -> oneshot::Receiver<Result<backup::Summary, backup::BackupError>> {
+        let (reply, answer) = oneshot::channel();
+        match self {
+            Store::Memory => drop(reply.send(Err(backup::BackupError::NoStore))),
+            Store::Disk(disk) => disk.back_up(to, reply),
+        }
+        answer
+    }
+
+    /// Commits what waits and closes the file. The file is closed when [`Store::answer`] returns
+    /// `None`.
+    pub fn close(&self) {
+        if let Store::Disk(disk) = self {
+            disk.close();
+        }
+    }
+}
+
+#[cfg(test)]
+mod fault_tests;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,355 @@
+//! The file `others.log`, with the records of other nodes: the signed messages, in the order in
+//! which this node merged them. Peers hold them as well, so nobody waits until they are on disk.
+//! They survive the end of the process, and a loss of power may take the newest ones.
+//!
+//! ```text
+//!   entry   tag (32 bytes) | batch of messages (protocol/batch.rs)
+//! ```
+//!
+//! The tag is an HMAC with a key that only this node can derive, so the signatures need not be
+//! checked again. The file is cut at the first entry that is not valid.
+//!
+//! The version in the header of a batch is the number of the format. A file with an entry of a
+//! newer one is not opened.
+//!
+//! A file that was cut off looks like one that lost its newest entries with the power. So the file
+//! `others.size` says how many bytes were on disk at the last start, stop or replacement.
+//!
+//! Messages are compressed together, but each is written at once: the last entry is written again
+//! with each message that joins it, until it is full. The disk hardly notices, because the system
+//! collects the changes of a page for some seconds.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, BufReader, Read as _, Seek, SeekFrom, Write};
+use std::path::Path;
+
+use bytes::Bytes;
+use knhk_mesh_core::identity::{Keypair, MeshId};
+use knhk_mesh_core::messages::Lane;
+use ring::hmac;
+
+use super::database::unusable;
+use crate::dropped::Dropped;
+use crate::fs::StoreError;
+use crate::fs::new_file::{self, sync_folder_of};
+use crate::fs::sealed::{self, Unreadable};
+use crate::protocol::batch::{self, HEADER_BYTES, Header, MAX_MESSAGES};
+
+/// The file inside the data folder.
+pub(super) const FILE_NAME: &str = "others.log";
+/// The file that is going to replace it.
+const NEXT_FILE_NAME: &str = "others.next";
+/// The file with the number of bytes that the log has at least.
+const SIZE_FILE_NAME: &str = "others.size";
+const SIZE_FORMAT: u32 = 1;
+/// The format of the entries, which is in the low bits of the first byte of each batch.
+const FORMAT: u8 = 1;
+const FORMAT_BITS: u8 = 0x0f;
+const TAG_BYTES: usize = 32;
+/// An entry has at most this many bytes of messages, or one message.
+const ENTRY_BYTES: usize = 16 * 1024;
+
+/// The key for the tags of a node's entries.
+pub(super) fn key_of(node: &Keypair, mesh: MeshId) -> hmac::Key {
+    let secret = hmac::Key::new(hmac::HMAC_SHA256, &node.secret());
+    let derived = hmac::sign(&secret, &[b"knhk-mesh others v1".as_slice(), &mesh.0].concat());
+    hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref())
+}
+
+/// A file that is open for writing.
+pub(super) struct Log {
+    file: File,
+    key: hmac::Key,
+    /// The messages of the last entry, and where it begins.
+    last: Vec<Bytes>,
+    begin: u64,
+    /// Its size.
+    pub(super) bytes: u64,
+    /// The size of its messages. They can be compressed to a small part of that, and the next start
+    /// reads all of them.
+    pub(super) unpacked: u64,
+}
+
+/// What a file held when it was opened.
+#[derive(Default)]
+pub(super) struct Contents {
+    pub(super) messages: Messages,
+    /// The number of bytes that were lost because of damage. An entry that a crash cut off is no
+    /// damage.
+    pub(super) damaged: u64,
+}
+
+impl Log {
+    fn new(file: File, key: hmac::Key, bytes: u64, unpacked: u64) -> Log {
+        Log { file, key, last: Vec::new(), begin: bytes, bytes, unpacked }
+    }
+
+    /// Opens or creates the file in `folder` and cuts off what is not valid.
+    pub(super) fn open(folder: &Path, key: hmac::Key) -> Result<(Log, Contents), StoreError> {
+        let path = folder.join(FILE_NAME);
+        let failed = |reason| unusable(&path, reason);
+        let Read { valid, unpacked, damaged } = read(folder, &key)?;
+        let file = private().write(true).open(&path).map_err(failed)?;
+        file.set_len(valid).map_err(failed)?;
+        remove_next(folder);
+        let messages = Messages::of(File::open(&path).map_err(failed)?, valid, key.clone());
+        let log = Log::new(file, key, valid, unpacked);
+        log.note_size(folder);
+        Ok((log, Contents { messages, damaged }))
+    }
+
+    /// Notes that the file has at least its present size. Its last entry must not be written again.
+    pub(super) fn note_size(&self, folder: &Path) {
+        if noted_size(folder).is_ok_and(|noted| noted == self.bytes) {
+            return;
+        }
+        let note = sealed::seal(SIZE_FORMAT, &self.bytes.to_le_bytes());
+        let write = |()| new_file::replace(&folder.join(SIZE_FILE_NAME), &note);
+        let noted = self.file.sync_data().and_then(write);
+        if noted.or_warn("the size of others.log cannot be noted").is_none() {
+            // The records are safe without the note, and an old one may be too great.
+            forget_size(folder).or_warn("the old size of others.log cannot be deleted");
+        }
+    }
+
+    /// Deletes all entries.
+    pub(super) fn clear(&mut self, folder: &Path) -> io::Result<()> {
+        forget_size(folder)?;
+        self.last.clear();
+        self.begin = 0;
+        self.bytes = 0;
+        self.unpacked = 0;
+        self.file.set_len(0)
+    }
+
+    /// Creates an empty file, which can replace this one.
+    pub(super) fn create_next(folder: &Path, key: hmac::Key) -> io::Result<Log> {
+        remove_next(folder);
+        let file = private().write(true).open(folder.join(NEXT_FILE_NAME))?;
+        Ok(Log::new(file, key, 0, 0))
+    }
+
+    /// Gives the file of [`Log::create_next`] the name of the log. It is durable before, because
+    /// the log that it replaces is older and therefore safer.
+    pub(super) fn replace_log(&mut self, folder: &Path) -> io::Result<()> {
+        self.file.sync_all()?;
+        forget_size(folder)?;
+        let name = folder.join(FILE_NAME);
+        fs::rename(folder.join(NEXT_FILE_NAME), &name)?;
+        sync_folder_of(&name)?;
+        self.last.clear();
+        self.begin = self.bytes;
+        self.note_size(folder);
+        Ok(())
+    }
+
+    /// Appends messages.
+    pub(super) fn append(&mut self, messages: &[Bytes]) -> io::Result<()> {
+        for message in messages {
+            let size = batch::body_bytes(std::slice::from_ref(message));
+            if !has_room(&self.last, size) {
+                self.write_last()?;
+                self.last.clear();
+                self.begin = self.bytes;
+            }
+            self.last.push(message.clone());
+            self.unpacked += size as u64;
+        }
+        if messages.is_empty() { Ok(()) } else { self.write_last() }
+    }
+
+    fn write_last(&mut self) -> io::Result<()> {
+        if self.last.is_empty() {
+            return Ok(());
+        }
+        let entry = entry_of(&self.key, &self.last);
+        self.file.seek(SeekFrom::Start(self.begin))?;
+        self.file.write_all(&entry)?;
+        let end = self.begin + entry.len() as u64;
+        // A longer entry can be shorter when it is compressed.
+        if end < self.bytes {
+            self.file.set_len(end)?;
+        }
+        self.bytes = end;
+        Ok(())
+    }
+}
+
+fn has_room(entry: &[Bytes], size: usize) -> bool {
+    batch::body_bytes(entry) + size <= ENTRY_BYTES && entry.len() < MAX_MESSAGES
+}
+
+fn entry_of(key: &hmac::Key, messages: &[Bytes]) -> Vec<u8> {
+    let batch = batch::encode(Lane::Bulk, messages, true);
+    [hmac::sign(key, &batch).as_ref(), &batch].concat()
+}
+
+/// The content of a file with these messages.
+pub(super) fn encode(key: &hmac::Key, mut messages: &[Bytes]) -> Vec<u8> {
+    let mut file = Vec::new();
+    while !messages.is_empty() {
+        let fits = |n: &usize| has_room(&messages[..*n], batch::body_bytes(&messages[*n..=*n]));
+        let count = (1..messages.len()).take_while(fits).count() + 1;
+        file.extend(entry_of(key, &messages[..count]));
+        messages = &messages[count..];
+    }
+    file
+}
+
+/// Removes what is left of a replacement that was not completed. It may fill the disk.
+pub(super) fn remove_next(folder: &Path) {
+    // Usually there is none.
+    let _ = fs::remove_file(folder.join(NEXT_FILE_NAME));
+}
+
+/// Opens or creates a file that only its owner can read.
+fn private() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.read(true).create(true);
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options
+}
+
+/// The number of bytes that the log had on disk; 0 if that is not known.
+fn noted_size(folder: &Path) -> Result<u64, StoreError> {
+    let path = folder.join(SIZE_FILE_NAME);
+    let note = new_file::read(&path, 4_096).ok().flatten().unwrap_or_default();
+    match sealed::open(&note, SIZE_FORMAT) {
+        // What is left of a frame can have the length of a size.
+        Ok((_, size)) if size.len() < note.len() => {
+            Ok(size.try_into().map_or(0, u64::from_le_bytes))
+        }
+        Err(Unreadable::Newer(found)) => {
+            Err(StoreError::Version { path, found: found.into(), known: SIZE_FORMAT.into() })
+        }
+        Ok(_) | Err(Unreadable::Damaged) => Ok(0),
+    }
+}
+
+fn forget_size(folder: &Path) -> io::Result<()> {
+    let path = folder.join(SIZE_FILE_NAME);
+    match fs::remove_file(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| sync_folder_of(&path)),
+    }
+}
+
+/// Returns the number of bytes that the next start will find damaged. Changes nothing.
+pub fn inspect(folder: &Path, node: &Keypair, mesh: MeshId) -> Result<u64, StoreError> {
+    read(folder, &key_of(node, mesh)).map(|read| read.damaged)
+}
+
+/// The valid entries at the beginning of a file.
+#[derive(Default)]
+struct Read {
+    /// Their length, and that of their messages.
+    valid: u64,
+    unpacked: u64,
+    damaged: u64,
+}
+
+fn read(folder: &Path, key: &hmac::Key) -> Result<Read, StoreError> {
+    let path = folder.join(FILE_NAME);
+    let noted = noted_size(folder)?;
+    let file = match File::open(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Read::default()),
+        file => file.map_err(|reason| unusable(&path, reason))?,
+    };
+    let size = file.metadata().map_err(|reason| unusable(&path, reason))?.len();
+    let (mut file, mut found) = (BufReader::new(file), Read::default());
+    let is_whole = loop {
+        let Some(bytes) = next_entry(&mut file).or_warn("others.log cannot be read") else {
+            break false;
+        };
+        match entry(&bytes, key) {
+            Ok(None) => break true,
+            Ok(Some(batch)) => {
+                found.valid += bytes.len() as u64;
+                found.unpacked += batch::body_bytes(&messages_of(&batch)) as u64;
+            }
+            // After a loss of power, the file may have its length but not yet its content.
+            Err(Unreadable::Damaged) => {
+                break bytes.as_ref().chain(file).bytes().all(|byte| matches!(byte, Ok(0)));
+            }
+            Err(Unreadable::Newer(found)) => {
+                let known = FORMAT.into();
+                return Err(StoreError::Version { path, found: found.into(), known });
+            }
+        }
+    };
+    let expected = if is_whole { noted } else { noted.max(size) };
+    Ok(Read { damaged: expected.saturating_sub(found.valid), ..found })
+}
+
+/// Reads as much of the next entry as there is, and as its header announces.
+fn next_entry(file: &mut impl io::Read) -> io::Result<Bytes> {
+    let mut bytes = Vec::new();
+    file.take((TAG_BYTES + HEADER_BYTES) as u64).read_to_end(&mut bytes)?;
+    let header = bytes.get(TAG_BYTES..).and_then(<[u8]>::first_chunk).map(header_in);
+    if let Some(Ok((_, header))) = header {
+        bytes.reserve_exact(header.body_bytes);
+        file.take(header.body_bytes as u64).read_to_end(&mut bytes)?;
+    }
+    Ok(bytes.into())
+}
+
+/// The format of a batch, and its header as if it had this one.
+fn header_in(bytes: &[u8; HEADER_BYTES]) -> Result<(u8, Header), Unreadable> {
+    let mut header = *bytes;
+    header[0] = header[0] & !FORMAT_BITS | FORMAT;
+    Ok((bytes[0] & FORMAT_BITS, Header::parse(&header).map_err(|_| Unreadable::Damaged)?))
+}
+
+/// The batch of an entry; `None` if it is not complete.
+fn entry(bytes: &Bytes, key: &hmac::Key) -> Result<Option<Bytes>, Unreadable> {
+    let Some((tag, batch)) = bytes.split_at_checked(TAG_BYTES) else { return Ok(None) };
+    let Some(header) = batch.first_chunk() else { return Ok(None) };
+    let (format, header) = header_in(header)?;
+    let batch = batch.get(..HEADER_BYTES + header.body_bytes);
+    let is_tagged = batch.is_some_and(|batch| hmac::verify(key, batch, tag).is_ok());
+    // A newer format may have other tags. Then only a number that no flipped bit explains counts.
+    if format > FORMAT && (is_tagged || !(format ^ FORMAT).is_power_of_two()) {
+        return Err(Unreadable::Newer(format.into()));
+    }
+    match batch {
+        Some(batch) if is_tagged => Ok(Some(bytes.slice_ref(batch))),
+        Some(_) => Err(Unreadable::Damaged),
+        None => Ok(None),
+    }
+}
+
+fn messages_of(batch: &Bytes) -> Vec<Bytes> {
+    // A batch with a valid tag was written by this node, so it can be decoded.
+    batch::decode(batch).map(|(_, messages)| messages).unwrap_or_default()
+}
+
+/// The messages of a file up to its first invalid entry. They are read when they are needed, which
+/// blocks on the disk, because the file may be larger than all records together.
+#[derive(Default)]
+pub struct Messages {
+    file: Option<(BufReader<io::Take<File>>, hmac::Key)>,
+    of_entry: std::vec::IntoIter<Bytes>,
+}
+
+impl Messages {
+    /// Reads the first `len` bytes of `file`.
+    pub(super) fn of(file: File, len: u64, key: hmac::Key) -> Self {
+        Messages { file: Some((BufReader::new(file.take(len)), key)), ..Messages::default() }
+    }
+}
+
+impl Iterator for Messages {
+    type Item = Bytes;
+
+    fn next(&mut self) -> Option<Bytes> {
+        while self.of_entry.len() == 0 {
+            let (mut file, key) = self.file.take()?;
+            let bytes =
+                next_entry(&mut file).or_warn("a file of the data folder cannot be read")?;
+            self.of_entry = messages_of(&entry(&bytes, &key).ok()??).into_iter();
+            self.file = Some((file, key));
+        }
+        self.of_entry.next()
+    }
+}

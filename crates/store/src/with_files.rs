@@ -1,0 +1,90 @@
+//! A backup that has files. They are streamed, so they follow the database instead of being in
+//! it. A backup without files is only the database.
+//!
+//! ```text
+//!   mark (16), u64 length of the database, u64 files, u64 files that are missing, the database,
+//!   for each file: its content (41) and its bytes
+//! ```
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::path::Path;
+
+use super::backup::RestoreError;
+use super::blob_store::{BlobStore, BlobWriter, FileError};
+use super::file::damaged;
+use super::overlay::Section;
+use crate::protocol::files::{Content, RANGE};
+
+const MARK: &[u8; 16] = b"knhk-mesh files1";
+const HEAD_BYTES: u64 = 40;
+
+/// The start of a backup with files.
+#[derive(Clone, Copy, Default)]
+pub struct Head {
+    pub database_bytes: u64,
+    pub files: u64,
+    pub missing: u64,
+}
+
+impl Head {
+    /// Returns `None` for any other file, and for one that cannot be read.
+    pub(super) fn of(backup: &Path) -> Option<Head> {
+        let mut bytes = [0; HEAD_BYTES as usize];
+        File::open(backup).ok()?.read_exact(&mut bytes).ok()?;
+        let ([a, b, c], _) = bytes.strip_prefix(MARK)?.as_chunks() else { return None };
+        let [database_bytes, files, missing] = [*a, *b, *c].map(u64::from_le_bytes);
+        Some(Head { database_bytes, files, missing })
+    }
+
+    pub(super) const fn database_in(self, backup: &File) -> Section<'_> {
+        Section { file: backup, start: HEAD_BYTES, max_len: self.database_bytes }
+    }
+
+    /// Writes it at the start of `backup`, and stays behind it.
+    pub fn write(self, backup: &mut File) -> io::Result<()> {
+        let numbers = [self.database_bytes, self.files, self.missing].map(u64::to_le_bytes);
+        backup.rewind()?;
+        backup.write_all(&[MARK, numbers.as_flattened()].concat())
+    }
+}
+
+/// Returns the database of a backup of either kind.
+pub(super) fn database(backup: &Path) -> io::Result<io::Take<File>> {
+    let mut file = File::open(backup)?;
+    let Some(head) = Head::of(backup) else { return Ok(file.take(u64::MAX)) };
+    file.seek(SeekFrom::Start(HEAD_BYTES))?;
+    Ok(file.take(head.database_bytes))
+}
+
+/// Verifies the files of a backup, and puts them into a data folder. If one fails, none stays.
+pub(super) fn unpack(backup: &Path, folder: &Path) -> Result<(), RestoreError> {
+    let Some(head) = Head::of(backup) else { return Ok(()) };
+    let broken = |why: &dyn std::fmt::Display| RestoreError::Copy(damaged(backup, why));
+    let cut_off = |error: io::Error| broken(&format!("a file in it cannot be read: {error}"));
+    let unwritten =
+        |error: FileError| RestoreError::Io { path: folder.into(), reason: error.to_string() };
+    let mut file = File::open(backup).map_err(cut_off)?;
+    file.seek(SeekFrom::Start(HEAD_BYTES.saturating_add(head.database_bytes))).map_err(cut_off)?;
+    let shelf = BlobStore::open(folder, u64::MAX);
+    let all = || BTreeSet::from_iter(shelf.items().0.into_keys().chain(shelf.task_contents().0));
+    let before = all();
+    let mut buffer = vec![0; RANGE as usize];
+    let mut next = || {
+        file.read_exact(&mut buffer[..Content::LEN]).map_err(cut_off)?;
+        let (content, _) = Content::decode(&buffer).ok_or_else(|| broken(&"a file has no hash"))?;
+        let mut intake = BlobWriter::begin(shelf.clone(), (content.scope, content.of_task))
+            .map_err(unwritten)?;
+        while intake.size < content.size {
+            let part = &mut buffer[..RANGE.min(content.size - intake.size) as usize];
+            file.read_exact(part).map_err(cut_off)?;
+            intake.write(part).map_err(unwritten)?;
+        }
+        let is_right = intake.finish().map_err(unwritten)?.content == content;
+        is_right.then_some(()).ok_or_else(|| broken(&"a file in it does not match its hash"))
+    };
+    (0..head.files).try_for_each(|_| next()).inspect_err(|_| {
+        all().difference(&before).for_each(|content| shelf.remove(content, u64::MAX));
+    })
+}
