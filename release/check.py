@@ -16,11 +16,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from labs.harness.node import environment_in
+from labs.harness.waiting import until
+
 from .pack import CARGO, COMPLETIONS, PACKAGE, ROOT, run
 
 README = (ROOT / "README.md").read_text()
 LICENCES = ["LICENSE-MIT", "LICENSE-APACHE"]
-PATIENCE = 30
+# How many seconds an example may take to print what it should.
+TIMEOUT = 30
 
 
 @dataclass
@@ -56,14 +60,12 @@ class Trial:
         try:
             printed = run(python, "-c", code, cwd=self.work, env=variables)
         finally:
-            subprocess.run(["knhk-mesh", "down"], env=variables, capture_output=True)
+            subprocess.run(["knhk-mesh", "down"], env=variables, capture_output=True, timeout=600)
         expected = re.findall(r"print\(.*  # (.*)", code)
         need(printed.splitlines() == expected, f"the example in Python prints {printed!r}")
 
     def for_a_user(self, programs: Path) -> dict[str, str]:
-        home = str(self.work)
-        variables = {"PATH": str(programs), "HOME": home, "XDG_RUNTIME_DIR": home}
-        return variables | {"KNHK_MESH_BIND": "127.0.0.1:0"}
+        return environment_in(self.work, programs) | {"KNHK_MESH_BIND": "127.0.0.1:0"}
 
     def shell_example(self, programs: Path) -> None:
         section = README.split("\n## Two nodes on one machine\n")[1].split("\n## ")[0]
@@ -73,18 +75,20 @@ class Trial:
         def attempt(script: str) -> str:
             line = ["/bin/sh", "-c", script]
             return subprocess.run(
-                line, cwd=self.work, env=variables, capture_output=True, text=True
+                line, cwd=self.work, env=variables, capture_output=True, text=True, timeout=600
             ).stdout
+
+        def await_output(command: str, expected: str) -> None:
+            """A write needs a moment to reach the other node."""
+            if not until(lambda: attempt(command) == expected, TIMEOUT):
+                need(False, f"`{command}` prints {attempt(command)!r}")
 
         try:
             for command, expected in re.findall(r"^([^#\n].*)\n(?:# (.*\n))?", session, re.M):
-                if not expected:
+                if expected:
+                    await_output(command, expected)
+                else:
                     run("/bin/sh", "-c", command, cwd=self.work, env=variables)
-                # A write needs a moment to reach the other node.
-                deadline = time.monotonic() + PATIENCE
-                while expected and (printed := attempt(command)) != expected:
-                    need(time.monotonic() < deadline, f"`{command}` prints {printed!r}")
-                    time.sleep(0.1)
         finally:
             attempt(end)
 

@@ -27,7 +27,7 @@ DOCUMENTS = ["README.md", "CHANGELOG.md", "ARCHITECTURE.md", "LICENSE-MIT", "LIC
 
 def run(*words: str | Path, cwd: Path = ROOT, env: dict[str, str] | None = None) -> str:
     """The output of a command that has to succeed."""
-    ended = subprocess.run(words, cwd=cwd, env=env, capture_output=True, text=True)
+    ended = subprocess.run(words, cwd=cwd, env=env, capture_output=True, text=True, timeout=7200)
     if ended.returncode:
         sys.exit(f"{' '.join(map(str, words))} failed:\n{ended.stdout}{ended.stderr}")
     return ended.stdout

@@ -9,13 +9,15 @@ import subprocess
 import sys
 from pathlib import Path
 
-from labs.faults.namespaces import UNSHARE, obstacle
-from labs.networks.wiring import prepare, run
+from labs.harness.namespaces import UNSHARE, obstacle
+from labs.harness.waiting import Failed
+from labs.harness.wiring import prepare, run
 
 from .cases import CASES, Lab
-from .control import ControlPlane, Failed
+from .control import ControlPlane
 from .pods import Kubelet
 
+RUN_TIMEOUT = 7200
 PROGRAMS = "etcd kube-apiserver kube-controller-manager kube-scheduler kubectl helm prometheus"
 PACKAGES = "etcd kubernetes-server kubernetes-client kubernetes-helm prometheus"
 
@@ -80,7 +82,10 @@ def main() -> int:
         print(f"cluster: the test cannot run here: {why}", file=sys.stderr)
         return 2
     line = [*UNSHARE, sys.executable, "-B", "-m", "labs.cluster", *sys.argv[1:], "--inside"]
-    return subprocess.run(line).returncode
+    try:
+        return subprocess.run(line, timeout=RUN_TIMEOUT).returncode
+    except subprocess.TimeoutExpired:
+        sys.exit(f"cluster: FAILED: no end within {RUN_TIMEOUT} s; the logs are in {options.out}")
 
 
 if __name__ == "__main__":

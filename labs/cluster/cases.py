@@ -8,12 +8,14 @@ import threading
 import time
 import urllib.parse
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from labs.networks.wiring import Box, run
+from labs.harness.waiting import Failed, require
+from labs.harness.wiring import Box, run
 
-from .control import Failed, Object, spawn, until
+from .control import TIMEOUT, Object, spawn
 from .pods import Kubelet, Pod, get
 
 CHART = Path(__file__).resolve().parents[2] / "deploy/helm/knhk-mesh"
@@ -23,6 +25,10 @@ WORKER = {
     "image": "localhost/worker",
     "command": ["knhk-mesh", "work", "jobs", "--", "sh", "-c", JOB],
 }
+
+
+# Each poll runs commands in pods, so it is less frequent than usual.
+wait_for = partial(require, seconds=TIMEOUT, interval=0.5)
 
 
 def ask(pod: Pod, line: str, text: str = "") -> Any:  # noqa: ANN401 (it is any JSON)
@@ -46,7 +52,7 @@ class Lab:
         print(f"ok {time.monotonic() - self._began:4.0f} s  {what}", flush=True)
 
     def await_that(self, what: str, holds: Callable[[], object]) -> None:
-        until(what, holds)
+        wait_for(what, holds)
         self.check(what, True)
 
     def found(self, releases: dict[str, int]) -> None:
@@ -91,7 +97,7 @@ class Lab:
 
     def end(self) -> None:
         run(["helm", "uninstall", "-n", self.namespace, *self._values])
-        until("the end", lambda: self.are_ready("lasting", 0) and self.are_ready("ephemeral", 0))
+        wait_for("the end", lambda: self.are_ready("lasting", 0) and self.are_ready("ephemeral", 0))
         self.kubelet.restarts.clear()
 
 
@@ -166,7 +172,7 @@ def lose_first_disk(lab: Lab) -> None:
     first, _, last = lab.kubelet.pods("lasting")
     node = ask(first, "status")["node"]
     lab.check("mesh-0 writes a value", ask(first, "set of-the-first kept"))
-    until("the value spreads", lambda: ask(last, "get of-the-first"))
+    wait_for("the value spreads", lambda: ask(last, "get of-the-first"))
     first.lose_machine_and_disk()
     lab.await_that("mesh-0 is ready with an empty disk", lambda: lab.are_ready("lasting", 3))
     again = lab.kubelet.pods("lasting")[0]
@@ -180,12 +186,12 @@ def lose_quorum(lab: Lab) -> None:
     first, *others = lab.kubelet.pods("lasting")
     for pod in others:
         pod.node.signal(signal.SIGSTOP)
-    until("mesh-0 is not ready", lambda: first.node.probe("readinessProbe") == 503, 40)
+    wait_for("mesh-0 is not ready", lambda: first.node.probe("readinessProbe") == 503, seconds=40)
     is_alive = first.node.probe("livenessProbe") == 200
     for pod in others:
         pod.node.signal(signal.SIGCONT)
     lab.check("without a quorum a node is alive and not ready", is_alive)
-    until("mesh-0 is ready", lambda: first.node.probe("readinessProbe") == 200)
+    wait_for("mesh-0 is ready", lambda: first.node.probe("readinessProbe") == 200)
 
 
 def check_results(lab: Lab, producer: Producer) -> None:
@@ -231,7 +237,7 @@ def single_region(lab: Lab) -> None:
     producer.await_progress(lab, "by 5")
     old = kubelet.pods("lasting") + kubelet.pods("ephemeral")
     lab.helm("mesh", "--set=config.gossip.fanout=8")
-    until("the old pods end", lambda: all(pod.has_ended for pod in old))
+    wait_for("the old pods end", lambda: all(pod.has_ended for pod in old))
     lab.await_that(
         "an upgrade has replaced every pod",
         lambda: lab.are_ready("lasting", 3) and lab.are_ready("ephemeral", 5),
@@ -243,7 +249,7 @@ def single_region(lab: Lab) -> None:
     lab.check("no container has failed or was killed", not kubelet.restarts, kubelet.restarts)
     revoked = ask(kubelet.pods("ephemeral")[0], "fleet revoke /etc/knhk-mesh/secret/invitation")
     lab.check("a pod revokes the invitation", revoked)
-    until("it spreads", lambda: all(ask(pod, "denied") for pod in kubelet.pods("lasting")))
+    wait_for("it spreads", lambda: all(ask(pod, "denied") for pod in kubelet.pods("lasting")))
     lab.helm("mesh", "--set=ephemeral.replicas=6")
     lab.await_that("a sixth node is refused", lambda: [it[2] for it in kubelet.restarts] == [8])
 
@@ -263,7 +269,7 @@ def _regions(lab: Lab, file: str, releases: dict[str, list[str]], voters: list[i
     lab.await_that("the mesh and each region have leaders", lambda: lab.has_groups(voters))
     lab.check_one_mesh()
     here, there = lab.kubelet.pods("ephemeral")
-    until("a write", lambda: ask(here, "set greeting hello"))
+    wait_for("a write", lambda: ask(here, "set greeting hello"))
     lab.await_that("a value reaches the other region", lambda: ask(there, "get greeting"))
     lab.check("no container has failed", not lab.kubelet.restarts, lab.kubelet.restarts)
 

@@ -7,30 +7,19 @@ import os
 import secrets
 import ssl
 import subprocess
-import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from labs.networks.wiring import run
+from labs.harness.waiting import require
+from labs.harness.wiring import run
 
 SERVER = "https://127.0.0.1:6443"
 ZONE = "topology.kubernetes.io/zone"
+# How many seconds the cluster may take for one step.
+TIMEOUT = 240
 Object = dict[str, Any]
-
-
-class Failed(Exception):
-    """A check did not hold."""
-
-
-def until(what: str, holds: Callable[[], object], seconds: float = 240) -> None:
-    end = time.monotonic() + seconds
-    while not holds():
-        if time.monotonic() > end:
-            raise Failed(f"not within {seconds} s: {what}")
-        time.sleep(0.5)
 
 
 def spawn(words: list[str], log: Path) -> subprocess.Popen[bytes]:
@@ -57,7 +46,7 @@ class ControlPlane:
         )
         spawn(line.split(), logs / "kube-apiserver.log")
         certificate = state / "tls/apiserver.crt"
-        until("the certificate of the API server", (state / "tls/apiserver.key").exists)
+        require("the certificate of the API server", (state / "tls/apiserver.key").exists, TIMEOUT)
         self._tls = ssl.create_default_context(cafile=certificate)
         for setting in (
             f"set-cluster c --server={SERVER} --certificate-authority={certificate}",
@@ -67,18 +56,22 @@ class ControlPlane:
         ):
             run(["kubectl", "config", *setting.split()])
         ready = ["kubectl", "get", "--raw", "/readyz"]
-        until("the API server", lambda: subprocess.run(ready, capture_output=True).returncode == 0)
+
+        def is_ready() -> bool:
+            return subprocess.run(ready, capture_output=True, timeout=TIMEOUT).returncode == 0
+
+        require("the API server", is_ready, TIMEOUT, 0.5)
         common = [f"--kubeconfig={config}", "--leader-elect=false", "--secure-port=0"]
         # The machines send no heartbeats.
         controllers = "--controllers=*,-node-lifecycle-controller"
         spawn(["kube-controller-manager", controllers, *common], logs / "controllers.log")
         spawn(["kube-scheduler", *common], logs / "kube-scheduler.log")
-        room = {"cpu": "64", "memory": "256Gi", "pods": "110"}
+        capacity = {"cpu": "64", "memory": "256Gi", "pods": "110"}
         for zone in "abc":
             labels = {ZONE: zone, "kubernetes.io/hostname": zone}
             machine = {
                 "metadata": {"name": zone, "labels": labels},
-                "status": {"allocatable": room},
+                "status": {"allocatable": capacity},
             }
             self.call("POST", "/api/v1/nodes", machine)
 

@@ -17,9 +17,9 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from labs.networks.wiring import Box, Switch, run
+from labs.harness.wiring import Box, Switch, run
 
-from .control import ControlPlane, Object, spawn
+from .control import TIMEOUT, ControlPlane, Object, spawn
 from .names import NameServer
 
 OWN_ADDRESS = "10.0.0.254"
@@ -80,7 +80,7 @@ class Container:
 
     def exec(self, line: str, text: str = "") -> subprocess.CompletedProcess[str]:
         words = [*self._enter, *line.split()]
-        return subprocess.run(words, input=text, capture_output=True, text=True)
+        return subprocess.run(words, input=text, capture_output=True, text=True, timeout=TIMEOUT)
 
     def probe(self, kind: str) -> int:
         probe = self.spec[kind]

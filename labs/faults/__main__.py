@@ -10,8 +10,9 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from labs.harness.namespaces import UNSHARE, obstacle
+
 from . import faults
-from .namespaces import UNSHARE, obstacle
 from .run import run
 
 # A run takes about three minutes.

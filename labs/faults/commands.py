@@ -14,9 +14,11 @@ from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
+from labs.harness.waiting import TIMEOUT, until
+
 from .history import Attempt, CommandTask, Span, now
 from .mesh import Mesh
-from .node import PATIENCE, Node, until
+from .node import Node
 from .rules.commands import BROKEN
 from .workers import LONGEST_REST
 
@@ -90,7 +92,7 @@ class Commands:
         if worker.poll() is not None:
             self.history.mishaps.append(f"the worker {name} ended with code {worker.returncode}")
         worker.terminate()
-        worker.wait(PATIENCE)
+        worker.wait(TIMEOUT)
 
     def _stop_and_replace(self, rng: Random) -> None:
         while not self.over.is_set():
@@ -104,7 +106,7 @@ class Commands:
             until(begun.exists, 4)
             stop = Span("stop", [f"{name}@{node.name}"], now())
             worker.terminate()
-            worker.wait(PATIENCE)
+            worker.wait(TIMEOUT)
             stop.ended = now()
             self.history.stops.append(stop)
 
@@ -125,7 +127,7 @@ class Commands:
         self.history.commands = [self._read(name, lines) for name, lines in self.lines.items()]
 
     def _read(self, name: str, lines: int) -> CommandTask:
-        task = self.founder.read(f"tasks/{QUEUE}/{name}", PATIENCE)
+        task = self.founder.read(f"tasks/{QUEUE}/{name}", TIMEOUT)
         if task is None:
             return CommandTask(name, lines, "unknown", 0, 0, None, [])
         result = task["result"]

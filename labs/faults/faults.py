@@ -8,8 +8,10 @@ from dataclasses import dataclass
 from random import Random
 from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM, Signals
 
+from labs.harness.waiting import until
+
 from .mesh import Mesh
-from .node import Node, until
+from .node import Node
 from .rules.health import WITHIN
 
 # A voter that is silent for 30 s is replaced.
@@ -39,7 +41,7 @@ def _restart(nodes: list[Node], how: Signals, after: float) -> None:
         node.await_end()
     time.sleep(after)
     for node in nodes:
-        node.start()
+        node.begin_start()
     for node in nodes:
         node.await_start()
 
@@ -118,7 +120,7 @@ def loss(scene: Scene) -> None:
 
 def full_disk(scene: Scene) -> None:
     for _ in range(int(scene.seconds) + 1):
-        # A node may free some room by itself.
+        # A node may free some space by itself.
         for node in scene.victims:
             node.machine.fill_disk()
         time.sleep(1)

@@ -6,16 +6,17 @@ This changes the mounts and the network of its process, which `__main__` has put
 from __future__ import annotations
 
 import errno
-import subprocess
 from collections.abc import Iterable
 from pathlib import Path
+
+from labs.harness.wiring import run
 
 PORT = 9000
 DISK_SIZE = "96m"
 
 
 def _run(line: str, text: str | None = None) -> None:
-    subprocess.run(line.split(), input=text, text=True, check=True)
+    run(line.split(), text)
 
 
 class Machine:
@@ -23,7 +24,7 @@ class Machine:
         self.address = f"10.0.0.{number + 1}"
         self.disk = Path(f"/run/disk{number}")
         name = f"machine{number}"
-        # What stands before a command that runs on this machine.
+        # The prefix of a command that runs on this machine.
         self.enter = f"nsenter --net=/run/netns/{name}"
         self.disk.mkdir()
         _run(f"mount -t tmpfs -o size={DISK_SIZE},mode=700 disk {self.disk}")

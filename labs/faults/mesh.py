@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import itertools
-import json
 import shutil
+
+from labs.harness.waiting import require
 
 from .clients import Clients
 from .machines import Machine
-from .node import Node, Setting, until
+from .node import Node, Setting
 
 
 class Mesh:
@@ -27,16 +28,13 @@ class Mesh:
         machine = next(machine for machine in self.machines if machine not in used)
         name = f"{'guest' if ephemeral else 'node'}{next(self._numbers)}"
         node = Node(name, machine, self.setting)
-        node.start(self._invite(ephemeral) if self.members else None)
+        node.begin_start(self._invite(ephemeral) if self.members else None)
         node.await_start()
         self.members = [*self.members, node]
         return node
 
     def _invite(self, ephemeral: bool) -> str:
-        made = self.members[0].run("invite", "-o", "json", *["--ephemeral"] * ephemeral)
-        if made.returncode:
-            raise RuntimeError(f"invite failed: {made.stderr.strip()}")
-        return str(json.loads(made.stdout)["invitation"])
+        return str(self.members[0].json("invite", *["--ephemeral"] * ephemeral)["invitation"])
 
     def use(self, node: Node) -> None:
         Clients(node, self.seed, lambda: [member.name for member in self.members]).start()
@@ -59,5 +57,4 @@ class Mesh:
         return []
 
     def await_voters(self, count: int) -> None:
-        if not until(lambda: len(self.voters()) == count):
-            raise RuntimeError(f"the mesh does not get {count} voters")
+        require(f"the mesh has {count} voters", lambda: len(self.voters()) == count)

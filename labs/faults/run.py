@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import os
 import subprocess
 import time
 from collections import Counter
@@ -12,12 +11,15 @@ from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
+from labs.harness.node import environment_in
+from labs.harness.waiting import TIMEOUT, until
+
 from . import faults, machines, rules
 from .clients import publish
 from .commands import Commands
 from .history import FinalState, History, Span, now
 from .mesh import Mesh
-from .node import PATIENCE, Setting, until
+from .node import Setting
 from .rules import health, messages
 from .workers import Workload
 
@@ -75,10 +77,10 @@ def _settle(mesh: Mesh) -> None:
     }
     for failure, condition in conditions.items():
         if not until(condition):
-            history.mishaps.append(f"{failure}, {PATIENCE:.0f} s after the clients have stopped")
+            history.mishaps.append(f"{failure}, {TIMEOUT:.0f} s after the clients have stopped")
     for node in members:
-        keys = {one["key"]: one["value"] for one in node.read("keys", PATIENCE) or []}
-        claims = node.read("claims", PATIENCE) or []
+        keys = {one["key"]: one["value"] for one in node.read("keys", TIMEOUT) or []}
+        claims = node.read("claims", TIMEOUT) or []
         done = {one["name"]: one["fence"] for one in claims if one["state"] == "done"}
         history.finals.append(FinalState(node.name, keys, done))
 
@@ -103,8 +105,8 @@ def _report(seed: int, history: History) -> bool:
 def run(binary: Path, seed: int, only: list[faults.Fault], tasks: int, folder: Path) -> bool:
     """Returns whether all rules were kept. The logs and the history go into `folder`."""
     mode = "read_only" if seed % 2 else "available"
-    environment = {"PATH": os.environ["PATH"], "KNHK_MESH_PARTITION__MODE": mode}
-    environment |= dict.fromkeys(["HOME", "XDG_DATA_HOME", "XDG_RUNTIME_DIR"], "/run")
+    environment = environment_in(Path("/run"))
+    environment |= {"XDG_DATA_HOME": "/run", "KNHK_MESH_PARTITION__MODE": mode}
     history = History()
     mesh = Mesh(machines.build(MACHINES), Setting(binary, environment, folder, history), seed)
     _say(f"seed {seed}, with partition.mode {mode}")

@@ -9,9 +9,11 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
+from labs.harness.waiting import TIMEOUT, until
+
 from .history import Call, now
 from .mesh import Mesh
-from .node import PATIENCE, Node, until
+from .node import Node
 
 QUEUE = "work"
 WORKERS = 20
@@ -120,7 +122,7 @@ class Workload:
 
         def has_all() -> bool:
             after = tasks[-1]["number"] if tasks else 0
-            page = founder.read(f"tasks?queue={QUEUE}&after={after}", PATIENCE)
+            page = founder.read(f"tasks?queue={QUEUE}&after={after}", TIMEOUT)
             tasks.extend(page or [])
             return bool(page == [])
 

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from pathlib import Path
 
-from labs.faults.namespaces import UNSHARE, obstacle
+from labs.harness.namespaces import UNSHARE, obstacle
 
 # These add their cases.
 from . import addresses, agents, ordinary, relays, s3, unit, without_udp  # noqa: F401

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+from labs.harness.wiring import Switch
+
 from .checks import value_arrives
 from .lab import VM, Lab, case
 from .machine import Machine
-from .wiring import Switch
 
 NAME = "vm.example.org"
 
 
 def readdress(machine: Machine, network: str, end: int) -> None:
     machine.ip("address flush dev eth0")
-    machine.take(f"{network}{end}", way_out=f"{network}1")
+    machine.take(f"{network}{end}", gateway=f"{network}1")
 
 
 def leads_to(machine: Machine) -> list[str]:

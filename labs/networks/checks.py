@@ -7,13 +7,13 @@ import os
 import signal
 import time
 
-from labs.faults.node import until
+from labs.harness.waiting import until
 
-from .lab import PATIENCE, Lab
+from .lab import TIMEOUT, Lab
 from .machine import Machine
 
 Pair = tuple[Machine, Machine]
-WAIT = ["--timeout", f"{PATIENCE:.0f}s"]
+WAIT = ["--timeout", f"{TIMEOUT:.0f}s"]
 # After so long without a word from the leader, the other voters elect one.
 STALL = 4
 
@@ -41,7 +41,7 @@ def sharing(lab: Lab) -> None:
 def disturbances(lab: Lab) -> None:
     """Claims work after `vm` has stalled, under another leader if there can be one, and after it
     has restarted."""
-    until(lambda: len(group(lab.vm).get("voters", [])) == 3, PATIENCE)
+    until(lambda: len(group(lab.vm).get("voters", [])) == 3, TIMEOUT)
     for _ in range(3):
         lab.vm.send(signal.SIGSTOP)
         time.sleep(STALL)
@@ -67,7 +67,7 @@ def value_arrives(pair: Pair) -> str | None:
     key, value = f"{writer.name}/{reader.name}", os.urandom(24_000).hex()
     if (written := writer.run("set", key, "-", text=value)).returncode:
         return written.stderr
-    arrived = until(lambda: reader.run("get", key).stdout.strip() == value, PATIENCE)
+    arrived = until(lambda: reader.run("get", key).stdout.strip() == value, TIMEOUT)
     return None if arrived else "the value does not arrive"
 
 
@@ -97,7 +97,7 @@ def can_claim(machine: Machine) -> str | None:
         errors.append(ended.stderr)
         return ended.returncode == 0
 
-    return None if until(claims, PATIENCE) else errors[-1]
+    return None if until(claims, TIMEOUT) else errors[-1]
 
 
 def finds_agents(machine: Machine, lab: Lab) -> str | None:
@@ -106,7 +106,7 @@ def finds_agents(machine: Machine, lab: Lab) -> str | None:
         awake = {agent["address"] for agent in agents if agent["state"] != "asleep"}
         return {f"worker@{other.name}" for other in lab.machines} - awake
 
-    return None if until(lambda: not lacking(), PATIENCE) else f"not awake: {sorted(lacking())}"
+    return None if until(lambda: not lacking(), TIMEOUT) else f"not awake: {sorted(lacking())}"
 
 
 def says_all_is_well(machine: Machine, lab: Lab) -> str | None:
@@ -139,7 +139,7 @@ def shows_path(machine: Machine, other: Machine, words: str) -> str | None:
         said["ping"] = words in machine.run("ping", other.name).stdout
         return [command for command, is_said in said.items() if not is_said]
 
-    return None if until(lambda: not lacking(), PATIENCE) else f"not {words}: {lacking()}"
+    return None if until(lambda: not lacking(), TIMEOUT) else f"not {words}: {lacking()}"
 
 
 def fresh(kind: str) -> str:

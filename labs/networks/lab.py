@@ -10,15 +10,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from labs.faults.node import until
+from labs.harness.waiting import require, until
+from labs.harness.wiring import Box, hide_behind, prepare
 
 from .machine import Machine
-from .wiring import Box, hide_behind, prepare
 
 T = TypeVar("T", Machine, tuple[Machine, Machine])
 
 # How long something that should work may take.
-PATIENCE = 15.0
+TIMEOUT = 15.0
 # The public IPv4 network of each machine or of its router (RFC 5737).
 PUBLIC = {"vm": "203.0.113.", "home": "198.51.100.", "office": "192.0.2."}
 # The public address of `vm`.
@@ -78,8 +78,7 @@ class Lab:
         with open(log, "w") as out:
             line = [*box.enter, sys.executable, "-B", "-u", "-m", f"labs.networks.{module}", *words]
             subprocess.Popen(line, stdout=out, stderr=out)
-        if not until(log.read_text):
-            raise RuntimeError(f"{module} does not start")
+        require(f"{module} starts", log.read_text)
         return log
 
     def note(self, check: str, who: str, fault: str | None) -> bool:
@@ -92,7 +91,7 @@ class Lab:
             raise Stop
 
     def expect(
-        self, check: str, what: str, holds: Callable[[], object], seconds: float = PATIENCE
+        self, check: str, what: str, holds: Callable[[], object], seconds: float = TIMEOUT
     ) -> None:
         """Waits until `what` holds."""
         self.note(check, what, None if until(holds, seconds) else f"not within {seconds:.0f} s")

@@ -7,16 +7,17 @@ import http.client
 import itertools
 import json
 import os
-import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+
+from labs.harness import node as harness
 
 from .checks import fresh
 from .machine import Machine
 
 # How long a request may take, also one that waits for a message.
-PATIENCE = 30
+TIMEOUT = 30
 SOCKET = "KNHK_MESH_CONTROL_SOCKET"
 
 
@@ -26,12 +27,9 @@ def open_socket(*machines: Machine) -> None:
         machine.variables[SOCKET] = str(machine.home / "node.sock")
 
 
-class Connection(http.client.HTTPConnection):
+class Connection(harness.Connection):
     def __init__(self, machine: Machine) -> None:
-        super().__init__("node")
-        self.sock = socket.socket(socket.AF_UNIX)
-        self.sock.settimeout(PATIENCE)
-        self.sock.connect(machine.variables[SOCKET])
+        super().__init__(machine.variables[SOCKET], TIMEOUT)
 
     def ask(self, method: str, path: str, body: bytes | None = None) -> Any:  # noqa: ANN401
         self.request(method, path, body)

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import subprocess
 from pathlib import Path
 from typing import Any
 
-from .wiring import Box, run
+from labs.harness.node import Node, environment_in
+from labs.harness.waiting import Failed
+from labs.harness.wiring import Box, run
 
-# How long a command may take.
-LONGEST_COMMAND = 60
+# How many seconds a command may take. A start may take longer, because `join` tries each address.
+COMMAND_TIMEOUT = 60
+START_TIMEOUT = 300
 
 
 class Machine(Box):
@@ -22,37 +24,27 @@ class Machine(Box):
         self.log = logs / f"{name}.log"
         self.home = Path(f"/run/home-{name}")
         self.home.mkdir(mode=0o700)
-        # The variables of the real machine, its proxy above all, stay outside.
-        self.variables = {"PATH": os.environ["PATH"], "HOME": str(self.home)}
-        self.variables["XDG_RUNTIME_DIR"] = str(self.home)
+        self.variables = environment_in(self.home)
         # Further options of the first start.
         self.options: list[str] = []
         # What the last start has printed.
         self.greeting: dict[str, Any] = {}
-        self._node: subprocess.Popen[str] | None = None
+        self._started = self._node(START_TIMEOUT)
 
-    def _line(self, *words: str) -> list[str]:
-        return [*self.enter, str(self.binary), *words]
+    def _node(self, timeout: float) -> Node:
+        """The node with the variables and host names that the machine has now."""
+        return Node(
+            self.binary, env=self.variables, enter=self.enter, log=self.log, timeout=timeout
+        )
 
     def start(self, *words: str) -> str | None:
         """Runs `up` or `join` until the node is a member. Returns the error, if there is one."""
-        with open(self.log, "a") as log:
-            # Linux shares the processor among sessions, and a node stands for a machine.
-            self._node = subprocess.Popen(
-                self._line(*words, "-o", "json"),
-                env=self.variables,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                text=True,
-                start_new_session=True,
-            )
-        assert self._node.stdout
-        if line := self._node.stdout.readline():
-            self.greeting = json.loads(line)
-            return None
-        self._node.wait()
-        return self.log.read_text().splitlines()[-1]
+        self._started = self._node(START_TIMEOUT)
+        try:
+            self.greeting = self._started.start(*words)
+        except Failed as error:
+            return str(error)
+        return None
 
     def found(self) -> str | None:
         return self.start("up", "--name", self.name, *self.options)
@@ -64,26 +56,14 @@ class Machine(Box):
         return self.run("invite").stdout.strip()
 
     def send(self, number: signal.Signals) -> None:
-        assert self._node
-        self._node.send_signal(number)
+        self._started.process.send_signal(number)
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> None:
-        assert self._node
         self.send(number)
-        self._node.wait(LONGEST_COMMAND)
+        self._started.process.wait(COMMAND_TIMEOUT)
 
     def run(self, *words: str, text: str = "") -> subprocess.CompletedProcess[str]:
-        try:
-            return subprocess.run(
-                self._line(*words),
-                env=self.variables,
-                input=text,
-                capture_output=True,
-                text=True,
-                timeout=LONGEST_COMMAND,
-            )
-        except subprocess.TimeoutExpired:
-            return subprocess.CompletedProcess(words, 1, "", f"no end in {LONGEST_COMMAND} s")
+        return self._node(COMMAND_TIMEOUT).run(*words, text=text)
 
     def read(self, *words: str) -> Any:  # noqa: ANN401
         """The JSON that a command prints; an empty object if it fails."""

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from labs.harness.wiring import Switch, hide_behind
+
 from .checks import disturbances, everything, sharing, shows_path
 from .lab import PUBLIC, VM, Lab, case
-from .wiring import Switch, hide_behind
 
 
 def one_switch(lab: Lab) -> Switch:

@@ -8,13 +8,13 @@ import signal
 import statistics
 import time
 
-from labs.faults.node import until
+from labs.harness.waiting import until
+from labs.harness.wiring import run
 
 from .checks import can_claim, mail_arrives, sharing
 from .lab import PUBLIC, VM, Lab, case
 from .letters import Stream, open_socket
 from .machine import Machine
-from .wiring import run
 
 HOME, OFFICE = f"{PUBLIC['home']}2", f"{PUBLIC['office']}2"
 # The network of a second public machine (RFC 2544).

@@ -12,11 +12,11 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from labs.faults.node import until
+from labs.harness.waiting import until
+from labs.harness.wiring import Box, run
 
 from .lab import Lab, case
 from .machine import Machine
-from .wiring import Box, run
 
 HOST = "198.18.0.2"
 PLACE = "s3://safe/mesh"

@@ -8,11 +8,12 @@ import socket
 import subprocess
 from pathlib import Path
 
+from labs.harness.wiring import run
+
 from .lab import Lab, case
-from .wiring import run
 
 UNIT = Path(__file__).resolve().parents[2] / "deploy/knhk-mesh.service"
-MOST_EXPOSURE = 3.0
+MAX_EXPOSURE = 3.0
 # As ProtectSystem=strict and an empty CapabilityBoundingSet do; /run has the homes of the lab.
 CONFINE = (
     "for place in / /tmp; do mountpoint -q $place && mount -o remount,bind,ro $place; done; "
@@ -40,7 +41,7 @@ def unit(lab: Lab) -> None:
         lab.need("tools", program, None if shutil.which(program) else "it is not installed")
     rating = run(["systemd-analyze", "security", "--offline=true", "--no-pager", str(UNIT)])
     exposure = float(re.findall(r"exposure level for \S+ ([\d.]+)", rating)[0])
-    lab.note(f"exposure={exposure}", "unit", None if exposure <= MOST_EXPOSURE else "too high")
+    lab.note(f"exposure={exposure}", "unit", None if exposure <= MAX_EXPOSURE else "too high")
 
     vm, home = lab.vm, lab.home
     lab.public(*lab.machines)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from labs.harness.wiring import hide_behind
+
 from .checks import disturbances, everything, sharing, shows_path, value_arrives
 from .lab import PUBLIC, VM, Lab, case
-from .wiring import hide_behind
 
 
 def block(lab: Lab, what: str) -> None:

@@ -13,9 +13,12 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+from labs.harness.waiting import Failed, require
+
 from . import servers
 
 QUEUE = "lint"
+RUN_TIMEOUT = 3600
 CHECKER = [sys.executable, "-m", "pyflakes"]
 BROKEN = ["sh", "-c", "echo 'pyflakes: not found' >&2; exit 127"]
 
@@ -42,12 +45,14 @@ def run_on_mesh(binary: str, folder: Path, files: list[str]) -> tuple[bytes, dic
 
     def await_busy(name: str, done: int) -> None:
         """Waits until so many tasks are done, and the worker holds one."""
-        while run.poll() is None:
+
+        def is_busy() -> bool:
+            if run.poll() is not None:
+                raise Failed(f"the run ended with code {run.returncode} before a worker was {name}")
             busy = [one["name"].split("@")[0] for one in ask("workers", QUEUE) if one["tasks"]]
-            if name in busy and sum(queue["done"] for queue in ask("list")) >= done:
-                return
-            time.sleep(0.2)
-        raise SystemExit(f"the run ended with code {run.returncode} before a worker was {name}")
+            return name in busy and sum(queue["done"] for queue in ask("list")) >= done
+
+        require(f"{done} tasks are done", is_busy, RUN_TIMEOUT)
 
     (folder / "list").write_text("".join(f"{file}\n" for file in files))
     with ExitStack() as stack:
@@ -69,7 +74,10 @@ def run_on_mesh(binary: str, folder: Path, files: list[str]) -> tuple[bytes, dic
         killed.kill()
         await_busy("drained", len(files) // 2)
         drained.terminate()
-        facts: dict[str, Any] = {"exit_of_drained": drained.wait(), "exit_of_run": run.wait()}
+        facts: dict[str, Any] = {
+            "exit_of_drained": drained.wait(RUN_TIMEOUT),
+            "exit_of_run": run.wait(RUN_TIMEOUT),
+        }
         facts["run_s"] = round(time.perf_counter() - began, 1)
     histories = (ask("show", QUEUE, one["id"])["history"] for one in ask("list", QUEUE))
     ends = Counter(f"{one['worker']} {one['end']}" for history in histories for one in history)

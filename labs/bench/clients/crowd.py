@@ -16,6 +16,8 @@ from pathlib import Path
 import knhk_mesh
 from knhk_mesh._websocket import frame, handshake
 
+from labs.harness.node import memory_mb
+
 from . import servers
 
 ROUNDS = 20
@@ -26,14 +28,10 @@ OPEN_FILES = 1024
 def bare_connection(data_dir: Path) -> tuple[socket.socket, bytes]:
     """Opens a long connection without a client, and returns it with the node's answer."""
     connection = socket.socket(socket.AF_UNIX)
+    connection.settimeout(servers.TIMEOUT)
     connection.connect(str(data_dir / "control.sock"))
     connection.sendall(handshake("/v1/connection", "Host: node\r\n"))
     return connection, connection.recv(4096)
-
-
-def peak_mb(pid: int) -> float:
-    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    return next(int(line.split()[1]) for line in lines if line.startswith("VmHWM")) * 1024 / 1e6
 
 
 async def wait_like_an_agent(name: str, data_dir: Path, heard: asyncio.Queue[float]) -> None:
@@ -89,7 +87,7 @@ async def measure(data_dir: Path, pid: int, agents: int) -> dict[str, object]:
             "publish_to_last_median_ms": round(statistics.median(to_all), 1),
             "publish_to_last_worst_ms": round(max(to_all), 1),
             "letter_median_ms": round(statistics.median(to_one), 1),
-            "node_peak_mb": round(peak_mb(pid)),
+            "node_peak_mb": round(memory_mb(pid, "VmHWM")),
         }
     for task in tasks:
         task.cancel()
@@ -110,7 +108,7 @@ def fill(data_dir: Path, pid: int) -> dict[str, object]:
                     "connections_accepted": count,
                     "refused_after_ms": round(1000 * (time.perf_counter() - began), 1),
                     "refusal": json.loads(answer.partition(b"\r\n\r\n")[2])["error"]["message"],
-                    "full_node_peak_mb": round(peak_mb(pid)),
+                    "full_node_peak_mb": round(memory_mb(pid, "VmHWM")),
                 }
             count += 1
 

@@ -3,27 +3,31 @@
 usage: python3 -m labs.bench.clients.files BINARY [MIB]
 
 The plain quinn stream is the program `examples/quinn_stream` beside BINARY, or $QUINN_STREAM. The
-folder of temporary files needs room for five times the size. The exit code is 1 if a check fails;
+folder of temporary files needs space for five times the size. The exit code is 1 if a check fails;
 the speed is only reported. Needs Linux, and `unshare` for the full disk.
 """
 
 import hashlib
-import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from labs.harness.node import memory_mb
+from labs.harness.waiting import require
+
+from .servers import TIMEOUT, LoopbackNode
+
 MIB = 1 << 20
-MOST_GROWTH_MB = 64
-PATIENCE = 600
+MAX_GROWTH_MB = 64
 failures: list[str] = []
 
 
@@ -33,12 +37,8 @@ def report(what: str, result: str, holds: bool | None = None) -> None:
     failures.extend([what] if holds is False else [])
 
 
-def until(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE
-    while not condition():
-        if time.monotonic() > deadline:
-            raise SystemExit(f"in vain: {what}")
-        time.sleep(0.005)
+# Some conditions hold only in the middle of a transfer, so they are polled often.
+wait_for = partial(require, seconds=TIMEOUT, interval=0.005)
 
 
 def digest(path: Path) -> str:
@@ -55,34 +55,22 @@ def written(folder: Path, pattern: str) -> int:
     return 0
 
 
-class Node:
-    def __init__(self, binary: str, folder: Path, stack: ExitStack) -> None:
-        self.binary, self.folder, self.stack = binary, folder, stack
-        self.shelf = folder / "files/mesh"
+class Node(LoopbackNode):
+    @property
+    def store(self) -> Path:
+        """The folder of its copies of files."""
+        return self.folder / "files/mesh"
 
-    def start(self, *how: str, quota_mib: int) -> Any:  # noqa: ANN401
-        options = ["--name", self.folder.name, "--bind", "127.0.0.1:0"] if how else []
-        env = os.environ | {"KNHK_MESH_STORAGE__FILE_QUOTA_MIB": str(quota_mib)}
-        command = self.command(*(how or ["up"]), *options, "-o", "json")
-        pipe, nowhere = subprocess.PIPE, subprocess.DEVNULL
-        self.process = subprocess.Popen(command, stdout=pipe, stderr=nowhere, env=env)
-        self.stack.callback(self.kill)
-        assert self.process.stdout
-        return json.loads(self.process.stdout.readline())
+    def start_with_quota(self, *verb: str, mib: int) -> dict[str, Any]:
+        """Without a verb, it starts again as it was."""
+        self.env["KNHK_MESH_STORAGE__FILE_QUOTA_MIB"] = str(mib)
+        return self.start(*verb, *self.options) if verb else self.start("up")
 
     def kill(self) -> None:
-        self.process.kill()
-        self.process.wait()
-
-    def command(self, *words: str | Path) -> list[str]:
-        return [self.binary, *map(str, words), "--data-dir", str(self.folder)]
-
-    def json(self, *words: str | Path) -> Any:  # noqa: ANN401
-        return json.loads(subprocess.check_output(self.command(*words, "-o", "json")))
+        self.stop(signal.SIGKILL)
 
     def memory(self, field: str) -> float:
-        lines = Path(f"/proc/{self.process.pid}/status").read_text().splitlines()
-        return next(int(it.split()[1]) for it in lines if it.startswith(field)) * 1024 / 1e6
+        return memory_mb(self.process.pid, field)
 
     def reset_peak(self) -> float:
         with suppress(OSError):
@@ -106,7 +94,7 @@ class Claims:
         while not self.ended.wait(0.05):
             node, begun = self.nodes[len(self.times) % len(self.nodes)], time.monotonic()
             command = [*node.command("claim", f"task/{len(self.times)}"), "--", "true"]
-            self.failed += subprocess.run(command).returncode != 0
+            self.failed += subprocess.run(command, timeout=TIMEOUT).returncode != 0
             self.times.append(time.monotonic() - begun)
 
     def __enter__(self) -> None:
@@ -122,7 +110,7 @@ class Claims:
 
 def timed(command: list[str], mib: int) -> float:
     begun = time.monotonic()
-    subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
+    subprocess.run(command, stdout=subprocess.DEVNULL, check=True, timeout=TIMEOUT)
     return mib / (time.monotonic() - begun)
 
 
@@ -136,11 +124,13 @@ def measure(nodes: list[Node], source: Path, out: Path, mib: int) -> None:
         report("get from another node onto the disk", f"{speed:.0f} MiB/s")
     for node, start in zip(nodes, before, strict=True):
         growth = node.memory("VmHWM") - start
-        report(f"memory growth of {node.folder.name}", f"{growth:.1f} MB", growth <= MOST_GROWTH_MB)
+        report(f"memory growth of {node.folder.name}", f"{growth:.1f} MB", growth <= MAX_GROWTH_MB)
     beside = Path(ada.binary).parent / "examples/quinn_stream"
     quinn = [os.environ.get("QUINN_STREAM") or str(beside), str(mib)]
     get = eve.command("file", "get", "big", "-")
-    runs = [(timed(get, mib), float(subprocess.check_output(quinn))) for _ in range(3)]
+    runs = [
+        (timed(get, mib), float(subprocess.check_output(quinn, timeout=TIMEOUT))) for _ in range(3)
+    ]
     ours, plain = (sorted(speeds)[1] for speeds in zip(*runs, strict=True))
     report("get from another node into a pipe, median of 3", f"{ours:.0f} MiB/s")
     report("plain quinn stream, median of 3", f"{plain:.0f} MiB/s")
@@ -155,7 +145,9 @@ def full_disk(node: Node, folder: Path, mib: int) -> None:
     script = f'mount -t tmpfs -o size={mib // 4}m none "$0" && "$@" 2>&1; ls -A "$0"'
     get = node.command("file", "get", "big", folder / "out")
     command = ["unshare", "-rm", "sh", "-c", script, str(folder), *get]
-    lines = subprocess.run(command, capture_output=True, text=True).stdout.splitlines()
+    lines = subprocess.run(
+        command, capture_output=True, text=True, timeout=TIMEOUT
+    ).stdout.splitlines()
     is_clear = len(lines) == 2 and "No space left" in lines[0]
     report("a full disk: an error, and no file left", " ".join(lines[:1]), is_clear)
 
@@ -165,12 +157,12 @@ def run(binary: str, root: Path, mib: int, stack: ExitStack) -> None:
     with source.open("wb") as file:
         file.writelines(os.urandom(MIB) for _ in range(mib))
     wanted = digest(source)
-    ada, bob, eve, jim = (Node(binary, root / it, stack) for it in ("ada", "bob", "eve", "jim"))
-    invitation = bob.start("up", quota_mib=quota)["invitation"]
-    ada.start("join", invitation, quota_mib=quota)
+    ada, bob, eve, jim = (Node(stack, binary, root / name) for name in ("ada", "bob", "eve", "jim"))
+    invitation = bob.start_with_quota("up", mib=quota)["invitation"]
+    ada.start_with_quota("join", invitation, mib=quota)
     # It holds nothing, so each of its reads comes from another process.
-    eve.start("join", invitation, quota_mib=0)
-    until("three voters", lambda: len(bob.json("leaders")[0]["voters"]) == 3 and ada.sees(2))
+    eve.start_with_quota("join", invitation, mib=0)
+    wait_for("three voters", lambda: len(bob.json("leaders")[0]["voters"]) == 3 and ada.sees(2))
 
     def arrives(what: str, note: str = "", holds: bool = True) -> None:
         is_intact = digest(out) == wanted
@@ -183,43 +175,44 @@ def run(binary: str, root: Path, mib: int, stack: ExitStack) -> None:
     full_disk(eve, root / "small", mib)
 
     get = subprocess.Popen(eve.command("file", "get", "big", out), stderr=subprocess.DEVNULL)
-    until("a quarter", lambda: written(root, ".*.part") >= size // 4)
+    wait_for("a quarter", lambda: written(root, ".*.part") >= size // 4)
     eve.kill()
     get.kill()
-    get.wait()
-    eve.start(quota_mib=0)
-    until("its links", lambda: eve.sees(2))
+    get.wait(TIMEOUT)
+    eve.start_with_quota(mib=0)
+    wait_for("its links", lambda: eve.sees(2))
     at = eve.json("file", "get", "big", out)["resumed_at"]
     arrives("after kill -9 of the command and its node", f", resumed at {at >> 20} MiB", at > 0)
 
     for holder in (ada, bob):
-        with next(holder.shelf.glob(f"*-{size}")).open("r+b") as copy:
+        with next(holder.store.glob(f"*-{size}")).open("r+b") as copy:
             copy.seek(size // 4 if holder is ada else size // 2)
             copy.write(bytes(size // 4))
     eve.json("file", "get", "big", out)
     arrives("with wrong bytes in another quarter at each holder")
     for holder in (ada, bob):
-        subprocess.run(holder.command("file", "get", "big", os.devnull), check=True)
-        until("the repair", lambda: not any(holder.shelf.glob("*.part")))  # noqa: B023
-    is_mended = all(digest(next(it.shelf.glob(f"*-{size}"))) == wanted for it in (ada, bob))
+        subprocess.run(
+            holder.command("file", "get", "big", os.devnull), check=True, timeout=TIMEOUT
+        )
+        wait_for("the repair", lambda: not any(holder.store.glob("*.part")))  # noqa: B023
+    is_mended = all(digest(next(one.store.glob(f"*-{size}"))) == wanted for one in (ada, bob))
     report("the holders mend their copies", "", is_mended)
 
     get = subprocess.Popen(eve.command("file", "get", "big", out))
-    until("a quarter", lambda: written(root, ".*.part") >= size // 4)
+    wait_for("a quarter", lambda: written(root, ".*.part") >= size // 4)
     ada.kill()
     shutil.rmtree(ada.folder)
-    arrives("with its author destroyed in the middle", holds=get.wait() == 0)
+    arrives("with its author destroyed in the middle", holds=get.wait(TIMEOUT) == 0)
     eve.json("file", "get", "big", out)
     arrives("after its author was destroyed")
 
-    jim.start("join", bob.json("invite")["invitation"], quota_mib=quota)
-    retire = bob.command("retire", "ada")
-    until("retire", lambda: subprocess.run(retire, capture_output=True).returncode == 0)
-    until("a quarter of a new copy", lambda: written(jim.shelf, "*.part") >= size // 4)
+    jim.start_with_quota("join", bob.json("invite")["invitation"], mib=quota)
+    wait_for("retire", lambda: bob.run("retire", "ada").returncode == 0)
+    wait_for("a quarter of a new copy", lambda: written(jim.store, "*.part") >= size // 4)
     jim.kill()
-    at = written(jim.shelf, "*.part")
-    jim.start(quota_mib=quota)
-    until("the new copy", lambda: written(jim.shelf, f"*-{size}"))
+    at = written(jim.store, "*.part")
+    jim.start_with_quota(mib=quota)
+    wait_for("the new copy", lambda: written(jim.store, f"*-{size}"))
     bob.kill()
     jim.json("file", "get", "big", out)
     arrives("from a new copy, with kill -9 while it was made", f", killed at {at >> 20} MiB")

@@ -16,6 +16,8 @@ import knhk_mesh
 import nats
 from nats.js.api import RetentionPolicy
 
+from labs.harness.node import memory_mb
+
 from . import servers
 from .beside_nats import per_second
 from .sides import PAYLOAD
@@ -76,11 +78,6 @@ async def rate_of_nats(urls: list[str], count: int) -> float:
         return _whole(added, done)
 
 
-def _peak_mb(pid: int) -> float:
-    status = Path(f"/proc/{pid}/status").read_text()
-    return int(status.split("VmHWM:")[1].split()[0]) * 1024 / 1e6
-
-
 def _terms(binary: str, folder: Path) -> list[int]:
     command = [binary, "leaders", "--data-dir", str(folder / "n0"), "-o", "json"]
     return [group["term"] for group in json.loads(subprocess.check_output(command))]
@@ -134,7 +131,7 @@ def main() -> None:
         depths = [args.waiting // 10, args.waiting]
         rows = asyncio.run(cost_of_a_task(folder, depths, 2 * args.tasks))
         elections = sum(_terms(args.binary, folder)) - sum(before)
-        memory = max(map(_peak_mb, pids))
+        memory = max(memory_mb(pid, "VmHWM") for pid in pids)
     us, them = statistics.median(ours), statistics.median(theirs)
     growth = rows[1]["mean_ms"] / rows[0]["mean_ms"]
     if args.output == "json":

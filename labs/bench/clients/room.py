@@ -2,11 +2,8 @@
 
 import argparse
 import asyncio
-import http.client
 import json
 import random
-import socket
-import subprocess
 import sys
 import tempfile
 import time
@@ -18,46 +15,36 @@ from urllib.parse import quote
 
 import knhk_mesh
 
-from .crowd import peak_mb
+from labs.harness.node import memory_mb
+from labs.harness.waiting import require
+
+from .servers import TIMEOUT, LoopbackNode
 
 # The number of values and their length in a tenth of the state.
 TENTH = [(10_000, 400), (1_000, 2_000), (100, 64_000)]
 # A page of the largest values has to stay below the limit of a list.
 PAGE = 400
-PATIENCE = 600
 
 
-class Node:
-    """One process, which can be started again."""
+class Node(LoopbackNode):
+    # The highest resident memory of all its processes that have stopped.
+    peak_mb = 0.0
 
-    def __init__(self, stack: ExitStack, binary: str, folder: Path) -> None:
-        self.stack, self.binary, self.folder = stack, binary, folder
-        self.peak_mb = 0.0
+    def start_until_ready(self, *verb: str) -> None:
+        def is_ready() -> bool:
+            return (self.ask("GET", "status") or {}).get("state") == "ready"
 
-    def start(self, *verb: str) -> None:
-        options = ["--name", self.folder.name, "--data-dir", str(self.folder)]
-        command = [self.binary, *verb, *options, "--bind", "127.0.0.1:0"]
-        nowhere = subprocess.DEVNULL
-        self.process = subprocess.Popen(command, stdout=nowhere, stderr=nowhere)
-        self.stack.callback(self.process.wait)
-        self.stack.callback(self.process.kill)
-        until(lambda: (self.ask("GET", "status") or {}).get("state") == "ready")
+        self.launch(*verb, *self.options)
+        require(f"{self.folder.name} is ready", is_ready, TIMEOUT, 0.01)
 
-    def stop(self) -> None:
-        self.peak_mb = max(self.peak_mb, peak_mb(self.process.pid))
-        self.process.terminate()
-        self.process.wait()
+    def measure_and_stop(self) -> None:
+        self.peak_mb = max(self.peak_mb, memory_mb(self.process.pid, "VmHWM"))
+        self.stop()
 
     def ask(self, method: str, path: str) -> Any:  # noqa: ANN401
-        """Returns the answer, or None if there is none."""
-        connection = http.client.HTTPConnection("node")
-        with socket.socket(socket.AF_UNIX) as connection.sock:
-            try:
-                connection.sock.connect(str(self.folder / "control.sock"))
-                connection.request(method, f"/v1/{path}", "{}" if method == "POST" else None)
-                return json.load(connection.getresponse())
-            except (OSError, http.client.HTTPException):
-                return None
+        """Returns the answer, or None after an error."""
+        code, answer = self.request(method, path, {} if method == "POST" else None, TIMEOUT)
+        return answer if code == "ok" else None
 
     def count_keys(self) -> int:
         count, after = 0, ""
@@ -66,20 +53,12 @@ class Node:
         return count
 
 
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + PATIENCE
-    while not condition():
-        if time.monotonic() > deadline:
-            raise SystemExit(f"the nodes did not get there within {PATIENCE} s")
-        time.sleep(0.01)
-
-
 def agree(*nodes: Node) -> None:
     def same_roots() -> bool:
         time.sleep(0.1)
         return len({node.ask("GET", "digest")["root"] for node in nodes}) == 1
 
-    until(same_roots)
+    require("the nodes agree", same_roots, TIMEOUT, 0.01)
 
 
 async def fill(data_dir: Path, tenths: int) -> None:
@@ -105,27 +84,27 @@ def measure(binary: str, tenths: int) -> dict[str, float]:
         writer, peer, late = (Node(stack, binary, Path(folder) / f"n{n}") for n in range(3))
 
         def join(node: Node) -> None:
-            node.start("join", writer.ask("POST", "invitations")["invitation"])
+            node.start_until_ready("join", writer.ask("POST", "invitations")["invitation"])
             agree(writer, node)
 
         def list_all(node: Node) -> None:
             if (listed := node.count_keys()) != keys:
                 raise SystemExit(f"{node.folder.name} lists {listed} of {keys} keys")
 
-        writer.start("up")
+        writer.start_until_ready("up")
         join(peer)
         timed("write_s", lambda: asyncio.run(fill(writer.folder, tenths)))
         timed("peer_agrees_after_s", lambda: agree(writer, peer))
         timed("list_s", lambda: list_all(writer))
         timed("catch_up_of_a_new_node_s", lambda: join(late))
-        writer.stop()
-        timed("restart_of_the_writer_s", lambda: writer.start("up"))
-        peer.stop()
-        timed("restart_of_a_peer_s", lambda: peer.start("up"))
+        writer.measure_and_stop()
+        timed("restart_of_the_writer_s", lambda: writer.start_until_ready("up"))
+        peer.measure_and_stop()
+        timed("restart_of_a_peer_s", lambda: peer.start_until_ready("up"))
         agree(writer, peer, late)
         for name, node in {"writer": writer, "peer": peer, "new_node": late}.items():
             list_all(node)
-            node.stop()
+            node.measure_and_stop()
             figures[f"peak_of_the_{name}_mb"] = node.peak_mb
     return figures
 

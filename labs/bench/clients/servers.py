@@ -4,26 +4,31 @@ import json
 import resource
 import socket
 import subprocess
-import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
-# How long a cluster may take to form.
-PATIENCE = 60
+from labs.harness.node import Node
+from labs.harness.waiting import require
+
+# How many seconds a mesh may take to form, and any step of a benchmark.
+START_TIMEOUT = 60
+TIMEOUT = 600
+
+
+class LoopbackNode(Node):
+    """A node with the name of its data folder. It is killed when `stack` ends."""
+
+    def __init__(self, stack: ExitStack, binary: str, folder: Path) -> None:
+        super().__init__(binary, folder, timeout=TIMEOUT)
+        self.folder = folder
+        self.options = ["--name", folder.name, "--bind", "127.0.0.1:0"]
+        stack.enter_context(self)
 
 
 @contextmanager
-def _running(
-    command: list[str], open_files: int | None = None
-) -> Iterator[subprocess.Popen[bytes]]:
-    def limit() -> None:
-        if open_files:
-            hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-            resource.setrlimit(resource.RLIMIT_NOFILE, (open_files, hard))
-
-    pipe, nowhere = subprocess.PIPE, subprocess.DEVNULL
-    with subprocess.Popen(command, stdout=pipe, stderr=nowhere, preexec_fn=limit) as process:
+def _running(command: list[str]) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
             yield process
         finally:
@@ -35,43 +40,31 @@ def mesh(
     binary: str, folder: Path, count: int, open_files: int | None = None
 ) -> Iterator[list[int]]:
     """Runs the nodes `n0`, `n1` and so on, with data folders of these names. Yields their pids."""
+
+    def limit() -> None:
+        if open_files:
+            hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+            resource.setrlimit(resource.RLIMIT_NOFILE, (open_files, hard))
+
+    def has_all_voters() -> bool:
+        groups = json.loads(founder.run("leaders", "-o", "json").stdout or "[]")
+        return bool(groups) and all(one["leader"] and len(one["voters"]) == count for one in groups)
+
     with ExitStack() as stack:
-        start = ["up"]
-        pids = []
-        for name in (f"n{number}" for number in range(count)):
-            options = ["--name", name, "--data-dir", str(folder / name), "--bind", "127.0.0.1:0"]
-            command = [binary, *start, *options, "-o", "json"]
-            node = stack.enter_context(_running(command, open_files))
-            if not (node.stdout and (greeting := node.stdout.readline())):
-                raise SystemExit(f"the node did not start: {' '.join(command)}")
-            if name == "n0":
-                start = ["join", json.loads(greeting)["invitation"]]
-            pids.append(node.pid)
-        _until_voters(binary, folder / "n0", count)
-        yield pids
+        founder, *others = (LoopbackNode(stack, binary, folder / f"n{n}") for n in range(count))
+        invitation = founder.start("up", *founder.options, prepare=limit)["invitation"]
+        for node in others:
+            node.start("join", invitation, *node.options, prepare=limit)
+        # Claims are measured with a majority of several voters, and not at the founder alone.
+        require(f"the mesh has {count} voters", has_all_voters, START_TIMEOUT)
+        yield [node.process.pid for node in [founder, *others]]
 
 
-@contextmanager
-def worker(binary: str, data_dir: Path, *words: str) -> Iterator[subprocess.Popen[bytes]]:
+def worker(
+    binary: str, data_dir: Path, *words: str
+) -> AbstractContextManager[subprocess.Popen[bytes]]:
     """Runs `knhk-mesh work` with these arguments."""
-    command = [binary, "work", "--data-dir", str(data_dir), *words]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
-
-
-def _until_voters(binary: str, data_dir: Path, count: int) -> None:
-    """Claims are measured with a majority of several voters, and not at the founder alone."""
-    command = [binary, "leaders", "--data-dir", str(data_dir), "-o", "json"]
-    deadline = time.monotonic() + PATIENCE
-    while time.monotonic() < deadline:
-        groups = json.loads(subprocess.run(command, capture_output=True).stdout or "[]")
-        if groups and all(group["leader"] and len(group["voters"]) == count for group in groups):
-            return
-        time.sleep(0.2)
-    raise SystemExit(f"the mesh did not get {count} voters")
+    return _running([binary, "work", "--data-dir", str(data_dir), *words])
 
 
 def _free_port() -> int:

@@ -9,6 +9,8 @@ import tempfile
 import time
 from pathlib import Path
 
+from labs.harness.node import memory_mb
+
 from . import servers
 
 QUEUE = "turnover"
@@ -24,17 +26,12 @@ def disk_mb(folder: Path) -> float:
     return round(blocks * 512 / 1e6, 1)
 
 
-def memory_mb(pid: int) -> float:
-    status = Path(f"/proc/{pid}/status").read_text()
-    return round(int(status.split("VmRSS:")[1].split()[0]) * 1024 / 1e6, 1)
-
-
 def failures_of_batch(binary: str, data_dir: Path, numbers: range) -> int:
     """Runs and clears one batch. `task run` names the tasks that fail on standard error."""
     place = [QUEUE, "--data-dir", str(data_dir)]
     lines = "".join(f"{number}\n" for number in numbers)
     command = [binary, "task", "run", *place]
-    run = subprocess.run(command, input=lines, text=True, stdout=subprocess.PIPE)
+    run = subprocess.run(command, input=lines, text=True, stdout=subprocess.PIPE, timeout=3600)
     clear = [binary, "task", "clear", *place, "--timeout", "1m"]
     subprocess.run(clear, stdout=subprocess.DEVNULL, check=True)
     expected = {f"{number:0{RESULT_BYTES - 1}}" for number in numbers}
@@ -70,8 +67,8 @@ def main() -> None:
                     "failures": failures,
                     "seconds": round(time.perf_counter() - began, 1),
                     "disk_mb": [disk_mb(folder) for folder in folders],
-                    "memory_mb": [memory_mb(pid) for pid in pids],
-                    "worker_mb": memory_mb(worker.pid),
+                    "memory_mb": [round(memory_mb(pid, "VmRSS"), 1) for pid in pids],
+                    "worker_mb": round(memory_mb(worker.pid, "VmRSS"), 1),
                 }
                 text = ", ".join(f"{key.replace('_', ' ')} {value}" for key, value in row.items())
                 print(json.dumps(row) if args.output == "json" else text, flush=True)

@@ -26,7 +26,8 @@ def obstacle(binary: Path) -> str | None:
         if not shutil.which(program):
             return f"it needs `{program}`, which is in the package {package}"
     trial = "mount -t tmpfs run /run && ip netns add trial && nft add table ip trial"
-    tried = subprocess.run([*UNSHARE, "sh", "-c", trial], capture_output=True, text=True)
+    line = [*UNSHARE, "sh", "-c", trial]
+    tried = subprocess.run(line, capture_output=True, text=True, timeout=60)
     if tried.returncode:
         return f"it needs root or user namespaces, with mounts and nftables: {tried.stderr.strip()}"
     return None

@@ -1,6 +1,6 @@
 """Machines, routers and the cables between them. Each box is a network namespace.
 
-This changes the mounts and the network of its process, which `__main__` has put into namespaces.
+This changes the mounts and the network of its process, which has to run under `UNSHARE`.
 """
 
 from __future__ import annotations
@@ -10,14 +10,15 @@ from pathlib import Path
 
 
 def run(words: list[str], text: str | None = None) -> str:
-    ended = subprocess.run(words, input=text, text=True, capture_output=True)
+    """The output of a program that has to succeed, with `text` as its input."""
+    ended = subprocess.run(words, input=text, text=True, capture_output=True, timeout=600)
     if ended.returncode:
         raise RuntimeError(f"{' '.join(words)}: {ended.stderr.strip()}")
     return ended.stdout
 
 
 def prepare() -> None:
-    """Makes room for the boxes, and hides the name servers of the real machine from them."""
+    """Mounts an empty /run for the boxes, and hides the name servers of the real machine."""
     run(["mount", "-t", "tmpfs", "run", "/run"])
     if Path("/etc/resolv.conf").exists():
         run(["mount", "--bind", "/dev/null", "/etc/resolv.conf"])
@@ -28,7 +29,7 @@ class Box:
 
     def __init__(self, name: str, *, routes: bool = False) -> None:
         self.name = name
-        # What stands before a command that runs in this box.
+        # The prefix of a command that runs in this box.
         self.enter = ["nsenter", f"--net=/run/netns/{name}"]
         # The addresses that it has got, the newest last.
         self.addresses: list[str] = []
@@ -75,18 +76,18 @@ class Box:
         other.ip(f"link set dev {self.name} up")
 
     def uplink(self, router: Box, *networks: str, mtu: int = 1500) -> None:
-        """Makes `router` the way out. In each of the networks, such as `10.0.0.` and
+        """Makes `router` the default gateway. In each network, such as `10.0.0.` or
         `2001:db8:1::`, it gets the address that ends in 1, and this box the one that ends in 2."""
         self.cable(router, mtu=mtu)
         for network in networks:
             router.ip(f"address add {network}1/{_bits(network)} dev {self.name}")
-            self.take(f"{network}2", way_out=f"{network}1")
+            self.take(f"{network}2", gateway=f"{network}1")
 
-    def take(self, address: str, device: str = "eth0", way_out: str = "") -> None:
+    def take(self, address: str, device: str = "eth0", gateway: str = "") -> None:
         self.addresses.append(address)
         self.ip(f"address add {address}/{_bits(address)} dev {device}")
-        if way_out:
-            self.ip(f"route replace default via {way_out}")
+        if gateway:
+            self.ip(f"route replace default via {gateway}")
 
     def unplug(self) -> None:
         self.ip("link delete dev eth0")
@@ -103,16 +104,16 @@ class Switch(Box):
         self.take(f"{network}1", "ports")
 
     def plug(self, box: Box, device: str = "eth0", mtu: int = 1500) -> None:
-        """Connects a box. With `eth0`, this is also its way out."""
+        """Connects a box. With `eth0`, this is also its default route."""
         box.cable(self, device, mtu)
         self.ip(f"link set dev {box.name} master ports")
         self._last += 1
-        way_out = f"{self.network}1" if device == "eth0" else ""
-        box.take(f"{self.network}{self._last}", device, way_out)
+        gateway = f"{self.network}1" if device == "eth0" else ""
+        box.take(f"{self.network}{self._last}", device, gateway)
 
 
 def hide_behind(router: Box, *, random_ports: bool = False) -> None:
-    """Makes `router` one of a home or an office: it lets in only what answers a packet."""
+    """Gives `router` NAT and a firewall that admits only replies, as in a home or an office."""
     router.translate(outward=f"oifname eth0 masquerade {'fully-random' if random_ports else ''}")
     for hook in ("input", "forward"):
         router.filter(hook, "iifname eth0 ct state != { established, related } drop")
