@@ -1,19 +1,21 @@
-# `make help` lists the targets. `make test` needs Rust, a C compiler and make. It reports and skips
-# checks whose tools are missing.
+# `make help` lists the targets. `make test` needs only Rust, a C compiler and make. The other
+# targets install their tools into target/, or say what is missing. .ci/run is the whole gate.
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
-.PHONY: help test verify fmt-check unit docs deny fix coverage fuzz fuzz-keep fuzz-unpack bench \
-	sim-check sim-accept sim-nightly help-accept kill-loop lives machines hostile attacker chaos \
-	leaders clients clients-python clients-typescript clients-test mypy ruff wheel binary \
-	compat compat-api compat-python compat-upgrade last-release
+.PHONY: help test test-build tools-test binary verify lint lint-rust fmt-check clippy docs features \
+	deny advisories fix coverage fuzz fuzz-keep fuzz-unpack bench sim-check sim-accept sim-nightly \
+	help-accept kill-loop lives machines hostile attacker chaos leaders clients clients-python \
+	clients-typescript clients-test mypy ruff wheel dist dist-check compat compat-api compat-python \
+	compat-upgrade api-accept released-source released-binary
 
-CARGO ?= cargo
-# All steps use the same profile and flags, so that nothing is built twice.
+export CARGO ?= cargo
+export PATH := $(CURDIR)/target/tools/bin:$(PATH)
 LOCKED := --locked
-# All crates except the fuzz targets, which are only tested with their seeds.
-SHIPPED := --workspace --exclude knhk-mesh-fuzz
+# cargo chooses the features of the dependencies by the packages that a command selects, and by
+# whether it selects a test or an example. With this, they are those of the tests, and are reused.
+SAME_FEATURES := --workspace --example set_to_get
 SECONDS_PER_TARGET ?= 60
 ROUNDS ?= 200
 CHAOS_NODES ?= 50
@@ -31,46 +33,65 @@ RELEASE := a472501b
 help: ## Prints this list.
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-test: fmt-check unit docs deny ## Runs all checks that need only Rust; .ci/run adds the others.
+test: ## Builds and runs the tests that need only Rust; TEST_JOBS (2) binaries run at a time.
+	@.ci/test
 	@echo "make test: all passed"
 
-verify: test ## Does the same as test.
+test-build:
+	$(CARGO) test $(LOCKED) --workspace --tests --no-run
+
+binary:
+	@[ -n "$${KNHK_MESH_BIN:-}" ] || $(CARGO) build $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh
+
+tools-test: ## Runs the tests that need curl, promtool and prometheus.
+	@.ci/install curl prometheus
+	$(CARGO) test $(LOCKED) --workspace --test all -- --ignored with_curl operations::prom
+
+verify: test lint ## Runs test and lint.
+
+lint: fmt-check deny clippy docs features ## Runs rustfmt, cargo-deny, and clippy and rustdoc of the oldest supported Rust; LINT_RUST.
+	@echo "make lint: all passed"
+
+# The lints use the oldest supported Rust, which checks that promise without a further build.
+LINT_RUST ?= $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+LINT_PATH = PATH="$(CURDIR)/target/tools/rust-$(LINT_RUST)/bin:$$PATH"
+# All lints compile with clippy's driver, so that each reuses the results of the others. They have a
+# target folder of their own, because cargo locks it, and they optimise no macro or build script.
+LINT_CARGO = $(LINT_PATH) RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings \
+	CARGO_TARGET_DIR=target/lint CARGO_INCREMENTAL=0 cargo --config 'profile.dev.package."*".opt-level=0'
+
+lint-rust:
+	@.ci/install rust-$(LINT_RUST)
 
 fmt-check:
 	$(CARGO) fmt --all --check
 
-# clippy-driver is rustc with clippy's checks. With a separate run of clippy, all crates would be
-# compiled twice.
-unit binary machines compat-upgrade: export RUSTC_WORKSPACE_WRAPPER := clippy-driver
-unit binary machines compat-upgrade: export CLIPPY_ARGS := -Dwarnings
-unit:
-	$(CARGO) test $(LOCKED) $(SHIPPED) --lib --bins --tests
-	$(CARGO) build $(LOCKED) $(SHIPPED) --examples --benches
-	$(CARGO) test $(LOCKED) --workspace --example seeds
-	$(CARGO) test $(LOCKED) $(SHIPPED) --doc
-# The library without features, as most applications use it.
-	$(CARGO) check $(LOCKED) -p knhk-mesh --lib
+clippy: lint-rust
+	$(LINT_CARGO) check $(LOCKED) --workspace --all-targets --keep-going
 
-# With an example, cargo chooses the features that the tests have, and builds nothing again.
-THE_BINARY := $(SHIPPED) --bin knhk-mesh --example set_to_get
-binary:
-	@[ -n "$${KNHK_MESH_BIN:-}" ] || $(CARGO) build $(LOCKED) $(THE_BINARY)
+# rustdoc checks links and markup for JSON as it does for pages, and compat-api reads the JSON.
+docs: lint-rust
+	rm -rf target/lint/doc
+	RUSTDOC="$(CURDIR)/.ci/rustdoc" RUSTDOCFLAGS=-Dwarnings \
+		$(LINT_CARGO) doc $(LOCKED) $(SAME_FEATURES) --lib --no-deps --keep-going
 
-docs:
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(LOCKED) $(SHIPPED) --no-deps
+# The library without features, as most applications use it, and the command without its default
+# ones. object_store stays in that build, because 35 crates would be checked again without it.
+features: lint-rust
+	$(LINT_CARGO) check $(LOCKED) -p knhk-mesh --lib
+	$(LINT_CARGO) check $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh --no-default-features --features object_store/ring
 
 deny:
-	@if ! command -v cargo-deny >/dev/null; then \
-		echo "deny: skipped: cargo-deny is not installed (cargo install cargo-deny --locked)"; \
-	elif GIT_TERMINAL_PROMPT=0 $(CARGO) deny $(LOCKED) fetch db >/dev/null 2>&1; then \
-		$(CARGO) deny $(LOCKED) check --hide-inclusion-graph; \
-	else \
-		$(CARGO) deny $(LOCKED) check --hide-inclusion-graph bans licenses sources; \
-		echo "deny: skipped: the advisories, because their database is not reachable"; \
-	fi
+	@.ci/install cargo-deny
+	$(CARGO) deny $(LOCKED) check --hide-inclusion-graph bans licenses sources
+
+# It is no part of the gate, because it needs github.com, and its result changes without a commit.
+advisories: ## Checks the dependencies against RustSec's database; run it before each release.
+	@.ci/install cargo-deny
+	$(CARGO) deny $(LOCKED) check --hide-inclusion-graph advisories
 
 fix: ## Formats, and applies what clippy can repair.
-	$(CARGO) clippy $(SHIPPED) --all-targets --fix --allow-dirty --allow-staged
+	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
 
 sim-check: ## Compares small simulations with their baseline; part of test.
@@ -88,7 +109,7 @@ lives: ## Lets 300 ephemeral processes come and go, and 10,000 in virtual time; 
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh-sim --example lives
 
 machines: ## Runs the tests in network namespaces, which need root; TIMED=1 also enforces their time limits.
-	$(CARGO) test $(LOCKED) $(SHIPPED) --test all -- --include-ignored --nocapture three_machines:: namespaces::
+	$(CARGO) test $(LOCKED) --workspace --test all -- --include-ignored --nocapture three_machines:: namespaces::
 
 chaos: ## Runs whole nodes with faults in virtual time; CHAOS_NODES (50, at most 1,000), CHAOS_SEED (1).
 	CHAOS_NODES=$(CHAOS_NODES) $(CARGO) test $(LOCKED) -p knhk-mesh --test all chaos -- --nocapture
@@ -119,10 +140,9 @@ clients-test: binary ## Checks HTTP, MCP, Python, TypeScript and the page from o
 	@[ -x target/clients/bin/pytest ] || { echo "clients-test: run 'make clients' first"; exit 1; }
 	target/clients/bin/pytest $(CLIENTS_FILES) $(CLIENTS_ARGS)
 
-mypy: clients-python ## Checks the types of the Python client, the fault test, the network lab and the benchmarks.
+mypy: clients-python ## Checks the types of the Python client, the labs and the release tools.
 	target/clients/bin/mypy --strict --cache-dir target/mypy clients/python/src/knhk_mesh
-	target/clients/bin/mypy --strict --cache-dir target/mypy --exclude test_rules labs/faults labs/networks labs/cluster release
-	MYPYPATH=clients/python/src target/clients/bin/mypy --strict --cache-dir target/mypy labs/bench/clients
+	MYPYPATH=clients/python/src target/clients/bin/mypy --strict --cache-dir target/mypy --exclude /test_ labs release
 
 ruff: clients-python ## Lints the Python files that ruff.toml does not leave out, and checks their format.
 	target/clients/bin/ruff check
@@ -131,68 +151,58 @@ ruff: clients-python ## Lints the Python files that ruff.toml does not leave out
 COMPAT := target/compat/$(RELEASE)
 # A binary of the last release. If one is named, none is built.
 RELEASED_BIN ?= $(COMPAT)/knhk-mesh
-# The release has a target folder of its own, because cargo would take its crates for today's.
-OF_THE_RELEASE := $(LOCKED) --manifest-path $(COMPAT)/source/Cargo.toml --target-dir $(COMPAT)/target
-LIBRARIES := knhk_mesh knhk_mesh_core knhk_mesh_gateway knhk_mesh_sim knhk_mesh_telemetry
-API := $(SHIPPED) --lib --no-deps --features knhk-mesh/authority,knhk-mesh/config-file
+RELEASED_CRATES := knhk-mesh knhk-mesh-cli knhk-mesh-core knhk-mesh-gateway knhk-mesh-sim knhk-mesh-telemetry
+# The crates whose API is promised. Of the others, only what these re-export is.
+STABLE_LIBRARIES := knhk_mesh knhk_mesh_core knhk_mesh_gateway knhk_mesh_sim knhk_mesh_telemetry
+API := $(PYTHON) -B -m release.api target/lint/doc/knhk_mesh*.json
 
 compat: compat-api compat-python compat-upgrade ## Tests against the last release; needs git history and Python.
 	@echo "make compat: all passed"
 
-last-release:
-	@echo $(RELEASE)
+released-source: $(COMPAT)/source
+released-binary: $(RELEASED_BIN)
 
 $(COMPAT)/source:
+	@git cat-file -e '$(RELEASE)^{commit}' 2>/dev/null || { echo "compat: this checkout lacks the last \
+	release, $(RELEASE). In a shallow clone, run 'git fetch --unshallow'; otherwise clone with git." >&2; exit 1; }
 	rm -rf $@.new && mkdir -p $@.new
 	git archive $(RELEASE) | tar -x -C $@.new
 	mv $@.new $@
 
-# Gives the release copies of the dependencies that are built already.
-define share_dependencies
-mkdir -p $(COMPAT)/target/debug target/debug/{.fingerprint,build,deps}
-tar -c -C target/debug --format=posix --exclude='*knhk*' --exclude='all-*' .fingerprint build deps \
-	| tar -x -C $(COMPAT)/target/debug
-endef
-
+# The release gets copies of today's built dependencies, and today's profiles so that cargo accepts
+# them. Its own crates are built without optimisation. In today's target folder, its binary would
+# replace today's.
 $(COMPAT)/knhk-mesh: | binary $(COMPAT)/source
-	$(share_dependencies)
-	RUSTC_WORKSPACE_WRAPPER= CARGO_INCREMENTAL=0 $(CARGO) build $(OF_THE_RELEASE) $(THE_BINARY)
+	{ git show $(RELEASE):Cargo.toml | sed '/^\[profile/,$$d'; sed -n '/^\[profile/,$$p' Cargo.toml; } \
+		> $(COMPAT)/source/Cargo.toml
+	mkdir -p $(COMPAT)/target/debug target/debug/{.fingerprint,build,deps}
+	tar -c -C target/debug --format=posix --exclude='*knhk*' --exclude='all-*' .fingerprint build deps \
+		| tar -x -C $(COMPAT)/target/debug
+	CARGO_INCREMENTAL=0 $(CARGO) build $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh \
+		--manifest-path $(COMPAT)/source/Cargo.toml --target-dir $(COMPAT)/target \
+		$(foreach crate,$(RELEASED_CRATES),$(addprefix --config=profile.dev.package.$(crate).,opt-level=0 debug=false))
 	cp $(COMPAT)/target/debug/knhk-mesh $@
 
 compat-upgrade: $(RELEASED_BIN) clients-python ## Replaces three processes of the last release one by one; RELEASED_BIN.
-	RELEASED_BIN=$(abspath $(RELEASED_BIN)) $(CARGO) test $(LOCKED) $(SHIPPED) --test all -- --ignored compat::
+	RELEASED_BIN=$(abspath $(RELEASED_BIN)) $(CARGO) test $(LOCKED) --workspace --test all -- --ignored compat::
 	RELEASED_BIN=$(abspath $(RELEASED_BIN)) target/clients/bin/pytest clients/checks/test_python_talk.py -k last_release
 
 compat-python: binary clients-python | $(COMPAT)/source ## Runs today's node with the released Python client.
-	KNHK_MESH_BIN=$${KNHK_MESH_BIN:-target/debug/knhk-mesh} target/clients/bin/pytest \
+	KNHK_MESH_BIN=$${KNHK_MESH_BIN:-target/debug/knhk-mesh} target/clients/bin/pytest --timeout 600 \
 		-o pythonpath=$(abspath $(COMPAT))/source/clients/python/src \
 		$(addprefix $(COMPAT)/source/clients/checks/test_python,.py _tasks.py _files.py)
 
-# Left to itself, cargo-semver-checks would build all dependencies again for each crate. It is shown
-# today's hidden items as public ones, so that hiding a released item passes and changing it does not.
-compat-api: export RUSTDOC := $(CURDIR)/.ci/rustdoc
-compat-api: export RUSTDOCFLAGS := -Zunstable-options --output-format=json --cap-lints=allow \
-	--document-private-items --document-hidden-items
-compat-api: export PATH := $(CURDIR)/target/tools/bin:$(PATH)
-compat-api: | $(COMPAT)/source ## Compares the Rust API with the released one.
-	command -v cargo-semver-checks >/dev/null || CARGO_PROFILE_DEV_DEBUG=false \
-		$(CARGO) install $(LOCKED) --debug --root target/tools cargo-semver-checks@^0.51
-	$(CARGO) doc $(LOCKED) $(API)
-	$(share_dependencies)
-	$(CARGO) doc $(OF_THE_RELEASE) $(API)
-	status=0; for crate in $(LIBRARIES); do \
-		echo "$$crate:"; \
-		sed 's/"other":"#\[doc(hidden)\]"/"other":"#[doc(inline)]"/g' target/doc/$$crate.json \
-			> $(COMPAT)/current.json; \
-		cargo-semver-checks semver-checks --release-type minor \
-			--baseline-rustdoc $(COMPAT)/target/doc/$$crate.json --current-rustdoc $(COMPAT)/current.json \
-			|| status=1; \
-	done; exit $$status
+compat-api: docs ## Compares the Rust API with that of the last release, which release/api/released.txt lists.
+	$(LINT_PATH) $(PYTHON) -B -m unittest -q release.api.test_breaks
+	$(API) --check release/api/released.txt
+
+api-accept: compat-api ## Lists the current Rust API as the released one; run it in the commit of a release.
+	$(API) --list $(STABLE_LIBRARIES) > target/released.txt
+	mv target/released.txt release/api/released.txt
 
 wheel: ## Builds the Python package into target/wheels, with a release build or KNHK_MESH_BIN in it.
 	$(PYTHON) -m pip wheel --no-deps -w target/wheels ./clients/python
 
-.PHONY: dist dist-check
 DIST ?= target/dist
 DIST_PYTHON := target/dist-tools/bin/python -B
 target/dist-tools/requirements.txt: release/requirements.txt
@@ -212,26 +222,8 @@ help-accept: ## Stores the current help texts of the command line as the expecte
 	UPDATE_EXPECTED=1 $(CARGO) test $(LOCKED) -p knhk-mesh-cli every_help_text
 	@git diff --stat -- crates/cli/tests/help
 
-# Debian's llvm-19 and newer read the profiles of current compilers; rustup's llvm-tools do as well.
-LLVM_BIN := $(firstword $(wildcard $(foreach v,22 21 20 19,/usr/lib/llvm-$(v)/bin)))
-ifneq ($(LLVM_BIN),)
-coverage: export LLVM_COV ?= $(LLVM_BIN)/llvm-cov
-coverage: export LLVM_PROFDATA ?= $(LLVM_BIN)/llvm-profdata
-endif
-RUSTUP_LLVM := $(wildcard $(shell rustc --print sysroot 2>/dev/null)/lib/rustlib/*/bin/llvm-cov)
-
-coverage: ## Prints the line coverage of each crate.
-	@missing=; \
-	command -v cargo-llvm-cov >/dev/null || missing="cargo install cargo-llvm-cov --locked"; \
-	if [ -z "$${LLVM_COV:-}$(RUSTUP_LLVM)" ]; then \
-		missing="$${missing:+$$missing && }{ rustup component add llvm-tools || apt-get install llvm-19; }"; \
-	fi; \
-	if [ -n "$$missing" ]; then echo "coverage: missing tools; to install: $$missing"; exit 1; fi
-	$(CARGO) llvm-cov clean --profraw-only
-	$(CARGO) llvm-cov --no-report $(LOCKED) --workspace
-	@report=$$(mktemp); trap 'rm -f "$$report"' EXIT; \
-	$(CARGO) llvm-cov report --lcov --output-path "$$report"; \
-	awk -f .ci/coverage.awk "$$report"
+coverage: ## Prints the line coverage of each crate, and writes target/coverage/lcov.info.
+	@.ci/coverage
 
 # The report of a crash needs the symbols.
 fuzz fuzz-keep: export CARGO_PROFILE_RELEASE_STRIP := false

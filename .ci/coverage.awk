@@ -1,26 +1,52 @@
-# Line coverage per crate from an lcov file. Only shipped code counts: files of crates/*/src, and in
-# them the lines above a trailing `#[cfg(test)]` module.
-# Usage: awk -f .ci/coverage.awk lcov.info
-/^SF:/ {
-    file = substr($0, 4); crate = ""; last = 1e9
-    if (match(file, /crates\/[^\/]+\/src\//) && file !~ /\/tests\.rs$|\/tests\//) {
-        split(substr(file, RSTART), part, "/"); crate = part[2]
-        number = 0; pending = 0
-        while ((getline text < file) > 0) {
-            number++
-            if (text ~ /^#\[cfg\(test\)\]/) pending = number
-            else if (pending && text ~ /^mod [a-z_]+ \{/) { last = pending; break }
-            else if (text !~ /^#\[/) pending = 0
+# Line coverage per crate from an lcov file. Only shipped code counts: the files of crates/*/src,
+# without testkit and without the modules under `#[cfg(test)]`.
+# usage: awk -f .ci/coverage.awk lcov.info
+
+# Marks the lines of the inline test modules of `file`, and the paths of its other test modules.
+function find_tests(file,    folder, text, number, is_test, is_inside, name) {
+    folder = file
+    sub(/(\/(lib|main|mod))?\.rs$/, "", folder)
+    while ((getline text < file) > 0) {
+        number++
+        if (is_test && text ~ /^(pub[^ ]* )?mod [a-z0-9_]+ \{$/) is_inside = 1
+        if (is_test && text ~ /^(pub[^ ]* )?mod [a-z0-9_]+;/) {
+            name = text
+            sub(/.*mod /, "", name); sub(/;.*/, "", name)
+            test_paths[folder "/" name ".rs"]; test_paths[folder "/" name "/"]
         }
-        close(file)
+        if (is_inside) test_lines[file, number]
+        if (text == "}") is_inside = 0
+        if (text ~ /^#\[cfg\((all\()?test[,)]/) is_test = 1
+        else if (text !~ /^#\[/) is_test = 0
     }
+    close(file)
 }
+
+function is_test_file(file,    path) {
+    for (path in test_paths) if (index(file, path) == 1) return 1
+    return file ~ /\/src\/(.*\/)?tests(\.rs$|\/)/
+}
+
+/^SF:/ {
+    file = substr($0, 4); crate = ""
+    if (!match(file, /crates\/[^\/]+\/src\//)) next
+    if (!(substr(file, 1, RSTART) in roots)) {
+        # A file that only declares modules has no lines in the lcov file, so all are read.
+        roots[substr(file, 1, RSTART)]
+        sources = "find '" substr(file, 1, RSTART - 1) "crates' -path '*/src/*.rs'"
+        while ((sources | getline source) > 0) find_tests(source)
+    }
+    split(substr(file, RSTART), part, "/")
+    if (part[2] != "testkit" && !is_test_file(file)) crate = part[2]
+}
+
 /^DA:/ && crate != "" {
     split(substr($0, 4), field, ",")
-    if (field[1] + 0 < last) { lines[crate]++; if (field[2] > 0) hit[crate]++ }
+    if (!((file, field[1]) in test_lines)) { lines[crate]++; if (field[2] > 0) hit[crate]++ }
 }
+
 END {
     for (crate in lines) {
-        printf "%-6s %6.2f %%  %5d of %5d lines\n", crate, 100 * hit[crate] / lines[crate], hit[crate], lines[crate] | "sort"
+        printf "%-10s %6.2f %%  %5d of %5d lines\n", crate, 100 * hit[crate] / lines[crate], hit[crate], lines[crate] | "sort"
     }
 }
