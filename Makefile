@@ -27,7 +27,7 @@ HOSTILE_ARGS ?=
 CLIENTS_ARGS ?=
 CLIENTS_FILES ?= clients/checks
 PYTHON ?= python3
-# The commit of the last release; docs/COMPATIBILITY.md says how the next one is added.
+# The commit of the last release; docs/TESTING.md says how the next one is added.
 RELEASE := a472501b
 
 help: ## Prints this list.
