@@ -1,4 +1,4 @@
-//! The proofs that authors were admitted, where a mesh asks for them.
+//! The proofs of admission of authors, in a mesh that requires admission.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::error::Refused;
 use crate::identity::NodeId;
 use crate::time::WallMs;
 
-/// A proof of admission as a member record contained it, and the time of that record.
+/// A proof of admission taken from a member record, with the time of that record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Proof {
     /// The node that was admitted.
@@ -23,10 +23,11 @@ pub struct Proof {
 }
 
 impl Proof {
-    /// Most bytes of the proof itself: a certificate that was signed with a large key.
+    /// The maximum length of the proof in bytes: enough for a certificate signed with a large key.
     pub const MAX_LEN: usize = 4_096;
 
-    /// Whether it admitted its node, in whatever region. All replicas agree about that.
+    /// Whether the proof admitted its node at the time `at`, ignoring the region. All replicas
+    /// reach the same result.
     #[must_use]
     pub fn is_valid(&self, settings: &Settings) -> bool {
         match (&settings.admission, &settings.genesis.admission_key) {
@@ -57,7 +58,7 @@ impl Proof {
     }
 }
 
-/// The proofs of all known authors. Empty if the mesh does not ask for them.
+/// The proofs of all known authors. Empty if the mesh is open.
 #[derive(Debug, Default)]
 pub struct Admitted(BTreeMap<NodeId, Proof>);
 
@@ -73,7 +74,7 @@ impl Admitted {
         nodes.iter().filter_map(|node| self.0.get(node))
     }
 
-    /// Whether `proof` is valid. The one that is kept is not checked again.
+    /// Whether `proof` is valid. The stored proof of a node is not verified again.
     #[must_use]
     pub fn is_valid(&self, settings: &Settings, proof: &Proof) -> bool {
         self.0.get(&proof.node) == Some(proof) || proof.is_valid(settings)
@@ -84,13 +85,13 @@ impl Admitted {
         self.0.retain(|node, _| keep(node));
     }
 
-    /// Whether the node has a proof or needs none, or `proof` is valid. A valid one is kept.
+    /// Whether the node already has a proof, needs none, or `proof` is valid. Stores a valid proof.
     pub fn admit(&mut self, settings: &Settings, proof: &Proof) -> bool {
         self.contains(&proof.node) || self.renew(settings, proof)
     }
 
-    /// Replaces the proof of a node with that in its newest member record, if it is valid. Others
-    /// may not accept the old one any more, because an authority has other roots.
+    /// Replaces a node's proof with the one from its newest member record, if that is valid. Peers
+    /// may no longer accept the old one, because the certificate authority's roots have changed.
     pub fn renew(&mut self, settings: &Settings, proof: &Proof) -> bool {
         if matches!(settings.admission, Admission::Open) {
             return true;

@@ -7,8 +7,8 @@
 //!   by the node itself, which leaves       no links, no membership; its records stay
 //! ```
 //!
-//! A node that leaves for good denies itself everything after its last incarnation. So its key is
-//! worth nothing, also for somebody who copied it before.
+//! A node that leaves for good denies all of its own later incarnations. That makes its key
+//! useless, even to somebody who copied it earlier.
 
 use core::cmp::Reverse;
 use core::ops::RangeInclusive;
@@ -31,11 +31,11 @@ pub struct Denial {
     pub from: Incarnation,
     /// The last incarnation whose records are void.
     pub up_to: Incarnation,
-    /// The time of the signature, for people.
+    /// When it was signed, for display.
     pub at: WallMs,
     signature: [u8; 64],
-    /// The pass of a node that denies itself. It proves that there was such a node, so that nobody
-    /// can fill the state with the denials of invented ones.
+    /// The pass of a node that denies itself. It proves that the node was a member, so that nobody
+    /// can fill the state with denials of invented nodes.
     pass: Option<Box<Pass>>,
 }
 
@@ -44,10 +44,10 @@ impl Denial {
     pub const MAX_LEN: usize = 32 + 8 + 8 + 64 + Pass::MAX_LEN;
     /// The first byte of a message that contains a denial.
     pub const TAG: u8 = 5;
-    /// Denies a node for ever.
+    /// The value of `up_to` that makes a denial permanent.
     pub const FOR_EVER: Incarnation = Incarnation(u64::MAX);
 
-    /// Signs a denial for ever with the operator's key of `mesh`.
+    /// Signs a permanent denial with the operator's key of `mesh`.
     #[must_use]
     pub fn sign(operator: &impl Signer, mesh: &MeshId, node: NodeId, at: WallMs) -> Self {
         Self::up_to(operator, mesh, node, Self::FOR_EVER, at)
@@ -95,7 +95,8 @@ impl Denial {
         w.into_vec()
     }
 
-    /// Writes one incarnation: the last that is void, or the last that stays.
+    /// The encoding has room for one incarnation: the last void one in an operator's denial, the
+    /// last valid one in a node's own.
     fn write_fields(&self, w: &mut Writer) {
         let stays = self.from.0.wrapping_sub(1);
         let incarnation = if self.is_of_itself() { stays } else { self.up_to.0 };
@@ -154,7 +155,7 @@ impl Denial {
         self.from..=self.up_to
     }
 
-    /// Whether the node is denied for ever.
+    /// Whether the denial is permanent.
     #[must_use]
     pub fn is_for_ever(&self) -> bool {
         self.up_to == Self::FOR_EVER
@@ -166,8 +167,8 @@ impl Denial {
         self.pass.is_some()
     }
 
-    /// Whether it makes `pass` void, which depends on the denied node as an inviter. If that node
-    /// left by itself, the passes that it signed last until they end.
+    /// Whether this denial invalidates `pass`, given that the denied node is one of its inviters.
+    /// If that node left voluntarily, the passes that it signed stay valid until they expire.
     #[must_use]
     pub fn voids(&self, pass: &Pass) -> bool {
         let last = self.at.0.saturating_add(Pass::LASTS.as_millis() as u64);
@@ -175,10 +176,10 @@ impl Denial {
         self.is_for_ever() && (is_late || !self.is_of_itself())
     }
 
-    /// Whether it replaces `held`, a denial of the same node, so that all nodes keep the same one.
-    /// The one up to the higher incarnation wins, then that of the operator. Of two by the node
-    /// itself, the one wins that leaves fewer records. So somebody else with its key can delete its
-    /// records, but not make that key valid again.
+    /// Whether this denial replaces `held`, another denial of the same node. The order is total, so
+    /// that all nodes keep the same one: the higher `up_to` wins, then the operator's, then the one
+    /// that leaves fewer records valid. A thief of a departed node's key can thus void its records,
+    /// but cannot make the key valid again.
     #[must_use]
     pub fn supersedes(&self, held: &Denial) -> bool {
         let rank = |d: &Denial| (Reverse(d.up_to), d.is_of_itself(), d.from, d.at, d.signature);

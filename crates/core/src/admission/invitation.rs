@@ -1,8 +1,8 @@
-//! An invitation is one line of text that people copy to another machine. Its secret is known to
-//! the node that made it, and that node gives a pass for it.
+//! Invitations: one line of text that people copy to another machine. The node that issued an
+//! invitation knows its secret, and exchanges it for a pass.
 //!
 //! ```text
-//!   knhk1 + base32 of:  mesh id (32)  inviter (32)  secret (16)  seconds of its end (4)
+//!   knhk1 + base32 of:  mesh id (32)  inviter (32)  secret (16)  expiry in seconds (4)
 //!                       for many (1)  addresses (4 or 6, ip, port)*  checksum (4)
 //! ```
 
@@ -20,13 +20,13 @@ use crate::time::WallMs;
 /// The prefix by which people and secret scanners recognise an invitation.
 const PREFIX: &str = "knhk1";
 const CHECKSUM_BYTES: usize = 4;
-/// More characters than the longest invitation has.
+/// An upper bound on the length of an invitation, in characters.
 const MAX_TEXT: usize = 512;
-/// At how many places of a text an invitation is looked for.
-const MAX_PLACES: usize = 16;
+/// The maximum number of occurrences of [`PREFIX`] in a text that are tried as an invitation.
+const MAX_CANDIDATES: usize = 16;
 
-/// Admits whoever has it, as often and for as long as the node that made it allows. It is a secret,
-/// which [`fmt::Display`] shows and [`fmt::Debug`] does not.
+/// A bearer token for joining a mesh; the node that issued it limits its uses and its lifetime.
+/// [`fmt::Display`] shows the secret, and [`fmt::Debug`] does not.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Invitation {
     /// The mesh.
@@ -35,7 +35,7 @@ pub struct Invitation {
     pub inviter: NodeId,
     /// The secret.
     pub secret: [u8; 16],
-    /// When it ends, in whole seconds.
+    /// When it expires, in whole seconds.
     pub until: WallMs,
     /// Whether any number of nodes may use it. A node that joined with it can show it again.
     pub for_many: bool,
@@ -57,7 +57,7 @@ impl From<Refused> for NotAnInvitation {
 }
 
 impl Invitation {
-    /// The most addresses.
+    /// The maximum number of addresses.
     pub const MAX_ADDRESSES: usize = 8;
 
     fn decode(bytes: &[u8]) -> Result<Self, NotAnInvitation> {
@@ -111,17 +111,18 @@ impl fmt::Display for Invitation {
 
 impl FromStr for Invitation {
     type Err = NotAnInvitation;
-    /// Finds the invitation in what somebody has pasted. Capitals, line breaks, quotes, and words
-    /// around it do no harm, because its checksum shows where it ends. A text with two different
+    /// Finds the invitation in pasted text. Upper case, line breaks, quotes and surrounding words
+    /// are tolerated, because the checksum shows where it ends. A text with two different
     /// invitations is refused.
     fn from_str(text: &str) -> Result<Self, NotAnInvitation> {
         let mut joined = String::new();
         let mut ends = Vec::new();
-        for word in text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty()) {
+        for word in text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty())
+        {
             joined.push_str(&word.to_ascii_lowercase());
             ends.push(joined.len());
         }
-        let mut found = joined.match_indices(PREFIX).take(MAX_PLACES).filter_map(|(at, _)| {
+        let mut found = joined.match_indices(PREFIX).take(MAX_CANDIDATES).filter_map(|(at, _)| {
             let start = at + PREFIX.len();
             let later = &ends[ends.partition_point(|end| *end <= start)..];
             let mut near = later.iter().take_while(|end| **end - start <= MAX_TEXT);

@@ -8,8 +8,8 @@
 //!                  ──signs──► denial of a node
 //! ```
 //!
-//! A pass contains that of its inviter. So it can be checked with nothing but the genesis of the
-//! mesh, and the operator's key is not needed for anything that happens every day.
+//! A pass embeds its inviter's pass, like a certificate chain. It can therefore be verified with
+//! the mesh's genesis alone, and the operator's key is not needed for daily operation.
 
 mod admitted;
 mod denial;
@@ -25,7 +25,7 @@ use crate::error::Refused;
 use crate::identity::NodeId;
 use crate::time::WallMs;
 
-/// No end.
+/// The expiry time of a pass that never expires.
 pub const NEVER: WallMs = WallMs(u64::MAX);
 
 /// The reason why a node, a pass or a denial was refused. Nothing was changed.
@@ -35,13 +35,13 @@ pub enum NotAdmitted {
     /// The bytes are not a pass or a denial.
     #[error("it is incomplete or was altered")]
     Malformed,
-    /// Nobody who may do so signed it.
+    /// It is signed by neither the operator nor an inviter.
     #[error("neither the operator of this mesh nor an inviter signed it")]
     Signature,
     /// The pass is for another node.
     #[error("it is for another node")]
     OtherNode,
-    /// The pass has ended.
+    /// The pass has expired.
     #[error("it has ended")]
     Expired,
     /// The pass is for another region.
@@ -63,7 +63,7 @@ fn check_signature(
     statement: &[u8],
     signature: &[u8; 64],
 ) -> Result<(), NotAdmitted> {
-    key.has_signed(statement, signature).then_some(()).ok_or(NotAdmitted::Signature)
+    if key.has_signed(statement, signature) { Ok(()) } else { Err(NotAdmitted::Signature) }
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! The pass of a node, which it shows when a link is opened and in its member record. It is not
-//! secret, because only the holder of the node's key can use it.
+//! Passes: a node's certificate of membership, which it presents in each handshake and in its
+//! member record. A pass is not secret, because only the holder of the node's key can use it.
 
 use core::time::Duration;
 
@@ -16,13 +16,13 @@ const INVITER: u8 = 1;
 const REGION: u8 = 2;
 /// An inviter signed the pass, and its own pass follows.
 const BY_INVITER: u8 = 4;
-/// The pass renews the one at the end, with which the node joined.
+/// The pass is a renewal, and the pass with which the node joined follows at the end.
 const RENEWED: u8 = 8;
 /// The node may not lead.
 const NO_LEAD: u8 = 16;
-/// The two highest bits of the end in the pass of an ephemeral member. Nodes of protocol version 1
-/// refuse a flag that they do not know, but take this for a very late end, so they agree with newer
-/// nodes on whose records count.
+/// Marks an ephemeral member in the two highest bits of the expiry time. It is no flag, because
+/// nodes of protocol version 1 refuse unknown flags. They read these bits as a very late expiry,
+/// and so agree with newer nodes on whose records count.
 const EPHEMERAL: u64 = 0b10 << 62;
 const HIGHEST_BITS: u64 = 0b11 << 62;
 
@@ -38,7 +38,7 @@ pub struct Terms {
     pub inviter: bool,
     /// Whether the node may be one of the leaders, which are trusted with claims.
     pub may_lead: bool,
-    /// When it ends.
+    /// When it expires.
     pub until: WallMs,
 }
 
@@ -55,10 +55,10 @@ pub struct Pass {
 }
 
 impl Pass {
-    /// How long the pass of a node that is no inviter lasts. It is renewed when half of this time
-    /// is left, so a node may be away for at least 45 days.
+    /// The lifetime of a pass, except an inviter's. It is renewed when half of this time is left,
+    /// so a node may be away for at least 45 days.
     pub const LASTS: Duration = Duration::from_secs(90 * 24 * 3_600);
-    /// How long the pass of an ephemeral member lasts. It is renewed in the same way.
+    /// The lifetime of an ephemeral member's pass, which is renewed in the same way.
     pub const LASTS_EPHEMERAL: Duration = Duration::from_secs(7 * 24 * 3_600);
     /// The longest encoding in bytes.
     pub const MAX_LEN: usize = 4 * (32 + 8 + 1 + 1 + Self::MAX_REGION + 64);
@@ -78,8 +78,8 @@ impl Pass {
         Self::sign(inviter, Some(own), mesh, terms, None)
     }
 
-    /// Signs a pass with the operator's key, or with that of an inviter whose own pass is `own`. If
-    /// it renews the pass `old`, it keeps who invited the node. This checks nothing.
+    /// Signs a pass with the operator's key, or with the key of an inviter whose own pass is `own`.
+    /// A renewal of `old` still records who first invited the node. This checks nothing.
     #[must_use]
     pub fn sign(
         signer: &impl Signer,
@@ -89,7 +89,7 @@ impl Pass {
         old: Option<&Pass>,
     ) -> Self {
         let first = old.map(|old| old.first.as_deref().unwrap_or(old));
-        // If the operator's key signs both, the first one shows nothing.
+        // If the operator signs both passes, there is no inviter to record.
         let first = first.filter(|first| own.is_some() || first.inviter.is_some());
         let first = first.cloned().map(Box::new);
         let inviter = own.map(Box::new);
@@ -118,7 +118,7 @@ impl Pass {
         self.ephemeral
     }
 
-    /// What it allows. This is not checked.
+    /// The terms, unverified.
     #[must_use]
     pub const fn terms(&self) -> &Terms {
         &self.terms
@@ -143,7 +143,7 @@ impl Pass {
         self.inviter().into_iter().chain(first)
     }
 
-    /// Whether half of its time is over, so that it should be renewed.
+    /// Whether half of its lifetime has passed, so that it should be renewed.
     #[must_use]
     pub fn is_half_over(&self, now: WallMs) -> bool {
         let lasts = if self.ephemeral { Self::LASTS_EPHEMERAL } else { Self::LASTS };
@@ -163,7 +163,7 @@ impl Pass {
         mesh: &MeshId,
         now: WallMs,
     ) -> Result<(), NotAdmitted> {
-        // The signatures come last, because anybody can send any number of passes.
+        // Signatures are verified last: they are expensive, and anybody can send passes.
         if self.terms.node != *node {
             return Err(NotAdmitted::OtherNode);
         }
@@ -190,7 +190,7 @@ impl Pass {
         if first.terms.region != self.terms.region {
             return Err(NotAdmitted::Region);
         }
-        // It may have ended since.
+        // The first pass may have expired since, so check it at time zero.
         first.check(node, operator, mesh, WallMs(0))
     }
 
@@ -225,7 +225,7 @@ impl Pass {
         }
     }
 
-    /// What is signed. An inviter and the operator sign the same bytes, because their keys differ.
+    /// The signed bytes. Inviters and the operator need no separate domains, as their keys differ.
     fn statement(&self, mesh: &MeshId) -> Vec<u8> {
         let mut w = Writer::with_capacity(512);
         w.bytes(DOMAIN).bytes(&mesh.0);
@@ -247,15 +247,15 @@ impl Pass {
         Ok(pass)
     }
 
-    /// Reads a pass and those in it, if `may` has their flags. An inviter cannot make others
-    /// inviters, and a first pass renews none.
-    fn read(r: &mut Reader<'_>, may: u8) -> Result<Self, Refused> {
+    /// Reads a pass and the passes nested in it. `allowed` has the flags for nesting that it may
+    /// use: an inviter's pass has no inviter, and a first pass is no renewal.
+    fn read(r: &mut Reader<'_>, allowed: u8) -> Result<Self, Refused> {
         let node = NodeId(r.array()?);
         let until = r.u64()?;
         let flags = r.u8()?;
         let ephemeral = until & HIGHEST_BITS == EPHEMERAL && flags & (INVITER | NO_LEAD) == NO_LEAD;
         let until = WallMs(if ephemeral { until & !HIGHEST_BITS } else { until });
-        if flags & !(INVITER | REGION | NO_LEAD | may) != 0 {
+        if flags & !(INVITER | REGION | NO_LEAD | allowed) != 0 {
             return Err(Refused::Malformed);
         }
         let region = if flags & REGION == 0 { None } else { Some(read_region(r)?) };
@@ -267,8 +267,8 @@ impl Pass {
             until,
         };
         let signature = r.array()?;
-        let mut other = |flag: u8, may: u8| {
-            (flags & flag != 0).then(|| Self::read(r, may).map(Box::new)).transpose()
+        let mut other = |flag: u8, allowed: u8| {
+            (flags & flag != 0).then(|| Self::read(r, allowed).map(Box::new)).transpose()
         };
         let inviter = other(BY_INVITER, 0)?;
         let first = other(RENEWED, BY_INVITER)?;
