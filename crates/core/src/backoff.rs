@@ -30,8 +30,8 @@ impl Backoff {
         Backoff { first, max, failures: 0 }
     }
 
-    /// The delay after so many failures in a row, for callers that count failures themselves. It is
-    /// zero if there was none.
+    /// The delay after this many failures in a row, for callers that count failures themselves. It
+    /// is zero if there was none.
     #[must_use]
     pub fn delay_after(&self, failures: u32) -> Duration {
         let Some(doublings) = failures.checked_sub(1) else { return Duration::ZERO };
