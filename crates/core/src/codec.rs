@@ -60,12 +60,12 @@ impl<'a> Reader<'a> {
         Ok(i64::from_le_bytes(self.array()?))
     }
 
-    /// Reads a finite number of eight bytes.
+    /// Reads a finite `f64`.
     pub fn f64(&mut self) -> Result<f64, Refused> {
         Some(f64::from_bits(self.u64()?)).filter(|x| x.is_finite()).ok_or(Refused::Malformed)
     }
 
-    /// Reads a text that follows its length in one byte.
+    /// Reads a UTF-8 string with a one-byte length prefix.
     pub fn text(&mut self) -> Result<&'a str, Refused> {
         let len = usize::from(self.u8()?);
         core::str::from_utf8(self.take(len)?).map_err(|_| Refused::Malformed)
@@ -144,12 +144,12 @@ impl Writer {
         self.bytes(&value.to_le_bytes())
     }
 
-    /// Appends eight bytes of a number.
+    /// Appends an `f64`.
     pub fn f64(&mut self, value: f64) -> &mut Self {
         self.u64(value.to_bits())
     }
 
-    /// Appends a text of at most 255 bytes, after its length.
+    /// Appends a string of at most 255 bytes, with a one-byte length prefix.
     pub fn text(&mut self, text: &str) -> &mut Self {
         self.u8(text.len() as u8).bytes(text.as_bytes())
     }
