@@ -21,7 +21,7 @@ pub struct Config {
     pub interval: Duration,
     /// The number of leaders of other regions in a round of a leader, 1-100 (default 3).
     pub inter_region_fanout: usize,
-    /// The least interval between two such rounds, 10-60,000 ms (default 500 ms).
+    /// The minimum interval between two such rounds, 10-60,000 ms (default 500 ms).
     pub inter_region_interval: Duration,
     /// The share of the peers that must have the same state before a node reports convergence, 0-1.
     pub convergence_threshold: f64,
@@ -33,9 +33,9 @@ pub struct Config {
     pub admission: Admission,
     /// The number of links that this node dials, at least `fanout` (default 12).
     pub chosen_links: usize,
-    /// The most links, including accepted ones (default 64).
+    /// The maximum number of links, including inbound ones (default 64).
     pub max_links: usize,
-    /// The most records in a frame, 1-256 (default 128).
+    /// The maximum number of records in a frame, 1-256 (default 128).
     pub batch_size: usize,
     /// The reputation below which a peer is not chosen, 0-1 (default 0.5).
     pub byzantine_threshold: f32,
@@ -54,7 +54,7 @@ pub struct Config {
     pub region: String,
     /// The zone of the node inside its region.
     pub zone: String,
-    /// What the node is meant to lead.
+    /// The node's intended role in the hierarchy.
     pub level: Level,
     /// How the numbers of agents are summarised.
     pub summaries: Summaries,
@@ -143,8 +143,8 @@ impl Config {
         check_share("security.byzantine_threshold", f64::from(self.byzantine_threshold))
     }
 
-    /// The most links. Witnesses of the failure detector need links besides the chosen ones, on
-    /// both sides, and so do the nodes that report to a leader.
+    /// The effective limit on links. It is raised above `max_links` for the failure detector's
+    /// links to and from witnesses, and on a leader for the nodes that report to it.
     #[must_use]
     pub fn most_links(&self) -> usize {
         let witnessing = match self.detect {
@@ -251,24 +251,25 @@ fn check_share(key: &'static str, value: f64) -> Result<(), OutOfRange> {
     Err(OutOfRange { key, value: value.to_string(), allowed: "0-1" })
 }
 
-/// What a node is meant to lead. A group takes nodes of other levels only if it lacks its own.
+/// A node's intended role in the hierarchy. A Raft group takes voters of another level only if it
+/// has too few of its own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Level {
-    /// Nothing: the node serves agents.
+    /// Leads nothing, and serves agents.
     #[default]
     Edge,
-    /// Its region.
+    /// Leads its region.
     Aggregator,
-    /// The mesh.
+    /// Leads the mesh.
     Coordinator,
 }
 
 /// The settings of summaries. All nodes of a mesh need the same values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Summaries {
-    /// The most leaders of a region that are its aggregators (default 5).
+    /// The maximum number of a region's leaders that act as aggregators (default 5).
     pub aggregators: usize,
-    /// The most leaders of the mesh that are its coordinators (default 3).
+    /// The maximum number of the mesh's leaders that act as coordinators (default 3).
     pub coordinators: usize,
     /// The time between two reports of an aggregator (default 500 ms).
     pub regional_every: Duration,
