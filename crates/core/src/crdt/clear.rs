@@ -1,10 +1,10 @@
-//! The deletion of a whole counter, set, multi-value register, maximum or minimum. It is one record
-//! that hides all records of the value with earlier timestamps, known or not (ADR 0072).
+//! Clearing: deletes a whole counter, set, multi-value register, maximum or minimum with one
+//! record, which hides all earlier records of the value, even those not yet received (ADR 0072).
 //!
-//! A counter needs more. The share of an author is a running sum, so an increment by an author that
-//! has not seen the deletion yet would bring its whole share back. The deletion therefore names the
-//! shares that it has seen, and readers subtract these. An author that has seen it begins a new
-//! share, whose beginning tells it from the old one.
+//! Counters need more. An author's share is a running sum, so an increment by an author that has
+//! not seen the deletion would bring its whole share back. The deletion therefore lists the shares
+//! that it has seen (the offsets), and readers subtract them. An author that has seen the deletion
+//! starts a new share, which is told from the old one by its start time.
 
 use core::cmp::Reverse;
 
@@ -18,7 +18,7 @@ use crate::time::{Hlc, WallMs};
 /// What one author has added to a counter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Share {
-    /// When the sums began; zero in a counter that was never deleted.
+    /// The start time of the sums; zero in a counter that was never deleted.
     pub(super) since: Hlc,
     pub(super) up: u64,
     pub(super) down: u64,
@@ -49,12 +49,12 @@ impl Share {
     }
 }
 
-/// What the deletions of one value say together.
+/// The combined effect of all deletions of one value.
 #[derive(Default)]
 pub(super) struct Cleared {
     /// The timestamp of the latest one.
     pub(super) at: Option<Hlc>,
-    /// The shares that they have seen, sorted by author and beginning.
+    /// The shares to subtract, sorted by author and start time.
     offsets: Vec<(AuthorTag, Share)>,
 }
 
@@ -62,11 +62,12 @@ impl Cleared {
     pub(super) fn by<'a>(kind: ValueKind, records: impl Iterator<Item = LiveRecord<'a>>) -> Self {
         let mut cleared = Cleared::default();
         for LiveRecord { record, .. } in records {
-            let clearing = (kind.cleared_by() == Some(record.head.kind))
+            let clearing = (kind.clear_kind() == Some(record.head.kind))
                 .then(|| clearing_of(record.head.kind, record.payload));
             let Some((_, offsets)) = clearing.flatten() else { continue };
             cleared.at = cleared.at.max(Some(record.head.hlc));
-            // So a malicious author cannot cancel shares that begin later.
+            // Ignore shares that start after the deletion, so that a malicious author cannot cancel
+            // future increments.
             let is_earlier = |(_, share): &(AuthorTag, Share)| share.since < record.head.hlc;
             let offsets = offsets.chunks(OFFSET_LEN).filter_map(read_offset);
             cleared.offsets.extend(offsets.filter(is_earlier));
@@ -75,17 +76,18 @@ impl Cleared {
         cleared
     }
 
-    /// Whether the record has a value at `now` that no deletion of the whole value hides.
-    pub(super) fn spares(&self, live: &LiveRecord<'_>, now: WallMs) -> bool {
+    /// Whether the record has a value at `now` and is not hidden by a deletion of the whole value.
+    pub(super) fn is_visible(&self, live: &LiveRecord<'_>, now: WallMs) -> bool {
         live.shows(now) && Some(live.record.head.hlc) > self.at
     }
 
     /// The part of the share in `live` that counts at `now`; `None` if it is deleted or expired.
     pub(super) fn rest_of(&self, live: &LiveRecord<'_>, now: WallMs) -> Option<Share> {
-        let share = Share::of(live).filter(|_| self.spares(live, now))?;
+        let share = Share::of(live).filter(|_| self.is_visible(live, now))?;
         let wanted = (AuthorTag::of(&live.author), share.since);
         let first = self.offsets.partition_point(|(tag, seen)| (*tag, seen.since) < wanted);
-        let named = self.offsets[first..].iter().take_while(|(tag, it)| (*tag, it.since) == wanted);
+        let named =
+            self.offsets[first..].iter().take_while(|(tag, seen)| (*tag, seen.since) == wanted);
         let (up, down) =
             named.fold((0, 0), |(up, down), (_, seen)| (seen.up.max(up), seen.down.max(down)));
         let (up, down) = (share.up.saturating_sub(up), share.down.saturating_sub(down));
@@ -99,10 +101,11 @@ fn read_offset(bytes: &[u8]) -> Option<(AuthorTag, Share)> {
     Some((tag, Share { since, up: r.u64().ok()?, down: r.u64().ok()? }))
 }
 
-/// The payload of a record that deletes the value with these records of other authors. Of many
-/// shares, it names those that were written last, because they are the most likely to grow.
+/// The payload of a record that deletes a whole value; `others` are the records of other authors.
+/// If there are too many shares, it lists the most recently written ones, which are the most likely
+/// to grow.
 pub(super) fn payload<'a>(key: &[u8], others: impl Iterator<Item = LiveRecord<'a>>) -> Vec<u8> {
-    let mut shares = Vec::from_iter(others.filter_map(|live| Some((live, Share::of(&live)?))));
+    let mut shares: Vec<_> = others.filter_map(|live| Some((live, Share::of(&live)?))).collect();
     shares.sort_unstable_by_key(|(live, _)| Reverse(live.record.head.hlc));
     let mut w = Writer::default();
     w.u8(key.len() as u8).bytes(key);

@@ -58,7 +58,7 @@ pub fn draft(
     Ok(plan(op, None, me, live_records, clock, wall)?.map(|(draft, _)| draft))
 }
 
-/// What the records are about that `op` depends on.
+/// The subjects whose records `op` depends on.
 pub(crate) fn subjects_of(op: &Op) -> impl Iterator<Item = Subject<'_>> {
     let (kinds, member): (&[ValueKind], _) = match op {
         Op::Set { .. } => (&[ValueKind::Lww], None),
@@ -74,7 +74,7 @@ pub(crate) fn subjects_of(op: &Op) -> impl Iterator<Item = Subject<'_>> {
     kinds.iter().map(move |&kind| Subject { kind, key: op.key().as_bytes(), member })
 }
 
-/// Does the same as [`draft`] for a record that may have a time to live.
+/// Like [`draft`], but takes a time to live, and also returns the author's previous record.
 pub(crate) fn plan<'a>(
     op: &Op,
     ttl: Option<Duration>,
@@ -113,14 +113,17 @@ pub(crate) fn plan_clearing<'a>(
     wall: WallMs,
 ) -> Option<Planned<'a>> {
     let held = KeyRecords::new(subject, me, live_records, wall);
-    held.has_value().then_some(())?;
-    let (mut draft, own) = match subject.kind.cleared_by() {
+    if !held.has_value() {
+        return None;
+    }
+    let (mut draft, own) = match subject.kind.clear_kind() {
         None => held.draft(Body::Lww(b""), clock),
         Some(kind) => {
             let records = held.records.iter().copied();
             let payload = clear::payload(held.key, records.filter(|live| live.author != me));
-            // Any own record of the value can give its slot, because this one hides it. An earlier
-            // deletion goes first, or a key that is deleted again and again would collect them.
+            // This record hides all own records of the value, so it can reuse the slot of any.
+            // Prefer an earlier deletion, or repeated deletions of a key would use more and more
+            // slots.
             let own = held.records.iter().filter(|live| live.author == me);
             let own = own.max_by_key(|live| (live.clears(), live.record.head.hlc)).copied();
             held.place((kind, payload), held.stamp(clock), own)
@@ -130,7 +133,7 @@ pub(crate) fn plan_clearing<'a>(
     Some((draft, own))
 }
 
-/// The records that matter for one subject.
+/// The live records that affect one subject.
 struct KeyRecords<'k, 'a> {
     kind: ValueKind,
     key: &'k [u8],
@@ -141,8 +144,9 @@ struct KeyRecords<'k, 'a> {
 
 impl<'k, 'a> KeyRecords<'k, 'a> {
     fn new(subject: Subject<'k>, me: NodeId, all: &[LiveRecord<'a>], wall: WallMs) -> Self {
-        let belongs =
-            |live: &&LiveRecord<'_>| live.subject().is_some_and(|it| subject.is_affected_by(&it));
+        let belongs = |live: &&LiveRecord<'_>| {
+            live.subject().is_some_and(|other| subject.is_affected_by(&other))
+        };
         let records = all.iter().filter(belongs).copied().collect();
         KeyRecords { kind: subject.kind, key: subject.key, me, wall, records }
     }
@@ -196,8 +200,8 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
     }
 
     /// The author's latest record of the key. There may be an older one without a value
-    /// ([`Draft::outgrown`]). A deletion of the whole value keeps its own slot, because no later
-    /// write hides what it hides.
+    /// ([`Draft::outgrown`]). Deletions of the whole value are skipped: they must keep their slot,
+    /// because a later write does not hide the records that they hide.
     fn own(&self) -> Option<LiveRecord<'a>> {
         let own = self.records.iter().filter(|live| live.author == self.me && !live.clears());
         own.max_by_key(|live| (live.record.head.hlc, live.incarnation, live.seq)).copied()
@@ -207,10 +211,10 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
         Cleared::by(self.kind, self.records.iter().copied())
     }
 
-    /// Whether `value` has to replace the author's candidate. An equal one does if that changes
-    /// when it expires.
+    /// Whether `value` has to replace the author's candidate for a maximum or minimum. An equal
+    /// value does so if it changes the expiry.
     fn improves(&self, value: i64, expires: bool) -> bool {
-        let Some(own) = self.own().filter(|own| self.cleared().spares(own, self.wall)) else {
+        let Some(own) = self.own().filter(|own| self.cleared().is_visible(own, self.wall)) else {
             return true;
         };
         match own.body() {
@@ -231,8 +235,8 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
         let sum = if by > 0 { &mut share.up } else { &mut share.down };
         *sum = sum.checked_add(by.unsigned_abs()).ok_or(WriteError::Overflow)?;
         let hlc = self.stamp(clock);
-        let goes_on = rest.is_some() && rest == own.and_then(|own| Share::of(&own));
-        if cleared.at.is_some() && !goes_on {
+        let continues = rest.is_some() && rest == own.and_then(|own| Share::of(&own));
+        if cleared.at.is_some() && !continues {
             share.since = hlc;
         }
         Ok(self.place(share.encode(self.key), hlc, own))
@@ -255,7 +259,7 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
         let me = AuthorTag::of(&self.me);
         let small = Slot(Slot::SMALL.start).max_payload().checked_sub(fixed);
         small
-            .and_then(|room| join(me, &writes, room / ENTRY_LEN).ok())
+            .and_then(|bytes| join(me, &writes, bytes / ENTRY_LEN).ok())
             .map_or_else(|| join(me, &writes, MAX_SEEN), Ok)
             .map_err(|writers| WriteError::TooManyWriters { writers, max: MAX_SEEN })
     }

@@ -9,11 +9,10 @@
 //!       `---------------------------------------- view: lww, multi, counter, set, max, min
 //! ```
 //!
-//! An author has one record for a key (in a set, one for each member) and replaces it with each
-//! write. So the number of slots bounds the memory, concurrent writes never conflict, and a
-//! malicious author can only damage its own records. A new record contains what it needs of the one
-//! that it replaces: a counter its sums, a register or a member the writes that its author had seen
-//! ([`seen`]).
+//! An author has one record per key (per member, in a set) and replaces it with each write. So the
+//! number of slots bounds the memory, concurrent writes never conflict, and a malicious author can
+//! only damage its own records. A new record carries forward the state of the one it replaces: the
+//! sums of a counter, or the causal context of a register or set member ([`seen`]).
 
 mod clear;
 pub(crate) mod drafting;

@@ -7,10 +7,11 @@ use super::view::{LiveRecord, lww};
 use crate::identity::NodeId;
 use crate::time::{Hlc, WallMs};
 
-/// Values that hide others are at every connected replica after this time.
+/// The time allowed for a write to reach every connected replica. Until then, the records that it
+/// overwrites are still needed.
 const SPREAD_MS: u64 = 1_000;
 
-/// The timestamp and author of a record that readers see, and in a counter what counts of it.
+/// A visible record: its timestamp and author, and for a counter its effective `up` and `down`.
 type Shown = (Hlc, NodeId, u64, u64);
 
 /// Whether readers would see other values without the record `own`, or would have within the last
@@ -18,13 +19,14 @@ type Shown = (Hlc, NodeId, u64, u64);
 #[must_use]
 pub fn is_needed(own: &LiveRecord<'_>, live_records: &[LiveRecord<'_>], now: WallMs) -> bool {
     let Some(subject) = own.subject() else { return true };
-    // Two deletions of one value must not rely on each other, or both would go at once.
+    // Judge a deletion against values only. Otherwise two deletions of one value would each make
+    // the other redundant, and both would be dropped.
     let counts = |live: &&LiveRecord<'_>| {
         !live.is(own)
             && (own.shows(now) || live.shows(now))
             && live.subject().is_some_and(|other| subject.is_affected_by(&other))
     };
-    let mut records = Vec::from_iter(live_records.iter().filter(counts).copied());
+    let mut records: Vec<_> = live_records.iter().filter(counts).copied().collect();
     let without = shown(subject, &records, now);
     records.push(*own);
     let with = shown(subject, &records, now);
@@ -38,12 +40,16 @@ fn shown(subject: Subject<'_>, records: &[LiveRecord<'_>], now: WallMs) -> Vec<S
     let cleared = Cleared::by(subject.kind, all.clone());
     let plain = |live: LiveRecord<'_>| (live.record.head.hlc, live.author, 0, 0);
     match subject.kind {
-        ValueKind::Lww => Vec::from_iter(lww(all, now).map(|it| (it.clock, it.author, 0, 0))),
-        ValueKind::Counter => Vec::from_iter(all.filter_map(|live| {
-            let share = cleared.rest_of(&live, now)?;
-            Some((live.record.head.hlc, live.author, share.up, share.down))
-        })),
-        // The deletion of a whole set is about members that do not overwrite each other.
+        ValueKind::Lww => {
+            lww(all, now).map(|entry| (entry.clock, entry.author, 0, 0)).into_iter().collect()
+        }
+        ValueKind::Counter => all
+            .filter_map(|live| {
+                let share = cleared.rest_of(&live, now)?;
+                Some((live.record.head.hlc, live.author, share.up, share.down))
+            })
+            .collect(),
+        // A whole set takes the last arm: its members do not overwrite each other.
         ValueKind::Multi | ValueKind::Set
             if subject.kind == ValueKind::Multi || subject.member.is_some() =>
         {
@@ -54,10 +60,13 @@ fn shown(subject: Subject<'_>, records: &[LiveRecord<'_>], now: WallMs) -> Vec<S
                 _ => None,
             });
             let overwritten = Overwritten::by(writes.clone().map(|(_, write)| write));
-            let shown = writes.filter(|(live, _)| cleared.spares(live, now));
-            shown.filter(|(_, it)| !overwritten.covers(it)).map(|(live, _)| plain(live)).collect()
+            let shown = writes.filter(|(live, _)| cleared.is_visible(live, now));
+            shown
+                .filter(|(_, write)| !overwritten.covers(write))
+                .map(|(live, _)| plain(live))
+                .collect()
         }
-        // A candidate that is not the best one counts, too, because the best one may expire.
-        _ => all.filter(|live| cleared.spares(live, now)).map(plain).collect(),
+        // Every candidate counts, not only the best one, because the best one may expire.
+        _ => all.filter(|live| cleared.is_visible(live, now)).map(plain).collect(),
     }
 }

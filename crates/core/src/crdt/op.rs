@@ -168,8 +168,8 @@ impl Op {
 pub enum Edit {
     /// A write that stays until it is replaced or deleted.
     Lasting(Op),
-    /// A write that readers ignore after this time. What expires is the record of this node: its
-    /// value, its member of a set, its candidate, or all that it has added to a counter.
+    /// A write that readers ignore after this time. Only this node's record expires: its value, its
+    /// set member, its candidate, or its whole share of a counter.
     Expiring(Op, Duration),
     /// Deletes the values of all types that the key has, with every earlier write to them.
     Clear(Key),

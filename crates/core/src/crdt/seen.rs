@@ -1,6 +1,6 @@
-//! The writes that an author had seen when it wrote: the latest timestamp of each other author of
-//! the key. From these lists a view distinguishes an overwritten value from a concurrent one,
-//! whichever records the replica holds.
+//! Causal context, as a version vector: for each other author of the key, the latest timestamp that
+//! the writer had seen. With these lists a view can tell an overwritten value from a concurrent
+//! one, whichever records the replica holds.
 //!
 //! ```text
 //!   A: a1 ----------------- a2 {B: b1}          b1 had seen a1, a2 had seen b1: only a2 remains
@@ -27,9 +27,9 @@ use crate::error::Refused;
 use crate::identity::NodeId;
 use crate::time::Hlc;
 
-/// The most entries of a list.
+/// The maximum number of entries in a list.
 pub const MAX_SEEN: usize = 64;
-/// A list is filled up to this length with entries of older lists.
+/// A list is padded to this length with entries carried over from older lists.
 const CARRIED: usize = 32;
 /// The length of an entry in bytes: a tag and a timestamp.
 pub(super) const ENTRY_LEN: usize = 16;
@@ -93,7 +93,7 @@ impl<'a> Seen<'a> {
     }
 }
 
-/// A record of a key or member in causal order.
+/// The causal metadata of one record of a key or set member.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Write<'a> {
     pub(super) author: AuthorTag,
@@ -102,9 +102,9 @@ pub(super) struct Write<'a> {
 }
 
 impl Write<'_> {
-    /// The writes that it overwrites: its list up to its own timestamp, and earlier records of its
-    /// author.
-    fn claims(&self) -> impl Iterator<Item = (AuthorTag, Hlc)> {
+    /// The writes that this one overwrites: the entries of its list that precede its own timestamp,
+    /// and all earlier records of its author.
+    fn overwrites(&self) -> impl Iterator<Item = (AuthorTag, Hlc)> {
         let author = self.author;
         let hlc = self.hlc;
         let own = hlc.0.checked_sub(1).map(|below| (author, Hlc(below)));
@@ -121,7 +121,7 @@ impl Overwritten {
         authors.sort_unstable();
         authors.dedup();
         for write in writes {
-            for (tag, seen) in write.claims() {
+            for (tag, seen) in write.overwrites() {
                 if let Ok(at) = authors.binary_search_by_key(&tag, |&(author, _)| author) {
                     authors[at].1 = authors[at].1.max(Some(seen));
                 }
@@ -137,13 +137,13 @@ impl Overwritten {
     }
 }
 
-/// The encoded list of a new write of `me`, where `writes` are the present records. It contains the
-/// writes that no other one has overwritten, and is filled up to 32 entries with older ones if
-/// there is room.
+/// Encodes the list for a new write by `me`, given the current records `writes`. It has every write
+/// that is not yet overwritten, and is padded to 32 entries with older ones as far as `capacity`
+/// allows.
 ///
 /// # Errors
-/// Returns the number of necessary entries if it exceeds `room` or [`MAX_SEEN`].
-pub(super) fn join(me: AuthorTag, writes: &[Write<'_>], room: usize) -> Result<Vec<u8>, usize> {
+/// Returns the number of necessary entries if it exceeds `capacity` or [`MAX_SEEN`].
+pub(super) fn join(me: AuthorTag, writes: &[Write<'_>], capacity: usize) -> Result<Vec<u8>, usize> {
     let others = writes.iter().filter(|w| w.author != me).copied();
     let overwritten = Overwritten::by(others.clone());
     let mut latest: BTreeMap<AuthorTag, (bool, Hlc)> = BTreeMap::new();
@@ -153,16 +153,17 @@ pub(super) fn join(me: AuthorTag, writes: &[Write<'_>], room: usize) -> Result<V
     };
     others.for_each(|w| note(w.author, !overwritten.covers(&w), w.hlc));
     for write in writes {
-        let foreign = write.claims().filter(|&(author, _)| author != me && author != write.author);
+        let foreign =
+            write.overwrites().filter(|&(author, _)| author != me && author != write.author);
         foreign.for_each(|(author, hlc)| note(author, false, hlc));
     }
     let needed = latest.values().filter(|(needed, _)| *needed).count();
-    if needed > room.min(MAX_SEEN) {
+    if needed > capacity.min(MAX_SEEN) {
         return Err(needed);
     }
     let mut entries: Vec<_> = latest.into_iter().collect();
     entries.sort_by_key(|&(_, rank)| core::cmp::Reverse(rank));
-    entries.truncate(needed.max(CARRIED.min(room)));
+    entries.truncate(needed.max(CARRIED.min(capacity)));
     entries.sort_unstable_by_key(|&(author, _)| author);
     let mut w = Writer::with_capacity(entries.len() * ENTRY_LEN);
     for (author, (_, hlc)) in entries {
@@ -205,8 +206,8 @@ mod tests {
         let history = entries(&history);
         let writes = [write(2, 100, &history), write(3, 5, &[]), write(1, 99, &[])];
         let own = AuthorTag([1; 8]);
-        let tags = |room| {
-            let list = join(own, &writes, room).unwrap();
+        let tags = |capacity| {
+            let list = join(own, &writes, capacity).unwrap();
             Seen::of(&list).iter().map(|(tag, hlc)| (tag.0[0], hlc.0)).collect::<Vec<_>>()
         };
         assert_eq!(tags(2), [(2, 100), (3, 5)]);

@@ -40,7 +40,7 @@ pub enum ValueKind {
     Set,
     /// The greatest candidate of all authors.
     Max,
-    /// The least candidate of all authors.
+    /// The smallest candidate of all authors.
     Min,
 }
 
@@ -71,7 +71,7 @@ impl ValueKind {
 
     /// The kind of the record that deletes a whole value of this type. The tombstone of a
     /// last-writer-wins register does that already.
-    pub(super) const fn cleared_by(self) -> Option<Kind> {
+    pub(super) const fn clear_kind(self) -> Option<Kind> {
         match self {
             ValueKind::Lww => None,
             ValueKind::Multi => Some(Kind::CLEAR_MULTI),
@@ -231,9 +231,9 @@ pub fn key_of(kind: Kind, payload: &[u8]) -> Option<(ValueKind, &[u8])> {
     Subject::of(kind, payload).map(|subject| (subject.kind, subject.key))
 }
 
-/// The length of a share that the deletion of a counter names.
+/// The encoded length of an offset: a share that the deletion of a counter subtracts.
 pub(super) const OFFSET_LEN: usize = 32;
-/// The most shares that it names, so that it fits into a small slot with any key.
+/// The maximum number of offsets, chosen so that the deletion fits a small slot with any key.
 pub(super) const MAX_OFFSETS: usize = 32;
 
 /// Decodes a payload that has a [`Body`], which includes the sums of [`Kind::COUNTER_SINCE`].
@@ -247,20 +247,23 @@ pub(super) fn body_of(kind: Kind, payload: &[u8]) -> Option<Payload<'_>> {
 
 /// The key and the rest of the payload of a record that deletes a whole value.
 pub(super) fn clearing_of(kind: Kind, payload: &[u8]) -> Option<(&[u8], &[u8])> {
-    (ValueKind::of(kind)?.cleared_by() == Some(kind)).then_some(())?;
+    if ValueKind::of(kind)?.clear_kind() != Some(kind) {
+        return None;
+    }
     let (len, rest) = payload.split_first()?;
     let (key, rest) = rest.split_at_checked(usize::from(*len))?;
-    let most = if kind == Kind::CLEAR_COUNTER { MAX_OFFSETS * OFFSET_LEN } else { 0 };
-    let is_valid = !key.is_empty() && rest.len() <= most && rest.len().is_multiple_of(OFFSET_LEN);
+    let max_len = if kind == Kind::CLEAR_COUNTER { MAX_OFFSETS * OFFSET_LEN } else { 0 };
+    let is_valid =
+        !key.is_empty() && rest.len() <= max_len && rest.len().is_multiple_of(OFFSET_LEN);
     is_valid.then_some((key, rest))
 }
 
-/// What a record is about.
+/// What a record applies to: a typed key, and possibly one member of a set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Subject<'a> {
     pub(crate) kind: ValueKind,
     pub(crate) key: &'a [u8],
-    /// `None` if it is about the whole value.
+    /// `None` if the record applies to the whole value.
     pub(crate) member: Option<&'a [u8]>,
 }
 
@@ -277,7 +280,7 @@ impl<'a> Subject<'a> {
         Some(Subject { kind: value_kind, key, member })
     }
 
-    /// Whether a record about `other` matters for this subject.
+    /// Whether a record with the subject `other` can affect this subject.
     pub(crate) fn is_affected_by(&self, other: &Subject<'_>) -> bool {
         (self.kind, self.key) == (other.kind, other.key)
             && (self.member.is_none() || other.member.is_none() || self.member == other.member)

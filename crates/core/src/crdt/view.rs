@@ -19,7 +19,7 @@ use crate::frame::{Hash, Kind, Record, RecordHead};
 use crate::identity::{Incarnation, NodeId, Seq};
 use crate::time::{Hlc, WallMs};
 
-/// The most values that [`multi`] returns.
+/// The maximum number of values that [`multi`] returns.
 pub const MAX_SIBLINGS: usize = 64;
 
 /// The live record of one author of a key.
@@ -57,17 +57,19 @@ impl<'a> LiveRecord<'a> {
 
     /// Whether both are the same write.
     pub(crate) fn is(&self, other: &LiveRecord<'_>) -> bool {
-        let name = |it: &LiveRecord<'_>| (it.author, it.incarnation, it.seq, it.record.head.slot);
+        let name = |live: &LiveRecord<'_>| {
+            (live.author, live.incarnation, live.seq, live.record.head.slot)
+        };
         name(self) == name(other)
     }
 
     /// Whether the record deletes a whole value.
     pub(crate) fn clears(&self) -> bool {
         let kind = self.record.head.kind;
-        ValueKind::of(kind).and_then(ValueKind::cleared_by) == Some(kind)
+        ValueKind::of(kind).and_then(ValueKind::clear_kind) == Some(kind)
     }
 
-    /// The record in the causal order of its key or member.
+    /// The causal metadata of the record.
     pub(super) fn write(&self, seen: Seen<'a>) -> Write<'a> {
         Write { author: AuthorTag::of(&self.author), hlc: self.record.head.hlc, seen }
     }
@@ -140,7 +142,7 @@ pub enum Value {
     Set(Vec<Bytes>),
     /// The greatest value that was offered.
     Max(i64),
-    /// The least value that was offered.
+    /// The smallest value that was offered.
     Min(i64),
 }
 
@@ -185,7 +187,7 @@ pub fn multi<'a>(
     });
     let overwritten = Overwritten::by(registers.clone().map(|(_, write, _)| write));
     let mut shown: Vec<_> = registers
-        .filter(|(live, write, _)| cleared.spares(live, now) && !overwritten.covers(write))
+        .filter(|(live, write, _)| cleared.is_visible(live, now) && !overwritten.covers(write))
         .map(|(live, _, value)| (live, value))
         .collect();
     shown.sort_unstable_by_key(|(live, _)| core::cmp::Reverse(live.rank()));
@@ -197,7 +199,7 @@ pub fn multi<'a>(
 /// Returns the value of a PN-counter: all increments minus all decrements.
 #[must_use]
 pub fn counter<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) -> i128 {
-    sum_of_shares(&Vec::from_iter(live_records), now).unwrap_or(0)
+    sum_of_shares(&live_records.collect::<Vec<_>>(), now).unwrap_or(0)
 }
 
 /// The value of a counter; `None` if no share counts.
@@ -211,13 +213,13 @@ pub(super) fn sum_of_shares(records: &[LiveRecord<'_>], now: WallMs) -> Option<i
 /// concurrently remains.
 #[must_use]
 pub fn set<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) -> Vec<&'a [u8]> {
-    let records = Vec::from_iter(live_records);
+    let records: Vec<_> = live_records.collect();
     let cleared = Cleared::by(ValueKind::Set, records.iter().copied());
     let mut writes: Vec<_> = records
         .iter()
         .filter_map(|live| match live.body()? {
             Body::Add { member, seen } => {
-                Some((member, live.write(seen), cleared.spares(live, now)))
+                Some((member, live.write(seen), cleared.is_visible(live, now)))
             }
             Body::Remove { member, seen } => Some((member, live.write(seen), false)),
             _ => None,
@@ -237,13 +239,13 @@ pub fn set<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) 
 /// Returns the greatest candidate.
 #[must_use]
 pub fn max<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) -> Option<i64> {
-    candidates(ValueKind::Max, &Vec::from_iter(live_records), now).max()
+    candidates(ValueKind::Max, &live_records.collect::<Vec<_>>(), now).max()
 }
 
-/// Returns the least candidate.
+/// Returns the smallest candidate.
 #[must_use]
 pub fn min<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) -> Option<i64> {
-    candidates(ValueKind::Min, &Vec::from_iter(live_records), now).min()
+    candidates(ValueKind::Min, &live_records.collect::<Vec<_>>(), now).min()
 }
 
 fn candidates(
@@ -252,7 +254,7 @@ fn candidates(
     now: WallMs,
 ) -> impl Iterator<Item = i64> {
     let cleared = Cleared::by(kind, records.iter().copied());
-    let spared = records.iter().filter(move |live| cleared.spares(live, now));
+    let spared = records.iter().filter(move |live| cleared.is_visible(live, now));
     spared.filter_map(move |live| match (kind, live.body()?) {
         (ValueKind::Max, Body::Max(value)) | (ValueKind::Min, Body::Min(value)) => Some(value),
         _ => None,
@@ -261,7 +263,8 @@ fn candidates(
 
 /// The values of the keys in this scope.
 impl Store {
-    /// What `key` holds of one type; `None` if that is nothing, or nothing any more.
+    /// The value of type `kind` under `key`; `None` if it was never written, is deleted or has
+    /// expired.
     #[must_use]
     pub fn read(&self, kind: ValueKind, key: &Key, now: WallMs) -> Option<Value> {
         match kind {

@@ -1,4 +1,4 @@
-//! What a replica keeps of each author: its frames and its convictions.
+//! Per-author state of a replica: the author's frames and convictions.
 //!
 //! A fork convicts an incarnation. The records of this incarnation and of all earlier ones are
 //! dropped, so that the result does not depend on the order in which the proof and the records
@@ -34,7 +34,7 @@ pub(super) struct Author {
     pub(super) frames: Vec<u32>,
     /// At most [`MAX_CONVICTIONS`] proofs, by incarnation.
     convictions: Vec<Conviction>,
-    /// The place is free for a new author.
+    /// This element of `Store::authors` is free for reuse.
     vacant: bool,
     /// The author has left (see [`super::departed`]).
     pub(super) departed: bool,
@@ -445,8 +445,8 @@ impl FrameState {
     }
 }
 
-/// Where a header belongs among the frames of its author.
-pub(super) enum Place {
+/// The position of a header among the frames of its author.
+pub(super) enum HeaderPosition {
     /// The header is kept already, in this frame.
     Kept(u32),
     /// The header and that of this frame prove a fork.
@@ -458,7 +458,7 @@ pub(super) enum Place {
 impl Store {
     /// Finds the place of `header`. The sequence numbers of kept headers do not overlap, so a fork
     /// can only involve one of the two neighbours.
-    pub(super) fn place_of(&self, author: u32, header: &SignedHeader) -> Place {
+    pub(super) fn locate_header(&self, author: u32, header: &SignedHeader) -> HeaderPosition {
         let key = (header.fields.incarnation, header.fields.seq_lo);
         let list = &self.authors[author as usize].frames;
         let at = list.partition_point(|&f| self.frames[f as usize].key() < key);
@@ -466,13 +466,13 @@ impl Store {
         for &frame in neighbours.filter_map(|i| list.get(i)) {
             let known = &self.frames[frame as usize].header;
             if known.fields == header.fields {
-                return Place::Kept(frame);
+                return HeaderPosition::Kept(frame);
             }
             if known.equivocates(header) {
-                return Place::Forks(frame);
+                return HeaderPosition::Forks(frame);
             }
         }
-        Place::Free(at)
+        HeaderPosition::Free(at)
     }
 
     /// Finds the frame of `header` and adds it if it is new. Returns the header that proves a fork
@@ -482,10 +482,12 @@ impl Store {
         author: u32,
         header: &Arc<SignedHeader>,
     ) -> Result<u32, Arc<SignedHeader>> {
-        let at = match self.place_of(author, header) {
-            Place::Kept(frame) => return Ok(frame),
-            Place::Forks(frame) => return Err(Arc::clone(&self.frames[frame as usize].header)),
-            Place::Free(at) => at,
+        let at = match self.locate_header(author, header) {
+            HeaderPosition::Kept(frame) => return Ok(frame),
+            HeaderPosition::Forks(frame) => {
+                return Err(Arc::clone(&self.frames[frame as usize].header));
+            }
+            HeaderPosition::Free(at) => at,
         };
         if self.frames.capacity() < 8 {
             self.frames.reserve_exact(1);
@@ -495,8 +497,8 @@ impl Store {
         Ok(frame)
     }
 
-    /// Drops `merged` and the frame that is no longer among the newest eight, if they have no live
-    /// records.
+    /// Drops the frame `merged`, and the frame that has just fallen out of the newest eight, if
+    /// they have no live records.
     pub(super) fn drop_dead_frames(&mut self, author: u32, merged: u32) {
         let list = &self.authors[author as usize].frames;
         let fallen = list.len().checked_sub(NEWEST + 1).map(|i| list[i]);

@@ -1,8 +1,8 @@
-//! Denials: statements of the operator or of the node itself that some of its incarnations are
-//! void. A denial has no author and no sequence number. It is an entry of the mesh's scope, so that
-//! repair brings it to every node. The number of the operator's is not limited. Of those of nodes
-//! that left, a replica keeps the latest 4,096, so that replicas agree whatever the order
-//! of arrival.
+//! Stored denials: statements by the operator, or by a node itself, that some incarnations of the
+//! node are void. A denial has no author and no sequence number. It is an entry of the mesh scope,
+//! so that repair brings it to every node. The operator's denials are not limited in number. Of the
+//! denials by nodes that left, a replica keeps the latest 4,096, so that replicas agree whatever
+//! the order of arrival.
 
 use sha2::{Digest as _, Sha256};
 
@@ -48,8 +48,8 @@ impl Store {
         Some(entry)
     }
 
-    /// Drops the records that `denial` makes void. If somebody else went on with the key of a node
-    /// that left, this drops all of its records, and repair brings back those that are valid.
+    /// Drops the records that `denial` makes void. If somebody kept using the key of a node that
+    /// left, this drops all of the node's records, and repair brings back the valid ones.
     pub fn drop_denied(&mut self, denial: &Denial, on: OnChange<'_>) {
         let last = self.head(&denial.node).map(|head| head.fields.incarnation);
         if !denial.is_of_itself() || last.is_some_and(|last| last >= denial.from) {

@@ -1,14 +1,14 @@
-//! Authors that have left: only ephemeral records of them are kept, and one of these is a member
-//! record, their goodbye. In a mesh of short-lived nodes there are more and more of them. A replica
-//! keeps those with the latest goodbyes, so that replicas agree whatever the order of arrival.
-//! While a goodbye is kept, older records of its author are refused.
+//! Departed authors: those of which only ephemeral records remain, including their goodbye (the
+//! last member record). They accumulate in a mesh of short-lived nodes, so a replica keeps only
+//! those with the latest goodbyes; that way replicas agree whatever the order of arrival. While a
+//! goodbye is kept, older records of its author are refused.
 
 use super::{NodeId, OnChange, Slot, Store};
 use crate::frame::Verified;
 use crate::identity::Incarnation;
 use crate::time::{Hlc, WallMs};
 
-/// The most authors that have left and are kept.
+/// The maximum number of departed authors that are kept.
 pub(super) const MAX_DEPARTED: u32 = 4_096;
 
 impl Store {
@@ -18,8 +18,8 @@ impl Store {
         self.departed as usize
     }
 
-    /// The time before which authors may have left without a trace: that of the oldest goodbye, if
-    /// no more of them are kept. O(n).
+    /// The time of the oldest kept goodbye, if the limit is reached: authors that left before it
+    /// may have been forgotten. O(n).
     #[must_use]
     pub fn forgets_before(&self) -> Option<WallMs> {
         let goodbyes = (0..self.authors.len() as u32).filter_map(|author| self.goodbye_of(author));
@@ -30,9 +30,9 @@ impl Store {
     /// After a merge, updates whether the author has left, and drops the oldest goodbyes beyond the
     /// limit.
     pub(super) fn update_departures(&mut self, author: u32, v: &Verified, on: OnChange<'_>) {
-        let speaks = |bytes: &[u8]| bytes[..2] == Slot::MEMBER.0.to_le_bytes();
+        let is_member_record = |bytes: &[u8]| bytes[..2] == Slot::MEMBER.0.to_le_bytes();
         let mut leaves = v.leaves().iter().map(|leaf| v.record_bytes(leaf));
-        if self.authors[author as usize].is_departed() || leaves.any(speaks) {
+        if self.authors[author as usize].is_departed() || leaves.any(is_member_record) {
             self.update_departed(author);
             self.drop_excess_goodbyes(on);
         }

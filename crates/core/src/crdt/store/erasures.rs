@@ -1,6 +1,6 @@
-//! Erasures name records of an author that is gone, so that replicas can drop them. Such an author
-//! cannot give up its values itself. An erasure stays, and keeps old copies from coming back. The
-//! node decides whether the author is gone (ADR 0072).
+//! Erasures: records that list the records of an author that is gone, so that replicas can drop
+//! them. Such an author can no longer delete its own values. An erasure is kept, which stops old
+//! copies from coming back. Whether the author is gone is decided by the node, not here (ADR 0072).
 //!
 //! ```text
 //!   [u8; 32] author, u32 group: the id of a slot divided by 64
@@ -14,7 +14,7 @@ use crate::codec::{Reader, Writer};
 use crate::identity::{Incarnation, Seq};
 use crate::time::Hlc;
 
-/// The slots that one erasure can name. With all of them, it fits into a small slot.
+/// The number of slots that one erasure covers, chosen so that a full erasure fits a small slot.
 const GROUP: u32 = 64;
 
 /// The content of an erasure.
@@ -47,9 +47,11 @@ impl Erasure {
         w.into_vec()
     }
 
-    /// Reads a record if it is a valid erasure, which names only slots of applications.
+    /// Decodes a record as an erasure; `None` unless it is valid and names only application slots.
     pub(crate) fn read(record: &Record<'_>) -> Option<Self> {
-        (record.head.kind == Kind::ERASURE).then_some(())?;
+        if record.head.kind != Kind::ERASURE {
+            return None;
+        }
         let mut r = Reader::new(record.payload);
         let (author, group) = (NodeId(r.array().ok()?), r.u32().ok()?);
         let mut ages = BTreeMap::new();
@@ -59,7 +61,9 @@ impl Erasure {
             let rises = ages.last_key_value().is_none_or(|(last, _)| *last < slot);
             let exists = SlotId::new(slot.number(), slot.part()) == slot;
             let is_of_application = (Slot::FIRST_SPARE.start..Slot::END).contains(&slot.number().0);
-            (rises && exists && is_of_application).then_some(())?;
+            if !(rises && exists && is_of_application) {
+                return None;
+            }
             ages.insert(slot, (Incarnation(r.u64().ok()?), Seq(r.u64().ok()?)));
         }
         Some(Erasure { author, group, ages })
@@ -67,7 +71,9 @@ impl Erasure {
 }
 
 fn erasure_in(entry: &Entry) -> Option<(Erasure, Hlc)> {
-    (!entry.is_marker() && entry.bytes().get(2) == Some(&Kind::ERASURE.0)).then_some(())?;
+    if entry.is_marker() || entry.bytes().get(2) != Some(&Kind::ERASURE.0) {
+        return None;
+    }
     let record = Record::stored(entry.bytes())?;
     Some((Erasure::read(&record)?, record.head.hlc))
 }
@@ -95,7 +101,7 @@ impl Store {
         self.erasures.range(all).map(|&(.., ix)| ix)
     }
 
-    /// Those of them that are about the group of `slot`.
+    /// The erasures of `author` that cover the group of `slot`.
     pub(crate) fn erasures_near(
         &self,
         author: &NodeId,
@@ -106,8 +112,8 @@ impl Store {
         self.erasures.range(near).map(|&(.., ix)| ix)
     }
 
-    /// If `erasure` is the entry of one, returns the author that it names and the entries that it
-    /// makes void. Like a deletion, it has no power over later writes.
+    /// If the entry is an erasure, returns the erased author and the entries that it makes void.
+    /// Like a deletion, an erasure does not affect later writes.
     pub(crate) fn voided_by(&self, erasure: EntryIx) -> Option<(NodeId, Vec<EntryIx>)> {
         let (erasure, written) = erasure_in(self.entries.get(erasure as usize)?)?;
         let author = self.find_author(&erasure.author)?;

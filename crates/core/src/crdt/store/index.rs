@@ -28,7 +28,7 @@ use crate::rng::mix;
 
 /// The index is built when a scope has more entries than this.
 const MAX_UNINDEXED: usize = 16;
-/// The digests are updated after a merge if this many changes wait.
+/// The digests are updated after a merge once this many changes are pending.
 pub(super) const MAX_CHANGES: usize = 4_096;
 
 pub(super) struct Index {
@@ -132,7 +132,7 @@ impl Store {
         self.link_key(ix);
     }
 
-    /// Updates the digests if many changes wait. One merge adds a few hundred at most.
+    /// Updates the digests if many changes are pending. One merge adds a few hundred at most.
     pub(super) fn flush_if_many(&mut self) {
         if self.index.as_ref().is_some_and(|index| index.dirty.len() >= MAX_CHANGES) {
             self.flush();
@@ -170,7 +170,7 @@ impl Store {
 }
 
 const SLOTS: usize = SLOTS_OF_PAGE as usize;
-/// The number of pages that are hashed side by side.
+/// The number of pages that are hashed in one SIMD batch.
 const GROUP: usize = 16;
 
 /// The records of one page.
@@ -383,8 +383,7 @@ impl Pages {
         self.set.root()
     }
 
-    /// Asserts that the table and the pages match the entries, and that no page waits for its
-    /// element.
+    /// Asserts that the table and the pages match the entries, and that no page's element is stale.
     #[cfg(test)]
     pub(super) fn check(&self, entries: &Slab<Entry>) {
         let records: Vec<&Entry> =

@@ -1,6 +1,6 @@
-//! Finds entries by their keys. One index is by hashes of the key and the member, so that a write
-//! to a large set reads only the records of its member. The other one has the keys in order, so
-//! that a page of a list costs what it contains.
+//! The key indexes. One is by hash of key and member, so that a write to a large set reads only
+//! that member's records. The other is sorted by key, so that listing a page of keys costs time in
+//! proportion to the page.
 
 use core::hash::{BuildHasher as _, Hasher as _};
 use core::ops::Bound::{Excluded, Included, Unbounded};
@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Entry, EntryIx, NodeId, Store, Subject, ValueKind, is_deletion};
 use crate::crdt::Key;
 
-/// Stands for the hash of the member in a record about a whole value.
+/// The member hash of a record that applies to a whole value.
 const WHOLE: u32 = 0;
 
 #[derive(Default)]
@@ -78,28 +78,29 @@ impl Store {
         });
         let unlisted = self.index.is_none().then(|| self.all_entries()).into_iter().flatten();
         listed.chain(unlisted).filter(move |&ix| {
-            self.entries[ix as usize].subject().is_some_and(|it| subject.is_affected_by(&it))
+            self.entries[ix as usize].subject().is_some_and(|other| subject.is_affected_by(&other))
         })
     }
 
-    /// Whether a view may change when this record is replaced by one of another key. A deletion
-    /// only matters while there are other records that it may hide.
-    pub(super) fn is_missed(&self, ix: EntryIx) -> bool {
+    /// Whether a view may change when this record is replaced by one of another key. Removing a
+    /// deletion changes nothing unless there are other records that it may hide.
+    pub(super) fn affects_view(&self, ix: EntryIx) -> bool {
         let entry = &self.entries[ix as usize];
         let Some(subject) = entry.subject() else { return false };
         !is_deletion(entry.bytes()) || self.entries_about(subject).any(|other| other != ix)
     }
 
-    /// The entries of `author` that may hide other records, or be hidden by them. This does not
-    /// read the records that are alone, which most are.
+    /// The entries of `author` that share their subject with another record, and so may hide it or
+    /// be hidden. Most records share it with none, and are not read.
     pub(crate) fn contested(&self, author: &NodeId) -> Vec<EntryIx> {
         let Some(number) = self.find_author(author) else { return Vec::new() };
         let Some(index) = &self.index else { return self.entries_by(author) };
-        let all = Vec::from_iter(index.keys.by_hash.iter().copied());
+        let all: Vec<_> = index.keys.by_hash.iter().copied().collect();
         let mut contested = Vec::new();
         for of_key in all.chunk_by(|a, b| a.0 == b.0).filter(|of_key| of_key.len() > 1) {
             let has_whole = of_key[0].1 == WHOLE;
-            let rivals = of_key.chunk_by(|a, b| a.1 == b.1).filter(|it| has_whole || it.len() > 1);
+            let rivals =
+                of_key.chunk_by(|a, b| a.1 == b.1).filter(|group| has_whole || group.len() > 1);
             contested.extend(rivals.flatten().map(|&(.., ix)| ix));
         }
         contested.retain(|&ix| self.entries[ix as usize].author == number);
@@ -120,10 +121,12 @@ impl Store {
                 kinds.map(|kind| (&**key, kind))
             })
         });
-        let few = self.index.is_none().then(|| self.entries.iter()).into_iter().flatten();
-        let few = few.filter_map(|(_, entry)| Entry::key(entry)).map(|(kind, key)| (key, kind));
-        let few = BTreeSet::from_iter(few.filter(|(key, _)| *key >= prefix && *key > after));
-        let wanted = listed.chain(few).take_while(move |(key, _)| key.starts_with(prefix));
+        let unindexed = self.index.is_none().then(|| self.entries.iter()).into_iter().flatten();
+        let unindexed =
+            unindexed.filter_map(|(_, entry)| Entry::key(entry)).map(|(kind, key)| (key, kind));
+        let unindexed: BTreeSet<_> =
+            unindexed.filter(|(key, _)| *key >= prefix && *key > after).collect();
+        let wanted = listed.chain(unindexed).take_while(move |(key, _)| key.starts_with(prefix));
         wanted.filter_map(|(key, kind)| Some((Key::try_from(key).ok()?, kind)))
     }
 }

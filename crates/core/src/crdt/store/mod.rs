@@ -41,7 +41,7 @@ use crate::frame::{
 };
 use crate::identity::{Incarnation, NodeId, ScopeId, Seq};
 use crate::time::WallMs;
-use author::{Author, FrameState, NEWEST, Place};
+use author::{Author, FrameState, HeaderPosition, NEWEST};
 use index::Index;
 pub use read::{Exported, Item};
 
@@ -52,9 +52,9 @@ pub struct Store {
     /// The secret seed of the hash tables, so that nobody else can choose keys that collide.
     hash_seed: u64,
     authors: Vec<Author>,
-    /// The number of free places in `authors`.
+    /// The number of vacant elements of `authors`.
     vacant: u32,
-    /// The number of authors that have left, and how many of them are kept (see [`departed`]).
+    /// The number of departed authors that are kept, and its limit (see [`departed`]).
     departed: u32,
     max_departed: u32,
     frames: Slab<FrameState>,
@@ -62,11 +62,11 @@ pub struct Store {
     /// `None` up to 16 entries, because a simulated node holds few records and an index takes about
     /// 3 KiB.
     index: Option<Box<Index>>,
-    /// The denials: the incarnations that are void, and the entry.
+    /// For each denied node, the incarnations that are void and the entry of the denial.
     denials: BTreeMap<NodeId, (RangeInclusive<Incarnation>, EntryIx)>,
     /// The nodes that denied themselves when they left, and when.
     left: BTreeSet<(WallMs, NodeId)>,
-    /// The entries of erasures, by the author and the group of slots that they name.
+    /// The erasures, as (erased author, slot group, entry).
     erasures: BTreeSet<(NodeId, u32, EntryIx)>,
     root: Option<Root>,
 }
@@ -97,7 +97,7 @@ pub enum Known {
 /// A function that is called with the key of each view that a merge may have changed.
 pub type OnChange<'a> = &'a mut dyn FnMut(ValueKind, &[u8]);
 
-/// The index of an entry. It may name another entry after the first one was removed.
+/// The index of an entry. It may be reused after the entry is removed.
 pub type EntryIx = u32;
 
 const NONE: EntryIx = u32::MAX;
@@ -115,17 +115,18 @@ struct Entry {
     dirty: bool,
     id: Hash,
     content: Content,
-    /// The siblings up to the root, if the frame does not keep its tree.
+    /// The Merkle path of the record, if the frame does not keep its tree.
     path: Option<Box<[Hash]>>,
 }
 
 enum Content {
     Record(Box<[u8]>),
-    /// The newest header of an author, which its frame holds.
+    /// The newest header of an author. The header itself is stored in `frame`.
     Head,
-    /// A conviction, which its author holds, by its position in the digest tree.
+    /// A conviction, identified by its position in the digest tree. The proof is stored in its
+    /// author.
     Conviction(Position),
-    /// The operator's statement.
+    /// An encoded [`Denial`](crate::admission::Denial).
     Denial(Box<[u8]>),
 }
 
@@ -167,8 +168,8 @@ impl Entry {
     }
 }
 
-/// What the record `bytes` is about. In a record without trace context and agent, the payload
-/// follows the fields, so that it need not be decoded here.
+/// The subject of the encoded record. Fast path: without trace context and agent, the payload
+/// directly follows the fixed fields, so the record need not be decoded.
 fn subject_in(bytes: &[u8]) -> Option<Subject<'_>> {
     let (head, payload) = bytes.split_at_checked(RECORD_HEAD_LEN)?;
     if head[3] & 4 != 0 || head[4] != 0 {
@@ -196,7 +197,7 @@ struct Put<'a> {
     bytes: &'a [u8],
 }
 
-/// The slot of a record and its present entry. These are looked up for all records of a message
+/// The slot of a record and its current entry. These are looked up for all records of a message
 /// before the first one is written, so that the processor can wait for several cache misses at
 /// once.
 #[derive(Clone, Copy)]
@@ -257,8 +258,8 @@ impl Store {
             let there = |ix: EntryIx| self.age(&self.entries[ix as usize]);
             age < floor || entry.is_some_and(|ix| there(ix) >= age)
         });
-        match self.place_of(author, header) {
-            Place::Kept(frame) if *self.frames[frame as usize].header == **header => {
+        match self.locate_header(author, header) {
+            HeaderPosition::Kept(frame) if *self.frames[frame as usize].header == **header => {
                 let state = &self.frames[frame as usize];
                 let complete = message.tag() == Tag::Frame && state.complete;
                 let duplicate = nothing_new || complete;
@@ -266,8 +267,8 @@ impl Store {
                 Ok(if duplicate { Known::Duplicate } else { Known::Header(known) })
             }
             // The same fields with another signature, or a fork.
-            Place::Kept(_) | Place::Forks(_) => Ok(Known::Nothing),
-            Place::Free(at) => {
+            HeaderPosition::Kept(_) | HeaderPosition::Forks(_) => Ok(Known::Nothing),
+            HeaderPosition::Free(at) => {
                 // The frame would be dropped right after the merge.
                 let old = at + NEWEST <= who.frames.len();
                 Ok(if old && nothing_new { Known::Duplicate } else { Known::Nothing })
@@ -290,8 +291,8 @@ impl Store {
     ) -> Result<Merged, Refused> {
         let fields = &v.header().fields;
         assert_eq!(fields.scope, self.scope, "the message belongs to this scope");
-        // The header of a purge is ignored if it arrives without its member record, because nothing
-        // would ever remove it.
+        // Ignore the header of a purge that arrives without its member record: nothing would ever
+        // remove it.
         let purges = fields.floor >= (fields.incarnation, fields.seq_lo);
         if v.tag() == Tag::Head && purges {
             return Ok(Merged::default());
@@ -352,9 +353,9 @@ impl Store {
         let first = changed.len();
         let destinations: Vec<Destination> =
             v.leaves().iter().map(|leaf| self.destination(author, v.record_bytes(leaf))).collect();
-        // The newest record comes first, so that a record which the same frame overwrites is never
-        // stored. Otherwise the frame could lose its last live record and be dropped during its own
-        // merge.
+        // Merge the newest record first, so that a record overwritten within the same frame is
+        // never stored. Otherwise the frame could lose its last live record and be dropped during
+        // its own merge.
         for (leaf, destination) in v.leaves().iter().zip(destinations).rev() {
             let age = (incarnation, v.seq(leaf));
             let put = Put { author, frame, leaf, age, bytes: v.record_bytes(leaf) };
@@ -455,7 +456,7 @@ impl Store {
         self.release(entry);
         if !same_key {
             if let Some((kind, key)) = self.entries[entry as usize].key()
-                && self.is_missed(entry)
+                && self.affects_view(entry)
             {
                 on(kind, key);
             }

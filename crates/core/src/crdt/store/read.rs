@@ -101,16 +101,15 @@ impl Store {
         }
     }
 
-    /// The entries under `prefix` in ascending order. Entries that the caller does not take cost
-    /// nothing.
+    /// The entries under `prefix` in ascending order. The iterator is lazy.
     pub fn items(&mut self, prefix: Prefix) -> impl Iterator<Item = Item> {
         self.flush();
-        let few: Vec<_> = match &self.index {
+        let unindexed: Vec<_> = match &self.index {
             Some(_) => Vec::new(),
             None => self.small_tree().items(prefix).collect(),
         };
-        let many = self.index.iter().flat_map(move |index| index.tree.items(prefix));
-        few.into_iter().chain(many).map(|(at, tag, entry)| {
+        let indexed = self.index.iter().flat_map(move |index| index.tree.items(prefix));
+        unindexed.into_iter().chain(indexed).map(|(at, tag, entry)| {
             let len = self.entries[entry as usize].bytes().len();
             Item { listed: (at, tag), entry, len }
         })
@@ -199,8 +198,9 @@ impl Store {
         authors.into_iter().map(|author| *self.authors[author as usize].id()).collect()
     }
 
-    /// The entries of one author from the slot `from` on, with records of about `budget` bytes, and
-    /// the slot of the next one if there are more. The newest header is the last entry.
+    /// One page of an author's entries: from the slot `from` on, with about `budget` bytes of
+    /// records. Also returns the slot at which the next page starts, if any. The newest header is
+    /// the last entry.
     #[must_use]
     pub fn part_of(
         &self,
@@ -214,7 +214,7 @@ impl Store {
         own.sort_unstable_by_key(|ix| slot(*ix));
         let (mut len, mut last) = (0, None);
         let exceeds = |ix: &EntryIx| {
-            // A request names only the number of a slot, so its parts stay together.
+            // A request can resume only at a slot number, so keep the parts of a slot together.
             let is_full = last.replace(slot(*ix)) != Some(slot(*ix)) && len >= budget;
             len += HEADER_LEN + self.entries[*ix as usize].bytes().len();
             is_full
@@ -356,8 +356,8 @@ impl Store {
         if state.live_count() != usize::from(fields.count) {
             return None;
         }
-        let room = 1 + HEADER_LEN + fields.body_len as usize;
-        let mut w = Writer::with_capacity(room);
+        let len_on_wire = 1 + HEADER_LEN + fields.body_len as usize;
+        let mut w = Writer::with_capacity(len_on_wire);
         w.u8(Tag::Frame as u8);
         state.header.write(&mut w);
         let mut latest = None;
@@ -366,8 +366,8 @@ impl Store {
             latest = latest.max(Record::stored(bytes).map(|record| record.head.hlc));
             w.bytes(bytes);
         }
-        let reads = w.len() == room && latest == Some(fields.hlc_max);
-        reads.then(|| Bytes::from(w.into_vec()))
+        let is_consistent = w.len() == len_on_wire && latest == Some(fields.hlc_max);
+        is_consistent.then(|| Bytes::from(w.into_vec()))
     }
 
     /// The live records of a frame that a peer asks for, or the newest header of its author if
@@ -383,7 +383,7 @@ impl Store {
         }
     }
 
-    /// The name of the frame of an entry; `None` for convictions and denials.
+    /// The reference to an entry's frame; `None` for convictions and denials.
     #[must_use]
     pub fn frame_ref(&self, entry: EntryIx) -> Option<FrameRef> {
         let entry = self.entries.get(entry as usize).filter(|e| !e.is_marker())?;

@@ -10,14 +10,14 @@ use super::*;
 
 impl Replica {
     fn clear(&mut self, kind: ValueKind, wall: u64) -> bool {
-        let held = Vec::from_iter(self.slots.values().map(Stored::live_record));
+        let held: Vec<_> = self.slots.values().map(Stored::live_record).collect();
         let whole = Subject { kind, key: b"k", member: None };
         let planned = plan_clearing(whole, self.me, &held, &mut self.clock, WallMs(wall));
         planned.map(|(draft, _)| draft).map(|draft| self.store(draft, NO_ID)).is_some()
     }
 
     fn write_for(&mut self, op: &Op, ttl_ms: u64, wall: u64) {
-        let held = Vec::from_iter(self.slots.values().map(Stored::live_record));
+        let held: Vec<_> = self.slots.values().map(Stored::live_record).collect();
         let ttl = Some(Duration::from_millis(ttl_ms));
         let planned = plan(op, ttl, self.me, &held, &mut self.clock, WallMs(wall));
         let (draft, _) = planned.unwrap().unwrap();
@@ -28,12 +28,16 @@ impl Replica {
     fn shows(&self, kind: ValueKind, now: u64) -> String {
         let (all, now) = (self.of(&key("k")), WallMs(now));
         let numbers: Vec<i128> = match kind {
-            ValueKind::Lww => Vec::from_iter(view::lww(all, now).map(|it| it.value[0].into())),
-            ValueKind::Multi => view::multi(all, now).iter().map(|it| it.value[0].into()).collect(),
-            ValueKind::Counter => Vec::from_iter(view::sum_of_shares(all.as_slice(), now)),
-            ValueKind::Set => view::set(all, now).iter().map(|it| it[0].into()).collect(),
-            ValueKind::Max => Vec::from_iter(view::max(all, now).map(i128::from)),
-            ValueKind::Min => Vec::from_iter(view::min(all, now).map(i128::from)),
+            ValueKind::Lww => {
+                view::lww(all, now).map(|entry| entry.value[0].into()).into_iter().collect()
+            }
+            ValueKind::Multi => {
+                view::multi(all, now).iter().map(|entry| entry.value[0].into()).collect()
+            }
+            ValueKind::Counter => view::sum_of_shares(all.as_slice(), now).into_iter().collect(),
+            ValueKind::Set => view::set(all, now).iter().map(|member| member[0].into()).collect(),
+            ValueKind::Max => view::max(all, now).map(i128::from).into_iter().collect(),
+            ValueKind::Min => view::min(all, now).map(i128::from).into_iter().collect(),
         };
         numbers.iter().map(i128::to_string).collect()
     }
@@ -116,8 +120,8 @@ fn two_deletions_of_one_value_do_not_rely_on_each_other() {
             other.clear(kind, 2_000);
         }
         [&b, &c].into_iter().for_each(|other| a.merge_all(other));
-        let all = Vec::from_iter(a.of(&key("k")));
-        let needed = Vec::from_iter(all.iter().map(|own| view::is_needed(own, &all, NOW)));
+        let all: Vec<_> = a.of(&key("k")).collect();
+        let needed: Vec<_> = all.iter().map(|own| view::is_needed(own, &all, NOW)).collect();
         assert_eq!(needed, [false, true, true], "{kind:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Views over arbitrary records, also such as no honest author writes.
+//! Views over arbitrary records, including ones that no honest author writes.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
