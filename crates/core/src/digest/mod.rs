@@ -61,7 +61,7 @@ impl Position {
         Self::on_page(author_salt, (slot / SLOTS_OF_PAGE, (slot % SLOTS_OF_PAGE) as usize))
     }
 
-    /// The same for a page and a position on it.
+    /// Like [`Position::of`], for a page number and an offset within the page.
     pub(crate) const fn on_page(author_salt: u64, (page, at): (u16, usize)) -> Self {
         // Each step is a bijection of 60 bits, so that different pages of an author stay different.
         const BITS: u64 = (1 << 60) - 1;

@@ -1,6 +1,6 @@
-//! The nodes of a large [`Tree`](super::Tree). Nodes and lists are kept in two vectors and refer to
-//! each other by index. A node contains the summaries of its children, so that `children()` reads
-//! one node.
+//! The inner nodes of a large [`Tree`](super::Tree). Nodes and buckets (sorted lists of items) are
+//! kept in two arenas and refer to each other by index. A node contains the summaries of its
+//! children, so that `children()` reads only one node.
 
 use super::tree::{Bucket, Entry, MERGE_AT, SPLIT_ABOVE};
 use super::{Position, Prefix, Summary};

@@ -18,7 +18,7 @@
 use super::nodes::Nodes;
 use super::{Id, Position, Prefix, Summary, tag};
 
-/// The most items of a list above the deepest level.
+/// The maximum number of items of a list above the deepest level.
 pub(super) const SPLIT_ABOVE: usize = 32;
 /// A subtree with this number of items becomes a list.
 pub(super) const MERGE_AT: u32 = 16;
@@ -100,7 +100,7 @@ impl Tree {
     }
 
     /// The items under `prefix` in ascending order: position, upper half of the tag, and number.
-    /// Items that the caller does not take cost nothing.
+    /// The iterator is lazy.
     pub fn items(&self, prefix: Prefix) -> impl Iterator<Item = (Position, u64, u32)> {
         let (flat, deep) = match &self.0 {
             Shape::Flat(bucket) => (Some(bucket), None),
