@@ -30,8 +30,8 @@ pub enum Refused {
     /// An author does not have a slot with this number.
     #[error("slot beyond the author's quota")]
     SlotLimit,
-    /// The frame is more than 500 ms and at most 5 s ahead of mesh time, and no more such frames
-    /// can wait. Repair brings it later.
+    /// The frame is between 500 ms and 5 s ahead of mesh time, and the queue for such frames is
+    /// full. Repair brings it later.
     #[error("ahead of mesh time")]
     Early,
     /// The frame is more than 5 s ahead of mesh time.
@@ -140,7 +140,7 @@ pub enum WriteError {
     TooManyWriters {
         /// The number of concurrent writes.
         writers: usize,
-        /// The most concurrent writes that one write can follow.
+        /// The maximum number of concurrent writes that one write can supersede.
         max: usize,
     },
     /// All slots of this node for values of this size are in use.
@@ -154,10 +154,10 @@ pub enum WriteError {
         slots: usize,
         /// The longest value that fits into one, in bytes.
         max_value: usize,
-        /// The number of slots that come back within an hour.
+        /// The number of slots that become free within an hour.
         returning: usize,
     },
-    /// Too many writes wait.
+    /// Too many writes are queued.
     #[error("{waiting} writes wait already: retry when some are acknowledged")]
     Busy {
         /// The number of waiting writes.
@@ -236,7 +236,7 @@ pub enum WriteError {
     ReservedKey,
 }
 
-/// Converts `span` to text for people, such as "90 s", "10 min" or "3 days".
+/// Formats `span` for display, such as "90 s", "10 min" or "3 days".
 #[must_use]
 pub fn in_words(span: Duration) -> String {
     let ms = span.as_millis();
@@ -246,7 +246,7 @@ pub fn in_words(span: Duration) -> String {
     format!("{} {name}", (ms + unit / 2) / unit)
 }
 
-/// What is wrong with a clock that is `ahead_ms` milliseconds ahead of the others, and what to do.
+/// The error text, with a remedy, for a clock that is `ahead_ms` milliseconds ahead of the others.
 #[must_use]
 pub fn wrong_clock(ahead_ms: i64) -> String {
     let span = in_words(Duration::from_millis(ahead_ms.unsigned_abs()));
