@@ -43,9 +43,9 @@ pub struct Header {
 pub const FIELDS_LEN: usize = 152;
 /// The length of a header in bytes.
 pub const HEADER_LEN: usize = FIELDS_LEN + 64;
-/// The most records in a frame.
+/// The maximum number of records in a frame.
 pub const MAX_RECORDS: usize = 256;
-/// The most bytes of all records of a frame together.
+/// The maximum number of bytes of all records of a frame together.
 pub const MAX_BODY: usize = 256 * 1024;
 /// A frame that is further ahead of mesh time is refused.
 pub const MAX_AHEAD: Duration = Duration::from_secs(5);
@@ -177,7 +177,7 @@ impl Header {
         if self.count == 0 || overflows || first != (self.prev_root == [0; 32]) {
             return Err(Refused::Malformed);
         }
-        // Zero stands for a node without a record.
+        // Incarnation zero is reserved to mean "no record of this node".
         if self.incarnation.0 == 0 {
             return Err(Refused::Malformed);
         }
@@ -188,7 +188,7 @@ impl Header {
         Ok(())
     }
 
-    /// The key of the leaves of this frame.
+    /// The key under which the leaves of this frame are hashed.
     #[must_use]
     pub fn leaf_context(&self, mesh: &MeshId) -> LeafContext {
         let mut hash = Sha256::new();
@@ -201,7 +201,7 @@ impl Header {
     }
 }
 
-/// The name of a frame; 56 bytes on the wire.
+/// A reference to a frame; 56 bytes on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct FrameRef {
     /// The author of the frame.
@@ -215,7 +215,7 @@ pub struct FrameRef {
 }
 
 impl FrameRef {
-    /// The name of the frame with these fields.
+    /// The reference to the frame with these fields.
     #[must_use]
     pub fn of(fields: &Header) -> Self {
         let mut tag = [0; 8];

@@ -95,7 +95,7 @@ pub fn siblings(mut index: usize, mut count: usize) -> usize {
     len
 }
 
-/// The root that follows from `leaf` at `index` of `count` leaves and its path; `None` if the path
+/// Computes the root from `leaf`, at `index` of `count` leaves, and its path; `None` if the path
 /// does not have exactly [`siblings`] hashes.
 #[must_use]
 pub fn root_over(leaf: Hash, index: usize, count: usize, path: &[Hash]) -> Option<Hash> {

@@ -69,7 +69,7 @@ impl Tag {
 struct Part {
     index: u16,
     bytes: Range<u32>,
-    /// Where the path of the record is; empty in a whole frame.
+    /// The byte range of the record's Merkle path; empty in a whole frame.
     path: Range<u32>,
 }
 
@@ -239,8 +239,8 @@ impl Job {
         Job { message, mesh, header_known: false }
     }
 
-    /// Skips the signature of the header, which is `header` and was verified before. Only this
-    /// crate can do so, because nothing checks it.
+    /// Skips the signature check, because the message's header equals `header`, which was verified
+    /// before. Not public: the caller is trusted about that.
     pub(crate) fn with_known_header(mut self, header: &Arc<SignedHeader>) -> Self {
         assert_eq!(**header, *self.message.header, "both headers are equal");
         self.message.header = Arc::clone(header);
@@ -332,12 +332,12 @@ fn frame_leaves(message: &Unverified, mesh: &MeshId) -> Result<(Vec<Leaf>, Arc<[
 fn proof_leaves(message: &Unverified, mesh: &MeshId) -> Result<Vec<Leaf>, Refused> {
     let fields = &message.header.fields;
     let leaves = leaf_ids(message, mesh);
-    let holds = |leaf: &Leaf| {
+    let is_valid = |leaf: &Leaf| {
         let index = usize::from(leaf.index);
         let count = usize::from(fields.count);
         merkle::root_over(leaf.id, index, count, &leaf.path) == Some(fields.root)
     };
-    if leaves.iter().all(holds) { Ok(leaves) } else { Err(Refused::Root) }
+    if leaves.iter().all(is_valid) { Ok(leaves) } else { Err(Refused::Root) }
 }
 
 impl Verified {
@@ -497,9 +497,8 @@ pub fn sign_frame(
 #[must_use]
 pub fn write_proof<'a>(header: &SignedHeader, records: &[(u16, &'a [Hash], &'a [u8])]) -> Bytes {
     assert!(!records.is_empty(), "a proof holds at least one record");
-    let room: usize =
-        records.iter().map(|(_, path, bytes)| 2 + 32 * path.len() + bytes.len()).sum();
-    let mut w = Writer::with_capacity(3 + HEADER_LEN + room);
+    let len: usize = records.iter().map(|(_, path, bytes)| 2 + 32 * path.len() + bytes.len()).sum();
+    let mut w = Writer::with_capacity(3 + HEADER_LEN + len);
     w.u8(Tag::Proof as u8);
     header.write(&mut w);
     w.u16(records.len() as u16);

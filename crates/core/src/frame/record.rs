@@ -51,7 +51,7 @@ impl Kind {
     pub const CLEAR_MAX: Kind = Kind(43);
     /// The deletion of a minimum.
     pub const CLEAR_MIN: Kind = Kind(44);
-    /// What one author has added to a counter since that was deleted.
+    /// An author's share of a counter that was started after the counter was deleted.
     pub const COUNTER_SINCE: Kind = Kind(45);
     /// A list of records of an author that is gone, which replicas drop.
     pub const ERASURE: Kind = Kind(46);
@@ -130,7 +130,7 @@ impl RecordHead {
         w.into_vec()
     }
 
-    /// Encodes a record of `agent` in `slot`, whichever slot this head names.
+    /// Encodes a record of `agent` in `slot`, ignoring `self.slot`.
     ///
     /// # Panics
     /// Panics if the payload is longer than 65,535 bytes.
@@ -268,10 +268,10 @@ mod tests {
             (Slot::SPARE, 1_280),
             (Slot::MEDIUM, 4_352),
         ];
-        for (slots, most) in classes {
+        for (slots, max_len) in classes {
             for slot in [slots.start, slots.end - 1] {
-                assert_eq!(read(slot, most), Ok(most));
-                assert_eq!(read(slot, most + 1), Err(Refused::Oversize));
+                assert_eq!(read(slot, max_len), Ok(max_len));
+                assert_eq!(read(slot, max_len + 1), Err(Refused::Oversize));
             }
         }
         assert_eq!(read(Slot::LARGE.start, 65_535), Ok(65_535));

@@ -1,13 +1,13 @@
-//! The places in which an author keeps its records. Their numbers and sizes are the same in every
-//! mesh, and bound what an author costs: 36 MiB under protocol version 1, and 380 MiB under
-//! version 2 (ADR 0040).
+//! Slots: the numbered cells in which an author keeps its records. Their numbers and sizes are the
+//! same in every mesh, and bound the memory per author: 36 MiB under protocol version 1, and 380
+//! MiB under version 2 (ADR 0040).
 
 use core::ops::Range;
 
 use crate::digest::SLOTS_OF_PAGE;
 
-/// A place in which an author keeps one record at a time. The number of the slot determines the
-/// longest payload, so that each record shows whether it is acceptable.
+/// A numbered cell that holds one record of an author at a time. The number determines the maximum
+/// payload, so a record's size can be checked without any other state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Slot(pub u16);
 
@@ -29,7 +29,7 @@ impl Slot {
     /// The numbers of 131,072 further slots for values of up to 1 KiB. From here on, each number
     /// stands for 16 slots ([`SlotId`]), which need protocol version 2.
     pub const MORE_SMALL: Range<u16> = 16_656..24_848;
-    /// The numbers of 16,384 slots for the deletions of a node that is full.
+    /// The numbers of 16,384 slots for deletions by a node whose other slots are all in use.
     pub const SPARE: Range<u16> = 24_848..25_872;
     /// The numbers of 16,384 slots for values of up to 4 KiB.
     pub const MEDIUM: Range<u16> = 25_872..26_896;
@@ -37,10 +37,10 @@ impl Slot {
     pub const MORE_LARGE: Range<u16> = 26_896..26_992;
     /// The first number that no record may have.
     pub const END: u16 = Self::MORE_LARGE.end;
-    /// Reserved slots that hold the deletions of a full node under protocol version 1.
+    /// Reserved slots for such deletions under protocol version 1.
     pub(crate) const FIRST_SPARE: Range<u16> = 8..16;
-    /// The slot in the records of messages. They are not kept in slots, and have the length of a
-    /// large value.
+    /// The slot field of topic messages. Messages are not stored in slots; this gives them the size
+    /// limit of a large value.
     pub const MESSAGE: Slot = Slot(Self::LARGE.start);
     /// Where a replica keeps a denial. This slot is not used on the wire.
     pub const DENIAL: Slot = Slot(0xfffd);
@@ -75,7 +75,7 @@ impl Slot {
     }
 }
 
-/// Names one slot among all: its number and, if that stands for 16 slots, one of these parts.
+/// Identifies one slot: its number and, if the number is wide (stands for 16 slots), the part.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SlotId(pub(crate) u32);
 
@@ -121,7 +121,7 @@ impl SlotId {
         if self.is_wide() { (self.0 % PARTS) as u8 } else { 0 }
     }
 
-    /// The page of the slot in the digests, and its position on that.
+    /// The slot's page in the digests, and its offset within that page.
     pub(crate) const fn on_page(self) -> (u16, usize) {
         ((self.0 / PARTS) as u16, (self.0 % PARTS) as usize)
     }
