@@ -9,9 +9,10 @@
 //!           unknown twice in a row     a session over the digest tree (reconcile.rs)
 //! ```
 //!
-//! The tree is fast and cheap. Digests go before payloads (Mercier et al., arXiv 1709.00198). The
-//! rounds alone deliver everything within the promised time, even if a third of the links is silent
-//! and the tree is broken. Their interval grows while all roots agree, and is reset by a change.
+//! The tree is fast and cheap. Rounds send digests before payloads (Mercier et al., arXiv
+//! 1709.00198). They alone deliver everything within the promised time, even if a third of the
+//! links is silent and the tree is broken. Their interval backs off while all roots agree, and a
+//! change resets it.
 
 mod partners;
 pub mod reconcile;
@@ -43,31 +44,31 @@ pub const ROOTS: usize = 16;
 /// The number of recent changes that a node remembers, to offer them to a peer with an earlier
 /// root.
 pub const RECENT: usize = 512;
-/// The interval doubles at most this often while nothing changes.
-const MAX_BACK_OFF: u8 = 4;
-/// The interval doubles at most this often while timers fire late.
+/// The maximum number of doublings of the interval while nothing changes.
+const MAX_QUIET_DOUBLINGS: u8 = 4;
+/// The maximum number of doublings of the interval while timers fire late.
 const MAX_LATE_DOUBLINGS: u8 = 4;
-/// The number of punctual rounds that undo one doubling; the last doubling is undone by a single
-/// one. The interval is stable if one round in five is late, which leaves the CPU to more urgent
-/// work.
+/// Late rounds raise the interval faster than punctual ones lower it: this many punctual rounds
+/// undo one doubling (a single one undoes the last). The interval settles where one round in five
+/// is late, which leaves the CPU to more urgent work.
 const STEPS_PER_DOUBLING: u8 = 4;
 /// The number of rounds without differences before the interval doubles for the first time. A round
 /// reaches a node that lacks an update with a probability above 4 in 5, even if a third of the
 /// nodes is silent, so that after eight rounds one node in a million is left.
 const QUIET_ROUNDS: u8 = 8;
 /// The number of unequal digests in a row that start a session.
-const PATIENCE: u8 = 2;
+const MISMATCHES_BEFORE_SESSION: u8 = 2;
 /// One round in 16 may go to distrusted peers, and one session in 16 may be with them, so that they
 /// can regain trust.
 const PROBE_EVERY: u32 = 16;
-/// The most bytes that are sent in answer to one message.
+/// The maximum number of bytes sent in answer to one message.
 const MAX_REPAIR: usize = 256 * 1024;
 
 /// The number of proofs of admission in a message. Each has at most 4 KiB.
-const PROOFS_A_MESSAGE: usize = 64;
+const PROOFS_PER_MESSAGE: usize = 64;
 
-/// How long a node that restarted sends no records in sessions, at most.
-const CATCH_UP: Duration = Duration::from_secs(60);
+/// The maximum time after a restart during which a node sends no records in sessions.
+const MAX_CATCH_UP: Duration = Duration::from_secs(60);
 
 /// The gossip state of one scope.
 #[derive(Debug)]
@@ -91,10 +92,10 @@ pub struct Gossip {
     changed: bool,
     /// Whether a peer had an unknown root since the last round, or repair found a difference.
     differed: bool,
-    /// The author whose frames shape the tree, and the time of the last one.
+    /// The author whose frames may currently prune the tree, and the time of its last frame.
     shaped_by: Option<(NodeId, Time)>,
-    /// After a restart. The node sends no records in sessions until it has what a peer has, because
-    /// its disk may be outdated.
+    /// Set after a restart. The node's disk may be outdated, so it sends no records in sessions
+    /// until it has caught up with a peer.
     catching_up: Option<CatchingUp>,
 }
 
@@ -102,8 +103,8 @@ pub struct Gossip {
 struct CatchingUp {
     /// Whether repair has brought something since the last session.
     repaired: bool,
-    /// The first session that ends after this time is the last one, because a peer could always
-    /// bring something new.
+    /// The deadline: catching up ends with the first session that ends after it. Without one, a
+    /// peer could prolong it for ever by always sending something new.
     until: Time,
 }
 
@@ -139,7 +140,7 @@ pub struct Context<'a, S: Sink> {
     pub registry: &'a PeerRegistry,
     /// The latency groups of the linked peers.
     pub topology: &'a Topology,
-    /// The debts of peers for what they were sent.
+    /// The cost of serving each peer, which limits its further requests.
     pub debts: &'a mut Debts,
     /// The proofs that the authors were admitted.
     pub admitted: &'a Admitted,
@@ -156,12 +157,12 @@ impl<S: Sink> Context<'_, S> {
         self.sink.send(&[to], lane, message);
     }
 
-    /// Sends the proofs that the authors of these entries were admitted, and returns their length.
-    /// The peer refuses their records until it knows them.
+    /// Sends the admission proofs of these entries' authors, and returns their size in bytes. The
+    /// peer refuses an author's records until it has the proof.
     fn send_proofs(&mut self, to: PeerIx, entries: &[EntryIx]) -> usize {
         let authors = self.store.authors_of(entries);
         let proofs: Vec<Proof> = self.admitted.of(&authors).cloned().collect();
-        for some in proofs.chunks(PROOFS_A_MESSAGE) {
+        for some in proofs.chunks(PROOFS_PER_MESSAGE) {
             self.send(to, Lane::Bulk, &Message::Proofs(some.to_vec()));
         }
         proofs.iter().map(Proof::wire_len).sum()
@@ -203,13 +204,13 @@ impl Gossip {
         }
     }
 
-    /// The scope holds records from the disk.
+    /// Starts catching up with peers. Call it after restoring the scope from disk.
     pub fn catch_up(&mut self, now: Time) {
-        self.catching_up = Some(CatchingUp { repaired: false, until: now + CATCH_UP });
+        self.catching_up = Some(CatchingUp { repaired: false, until: now + MAX_CATCH_UP });
         self.compare_at(now);
     }
 
-    /// Has a round by `time`, also in a region in which nothing was written yet.
+    /// Schedules a round no later than `time`, even in a region in which nothing was written yet.
     pub(crate) fn compare_at(&mut self, time: Time) {
         self.next_round = self.next_round.min(time);
     }
@@ -220,7 +221,7 @@ impl Gossip {
         self.catching_up.is_some()
     }
 
-    /// Repair has brought something new.
+    /// Records that repair has brought something new.
     pub const fn repaired(&mut self) {
         if let Some(catching_up) = &mut self.catching_up {
             catching_up.repaired = true;
@@ -253,7 +254,7 @@ impl Gossip {
         context.sink.end(Operation::ConvergenceCheck);
         self.quiet_rounds = match (self.changed, differ) {
             (true, _) => self.quiet_rounds.min(QUIET_ROUNDS),
-            (false, false) => (self.quiet_rounds + 1).min(QUIET_ROUNDS + MAX_BACK_OFF),
+            (false, false) => (self.quiet_rounds + 1).min(QUIET_ROUNDS + MAX_QUIET_DOUBLINGS),
             (false, true) => 0,
         };
         let fanout = self.fanout(context);
@@ -277,7 +278,7 @@ impl Gossip {
         to
     }
 
-    /// The present interval between two rounds.
+    /// The current interval between two rounds.
     #[must_use]
     pub fn effective_interval(&self, settings: &Settings) -> Duration {
         settings.interval
@@ -326,7 +327,7 @@ impl Gossip {
         self.next_round = self.next_round.min(context.now.mono + soon);
     }
 
-    /// The present root, which is added to the earlier roots.
+    /// Returns the current root, and adds it to the history of roots.
     pub fn current_root(&mut self, store: &mut Store, now: Time) -> Root {
         let root = store.root();
         let tag = root.tag();
@@ -421,15 +422,16 @@ impl Gossip {
             return;
         }
         self.differed = true;
-        in_scope.unequal = (in_scope.unequal + 1).min(PATIENCE);
+        in_scope.unequal = (in_scope.unequal + 1).min(MISMATCHES_BEFORE_SESSION);
         let unequal = in_scope.unequal;
         let chosen = context.links.get(from).is_some_and(Link::chosen);
-        if unequal >= PATIENCE || context.settings.delivery == Delivery::RoundsOnly {
+        if unequal >= MISMATCHES_BEFORE_SESSION || context.settings.delivery == Delivery::RoundsOnly
+        {
             // This node probably lacks something, so it asks other peers as well.
             self.compare_again(context);
         }
-        let patience = if first && chosen { 1 } else { PATIENCE };
-        if unequal >= patience && self.start_session(context, from) {
+        let threshold = if first && chosen { 1 } else { MISMATCHES_BEFORE_SESSION };
+        if unequal >= threshold && self.start_session(context, from) {
             return;
         }
         if !theirs.reply && !self.in_session_with(from, now, context.settings.interval) {
@@ -492,8 +494,8 @@ impl Gossip {
         context.send_signed(from, Lane::Delta, repair.messages);
     }
 
-    /// Whether peers that sent a root lately have another state. Peers without a recent root do not
-    /// count: their intervals are long, and more rounds of this node would not change that.
+    /// Whether peers that recently sent a root have another state. Peers without a recent root are
+    /// ignored: their intervals are long, and more rounds by this node would not change that.
     fn peers_differ<S: Sink>(&mut self, context: &mut Context<'_, S>) -> bool {
         self.current_root(context.store, context.now.mono);
         let (heard, _) = self.count_agreeing(context.links, context.now.mono, context.settings);
@@ -537,14 +539,14 @@ impl Gossip {
         let mine = self.roots.last().map(|past| past.tag);
         let recent = 2 * self.effective_interval(settings);
         // Peers that agree send their roots rarely.
-        let longest = settings.interval * (2 << MAX_BACK_OFF);
+        let longest = settings.interval * (2 << MAX_QUIET_DOUBLINGS);
         let window = move |root: u64| if Some(root) == mine { longest } else { recent };
         let heard = links.carrying(self.scope).filter_map(|(_, in_scope)| in_scope.last_root);
         heard.filter(move |(root, at)| now.since(*at) <= window(*root)).map(|(root, _)| root)
     }
 
     /// The largest lag of a peer: the time since this node replaced the root that the peer sent.
-    /// Zero if all peers have the present root or an unknown one.
+    /// Zero if all peers have the current root or an unknown one.
     #[must_use]
     pub fn lag(&self, links: &Links, now: Time, settings: &Settings) -> Duration {
         let age = |tag: u64| {

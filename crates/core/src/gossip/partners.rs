@@ -1,18 +1,18 @@
-//! To how many peers a round goes, and to which.
+//! Peer selection for a gossip round: how many peers, and which ones.
 
-use super::{Context, Gossip, MAX_BACK_OFF, PROBE_EVERY, QUIET_ROUNDS};
+use super::{Context, Gossip, MAX_QUIET_DOUBLINGS, PROBE_EVERY, QUIET_ROUNDS};
 use crate::config::{Delivery, Strategy};
 use crate::identity::PeerIx;
 use crate::links::Role;
 use crate::messages::Sink;
 use crate::partition::LARGE_MESH;
 
-/// The fanout with which rounds keep their bound although a third of the nodes is silent.
-const ENOUGH: usize = 3;
+/// The smallest fanout at which rounds meet their time bound while a third of the nodes is silent.
+const SUFFICIENT_FANOUT: usize = 3;
 
 impl Gossip {
-    /// To how many peers this round goes. In a large mesh, the whole fanout is used only to repair
-    /// a difference, and only if there is CPU for it.
+    /// The fanout of this round. In a large mesh, the configured fanout is used only to repair a
+    /// difference, and only while timers are punctual, which shows that there is CPU to spare.
     pub(super) fn fanout<S: Sink>(&self, context: &mut Context<'_, S>) -> usize {
         let whole = context.settings.fanout;
         if context.settings.delivery == Delivery::RoundsOnly {
@@ -20,7 +20,7 @@ impl Gossip {
         }
         let fanout = match context.registry.members() > LARGE_MESH {
             true if self.late_doublings() > 1 => 1,
-            true if !self.differed || self.late_steps > 0 => whole.min(ENOUGH),
+            true if !self.differed || self.late_steps > 0 => whole.min(SUFFICIENT_FANOUT),
             _ => whole,
         };
         if self.needs_one_digest(context, fanout) { 1 } else { fanout }
@@ -28,19 +28,20 @@ impl Gossip {
 
     fn needs_one_digest<S: Sink>(&self, context: &mut Context<'_, S>, fanout: usize) -> bool {
         if self.changed {
-            // A node that lacks CPU differs from its peers because news waits in their queues.
+            // An overloaded node differs from its peers only because updates are still queued.
             return !self.differed || self.late_steps > 0;
         }
         let mine = context.store.root().tag();
         let roots = context.links.carrying(self.scope).filter_map(|(_, link)| link.last_root);
         let is_confirmed = roots.filter(|(root, _)| *root == mine).count() >= fanout;
-        // The rounds of an idle node are rare, and tell its peers that they still agree.
+        // An idle node keeps its full fanout: its rounds are rare, and confirm to its peers that
+        // they still agree.
         is_confirmed && !self.differed && !self.is_idle()
     }
 
-    /// Chooses the links of this round: two in three among the peers that may lack something, one
-    /// in three among all peers. So a peer that lacks something is reached soon, and peers that
-    /// only claim it cannot occupy the whole round. The strategy draws within both parts.
+    /// Chooses the peers of this round: two in three from the peers that may lack something, one in
+    /// three from all peers. So a peer that lacks something is reached soon, but peers that only
+    /// pretend to cannot take the whole round. The strategy applies within each part.
     pub(super) fn partners<S: Sink>(
         &mut self,
         context: &mut Context<'_, S>,
@@ -55,8 +56,8 @@ impl Gossip {
             let agrees = in_scope.last_root.is_some_and(|(root, _)| root == mine);
             if agrees { &mut rest } else { &mut open }.push(link.peer);
         }
-        // Nobody waits for an idle round, and a peer that is far from everybody needs its share of
-        // them to know that it has converged.
+        // Idle rounds pick at random: their latency does not matter, and a peer far from everybody
+        // needs its share of them to learn that it has converged.
         let strategy = if self.is_idle() { Strategy::Random } else { context.settings.strategy };
         let peers = open.iter().chain(&rest).copied();
         let preference =
@@ -73,6 +74,6 @@ impl Gossip {
     }
 
     fn is_idle(&self) -> bool {
-        self.quiet_rounds == QUIET_ROUNDS + MAX_BACK_OFF
+        self.quiet_rounds == QUIET_ROUNDS + MAX_QUIET_DOUBLINGS
     }
 }

@@ -15,9 +15,9 @@
 //! ```
 //!
 //! A session has at most 8 steps, and each step has to go one level deeper into the digest tree.
-//! One side sends at most 256 KiB of digests and 2 MiB of records within 10 s. A node has one
-//! session with a peer and 8 in total. The next session finds what was left over. A step that
-//! arrives after the end of its session starts a new one (ADR 0031).
+//! Each side sends at most 256 KiB of digests and 2 MiB of records, within 10 s. A node has one
+//! session per peer and 8 in total. Whatever is left over is found by the next session. A step that
+//! arrives after its session has ended starts a new one (ADR 0031).
 //!
 //! If all digests of step 0 agree although the roots differ, an attacker chose records whose
 //! digests cancel out. The answer then lists a random part of the records, another one in each
@@ -39,23 +39,23 @@ use crate::security::{Request, SESSION, price_of};
 use crate::telemetry::Event;
 use crate::time::Time;
 
-/// The most steps of a session, counting both sides.
+/// The maximum number of steps of a session, counting both sides.
 pub const MAX_STEPS: u8 = 8;
-/// The most bytes of digests and lists that one side sends in a session.
+/// The maximum number of bytes of digests and lists that one side sends in a session.
 pub const MAX_DIGEST_BYTES: usize = 256 * 1024;
-/// The most bytes of records that one side sends in a session.
+/// The maximum number of bytes of records that one side sends in a session.
 pub const MAX_RECORD_BYTES: usize = 2 * 1024 * 1024;
-/// The most sessions of a node.
+/// The maximum number of sessions of a node.
 pub const MAX_SESSIONS: usize = 8;
-/// The most active sessions that a node has started, and that it answers. Without this limit a new
-/// node would fetch the same records from all its peers.
+/// The maximum number of active sessions: `[started by this node, started by peers]`. Without this
+/// limit a new node would fetch the same records from all its peers.
 const MAX_ACTIVE: [usize; 2] = [1, 2];
 /// The longest duration of a session.
 pub const MAX_AGE: Duration = Duration::from_secs(10);
 /// A session without progress ends after this time.
-const STALLED: Duration = Duration::from_secs(2);
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A range with at most this many items is listed instead of divided.
-const LISTED: u32 = 32;
+const MAX_LISTED: u32 = 32;
 /// From this step on all ranges are listed, because a later list could not be answered. Otherwise
 /// an attacker could hide records by placing many others under the same long prefix.
 const LIST_FROM: u8 = MAX_STEPS - 2;
@@ -101,13 +101,13 @@ impl Session {
     }
 
     fn is_over(&self, now: Time) -> bool {
-        now.since(self.started) >= MAX_AGE || now.since(self.progress) >= STALLED
+        now.since(self.started) >= MAX_AGE || now.since(self.progress) >= STALL_TIMEOUT
     }
 }
 
 impl Sessions {
     pub(super) fn next_timeout(&self) -> Option<Time> {
-        self.running.iter().map(|s| (s.started + MAX_AGE).min(s.progress + STALLED)).min()
+        self.running.iter().map(|s| (s.started + MAX_AGE).min(s.progress + STALL_TIMEOUT)).min()
     }
 
     pub(super) fn expire(&mut self, now: Time) {
@@ -137,8 +137,8 @@ struct Reply {
     ranges: Vec<Range>,
     bytes: usize,
     send: Vec<EntryIx>,
-    /// The number of bytes of records that may still be sent.
-    room: usize,
+    /// The remaining budget for records, in bytes.
+    budget_left: usize,
 }
 
 impl Reply {
@@ -193,10 +193,10 @@ impl Gossip {
         true
     }
 
-    /// The place of the member record of `peer`, if a session should ask for that alone. Nodes of
+    /// The position of `peer`'s member record, if this session should request only that. Nodes of
     /// protocol version 2 send no proof of their own admission, so their records are refused until
     /// that record arrives, and it may never be among the first [`MAX_RECORD_BYTES`]. Half of the
-    /// sessions stay complete, because the peer may not have written the record yet.
+    /// sessions still cover everything, because the peer may not have written the record yet.
     fn missing_member_record<S: Sink>(
         &self,
         context: &mut Context<'_, S>,
@@ -249,8 +249,8 @@ impl Gossip {
             return Err(Refused::Session);
         }
         let sent = self.sessions.running[at].record_bytes;
-        let mut reply = Reply { room: MAX_RECORD_BYTES - sent, ..Reply::default() };
-        let limit = if theirs.step + 1 >= LIST_FROM { u32::MAX } else { LISTED };
+        let mut reply = Reply { budget_left: MAX_RECORD_BYTES - sent, ..Reply::default() };
+        let limit = if theirs.step + 1 >= LIST_FROM { u32::MAX } else { MAX_LISTED };
         for range in &theirs.ranges {
             answer_range(context, limit, range, &mut reply);
         }
@@ -375,10 +375,10 @@ impl Gossip {
         if let Some(in_scope) = context.links.in_scope_mut(session.peer, self.scope) {
             in_scope.unequal = 0;
         }
-        // A peer without time for a session ends it in its first answer.
+        // A session that the peer declined with its first answer says nothing about catching up.
         if session.expects > 1 {
-            let goes_on = |c: &CatchingUp| c.repaired && context.now.mono < c.until;
-            let catching_up = self.catching_up.filter(goes_on);
+            let continues = |c: &CatchingUp| c.repaired && context.now.mono < c.until;
+            let catching_up = self.catching_up.filter(continues);
             self.catching_up = catching_up.map(|c| CatchingUp { repaired: false, ..c });
         }
         let steps = u32::from(session.expects);
@@ -451,8 +451,8 @@ fn list<S: Sink>(context: &mut Context<'_, S>, prefix: Prefix, answer: bool, rep
     reply.add(prefix, RangeContent::Items { answer, items: items.collect() });
 }
 
-/// Collects the records under `prefix` that are not in the list `theirs`, as long as there is room.
-/// Returns whether this node holds all items of the list.
+/// Collects the records under `prefix` that are not in the list `theirs`, within the reply's
+/// budget. Returns whether this node holds all items of the list.
 fn send_missing<S: Sink>(
     context: &mut Context<'_, S>,
     prefix: Prefix,
@@ -463,20 +463,20 @@ fn send_missing<S: Sink>(
     let end = theirs.last().filter(|_| theirs.len() == Ranges::MAX_ITEMS);
     let mut held = 0;
     for item in context.store.items(prefix) {
-        if reply.room == 0 || end.is_some_and(|end| item.listed > *end) {
+        if reply.budget_left == 0 || end.is_some_and(|end| item.listed > *end) {
             break;
         }
         if theirs.binary_search(&item.listed).is_ok() {
             held += 1;
         } else {
             reply.send.push(item.entry);
-            reply.room = reply.room.saturating_sub(item.len);
+            reply.budget_left = reply.budget_left.saturating_sub(item.len);
         }
     }
     held == theirs.len()
 }
 
-/// Lists the items under a random prefix, as short as one list allows.
+/// Lists the items under a random prefix: the shortest one whose items fit into one list.
 fn list_random_part<S: Sink>(context: &mut Context<'_, S>, reply: &mut Reply) {
     let at = Position(context.rng.next_u64());
     let mut parts = (0..=Prefix::MAX_DEPTH).map(|depth| Prefix::of(at, depth));
@@ -499,10 +499,10 @@ mod tests {
     fn an_answer_collects_no_more_records_than_may_be_sent() {
         let mut side = side_with(5, 100);
         let (_, mut context) = side.context();
-        let mut reply = Reply { room: 10_000, ..Reply::default() };
+        let mut reply = Reply { budget_left: 10_000, ..Reply::default() };
         let nothing = RangeContent::Branches(Box::new([Summary::default(); 16]));
         let range = Range { prefix: Prefix::ROOT, content: nothing };
-        answer_range(&mut context, LISTED, &range, &mut reply);
+        answer_range(&mut context, MAX_LISTED, &range, &mut reply);
         assert!((50..100).contains(&reply.send.len()), "{} records", reply.send.len());
     }
 }

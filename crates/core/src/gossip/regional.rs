@@ -1,13 +1,14 @@
-//! Gossip between regions that have leaders (ADR 0047). Each of them has a tree of its own, which a
-//! frame enters at one place:
+//! Gossip between regions that have leaders (ADR 0047). Each such region has its own tree, which a
+//! frame enters at exactly one node:
 //!
 //! ```text
 //!   author ─ tree ─> one leader of its region ─ bridges ─> one leader of each other region ─ tree
 //! ```
 //!
-//! A frame that entered a tree at two places would meet itself, and the duplicate would cut the
-//! tree. So the leaders are chosen by a hash with the author (rendezvous hashing), among those with
-//! a link. This shares the load, keeps the order of an author's frames, and takes no messages.
+//! A frame that entered a tree at two nodes would arrive somewhere twice, and the duplicate would
+//! prune a link that the tree needs. So the forwarding leader is chosen by rendezvous hashing with
+//! the author, among the linked leaders. This spreads the load, keeps an author's frames in order,
+//! and needs no coordination.
 
 use core::cmp::Reverse;
 use core::time::Duration;
@@ -22,11 +23,11 @@ use crate::links::Role;
 use crate::messages::{Message, Sink};
 use crate::rng::mix;
 
-/// The time in which leaders carry a frame to any place on earth. If repair began earlier, many
+/// The time allowed for leaders to forward a frame to any region. If repair began earlier, many
 /// lazy links would carry the frame as well.
-const CROSSING: Duration = Duration::from_millis(500);
+const CROSS_REGION_DELAY: Duration = Duration::from_millis(500);
 
-/// The leader with the greatest weight carries the frames of `author`.
+/// The rendezvous hash: the leader with the greatest weight forwards the frames of `author`.
 fn weight(leader: &NodeId, author: &NodeId) -> u64 {
     let start = |id: &NodeId| id.0.first_chunk().copied().map_or(0, u64::from_le_bytes);
     mix(start(leader) ^ mix(start(author)))
@@ -84,18 +85,19 @@ impl Gossip {
         }
     }
 
-    /// The time in which a change is not repaired at `peer`, because it is still on its way.
+    /// The grace period in which a change is not repaired at `peer`, because it is still in
+    /// transit.
     pub(super) fn grace_for<S: Sink>(context: &Context<'_, S>, peer: PeerIx) -> Duration {
         let grace = Self::grace(context.settings);
-        if Self::is_behind_leaders(context, peer) { grace.max(CROSSING) } else { grace }
+        if Self::is_behind_leaders(context, peer) { grace.max(CROSS_REGION_DELAY) } else { grace }
     }
 
     fn is_behind_leaders<S: Sink>(context: &Context<'_, S>, peer: PeerIx) -> bool {
         context.settings.delivery == Delivery::TreeAndRounds && !context.links.may_be_eager(peer)
     }
 
-    /// Removes the entries that leaders are still carrying to the region of `peer`. Those that
-    /// change all the time remain, or they would never be repaired.
+    /// Removes the entries that leaders are still forwarding to `peer`'s region. Entries that
+    /// change constantly are kept, or they would never be repaired.
     pub(super) fn without_crossing<S: Sink>(
         &self,
         context: &Context<'_, S>,
@@ -107,12 +109,12 @@ impl Gossip {
         }
         let now = context.now.mono;
         let older = |age| self.recent.partition_point(|recent| now.since(recent.at) >= age);
-        let first = older(2 * CROSSING);
+        let first = older(2 * CROSS_REGION_DELAY);
         if first == 0 && self.dropped > 0 {
             // There are too many changes to know which entries change all the time.
             return entries;
         }
-        let (before, crossing) = self.recent.split_at(older(CROSSING));
+        let (before, crossing) = self.recent.split_at(older(CROSS_REGION_DELAY));
         let [before, crossing] = [&before[first..], crossing]
             .map(|changes| changes.iter().map(|recent| recent.entry).collect::<BTreeSet<_>>());
         entries.retain(|entry| !crossing.contains(entry) || before.contains(entry));

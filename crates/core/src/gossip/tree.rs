@@ -1,5 +1,5 @@
-//! The tree, over which new frames travel at once. It is not built, but is what remains of the
-//! eager links after pruning (Plumtree, Leitao et al., SRDS 2007).
+//! The broadcast tree, over which new frames are pushed at once. It is not built explicitly: it
+//! consists of the eager links that remain after pruning (Plumtree, Leitao et al., SRDS 2007).
 //!
 //! ```text
 //!   news over a link        the link is eager, and is kept for the time in which a frame spreads
@@ -21,20 +21,21 @@ use crate::time::Time;
 
 /// The number of peers up to which an author sends its frames to everybody itself.
 const MAX_BROADCAST: usize = 15;
-/// A node adds new links to the tree until it has this many there. Repair adds what is missing.
+/// A node adds new links to the tree until it has this many eager links. Repair adds any others
+/// that are needed.
 const FIRST_LINKS: usize = 5;
-/// The same while updates arrive, because each further link would bring all of them again.
+/// [`FIRST_LINKS`] while updates are arriving, when each further link would duplicate all of them.
 const FIRST_LINKS_IF_BUSY: usize = 2;
-/// The time in which a frame spreads over the tree. A link that brought something new is kept for
-/// this long.
-const SPREADING: Duration = Duration::from_millis(300);
-/// How long the frames of an author shape the tree after the last of them.
-const SHAPING: Duration = Duration::from_secs(2);
+/// The time a frame takes to spread over the tree. A link that brought something new is not pruned
+/// for this long.
+const SPREAD_TIME: Duration = Duration::from_millis(300);
+/// How long after its last frame an author keeps the right to prune the tree.
+const SHAPING_TIME: Duration = Duration::from_secs(2);
 
 impl LinkScope {
     /// Whether the link belongs to the tree over which a frame is spreading.
     fn is_needed(&self, now: Time) -> bool {
-        self.eager && self.last_news.is_some_and(|at| now.since(at) < SPREADING)
+        self.eager && self.last_news.is_some_and(|at| now.since(at) < SPREAD_TIME)
     }
 }
 
@@ -54,8 +55,8 @@ fn adds_second_zone<S: Sink>(context: &Context<'_, S>, peer: PeerIx) -> bool {
 }
 
 impl Gossip {
-    /// Sends a message to all eager links except `from`. A message that begins here is sent to all
-    /// links instead if every member has one and there are few.
+    /// Sends a message to all eager links except `from`. In a small, fully connected mesh, a
+    /// message that originates here is sent to all links instead.
     pub fn push<S: Sink>(
         &self,
         context: &mut Context<'_, S>,
@@ -67,10 +68,10 @@ impl Gossip {
         }
         let to_all = from.is_none() && self.has_links_with_all(context);
         let lane = if to_all { Lane::Broadcast } else { Lane::Delta };
-        let goes = |(link, in_scope): &(&Link, &LinkScope)| {
+        let is_recipient = |(link, in_scope): &(&Link, &LinkScope)| {
             (to_all || in_scope.eager) && !link.distrusted() && Some(link.peer) != from
         };
-        let links = context.links.carrying(self.scope).filter(goes);
+        let links = context.links.carrying(self.scope).filter(is_recipient);
         let mut to: Vec<PeerIx> = links.map(|(link, _)| link.peer).collect();
         if !to_all {
             to.extend(self.bridges_for(context, message, from));
@@ -131,10 +132,10 @@ impl Gossip {
         }
     }
 
-    /// Whether frames of `author` shape the tree. Among the authors of the last seconds only the
-    /// one with the least id does, so that two frames do not cut one cycle in two places.
+    /// Whether frames of `author` may prune the tree. Of the authors of the last seconds only the
+    /// one with the smallest id may, so that two frames do not cut one cycle in two places.
     fn shapes_tree(&self, author: &NodeId, now: Time) -> bool {
-        let is_over = |(_, last): &(NodeId, Time)| now.since(*last) > SHAPING;
+        let is_over = |(_, last): &(NodeId, Time)| now.since(*last) > SHAPING_TIME;
         self.shaped_by.as_ref().is_none_or(|by| is_over(by) || *author <= by.0)
     }
 

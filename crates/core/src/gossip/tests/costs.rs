@@ -28,7 +28,7 @@ fn first_step(session: u32, content: RangeContent) -> Message {
 
 #[test]
 fn the_cost_of_an_answer_does_not_depend_on_the_size_of_the_state() {
-    // The list is cut and lacks nothing, and the digests agree although the roots do not.
+    // The list is truncated and lacks nothing, and the digests agree although the roots do not.
     let cost = |authors| {
         let mut side = side_with(authors, 1);
         let listed = side.store.items(Prefix::ROOT).take(Ranges::MAX_ITEMS).map(|i| i.listed);
