@@ -21,7 +21,7 @@ pub type Hash = [u8; 32];
 
 /// The length of a BLAKE3 block in bytes.
 pub const BLOCK: usize = 64;
-/// The most inputs that a processor hashes at once.
+/// The maximum number of inputs that a processor hashes at once.
 const LANES: usize = 16;
 /// The length of a BLAKE3 chunk in bytes. Longer inputs are hashed one by one.
 const CHUNK: usize = 1_024;
@@ -31,8 +31,8 @@ const KEYED: u8 = 1 << 4;
 const START: u8 = 1;
 const END_ROOT: u8 = (1 << 1) | (1 << 3);
 
-/// A key for one purpose, which contains its name, so that hashes of different purposes never
-/// collide.
+/// A key for domain separation: the name of a purpose, padded with zeros. Hashes under different
+/// keys never collide.
 ///
 /// # Panics
 /// Panics if `name` is longer than 32 bytes.
