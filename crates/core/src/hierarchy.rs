@@ -1,4 +1,5 @@
-//! Carries summaries over three levels (ADR 0050). Nothing is sent while no agent reports.
+//! Aggregates the numbers that agents report, over three levels (ADR 0050). Nothing is sent while
+//! no agent reports.
 //!
 //! ```text
 //!   node ─report─> each aggregator ─report─> each coordinator <─request─ a reader
@@ -6,8 +7,8 @@
 //!                                            each region, and adds up    the coordinators
 //! ```
 //!
-//! A receiver answers with the version that it holds, and gets the numbers only if these differ. It
-//! forgets a report that is not repeated.
+//! A receiver acknowledges a report with the version that it holds, and gets the full summary only
+//! if that version is out of date. A report that is not repeated expires.
 
 use core::time::Duration;
 use std::collections::BTreeMap;
@@ -24,13 +25,13 @@ use crate::time::{Now, Time};
 
 /// How often a node confirms numbers that have not changed.
 const CONFIRM_EVERY: Duration = Duration::from_secs(2);
-/// How late a report or its answer may be.
-const PATIENCE: Duration = Duration::from_millis(2_500);
+/// The timeout for a report or its acknowledgement.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// A link is not replaced for this long after a report.
-const IN_USE: Duration = Duration::from_secs(10);
+const KEEP_LINK_FOR: Duration = Duration::from_secs(10);
 
-/// The part that a node has in summaries.
+/// A node's state in the aggregation: what it reports, and what others report to it.
 #[derive(Debug, Default)]
 pub struct Hierarchy {
     roles: Roles,
@@ -55,7 +56,7 @@ struct Outgoing {
 #[derive(Debug, Default)]
 struct Receiver {
     holds: u64,
-    /// When to dial it, unless it answers before.
+    /// When to dial the receiver, unless it answers first.
     dial_at: Option<Time>,
 }
 
@@ -79,7 +80,7 @@ impl Outgoing {
         let is_new = *self.summary != summary;
         if is_new {
             self.summary = Arc::new(summary);
-            // The clock keeps a node that restarts from using a version twice.
+            // Based on the clock, so that a node that restarts does not reuse a version.
             self.version = now.wall.0.max(self.version + 1);
         }
         is_new
@@ -92,7 +93,7 @@ pub struct Context<'a, S: Sink> {
     pub now: Now,
     /// The id of this node.
     pub me: NodeId,
-    /// Whether the node has time for new links.
+    /// Whether the node may dial new links now.
     pub may_dial: bool,
     /// The settings of the node.
     pub settings: &'a Settings,
@@ -162,7 +163,7 @@ impl Hierarchy {
     /// Keeps a new link with `node` if the next report needs it.
     pub fn link_up(&self, node: &NodeId, link: &mut Link, now: Time) {
         if self.outgoing.iter().any(|outgoing| outgoing.receivers.contains_key(node)) {
-            link.used_until = now + IN_USE;
+            link.used_until = now + KEEP_LINK_FOR;
         }
     }
 
@@ -192,7 +193,7 @@ impl Hierarchy {
         let nodes = &mut self.incoming[Stage::Node as usize];
         let before = nodes.len();
         nodes.retain(|_, node| {
-            !node.summary.is_empty() && now.since(node.at) < CONFIRM_EVERY + PATIENCE
+            !node.summary.is_empty() && now.since(node.at) < CONFIRM_EVERY + REPORT_TIMEOUT
         });
         let Some(age_ms) = nodes.values().map(|node| node.age_ms(now)).max() else { return };
         let count = nodes.len();
@@ -226,7 +227,7 @@ impl Hierarchy {
             let link = context.registry.by_id(&node).and_then(|peer| context.links.get_mut(peer));
             let is_linked = link.is_some();
             if let Some(link) = link {
-                link.used_until = link.used_until.max(now + IN_USE);
+                link.used_until = link.used_until.max(now + KEEP_LINK_FOR);
                 let lane = if report.wire_len() > 4_096 { Lane::Bulk } else { Lane::Control };
                 context.sink.send(&[link.peer], lane, &Message::Report(report));
             }
@@ -236,12 +237,12 @@ impl Hierarchy {
                 context.sink.connect(node, true);
                 receiver.dial_at = None;
             }
-            receiver.dial_at.get_or_insert(now + PATIENCE);
+            receiver.dial_at.get_or_insert(now + REPORT_TIMEOUT);
         }
     }
 
-    /// Keeps the report of a member of `region`, if it is meant to report here. Returns the version
-    /// that this node holds of it.
+    /// Stores the report of a member of `region`, if that member is meant to report here. Returns
+    /// the version that this node now holds.
     pub fn on_report<S: Sink>(
         &mut self,
         context: &Context<'_, S>,
@@ -277,7 +278,7 @@ impl Hierarchy {
         }
     }
 
-    /// The totals that were computed last, unless it is time for new ones.
+    /// The cached totals, unless they are due to be recomputed.
     #[must_use]
     pub fn recent_totals(&self, settings: &Settings, now: Time) -> Option<Aggregate> {
         let (at, all) = self.totals.as_ref()?;
@@ -294,7 +295,7 @@ impl Hierarchy {
         settings: &Settings,
         now: Time,
     ) -> Aggregate {
-        let lifetime = settings.summaries.regional_every + PATIENCE;
+        let lifetime = settings.summaries.regional_every + REPORT_TIMEOUT;
         self.incoming[Stage::Region as usize].retain(|_, one| now.since(one.at) < lifetime);
         let mut all = Aggregate::default();
         let mut summaries = Vec::new();
