@@ -74,7 +74,7 @@ pub(crate) fn to_base32(bytes: &[u8]) -> String {
     BASE32_NOPAD.encode(bytes).to_ascii_lowercase()
 }
 
-/// Decodes lower-case base32 without padding. Each value has one text.
+/// Decodes lower-case base32 without padding. Only the canonical encoding is accepted.
 pub(crate) fn from_base32(text: &str) -> Option<Vec<u8>> {
     let mut spec = Specification::new();
     spec.symbols.push_str("abcdefghijklmnopqrstuvwxyz234567");
@@ -106,7 +106,7 @@ pub struct Seq(pub u64);
 pub struct PeerIx(u32);
 
 impl PeerIx {
-    /// The most peers at a time.
+    /// The maximum number of peers at a time.
     pub const MAX: usize = 1 << 24;
 
     /// The peer at `index` with `generation`.
@@ -207,8 +207,8 @@ impl ScopeId {
         ScopeId(u64::from_le_bytes(*first).max(1))
     }
 
-    /// The id under which the messages of this scope are signed and compared, so that nobody can
-    /// pass them off as records. The same function leads back.
+    /// The id under which the topic messages of this scope are signed and compared, so that nobody
+    /// can pass them off as records. The function is its own inverse.
     #[must_use]
     pub const fn topics(self) -> Self {
         ScopeId(!self.0)
@@ -259,7 +259,7 @@ impl Genesis {
     /// Reads a genesis.
     ///
     /// # Errors
-    /// [`Refused`] if there is none.
+    /// Returns the reason if the bytes are not a valid genesis.
     pub fn read(r: &mut Reader<'_>) -> Result<Self, Refused> {
         let wire_version = r.u8()?;
         let admission_key = match r.u8()? {
@@ -300,8 +300,8 @@ impl Keypair {
         self.0.to_bytes()
     }
 
-    /// The secret that only this key and that of `other` can compute: X25519 over both keys.
-    /// Returns `None` if `other` is no key, or a weak one. Derive keys from it with a hash.
+    /// The Diffie-Hellman secret shared with `other` (X25519). Returns `None` if `other` is not a
+    /// valid key, or a weak one. Hash the secret to derive keys from it.
     #[must_use]
     pub fn agree(&self, other: &NodeId) -> Option<[u8; 32]> {
         let other = ed25519_dalek::VerifyingKey::from_bytes(&other.0).ok()?;
