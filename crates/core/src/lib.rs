@@ -1,6 +1,7 @@
-//! The protocol of knhk-mesh as a state machine without input and output. It uses no socket, clock,
-//! thread or random source: the caller passes time and seed, and implements a [`messages::Sink`]
-//! for the effects. Both the shell (`knhk-mesh`) and the simulator (`knhk-mesh-sim`) run this code.
+//! The protocol of knhk-mesh as a sans-I/O state machine. It uses no socket, clock, thread or
+//! random source: the caller passes time and seed, and implements a [`messages::Sink`] for the
+//! effects. Both the real node (`knhk-mesh`, called the shell) and the simulator (`knhk-mesh-sim`)
+//! run this code.
 #![forbid(unsafe_code)]
 
 pub mod admission;
