@@ -30,11 +30,12 @@ pub struct Link {
 pub enum Role {
     /// The link is inside the region, or one of the two regions has no leaders.
     Ordinary,
-    /// The link joins two leaders of one region, which share the frames for other regions.
+    /// The link joins two leaders of one region, which divide the forwarding to other regions
+    /// between them.
     Colleague,
     /// The link joins leaders of two regions, and carries new frames between them.
     Bridge,
-    /// The link joins two regions with leaders, and repairs what these did not carry.
+    /// The link joins two regions that have leaders. It only repairs what the bridges missed.
     Lazy,
 }
 
