@@ -1,4 +1,4 @@
-//! The messages that this node got and that nobody has read yet.
+//! The inbox: direct messages that this node has received and nobody has read yet.
 //!
 //! ```text
 //!   batch ─> take ─> being written ─> stored: unread, the sender is told ─> remove
@@ -16,29 +16,28 @@ use super::{deleted, key_of, key_of_last, oldest};
 use crate::identity::NodeId;
 use crate::time::WallMs;
 
-/// The messages of a sender take at most an eighth of the room that is left. So one sender gets
-/// 7 MiB, and 40 of them together leave room for others. Beyond that, a sender has a reserve of the
-/// same size, of which each agent gets an eighth of what is left.
-const PART: usize = 8;
+/// Fair sharing: a sender may use an eighth of the free capacity. So one sender gets 7 MiB, and 40
+/// of them still leave room for others. Beyond that, a sender has a reserve of the same size, and
+/// each receiving agent may use an eighth of what is left of it.
+const SHARE_DIVISOR: usize = 8;
 
 /// A message in an inbox.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Received {
-    /// The node that sent it. Its link proves that.
+    /// The node that sent it, as authenticated by the link.
     pub sender: NodeId,
     /// The message.
     pub mail: Mail,
 }
 
-/// What follows from a batch.
+/// What the caller has to do after [`Inbox::take`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Taken {
-    /// This has to be written to disk, and then [`Inbox::stored`] to be called, or
-    /// [`Inbox::failed`].
+    /// Write this to disk, then call [`Inbox::stored`] or [`Inbox::failed`].
     Write(Vec<OnDisk>),
-    /// There is nothing new, so the sender gets the status.
+    /// Nothing was new: send the status to the sender.
     Answer,
-    /// An earlier batch is being written. The sender gets the status then.
+    /// Nothing: an earlier batch is being written, and the sender gets the status after that.
     Wait,
 }
 
@@ -46,7 +45,7 @@ pub enum Taken {
 #[derive(Debug, Default)]
 pub struct Inbox {
     unread: BTreeMap<MailId, Received>,
-    /// The places of the unread messages for each agent that has some.
+    /// The places (positions in the inbox) of the unread messages, by agent.
     places: BTreeMap<String, BTreeSet<MailId>>,
     /// The greatest place of a message that was stored since the start.
     newest: MailId,
@@ -54,7 +53,7 @@ pub struct Inbox {
     size: usize,
     /// Senders whose last batch was refused for all agents.
     refused: BTreeSet<NodeId>,
-    /// Senders with a message that did not fit into the room of its agent.
+    /// Senders with a message that exceeded its agent's share.
     with_full: BTreeSet<NodeId>,
     /// Senders whose messages were read since they got the status.
     read: BTreeSet<NodeId>,
@@ -66,9 +65,9 @@ struct Sender {
     marks: Marks,
     unread: BTreeSet<MailId>,
     size: usize,
-    /// The part of the size that is for each agent.
+    /// `size`, broken down by receiving agent.
     sizes: BTreeMap<AgentTag, usize>,
-    /// The agents whose next messages did not fit, with the sizes of these.
+    /// The agents whose next message did not fit, with the size of that message.
     full: BTreeMap<AgentTag, usize>,
     /// The messages that are being written, by their places, and the marks after them.
     writing: Vec<(MailId, Mail)>,
@@ -79,9 +78,10 @@ struct Sender {
 impl Sender {
     /// Whether `size` more bytes for `agent` fit into an inbox that holds `used` bytes.
     fn has_room(&self, agent: AgentTag, size: usize, used: usize) -> bool {
-        let share = CAPACITY.saturating_sub(used) / PART;
+        let share = CAPACITY.saturating_sub(used) / SHARE_DIVISOR;
         let of_agent = self.sizes.get(&agent).copied().unwrap_or(0);
-        self.size + size <= share || of_agent + size <= (2 * share).saturating_sub(self.size) / PART
+        self.size + size <= share
+            || of_agent + size <= (2 * share).saturating_sub(self.size) / SHARE_DIVISOR
     }
 
     fn count(&mut self, mail: &Mail) {
@@ -99,19 +99,20 @@ impl Sender {
         }
     }
 
-    /// Chooses the messages of a batch that are new and fit, and adds them to `used`. Returns
-    /// whether the rest had to be refused, because too many agents are behind.
+    /// Selects the messages of a batch that are new and fit, and adds their size to `used`. Also
+    /// returns whether the rest was refused because too many agents are behind.
     fn accept<'a>(&mut self, batch: &'a [Mail], used: &mut usize) -> (Vec<&'a Mail>, bool) {
-        // The agents of which something up to the end of the batch is not stored.
-        let mut short =
-            BTreeMap::from_iter(left_out(batch).into_iter().map(|it| (it, self.marks.of(it))));
+        // The agents for which some message up to the end of this batch is not stored.
+        let mut lagging: BTreeMap<_, _> =
+            left_out(batch).into_iter().map(|tag| (tag, self.marks.of(tag))).collect();
         let is_known = |tag: &&AgentTag| self.marks.behind.contains_key(tag);
-        let mut behind = self.marks.behind.len() + short.keys().filter(|it| !is_known(it)).count();
+        let mut behind =
+            self.marks.behind.len() + lagging.keys().filter(|tag| !is_known(tag)).count();
         let (mut accepted, mut end) = (Vec::new(), MailId::default());
         let (mut is_refused, mut is_blocked) = (behind > MAX_BEHIND, false);
         for mail in batch {
             let agent = AgentTag::of(&mail.to_agent);
-            let is_new = mail.id > self.marks.of(agent) && !short.contains_key(&agent);
+            let is_new = mail.id > self.marks.of(agent) && !lagging.contains_key(&agent);
             if is_new && !is_refused && self.has_room(agent, mail.size(), *used) {
                 self.full.remove(&agent);
                 self.count(mail);
@@ -121,7 +122,7 @@ impl Sender {
                 behind += usize::from(!self.marks.behind.contains_key(&agent));
                 (is_refused, is_blocked) = (behind > MAX_BEHIND, true);
                 if !is_refused {
-                    short.insert(agent, self.marks.of(agent).max(end));
+                    lagging.insert(agent, self.marks.of(agent).max(end));
                     self.full.insert(agent, mail.size());
                 }
             }
@@ -131,7 +132,7 @@ impl Sender {
             end = mail.id;
         }
         let mut marks = self.marks.clone();
-        marks.advance(end, &short);
+        marks.advance(end, &lagging);
         self.full.retain(|agent, _| marks.behind.contains_key(agent));
         // A batch that only finds an inbox full again is not worth a commit.
         let is_useless = accepted.is_empty() && is_blocked;
@@ -153,12 +154,11 @@ impl Inbox {
         self.senders.len()
     }
 
-    /// The bytes that the unread messages of the largest sender take, and the bytes from which its
-    /// next ones have to wait.
+    /// The bytes used by the sender with the most unread data, and that sender's limit.
     #[must_use]
     pub fn fullest(&self) -> (usize, usize) {
         let used = self.senders.values().map(|sender| sender.size).max().unwrap_or(0);
-        (used, CAPACITY.saturating_sub(self.size - used) / (PART + 1))
+        (used, CAPACITY.saturating_sub(self.size - used) / (SHARE_DIVISOR + 1))
     }
 
     /// The agent whose unread messages take the most room.
@@ -186,8 +186,7 @@ impl Inbox {
         gone
     }
 
-    /// Takes the messages of a batch that are new, as far as there is room. `next` returns the
-    /// place of the next one.
+    /// Accepts the new messages of a batch, as far as they fit. `next` allocates the next place.
     pub fn take(
         &mut self,
         now: WallMs,
@@ -202,8 +201,8 @@ impl Inbox {
         let mut on_disk = self.make_room(now);
         let sender = self.senders.entry(from).or_default();
         if core::mem::take(&mut sender.has_failed) {
-            // Messages of others may have been stored meanwhile, and their reader removes
-            // everything up to their places. So these messages need later ones.
+            // Assign new places. Messages of other senders may have been stored meanwhile, and a
+            // reader removes everything up to the place that it has read.
             for (place, _) in &mut sender.writing {
                 on_disk.push(deleted(key_of(RECEIVED, *place)));
                 *place = next();
@@ -233,7 +232,7 @@ impl Inbox {
         if on_disk.is_empty() { Taken::Answer } else { Taken::Write(on_disk) }
     }
 
-    /// If more than half of the room is taken, removes messages that nobody read for a week.
+    /// If the inbox is more than half full, removes messages that nobody has read for a week.
     fn make_room(&mut self, now: WallMs) -> Vec<OnDisk> {
         if self.size <= CAPACITY / 2 {
             return Vec::new();
@@ -245,7 +244,7 @@ impl Inbox {
         self.delete(places)
     }
 
-    /// What [`Inbox::take`] returned is on disk.
+    /// Reports that the changes from [`Inbox::take`] are on disk.
     pub fn stored(&mut self, from: &NodeId) {
         let Some(sender) = self.senders.get_mut(from) else { return };
         sender.has_failed = false;
@@ -260,7 +259,7 @@ impl Inbox {
         }
     }
 
-    /// The disk failed. The messages are written again when the sender repeats them.
+    /// Reports that the write failed. The messages are written again when the sender repeats them.
     pub fn failed(&mut self, from: &NodeId) {
         if let Some(sender) = self.senders.get_mut(from) {
             sender.has_failed = true;
@@ -287,7 +286,7 @@ impl Inbox {
         self.senders.entry(sender).or_default().marks = marks;
     }
 
-    /// What to tell a sender.
+    /// The acknowledgement for a sender.
     #[must_use]
     pub fn status(&self, of: &NodeId) -> Status {
         let Some(sender) = self.senders.get(of) else { return Status::default() };
@@ -298,7 +297,7 @@ impl Inbox {
         }
     }
 
-    /// What to tell a sender that can leave out the messages for some agents.
+    /// The per-agent acknowledgement, for a sender that can skip agents whose inbox is full.
     pub(crate) fn progress(&self, of: &NodeId) -> Progress {
         let Some(sender) = self.senders.get(of) else { return Progress::default() };
         let (last, is_full) = (sender.marks.last, self.refused.contains(of));
@@ -310,13 +309,13 @@ impl Inbox {
         }
     }
 
-    /// The unread messages for `agent` in the order of their arrival. Those for the node itself are
-    /// for the agent without a name.
+    /// The unread messages for `agent` in order of arrival. The empty name stands for the node
+    /// itself.
     pub fn unread<'a>(&'a self, agent: &'a str) -> impl Iterator<Item = (MailId, &'a Received)> {
         self.unread_after(agent, None)
     }
 
-    /// Does the same as [`Inbox::unread`] for the messages behind a place.
+    /// Like [`Inbox::unread`], starting after a place.
     pub fn unread_after<'a>(
         &'a self,
         agent: &str,
@@ -327,8 +326,7 @@ impl Inbox {
         places.filter_map(|place| Some((*place, self.unread.get(place)?)))
     }
 
-    /// The unread messages for all agents behind a place. Messages arrive in the order of their
-    /// places.
+    /// The unread messages for all agents after a place, in order of arrival.
     pub fn arrived_after(&self, after: MailId) -> impl Iterator<Item = (MailId, &Received)> {
         self.unread.range((Excluded(after), Unbounded)).map(|(place, received)| (*place, received))
     }
@@ -349,12 +347,12 @@ impl Inbox {
         self.places.get(agent).map_or(0, BTreeSet::len)
     }
 
-    /// The agents with unread messages in the order of their names, and the number of these.
+    /// The number of unread messages of each agent that has some, sorted by name.
     pub fn counts(&self) -> impl Iterator<Item = (&str, usize)> {
         self.places.iter().map(|(agent, places)| (agent.as_str(), places.len()))
     }
 
-    /// The agents with unread messages, and the number of these.
+    /// [`Inbox::counts`] as a map.
     #[must_use]
     pub fn agents(&self) -> BTreeMap<&str, usize> {
         self.counts().collect()
@@ -391,12 +389,12 @@ impl Inbox {
         places.into_iter().map(|place| deleted(key_of(RECEIVED, place))).collect()
     }
 
-    /// There was no link with this sender, which still has to get its status.
+    /// Marks the sender as still owed its status, because there was no link to send it on.
     pub fn tell_again(&mut self, sender: NodeId) {
         self.read.insert(sender);
     }
 
-    /// This sender gets its status now.
+    /// Records that the sender was sent its status.
     pub fn told(&mut self, sender: &NodeId) {
         self.read.remove(sender);
     }
@@ -404,10 +402,10 @@ impl Inbox {
     /// The senders that have to get their status, because messages were read or there is room
     /// again.
     pub fn take_news(&mut self) -> BTreeSet<NodeId> {
-        let most = CAPACITY.saturating_sub(self.size) / PART;
+        let share = CAPACITY.saturating_sub(self.size) / SHARE_DIVISOR;
         let size = |node: &NodeId| self.senders.get(node).map_or(0, |sender| sender.size);
         let (have_room, refused): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
-            self.refused.iter().partition(|node| size(node) + MAX_BATCH <= most);
+            self.refused.iter().partition(|node| size(node) + MAX_BATCH <= share);
         self.refused = refused;
         self.read.extend(have_room);
         self.with_full.retain(|node| {

@@ -1,8 +1,9 @@
-//! Lets the messages for other agents pass those for an agent whose inbox is full (ADR 0074).
+//! Per-agent progress marks, which avoid head-of-line blocking: messages for other agents can pass
+//! those for an agent whose inbox is full (ADR 0074).
 //!
 //! The receiver has stored all messages of a sender up to one id, except for the agents that are
-//! behind, which have earlier marks. A batch names the agents that it leaves out, and is complete
-//! for all others. So it means the same whenever it arrives, and however often.
+//! behind, which have earlier marks. A batch lists the agents that it skips, and is complete for
+//! all others. So a batch is idempotent, whenever and however often it arrives.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,12 +15,13 @@ use crate::error::Refused;
 use crate::identity::NodeId;
 use crate::time::WallMs;
 
-/// The most agents that are behind. Their tags fit into a batch beside the longest message.
+/// The maximum number of agents that are behind. Their tags fit into a batch beside the longest
+/// message.
 pub(super) const MAX_BEHIND: usize = 128;
 /// The first byte of the key and of the content on disk.
 const BEHIND: u8 = 67;
 
-/// Stands for the name of an agent. Two agents with the same tag would only wait for each other.
+/// A short hash of an agent's name. A collision is harmless: the two agents wait for each other.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct AgentTag([u8; 8]);
 
@@ -30,7 +32,8 @@ impl AgentTag {
     }
 }
 
-/// Returns the first item of a batch that leaves out these agents. No message has its id.
+/// Encodes the list of skipped agents as a pseudo-message, which goes first in a batch. It has id
+/// zero, which no real message has.
 pub(super) fn note(left_out: &BTreeSet<AgentTag>) -> Mail {
     let payload = Bytes::from_iter(left_out.iter().flat_map(|tag| tag.0));
     let (from_agent, to_agent) = Default::default();
@@ -62,11 +65,11 @@ impl Marks {
         self.behind.values().copied().fold(self.last, MailId::min)
     }
 
-    /// A batch that ended with `end` is stored, except for the agents in `short`, whose messages
-    /// are stored up to these ids.
-    pub(super) fn advance(&mut self, end: MailId, short: &BTreeMap<AgentTag, MailId>) {
+    /// Records that a batch ending with `end` is stored, except for the agents in `lagging`, whose
+    /// messages are stored only up to the given ids.
+    pub(super) fn advance(&mut self, end: MailId, lagging: &BTreeMap<AgentTag, MailId>) {
         self.behind.values_mut().for_each(|mark| *mark = end.max(*mark));
-        self.behind.extend(short);
+        self.behind.extend(lagging);
         self.last = self.last.max(end);
         self.behind.retain(|_, mark| *mark < self.last);
     }
@@ -88,7 +91,7 @@ impl Marks {
         bytes.first() == Some(&BEHIND)
     }
 
-    /// What the disk holds besides [`Marks::of_all`].
+    /// The disk entry for the agents that are behind. [`Marks::of_all`] is stored separately.
     pub(super) fn on_disk(&self, sender: &NodeId) -> OnDisk {
         let key = Bytes::from([&[BEHIND][..], &sender.0].concat());
         if self.behind.is_empty() {
@@ -106,10 +109,10 @@ impl Marks {
     }
 }
 
-/// What a receiver tells a sender of protocol version 2 while an agent is behind or full.
+/// The acknowledgement for a sender of protocol version 2 while an agent is behind or full.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Progress {
-    /// It says that the inbox is full only if that holds for all agents.
+    /// Its `is_full` is set only if the inbox is full for all agents.
     pub(super) status: Status,
     pub(super) marks: Marks,
     /// The agents whose next message does not fit.
@@ -122,7 +125,7 @@ impl Progress {
         Progress { status: status.clone(), marks, full: BTreeSet::new() }
     }
 
-    /// Whether a [`Status`] says the same.
+    /// Whether a plain [`Status`] carries the same information.
     pub(crate) fn is_plain(&self) -> bool {
         self.marks.behind.is_empty() && self.full.is_empty()
     }

@@ -1,14 +1,14 @@
-//! Direct messages from one node to another, each of which arrives once and in its order.
+//! Direct messages from one node to another, delivered exactly once and in order.
 //!
 //! ```text
 //!   send ─> Outbox, disk ── a batch ──> Inbox, disk ─> reader
 //!              '── removes what the receiver has stored <── Status ──'
 //! ```
 //!
-//! The ids of a sender rise, also over its restarts, and each batch begins with the oldest message
-//! that is not known to be stored. The receiver takes the messages above the last id that it stored
-//! from this sender. So batches may be lost, repeated or late, and both ends may restart at any
-//! moment. An agent whose inbox is full falls behind, and holds up nobody else.
+//! A sender's ids increase, even across restarts, and each batch begins with the oldest
+//! unacknowledged message. The receiver accepts only ids above the last one that it stored from
+//! this sender. So batches may be lost, repeated or late, and both ends may restart at any moment.
+//! An agent whose inbox is full falls behind without blocking the others.
 
 mod inbox;
 mod marks;
@@ -30,32 +30,32 @@ pub use inbox::{Inbox, Received, Taken};
 pub(crate) use marks::{Marks, Progress};
 pub use outbox::{Backlog, Outbox, Reach, Sent, State};
 
-/// The most bytes that messages take in an outbox, and in an inbox.
+/// The capacity of an outbox, and of an inbox, in bytes.
 const CAPACITY: usize = 64 << 20;
-/// What a message takes besides its content.
+/// The bytes charged for each message in addition to its payload.
 const OVERHEAD: usize = 256;
 /// The longest encoding of a batch. Every single message is shorter.
 const MAX_BATCH: usize = 64 * 1_024;
-/// The most messages in a batch.
+/// The maximum number of messages in a batch.
 const MAX_MAILS: usize = 256;
-/// The most unread messages that a [`Status`] names.
+/// The maximum number of unread messages that a [`Status`] names.
 const MAX_UNREAD: usize = 16;
 
-/// How long a message waits for its receiver, and how long it certainly waits for a reader.
+/// How long a message waits for its receiver, and the minimum time it waits for a reader.
 const LIFETIME: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-/// A message that was sent earlier may be removed.
+/// The expiry cutoff: messages sent before it may be removed.
 fn oldest(now: WallMs) -> WallMs {
     WallMs(now.0.saturating_sub(LIFETIME.as_millis() as u64))
 }
 
-/// The id of a message at its sender, and its place in the inbox of the receiver. Both rise, also
-/// over restarts.
+/// The id of a message at its sender. The same type numbers the messages in the receiver's inbox,
+/// where it is called a place. Both increase, even across restarts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct MailId {
-    /// The start of the node.
+    /// The incarnation of the node.
     pub incarnation: Incarnation,
-    /// The position in this start.
+    /// The sequence number within that incarnation.
     pub seq: Seq,
 }
 
@@ -128,7 +128,7 @@ pub struct Mail {
 }
 
 impl Mail {
-    /// What the message takes of a [`CAPACITY`].
+    /// The bytes that the message counts against [`CAPACITY`].
     fn size(&self) -> usize {
         OVERHEAD + self.payload.len()
     }
@@ -154,7 +154,7 @@ impl Mail {
         let from_agent = read_name(r)?;
         let to_agent = read_name(r)?;
         let len = usize::from(r.u16()?);
-        // A copy, because the batch may be much larger.
+        // Copy, so that the message does not keep the whole batch in memory.
         let payload = Bytes::copy_from_slice(r.take(len)?);
         Ok(Mail { id, from_agent, to_agent, time, payload })
     }
@@ -191,7 +191,7 @@ pub fn read_batch(r: &mut Reader<'_>) -> Result<Vec<Mail>, Refused> {
     Ok(mails)
 }
 
-/// What a receiver tells a sender about its messages.
+/// The receiver's acknowledgement to a sender.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Status {
     /// The id up to which the messages are stored.
@@ -232,10 +232,10 @@ impl Status {
     }
 }
 
-/// A key on disk and its content. Without content, the key is deleted.
+/// A change to the disk: a key and its value. An empty value deletes the key.
 pub type OnDisk = (Bytes, Bytes);
 
-/// What the disk holds of direct messages.
+/// A stored entry of the outbox or inbox.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Entry {
     /// A message that waits for this receiver.
@@ -251,7 +251,7 @@ const RECEIVED: u8 = 65;
 const LAST: u8 = 66;
 
 impl Entry {
-    /// Whether `bytes` are such an entry, and not a message.
+    /// Whether stored `bytes` are such an entry, as opposed to a protocol message.
     #[must_use]
     pub fn is_entry(bytes: &[u8]) -> bool {
         bytes.first().is_some_and(|tag| (QUEUED..=LAST).contains(tag))
@@ -308,7 +308,7 @@ fn key_of_last(sender: &NodeId) -> Bytes {
     [&[LAST][..], &sender.0].concat().into()
 }
 
-/// Deletes a key.
+/// The change that deletes a key.
 fn deleted(key: Bytes) -> OnDisk {
     (key, Bytes::new())
 }

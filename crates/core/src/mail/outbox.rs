@@ -1,4 +1,5 @@
-//! The messages that wait for their receivers, and what became of the last ones.
+//! The outbox: direct messages that wait for their receivers, and the delivery state of recent
+//! ones.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -10,26 +11,29 @@ use crate::backoff::Backoff;
 use crate::identity::NodeId;
 use crate::time::{Now, Time, WallMs};
 
-/// The pause before a batch is sent again, or before the receiver is dialled again. It doubles up
-/// to [`LONGEST_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_secs(2);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-/// Over a link, a batch is repeated after [`FIRST_PAUSE`] and a second for so many bytes at the
-/// latest. So a receiver whose disk works again gets it soon, and a slow link is not flooded.
-const REPEATED_A_SECOND: u64 = 8 * 1_024;
-/// The least time between two batches, if the first has no answer yet or tokens are scarce.
-const PACE: Duration = Duration::from_millis(4);
-/// While so few bytes wait, a new message does not wait for the answer to earlier ones. It leaves
-/// together with a copy of them, because the receiver would take it for the next one otherwise.
-const OVERTAKING: usize = 8 * 1_024;
-/// The most bytes that are sent to a receiver in a second: half of what it accepts from one peer.
-const BYTES_A_SECOND: u64 = 2 * 1_024 * 1_024;
-/// When the room for a receiver is used up, each of its agents still gets this part of a reserve.
-const PART: usize = 8;
+/// The backoff before a batch is resent, or the receiver is dialled again. It doubles up to
+/// [`MAX_RETRY_DELAY`].
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(2);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Caps the backoff while there is a link: a batch is resent after at most [`FIRST_RETRY_DELAY`]
+/// plus one second per this many bytes. So a receiver whose disk has recovered gets it soon, and a
+/// slow link is not flooded.
+const RESEND_BYTES_PER_SECOND: u64 = 8 * 1_024;
+/// The minimum time between two batches while the first is unacknowledged or the send budget is
+/// low.
+const MIN_BATCH_GAP: Duration = Duration::from_millis(4);
+/// While at most this many bytes are queued, a new message is sent without waiting for the
+/// acknowledgement of earlier ones. The batch repeats those, because the receiver takes every batch
+/// to have no gaps.
+const MAX_PIPELINED_BYTES: usize = 8 * 1_024;
+/// The send rate per receiver: half of what a node accepts from one peer.
+const BYTES_PER_SECOND: u64 = 2 * 1_024 * 1_024;
+/// When a receiver's share is used up, each of its agents still gets a reserve divided by this.
+const RESERVE_DIVISOR: usize = 8;
 /// The number of messages whose states are remembered.
 const MAX_SENT: usize = 1_024;
 
-/// What became of a message.
+/// The delivery state of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum State {
     /// It waits for the receiver.
@@ -69,7 +73,7 @@ pub struct Sent {
     pub to_agent: String,
     /// When it was sent.
     pub time: WallMs,
-    /// What became of it.
+    /// Its delivery state.
     pub state: State,
 }
 
@@ -92,11 +96,12 @@ pub struct Backlog {
     pub to: NodeId,
     /// The number of messages.
     pub messages: usize,
-    /// The room that they take, in bytes.
+    /// The bytes that they count against the capacity.
     pub bytes: usize,
-    /// The room from which further messages for this receiver are refused.
+    /// The number of bytes at which further messages for this receiver are refused.
     pub limit: usize,
-    /// Since when nothing was delivered, although the receiver may be there.
+    /// The time of the last progress: the first message was queued, one was delivered, or the
+    /// receiver came back.
     pub since: Time,
     /// Whether the receiver said that its inbox is full.
     pub is_inbox_full: bool,
@@ -116,14 +121,14 @@ struct Queue {
     mails: BTreeMap<MailId, Mail>,
     size: usize,
     /// The same messages by agent.
-    lines: BTreeMap<AgentTag, Line>,
+    by_agent: BTreeMap<AgentTag, AgentQueue>,
     /// The agents whose inboxes are full.
     full: BTreeSet<AgentTag>,
     /// When to send the next batch, or the last one again.
     next: Time,
     /// The next batch has to wait until then, so that the receiver is not flooded.
     paced: Time,
-    /// When the last batch left, if there was a link.
+    /// When the last batch was sent; `None` if there was no link.
     left: Option<Time>,
     backoff: Backoff,
     /// When the first message was queued, the last one was delivered, or the receiver came back.
@@ -133,19 +138,19 @@ struct Queue {
 
 /// The messages for one agent.
 #[derive(Debug, Default)]
-struct Line {
+struct AgentQueue {
     ids: BTreeSet<MailId>,
     size: usize,
 }
 
 impl Queue {
     fn new(now: Time) -> Self {
-        let (mails, lines, full, size, left, is_full) = Default::default();
-        let backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+        let (mails, by_agent, full, size, left, is_full) = Default::default();
+        let backoff = Backoff::new(FIRST_RETRY_DELAY, MAX_RETRY_DELAY);
         Queue {
             mails,
             size,
-            lines,
+            by_agent,
             full,
             next: now,
             paced: now,
@@ -157,9 +162,9 @@ impl Queue {
     }
 
     fn insert(&mut self, mail: Mail) {
-        let line = self.lines.entry(AgentTag::of(&mail.to_agent)).or_default();
-        line.ids.insert(mail.id);
-        line.size += mail.size();
+        let agent_queue = self.by_agent.entry(AgentTag::of(&mail.to_agent)).or_default();
+        agent_queue.ids.insert(mail.id);
+        agent_queue.size += mail.size();
         self.size += mail.size();
         self.mails.insert(mail.id, mail);
     }
@@ -168,24 +173,24 @@ impl Queue {
     fn remove(&mut self, id: MailId) -> usize {
         let Some(mail) = self.mails.remove(&id) else { return 0 };
         let agent = AgentTag::of(&mail.to_agent);
-        if let Some(line) = self.lines.get_mut(&agent) {
-            line.ids.remove(&id);
-            line.size -= mail.size();
-            if line.ids.is_empty() {
-                self.lines.remove(&agent);
+        if let Some(agent_queue) = self.by_agent.get_mut(&agent) {
+            agent_queue.ids.remove(&id);
+            agent_queue.size -= mail.size();
+            if agent_queue.ids.is_empty() {
+                self.by_agent.remove(&agent);
             }
         }
         self.size -= mail.size();
         mail.size()
     }
 
-    fn full_lines(&self) -> impl Iterator<Item = &Line> {
-        self.full.iter().filter_map(|agent| self.lines.get(agent))
+    fn full_agent_queues(&self) -> impl Iterator<Item = &AgentQueue> {
+        self.full.iter().filter_map(|agent| self.by_agent.get(agent))
     }
 
     /// The size of the messages for agents that have room.
     fn sendable(&self) -> usize {
-        self.size - self.full_lines().map(|line| line.size).sum::<usize>()
+        self.size - self.full_agent_queues().map(|agent_queue| agent_queue.size).sum::<usize>()
     }
 
     fn send_now(&mut self, now: Time) {
@@ -200,44 +205,47 @@ impl Queue {
             len += mail.wire_len();
             len <= MAX_BATCH
         };
-        // If nothing else waits, the batch asks whether there is room again.
+        // If every agent is full, send a batch anyway, to probe whether there is room again.
         if [0, self.size].contains(&self.sendable()) {
             return self.mails.values().take(MAX_MAILS).take_while(fits).cloned().collect();
         }
-        let lines = self.lines.iter().filter(|(agent, _)| !self.full.contains(agent));
-        let ids = BTreeSet::from_iter(lines.flat_map(|(_, line)| line.ids.iter().take(MAX_MAILS)));
+        let by_agent = self.by_agent.iter().filter(|(agent, _)| !self.full.contains(agent));
+        let ids: BTreeSet<_> =
+            by_agent.flat_map(|(_, agent_queue)| agent_queue.ids.iter().take(MAX_MAILS)).collect();
         let (note, mails) = (note(&self.full), ids.into_iter().filter_map(|id| self.mails.get(id)));
         [&note].into_iter().chain(mails).take(MAX_MAILS).take_while(fits).cloned().collect()
     }
 
-    /// A batch was sent, or an empty one if there is no link. It is tried again after a pause.
-    fn tried(&mut self, now: Time, batch: &[Mail], has_token: bool) {
+    /// Schedules the retry after a batch was sent. The batch is empty if there was no link.
+    fn schedule_retry(&mut self, now: Time, batch: &[Mail], has_token: bool) {
         let len: usize = batch.iter().map(Mail::wire_len).sum();
-        // A full inbox says when it has room again, and so does a receiver that comes back.
+        // A full inbox reports when it has room again, and so does a receiver that comes back, so
+        // these retries can be slow.
         let longest = match batch.is_empty() || self.is_full || self.sendable() == 0 {
-            true => LONGEST_PAUSE,
-            false => FIRST_PAUSE + Duration::from_secs(len as u64 / REPEATED_A_SECOND),
+            true => MAX_RETRY_DELAY,
+            false => FIRST_RETRY_DELAY + Duration::from_secs(len as u64 / RESEND_BYTES_PER_SECOND),
         };
         self.next = now + self.backoff.next_delay().min(longest);
-        let time = Duration::from_nanos(len as u64 * (1_000_000_000 / BYTES_A_SECOND));
+        let time = Duration::from_nanos(len as u64 * (1_000_000_000 / BYTES_PER_SECOND));
         let is_early = has_token && !batch.is_empty();
-        self.paced = now + if is_early { time } else { time.max(PACE) };
+        self.paced = now + if is_early { time } else { time.max(MIN_BATCH_GAP) };
         self.left = (!batch.is_empty()).then_some(now);
     }
 }
 
 impl Outbox {
-    /// The bytes that wait for `to`, if there is no room for `mail`. The messages for one receiver
-    /// take at most as much as is left for all others, except that a small reserve is left for each
-    /// of its agents.
+    /// If there is no room for `mail`, returns the bytes already queued for `to`. One receiver may
+    /// use at most as much as remains free for all others, plus a small reserve for each of its
+    /// agents.
     #[must_use]
     pub fn is_full_for(&self, to: &NodeId, mail: &Mail) -> Option<usize> {
         let (queue, left) = (self.queues.get(to), CAPACITY.saturating_sub(self.size));
         let waiting = queue.map_or(0, |queue| queue.size);
         let is_in_reserve = || {
-            let line = queue.and_then(|queue| queue.lines.get(&AgentTag::of(&mail.to_agent)));
-            line.map_or(0, |line| line.size) + mail.size()
-                <= left.saturating_sub(waiting / 2) / PART
+            let agent_queue =
+                queue.and_then(|queue| queue.by_agent.get(&AgentTag::of(&mail.to_agent)));
+            agent_queue.map_or(0, |agent_queue| agent_queue.size) + mail.size()
+                <= left.saturating_sub(waiting / 2) / RESERVE_DIVISOR
         };
         (waiting + mail.size() > left && !is_in_reserve()).then_some(waiting)
     }
@@ -267,9 +275,9 @@ impl Outbox {
             queue.send_now(now);
         } else if let Some(left) = queue.left
             && !is_full
-            && queue.sendable() + mail.size() <= OVERTAKING
+            && queue.sendable() + mail.size() <= MAX_PIPELINED_BYTES
         {
-            queue.next = queue.next.min(queue.paced.max(left + PACE));
+            queue.next = queue.next.min(queue.paced.max(left + MIN_BATCH_GAP));
         }
         self.size += mail.size();
         queue.insert(mail);
@@ -281,9 +289,9 @@ impl Outbox {
         self.queues.values().map(|queue| queue.next).min().unwrap_or(Time::NEVER)
     }
 
-    /// The receivers to which something has to be sent now, each with a batch, or without one if
-    /// there is no link. Messages that are too old are removed, and those whose receiver is gone.
-    /// Adds what changes on disk to `on_disk`.
+    /// Returns the receivers that are due, each with a batch, or with `None` if there is no link.
+    /// Drops messages that have expired or whose receiver is gone, and appends the disk changes to
+    /// `on_disk`.
     pub fn due(
         &mut self,
         now: Now,
@@ -293,8 +301,8 @@ impl Outbox {
         self.due_at_pace(now, false, reach, on_disk)
     }
 
-    /// Does the same as [`Outbox::due`]. If the node `has_token` to spare, the next batch follows
-    /// as soon as this one is answered.
+    /// Like [`Outbox::due`]. If the send budget `has_token`, the next batch may follow as soon as
+    /// this one is acknowledged.
     pub(crate) fn due_at_pace(
         &mut self,
         now: Now,
@@ -315,7 +323,7 @@ impl Outbox {
             }
             if !queue.mails.is_empty() {
                 let batch = (reach == Reach::Linked).then(|| queue.batch());
-                queue.tried(now.mono, batch.as_deref().unwrap_or_default(), has_token);
+                queue.schedule_retry(now.mono, batch.as_deref().unwrap_or_default(), has_token);
                 steps.push((*to, batch));
             }
         }
@@ -337,7 +345,7 @@ impl Outbox {
             bytes: queue.size,
             limit: Self::room_beside(self.size - queue.size),
             since: queue.since,
-            is_inbox_full: queue.is_full || queue.full_lines().next().is_some(),
+            is_inbox_full: queue.is_full || queue.full_agent_queues().next().is_some(),
         })
     }
 
@@ -345,12 +353,14 @@ impl Outbox {
     /// protocol version 1 does not say which they are.
     pub fn full_agents(&self, to: &NodeId) -> impl Iterator<Item = &str> + use<'_> {
         self.queues.get(to).into_iter().flat_map(|queue| {
-            let firsts = queue.full_lines().filter_map(|line| queue.mails.get(line.ids.first()?));
+            let firsts = queue
+                .full_agent_queues()
+                .filter_map(|agent_queue| queue.mails.get(agent_queue.ids.first()?));
             firsts.map(|mail| mail.to_agent.as_str())
         })
     }
 
-    /// The room for one receiver, if the messages for all others take `others` bytes.
+    /// The capacity for one receiver, if the messages for all others take `others` bytes.
     #[must_use]
     pub const fn room_beside(others: usize) -> usize {
         CAPACITY.saturating_sub(others) / 2
@@ -373,7 +383,7 @@ impl Outbox {
         self.queues.iter().filter(|(_, queue)| is_due(queue)).map(|(to, _)| *to).collect()
     }
 
-    /// Gives up the messages for `to` and returns them. Adds what changes on disk to `on_disk`.
+    /// Removes and returns all messages for `to`. Appends the disk changes to `on_disk`.
     pub(crate) fn give_up(&mut self, to: &NodeId, on_disk: &mut Vec<OnDisk>) -> Vec<Mail> {
         let Some(Queue { mails, size, .. }) = self.queues.remove(to) else { return Vec::new() };
         self.size -= size;
@@ -384,19 +394,19 @@ impl Outbox {
         mails.into_values().collect()
     }
 
-    /// A link with `node` came up, or it is back.
+    /// Sends to `node` at once, because a link with it came up or it is back.
     pub fn retry(&mut self, now: Time, node: &NodeId) {
         if let Some(queue) = self.queues.get_mut(node) {
             queue.send_now(now);
         }
     }
 
-    /// Handles what a receiver says about its messages. Returns what changes on disk.
+    /// Handles a receiver's acknowledgement. Returns the disk changes.
     pub fn on_status(&mut self, now: Time, from: &NodeId, status: &Status) -> Vec<OnDisk> {
         self.on_progress(now, from, &Progress::of(status))
     }
 
-    /// Does the same as [`Outbox::on_status`] for what a receiver says about each agent.
+    /// Like [`Outbox::on_status`], for a per-agent acknowledgement.
     pub(crate) fn on_progress(&mut self, now: Time, from: &NodeId, told: &Progress) -> Vec<OnDisk> {
         let Progress { status, marks, full } = told;
         let is_open = |sent: &&mut Sent| !matches!(sent.state, State::Read | State::Expired);
@@ -406,27 +416,29 @@ impl Outbox {
             sent.state = match is_stored {
                 true if status.has_read(sent.id) => State::Read,
                 true => State::Delivered,
-                _ if status.is_full || agent.is_some_and(|it| full.contains(&it)) => {
+                _ if status.is_full || agent.is_some_and(|tag| full.contains(&tag)) => {
                     State::InboxFull
                 }
                 _ => State::Queued,
             };
         }
         let Some(queue) = self.queues.get_mut(from) else { return Vec::new() };
-        let stored =
-            queue.lines.iter().flat_map(|(agent, line)| line.ids.range(..=marks.of(*agent)));
-        let stored = Vec::from_iter(stored.copied());
+        let stored = queue
+            .by_agent
+            .iter()
+            .flat_map(|(agent, agent_queue)| agent_queue.ids.range(..=marks.of(*agent)));
+        let stored: Vec<_> = stored.copied().collect();
         self.size -= stored.iter().map(|id| queue.remove(*id)).sum::<usize>();
         let was_full = core::mem::replace(&mut queue.is_full, status.is_full);
-        let goes_on = was_full || !stored.is_empty() || queue.full != *full;
+        let has_progress = was_full || !stored.is_empty() || queue.full != *full;
         queue.full.clone_from(full);
-        if goes_on && !status.is_full && (queue.sendable() > 0 || queue.mails.is_empty()) {
+        if has_progress && !status.is_full && (queue.sendable() > 0 || queue.mails.is_empty()) {
             queue.send_now(now);
         }
         stored.into_iter().map(|id| deleted(key_of(QUEUED, id))).collect()
     }
 
-    /// The last 1,024 messages since the start and those that waited then, the oldest first.
+    /// The last 1,024 messages, oldest first, including those restored from disk at the start.
     pub fn sent(&self) -> impl Iterator<Item = &Sent> {
         self.sent.iter()
     }

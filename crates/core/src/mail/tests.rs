@@ -254,7 +254,7 @@ proptest! {
         crowd(&mut pair);
         pair.work(400, &["eve"]);
         let of = |agent: u64, ids: &[MailId]| {
-            Vec::from_iter(ids.iter().copied().filter(|id| id.seq.0 % 3 == agent))
+            ids.iter().copied().filter(|id| id.seq.0 % 3 == agent).collect::<Vec<_>>()
         };
         prop_assert!(of(2, &pair.acknowledged).iter().all(|id| pair.read.contains(id)));
         pair.work(600, &["away", "slow"]);
@@ -315,11 +315,15 @@ fn an_agent_that_reads_nothing_leaves_room_for_others_at_both_ends() {
     pair.work(60, &["eve"]);
     assert_eq!(pair.read.len(), 20);
     let states = |agent: &str| {
-        Vec::from_iter(pair.outbox.sent().filter(|it| it.to_agent == agent).map(|it| it.state))
+        pair.outbox
+            .sent()
+            .filter(|sent| sent.to_agent == agent)
+            .map(|sent| sent.state)
+            .collect::<Vec<_>>()
     };
     assert!(states("away").ends_with(&[State::InboxFull]));
     assert!(!states("eve").contains(&State::InboxFull));
-    // A sender of protocol version 1 is told of no message as stored that is not.
+    // A sender of protocol version 1 is never told that a message is stored when it is not.
     let plain = pair.inbox.status(&SENDER);
     assert!(plain.is_full && pair.outbox.queued().all(|(_, mail)| mail.id > plain.last));
 }
