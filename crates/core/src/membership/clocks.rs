@@ -1,10 +1,10 @@
-//! Mesh time: the own wall clock, corrected as far as two thirds of the clocks agree that it is
-//! wrong. The clocks are the own one and those of the witnesses, which this node chose itself.
+//! Mesh time: this node's wall clock, corrected as far as two thirds of the clocks agree that it is
+//! wrong. The clocks are its own and those of its witnesses, which it chose itself.
 //!
-//! Each digest of a witness says what its clock shows. A witness counts one second after it was
-//! first heard, and nothing is corrected before two thirds of them count: a node that has just
-//! started knows few members, and they may be liars. Digests carry uncorrected clocks. Otherwise
-//! corrections of corrections would drift, because every message makes the other clock look late.
+//! Each digest carries the sender's wall clock. A witness counts one second after it was first
+//! heard, and nothing is corrected until two thirds of them count: a node that has just started
+//! knows few members, and they may lie. Digests carry the uncorrected clock. Otherwise corrections
+//! would compound and drift, because network delay makes every other clock look late.
 
 use core::time::Duration;
 
@@ -13,9 +13,9 @@ use crate::time::{Now, Time};
 
 /// How long a witness has to be known before its clock counts. By then the first peers have sent
 /// their directories.
-const RIPE: Duration = Duration::from_secs(1);
-/// If the own clock moved this many milliseconds further than time did, somebody set it.
-const STEP: u64 = 500;
+const WARM_UP: Duration = Duration::from_secs(1);
+/// A jump of the wall clock against the monotonic one, in ms, above which the clock was set.
+const JUMP_THRESHOLD_MS: u64 = 500;
 
 /// The clock of a witness.
 #[derive(Clone, Copy, Debug)]
@@ -34,17 +34,17 @@ pub(super) struct Clocks {
     all: Vec<Clock>,
     offset: i64,
     lead: Duration,
-    /// See [`epoch`]; as it was when the clocks were heard.
+    /// The [`epoch`] at the time when the clocks were heard.
     epoch: i64,
 }
 
-/// The wall clock less the monotonic one, in milliseconds. It changes when somebody sets the clock.
+/// The wall clock minus the monotonic one, in milliseconds. It changes when the clock is set.
 fn epoch(now: Now) -> i64 {
     now.wall.0.wrapping_sub(now.mono.0 / 1_000_000).cast_signed()
 }
 
 impl Clocks {
-    /// The clock of `peer` is `ahead_ms` milliseconds ahead of the own one.
+    /// Records that the clock of `peer` is `ahead_ms` milliseconds ahead of this node's.
     pub(super) fn hear(&mut self, peer: PeerIx, ahead_ms: i64, now: Now) {
         if self.was_set(now) {
             *self = Clocks::default();
@@ -58,7 +58,7 @@ impl Clocks {
 
     /// Whether somebody set the own clock since the others were heard.
     fn was_set(&self, now: Now) -> bool {
-        epoch(now).abs_diff(self.epoch) > STEP
+        epoch(now).abs_diff(self.epoch) > JUMP_THRESHOLD_MS
     }
 
     /// Forgets peers that are not witnesses any more. If enough of `witnesses` were heard, updates
@@ -70,8 +70,8 @@ impl Clocks {
         is_witness: impl Fn(PeerIx) -> bool,
     ) {
         self.all.retain(|clock| is_witness(clock.peer));
-        let ripe = self.all.iter().filter(|clock| now.since(clock.since) >= RIPE);
-        let mut ahead: Vec<i64> = ripe.map(|clock| clock.ahead_ms).chain([0]).collect();
+        let warmed_up = self.all.iter().filter(|clock| now.since(clock.since) >= WARM_UP);
+        let mut ahead: Vec<i64> = warmed_up.map(|clock| clock.ahead_ms).chain([0]).collect();
         if 3 * (ahead.len() - 1) < 2 * witnesses {
             return;
         }
@@ -99,8 +99,8 @@ impl Clocks {
         if self.was_set(now) { 0 } else { self.offset }
     }
 
-    /// How far mesh time is ahead of the clocks of more than a third. Those nodes may refuse what
-    /// this node stamps.
+    /// How far mesh time is ahead of the slowest third of the clocks. Those nodes may refuse this
+    /// node's timestamps as being in the future.
     pub(super) fn lead(&self, now: Now) -> Duration {
         if self.was_set(now) { Duration::ZERO } else { self.lead }
     }
@@ -124,7 +124,7 @@ mod tests {
         for (i, &ms) in ahead.iter().enumerate() {
             clocks.hear(PeerIx::new(i, 0), ms, START);
         }
-        clocks.settle(witnesses, Time::ZERO + RIPE, |_| true);
+        clocks.settle(witnesses, Time::ZERO + WARM_UP, |_| true);
         clocks
     }
 
@@ -167,21 +167,21 @@ mod tests {
     #[test]
     fn a_clock_counts_when_it_was_heard_for_a_second() {
         let mut clocks = Clocks::default();
-        let later = after(RIPE / 2);
+        let later = after(WARM_UP / 2);
         for i in 0..2 {
             clocks.hear(PeerIx::new(i, 0), 900, START);
             clocks.hear(PeerIx::new(i, 0), 700, later);
         }
         clocks.settle(2, later.mono, |_| true);
         assert_eq!(clocks.offset(later), 0);
-        clocks.settle(2, Time::ZERO + RIPE, |_| true);
-        assert_eq!(clocks.offset(after(RIPE)), 700, "the newest of each counts");
+        clocks.settle(2, Time::ZERO + WARM_UP, |_| true);
+        assert_eq!(clocks.offset(after(WARM_UP)), 700, "the newest of each counts");
     }
 
     #[test]
     fn a_peer_that_is_not_a_witness_any_more_does_not_count() {
         let mut clocks = of(&[900, 900, 900], 3);
-        let now = Time::ZERO + RIPE;
+        let now = Time::ZERO + WARM_UP;
         let first = |peer: PeerIx| peer.index() == 0;
         clocks.settle(3, now, first);
         assert_eq!((clocks.offset(START), clocks.all.len()), (900, 1), "too few to change it");

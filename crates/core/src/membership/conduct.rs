@@ -1,12 +1,12 @@
-//! What a member says about its coming and going.
+//! Whether a member is running, and the lifecycle flags in its member record.
 
-/// Whether a member runs, by what it and the inviters have said.
+/// Whether a member is running, according to its own record and those of the inviters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Presence {
-    /// It has not said that it stops. It may have crashed, or be cut off.
+    /// It has not announced a stop. It may still have crashed, or be cut off.
     Running,
-    /// It stopped in order, and may start again.
+    /// It shut down cleanly, and may start again.
     Stopped,
     /// It left, was retired or denied, or was ephemeral and fell silent.
     Gone,
@@ -17,9 +17,9 @@ pub enum Presence {
 pub(crate) struct Conduct {
     /// It is meant to run all the time.
     pub(crate) always_on: bool,
-    /// It has stopped in order.
+    /// It has shut down cleanly.
     pub(crate) stopped: bool,
-    /// It has started after that, and refuses writes until it is counted again.
+    /// It has restarted after that, and refuses writes until it counts for the quorum again.
     pub(crate) returning: bool,
     /// It refuses the slots that protocol version 2 adds.
     pub(crate) small_room: bool,

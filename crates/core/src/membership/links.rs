@@ -1,7 +1,7 @@
-//! Which links a node keeps: most of them inside its region, and two with other regions. If it has
-//! a partition detector, the links inside its region are those with its witnesses; otherwise they
-//! are with random members, too. Random links are replaced in turn. A leader also keeps links with
-//! other leaders.
+//! Link selection. A node keeps most of its links inside its region, and two with other regions.
+//! With a partition detector, the links inside the region are those with its witnesses; without
+//! one, they go to random members like the others. Random links are rotated. A leader also keeps
+//! links with other leaders.
 
 use core::cmp::Reverse;
 use core::time::Duration;
@@ -15,35 +15,36 @@ use crate::time::Time;
 
 /// How many links a node keeps with other regions.
 const OUTSIDE_LINKS: usize = 2;
-/// The most links that a leader dials to leaders of other regions, which members can make up.
+/// The maximum number of links that a leader dials to leaders of other regions. The limit is needed
+/// because members can invent regions.
 const MAX_BRIDGES: usize = 16;
-/// How many links besides those with witnesses stay because ending them would cut the tree. Without
-/// a limit, a peer could keep its link for ever by asking for it.
+/// The maximum number of links, besides those with witnesses, that are kept because closing them
+/// would cut the tree. Without a limit, a peer could keep its link for ever by grafting it.
 const MAX_IN_TREE: usize = 6;
 /// How often one of the chosen links is replaced.
-const ROTATION: Duration = Duration::from_secs(30);
-/// Dials under way at a time inside the region.
+const ROTATION_INTERVAL: Duration = Duration::from_secs(30);
+/// The maximum number of concurrent dials inside the region.
 const MAX_DIALS: usize = 3;
-/// Urgent dials under way at a time. Many are needed, because they take long to fail.
+/// The maximum number of concurrent urgent dials. It is high because they take long to fail.
 pub(super) const MAX_URGENT: usize = 64;
-/// After this time a dial has failed, even if the driver did not say so.
-const TIMEOUT: Duration = Duration::from_secs(30);
-/// The same for an urgent one. The next may succeed, if the network has healed.
+/// The timeout of a dial, in case the shell never reports its result.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout of an urgent dial. It is short, because the next dial may find the network healed.
 const URGENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that answered is not dialled again for this long. Otherwise a link that one side ends at
 /// once, because it barred the other, would cause a storm of handshakes.
 const REDIAL_PAUSE: Duration = Duration::from_secs(1);
-/// How many such nodes are remembered.
+/// The maximum number of recently answered dials that are remembered.
 const MAX_ANSWERED: usize = 64;
 
 impl<S: Sink> Context<'_, S> {
-    /// Whether `peer` is a member of another region. It has none until its member record arrives.
+    /// Whether `peer` is a member of another region; false until its member record has arrived.
     fn in_other_region(&self, peer: PeerIx) -> bool {
         let region = self.registry.get(peer).map_or("", |view| view.region);
         !region.is_empty() && region != self.settings.region
     }
 
-    /// Up to `k` random peers: members of other regions if `outside`, else others.
+    /// Draws up to `k` random peers: from other regions if `outside`, else from this one.
     pub(super) fn draw(&mut self, k: usize, outside: bool) -> Vec<PeerIx> {
         let mut drawn = Vec::new();
         let region = &self.settings.region;
@@ -54,20 +55,19 @@ impl<S: Sink> Context<'_, S> {
         drawn
     }
 
-    /// How many links this node chose itself: with members of other regions if `outside`, else
-    /// others.
+    /// The number of links that this node chose itself: with other regions if `outside`, else
+    /// within this one.
     fn chosen_links(&self, outside: bool) -> usize {
         if self.registry.members_outside(&self.settings.region) == 0 {
             return if outside { 0 } else { self.links.chosen() };
         }
-        let alike = |link: &&Link| link.chosen() && self.in_other_region(link.peer) == outside;
-        self.links.iter().filter(alike).count()
+        let same_kind = |link: &&Link| link.chosen() && self.in_other_region(link.peer) == outside;
+        self.links.iter().filter(same_kind).count()
     }
 }
 
 impl Membership {
-    /// How many links this node wants to choose itself: with members of other regions if `outside`,
-    /// else others.
+    /// The target for [`Context::chosen_links`].
     fn wanted_links<S: Sink>(&self, context: &Context<'_, S>, outside: bool) -> usize {
         if !context.is_active {
             return 0;
@@ -76,8 +76,8 @@ impl Membership {
         let all = context.settings.wanted_links();
         let is_alone =
             context.registry.members_in(region) == 1 + context.registry.uncounted_in(region);
-        let most_outside = if is_alone { all } else { OUTSIDE_LINKS.min(all - 1) };
-        let wanted_outside = most_outside.min(context.registry.members_outside(region));
+        let max_outside = if is_alone { all } else { OUTSIDE_LINKS.min(all - 1) };
+        let wanted_outside = max_outside.min(context.registry.members_outside(region));
         if outside {
             return wanted_outside;
         }
@@ -85,7 +85,7 @@ impl Membership {
         wanted.min(context.region_members() - 1)
     }
 
-    /// Makes up for missing links, and replaces one if it is time.
+    /// Dials for missing links, and rotates one if that is due.
     pub(super) fn keep_links<S: Sink>(&mut self, context: &mut Context<'_, S>) {
         self.link_leaders(context);
         let outside_missing = self.choose_links(context, true);
@@ -158,15 +158,16 @@ impl Membership {
         true
     }
 
-    /// If it is time to replace a link, dials another random member. When that link stands,
-    /// [`Membership::surplus`] names the one to end. Returns true if a witness is to be replaced
+    /// If a rotation is due, dials another random member. Once that link is up,
+    /// [`Membership::surplus`] picks the one to close. Returns true if a witness is to be replaced
     /// instead.
     pub(super) fn rotate<S: Sink>(&mut self, context: &mut Context<'_, S>) -> bool {
         if context.now < self.next_rotation {
             return false;
         }
         let first = self.next_rotation == Time::ZERO;
-        self.next_rotation = context.now + ROTATION + ROTATION / 10 * context.rng.below(4);
+        self.next_rotation =
+            context.now + ROTATION_INTERVAL + ROTATION_INTERVAL / 10 * context.rng.below(4);
         if first {
             return false;
         }
@@ -199,23 +200,23 @@ impl Membership {
         fits
     }
 
-    /// Dials `node` at once, however often that failed.
+    /// Dials `node` at once, ignoring the backoff from earlier failures.
     pub(crate) fn dial_urgently<S: Sink>(&mut self, context: &mut Context<'_, S>, node: NodeId) {
         if self.dials.start(node, State::Urgent, context.now) {
             context.sink.connect(node, true);
         }
     }
 
-    /// A link with `node` came up. Returns whether this module dialled it; seeds are dialled by the
-    /// driver.
+    /// Records that a link with `node` came up. Returns whether this module dialled it; seeds are
+    /// dialled by the shell.
     pub fn dial_answered(&mut self, node: &NodeId, now: Time) -> bool {
         self.dials.answered(node, now)
     }
 
-    /// A link to end, if there are more chosen links than wanted. There may be one more until the
-    /// `newest` link stands that replaces it. The link to end is not with a witness, and not part
-    /// of the tree if possible. While the region grows, no link ends, because it may be the only
-    /// one to members that nobody here knows yet.
+    /// Picks a link to close if there are more chosen links than wanted. One extra link is
+    /// tolerated until its replacement, `newest`, is up. Links with witnesses are never picked, and
+    /// links of the tree only if there is no other. While the region grows, no link is closed,
+    /// because it may be the only one to members that nobody here knows yet.
     pub fn surplus<S: Sink>(
         &self,
         context: &mut Context<'_, S>,
@@ -253,7 +254,7 @@ pub(super) struct Dials(Vec<Dial>);
 #[derive(Debug)]
 struct Dial {
     node: NodeId,
-    /// When it has failed, or when its node may be dialled again.
+    /// When the dial times out or, once answered, when the node may be dialled again.
     deadline: Time,
     state: State,
 }
@@ -261,30 +262,30 @@ struct Dial {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     Region,
-    /// To another region. It has a place of its own, because it fails for as long as that is cut
-    /// off.
+    /// To another region. These dials have their own limit, because they keep failing for as long
+    /// as that region is cut off.
     Outside,
     /// From a leader to another one.
     Leader,
     Urgent,
-    /// A dial was answered that was not urgent.
+    /// A non-urgent dial that has succeeded.
     Answered,
 }
 
 impl Dials {
-    /// Notes a dial. False if there is no room, or one of the same kind is under way. A node that
-    /// answered just now is dialled only if it is urgent.
+    /// Registers a dial. Returns false if its kind is at its limit, or the node is already being
+    /// dialled for the same purpose. A node that has just answered is dialled only if it is urgent.
     fn start(&mut self, node: NodeId, state: State, now: Time) -> bool {
-        let most = match state {
+        let limit = match state {
             State::Outside => OUTSIDE_LINKS,
             State::Leader => MAX_BRIDGES,
             State::Urgent => MAX_URGENT,
             State::Region | State::Answered => MAX_DIALS,
         };
-        let timeout = if state == State::Urgent { URGENT_TIMEOUT } else { TIMEOUT };
-        let alike = || self.0.iter().filter(|dial| dial.state == state);
-        let fits = alike().count() < most
-            && alike().all(|dial| dial.node != node)
+        let timeout = if state == State::Urgent { URGENT_TIMEOUT } else { DIAL_TIMEOUT };
+        let same_kind = || self.0.iter().filter(|dial| dial.state == state);
+        let fits = same_kind().count() < limit
+            && same_kind().all(|dial| dial.node != node)
             && (state == State::Urgent || !self.just_answered(&node));
         if fits {
             self.0.push(Dial { node, deadline: now + timeout, state });
@@ -296,8 +297,8 @@ impl Dials {
         let dialled = self.0.iter().any(|d| d.node == *node && d.state != State::Answered);
         self.0.retain(|dial| dial.node != *node || dial.state != State::Urgent);
         let answered = self.0.iter().filter(|dial| dial.state == State::Answered).count();
-        let is_it = |dial: &&mut Dial| dial.node == *node && dial.state != State::Answered;
-        if let Some(dial) = self.0.iter_mut().find(is_it) {
+        let is_pending = |dial: &&mut Dial| dial.node == *node && dial.state != State::Answered;
+        if let Some(dial) = self.0.iter_mut().find(is_pending) {
             dial.state = State::Answered;
             dial.deadline = now + REDIAL_PAUSE;
             let oldest = self.0.iter().position(|dial| dial.state == State::Answered);
@@ -324,9 +325,9 @@ impl Dials {
     }
 
     fn under_way(&self, outside: bool) -> usize {
-        let alike = |dial: &&Dial| (dial.state == State::Outside) == outside;
+        let same_kind = |dial: &&Dial| (dial.state == State::Outside) == outside;
         let counts = |dial: &&Dial| !matches!(dial.state, State::Answered | State::Leader);
-        self.0.iter().filter(alike).filter(counts).count()
+        self.0.iter().filter(same_kind).filter(counts).count()
     }
 }
 

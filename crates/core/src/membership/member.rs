@@ -1,4 +1,4 @@
-//! The member record: what a node says about itself in its slot 0.
+//! The member record, in which a node describes itself. It is kept in slot 0.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -32,12 +32,12 @@ pub struct Member {
     pub leads: bool,
     /// Whether its agents report numbers, so that a summary without it is incomplete.
     pub reports: bool,
-    /// What it is meant to lead.
+    /// Its intended role in the hierarchy.
     pub level: Level,
 }
 
 impl Member {
-    /// Most bytes of a proof.
+    /// The maximum length of a proof in bytes.
     pub const MAX_PROOF: usize = Proof::MAX_LEN;
 
     /// The payload of the member record.
@@ -123,7 +123,7 @@ fn read_address(r: &mut Reader<'_>) -> Result<SocketAddr, Refused> {
     Ok(SocketAddr::new(ip, r.u16()?))
 }
 
-/// Whether the address names one other host: not the host that dials it, and not a group.
+/// Whether the address is a unicast address with a port: not unspecified, multicast or broadcast.
 fn is_dialable(address: &SocketAddr) -> bool {
     let ip = address.ip().to_canonical();
     let everybody = matches!(ip, IpAddr::V4(ip) if ip.is_broadcast());

@@ -50,12 +50,12 @@ pub(crate) use versions::Founded;
 /// The interval between two checks of links and members, if nothing changes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// If a check is this late, the machine lacks CPU.
-const LATE: Duration = Duration::from_millis(15);
+/// A check that runs this late shows that the machine is overloaded.
+const LATE_THRESHOLD: Duration = Duration::from_millis(15);
 /// After a late check, a new node dials nobody for one to four times this long.
-const BUSY: Duration = Duration::from_millis(1_500);
-/// How long a node is new.
-const NEW: Duration = Duration::from_secs(45);
+const BUSY_PAUSE: Duration = Duration::from_millis(1_500);
+/// How long after its start a node counts as new.
+const NEW_NODE_PERIOD: Duration = Duration::from_secs(45);
 
 /// The state of the membership, besides the member records.
 #[derive(Debug, Default)]
@@ -63,17 +63,16 @@ pub struct Membership {
     next_check: Time,
     dials: Dials,
     next_rotation: Time,
-    /// `None` if this node does not detect partitions and failures. Then everything below is
-    /// unused.
+    /// `None` if partition and failure detection is off; the fields below are then unused.
     detector: Option<Detector>,
     /// When the region last grew by more than a quarter, and how many members it had then.
     grown: (Time, usize),
     started: Time,
-    /// Until when the machine is taken to lack CPU.
+    /// Until when the machine counts as overloaded.
     late_until: Time,
     is_busy: bool,
     clocks: Clocks,
-    /// When another witness may be dialled that gossip does not need.
+    /// The earliest time to dial another witness that gossip does not need.
     next_dial: Time,
     next_reconnect: Time,
     /// The witness that was dialled last to end a partition.
@@ -95,7 +94,7 @@ pub struct Context<'a, S: Sink> {
     pub converged: bool,
     /// The id of this node.
     pub me: NodeId,
-    /// The time by the clocks of the mesh.
+    /// The current mesh time.
     pub mesh_time: WallMs,
     /// The replicated state, with the records of the members.
     pub store: &'a Store,
@@ -114,19 +113,21 @@ impl<S: Sink> Context<'_, S> {
         self.registry.by_id(node).is_some_and(|peer| self.links.get(peer).is_some())
     }
 
-    /// Whether `peer` is a member of the own region that counts. Its member record says so.
+    /// Whether `peer` is a member of this node's region, by its member record, and counts for the
+    /// quorum.
     fn in_own_region(&self, peer: PeerIx) -> bool {
         let in_own_region =
             |view: PeerView<'_>| view.is_member() && view.region == self.settings.region;
         self.registry.get(peer).is_some_and(in_own_region) && self.registry.is_counted(peer)
     }
 
-    /// Whether no write depends on the detection of partitions, and nobody asked for a fast one.
+    /// Whether partition detection may be slow: no write depends on it, and `fast` is not
+    /// configured.
     fn verdict_can_wait(&self) -> bool {
         self.settings.mode == Mode::Available && self.settings.detect != Detect::Fast
     }
 
-    /// Whether the node watches only as many members as gossip needs links.
+    /// Whether the node saves links by watching only as many members as gossip needs anyway.
     fn saves_links(&self) -> bool {
         self.registry.members() > LARGE_MESH
             && self.region_members() > 1 + self.settings.wanted_links()
@@ -138,7 +139,8 @@ impl<S: Sink> Context<'_, S> {
         self.region_members() <= WATCH_ALL_UP_TO && !self.saves_links()
     }
 
-    /// The number of members that are not known to be in another region, or not to count.
+    /// The number of members, less those known to be in another region or not to count for the
+    /// quorum.
     fn region_members(&self) -> usize {
         let region = &self.settings.region;
         let others = self.registry.members_outside(region) + self.registry.uncounted_in(region);
@@ -149,9 +151,9 @@ impl<S: Sink> Context<'_, S> {
 /// What the node has to do after [`Membership::on_timeout`].
 #[derive(Debug, Default)]
 pub struct Due {
-    /// End these links: they are dead.
+    /// Links to close because they are dead.
     pub dead_links: Vec<PeerIx>,
-    /// End this link: there are enough others.
+    /// A link to close because there are enough others.
     pub surplus: Option<PeerIx>,
     /// Write this list of suspicions.
     pub suspicions: Option<Vec<Suspicion>>,
@@ -216,7 +218,7 @@ impl Membership {
         due
     }
 
-    /// Whether the node puts off further links, because it is new and lacks CPU. While it catches
+    /// Whether the node postpones further links, because it is new and overloaded. While it catches
     /// up, each link would bring the same records again.
     #[must_use]
     pub const fn is_busy(&self) -> bool {
@@ -224,11 +226,11 @@ impl Membership {
     }
 
     fn note_lateness<S: Sink>(&mut self, context: &mut Context<'_, S>) {
-        if context.now.since(self.next_check) > LATE && self.next_check > self.started {
-            self.late_until = context.now + BUSY + context.rng.part_of(3 * BUSY);
+        if context.now.since(self.next_check) > LATE_THRESHOLD && self.next_check > self.started {
+            self.late_until = context.now + BUSY_PAUSE + context.rng.part_of(3 * BUSY_PAUSE);
         }
         self.is_busy = context.now < self.late_until
-            && context.now.since(self.started) < NEW
+            && context.now.since(self.started) < NEW_NODE_PERIOD
             && context.registry.members() > WATCH_ALL_UP_TO / 2
             && context.links.iter().next().is_some()
             && self.detector.is_some()

@@ -11,8 +11,8 @@
 //! after 15 to 25 s, and its observers probe it themselves. Each node also dials a random member
 //! now and then.
 //!
-//! Probes of an unhealthy node prove nothing (Lifeguard's local health). If it is cut off, they
-//! start again; if its timers were late, they take ten times as much longer.
+//! Probes by an unhealthy node prove nothing (Lifeguard's local health). If the node is cut off,
+//! its probes restart; if its timers were late, they are extended by ten times the delay.
 
 use core::time::Duration;
 use std::collections::BTreeSet;
@@ -25,21 +25,21 @@ use crate::peer_registry::PeerRegistry;
 use crate::time::Time;
 
 /// How long a member is probed before it is suspected.
-const PROBE: Duration = Duration::from_secs(60);
+const PROBE_DURATION: Duration = Duration::from_secs(60);
 /// How many dials have to fail in that time.
-const FAILURES: u8 = 3;
-/// How long others have to answer a probe request.
-const ANSWER: Duration = Duration::from_secs(2);
-/// How many members are probed at a time.
-const MOST: usize = 256;
+const MIN_FAILED_DIALS: u8 = 3;
+/// The timeout for answers to an indirect probe.
+const INDIRECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of concurrent probes.
+const MAX_PROBES: usize = 256;
 /// The time between two dials to a member that is probed.
-const DIAL: Duration = Duration::from_secs(5);
-/// The same if it is suspected.
-const DIAL_SUSPECT: Duration = Duration::from_secs(60);
+const DIAL_INTERVAL: Duration = Duration::from_secs(5);
+/// The time between two dials to a member that is already suspected.
+const SUSPECT_DIAL_INTERVAL: Duration = Duration::from_secs(60);
 /// After this time a member is reported to its observers.
-const REPORT: Duration = Duration::from_secs(15);
+const REPORT_AFTER: Duration = Duration::from_secs(15);
 /// How often a random member without a link is dialled, in a mesh where most have none.
-const RANDOM: Duration = Duration::from_secs(10);
+const RANDOM_DIAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The members that this node probes.
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ pub(super) struct Probe {
     pub(super) node: NodeId,
     pub(super) since: Time,
     stage: Stage,
-    /// Dials that failed since then.
+    /// The number of dials that have failed since the probe started.
     failures: u8,
     /// Whether any dial failed, also before the probe started again.
     pub(super) is_unreachable: bool,
@@ -97,7 +97,7 @@ impl Probe {
 
     fn start_again(&mut self, now: Time) {
         let is_unreachable = self.is_unreachable;
-        let new = Probe::new(self.node, now, self.next_dial, now + 2 * REPORT);
+        let new = Probe::new(self.node, now, self.next_dial, now + 2 * REPORT_AFTER);
         *self = Probe { is_unreachable, ..new };
     }
 
@@ -121,12 +121,12 @@ impl Probes {
 
     /// Starts to probe `node` after `delay`, if there is room.
     pub(super) fn start(&mut self, node: NodeId, delay: Duration, now: Time) {
-        if self.get(&node).is_none() && self.all.len() < MOST {
-            self.all.push(Probe::new(node, now, now + delay, now + REPORT + 2 * delay));
+        if self.get(&node).is_none() && self.all.len() < MAX_PROBES {
+            self.all.push(Probe::new(node, now, now + delay, now + REPORT_AFTER + 2 * delay));
         }
     }
 
-    /// `node` was reached, or it is certain that it failed.
+    /// Ends the probe, because `node` was reached or its failure is confirmed.
     pub(super) fn end(&mut self, node: &NodeId) {
         self.all.retain(|probe| probe.node != *node);
     }
@@ -134,7 +134,7 @@ impl Probes {
     pub(super) fn link_up(&mut self, node: NodeId, registry: &PeerRegistry) {
         self.end(&node);
         self.met.insert(node);
-        if self.met.len() > 2 * (registry.members() + MOST) {
+        if self.met.len() > 2 * (registry.members() + MAX_PROBES) {
             self.met.retain(|node| registry.is_known(node));
         }
     }
@@ -144,7 +144,7 @@ impl Probes {
         self.met.contains(node)
     }
 
-    /// This process did not run for `pause`.
+    /// Extends all probes, because this process was paused for `pause`.
     pub(super) fn postpone(&mut self, pause: Duration, now: Time) {
         for probe in &mut self.all {
             probe.since = now.min(probe.since + 10 * pause);
@@ -155,7 +155,8 @@ impl Probes {
     fn next_dial(&mut self, now: Time) -> Option<NodeId> {
         let due = self.all.iter_mut().filter(|probe| probe.next_dial <= now);
         let probe = due.min_by_key(|probe| probe.next_dial)?;
-        probe.next_dial = now + if probe.is_suspected() { DIAL_SUSPECT } else { DIAL };
+        probe.next_dial =
+            now + if probe.is_suspected() { SUSPECT_DIAL_INTERVAL } else { DIAL_INTERVAL };
         Some(probe.node)
     }
 }
@@ -164,7 +165,7 @@ impl Membership {
     /// A dial failed.
     pub fn dial_failed<S: Sink>(&mut self, context: &mut Context<'_, S>, node: &NodeId) {
         self.dials.failed(node);
-        let delay = context.rng.part_of(DIAL);
+        let delay = context.rng.part_of(DIAL_INTERVAL);
         if self.detector.is_none() || context.is_linked(node) {
             return;
         }
@@ -177,8 +178,8 @@ impl Membership {
         }
     }
 
-    /// A dial failed because one of the two nodes has no room for another link, so `node` may well
-    /// be alive.
+    /// Records that a dial failed because one of the two nodes is at its link limit, so `node` may
+    /// well be alive.
     pub fn dial_found_no_room(&mut self, node: &NodeId, now: Time) {
         self.dials.failed(node);
         if let Some(probe) = self.probes.get_mut(node) {
@@ -186,7 +187,7 @@ impl Membership {
         }
     }
 
-    /// `from` cannot reach `about`, and asks whether this node can.
+    /// Answers an indirect probe: `from` cannot reach `about`, and asks whether this node can.
     pub(super) fn on_probe_request<S: Sink>(
         &self,
         context: &mut Context<'_, S>,
@@ -199,7 +200,8 @@ impl Membership {
         }
     }
 
-    /// `from` can reach `about`. Only witnesses count, because this node chose them itself.
+    /// Records that `from` can reach `about`. Only witnesses count, because this node chose them
+    /// itself.
     pub(super) fn on_reachable(&mut self, from: PeerIx, about: &NodeId) {
         if self.is_witness(from)
             && let Some(probe) = self.probes.get_mut(about)
@@ -213,17 +215,17 @@ impl Membership {
     /// Takes the next step of each probe, and dials.
     pub(super) fn probe_members<S: Sink>(&mut self, context: &mut Context<'_, S>) {
         let may_be_cut_off = self.may_be_cut_off();
-        let exact = context.links_whole_region();
+        let fully_linked = context.links_whole_region();
         let is_open = |node: &NodeId| context.registry.is_known(node) && !context.is_linked(node);
         self.probes.all.retain(|probe| is_open(&probe.node));
         for probe in &mut self.probes.all {
             if may_be_cut_off {
                 probe.start_again(context.now);
-            } else if step(probe, exact, context) {
+            } else if step(probe, fully_linked, context) {
                 self.suspicions.are_counted = false;
             }
         }
-        if !exact && !self.is_busy && context.now >= self.probes.next_random {
+        if !fully_linked && !self.is_busy && context.now >= self.probes.next_random {
             self.probe_at_random(context);
         }
         if let Some(node) = self.probes.next_dial(context.now) {
@@ -237,10 +239,11 @@ impl Membership {
         }
     }
 
-    /// Dials a random member without a link. Every other time it probes one that too few observers
-    /// suspect: liars may hold back the suspicions that are missing.
+    /// Dials a random member without a link. Half of the time it instead probes a member that too
+    /// few observers suspect, because malicious observers may be withholding their suspicions.
     fn probe_at_random<S: Sink>(&mut self, context: &mut Context<'_, S>) {
-        self.probes.next_random = context.now + RANDOM / 2 + context.rng.part_of(RANDOM);
+        self.probes.next_random =
+            context.now + RANDOM_DIAL_INTERVAL / 2 + context.rng.part_of(RANDOM_DIAL_INTERVAL);
         let in_own_region = |node: &NodeId| {
             context.registry.by_id(node).is_some_and(|peer| context.in_own_region(peer))
         };
@@ -251,7 +254,7 @@ impl Membership {
             self.probes.start(node, Duration::ZERO, context.now);
             return;
         }
-        // In a small region, the witnesses that change reach every member soon enough.
+        // In a small region, the rotation of witnesses reaches every member soon enough.
         if context.region_members() <= WATCH_ALL_UP_TO {
             return;
         }
@@ -262,24 +265,25 @@ impl Membership {
     }
 }
 
-/// The next step of a probe. Returns whether there is something new to tell others.
-fn step<S: Sink>(probe: &mut Probe, exact: bool, context: &mut Context<'_, S>) -> bool {
-    let enough = probe.failures >= FAILURES;
+/// Advances a probe by one step. Returns whether this node's list of suspicions has to change.
+fn step<S: Sink>(probe: &mut Probe, fully_linked: bool, context: &mut Context<'_, S>) -> bool {
+    let enough = probe.failures >= MIN_FAILED_DIALS;
     match &probe.stage {
         Stage::Suspected => return false,
-        _ if !enough || context.now.since(probe.since) < PROBE => {
-            let report = !exact && enough && !probe.is_reported && context.now >= probe.report_at;
+        _ if !enough || context.now.since(probe.since) < PROBE_DURATION => {
+            let report =
+                !fully_linked && enough && !probe.is_reported && context.now >= probe.report_at;
             probe.is_reported |= report;
             return report;
         }
-        Stage::Direct if exact => {
+        Stage::Direct if fully_linked => {
             let to: Vec<PeerIx> = context.links.iter().map(|link| link.peer).collect();
             context.sink.send(&to, Lane::Control, &Message::ProbeRequest(probe.node));
             let at = context.now;
             let asked = to.len();
             probe.stage = Stage::Indirect { at, asked, reachable_from: Vec::new() };
         }
-        Stage::Indirect { at, .. } if context.now.since(*at) < ANSWER => {}
+        Stage::Indirect { at, .. } if context.now.since(*at) < INDIRECT_TIMEOUT => {}
         Stage::Indirect { asked, reachable_from, .. } if 2 * reachable_from.len() >= *asked => {
             probe.start_again(context.now);
         }

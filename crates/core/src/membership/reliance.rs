@@ -1,10 +1,10 @@
-//! What a member says about relays.
+//! The part of a member record that says how much the member depends on relays.
 
 use crate::codec::{Reader, Writer};
 use crate::error::Refused;
 use crate::identity::NodeId;
 
-/// How much a member needs relays. The least is the best for a voter.
+/// How much a member depends on relays. Voters are preferably members that depend on them least.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 #[non_exhaustive]
 pub enum Relayed {
@@ -17,7 +17,7 @@ pub enum Relayed {
     Mostly,
 }
 
-/// The end of a member record. It is empty unless the member needs relays.
+/// The last field of a member record. It is left out unless the member needs relays.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Reliance {
@@ -29,7 +29,7 @@ pub struct Reliance {
 }
 
 impl Reliance {
-    /// The most relays that a member names.
+    /// The maximum number of relays that a member names.
     pub const MAX_RELAYS: usize = 2;
 
     pub(super) fn write(&self, w: &mut Writer) {

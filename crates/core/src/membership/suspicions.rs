@@ -1,18 +1,18 @@
 //! Suspicions, and what follows from them: a confirmed failure or a refutation.
 //!
 //! Each node writes the members that it suspects into its slot 1, and the list is replicated like
-//! any other record. A suspicion names the member record that was the newest then. So the member
-//! refutes it by writing another one, and nobody else can.
+//! any other record. A suspicion names the member record that was current at the time. So the
+//! member can refute it by writing a new one, and nobody else can.
 //!
-//! Only the suspicions of a member's observers count. Each member record has its own observers: of
-//! the listed members of its region the 31 with the lowest hash of both. If more than half of them
-//! suspect the member for 10 s, its failure is confirmed. A refutation draws other observers, so a
-//! key that was made to become an observer is of use only once.
+//! Only the suspicions of a member's observers count. Each member record has its own observers: the
+//! 31 listed members of its region with the lowest hash of their id and the record. If more than
+//! half of them suspect the member for 10 s, its failure is confirmed. A refutation draws new
+//! observers, so a key crafted to become an observer is useful only once.
 //!
 //! A node that is cut off confirms nothing, and nobody confirms the failure of a member with which
-//! it has a link. A member whose failure was confirmed an hour ago does not count any more:
-//! otherwise crashes would raise the quorum for ever. A minority never lowers it, because it
-//! confirms nothing.
+//! it has a link. An hour after its failure, a member stops counting for the quorum; otherwise
+//! crashes would raise the quorum for ever. A minority never lowers the quorum, because it confirms
+//! nothing.
 
 use core::cmp::Reverse;
 use core::time::Duration;
@@ -31,21 +31,21 @@ use crate::time::{Time, WallMs};
 
 /// How many members observe one member.
 const OBSERVERS: usize = 31;
-/// How long enough observers have to suspect a member: the time in which it can refute them.
-const CONFIRM: Duration = Duration::from_secs(10);
-/// If a node suspects a member itself, it takes it for failed after this time, whatever the
-/// observers say.
-const CONFIRM_ALONE: Duration = Duration::from_secs(300);
-/// A member that failed this many seconds ago does not count any more.
-const EXPIRY: u32 = 3_600;
-/// The shortest time between two counts of the suspicions, and between two lists of this node.
-const UPDATE: Duration = Duration::from_secs(2);
-/// How many members are remembered that do not count any more.
-const LONG_GONE: usize = 1_024;
+/// How long a quorum of observers has to suspect a member, which gives it time to refute.
+const CONFIRM_AFTER: Duration = Duration::from_secs(10);
+/// After this time, a node's own suspicion counts as a failure, whatever the observers say.
+const CONFIRM_ALONE_AFTER: Duration = Duration::from_secs(300);
+/// The seconds after its failure at which a member stops counting for the quorum.
+const EXPIRY_SECS: u32 = 3_600;
+/// The minimum time between two counts of the suspicions, and between two lists written by this
+/// node.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(2);
+/// The maximum number of expired members that are remembered.
+const MAX_LONG_GONE: usize = 1_024;
 /// The shortest time between two refutations.
-const REFUTE: Duration = Duration::from_secs(5);
+const REFUTE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Which member record of a node: its incarnation and its place in the chain.
+/// Identifies one version of a node's member record: its incarnation and sequence number.
 pub type Version = (Incarnation, Seq);
 
 /// A member that the author of the list cannot reach.
@@ -60,7 +60,7 @@ pub struct Suspicion {
 }
 
 impl Suspicion {
-    /// Most suspicions of one list: 13 KiB.
+    /// The maximum number of suspicions in one list, which then takes 13 KiB.
     pub const MAX: usize = 255;
     const LEN: usize = 32 + 8 + 8 + 4;
 
@@ -97,32 +97,32 @@ impl Suspicion {
     }
 }
 
-/// The suspicions of a member.
+/// The state of the suspicions against one member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Suspected {
-    /// How many of its observers do.
+    /// The number of its observers that suspect it.
     pub observers: usize,
-    /// How many have to, to confirm that it failed.
+    /// The number of observers needed to confirm its failure.
     pub quorum: usize,
-    /// Whether enough of them did for long enough.
+    /// Whether a quorum has suspected it for long enough.
     pub confirmed: bool,
-    /// Whether this node probed it in vain.
+    /// Whether this node's own probe of it has failed.
     pub by_this_node: bool,
 }
 
 /// The suspicions of all members.
 #[derive(Debug, Default)]
 pub(super) struct Suspicions {
-    /// By node.
+    /// Sorted by node.
     suspects: Vec<Suspect>,
-    /// Those of this node.
+    /// This node's own suspicions.
     own: Vec<Suspicion>,
     /// Whether nothing changed since they were counted.
     pub(super) are_counted: bool,
     next_count: Time,
     next_list: Time,
     next_refutation: Time,
-    /// Members that failed so long ago that they do not count any more; at most [`LONG_GONE`].
+    /// Members that failed so long ago that they do not count any more; at most [`MAX_LONG_GONE`].
     long_gone: BTreeSet<NodeId>,
 }
 
@@ -142,26 +142,26 @@ struct Suspect {
     is_observed: bool,
     /// Whether this node suspects it.
     is_suspected: bool,
-    /// The least id of the other nodes that suspect it.
+    /// The smallest id among the other nodes that suspect it.
     first: Option<NodeId>,
 }
 
 impl Suspect {
     fn is_confirmed(&self, now: Time) -> bool {
-        self.confirmed.is_some_and(|since| now.since(since) >= CONFIRM)
+        self.confirmed.is_some_and(|since| now.since(since) >= CONFIRM_AFTER)
     }
 }
 
 impl Suspicions {
-    /// This process did not run for `pause`.
+    /// Delays all confirmations, because this process was paused for `pause`.
     pub(super) fn postpone(&mut self, pause: Duration, now: Time) {
         for since in self.suspects.iter_mut().filter_map(|suspect| suspect.confirmed.as_mut()) {
             *since = now.min(*since + 10 * pause);
         }
     }
 
-    /// `node` is alive. If it stays suspected, its failure has to be confirmed anew.
-    pub(super) fn is_alive(&mut self, node: &NodeId) {
+    /// Records that `node` is alive. If it stays suspected, its failure has to be confirmed again.
+    pub(super) fn note_alive(&mut self, node: &NodeId) {
         self.are_counted &= self.suspects.is_empty() && self.own.is_empty();
         self.suspects.retain(|suspect| suspect.node != *node);
         self.long_gone.remove(node);
@@ -207,11 +207,11 @@ impl Membership {
     /// `node` wrote a new member record, which refutes every suspicion of the older one.
     pub fn refuted(&mut self, node: &NodeId) {
         self.probes.end(node);
-        self.suspicions.is_alive(node);
+        self.suspicions.note_alive(node);
         self.suspicions.are_counted = false;
     }
 
-    /// A list of suspicions or the members changed.
+    /// Schedules a recount, because a list of suspicions or the set of members has changed.
     pub const fn suspicions_changed(&mut self) {
         self.suspicions.are_counted = false;
     }
@@ -227,7 +227,7 @@ impl Membership {
         self.suspicions.suspects.len()
     }
 
-    /// The members that suspect `node`, if there are any.
+    /// The state of the suspicions against `node`, if there are any.
     #[must_use]
     pub fn suspected(&self, node: &NodeId, now: Time) -> Option<Suspected> {
         let by_this_node = self.probes.get(node).is_some_and(Probe::is_suspected);
@@ -243,7 +243,8 @@ impl Membership {
         })
     }
 
-    /// Counts the suspicions if they changed, and does what follows from them.
+    /// Recounts the suspicions if they changed, confirms failures, and decides whether to refute or
+    /// to write a new list.
     pub(super) fn handle_suspicions<S: Sink>(
         &mut self,
         context: &mut Context<'_, S>,
@@ -253,9 +254,10 @@ impl Membership {
         if !self.suspicions.are_counted && context.now >= self.suspicions.next_count {
             self.count_suspicions(context);
         }
-        let long_ago = seconds(context.mesh_time).saturating_sub(EXPIRY);
+        let long_ago = seconds(context.mesh_time).saturating_sub(EXPIRY_SECS);
         for suspect in &mut self.suspicions.suspects {
-            // A new node has to hear of old failures, otherwise it would never find a quorum.
+            // A new node has to accept old failures even while it is cut off, or it would never
+            // reach a quorum.
             let is_old = suspect.since <= long_ago && !self.probes.has_met(&suspect.node);
             let confirmed = suspect.count >= suspect.quorum && (!may_be_cut_off || is_old);
             suspect.confirmed = suspect.confirmed.or(Some(context.now)).filter(|_| confirmed);
@@ -265,17 +267,18 @@ impl Membership {
             self.probe_as_observer(context);
         }
         let suspicions = &mut self.suspicions;
-        // Others may know of other members and count more suspicions, so this node is early.
+        // Refute before the quorum is reached: other nodes may know more members and count more
+        // suspicions.
         let is_close = |me: &Suspect| me.count > 0 && me.count >= me.quorum - me.quorum / 4;
         due.refute = suspicions.get(&context.me).is_some_and(is_close)
             && context.now >= suspicions.next_refutation;
         if due.refute {
-            suspicions.next_refutation = context.now + REFUTE;
+            suspicions.next_refutation = context.now + REFUTE_INTERVAL;
         }
         if context.now >= suspicions.next_list
             && context.suspicions_of(&context.me) != suspicions.own
         {
-            suspicions.next_list = context.now + UPDATE;
+            suspicions.next_list = context.now + UPDATE_INTERVAL;
             due.suspicions = Some(suspicions.own.clone());
         }
     }
@@ -317,7 +320,7 @@ impl Membership {
         self.suspicions.own = own;
         self.suspicions.suspects = suspects;
         self.suspicions.are_counted = true;
-        self.suspicions.next_count = context.now + UPDATE;
+        self.suspicions.next_count = context.now + UPDATE_INTERVAL;
     }
 
     /// Counts how many observers of one member suspect it; `None` if it is not a member any more.
@@ -372,8 +375,8 @@ impl Membership {
         own
     }
 
-    /// Members that this node reports to their observers, because none of those suspects them yet.
-    /// If several nodes report a member, the one with the least id goes on.
+    /// The members that this node reports to their observers, because none of those suspects them
+    /// yet. If several nodes report a member, only the one with the smallest id continues.
     fn reports<S: Sink>(&self, context: &Context<'_, S>, suspects: &[Suspect]) -> Vec<Suspicion> {
         if context.links_whole_region() {
             return Vec::new();
@@ -392,14 +395,14 @@ impl Membership {
         reports.filter(|one| context.version_of(&one.node) == Some(one.version)).collect()
     }
 
-    /// Takes members off the list whose failure is confirmed, and those that this node suspected
-    /// for very long. Stops to count those that failed before `long_ago`.
+    /// Unlists the members whose failure is confirmed, or that this node has suspected for very
+    /// long. Those that failed before `long_ago` stop counting for the quorum.
     fn confirm_failures<S: Sink>(&mut self, context: &mut Context<'_, S>, long_ago: u32) {
         let now = context.now;
         let confirmed = self.suspicions.suspects.iter().filter(|suspect| suspect.is_confirmed(now));
         let mut failed: Vec<(NodeId, u32)> = confirmed.map(|one| (one.node, one.since)).collect();
         let alone = self.probes.iter().filter(|probe| probe.is_suspected());
-        let alone = alone.filter(|probe| now.since(probe.since) >= CONFIRM_ALONE);
+        let alone = alone.filter(|probe| now.since(probe.since) >= CONFIRM_ALONE_AFTER);
         failed.extend(alone.map(|probe| (probe.node, u32::MAX)));
         for (node, since) in failed {
             if context.is_linked(&node) {
@@ -410,7 +413,7 @@ impl Membership {
                 context.sink.emit(Event::MemberFailed(node));
             } else if since > long_ago || !context.registry.forget(&node) {
                 continue;
-            } else if self.suspicions.long_gone.len() < LONG_GONE {
+            } else if self.suspicions.long_gone.len() < MAX_LONG_GONE {
                 self.suspicions.long_gone.insert(node);
             }
             self.probes.end(&node);
@@ -423,14 +426,14 @@ impl Membership {
         let open = |suspect: &&Suspect| suspect.is_observed && !suspect.is_suspected;
         for suspect in self.suspicions.suspects.iter().filter(open) {
             if !context.is_linked(&suspect.node) {
-                let delay = context.rng.part_of(UPDATE);
+                let delay = context.rng.part_of(UPDATE_INTERVAL);
                 self.probes.start(suspect.node, delay, context.now);
             }
         }
     }
 }
 
-/// Wall time as suspicions say it.
+/// Wall time in seconds, as used in suspicions.
 fn seconds(wall: WallMs) -> u32 {
     u32::try_from(wall.0 / 1_000).unwrap_or(u32::MAX)
 }

@@ -1,5 +1,5 @@
-//! What a member record says about versions and its author's [`Conduct`]. Protocol version 1 has
-//! only the highest version that the member reads. The rest follows the fields of [`Member`], where
+//! The versions and the [`Conduct`] flags in a member record. Under protocol version 1 it has only
+//! the highest version that the member reads. The rest follows the fields of [`Member`], where
 //! older nodes ignore it.
 
 use super::{Conduct, Member, Reliance};

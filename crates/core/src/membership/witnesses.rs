@@ -8,7 +8,7 @@ use super::links::{Dials, MAX_URGENT};
 use super::{Context, Membership};
 use crate::identity::PeerIx;
 use crate::messages::{Lane, Message, Sink};
-use crate::partition::{Census, Change, Detector, Heartbeat, OwnVoice, PartitionStatus};
+use crate::partition::{Census, Change, Detector, Heartbeat, OwnVote, PartitionStatus};
 use crate::telemetry::{Event, Operation};
 use crate::time::{Now, Time};
 
@@ -24,7 +24,7 @@ const FURTHER_DIALS: usize = 2;
 /// first 64 that they know, and soon end most of these links.
 const GROWTH_PAUSE: Duration = Duration::from_secs(5);
 /// The time between two dials to members of a small region that gossip does not need. All nodes
-/// begin with them at the same moment, and their handshakes would delay updates.
+/// start these dials at the same moment, and a burst of handshakes would delay updates.
 const DIAL_PAUSE: Duration = Duration::from_millis(200);
 /// The number of neighbours on each side of a node in the ring of ids.
 const NEIGHBOURS: usize = 5;
@@ -40,7 +40,7 @@ impl Membership {
         self.partition() == PartitionStatus::Healthy
     }
 
-    /// Whether the others may be right and this node cut off. Of two members, neither can know.
+    /// Whether this node may be the one that is cut off. In a mesh of two, neither can tell.
     pub(super) fn may_be_cut_off(&self) -> bool {
         !self.is_healthy() || self.detector.as_ref().is_some_and(Detector::is_alone)
     }
@@ -52,13 +52,13 @@ impl Membership {
     }
 
     /// Sets whether this node counts for its own quorum.
-    pub(crate) const fn set_own_voice(&mut self, voice: OwnVoice) {
+    pub(crate) const fn set_own_vote(&mut self, vote: OwnVote) {
         if let Some(detector) = &mut self.detector {
-            detector.own_voice = voice;
+            detector.own_vote = vote;
         }
     }
 
-    /// Something came from `peer`.
+    /// Records that a message came from `peer`.
     pub fn heard(&mut self, peer: PeerIx, now: Time) {
         if let Some(detector) = &mut self.detector {
             detector.heard(peer, now);
@@ -83,7 +83,7 @@ impl Membership {
         }
     }
 
-    /// The clock of `peer` is `ahead_ms` milliseconds ahead of the own one.
+    /// Records that the clock of `peer` is `ahead_ms` milliseconds ahead of this node's.
     pub fn heard_clock(&mut self, peer: PeerIx, ahead_ms: i64, now: Now) {
         if self.is_witness(peer) {
             self.clocks.hear(peer, ahead_ms, now);
@@ -103,7 +103,7 @@ impl Membership {
         self.clocks.skew(now)
     }
 
-    /// How far mesh time is ahead of the clocks of so many peers that they may be right.
+    /// How far mesh time is ahead of the slowest third of the clocks, which may be the right ones.
     #[must_use]
     pub fn clock_lead(&self, now: Now) -> Duration {
         self.clocks.lead(now)
@@ -121,7 +121,7 @@ impl Membership {
         }
         if let Some(view) = context.registry.get(peer) {
             self.probes.link_up(view.id, context.registry);
-            self.suspicions.is_alive(&view.id);
+            self.suspicions.note_alive(&view.id);
         }
         if has_reconnected && context.is_active {
             self.reconnect(context, FURTHER_DIALS);
@@ -216,8 +216,8 @@ impl Membership {
         *before = members.min(*before);
     }
 
-    /// Brings the witnesses in line with the members: all of a small region, a random sample of a
-    /// large one, and of a small one while it grows.
+    /// Updates the witnesses after changes of membership. In a small region they are all members;
+    /// in a large one, or a small one that is growing, a random sample.
     pub(super) fn draw_witnesses<S: Sink>(&mut self, context: &mut Context<'_, S>) {
         let rotate = self.detector.is_some() && self.is_healthy() && self.rotate(context);
         let members = census(context).members;
@@ -243,10 +243,10 @@ impl Membership {
         self.sample_witnesses(context, grows, rotate);
     }
 
-    /// Adds the witnesses that are missing and drops surplus ones. Silent witnesses stay, otherwise
-    /// none of a sample would ever be silent. Now and then one gives way to another member, so that
-    /// those that this node met first are not preferred for long. While the region `grows`, all
-    /// stay, and the links that exist come first.
+    /// Adds missing witnesses and drops surplus ones. Silent witnesses are not replaced for being
+    /// silent, or the sample would never show a partition. With `rotate`, a random one is replaced,
+    /// so that the members that this node met first are not preferred for long. While the region
+    /// `grows`, all are kept, and members with an existing link are added first.
     fn sample_witnesses<S: Sink>(
         &mut self,
         context: &mut Context<'_, S>,
@@ -326,8 +326,9 @@ fn send_heartbeats(sink: &mut impl Sink, heartbeats: Vec<Heartbeat>) {
 /// The witnesses that are not neighbours of this node in the ring of their ids.
 fn distant<S: Sink>(context: &Context<'_, S>, detector: &Detector) -> Vec<PeerIx> {
     let mut ring: Vec<PeerIx> = detector.witnesses().collect();
-    let place = |peer: &PeerIx| context.registry.get(*peer).map(|m| (m.id < context.me, m.id));
-    ring.sort_by_cached_key(place);
+    let ring_position =
+        |peer: &PeerIx| context.registry.get(*peer).map(|m| (m.id < context.me, m.id));
+    ring.sort_by_cached_key(ring_position);
     let end = ring.len().saturating_sub(NEIGHBOURS);
     ring.get(NEIGHBOURS..end).unwrap_or_default().to_vec()
 }
