@@ -33,7 +33,7 @@ use crate::topics::Span;
 pub enum Message {
     /// A frame, proof, head or conviction, encoded with its signature.
     Signed(Bytes),
-    /// The state of the sender in short.
+    /// A digest of the sender's state.
     Digest(Digest),
     /// Frames that the sender holds and the receiver may lack.
     Have(ScopeId, Vec<FrameRef>),
@@ -79,7 +79,7 @@ pub enum Message {
     ReportHeld(Stage, u64),
 }
 
-/// A request or an answer, whose content the node passes on unread.
+/// A request or a response. The node passes its body on without reading it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Call {
     /// The id of the request, which its answer repeats.
@@ -90,7 +90,7 @@ pub struct Call {
     pub body: Bytes,
 }
 
-/// The most frame names or spans in one message.
+/// The maximum number of frame names or spans in one message.
 pub const MAX_REFS: usize = 256;
 
 const PROOFS: u8 = 6;
@@ -245,8 +245,8 @@ impl Message {
     }
 }
 
-/// What a message of the digest lane is about: its tag, and the scope of a digest. A newer message
-/// replaces a waiting one with the same subject.
+/// The coalescing key of a message on the digest lane: its tag, and for a digest its scope. A newer
+/// message replaces a queued one with the same key.
 #[must_use]
 pub fn subject(message: &[u8]) -> &[u8] {
     let len = if message.first() == Some(&DIGEST) { 9 } else { 1 };
@@ -284,17 +284,17 @@ impl Digest {
     }
 }
 
-/// Where a part of the records of one author begins, by scope and slot.
+/// The start of one page of an author's records: a scope and a slot.
 pub type Page = (Scope, Slot);
 
-/// The end of one part of the records of the receiver.
+/// Ends one page of the answer to [`Message::Recover`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Recovered {
     /// The number of messages that were sent for it.
     pub sent: u32,
     /// The region of the sender.
     pub region: ScopeId,
-    /// Where the next part begins; `None` if this was the last one.
+    /// The start of the next page; `None` if this was the last one.
     pub next: Option<Page>,
 }
 
@@ -398,9 +398,9 @@ pub enum RangeContent {
 }
 
 impl Ranges {
-    /// The most ranges in a message.
+    /// The maximum number of ranges in a message.
     pub const MAX_RANGES: usize = 256;
-    /// The most items in a range. Longer lists are cut.
+    /// The maximum number of items in a range. Longer lists are cut.
     pub const MAX_ITEMS: usize = 1_024;
     /// The longest message in bytes.
     pub const MAX_LEN: usize = 64 * 1024;
@@ -528,7 +528,8 @@ pub enum Close {
     Expired,
     /// Nothing arrived for a long time.
     Silent,
-    /// The nodes speak different versions. The reason is that of the node that closes: one byte.
+    /// The nodes speak different versions. The close reason is one byte: the version of the node
+    /// that closes.
     Version,
 }
 

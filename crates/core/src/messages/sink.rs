@@ -43,8 +43,8 @@ pub enum Input<'a> {
     Publish(WriteId, Scope, &'a str, &'a Key, &'a Bytes),
     /// An agent sends a direct message.
     Send(WriteId, &'a Draft),
-    /// Somebody has read the direct messages for an agent, or all, up to this place in the inbox.
-    /// They are removed.
+    /// The direct messages for an agent were read up to this place in the inbox, and are to be
+    /// removed.
     Read(WriteId, &'a str, MailId),
     /// All batches up to this one were written to disk, or have failed.
     Persisted(PersistId, Result<(), StoreFault>),
@@ -75,7 +75,7 @@ pub enum Input<'a> {
     Moved(&'a [SocketAddr]),
     /// The leaders of the mesh or of a region have changed.
     Roles(&'a Roles),
-    /// These are the numbers of this node's agents from now on.
+    /// New numbers of this node's agents, which replace the previous ones.
     Numbers(Summary),
     /// The application leaves the mesh.
     Leave {
@@ -154,7 +154,8 @@ pub trait Sink {
     fn send(&mut self, to: &[PeerIx], lane: Lane, message: &Message);
     /// Writes a batch to disk. [`Input::Persisted`] acknowledges one or several batches in order.
     fn persist(&mut self, batch: Persist);
-    /// The batch of the next [`Sink::persist`] holds these writes. No peer has been sent them yet.
+    /// Announces the writes in the batch of the next [`Sink::persist`]. They have not been sent to
+    /// any peer yet.
     fn storing(&mut self, _writes: &[(WriteId, Receipt)]) {}
     /// Keeps a verified message of another node for the next start, which gets it in
     /// [`Restored::others`](crate::node::Restored::others). Peers hold it as well, so nobody waits
@@ -162,7 +163,7 @@ pub trait Sink {
     fn keep(&mut self, _message: &Bytes) {}
     /// Deletes everything that was kept.
     fn drop_kept(&mut self) {}
-    /// Ends a write.
+    /// Completes a write with its receipt or error.
     fn done(&mut self, id: WriteId, result: Result<Receipt, WriteError>);
     /// A view may have changed.
     fn changed(&mut self, scope: Scope, kind: ValueKind, key: &[u8]);
@@ -175,11 +176,12 @@ pub trait Sink {
     fn call(&mut self, _from: Caller, _call: &Call) {}
     /// [`Node::announced_groups`](crate::node::Node::announced_groups) has changed.
     fn group_announced(&mut self) {}
-    /// Whether so many new frames wait for a link that the node should sign no more for the moment.
+    /// Backpressure: whether so many frames are queued on a link that the node should sign no more
+    /// for now.
     fn is_busy(&self) -> bool {
         false
     }
-    /// Whether the caller has further inputs at hand, which may share the next frame. It has to
+    /// Whether the caller has more inputs ready, which could share the next frame. If so, it has to
     /// call [`Node::sign_due`](crate::node::Node::sign_due) after them.
     fn has_more(&self) -> bool {
         false
