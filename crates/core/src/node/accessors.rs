@@ -1,4 +1,4 @@
-//! What the caller can read of a node.
+//! Read-only accessors of a [`Node`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;

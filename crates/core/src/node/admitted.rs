@@ -1,5 +1,5 @@
-//! The admission of authors, where a mesh asks for proofs. Records of an author are accepted once
-//! its proof is known, so that invented keys cost nothing.
+//! Admission of authors, in a mesh that requires proofs. An author's records are accepted only once
+//! its proof is known, so that records of invented keys take no memory.
 //!
 //! ```text
 //!   a new member          its first record is its member record, which contains the proof
@@ -74,8 +74,8 @@ impl Node {
                 .is_some_and(|proof| self.admitted.admit(&self.settings, &proof))
     }
 
-    /// Forgets the proofs of nodes of which nothing is left. There are more and more of them, and a
-    /// peer could send all that it knows.
+    /// Drops the proofs of nodes that have no records left. They would accumulate otherwise, and a
+    /// peer could send every proof that it knows.
     pub(super) fn forget_unused_proofs(&mut self) {
         let Node { replicas, admitted, .. } = self;
         let authors: BTreeSet<&NodeId> =
@@ -83,8 +83,8 @@ impl Node {
         admitted.retain(|node| authors.contains(node));
     }
 
-    /// What the next start needs besides the records of others: the proofs of authors that have no
-    /// member record, and the departures.
+    /// What the next start needs besides the records of others: the proofs of authors without a
+    /// member record, and the denials of nodes that left.
     #[must_use]
     pub fn besides_records(&self) -> Vec<Bytes> {
         let mesh = self.store(Scope::Mesh);

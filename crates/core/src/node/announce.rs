@@ -12,7 +12,7 @@ use crate::error::WriteError;
 use crate::frame::{Kind, RecordHead, Slot};
 use crate::membership::{Member, Reliance, Suspicion};
 use crate::messages::Sink;
-use crate::partition::OwnVoice;
+use crate::partition::OwnVote;
 use crate::time::{Hlc, WallMs};
 
 impl Node {
@@ -22,8 +22,8 @@ impl Node {
             return;
         }
         self.writer.proof = proof;
-        self.own_voice =
-            if self.is_ephemeral(&self.id()) { OwnVoice::Never } else { OwnVoice::Counts };
+        self.own_vote =
+            if self.is_ephemeral(&self.id()) { OwnVote::Never } else { OwnVote::Counts };
         if self.phase == Phase::Ready {
             self.announce(now, Scope::Mesh, false, sink);
         }
@@ -90,12 +90,14 @@ impl Node {
         writer.next.push(Unsigned { slot, hlc, bytes, write: None });
     }
 
-    /// Publishes the index of this node's agents with the next frame. The node does not read it.
-    /// Returns whether it was new, or `None` if the node cannot write yet.
+    /// Publishes the index of this node's agents with the next frame; the index is opaque to the
+    /// node. Returns whether it changed, or `None` if the node cannot write yet.
     pub fn announce_agents(&mut self, now: Now, index: &[u8]) -> Option<bool> {
-        (self.phase == Phase::Ready).then_some(())?;
-        let (writer, room) = self.writer_and_room(now, Scope::Mesh);
-        let old = writer.own_record(room, Slot::AGENTS.into());
+        if self.phase != Phase::Ready {
+            return None;
+        }
+        let (writer, ctx) = self.writer_and_context(now, Scope::Mesh);
+        let old = writer.own_record(ctx, Slot::AGENTS.into());
         let is_new = old.map_or(&[][..], |live| live.record.payload) != index;
         if is_new {
             let head = RecordHead::new(Slot::AGENTS, Kind::AGENTS, Hlc::default());
@@ -129,7 +131,7 @@ impl Node {
         }
     }
 
-    /// Refutes the suspicions of this node: a new member record makes them void.
+    /// Refutes the suspicions against this node by writing a new member record.
     pub(super) fn refute(&mut self, now: Now, sink: &mut impl Sink) {
         if self.phase == Phase::Ready {
             self.announce(now, Scope::Mesh, false, sink);
@@ -146,8 +148,8 @@ impl Node {
         }
     }
 
-    /// Says goodbye, after the writes that wait for a frame. With `purge` the others also delete
-    /// all earlier records of this node.
+    /// Writes the goodbye, after the queued writes. With `purge`, peers also delete all earlier
+    /// records of this node.
     pub(super) fn on_leave(&mut self, now: Now, purge: bool, sink: &mut impl Sink) {
         if self.phase == Phase::Ready {
             self.sign_all(now, sink);
@@ -170,8 +172,8 @@ impl Node {
         self.phase = Phase::Left;
     }
 
-    /// A node with a pass makes its key worthless for later starts, also for somebody who copied
-    /// it.
+    /// If the node has a pass, denies its own later incarnations, so that nobody can use a copy of
+    /// its key.
     fn deny_later_starts(&mut self, now: Now, sink: &mut impl Sink) {
         let Ok(pass) = Pass::decode(&self.writer.proof) else { return };
         let last = self.writer_incarnation();

@@ -65,7 +65,7 @@ impl Node {
         if !self.store(Scope::Mesh).is_news(denial) {
             return;
         }
-        // Only the latest departures are kept, so one from the future would displace others.
+        // Only the latest departures are kept, so one dated in the future would displace others.
         let latest = self.mesh_time(now).0.saturating_add(MAX_AHEAD.as_millis() as u64);
         if denial.is_of_itself() && denial.at.0 > latest {
             self.on_refused(now, via, Refused::Future, sink);
@@ -129,7 +129,7 @@ impl Node {
         let key = Bytes::copy_from_slice(&denial.node.0);
         let bytes = Message::Denial(denial.clone()).encode();
         if denial.is_of_itself() && denial.node != self.id() {
-            // There are always more of them, and what is kept gets tidied.
+            // Departures accumulate, so store them with the records of others, which are compacted.
             return sink.keep(&bytes);
         }
         self.persist(Vec::new(), vec![Stored { key, bytes }], sink);
@@ -159,7 +159,8 @@ impl Node {
     }
 
     fn own_node_denied(&mut self, denial: &Denial, sink: &mut impl Sink) {
-        // Otherwise it leaves now, or it has started again since.
+        // The denial does not cover this incarnation: the node is leaving now, or has restarted
+        // since.
         if !denial.void().contains(&self.writer_incarnation()) {
             return;
         }
@@ -170,7 +171,7 @@ impl Node {
         }
     }
 
-    /// This node was denied or retired.
+    /// Stops all activity, because this node was denied or retired.
     pub(super) fn stop_taking_part(&mut self, sink: &mut impl Sink) {
         self.recovery = None;
         self.phase = Phase::Denied;

@@ -1,7 +1,7 @@
 //! Turns the write of an application into records of the next frame.
 
 use super::frames::By;
-use super::slots::{Room, is_spare};
+use super::slots::{SlotContext, is_spare};
 use super::writer::{ScopeWriter, check_stamp};
 use super::{Node, NodeId, Now, Scope};
 use crate::crdt::drafting::{plan, plan_clearing, subjects_of};
@@ -21,28 +21,34 @@ struct Drafted {
 }
 
 impl ScopeWriter {
-    fn draft(&self, room: Room<'_>, edit: &Edit, clock: &mut Clock) -> Result<Drafted, WriteError> {
-        let (me, wall) = (room.me, room.now.wall);
+    fn draft(
+        &self,
+        ctx: SlotContext<'_>,
+        edit: &Edit,
+        clock: &mut Clock,
+    ) -> Result<Drafted, WriteError> {
+        let (me, wall) = (ctx.me, ctx.now.wall);
         let whole = |kind| Subject { kind, key: edit.key().as_bytes(), member: None };
         let (slots, records) = match edit {
             Edit::Lasting(op) | Edit::Expiring(op, _) => {
-                self.records_about(room, &Vec::from_iter(subjects_of(op)))
+                self.records_about(ctx, &subjects_of(op).collect::<Vec<_>>())
             }
-            Edit::Clear(_) => self.records_about(room, &ValueKind::ALL.map(whole)),
+            Edit::Clear(_) => self.records_about(ctx, &ValueKind::ALL.map(whole)),
         };
-        let planned = match edit {
-            Edit::Lasting(op) => Vec::from_iter(plan(op, None, me, &records, clock, wall)?),
+        let planned: Vec<_> = match edit {
+            Edit::Lasting(op) => plan(op, None, me, &records, clock, wall)?.into_iter().collect(),
             Edit::Expiring(op, ttl) => {
-                Vec::from_iter(plan(op, Some(*ttl), me, &records, clock, wall)?)
+                plan(op, Some(*ttl), me, &records, clock, wall)?.into_iter().collect()
             }
             Edit::Clear(_) => {
                 let clear = |kind| plan_clearing(whole(kind), me, &records, clock, wall);
                 ValueKind::ALL.into_iter().filter_map(clear).collect()
             }
         };
-        let slot_of = |own: LiveRecord<'_>| Some(slots[records.iter().position(|it| it.is(&own))?]);
+        let slot_of =
+            |own: LiveRecord<'_>| Some(slots[records.iter().position(|live| live.is(&own))?]);
         let drafts = planned.into_iter().map(|(draft, own)| (draft, own.and_then(slot_of)));
-        let mut others = Vec::from_iter(records.iter().map(|live| live.author));
+        let mut others: Vec<_> = records.iter().map(|live| live.author).collect();
         others.retain(|author| *author != me);
         others.sort_unstable();
         others.dedup();
@@ -51,8 +57,8 @@ impl ScopeWriter {
 }
 
 impl Node {
-    /// Takes a write as [`Input::Write`](crate::messages::Input::Write) does, which can only carry
-    /// the writes of protocol version 1.
+    /// Like [`Input::Write`](crate::messages::Input::Write), but also takes the writes that
+    /// protocol version 2 adds.
     pub fn edit(
         &mut self,
         now: Now,
@@ -78,9 +84,9 @@ impl Node {
         self.update_settled(now, scope);
         let (lead, has_disk) = (self.membership.clock_lead(now), self.settings.has_disk);
         let mut clock = self.writer.clock.clone();
-        let (writer, room) = self.writer_and_room(now, scope);
-        let Drafted { drafts, others } = writer.draft(room, edit, &mut clock)?;
-        drafts.iter().try_for_each(|(draft, _)| check_stamp(draft.hlc, room.now.wall, lead))?;
+        let (writer, ctx) = self.writer_and_context(now, scope);
+        let Drafted { drafts, others } = writer.draft(ctx, edit, &mut clock)?;
+        drafts.iter().try_for_each(|(draft, _)| check_stamp(draft.hlc, ctx.now.wall, lead))?;
         // Version 1 would show an expired counter as zero.
         let is_new = matches!(edit, Edit::Expiring(Op::Incr { .. }, _));
         let clears = drafts.iter().any(|(draft, _)| draft.tombstone && draft.kind.0 > Kind::MIN.0);
@@ -88,11 +94,11 @@ impl Node {
             return Err(WriteError::Outdated);
         }
         // Values of this node that are hidden now, and those of gone authors, can be dropped.
-        let leaves_work =
-            !drafts.is_empty() && (clears || others.iter().any(|it| self.is_gone(it)));
+        let needs_cleanup =
+            !drafts.is_empty() && (clears || others.iter().any(|author| self.is_gone(author)));
         let (mut seq, hlc) = (None, clock.last());
         self.writer.clock = clock;
-        let (writer, room) = self.writer_and_room(now, scope);
+        let (writer, ctx) = self.writer_and_context(now, scope);
         let (key, count) = (edit.key().clone(), drafts.len());
         for (number, (draft, own)) in (1..).zip(drafts) {
             let Draft { kind, tombstone, shared, payload, hlc, ttl_ds, replaces, outgrown } = draft;
@@ -100,18 +106,18 @@ impl Node {
             let slot =
                 match own.filter(|own| replaces.is_some() && (is_deletion || !is_spare(*own))) {
                     Some(slot) => slot,
-                    None => writer.take_slot(room, payload.len(), is_deletion)?,
+                    None => writer.take_slot(ctx, payload.len(), is_deletion)?,
                 };
             if let Some((own, (head, payload))) = own.zip(outgrown) {
-                writer.push(own, &head, &agent, &payload, None, room.now);
+                writer.push(own, &head, &agent, &payload, None, ctx.now);
             }
             let trace = sink.trace(scope, payload.len());
             let plain = RecordHead::new(slot.number(), kind, hlc);
             let head = RecordHead { tombstone, shared, ttl_ds, trace, ..plain };
             let waits = (has_disk && number == count).then(|| (id, key.clone()));
-            seq = Some(writer.push(slot, &head, &agent, &payload, waits, room.now));
+            seq = Some(writer.push(slot, &head, &agent, &payload, waits, ctx.now));
         }
-        if leaves_work {
+        if needs_cleanup {
             writer.search_soon(now);
         }
         if !has_disk || seq.is_none() {

@@ -1,11 +1,12 @@
-//! Frees the room of values whose author is gone. The node whose record hides such a value writes
-//! an erasure, and each replica drops the value while it takes the author for gone. An erasure has
-//! no power over a member, except that the member gives the values up itself (ADR 0072).
+//! Erases the hidden values of authors that are gone, to free their memory. The node whose record
+//! hides such a value writes an erasure, and each replica drops the value for as long as it
+//! considers the author gone. An erasure does not affect a live member, except that the member then
+//! deletes the values itself (ADR 0072).
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::tidy::{AT_A_TIME, MAX_READS, contested};
+use super::tidy::{DROP_BATCH, MAX_READS, contested};
 use super::{Node, NodeId, Now, Scope};
 use crate::crdt::store::EntryIx;
 use crate::crdt::store::erasures::Erasure;
@@ -17,9 +18,9 @@ use crate::membership::Presence;
 use crate::messages::Sink;
 use crate::time::{Hlc, Time};
 
-/// How often a node looks for authors that have gone after their erasures arrived.
+/// How often a node checks for authors that have gone since their erasures arrived.
 const SWEEP_EVERY: Duration = Duration::from_secs(5);
-/// The most erasures that one search writes.
+/// The maximum number of erasures that one search writes.
 const MAX_WRITTEN: usize = 512;
 
 /// The authors whose erased records were dropped.
@@ -29,7 +30,7 @@ pub(super) struct Swept {
     next: Time,
 }
 
-/// Is told the keys whose records were dropped.
+/// Called with each key whose records were dropped.
 type OnErased<'a> = &'a mut dyn FnMut(Scope, ValueKind, &[u8]);
 
 /// The records to erase, by their author and group of slots.
@@ -60,7 +61,7 @@ impl Node {
         }
         let slots = changed.iter().filter_map(|entry| store.slot_and_record(*entry));
         let near = slots.flat_map(|(slot, _)| store.erasures_near(author, slot));
-        for erasure in BTreeSet::from_iter(near) {
+        for erasure in near.collect::<BTreeSet<_>>() {
             // The merge has reported these keys already.
             self.apply_erasure(scope, erasure, &mut |_, _, _| ());
         }
@@ -98,13 +99,16 @@ impl Node {
             return;
         }
         let is_named = |author: &NodeId| {
-            Scope::ALL.into_iter().any(|it| self.store(it).erasures_of(author).next().is_some())
+            Scope::ALL
+                .into_iter()
+                .any(|scope| self.store(scope).erasures_of(author).next().is_some())
         };
         let authors = self.store(Scope::Mesh).authors().copied();
-        let gone = BTreeSet::from_iter(authors.filter(|it| is_named(it) && self.is_gone(it)));
-        for author in Vec::from_iter(gone.difference(&self.swept.authors).copied()) {
+        let gone: BTreeSet<_> =
+            authors.filter(|author| is_named(author) && self.is_gone(author)).collect();
+        for author in gone.difference(&self.swept.authors).copied().collect::<Vec<_>>() {
             for scope in Scope::ALL {
-                for erasure in Vec::from_iter(self.store(scope).erasures_of(&author)) {
+                for erasure in self.store(scope).erasures_of(&author).collect::<Vec<_>>() {
                     self.apply_erasure(scope, erasure, on);
                 }
             }
@@ -112,17 +116,18 @@ impl Node {
         self.swept = Swept { authors: gone, next: now.mono + SWEEP_EVERY };
     }
 
-    /// Gives up the own records that were erased while the others took this node for gone.
+    /// Deletes the own records that were erased while the other nodes considered this one gone.
     pub(super) fn obey_erasures(&mut self, now: Now, scope: Scope) {
-        let (writer, room) = self.writer_and_room(now, scope);
-        let void = room.store.erasures_of(&room.me).filter_map(|it| room.store.voided_by(it));
-        let void = BTreeSet::from_iter(void.flat_map(|(_, void)| void));
-        let void = void.into_iter().filter_map(|entry| room.store.slot_and_record(entry));
-        // A deletion takes no room, and may hide something.
-        let mut values = void.filter(|(_, void)| void.shows(room.now.wall));
-        for (slot, void) in values.by_ref().take(AT_A_TIME.0) {
-            if writer.own_record(room, slot).is_some_and(|own| own.is(&void)) {
-                writer.give_up(room, slot);
+        let (writer, ctx) = self.writer_and_context(now, scope);
+        let void =
+            ctx.store.erasures_of(&ctx.me).filter_map(|erasure| ctx.store.voided_by(erasure));
+        let void: BTreeSet<_> = void.flat_map(|(_, void)| void).collect();
+        let void = void.into_iter().filter_map(|entry| ctx.store.slot_and_record(entry));
+        // Skip deletions: they take no space, and may hide something.
+        let mut values = void.filter(|(_, void)| void.shows(ctx.now.wall));
+        for (slot, void) in values.by_ref().take(DROP_BATCH.0) {
+            if writer.own_record(ctx, slot).is_some_and(|own| own.is(&void)) {
+                writer.drop_value(ctx, slot);
             }
         }
         if values.next().is_some() {
@@ -135,27 +140,27 @@ impl Node {
         if !self.all_read_version_2() {
             return;
         }
-        // Erasures that wait for their frame would be replaced and not extended.
+        // Sign first: erasures still waiting for their frame would be replaced instead of extended.
         self.sign_all(now, sink);
         let mut hidden = self.hidden_of_gone(now, scope).into_iter();
         let hlc = self.writer.clock.stamp(self.mesh_time(now), Hlc::default());
-        let (writer, room) = self.writer_and_room(now, scope);
+        let (writer, ctx) = self.writer_and_context(now, scope);
         for ((author, _), ages) in hidden.by_ref().take(MAX_WRITTEN) {
             let Some(&first) = ages.keys().next() else { continue };
-            let near = room.store.erasures_near(&author, first);
-            let mut near = near.filter_map(|entry| room.store.slot_and_record(entry));
-            let own = near.find(|(_, live)| live.author == room.me);
+            let near = ctx.store.erasures_near(&author, first);
+            let mut near = near.filter_map(|entry| ctx.store.slot_and_record(entry));
+            let own = near.find(|(_, live)| live.author == ctx.me);
             let earlier = own.and_then(|(_, live)| Erasure::read(&live.record));
             let mut erasure = earlier.unwrap_or_else(|| Erasure::new(author, first));
             erasure.ages.extend(ages);
             let slot = own.map(|(slot, _)| slot);
             // Without a slot, the values stay hidden as they are.
-            let Some(slot) = slot.or_else(|| writer.take_slot(room, Erasure::MAX_LEN, true).ok())
+            let Some(slot) = slot.or_else(|| writer.take_slot(ctx, Erasure::MAX_LEN, true).ok())
             else {
                 break;
             };
             let head = RecordHead::new(slot.number(), Kind::ERASURE, hlc);
-            writer.push(slot, &head, "", &erasure.encode(), None, room.now);
+            writer.push(slot, &head, "", &erasure.encode(), None, ctx.now);
         }
         if hidden.next().is_some() {
             writer.search_soon(now);
@@ -167,8 +172,10 @@ impl Node {
         let (store, me, wall) = (self.store(scope), self.id(), self.mesh_time(now));
         let mut is_gone = BTreeMap::new();
         let (mut hidden, mut reads) = (Hidden::new(), 0);
-        for own in contested(store, &me, now).into_iter().filter_map(|it| store.live_record(it)) {
-            let all = Vec::from_iter(rivals(store, &own));
+        for own in
+            contested(store, &me, now).into_iter().filter_map(|entry| store.live_record(entry))
+        {
+            let all: Vec<_> = rivals(store, &own).collect();
             reads += all.len();
             let hides_all_older = own.clears() || own.record.head.kind == Kind::LWW;
             for (slot, theirs) in &all {
@@ -179,11 +186,16 @@ impl Node {
                 {
                     continue;
                 }
-                // A deletion of that author may hide writes of others, also such as nobody knows.
+                // Keep that author's deletions of whole values: they may hide writes of others,
+                // including writes that have not arrived yet.
                 let is_hidden = hides_all_older
                     || (!theirs.clears() && reads <= MAX_READS && {
                         reads += all.len();
-                        !is_needed(theirs, &Vec::from_iter(all.iter().map(|it| it.1)), wall)
+                        !is_needed(
+                            theirs,
+                            &all.iter().map(|rival| rival.1).collect::<Vec<_>>(),
+                            wall,
+                        )
                     });
                 if is_hidden {
                     let group = hidden.entry((author, Erasure::group_of(*slot))).or_default();
@@ -198,7 +210,7 @@ impl Node {
     }
 }
 
-/// The records that matter for the subject of `live`.
+/// The records that affect the subject of `live`.
 fn rivals<'a>(
     store: &'a Store,
     live: &LiveRecord<'a>,

@@ -1,4 +1,5 @@
-//! What becomes of the records and the direct messages of a node that goes, and of those for it.
+//! Handover: the records and direct messages of a node that leaves, and the messages addressed to
+//! it.
 
 use bytes::Bytes;
 
@@ -9,8 +10,8 @@ use crate::mail::Mail;
 use crate::messages::Sink;
 
 impl Node {
-    /// The number of records of applications that this node holds of `author` in `scope`, and a
-    /// value that is the same at two nodes if they hold the same ones. O(records of `author`).
+    /// The number of application records of `author` that this node holds in `scope`, and a
+    /// fingerprint that is equal on two nodes if they hold the same ones. O(records of `author`).
     #[must_use]
     pub fn holdings(&self, scope: Scope, author: &NodeId) -> (usize, [u8; 32]) {
         let store = self.store(scope);
@@ -37,9 +38,9 @@ impl Node {
         }
     }
 
-    /// Stores direct messages of `sender` that another member has brought. The caller has checked
+    /// Stores direct messages of `sender` that another member has forwarded. The caller has checked
     /// that `sender` wrote them. [`Inbox::status`](crate::mail::Inbox::status) shows when they are
-    /// on disk; until then the caller repeats this.
+    /// on disk; until then the caller repeats this call.
     pub fn take_forwarded(
         &mut self,
         now: Now,
@@ -52,12 +53,13 @@ impl Node {
         }
     }
 
-    /// Returns the direct messages whose receivers have left or were retired to the agents that
-    /// sent them.
+    /// Bounces the direct messages whose receivers have left or were retired back to the agents
+    /// that sent them.
     pub(super) fn return_mail(&mut self, now: Now, sink: &mut impl Sink) {
         let mut on_disk = Vec::new();
         for to in self.mail.outbox.due_receivers(now.mono) {
-            // Of a node that the operator has denied, not even the name is left.
+            // A node that the operator has denied has no member record left, so no bounce can name
+            // it.
             let gone = self.is_receiver(&to) == Some(false);
             let Some(member) = self.member(&to).filter(|_| gone) else { continue };
             for mail in self.mail.outbox.give_up(&to, &mut on_disk) {

@@ -8,9 +8,9 @@
 //!        `-- merge --> members, clock, rounds follow --> sent on over the tree
 //! ```
 //!
-//! The checks before the signature are ordered by their cost. Verifying a signature takes about 20
-//! microseconds. A refused message is counted and blamed on its sender if the sender is at fault;
-//! its reputation recovers with time, and without any reputation the link is closed.
+//! The checks before the signature are ordered by cost; verifying a signature takes about 20
+//! microseconds. A refused message is counted, and lowers the sender's reputation if the sender is
+//! at fault. Reputation recovers with time; at zero the link is closed.
 
 use core::time::Duration;
 
@@ -33,7 +33,7 @@ use crate::telemetry::{Event, Operation};
 use crate::time::{Hlc, Time, WallMs};
 use crate::topics::Span;
 
-/// The most frames that wait because of their timestamps; at most one an author.
+/// The maximum number of frames delayed because of their timestamps; at most one per author.
 pub(super) const MAX_DELAYED: usize = 256;
 
 /// Reputations rise by [`RESTORE_STEP`] at this interval, from 0 to 0.75 in ten minutes.
@@ -131,7 +131,7 @@ impl Node {
         Ok(scope)
     }
 
-    /// Checks that no denial concerns this incarnation of `author`.
+    /// Checks that no denial covers this incarnation of `author`.
     pub(super) fn check_not_void(
         &self,
         author: &NodeId,
@@ -340,7 +340,7 @@ impl Node {
             }
             return self.mail_receiver_back(now, author);
         }
-        // The links of a retired node stay until it has heard that.
+        // The links of a retired node stay open until it has learned of its retirement.
         if self.is_retired(author) {
             return;
         }
@@ -427,8 +427,8 @@ impl Node {
         }
     }
 
-    /// Charges the sender for a message. Returns false if it is over its limit; signed messages
-    /// were compared with the limit by [`Node::check`].
+    /// Charges a message to the sender's rate limit. Returns false if the sender is over it. For
+    /// signed messages, [`Node::check`] has already tested the limit.
     pub(super) fn charge(&mut self, now: Now, via: PeerIx, input: &Input<'_>) -> bool {
         let len = match input {
             Input::Control(..) if !self.accounts.allows(via, now.mono) => return false,
@@ -446,8 +446,8 @@ impl Node {
         true
     }
 
-    /// The length for which a signed message counts. Messages on topics are appended to a log,
-    /// which takes a quarter of the time of a merge.
+    /// The bytes that a signed message counts against the rate limit. Topic messages count a
+    /// quarter, because appending to a log takes a quarter of the time of a merge.
     pub(super) fn work_of(&self, header: &SignedHeader, bytes: &Bytes) -> usize {
         let is_topics = self.settings.topics_of(header.fields.scope).is_some();
         if is_topics { bytes.len() / 4 } else { bytes.len() }

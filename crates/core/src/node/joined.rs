@@ -1,4 +1,5 @@
-//! When a node agrees with its peers, and when a node that started has the state of its mesh.
+//! Convergence: whether a node agrees with its peers, and whether a node that has just started has
+//! caught up with its mesh.
 
 use super::{Node, Now, Phase, Replica, Scope};
 use crate::frame::Slot;
@@ -6,8 +7,8 @@ use crate::partition::PartitionStatus;
 use crate::time::Time;
 
 impl Node {
-    /// Whether the linked peers hold the same state in every scope that is not empty. A scope that
-    /// is empty only here counts, because its records may be on their way.
+    /// Whether the linked peers hold the same state in every scope that is in use. A scope that is
+    /// empty only on this node is in use, because its records may be in transit.
     pub(super) fn has_converged(&self, now: Time) -> bool {
         let is_used = |scope: Scope, replica: &Replica| {
             !replica.store.is_empty()
@@ -29,8 +30,9 @@ impl Node {
         self.has_joined
     }
 
-    /// A digest may be older than the link, and so lack a write that was acknowledged before this
-    /// node started. A digest that covers the node's new member record is not.
+    /// Updates `has_joined`. It waits for a peer's digest that covers this node's new member
+    /// record: an earlier digest may predate the link, and so miss a write that was acknowledged
+    /// before this node started.
     pub(super) fn notice_joining(&mut self, now: Now) {
         if self.has_joined || self.phase != Phase::Ready {
             return;

@@ -12,10 +12,10 @@ use crate::peer_registry::PeerInfo;
 use crate::telemetry::Event;
 
 impl Node {
-    /// Returns the index of a peer with a new link. The node may send on the link as soon as it
-    /// handles [`Input::LinkUp`](crate::messages::Input::LinkUp), so the caller needs the index
-    /// before. A node that is not a member gets one for the duration of its link. Returns `None` if
-    /// the directory is full.
+    /// Returns the index for a peer with a new link. The caller needs it before
+    /// [`Input::LinkUp`](crate::messages::Input::LinkUp), because the node may send on the link
+    /// while it handles that input. A node that is not a member gets an index for the duration of
+    /// its link. Returns `None` if the directory is full.
     pub fn add_peer(&mut self, now: Now, node: NodeId, sink: &mut impl Sink) -> Option<PeerIx> {
         if let Some(peer) = self.registry.by_id(&node) {
             return Some(peer);
@@ -97,7 +97,7 @@ impl Node {
         }
     }
 
-    /// The addresses of `node` from its member record, also if the member was lost.
+    /// The addresses of `node` from its member record, even if it is no longer listed.
     #[must_use]
     pub fn addresses_of(&self, node: &NodeId) -> Vec<SocketAddr> {
         let listed = self.registry.by_id(node).and_then(|ix| self.registry.get(ix));
@@ -126,7 +126,7 @@ impl Node {
         true
     }
 
-    /// Closes a link. The driver reports later that it is down.
+    /// Closes a link. The shell reports later that it is down.
     pub(super) fn end_link(&mut self, peer: PeerIx, why: Close, sink: &mut impl Sink) {
         self.forget_link(peer);
         sink.disconnect(peer, why);
@@ -159,7 +159,7 @@ impl Node {
         self.registry.forget(node)
     }
 
-    /// The directory entry of a member that was lost and has come back.
+    /// The directory entry for a member that was unlisted and has come back.
     fn lost_member(&self, node: &NodeId) -> Option<PeerInfo> {
         let live = self.store(Scope::Mesh).record(node, Slot::MEMBER);
         let member = live.as_ref().and_then(|live| Member::decode(live.record.payload).ok());

@@ -1,5 +1,5 @@
-//! The direct messages of a node: it sends what waits in its outbox, and stores what arrives before
-//! it tells the sender so. A message to the node itself takes the same way, without a link.
+//! Drives the outbox and the inbox: sends queued direct messages, and stores incoming ones before
+//! it acknowledges them. A message to the node itself takes the same path, without a link.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
@@ -19,18 +19,18 @@ use crate::messages::sink::{PersistId, Stored, WriteId};
 use crate::messages::{Call, Close, Lane, Message, Receipt, Sink};
 use crate::time::{Hlc, Time};
 
-/// How long the node collects what was read before it tells the senders.
-const COLLECT: Duration = Duration::from_millis(100);
+/// How long read receipts are batched before they are sent.
+const READ_RECEIPT_DELAY: Duration = Duration::from_millis(100);
 
-/// How long a link stays that was dialled for direct messages only.
+/// How long a link that was dialled only for direct messages stays open.
 const LINGER: Duration = Duration::from_secs(30);
 
-/// How many senders more than members are remembered. After a restart, the node may not know all
+/// How many more senders than members are remembered. After a restart, the node may not know all
 /// members yet.
-const SPARE_SENDERS: usize = 1_024;
+const EXTRA_SENDERS: usize = 1_024;
 
-/// A [`Progress`] travels as the answer with this id, because released programs match on all kinds
-/// of messages.
+/// A [`Progress`] is sent as a [`Call`] answer with this id. It cannot be a new variant of
+/// [`Message`], because released programs match on that enum exhaustively.
 const PROGRESS: u64 = u64::MAX;
 
 pub(super) const fn is_progress(call: &Call) -> bool {
@@ -48,8 +48,8 @@ pub(super) struct Mailbox {
     waiting: VecDeque<(WriteId, Draft)>,
     /// The senders whose messages are being written to disk.
     pub(super) writing: VecDeque<(PersistId, NodeId)>,
-    /// When to tell senders what was read.
-    tell_at: Option<Time>,
+    /// When to send the batched read receipts.
+    status_due: Option<Time>,
     /// The nodes that were dialled for direct messages, and when to end the links with them.
     dialled: BTreeMap<NodeId, Time>,
 }
@@ -61,7 +61,7 @@ impl Mailbox {
             _ if !self.waiting.is_empty() => Time::ZERO,
             Phase::Ready => {
                 let ends = self.dialled.values().copied();
-                ends.chain(self.tell_at).fold(self.outbox.next_timeout(), Time::min)
+                ends.chain(self.status_due).fold(self.outbox.next_timeout(), Time::min)
             }
             _ => Time::NEVER,
         }
@@ -81,7 +81,7 @@ impl Node {
         &self.mail.outbox
     }
 
-    /// The message leaves with the next timeout, which is due at once.
+    /// Queues a direct message. It is sent at the next timeout, which is due at once.
     pub(super) fn on_send(&mut self, now: Now, id: WriteId, draft: &Draft, sink: &mut impl Sink) {
         let waiting = self.mail.waiting.len();
         if waiting >= MAX_WAITING {
@@ -148,7 +148,8 @@ impl Node {
         if *node == self.id() || peer.is_some_and(|peer| peer.is_member()) {
             return Some(true);
         }
-        // The record of an ephemeral member that was on disk may look older than it is.
+        // After a restart, the stored record of an ephemeral member may be outdated, so that it
+        // only seems to have lapsed.
         let may_be_back = self.is_ephemeral(node)
             && !self.is_denied(node)
             && (self.links.is_empty() || self.replicas[0].gossip.is_catching_up());
@@ -168,7 +169,7 @@ impl Node {
         }
         self.return_mail(now, sink);
         let me = self.id();
-        // The outbox asks the node about its receivers.
+        // Take the outbox out of `self`, because `reach` borrows the node.
         let mut outbox = core::mem::take(&mut self.mail.outbox);
         let reach = |node: &NodeId| match node {
             node if *node == me || self.linked_peer(node).is_some() => Reach::Linked,
@@ -176,7 +177,7 @@ impl Node {
             _ => Reach::Away,
         };
         let mut on_disk = Vec::new();
-        let by_mesh_time = Now { wall: self.compared_time(now), ..now };
+        let by_mesh_time = Now { wall: self.verified_time(now), ..now };
         let steps =
             outbox.due_at_pace(by_mesh_time, self.send_budget.has_token(now), reach, &mut on_disk);
         self.mail.outbox = outbox;
@@ -191,16 +192,16 @@ impl Node {
                 _ => self.dial_for_mail(now, to, sink),
             }
         }
-        if self.mail.tell_at.is_some_and(|at| at <= now.mono) {
-            self.mail.tell_at = None;
+        if self.mail.status_due.is_some_and(|at| at <= now.mono) {
+            self.mail.status_due = None;
             for sender in self.mail.inbox.take_news() {
                 if sender == me || self.linked_peer(&sender).is_some() {
-                    self.tell(now, &sender, sink);
+                    self.send_status(now, &sender, sink);
                 } else if self.registry.by_id(&sender).is_some() {
-                    // It is told when the link is up. Until then, it is dialled again.
+                    // The sender gets its status when the link is up. Until then, keep dialling.
                     self.dial_for_mail(now, sender, sink);
                     self.mail.inbox.tell_again(sender);
-                    self.mail.tell_at = Some(now.mono + LINGER);
+                    self.mail.status_due = Some(now.mono + LINGER);
                 }
             }
         }
@@ -247,7 +248,7 @@ impl Node {
         sink: &mut impl Sink,
     ) {
         let Mailbox { inbox, .. } = &self.mail;
-        if !inbox.knows(&sender) && inbox.senders() >= self.registry.members() + SPARE_SENDERS {
+        if !inbox.knows(&sender) && inbox.senders() >= self.registry.members() + EXTRA_SENDERS {
             let mut inbox = core::mem::take(&mut self.mail.inbox);
             let forgotten = inbox.forget_senders(|node| self.is_receiver(node) == Some(true));
             self.mail.inbox = inbox;
@@ -262,12 +263,12 @@ impl Node {
                 let id = self.persist(Vec::new(), to_store(on_disk), sink);
                 self.mail.writing.push_back((id, sender));
             }
-            Taken::Answer => self.tell(now, &sender, sink),
+            Taken::Answer => self.send_status(now, &sender, sink),
             Taken::Wait => {}
         }
     }
 
-    /// The disk has stored everything up to `id`, or failed.
+    /// Handles the result of the disk writes up to `id`.
     pub(super) fn mail_persisted(
         &mut self,
         now: Now,
@@ -281,7 +282,7 @@ impl Node {
         {
             if is_stored {
                 self.mail.inbox.stored(&sender);
-                self.tell(now, &sender, sink);
+                self.send_status(now, &sender, sink);
                 sink.mail();
             } else {
                 self.mail.inbox.failed(&sender);
@@ -290,14 +291,15 @@ impl Node {
     }
 
     /// Tells a sender which of its messages are stored, and which were read.
-    fn tell(&mut self, now: Now, sender: &NodeId, sink: &mut impl Sink) {
+    fn send_status(&mut self, now: Now, sender: &NodeId, sink: &mut impl Sink) {
         let progress = self.mail.inbox.progress(sender);
         if *sender == self.id() {
             self.apply_progress(now, sender, &progress, sink);
         } else if let Some(peer) = self.linked_peer(sender) {
             self.spend(now, 0);
-            let reads_it = || self.announced_by(sender).is_some_and(|it| it.protocol >= 2);
-            let message = match !progress.is_plain() && reads_it() {
+            let supports_progress =
+                || self.announced_by(sender).is_some_and(|announced| announced.protocol >= 2);
+            let message = match !progress.is_plain() && supports_progress() {
                 true => {
                     Message::Call(Call { id: PROGRESS, is_answer: true, body: progress.encode() })
                 }
@@ -344,26 +346,26 @@ impl Node {
         self.mail.dialled.contains_key(node)
     }
 
-    /// The member record of `node` is new. It may have started again.
+    /// Retries the messages for `node` at once: its member record is new, so it may have restarted.
     pub(super) fn mail_receiver_back(&mut self, now: Now, node: &NodeId) {
         if self.linked_peer(node).is_none() {
             self.mail.outbox.retry(now.mono, node);
         }
     }
 
-    /// Both ends learn what the other one has, and what waits is sent.
+    /// On a new link, sends the inbox status and whatever is queued for `node`.
     pub(super) fn mail_link_up(&mut self, now: Now, node: &NodeId, sink: &mut impl Sink) {
         self.mail.outbox.retry(now.mono, node);
         if self.mail.inbox.knows(node) {
             self.mail.inbox.told(node);
-            self.tell(now, node, sink);
+            self.send_status(now, node, sink);
         }
     }
 
-    /// Tells the senders soon what was read.
-    pub(super) fn tell_soon(&mut self, now: Now) {
-        let soon = now.mono + COLLECT;
-        self.mail.tell_at = Some(self.mail.tell_at.map_or(soon, |at| at.min(soon)));
+    /// Schedules the read receipts.
+    pub(super) fn send_status_soon(&mut self, now: Now) {
+        let soon = now.mono + READ_RECEIPT_DELAY;
+        self.mail.status_due = Some(self.mail.status_due.map_or(soon, |at| at.min(soon)));
     }
 
     pub(super) fn store_mail(&mut self, on_disk: Vec<OnDisk>, sink: &mut impl Sink) {
@@ -372,7 +374,7 @@ impl Node {
         }
     }
 
-    /// Takes a direct message from the disk, or the place of the last one of a sender.
+    /// Restores one stored entry of the outbox or inbox.
     pub(super) fn restore_mail(&mut self, now: Now, bytes: &[u8]) {
         if Marks::is_entry(bytes) {
             return match Marks::decode(bytes) {

@@ -65,7 +65,7 @@ use crate::identity::{Incarnation, NodeId, PeerIx, Scope, ScopeId, Signer};
 use crate::links::Links;
 use crate::membership::{self, Membership};
 use crate::messages::{Close, Input, Message, Sink};
-use crate::partition::{OwnVoice, PartitionStatus};
+use crate::partition::{OwnVote, PartitionStatus};
 use crate::peer_registry::{Directory, PeerRegistry};
 use crate::rng::Rng;
 use crate::security::{Accounts, Debts};
@@ -132,7 +132,7 @@ pub struct Node {
     /// Frames whose timestamps are ahead of mesh time.
     delayed: Vec<Delayed>,
     accounts: Accounts,
-    /// When reputations rise next; `None` if all are 1.0.
+    /// When reputations next recover by a step; `None` if all are 1.0.
     restore_at: Option<Time>,
     counters: Counters,
     rng: Rng,
@@ -143,21 +143,21 @@ pub struct Node {
     has_joined: bool,
     version: MeshVersion,
     presences: Presences,
-    /// What the pass of this node says about its part in the quorum.
-    own_voice: OwnVoice,
+    /// Whether this node counts for the quorum, according to its pass.
+    own_vote: OwnVote,
     retirements: Retirements,
     limited: room::Limited,
     swept: erasing::Swept,
 }
 
-/// The state and the messages of one scope, the gossip that spreads them, and what this node writes
-/// there.
+/// Everything that a node has for one scope: the records and topic messages, their gossip, and its
+/// own writes.
 struct Replica {
     store: Store,
     gossip: Gossip,
     writer: ScopeWriter,
     topics: Topics,
-    /// The messages of this node on topics.
+    /// The next frame of this node's topic messages.
     publisher: NextFrame,
 }
 
@@ -175,8 +175,8 @@ impl Node {
         Self::restoring(settings, signer, restored.clone(), [], seed, now)
     }
 
-    /// Does the same as [`Node::new`], and frees each record when it has read it. `others` follow
-    /// those in `restored`, so a large state need never be in memory twice.
+    /// Like [`Node::new`], but frees each record after reading it. `others` continues
+    /// `restored.others` as a stream, so that a large state is never in memory twice.
     #[must_use]
     pub fn restoring(
         settings: Arc<Settings>,
@@ -192,7 +192,7 @@ impl Node {
         let lost = restored.incarnation.is_none() && !restored.new_key;
         core::mem::take(&mut restored.records)
             .into_iter()
-            .for_each(|it| node.restore_own(now, &it));
+            .for_each(|record| node.restore_own(now, &record));
         let heads = node.replicas.iter().filter_map(|replica| replica.store.head(&me));
         let signed = heads.map(|head| head.fields.incarnation).max();
         node.begin_process(now, &restored, signed);
@@ -270,7 +270,7 @@ impl Node {
             has_joined: false,
             version: MeshVersion::new(),
             presences: Presences::default(),
-            own_voice: OwnVoice::Counts,
+            own_vote: OwnVote::Counts,
             retirements: Retirements::default(),
             limited: room::Limited::default(),
             swept: erasing::Swept::default(),
@@ -402,7 +402,7 @@ impl Node {
         let was_catching_up = self.replicas[scope as usize].gossip.is_catching_up();
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
         match message {
-            // Only answers to the recovery are counted, so other repair has to wait.
+            // Recovery counts the messages that it receives, so other repair has to wait.
             Message::Digest(_) | Message::Have(..) | Message::Ranges(_) if recovering => {}
             Message::Digest(digest) => gossip.on_digest(&mut context, via, digest),
             Message::Have(_, refs) => gossip.on_have(&mut context, via, refs),

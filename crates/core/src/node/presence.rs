@@ -1,4 +1,4 @@
-//! How members come and go: which of them are listed, and which count for the quorum (ADR 0057).
+//! Presence: which members are listed in the directory, and which count for the quorum (ADR 0057).
 //!
 //! ```text
 //!                           listed                  counts
@@ -9,8 +9,9 @@
 //!   left, or was retired    no                      no
 //! ```
 //!
-//! The others may go on writing without a node that has stopped. So in mode `read_only` it writes
-//! again, and counts, only when it has met so many of those that count that the rest is no quorum.
+//! The others may keep writing without a node that has stopped. So in mode `read_only`, a restarted
+//! node writes and counts again only when it has links with so many counted members that the rest
+//! could not form a quorum.
 
 use core::time::Duration;
 use std::collections::BTreeMap;
@@ -22,7 +23,7 @@ use crate::frame::Slot;
 use crate::identity::PeerIx;
 use crate::membership::{Announced, Conduct, Presence, Reliance};
 use crate::messages::{Close, Sink};
-use crate::partition::{OwnVoice, PartitionStatus, WATCH_ALL_UP_TO};
+use crate::partition::{OwnVote, PartitionStatus, WATCH_ALL_UP_TO};
 use crate::peer_registry::quorum;
 use crate::telemetry::Event;
 use crate::time::{Time, WallMs};
@@ -30,18 +31,18 @@ use crate::time::{Time, WallMs};
 /// An ephemeral member is gone when its member record is this old.
 pub const EPHEMERAL_SILENCE: Duration = Duration::from_secs(600);
 /// How often an ephemeral node writes its member record.
-const RENEW_RECORD: Duration = Duration::from_secs(180);
-/// How often a node looks for silent ephemeral members, and dials one that stopped long ago.
-const SWEEP: Duration = Duration::from_secs(10);
-/// How long the member record of a linked peer may take when the node has agreed with some peer,
-/// and when it has not, because many nodes write.
-const NEWS: Duration = Duration::from_millis(250);
-const NEWS_UNDER_LOAD: Duration = Duration::from_secs(2);
-/// How often a node dials a member that stopped within [`LATELY`].
-const DIAL: Duration = Duration::from_secs(1);
-const LATELY: Duration = Duration::from_secs(3_600);
+const RENEW_INTERVAL: Duration = Duration::from_secs(180);
+/// How often a node checks for lapsed ephemeral members, and dials a member that stopped long ago.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a returning node waits for newer member records of its linked peers: if it has already
+/// agreed with some peer, and if it has not because many nodes are writing.
+const RECORD_WAIT: Duration = Duration::from_millis(250);
+const RECORD_WAIT_UNDER_LOAD: Duration = Duration::from_secs(2);
+/// How often a node dials a member that stopped within [`RECENT_STOP`].
+const DIAL_INTERVAL: Duration = Duration::from_secs(1);
+const RECENT_STOP: Duration = Duration::from_secs(3_600);
 
-/// What a node knows about the comings and goings of itself and others.
+/// The presence of this node, and of the members that have stopped.
 #[derive(Default)]
 pub(super) struct Presences {
     pub(super) own: Conduct,
@@ -73,8 +74,8 @@ impl Node {
         self.pass_of(node).is_some_and(|pass| pass.is_ephemeral())
     }
 
-    /// Whether `node` runs, has stopped or is gone, by what it and the inviters have said. Returns
-    /// `None` if nothing is known about it.
+    /// Whether `node` is running, has stopped or is gone, according to its own record and those of
+    /// the inviters. Returns `None` if nothing is known about it.
     #[must_use]
     pub fn presence(&self, node: &NodeId) -> Option<Presence> {
         if self.is_denied(node) || self.is_retired(node) {
@@ -106,7 +107,7 @@ impl Node {
         })
     }
 
-    /// The members that have stopped in order and are not listed, each with the time of that.
+    /// The members that have shut down cleanly and are not listed, each with the time of its stop.
     pub fn stopped_members(&self) -> impl Iterator<Item = (NodeId, WallMs)> {
         let is_stopped = |node: &NodeId| {
             !self.registry.is_known(node) && self.presence(node) == Some(Presence::Stopped)
@@ -120,7 +121,7 @@ impl Node {
         self.presences.own.returning
     }
 
-    /// Signs what waits, and tells the mesh that this node stops until its next start.
+    /// Signs the queued writes, and tells the mesh that this node is stopping until its next start.
     pub fn stop(&mut self, now: Now, sink: &mut impl Sink) {
         self.sign_all(now, sink);
         if self.phase == Phase::Ready {
@@ -132,7 +133,9 @@ impl Node {
 
     /// The pass with which `node` was admitted, if the mesh uses passes.
     pub(super) fn pass_of(&self, node: &NodeId) -> Option<Pass> {
-        matches!(self.settings.admission, Admission::Passes).then_some(())?;
+        if !matches!(self.settings.admission, Admission::Passes) {
+            return None;
+        }
         let known = self.admitted.of(core::slice::from_ref(node)).next().map(|known| &known.proof);
         let pass = if *node == self.id() { Some(&self.writer.proof) } else { known };
         Pass::decode(pass?).ok()
@@ -171,8 +174,8 @@ impl Node {
         self.registry.set_counted(peer, counts);
     }
 
-    /// Takes a member off the list if it has no link, and has stopped or lapsed. Returns whether
-    /// that is so.
+    /// Unlists a member that has no link and has stopped or lapsed. Returns whether it is such a
+    /// member.
     pub(super) fn unlist_if_absent(&mut self, now: Now, node: &NodeId) -> bool {
         let live = self.store(Scope::Mesh).record(node, Slot::MEMBER);
         let said = live.and_then(|live| Announced::decode_with_member(live.record.payload).ok());
@@ -216,13 +219,14 @@ impl Node {
     pub fn counted_members(&self) -> impl Iterator<Item = NodeId> {
         let listed = self.registry.all().filter(|peer| self.registry.is_counted(*peer));
         let listed = listed.filter_map(|peer| self.registry.get(peer)).map(|peer| peer.id);
-        let is_near =
-            |node: &NodeId| self.member(node).is_some_and(|it| it.region == self.settings.region);
+        let is_near = |node: &NodeId| {
+            self.member(node).is_some_and(|member| member.region == self.settings.region)
+        };
         listed.chain(self.registry.failed().copied()).filter(is_near)
     }
 
-    /// Whether writes wait because the node may be counted again in a moment. If that takes long,
-    /// it reports a partition, and refuses them.
+    /// Whether writes are held because the node expects to count for the quorum again shortly. If
+    /// that takes long, it reports a partition and refuses them.
     pub(super) fn holds_writes(&self) -> bool {
         self.is_returning() && self.partition() == PartitionStatus::Healthy
     }
@@ -230,16 +234,18 @@ impl Node {
     fn is_counted_again(&mut self, now: Time) -> bool {
         let is_linked = |node: &NodeId| self.peer(node).is_some_and(|peer| self.has_link(peer));
         let counted: Vec<NodeId> = self.counted_members().collect();
-        // The rest must be no quorum. In a large region, the witnesses stand for that.
+        // The unlinked members must not be able to form a quorum. In a large region, the partition
+        // detector's witnesses ensure that instead.
         let all = counted.len();
         let needed = if all < WATCH_ALL_UP_TO { all - quorum(all) + 1 } else { 1 };
         if counted.into_iter().filter(is_linked).count() < needed {
             self.presences.met = None;
             return all == 0;
         }
-        // A member that seems to count may have stopped as well, and its newer record be under way.
-        let patience = if self.was_confirmed { NEWS } else { NEWS_UNDER_LOAD };
-        now.since(*self.presences.met.get_or_insert(now)) >= patience
+        // A member that seems to count may have stopped too, with its newer record still in
+        // transit.
+        let wait = if self.was_confirmed { RECORD_WAIT } else { RECORD_WAIT_UNDER_LOAD };
+        now.since(*self.presences.met.get_or_insert(now)) >= wait
     }
 
     pub(super) fn presence_timeout(&mut self, now: Now, sink: &mut impl Sink) {
@@ -250,22 +256,22 @@ impl Node {
             self.presences.own.returning = false;
             self.announce(now, Scope::Mesh, false, sink);
         }
-        let voice = if self.is_returning() { OwnVoice::Awaited } else { self.own_voice };
-        self.membership.set_own_voice(voice);
+        let vote = if self.is_returning() { OwnVote::Awaited } else { self.own_vote };
+        self.membership.set_own_vote(vote);
         let sweeps = now.mono >= self.presences.next_sweep;
         if sweeps {
-            self.presences.next_sweep = now.mono + SWEEP;
+            self.presences.next_sweep = now.mono + SWEEP_INTERVAL;
             self.sweep(now, sink);
         }
         if now.mono >= self.presences.next_dial && !self.presences.stopped.is_empty() {
-            self.presences.next_dial = now.mono + DIAL;
+            self.presences.next_dial = now.mono + DIAL_INTERVAL;
             self.dial_stopped(now, sweeps, sink);
         }
     }
 
     /// Renews the member record of an ephemeral node, and takes lapsed members off the list.
     fn sweep(&mut self, now: Now, sink: &mut impl Sink) {
-        if self.own_voice == OwnVoice::Never && self.is_silent_for(now, &self.id(), RENEW_RECORD) {
+        if self.own_vote == OwnVote::Never && self.is_silent_for(now, &self.id(), RENEW_INTERVAL) {
             self.announce(now, Scope::Mesh, false, sink);
         }
         if !self.registry.has_uncounted() {
@@ -281,10 +287,10 @@ impl Node {
         }
     }
 
-    /// Dials a member that has stopped. It dials the others when it starts, but may not be able to
-    /// reach them: they may have moved, or be behind routers.
+    /// Dials a member that has stopped. It dials its peers when it restarts, but may fail to reach
+    /// them: they may have moved, or be behind NAT.
     fn dial_stopped(&mut self, now: Now, also_old: bool, sink: &mut impl Sink) {
-        let lately = self.mesh_time(now).0.saturating_sub(LATELY.as_millis() as u64);
+        let lately = self.mesh_time(now).0.saturating_sub(RECENT_STOP.as_millis() as u64);
         let is_due = |at: &WallMs| also_old || at.0 >= lately || self.links.is_empty();
         let due = self.presences.stopped.iter().filter(|(_, at)| is_due(at));
         let mut due: Vec<(NodeId, WallMs)> = due.map(copied).collect();

@@ -1,5 +1,5 @@
-//! Publishes messages on topics. A message is acknowledged when it has its place in the log of this
-//! node, which is a place in the next frame ([`super::frames`]).
+//! Publishes messages on topics. A message is acknowledged as soon as it has a sequence number in
+//! this node's log, that is, once it is in the next frame ([`super::frames`]).
 
 use bytes::Bytes;
 
@@ -15,14 +15,15 @@ use crate::messages::{Message, Receipt, Sink};
 use crate::time::Hlc;
 use crate::topics;
 
-/// What the log after `chain` names as the end of the one before it.
+/// The end of the log in `chain`. The next incarnation's log names it as its floor.
 pub(super) const fn end_of_log(chain: &Chain) -> (Incarnation, Seq) {
     if chain.next.0 > 0 { (chain.incarnation, chain.next) } else { chain.floor }
 }
 
 impl Node {
-    /// Tells subscribers that an earlier process may have lost messages, unless there was none or
-    /// [`Node::restore_topics`] knows better.
+    /// Marks the end of the previous log as unknown, so that subscribers learn that an earlier
+    /// process may have lost messages. [`Node::restore_topics`] replaces the mark if it knows the
+    /// end.
     pub(super) fn doubt_earlier_messages(&mut self, now: Now, restored: &Restored) {
         if restored.incarnation.is_some() || !restored.new_key {
             for replica in &mut self.replicas {
@@ -31,7 +32,7 @@ impl Node {
         }
     }
 
-    /// Gives a message its place in the log.
+    /// Appends a message to the log.
     pub(super) fn publish(
         &mut self,
         now: Now,

@@ -1,8 +1,9 @@
-//! What the readers of an inbox need from a node: removals, and places for questions.
+//! Support for the readers of an inbox: removing messages, and assigning places (positions in the
+//! inbox) to questions.
 //!
-//! A reader may remove everything up to a place, so nothing may appear later at an earlier one. A
-//! question appears at once, and a message only when it is on disk. So the places of each batch
-//! begin after a gap, which is for the questions that arrive while the batch is written.
+//! A reader may remove everything up to a place, so nothing may appear later at an earlier place. A
+//! question appears at once, but a message only when it is on disk. So each batch of messages
+//! leaves a gap before its places, for the questions that arrive while it is being written.
 
 use core::ops::RangeInclusive;
 use std::collections::BTreeMap;
@@ -26,7 +27,8 @@ pub(super) struct Reading {
 }
 
 impl Reading {
-    /// What a failed commit held is written before any later one succeeds.
+    /// Forgets the removals that are on disk now. Those of a failed commit stay pending: the shell
+    /// writes them again before any later commit succeeds.
     pub(super) fn persisted(&mut self, id: PersistId, is_stored: bool) {
         if is_stored {
             self.removing.retain(|_, batch| *batch > id);
@@ -34,7 +36,7 @@ impl Reading {
     }
 }
 
-/// Returns the places for the messages of one batch.
+/// Returns an allocator of places for the messages of one batch.
 pub(super) fn places(last: &mut MailId, incarnation: Incarnation) -> impl FnMut() -> MailId {
     let mut gap = GAP;
     move || {
@@ -65,14 +67,14 @@ impl Node {
             return sink.done(id, Ok(receipt));
         }
         let on_disk = self.mail.inbox.delete(found.clone());
-        self.tell_soon(now);
+        self.send_status_soon(now);
         let batch = self.persist(vec![(id, receipt)], to_store(on_disk), sink);
         self.mail.reading.removing.extend(found.into_iter().map(|place| (place, batch)));
     }
 
-    /// Returns a place in the inbox behind all that a reader can have seen, and before all messages
-    /// that are being written. There is none before the node is ready, or if its disk has stalled
-    /// for too long.
+    /// Returns a place in the inbox after everything that a reader can have seen, and before all
+    /// messages that are being written. Returns `None` before the node is ready, or if its disk has
+    /// stalled for so long that the gap is used up.
     pub fn place_for_question(&mut self) -> Option<MailId> {
         if matches!(self.phase, Phase::Recovering | Phase::Starting) {
             return None;

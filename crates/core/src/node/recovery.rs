@@ -7,11 +7,11 @@
 //!   Recover(next slot) -->   <-- ...                                         --> done at the end
 //! ```
 //!
-//! Recovery ends when three seeds, which are peers that the driver dials by itself, have sent
-//! everything they hold. If fewer answer, it ends after 5 s with at least one answer of any peer,
-//! unless others are still sending, which may last for a minute. Peers that dial this node do not
-//! end it earlier, because liars could be the first to claim that there is nothing. Incomplete
-//! answers are requested again every 5 s. Peers that started less than 5 s ago do not answer.
+//! Recovery ends when three seeds (peers that the shell dials by itself) have sent everything they
+//! hold. With fewer, one complete answer from any peer is enough after 5 s, or after a minute if
+//! others are still sending. Peers that dial this node cannot end it earlier, because liars could
+//! be the first to claim that there is nothing. Incomplete answers are requested again every 5 s.
+//! Peers that started less than 5 s ago do not answer.
 //!
 //! The records are written to disk together with the new incarnation, because a start that finds an
 //! incarnation on disk does not recover. Other repair waits until the end, because only answers to
@@ -33,13 +33,13 @@ use crate::time::Time;
 
 /// The number of seeds that must have answered; also more than a third of the linked seeds.
 const MIN_SEEDS: usize = 3;
-/// The most seeds and other nodes that are remembered.
+/// The maximum number of seeds and other nodes that are remembered.
 const MAX_NODES: usize = 64;
 /// How long to wait for further peers, and for one answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for peers that are still sending, if another one has sent everything.
 const SENDING_TIMEOUT: Duration = Duration::from_secs(60);
-/// The number of bytes in one answer, which the queue of a link has room for.
+/// The size of one page in bytes, which fits the queue of a link.
 const MAX_ANSWER: usize = 512 * 1024;
 const FIRST_PAGE: Page = (Scope::Mesh, Slot(0));
 
@@ -61,10 +61,10 @@ struct Asked {
     peer: PeerIx,
     node: NodeId,
     at: Time,
-    /// The part that was requested last.
+    /// The page that was requested last.
     page: Page,
     received: u32,
-    /// The end of this part.
+    /// The message that ends this page, once it has arrived.
     answer: Option<Recovered>,
     /// Whether the peer answered each request within [`ANSWER_TIMEOUT`].
     is_sending: bool,
@@ -74,11 +74,11 @@ impl Recovery {
     pub(super) fn next_timeout(&self) -> Option<Time> {
         let fewer = self.first_link.filter(|_| !self.done.is_empty());
         let again = self.asked.iter().map(|asked| asked.at + ANSWER_TIMEOUT);
-        again.chain(fewer.map(|first| first + self.patience())).min()
+        again.chain(fewer.map(|first| first + self.timeout())).min()
     }
 
     /// The time after the first link from which one complete answer is enough.
-    fn patience(&self) -> Duration {
+    fn timeout(&self) -> Duration {
         let sending = self.asked.iter().any(|asked| asked.is_sending);
         if sending { SENDING_TIMEOUT } else { ANSWER_TIMEOUT }
     }
@@ -100,8 +100,8 @@ impl Recovery {
         }
     }
 
-    /// Moves the peers that have sent everything to `done`, and requests the next part from those
-    /// that have sent one. Returns these requests.
+    /// Moves the peers that have sent everything to `done`. Returns the requests for the next page
+    /// from those that have completed one.
     fn settle(&mut self, now: Time, region: ScopeId) -> Vec<(PeerIx, Page)> {
         let mut requests = Vec::new();
         let mut done = Vec::new();
@@ -109,7 +109,7 @@ impl Recovery {
             let Some(answer) = asked.answer.filter(|answer| asked.received >= answer.sent) else {
                 continue;
             };
-            // A part that does not come after the one before would never end.
+            // Pages must advance, or a peer could keep the recovery going for ever.
             match answer.next.filter(|next| *next > asked.page) {
                 Some(next) => {
                     (asked.at, asked.page, asked.received) = (now, next, 0);
@@ -141,7 +141,7 @@ impl Recovery {
     }
 
     fn enough(&self, now: Time) -> bool {
-        let waited = self.first_link.is_some_and(|first| now.since(first) >= self.patience());
+        let waited = self.first_link.is_some_and(|first| now.since(first) >= self.timeout());
         let seeds = self.done.iter().filter(|node| self.seeds.contains(node)).count();
         let enough = seeds >= MIN_SEEDS && 3 * seeds > self.seeds.len() && self.region_done;
         enough || (waited && !self.done.is_empty())
@@ -149,16 +149,17 @@ impl Recovery {
 }
 
 impl Node {
-    /// Makes a node that waits for its own records leave the same request of a peer unanswered
-    /// meanwhile. Otherwise two nodes with empty disks can tell each other that there is nothing.
-    /// Nodes that start a mesh together have to do just that.
+    /// Makes a recovering node ignore its peers' recovery requests until its own recovery ends.
+    /// Otherwise two nodes with empty disks can tell each other that there is nothing. Nodes that
+    /// found a mesh together must not call this, because they rely on exactly that.
     pub const fn answer_only_when_recovered(&mut self) {
         if let Some(recovery) = &mut self.recovery {
             recovery.is_silent = true;
         }
     }
 
-    /// Whether the node is in such a recovery, which nodes that are all like it never end.
+    /// Whether the node is recovering and ignores recovery requests. If all nodes do, none
+    /// finishes.
     #[must_use]
     pub fn recovers_silently(&self) -> bool {
         self.recovery.as_ref().is_some_and(|recovery| recovery.is_silent)
@@ -186,8 +187,8 @@ impl Node {
         }
     }
 
-    /// Sends a peer a part of its own records. A process that has just started may not hold them
-    /// yet, so it does not answer: three empty answers would end the recovery of the peer.
+    /// Sends a peer one page of that peer's records. A process that has just started may not hold
+    /// them yet, so it does not answer: three empty answers would end the peer's recovery.
     pub(super) fn on_recover(
         &mut self,
         now: Now,
@@ -314,8 +315,8 @@ impl Node {
         self.end_recovery(sink);
     }
 
-    /// Goes on with the own records that the node has, and does not wait for peers any longer. If
-    /// they hold newer ones, later writes can replace those.
+    /// Ends the recovery with the own records that the node has so far. If peers hold newer ones,
+    /// later writes may overwrite them.
     pub fn end_recovery(&mut self, sink: &mut impl Sink) {
         let Some(recovery) = self.recovery.take() else { return };
         let peers = recovery.done.len() as u32;

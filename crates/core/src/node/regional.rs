@@ -16,7 +16,8 @@ impl Node {
         if !self.registry.set_leads(leads) {
             return;
         }
-        // The record takes the old links, because nobody knows of the new roles yet.
+        // Announce before reassigning: the record has to travel over the old tree, because nobody
+        // knows the new roles yet.
         if self.phase == Phase::Ready {
             self.announce(now, Scope::Mesh, false, sink);
         }

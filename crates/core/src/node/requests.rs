@@ -1,5 +1,5 @@
-//! What leaders need from a node: requests and answers over its links, and a record in which it
-//! announces the groups that it leads. The node does not read the content of either.
+//! What the Raft leaders need from a node: requests and answers over its links, and a record in
+//! which it announces the groups that it leads. Both are opaque to the node.
 
 use core::time::Duration;
 
@@ -15,10 +15,10 @@ use crate::time::Hlc;
 /// A link is not replaced for this long after this node sent a request over it. Answers do not
 /// count, because any peer can cause them.
 const IN_USE: Duration = Duration::from_secs(60);
-/// Longer requests and answers would fill the control lane.
+/// Longer requests and answers use the bulk lane, because they would fill the control lane.
 const MAX_URGENT: usize = 4_096;
-/// This many short requests and answers count as one message, because they have no signature.
-const CALLS_A_TOKEN: u32 = 5;
+/// This many short requests or answers cost one token, because they have no signature to verify.
+const CALLS_PER_TOKEN: u32 = 5;
 
 impl Node {
     /// Sends a request or an answer if there is a link with `to`.
@@ -45,23 +45,23 @@ impl Node {
         }
     }
 
-    /// For how long a request or an answer of `len` bytes uses up the rate that a peer with the
-    /// same settings allows this node.
+    /// The cost of a request or answer of `len` bytes, as time of the rate limit that a peer with
+    /// the same settings grants this node.
     #[must_use]
     pub fn price_of_call(&self, len: usize) -> Duration {
-        let rate = self.settings.rate_limit_per_peer * CALLS_A_TOKEN;
-        tokens_for(len * CALLS_A_TOKEN as usize, rate)
+        let rate = self.settings.rate_limit_per_peer * CALLS_PER_TOKEN;
+        tokens_for(len * CALLS_PER_TOKEN as usize, rate)
     }
 
-    /// Notes that a request or an answer of `len` bytes was sent, which leaves less of the peers'
-    /// rate for frames and direct messages.
+    /// Charges a sent request or answer of `len` bytes to the send budget, which frames and direct
+    /// messages share.
     pub fn count_call(&mut self, now: Now, len: usize) {
         self.spend_time(now, self.price_of_call(len));
     }
 
     pub(super) fn charge_call(&mut self, now: Now, peer: PeerIx, call: &Call) {
-        let len = call.body.len() * CALLS_A_TOKEN as usize;
-        let rate = self.settings.rate_limit_per_peer * CALLS_A_TOKEN;
+        let len = call.body.len() * CALLS_PER_TOKEN as usize;
+        let rate = self.settings.rate_limit_per_peer * CALLS_PER_TOKEN;
         self.accounts.charge(peer, len, rate, now.mono);
     }
 

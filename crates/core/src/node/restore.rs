@@ -1,12 +1,12 @@
 //! What a node reads from its disk at the start: its own records and the denials, whose signatures
 //! are checked again, and the records of others, which the node verified before it stored them.
 //!
-//! A replica forgets authors that left if there are too many of them. A disk that is older than the
-//! oldest goodbye that is still kept would bring such authors back. So a node sends no records in
-//! sessions until it has everything that a peer has. If the goodbyes then show that its disk was
-//! outdated, it drops the records of others and gets them again from its peers. Goodbyes are
-//! signed, so no peer can cause this by a false claim. If all nodes restart, the one with the
-//! newest disk drops nothing.
+//! A replica forgets departed authors if there are too many. A disk older than the oldest goodbye
+//! that is still kept would bring such authors back. So a restarted node sends no records in
+//! sessions until it has caught up with a peer. If the goodbyes then show that its disk was
+//! outdated, it drops the records of others and fetches them again. Goodbyes are signed, so no peer
+//! can cause this by a false claim. If all nodes restart, the one with the newest disk drops
+//! nothing.
 
 use std::sync::Arc;
 
@@ -42,7 +42,7 @@ impl Node {
         }
     }
 
-    /// Each own record is stored with its header, whose signature has to be checked only once.
+    /// Each own record is stored with a copy of its header; verify that signature only once.
     fn job_for(&self, message: Unverified) -> Job {
         let scope = self.settings.scope_of(message.header().fields.scope);
         let known = scope.and_then(|scope| self.store(scope).knows(&message).ok());
@@ -103,7 +103,7 @@ impl Node {
         self.store(scope).authors().copied().collect()
     }
 
-    /// The node has everything that a peer has. Drops the records of others if its disk was
+    /// Called when the node has caught up with a peer. Drops the records of others if its disk was
     /// outdated.
     pub(super) fn caught_up(&mut self, scope: Scope, sink: &mut impl Sink) {
         if self.store(scope).forgets_before().is_none_or(|time| time <= self.disk_time) {

@@ -1,12 +1,12 @@
-//! Members that were retired: an inviter or the operator has said that they are gone for good. What
-//! they wrote stays (ADR 0057).
+//! Retired members: those that an inviter or the operator has declared gone for good. Their records
+//! stay (ADR 0057).
 //!
 //! A node lists the members that it has retired in its slot 5, which is replicated like any other
-//! record. The list counts if its author is an inviter, or if the operator's key signed it. So
-//! denying an inviter also takes back what it has retired.
+//! record. The list is valid if its author is an inviter, or if the operator's key signed it. So
+//! denying an inviter also revokes its retirements.
 //!
-//! A retired node that starts is no member, but its links stay for a moment. They bring it the
-//! news, and bring the mesh what it wrote while it was away.
+//! A retired node that starts is not a member, but keeps its links for a moment, so that it learns
+//! of its retirement and the mesh gets what it wrote while it was away.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,10 +22,10 @@ use crate::telemetry::Event;
 use crate::time::{Hlc, Time};
 
 const DOMAIN: &[u8] = b"knhk-mesh retired v1\0";
-/// The most members in one list, which has to fit into its slot.
+/// The maximum number of members in one list, which has to fit into its slot.
 const MAX_RETIRED: usize = 500;
 /// How long a retired node keeps its links.
-const LAST_WORDS: Duration = Duration::from_secs(10);
+const RETIRED_LINGER: Duration = Duration::from_secs(10);
 
 /// Why a member was not retired. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -42,7 +42,7 @@ pub enum NotRetired {
     Write(#[from] WriteError),
 }
 
-/// The lists that count.
+/// The valid lists of retired members.
 #[derive(Default)]
 pub(super) struct Retirements {
     by_author: BTreeMap<NodeId, List>,
@@ -73,7 +73,8 @@ fn decode(payload: &[u8]) -> Result<(BTreeSet<NodeId>, Option<[u8; 64]>), Refuse
     Ok((nodes, r.array().ok()))
 }
 
-/// What the operator signs. It names the author, so that no other node can repeat the list.
+/// The bytes that the operator signs. They name the author, so that no other node can replay the
+/// list.
 fn statement(mesh: &MeshId, author: &NodeId, nodes: &BTreeSet<NodeId>) -> Vec<u8> {
     [DOMAIN, &mesh.0, &author.0, &encode(nodes)].concat()
 }
@@ -82,7 +83,8 @@ impl Node {
     /// Whether `node` was retired.
     #[must_use]
     pub fn is_retired(&self, node: &NodeId) -> bool {
-        let is_in = |region: &String| self.member(node).is_some_and(|it| it.region == *region);
+        let is_in =
+            |region: &String| self.member(node).is_some_and(|member| member.region == *region);
         let mut lists = self.retirements.by_author.values();
         lists.any(|list| list.nodes.contains(node) && list.region.as_ref().is_none_or(is_in))
     }
@@ -104,7 +106,8 @@ impl Node {
             operator.filter(|key| Some(key.node_id()) == self.settings.genesis.admission_key);
         let region = self.member(&node).map(|member| member.region);
         let own = self.retirements.by_author.get(&me);
-        // Without the signature, a list that has it would stop counting for other regions.
+        // A list that the operator signed must be signed again, or it would become invalid for
+        // other regions.
         let is_signed = own.is_some_and(|list| list.region.is_none());
         let may = |only: Option<String>| only.is_none() || (only == region && !is_signed);
         let may = self.may_retire_in(&me).is_some_and(may);
@@ -131,9 +134,10 @@ impl Node {
         Ok(())
     }
 
-    /// The region to which the pass of an inviter is limited; `None` if `author` is no inviter.
+    /// `None` if `author` is not an inviter; otherwise the region to which its pass is limited, if
+    /// any.
     fn may_retire_in(&self, author: &NodeId) -> Option<Option<String>> {
-        // The own pass arrives with an input, so at the start only the member record has it.
+        // The node's own pass arrives as an input, so at the start only its member record has it.
         let recorded = || crate::admission::Pass::decode(&self.member(author)?.proof).ok();
         let pass = self.pass_of(author).or_else(|| (*author == self.id()).then(recorded)?)?;
         pass.terms().inviter.then(|| pass.terms().region.clone())
@@ -173,7 +177,7 @@ impl Node {
         }
     }
 
-    /// A retired node ends its links when they have lasted for a moment.
+    /// If this node is retired, closes its links after [`RETIRED_LINGER`].
     pub(super) fn retirement_timeout(&mut self, now: Now, sink: &mut impl Sink) {
         if self.retirements.by_author.is_empty() {
             return;
@@ -181,7 +185,7 @@ impl Node {
         let is_over = self.phase.takes_part() && self.presence(&self.id()) == Some(Presence::Gone);
         if !is_over || self.links.is_empty() {
             self.retirements.ends = None;
-        } else if now.mono >= *self.retirements.ends.get_or_insert(now.mono + LAST_WORDS) {
+        } else if now.mono >= *self.retirements.ends.get_or_insert(now.mono + RETIRED_LINGER) {
             self.stop_taking_part(sink);
         }
     }

@@ -1,10 +1,10 @@
-//! What the room of a node depends on: whether all members accept the slots of protocol version 2,
-//! and up to when all of them have had the same records as this node (ADR 0072).
+//! Inputs to slot allocation: whether all members accept the slots of protocol version 2, and the
+//! last time at which all of them were in sync with this node (ADR 0072).
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::slots::{Pool, Room, SEARCH_INTERVAL, SlotUse};
+use super::slots::{Pool, SEARCH_INTERVAL, SlotContext, SlotUse};
 use super::writer::ScopeWriter;
 use super::{Node, NodeId, Now, Replica, Scope};
 use crate::digest::Root;
@@ -12,20 +12,21 @@ use crate::identity::PeerIx;
 use crate::membership::Presence;
 use crate::time::{Time, WallMs};
 
-/// A record waits for its frame for less than this, so a root covers all that are older.
-const UNSIGNED: Duration = Duration::from_millis(200);
-/// The least time between two passes over all members, and the time that each member adds to it.
-const PASS_EVERY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_micros(100));
+/// An upper bound on how long a record waits to be signed, so a root covers all older records.
+const MAX_SIGNING_DELAY: Duration = Duration::from_millis(200);
+/// The minimum time between two scans of all members: a base, and an amount per member.
+const SCAN_INTERVAL: (Duration, Duration) =
+    (Duration::from_millis(100), Duration::from_micros(100));
 
 /// When each peer last had the same records of a scope as this node.
 #[derive(Default)]
 pub(super) struct Agreements {
     by_peer: BTreeMap<NodeId, Time>,
-    next_pass: Time,
+    next_scan: Time,
 }
 
-/// The authors whose member records say that they cannot accept everything.
-/// Most nodes know of none, so the sets are made when they are needed.
+/// The authors whose member records declare a [`Limit`], one set for each. Most nodes know of none,
+/// so the sets are allocated lazily.
 #[derive(Default)]
 pub(super) struct Limited(Option<Box<[BTreeSet<NodeId>; 2]>>);
 
@@ -51,25 +52,26 @@ impl Limited {
 
 impl Node {
     /// Makes this node refuse the slots that protocol version 2 adds, so that an author costs it at
-    /// most 36 MiB in each scope. The others do not begin to use them while it is a member.
+    /// most 36 MiB in each scope. Other nodes do not start to use those slots while it is a member.
     pub const fn set_small_room(&mut self, is_small: bool) {
         self.presences.own.small_room = is_small;
     }
 
-    /// The other members whose setting of [`Node::set_small_room`] is not that of this node. Those
-    /// of protocol version 1 have none.
+    /// The other members whose setting of [`Node::set_small_room`] differs from this node's.
+    /// Members of protocol version 1 have no such setting.
     #[must_use]
     pub fn members_with_other_room(&self) -> Vec<NodeId> {
         let is_small = self.presences.own.small_room;
         if !is_small {
             return self.lasting_with_small_room().collect();
         }
-        let all = self.announced_by_members().filter(|(_, it)| it.protocol > 1);
-        let large = all.filter(|(node, it)| !it.conduct.small_room && !self.is_ephemeral(node));
+        let all = self.announced_by_members().filter(|(_, announced)| announced.protocol > 1);
+        let large = all
+            .filter(|(node, announced)| !announced.conduct.small_room && !self.is_ephemeral(node));
         large.map(|(node, _)| node).collect()
     }
 
-    /// Whether this node keeps the small room.
+    /// Whether this node refuses the slots of protocol version 2: see [`Node::set_small_room`].
     #[must_use]
     pub const fn has_small_room(&self) -> bool {
         self.presences.own.small_room
@@ -92,7 +94,7 @@ impl Node {
             .filter(|node| self.is_present(node) && !self.is_ephemeral(node))
     }
 
-    /// Reads from the member record of `author` what it accepts.
+    /// Updates the limits of `author` from its member record.
     pub(super) fn note_limits(&mut self, author: &NodeId) {
         let said = self.announced_by(author).filter(|_| *author != self.id());
         let is_limited = [
@@ -105,39 +107,42 @@ impl Node {
         }
     }
 
-    pub(super) fn writer_and_room(
+    pub(super) fn writer_and_context(
         &mut self,
         now: Now,
         scope: Scope,
-    ) -> (&mut ScopeWriter, Room<'_>) {
+    ) -> (&mut ScopeWriter, SlotContext<'_>) {
         let (me, now) = (self.id(), Now { wall: self.mesh_time(now), ..now });
-        // A member that objects too late lacks records already, and must not take the room away.
+        // Once wide slots are in use, they stay in use. A member that refuses them later already
+        // lacks records, and must not shrink this node's quota.
         let is_wide = !self.has_small_room()
             && (self.replicas[scope as usize].writer.slots.uses_wide_slots()
                 || (self.all_read_version_2() && self.lasting_with_small_room().next().is_none()));
         let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
-        (writer, Room { store, me, now, is_wide })
+        (writer, SlotContext { store, me, now, is_wide })
     }
 
     /// How many slots for small, medium and large values this node uses in `scope`. A class that
     /// the mesh does not have yet has no slots.
     pub fn slots_in_use(&mut self, now: Now, scope: Scope) -> [SlotUse; 3] {
-        let (writer, room) = self.writer_and_room(now, scope);
+        let (writer, ctx) = self.writer_and_context(now, scope);
         let count = |writer: &ScopeWriter| {
-            [Pool::SMALL, &[Pool::Medium], Pool::LARGE].map(|it| writer.slots.in_use(it, room))
+            [Pool::SMALL, &[Pool::Medium], Pool::LARGE].map(|pools| writer.slots.in_use(pools, ctx))
         };
         let counted = count(writer);
-        // Only a search finds the keys that others deleted. It pays when room is short.
-        let is_short = counted.iter().any(|it| it.slots > 0 && 4 * it.used >= 3 * it.slots);
+        // Only a search finds the keys that others have deleted. It is worth its cost when slots
+        // are scarce.
+        let is_short =
+            counted.iter().any(|class| class.slots > 0 && 4 * class.used >= 3 * class.slots);
         let is_due = |last| now.mono.since(last) >= SEARCH_INTERVAL;
         if !is_short || !writer.slots.searched.is_some_and(is_due) {
             return counted;
         }
-        writer.search(room);
+        writer.search(ctx);
         count(writer)
     }
 
-    /// Handles the root of a peer.
+    /// Records when `peer` was last in sync, given the root that it sent.
     pub(super) fn note_agreement(&mut self, now: Now, scope: Scope, peer: PeerIx, root: &Root) {
         let Replica { gossip, writer, .. } = &mut self.replicas[scope as usize];
         if writer.slots.has_ended_records()
@@ -154,19 +159,20 @@ impl Node {
         by_peer.retain(|node, _| self.registry.is_known(node));
     }
 
-    /// Finds the time before which no member can have a write that this node lacks, and has seen
-    /// all deletions of this node. Members that have stopped or failed count, too.
+    /// Updates [`Slots::settled`](super::slots::Slots): the last time at which every member was in
+    /// sync with this node. No member has an earlier write that this node lacks, or lacks an
+    /// earlier deletion of this node. Members that have stopped or failed count too.
     pub(super) fn update_settled(&mut self, now: Now, scope: Scope) {
         let ScopeWriter { slots, agreements, .. } = &self.replicas[scope as usize].writer;
-        if !slots.has_ended_records() || now.mono < agreements.next_pass {
+        if !slots.has_ended_records() || now.mono < agreements.next_scan {
             return;
         }
         let shares_scope = |node: &NodeId| {
             let region = self.member(node).map(|member| member.region);
             region.is_some_and(|region| scope == Scope::Mesh || region == self.settings.region)
         };
-        let (me, mut passed) = (self.id(), 0);
-        let authors = self.store(Scope::Mesh).authors().inspect(|_| passed += 1);
+        let (me, mut scanned) = (self.id(), 0);
+        let authors = self.store(Scope::Mesh).authors().inspect(|_| scanned += 1);
         let is_member =
             |node: &&NodeId| **node != me && self.is_present(node) && shares_scope(node);
         let agreed = authors.filter(is_member).try_fold(Time::NEVER, |earliest, node| {
@@ -174,10 +180,10 @@ impl Node {
         });
         // A node that knows no member may not have met its mesh yet.
         let agreed = agreed.filter(|time| *time < Time::NEVER || self.knows_all_members());
-        let age = agreed.map(|time| now.mono.since(time.min(now.mono)) + UNSIGNED);
+        let age = agreed.map(|time| now.mono.since(time.min(now.mono)) + MAX_SIGNING_DELAY);
         let settled = age.map(|age| self.mesh_time(now).0.saturating_sub(age.as_millis() as u64));
         let writer = &mut self.replicas[scope as usize].writer;
         writer.slots.settled = WallMs(settled.unwrap_or(0));
-        writer.agreements.next_pass = now.mono + PASS_EVERY.0 + PASS_EVERY.1 * passed;
+        writer.agreements.next_scan = now.mono + SCAN_INTERVAL.0 + SCAN_INTERVAL.1 * scanned;
     }
 }

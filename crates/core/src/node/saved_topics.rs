@@ -1,4 +1,4 @@
-//! What a node that stops in order keeps of topics for its next start (ADR 0073).
+//! The topic logs that a node saves at a clean shutdown for its next start (ADR 0073).
 //!
 //! ```text
 //!   first   u8 0, u64 the incarnation that stops, and for each scope u64 incarnation and u64
@@ -34,7 +34,8 @@ impl Node {
         w.u8(0).u64(self.writer_incarnation().0);
         for replica in &self.replicas {
             let mut chain = replica.publisher.chain.clone();
-            // These were acknowledged, so subscribers have to hear that they are missing.
+            // Count unsigned messages too: they were acknowledged, so subscribers must learn that
+            // they are missing.
             chain.next.0 += replica.publisher.records.len() as u64;
             let (incarnation, seq) = end_of_log(&chain);
             w.u64(incarnation.0).u64(seq.0);
@@ -43,9 +44,10 @@ impl Node {
         [w.into_vec().into()].into_iter().chain(logs).collect()
     }
 
-    /// Takes the messages that an earlier process has saved, before the first input. Their
-    /// signatures are not checked again. `last` is the incarnation of the last process, if the disk
-    /// is sure to know it: only if that one has saved them, none of its messages can be missing.
+    /// Restores the topic messages that an earlier process saved; call it before the first input.
+    /// Their signatures are not checked again. `last` is the incarnation of the previous process,
+    /// if the disk knows it for certain. Only if that process saved them is the end of the node's
+    /// own log known.
     pub fn restore_topics(
         &mut self,
         now: Now,

@@ -1,4 +1,5 @@
-//! The slots of the node's own records, and which one a new key gets (ADR 0072).
+//! Slot allocation for the node's own records (ADR 0072). A record has *ended* when it is a
+//! deletion or has expired. A new key gets, in order of preference:
 //!
 //! ```text
 //!   1. one whose record has ended, if every member is known to have seen that
@@ -6,9 +7,9 @@
 //!   3. the one whose record ended first; that record moves to a smaller or a spare slot
 //! ```
 //!
-//! The next record in a slot is newer than the old one, so nothing can bring the old one back. What
-//! can come back is a write of another author that a deletion hides. So a deletion keeps its slot
-//! while it hides a known write, and while an absent member may have an unknown one.
+//! The next record in a slot is newer than the old one, so the old one can never come back. But
+//! another author's write that a deletion hides can. So a deletion keeps its slot while it hides a
+//! known write, and while an absent member may have an unknown one.
 //!
 //! The slots of protocol version 1 are used first, so that a small mesh needs nothing else.
 
@@ -25,13 +26,14 @@ use crate::error::WriteError;
 use crate::frame::{Kind, RecordHead, Slot, SlotId};
 use crate::time::{Time, WallMs};
 
-/// The slot of a deleted or expired record is not used for this time, if there are others.
+/// How long the slot of an ended record is left unused, if there are other slots.
 const HOLD_MS: u64 = 1_000;
-/// The shortest time between two searches for records that others have hidden.
+/// The minimum time between two searches for hidden records.
 pub(super) const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
-/// Stands for the end of a record that may hide others, until a search finds that it does not.
+/// The end time of a record that may hide others: never, until a search finds that it hides
+/// nothing.
 pub(super) const HIDING: WallMs = WallMs(u64::MAX);
-/// Stands for the end of a record that is hidden itself, and so protects nothing.
+/// The end time of a record that is itself hidden: its slot can be reused at once.
 pub(super) const HIDDEN: WallMs = WallMs(0);
 
 /// How many slots of one size class are in use: [`Node::slots_in_use`](super::Node::slots_in_use).
@@ -81,7 +83,7 @@ impl Pool {
         Pool::ALL.into_iter().find(|pool| pool.ids().contains(&slot.0))
     }
 
-    /// The pools for a payload of `len` bytes, and the longest value that they are sure to hold.
+    /// The pools for a payload of `len` bytes, and the longest value that they hold with any key.
     const fn for_payload(len: usize) -> (&'static [Pool], usize) {
         if len <= Slot(Slot::SMALL.start).max_payload() {
             (Pool::SMALL, 1_024)
@@ -93,14 +95,14 @@ impl Pool {
     }
 }
 
-/// Whether only deletions get this slot.
+/// Whether this slot is reserved for deletions.
 pub(super) fn is_spare(slot: SlotId) -> bool {
     Pool::of(slot).is_some_and(|pool| Pool::SPARE.contains(&pool))
 }
 
-/// What the choice of a slot depends on.
+/// The inputs to slot allocation.
 #[derive(Clone, Copy)]
-pub(super) struct Room<'a> {
+pub(super) struct SlotContext<'a> {
     pub(super) store: &'a Store,
     pub(super) me: NodeId,
     /// In mesh time.
@@ -109,7 +111,7 @@ pub(super) struct Room<'a> {
     pub(super) is_wide: bool,
 }
 
-impl Room<'_> {
+impl SlotContext<'_> {
     fn usable(self, pools: &[Pool]) -> impl Iterator<Item = Pool> + Clone {
         let is_wide = self.is_wide;
         pools.iter().copied().filter(move |pool| is_wide || !SlotId(pool.ids().start).is_wide())
@@ -119,14 +121,15 @@ impl Room<'_> {
 /// The slots for applications in one scope.
 #[derive(Default)]
 pub(super) struct Slots {
-    /// By pool: the slots below this offset have records.
+    /// By pool: all slots below this offset are taken.
     filled: [u32; Pool::ALL.len()],
     /// By pool: the number of slots with records.
     held: [u32; Pool::ALL.len()],
-    /// The slots whose records are deleted or expire, by the time of that.
+    /// The slots whose records are deletions or expire, sorted by end time.
     by_end: BTreeSet<(Pool, WallMs, SlotId)>,
     ends: BTreeMap<SlotId, WallMs>,
-    /// Every member has seen what ended before this time, and had nothing that this node lacked.
+    /// The last time at which all members were in sync with this node. They have seen every record
+    /// that ended before it.
     pub(super) settled: WallMs,
     /// `None` until the first search.
     pub(super) searched: Option<Time>,
@@ -141,7 +144,7 @@ impl Slots {
         self.held[Pool::Small as usize..].iter().any(|held| *held > 0)
     }
 
-    /// Notes when the record in `slot` ends; `None` if it lasts.
+    /// Sets the end time of the record in `slot`; `None` if it has none.
     pub(super) fn set_end(&mut self, slot: SlotId, end: Option<WallMs>) {
         let Some(pool) = Pool::of(slot) else { return };
         if let Some(before) = self.ends.remove(&slot) {
@@ -159,7 +162,7 @@ impl Slots {
         self.set_end(slot, if hides { Some(HIDING) } else { end_of(head, now) });
     }
 
-    /// The slots of `pool` whose records end in this time, the first one first.
+    /// The slots of `pool` whose records end between `from` and `to`, earliest first.
     fn ending(
         &self,
         pool: Pool,
@@ -170,34 +173,35 @@ impl Slots {
         self.by_end.range(range).map(|&(_, end, slot)| (end, slot))
     }
 
-    /// Takes the records that may hide others for ended ones, until a search says otherwise.
+    /// Marks all [`HIDING`] records as ended. The search that follows marks again those that still
+    /// hide something.
     pub(super) fn release_hiding(&mut self, now: WallMs) {
         let hiding = Pool::ALL.into_iter().flat_map(|pool| self.ending(pool, HIDING, HIDING));
-        for (_, slot) in Vec::from_iter(hiding) {
+        for (_, slot) in hiding.collect::<Vec<_>>() {
             self.set_end(slot, Some(now));
         }
     }
 
-    pub(super) fn in_use(&self, pools: &[Pool], room: Room<'_>) -> SlotUse {
+    pub(super) fn in_use(&self, pools: &[Pool], ctx: SlotContext<'_>) -> SlotUse {
         let mut all = SlotUse { used: 0, slots: 0 };
-        for pool in room.usable(pools) {
-            let ended = self.ending(pool, HIDDEN, room.now.wall).count();
+        for pool in ctx.usable(pools) {
+            let ended = self.ending(pool, HIDDEN, ctx.now.wall).count();
             all.used += (self.held[pool as usize] as usize).saturating_sub(ended);
             all.slots += pool.ids().len();
         }
         all
     }
 
-    /// Reads from the records which slots are in use. Peers may have returned or dropped some.
-    pub(super) fn load(&mut self, room: Room<'_>) {
+    /// Rebuilds the table from the stored records, because peers may have returned or dropped some.
+    pub(super) fn load(&mut self, ctx: SlotContext<'_>) {
         let known = core::mem::take(&mut self.ends);
         self.by_end.clear();
         (self.filled, self.held) = Default::default();
-        let entries = room.store.entries_by(&room.me).into_iter();
-        for (slot, own) in entries.filter_map(|entry| room.store.slot_and_record(entry)) {
+        let entries = ctx.store.entries_by(&ctx.me).into_iter();
+        for (slot, own) in entries.filter_map(|entry| ctx.store.slot_and_record(entry)) {
             let Some(pool) = Pool::of(slot) else { continue };
             self.held[pool as usize] += 1;
-            let end = end_of(&own.record.head, room.now.wall);
+            let end = end_of(&own.record.head, ctx.now.wall);
             self.set_end(slot, end.map(|end| known.get(&slot).copied().unwrap_or(end)));
         }
     }
@@ -207,7 +211,7 @@ fn is_deletion(head: &RecordHead) -> bool {
     head.tombstone || head.kind == Kind::SET_REMOVE
 }
 
-/// The time from which a record has no value; `None` if it lasts.
+/// The time from which a record has no value; `None` if it has a value without expiry.
 pub(super) fn end_of(head: &RecordHead, now: WallMs) -> Option<WallMs> {
     let lifetime = u64::from(head.ttl_ds) * 100;
     let begin = match (is_deletion(head), lifetime) {
@@ -221,44 +225,44 @@ pub(super) fn end_of(head: &RecordHead, now: WallMs) -> Option<WallMs> {
 }
 
 impl ScopeWriter {
-    /// Finds a slot for a payload of `len` bytes of another key. Deletions have spare slots.
+    /// Allocates a slot for a payload of `len` bytes. Deletions may also use the spare slots.
     pub(super) fn take_slot(
         &mut self,
-        room: Room<'_>,
+        ctx: SlotContext<'_>,
         len: usize,
         is_deletion: bool,
     ) -> Result<SlotId, WriteError> {
         let (pools, max_value) = Pool::for_payload(len);
         let may_spare = is_deletion && pools == Pool::SMALL;
-        let is_due = |last| room.now.mono.since(last) >= SEARCH_INTERVAL;
-        let mut found = self.free_slot(room, pools);
+        let is_due = |last| ctx.now.mono.since(last) >= SEARCH_INTERVAL;
+        let mut found = self.free_slot(ctx, pools);
         if found.is_none() && self.slots.searched.is_none_or(is_due) {
-            self.search(room);
+            self.search(ctx);
         }
-        found = found.or_else(|| self.any_slot(room, pools));
-        found = found.or_else(|| may_spare.then(|| self.any_slot(room, Pool::SPARE)).flatten());
+        found = found.or_else(|| self.any_slot(ctx, pools));
+        found = found.or_else(|| may_spare.then(|| self.any_slot(ctx, Pool::SPARE)).flatten());
         found.ok_or_else(|| {
-            let in_an_hour = WallMs(room.now.wall.0.saturating_add(3_600_000));
+            let in_an_hour = WallMs(ctx.now.wall.0.saturating_add(3_600_000));
             let returning = |pool| self.slots.ending(pool, HIDDEN, in_an_hour).count();
             WriteError::QuotaExceeded {
-                slots: room.usable(pools).map(|pool| pool.ids().len()).sum(),
-                max_value: if room.is_wide || pools == Pool::SMALL { max_value } else { MAX_VALUE },
-                returning: room.usable(pools).map(returning).sum(),
+                slots: ctx.usable(pools).map(|pool| pool.ids().len()).sum(),
+                max_value: if ctx.is_wide || pools == Pool::SMALL { max_value } else { MAX_VALUE },
+                returning: ctx.usable(pools).map(returning).sum(),
             }
         })
     }
 
-    /// A slot that can be used without any risk.
-    fn free_slot(&mut self, room: Room<'_>, pools: &[Pool]) -> Option<SlotId> {
-        let safe = WallMs(room.now.wall.0.saturating_sub(HOLD_MS)).min(self.slots.settled);
-        for pool in room.usable(pools) {
-            if let Some((_, slot)) = self.first_unneeded(room, &[pool], safe) {
+    /// A slot that was never used, or whose reuse cannot bring back a deleted value.
+    fn free_slot(&mut self, ctx: SlotContext<'_>, pools: &[Pool]) -> Option<SlotId> {
+        let safe = WallMs(ctx.now.wall.0.saturating_sub(HOLD_MS)).min(self.slots.settled);
+        for pool in ctx.usable(pools) {
+            if let Some((_, slot)) = self.first_unneeded(ctx, &[pool], safe) {
                 return Some(slot);
             }
             let ids = pool.ids();
             while let Some(id) = ids.clone().nth(self.slots.filled[pool as usize] as usize) {
                 self.slots.filled[pool as usize] += 1;
-                if self.own_record(room, SlotId(id)).is_none() {
+                if self.own_record(ctx, SlotId(id)).is_none() {
                     self.slots.held[pool as usize] += 1;
                     return Some(SlotId(id));
                 }
@@ -268,47 +272,49 @@ impl ScopeWriter {
     }
 
     /// A free slot, or else the one whose record ended first.
-    fn any_slot(&mut self, room: Room<'_>, pools: &[Pool]) -> Option<SlotId> {
-        self.free_slot(room, pools).or_else(|| {
-            let (end, slot) = self.first_unneeded(room, pools, room.now.wall)?;
+    fn any_slot(&mut self, ctx: SlotContext<'_>, pools: &[Pool]) -> Option<SlotId> {
+        self.free_slot(ctx, pools).or_else(|| {
+            let (end, slot) = self.first_unneeded(ctx, pools, ctx.now.wall)?;
             if end > self.slots.settled && pools != Pool::SPARE {
-                self.move_deletion(room, slot, pools);
+                self.move_deletion(ctx, slot, pools);
             }
             Some(slot)
         })
     }
 
-    /// Writes the ended record in `slot` again without its value, so that a deletion lasts as long
-    /// after a large value or on a full node as any other.
-    fn move_deletion(&mut self, room: Room<'_>, slot: SlotId, from: &[Pool]) {
-        let Some(own) = self.own_record(room, slot) else { return };
+    /// Moves the ended record in `slot` to a small or spare slot, without its value. So a deletion
+    /// lasts just as long if it replaced a large value, or if the node is full.
+    fn move_deletion(&mut self, ctx: SlotContext<'_>, slot: SlotId, from: &[Pool]) {
+        let Some(own) = self.own_record(ctx, slot) else { return };
         let whole = own.clears().then(|| (own.record.head, own.record.payload.to_vec()));
         let moved = whole.or_else(|| own.without_value());
-        let is_small = |(_, it): &(_, Vec<u8>)| Pool::for_payload(it.len()).0 == Pool::SMALL;
+        let is_small =
+            |(_, payload): &(_, Vec<u8>)| Pool::for_payload(payload.len()).0 == Pool::SMALL;
         let Some((head, payload)) = moved.filter(is_small) else { return };
-        let small = (from != Pool::SMALL).then(|| self.any_slot(room, Pool::SMALL)).flatten();
-        if let Some(to) = small.or_else(|| self.any_slot(room, Pool::SPARE)) {
+        let small = (from != Pool::SMALL).then(|| self.any_slot(ctx, Pool::SMALL)).flatten();
+        if let Some(to) = small.or_else(|| self.any_slot(ctx, Pool::SPARE)) {
             // It hides nothing that is known, or it would have kept its slot.
-            self.push(to, &RecordHead { shared: false, ..head }, "", &payload, None, room.now);
+            self.push(to, &RecordHead { shared: false, ..head }, "", &payload, None, ctx.now);
         }
     }
 
-    /// Takes the slot whose record ended first, if that was by `until` and it matters to nobody.
+    /// Takes the slot whose record ended first, if that was no later than `until` and no reader
+    /// depends on it.
     fn first_unneeded(
         &mut self,
-        room: Room<'_>,
+        ctx: SlotContext<'_>,
         pools: &[Pool],
         until: WallMs,
     ) -> Option<(WallMs, SlotId)> {
         loop {
             let first = |pool| self.slots.ending(pool, HIDDEN, until).next();
-            let (end, slot) = room.usable(pools).filter_map(first).min()?;
-            let needed = self.own_record(room, slot).filter(|own| self.needs(room, own));
-            let later = needed.map(|own| match own.shows(room.now.wall) {
-                true => end_of(&own.record.head, room.now.wall),
+            let (end, slot) = ctx.usable(pools).filter_map(first).min()?;
+            let needed = self.own_record(ctx, slot).filter(|own| self.needs(ctx, own));
+            let later = needed.map(|own| match own.shows(ctx.now.wall) {
+                true => end_of(&own.record.head, ctx.now.wall),
                 false => Some(HIDING),
             });
-            // Either end is after `until`, so the loop ends.
+            // Both end times are after `until`, so the loop terminates.
             self.slots.set_end(slot, later.flatten());
             if later.is_none() {
                 return Some((end, slot));
@@ -317,21 +323,21 @@ impl ScopeWriter {
     }
 
     /// Whether readers would see something else without this record of the node.
-    pub(super) fn needs(&self, room: Room<'_>, own: &LiveRecord<'_>) -> bool {
-        self.needs_counting(room, own, &mut 0)
+    pub(super) fn needs(&self, ctx: SlotContext<'_>, own: &LiveRecord<'_>) -> bool {
+        self.needs_counting(ctx, own, &mut 0)
     }
 
-    /// Does the same, and adds the number of records that it has read to `reads`.
+    /// Like [`ScopeWriter::needs`], and adds the number of records read to `reads`.
     pub(super) fn needs_counting(
         &self,
-        room: Room<'_>,
+        ctx: SlotContext<'_>,
         own: &LiveRecord<'_>,
         reads: &mut usize,
     ) -> bool {
-        let Some(subject) = own.subject() else { return own.shows(room.now.wall) };
-        let (_, records) = self.records_about(room, &[subject]);
+        let Some(subject) = own.subject() else { return own.shows(ctx.now.wall) };
+        let (_, records) = self.records_about(ctx, &[subject]);
         *reads += records.len();
-        is_needed(own, &records, room.now.wall)
+        is_needed(own, &records, ctx.now.wall)
     }
 }
 

@@ -103,7 +103,7 @@ pub struct Standing {
     pub reputation: f32,
     /// A peer with a lower reputation is not chosen.
     pub threshold: f32,
-    /// What lowered the reputation, and the time since the last occurrence.
+    /// What lowered the reputation, each with the time since it last happened.
     pub blames: Vec<(Blame, Duration)>,
     /// The time until the reputation reaches the threshold again; zero if it is not below.
     pub trusted_in: Duration,

@@ -1,4 +1,4 @@
-//! Connects summaries with the links and the members of a node.
+//! Connects the aggregation of summaries ([`Hierarchy`]) to the links and members of a node.
 
 use std::collections::BTreeMap;
 
@@ -69,7 +69,7 @@ impl Node {
         regions
     }
 
-    /// The part that this node has in summaries.
+    /// The node's state in the aggregation of summaries.
     #[must_use]
     pub const fn hierarchy(&self) -> &Hierarchy {
         &self.hierarchy

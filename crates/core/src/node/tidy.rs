@@ -1,11 +1,13 @@
-//! Gives up the node's own values that other records hide, and erases those of authors that are
-//! gone and which its own records hide. After that, the deletions can give up their slots.
+//! Garbage collection. It drops the node's own values that other records hide, and erases the
+//! values of gone authors that its own records hide. After that, the slots of the deletions can be
+//! reused.
 //!
-//! A search runs once an hour, when room is short, and soon after a write that leaves such work.
+//! A search for such values runs once an hour, when slots are scarce, and soon after a write that
+//! hides some.
 
 use core::time::Duration;
 
-use super::slots::{HIDDEN, HIDING, Room, SEARCH_INTERVAL};
+use super::slots::{HIDDEN, HIDING, SEARCH_INTERVAL, SlotContext};
 use super::writer::ScopeWriter;
 use super::{Node, NodeId, Now, Phase, Replica, Scope};
 use crate::crdt::store::EntryIx;
@@ -18,18 +20,18 @@ use crate::time::{Hlc, Time};
 
 /// The shortest time between two regular searches.
 const TIDY_INTERVAL: Duration = Duration::from_secs(3_600);
-/// The time from a write to its search. Records that are younger count as needed.
-const SOON: Duration = Duration::from_millis(1_100);
-/// The most values that are given up at a time, and the pause after them, so that tidying stays
-/// well within the rate limit of the peers.
-pub(super) const AT_A_TIME: (usize, Duration) = (512, Duration::from_millis(200));
+/// The delay between a write and the search that it triggers. Younger records count as needed.
+const SEARCH_DELAY: Duration = Duration::from_millis(1_100);
+/// The maximum number of values dropped in one batch, and the pause between batches, so that
+/// garbage collection stays well within the peers' rate limit.
+pub(super) const DROP_BATCH: (usize, Duration) = (512, Duration::from_millis(200));
 
-/// The most records that one step reads. A malicious author can give one key so many that it would
-/// take minutes to compare each with all others.
+/// The maximum number of records that one step reads. A malicious author can give one key so many
+/// that it would take minutes to compare each with all others.
 pub(super) const MAX_READS: usize = 1 << 20;
 
-/// The own entries that may hide others or be hidden. They begin at another place each time, so
-/// that all get their turn although a step may not reach the end.
+/// The own entries that may hide others or be hidden. The list is rotated differently each time, so
+/// that all get their turn even if a step stops early.
 pub(super) fn contested(store: &Store, me: &NodeId, now: Now) -> Vec<EntryIx> {
     let mut entries = store.contested(me);
     let first = mix(now.mono.0) as usize % entries.len().max(1);
@@ -37,13 +39,13 @@ pub(super) fn contested(store: &Store, me: &NodeId, now: Now) -> Vec<EntryIx> {
     entries
 }
 
-/// When a node tidies in one scope, and what is left to do.
+/// The timers and the pending work of garbage collection in one scope.
 #[derive(Default)]
 pub(super) struct Tidy {
     /// `None` until the first call of [`Node::tidy_timeout`], which chooses a random time.
     regular: Option<Time>,
     soon: Option<Time>,
-    /// The slots whose values are hidden, and when to go on with them.
+    /// The slots whose hidden values are still to be dropped, and when the next batch is due.
     hidden: Vec<SlotId>,
     resume: Time,
 }
@@ -58,26 +60,26 @@ impl Tidy {
 impl ScopeWriter {
     pub(super) fn search_soon(&mut self, now: Now) {
         let allowed = self.slots.searched.map_or(Time::ZERO, |last| last + SEARCH_INTERVAL);
-        self.tidy.soon.get_or_insert(allowed.max(now.mono + SOON));
+        self.tidy.soon.get_or_insert(allowed.max(now.mono + SEARCH_DELAY));
     }
 
     /// Finds out which own records hide others, and which are hidden.
-    pub(super) fn search(&mut self, room: Room<'_>) {
-        let Room { store, me, now, .. } = room;
+    pub(super) fn search(&mut self, ctx: SlotContext<'_>) {
+        let SlotContext { store, me, now, .. } = ctx;
         self.slots.searched = Some(now.mono);
         self.slots.release_hiding(now.wall);
         self.tidy.hidden.clear();
         let mut reads = 0;
         for entry in contested(store, &me, now) {
             let slot = store.slot_and_record(entry).map(|(slot, _)| slot);
-            let Some((slot, own)) = slot.and_then(|it| Some((it, self.own_record(room, it)?)))
+            let Some((slot, own)) = slot.and_then(|slot| Some((slot, self.own_record(ctx, slot)?)))
             else {
                 continue;
             };
             if reads > MAX_READS {
                 break;
             }
-            match (own.shows(now.wall), self.needs_counting(room, &own, &mut reads)) {
+            match (own.shows(now.wall), self.needs_counting(ctx, &own, &mut reads)) {
                 (false, true) => self.slots.set_end(slot, Some(HIDING)),
                 (true, false) => {
                     self.slots.set_end(slot, Some(HIDDEN));
@@ -89,26 +91,26 @@ impl ScopeWriter {
     }
 
     /// Replaces the record in `slot` with one that has no value.
-    pub(super) fn give_up(&mut self, room: Room<'_>, slot: SlotId) {
-        let Some(own) = self.own_record(room, slot) else { return };
+    pub(super) fn drop_value(&mut self, ctx: SlotContext<'_>, slot: SlotId) {
+        let Some(own) = self.own_record(ctx, slot) else { return };
         let blank = RecordHead { kind: Kind::LWW, tombstone: true, ttl_ds: 0, ..own.record.head };
         let (head, payload) = own.without_value().unwrap_or((blank, Vec::new()));
-        self.push(slot, &RecordHead { shared: false, ..head }, "", &payload, None, room.now);
+        self.push(slot, &RecordHead { shared: false, ..head }, "", &payload, None, ctx.now);
         self.slots.set_end(slot, Some(HIDDEN));
     }
 
-    fn give_up_hidden(&mut self, room: Room<'_>) {
-        let (most, pause) = AT_A_TIME;
-        self.tidy.resume = room.now.mono + pause;
+    fn drop_hidden_values(&mut self, ctx: SlotContext<'_>) {
+        let (batch_size, pause) = DROP_BATCH;
+        self.tidy.resume = ctx.now.mono + pause;
         let mut reads = 0;
-        for _ in 0..most {
+        for _ in 0..batch_size {
             let Some(slot) = (reads <= MAX_READS).then(|| self.tidy.hidden.pop()).flatten() else {
                 return;
             };
             // The slot may have another record by now.
-            let own = self.own_record(room, slot).filter(|own| own.shows(room.now.wall));
-            if own.is_some_and(|own| !self.needs_counting(room, &own, &mut reads)) {
-                self.give_up(room, slot);
+            let own = self.own_record(ctx, slot).filter(|own| own.shows(ctx.now.wall));
+            if own.is_some_and(|own| !self.needs_counting(ctx, &own, &mut reads)) {
+                self.drop_value(ctx, slot);
             }
         }
     }
@@ -118,7 +120,7 @@ impl Node {
     pub(super) fn tidy_timeout(&mut self, now: Now, scope: Scope, sink: &mut impl Sink) {
         let is_retired = self.is_retired(&self.id());
         let tidy = &mut self.replicas[scope as usize].writer.tidy;
-        // What a retired node writes would take room that nobody can free.
+        // A retired node writes nothing: nobody could free those slots again.
         if is_retired {
             *tidy = Tidy::default();
         }
@@ -138,27 +140,28 @@ impl Node {
                 self.sign_all(now, sink);
                 self.forget_unused_proofs();
                 self.forget_agreements(scope);
-                let (writer, room) = self.writer_and_room(now, scope);
-                writer.slots.load(room);
+                let (writer, ctx) = self.writer_and_context(now, scope);
+                writer.slots.load(ctx);
             }
             self.obey_erasures(now, scope);
             self.erase_hidden(now, scope, sink);
-            let (writer, room) = self.writer_and_room(now, scope);
-            writer.search(room);
+            let (writer, ctx) = self.writer_and_context(now, scope);
+            writer.search(ctx);
         }
-        let (writer, room) = self.writer_and_room(now, scope);
-        writer.give_up_hidden(room);
+        let (writer, ctx) = self.writer_and_context(now, scope);
+        writer.drop_hidden_values(ctx);
         self.sign_all(now, sink);
     }
 
-    /// Signs all records of the node again, those with timestamps in the future with the current
-    /// time. Peers refused whatever it signed while its clock was ahead.
+    /// Signs all own records again, replacing future timestamps with the current time, because
+    /// peers refused whatever the node signed while its clock was ahead.
     pub(super) fn sign_all_again(&mut self, now: Now, sink: &mut impl Sink) {
         let me = self.id();
         let now = Now { wall: self.mesh_time(now), ..now };
         for Replica { store, writer, .. } in &mut self.replicas {
             let entries = store.entries_by(&me).into_iter();
-            let mut own = Vec::from_iter(entries.filter_map(|entry| store.slot_and_record(entry)));
+            let mut own: Vec<_> =
+                entries.filter_map(|entry| store.slot_and_record(entry)).collect();
             own.sort_by_key(|(_, own)| own.record.head.hlc);
             for (slot, LiveRecord { record, .. }) in own {
                 let hlc = match record.head.hlc.ahead_of(now.wall) > MAX_AHEAD {

@@ -1,5 +1,5 @@
-//! The messages of others on topics: how they are checked, delivered and forwarded, and how nodes
-//! find and repair what was lost.
+//! Topic messages of other authors: how they are checked, delivered and forwarded, and how nodes
+//! detect and repair losses.
 //!
 //! ```text
 //!   a round of gossip ─> digest ─> unequal ─> digest back ─> still unequal: both send headers
@@ -16,9 +16,10 @@ use crate::security::{Request, SESSION, price_of};
 use crate::time::Hlc;
 use crate::topics::{Delivery, Span, Topics};
 
-/// The most bytes that are sent in answer to one request.
+/// The maximum number of bytes that are sent in answer to one request.
 const MAX_ANSWER: usize = 256 * 1_024;
-/// The share of unequal digests that lead to an exchange of headers while messages spread.
+/// The probability that unequal digests lead to an exchange of headers while messages are still
+/// spreading.
 const EXCHANGES_IF_SPREADING: f64 = 0.2;
 
 impl Node {
@@ -100,12 +101,12 @@ impl Node {
                 gossip.on_news(&mut context, via, &author);
                 gossip.push(&mut context, &Message::Signed(message.bytes().clone()), Some(via));
             }
-            // The leaders did not carry it, so the rest of this region lacks it as well.
+            // The leaders did not forward it, so the rest of this region lacks it too.
             Lane::Bulk if !context.links.may_be_eager(via) => {
                 gossip.push(&mut context, &Message::Signed(message.bytes().clone()), Some(via));
             }
-            // If later frames have arrived, the tree is whole. It may be overloaded, and another
-            // link would add to the load.
+            // Graft the link only if this is the newest frame. If later ones have arrived, the tree
+            // works; it may be overloaded, and another link would add to the load.
             Lane::Bulk if is_last => gossip.on_repair(&mut context, via),
             _ => {}
         }
@@ -164,7 +165,7 @@ impl Node {
         };
         let price = if spans.is_empty() {
             topics.heads(&mut self.rng).iter().all(&mut send);
-            // All logs were searched for the newest.
+            // Charged like a session, because all logs were searched.
             SESSION
         } else {
             spans.iter().flat_map(|span| topics.frames_in(span)).all(&mut send);
@@ -213,7 +214,7 @@ impl Node {
         some
     }
 
-    /// Drops the messages that `author` published up to the start `up_to`.
+    /// Drops the messages that `author` published up to the incarnation `up_to`.
     pub(super) fn forget_messages(&mut self, author: &NodeId, up_to: Incarnation) {
         self.replicas.iter_mut().for_each(|replica| replica.topics.forget(author, up_to));
     }

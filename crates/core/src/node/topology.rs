@@ -57,7 +57,7 @@ impl Node {
         sink.end(Operation::Rebalance);
     }
 
-    /// The latency groups, and how they came about.
+    /// The latency groups, and their recent changes.
     #[must_use]
     pub fn topology(&self, now: Now) -> TopologyStatus {
         let Node { topology, registry, settings, links, .. } = self;

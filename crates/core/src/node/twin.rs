@@ -1,15 +1,15 @@
-//! Two processes with one key, which a copied folder or a cloned machine causes. In each slot the
-//! records of the later process win, so the earlier one yields:
+//! Twins: two processes with one key, caused by a copied folder or a cloned machine. In each slot
+//! the records of the later process win, so the earlier one yields:
 //!
 //! ```text
 //!   a record of the twin arrives ──> writes are refused ──5 s──> Phase::KeyInUse, links end
 //!   it replaces a record that the twin cannot have known ──> that one is written to a free slot
 //! ```
 //!
-//! Peers keep one link for each key, so the two processes have it in turns. That is why the earlier
-//! one stays for a while: the twin has to get its records, and it has to see what the twin wrote
-//! until then. A turn may be too short for a session, so each begins with an exchange of these
-//! records.
+//! Peers keep one link per key, so the two processes take turns at being connected. That is why the
+//! earlier one stays for a while: the twin has to get its records, and it has to see what the twin
+//! has written. A turn may be too short for a session, so each one begins with a direct exchange of
+//! these records.
 
 use core::cmp::Reverse;
 use core::time::Duration;
@@ -24,23 +24,23 @@ use crate::identity::{Incarnation, PeerIx};
 use crate::messages::{Close, Lane, Message, Sink};
 use crate::time::{Time, WallMs};
 
-/// How long the earlier process stays after it has noticed its twin, or has saved a record.
+/// How long the earlier process stays after it has noticed its twin, or has rescued a record.
 const HAND_OVER: Duration = Duration::from_secs(5);
-/// A process that reaches the mesh has the records of its key this long after its start.
+/// The time after its start by which a connected process is assumed to have its key's records.
 const CAUGHT_UP_MS: u64 = 10_000;
 
-/// How long a process stays alert after its writes were held.
+/// How long a process keeps watching for a twin after its writes were held.
 const ALERT: Duration = Duration::from_secs(10);
-/// The most bytes of its newest records that a process sends over a new link.
+/// The maximum number of bytes of its newest records that a process sends over a new link.
 const MAX_OFFER: usize = 256 * 1024;
 
 #[derive(Default)]
 pub(super) struct Twin {
-    /// Writes wait until then.
+    /// Writes are held until then.
     held_until: Option<Time>,
     /// Until then, each new link begins with an exchange of the records of this key.
     alert_until: Time,
-    /// When this process ends its links, if it has met its twin.
+    /// When this process closes its links, if it has met its twin.
     leaves_at: Option<Time>,
 }
 
@@ -65,12 +65,12 @@ fn subject<'a>(record: &Record<'a>) -> Option<Subject<'a>> {
     Subject::of(record.head.kind, record.payload)
 }
 
-/// Whether the process of the incarnation `by` wrote `new` in ignorance of `old`. If it knew `old`,
-/// it has deleted that key, which must not come back.
+/// Whether the process of incarnation `by` wrote `new` without knowing `old`. If it knew `old`, it
+/// deleted that key on purpose, and the key must not come back.
 fn was_unknown(old: &Record<'_>, new: &Record<'_>, by: Incarnation) -> bool {
     if subject(old) == subject(new) {
         return match ValueKind::of(old.head.kind) {
-            // A share does not show which increments it includes.
+            // A counter share does not show which increments it includes.
             Some(ValueKind::Counter) => false,
             Some(ValueKind::Max | ValueKind::Min) => old.payload != new.payload,
             _ => old.head.hlc > new.head.hlc,
@@ -83,8 +83,8 @@ fn was_unknown(old: &Record<'_>, new: &Record<'_>, by: Incarnation) -> bool {
 }
 
 impl Node {
-    /// Lets writes wait until `until`, because another process may be using this key. With `None`
-    /// they go on at the next timeout.
+    /// Holds writes until `until`, because another process may be using this key. With `None` they
+    /// resume at the next timeout.
     pub fn hold_writes(&mut self, until: Option<Time>) {
         let twin = &mut self.writer.twin;
         twin.held_until = until.or(twin.held_until.map(|_| Time::ZERO));
@@ -119,7 +119,8 @@ impl Node {
         }
     }
 
-    /// Whether this process has met a later one with its key, and still gives it its records.
+    /// Whether this process has met a later one with its key, and is still handing over its
+    /// records.
     #[must_use]
     pub const fn is_yielding(&self) -> bool {
         self.writer.twin.leaves_at.is_some()
@@ -154,7 +155,7 @@ impl Node {
         }
     }
 
-    /// The records that would be lost by merging `message`, which may be one of a twin.
+    /// The own records that would be lost by merging `message`, if it comes from a twin.
     pub(super) fn displaced_by(
         &mut self,
         now: Now,
@@ -167,43 +168,44 @@ impl Node {
         if self.phase != Phase::Ready || fields.incarnation <= own || fields.author != self.id() {
             return Vec::new();
         }
-        // What waits for its frame would be acknowledged, and yet lose its slot.
+        // Sign first, or queued records would be acknowledged and then lose their slots.
         self.sign_all(now, sink);
         let by_mesh_time = Now { wall: self.mesh_time(now), ..now };
         let is_twin =
             self.is_yielding() || self.writer.is_of_other_process(fields, own, by_mesh_time);
-        let (writer, room) = self.writer_and_room(now, scope);
+        let (writer, ctx) = self.writer_and_context(now, scope);
         let displaced = |leaf: &Leaf| {
             let new = message.record(leaf)?;
-            let old = room.store.record_in(&room.me, SlotId::of(message.record_bytes(leaf)))?;
+            let old = ctx.store.record_in(&ctx.me, SlotId::of(message.record_bytes(leaf)))?;
             // An earlier process knew what this one found on its disk.
             let is_at_risk = old.incarnation == own || (is_twin && old.incarnation < own);
             old.subject()?;
             let is_lost = is_at_risk
                 && was_unknown(&old.record, &new, fields.incarnation)
-                && writer.needs(room, &old);
+                && writer.needs(ctx, &old);
             let Record { head, agent, payload, .. } = old.record;
             is_lost.then(|| Displaced { head, agent: agent.into(), payload: payload.into() })
         };
         message.leaves().iter().filter_map(displaced).collect()
     }
 
-    /// Writes records again, into the last free slots, because the twin takes the first ones.
+    /// Rewrites displaced records. It uses the last free slots, because the twin takes the first
+    /// ones.
     pub(super) fn rescue(&mut self, now: Now, scope: Scope, displaced: Vec<Displaced>) {
         if displaced.is_empty() {
             return;
         }
         let leaves_at = &mut self.writer.twin.leaves_at;
         *leaves_at = leaves_at.map(|_| now.mono + HAND_OVER);
-        let (writer, room) = self.writer_and_room(now, scope);
+        let (writer, ctx) = self.writer_and_context(now, scope);
         let mut pools = [Slot::SMALL, Slot::LARGE].map(|all| all.rev().map(Slot).map(SlotId::from));
         for Displaced { head, agent, payload } in displaced {
             let pool =
                 &mut pools[usize::from(payload.len() > Slot(Slot::SMALL.start).max_payload())];
-            let unused = pool.find(|slot| writer.own_record(room, *slot).is_none());
-            let slot = unused.or_else(|| writer.take_slot(room, payload.len(), false).ok());
+            let unused = pool.find(|slot| writer.own_record(ctx, *slot).is_none());
+            let slot = unused.or_else(|| writer.take_slot(ctx, payload.len(), false).ok());
             if let Some(slot) = slot {
-                writer.push(slot, &head, &agent, &payload, None, room.now);
+                writer.push(slot, &head, &agent, &payload, None, ctx.now);
             }
         }
     }
@@ -303,7 +305,7 @@ mod tests {
             Some(self.node.store(Scope::Mesh).get(&key(name), self.now.wall)?.value)
         }
 
-        /// A peer brings the present records of `twin`.
+        /// A peer brings the current records of `twin`.
         fn learn_from(&mut self, twin: &Process) {
             self.now.mono = self.now.mono.max(twin.now.mono);
             self.wait(10);

@@ -20,7 +20,8 @@ use crate::time::Time;
 /// How often a node reads all member records while its mesh is below the newest version.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// What a node was told about other nodes, besides their member records.
+/// The state of the node's seeds and remembered peers, which tells whether it may have unknown
+/// members.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Contacts {
@@ -39,7 +40,7 @@ pub(super) struct MeshVersion {
     reached: u8,
     /// The version in the node's own member record.
     announced: u8,
-    /// Only the founder has it.
+    /// The operator's statement of the initial version. Only the founding node has it.
     founded: Option<Box<Founded>>,
     contacts: Contacts,
     /// A node that was alone assumes the newest version. Each outdated member that it meets lowers
@@ -128,8 +129,8 @@ impl Node {
     fn has_seen_mesh_for(&self, version: u8) -> bool {
         let MeshVersion { contacts, knew_members, .. } = self.version;
         let is_known = |peer| self.registry.get(peer).is_some_and(|peer| peer.is_member());
-        // Under steady writes, a node may never agree with all of its peers at once. One is enough
-        // if the members that it knows are more than a few new nodes that have met each other.
+        // Under steady writes, a node may never agree with all its peers at once. One peer is
+        // enough if the known members are more than a few new nodes that have only met each other.
         self.was_confirmed
             && self.partition() == PartitionStatus::Healthy
             && self.linked().all(is_known)
@@ -208,8 +209,9 @@ impl Node {
         }
     }
 
-    /// A node without any other member is a new mesh, or what is left of an old one. It may also be
-    /// a seed whose mesh has not dialled it yet, so it neither stores nor announces this.
+    /// Assumes the newest version if the node has no other members: it is a new mesh, or the
+    /// remains of an old one. It may also be a seed whose mesh has not dialled it yet, so the
+    /// assumption is neither stored nor announced.
     fn notice_solitude(&mut self) {
         let MeshVersion { contacts, knew_members, assumed, .. } = self.version;
         if assumed < PROTOCOL_VERSION
@@ -228,8 +230,8 @@ impl Node {
             return;
         }
         self.version.reached = version;
-        // Every member verifies the new record, which is too much work if hundreds of nodes without
-        // disks start at once. Those write it only if other nodes may depend on it.
+        // Every member verifies the new record, which is too much work if hundreds of diskless
+        // nodes start at once. So those write it only if other nodes may depend on it.
         let is_needed = self.settings.has_disk
             || self.announced_by_members().all(|(_, other)| other.mesh < version)
             || self.announced_by_members().any(|(_, other)| other.protocol < version);

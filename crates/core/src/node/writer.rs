@@ -7,8 +7,7 @@
 //!   done(Receipt) <------'---------------- Persisted --------'
 //! ```
 //!
-//! Each scope has its own [`ScopeWriter`]. A write takes the records into account that still wait
-//! for their frame.
+//! Each scope has its own [`ScopeWriter`]. A write also sees the records that are not signed yet.
 
 use core::time::Duration;
 use std::collections::VecDeque;
@@ -18,7 +17,7 @@ use bytes::Bytes;
 use super::frames::{NextFrame, Unsigned};
 use super::publisher::end_of_log;
 use super::room::Agreements;
-use super::slots::{Room, Slots};
+use super::slots::{SlotContext, Slots};
 use super::tidy::Tidy;
 use super::twin::Twin;
 use super::{Node, NodeId, Now, Phase, Replica, Restored, Scope};
@@ -52,7 +51,7 @@ pub(super) struct ScopeWriter {
     pub(super) agreements: Agreements,
 }
 
-/// What does not depend on the scope: the clock, and the writes that wait for the disk.
+/// The writer state that all scopes share: the clock, and the writes that wait for the disk.
 pub(super) struct Writer {
     pub(super) clock: Clock,
     /// Batches that are being written to disk, oldest first.
@@ -68,7 +67,7 @@ pub(super) struct Writer {
     pub(super) proof: Bytes,
     /// The start of this process.
     since: Time,
-    /// Whether the disk showed this process the incarnations of all earlier ones.
+    /// Whether the disk is known to have the incarnations of all earlier processes.
     knows_past: bool,
     pub(super) twin: Twin,
 }
@@ -99,11 +98,15 @@ impl ScopeWriter {
         self.next.push(Unsigned { slot, hlc: head.hlc, bytes, write })
     }
 
-    /// The record that this node wrote last into `slot`, which may wait for its frame.
-    pub(super) fn own_record<'a>(&'a self, room: Room<'a>, slot: SlotId) -> Option<LiveRecord<'a>> {
+    /// The record that this node last wrote into `slot`, which may not be signed yet.
+    pub(super) fn own_record<'a>(
+        &'a self,
+        ctx: SlotContext<'a>,
+        slot: SlotId,
+    ) -> Option<LiveRecord<'a>> {
         match self.next.records.iter().rposition(|waiting| waiting.slot == slot) {
-            Some(at) => self.waiting_record(at, room.me),
-            None => room.store.record_in(&room.me, slot),
+            Some(at) => self.waiting_record(at, ctx.me),
+            None => ctx.store.record_in(&ctx.me, slot),
         }
     }
 
@@ -121,22 +124,23 @@ impl ScopeWriter {
         Some(LiveRecord { author: me, incarnation, seq, id: [0xff; 32], record })
     }
 
-    /// The slots and the records that matter for `subjects`, where waiting records replace those in
-    /// their slots.
+    /// The records that affect `subjects`, and their slots. Unsigned records replace the stored
+    /// ones in the same slots.
     pub(super) fn records_about<'a>(
         &'a self,
-        Room { store, me, .. }: Room<'a>,
+        SlotContext { store, me, .. }: SlotContext<'a>,
         subjects: &[Subject<'_>],
     ) -> (Vec<SlotId>, Vec<LiveRecord<'a>>) {
         let waiting = &self.next.records;
-        let waits = |slot: SlotId, from: usize| waiting[from..].iter().any(|it| it.slot == slot);
-        let entries = subjects.iter().flat_map(|it| store.entries_about(*it));
+        let waits =
+            |slot: SlotId, from: usize| waiting[from..].iter().any(|record| record.slot == slot);
+        let entries = subjects.iter().flat_map(|subject| store.entries_about(*subject));
         let stored = entries.filter_map(|entry| store.slot_and_record(entry));
         let stored = stored.filter(|(slot, live)| live.author != me || !waits(*slot, 0));
         let unsigned = (0..waiting.len()).filter_map(|at| {
             let live = self.waiting_record(at, me)?;
             let subject = live.subject()?;
-            let matters = subjects.iter().any(|it| it.is_affected_by(&subject));
+            let matters = subjects.iter().any(|wanted| wanted.is_affected_by(&subject));
             (matters && !waits(waiting[at].slot, at + 1)).then_some((waiting[at].slot, live))
         });
         stored.chain(unsigned).unzip()
@@ -168,9 +172,9 @@ impl Writer {
         now.since(self.since) < age
     }
 
-    /// Whether another process with this key signed a header while this one, of the incarnation
-    /// `own`, was running; `now` is in mesh time. An earlier timestamp belongs to an earlier
-    /// process of this node. So does one ahead of mesh time: the clock was wrong then.
+    /// Whether another process with this key signed the header while this one (incarnation `own`)
+    /// was running; `now` is in mesh time. An earlier timestamp belongs to an earlier process of
+    /// this node. So does one ahead of mesh time: the clock was wrong then.
     pub(super) fn is_of_other_process(&self, fields: &Header, own: Incarnation, now: Now) -> bool {
         let stamp = fields.hlc_max;
         let is_later = self.knows_past && fields.incarnation > own;
@@ -189,7 +193,8 @@ impl Writer {
         self.storing.is_empty()
     }
 
-    /// Adds a batch that is being written to disk and acknowledges `writes`.
+    /// Registers a batch that is being written to disk; `writes` are acknowledged when it is
+    /// stored.
     fn store(&mut self, writes: Vec<(WriteId, Receipt)>) -> PersistId {
         self.next_persist += 1;
         let id = PersistId(self.next_persist);
@@ -229,12 +234,13 @@ impl Node {
     ) {
         let is_first = restored.new_key && self.settings.has_disk;
         self.writer.knows_past = (is_first || restored.incarnation.is_some()) && !restored.outdated;
-        // After a clock that was ahead, the disk decides the incarnation. Two copies of that disk
-        // must not get the same one, because their frames would be a fork.
+        // If the clock was ahead earlier, the incarnation follows from the disk alone. Add an
+        // offset, so that two copies of that disk do not get the same one: their frames would be a
+        // fork.
         let last = restored.incarnation.max(signed);
         let is_ahead = last > Some(Incarnation::after(None, now.wall));
-        let apart = if is_ahead { now.wall.0 % (1 << 24) } else { 0 };
-        self.begin(Incarnation(Incarnation::after(last, now.wall).0.saturating_add(apart)));
+        let offset = if is_ahead { now.wall.0 % (1 << 24) } else { 0 };
+        self.begin(Incarnation(Incarnation::after(last, now.wall).0.saturating_add(offset)));
     }
 
     /// Starts new chains in `incarnation`, which continue the floors and the clock of the newest
@@ -282,7 +288,7 @@ impl Node {
     }
 
     /// Checks that the wall clock is not too far from mesh time. Mesh time would correct the
-    /// timestamp, but people have to learn of a clock like this.
+    /// timestamp, but the user has to learn that the clock is wrong.
     pub(super) fn check_clock(&self, now: Now) -> Result<(), WriteError> {
         let behind_ms = self.membership.clock_offset(now);
         if u128::from(behind_ms.unsigned_abs()) > MAX_AHEAD.as_millis() {
@@ -291,9 +297,9 @@ impl Node {
         Ok(())
     }
 
-    /// Mesh time if the clock of a peer was heard since the own one was set, and otherwise 1970.
-    /// What cannot be undone waits for this, because the own clock may be years ahead.
-    pub(super) fn compared_time(&self, now: Now) -> WallMs {
+    /// Mesh time, or zero if no peer's clock was heard since this node's clock was last set. Use it
+    /// for irreversible decisions such as expiry, because the local clock may be years ahead.
+    pub(super) fn verified_time(&self, now: Now) -> WallMs {
         let is_compared = self.detector().is_none() || self.clock_skew_ms(now).is_some();
         if is_compared { self.mesh_time(now) } else { WallMs(0) }
     }
@@ -326,7 +332,7 @@ impl Node {
         self.after_merge(now, scope, &me, &changed, frame.header().fields.hlc_max, sink);
     }
 
-    /// Writes a batch to disk, which acknowledges `writes`.
+    /// Writes a batch to disk; `writes` are acknowledged when it is stored.
     pub(super) fn persist(
         &mut self,
         writes: Vec<(WriteId, Receipt)>,
@@ -372,10 +378,10 @@ impl Node {
         }
         self.announce(now, Scope::Mesh, false, sink);
         for scope in Scope::ALL {
-            let (writer, room) = self.writer_and_room(now, scope);
-            writer.slots.load(room);
-            writer.search(room);
-            if room.store.has_erasures() {
+            let (writer, ctx) = self.writer_and_context(now, scope);
+            writer.slots.load(ctx);
+            writer.search(ctx);
+            if ctx.store.has_erasures() {
                 writer.search_soon(now);
             }
             self.tidy_timeout(now, scope, sink);
@@ -419,7 +425,7 @@ impl Node {
 pub(super) fn disk_key(scope: ScopeId, slot: SlotId) -> Bytes {
     let scope = scope.0.to_le_bytes();
     match slot.is_wide() {
-        // In this order, a start reads the records of a frame one after the other.
+        // Big-endian, so that a start reads the records of one frame consecutively.
         true => [&scope[..], &slot.0.to_be_bytes()].concat().into(),
         false => [&scope[..], &slot.number().0.to_le_bytes()].concat().into(),
     }

@@ -180,7 +180,7 @@ fn an_author_with_a_fast_disk_stays_within_the_rate_limit_of_its_peers() {
             at_peer.charge(peer, 0, rate, author.now.mono);
         }
     }
-    // What it had saved up, and nine tenths of the rate.
+    // The burst allowance, plus nine tenths of the rate.
     assert!((10_800..11_000).contains(&written), "{written}");
 }
 
