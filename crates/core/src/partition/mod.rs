@@ -1,10 +1,10 @@
-//! Notices when this node is cut off from its quorum.
+//! The partition detector: notices when this node is cut off from its quorum.
 //!
-//! Each node watches some members, its witnesses: all of them in a small mesh, in a large one a
-//! random sample that it draws itself. Linked nodes send each other heartbeats, which say
-//! whether the sender hears the receiver. A witness is reachable if it was heard lately and hears
-//! this node. What a node says about third ones does not count, because liars could raise alarms
-//! with it (ADR 0022).
+//! Each node watches some members, its witnesses: all of them in a small mesh, and in a large one a
+//! random sample that it draws itself. Linked nodes exchange heartbeats, which say whether the
+//! sender hears the receiver. A witness is reachable if it was heard recently and hears this node.
+//! What a node says about third parties is ignored, because liars could raise false alarms with it
+//! (ADR 0022).
 //!
 //! Where all members watch each other, only neighbours in the ring of their ids exchange
 //! heartbeats. Every partition cuts this ring. A node whose neighbour is late starts a roll call,
@@ -19,11 +19,12 @@
 //!      `--------------------------------------------------------- Recovering
 //! ```
 //!
-//! Of up to 64 members, two thirds are required. In a larger mesh, and while a small one grows
-//! fast, half of the witnesses are, and six in ten to recover. Members that failed still count:
-//! otherwise every minority would soon be a quorum of its own. Of two members, the other one is
-//! usually asleep and not cut off, so a partition is reported only if writes depend on it. No
-//! safety depends on the verdict; it lets writes fail early that would otherwise merge late.
+//! With up to 64 members, the quorum is two thirds of them. In a larger mesh, and while a small one
+//! grows fast, it is half of the witnesses, and six in ten to recover. Failed members still count:
+//! otherwise every minority would soon be a quorum of its own. In a mesh of two, the other member
+//! is usually asleep and not cut off, so a partition is reported only if writes depend on it.
+//! Safety never depends on this detector; it only lets writes fail early that would otherwise merge
+//! late.
 
 mod pace;
 mod voice;
@@ -34,16 +35,16 @@ use crate::config::{Mode, Settings};
 use crate::identity::PeerIx;
 use crate::time::Time;
 pub use pace::{LARGE_MESH, Pace, WATCH_ALL_UP_TO};
-pub(crate) use voice::OwnVoice;
+pub(crate) use voice::OwnVote;
 
-/// Checks in a row that have to find too few.
-const CHECKS: u8 = 2;
+/// The number of consecutive failed checks after which a partition is reported.
+const FAILED_CHECKS: u8 = 2;
 /// How long enough members have to be reachable before the node is healthy again.
-const STEADY: Duration = Duration::from_secs(1);
-/// How long a node catches up at most.
-const RECOVERY: Duration = Duration::from_secs(5);
-/// If a check is this late, the process did not run (the local health of Lifeguard).
-const PAUSE: Duration = Duration::from_millis(150);
+const MIN_RECOVERY: Duration = Duration::from_secs(1);
+/// The maximum time spent in the state `Recovering`.
+const MAX_RECOVERY: Duration = Duration::from_secs(5);
+/// A check that is this late shows that the process was paused (Lifeguard's local health).
+const PAUSE_THRESHOLD: Duration = Duration::from_millis(150);
 /// A new witness counts as reachable for this long, until it has a link.
 const GRACE: Duration = Duration::from_secs(5);
 /// A distant witness may be silent for this much longer than a neighbour.
@@ -108,12 +109,12 @@ pub enum Change {
 pub struct Detector {
     pace: Pace,
     mode: Mode,
-    pub(crate) own_voice: OwnVoice,
+    pub(crate) own_vote: OwnVote,
     /// By peer; at most as many as there may be links and witnesses.
     contacts: Vec<Contact>,
     state: State,
     started: Time,
-    /// Whether enough members have been reachable, or [`GRACE`] has passed. Before that, no
+    /// Whether enough members have been reachable once, or [`GRACE`] has passed. Before that, no
     /// partition is reported.
     formed: bool,
     /// The number of members at the last check.
@@ -137,14 +138,14 @@ struct Contact {
     peer: PeerIx,
     is_witness: bool,
     is_linked: bool,
-    /// By its own heartbeats.
+    /// As reported in its heartbeats.
     hears_this_node: bool,
     /// When the peer was last heard. For a new witness this is in the future, so that it counts as
     /// reachable at first.
     heard: Time,
     /// Whether it is a witness that is not a neighbour, and sends heartbeats only if it is asked.
     is_distant: bool,
-    /// The part of its silence that does not count.
+    /// Extra silence that is tolerated from a distant witness.
     slack: Duration,
 }
 
@@ -176,7 +177,8 @@ impl Contact {
         self.slack = if self.is_distant { SLACK } else { Duration::ZERO };
     }
 
-    /// Removes the slack, but leaves the peer as much time to answer as one that just became late.
+    /// Removes the slack, but leaves the peer as much time to answer as one that has just become
+    /// late.
     fn expect_heartbeat(&mut self, now: Time, pace: &Pace) {
         self.slack = self.slack.min(now.since(self.heard + pace.late()));
     }
@@ -195,7 +197,7 @@ impl Detector {
         Detector {
             pace,
             mode: settings.mode,
-            own_voice: OwnVoice::Counts,
+            own_vote: OwnVote::Counts,
             contacts: Vec::new(),
             state: State::Healthy,
             started: now,
@@ -264,7 +266,7 @@ impl Detector {
         self.contacts.retain(|contact| contact.is_linked || contact.is_witness);
     }
 
-    /// Something came from `peer`.
+    /// Records that a message came from `peer`.
     pub fn heard(&mut self, peer: PeerIx, now: Time) {
         if let Some(contact) = self.contact_mut(peer) {
             contact.hear(now);
@@ -278,7 +280,7 @@ impl Detector {
         }
     }
 
-    /// There are `members`, and soon more if the mesh `grows`.
+    /// Adapts the pace to the number of `members`, and to whether the mesh `grows`.
     pub fn set_members(&mut self, settings: &Settings, members: usize, grows: bool, now: Time) {
         let pace = Pace::of(settings, members, grows);
         if pace != self.pace {
@@ -319,7 +321,7 @@ impl Detector {
         self.contacts.iter().filter(is_missing).map(|contact| contact.peer)
     }
 
-    /// The silence of the witness that fell silent last.
+    /// The shortest silence among the silent witnesses.
     #[must_use]
     pub fn latest_silence(&self, now: Time) -> Option<Duration> {
         let is_silent = |c: &&Contact| c.is_witness && !c.is_heard(now, self.pace.silence);
@@ -347,7 +349,7 @@ impl Detector {
         self.contact(peer).is_some_and(|contact| contact.is_witness)
     }
 
-    /// Whether `peer` has a link that carries both ways.
+    /// Whether `peer` has a link that works in both directions.
     #[must_use]
     pub fn reaches(&self, peer: PeerIx, now: Time) -> bool {
         let reachable = |c: &Contact| c.is_linked && c.is_reachable(now, self.pace.silence);
@@ -383,7 +385,7 @@ impl Detector {
     }
 
     /// The heartbeats that are due. A distant witness gets one only while it is unreachable. The
-    /// next ones are due after an interval less `jitter`.
+    /// next ones are due after the interval minus `jitter`.
     pub fn heartbeats(&mut self, now: Time, jitter: Duration) -> Vec<Heartbeat> {
         if now < self.next_heartbeat {
             return Vec::new();
@@ -393,8 +395,8 @@ impl Detector {
         self.links().filter(gets_one).map(|c| self.heartbeat(c, now, c.is_distant)).collect()
     }
 
-    /// The heartbeats that ask late peers for an answer at each check. Peers that have just been
-    /// silent for too long get one too, and so learn that they are not heard.
+    /// The heartbeats that ask late peers for an answer, at each check. Peers that have just timed
+    /// out get one too, and so learn that they are not heard.
     #[must_use]
     pub fn questions(&self, now: Time) -> Vec<Heartbeat> {
         let until = self.pace.silence + 2 * self.pace.check;
@@ -404,7 +406,7 @@ impl Detector {
 
     /// Starts a roll call if a neighbour is late. Returns the peers to tell.
     pub fn start_roll_call(&mut self, now: Time) -> Vec<PeerIx> {
-        // A neighbour is still late when the pause after the last roll call ends.
+        // Long enough that a neighbour still counts as late when the next roll call is allowed.
         let until = self.pace.silence + self.pace.interval;
         let is_late = |c: &Contact| !c.is_heard(now, self.pace.late()) && c.is_heard(now, until);
         let is_needed = self.contacts.iter().any(|contact| contact.is_distant)
@@ -451,9 +453,9 @@ impl Detector {
     /// agree with this node.
     pub fn check(&mut self, now: Time, census: Census, converged: bool) -> Option<Change> {
         let late = now.since(self.next_check);
-        self.paused = (late > PAUSE).then_some(late);
+        self.paused = (late > PAUSE_THRESHOLD).then_some(late);
         if self.paused.is_some() {
-            // Nobody could be heard in that time.
+            // The process was paused, so that time does not count as silence.
             self.contacts.iter_mut().for_each(|contact| contact.heard = contact.heard + late);
         }
         self.next_check = now + self.pace.check;
@@ -465,7 +467,7 @@ impl Detector {
         let reachable = 1 + witnesses().filter(reachable).count();
         let exact = self.pace.watches_all;
         let counts = [1 + witnesses().count(), reachable];
-        let [enter, leave] = self.own_voice.thresholds(census, counts, exact, self.mode);
+        let [enter, leave] = self.own_vote.thresholds(census, counts, exact, self.mode);
         if 4 * census.members > 5 * self.members {
             // The directory has just arrived. Its members need time to be linked.
             self.formed = false;
@@ -478,14 +480,14 @@ impl Detector {
         self.failed_checks = if reachable >= enter || !self.formed {
             0
         } else {
-            (self.failed_checks + 1).min(CHECKS)
+            (self.failed_checks + 1).min(FAILED_CHECKS)
         };
         self.update_status(now, reachable >= leave, converged)
     }
 
     fn update_status(&mut self, now: Time, enough: bool, converged: bool) -> Option<Change> {
         match self.state {
-            State::Healthy | State::Recovering { .. } if self.failed_checks >= CHECKS => {
+            State::Healthy | State::Recovering { .. } if self.failed_checks >= FAILED_CHECKS => {
                 self.state = State::Partitioned;
                 let reachable = self.reachable;
                 let required = self.required;
@@ -497,7 +499,7 @@ impl Detector {
             }
             State::Recovering { since } => {
                 let span = now.since(since);
-                if span < STEADY || (!converged && span < RECOVERY) {
+                if span < MIN_RECOVERY || (!converged && span < MAX_RECOVERY) {
                     return None;
                 }
                 self.state = State::Healthy;
@@ -532,7 +534,7 @@ impl Detector {
         (self.reachable, self.required)
     }
 
-    /// How long this process did not run before the last check, although it should have.
+    /// How long this process was paused before the last check, if it was.
     #[must_use]
     pub const fn paused(&self) -> Option<Duration> {
         self.paused

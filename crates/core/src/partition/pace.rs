@@ -1,5 +1,5 @@
-//! What noticing a partition costs: how many members a node watches, how often it sends heartbeats,
-//! and after which silence a member counts as unreachable.
+//! The parameters of partition detection: how many members a node watches, how often it sends
+//! heartbeats, and after how much silence a member is unreachable. The number of watched members:
 //!
 //! ```text
 //!   members    fast           thrifty
@@ -7,8 +7,8 @@
 //!   more       128 of them    24 of them, or the linked ones
 //! ```
 //!
-//! In a larger mesh, a thrifty node watches only members with which it has a link anyway if nothing
-//! depends on the verdict.
+//! In a larger mesh, if no write depends on the result, a thrifty node watches only members with
+//! which it has a link anyway.
 
 use core::time::Duration;
 
@@ -24,9 +24,9 @@ const WITNESSES: usize = 128;
 /// Witnesses of a thrifty detector. If a third of the members is silent, one node in 40 is wrong.
 const FEW_WITNESSES: usize = 24;
 
-/// The number of watched members, and the intervals of heartbeats and checks. Between the end of an
-/// interval and that of the silence, each check asks a late peer for an answer. So single losses
-/// cause no false alarm (ADR 0042).
+/// The number of watched members, and the intervals of heartbeats and checks. Between `interval`
+/// and `silence`, each check asks a late peer for an answer, so that a single lost heartbeat causes
+/// no false alarm (ADR 0042).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Pace {
     /// How many members are watched.
@@ -54,7 +54,7 @@ impl Pace {
             Detect::Off | Detect::Thrifty => false,
         };
         let links = settings.wanted_links();
-        let most = if grows {
+        let limit = if grows {
             links
         } else if is_small {
             others
@@ -65,7 +65,7 @@ impl Pace {
         } else {
             FEW_WITNESSES.max(links)
         };
-        let witnesses = most.min(others);
+        let witnesses = limit.min(others);
         let watches_all = is_small && witnesses == others;
         let [interval, silence, check] =
             if is_fast { [500, 750, 50] } else { [5_000, 7_500, 500] }.map(Duration::from_millis);
@@ -99,11 +99,11 @@ mod tests {
     #[test]
     fn a_cut_is_noticed_within_a_second_or_within_ten_whatever_the_size() {
         for members in [2, 4, 10, 40, 64, 65, 100, 129, 2_000, 1_000_000] {
-            for (detect, most) in [(Detect::Fast, 900), (Detect::Thrifty, 10_000)] {
+            for (detect, limit) in [(Detect::Fast, 900), (Detect::Thrifty, 10_000)] {
                 let pace = pace(detect, Mode::ReadOnly, members);
                 // One check starts a roll call, and two have to find too few.
                 let noticed = pace.silence + 3 * pace.check;
-                assert!(noticed <= Duration::from_millis(most), "{members}: {noticed:?}");
+                assert!(noticed <= Duration::from_millis(limit), "{members}: {noticed:?}");
                 let asked = (pace.silence - pace.late()).as_millis() / pace.check.as_millis();
                 assert!(asked >= 4, "{members}: a few losses are no silence");
                 assert!(pace.witnesses < members && pace.witnesses <= WITNESSES);

@@ -1,22 +1,23 @@
-//! How many members a node has to reach.
+//! The quorum thresholds of the partition detector: how many members a node has to reach.
 
 use super::Census;
 use crate::config::Mode;
 use crate::peer_registry::quorum;
 
-/// Whether the node itself counts for its quorum.
+/// Whether the node counts towards its own quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) enum OwnVoice {
+pub(crate) enum OwnVote {
     /// It does.
     #[default]
     Counts,
-    /// It had stopped, and has not met a member that counts. No number of others is enough.
+    /// It has restarted after a clean stop, and has not yet met the members that count. Until then
+    /// it has no quorum, however many others it reaches.
     Awaited,
     /// It is ephemeral, so it needs a quorum of the others.
     Never,
 }
 
-impl OwnVoice {
+impl OwnVote {
     /// How many members or witnesses, the own node included, have to be reachable to stay healthy,
     /// and to become healthy again.
     pub(super) fn thresholds(
@@ -27,20 +28,20 @@ impl OwnVoice {
         mode: Mode,
     ) -> [usize; 2] {
         match self {
-            OwnVoice::Never if exact => {
+            OwnVote::Never if exact => {
                 let others = Census { members: census.members.saturating_sub(1), ..census };
                 thresholds(others, watched, exact, mode).map(|needed| needed + 1)
             }
-            OwnVoice::Awaited => {
+            OwnVote::Awaited => {
                 thresholds(census, watched, exact, mode).map(|needed| needed.max(reachable + 1))
             }
-            OwnVoice::Counts | OwnVoice::Never => thresholds(census, watched, exact, mode),
+            OwnVote::Counts | OwnVote::Never => thresholds(census, watched, exact, mode),
         }
     }
 }
 
 /// How many members or witnesses have to be reachable to stay healthy, and to become healthy again.
-/// If it is not `exact`, the witnesses were drawn from the listed members and stand for all.
+/// If not `exact`, the witnesses are a sample of the listed members, and are scaled up to all.
 pub(super) fn thresholds(census: Census, watched: usize, exact: bool, mode: Mode) -> [usize; 2] {
     let Census { members, listed } = census;
     if members == 2 && mode == Mode::Available {
