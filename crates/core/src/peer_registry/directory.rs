@@ -1,8 +1,8 @@
-//! What the mesh says about its members. Rows are found by index, by id and by region; peers are
-//! drawn from the dense list of all members.
+//! The directory of members, indexed by [`PeerIx`], by id and by region. A dense list of all
+//! members serves random selection.
 //!
-//! The index of a peer that left is used again with the next generation, so that an old [`PeerIx`]
-//! finds nothing. After 256 generations it is not used any more.
+//! The index of a peer that left is reused with the next generation, so that a stale [`PeerIx`]
+//! finds nothing. After 256 generations the index is retired.
 
 use core::hash::BuildHasher as _;
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ pub struct Directory {
     free: Vec<u32>,
     members: Vec<PeerIx>,
     by_id: HashTable<u32>,
-    /// By the number of the region's name.
+    /// Indexed by the [`NameIx`] of the region.
     regions: Vec<Region>,
     names: Names,
     /// Members that failed, with their regions: they are not listed, and still count.
@@ -65,9 +65,9 @@ pub(super) struct Row {
     pub(super) leads: bool,
     /// Whether it counts for the quorum.
     pub(super) counts: bool,
-    /// Place in `members`.
+    /// The index in `members`.
     place: u32,
-    /// Place in the list of its region.
+    /// The index in the list of its region.
     region_place: u32,
 }
 
@@ -202,7 +202,7 @@ impl Directory {
         }
         let unknown = |name: &str| self.names.find(name).is_none();
         let new = usize::from(unknown(&peer.region)) + usize::from(unknown(&peer.zone));
-        if new > self.names.room() { Err(RegisterError::TooManyNames) } else { Ok(()) }
+        if new > self.names.free_capacity() { Err(RegisterError::TooManyNames) } else { Ok(()) }
     }
 
     /// Whether [`Directory::update`] would change anything. If not, the directory stays shared.
@@ -224,10 +224,10 @@ impl Directory {
         let Some((old_region, old_zone)) = self.row(ix).map(|row| (row.region, row.zone)) else {
             return;
         };
-        // The old names make room for the new ones.
+        // Release the old names first, so that the new ones fit.
         self.leave_region(ix);
-        self.names.give_back(old_region);
-        self.names.give_back(old_zone);
+        self.names.release(old_region);
+        self.names.release(old_zone);
         let region = self.names.take(&peer.region);
         let zone = self.names.take(&peer.zone);
         if let Some(row) = self.row_mut(ix) {
@@ -292,8 +292,8 @@ impl Directory {
         {
             entry.remove();
         }
-        self.names.give_back(row.region);
-        self.names.give_back(row.zone);
+        self.names.release(row.region);
+        self.names.release(row.zone);
         self.members.swap_remove(row.place());
         if let Some(moved) = self.members.get(row.place()).copied()
             && let Some(moved) = self.row_mut(moved)
@@ -363,8 +363,7 @@ impl Directory {
         self.failed.get(id).is_some_and(|ix| self.name(*ix) == region)
     }
 
-    /// Removes a listed member, and counts it as one that failed; at most as many as there may be
-    /// peers.
+    /// Unlists a member and records it as failed. At most `max_peers` failed members are recorded.
     pub(super) fn mark_failed(&mut self, ix: PeerIx) {
         let Some(&Row { id, region, counts, .. }) = self.row(ix) else { return };
         if counts && self.failed.len() < self.settings.max_peers {
@@ -375,11 +374,11 @@ impl Directory {
         self.remove(ix);
     }
 
-    /// Stops to count a member that failed. False if it is not one.
+    /// Stops counting a failed member. False if it is not one.
     pub(super) fn forget_failed(&mut self, id: &NodeId) -> bool {
         let Some(region) = self.failed.remove(id) else { return false };
         self.regions[usize::from(region)].failed -= 1;
-        self.names.give_back(region);
+        self.names.release(region);
         true
     }
 }

@@ -1,6 +1,7 @@
-//! Which members may be chosen: the shared list of all members, with the excluded ones swapped to
-//! its end, so that a draw from the others takes one step. Only the swaps are stored, because the
-//! nodes of a simulator share the list.
+//! The members that may be selected. This is a permutation of the shared list of all members, with
+//! the excluded ones swapped to its end, so that a random draw takes O(1). Only the swaps are
+//! stored, because the nodes of a simulation share the list. An *index* is a position in the
+//! permutation, and a *place* one in the shared list.
 //!
 //! ```text
 //!   members (shared)   a b c d e f        c is excluded: index 2 -> place 5, index 5 -> place 2
@@ -10,7 +11,7 @@
 use foldhash::fast::FixedState;
 use hashbrown::HashMap;
 
-/// The order of the members by index.
+/// The permutation from indexes to places.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Eligible {
     /// The place in the list of each index, where they differ.
@@ -18,8 +19,8 @@ pub(super) struct Eligible {
     /// The inverse.
     indexes: HashMap<usize, usize, FixedState>,
     excluded: usize,
-    /// A filter in front of `places`, which saves most look-ups: one bit for each index, by its
-    /// last bits. At most one bit in sixteen is set.
+    /// A Bloom filter with one hash (the low bits of the index) in front of `places`, which saves
+    /// most look-ups. At most one bit in sixteen is set.
     touched: Vec<u64>,
 }
 
@@ -64,7 +65,7 @@ impl Eligible {
         self.indexes.get(&place).copied().unwrap_or(place)
     }
 
-    /// The eligible member at `place`, of `len`, is not eligible any more.
+    /// Excludes the eligible member at `place`; the list has `len` members.
     pub(super) fn exclude(&mut self, place: usize, len: usize) {
         let last = len - self.excluded - 1;
         assert!(self.index(place) <= last, "it was eligible");
@@ -72,7 +73,7 @@ impl Eligible {
         self.excluded += 1;
     }
 
-    /// The excluded member at `place`, of `len`, is eligible again.
+    /// Makes the excluded member at `place` eligible again; the list has `len` members.
     pub(super) fn include(&mut self, place: usize, len: usize) {
         let first_excluded = len - self.excluded;
         assert!(self.index(place) >= first_excluded, "it was excluded");
@@ -88,12 +89,12 @@ impl Eligible {
         }
     }
 
-    /// The member at `place` is about to leave the list of `len`, and the last takes its place.
+    /// Mirrors a `swap_remove(place)` that is about to happen on the list of `len` members.
     pub(super) fn swap_removed(&mut self, place: usize, len: usize) {
         if self.excluded == 0 {
             return;
         }
-        // First behind the last eligible, then to the very end.
+        // Move it to the end of the eligible ones first, then to the very end.
         let eligible = len - self.excluded;
         if self.index(place) < eligible {
             self.swap(self.index(place), eligible - 1);
@@ -101,7 +102,7 @@ impl Eligible {
             self.excluded -= 1;
         }
         self.swap(self.index(place), len - 1);
-        // The end is cut off; whatever pointed at the last place follows its member.
+        // Drop the last index, and redirect the one that pointed at the last place.
         let index_of_last = self.index(len - 1);
         self.places.remove(&(len - 1));
         self.indexes.remove(&(len - 1));

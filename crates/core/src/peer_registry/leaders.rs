@@ -1,10 +1,10 @@
-//! The leaders of the regions. Any member can say that it leads, so only a few of each region
-//! count, and nothing but speed depends on them.
+//! The leaders of the regions. Any member can claim to lead, so only a few per region count, and
+//! only speed depends on them.
 
 use super::PeerRegistry;
 use crate::identity::{NodeId, PeerIx};
 
-/// The most peers that count as leaders of one region.
+/// The maximum number of peers that count as leaders of one region.
 const MAX_LEADERS: usize = 5;
 
 impl PeerRegistry {
@@ -19,7 +19,7 @@ impl PeerRegistry {
         core::mem::replace(&mut self.leads, leads) != leads
     }
 
-    /// The peers that lead `region`: of those that say so, the five with the least ids.
+    /// The peers that lead `region`: of those that claim to, the five with the smallest ids.
     pub fn leaders_in(&self, region: &str) -> impl Iterator<Item = PeerIx> {
         self.directory.leaders_in(region).filter(|ix| Some(*ix) != self.own_ix).take(MAX_LEADERS)
     }

@@ -1,7 +1,7 @@
-//! The peers of a node, and how it chooses among them. The [`Directory`] holds what the mesh says
-//! about its members: ids, addresses, regions. It is copied only when it changes, so that the nodes
-//! of a simulator can share one. What this node observed itself (reputation, last contact,
-//! round-trip time) is never told to others.
+//! The peers of a node, and peer selection. The [`Directory`] holds what the mesh says about its
+//! members: ids, addresses, regions. It is copy-on-write, so that the nodes of a simulation can
+//! share one. The node's own observations (reputation, last contact, round-trip time) are never
+//! sent to others.
 //!
 //! ```text
 //!   member records --> register() --> Arc<Directory> --+
@@ -39,7 +39,7 @@ pub use round_trips::{RoundTrips, RttStats};
 pub struct PeerInfo {
     /// Its key.
     pub id: NodeId,
-    /// Its name, which others may have as well; at most [`PeerInfo::MAX_NAME`] bytes.
+    /// Its name, which need not be unique; at most [`PeerInfo::MAX_NAME`] bytes.
     pub name: String,
     /// Where to dial it; at most [`PeerInfo::MAX_ADDRESSES`].
     pub addresses: Vec<SocketAddr>,
@@ -49,14 +49,14 @@ pub struct PeerInfo {
     pub zone: String,
     /// Whether it says that it is a leader of its region.
     pub leads: bool,
-    /// The incarnation that said so. What an older one says changes nothing.
+    /// The incarnation that announced this. Announcements of older ones are ignored.
     pub incarnation: Incarnation,
 }
 
 impl PeerInfo {
-    /// Most addresses of a peer.
+    /// The maximum number of addresses of a peer.
     pub const MAX_ADDRESSES: usize = 4;
-    /// Most bytes of the name of a node, a region or a zone.
+    /// The maximum length of the name of a node, a region or a zone, in bytes.
     pub const MAX_NAME: usize = 64;
 }
 
@@ -79,8 +79,8 @@ pub enum RegisterError {
     /// More different regions and zones than the registry can number.
     #[error("too many different regions and zones")]
     TooManyNames,
-    /// Every index has been used 256 times, after four thousand million registrations. A restart
-    /// helps.
+    /// Every index has been used 256 times, which takes four billion registrations. A restart frees
+    /// them.
     #[error("no peer index is left")]
     Exhausted,
 }
@@ -88,7 +88,7 @@ pub enum RegisterError {
 /// The bounds of a registry.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Settings {
-    /// Most peers at a time.
+    /// The maximum number of peers at a time.
     pub max_peers: usize,
     /// Reputation below which a peer is not chosen, 0-1.
     pub byzantine_threshold: f32,
@@ -196,8 +196,7 @@ impl PeerRegistry {
         Arc::clone(&self.directory)
     }
 
-    /// Adds a peer, or updates what it says about itself. What an older incarnation says changes
-    /// nothing.
+    /// Adds a peer, or updates its entry. Information from an older incarnation is ignored.
     ///
     /// # Errors
     /// [`RegisterError`]; nothing has changed then.
@@ -234,8 +233,8 @@ impl PeerRegistry {
         self.directory.is_failed(id) && Arc::make_mut(&mut self.directory).forget_failed(id)
     }
 
-    /// Takes every peer for failed that was not seen since `older_than`, and returns how many there
-    /// were. A peer that was never seen counts as seen when it was registered.
+    /// Marks as failed every peer that was not seen since `older_than`, and returns their number. A
+    /// peer that was never seen counts as seen when it was registered.
     pub fn prune(&mut self, older_than: Time) -> usize {
         let is_stale = |ix: &PeerIx| self.get(*ix).is_some_and(|peer| peer.last_seen < older_than);
         let stale: Vec<PeerIx> = self.all().filter(is_stale).collect();
@@ -268,7 +267,7 @@ impl PeerRegistry {
         self.directory.failed()
     }
 
-    /// The failed member of `region` with the next id after `after`; after the last one the first.
+    /// The failed member of `region` with the next id after `after`, wrapping around.
     #[must_use]
     pub fn next_failed(&self, after: &NodeId, region: &str) -> Option<NodeId> {
         let failed = || self.failed().filter(|id| self.directory.is_failed_in(id, region));
@@ -301,7 +300,7 @@ impl PeerRegistry {
         self.directory.find(id).filter(|ix| Some(*ix) != self.own_ix)
     }
 
-    /// Every peer, in an order that depends on the registrations alone.
+    /// All peers, in an order that depends only on the sequence of registrations.
     pub fn all(&self) -> impl Iterator<Item = PeerIx> + '_ {
         self.directory.members().iter().copied().filter(|ix| Some(*ix) != self.own_ix)
     }
@@ -329,7 +328,8 @@ impl PeerRegistry {
         Some(reputation)
     }
 
-    /// Raises every reputation below 1.0 by `by`, and returns these peers with the new ones. O(n).
+    /// Raises every reputation below 1.0 by `by`. Returns those peers with their new reputations.
+    /// O(n).
     pub fn restore_reputations(&mut self, by: f32) -> Vec<(PeerIx, f32)> {
         let lowered = |ix: &PeerIx| self.get(*ix).is_some_and(|peer| peer.reputation < 1.0);
         let lowered: Vec<PeerIx> = self.all().filter(lowered).collect();
@@ -345,8 +345,8 @@ impl PeerRegistry {
         true
     }
 
-    /// Notes a measured round-trip time. The smoothed one falls quickly and rises slowly, because
-    /// queues only add to the distance. False if the peer is gone.
+    /// Records a measured round-trip time. The smoothed value falls quickly and rises slowly,
+    /// because queueing can only add delay. False if the peer is gone.
     pub fn observe_rtt(&mut self, ix: PeerIx, rtt: Duration) -> bool {
         let Some(registered) = self.row(ix).map(|row| row.registered) else { return false };
         self.observed.of(ix, registered).rtt.add(rtt);

@@ -1,12 +1,12 @@
-//! Names of regions and zones, each stored once and known by a number of 16 bits. A name that is
-//! not used any more is removed, so that invented names cannot fill the table.
+//! A string interner for the names of regions and zones, with 16-bit indexes. Names are
+//! reference-counted, so that invented ones cannot fill the table for good.
 
 use core::hash::BuildHasher as _;
 
 use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 
-/// The number of a name.
+/// The index of an interned name.
 pub(super) type NameIx = u16;
 
 #[derive(Clone, Debug)]
@@ -24,11 +24,11 @@ pub(super) struct Names {
 }
 
 impl Names {
-    /// Most names at a time.
+    /// The maximum number of names at a time.
     const MAX: usize = 1 << 16;
 
     /// How many new names still fit.
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn free_capacity(&self) -> usize {
         Self::MAX - self.names.len() + self.free.len()
     }
 
@@ -36,7 +36,7 @@ impl Names {
         self.by_text.find(hash(text), |ix| &*self.names[usize::from(*ix)].text == text).copied()
     }
 
-    /// The number of `text`, which is used once more. The caller checked [`Names::room`].
+    /// Interns `text` and increments its count. The caller has checked [`Names::free_capacity`].
     pub(super) fn take(&mut self, text: &str) -> NameIx {
         if let Some(ix) = self.find(text) {
             self.names[usize::from(ix)].uses += 1;
@@ -56,13 +56,13 @@ impl Names {
         ix
     }
 
-    /// The name is used once more.
+    /// Increments the count of a name.
     pub(super) fn keep(&mut self, ix: NameIx) {
         self.names[usize::from(ix)].uses += 1;
     }
 
-    /// The name is used once less.
-    pub(super) fn give_back(&mut self, ix: NameIx) {
+    /// Decrements the count of a name, and removes it at zero.
+    pub(super) fn release(&mut self, ix: NameIx) {
         let name = &mut self.names[usize::from(ix)];
         name.uses -= 1;
         if name.uses > 0 {
@@ -93,11 +93,11 @@ mod tests {
         let mut names = Names::default();
         let a = names.take("a");
         let b = names.take("b");
-        assert_eq!((names.take("a"), names.room()), (a, Names::MAX - 2));
-        names.give_back(a);
+        assert_eq!((names.take("a"), names.free_capacity()), (a, Names::MAX - 2));
+        names.release(a);
         assert_eq!((names.find("a"), names.text(a)), (Some(a), "a"));
-        names.give_back(a);
-        assert_eq!((names.find("a"), names.room()), (None, Names::MAX - 1));
+        names.release(a);
+        assert_eq!((names.find("a"), names.free_capacity()), (None, Names::MAX - 1));
         assert_eq!(names.take("c"), a);
         assert_eq!((names.find("b"), names.find("c")), (Some(b), Some(a)));
     }
@@ -107,7 +107,7 @@ mod tests {
         let mut names = Names::default();
         for n in 0..100_000 {
             let ix = names.take(&n.to_string());
-            names.give_back(ix);
+            names.release(ix);
         }
         assert_eq!((names.names.len(), names.by_text.len()), (1, 0));
     }

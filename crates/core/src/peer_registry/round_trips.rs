@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 
 /// The number of samples that are kept.
 const WINDOW: usize = 128;
-/// The number of samples that [`RoundTrips::distance`] needs. The first ones are often taken while
-/// both ends are busy with the new link.
+/// The number of samples that [`RoundTrips::distance`] needs. The first ones are often too high,
+/// because both ends are busy with the new link.
 const MIN_SAMPLES: usize = 3;
 /// The number of samples that [`RoundTrips::distance`] looks at.
 const RECENT: usize = 6;
@@ -17,7 +17,7 @@ pub struct RoundTrips {
     /// Zero if nothing was measured.
     pub(super) smoothed: u32,
     count: u32,
-    /// The last samples of the present link, newest first.
+    /// The last samples of the current link, newest first.
     samples: VecDeque<u32>,
 }
 
@@ -26,7 +26,7 @@ pub struct RoundTrips {
 pub struct RttStats {
     /// The last sample.
     pub current: Duration,
-    /// The least sample.
+    /// The smallest sample.
     pub min: Duration,
     /// The greatest sample.
     pub max: Duration,
@@ -59,8 +59,8 @@ impl RoundTrips {
         (self.smoothed > 0).then(|| micros(self.smoothed))
     }
 
-    /// The least of the last six samples; `None` with fewer than three. Unlike the smoothed time,
-    /// it ignores short queues completely, and follows a new route in one step.
+    /// The minimum of the last six samples; `None` with fewer than three. Unlike the smoothed time,
+    /// it ignores brief queueing completely, and follows a new route in one step.
     #[must_use]
     pub fn distance(&self) -> Option<Duration> {
         let least = self.samples.iter().take(RECENT).min()?;

@@ -1,9 +1,9 @@
-//! How peers are chosen. Every choice appends different peers to the caller's buffer, never the own
-//! node and never a peer below the reputation threshold. It reads O(k) rows and compares O(k^2)
-//! indexes; k is at most 100.
+//! Peer selection. Each method appends distinct peers to the caller's buffer, never this node and
+//! never a peer below the reputation threshold. It reads O(k) rows and compares O(k^2) indexes; k
+//! is at most 100.
 //!
-//! To draw k peers uniformly without some barred ones: draw k and as many more as are barred, drop
-//! the barred ones, then drop random ones until k are left.
+//! To draw k peers uniformly while b others are barred: draw k + b, drop the barred ones, then drop
+//! random ones until k are left.
 
 use super::PeerRegistry;
 use crate::identity::PeerIx;
@@ -117,7 +117,7 @@ impl PeerRegistry {
         }
     }
 
-    /// Draws `k <= eligible` members, the own node among them, by Floyd's algorithm.
+    /// Draws `k <= eligible` members by Floyd's algorithm. They may include this node.
     fn draw_places(&self, k: usize, eligible: usize, rng: &mut Rng, into: &mut Vec<PeerIx>) {
         let members = self.directory.members();
         let member = |index: usize| members[self.observed.eligible.place(index)];
@@ -125,7 +125,7 @@ impl PeerRegistry {
             into.extend((0..k).map(member));
             return;
         }
-        // First all indexes, then all members: so the look-ups do not wait for each other.
+        // Draw all indexes first and then look up the members, so that the cache misses overlap.
         let mut drawn: Vec<u32> = Vec::with_capacity(k);
         for upper in (eligible - k) as u32..eligible as u32 {
             let index = rng.below(upper + 1);
