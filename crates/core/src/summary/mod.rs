@@ -1,5 +1,6 @@
-//! Summaries of the numbers that agents report: how they add up, and how several computations of
-//! the same summary outvote a wrong one. The module `hierarchy` sends them from level to level.
+//! Summaries of the numbers that agents report: how they are added up, and how the median of
+//! several computations outvotes a wrong one. The module `hierarchy` sends them from level to
+//! level.
 
 mod numbers;
 mod totals;
@@ -16,16 +17,18 @@ use numbers::Numbers;
 pub use numbers::Stats;
 pub use totals::{Aggregate, Totals};
 
-/// The most keys in a summary.
+/// The maximum number of keys in a summary.
 pub const MAX_KEYS: usize = 32;
 
-/// The most buckets of each of so many keys, so that a summary has less than 64 KiB.
+/// The maximum number of buckets per key in a summary with `keys` keys, which keeps it under 64
+/// KiB.
 fn max_buckets(keys: usize) -> usize {
     4_096 / keys.max(4)
 }
 
-/// The median over `voters`, of which the silent ones count as the least; `None` unless a majority
-/// has a value. If liars and silent voters together are a minority, it is within the honest values.
+/// The median over `voters` voters, where those without a value count as the lowest; `None` unless
+/// a majority has a value. If lying and silent voters together are a minority, the result lies
+/// within the range of the honest values.
 pub(crate) fn median(values: impl Iterator<Item = f64>, voters: usize) -> Option<f64> {
     let mut values: Vec<f64> = values.collect();
     values.sort_unstable_by(|a, b| b.total_cmp(a));
@@ -57,7 +60,8 @@ fn by_key<K: Ord, V>(pairs: impl Iterator<Item = (K, V)>) -> BTreeMap<K, Vec<V>>
 pub struct Summary(BTreeMap<String, Numbers>);
 
 impl Summary {
-    /// Summarises keys, values and weights. Keys have to be names, and numbers have to be finite.
+    /// Summarises `(key, value, weight)` reports. Keys must be valid names, and numbers must be
+    /// finite.
     pub fn of<'a>(reports: impl IntoIterator<Item = (&'a str, f64, f64)>) -> Self {
         let mut keys: BTreeMap<&str, Numbers> = BTreeMap::new();
         for (key, value, weight) in reports {
@@ -68,14 +72,15 @@ impl Summary {
 
     fn bounded(keys: impl Iterator<Item = (String, Numbers)>) -> Self {
         let mut keys: BTreeMap<_, _> = keys.take(MAX_KEYS).collect();
-        let most = max_buckets(keys.len());
-        keys.values_mut().for_each(|numbers| numbers.compact(most));
+        let limit = max_buckets(keys.len());
+        keys.values_mut().for_each(|numbers| numbers.compact(limit));
         Summary(keys)
     }
 
-    /// Adds up the summaries of different agents. Of too many keys, the most common ones remain.
+    /// Adds up the summaries of different agents. If there are too many keys, the most common ones
+    /// are kept.
     pub fn sum<'a>(parts: impl Iterator<Item = &'a Summary>) -> Self {
-        let mut keys = Vec::from_iter(by_key(parts.flat_map(|part| &part.0)));
+        let mut keys: Vec<_> = by_key(parts.flat_map(|part| &part.0)).into_iter().collect();
         keys.sort_by_key(|(_, parts)| Reverse(parts.len()));
         Self::bounded(keys.into_iter().map(|(key, parts)| {
             let mut sum = Numbers::default();
@@ -98,7 +103,7 @@ impl Summary {
         self.0.is_empty()
     }
 
-    /// The figures of each key.
+    /// The statistics of each key.
     #[must_use]
     pub fn stats(&self) -> BTreeMap<String, Stats> {
         self.0.iter().map(|(key, numbers)| (key.clone(), numbers.stats())).collect()
@@ -147,7 +152,7 @@ impl Stage {
 pub struct Report {
     /// What it summarises.
     pub stage: Stage,
-    /// It changes with the summary.
+    /// The version of the summary, which changes whenever the summary does.
     pub version: u64,
     /// The number of nodes that it covers.
     pub nodes: u32,
@@ -158,7 +163,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// The report that a lying aggregator sends in a drill.
+    /// The report with doubled numbers, as a lying aggregator sends it in a simulation.
     #[must_use]
     pub fn doubled(mut self) -> Self {
         if self.stage == Stage::Region {

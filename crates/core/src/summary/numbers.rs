@@ -1,4 +1,4 @@
-//! The numbers that many agents reported under one key, in bounded space.
+//! A bounded-size sketch of the numbers that agents reported under one key.
 
 use super::median;
 use crate::codec::{Reader, Writer};
@@ -18,7 +18,8 @@ pub(super) struct Numbers {
     weight: f64,
     min: f64,
     max: f64,
-    /// Numbers, and how many agents reported each. They ascend after [`Numbers::compact`].
+    /// Rounded values, each with the number of agents that reported it. Sorted by
+    /// [`Numbers::compact`].
     buckets: Vec<(f64, u32)>,
 }
 
@@ -34,7 +35,7 @@ pub struct Stats {
     pub sum: f64,
     /// The weighted average.
     pub avg: f64,
-    /// The least number.
+    /// The smallest number.
     pub min: f64,
     /// The greatest number.
     pub max: f64,
@@ -56,7 +57,8 @@ impl Stats {
     }
 }
 
-/// A sum that overflowed would make the report of an honest aggregator malformed.
+/// Clamps to the finite range: an overflowed sum would make an honest aggregator's report
+/// malformed.
 const fn finite(x: f64) -> f64 {
     x.clamp(f64::MIN, f64::MAX)
 }
@@ -98,21 +100,22 @@ impl Numbers {
         self.buckets.extend_from_slice(&other.buckets);
     }
 
-    /// Rounds as little as it takes to have at most `most` buckets.
-    pub(super) fn compact(&mut self, most: usize) {
+    /// Merges buckets, rounding as little as needed to leave at most `max_buckets`.
+    pub(super) fn compact(&mut self, max_buckets: usize) {
         self.buckets.sort_unstable_by(|a, b| a.0.total_cmp(&b.0));
         let all = core::mem::take(&mut self.buckets);
         let buckets = |bits| all.chunk_by(move |a, b| rounded(a.0, bits) == rounded(b.0, bits));
-        let fits = |bits: &u32| buckets(*bits).nth(most).is_none();
+        let fits = |bits: &u32| buckets(*bits).nth(max_buckets).is_none();
         let bits = (MANTISSA - PRECISION..63).find(fits).unwrap_or(63);
         let count = |same: &[(f64, u32)]| same.iter().map(|b| b.1).fold(0, u32::saturating_add);
         self.buckets = buckets(bits).map(|same| (rounded(same[0].0, bits), count(same))).collect();
     }
 
     /// The median of each field over what `voters` computed. For the histogram, this is the median
-    /// of how many numbers are at most as great as each bucket.
+    /// of the cumulative counts at each bucket.
     pub(super) fn median(all: &[&Numbers], voters: usize) -> Option<Numbers> {
-        let fields = super::medians(&Vec::from_iter(all.iter().map(|one| one.fields())), voters)?;
+        let fields =
+            super::medians(&all.iter().map(|one| one.fields()).collect::<Vec<_>>(), voters)?;
         let mut steps = Vec::new();
         for (voter, one) in all.iter().enumerate() {
             steps.extend(one.buckets.iter().map(|&(value, count)| (value, voter, count)));
@@ -167,9 +170,9 @@ impl Numbers {
         }
     }
 
-    pub(super) fn read(r: &mut Reader<'_>, most: usize) -> Result<Self, Refused> {
+    pub(super) fn read(r: &mut Reader<'_>, max_buckets: usize) -> Result<Self, Refused> {
         let fields = super::read_fields(r)?;
-        let buckets = (0..r.count(most, 12)?).map(|_| Ok((r.f64()?, r.u32()?)));
+        let buckets = (0..r.count(max_buckets, 12)?).map(|_| Ok((r.f64()?, r.u32()?)));
         let numbers = Numbers::of(fields, buckets.collect::<Result<_, Refused>>()?);
         let is_valid = numbers.weight >= 0.0 && numbers.buckets.iter().all(|bucket| bucket.1 > 0);
         if is_valid { Ok(numbers) } else { Err(Refused::Malformed) }

@@ -1,4 +1,4 @@
-//! What coordinators compute and everybody can read.
+//! The totals that coordinators compute and every node can read.
 
 use core::time::Duration;
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use super::{MAX_KEYS, Stats, by_key, medians, read_fields};
 use crate::codec::{Reader, Writer};
 use crate::error::Refused;
 
-/// The length from which no further region is encoded.
+/// The encoding stops adding regions at this length.
 const MAX_LEN: usize = 192 << 10;
 
 /// What all agents of the mesh reported.
@@ -15,14 +15,14 @@ const MAX_LEN: usize = 192 << 10;
 pub struct Aggregate {
     /// The totals of the whole mesh.
     pub mesh: Totals,
-    /// The totals of each region with agents that report, also if it is lost.
+    /// The totals of each region that has reporting agents, even if the region is unreachable.
     pub regions: BTreeMap<String, Totals>,
 }
 
-/// The numbers of the mesh or of a region, and how far they can be relied on.
+/// The totals of the mesh or of a region, with their coverage and age.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Totals {
-    /// The figures of each key.
+    /// The statistics of each key.
     pub keys: BTreeMap<String, Stats>,
     /// The number of nodes whose agents are included.
     pub nodes: u32,
@@ -44,7 +44,7 @@ impl Totals {
         let fields = |one: &&Totals| {
             [one.nodes.into(), one.expected_nodes.into(), -(one.age.as_millis() as f64)]
         };
-        let [nodes, expected, age] = medians(&Vec::from_iter(all.iter().map(fields)), voters)?;
+        let [nodes, expected, age] = medians(&all.iter().map(fields).collect::<Vec<_>>(), voters)?;
         let keys = all.iter().flat_map(|one| &one.keys).map(|(key, stats)| (key, stats.fields()));
         let keys = by_key(keys).into_iter();
         let keys =
@@ -64,7 +64,7 @@ impl Aggregate {
         self.regions.iter().filter(|(_, totals)| totals.nodes == 0).map(|(name, _)| &name[..])
     }
 
-    /// Whether everything but the ages is equal.
+    /// Whether both are equal, ignoring the ages.
     #[must_use]
     pub fn agrees(&self, other: &Aggregate) -> bool {
         let same = |(a, b): (&Totals, &Totals)| Totals { age: b.age, ..a.clone() } == *b;
@@ -76,7 +76,7 @@ impl Aggregate {
     /// The median of each field over what `voters` computed; `None` without a majority of them.
     #[must_use]
     pub fn median(all: &[Aggregate], voters: usize) -> Option<Aggregate> {
-        let mesh = Totals::median(&Vec::from_iter(all.iter().map(|one| &one.mesh)), voters)?;
+        let mesh = Totals::median(&all.iter().map(|one| &one.mesh).collect::<Vec<_>>(), voters)?;
         let regions = by_key(all.iter().flat_map(|one| &one.regions)).into_iter();
         let regions =
             regions.filter_map(|(name, all)| Some((name.clone(), Totals::median(&all, voters)?)));
