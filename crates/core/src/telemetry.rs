@@ -61,7 +61,7 @@ pub enum Event {
     Regrouped(Regrouping),
     /// A message was refused.
     Refused(Refused),
-    /// A member stopped in order: it does not count for the quorum until it is back.
+    /// A member shut down cleanly: it does not count for the quorum until it is back.
     MemberStopped(NodeId),
 }
 
