@@ -1,5 +1,5 @@
-//! The messages of one author since one of its starts: the frames that were delivered and are kept
-//! for others, and those that wait for messages before them.
+//! The log of one incarnation of one author: the frames that were delivered and are kept for
+//! others, and those that wait for a gap before them to be filled.
 //!
 //! ```text
 //!   dropped │ delivered, kept │ missing │ waits │ missing │
@@ -21,23 +21,23 @@ use crate::time::{Hlc, Time};
 
 /// How long a node waits for missing messages before it requests them, and between two requests.
 /// Frames of one link may arrive in another order than they were sent.
-pub(super) const ASK_EVERY: Duration = Duration::from_millis(100);
-/// How long a node waits for the next missing message before it goes on without them.
-pub(super) const GIVE_UP: Duration = Duration::from_secs(2);
-/// The most gaps of one log in a request. An author can leave as many as it likes.
+pub(super) const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a node waits for a missing message before it skips the gap.
+pub(super) const GAP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of gaps of one log in a request. An author can leave as many as it likes.
 const MAX_GAPS: usize = 16;
-/// What a frame takes besides its bytes.
+/// The bytes charged for each frame in addition to its length.
 const FRAME_COST: usize = 128;
 const ID: hash::Hash = hash::domain("knhk-mesh topics v1");
 
-/// Where a log stands among those of its author, whose messages are delivered one log after the
-/// other.
+/// The delivery state of a log. The logs of one author are delivered one after the other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Turn {
-    /// It waits for the end of an earlier one.
+    /// It waits for the end of an earlier log.
     Waits,
     Open,
-    /// A later one has begun. What arrives now was reported as missed, and is only kept.
+    /// A later log is open. Whatever arrives now was already reported as missed, and is stored but
+    /// not delivered.
     Past,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct Log {
     pub(super) next: Seq,
     /// The frames by their first position.
     frames: BTreeMap<Seq, Kept>,
-    /// What the frames take.
+    /// The bytes used by the frames.
     pub(super) size: usize,
     /// When the last message was delivered, or the log began.
     pub(super) advanced: Time,
@@ -58,7 +58,7 @@ pub(super) struct Log {
     pub(super) ask_at: Time,
     /// Until this time, the tree is expected to bring the frames after the last one.
     pub(super) tree_until: Time,
-    /// When to go on without what is missing.
+    /// When to skip the missing messages.
     give_up_at: Time,
     /// The end of the first request since the last progress. Giving up skips all gaps before it.
     asked_to: Option<Seq>,
@@ -126,13 +126,13 @@ impl Log {
             self.head = Arc::clone(header);
         }
         if repairs && self.ask_at < Time::NEVER {
-            // A peer is sending what is missing, a part with each answer.
-            self.give_up_at = now + GIVE_UP;
+            // A peer is sending the missing frames, a part with each answer, so extend the timeout.
+            self.give_up_at = now + GAP_TIMEOUT;
             self.asked_to = None;
         }
         if let Some(frame) = frame {
             let fields = &header.fields;
-            // The bytes may be a small part of a large buffer.
+            // Copy, because the bytes may be a small slice of a large buffer.
             let bytes = Bytes::copy_from_slice(frame);
             self.size += FRAME_COST + bytes.len();
             let kept = Kept { end: fields.seq_end(), hlc_max: fields.hlc_max, bytes };
@@ -158,12 +158,12 @@ impl Log {
         if self.next >= self.end() {
             (self.ask_at, self.give_up_at) = (Time::NEVER, Time::NEVER);
         } else if advances || self.ask_at == Time::NEVER {
-            (self.ask_at, self.give_up_at) = (now + ASK_EVERY, now + GIVE_UP);
+            (self.ask_at, self.give_up_at) = (now + REQUEST_INTERVAL, now + GAP_TIMEOUT);
             self.asked_to = None;
         }
     }
 
-    /// Goes on without the messages that are missing before the next frame.
+    /// Skips the gap before the next frame, and reports it as missed.
     fn skip(&mut self, now: Time, out: &mut Vec<Delivery>) {
         let fields = &self.head.fields;
         let waiting = self.frames.range(self.next..).next();
@@ -177,7 +177,7 @@ impl Log {
         self.deliver(now, out);
     }
 
-    /// Goes on without all that is missing before the position `to`.
+    /// Skips all gaps before the position `to`.
     pub(super) fn skip_to(&mut self, to: Seq, now: Time, out: &mut Vec<Delivery>) {
         while self.turn != Turn::Waits && self.next < to.min(self.end()) {
             self.skip(now, out);
@@ -200,7 +200,7 @@ impl Log {
             self.skip_to(asked_to, now, out);
             return;
         }
-        self.ask_at = now + ASK_EVERY;
+        self.ask_at = now + REQUEST_INTERVAL;
         if self.last_frame() < Some(self.next) && now < self.tree_until {
             return;
         }
@@ -241,8 +241,8 @@ impl Log {
         self.frames.values().map(|kept| &kept.bytes)
     }
 
-    /// Drops the oldest frame. If it was not delivered yet, the log first goes on without the
-    /// messages before it. Returns false if there is no frame.
+    /// Drops the oldest frame. If it was not delivered yet, first skips the gap before it. Returns
+    /// false if there is no frame.
     pub(super) fn drop_oldest(&mut self, now: Time, out: &mut Vec<Delivery>) -> bool {
         let Some(&oldest) = self.frames.keys().next() else { return false };
         if oldest >= self.next {

@@ -17,9 +17,9 @@ use crate::time::Hlc;
 pub struct Published<'a> {
     /// The node that signed the message.
     pub author: NodeId,
-    /// The start of the author in which it published the message.
+    /// The incarnation of the author that published the message.
     pub incarnation: Incarnation,
-    /// The position among the messages of this start and scope.
+    /// The position among the messages of this incarnation and scope.
     pub seq: Seq,
     /// The agent of the author that published the message.
     pub agent: &'a str,

@@ -1,5 +1,6 @@
-//! The messages that agents publish on topics. Each author has a log beside its records, with its
-//! own sequence. Every node keeps the newest part of each log, for nodes that lost or missed it.
+//! The messages that agents publish on topics. Besides its records, each author has a log of
+//! messages with its own sequence numbers. Every node keeps the newest part of each log, for nodes
+//! that lost or missed it.
 //!
 //! ```text
 //!   frame of an author --add--> log --in order--> Delivery::Frame ---> subscribers
@@ -8,9 +9,9 @@
 //!                                `-- kept up to 4 MiB an author and 64 MiB in all
 //! ```
 //!
-//! The next frame of an author shows that the one before it was lost. For the last frame of an
-//! author, nodes compare a hash over the ends of all logs ([`Topics::digest`]). If it differs, they
-//! send each other the newest header of some logs. Headers are signed, so nobody can invent
+//! A lost frame is noticed when the author's next frame arrives. To notice the loss of an author's
+//! last frame, nodes compare a hash over the ends of all logs ([`Topics::digest`]). If it differs,
+//! they send each other the newest header of some logs. Headers are signed, so nobody can invent
 //! messages for which others would search.
 
 mod log;
@@ -33,19 +34,20 @@ use log::{Log, Turn};
 pub use message::{Published, encode, for_each};
 pub(crate) use succession::unknown_end;
 
-/// The most bytes that are kept of one author.
+/// The maximum number of bytes that are kept of one author.
 pub const MAX_OF_AUTHOR: usize = 4 << 20;
-/// The most bytes that are kept of all authors together.
+/// The maximum number of bytes that are kept of all authors together.
 pub const MAX_SIZE: usize = 64 << 20;
-/// The most logs, two for each of 10,000 members.
+/// The maximum number of logs, two for each of 10,000 members.
 const MAX_LOGS: usize = 20_000;
-/// The number of starts of an author of which the messages are kept.
-const STARTS: usize = 2;
+/// The number of incarnations per author whose logs are kept.
+const KEPT_INCARNATIONS: usize = 2;
 /// For this time after a new message, digests may differ because the tree is still spreading it.
-const SPREADING: Duration = Duration::from_millis(50);
+const SPREAD_TIME: Duration = Duration::from_millis(50);
 /// How long an overloaded tree may take from one frame of an author to the next.
 const TREE_DELAY: Duration = Duration::from_secs(1);
-/// The most headers that are sent at a time. Half of them are those of the newest messages.
+/// The maximum number of headers that are sent at a time. Half of them are those of the newest
+/// messages.
 const MAX_HEADS: usize = 32;
 
 /// What a node delivers to its subscribers. The messages of an author are delivered in order.
@@ -57,7 +59,7 @@ pub enum Delivery {
     Missed {
         /// The author.
         author: NodeId,
-        /// The number of messages; 0 if the author crashed, so that nobody knows it.
+        /// The number of messages; 0 if it is unknown because the author crashed.
         messages: u64,
         /// They were published before this time.
         before: Hlc,
@@ -81,7 +83,7 @@ pub struct Span {
 #[derive(Debug)]
 pub struct Topics {
     logs: BTreeMap<(NodeId, Incarnation), Log>,
-    /// What all frames take.
+    /// The bytes used by all frames.
     size: usize,
     /// When a log has to request messages next.
     ask_at: Time,
@@ -110,12 +112,12 @@ impl Topics {
         let (author, incarnation) = (header.fields.author, header.fields.incarnation);
         match self.logs.get(&(author, incarnation)) {
             Some(log) => log.knows(header, tag == Tag::Frame),
-            None => self.of(&author, incarnation).count() >= STARTS,
+            None => self.of(&author, incarnation).count() >= KEPT_INCARNATIONS,
         }
     }
 
-    /// The tree has brought a frame. If peers have later ones, these are probably on their way, and
-    /// a request would add to the load that delays them.
+    /// Records that the tree has brought a frame, and delays requests for later ones. Those are
+    /// probably in transit, and a request would add to the load that delays them.
     pub fn expect_more(&mut self, header: &SignedHeader, now: Time) {
         if let Some(log) = self.logs.get_mut(&(header.fields.author, header.fields.incarnation)) {
             log.tree_until = now + TREE_DELAY;
@@ -129,7 +131,7 @@ impl Topics {
         log.is_some_and(|log| log.last_frame() == Some(header.fields.seq_lo))
     }
 
-    /// The logs of `author` from the start `since` on.
+    /// The logs of `author` from the incarnation `since` on.
     fn of(&self, author: &NodeId, since: Incarnation) -> impl Iterator<Item = &Log> {
         self.logs.range((*author, since)..=(*author, Incarnation(u64::MAX))).map(|(_, log)| log)
     }
@@ -162,8 +164,8 @@ impl Topics {
         true
     }
 
-    /// Adds a frame of this node. Its subscribers began after its start, so they have missed
-    /// nothing of earlier processes, and need not wait for that.
+    /// Adds a frame of this node. Its subscribers subscribed after its start, so they have missed
+    /// nothing of earlier processes, and need not wait for those logs.
     pub(crate) fn add_own(&mut self, now: Time, frame: &Verified, out: &mut Vec<Delivery>) {
         let fields = &frame.header().fields;
         self.add(now, frame, out);
@@ -177,7 +179,7 @@ impl Topics {
         logs.flat_map(|log| log.frames().cloned().chain([write_head(&log.head, None)]))
     }
 
-    /// Adds the next one of [`Topics::saved`] as if it had been delivered.
+    /// Restores one item of [`Topics::saved`], in order, as if it had been delivered.
     pub(crate) fn restore(&mut self, now: Time, message: &Verified) {
         let fields = &message.header().fields;
         let (key, out) = ((fields.author, fields.incarnation), &mut Vec::new());
@@ -189,7 +191,7 @@ impl Topics {
     }
 
     fn limit_logs(&mut self, author: &NodeId, now: Time, out: &mut Vec<Delivery>) {
-        if self.of(author, Incarnation(0)).count() > STARTS {
+        if self.of(author, Incarnation(0)).count() > KEPT_INCARNATIONS {
             let all = (*author, Incarnation(0))..=(*author, Incarnation(u64::MAX));
             let mut keys = self.logs.range(all).map(|(key, _)| *key);
             let (oldest, second) = (keys.next(), keys.next());
@@ -210,28 +212,28 @@ impl Topics {
         }
     }
 
-    /// Drops the oldest frames of `author` until the rest takes at most `most` bytes.
-    fn trim(&mut self, author: &NodeId, most: usize, now: Time, out: &mut Vec<Delivery>) {
+    /// Drops the oldest frames of `author` until the rest takes at most `max_size` bytes.
+    fn trim(&mut self, author: &NodeId, max_size: usize, now: Time, out: &mut Vec<Delivery>) {
         let mut size: usize = self.of(author, Incarnation(0)).map(|log| log.size).sum();
-        if size <= most {
+        if size <= max_size {
             return;
         }
         let all = (*author, Incarnation(0))..=(*author, Incarnation(u64::MAX));
         // A log can drop its frames only when it is open.
         let waiting = self.of(author, Incarnation(0)).filter(|log| log.turn == Turn::Waits);
-        if waiting.map(|log| log.size).sum::<usize>() > most {
+        if waiting.map(|log| log.size).sum::<usize>() > max_size {
             self.stop_waiting(*all.end(), now, out);
         }
         for (_, log) in self.logs.range_mut(all) {
             let before = log.size;
-            while size - (before - log.size) > most && log.drop_oldest(now, out) {}
+            while size - (before - log.size) > max_size && log.drop_oldest(now, out) {}
             size -= before - log.size;
             self.size -= before - log.size;
         }
     }
 
-    /// Drops the oldest frames of the authors that take the most, until there is room for an eighth
-    /// of [`MAX_SIZE`]. So an author cannot displace the messages of those that write less.
+    /// Evicts the oldest frames of the largest authors until an eighth of [`MAX_SIZE`] is free
+    /// (max-min fairness). So an author cannot displace the messages of those that write less.
     fn make_room(&mut self, now: Time, out: &mut Vec<Delivery>) {
         let mut sizes: BTreeMap<NodeId, usize> = BTreeMap::new();
         for ((author, _), log) in &self.logs {
@@ -239,21 +241,21 @@ impl Topics {
         }
         let mut ascending: Vec<usize> = sizes.values().copied().collect();
         ascending.sort_unstable();
-        let mut room = MAX_SIZE - MAX_SIZE / 8;
+        let mut remaining = MAX_SIZE - MAX_SIZE / 8;
         let mut share = 0;
         for (i, size) in ascending.iter().enumerate() {
-            share = room / (ascending.len() - i);
+            share = remaining / (ascending.len() - i);
             if *size > share {
                 break;
             }
-            room -= size;
+            remaining -= size;
         }
         for (author, _) in sizes.iter().filter(|(_, size)| **size > share) {
             self.trim(author, share, now, out);
         }
     }
 
-    /// Drops everything that `author` published up to the start `up_to`.
+    /// Drops everything that `author` published up to the incarnation `up_to`.
     pub fn forget(&mut self, author: &NodeId, up_to: Incarnation) {
         let all = (*author, Incarnation(0))..=(*author, up_to);
         let keys: Vec<_> = self.logs.range(all).map(|(key, _)| *key).collect();
@@ -266,7 +268,7 @@ impl Topics {
         self.ask_at
     }
 
-    /// The messages that have to be requested now. Logs that waited too long go on without them.
+    /// The messages that have to be requested now. Logs that have timed out skip their gaps.
     pub fn missing(&mut self, now: Time, out: &mut Vec<Delivery>) -> Vec<Span> {
         let mut missing = Vec::new();
         if now < self.ask_at {
@@ -306,11 +308,11 @@ impl Topics {
     /// Whether a message is so new that peers may still get it over the tree.
     #[must_use]
     pub fn is_spreading(&self, now: Time) -> bool {
-        now.since(self.changed) < SPREADING
+        now.since(self.changed) < SPREAD_TIME
     }
 
-    /// The newest headers of some logs for a peer with another digest: those that changed last, and
-    /// others at random, so that it gets all of them with time.
+    /// The newest headers of some logs, for a peer with another digest: those that changed last,
+    /// and a random sample of the rest, so that the peer gets all of them eventually.
     #[must_use]
     pub fn heads(&self, rng: &mut Rng) -> Vec<Bytes> {
         let mut logs: Vec<&Log> = self.logs.values().collect();

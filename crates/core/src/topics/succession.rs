@@ -1,25 +1,26 @@
-//! The order between the logs of one author. Each header names the end of the log before its own,
-//! in the field that holds the floor in a frame of records (ADR 0073).
+//! Orders the logs of one author's incarnations. Each header names the end of the previous log, in
+//! the field that holds the floor in a frame of records (ADR 0073):
 //!
 //! ```text
 //!   zero                   there is none, or the author speaks protocol version 1
-//!   (incarnation, end)     the log of that start ends there
+//!   (incarnation, end)     the log of that incarnation ends there
 //!   (0, 2^63 + the time)   the last process crashed before that time, so nobody knows its end
 //! ```
 
 use core::time::Duration;
 
-use super::log::{ASK_EVERY, GIVE_UP, Log, Turn};
-use super::{Delivery, STARTS, Span, Topics};
+use super::log::{GAP_TIMEOUT, Log, REQUEST_INTERVAL, Turn};
+use super::{Delivery, KEPT_INCARNATIONS, Span, Topics};
 use crate::frame::Header;
 use crate::identity::{Incarnation, NodeId, Seq};
 use crate::time::{Hlc, Time, WallMs};
 
 const UNKNOWN: u64 = 1 << 63;
 /// How long peers are asked for the last messages of a process that crashed.
-const AFTER_A_CRASH: Duration = Duration::from_millis(400);
+const CRASH_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// What a process that starts at `now` names if it does not know the end of the last log.
+/// The marker that a process starting at `now` uses if it does not know the end of the previous
+/// log.
 pub(crate) const fn unknown_end(now: WallMs) -> (Incarnation, Seq) {
     (Incarnation(0), Seq(UNKNOWN | now.0))
 }
@@ -45,7 +46,7 @@ impl Before {
 type LogKey = (NodeId, Incarnation);
 
 impl Topics {
-    /// The turn with which the log of this header begins.
+    /// The initial state of the log to which this header belongs.
     pub(super) fn first_turn(&self, fields: &Header) -> Turn {
         let follows =
             |log: &Log| log.turn != Turn::Waits && Before::of(&log.head.fields) != Before::Nothing;
@@ -66,14 +67,14 @@ impl Topics {
     }
 
     /// The messages that may still arrive before the log `key`, besides the gaps that an earlier
-    /// log knows itself.
+    /// log tracks itself.
     fn awaited(&self, key: LogKey) -> Option<Span> {
         let before = self.before(key).map(|log| (log.head.fields.incarnation, log.end()));
         let (incarnation, from, to) = match (Before::of(&self.logs.get(&key)?.head.fields), before)
         {
             (Before::Log(named, to), Some((kept, from))) if named == kept => (named, from, to),
             // A log that could not be kept is not worth waiting for.
-            (Before::Log(named, to), _) if self.of(&key.0, named).count() < STARTS => {
+            (Before::Log(named, to), _) if self.of(&key.0, named).count() < KEPT_INCARNATIONS => {
                 (named, Seq(0), to)
             }
             (Before::Crash(_), Some((kept, from))) => (kept, from, Seq(u64::MAX)),
@@ -82,7 +83,8 @@ impl Topics {
         (from < to).then_some(Span { author: key.0, incarnation, from, to })
     }
 
-    /// Opens the logs of `author` whose turn has come, and requests what the next one waits for.
+    /// Opens the logs of `author` whose predecessors are complete, and requests the messages that
+    /// the next one waits for.
     pub(super) fn take_turns(
         &mut self,
         author: &NodeId,
@@ -97,13 +99,13 @@ impl Topics {
                 before.map_or((false, Time::ZERO), |log| (log.next < log.end(), log.advanced));
             let Some(log) = self.logs.get_mut(&key) else { return };
             let is_crash = matches!(Before::of(&log.head.fields), Before::Crash(_));
-            let patience = if is_crash { AFTER_A_CRASH } else { GIVE_UP };
-            if has_gaps || (awaited.is_some() && now < log.advanced.max(advanced) + patience) {
+            let timeout = if is_crash { CRASH_TIMEOUT } else { GAP_TIMEOUT };
+            if has_gaps || (awaited.is_some() && now < log.advanced.max(advanced) + timeout) {
                 if log.ask_at <= now {
                     missing.extend(awaited);
                 }
                 if log.ask_at <= now || log.ask_at == Time::NEVER {
-                    log.ask_at = now + ASK_EVERY;
+                    log.ask_at = now + REQUEST_INTERVAL;
                 }
                 self.ask_at = self.ask_at.min(log.ask_at);
                 break;
@@ -112,7 +114,7 @@ impl Topics {
         }
     }
 
-    /// Opens the logs of `author` up to the start `up_to`, whatever they wait for.
+    /// Opens the logs of `author` up to the incarnation `up_to`, whatever they wait for.
     pub(super) fn stop_waiting(
         &mut self,
         (author, up_to): LogKey,
@@ -124,7 +126,7 @@ impl Topics {
         }
     }
 
-    /// Ends the logs before `key`, reports what is missing of them, and delivers this one.
+    /// Ends the logs before `key`, reports their gaps as missed, and starts delivering this one.
     fn open(&mut self, key: LogKey, now: Time, out: &mut Vec<Delivery>) {
         let author = key.0;
         for (_, earlier) in self.logs.range_mut((author, Incarnation(0))..key) {

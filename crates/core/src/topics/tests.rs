@@ -103,7 +103,7 @@ fn a_header_shows_that_the_last_messages_are_missing_and_equal_logs_have_equal_d
     let mut out = Vec::new();
     frames.iter().for_each(|frame| assert!(one.add(START, frame, &mut out)));
     other.add(START, &frames[0], &mut out);
-    let later = START + SPREADING;
+    let later = START + SPREAD_TIME;
     assert_ne!(one.digest(), other.digest());
     let heads = one.heads(&mut Rng::new(1));
     let head = crate::frame::Unverified::read(&heads[0]).unwrap();
@@ -169,7 +169,7 @@ fn the_messages_of_two_starts_are_kept_until_the_author_is_forgotten() {
 }
 
 impl Author {
-    /// The next start, which knows where this one ended or does not.
+    /// The next incarnation, which knows where this one's log ended if `knows_end`.
     fn restarted(&self, secret: u8, knows_end: bool) -> Self {
         let Chain { incarnation, next, .. } = self.chain;
         let mut author = Author::new(secret, incarnation.0 + 1);
