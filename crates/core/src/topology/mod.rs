@@ -7,7 +7,8 @@
 //!                        each group moves to its median; groups within a factor of 1.3 merge
 //! ```
 //!
-//! The gap between the two factors keeps jitter from moving a peer back and forth.
+//! The gap between the two factors is hysteresis: it keeps jitter from moving a peer back and
+//! forth.
 
 mod preference;
 
@@ -95,7 +96,7 @@ impl Topology {
         rounds / REBALANCE_EVERY != self.rebalances
     }
 
-    /// Adapts the groups to the present distances if that is due after `rounds` rounds since the
+    /// Adapts the groups to the current distances if that is due after `rounds` rounds since the
     /// start. Returns what changed.
     pub fn rebalance(
         &mut self,
@@ -131,7 +132,8 @@ impl Topology {
         causes.into_iter().filter_map(record).collect()
     }
 
-    /// Whether all peers are equally near for `strategy`, as far as that is quick to see.
+    /// Whether all peers are equally near for `strategy`. A quick test that may miss some such
+    /// cases.
     fn is_flat(&self, strategy: Strategy) -> bool {
         match strategy {
             Strategy::Random => true,
@@ -160,7 +162,8 @@ impl Topology {
         let rtt = distance(registry, peer)?;
         let change = Regrouping { node, from, to: self.group_of(peer)?, rtt, cause };
         if self.history.len() == HISTORY {
-            // Links are replaced all the time, which would soon push out the rare changes.
+            // Evict a routine entry first: links are replaced all the time, and would soon push out
+            // the rare changes.
             let routine = self.history.iter().position(|(_, old)| old.cause == Cause::Measured);
             self.history.remove(routine.unwrap_or(0));
         }

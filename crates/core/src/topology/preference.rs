@@ -1,4 +1,4 @@
-//! Which peers a strategy takes for near, and how it draws the partners of a round.
+//! Which peers a strategy considers near, and how it draws the partners of a round.
 
 use super::Topology;
 use crate::config::{Config, Strategy};
@@ -6,7 +6,7 @@ use crate::identity::PeerIx;
 use crate::peer_registry::PeerRegistry;
 use crate::rng::Rng;
 
-/// The least number of near peers, so that one or two cannot attract most rounds.
+/// The minimum number of near peers, so that one or two cannot attract most rounds.
 const MIN_NEAR: usize = 3;
 
 /// What a strategy prefers among some peers.
@@ -14,7 +14,7 @@ const MIN_NEAR: usize = 3;
 pub struct Preference {
     /// The peers that are known to be far, sorted.
     far: Vec<PeerIx>,
-    /// One in so many draws is among all peers.
+    /// One draw in this many is among all peers, near or far.
     uniform_every: u32,
 }
 
@@ -47,7 +47,7 @@ impl Topology {
     }
 }
 
-/// The peers for which there are `enough` others with a lower rank, sorted.
+/// The peers that are outranked by at least `enough` others, sorted.
 fn far_among<R: Ord + Copy>(
     peers: impl Iterator<Item = PeerIx>,
     enough: usize,
@@ -69,8 +69,8 @@ impl Preference {
         self.far.binary_search(&peer).is_ok()
     }
 
-    /// Appends `k` different peers of `from`, or all if there are fewer. Far ones take the place of
-    /// near ones that are missing.
+    /// Appends `k` distinct peers of `from`, or all if there are fewer. Far peers fill in if there
+    /// are too few near ones.
     pub fn draw(&self, from: &[PeerIx], k: usize, rng: &mut Rng, into: &mut Vec<PeerIx>) {
         if self.far.is_empty() {
             return rng.sample(from, k, into);
