@@ -1,5 +1,5 @@
-//! The bytes that adversaries make: forks, messages with a changed bit, and frames that are
-//! well-formed, so that only their root or signature gives them away.
+//! The messages that adversaries forge: forks, messages with a flipped bit, and well-formed frames
+//! in which only the root or the signature is wrong.
 
 use bytes::{Bytes, BytesMut};
 use knhk_mesh_core::codec::{Reader, Writer};
@@ -16,8 +16,7 @@ const COIN: &[u8] = b"\x04coin";
 /// The slot of the forked record.
 pub(crate) const FORKED: frame::Slot = frame::Slot(20);
 
-/// Two different frames for the first place in the chain of one incarnation. Together they prove a
-/// fork.
+/// Two different frames at sequence number 0 of one incarnation. Together they prove a fork.
 pub(crate) fn forked(settings: &Settings, key: &[u8; 32], wall: WallMs) -> [Bytes; 2] {
     let signer = Keypair::from_secret(key);
     [b"heads".as_slice(), b"tails"].map(|value| {
@@ -35,7 +34,8 @@ pub(super) fn author_of(bytes: &Bytes) -> Option<NodeId> {
     header.ok().map(|header| header.fields.author)
 }
 
-/// Whether the author withdraws its suspicions. The real node of an adversary does this by itself.
+/// Whether the message withdraws its author's suspicions. The real node inside an adversary does
+/// that by itself.
 pub(super) fn withdraws_suspicions(bytes: &Bytes) -> bool {
     let message = Unverified::read(bytes);
     let empty =
@@ -73,7 +73,7 @@ impl Signer for Impostor<'_> {
 pub(super) struct Tampering {
     key: [u8; 32],
     own: NodeId,
-    /// How many messages it has changed. Each is changed in another way than the one before.
+    /// The number of messages changed so far, which selects the next kind of change.
     turn: usize,
     /// The records of the latest frame.
     latest: Vec<Vec<u8>>,
@@ -86,7 +86,7 @@ impl Tampering {
         Tampering { key, own, turn: 0, latest: Vec::new() }
     }
 
-    /// Whether the adversary signed the message. To change its own frames would be a fork.
+    /// Whether the adversary signed the message. Changing its own frames would be a fork.
     pub(super) fn is_own(&self, bytes: &Bytes) -> bool {
         author_of(bytes) == Some(self.own)
     }

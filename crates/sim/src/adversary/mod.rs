@@ -6,7 +6,8 @@
 //!                        `-- forgery: altered frames, forks
 //! ```
 //!
-//! What adversaries do on their own initiative, such as forks and suspicions, is in the world.
+//! What adversaries do on their own initiative, such as forks and suspicions, is in
+//! `world/adversaries.rs`.
 
 mod forgery;
 
@@ -43,10 +44,11 @@ pub enum Kind {
     Omit,
     /// Sends everything except for what certain authors signed.
     Censor,
-    /// Signs two different frames for one place in its chain and sends each to half of its peers.
+    /// Signs two different frames with the same sequence number and sends each to half of its
+    /// peers.
     Equivocate,
-    /// Signs again and again that it does not reach honest members. All adversaries of this kind
-    /// name the same members at the same time.
+    /// Keeps signing false suspicions of honest members. All adversaries of this kind name the same
+    /// members at the same time.
     Suspect,
     /// Changes the signed messages of others so that they stay well-formed.
     Tamper,
@@ -133,7 +135,7 @@ impl FromStr for Kind {
     }
 }
 
-/// How many messages a flooding node adds in a period at most, counted once for each receiver:
+/// The maximum number of messages that a flooding node adds in a period, counted once per receiver:
 /// about twenty times what a busy node sends in an interval. Without a limit, flooding nodes that
 /// answer each other would multiply their messages for ever.
 pub const FLOOD_MOST: usize = 200;
@@ -142,26 +144,26 @@ pub const FLOOD_EVERY: Ms = 100;
 /// How many times a flooding node sends a message.
 const FLOOD_TIMES: usize = 50;
 /// How many old messages an adversary keeps.
-const MOST_KEPT: usize = 32;
+const MAX_KEPT: usize = 32;
 
 /// A message and its receivers.
 pub(crate) type Sending = (Vec<PeerIx>, Lane, Message);
 
-/// The circumstances in which an adversary sends a message.
-pub(crate) struct Scene<'a> {
+/// The context in which an adversary sends a message.
+pub(crate) struct SendContext<'a> {
     pub(crate) ms: Ms,
     pub(crate) mesh: &'a MeshId,
     pub(crate) id_of: &'a dyn Fn(PeerIx) -> Option<NodeId>,
     pub(crate) rng: &'a mut Rng,
 }
 
-/// An adversary and what it remembers.
+/// The behaviour of an adversary, and its state.
 #[derive(Debug)]
 pub(crate) struct Conduct {
     pub(crate) kind: Kind,
-    /// The authors that it hides, or the nodes that it surrounds.
+    /// The authors that it censors, or the nodes that it eclipses.
     targets: Vec<NodeId>,
-    /// All nodes that surround the targets.
+    /// All nodes that take part in the eclipse.
     pub(crate) allies: Vec<NodeId>,
     /// Old signed messages.
     kept: Vec<Bytes>,
@@ -178,28 +180,32 @@ impl Conduct {
     }
 
     /// What the adversary sends instead of `sending`.
-    pub(crate) fn falsify(&mut self, sending: Sending, scene: &mut Scene<'_>) -> Vec<Sending> {
+    pub(crate) fn falsify(
+        &mut self,
+        sending: Sending,
+        context: &mut SendContext<'_>,
+    ) -> Vec<Sending> {
         let (to, lane, message) = sending;
         match (self.kind, message) {
             (Kind::Silent, _) | (Kind::Omit, Message::Signed(_)) => Vec::new(),
             (Kind::Forge, Message::Signed(bytes)) => {
-                vec![(to, lane, Message::Signed(altered(&bytes, scene.rng)))]
+                vec![(to, lane, Message::Signed(altered(&bytes, context.rng)))]
             }
             (Kind::Tamper, Message::Signed(bytes)) if !self.tampering.is_own(&bytes) => {
-                let bytes = self.tampering.tamper(&bytes, scene.mesh, scene.rng);
+                let bytes = self.tampering.tamper(&bytes, context.mesh, context.rng);
                 vec![(to, lane, Message::Signed(bytes))]
             }
             (Kind::Censor, Message::Signed(bytes)) if is_by(&bytes, &self.targets) => Vec::new(),
             (Kind::Suspect, Message::Signed(bytes)) if withdraws_suspicions(&bytes) => Vec::new(),
             (Kind::Eclipse, Message::Signed(bytes)) if !is_by(&bytes, &self.allies) => {
                 let is_target = |&peer: &PeerIx| {
-                    (scene.id_of)(peer).is_some_and(|node| self.targets.contains(&node))
+                    (context.id_of)(peer).is_some_and(|node| self.targets.contains(&node))
                 };
                 let others = to.into_iter().filter(|peer| !is_target(peer)).collect();
                 vec![(others, lane, Message::Signed(bytes))]
             }
             (Kind::ColdBoot, Message::Signed(bytes)) => {
-                let instead = self.outdated(lane, bytes, scene.rng);
+                let instead = self.outdated(lane, bytes, context.rng);
                 instead.map(|bytes| (to, lane, Message::Signed(bytes))).into_iter().collect()
             }
             (Kind::ColdBoot, Message::Recovered(answer)) => {
@@ -207,7 +213,7 @@ impl Conduct {
                 vec![(to, lane, Message::Recovered(nothing))]
             }
             (Kind::LieDigest, Message::Digest(mut digest)) => {
-                let random = scene.rng.next_u64().to_le_bytes();
+                let random = context.rng.next_u64().to_le_bytes();
                 digest.root = Root(core::array::from_fn(|i| random[i % 8] ^ i as u8));
                 vec![(to, lane, Message::Digest(digest))]
             }
@@ -215,7 +221,7 @@ impl Conduct {
                 vec![(to, lane, Message::Report(report.doubled()))]
             }
             (Kind::Flood, message) => {
-                let times = 1 + self.additional(scene.ms, to.len());
+                let times = 1 + self.additional(context.ms, to.len());
                 (0..times).map(|_| (to.clone(), lane, message.clone())).collect()
             }
             (Kind::Replay, message) => self.replayed(to, lane, message),
@@ -227,7 +233,7 @@ impl Conduct {
     fn replayed(&mut self, to: Vec<PeerIx>, lane: Lane, message: Message) -> Vec<Sending> {
         let mut out = Vec::new();
         if let Message::Signed(bytes) = &message
-            && self.kept.len() < MOST_KEPT
+            && self.kept.len() < MAX_KEPT
         {
             self.kept.push(bytes.clone());
         }
@@ -239,12 +245,13 @@ impl Conduct {
         out
     }
 
-    /// What the adversary sends instead of a signed message. New records pass. In the place of old
-    /// ones, which are on the bulk lane, it sends nothing, the author's oldest ones or a forgery.
+    /// What a cold-boot adversary sends instead of a signed message. New records pass. Instead of
+    /// old ones, which use the bulk lane, it sends nothing, the author's oldest message or a
+    /// forgery.
     fn outdated(&mut self, lane: Lane, bytes: Bytes, rng: &mut Rng) -> Option<Bytes> {
         let author = author_of(&bytes);
         let oldest = self.kept.iter().find(|old| author_of(old) == author).cloned();
-        if oldest.is_none() && self.kept.len() < MOST_KEPT {
+        if oldest.is_none() && self.kept.len() < MAX_KEPT {
             self.kept.push(bytes.clone());
         }
         match (lane, rng.below(8)) {
@@ -255,7 +262,7 @@ impl Conduct {
         }
     }
 
-    /// How many more times a flooding node may now send a message to so many peers.
+    /// How many extra copies of a message a flooding node may now send to `peers` peers.
     fn additional(&mut self, ms: Ms, peers: usize) -> usize {
         let period = ms / FLOOD_EVERY;
         if self.flooded.0 != period {
@@ -290,8 +297,9 @@ mod tests {
     fn falsified(adversary: &mut Conduct, ms: Ms, sending: Sending) -> Vec<Sending> {
         let mesh = MeshId([3; 32]);
         let mut rng = Rng::new(1);
-        let mut scene = Scene { ms, mesh: &mesh, id_of: &|peer| Some(id(peer)), rng: &mut rng };
-        adversary.falsify(sending, &mut scene)
+        let mut context =
+            SendContext { ms, mesh: &mesh, id_of: &|peer| Some(id(peer)), rng: &mut rng };
+        adversary.falsify(sending, &mut context)
     }
 
     fn peers(n: usize) -> Vec<PeerIx> {
