@@ -12,11 +12,11 @@ use crate::adversary::Kind;
 use crate::report::Report;
 use crate::scenario::{self, ScenarioError};
 
-/// How many nodes begin to flood or to replay at one moment at most, because simulating their
-/// messages takes long.
-const MOST_LOUD: u32 = 2;
+/// The maximum number of nodes that start to flood or replay at one time, because simulating their
+/// messages is slow.
+const MAX_LOUD: u32 = 2;
 /// The largest clock error in milliseconds.
-const CLOCK_MS: u32 = 1_000;
+const MAX_CLOCK_ERROR_MS: u32 = 1_000;
 
 /// Runs the random scenario of `seed`.
 ///
@@ -58,13 +58,13 @@ struct Random {
     agents: u32,
     /// Milliseconds until the faults end.
     end: u32,
-    /// Entries of the time line with their times.
+    /// The entries of the timeline, with their times.
     entries: Vec<(u32, String)>,
 }
 
 impl Random {
-    fn up_to(&mut self, most: u32) -> u32 {
-        self.rng.below(most + 1)
+    fn up_to(&mut self, max: u32) -> u32 {
+        self.rng.below(max + 1)
     }
 
     fn one_of<T: Copy>(&mut self, all: &[T]) -> T {
@@ -100,14 +100,14 @@ impl Random {
     }
 
     fn adversaries(&mut self) {
-        let most = self.agents / 3;
-        let mut open = self.up_to(most);
+        let max = self.agents / 3;
+        let mut open = self.up_to(max);
         while open > 0 {
             let kind = self.one_of(&Kind::ALL);
             let mut count = 1 + self.up_to(open - 1);
             let ms = self.rng.below(self.end / 2);
             if matches!(kind, Kind::Flood | Kind::Replay) {
-                count = count.min(MOST_LOUD);
+                count = count.min(MAX_LOUD);
             }
             let mut target = || format!(", hides = \"{}\"", self.rng.below(self.agents));
             let hides = if kind.has_targets() { target() } else { String::new() };
@@ -177,7 +177,8 @@ impl Random {
         }
         for _ in 0..self.up_to(2) {
             let ms = self.time();
-            let ahead = i64::from(self.up_to(2 * CLOCK_MS)) - i64::from(CLOCK_MS);
+            let ahead =
+                i64::from(self.up_to(2 * MAX_CLOCK_ERROR_MS)) - i64::from(MAX_CLOCK_ERROR_MS);
             self.at(ms, format!("clock = {{ who = \"10%\", ahead_ms = {ahead} }}"));
         }
     }
