@@ -1,4 +1,4 @@
-//! Checks of the nodes in a run. Safety: no node holds a record that its author did not sign, has
+//! The invariant checks of a run. Safety: no node holds a record that its author did not sign, has
 //! convicted an author that did not fork, or exceeds a limit. Liveness: honest nodes reach one
 //! state and list the same members.
 
@@ -18,7 +18,7 @@ use crate::engine::Engine;
 use crate::world::{NodeIx, World};
 
 /// How many events may be queued for each node on average, those of a flood included.
-const QUEUED_EACH: usize = 4_096;
+const MAX_QUEUED_PER_NODE: usize = 4_096;
 
 /// Which safety properties are violated at node `i`.
 pub(crate) fn violations(engine: &Engine, i: NodeIx) -> Vec<String> {
@@ -45,7 +45,7 @@ pub(crate) fn forged(engine: &Engine, node: &Node) -> u64 {
     (forged_records(engine, node).count() + forged_headers(engine, node).count()) as u64
 }
 
-/// Whether node `i` signs two frames for one place, which its own process does not know of.
+/// Whether node `i` is an adversary that forks. Its own process does not know of those frames.
 fn forks(engine: &Engine, i: NodeIx) -> bool {
     engine.host(i).kind() == Some(Kind::Equivocate)
 }
@@ -81,20 +81,20 @@ fn exceeded_limits(node: &Node) -> impl Iterator<Item = String> {
     for live in store.all_entries().filter_map(|entry| store.live_record(entry)) {
         *by_author.entry(live.author).or_default() += 1;
     }
-    let most_records = by_author.values().copied().max().unwrap_or_default();
+    let max_records = by_author.values().copied().max().unwrap_or_default();
     let slots = usize::from(Slot::LARGE.end) + 16 * usize::from(Slot::END - Slot::LARGE.end);
-    let (delayed, most_delayed) = node.delayed();
-    let (waiting, most_waiting) = node.waiting_writes();
+    let (delayed, max_delayed) = node.delayed();
+    let (waiting, max_waiting) = node.waiting_writes();
     [
         (node.linked().count(), settings.most_links(), "links"),
         (store.departed_count(), 4_096, "authors that left"),
-        (most_records, slots, "records of one author"),
-        (delayed, most_delayed, "delayed messages"),
-        (waiting, most_waiting, "waiting writes"),
+        (max_records, slots, "records of one author"),
+        (delayed, max_delayed, "delayed messages"),
+        (waiting, max_waiting, "waiting writes"),
     ]
     .into_iter()
-    .filter(|(found, most, _)| found > most)
-    .map(|(found, most, what)| format!("has {found} {what}; the limit is {most}"))
+    .filter(|(found, limit, _)| found > limit)
+    .map(|(found, limit, what)| format!("has {found} {what}; the limit is {limit}"))
 }
 
 /// Whether node `i` knows more peers than its members and links account for. Counting them takes
@@ -102,19 +102,19 @@ fn exceeded_limits(node: &Node) -> impl Iterator<Item = String> {
 pub(crate) fn unknown_peers(world: &World, i: NodeIx) -> Option<String> {
     let registry = world.node(i).registry();
     let found = registry.all().count();
-    let most = registry.members() + world.node(i).linked().count();
-    (found > most).then(|| format!("node {i} knows {found} peers; members and links are {most}"))
+    let limit = registry.members() + world.node(i).linked().count();
+    (found > limit).then(|| format!("node {i} knows {found} peers; members and links are {limit}"))
 }
 
 /// Whether more events are queued than nodes can have caused.
 pub(crate) fn long_queues(engine: &Engine) -> Option<String> {
     let queues = engine.shards.iter().flat_map(|shard| shard.queue.values());
     let found: usize = queues.map(Vec::len).sum();
-    let most = engine.len() * QUEUED_EACH;
-    (found > most).then(|| format!("{found} events are queued; the limit is {most}"))
+    let limit = engine.len() * MAX_QUEUED_PER_NODE;
+    (found > limit).then(|| format!("{found} events are queued; the limit is {limit}"))
 }
 
-/// The nodes of `live` that hold the state that most of them hold.
+/// The largest group of nodes in `live` that hold the same state.
 pub(crate) fn agreeing(world: &mut World, live: &[NodeIx]) -> Vec<NodeIx> {
     let mut holders: BTreeMap<Root, Vec<NodeIx>> = BTreeMap::new();
     for &i in live {
