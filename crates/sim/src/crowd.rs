@@ -1,5 +1,5 @@
-//! Up to a million nodes that share one directory, to measure how an update spreads. Each node
-//! chooses its links at random, and they do not change during the run.
+//! A crowd: up to a million nodes that share one directory, to measure how an update spreads. Each
+//! node chooses its links at random, and they do not change during the run.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use crate::engine::{Engine, Ms, Routing};
 use crate::network::Network;
 use crate::world::{NodeIx, secret_key};
 
-/// In larger crowds only the nodes that sign have a key, because making a million keys takes long.
+/// Up to this size, all nodes have keys. In larger crowds only the nodes that sign have one,
+/// because generating a million keys is slow.
 const ALL_HAVE_KEYS: usize = 10_000;
 /// How many links a node has to other regions.
 const FAR_LINKS: usize = 2;
@@ -120,12 +121,12 @@ pub(crate) fn draw(n: u32, seed: u64, parts: &[Part], writers: usize) -> (Corrup
     (corrupt, drawn)
 }
 
-/// What a crowd consists of.
+/// The parameters of a crowd.
 pub(crate) struct Plan {
     pub(crate) settings: Arc<Settings>,
     pub(crate) network: Network,
     pub(crate) nodes: usize,
-    /// How many nodes of each region lead. They are its first ones.
+    /// The number of leaders in each region. They are its first nodes.
     pub(crate) leaders: usize,
     pub(crate) seed: u64,
     pub(crate) threads: usize,
@@ -339,7 +340,8 @@ impl Crowd {
         self.engine.queue_sent();
     }
 
-    /// Node `i` signs two frames for one place in its chain and sends each to half of its peers.
+    /// Makes node `i` sign two frames with the same sequence number and send each to half of its
+    /// peers.
     pub(crate) fn fork(&mut self, i: NodeIx) {
         let now = self.engine.now;
         let wall = self.engine.shared.now(now, 0).wall;
