@@ -20,9 +20,9 @@ use crate::shape::Shape;
 use crate::{Network, NodeIx, World};
 
 const KEY: &str = "tasks";
-/// How long a fault lasts, and the rest after it.
-const HALF: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// How long a fault lasts, and the pause after it.
+const HALF_MINUTE: Duration = Duration::from_secs(30);
+const CHECK_EVERY: Duration = Duration::from_millis(250);
 const MAX_AGE: Duration = Duration::from_secs(5);
 /// The time in which the totals have to be right after a change.
 const BOUND_MS: u64 = 10_000;
@@ -39,8 +39,8 @@ pub enum Fault {
     LeadersKilled,
     /// One in eleven edge nodes is killed.
     EdgesKilled,
-    /// One message in 20 is lost. Unlike QUIC, the simulator does not send it again, so nodes drop
-    /// out of the totals for moments. Only the first time at which these are exact counts.
+    /// One message in 20 is lost. Unlike QUIC, the simulator does not retransmit, so nodes briefly
+    /// drop out of the totals. Only the first time at which the totals are exact counts.
     Loss,
 }
 
@@ -52,18 +52,19 @@ const FAULTS: [Fault; 5] = [
     Fault::Loss,
 ];
 
-/// The figures of one minute. A time is absent if it exceeded 30 s.
+/// The results of one minute. A time is absent if it exceeded 30 s.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Minute {
     /// The fault.
     pub fault: Fault,
-    /// The agents that the fault has left.
+    /// The number of agents that the fault has left running and connected.
     pub agents: usize,
     /// The time until a message had reached their nodes.
     pub message_ms: Option<u64>,
-    /// The time from which the coordinators showed their exact sum and coverage, at most 5 s old.
+    /// The time after which the coordinators showed the exact sum and coverage of those agents, at
+    /// most 5 s old.
     pub exact_ms: Option<u64>,
-    /// The same for all agents, from the end of the fault.
+    /// The same time for all agents, measured from the end of the fault.
     pub healed_ms: Option<u64>,
 }
 
@@ -86,7 +87,7 @@ pub struct Hierarchy {
 }
 
 impl Hierarchy {
-    /// Forms the mesh. `latency` holds between the regions.
+    /// Forms the mesh. `latency` applies between the regions.
     ///
     /// # Panics
     /// If the configuration is out of range.
@@ -100,7 +101,7 @@ impl Hierarchy {
         let world = World::new(shape.nodes(), config, network, seed);
         let mut drill = Hierarchy { world, shape, coordinators, aggregators, minute: 0 };
         drill.report();
-        drill.world.run_for(HALF);
+        drill.world.run_for(HALF_MINUTE);
         drill
     }
 
@@ -109,7 +110,7 @@ impl Hierarchy {
         let fault = FAULTS[self.minute % FAULTS.len()];
         self.minute += 1;
         let lost = self.begin(fault);
-        let left = Vec::from_iter((0..self.shape.nodes()).filter(|i| !lost.contains(i)));
+        let left: Vec<_> = (0..self.shape.nodes()).filter(|i| !lost.contains(i)).collect();
         let [message_ms, exact_ms] = self.observe(&left);
         self.world.network().cuts.clear();
         self.world.network().loss = 0.0;
@@ -120,7 +121,7 @@ impl Hierarchy {
                 self.world.dial_known(i);
             }
         }
-        let [_, healed_ms] = self.observe(&Vec::from_iter(0..self.shape.nodes()));
+        let [_, healed_ms] = self.observe(&(0..self.shape.nodes()).collect::<Vec<_>>());
         let agents = left.iter().map(|&i| self.shape.agents_of(i).len()).sum();
         Minute { fault, agents, message_ms, exact_ms, healed_ms }
     }
@@ -160,7 +161,7 @@ impl Hierarchy {
         self.shape.agents_of(i).map(|agent| (agent % 7 + self.minute) as f64)
     }
 
-    /// Gives each node that runs the leaders and the numbers of its agents.
+    /// Tells each running node who the leaders are, and gives it the numbers of its agents.
     fn report(&mut self) {
         self.world.appoint(&self.coordinators, &self.aggregators);
         for i in 0..self.shape.nodes() {
@@ -171,8 +172,8 @@ impl Hierarchy {
         }
     }
 
-    /// Runs for half a minute. Returns when a message was at all of `nodes`, and when their totals
-    /// were right.
+    /// Runs for half a minute. Returns when a message had reached all of `nodes`, and when their
+    /// totals were right.
     fn observe(&mut self, nodes: &[NodeIx]) -> [Option<u64>; 2] {
         self.report();
         let start = self.world.now();
@@ -180,20 +181,20 @@ impl Hierarchy {
         let edges = nodes.iter().filter(|&&i| i >= self.shape.leaders()).count();
         let coverage = edges as f64 / self.shape.edges as f64;
         let world = &mut self.world;
-        let mut waiting = BTreeSet::from_iter(nodes.iter().copied());
+        let mut waiting: BTreeSet<_> = nodes.iter().copied().collect();
         nodes.iter().for_each(|&i| drop(world.take_deliveries(i)));
         if let (Some(&author), Ok(topic)) = (nodes.last(), Key::try_from("all")) {
             world.publish(author, Scope::Mesh, &topic, &Bytes::new());
         }
         let mut times = [None; 2];
-        while world.now() < start + HALF {
-            world.run_for(LOOK_EVERY);
+        while world.now() < start + HALF_MINUTE {
+            world.run_for(CHECK_EVERY);
             let is_frame =
                 |(_, delivery): &(Scope, Delivery)| matches!(delivery, Delivery::Frame(_));
             waiting.retain(|&i| !world.take_deliveries(i).iter().any(is_frame));
             let now = world.clock();
             let reached = self.coordinators.iter().filter(|i| nodes.contains(i));
-            let all = Vec::from_iter(reached.filter_map(|&i| world.node_mut(i).totals(now)));
+            let all: Vec<_> = reached.filter_map(|&i| world.node_mut(i).totals(now)).collect();
             let all = Aggregate::median(&all, self.coordinators.len()).unwrap_or_default().mesh;
             let shown = all.keys.get(KEY).map_or(0.0, |stats| stats.sum);
             let is_right = shown == sum && all.coverage() == coverage && all.age <= MAX_AGE;

@@ -29,7 +29,7 @@ const WARM_UP: Duration = Duration::from_secs(8);
 /// Time between two writes of each side.
 const WRITE_EVERY: Duration = Duration::from_millis(100);
 /// How many writes each side makes at most before and during the cut.
-const MOST_WRITES: usize = 100;
+const MAX_WRITES: usize = 100;
 /// Time between two checks whether the nodes agree.
 const CHECK_EVERY: Duration = Duration::from_millis(10);
 /// Time for the nodes to recover.
@@ -293,7 +293,7 @@ impl<'a> Run<'a> {
             if self.world.now() >= self.next_write {
                 self.next_write = self.world.now() + WRITE_EVERY;
                 self.collect();
-                if self.begun < MOST_WRITES {
+                if self.begun < MAX_WRITES {
                     self.begun += 1;
                     let sides = [self.majority.clone(), self.minority.clone()];
                     sides.iter().for_each(|side| self.write(side));

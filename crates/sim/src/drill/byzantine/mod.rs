@@ -21,8 +21,8 @@ use run::Run;
 /// The name of the runs with all kinds of adversaries.
 pub const MIXED: &str = "mixed";
 
-/// The options of the drill. It runs `runs` times with each kind of adversary, and `runs` times
-/// with all kinds.
+/// The options of the drill. It runs `runs` times with each kind of adversary alone, and `runs`
+/// times with all kinds mixed.
 #[derive(Clone, Debug)]
 pub struct Byzantine {
     /// How many nodes there are.
@@ -258,7 +258,8 @@ impl Byzantine {
         Config { detect: Detect::Auto, ..Config::default() }
     }
 
-    /// A spread run with these options, which knows the bound on rounds and the length of a round.
+    /// A [`Spread`] with these options, from which the drill takes the bound on rounds and the
+    /// length of a round.
     fn spread(&self) -> Spread {
         Spread { agents: self.agents, latency: self.latency.clone(), ..Spread::default() }
     }

@@ -23,27 +23,26 @@ use crate::world::{NodeIx, World};
 
 /// Time between two writes.
 const TICK: Duration = Duration::from_millis(100);
-/// Ticks between two actions of adversaries, and between two attempts to dial of nodes without a
-/// link.
-const ACT: u32 = 10;
+/// Ticks between two actions of adversaries, and between two redials by nodes without a link.
+const ACTION_TICKS: u32 = 10;
 /// Time for the honest nodes to get to know each other.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// When the load begins at the earliest. Nodes do not help others to recover in their first 5 s.
+/// The earliest start of the load. Nodes answer no recovery requests in their first 5 s.
 const LOAD_FROM: Duration = Duration::from_secs(6);
 /// How long suspicions go on. Members are removed after 10 s.
-const SUSPICIONS: Duration = Duration::from_secs(15);
+const SUSPICION_PERIOD: Duration = Duration::from_secs(15);
 /// Time for crashed nodes to recover.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for the honest nodes to agree after that.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Ticks for which a crashed node stays down.
-const DOWN: u32 = 6;
+const DOWN_TICKS: u32 = 6;
 /// Ticks between two crashes.
-const PAUSE: u32 = 4;
-/// How many nodes are suspected in every other run. In the others all nodes are.
-const FEW: usize = 8;
+const CRASH_GAP_TICKS: u32 = 4;
+/// How many nodes are suspected in runs with an even seed. In the others all nodes are.
+const FEW_SUSPECTED: usize = 8;
 /// The largest number of members that one suspicion can name.
-const MOST_SUSPECTED: usize = 255;
+const MAX_SUSPECTED: usize = 255;
 
 /// A crash that is planned or has happened.
 struct Crash {
@@ -102,7 +101,7 @@ impl<'a> Run<'a> {
             (0..n).map(|i| seeds_of(i, seeds, &honest_seeds, &mut rng)).collect();
         let equivocators = world.adversaries(Kind::Equivocate);
         let crash = |(at, &node): (usize, &NodeIx)| {
-            let due = drill.writes / 4 + at as u32 * PAUSE;
+            let due = drill.writes / 4 + at as u32 * CRASH_GAP_TICKS;
             Crash { node, with_disk: at % 2 == 1, due, down: false }
         };
         let crashes = victims.iter().enumerate().map(crash).collect();
@@ -175,10 +174,10 @@ impl<'a> Run<'a> {
             let ready = world.node_mut(i).status(now).phase == Phase::Ready;
             !ready || !writes.are_shown(world, i)
         });
-        if self.tick.is_multiple_of(ACT) {
+        if self.tick.is_multiple_of(ACTION_TICKS) {
             self.keep_linked();
         }
-        if self.tick.is_multiple_of(ACT / 2) {
+        if self.tick.is_multiple_of(ACTION_TICKS / 2) {
             self.world.surround(Kind::Eclipse, &self.victims);
             self.world.surround(Kind::ColdBoot, &self.recovering);
         }
@@ -201,7 +200,7 @@ impl<'a> Run<'a> {
                 self.fork(passed);
             }
             self.crash();
-            if self.tick.is_multiple_of(ACT) {
+            if self.tick.is_multiple_of(ACTION_TICKS) {
                 self.suspect_and_write();
             }
             self.pass_tick();
@@ -211,7 +210,7 @@ impl<'a> Run<'a> {
 
     fn is_suspecting(&self, began: Time) -> bool {
         let suspects = !self.world.adversaries(Kind::Suspect).is_empty();
-        suspects && self.world.now().since(began) < SUSPICIONS
+        suspects && self.world.now().since(began) < SUSPICION_PERIOD
     }
 
     fn write(&mut self) {
@@ -224,7 +223,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Lets some equivocators fork, so that all have done so after half of the writes.
+    /// Makes some equivocators fork, so that all have done so after half of the writes.
     fn fork(&mut self, passed: u32) {
         let half = (self.drill.writes / 2).max(1) as usize;
         let each = self.equivocators.len().div_ceil(half);
@@ -251,7 +250,7 @@ impl<'a> Run<'a> {
                 self.start_again(i, crash.with_disk);
                 return false;
             }
-            (crash.down, crash.due) = (true, self.tick + DOWN);
+            (crash.down, crash.due) = (true, self.tick + DOWN_TICKS);
             self.world.kill(i);
             self.writes.stopped(i);
             self.forks.stopped(i);
@@ -277,8 +276,8 @@ impl<'a> Run<'a> {
 
     /// Lets adversaries suspect honest nodes, and write with clocks that are ahead.
     fn suspect_and_write(&mut self) {
-        if self.seed.is_multiple_of(2) || self.world.len() > MOST_SUSPECTED {
-            let few: Vec<NodeIx> = self.honest.iter().copied().rev().take(FEW).collect();
+        if self.seed.is_multiple_of(2) || self.world.len() > MAX_SUSPECTED {
+            let few: Vec<NodeIx> = self.honest.iter().copied().rev().take(FEW_SUSPECTED).collect();
             let up: Vec<NodeIx> = few.into_iter().filter(|&i| self.world.is_up(i)).collect();
             self.world.suspect_together(&up);
         } else {
@@ -323,13 +322,13 @@ impl<'a> Run<'a> {
         let world = &self.world;
         let unlisted =
             |&&other: &&NodeIx| self.honest.iter().any(|&at| !checkers::lists(world, at, other));
-        let most_ms = (bound + 2) * round_ms;
+        let max_ms = (bound + 2) * round_ms;
         KindFigures {
             converged,
             rounds: self.writes.slowest_ms.div_ceil(round_ms),
             honest_convicted: self.forks.honest_convicted(world),
             honest_evicted: self.honest.iter().filter(unlisted).count() as u64,
-            equivocators_unconvicted: self.forks.unconvicted(world, &self.honest, most_ms),
+            equivocators_unconvicted: self.forks.unconvicted(world, &self.honest, max_ms),
             forged_accepted: self.forged + self.forged_now(),
             lost_writes: self.writes.lost(world, &self.honest),
             conviction_rounds: self.forks.slowest_ms().map(|ms| ms.div_ceil(round_ms)),

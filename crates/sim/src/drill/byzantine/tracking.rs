@@ -57,7 +57,7 @@ struct Write {
 #[derive(Default)]
 pub(super) struct Writes {
     open: Vec<Write>,
-    /// What every honest node has to show at the end.
+    /// The values that every honest node has to show at the end.
     owed: Vec<(Key, Expected)>,
     counts: HashMap<NodeIx, i128, FixedState>,
     begun: usize,
@@ -133,8 +133,8 @@ impl Writes {
         self.collect(world);
     }
 
-    /// Removes a register from what is owed, so that node `i` can delete it. Node `i` has to show
-    /// it, and no write to it may be open.
+    /// Removes a register from `owed`, so that node `i` can delete it. Node `i` has to show it, and
+    /// no write to it may be pending.
     fn take_settled(&mut self, world: &World, i: NodeIx, rng: &mut Rng) -> Option<Key> {
         let settled = |at: &usize| {
             let (key, expected) = &self.owed[*at];
@@ -151,7 +151,7 @@ impl Writes {
         self.open.iter().any(|write| write.key == *key)
     }
 
-    /// Updates what became of the open writes.
+    /// Updates the state of the pending writes.
     pub(super) fn update(&mut self, world: &World) {
         self.collect(world);
         let now = world.now();
@@ -284,11 +284,11 @@ impl Forks {
         self.took_ms.iter().copied().max()
     }
 
-    /// How many forks took longer than `most_ms` to convict, or are not convicted although both
-    /// frames reached honest nodes. On a lossy network both did if one node convicted the author,
-    /// or if two nodes hold different frames.
-    pub(super) fn unconvicted(&self, world: &World, honest: &[NodeIx], most_ms: u64) -> u64 {
-        let late = self.took_ms.iter().filter(|&&ms| ms > most_ms).count();
+    /// How many forks took longer than `max_ms` to convict, or are not convicted although both
+    /// frames reached honest nodes. On a lossy network, both are known to have arrived if one node
+    /// convicted the author, or if two nodes hold different frames.
+    pub(super) fn unconvicted(&self, world: &World, honest: &[NodeIx], max_ms: u64) -> u64 {
+        let late = self.took_ms.iter().filter(|&&ms| ms > max_ms).count();
         let known = |author: &NodeId| self.convicted.values().any(|of| of.contains(author));
         let arrived = |fork: &&Fork| {
             fork.arrived || known(&fork.author) || world.branches(honest, &fork.author) > 1
