@@ -20,7 +20,7 @@ use knhk_mesh_core::topics::Delivery;
 use super::Ms;
 use crate::adversary::{Conduct, Kind, Sending};
 
-/// Stands for a step that never comes.
+/// A step that never comes.
 pub(crate) const NEVER: Ms = Ms::MAX;
 
 /// A machine and the node on it.
@@ -31,7 +31,7 @@ pub(crate) struct Host {
     pub(crate) process: u8,
     /// When its timer fires.
     pub(crate) wake: Ms,
-    /// When the watched register changed here first; only of honest nodes.
+    /// When the watched register first changed here; set only on honest nodes.
     pub(crate) informed: Ms,
     /// How many random streams it has used.
     pub(crate) draws: u32,
@@ -58,7 +58,8 @@ pub(crate) struct Host {
     pub(crate) uplink_busy: u64,
     /// How often it moved to another address.
     pub(crate) moves: u8,
-    /// Whether repair never reaches it, so that its cost does not grow with the state.
+    /// Whether it is a short-lived node that skips repair, so that its cost does not grow with the
+    /// state.
     pub(crate) is_brief: bool,
     /// Bytes sent.
     pub(crate) sent: u64,
@@ -71,7 +72,7 @@ pub type Change = (ValueKind, Vec<u8>);
 
 /// A hash of every byte of a record.
 pub(crate) fn fingerprint(record: &Record<'_>) -> u64 {
-    let fold = |print: u64, byte: &u8| mix(print ^ u64::from(*byte));
+    let fold = |hash: u64, byte: &u8| mix(hash ^ u64::from(*byte));
     record.head.encode_by(record.agent, record.payload).iter().fold(0, fold)
 }
 
@@ -135,7 +136,7 @@ impl Host {
     }
 }
 
-/// Collects what a node does in one call.
+/// A [`Sink`] that collects the effects of one call to a node.
 #[derive(Default)]
 pub(crate) struct Outcome {
     pub(crate) sends: Vec<Sending>,
@@ -155,7 +156,7 @@ pub(crate) struct Outcome {
 }
 
 impl Outcome {
-    /// Drops what the last call did.
+    /// Discards the effects of the last call.
     pub(crate) fn discard(&mut self) {
         let watched = self.watched.take();
         *self = Outcome { watched, keeps_all: self.keeps_all, ..Outcome::default() };

@@ -33,8 +33,8 @@ use crate::network::Network;
 pub use crate::units::Ms;
 
 pub(crate) const SHARDS: usize = 8;
-/// Events of a step from which on several threads are faster than one. Unit tests start threads for
-/// every step.
+/// The number of events in a step from which several threads are faster than one. Unit tests use
+/// threads for every step.
 const PARALLEL_FROM: usize = if cfg!(test) { 1 } else { 256 };
 /// Wall clock at the start of every run: 2026-01-01.
 const EPOCH_MS: u64 = 1_767_225_600_000;
@@ -44,7 +44,7 @@ pub(crate) struct Shared {
     pub(crate) network: Network,
     /// For each machine, the number of the process that runs on it.
     pub(crate) processes: Vec<u8>,
-    /// For each machine, the milliseconds by which it is late with everything.
+    /// For each machine, the milliseconds by which all its timers and messages are delayed.
     pub(crate) slowness: Vec<Ms>,
     pub(crate) routing: Routing,
     verdicts: Verdicts,
@@ -87,8 +87,8 @@ impl Shared {
 
 type Verdict = Arc<Result<Verified, Refused>>;
 
-/// Results of signature checks. Each message is checked once for all nodes, because the result
-/// depends on its bytes alone.
+/// A cache of signature checks. Each message is verified once for all nodes, because the result
+/// depends only on its bytes.
 #[derive(Default)]
 struct Verdicts(Mutex<HashMap<Bytes, Verdict, FixedState>>);
 
@@ -102,7 +102,7 @@ impl Verdicts {
         if let Some(verdict) = known().get(bytes) {
             return Arc::clone(verdict);
         }
-        // Not under the lock: two threads may both check a message.
+        // Verify outside the lock; at worst, two threads check the same message.
         let verdict = Arc::new(verify(job));
         let mut known = known();
         if known.len() >= Self::CAPACITY {

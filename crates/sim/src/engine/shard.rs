@@ -19,11 +19,11 @@ use knhk_mesh_core::time::{Now, Time};
 
 use super::host::{Host, NEVER, Outcome, fingerprint};
 use super::{Ms, Routing, SHARDS, Shared};
-use crate::adversary::{Scene, Sending};
+use crate::adversary::{SendContext, Sending};
 
 /// Nanoseconds of a step.
 const NS_PER_MS: u64 = 1_000_000;
-/// Microseconds that a message waits for the uplink at most; if it had to wait longer, it is
+/// The maximum time that a message waits for the uplink, in microseconds. Beyond it, the message is
 /// dropped.
 const MAX_BACKLOG_US: u64 = 1_000_000;
 
@@ -52,7 +52,7 @@ impl Event {
 struct Body {
     lane: Lane,
     bytes: Bytes,
-    /// How many records it holds.
+    /// The number of records in it.
     records: u16,
     /// Whether it was signed in the scope of a region.
     regional: bool,
@@ -74,10 +74,10 @@ impl Body {
         let fingerprint = match message {
             // Most messages are digests. Their roots are hashes already.
             Message::Digest(digest) => digest.root.tag() ^ u64::from(digest.reply),
-            _ => bytes.chunks(8).fold(bytes.len() as u64, |print, chunk| {
+            _ => bytes.chunks(8).fold(bytes.len() as u64, |hash, chunk| {
                 let mut word = [0; 8];
                 word[..chunk.len()].copy_from_slice(chunk);
-                let mixed = (print ^ u64::from_le_bytes(word)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+                let mixed = (hash ^ u64::from_le_bytes(word)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
                 mixed.rotate_left(29)
             }),
         };
@@ -126,7 +126,7 @@ pub(crate) struct Shard {
     pub(crate) outbox: Vec<Vec<(Ms, Event)>>,
     pub(crate) requests: Vec<Request>,
     pub(crate) outcome: Outcome,
-    /// Every node answers a flood with about twenty of these messages, so they share one body.
+    /// A shared body for `Prune` messages: every node answers a flood with about twenty of them.
     prune: Arc<Body>,
     seed: u64,
     pub(crate) trace: u64,
@@ -269,7 +269,7 @@ impl Shard {
         }
     }
 
-    /// Carries out what the last call left in `outcome`.
+    /// Executes the effects that the last call left in `outcome`.
     fn carry_out(&mut self, ms: Ms, local: usize, shared: &Shared) {
         if core::mem::take(&mut self.outcome.informed) {
             let host = &mut self.hosts[local];
@@ -302,7 +302,7 @@ impl Shard {
             None => outcome.deliveries.clear(),
         }
         for node in outcome.connects.drain(..) {
-            // Where all share one directory, links are fixed.
+            // With a shared directory, links are fixed.
             if let Routing::ById { machines, .. } = &shared.routing
                 && let Some(&to) = machines.get(&node)
             {
@@ -363,8 +363,8 @@ impl Shard {
     fn falsified(&mut self, ms: Ms, local: usize, sending: Sending, rng: &mut Rng) -> Vec<Sending> {
         let Host { node, conduct, .. } = &mut self.hosts[local];
         let id_of = |peer| node.registry().get(peer).map(|view| view.id);
-        let mut scene = Scene { ms, mesh: &node.settings().mesh, id_of: &id_of, rng };
-        conduct.as_mut().map(|conduct| conduct.falsify(sending, &mut scene)).unwrap_or_default()
+        let mut context = SendContext { ms, mesh: &node.settings().mesh, id_of: &id_of, rng };
+        conduct.as_mut().map(|conduct| conduct.falsify(sending, &mut context)).unwrap_or_default()
     }
 
     /// Sends a message of machine `local` to some of its peers.
