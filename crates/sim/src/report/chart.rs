@@ -13,7 +13,7 @@ const LEFT: f64 = 50.0;
 const RIGHT: f64 = WIDTH - 30.0;
 const TOP: f64 = 10.0;
 const BOTTOM: f64 = HEIGHT - 46.0;
-/// The largest number of marks on the time axis, without the one at 0.
+/// The maximum number of ticks on the time axis, besides the one at 0.
 const MARKS: f64 = 8.0;
 
 /// Writes the chart of a report that has a curve.
@@ -54,7 +54,7 @@ pub(super) fn chart(out: &mut String, report: &Report) {
     }
     let mut measured: Vec<(f64, f64)> = Vec::new();
     for point in &report.curve {
-        // A share holds until the next point.
+        // A step curve: each share holds until the next point.
         measured.extend(measured.last().map(|(_, before)| (point.ms, *before)));
         measured.push((point.ms, point.informed));
     }
@@ -96,12 +96,12 @@ fn axes(out: &mut String, longest: f64, x: impl Fn(f64) -> f64) {
     }
 }
 
-/// The distance of marks on an axis up to `most`: 1, 2 or 5 times a power of ten.
-fn step(most: f64) -> f64 {
-    let least = most / MARKS;
-    let power = 10f64.powf(least.log10().floor());
+/// The spacing of the ticks on an axis up to `max`: 1, 2 or 5 times a power of ten.
+fn step(max: f64) -> f64 {
+    let min = max / MARKS;
+    let power = 10f64.powf(min.log10().floor());
     let steps = [1.0, 2.0, 5.0].map(|digit| digit * power);
-    steps.into_iter().find(|step| *step >= least).unwrap_or(10.0 * power)
+    steps.into_iter().find(|step| *step >= min).unwrap_or(10.0 * power)
 }
 
 fn path(points: &[(f64, f64)], x: impl Fn(f64) -> f64) -> String {
@@ -126,8 +126,8 @@ mod tests {
     #[test]
     fn marks_are_round_and_few() {
         assert_eq!([80.0, 600.0, 30_000.0].map(step), [10.0, 100.0, 5_000.0]);
-        for most in [1.0, 3.0, 9.99, 12_345.0] {
-            assert!((2.0..=MARKS).contains(&(most / step(most))), "{most}");
+        for max in [1.0, 3.0, 9.99, 12_345.0] {
+            assert!((2.0..=MARKS).contains(&(max / step(max))), "{max}");
         }
     }
 }

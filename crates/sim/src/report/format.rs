@@ -1,6 +1,5 @@
-//! Numbers with their units, and the facts of a report in the words that table, page and comparison
-//! share. A value that is not a number is shown as a dash, because reports are also read from
-//! files.
+//! Formats numbers with their units, and the texts that the table, the page and the comparison
+//! share. NaN is shown as a dash, because reports are also read from files.
 
 use super::{Point, Report, Target, Verdict};
 
@@ -135,7 +134,8 @@ pub(crate) fn shell_word(text: &str) -> String {
     shlex::try_quote(&text).map(Into::into).unwrap_or_default()
 }
 
-/// Without characters that move the cursor or colour the terminal, because names come from files.
+/// Replaces control characters, because names come from files and could move the cursor or colour
+/// the terminal.
 pub(super) fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
@@ -179,7 +179,7 @@ pub(super) fn result(report: &Report) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// What the nodes are that a report counts. A scenario counts agreement, not one update.
+/// The word for the nodes that a report counts: a scenario measures agreement, not one update.
 pub(super) const fn informed(report: &Report) -> &'static str {
     if report.aftermath.is_some() { "agreeing" } else { "informed" }
 }

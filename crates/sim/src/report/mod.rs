@@ -23,7 +23,7 @@ pub struct Report {
     /// How many nodes there were, with one agent each.
     pub agents: u32,
     /// Whole intervals from the write until the last honest node had the update. In a scenario,
-    /// from the end of the faults until all honest nodes had one state.
+    /// from the end of the faults until all honest nodes had the same state.
     pub rounds: u32,
     /// The same in simulated milliseconds.
     pub sim_ms: u64,
@@ -31,12 +31,12 @@ pub struct Report {
     /// an exchange if that is longer.
     #[serde(default)]
     pub round_ms: u64,
-    /// Milliseconds after the write for which copies and bytes are counted, which is until no copy
-    /// arrives. In a scenario, the whole run.
+    /// For how many milliseconds after the write copies and bytes are counted: until no more copies
+    /// arrive. In a scenario, the whole run.
     #[serde(default)]
     pub counted_ms: u64,
-    /// Share of the honest nodes that have the update, 0-1. In a scenario, of those that hold the
-    /// state that most of them hold.
+    /// The share of the honest nodes that have the update, 0-1. In a scenario, the share that holds
+    /// the most common state.
     pub informed: f64,
     /// Records that a node received in that time on average, duplicates included.
     pub copies_per_agent: f64,
@@ -83,8 +83,8 @@ pub struct Report {
 /// Agreement after the faults of a scenario, and what became of its writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Aftermath {
-    /// Milliseconds from the end of the faults until all honest nodes had one state, if they had in
-    /// time.
+    /// Milliseconds from the end of the faults until all honest nodes had the same state; `None` if
+    /// they did not in time.
     pub agreed_after_ms: Option<u64>,
     /// Writes of the load that were acknowledged.
     pub writes_acknowledged: u64,
@@ -92,7 +92,8 @@ pub struct Aftermath {
     pub writes_refused: u64,
     /// Acknowledged writes that were lost with a disk before every node held them.
     pub writes_gone: u64,
-    /// How often a node lacks acknowledged writes of an author that must not be lost.
+    /// The number of (node, author) pairs in which the node lacks acknowledged writes that had to
+    /// survive.
     pub writes_lost: u64,
     /// Messages that nodes refused.
     pub messages_refused: u64,

@@ -6,10 +6,10 @@ use super::format::{bytes, column_percent, count, grouped, percent, time, with_u
 use super::{Point, Report, Verdict, chart, format};
 
 const STYLE: &str = include_str!("style.css");
-/// Allows the page its own style, and no script, image or request.
+/// The Content Security Policy: inline style only, and no script, image or request.
 const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'";
 
-/// Text that can stand in HTML, also in quoted attributes.
+/// Displays text escaped for HTML, including quoted attributes.
 struct Escaped<'a>(&'a str);
 
 impl Display for Escaped<'_> {
@@ -102,7 +102,7 @@ fn rounds(out: &mut String, report: &Report) {
     table(out, "Rounds", heads, rows);
 }
 
-/// When a region had the update. A scenario shows how large a part of the region agreed.
+/// A table of when each region had the update or, in a scenario, what share of it agreed.
 fn regions(out: &mut String, report: &Report) {
     let scenario = report.aftermath.is_some();
     let rows = report.regions.iter().map(|region| {

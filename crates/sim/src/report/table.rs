@@ -10,9 +10,9 @@ const WIDTH: usize = 80;
 /// The column in which the text of a section begins.
 const INDENT: usize = 10;
 /// How many rounds are shown at most: the first and the last ones.
-const MOST_ROUNDS: usize = 9;
+const MAX_ROUNDS: usize = 9;
 /// How many faults, notes and broken invariants are shown at most.
-const MOST_LINES: usize = 5;
+const MAX_LINES: usize = 5;
 /// Columns of the bar of a round.
 const BAR: usize = 16;
 
@@ -77,15 +77,15 @@ fn rounds(out: &mut String, report: &Report) {
         "copies",
         "bytes"
     );
-    let (first, last) = if rows.len() > MOST_ROUNDS {
-        rows.split_at(MOST_ROUNDS * 2 / 3)
+    let (first, last) = if rows.len() > MAX_ROUNDS {
+        rows.split_at(MAX_ROUNDS * 2 / 3)
     } else {
         rows.split_at(rows.len())
     };
     for row in first {
         round(out, row);
     }
-    let hidden = rows.len().saturating_sub(MOST_ROUNDS);
+    let hidden = rows.len().saturating_sub(MAX_ROUNDS);
     if hidden > 0 {
         let _ = writeln!(out, "  ...  {} more", grouped(hidden as i128));
     }
@@ -132,8 +132,8 @@ fn fault(span: &super::FaultSpan) -> String {
 
 /// A section with one paragraph for each entry, if there are any.
 fn list(out: &mut String, title: &str, entries: impl ExactSizeIterator<Item = String>) {
-    let hidden = entries.len().saturating_sub(MOST_LINES);
-    for (i, entry) in entries.take(MOST_LINES).enumerate() {
+    let hidden = entries.len().saturating_sub(MAX_LINES);
+    for (i, entry) in entries.take(MAX_LINES).enumerate() {
         if i == 0 {
             out.push('\n');
         }
