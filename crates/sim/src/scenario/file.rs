@@ -13,7 +13,7 @@ use crate::network::Group;
 
 /// The largest scenario file in bytes.
 pub(super) const MAX_FILE: usize = 256 * 1024;
-/// The largest number of entries on a time line.
+/// The largest number of entries on a timeline.
 pub(super) const MAX_ENTRIES: usize = 2_000;
 /// The largest number of nodes in a run, those that join included.
 pub(super) const MAX_NODES: u64 = 4_000;
@@ -113,7 +113,7 @@ pub(super) struct Load {
     pub(super) from_ms: Whole<0, 86_400_000>,
 }
 
-/// What happens at one moment of the time line, in the order of these fields.
+/// What happens at one moment of the timeline, in the order of these fields.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct At {
@@ -223,19 +223,19 @@ pub(super) struct Delete {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Expect {
-    /// From the end of the faults until all honest nodes have one state.
+    /// The time limit from the end of the faults until all honest nodes have the same state.
     pub(super) agree_within_ms: Whole<1, 86_400_000>,
-    /// From each measured write until every honest node shows it.
+    /// The time limit from each measured write until every honest node shows it.
     pub(super) reach_within_ms: Option<Whole<1, 86_400_000>>,
     /// How many members every node lists.
     pub(super) members: Option<Whole<1, 100_000>>,
     pub(super) max_links: Option<Whole<1, 4_096>>,
-    /// What the busiest honest node sends in its busiest second during the faults.
+    /// The limit on what the busiest honest node sends in its busiest second during the faults.
     pub(super) max_bytes_per_s: Option<Whole<1, 1_000_000_000>>,
-    /// What a node sends on average.
+    /// The limit on what a node sends per second on average.
     pub(super) mean_bytes_per_s: Option<Whole<1, 1_000_000_000>>,
     pub(super) max_digest_bytes: Option<Whole<1, 1_000_000>>,
-    /// How many records a node holds.
+    /// The limit on the records that a node holds.
     pub(super) max_records: Option<Whole<1, 10_000_000>>,
     /// How often honest nodes that were never slow may report a partition.
     pub(super) max_alarms: Option<Whole<0, 1_000_000>>,
@@ -338,8 +338,8 @@ impl<T: FromStr<Err: fmt::Display>> TryFrom<String> for Named<T> {
     }
 }
 
-/// Some nodes: `7` or `10..20` by number, `20%` or `5 any` of those that run at random, `down` or
-/// `all`.
+/// A selection of nodes: `7` or `10..20` by number, `20%` or `5 any` at random among the running
+/// ones, `down` or `all`.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum Who {
     Range(usize, usize),
@@ -424,7 +424,7 @@ impl fmt::Display for Side {
 }
 
 impl File {
-    /// Checks that an entry of the time line names only nodes that exist, and would have an effect.
+    /// Checks that an entry of the timeline names only nodes that exist, and would have an effect.
     pub(super) fn check(&self, at: &At) -> Result<(), String> {
         let joining: u64 = self.at.iter().filter_map(|at| at.join).map(|join| join.0).sum();
         let nodes = (self.agents.0 + joining) as usize;
@@ -483,7 +483,7 @@ impl Hostile {
     }
 }
 
-/// Checks that there are ever as many nodes as `who` names.
+/// Checks that the scenario has as many nodes as `who` names, counting those that join.
 fn exist(nodes: usize, who: &Who) -> Result<(), String> {
     match *who {
         Who::Range(_, end) if end > nodes => {

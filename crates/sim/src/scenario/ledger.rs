@@ -1,7 +1,7 @@
-//! A record of all writes and of what became of them, to find acknowledged writes that are lost.
-//! Each author has its own counter and register, whose values show how many of its writes a node
-//! has. All authors also write to one counter, register, set and multi-value register, which shows
-//! whether merges are correct.
+//! The ledger of all writes and their results, which finds acknowledged writes that were lost. Each
+//! author has its own counter and register, whose values show how many of its writes a node has.
+//! All authors also write to one shared counter, register, set and multi-value register, which
+//! shows whether merges are correct.
 //!
 //! An acknowledged write is on the disk of its author and under way to others. It must survive as
 //! long as the author returns with its disk. If the disk is lost or the author never returns, only
@@ -31,8 +31,8 @@ const SHARED_MULTI: &str = "disputed";
 /// How many members of the set all authors add and remove.
 const TEMPORARY_MEMBERS: u32 = 4;
 
-/// How much older than the newest value the value of a last-writer-wins register may be, in
-/// milliseconds: twice the error of the clock of a node that takes part, and network delays.
+/// How much older than the newest write the value of a last-writer-wins register may be, in
+/// milliseconds: twice the tolerated clock error, plus network delays.
 const SKEW: Ms = 10_000;
 /// The time of a write that is still unanswered, and may be signed at any time.
 const UNANSWERED: Ms = Ms::MAX - SKEW;
@@ -69,11 +69,11 @@ struct Author {
     /// How much it added to the shared counter, and how much of it was acknowledged.
     shared: (u64, u64),
     /// The latest possible timestamp of each value that it wrote to the shared registers. A value
-    /// gets its timestamp when it is signed, which a node that is starting defers.
+    /// gets its timestamp when it is signed, which can be later on a node that is starting.
     values: Vec<Ms>,
     /// When it last set the shared register, if that was acknowledged.
     set_register: Option<Ms>,
-    /// Whether its addition of itself to the set was acknowledged.
+    /// Whether the write that adds it to the shared set was acknowledged.
     joined: bool,
 }
 
@@ -139,7 +139,7 @@ fn now_ms(world: &World) -> Ms {
     world.now().0 / 1_000_000
 }
 
-/// What node `at` has of author `of`.
+/// The counter and register of author `of`, as node `at` shows them.
 fn shown(world: &World, at: NodeIx, of: NodeIx) -> Figures {
     let wall = world.clock_of(at).wall;
     let store = world.node(at).store(Scope::Mesh);

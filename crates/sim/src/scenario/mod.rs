@@ -1,4 +1,4 @@
-//! Scenarios: nodes that join a mesh, faults on a time line, and what must hold. Each scenario is a
+//! Scenarios: nodes that join a mesh, faults on a timeline, and what must hold. Each scenario is a
 //! TOML file; those in `scenarios/` reproduce failures of existing systems.
 //!
 //! ```text
@@ -7,8 +7,8 @@
 //!              `--> ledger: writes that must survive --> report
 //! ```
 //!
-//! The two phases are those of TigerBeetle's VOPR. In the second one adversaries go on, and killed
-//! nodes stay down.
+//! The two phases are those of TigerBeetle's VOPR. In the second one, adversaries stay active and
+//! killed nodes stay down.
 //!
 //! ```toml
 //! name = "split-heals"
@@ -57,7 +57,7 @@ pub enum ScenarioError {
     /// The file is not a scenario. The text names the line.
     #[error("not a scenario: {0}")]
     Malformed(String),
-    /// An entry of the time line is not possible in this scenario.
+    /// An entry of the timeline is not possible in this scenario.
     #[error("[[at]] number {entry} (at {ms} ms): {why}")]
     Entry {
         /// The number of the entry, from 1.
@@ -131,7 +131,7 @@ fn parse(text: &str) -> Result<file::File, ScenarioError> {
         }
         file.check(at).map_err(wrong)?;
     }
-    file.hash = crate::latency::text_print(text);
+    file.hash = crate::latency::text_hash(text);
     file.at.sort_by_key(|at| at.ms.0);
     Ok(file)
 }

@@ -11,15 +11,15 @@ use crate::report::{Aftermath, Point, Report, RoundRow, Setup, Target, Verdict};
 use crate::world::NodeIx;
 
 /// How many errors of each kind a report lists.
-const MOST_ERRORS: usize = 10;
-/// Stands for the time of a write that never reached every node.
+const MAX_ERRORS: usize = 10;
+/// The time reported for a write that never reached every node.
 const NEVER_MS: Ms = Ms::MAX >> 12;
 
 /// What was measured at the end.
 pub(super) struct Measured {
     /// Milliseconds from the end of the faults until all live nodes agreed.
     pub(super) agreed_after: Option<Ms>,
-    /// The share of the live nodes that hold the state that most of them hold.
+    /// The share of the live nodes that hold the most common state.
     pub(super) in_agreement: f64,
     /// Errors in directories.
     pub(super) directories: Vec<String>,
@@ -27,7 +27,7 @@ pub(super) struct Measured {
     pub(super) lost: Vec<String>,
     /// Wrong values, and writes without a result.
     pub(super) wrong: Vec<String>,
-    /// How many members the shortest and the longest directory list.
+    /// The smallest and the largest number of members in any node's directory.
     pub(super) listed: (usize, usize),
     /// The most bytes that an honest node sent in a second.
     pub(super) busiest: u64,
@@ -48,7 +48,7 @@ pub(super) fn report(
     let sim_ms = measured.agreed_after.unwrap_or(file.expect.agree_within_ms.0);
     let mut broken = core::mem::take(&mut stage.broken);
     for list in [&measured.lost, &measured.wrong, &measured.directories] {
-        broken.extend(list.iter().take(MOST_ERRORS).cloned());
+        broken.extend(list.iter().take(MAX_ERRORS).cloned());
     }
     broken.extend(wrong_writes(&stage, &file.expect, measured));
     let mut report = Report {
@@ -134,7 +134,8 @@ fn targets(expect: &Expect, stage: &Stage, measured: &Measured) -> Vec<Target> {
     let lost = target("acknowledged writes lost", "writes", 0, measured.lost.len() as u64);
     let wrong = target("wrong directories", "nodes", 0, measured.directories.len() as u64);
 
-    let most = |of: &dyn Fn(NodeIx) -> usize| live.iter().map(|&i| of(i)).max().unwrap_or(0) as u64;
+    let max_over_nodes =
+        |of: &dyn Fn(NodeIx) -> usize| live.iter().map(|&i| of(i)).max().unwrap_or(0) as u64;
     let took = |w: &Watched| w.reached.map_or(NEVER_MS, |at| at - w.wrote);
     let slowest = stage.watched.iter().filter(|w| w.measured).map(took).max();
     let sent = live.iter().map(|&i| world.sent(i)).sum::<u64>() / live.len().max(1) as u64;
@@ -149,7 +150,7 @@ fn targets(expect: &Expect, stage: &Stage, measured: &Measured) -> Vec<Target> {
             "links of a node",
             "links",
             expect.max_links.map(|n| n.0),
-            most(&|i| world.node(i).linked().count()),
+            max_over_nodes(&|i| world.node(i).linked().count()),
         ),
         (
             "bytes of the busiest second of a node",
@@ -173,7 +174,7 @@ fn targets(expect: &Expect, stage: &Stage, measured: &Measured) -> Vec<Target> {
             "entries of a node",
             "records",
             expect.max_records.map(|n| n.0),
-            most(&|i| world.node(i).store(Scope::Mesh).len()),
+            max_over_nodes(&|i| world.node(i).store(Scope::Mesh).len()),
         ),
     ];
     let optional = optional
@@ -197,14 +198,14 @@ fn alarms(expect: &Expect, stage: &Stage, live: &[NodeIx]) -> Vec<Target> {
         let of = |&i: &NodeIx| world.events(i).iter().filter(|e| wanted(e)).count() as u64;
         live.iter().filter(|i| healthy(i)).map(of).sum()
     };
-    let partitions = expect.max_alarms.map(|most| {
+    let partitions = expect.max_alarms.map(|limit| {
         let found = count(&|event| matches!(event, Event::Partitioned { .. }));
-        target("alarms of a partition", "times", most.0, found)
+        target("alarms of a partition", "times", limit.0, found)
     });
-    let lost = expect.max_failed_members.map(|most| {
+    let lost = expect.max_failed_members.map(|limit| {
         let is_healthy = |id: &NodeId| world.by_id(id).is_some_and(|i| healthy(&i));
         let found = count(&|event| matches!(event, Event::MemberFailed(id) if is_healthy(id)));
-        target("members taken for lost", "times", most.0, found)
+        target("members taken for lost", "times", limit.0, found)
     });
     let congested = expect.min_congested.map(|least| {
         let found = world.tally().congested;
@@ -214,8 +215,7 @@ fn alarms(expect: &Expect, stage: &Stage, live: &[NodeIx]) -> Vec<Target> {
     partitions.into_iter().chain(lost).chain(congested).collect()
 }
 
-/// Writes of the time line that had another result, and registers that have another value, than
-/// expected.
+/// The writes of the timeline whose result, and the registers whose value, is not the expected one.
 fn wrong_writes(stage: &Stage, expect: &Expect, measured: &Measured) -> Vec<String> {
     let mut wrong = Vec::new();
     for watched in &stage.watched {
@@ -243,7 +243,7 @@ fn wrong_writes(stage: &Stage, expect: &Expect, measured: &Measured) -> Vec<Stri
             }
         }
     }
-    wrong.truncate(MOST_ERRORS);
+    wrong.truncate(MAX_ERRORS);
     wrong
 }
 
@@ -274,7 +274,7 @@ fn notes(file: &File, stage: &Stage, measured: &Measured) -> Vec<String> {
              Messages refused: {messages_refused}; convictions: {convictions}."
         ),
         "The first three nodes are the seeds of all others. Curve and rounds count the honest \
-         nodes that run and hold the state that most of them hold."
+         nodes that run and hold the state that limit of them hold."
             .into(),
     ]
 }

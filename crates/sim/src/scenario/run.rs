@@ -21,7 +21,7 @@ use crate::world::{NodeIx, World};
 /// The largest number of rows in a report. Each row covers whole intervals.
 const MAX_ROWS: Ms = 200;
 /// How many violations of safety a report lists.
-const MOST_VIOLATIONS: usize = 10;
+const MAX_VIOLATIONS: usize = 10;
 /// Milliseconds for which the nodes have to stay in agreement.
 const STABLE: Ms = 1_000;
 
@@ -127,14 +127,14 @@ impl Run<'_> {
         self.stage.world.run_until(Time::from_ms(to), |_| false);
     }
 
-    /// Applies entry `n` of the time line.
+    /// Applies entry `n` of the timeline.
     fn apply(&mut self, n: usize) -> Result<(), ScenarioError> {
         let at = &self.file.at[n];
         let applied = self.stage.apply(at);
         applied.map_err(|why| ScenarioError::Entry { entry: n + 1, ms: at.ms.0, why })
     }
 
-    /// The first phase.
+    /// The first phase: applies the timeline and the load, and checks safety.
     fn faults(&mut self) -> Result<(), ScenarioError> {
         let end = self.file.seconds.0 * 1_000;
         let writes = self.file.load.writes_per_s.0;
@@ -167,7 +167,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// The second phase.
+    /// The second phase: ends the faults, and waits for agreement.
     fn settle(&mut self) -> Measured {
         self.stage.end_faults();
         let start = self.stage.now();
@@ -198,7 +198,8 @@ impl Run<'_> {
         }
     }
 
-    /// Runs until all nodes agree for a while, or the time is up. Returns since when they agree.
+    /// Runs until all nodes have agreed for [`STABLE`], or the time is up. Returns when the
+    /// agreement began.
     fn wait_for_agreement(&mut self) -> Option<Ms> {
         let deadline = self.stage.now() + self.file.expect.agree_within_ms.0;
         let mut agreed: Option<Ms> = None;
@@ -319,7 +320,7 @@ impl Run<'_> {
             broken.push("no honest node is left that runs and takes part".into());
         }
         for i in live {
-            if broken.len() >= MOST_VIOLATIONS {
+            if broken.len() >= MAX_VIOLATIONS {
                 break;
             }
             let found = checkers::violations(&world.engine, i);
@@ -329,6 +330,6 @@ impl Run<'_> {
                 }
             }
         }
-        broken.truncate(MOST_VIOLATIONS);
+        broken.truncate(MAX_VIOLATIONS);
     }
 }

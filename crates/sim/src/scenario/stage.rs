@@ -1,5 +1,5 @@
-//! The world of a scenario. It applies the entries of the time line, and does every 100 ms what the
-//! processes around the nodes would do.
+//! The world of a running scenario. It applies the entries of the timeline, and every 100 ms does
+//! what the shells around the nodes would do.
 
 use std::collections::BTreeSet;
 
@@ -28,16 +28,16 @@ const IDLE_TIMEOUT: Ms = 30_000;
 /// How long the process of a node runs after the node has left.
 const LINGER: Ms = 2_000;
 /// If fewer nodes know that a node left, they may all be killed before they pass it on.
-const FEW: usize = 5;
+const MIN_INFORMED: usize = 5;
 /// Milliseconds between two calls of [`Stage::tick`].
 pub(super) const TICK: Ms = 100;
-/// Milliseconds between two attempts of adversaries to dial the nodes that they surround.
-const SURROUND: Ms = 500;
+/// Milliseconds between two attempts of adversaries to dial the nodes that they eclipse.
+const ECLIPSE_INTERVAL: Ms = 500;
 /// The largest clock error with which a node can take part. Records of nodes whose clocks are
 /// further ahead are refused.
-const TOLERATED_MS: i64 = 4_000;
+const MAX_CLOCK_ERROR_MS: i64 = 4_000;
 
-/// A write of the time line.
+/// A write of the timeline.
 #[derive(Clone, Debug)]
 pub(super) struct Watched {
     pub(super) node: NodeIx,
@@ -65,8 +65,8 @@ pub(super) struct Stage {
     pub(super) broken: Vec<String>,
     /// Nodes that left for good.
     pub(super) left: BTreeSet<NodeIx>,
-    /// Those of them that left without notice, or whose notice hardly any node received. Others may
-    /// still list them.
+    /// Those of them that left without notice, or whose goodbye hardly any node received. Others
+    /// may still list them.
     pub(super) vanished: BTreeSet<NodeIx>,
     /// Nodes whose clocks are too far off to take part.
     wrong_clocks: BTreeSet<NodeIx>,
@@ -173,7 +173,7 @@ impl Stage {
         self.faults.push(FaultSpan { from_ms: now, until_ms: Some(now), what });
     }
 
-    /// Applies one entry of the time line.
+    /// Applies one entry of the timeline.
     pub(super) fn apply(&mut self, at: &At) -> Result<(), String> {
         if at.heal {
             self.heal();
@@ -317,7 +317,7 @@ impl Stage {
         }
         for &i in who {
             self.world.set_clock_error(i, ahead_ms);
-            if ahead_ms.abs() > TOLERATED_MS {
+            if ahead_ms.abs() > MAX_CLOCK_ERROR_MS {
                 self.wrong_clocks.insert(i);
             } else {
                 self.wrong_clocks.remove(&i);
@@ -433,7 +433,8 @@ impl Stage {
         }
     }
 
-    /// Dials the seeds that node `i` has not reached, and forgets those that can answer.
+    /// Dials the seeds that node `i` has not reached yet, and removes the reachable ones from that
+    /// list.
     fn dial_seeds(&mut self, i: NodeIx) {
         let seeds = core::mem::take(&mut self.unreached[i]);
         for seed in seeds {
@@ -460,7 +461,7 @@ impl Stage {
         if now.is_multiple_of(1_000) && !self.over {
             self.world.suspect_all();
         }
-        if now.is_multiple_of(SURROUND) && !self.surrounded.is_empty() {
+        if now.is_multiple_of(ECLIPSE_INTERVAL) && !self.surrounded.is_empty() {
             let victims: Vec<NodeIx> = self.surrounded.iter().copied().collect();
             self.world.surround(Kind::Eclipse, &victims);
         }
@@ -488,7 +489,7 @@ impl Stage {
         for i in ending {
             let live = self.live();
             let informed = live.iter().filter(|&&at| checkers::knows_leave(&self.world, at, i));
-            if informed.count() < FEW.min(live.len()) {
+            if informed.count() < MIN_INFORMED.min(live.len()) {
                 self.vanished.insert(i);
             }
             self.kill(i);
@@ -540,7 +541,7 @@ impl Stage {
         }
     }
 
-    /// Ends all faults. Adversaries go on, clocks stay wrong, and killed nodes stay down.
+    /// Ends all faults. Adversaries stay active, clocks stay wrong, and killed nodes stay down.
     pub(super) fn end_faults(&mut self) {
         self.over = true;
         self.heal();
