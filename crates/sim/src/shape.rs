@@ -4,8 +4,8 @@ use knhk_mesh_core::config::Level;
 
 use crate::units::NodeIx;
 
-/// The nodes of a mesh: first the coordinators, then the aggregators, then the edge nodes. They
-/// belong to the regions in turn.
+/// The nodes of a mesh: first the coordinators, then the aggregators, then the edge nodes. They are
+/// assigned to the regions round-robin.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Shape {
     /// The names of the regions; at least one.
