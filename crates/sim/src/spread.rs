@@ -33,14 +33,15 @@ use crate::world::NodeIx;
 const MAX_ROUNDS: u64 = 100;
 /// Rounds in which the honest nodes have to agree at the end.
 const MAX_ROUNDS_TO_AGREE: u32 = 50;
-/// Rounds for which copies are counted at most once every honest node has the update.
+/// The maximum number of rounds for which copies are counted after every honest node has the
+/// update.
 const MAX_ROUNDS_WITH_COPIES: u64 = 10;
 /// Events between two reports of the progress.
 const PROGRESS_EVERY: u64 = 100_000;
 /// How many nodes write the further updates in turn.
 const FURTHER_WRITERS: usize = 8;
 /// How many violations a report lists.
-const MOST_VIOLATIONS: usize = 10;
+const MAX_VIOLATIONS: usize = 10;
 
 /// The options of a run.
 #[derive(Clone, Debug)]
@@ -211,7 +212,7 @@ struct Run<'a> {
     progress: &'a mut dyn FnMut(Progress),
 }
 
-/// How the measured update spread.
+/// The measurements of how the measured update spread.
 struct Course {
     /// When it was written.
     wrote: Ms,
@@ -339,8 +340,8 @@ impl Run<'_> {
     }
 
     /// Runs until no copy has arrived for an interval, or for as long as the slowest answer takes
-    /// if that is longer. Returns whether it came to that. The last rounds without copies do not
-    /// count.
+    /// if that is longer. Returns false if copies kept arriving. The last rounds without copies are
+    /// not counted.
     fn rest(&self, crowd: &mut Crowd, course: &mut Course) -> bool {
         let interval = self.interval();
         let answer = 2 * self.spread.latency.longest_ms();
@@ -410,7 +411,7 @@ impl Run<'_> {
         report.trace_hash = format!("{:016x}", crowd.engine.trace());
         let honest = crowd.engine.hosts().filter(|(_, host)| host.is_honest());
         let violations = honest.flat_map(|(i, _)| checkers::violations(&crowd.engine, i));
-        report.broken = violations.take(MOST_VIOLATIONS).collect();
+        report.broken = violations.take(MAX_VIOLATIONS).collect();
         if tally.leaked > 0 {
             let records = count(tally.leaked, "record of a region");
             report.broken.push(format!("{records} went to another region"));

@@ -79,7 +79,7 @@ impl Run<'_> {
             loss: spread.loss,
             adversaries: self.parts.iter().map(share).collect(),
             warm_up: spread.warm_up(),
-            inputs: format!("{:016x}", spread.latency.print()),
+            inputs: format!("{:016x}", spread.latency.hash()),
             threads: spread.threads as u32,
             version: env!("CARGO_PKG_VERSION").into(),
         }
@@ -232,7 +232,7 @@ fn percent(share: f64) -> f64 {
     (share * 1_000.0).round() / 10.0
 }
 
-/// The share of `of` nodes that are informed over time. `times` ascend.
+/// The share of `of` nodes that are informed, over time. `times` must be sorted.
 fn curve(times: impl Iterator<Item = Ms>, of: u64) -> Vec<Point> {
     let mut points = Vec::<Point>::new();
     for (i, at) in times.enumerate() {
