@@ -1,4 +1,4 @@
-//! How all parts of the simulator count time and name nodes.
+//! The units of the simulator: virtual time and node indexes.
 
 /// Milliseconds of virtual time since the start.
 pub type Ms = u64;
