@@ -124,7 +124,7 @@ impl World {
         self.engine.host_mut(i).clock_error = ahead_ms;
     }
 
-    /// Delays everything that node `i` does by so much.
+    /// Delays all timers and messages of node `i` by `by`.
     pub fn slow_down(&mut self, i: NodeIx, by: Duration) {
         self.engine.shared.slowness[i] = by.as_millis() as Ms;
     }
@@ -260,7 +260,7 @@ impl World {
         id
     }
 
-    /// Somebody has read the direct messages of node `i` up to this one.
+    /// Marks the direct messages of node `i` as read, up to this one.
     pub fn read_mail(&mut self, i: NodeIx, up_to: MailId) {
         self.count += 1;
         self.handle(i, Input::Read(WriteId(self.count), "", up_to));

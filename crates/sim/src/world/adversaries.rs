@@ -55,8 +55,8 @@ impl World {
         (0..self.len()).filter(|&i| self.is_up(i) && self.kind(i) == Some(kind)).collect()
     }
 
-    /// Node `i` signs two frames for one place in its chain and sends each to half of its peers.
-    /// Returns the receivers of each frame.
+    /// Makes node `i` sign two frames with the same sequence number and send each to half of its
+    /// peers. Returns the receivers of each frame.
     pub fn fork(&mut self, i: NodeIx) -> [Vec<NodeIx>; 2] {
         let frames = forked(&self.settings, &self.keys[i], self.clock_of(i).wall);
         let peers: Vec<PeerIx> = self.node(i).linked().collect();

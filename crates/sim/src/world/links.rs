@@ -43,7 +43,7 @@ impl World {
 
     fn handshake_ms(&self, a: NodeIx, b: NodeIx) -> Ms {
         let shared = &self.engine.shared;
-        let way = shared.network.latency.least_ms(a, b).max(shared.network.latency.least_ms(b, a));
+        let way = shared.network.latency.min_ms(a, b).max(shared.network.latency.min_ms(b, a));
         HANDSHAKE_MESSAGES * (way + shared.slowness[a] + shared.slowness[b])
     }
 
@@ -102,7 +102,7 @@ impl World {
         }
     }
 
-    /// Dials and closes links as nodes have requested it, which may lead to more requests.
+    /// Dials and closes the links that nodes have requested, which may lead to more requests.
     pub(super) fn grant_requests(&mut self) {
         loop {
             let requests = self.engine.take_requests();

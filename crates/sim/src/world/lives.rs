@@ -1,4 +1,4 @@
-//! Machines that stop in order, are retired, or join for a moment.
+//! Nodes that shut down cleanly, are retired, or are short-lived.
 
 use core::time::Duration;
 
@@ -9,10 +9,10 @@ use knhk_mesh_core::node::{Node, NotRetired, Restored};
 
 use super::{NodeIx, World};
 
-/// How long the last words of a node are under way.
-const LAST_WORDS: Duration = Duration::from_millis(20);
-/// How long a short life may wait until its write has reached a peer.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The time allowed for a node's announcement of its stop to reach its peers.
+const STOP_DELAY: Duration = Duration::from_millis(20);
+/// How long a short-lived node waits for its write to reach a peer.
+const SHORT_LIFE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl World {
     /// Adds an ephemeral node, which dials `seed`. The mesh has to use passes.
@@ -29,7 +29,7 @@ impl World {
         let (shard, local, shared) = self.engine.place(i);
         shard.with_node(now, local, shared, |node, now, sink| node.stop(now, sink));
         self.after_call(i);
-        self.run_for(LAST_WORDS);
+        self.run_for(STOP_DELAY);
         self.kill(i);
     }
 
@@ -52,8 +52,8 @@ impl World {
     /// sets the key `result/` with its index, and ends as soon as a peer has that: every third one
     /// is killed, and the others leave. Returns false if a write or a goodbye has reached nobody.
     ///
-    /// The results of earlier lives are sent to these nodes, but do not arrive: verifying them
-    /// would make the run quadratic.
+    /// The results of earlier short-lived nodes are sent to these nodes, but are dropped on
+    /// arrival: verifying them would make the run quadratic.
     pub fn live_briefly(&mut self, lasting: usize, count: usize) -> bool {
         let mut alive = Vec::new();
         for _ in 0..count {
@@ -64,7 +64,7 @@ impl World {
             alive.push((i, key));
         }
         let mut leaving: Vec<NodeIx> = Vec::new();
-        self.run_until(self.now() + PATIENCE, |world| {
+        self.run_until(self.now() + SHORT_LIFE_TIMEOUT, |world| {
             let wall = world.clock().wall;
             let at_a_peer = |world: &World, holds: &dyn Fn(&Node) -> bool| {
                 (0..lasting).any(|peer| holds(world.node(peer)))
@@ -72,13 +72,14 @@ impl World {
             let has = |key: &Key| {
                 at_a_peer(world, &|node| node.store(Scope::Mesh).get(key, wall).is_some())
             };
-            let written = Vec::from_iter(alive.extract_if(.., |(_, key)| has(key)).map(|(i, _)| i));
+            let written: Vec<_> =
+                alive.extract_if(.., |(_, key)| has(key)).map(|(i, _)| i).collect();
             let has_left = |i: &mut NodeIx| {
                 let id = world.id(*i);
                 // A peer may drop the goodbye record in the step in which it arrives.
                 at_a_peer(world, &|node| node.presence(&id) == Some(Presence::Gone))
             };
-            let left = Vec::from_iter(leaving.extract_if(.., has_left));
+            let left: Vec<_> = leaving.extract_if(.., has_left).collect();
             let (killed, orderly): (Vec<_>, Vec<_>) = written.into_iter().partition(|i| i % 3 == 0);
             killed.into_iter().chain(left).for_each(|i| world.end_life(i));
             orderly.iter().for_each(|i| world.leave(*i));

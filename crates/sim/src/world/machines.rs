@@ -23,8 +23,8 @@ use crate::engine::Routing;
 use crate::engine::host::{Host, NEVER};
 use crate::network::Network;
 
-/// Members that a machine remembers from its last process.
-const KNOWN: usize = 64;
+/// The maximum number of members that a machine remembers from its last process.
+const MAX_KNOWN: usize = 64;
 /// How many of them it dials at a time.
 const KNOWN_AT_ONCE: usize = 4;
 /// The milliseconds that an election takes.
@@ -152,16 +152,15 @@ impl World {
         }
     }
 
-    /// The operator denies a node the mesh up to this incarnation, and gives the denial to node
-    /// `i`.
+    /// The operator denies `node` up to this incarnation, and gives the denial to node `i`.
     pub fn deny(&mut self, i: NodeIx, node: NodeId, up_to: Incarnation) {
         let Operator { key, mesh, .. } = &self.operator;
         let denial = Denial::up_to(key, mesh, node, up_to, self.clock().wall);
         self.handle(i, Input::Deny(&denial));
     }
 
-    /// Runs for as long as an election takes. Then `leaders` lead their regions, and nobody else
-    /// who runs. The election itself is not simulated.
+    /// Runs for as long as an election takes, then makes `leaders` the only leaders of their
+    /// regions. The election itself is not simulated.
     pub fn elect(&mut self, leaders: &[NodeIx]) {
         let ms = ELECTION_MS.start + self.rng.below(ELECTION_MS.len() as u32);
         self.run_for(Duration::from_millis(ms.into()));
@@ -220,7 +219,8 @@ impl World {
         let host = self.engine.host_mut(i);
         host.up = false;
         host.process = host.process.wrapping_add(1);
-        host.known = ended.iter().map(|&(a, b)| if a == i { b } else { a }).take(KNOWN).collect();
+        host.known =
+            ended.iter().map(|&(a, b)| if a == i { b } else { a }).take(MAX_KNOWN).collect();
         self.engine.shared.processes[i] = self.engine.host(i).process;
         for (a, b) in ended {
             self.unlink(a, b);
