@@ -23,7 +23,7 @@ mod denials;
 mod editing;
 mod erasing;
 mod frames;
-mod handing;
+mod handover;
 mod intake;
 mod joined;
 mod links;
@@ -37,9 +37,9 @@ mod regional;
 mod requests;
 mod restore;
 mod retirement;
-mod room;
 mod saved_topics;
 mod send_budget;
+mod slot_limits;
 mod slots;
 mod status;
 mod summaries;
@@ -146,7 +146,7 @@ pub struct Node {
     /// Whether this node counts for the quorum, according to its pass.
     own_vote: OwnVote,
     retirements: Retirements,
-    limited: room::Limited,
+    limited: slot_limits::Limited,
     swept: erasing::Swept,
 }
 
@@ -272,7 +272,7 @@ impl Node {
             presences: Presences::default(),
             own_vote: OwnVote::Counts,
             retirements: Retirements::default(),
-            limited: room::Limited::default(),
+            limited: slot_limits::Limited::default(),
             swept: erasing::Swept::default(),
             settings,
             signer,

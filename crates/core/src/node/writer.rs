@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use super::frames::{NextFrame, Unsigned};
 use super::publisher::end_of_log;
-use super::room::Agreements;
+use super::slot_limits::Agreements;
 use super::slots::{SlotContext, Slots};
 use super::tidy::Tidy;
 use super::twin::Twin;

@@ -27,7 +27,7 @@
 //! late.
 
 mod pace;
-mod voice;
+mod quorum;
 
 use core::time::Duration;
 
@@ -35,7 +35,7 @@ use crate::config::{Mode, Settings};
 use crate::identity::PeerIx;
 use crate::time::Time;
 pub use pace::{LARGE_MESH, Pace, WATCH_ALL_UP_TO};
-pub(crate) use voice::OwnVote;
+pub(crate) use quorum::OwnVote;
 
 /// The number of consecutive failed checks after which a partition is reported.
 const FAILED_CHECKS: u8 = 2;
