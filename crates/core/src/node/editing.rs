@@ -1,6 +1,6 @@
 //! Turns the write of an application into records of the next frame.
 
-use super::frames::By;
+use super::frames::Origin;
 use super::slots::{SlotContext, is_spare};
 use super::writer::{ScopeWriter, check_stamp};
 use super::{Node, NodeId, Now, Scope};
@@ -75,7 +75,7 @@ impl Node {
     pub(super) fn write(
         &mut self,
         now: Now,
-        (id, scope, agent): By,
+        (id, scope, agent): Origin,
         edit: &Edit,
         sink: &mut impl Sink,
     ) -> Result<(), WriteError> {

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::frames::{By, Unsigned};
+use super::frames::{Origin, Unsigned};
 use super::writer::check_stamp;
 use super::{Node, Now, Replica, Restored, Scope};
 use crate::crdt::Key;
@@ -36,7 +36,7 @@ impl Node {
     pub(super) fn publish(
         &mut self,
         now: Now,
-        (id, scope, agent): By,
+        (id, scope, agent): Origin,
         topic: Key,
         payload: &Bytes,
         sink: &mut impl Sink,

@@ -1,5 +1,6 @@
-//! The frames that this node signs. What an agent writes or publishes gets a place in the next
-//! frame. A lone record is signed at once, and under load one signature covers many (ADR 0065).
+//! The frames that this node signs. Each write or topic message is added to the next frame. A lone
+//! record is signed at once; under load, records are batched so that one signature covers many (ADR
+//! 0065).
 //!
 //! ```text
 //!   Write, Publish -> waiting --room in the frame--> next frame --urgent, 2 ms, or full--> signed
@@ -7,12 +8,13 @@
 //!                                    '--> done(Receipt); with a disk, when the record is stored
 //! ```
 //!
-//! A write that waits for the disk is urgent unless a commit is in flight, so that what arrives
-//! meanwhile shares the next frame and commit. What is acknowledged before it is signed has no such
-//! signal of load. It is urgent if nothing came just before it, or if a reader waits for it.
+//! A write that waits for the disk is urgent unless a commit is in flight; whatever arrives during
+//! a commit shares the next frame and commit. Records that are acknowledged before they are signed
+//! have no such signal of load. They are urgent if nothing came just before them, or if a reader
+//! waits for them.
 //!
-//! While a frame is full, writers get no receipts. So they are as fast as the links, but a peer
-//! that reads slowly cannot stop them.
+//! Backpressure: while the next frame is full, writers get no receipts. So they are as fast as the
+//! links, but the wait is bounded, so that a slow peer cannot stop them.
 
 use core::time::Duration;
 use std::collections::VecDeque;
@@ -36,47 +38,47 @@ use crate::token_bucket::TokenBucket;
 pub(super) const MAX_WAITING: usize = 1_024;
 /// The shortest time between two frames that are neither full nor urgent.
 const COALESCE: Duration = Duration::from_millis(2);
-/// A record is alone if none came for so long. The default rate limit would not allow a frame for
-/// each record of a faster writer.
+/// A record counts as lone if no other came for this long. The default rate limit would not allow
+/// one frame per record from a faster writer.
 const QUIET: Duration = Duration::from_millis(1);
-/// How long frames wait for busy links for each of their bytes, so that the slowest peer cannot
-/// throttle an author below 400 KB a second.
-const PATIENCE_A_BYTE: Duration = Duration::from_nanos(2_500);
-/// How long they wait at most.
-const PATIENCE: Duration = Duration::from_millis(100);
-/// How often the node looks whether links are still busy.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
-/// A frame gets no further write beyond this many bytes.
+/// How long frames wait for busy links, per byte, so that the slowest peer cannot throttle an
+/// author below 400 KB/s.
+const BUSY_WAIT_PER_BYTE: Duration = Duration::from_nanos(2_500);
+/// The maximum time that frames wait for busy links.
+const MAX_BUSY_WAIT: Duration = Duration::from_millis(100);
+/// How often the node polls whether the links are still busy.
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// A frame with this many bytes is full.
 const FRAME_BYTES: usize = 96 * 1_024;
 
-/// What an agent asks for.
+/// A request by an agent.
 pub(super) enum Request {
     Write(Edit),
     /// A message on a topic.
     Publish(Key, Bytes),
 }
 
-/// The receipt to give, where to write, and the agent that asks.
-pub(super) type By = (WriteId, Scope, String);
+/// The origin of a request: its id for the receipt, its scope, and the agent.
+pub(super) type Origin = (WriteId, Scope, String);
 
-/// What waits for a place in a frame, and when the next frames are signed.
+/// The requests that wait to enter a frame, and the timing of the next signature.
 pub(super) struct Outgoing {
     /// This also holds what arrived before the node was ready.
-    waiting: VecDeque<(By, Request)>,
+    waiting: VecDeque<(Origin, Request)>,
     last_signed: Option<Time>,
-    /// From when a record is alone.
+    /// The time from which a new record counts as lone.
     quiet_at: Time,
-    /// Whether the next frames have a record that came alone, or one for which a reader waits.
+    /// Whether the next frames have a lone record, or one for which a reader waits.
     is_urgent: bool,
-    /// When to look whether the frames can be signed.
-    look_at: Time,
+    /// When to check next whether the frames can be signed.
+    check_at: Time,
     /// The part of the peers' rate limit that the frames of this node have used.
     rate: TokenBucket,
-    /// How often this node signed its frames.
+    /// The number of times that this node has signed its frames.
     signings: u64,
 }
 
-/// A point in time that [`Node::shows`] compares.
+/// A read barrier: see [`Node::mark`] and [`Node::shows`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Mark(u64);
 
@@ -104,7 +106,7 @@ impl Outgoing {
             last_signed: None,
             quiet_at: Time::ZERO,
             is_urgent: false,
-            look_at: Time::ZERO,
+            check_at: Time::ZERO,
             rate: TokenBucket::new(Time::ZERO),
             signings: 0,
         }
@@ -172,10 +174,16 @@ impl Node {
         (self.outgoing.waiting.len() + unsigned + self.writer.storing(), MAX_WAITING)
     }
 
-    pub(super) fn on_request(&mut self, now: Now, by: By, request: Request, sink: &mut impl Sink) {
+    pub(super) fn on_request(
+        &mut self,
+        now: Now,
+        by: Origin,
+        request: Request,
+        sink: &mut impl Sink,
+    ) {
         self.restart_if_stamps_ahead(now, sink);
-        let (waiting, most) = self.waiting_writes();
-        let busy = (waiting >= most).then_some(WriteError::Busy { waiting });
+        let (waiting, limit) = self.waiting_writes();
+        let busy = (waiting >= limit).then_some(WriteError::Busy { waiting });
         let bad_name = (!by.2.is_empty() && !is_name(&by.2)).then_some(WriteError::AgentName);
         let retired = self.is_retired(&self.id()).then_some(WriteError::Denied);
         if let Some(why) = self.shown_phase().refuses_writes().or(retired).or(busy).or(bad_name) {
@@ -186,7 +194,7 @@ impl Node {
         self.fill_frames(now, sink);
     }
 
-    /// Gives what waits a place in the next frames, and signs these when it is time.
+    /// Moves waiting requests into the next frames, and signs the frames when they are due.
     pub(super) fn fill_frames(&mut self, now: Now, sink: &mut impl Sink) {
         while self.phase == Phase::Ready {
             while let Some((by, request)) = self.next_with_room() {
@@ -212,15 +220,15 @@ impl Node {
         }
     }
 
-    /// Signs what is due, after inputs during which [`Sink::has_more`] was true. If `has_reader`,
-    /// somebody waits for [`Node::shows`].
+    /// Signs what is due. Call it after inputs during which [`Sink::has_more`] was true.
+    /// `has_reader` says that somebody waits for [`Node::shows`].
     pub fn sign_due(&mut self, now: Now, has_reader: bool, sink: &mut impl Sink) {
         self.outgoing.is_urgent |= has_reader;
         self.fill_frames(now, sink);
     }
 
-    /// Signs the writes that arrived during a commit. A node that stops has signed everything, and
-    /// must acknowledge nothing more.
+    /// Signs the writes that arrived during a commit. A node that is stopping has signed
+    /// everything, and must acknowledge nothing more.
     pub(super) fn sign_after_commit(&mut self, now: Now, sink: &mut impl Sink) {
         if self.has_unsigned() {
             self.fill_frames(now, sink);
@@ -234,8 +242,10 @@ impl Node {
     }
 
     /// The next request, if its frame has room.
-    fn next_with_room(&mut self) -> Option<(By, Request)> {
-        (!self.writer.twin.holds_writes()).then_some(())?;
+    fn next_with_room(&mut self) -> Option<(Origin, Request)> {
+        if self.writer.twin.holds_writes() {
+            return None;
+        }
         let ((_, scope, _), request) = self.outgoing.waiting.front()?;
         let replica = &self.replicas[*scope as usize];
         let frame = match request {
@@ -254,25 +264,26 @@ impl Node {
         self.next_frames().any(|frame| !frame.records.is_empty())
     }
 
-    /// Whether to sign the frames now. Otherwise sets when to look again.
+    /// Whether to sign the frames now. If not, sets the time of the next check.
     fn may_sign(&mut self, now: Now, sink: &impl Sink) -> bool {
         let now = now.mono;
         let Some(last) = self.outgoing.last_signed else { return true };
         if self.next_frames().all(|frame| frame.has_room(self.settings.batch_size)) {
-            // In virtual time a commit takes none, and the writes of one moment still share frames.
+            // In virtual time a commit is instantaneous; the nanosecond lets simultaneous writes
+            // still share a frame.
             let earliest = self.send_budget.next().max(last + Duration::from_nanos(1));
             let early = if self.is_urgent() { earliest } else { Time::NEVER };
-            self.outgoing.look_at = early.min(last + COALESCE);
-            if now < self.outgoing.look_at || sink.has_more() {
+            self.outgoing.check_at = early.min(last + COALESCE);
+            if now < self.outgoing.check_at || sink.has_more() {
                 return false;
             }
         }
         // Peers refuse what exceeds their rate limit.
         let is_too_fast = self.outgoing.rate.ready_at(now, BURST / 2) > now;
         let size: usize = self.next_frames().map(|frame| frame.size).sum();
-        let patience = PATIENCE.min(PATIENCE_A_BYTE * size as u32);
-        if now < last + patience && (is_too_fast || sink.is_busy()) {
-            self.outgoing.look_at = now + LOOK_EVERY;
+        let max_wait = MAX_BUSY_WAIT.min(BUSY_WAIT_PER_BYTE * size as u32);
+        if now < last + max_wait && (is_too_fast || sink.is_busy()) {
+            self.outgoing.check_at = now + BUSY_POLL_INTERVAL;
             return false;
         }
         true
@@ -290,11 +301,11 @@ impl Node {
     /// When to call [`Node::fill_frames`] next.
     pub(super) fn next_signing(&self) -> Time {
         let waits = self.phase == Phase::Ready && self.has_unsigned();
-        if waits { self.outgoing.look_at } else { Time::NEVER }
+        if waits { self.outgoing.check_at } else { Time::NEVER }
     }
 
-    /// Signs and sends everything that has a place in a frame. This is to be called before the node
-    /// stops, because some of it was acknowledged.
+    /// Signs and sends all records in the next frames. Call it before the node stops, because some
+    /// of them are already acknowledged.
     pub fn sign_all(&mut self, now: Now, sink: &mut impl Sink) {
         if self.phase != Phase::Ready {
             return;
@@ -312,7 +323,7 @@ impl Node {
         }
     }
 
-    /// The mark of what was acknowledged until now.
+    /// A read barrier after all writes that have been acknowledged so far.
     #[must_use]
     pub const fn mark(&self) -> Mark {
         Mark(self.outgoing.signings + 1)
@@ -329,11 +340,11 @@ impl Node {
             || frames.all(|frame| frame.records.is_empty())
     }
 
-    /// Whether the state shows every write to `key` that this node has taken, and would take
-    /// another one at once.
+    /// Whether the state shows every write to `key` that this node has accepted, and the node would
+    /// accept another one at once.
     #[must_use]
     pub fn has_settled(&self, scope: Scope, key: &Key) -> bool {
-        let waits = |((_, at, _), request): &(By, Request)| match request {
+        let waits = |((_, at, _), request): &(Origin, Request)| match request {
             Request::Write(edit) => *at == scope && edit.key() == key,
             Request::Publish(..) => false,
         };
