@@ -1,10 +1,10 @@
 //! Limits for the work that each peer can cause, and the reasons why its reputation fell.
 //!
-//! A peer has a token bucket for its messages ([`Accounts`]). A message takes one token, or one for
-//! each 4 KiB if it is longer. What exceeds the limit is refused, and nobody is blamed: a member
-//! that publishes through many peers makes each of them forward more than its share. What a peer
-//! requests is charged separately ([`Debts`]), because a request of a few bytes can cause an answer
-//! of megabytes.
+//! Each peer has a token bucket for its messages ([`Accounts`]). A message costs one token, or one
+//! per 4 KiB if it is longer. Messages over the limit are refused, but nobody is blamed: a member
+//! that publishes through many peers makes each of them forward more than its share. The answers
+//! that a peer requests are charged separately ([`Debts`]), because a request of a few bytes can
+//! cause an answer of megabytes.
 //!
 //! A refused message changes no records. It is accepted when another link or a round brings it
 //! again. Accounts and reputations are local to this node and are never sent to others.
@@ -19,11 +19,11 @@ use crate::token_bucket::TokenBucket;
 /// The longest message on a link in bytes.
 pub const MAX_MESSAGE: usize = 300 * 1024;
 /// The number of bytes for one token.
-const BYTES_A_TOKEN: u64 = 4 * 1024;
+const BYTES_PER_TOKEN: u64 = 4 * 1024;
 /// A peer can save up unused tokens for this time, so that it can send everything at once after a
 /// break.
 pub(crate) const BURST: Duration = Duration::from_secs(8);
-/// A barred node cannot connect for this time.
+/// How long a barred node cannot connect.
 const BARRED: Duration = Duration::from_secs(60);
 const MAX_BARRED: usize = 64;
 /// The most accounts. A new one replaces the account that was charged least recently.
@@ -46,10 +46,10 @@ pub const fn blame(why: Refused) -> f32 {
 /// The time in which a peer gets the tokens for a message of `len` bytes, at `rate` a second.
 pub(crate) fn tokens_for(len: usize, rate: u32) -> Duration {
     let token = 1_000_000_000 / u64::from(rate.max(1));
-    Duration::from_nanos(token * (len as u64).max(BYTES_A_TOKEN) / BYTES_A_TOKEN)
+    Duration::from_nanos(token * (len as u64).max(BYTES_PER_TOKEN) / BYTES_PER_TOKEN)
 }
 
-/// The blame of a peer for one reason.
+/// The reputation that a peer has lost for one reason.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Blame {
     /// The reason.
@@ -165,10 +165,10 @@ impl Accounts {
 const CREDIT: Duration = Duration::from_secs(1);
 /// The price of a session without its records, which allows four a second.
 pub(crate) const SESSION: Duration = Duration::from_millis(250);
-/// The price of a part of the records of the peer itself, of at most 512 KiB.
+/// The price of one page, of at most 512 KiB, of the peer's own records.
 pub(crate) const RECOVERY: Duration = Duration::from_millis(125);
 /// The number of bytes of records and frame names that a peer can get in a second.
-const BYTES_A_SECOND: u64 = 4 * 1024 * 1024;
+const BYTES_PER_SECOND: u64 = 4 * 1024 * 1024;
 
 /// What a peer can request. Each kind has its own debt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -193,7 +193,7 @@ struct Debt {
 }
 
 pub(crate) fn price_of(len: usize) -> Duration {
-    Duration::from_nanos(len as u64 * (1_000_000_000 / BYTES_A_SECOND))
+    Duration::from_nanos(len as u64 * (1_000_000_000 / BYTES_PER_SECOND))
 }
 
 impl Debts {
