@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::identity::NodeId;
 use tokio::time::{Instant, sleep};
 
@@ -216,8 +217,8 @@ impl Seeker {
         if !is_needed {
             sought.failures = 0;
         } else if is_over {
-            sought.not_before += PAUSE * (1 << sought.failures.min(3));
             sought.failures = sought.failures.saturating_add(1);
+            sought.not_before += Backoff::new(PAUSE, 8 * PAUSE).delay_after(sought.failures);
         }
         false
     }
