@@ -1,5 +1,5 @@
 //! Slot allocation for the node's own records (ADR 0072). A record has *ended* when it is a
-//! deletion or has expired. A new key gets, in order of preference:
+//! deletion or has expired. In order of preference, a new key gets this slot:
 //!
 //! ```text
 //!   1. one whose record has ended, if every member is known to have seen that
@@ -46,7 +46,8 @@ pub struct SlotUse {
     pub slots: usize,
 }
 
-/// Slots of one size and purpose.
+/// Slots of one size and purpose. The `First` pools are those of protocol version 1, and the spare
+/// ones are reserved for deletions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Pool {
     FirstSpare,
