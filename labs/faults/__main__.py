@@ -16,7 +16,7 @@ from . import faults
 from .run import run
 
 # A run takes about three minutes.
-LONGEST_RUN = 1200
+RUN_TIMEOUT = 1200
 
 
 def seeds(text: str) -> list[int]:
@@ -61,11 +61,11 @@ def run_in_namespaces(options: argparse.Namespace, seed: int) -> bool:
     log = folder / "run.log"
     with open(log, "w") as out:
         try:
-            ended = subprocess.run(line, stdout=out, stderr=out, timeout=LONGEST_RUN)
+            ended = subprocess.run(line, stdout=out, stderr=out, timeout=RUN_TIMEOUT)
             passed = ended.returncode == 0
         except subprocess.TimeoutExpired:
             passed = False
-            print(f"seed {seed}: no end within {LONGEST_RUN} s", file=out)
+            print(f"seed {seed}: no end within {RUN_TIMEOUT} s", file=out)
     lines = log.read_text().splitlines()
     print("\n".join(lines[-1:] if passed else [f"---- {log}", *lines]), flush=True)
     return passed

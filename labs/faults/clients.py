@@ -16,7 +16,7 @@ from .node import Node
 TOPIC = "news"
 SET = "members"
 # An increment is a bit of its own, so a sum shows which ones counted. JSON keeps this many exact.
-BITS_OF_COUNTER = 48
+BITS_PER_COUNTER = 48
 
 _tokens = itertools.count(1)
 _increments = itertools.count()
@@ -83,7 +83,7 @@ class Clients:
                 rng.choices(steps, weights=[1, 2, 1, 3, 1, 2])[0](rng)
 
     def _increment(self, _: Random) -> None:
-        number, bit = divmod(next(_increments), BITS_OF_COUNTER)
+        number, bit = divmod(next(_increments), BITS_PER_COUNTER)
         key = f"counter/{number}"
         self.node.call(
             "increment", f"POST keys/{key}", {"increment": 1 << bit}, name=key, token=bit

@@ -20,7 +20,7 @@ from .history import Attempt, CommandTask, Span, now
 from .mesh import Mesh
 from .node import Node
 from .rules.commands import BROKEN
-from .workers import LONGEST_REST
+from .workers import DRAIN_TIMEOUT
 
 QUEUE = "commands"
 STOPPED_WORKERS = 2
@@ -119,8 +119,8 @@ class Commands:
             counts = not self.threads[0].is_alive() and self.founder.read(f"queues/{QUEUE}")
             return bool(counts and not counts["waiting"] + counts["held"])
 
-        if not until(is_empty, LONGEST_REST):
-            self.history.mishaps.append(f"commands are left {LONGEST_REST} s after the last fault")
+        if not until(is_empty, DRAIN_TIMEOUT):
+            self.history.mishaps.append(f"commands are left {DRAIN_TIMEOUT} s after the last fault")
         self.over.set()
         for thread in self.threads:
             thread.join()

@@ -18,7 +18,7 @@ from .rules.health import WITHIN
 REPLACED = 33.0
 # Long enough for the rules about health to apply.
 LONG = WITHIN + 4
-FEWEST_MEMBERS = 4
+MIN_MEMBERS = 4
 
 
 @dataclass
@@ -137,7 +137,7 @@ def join(scene: Scene) -> None:
 def leave(scene: Scene) -> None:
     """A member leaves while its clients go on writing."""
     mesh = scene.mesh
-    if len(mesh.members) <= FEWEST_MEMBERS:
+    if len(mesh.members) <= MIN_MEMBERS:
         mesh.use(mesh.join())
     node = next(node for node in [*scene.victims, *scene.others] if node is not mesh.members[0])
     node.begin_outage()

@@ -48,7 +48,7 @@ class Mesh:
         shutil.rmtree(node.folder, ignore_errors=True)
 
     def voters(self) -> list[Node]:
-        """The voters as the first member sees them that knows a leader. The leader is the first."""
+        """The voters, leader first, according to the first member that knows a leader."""
         for member in self.members:
             for group in member.read("leaders") or []:
                 if group["leader"]:

@@ -16,7 +16,7 @@ from .history import Call, History, Span, now
 from .machines import PORT, Machine
 
 # How many seconds a request may take.
-ANSWER_WITHIN = 4.0
+REQUEST_TIMEOUT = 4.0
 
 
 @dataclass
@@ -101,11 +101,11 @@ class Node(harness.Node):
             thread.join()
 
     def ask(
-        self, method: str, path: str, body: object = None, timeout: float = ANSWER_WITHIN
+        self, method: str, path: str, body: object = None, timeout: float = REQUEST_TIMEOUT
     ) -> tuple[str, Any]:
         return self.request(method, path, body, timeout)
 
-    def read(self, path: str, timeout: float = ANSWER_WITHIN) -> Any:  # noqa: ANN401
+    def read(self, path: str, timeout: float = REQUEST_TIMEOUT) -> Any:  # noqa: ANN401
         """The JSON at `path`; `None` after an error."""
         code, answer = self.ask("GET", path, timeout=timeout)
         return answer if code == "ok" else None

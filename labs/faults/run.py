@@ -25,8 +25,8 @@ from .workers import Workload
 
 MACHINES = 7
 FIRST_MEMBERS = 5
-SHOWN_OF_A_RULE = 3
-TASKS_FOR_A_COMMAND = 40
+SHOWN_PER_RULE = 3
+TASKS_PER_COMMAND = 40
 
 
 def _say(text: str) -> None:
@@ -90,7 +90,7 @@ def _report(seed: int, history: History) -> bool:
     _say("answers: " + ", ".join(f"{count} {code}" for code, count in outcomes.most_common()))
     found = rules.check(history)
     for rule, texts in found.items():
-        for text in texts[:SHOWN_OF_A_RULE]:
+        for text in texts[:SHOWN_PER_RULE]:
             print(f"VIOLATION of {rule} ({len(texts)} times): {text}")
     failing, calm = len(list(health.while_failing(history))), len(health.while_calm(history))
     print(
@@ -120,7 +120,7 @@ def run(binary: Path, seed: int, only: list[faults.Fault], tasks: int, folder: P
         steps = faults.plan(Random(seed), only)
         seconds = sum(step.seconds + step.calm for step in steps)
         workload = Workload(mesh, tasks, seconds)
-        commands = Commands(mesh, tasks // TASKS_FOR_A_COMMAND, seconds)
+        commands = Commands(mesh, tasks // TASKS_PER_COMMAND, seconds)
         workload.start()
         commands.start()
         time.sleep(2)

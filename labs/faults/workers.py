@@ -24,7 +24,7 @@ FAIL, ABANDON, LATE = 0.03, 0.002, 0.002
 # The share of the tasks of which every attempt fails.
 HOPELESS = 0.003
 # How long the workers may need after the last fault.
-LONGEST_REST = 300
+DRAIN_TIMEOUT = 300
 
 _nonces = itertools.count(1)
 
@@ -113,8 +113,8 @@ class Workload:
             counts = not self.threads[0].is_alive() and founder.read(f"queues/{QUEUE}")
             return bool(counts and not counts["waiting"] + counts["held"])
 
-        if not until(is_empty, LONGEST_REST):
-            self.history.mishaps.append(f"tasks are left {LONGEST_REST} s after the last fault")
+        if not until(is_empty, DRAIN_TIMEOUT):
+            self.history.mishaps.append(f"tasks are left {DRAIN_TIMEOUT} s after the last fault")
         self.over.set()
         for thread in self.threads:
             thread.join()

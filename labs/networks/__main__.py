@@ -19,7 +19,7 @@ from labs.harness.namespaces import UNSHARE, obstacle
 from . import addresses, agents, ordinary, relays, s3, unit, without_udp  # noqa: F401
 from .lab import CASES, Finding, Lab, Stop
 
-LONGEST_CASE = 600
+CASE_TIMEOUT = 600
 FINDINGS = "findings.json"
 # The cases that need further programs, and run only if they are named.
 ON_REQUEST = ["agents", "s3", "unit"]
@@ -64,9 +64,9 @@ def run_in_namespaces(options: argparse.Namespace, name: str) -> list[Finding]:
     line += ["--out", str(options.out), "--inside"]
     began = time.monotonic()
     try:
-        said = subprocess.run(line, capture_output=True, text=True, timeout=LONGEST_CASE).stderr
+        said = subprocess.run(line, capture_output=True, text=True, timeout=CASE_TIMEOUT).stderr
     except subprocess.TimeoutExpired:
-        said = f"no end within {LONGEST_CASE} s"
+        said = f"no end within {CASE_TIMEOUT} s"
     findings = [Finding("lab", name, said or "nothing was checked")]
     if (folder / FINDINGS).exists():
         findings = [

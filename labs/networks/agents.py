@@ -58,9 +58,11 @@ async def _divide(lab: Lab) -> int:
     # The browser needs some seconds, and then waits until a quarter of the tasks is done.
     words = [lab.home.read("page")["url"], str(lab.logs / "page.png")]
     line = [*lab.home.enter, sys.executable, "-B", "-m", "labs.networks.agents", *words]
-    camera = subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    assert camera.stdout
-    first = camera.stdout.readline()
+    browser_process = subprocess.Popen(
+        line, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    )
+    assert browser_process.stdout
+    first = browser_process.stdout.readline()
     async with AsyncExitStack() as stack:
         names = zip(lab.machines, ["lead", "coder", "tester"], strict=True)
         agents = [await _connect(stack, machine, name) for machine, name in names]
@@ -71,8 +73,8 @@ async def _divide(lab: Lab) -> int:
         await agents[0].call("task_add", queue=QUEUE, tasks=tasks)
         await asyncio.gather(*(agent.work() for agent in agents))
         await agents[0].call("task_list", queue=QUEUE)
-    said = first + camera.stdout.read()
-    lab.note("page", "home", said if camera.wait() else None)
+    said = first + browser_process.stdout.read()
+    lab.note("page", "home", said if browser_process.wait() else None)
     return sum(agent.calls for agent in agents)
 
 
@@ -92,7 +94,7 @@ def agents(lab: Lab) -> None:
     lab.note(f"calls({calls})", "all", None if calls <= 3 * TASKS else "more than three a task")
 
 
-def _photograph(url: str, file: str) -> None:
+def _screenshot(url: str, file: str) -> None:
     with importlib.import_module("playwright.sync_api").sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
         page = browser.new_page(viewport={"width": 1400, "height": 900})
@@ -107,4 +109,4 @@ def _photograph(url: str, file: str) -> None:
 
 
 if __name__ == "__main__":
-    _photograph(*sys.argv[1:])
+    _screenshot(*sys.argv[1:])

@@ -89,5 +89,5 @@ class Stream:
         return max(later - earlier for earlier, later in itertools.pairwise(self.arrivals))
 
     def rate(self) -> float:
-        """Messages a second."""
+        """Messages per second."""
         return len(self.arrivals) / (self.arrivals[-1] - self.began)

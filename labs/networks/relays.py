@@ -21,9 +21,9 @@ HOME, OFFICE = f"{PUBLIC['home']}2", f"{PUBLIC['office']}2"
 SECOND = "198.18.0."
 BETWEEN_LAPTOPS = [f"ip saddr {HOME} ip daddr {OFFICE}", f"ip saddr {OFFICE} ip daddr {HOME}"]
 # A packet of QUIC begins with a zero bit once its handshake is over.
-OF_A_LINK = "meta l4proto udp @th,64,1 0"
+QUIC_SHORT_HEADER = "meta l4proto udp @th,64,1 0"
 DIRECT_WITHIN = 10
-LONGEST_PAUSE = 5
+MAX_PAUSE = 5
 
 
 def count(lab: Lab, *matches: str) -> None:
@@ -41,7 +41,7 @@ def separate(lab: Lab) -> None:
 
 
 def connect(lab: Lab) -> None:
-    count(lab, *(f"{match} {OF_A_LINK}" for match in BETWEEN_LAPTOPS))
+    count(lab, *(f"{match} {QUIC_SHORT_HEADER}" for match in BETWEEN_LAPTOPS))
 
 
 def expect_direct(lab: Lab, when: str) -> None:
@@ -95,7 +95,7 @@ def two_relays(lab: Lab) -> None:
     (lab.vm if through_vm > through_second else second).stop(signal.SIGKILL)
     lab.need("letters", "home to office", stream.finish())
     pause = stream.longest_pause()
-    lab.note("pause", "office", None if pause <= LONGEST_PAUSE else f"{pause:.1f} s")
+    lab.note("pause", "office", None if pause <= MAX_PAUSE else f"{pause:.1f} s")
     record(lab, longest_pause_s=pause)
 
 

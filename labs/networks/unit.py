@@ -75,7 +75,7 @@ def unit(lab: Lab) -> None:
     for value in values("SystemCallFilter"):
         named = set().union(*map(calls_of, value.lstrip("~").split()))
         allowed = allowed - named if value.startswith("~") else allowed | named
-    # Only root calls this, as which the lab runs the node, and the unit does not.
+    # A node calls this only as root. The lab runs it as root, and the unit does not.
     allowed.add("fchown")
     families = set(values("RestrictAddressFamilies")[0].split())
     for what, pattern, may in [

@@ -19,7 +19,7 @@ from . import servers
 MESSAGES, SIZE = 4_000, 10_000
 
 
-async def messages_a_second(folder: Path) -> float:
+async def messages_per_second(folder: Path) -> float:
     """The messages are long and do not compress, so that the link has a large part of the work."""
     topic, message = secrets.token_hex(4), [os.urandom(SIZE) for _ in range(MESSAGES // 10)]
     async with (
@@ -52,7 +52,7 @@ def main() -> None:
         for number in range(args.pairs):
             print(f"pair {number + 1} of {args.pairs}", file=sys.stderr)
             order = folders if number % 2 else folders[::-1]
-            rates = {folder: asyncio.run(messages_a_second(folder)) for folder in order}
+            rates = {folder: asyncio.run(messages_per_second(folder)) for folder in order}
             pairs.append([rates[folder] for folder in folders])
     before, after = (statistics.median(rates) for rates in zip(*pairs, strict=True))
     ratio = statistics.median(second / first for first, second in pairs)
