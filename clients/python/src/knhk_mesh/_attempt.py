@@ -1,4 +1,4 @@
-"""Holds a task while it is done.
+"""Holds the lease of a task while a worker runs it.
 
 A task may run twice anyway. So unlike a claim, an attempt goes on while no leader answers, and is
 lost only when the leader says so, or at its time limit.
@@ -24,11 +24,12 @@ from .models import Data, as_bytes
 WAIT = 60
 # How often new output is sent to the node.
 LOG_INTERVAL = 0.25
-# A cancellation has no known cause. It is blamed on a task that has run for so many seconds, and
-# that this process has given back so often before.
+# A cancellation has no known cause. It costs an attempt only if the task has run for MIN_RUN
+# seconds, and this process has already released it FREE_CANCELLATIONS times.
 MIN_RUN, FREE_CANCELLATIONS = 0.1, 2
 # How long a block whose generator was closed waits to see how the program goes on.
 GENERATOR_GRACE = 0.5
+# The most entries in each of the two tables below.
 MAX_REMEMBERED = 1_024
 
 _cancellations: dict[tuple[int, str, int], int] = {}
@@ -121,23 +122,23 @@ class Attempt(Claim):
 
     async def _wait_for_task(self, wait: float) -> Json:
         end = time.monotonic() + wait
-        patience = max(end, time.monotonic() + TIMEOUT)
+        retry_deadline = max(end, time.monotonic() + TIMEOUT)
         while True:
             try:
                 left = max(0, min(end - time.monotonic(), WAIT))
                 taken = await self._request_task(self._client, left)
             except MeshError as error:
-                if error.code not in PASSING or time.monotonic() > patience:
+                if error.code not in PASSING or time.monotonic() > retry_deadline:
                     raise
                 await asyncio.sleep(RETRY)
                 continue
             if paused := taken.get("paused"):
-                self._tell_of_pause(paused["failures"], paused["left_ms"] / 1000)
+                self._warn_of_pause(paused["failures"], paused["left_ms"] / 1000)
             is_over = (taken["empty"] and self._until_empty) or time.monotonic() >= end
             if taken["task"] or self._task or is_over:
                 return taken
 
-    def _tell_of_pause(self, failures: int, left: float) -> None:
+    def _warn_of_pause(self, failures: int, left: float) -> None:
         key, now = (self._session.process.worker, self._queue), time.monotonic()
         if now + left > _pauses.get(key, -math.inf) + 1:
             logger.warning(
@@ -197,7 +198,7 @@ class Attempt(Claim):
         self._task = task
 
     async def _prepare(self) -> None:
-        """Waits for the holders of a long body, because a failure would use up an attempt."""
+        """Loads the body. It retries while no node can serve it, as a failure costs an attempt."""
         while True:
             try:
                 self.body = await _payloads.load(self._client, self._task, "body") or ""
@@ -226,7 +227,7 @@ class Attempt(Claim):
         except MeshError as error:
             if error.code == "not_found":
                 raise Lost("lost", error.message, "take the next task") from None
-            # A node without room is not the fault of the task, which is given back.
+            # A node without storage is not the fault of the task, which is released.
             is_fault = error.code in FINAL - {"quota_exceeded", "disk_full", "no_store"}
             if action == "done" and is_fault and not client.is_closed:
                 self._error = f"the result cannot be stored: {error.message}"
@@ -304,7 +305,7 @@ class Attempt(Claim):
 
     def _note_stop(self, cause: BaseException | None, is_exit: bool) -> None:
         """A generator that yields tasks does not see the exceptions of the loop that reads it."""
-        is_only = is_exit and sum(isinstance(it, Attempt) for it in self._session.leases) == 1
+        is_only = is_exit and sum(isinstance(one, Attempt) for one in self._session.leases) == 1
         is_suspect = self._is_abandoned or (is_only and self._is_granted and not self._has_left)
         is_fault = isinstance(cause, Exception | SystemExit | GeneratorExit)
         if cause and is_suspect and is_fault and not _faults.is_stop(cause):

@@ -1,4 +1,4 @@
-"""Requests that outlast a restart of the node. They are repeated where that is safe."""
+"""Sends requests to a node, reconnects after its restart, and retries where that is safe."""
 
 import asyncio
 import json
@@ -19,20 +19,21 @@ from ._legacy import PlainHttp
 from ._time import Duration, seconds
 from ._waiting import Waiting
 
+# The timeout of a request, and the delay before a retry or the next poll, in seconds.
 TIMEOUT = 10.0
 RETRY = 0.2
-# These errors pass when the leaders have held an election, or the node is less busy.
+# Transient errors: they end when the leaders have held an election, or the node is less busy.
 PASSING = {"no_majority", "no_leaders", "partitioned", "busy", "timeout"}
 # The time that stands for no limit, where a node has to be told one.
 YEAR = 365 * 24 * 3600
-# The limits of a message on the long connection, with room for its id.
+# The limits of a message on the long connection, with space for its id.
 MAX_HEAD, MAX_BODY = 8_000, 512 << 10
-# A node takes 1,024 requests of one connection at a time. So many may be short ones and questions,
-# and further ones wait here. The rest is for streams and renewals, which must not wait.
-AT_ONCE, WAITING_AT_ONCE = 384, 384
-# The node says this while it stops.
+# A node takes 1,024 requests of one connection at a time. Short requests and long polls each get
+# a share, and queue here beyond it. The rest is for streams and renewals, which must not wait.
+MAX_SHORT_REQUESTS, MAX_LONG_POLLS = 384, 384
+# The errors of a node that is stopping.
 STOPPING = {"unreachable", "left"}
-# The node says this for a moment after its start, and has then done nothing.
+# The errors of a node that has just started. The request has had no effect.
 STARTING = {"partitioned", "no_leaders"}
 ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 FORKED = "the mesh is used after a fork: call `connect` in the child"
@@ -65,9 +66,10 @@ def as_text(value: object) -> str:
 
 def _parameters(query: dict[str, object]) -> str:
     text = ""
-    for name, it in query.items():
-        if it is not None:
-            text += f"&{name}={json.dumps(it) if isinstance(it, bool) else escape(str(it))}"
+    for name, value in query.items():
+        if value is not None:
+            encoded = json.dumps(value) if isinstance(value, bool) else escape(str(value))
+            text += f"&{name}={encoded}"
     return text
 
 
@@ -76,7 +78,7 @@ def _unreachable(why: object, help: str = "check it with `knhk-mesh status`") ->
 
 
 class Client:
-    """The way to one node, for one agent and scope."""
+    """The client of one node, for one agent and scope."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, address: Address, reconnect: float, **query: object
@@ -87,8 +89,8 @@ class Client:
         self._query = _parameters(query)[1:]
         self._connection: Connection | None = None
         self._connecting = asyncio.Lock()
-        self._places = asyncio.Semaphore(AT_ONCE)
-        self._places_to_wait = asyncio.Semaphore(WAITING_AT_ONCE)
+        self._permits = asyncio.Semaphore(MAX_SHORT_REQUESTS)
+        self._long_poll_permits = asyncio.Semaphore(MAX_LONG_POLLS)
         self._waiting = Waiting()
         self._connected_at = -math.inf
         self.is_closed = False
@@ -129,9 +131,9 @@ class Client:
             if self.is_closed:
                 raise _closed()
             if not (self._connection and self._connection.is_open):
-                is_again = self._connection is not None
+                is_reconnect = self._connection is not None
                 self._connection = await self._open()
-                self._connected_at = time.monotonic() if is_again else -math.inf
+                self._connected_at = time.monotonic() if is_reconnect else -math.inf
             return self._connection
 
     async def _open(self) -> Connection:
@@ -140,7 +142,7 @@ class Client:
         try:
             # Before Python 3.12, `wait_for` can swallow a cancellation.
             if not (await asyncio.wait([opening], timeout=TIMEOUT))[0]:
-                raise _late()
+                raise _timed_out()
             if opening.result():
                 return connection
         except asyncio.CancelledError:
@@ -191,7 +193,7 @@ class Client:
 
     @property
     def reconnect(self) -> float:
-        """For how many seconds a node that is away is waited for."""
+        """For how many seconds the client tries to reconnect to a node that is down."""
         return self._reconnect
 
     @property
@@ -217,8 +219,8 @@ class Client:
         """Returns the JSON of the answer. A `body` that is no text or bytes is sent as JSON.
 
         The node may take `waiting` seconds besides the usual time. A request that is not `patient`
-        waits neither for a node that is away nor for other requests. A `quick` one needs neither
-        the disk nor another node.
+        is not retried, and does not queue behind others. A `quick` one needs neither the disk nor
+        another node, so the client may busy-poll for its answer.
         """
         head = self.head(method, path, query)
         if repeat == "keyed":
@@ -231,7 +233,7 @@ class Client:
         if waiting:
             head += f"\nprefer: wait={math.ceil(min(waiting, YEAR))}"
         if patient:
-            async with self._places_to_wait if waiting else self._places:
+            async with self._long_poll_permits if waiting else self._permits:
                 _, answer = await self.send(head, body, None, repeat, waiting, quick=quick)
         else:
             _, answer = await self.send(head, body, None, repeat, waiting, patient=False)
@@ -269,17 +271,17 @@ class Client:
                 # A node that stops may have stored a write, or delivered a question. But it answers
                 # so to a publish only if the message has not left.
                 may_have_begun = repeat == "keyed" or waiting > 0
-                is_doubtful = status == LOST or (may_have_begun and error.code in STOPPING)
+                may_have_run = status == LOST or (may_have_begun and error.code in STOPPING)
             except MeshError as not_connected:
-                error, is_safe, is_doubtful = not_connected, True, False
+                error, is_safe, may_have_run = not_connected, True, False
             failed_at = failed_at or time.monotonic()
-            patience = self._patience_with(error) if patient and (is_safe or not is_doubtful) else 0
-            if time.monotonic() - failed_at >= min(patience, waiting or math.inf):
+            retry_time = self._retry_time(error) if patient and (is_safe or not may_have_run) else 0
+            if time.monotonic() - failed_at >= min(retry_time, waiting or math.inf):
                 raise error
             await asyncio.sleep(pause)
             pause = min(2 * pause, 0.1)
 
-    def _patience_with(self, error: MeshError) -> float:
+    def _retry_time(self, error: MeshError) -> float:
         """Returns for how long a request is tried again after this error."""
         if error.details.get("written"):
             return 0
@@ -287,14 +289,14 @@ class Client:
             return self._reconnect
         if error.code in STARTING and time.monotonic() - self._connected_at < TIMEOUT:
             return math.inf
-        # The node names a time only if room comes by itself, unlike a place for a stream.
+        # `retry_after_ms` means that capacity returns by itself, which that for streams does not.
         return TIMEOUT if error.code == "busy" and "retry_after_ms" in error.details else 0
 
 
 async def insist(
     client: Client, method: str, path: str, body: object = None, **query: Json
 ) -> Json:
-    """Sends a request that can be repeated, also through an election."""
+    """Sends an idempotent request, and retries it after transient errors such as an election."""
     began = time.monotonic()
     while True:
         try:
@@ -306,7 +308,7 @@ async def insist(
 
 
 def _check_size(head: str, body: bytes) -> None:
-    """The node would close the connection, which other requests use."""
+    """Refuses an oversized request, for which the node would close the shared connection."""
     if len(body) > MAX_BODY:
         help = "store the value elsewhere, and its location here"
         raise MeshError("too_large", f"the request has more than {MAX_BODY} bytes", help)
@@ -318,14 +320,14 @@ def _closed() -> MeshError:
     return MeshError("usage", "the mesh is used after its block", "connect again")
 
 
-def _late() -> MeshError:
+def _timed_out() -> MeshError:
     help = "check it with `knhk-mesh status`; a write may still have happened"
     return MeshError("timeout", "the node did not answer in time", help)
 
 
 def _error_of(status: bytes, answer: bytes, connection: Connection) -> MeshError:
     if status == LATE:
-        return _late()
+        return _timed_out()
     if status == LOST:
         help = "check it with `knhk-mesh status`; the request may still have had its effect"
         return _unreachable("the connection has ended", help)

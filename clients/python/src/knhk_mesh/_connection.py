@@ -11,9 +11,9 @@ from urllib.parse import urlsplit
 from ._errors import MeshError, parse_error
 from ._websocket import WebSocket, handshake
 
-# How many bytes of events a node sends before the client allows more.
+# The flow-control window: the bytes of events that a node sends before it needs more credit.
 WINDOW = 256 << 10
-# These stand in the place of a status, if the node has not answered.
+# Pseudo-statuses of a call without an answer: the connection has ended, or the call timed out.
 LOST, LATE = b"LOST", b"LATE"
 
 OnEvent = Callable[["Call", bytes, bytes | None, int], None]
@@ -82,9 +82,8 @@ class Address:
             raise OSError("the URL does not begin with http://")
         is_secure = url.scheme == "https"
         port = url.port or (443 if is_secure else 80)
-        return (await loop.create_connection(lambda: protocol, url.hostname, port, ssl=is_secure))[
-            0
-        ]
+        opened = await loop.create_connection(lambda: protocol, url.hostname, port, ssl=is_secure)
+        return opened[0]
 
 
 class Call:
@@ -110,7 +109,7 @@ class Call:
             self.on_event(self, b"", None, 0)
 
     def has_read(self, size: int) -> None:
-        """Lets the node send as much again as the program has read."""
+        """Returns flow-control credit to the node for what the program has read."""
         self.unreported += size
         if self.unreported >= WINDOW // 2:
             self.connection.allow(self, self.unreported)
@@ -118,7 +117,7 @@ class Call:
 
 
 class Connection:
-    """The long connection."""
+    """The long connection: one WebSocket that multiplexes calls and streams."""
 
     is_current = True
     """False if the node is of release 0.1.0, which has no long connection."""

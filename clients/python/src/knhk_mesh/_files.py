@@ -1,4 +1,4 @@
-"""Moves the bytes of files. Each transfer has a connection of its own, so it holds up nothing."""
+"""Uploads and downloads files. Each transfer has its own connection, so it delays no other call."""
 
 import asyncio
 import errno
@@ -322,7 +322,7 @@ async def _fetch(client: Client, file: File, target: BinaryIO) -> None:
                 await _answer(reader)
                 has_begun = True
                 while offset < file.size:
-                    piece = await _some(reader)
+                    piece = await _read_some(reader)
                     await asyncio.to_thread(_write_all, target, piece)
                     offset, failed_at = offset + len(piece), None
         except MeshError as error:
@@ -333,7 +333,7 @@ async def _fetch(client: Client, file: File, target: BinaryIO) -> None:
             await asyncio.sleep(0.1)
 
 
-async def _some(reader: asyncio.StreamReader) -> bytes:
+async def _read_some(reader: asyncio.StreamReader) -> bytes:
     with suppress(OSError):
         if piece := await reader.read(PIECE):
             return piece

@@ -71,12 +71,12 @@ class PlainHttp(Connection):
             call.on_event = None
             return call.answer(status, await reader.read())
         call.answer(b"OPEN")
-        room, rest = WINDOW, b""
+        credit, rest = WINDOW, b""
         while chunk := await reader.read(WINDOW):
             *lines, rest = (rest + chunk).split(b"\n")
             for line in lines:
                 if line.startswith(b"data:"):
                     call.on_event(call, b"", line.removeprefix(b"data:"), len(line))
-                    room -= len(line)
-            while room <= 0:
-                room += await self._allowed[call.id].get()
+                    credit -= len(line)
+            while credit <= 0:
+                credit += await self._allowed[call.id].get()

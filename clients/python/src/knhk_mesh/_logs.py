@@ -12,8 +12,8 @@ from ._client import RETRY, Client, escape, insist
 from ._payloads import decode, encode, to_bytes
 from .models import Log, LogChunk, Stream
 
-# A node keeps so many bytes of each stream, and takes so many in one request.
-KEPT, AT_ONCE = 64 << 10, 32 << 10
+# The bytes that a node keeps of each stream, and that it accepts in one request.
+MAX_KEPT, MAX_CHUNK = 64 << 10, 32 << 10
 STREAMS: tuple[Stream, Stream] = ("stdout", "stderr")
 
 
@@ -32,8 +32,8 @@ class LogWriter(io.TextIOBase):
     def write(self, data: str | bytes) -> int:
         raw = data.encode(errors="backslashreplace") if isinstance(data, str) else memoryview(data)
         with self._lock:
-            self._tail += raw[-KEPT:]
-            del self._tail[:-KEPT]
+            self._tail += raw[-MAX_KEPT:]
+            del self._tail[:-MAX_KEPT]
             self._length += len(raw)
         return len(data)
 
@@ -41,8 +41,8 @@ class LogWriter(io.TextIOBase):
         """The pieces that the node lacks, with their offsets."""
         with self._lock:
             first = self._length - len(self._tail)
-            starts = range(max(self._sent, first), self._length, AT_ONCE)
-            return [(at, bytes(self._tail[at - first : at - first + AT_ONCE])) for at in starts]
+            starts = range(max(self._sent, first), self._length, MAX_CHUNK)
+            return [(at, bytes(self._tail[at - first : at - first + MAX_CHUNK])) for at in starts]
 
 
 class Output:

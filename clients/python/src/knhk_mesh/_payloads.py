@@ -69,12 +69,12 @@ async def _upload(client: Client, queue: str, field: str, raw: bytes) -> str:
             answer.cancel()
 
 
-async def load(client: Client, task: Json, field: str, patience: float = TIMEOUT) -> Data | None:
+async def load(client: Client, task: Json, field: str, timeout: float = TIMEOUT) -> Data | None:
     data, name = task[field], task[f"{field}_file"]
     if name is None:
         return decode(data)
-    # The name of the file reaches this node on another way than its task, and may come later.
-    end = time.monotonic() + patience
+    # The file's record travels by gossip and the task through the leaders, so it may come later.
+    end = time.monotonic() + timeout
     while await _files.find(client, name) is None and time.monotonic() < end:
         await asyncio.sleep(RETRY)
     target = io.BytesIO()

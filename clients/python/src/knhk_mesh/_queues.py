@@ -17,11 +17,11 @@ from ._errors import Incomplete, MeshError
 from ._time import Duration
 from .models import Data, Queue, Task
 
-# So many tasks and bytes are added together or not at all.
-TASKS_AT_ONCE, BYTES_AT_ONCE = 256, 40_000
+# The limits of one request, whose tasks are added atomically.
+MAX_BATCH_TASKS, MAX_BATCH_BYTES = 256, 40_000
 PAGE = 500
-# So many long results are read at a time.
-LOADS_AT_ONCE = 8
+# How many long results are downloaded at a time.
+PARALLEL_LOADS = 8
 STATES = ("waiting", "held", "done", "failed", "cancelled")
 
 Fields = dict[str, object]
@@ -65,7 +65,7 @@ async def _parts(
     for task in tasks:
         part.append(await _fields(client, queue, task))
         size += len(str(part[-1]))
-        if len(part) == TASKS_AT_ONCE or size >= BYTES_AT_ONCE:
+        if len(part) == MAX_BATCH_TASKS or size >= MAX_BATCH_BYTES:
             yield part
             part, size = [], 0
     if part:
@@ -98,10 +98,10 @@ def numbered(tasks: Iterable[NewTask], batch: str) -> Iterator[NewTask]:
         yield replace(task, id=f"{batch}-{number}")
 
 
-def _checked_together(tasks: Iterable[NewTask], is_lazy: bool) -> Iterator[list[NewTask]]:
+def _groups(tasks: Iterable[NewTask], is_lazy: bool) -> Iterator[list[NewTask]]:
     """An iterator may be slow or endless, so it is checked and added in groups."""
     rest = iter(tasks)
-    while group := list(islice(rest, TASKS_AT_ONCE if is_lazy else None)):
+    while group := list(islice(rest, MAX_BATCH_TASKS if is_lazy else None)):
         yield group
 
 
@@ -110,7 +110,7 @@ async def add_many(
 ) -> list[str]:
     ids: list[str] = []
     try:
-        for group in _checked_together(tasks, is_lazy):
+        for group in _groups(tasks, is_lazy):
             parts = [part async for part in _parts(client, queue, group)]
             if any(task.id is not None for task in group):
                 await _refuse_conflicts(client, queue, group, parts)
@@ -153,11 +153,11 @@ async def _has_other_body(client: Client, known: Json, task: NewTask) -> bool:
 
 def _refuse(queue: str, ids: list[str]) -> None:
     if ids:
-        message = f"the list is refused, because {queue} has other bodies under {_some(ids)}"
+        message = f"the list is refused, because {queue} has other bodies under {_abbreviate(ids)}"
         raise MeshError("conflict", message, "choose new ids, or clear the queue", ids=ids)
 
 
-def _some(ids: Sequence[str]) -> str:
+def _abbreviate(ids: Sequence[str]) -> str:
     return ", ".join(ids[:3]) + (f" and {len(ids) - 3} more" if len(ids) > 3 else "")
 
 
@@ -191,7 +191,7 @@ async def _with_results(client: Client, found: list[Json]) -> tuple[list[Task], 
     tasks = list(map(Task.model_validate, found))
     long = ((task, it) for task, it in zip(tasks, found, strict=True) if task.result_file)
     unreadable: dict[str, str] = {}
-    # Files that are gone cost this time once, and not each.
+    # All loads share one deadline, so that many missing files do not add up their timeouts.
     end = time.monotonic() + TIMEOUT
 
     async def load() -> None:
@@ -203,7 +203,7 @@ async def _with_results(client: Client, found: list[Json]) -> tuple[list[Task], 
                     raise
                 unreadable[task.id] = error.message
 
-    loads = [asyncio.create_task(load()) for _ in range(LOADS_AT_ONCE)]
+    loads = [asyncio.create_task(load()) for _ in range(PARALLEL_LOADS)]
     try:
         await asyncio.gather(*loads)
     finally:
@@ -216,7 +216,9 @@ async def listed(client: Client, queue: str, state: str | None) -> list[Task]:
     tasks, unreadable = await _with_results(client, await _list(client, queue, state))
     # One file that is gone does not hide the other tasks.
     if unreadable:
-        logger.warning("the results of %s in %s cannot be read", _some(list(unreadable)), queue)
+        logger.warning(
+            "the results of %s in %s cannot be read", _abbreviate(list(unreadable)), queue
+        )
     return tasks
 
 
@@ -248,7 +250,7 @@ async def results(client: Client, queue: str, batch: str | None) -> dict[str, Da
         forgotten = gaps
     if not (missing or forgotten):
         return done
-    lacks = [f"{_some(list(missing))} gave no result"] if missing else []
+    lacks = [f"{_abbreviate(list(missing))} gave no result"] if missing else []
     lacks += [f"{forgotten} finished tasks were forgotten"] if forgotten else []
     message = f"the results of {queue} are incomplete: {', and '.join(lacks)}"
     help = 'call `wait_for_tasks` first, or retry what failed; details["results"] has the others'

@@ -32,7 +32,10 @@ class Lease(Protocol):
 
 
 class Session:
-    """Calls use `client` on the program's event loop, and the keeper uses `spare` on its own."""
+    """Calls use `client` on the program's event loop.
+
+    `spare` is a second client for the keeper, the background thread that renews leases.
+    """
 
     def __init__(
         self, client: Client, agent: str | None, skills: Sequence[str], on_end: Callable[[], None]
@@ -102,7 +105,7 @@ class Session:
                     lost.set()
 
     async def _watch(self) -> None:
-        """Runs on the keeper, and stands in for an event loop that is blocked or closed."""
+        """Runs on the keeper. Renews the agent if the loop is blocked; cleans up if it closed."""
         self._watching = asyncio.current_task()
         while not self.client.is_stopping:
             await asyncio.sleep(AGENT_TTL / 15)

@@ -112,7 +112,7 @@ class Events(AsyncIterator[M]):
 
 
 class Inbox(AsyncIterator[Letter]):
-    """One consumer of an inbox. The node lends it one letter at a time, which no other one gets."""
+    """One consumer of an inbox. The node leases it one letter at a time, exclusively."""
 
     def __init__(self, client: Client, wait: float) -> None:
         self._client = client
@@ -129,7 +129,7 @@ class Inbox(AsyncIterator[Letter]):
             if self._is_closed:
                 raise _ended()
             await self.remove_read()
-            found = await (self._take() if self._client.is_current else self._look())
+            found = await (self._take() if self._client.is_current else self._peek())
             if found is None:
                 raise StopAsyncIteration
             self._read = Letter.model_validate(found)
@@ -170,7 +170,7 @@ class Inbox(AsyncIterator[Letter]):
             if call is not self._call:
                 continue
             if text is None or not call.connection.is_open:
-                # The node has taken back what it lent on this stream.
+                # The node has released the letter that it leased on this stream.
                 self._give_back()
                 continue
             event = from_json(text)
@@ -181,7 +181,7 @@ class Inbox(AsyncIterator[Letter]):
         self._give_back()
         raise _ended()
 
-    async def _look(self) -> Json:
+    async def _peek(self) -> Json:
         """A node of release 0.1.0 shows each consumer the same letters."""
         unread = await self._client.ask("GET", "inbox", waiting=self._wait, wait=self._wait > 0)
         return next(iter(unread["messages"]), None)

@@ -1,7 +1,7 @@
 """How a call waits for its answer.
 
 To sleep and be woken takes longer than a node needs for a read or a publish. So if a program makes
-such calls one after another, the client polls for each answer instead (ADR 0071).
+such calls one after another, the client busy-polls for each answer instead (ADR 0071).
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from ._connection import LATE, Call
 
 # A call polls if it follows the last answer within this time, and for at most this time.
 POLL = 0.000_2
-# A timer that is so late shows that the event loop was blocked. Calls then get some more time.
+# A timer that fires BLOCKED seconds late shows a blocked event loop. Calls then get GRACE more.
 BLOCKED, GRACE = 0.5, 5.0
 
 

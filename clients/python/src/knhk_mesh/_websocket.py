@@ -50,7 +50,7 @@ class WebSocket(asyncio.BufferedProtocol):
         self._loop = asyncio.get_running_loop()
         self.opened = self._loop.create_future()
         self._is_open = False
-        self._space = memoryview(bytearray(16 << 10))
+        self._buffer = memoryview(bytearray(16 << 10))
         self._received = bytearray()
         self._fragments = bytearray()
         self._unsent: list[bytes] = []
@@ -86,7 +86,7 @@ class WebSocket(asyncio.BufferedProtocol):
             return
         while not answered.done() and time.monotonic() < until:
             try:
-                size = os.readv(self._unix_socket, [self._space])
+                size = os.readv(self._unix_socket, [self._buffer])
             except BlockingIOError:
                 # The node may be waiting for this core.
                 os.sched_yield()
@@ -99,10 +99,10 @@ class WebSocket(asyncio.BufferedProtocol):
             self.buffer_updated(size)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self._space
+        return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        self._received += self._space[:nbytes]
+        self._received += self._buffer[:nbytes]
         if not self._is_open:
             self._read_handshake()
         if self._is_open:
