@@ -11,4 +11,5 @@ pub mod protocol;
 pub mod clock;
 pub mod dropped;
 pub mod error;
+pub mod future;
 pub mod host;

@@ -69,6 +69,7 @@ fn other_version(path: &Path, found: u64, known: u64) -> String {
 
 /// Runs what takes long, like the use of a disk, outside the workers of the runtime.
 pub async fn blocking<T: Send + 'static>(function: impl FnOnce() -> T + Send + 'static) -> T {
+    let function: Box<dyn FnOnce() -> T + Send> = Box::new(function);
     match tokio::task::spawn_blocking(function).await {
         Ok(result) => result,
         // The runtime shuts down, and is about to drop the caller as well.

@@ -7,7 +7,7 @@ use hyper::body::Bytes;
 use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
 use serde::Serialize;
 
-use crate::operation::{Caller, Operation};
+use crate::operation::{Arguments, Caller, Operation, Route};
 
 /// What is escaped in a path or a query.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
@@ -37,10 +37,13 @@ impl Request {
     }
 
     pub(super) fn of<O: Operation>(operation: O, caller: &Caller) -> Self {
-        let mut arguments = operation.encode();
+        Request::encoded(O::ROUTE, operation.encode(), caller)
+    }
+
+    fn encoded(route: Route, mut arguments: Arguments, caller: &Caller) -> Self {
         caller.put(&mut arguments);
-        let target = format!("{}{}", O::ROUTE.start(), percent_encode(&arguments.name, ESCAPED));
-        let request = Request::new(O::ROUTE.method, &target).body(arguments.body);
+        let target = format!("{}{}", route.start(), percent_encode(&arguments.name, ESCAPED));
+        let request = Request::new(route.method, &target).body(arguments.body);
         arguments.query.iter().fold(request, |request, (name, value)| request.with(name, value))
     }
 

@@ -78,7 +78,10 @@ impl Client {
     }
 
     fn request<O: Operation>(&mut self, operation: O) -> Request {
-        let request = Request::of(operation, &self.caller);
+        self.add_headers(Request::of(operation, &self.caller))
+    }
+
+    fn add_headers(&mut self, request: Request) -> Request {
         self.next_headers.extend(self.trace.map(|parent| ("traceparent", parent.to_string())));
         self.next_headers.drain(..).fold(request, |it, (name, value)| it.header(name, &value))
     }

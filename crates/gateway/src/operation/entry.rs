@@ -1,7 +1,6 @@
 //! An operation without its type, so that one table can hold all of them.
 
-use std::pin::Pin;
-
+use futures_util::future::BoxFuture;
 use hyper::StatusCode;
 use schemars::SchemaGenerator;
 use serde_json::Value;
@@ -30,13 +29,17 @@ impl From<Error> for Refusal {
     }
 }
 
-type Running = Pin<Box<dyn Future<Output = Result<(Head, Reply), Refusal>> + Send>>;
+/// A handler that is running.
+type Running = BoxFuture<'static, Result<Reply, Error>>;
+
+/// The handler of a decoded operation.
+type Handler = Box<dyn FnOnce(Context) -> Running + Send>;
 
 /// A row in the table of operations.
 #[derive(Clone)]
 pub(crate) struct Entry {
     pub(crate) route: Route,
-    pub(crate) run: fn(Served, Incoming) -> Running,
+    decode: fn(&mut Arguments) -> Result<Handler, Error>,
     pub(crate) errors: fn() -> Vec<Code>,
     pub(crate) describe_request: fn() -> Value,
     pub(crate) describe_answer: fn(&mut SchemaGenerator) -> Value,
@@ -46,36 +49,47 @@ impl Entry {
     pub(crate) fn of<O: Operation>() -> Self {
         Entry {
             route: O::ROUTE,
-            run: |served, incoming| Box::pin(run::<O>(served, incoming)),
+            decode: decode::<O>,
             errors: O::errors,
             describe_request: O::describe,
             describe_answer: O::Answer::describe,
         }
     }
+
+    /// Checks and decodes a request, and runs its handler.
+    pub(crate) async fn run(
+        &self,
+        served: Served,
+        incoming: Incoming,
+    ) -> Result<(Head, Reply), Refusal> {
+        let route = &self.route;
+        let Incoming { mut arguments, mut headers, is_from_owner } = incoming;
+        let head = Draft::new(route, &arguments.query);
+        let caller = admit(route, &mut arguments, is_from_owner)?;
+        let handler = (self.decode)(&mut arguments)?;
+        arguments.refuse_others()?;
+        headers.fit(route)?;
+        let error = match handler(Context { served, caller, headers, answer: head.clone() }).await {
+            Ok(reply) => return Ok((head.finish(), reply)),
+            Err(error) => error,
+        };
+        let code = error.kind();
+        // This lets every test check that the declaration is true.
+        debug_assert!(
+            Code::OF_ANY_REQUEST.contains(&code) || (self.errors)().contains(&code),
+            "{} does not declare the error {code}",
+            route.id
+        );
+        let is_conflict = route.selects_nodes && code == Code::Usage;
+        let status = if is_conflict { StatusCode::CONFLICT } else { code.status() };
+        Err(Refusal { status, error })
+    }
 }
 
-async fn run<O: Operation>(served: Served, incoming: Incoming) -> Result<(Head, Reply), Refusal> {
-    let route = O::ROUTE;
-    let Incoming { mut arguments, mut headers, is_from_owner } = incoming;
-    let head = Draft::new(&route, &arguments.query);
-    let caller = admit(&route, &mut arguments, is_from_owner)?;
-    let operation = O::decode(&mut arguments)?;
-    arguments.refuse_others()?;
-    headers.fit(&route)?;
-    let error = match operation.run(Context { served, caller, headers, answer: head.clone() }).await
-    {
-        Ok(answer) => return Ok((head.finish(), answer.into_reply())),
-        Err(error) => error,
-    };
-    let code = error.kind();
-    // This lets every test check that the declaration is true.
-    debug_assert!(
-        Code::OF_ANY_REQUEST.contains(&code) || O::errors().contains(&code),
-        "{} does not declare the error {code}",
-        route.id
-    );
-    let is_conflict = route.selects_nodes && code == Code::Usage;
-    Err(Refusal { status: if is_conflict { StatusCode::CONFLICT } else { code.status() }, error })
+/// The only part of a request's path that is compiled once for each operation.
+fn decode<O: Operation>(arguments: &mut Arguments) -> Result<Handler, Error> {
+    let operation = O::decode(arguments)?;
+    Ok(Box::new(|context| Box::pin(async { operation.run(context).await.map(Answer::into_reply) })))
 }
 
 /// Checks that the client may use `route`, and takes the parameters that all routes have.

@@ -75,7 +75,7 @@ async fn answer(
     let is_from_owner = connection.is_from_owner;
     let headers = headers(&parts, is_from_owner);
     let patience = headers.patience();
-    let (head, reply) = (entry.run)(served, Incoming { arguments, headers, is_from_owner }).await?;
+    let (head, reply) = entry.run(served, Incoming { arguments, headers, is_from_owner }).await?;
     let body = match reply {
         _ if head.status == StatusCode::NOT_MODIFIED => ().into_response(),
         Reply::One(json) => ([(CONTENT_TYPE, "application/json")], json).into_response(),

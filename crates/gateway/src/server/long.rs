@@ -240,7 +240,7 @@ impl Requests {
             is_from_owner: self.is_from_owner,
         };
         let (allowed, window) = entry.route.waits.then(|| watch::channel(wire::WINDOW)).unzip();
-        let answer = (entry.run)(self.served.clone(), incoming);
+        let answer = entry.run(self.served.clone(), incoming);
         let out = self.out.clone();
         let room = (entry.route.method == Method::GET).then(|| Arc::clone(&self.unsent));
         let unanswered = self.unanswered.upgrade();

@@ -15,7 +15,7 @@ use axum::http::{HeaderValue, Method, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use http_body_util::{BodyExt, Limited};
 use subtle::ConstantTimeEq;
 use tokio::net::TcpListener;
@@ -97,13 +97,25 @@ impl Loopback {
 
     /// Answers requests. Dropping the future closes all connections.
     pub async fn serve(self, served: Served) {
-        let Loopback { listener, fixed, gate, access } = self;
-        let page = http::router(super::page::files(), &served);
-        let beside = fixed.map(|listener| {
-            let router = http::router(Router::new().route("/", get(no_page)), &served);
-            serve_at(listener, router, Gate { address: access.address, ..gate.clone() }, &served)
-        });
-        tokio::join!(serve_at(listener, page, gate, &served), OptionFuture::from(beside));
+        self.serve_boxed(served).await;
+    }
+
+    /// Boxed, so that the server is compiled in this crate and not in its caller.
+    fn serve_boxed(self, served: Served) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Loopback { listener, fixed, gate, access } = self;
+            let page = http::router(super::page::files(), &served);
+            let beside = fixed.map(|listener| {
+                let router = http::router(Router::new().route("/", get(no_page)), &served);
+                serve_at(
+                    listener,
+                    router,
+                    Gate { address: access.address, ..gate.clone() },
+                    &served,
+                )
+            });
+            tokio::join!(serve_at(listener, page, gate, &served), OptionFuture::from(beside));
+        })
     }
 }
 

@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::Router;
+use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
@@ -42,8 +43,15 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Answers the requests that arrive at `listener`. Dropping the future closes all connections.
 pub async fn serve(listener: UnixListener, served: Served) {
-    let accept = || async { Ok(listener.accept().await?.0) };
-    serve_connections(accept, http::router(page::files(), &served), served, true).await;
+    serve_socket(listener, served).await;
+}
+
+/// Boxed, so that the server is compiled in this crate and not in its caller.
+fn serve_socket(listener: UnixListener, served: Served) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let accept = || async { Ok(listener.accept().await?.0) };
+        serve_connections(accept, http::router(page::files(), &served), served, true).await;
+    })
 }
 
 /// What the requests of a connection know about it. Each has it as an extension.

@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::Node;
@@ -47,52 +48,60 @@ impl Mesh {
         written.await.unwrap_or(Err(BackupError::Stopped))
     }
 
-    async fn write_backup(&self, to: PathBuf, keys: Keys) -> Result<Contents, BackupError> {
-        let stopped = |Stopped| BackupError::Stopped;
-        let trust = self.with_node(|task| task.transport.trust()).await.map_err(stopped)?;
-        let folder = trust.folder.clone().ok_or(BackupError::NoStore)?;
-        let failed = |reason: String| BackupError::Io { path: to.clone(), reason };
-        let new = NewFile::named(&to).map_err(|error| failed(error.to_string()))?;
-        let part = new.temporary().to_owned();
-        let pause = self.inner.blobs.shelf.as_ref().map(|shelf| shelf.pause_removal());
-        // The claims come first, so that the backup has all that was written before one was done.
-        let claims = self.inner.leaders.save_claims().await;
-        let own = self.with_node(move |task| task.effects.back_up(part)).await.map_err(stopped)?;
-        let summary = match own.await.unwrap_or(Err(BackupError::Stopped)) {
-            Err(BackupError::Io { reason, .. }) => return Err(failed(reason)),
-            own => own?,
-        };
-        let (messages, was_alone) = self.records_of_others().await.map_err(stopped)?;
-        let note = Note { was_alone, claims };
-        let view = self.with_node(|task| {
-            (Arc::clone(task.node.settings()), task.now, task.node.mesh_time(task.now))
-        });
-        let (settings, now, time) = view.await.map_err(stopped)?;
-        let (node, mesh) = (self.node_id(), self.mesh_id());
-        let file = note.to_file();
-        let contents = Contents::new(node, mesh, summary, &file, keys == Keys::Included);
-        let pack = move || {
-            let files = PackedFiles::gather(&folder, &trust.keypair, mesh, &messages, &file, keys)?;
-            files.add_to(new.temporary()).map_err(io::Error::other)?;
-            drop(files);
-            // The running node has gone on since, so only this one knows what the backup names.
-            let own = own_records(new.temporary()).map_err(io::Error::other)?;
-            let signer = Box::new(Arc::clone(&trust.keypair));
-            let restored = Node::restoring(settings, signer, own, messages, 0, now);
-            io::Result::Ok((new, needed_contents(&restored, time, note.claims.as_ref())))
-        };
-        let finish = async {
-            let (new, needed) = blocking(pack).await?;
-            let (new, head) = self.add_files(new, to.clone(), needed, pause).await?;
-            blocking(move || new.finish()).await.map(|()| head)
-        };
-        match finish.await {
-            Ok(head) => Ok(contents.with_files(head)),
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                Err(BackupError::Exists { path: to })
+    fn write_backup(
+        &self,
+        to: PathBuf,
+        keys: Keys,
+    ) -> BoxFuture<'_, Result<Contents, BackupError>> {
+        Box::pin(async move {
+            let stopped = |Stopped| BackupError::Stopped;
+            let trust = self.with_node(|task| task.transport.trust()).await.map_err(stopped)?;
+            let folder = trust.folder.clone().ok_or(BackupError::NoStore)?;
+            let failed = |reason: String| BackupError::Io { path: to.clone(), reason };
+            let new = NewFile::named(&to).map_err(|error| failed(error.to_string()))?;
+            let part = new.temporary().to_owned();
+            let pause = self.inner.blobs.shelf.as_ref().map(|shelf| shelf.pause_removal());
+            // The claims come first, so that the backup has all that was written before one was done.
+            let claims = self.inner.leaders.save_claims().await;
+            let own =
+                self.with_node(move |task| task.effects.back_up(part)).await.map_err(stopped)?;
+            let summary = match own.await.unwrap_or(Err(BackupError::Stopped)) {
+                Err(BackupError::Io { reason, .. }) => return Err(failed(reason)),
+                own => own?,
+            };
+            let (messages, was_alone) = self.records_of_others().await.map_err(stopped)?;
+            let note = Note { was_alone, claims };
+            let view = self.with_node(|task| {
+                (Arc::clone(task.node.settings()), task.now, task.node.mesh_time(task.now))
+            });
+            let (settings, now, time) = view.await.map_err(stopped)?;
+            let (node, mesh) = (self.node_id(), self.mesh_id());
+            let file = note.to_file();
+            let contents = Contents::new(node, mesh, summary, &file, keys == Keys::Included);
+            let pack = move || {
+                let files =
+                    PackedFiles::gather(&folder, &trust.keypair, mesh, &messages, &file, keys)?;
+                files.add_to(new.temporary()).map_err(io::Error::other)?;
+                drop(files);
+                // The running node has gone on since, so only this one knows what the backup names.
+                let own = own_records(new.temporary()).map_err(io::Error::other)?;
+                let signer = Box::new(Arc::clone(&trust.keypair));
+                let restored = Node::restoring(settings, signer, own, messages, 0, now);
+                io::Result::Ok((new, needed_contents(&restored, time, note.claims.as_ref())))
+            };
+            let finish = async {
+                let (new, needed) = blocking(pack).await?;
+                let (new, head) = self.add_files(new, to.clone(), needed, pause).await?;
+                blocking(move || new.finish()).await.map(|()| head)
+            };
+            match finish.await {
+                Ok(head) => Ok(contents.with_files(head)),
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                    Err(BackupError::Exists { path: to })
+                }
+                Err(error) => Err(failed(error.to_string())),
             }
-            Err(error) => Err(failed(error.to_string())),
-        }
+        })
     }
 
     /// The messages with all that this node holds of others, and whether it is the only member.

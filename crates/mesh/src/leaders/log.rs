@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
 
+use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::identity::Scope;
 use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{
@@ -248,22 +249,24 @@ impl Log {
         lock(&self.state)
     }
 
-    pub(super) async fn write(
+    pub(super) fn write(
         &self,
         remove: Range<u64>,
         insert: Vec<(u64, Vec<u8>)>,
-    ) -> io::Result<()> {
-        let change = move |transaction: &WriteTransaction| {
-            let mut rows = transaction.open_table(ROWS)?;
-            if !remove.is_empty() {
-                rows.retain_in(remove, |_, _| false)?;
-            }
-            for (key, value) in insert {
-                rows.insert(key, &value[..])?;
-            }
-            Ok(false)
-        };
-        self.commit(change).await.map(drop)
+    ) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            let change = move |transaction: &WriteTransaction| {
+                let mut rows = transaction.open_table(ROWS)?;
+                if !remove.is_empty() {
+                    rows.retain_in(remove, |_, _| false)?;
+                }
+                for (key, value) in insert {
+                    rows.insert(key, &value[..])?;
+                }
+                Ok(false)
+            };
+            self.commit(change).await.map(drop)
+        })
     }
 
     /// Makes a change durable, and returns what it does. Without a data folder, that is false.

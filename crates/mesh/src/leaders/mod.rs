@@ -43,6 +43,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::config::{OutOfRange, Settings};
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::messages::Input;
@@ -340,18 +341,24 @@ impl Leaders {
         lock(&self.voters)[scope as usize].clone()
     }
 
-    async fn start_voter(&self, log: Log, tasks: &mut JoinSet<()>) -> io::Result<Arc<Voter>> {
-        let scope = log.owner.group.scope();
-        let (stop, stops) = mpsc::channel(MAX_STOPS);
-        let (voter, proposed) = Voter::new(Arc::clone(&self.context), log, stop).await?;
-        tasks.spawn(Arc::clone(&voter).keep_time());
-        tasks.spawn(Arc::clone(&voter).write_batches(proposed));
-        tasks.spawn(duties::announce_and_tick(Arc::clone(&voter)));
-        tasks.spawn(recruiter::recruit(Arc::clone(&voter), stops));
-        tasks.spawn(snapshots::take_when_due(Arc::clone(&voter)));
-        tasks.spawn(repair::watch(Arc::clone(&voter)));
-        lock(&self.voters)[scope as usize] = Some(Arc::clone(&voter));
-        Ok(voter)
+    fn start_voter<'a>(
+        &'a self,
+        log: Log,
+        tasks: &'a mut JoinSet<()>,
+    ) -> BoxFuture<'a, io::Result<Arc<Voter>>> {
+        Box::pin(async move {
+            let scope = log.owner.group.scope();
+            let (stop, stops) = mpsc::channel(MAX_STOPS);
+            let (voter, proposed) = Voter::new(Arc::clone(&self.context), log, stop).await?;
+            tasks.spawn(Arc::clone(&voter).keep_time());
+            tasks.spawn(Arc::clone(&voter).write_batches(proposed));
+            tasks.spawn(duties::announce_and_tick(Arc::clone(&voter)));
+            tasks.spawn(recruiter::recruit(Arc::clone(&voter), stops));
+            tasks.spawn(snapshots::take_when_due(Arc::clone(&voter)));
+            tasks.spawn(repair::watch(Arc::clone(&voter)));
+            lock(&self.voters)[scope as usize] = Some(Arc::clone(&voter));
+            Ok(voter)
+        })
     }
 
     async fn stop_voter(&self, scope: Scope, tasks: &mut JoinSet<()>) {

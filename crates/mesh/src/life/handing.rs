@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::mail::{Draft, Mail, MailId};
 use knhk_mesh_core::membership::Presence;
@@ -119,26 +120,28 @@ fn queued(node: &Node) -> BTreeMap<NodeId, Vec<Mail>> {
 
 /// Hands over as much as possible. The node can go on afterwards: a receiver takes a message
 /// once, also if it comes both ways. Returns `None` if the node has stopped.
-pub(crate) async fn hand_over(handle: &NodeHandle) -> Option<Handover> {
-    let mut handover = Handover::default();
-    hand_records(handle, &mut handover).await?;
-    hand_mail(handle, &mut handover).await?;
-    handle
-        .with_node(move |task| {
-            let is_ready = task.node.status(task.now).phase == Phase::Ready;
-            let node = &*task.node;
-            let me = node.id();
-            let others = Vec::from_iter(members(node).into_iter().skip(1).map(|(id, _)| id));
-            handover.is_last = others.iter().all(|other| node.is_ephemeral(other));
-            let is_needed = !handover.is_last && node.presence(&me) != Some(Presence::Gone);
-            handover.is_unheard = is_needed && (!is_ready || keepers(node).is_empty());
-            handover.was_last_inviter = !handover.is_last
-                && task.transport.trust().pass().is_some_and(|pass| pass.terms().inviter)
-                && others.iter().all(|other| addresses_of_inviter(node, other).is_none());
-            handover.mail_unread = node.inbox().agents().values().sum();
-            handover
-        })
-        .await
+pub(crate) fn hand_over(handle: &NodeHandle) -> BoxFuture<'_, Option<Handover>> {
+    Box::pin(async move {
+        let mut handover = Handover::default();
+        hand_records(handle, &mut handover).await?;
+        hand_mail(handle, &mut handover).await?;
+        handle
+            .with_node(move |task| {
+                let is_ready = task.node.status(task.now).phase == Phase::Ready;
+                let node = &*task.node;
+                let me = node.id();
+                let others = Vec::from_iter(members(node).into_iter().skip(1).map(|(id, _)| id));
+                handover.is_last = others.iter().all(|other| node.is_ephemeral(other));
+                let is_needed = !handover.is_last && node.presence(&me) != Some(Presence::Gone);
+                handover.is_unheard = is_needed && (!is_ready || keepers(node).is_empty());
+                handover.was_last_inviter = !handover.is_last
+                    && task.transport.trust().pass().is_some_and(|pass| pass.terms().inviter)
+                    && others.iter().all(|other| addresses_of_inviter(node, other).is_none());
+                handover.mail_unread = node.inbox().agents().values().sum();
+                handover
+            })
+            .await
+    })
 }
 
 /// Waits until lasting members hold what this node holds.

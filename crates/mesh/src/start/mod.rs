@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::config::{self, Admission, Config};
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Scope, Signer};
 use knhk_mesh_core::messages::Call;
@@ -97,49 +98,53 @@ struct Start {
 }
 
 /// Starts a node. `open_store` opens its store if there is a data folder.
-pub(crate) async fn node(
+pub(crate) fn node(
     mut options: MeshBuilder,
     open_store: OpenStore,
-) -> Result<Running, JoinError> {
-    options.check()?;
-    let drawn = || getrandom::u64().map_err(|e| JoinError::Randomness(e.to_string()));
-    let random = options.random_seed.map_or_else(drawn, Ok)?;
-    let secret = options.secret.clone();
-    if let Some(secret) = &secret {
-        fleet::adopt(&mut options, secret).await?;
-    }
-    let identity = std::mem::take(&mut options.identity);
-    let key = open_key(identity, options.data_dir.clone()).await?;
-    let keypair = Arc::new(key.keypair);
-    if let Some(folder) = options.data_dir.clone() {
-        let (keypair, mesh) = (Arc::clone(&keypair), options.config.genesis.mesh_id());
-        blocking(move || data_folder::check(&folder, &keypair, mesh)).await?;
-    }
-    let new_key = key.made || key.unused.is_some();
-    let is_admitted = fleet::redeem(&mut options, &keypair).await?;
-    let (options, joined, gate) = legacy::become_member(options, &keypair, new_key).await?;
-    let founder = joined.operator.clone().filter(|_| joined.has_founded);
-    let start = Start { keypair, new_key, unused_key: key.unused, random, founder, gate };
-    let has_pass = matches!(options.credentials, Credentials::Membership(_));
-    let mut running = launch(options, start, joined.operator, open_store).await?;
-    running.leaders.is_of_fleet.store(secret.is_some(), Ordering::Relaxed);
-    if has_pass {
-        running.tasks.spawn(fleet::receive_applications(running.handle.clone(), secret.is_some()));
-    }
-    if let Some((Some(first), until)) = secret.map(|it| (it.first_group, it.founding_ends)) {
-        running.tasks.spawn(Arc::clone(&running.leaders).start_first(first, until));
-    }
-    if joined.has_founded {
-        match running.leaders.init(None).await {
-            Ok(()) | Err(FoundError::Exists) => {}
-            Err(why) => return Err(why.into()),
+) -> BoxFuture<'static, Result<Running, JoinError>> {
+    Box::pin(async move {
+        options.check()?;
+        let drawn = || getrandom::u64().map_err(|e| JoinError::Randomness(e.to_string()));
+        let random = options.random_seed.map_or_else(drawn, Ok)?;
+        let secret = options.secret.clone();
+        if let Some(secret) = &secret {
+            fleet::adopt(&mut options, secret).await?;
         }
-    }
-    if joined.is_new || is_admitted {
-        let ask = || running.handle.with_node(|task| task.node.has_joined(task.now));
-        membership::until_member(|| async { ask().await.unwrap_or(true) }).await;
-    }
-    Ok(running)
+        let identity = std::mem::take(&mut options.identity);
+        let key = open_key(identity, options.data_dir.clone()).await?;
+        let keypair = Arc::new(key.keypair);
+        if let Some(folder) = options.data_dir.clone() {
+            let (keypair, mesh) = (Arc::clone(&keypair), options.config.genesis.mesh_id());
+            blocking(move || data_folder::check(&folder, &keypair, mesh)).await?;
+        }
+        let new_key = key.made || key.unused.is_some();
+        let is_admitted = fleet::redeem(&mut options, &keypair).await?;
+        let (options, joined, gate) = legacy::become_member(options, &keypair, new_key).await?;
+        let founder = joined.operator.clone().filter(|_| joined.has_founded);
+        let start = Start { keypair, new_key, unused_key: key.unused, random, founder, gate };
+        let has_pass = matches!(options.credentials, Credentials::Membership(_));
+        let mut running = launch(options, start, joined.operator, open_store).await?;
+        running.leaders.is_of_fleet.store(secret.is_some(), Ordering::Relaxed);
+        if has_pass {
+            running
+                .tasks
+                .spawn(fleet::receive_applications(running.handle.clone(), secret.is_some()));
+        }
+        if let Some((Some(first), until)) = secret.map(|it| (it.first_group, it.founding_ends)) {
+            running.tasks.spawn(Arc::clone(&running.leaders).start_first(first, until));
+        }
+        if joined.has_founded {
+            match running.leaders.init(None).await {
+                Ok(()) | Err(FoundError::Exists) => {}
+                Err(why) => return Err(why.into()),
+            }
+        }
+        if joined.is_new || is_admitted {
+            let ask = || running.handle.with_node(|task| task.node.has_joined(task.now));
+            membership::until_member(|| async { ask().await.unwrap_or(true) }).await;
+        }
+        Ok(running)
+    })
 }
 
 /// Opens the files and the socket of a member, and starts its tasks.
