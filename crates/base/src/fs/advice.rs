@@ -1,5 +1,5 @@
-//! What to do about a file of a data folder that is damaged or newer. The library's errors, the
-//! start of the command and `doctor` all give this advice.
+//! Advice for a file in a data folder that is damaged or was written by a newer release. The
+//! library's errors, the start of a node and `doctor` share these texts.
 
 use std::path::Path;
 

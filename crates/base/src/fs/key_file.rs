@@ -1,6 +1,6 @@
-//! The file that holds a node's secret key: a comment and one line of base32. It is created for its
-//! owner only, and refused if others may read it. The comment has the number of the format, and the
-//! id of the key, which is its check. A file with only the line of the key is accepted as well.
+//! The file that holds a node's secret key: comments and one line of base32. It is created for its
+//! owner only, and refused if others may read it. The comments hold the format version and the node
+//! id, which serves as a checksum. A file with only the key line is accepted as well.
 //!
 //! A node that lost its data folder gets its records back from its peers before it writes. A new
 //! key has no records, and the first node of a mesh has no peers. A second file, `node.key.unused`,
@@ -19,10 +19,10 @@ use super::{StoreError, text_file};
 
 /// Name of the key file inside a data folder.
 pub const KEY_FILE: &str = "node.key";
-/// More than any key file has.
+/// The read limit; no valid key file is this long.
 const MAX_BYTES: u64 = 4_096;
 const SECRET_BYTES: usize = 32;
-/// The beginning of the line with the id.
+/// The prefix of the comment line with the node id.
 const IDENTITY: &str = "# knhk-mesh identity of node ";
 /// Suffix of the file that marks a key as unused.
 const UNUSED: &str = ".unused";
@@ -150,7 +150,7 @@ pub fn load(path: &Path) -> Result<Keypair, KeyFileError> {
     let mut text = Vec::new();
     file.take(MAX_BYTES).read_to_end(&mut text).map_err(failed)?;
     let keypair = parse(&text);
-    let keypair = keypair.filter(|keypair| is_named(&text, &keypair.node_id()));
+    let keypair = keypair.filter(|keypair| matches_comment(&text, &keypair.node_id()));
     let format = text_file::format_in(&text);
     wipe(&mut text);
     if let Some(found) = format.filter(|found| text_file::is_newer(*found, keypair.is_some())) {
@@ -164,7 +164,7 @@ pub fn load(path: &Path) -> Result<Keypair, KeyFileError> {
 
 /// Whether the comment names `node`, or no node at all. Another key has an entirely different id,
 /// so if half of the id is right, only the comment is damaged.
-fn is_named(text: &[u8], node: &NodeId) -> bool {
+fn matches_comment(text: &[u8], node: &NodeId) -> bool {
     let node = node.to_string();
     let mut lines = text.split(|byte| *byte == b'\n');
     lines.find_map(|line| line.strip_prefix(IDENTITY.as_bytes())).is_none_or(|named| {
@@ -211,7 +211,7 @@ fn parse(text: &[u8]) -> Option<Keypair> {
     keypair.filter(|_| whole)
 }
 
-/// The content of the file of `keypair`.
+/// The text of the key file for `keypair`.
 pub fn text_of(keypair: &Keypair) -> Vec<u8> {
     let (node, format) = (keypair.node_id(), text_file::head());
     let head = format!("{IDENTITY}{node}\n{format}# Secret: whoever reads it is the node.\n");

@@ -1,5 +1,5 @@
-//! What all files of a data folder share: how they are written, how their formats are marked, and
-//! what to do if one is damaged.
+//! Helpers for the files of a data folder: atomic writes, format versions, checksums, and the
+//! advice for a damaged file.
 
 pub mod advice;
 pub mod key_file;
@@ -67,7 +67,7 @@ fn other_version(path: &Path, found: u64, known: u64) -> String {
     )
 }
 
-/// Runs what takes long, like the use of a disk, outside the workers of the runtime.
+/// Runs blocking work, such as disk I/O, on tokio's blocking thread pool.
 pub async fn blocking<T: Send + 'static>(function: impl FnOnce() -> T + Send + 'static) -> T {
     let function: Box<dyn FnOnce() -> T + Send> = Box::new(function);
     match tokio::task::spawn_blocking(function).await {

@@ -1,6 +1,5 @@
-//! Files that are created completely or not at all. A file is written under a temporary name and
-//! gets its own name when it is complete. The temporary name is random, so a file that a killed
-//! process left behind causes no conflict.
+//! Atomic file creation: a file is written under a temporary name, and gets its final name when it
+//! is complete. The temporary name is random, so a leftover of a killed process causes no conflict.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -32,11 +31,12 @@ impl NewFile {
         Ok(NewFile { temporary: temporary.into(), name: name.into() })
     }
 
+    /// The temporary path.
     pub fn temporary(&self) -> &Path {
         &self.temporary
     }
 
-    /// Gives the file its name, and makes both durable.
+    /// Gives the file its final name, and syncs the file and its folder.
     ///
     /// # Errors
     /// [`io::ErrorKind::AlreadyExists`] if there is a file of that name; it is not overwritten.
@@ -54,7 +54,7 @@ impl Drop for NewFile {
     }
 }
 
-/// Replaces the content of the file at `path`, or creates it. It is durable on return.
+/// Atomically and durably replaces or creates the file at `path`.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let (new, mut file) = NewFile::create(path)?;
     file.write_all(bytes)?;
@@ -75,7 +75,7 @@ pub fn read(path: &Path, max: u64) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(bytes))
 }
 
-/// Makes the names in the folder of `path` durable.
+/// Syncs the folder that contains `path`, which makes creations, renames and deletions durable.
 pub fn sync_folder_of(path: &Path) -> io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     File::open(folder.unwrap_or(Path::new(".")))?.sync_all()

@@ -1,5 +1,5 @@
-//! The frame of a text file, with the number of its format and a check. Both are comments, so
-//! people can still edit the file.
+//! Text files with a format version in the first line and a checksum in the last. Both lines are
+//! comments, so people can still edit the file.
 //!
 //! ```text
 //!   # knhk-mesh format 1
@@ -15,18 +15,18 @@ use sha2::{Digest as _, Sha256};
 
 use super::new_file;
 
-/// The format of all text files so far, and of those without a frame.
+/// The current format version. Files without a header have it too.
 pub const FORMAT: u32 = 1;
-/// Only in a content of up to this size is a flipped bit searched for.
+/// The maximum content size that is searched for a flipped bit.
 const MAX_SEARCHED: usize = 1_024;
 const HEAD: &str = "# knhk-mesh format ";
 const END: &str = "# end, check ";
 
-/// What the frame says about a file.
+/// The result of verifying a file's header and checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Condition {
-    /// It is as it was written, or it has no frame.
+    /// It is unchanged, or has neither header nor checksum.
     Intact,
     /// It was edited or damaged.
     Changed,
@@ -35,11 +35,11 @@ pub enum Condition {
     Flipped,
     /// Its end is missing.
     Cut,
-    /// It has this format.
+    /// It has this newer format version.
     Newer(u32),
 }
 
-/// Replaces the file at `path` at once. `content` has to consist of whole lines.
+/// Atomically replaces the file at `path`. `content` must consist of whole lines.
 ///
 /// # Errors
 /// The system's error.
@@ -48,7 +48,7 @@ pub fn write(path: &Path, content: &str) -> io::Result<()> {
     new_file::replace(path, text.as_bytes())
 }
 
-/// Returns `text` without the lines of the frame, wherever an editor has left them.
+/// Returns `text` without the header and checksum lines, wherever an editor has left them.
 #[must_use]
 pub fn content(text: &str) -> String {
     let lines = text.split_inclusive('\n');
@@ -60,17 +60,17 @@ pub fn content(text: &str) -> String {
     content
 }
 
-/// In a file that is [`Condition::Flipped`], the place of the byte that differs and its old value.
+/// For a [`Condition::Flipped`] file: the offset of the changed byte, and its original value.
 #[must_use]
 pub fn flipped_byte(bytes: &[u8]) -> Option<(usize, u8)> {
     let (start, content) = framed(bytes).filter(|(_, content)| content.len() <= MAX_SEARCHED)?;
     (0..8 * content.len()).find_map(|bit| {
         let at = bit / 8;
-        let mut mended = content.to_vec();
-        mended[at] ^= 1 << (bit % 8);
-        let is_other_digit = content[at].is_ascii_digit() && mended[at].is_ascii_digit();
-        let fits = !is_other_digit && bytes.ends_with(end(&mended).as_bytes());
-        fits.then(|| (start + at, mended[at]))
+        let mut repaired = content.to_vec();
+        repaired[at] ^= 1 << (bit % 8);
+        let is_other_digit = content[at].is_ascii_digit() && repaired[at].is_ascii_digit();
+        let fits = !is_other_digit && bytes.ends_with(end(&repaired).as_bytes());
+        fits.then(|| (start + at, repaired[at]))
     })
 }
 
@@ -78,14 +78,14 @@ fn end_at(bytes: &[u8]) -> Option<usize> {
     bytes.windows(END.len()).rposition(|window| window == END.as_bytes())
 }
 
-/// What is between the first line and the check, and where it begins.
+/// The offset and the bytes of the content between the header and the checksum.
 fn framed(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let before = &bytes[..end_at(bytes)?];
     let start = before.iter().position(|byte| *byte == b'\n')? + 1;
     Some((start, &before[start..]))
 }
 
-/// Compares the bytes of a file with its frame.
+/// Verifies the header and the checksum of a file.
 #[must_use]
 pub fn condition(bytes: &[u8]) -> Condition {
     let format = format_in(bytes);
@@ -102,20 +102,20 @@ pub fn condition(bytes: &[u8]) -> Condition {
     }
 }
 
-/// The line with the number of the format.
+/// The header line.
 pub(crate) fn head() -> String {
     format!("{HEAD}{FORMAT}\n")
 }
 
-/// The number in that line, if the file has it.
+/// The format version in the header, if there is one.
 pub fn format_in(bytes: &[u8]) -> Option<u32> {
     let mut lines = bytes.split(|byte| *byte == b'\n');
     let number = lines.find_map(|line| line.strip_prefix(HEAD.as_bytes()))?;
     str::from_utf8(number).ok()?.trim().parse().ok()
 }
 
-/// Whether a file that names the format `found` is newer. If its content passes the check of this
-/// format and the number differs in one bit, that bit was flipped.
+/// Whether the version `found` is really newer. If the checksum is valid for the current format and
+/// the version differs in one bit, that bit was flipped.
 pub(crate) const fn is_newer(found: u32, is_checked: bool) -> bool {
     found > FORMAT && !(is_checked && (found ^ FORMAT).is_power_of_two())
 }
