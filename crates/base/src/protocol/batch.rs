@@ -1,5 +1,5 @@
-//! The encoding of batches, which are messages that travel together on a stream, in a datagram or
-//! over TCP.
+//! The wire format of a batch: messages of one lane that are sent together on a QUIC stream, in a
+//! datagram or over TCP.
 //!
 //! ```text
 //! byte 0   low 4 bits: version (1); bit 7: body is zstd; other bits: 0
@@ -8,9 +8,8 @@
 //! byte 6   body: (u32 LE length, message)*, or one zstd frame of it
 //! ```
 //!
-//! The header has the length, because a QUIC stream that its sender dropped looks complete. A
-//! stream has to hold exactly one batch. Every allocation is bounded by the number of bytes that
-//! arrived.
+//! The header carries the length, because a QUIC stream that its sender dropped looks complete. A
+//! stream must hold exactly one batch. Every allocation is bounded by the number of bytes received.
 
 use std::cell::RefCell;
 
@@ -25,16 +24,16 @@ pub const MAX_MESSAGE_BYTES: usize = knhk_mesh_core::security::MAX_MESSAGE;
 /// Largest body in bytes, as sent and after decompression. The largest message fits. A peer can
 /// leave one unfinished body on each stream.
 pub const MAX_BODY_BYTES: usize = 320 << 10;
-/// Most messages in one batch.
+/// The maximum number of messages in a batch.
 pub const MAX_MESSAGES: usize = 128;
-/// Most decompressed bytes for each byte received.
+/// The maximum compression ratio, which guards against decompression bombs.
 pub const MAX_RATIO: usize = 64;
 
 const VERSION: u8 = 1;
 const VERSION_BITS: u8 = 0x0f;
 const ZSTD_BIT: u8 = 0x80;
 const LENGTH_BYTES: usize = 4;
-/// A body of this size fits into one packet.
+/// Smaller bodies fit into one packet, so they are not compressed.
 const COMPRESS_ABOVE_BYTES: usize = 1_200;
 const ZSTD_LEVEL: i32 = 1;
 
@@ -118,7 +117,7 @@ pub fn encode(lane: Lane, messages: &[Bytes], compress: bool) -> Bytes {
     if !compress || is_range || body_bytes <= COMPRESS_ABOVE_BYTES {
         return encode_plain(lane, messages, body_bytes).into();
     }
-    LAST.with_borrow_mut(|last| match last {
+    LAST_BATCH.with_borrow_mut(|last| match last {
         Some((of, sent, bytes)) if *of == lane && sent == messages => bytes.clone(),
         _ => {
             let plain = encode_plain(lane, messages, body_bytes);
@@ -179,16 +178,16 @@ fn split(body: &Bytes) -> Result<Vec<Bytes>, BatchError> {
 
 thread_local! {
     // It takes longer to create a zstd context than to compress a batch.
-    static PACKER: RefCell<Option<Compressor<'static>>> = const { RefCell::new(None) };
-    static UNPACKER: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
+    static COMPRESSOR: RefCell<Option<Compressor<'static>>> = const { RefCell::new(None) };
+    static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
     // A node sends the same batch over many links, and compresses it once.
-    static LAST: RefCell<Option<(Lane, Vec<Bytes>, Bytes)>> = const { RefCell::new(None) };
+    static LAST_BATCH: RefCell<Option<(Lane, Vec<Bytes>, Bytes)>> = const { RefCell::new(None) };
 }
 
-/// The compressed form of a batch, if it is worth it.
+/// The compressed batch, or `None` if compression does not pay.
 fn compressed(lane: Lane, plain: &[u8]) -> Option<Vec<u8>> {
     let body = &plain[HEADER_BYTES..];
-    let packed = PACKER.with_borrow_mut(|packer| {
+    let packed = COMPRESSOR.with_borrow_mut(|packer| {
         if packer.is_none() {
             *packer = Compressor::new(ZSTD_LEVEL).ok();
         }
@@ -208,7 +207,7 @@ fn decompressed(body: &[u8]) -> Result<Bytes, BatchError> {
     if size > MAX_BODY_BYTES || size > body.len().saturating_mul(MAX_RATIO) {
         return Err(BatchError::Oversize);
     }
-    UNPACKER.with_borrow_mut(|unpacker| {
+    DECOMPRESSOR.with_borrow_mut(|unpacker| {
         if unpacker.is_none() {
             *unpacker = Decompressor::new().ok();
         }

@@ -1,9 +1,9 @@
-//! What nodes send each other about files. These messages travel in batches like those of core, but
-//! never reach the node's task. Numbers are little-endian.
+//! The messages of file transfer. They travel in batches like those of core, but bypass the node
+//! task. Numbers are little-endian.
 //!
 //! ```text
-//! request   0xf0, u64 id, content (41), u8 what, then a u32 range or the name of the file
-//! reply     0xf1, u64 id, u8 what, then a range with its proof, a u32 or nothing
+//! request   0xf0, u64 id, content (41), u8 kind, then a u32 range or the name of the file
+//! reply     0xf1, u64 id, u8 kind, then a range with its proof, a u32 or nothing
 //! content   u8 scope (plus 2 if it belongs to tasks), BLAKE3 hash (32), u64 size
 //! ```
 
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use knhk_mesh_core::identity::{NodeId, Scope};
 
-/// The keys of the catalogue of files begin like this. It is not UTF-8.
+/// The key prefix of the file catalogue. It is not valid UTF-8.
 pub const CATALOGUE: &[u8] = b"\xff\xfeknhk\x00";
 /// The longest name of a file in bytes.
 pub const MAX_FILE_NAME: usize = 240;
@@ -29,23 +29,29 @@ pub fn is_reserved(key: &[u8]) -> bool {
     key.starts_with(CATALOGUE)
 }
 
-/// Whether `message` is a reply, which is not worth compressing on the thread that serves links.
+/// Whether `message` is a reply. Replies carry file data, which would take too long to compress on
+/// the thread that serves the links.
 pub(super) fn is_reply(message: &[u8]) -> bool {
     message.first() == Some(&REPLY)
 }
 
-/// The bytes of a file, whatever its name. The scope is part of this, so that a name in one scope
-/// cannot give access to the bytes of another.
+/// The content address of a blob. It includes the scope, so that a name in one scope cannot give
+/// access to the bytes of another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Content {
-    /// Whether tasks refer to it, instead of names in the catalogue. Since version 3.
+    /// Whether it is the body, result or log of a task, not a file in the catalogue. Since protocol
+    /// version 3.
     pub of_task: bool,
+    /// The scope whose nodes may read it.
     pub scope: Scope,
+    /// The BLAKE3 hash.
     pub hash: [u8; 32],
+    /// The size in bytes.
     pub size: u64,
 }
 
 impl Content {
+    /// The encoded length in bytes.
     pub const LEN: usize = 41;
 
     /// Returns `None` if no file can have this hash and size.
@@ -55,12 +61,13 @@ impl Content {
         is_possible.then_some(Content { of_task: false, scope, hash, size })
     }
 
+    /// Encodes it in [`Content::LEN`] bytes.
     pub fn encode(&self) -> Vec<u8> {
         let kind = self.scope as u8 + 2 * u8::from(self.of_task);
         [&[kind][..], &self.hash, &self.size.to_le_bytes()].concat()
     }
 
-    /// Reads the start of `bytes`, and also returns the rest.
+    /// Decodes the start of `bytes`, and also returns the rest.
     pub fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (kind, rest) = bytes.split_first().filter(|(kind, _)| **kind < 4)?;
         let (hash, rest) = rest.split_first_chunk()?;
@@ -70,11 +77,12 @@ impl Content {
         Some((Content { of_task: *kind >= 2, ..content }, rest))
     }
 
-    /// Its [`StoredName`] at `node`. `stem` is `tasks/QUEUE/PURPOSE`.
+    /// Formats its [`StoredName`] at `node`. `stem` is `tasks/QUEUE/PURPOSE`.
     pub fn stored_name(&self, stem: &str, node: NodeId) -> String {
         format!("{stem}-{}-{}-{}", HEXLOWER.encode(&self.hash), self.size, HEXLOWER.encode(&node.0))
     }
 
+    /// The number of ranges.
     pub const fn ranges(&self) -> u32 {
         self.size.div_ceil(RANGE) as u32
     }
@@ -85,17 +93,20 @@ impl Content {
     }
 }
 
-/// The name by which a task refers to a content: `tasks/QUEUE/PURPOSE-HASH-SIZE-NODE`. It can be
-/// read like the name of a file, but is in no catalogue, so nobody can replace it.
+/// The name by which a task refers to a blob: `tasks/QUEUE/PURPOSE-HASH-SIZE-NODE`. It can be read
+/// like a file, but is not in the catalogue, so nobody can overwrite it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StoredName {
+    /// The BLAKE3 hash.
     pub hash: [u8; 32],
+    /// The size in bytes.
     pub size: u64,
     /// The node that stored it, which readers ask first.
     pub node: NodeId,
 }
 
 impl StoredName {
+    /// Returns `None` if `name` does not have this form.
     pub fn parse(name: &str) -> Option<Self> {
         let bytes = |hex: &str| HEXLOWER.decode(hex.as_bytes()).ok()?.try_into().ok();
         let (_queue, rest) = name.strip_prefix("tasks/")?.split_once('/')?;
@@ -107,33 +118,39 @@ impl StoredName {
         Some(StoredName { hash, size, node: NodeId(bytes(node)?) })
     }
 
+    /// The blob that it names in `scope`.
     pub const fn content(&self, scope: Scope) -> Content {
         Content { of_task: true, scope, hash: self.hash, size: self.size }
     }
 }
 
-/// What a node asks about a content.
+/// A request about a blob.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Ask {
     /// Send this range.
     Range(u32),
-    /// This range was wrong, so check your copy.
+    /// This range failed verification, so check your copy.
     Check(u32),
-    /// Keep a copy of the file with this name, which is empty for the content of a task.
+    /// Replicate the file with this name. The name is empty for the blob of a task.
     Keep(String),
 }
 
-/// Why a node keeps no copy.
+/// Why a node refuses to replicate a blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Declined {
+    /// It has no data folder.
     #[error("has no data folder")]
     NoFolder,
+    /// Its file quota is used up.
     #[error("has no room in its quota for files")]
     Quota,
+    /// Its disk is full or has failed.
     #[error("has a disk that is full or fails")]
     Disk,
+    /// It is leaving the mesh.
     #[error("is leaving")]
     Leaving,
+    /// The download failed.
     #[error("could not fetch it")]
     NotFetched,
 }
@@ -146,37 +163,41 @@ const DECLINED: [Declined; 5] =
 pub enum Reply {
     /// The range with its proof.
     Range(Bytes),
-    /// The node has no such range for the asker.
+    /// The node lacks the range, or the requester may not read it.
     Missing,
-    /// It has a whole copy.
+    /// It has a complete replica.
     Kept,
-    /// It has so many ranges, and fetches the others.
+    /// It has this many ranges, and is fetching the rest.
     Copying(u32),
-    /// It does not know the name yet, or makes too many copies.
+    /// Retry later: it does not know the name yet, or has too many downloads running.
     Later,
+    /// It will not keep a replica.
     Declined(Declined),
 }
 
-/// A message about files. The number links a reply with its request.
+/// A file transfer message. The number is the request id.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Message {
+    /// A request about this blob.
     Request(u64, Content, Ask),
+    /// The reply to the request with this id.
     Reply(u64, Reply),
 }
 
 impl Message {
+    /// Encodes the message.
     pub fn encode(&self) -> Bytes {
         let parts = match self {
             Message::Request(id, content, ask) => {
-                let (what, rest): (u8, &[u8]) = match ask {
+                let (kind, rest): (u8, &[u8]) = match ask {
                     Ask::Range(index) => (0, &index.to_le_bytes()),
                     Ask::Check(index) => (1, &index.to_le_bytes()),
                     Ask::Keep(name) => (2, name.as_bytes()),
                 };
-                [&[REQUEST][..], &id.to_le_bytes(), &content.encode(), &[what], rest].concat()
+                [&[REQUEST][..], &id.to_le_bytes(), &content.encode(), &[kind], rest].concat()
             }
             Message::Reply(id, reply) => {
-                let (what, rest): (u8, &[u8]) = match reply {
+                let (kind, rest): (u8, &[u8]) = match reply {
                     Reply::Range(bytes) => (0, bytes),
                     Reply::Missing => (1, &[]),
                     Reply::Kept => (2, &[]),
@@ -184,7 +205,7 @@ impl Message {
                     Reply::Later => (4, &[]),
                     Reply::Declined(why) => (5 + *why as u8, &[]),
                 };
-                [&[REPLY][..], &id.to_le_bytes(), &[what], rest].concat()
+                [&[REPLY][..], &id.to_le_bytes(), &[kind], rest].concat()
             }
         };
         parts.into()
@@ -253,7 +274,7 @@ mod tests {
         let asks = ["0002000000", "0100000000", "02612f62"].map(|ask| format!("{request}{ask}"));
         let replies = ["0078", "01", "02", "0309000000", "04", "05", "06", "07", "08", "09"];
         let replies = replies.map(|reply| format!("f10200000000000000{reply}"));
-        assert_eq!(Vec::from_iter(samples().iter().map(hex)), [&asks[..], &replies].concat());
+        assert_eq!(samples().iter().map(hex).collect::<Vec<_>>(), [&asks[..], &replies].concat());
     }
 
     #[test]
@@ -261,11 +282,12 @@ mod tests {
         for sample in samples() {
             let bytes = sample.encode();
             assert_eq!(Message::decode(&bytes), Some(sample));
-            for (at, byte) in (0..bytes.len()).flat_map(|at| (0..=255).map(move |it| (at, it))) {
+            for (at, byte) in (0..bytes.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte)))
+            {
                 let mut changed = bytes.to_vec();
                 changed[at] = byte;
                 for changed in [Bytes::from(changed), bytes.slice(..at)] {
-                    assert!(Message::decode(&changed).is_none_or(|it| it.encode() == changed));
+                    assert!(Message::decode(&changed).is_none_or(|read| read.encode() == changed));
                 }
             }
         }

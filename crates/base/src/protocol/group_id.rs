@@ -8,52 +8,56 @@ const DOMAIN: &[u8] = b"knhk-mesh group v1\0";
 /// The public key of a node.
 pub type NodeKey = [u8; 32];
 
-/// Identifies a group. Of two groups of one scope, the greater one replaces the other.
+/// Identifies a Raft group. Of two groups in one scope, the one with the greater id wins.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct GroupId {
+    /// Incremented by each recovery.
     pub epoch: u16,
-    /// Its upper half is the start of the founder's key, except in groups of release 0.1.0.
+    /// The upper 32 bits are the start of the founder's key, except in groups of release 0.1.0.
     pub random: u64,
-    /// Empty for the group of the mesh.
+    /// The region; empty for the mesh-wide group.
     pub region: String,
-    /// By the operator's key, if the mesh has one. The group of the mesh passes its own on to the
-    /// groups that it founds.
+    /// The operator's signature, if the mesh has an operator. Regional groups inherit the signature
+    /// of the mesh-wide group that founds them.
     pub signature: Vec<u8>,
 }
 
 impl GroupId {
     /// The id of a new group, which is not signed yet.
     pub fn new(epoch: u16, region: String, founder: NodeKey, random: u64) -> Self {
-        let random = Self::mark_of(founder) << 32 | random >> 32;
+        let random = Self::key_prefix(founder) << 32 | random >> 32;
         GroupId { epoch, random, region, signature: Vec::new() }
     }
 
-    fn mark_of([a, b, c, d, ..]: NodeKey) -> u64 {
+    fn key_prefix([a, b, c, d, ..]: NodeKey) -> u64 {
         u32::from_be_bytes([a, b, c, d]).into()
     }
 
-    /// Whether `node` began this group, or the group of the mesh that founded it.
+    /// Whether `node` founded this group, or the mesh-wide group that founded it.
     pub fn was_founded_by(&self, node: NodeKey) -> bool {
-        self.random >> 32 == Self::mark_of(node)
+        self.random >> 32 == Self::key_prefix(node)
     }
 
+    /// Whether the group is mesh-wide or regional.
     pub const fn scope(&self) -> Scope {
         if self.region.is_empty() { Scope::Mesh } else { Scope::Region }
     }
 
-    fn statement(&self, mesh: &MeshId, region: &str) -> Vec<u8> {
+    fn signed_bytes(&self, mesh: &MeshId, region: &str) -> Vec<u8> {
         let fields = (mesh.0, self.epoch, self.random, region);
         // Encoding fails only for sequences of unknown length, and there are none.
         [DOMAIN, &postcard::to_allocvec(&fields).unwrap_or_default()].concat()
     }
 
+    /// Signs the id with the operator's key.
     pub fn sign(&mut self, mesh: &MeshId, operator: &Keypair) {
-        self.signature = operator.sign(&self.statement(mesh, &self.region)).to_vec();
+        self.signature = operator.sign(&self.signed_bytes(mesh, &self.region)).to_vec();
     }
 
+    /// Whether `operator` signed this id, or that of the mesh-wide group that founded it.
     pub fn is_signed(&self, mesh: &MeshId, operator: &NodeId) -> bool {
         let Ok(signature) = self.signature[..].try_into() else { return false };
-        let covers = |region| operator.has_signed(&self.statement(mesh, region), signature);
+        let covers = |region| operator.has_signed(&self.signed_bytes(mesh, region), signature);
         covers("") || covers(&self.region)
     }
 }
