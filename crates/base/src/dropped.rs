@@ -1,13 +1,13 @@
-//! Logs the errors that no caller can get. What a peer can cause, or what repeats while a fault
-//! lasts, has the level `debug`, so that nobody can flood a log at the default level.
+//! Logging of errors that cannot be returned to a caller. Errors that a peer can cause, or that
+//! repeat while a fault lasts, have the level `debug`, so that nobody can flood the default log.
 
 use std::fmt::Display;
 
-/// Like [`Result::ok`], and logs the error with `what` went wrong.
+/// Like [`Result::ok`], but logs the error with the message `what`.
 pub trait Dropped<T> {
-    /// For a fault of this machine that its operator should know.
+    /// Logs a warning: for a local fault that the operator should know about.
     fn or_warn(self, what: &str) -> Option<T>;
-    /// For what peers can cause, and for what is tried again at once.
+    /// Logs at `debug`: for errors that peers can cause, or that are retried at once.
     fn or_debug(self, what: &str) -> Option<T>;
 }
 

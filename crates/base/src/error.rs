@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-/// How many machines an error names.
-const MOST_NAMED: usize = 10;
+/// The maximum number of machines that an error message lists.
+const MAX_LISTED: usize = 10;
 
 /// The node stopped: `Mesh::leave` or `Mesh::close` was
 /// called.
@@ -16,7 +16,7 @@ pub struct Stopped;
 #[non_exhaustive]
 pub enum VersionError {
     /// Some members do not read the version.
-    #[error("protocol version {needed} needs an upgrade of knhk-mesh on {}", some_of(machines))]
+    #[error("protocol version {needed} needs an upgrade of knhk-mesh on {}", short_list(machines))]
     Outdated {
         /// The version.
         needed: u8,
@@ -34,8 +34,8 @@ pub enum VersionError {
     },
 }
 
-fn some_of(names: &[String]) -> String {
-    let (named, rest) = names.split_at(names.len().min(MOST_NAMED));
+fn short_list(names: &[String]) -> String {
+    let (named, rest) = names.split_at(names.len().min(MAX_LISTED));
     let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
     named.join(", ") + &more
 }

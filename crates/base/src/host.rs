@@ -1,4 +1,4 @@
-//! A host as people write it: a name or an IP address, with or without a port.
+//! Host names and IP addresses, with an optional port.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The port of a node unless somebody has chosen another one.
+/// The default port of a node.
 pub const USUAL_PORT: u16 = 9_000;
 /// The longest name in the DNS.
 const MAX_NAME: usize = 253;
-/// The most addresses of one name that are used.
-const MAX_FOUND: usize = 8;
+/// The maximum number of addresses taken from one DNS lookup.
+const MAX_ADDRESSES: usize = 8;
 /// A lookup that takes longer has failed.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A name or an IP address, and perhaps a port.
+/// A DNS name or an IP address, with an optional port.
 ///
 /// ```
 /// # use knhk_mesh_base::host as knhk_mesh;
@@ -71,7 +71,7 @@ impl Host {
         Some(SocketAddr::new(self.ip()?, self.port?))
     }
 
-    /// The addresses of this host, those of IPv4 first. A name is given to the system's resolver.
+    /// Resolves the host with the system's resolver. IPv4 addresses come first.
     #[doc(hidden)]
     pub async fn look_up(&self) -> Result<Vec<SocketAddr>, String> {
         let lookup = tokio::net::lookup_host((&*self.name, self.port.unwrap_or(USUAL_PORT)));
@@ -82,7 +82,7 @@ impl Host {
         let mut found: Vec<_> = found.map(canonical).filter(|one| is_one_host(*one)).collect();
         found.sort_unstable();
         found.dedup();
-        found.truncate(MAX_FOUND);
+        found.truncate(MAX_ADDRESSES);
         Ok(found)
     }
 }
@@ -141,7 +141,7 @@ impl fmt::Display for Host {
     }
 }
 
-/// Whether `text` is a name for the DNS. One that ends in a number is a mistyped address or a port.
+/// Whether `text` is a DNS name. One that ends in a number is a mistyped address or a port.
 fn is_name(text: &str) -> bool {
     let text = text.strip_suffix('.').unwrap_or(text);
     let is_label = |label: &str| {
@@ -153,7 +153,7 @@ fn is_name(text: &str) -> bool {
     text.len() <= MAX_NAME && text.split('.').all(is_label) && !is_number
 }
 
-/// `address` as IPv4 if it is one. A socket for IPv6 shows such addresses as a part of IPv6.
+/// Converts an IPv4-mapped IPv6 address, as a dual-stack socket reports it, to plain IPv4.
 pub fn canonical(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
         ip @ IpAddr::V4(_) => SocketAddr::new(ip, address.port()),
@@ -161,12 +161,12 @@ pub fn canonical(address: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Whether others can dial `address`: it does not stand for every host or a group of them.
+/// Whether `address` can be dialled: it is neither a wildcard nor multicast, and has a port.
 pub fn is_one_host(address: SocketAddr) -> bool {
     !address.ip().is_unspecified() && !address.ip().is_multicast() && address.port() != 0
 }
 
-/// Whether `ip` means something only on one machine or in one network.
+/// Whether `ip` is valid only inside one machine or one private network.
 pub fn is_private(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => {

@@ -1,4 +1,4 @@
-//! Durations as people type them.
+//! Parsing of durations such as `90s` or `1h30m`.
 
 use std::time::Duration;
 
@@ -46,9 +46,9 @@ fn nanoseconds(text: &str) -> Option<u128> {
         let number = take(&mut rest, |c| c.is_ascii_digit() || c == '.');
         take(&mut rest, char::is_whitespace);
         let word = take(&mut rest, |c| c.is_ascii_alphabetic());
-        let is_it = |words: &str| words.split(' ').any(|one| one.eq_ignore_ascii_case(word));
-        let (_, unit) = UNITS.into_iter().find(|(words, _)| is_it(words))?;
-        // The order refuses slips such as 1h30h.
+        let matches_word = |words: &str| words.split(' ').any(|one| one.eq_ignore_ascii_case(word));
+        let (_, unit) = UNITS.into_iter().find(|(words, _)| matches_word(words))?;
+        // Units must decrease, which catches typos such as 1h30h.
         if word == "M" || unit >= last {
             return None;
         }

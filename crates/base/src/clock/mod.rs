@@ -1,6 +1,6 @@
-//! The two clocks of a node. The node task reads them once for each input, because the core reads
-//! no clock. The monotonic clock is tokio's, which tests can pause. Tests can also set the wall
-//! clock.
+//! The monotonic clock and the wall clock of a node. The node task reads them once for each input,
+//! because the core reads no clock. The monotonic clock is tokio's, which tests can pause. Tests
+//! can also set the wall clock.
 
 pub mod duration;
 
@@ -74,19 +74,19 @@ impl WallClock {
     }
 }
 
-/// A time for people, to the minute.
+/// Formats a time in UTC, to the minute.
 pub fn in_utc(time: WallMs) -> String {
     let time = i64::try_from(time.0).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     time.unwrap_or(Timestamp::MAX).strftime("%F %R UTC").to_string()
 }
 
-/// Says how far and in which direction a clock differs, such as "2 h ahead of".
+/// Describes a clock offset, such as "2 h ahead of".
 pub fn difference(ahead_ms: i64) -> String {
     let span = knhk_mesh_core::error::in_words(Duration::from_millis(ahead_ms.unsigned_abs()));
     format!("{span} {}", if ahead_ms < 0 { "behind" } else { "ahead of" })
 }
 
-/// Says that this machine's clock is so far from that of `whom` that they cannot link.
+/// The message for a clock offset from `whom` that is too large for a link.
 pub fn far_off(ahead_ms: i64, shows: WallMs, whom: &str) -> String {
     format!(
         "this machine's clock shows {}, at least {} that of {whom}, so they refuse each other. Set \
@@ -104,16 +104,19 @@ pub struct Clock {
 }
 
 impl Clock {
+    /// Starts the monotonic clock at zero.
     pub fn start(wall: WallClock) -> Self {
         Clock { start: Instant::now(), wall }
     }
 
+    /// Reads both clocks.
     #[inline]
     pub fn now(&self) -> Now {
         let mono = Time::ZERO + self.start.elapsed();
         Now { mono, wall: self.wall.now() }
     }
 
+    /// Whether the wall clock is that of the operating system.
     pub const fn is_system(&self) -> bool {
         matches!(self.wall.0, Source::System)
     }
@@ -122,7 +125,7 @@ impl Clock {
     #[inline]
     pub fn instant(&self, time: Time) -> Instant {
         let after = time.since(Time::ZERO);
-        // The platform cannot express every time. The caller asks again after a year.
+        // If the time overflows `Instant`, wake after a year; the caller then sets its timer again.
         self.start
             .checked_add(after)
             .unwrap_or_else(|| self.start + Duration::from_secs(31_536_000))
