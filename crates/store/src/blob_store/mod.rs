@@ -1,15 +1,15 @@
-//! The contents of files that a node holds, and its quota. Names on the disk are made of hashes and
-//! sizes, so neither a peer nor a program chooses a path.
+//! The content-addressed store for files and for the bodies, results and logs of tasks, with its
+//! quota. File names consist of hash and size, so neither a peer nor a program chooses a path.
 //!
 //! ```text
-//!   files/mesh/HASH-SIZE        the bytes, as they are; files/region/ has the same
-//!              HASH-SIZE.part   a copy that is unfinished or damaged
-//!              HASH-SIZE.tree   the hashes that prove its ranges
-//!              *.new            a file that is being put; a start removes it
+//!   files/mesh/HASH-SIZE        a complete blob; files/region/ has the same layout
+//!              HASH-SIZE.part   an incomplete or damaged blob
+//!              HASH-SIZE.tree   the Merkle tree that proves its ranges
+//!              *.new            a blob that is being written; removed at start
 //!   files/mesh-tasks/           the same for bodies, results and logs; so is region-tasks/
 //! ```
 //!
-//! The methods that say so block on the disk. The others never wait for it.
+//! Only the methods that say "Blocks" do disk I/O.
 
 mod error;
 pub mod ranges;
@@ -27,31 +27,32 @@ use tokio::time::Instant;
 
 use crate::dropped::Dropped;
 use crate::protocol::files::Content;
-use ranges::{Pair, Range};
+use ranges::{BlobFiles, Range};
 
 pub use error::FileError;
 pub use writing::{BlobWriter, Part};
 
 /// The default number of bytes that files may take in the data folder of a node: 10 GiB.
 pub const FILE_QUOTA: u64 = 10 << 30;
-/// The most contents. Each takes a record, and some memory.
-const MOST_ITEMS: usize = 10_000;
-/// The same for the contents of tasks, which take no record.
+/// The maximum number of file blobs. Each takes a record and some memory.
+const MAX_FILE_ITEMS: usize = 10_000;
+/// The maximum number of task blobs, which take no record.
 const MAX_TASK_ITEMS: usize = 500_000;
 
 const WHOLE: &str = "";
 const PART: &str = ".part";
 const TREE: &str = ".tree";
 
-/// A folder of contents: their scope, and whether they belong to tasks.
+/// Selects a subfolder: the scope of its blobs, and whether they belong to tasks.
 pub type Area = (Scope, bool);
 
-/// The contents in one data folder.
+/// The blobs in one data folder.
 pub struct BlobStore {
     folder: PathBuf,
+    /// The maximum total size in bytes.
     pub quota: u64,
     state: Mutex<State>,
-    /// Held while files get or lose their names, so that `state` is never held over the disk.
+    /// Held while files are renamed or removed, so that `state` is never locked during disk I/O.
     renaming: Mutex<()>,
 }
 
@@ -60,25 +61,28 @@ struct State {
     items: BTreeMap<Content, Item>,
     /// How many of them belong to tasks.
     task_items: usize,
-    /// The sizes of all items, and what is reserved for new ones.
+    /// The total size of all blobs, plus the reservations for new ones.
     used: u64,
-    /// Rises whenever a pin ends.
+    /// Incremented whenever a pin is dropped. See [`BlobStore::remove`].
     epoch: u64,
     /// The number of [`RemovalPause`]s.
     pauses: usize,
 }
 
-/// What is known about a content that is here.
+/// The state of a stored blob.
 #[derive(Clone, Copy)]
 pub struct Item {
+    /// Whether it is complete, and not known to be damaged.
     pub is_whole: bool,
-    /// Whether this process has found damage in it.
+    /// Whether it was complete until this process found damage.
     pub was_whole: bool,
+    /// The number of [`Pin`]s.
     pub pins: usize,
-    /// Whether this process knows that it has had a name.
+    /// Whether this process has seen a name for it.
     pub was_named: bool,
+    /// When this process first saw it.
     pub since: Instant,
-    /// The epoch at which its last pin ended.
+    /// The epoch at which its last pin was dropped.
     unpinned: u64,
 }
 
@@ -99,15 +103,16 @@ impl State {
     }
 }
 
-/// Keeps a content from being removed, while it is written or gets its name.
+/// Protects a blob from removal while it is written or its name is published.
 pub struct Pin {
-    shelf: Arc<BlobStore>,
+    store: Arc<BlobStore>,
+    /// The pinned blob.
     pub content: Content,
 }
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        let state = &mut *self.shelf.lock();
+        let state = &mut *self.store.lock();
         state.epoch += 1;
         if let Some(item) = state.items.get_mut(&self.content) {
             (item.pins, item.unpinned, item.was_named) = (item.pins - 1, state.epoch, true);
@@ -115,14 +120,14 @@ impl Drop for Pin {
     }
 }
 
-/// Keeps all contents from being removed, while a backup finds out which ones it needs.
+/// Protects all blobs from removal while a backup determines which ones it needs.
 pub struct RemovalPause(Arc<BlobStore>);
 
 impl RemovalPause {
-    /// Pins `content`, if it is here.
+    /// Pins `content` if it is stored here.
     pub fn pin(&self, content: Content) -> Option<Pin> {
         self.0.lock().items.get_mut(&content)?.pins += 1;
-        Some(Pin { shelf: Arc::clone(&self.0), content })
+        Some(Pin { store: Arc::clone(&self.0), content })
     }
 }
 
@@ -133,41 +138,42 @@ impl Drop for RemovalPause {
 }
 
 impl BlobStore {
+    /// Suspends all removals until the guard is dropped.
     pub fn pause_removal(self: &Arc<Self>) -> RemovalPause {
         self.lock().pauses += 1;
         RemovalPause(Arc::clone(self))
     }
 
-    /// A shelf that knows nothing of what is in `data_folder`. It creates no folder yet.
+    /// An empty store. It neither scans `data_folder` nor creates a folder.
     pub fn new(data_folder: &Path, quota: u64) -> Arc<Self> {
         let (state, renaming) = Default::default();
         Arc::new(BlobStore { folder: data_folder.join("files"), quota, state, renaming })
     }
 
-    /// Finds the contents in `data_folder`, and removes what a crash left behind. Blocks.
+    /// Scans the blobs in `data_folder`, and removes the leftovers of a crash. Blocks.
     pub fn open(data_folder: &Path, quota: u64) -> Arc<Self> {
-        let shelf = BlobStore::new(data_folder, quota);
+        let store = BlobStore::new(data_folder, quota);
         for area in Scope::ALL.into_iter().flat_map(|scope| [(scope, false), (scope, true)]) {
-            match shelf.scan(area) {
+            match store.scan(area) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 scanned => drop(scanned.or_warn("the folder of files cannot be read")),
             }
         }
-        shelf
+        store
     }
 
     fn scan(&self, area: Area) -> io::Result<()> {
         for entry in fs::read_dir(self.folder_of(area))? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            let (stem, ending) = name.split_at(name.find('.').unwrap_or(name.len()));
-            let is_left_over = match (parse(area, stem), ending) {
+            let (stem, suffix) = name.split_at(name.find('.').unwrap_or(name.len()));
+            let is_left_over = match (parse(area, stem), suffix) {
                 (Some(content), WHOLE | PART) => {
-                    self.lock().item(content).is_whole |= ending == WHOLE;
+                    self.lock().item(content).is_whole |= suffix == WHOLE;
                     false
                 }
                 (Some(content), TREE) => !self.has(&content, WHOLE) && !self.has(&content, PART),
-                _ => ending.ends_with(".new"),
+                _ => suffix.ends_with(".new"),
             };
             if is_left_over {
                 fs::remove_file(entry.path()).or_warn("an unfinished file cannot be removed");
@@ -188,33 +194,36 @@ impl BlobStore {
         self.folder.join(format!("{}{}", scope.name(), if of_task { "-tasks" } else { "" }))
     }
 
-    fn path(&self, content: &Content, ending: &str) -> PathBuf {
-        let name = format!("{}-{}{ending}", HEXLOWER.encode(&content.hash), content.size);
+    fn path(&self, content: &Content, suffix: &str) -> PathBuf {
+        let name = format!("{}-{}{suffix}", HEXLOWER.encode(&content.hash), content.size);
         self.folder_of((content.scope, content.of_task)).join(name)
     }
 
-    /// In doubt, the file is there.
-    fn has(&self, content: &Content, ending: &str) -> bool {
-        self.path(content, ending).try_exists().unwrap_or(true)
+    /// Whether the file exists. An I/O error counts as yes.
+    fn has(&self, content: &Content, suffix: &str) -> bool {
+        self.path(content, suffix).try_exists().unwrap_or(true)
     }
 
     fn failed(&self, reason: io::Error) -> FileError {
         FileError::of_disk(&self.folder, reason)
     }
 
+    /// The bytes that count against the quota.
     pub fn used(&self) -> u64 {
         self.lock().used
     }
 
+    /// The state of a blob, if it is stored here.
     pub fn item(&self, content: &Content) -> Option<Item> {
         self.lock().items.get(content).copied()
     }
 
+    /// Whether a blob is stored here and complete.
     pub fn is_whole(&self, content: &Content) -> bool {
         self.item(content).is_some_and(|item| item.is_whole)
     }
 
-    /// Returns whether the content is whole, and spares it from a removal that has begun before.
+    /// Returns whether the blob is complete, and protects it from a removal with an earlier epoch.
     pub fn keep(&self, content: &Content) -> bool {
         let state = &mut *self.lock();
         state.epoch += 1;
@@ -223,31 +232,36 @@ impl BlobStore {
         item.is_whole
     }
 
-    /// The contents of all files, and the epoch for [`BlobStore::remove`].
+    /// All file blobs, and the epoch for [`BlobStore::remove`].
     pub fn items(&self) -> (BTreeMap<Content, Item>, u64) {
         let state = self.lock();
         let files = state.items.iter().take_while(|(content, _)| !content.of_task);
         (files.map(|(content, item)| (*content, *item)).collect(), state.epoch)
     }
 
-    /// The same for the contents of tasks.
+    /// All task blobs, and the epoch for [`BlobStore::remove`].
     pub fn task_contents(&self) -> (Vec<Content>, u64) {
         let state = self.lock();
         let all = state.items.keys().rev().take_while(|content| content.of_task);
         (all.copied().collect(), state.epoch)
     }
 
+    /// The task blobs that are incomplete and not pinned.
     pub fn incomplete_task_contents(&self) -> Vec<Content> {
         let state = self.lock();
         let all = state.items.iter().rev().take_while(|(content, _)| content.of_task);
-        all.filter(|(_, item)| !item.is_whole && item.pins == 0).map(|(it, _)| *it).collect()
+        all.filter(|(_, item)| !item.is_whole && item.pins == 0)
+            .map(|(content, _)| *content)
+            .collect()
     }
 
+    /// Whether any task blob of `scope` is stored here.
     pub fn has_task_contents(&self, scope: Scope) -> bool {
         let first = Content { of_task: true, scope, hash: [0; 32], size: 0 };
-        self.lock().items.range(first..).next().is_some_and(|(it, _)| it.scope == scope)
+        self.lock().items.range(first..).next().is_some_and(|(content, _)| content.scope == scope)
     }
 
+    /// Records that a name refers to this blob.
     pub fn note_name(&self, content: &Content) {
         self.lock().items.entry(*content).and_modify(|item| item.was_named = true);
     }
@@ -257,10 +271,10 @@ impl BlobStore {
         let item = state.item(content);
         item.pins += 1;
         item.is_whole |= is_whole;
-        Pin { shelf: Arc::clone(self), content }
+        Pin { store: Arc::clone(self), content }
     }
 
-    /// Removes a content, unless it has been pinned since `epoch`: it may have got a name that the
+    /// Removes a blob, unless it has been pinned since `epoch`: it may then have a name that the
     /// caller has not seen. Blocks.
     pub fn remove(&self, content: &Content, epoch: u64) {
         let _renaming = self.renaming();
@@ -273,30 +287,31 @@ impl BlobStore {
         state.used -= content.size;
         state.task_items -= usize::from(content.of_task);
         drop(state);
-        for ending in [WHOLE, PART, TREE] {
-            remove_if_there(&self.path(content, ending)).or_warn("a file cannot be removed");
+        for suffix in [WHOLE, PART, TREE] {
+            remove_if_there(&self.path(content, suffix)).or_warn("a file cannot be removed");
         }
     }
 
-    fn pair(&self, content: &Content) -> io::Result<Pair> {
-        let open = |ending| File::open(self.path(content, ending));
-        // A part can become whole between two tries.
+    fn open_files(&self, content: &Content) -> io::Result<BlobFiles> {
+        let open = |suffix| File::open(self.path(content, suffix));
+        // A partial file can be renamed to its final name between two attempts.
         let data = open(WHOLE).or_else(|_| open(PART)).or_else(|_| open(WHOLE))?;
-        Ok(Pair { content: *content, data, tree: open(TREE)? })
+        Ok(BlobFiles { content: *content, data, tree: open(TREE)? })
     }
 
     /// Returns a range with its proof for a peer, which verifies it. Blocks.
     pub fn encode(&self, content: &Content, index: u32) -> Option<Vec<u8>> {
-        let encoded = self.pair(content).and_then(|pair| pair.encode(index));
+        let encoded = self.open_files(content).and_then(|files| files.encode(index));
         encoded.inspect_err(|_| drop(self.read(content, index))).ok()
     }
 
-    /// Returns a range if it is here and right. A copy that lacks it is not whole any more. Blocks.
+    /// Reads and verifies a range. If it is missing or wrong, the blob is marked incomplete.
+    /// Blocks.
     pub fn read(&self, content: &Content, index: u32) -> Option<Range> {
         let was_whole = self.item(content)?.is_whole;
-        match self.pair(content).and_then(|pair| pair.read(index)) {
+        match self.open_files(content).and_then(|files| files.read(index)) {
             Ok(Some(range)) => return Some(range),
-            // A lack of open files, for example, says nothing about the copy.
+            // Other errors, such as too many open files, do not mean that the blob is damaged.
             Err(error) if error.kind() != io::ErrorKind::NotFound && !is_bad_sector(&error) => {
                 Err::<(), _>(error).or_debug("a file cannot be read");
             }
@@ -306,7 +321,7 @@ impl BlobStore {
         None
     }
 
-    /// Notices the copies that somebody has removed from the disk. Blocks.
+    /// Marks blobs as incomplete whose files were deleted from the disk. Blocks.
     pub fn look_for_losses(&self) {
         let is_lost = |content: &Content| !self.has(content, WHOLE) || !self.has(content, TREE);
         for (content, item) in self.items().0 {
@@ -316,7 +331,8 @@ impl BlobStore {
         }
     }
 
-    /// Turns a copy into a part. Its right ranges are still served, and need not be fetched.
+    /// Marks a blob as incomplete. Its valid ranges are still served, and need not be fetched
+    /// again.
     fn note_damage(&self, content: &Content) {
         let _renaming = self.renaming();
         let mut state = self.lock();
@@ -329,7 +345,7 @@ impl BlobStore {
     }
 }
 
-/// `EIO` has this number on all Unix systems, and no kind of its own.
+/// Whether this is `EIO`, which is 5 on all Unix systems and has no `ErrorKind`.
 fn is_bad_sector(error: &io::Error) -> bool {
     cfg!(unix) && error.raw_os_error() == Some(5)
 }

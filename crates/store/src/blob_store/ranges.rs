@@ -1,5 +1,5 @@
-//! The ranges of a content and their proofs, in the format of bao-tree: the pairs of hashes on the
-//! way from the root to the range, and then its bytes.
+//! Verified ranges of a blob, in the format of bao-tree: the pairs of hashes on the path from the
+//! root to the range, and then its bytes.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -12,14 +12,16 @@ use bytes::Bytes;
 
 use crate::protocol::files::{Content, RANGE};
 
-/// A chunk of BLAKE3 has 1 KiB.
+/// The BLAKE3 chunks in a range; a chunk has 1 KiB.
 const CHUNKS: u64 = RANGE >> 10;
-/// More than the proof of any range takes.
+/// An upper bound on the size of a proof.
 const PROOF_BYTES: usize = 2_048;
 
-/// A range that belongs to its content.
+/// A range that was verified against the blob's hash.
 pub struct Range {
+    /// Its index in the blob.
     pub index: u32,
+    /// Its data.
     pub bytes: Bytes,
     proof: Vec<Parent>,
 }
@@ -36,7 +38,7 @@ fn chunks(content: &Content, index: u32) -> ChunkRanges {
     ChunkRanges::from(ChunkNum(first)..ChunkNum(first + CHUNKS))
 }
 
-/// Returns `None` unless `encoded` proves that it is this range of `content`.
+/// Verifies that `encoded` is range `index` of `content`.
 pub fn verify(content: &Content, index: u32, encoded: &[u8]) -> Option<Range> {
     let wanted = chunks(content, index);
     let mut range = Range { index, bytes: Bytes::new(), proof: Vec::new() };
@@ -56,14 +58,14 @@ pub(super) fn write_tree(data: impl Read, size: u64, file: &mut File) -> io::Res
     sync::outboard(data, tree(size), outboard).map(Into::into)
 }
 
-/// The open files of a content, which may lack some ranges.
-pub(super) struct Pair {
+/// The open data file and tree file of a blob, which may be incomplete.
+pub(super) struct BlobFiles {
     pub(super) content: Content,
     pub(super) data: File,
     pub(super) tree: File,
 }
 
-impl Pair {
+impl BlobFiles {
     /// Returns a range with its proof, unchecked.
     pub(super) fn encode(&self, index: u32) -> io::Result<Vec<u8>> {
         let Content { hash, size, .. } = self.content;

@@ -1,30 +1,30 @@
-//! How a content gets onto the shelf: as a stream whose hash is not known yet, or as the ranges of
-//! a copy. Everything here blocks on the disk, unless it says otherwise.
+//! Writing blobs: [`BlobWriter`] takes a stream whose hash is not known yet, and [`Part`] takes the
+//! ranges of a replica. All methods block on the disk.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Seek, Write};
 use std::path::Path;
 use std::sync::Arc;
 
-use super::ranges::{self, Pair, Range};
+use super::ranges::{self, BlobFiles, Range};
 use super::{
-    Area, BlobStore, FileError, MAX_TASK_ITEMS, MOST_ITEMS, PART, Pin, State, TREE, WHOLE,
+    Area, BlobStore, FileError, MAX_FILE_ITEMS, MAX_TASK_ITEMS, PART, Pin, State, TREE, WHOLE,
     remove_if_there,
 };
 use crate::create_folder;
 use crate::fs::new_file::{NewFile, sync_folder_of};
 use crate::protocol::files::{Content, MAX_FILE_SIZE};
 
-/// Files are flushed after so many bytes. The commits of records and claims share the disk, and
-/// could otherwise wait for a gigabyte.
+/// The interval between syncs of a blob, in bytes. Commits of records and claims share the disk,
+/// and could otherwise wait behind a gigabyte of dirty pages.
 const FLUSH_BYTES: u64 = 16 << 20;
-/// Files leave so much of the disk free for records, or a twentieth of a small one.
+/// The disk space that blobs leave free for records; on a small disk, a twentieth of it.
 #[cfg(unix)]
-const KEPT_FREE: u64 = 256 << 20;
+const MIN_FREE_BYTES: u64 = 256 << 20;
 
 impl BlobStore {
-    /// Checks that `needed` bytes fit into so many `tenths` of the quota, besides `own` ones that
-    /// are counted already.
+    /// Checks that `needed` bytes fit into `tenths` tenths of the quota. `own` bytes of them are
+    /// reserved already.
     fn fits(
         &self,
         state: &State,
@@ -33,15 +33,15 @@ impl BlobStore {
         tenths: u64,
     ) -> Result<(), FileError> {
         let (used, quota) = (state.used - own, self.quota);
-        let room = u128::from(quota) * u128::from(tenths) / 10;
-        if needed > MAX_FILE_SIZE || u128::from(used) + u128::from(needed) > room {
+        let capacity = u128::from(quota) * u128::from(tenths) / 10;
+        if needed > MAX_FILE_SIZE || u128::from(used) + u128::from(needed) > capacity {
             return Err(FileError::Quota { needed, used, quota });
         }
-        let (count, most) = match of_task {
+        let (count, max) = match of_task {
             true => (state.task_items, MAX_TASK_ITEMS),
-            false => (state.items.len() - state.task_items, MOST_ITEMS),
+            false => (state.items.len() - state.task_items, MAX_FILE_ITEMS),
         };
-        if count >= most / 10 * tenths as usize {
+        if count >= max / 10 * tenths as usize {
             return Err(FileError::TooMany(count));
         }
         Ok(())
@@ -67,10 +67,10 @@ impl BlobStore {
 
 #[cfg(unix)]
 fn free_bytes(folder: &Path) -> Option<u64> {
-    // Some file systems do not tell their size.
+    // Some file systems report no size.
     let disk = rustix::fs::statvfs(folder).ok().filter(|disk| disk.f_blocks > 0)?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-    Some(bytes(disk.f_bavail).saturating_sub(KEPT_FREE.min(bytes(disk.f_blocks) / 20)))
+    Some(bytes(disk.f_bavail).saturating_sub(MIN_FREE_BYTES.min(bytes(disk.f_blocks) / 20)))
 }
 
 #[cfg(not(unix))]
@@ -78,36 +78,38 @@ fn free_bytes(_: &Path) -> Option<u64> {
     None
 }
 
-/// A file that is being put. Nothing of it remains if it is dropped.
+/// Writes a new blob. If it is dropped unfinished, nothing remains.
 pub struct BlobWriter {
-    shelf: Arc<BlobStore>,
+    store: Arc<BlobStore>,
     area: Area,
     new: NewFile,
     file: File,
+    /// The bytes written so far.
     pub size: u64,
-    /// Its share of the quota.
+    /// The bytes reserved from the quota.
     reserved: u64,
 }
 
 impl BlobWriter {
-    pub fn begin(shelf: Arc<BlobStore>, area: Area) -> Result<Self, FileError> {
-        let name = shelf.folder_of(area).join("put");
-        let created = shelf.create_folder_of(area).and_then(|()| NewFile::create(&name));
-        let (new, file) = created.map_err(|error| shelf.failed(error))?;
-        Ok(BlobWriter { shelf, area, new, file, size: 0, reserved: 0 })
+    /// Creates a temporary file in `area`.
+    pub fn begin(store: Arc<BlobStore>, area: Area) -> Result<Self, FileError> {
+        let name = store.folder_of(area).join("put");
+        let created = store.create_folder_of(area).and_then(|()| NewFile::create(&name));
+        let (new, file) = created.map_err(|error| store.failed(error))?;
+        Ok(BlobWriter { store, area, new, file, size: 0, reserved: 0 })
     }
 
-    /// Takes the room for a file of `size` bytes in all.
+    /// Reserves quota for a total of `size` bytes.
     pub fn reserve(&mut self, size: u64) -> Result<(), FileError> {
-        self.shelf.check_disk(size.saturating_sub(self.size))?;
-        let mut state = self.shelf.lock();
-        self.shelf.fits(&state, (size, self.area.1), self.reserved, 10)?;
+        self.store.check_disk(size.saturating_sub(self.size))?;
+        let mut state = self.store.lock();
+        self.store.fits(&state, (size, self.area.1), self.reserved, 10)?;
         state.used += size.saturating_sub(self.reserved);
         self.reserved = self.reserved.max(size);
         Ok(())
     }
 
-    /// Appends bytes, for which the caller has reserved room.
+    /// Appends bytes, for which the caller has reserved quota.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), FileError> {
         let flushes = self.size / FLUSH_BYTES;
         self.size += bytes.len() as u64;
@@ -115,113 +117,114 @@ impl BlobWriter {
         if written.is_ok() && self.size / FLUSH_BYTES > flushes {
             written = self.file.sync_data();
         }
-        written.map_err(|error| self.shelf.failed(error))
+        written.map_err(|error| self.store.failed(error))
     }
 
-    /// Hashes the file, and makes it durable under that name.
+    /// Hashes the blob, and stores it durably under its hash.
     pub fn finish(mut self) -> Result<Pin, FileError> {
-        self.commit().map_err(|error| self.shelf.failed(error))
+        self.commit().map_err(|error| self.store.failed(error))
     }
 
     fn commit(&mut self) -> io::Result<Pin> {
-        let shelf = &self.shelf;
-        let (new_tree, mut tree) = NewFile::create(&shelf.folder_of(self.area).join("tree"))?;
+        let store = &self.store;
+        let (new_tree, mut tree) = NewFile::create(&store.folder_of(self.area).join("tree"))?;
         self.file.rewind()?;
         let hash = ranges::write_tree(&self.file, self.size, &mut tree)?;
         let (scope, of_task) = self.area;
         let content = Content { of_task, scope, hash, size: self.size };
         self.file.sync_all()?;
         tree.sync_all()?;
-        let renaming = shelf.renaming();
-        fs::rename(new_tree.temporary(), shelf.path(&content, TREE))?;
-        fs::rename(self.new.temporary(), shelf.path(&content, WHOLE))?;
-        let pin = shelf.pin(content, true);
-        remove_if_there(&shelf.path(&content, PART))?;
+        let renaming = store.renaming();
+        fs::rename(new_tree.temporary(), store.path(&content, TREE))?;
+        fs::rename(self.new.temporary(), store.path(&content, WHOLE))?;
+        let pin = store.pin(content, true);
+        remove_if_there(&store.path(&content, PART))?;
         drop(renaming);
-        sync_folder_of(&shelf.path(&content, WHOLE))?;
+        sync_folder_of(&store.path(&content, WHOLE))?;
         Ok(pin)
     }
 }
 
 impl Drop for BlobWriter {
     fn drop(&mut self) {
-        self.shelf.lock().used -= self.reserved;
+        self.store.lock().used -= self.reserved;
     }
 }
 
-/// A copy that is being made. What it has stays if it is dropped, and the next try goes on there.
+/// A replica that is being downloaded. If it is dropped, its ranges stay for the next attempt.
 pub struct Part {
     pin: Pin,
-    pair: Pair,
+    files: BlobFiles,
     unflushed: u64,
 }
 
 impl Part {
-    /// Opens or creates the part. Copies leave a tenth of the quota for the node's own files.
-    /// Returns `None` if the content is whole.
-    pub fn begin(shelf: &Arc<BlobStore>, content: Content) -> Result<Option<Self>, FileError> {
-        let failed = |error| shelf.failed(error);
-        shelf.create_folder_of((content.scope, content.of_task)).map_err(failed)?;
-        let _renaming = shelf.renaming();
-        if shelf.is_whole(&content) {
+    /// Opens or creates the partial file; `None` if the blob is complete. Replicas may use nine
+    /// tenths of the quota, which leaves the rest for the node's own files.
+    pub fn begin(store: &Arc<BlobStore>, content: Content) -> Result<Option<Self>, FileError> {
+        let failed = |error| store.failed(error);
+        store.create_folder_of((content.scope, content.of_task)).map_err(failed)?;
+        let _renaming = store.renaming();
+        if store.is_whole(&content) {
             return Ok(None);
         }
-        let there = fs::metadata(shelf.path(&content, PART)).map_or(0, |part| part.len());
-        shelf.check_disk(content.size.saturating_sub(there))?;
-        if shelf.item(&content).is_none() {
-            let mut state = shelf.lock();
-            shelf.fits(&state, (content.size, content.of_task), 0, 9)?;
+        let existing = fs::metadata(store.path(&content, PART)).map_or(0, |part| part.len());
+        store.check_disk(content.size.saturating_sub(existing))?;
+        if store.item(&content).is_none() {
+            let mut state = store.lock();
+            store.fits(&state, (content.size, content.of_task), 0, 9)?;
             state.item(content);
         }
-        let pin = shelf.pin(content, false);
+        let pin = store.pin(content, false);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false);
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-        let open = |ending| options.open(shelf.path(&content, ending)).map_err(failed);
-        let pair = Pair { content, data: open(PART)?, tree: open(TREE)? };
-        Ok(Some(Part { pin, pair, unflushed: 0 }))
+        let open = |suffix| options.open(store.path(&content, suffix)).map_err(failed);
+        let files = BlobFiles { content, data: open(PART)?, tree: open(TREE)? };
+        Ok(Some(Part { pin, files, unflushed: 0 }))
     }
 
     /// Returns those of `indexes` that are missing or wrong.
     pub fn missing(&self, indexes: std::ops::Range<u32>) -> Vec<u32> {
-        let len = self.pair.data.metadata().map_or(0, |data| data.len());
+        let len = self.files.data.metadata().map_or(0, |data| data.len());
         let is_right = |index| {
             self.pin.content.bytes_before(index) < len
-                && matches!(self.pair.read(index), Ok(Some(_)))
+                && matches!(self.files.read(index), Ok(Some(_)))
         };
         indexes.filter(|index| !is_right(*index)).collect()
     }
 
+    /// Stores a verified range.
     pub fn write(&mut self, range: &Range) -> Result<(), FileError> {
-        let shelf = &self.pin.shelf;
-        shelf.check_disk(range.bytes.len() as u64)?;
-        self.pair.write(range).map_err(|error| shelf.failed(error))?;
+        let store = &self.pin.store;
+        store.check_disk(range.bytes.len() as u64)?;
+        self.files.write(range).map_err(|error| store.failed(error))?;
         self.unflushed += range.bytes.len() as u64;
         if self.unflushed >= FLUSH_BYTES {
             self.unflushed = 0;
-            self.pair.data.sync_data().map_err(|error| shelf.failed(error))?;
+            self.files.data.sync_data().map_err(|error| store.failed(error))?;
         }
         Ok(())
     }
 
-    /// Makes the copy whole and durable. The caller has written every range that was missing.
+    /// Syncs the replica and marks it complete. The caller has written every missing range.
     pub fn finish(self) -> Result<(), FileError> {
-        let Part { pin, pair, .. } = self;
-        let (shelf, content) = (&pin.shelf, &pin.content);
+        let Part { pin, files, .. } = self;
+        let (store, content) = (&pin.store, &pin.content);
         let commit = || {
-            pair.data.set_len(content.size)?;
-            pair.data.sync_all()?;
-            pair.tree.sync_all()?;
-            let _renaming = shelf.renaming();
-            // The same bytes may have been put meanwhile.
-            if !shelf.is_whole(content) {
-                fs::rename(shelf.path(content, PART), shelf.path(content, WHOLE))?;
-                sync_folder_of(&shelf.path(content, WHOLE))?;
-                shelf.lock().item(*content).is_whole = true;
+            files.data.set_len(content.size)?;
+            files.data.sync_all()?;
+            files.tree.sync_all()?;
+            let _renaming = store.renaming();
+            // The same blob may have been written locally meanwhile.
+            if !store.is_whole(content) {
+                fs::rename(store.path(content, PART), store.path(content, WHOLE))?;
+                sync_folder_of(&store.path(content, WHOLE))?;
+                store.lock().item(*content).is_whole = true;
             }
             Ok(())
         };
-        commit().map_err(|error| shelf.failed(error))
+        commit().map_err(|error| store.failed(error))
     }
 }
