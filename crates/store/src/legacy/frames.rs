@@ -1,6 +1,6 @@
 //! Reads and verifies the signed messages that release 5034089 stored. Their payloads and Merkle
-//! trees are those of today. The header had a scope class and extensions, a record had the number
-//! of its agent, and any slot could hold a long payload.
+//! trees have the current format. They differ in that the header has a scope class and extensions,
+//! a record has an agent number, and any slot can hold a long payload.
 
 use std::collections::HashSet;
 
@@ -17,13 +17,13 @@ const PROOF: u8 = 2;
 const HEAD: u8 = 3;
 const FIELDS_LEN: usize = 152;
 
-/// An incarnation and a sequence number.
+/// A position in a node's chain: incarnation and sequence number.
 pub(super) type Age = (u64, u64);
 
-/// What is needed of a header.
+/// The header fields that the upgrade needs.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OldHeader {
-    /// The age of its last record.
+    /// The position of its last record.
     pub(super) last: Age,
     pub(super) floor: Age,
     pub(super) hlc_max: Hlc,

@@ -1,5 +1,5 @@
-//! Reads a store of format 2 and replaces it by one of format 3, from which the usual migrations
-//! go on. The original is read from a copy in memory and never written.
+//! Upgrades a store of format 2 (release 5034089) to format 3. The original is read through an
+//! overlay and never written.
 //!
 //! ```text
 //!   1. write state.redb.upgrade   2. link state.redb as state-5034089.redb   3. rename 1. over it
@@ -31,7 +31,9 @@ use crate::fs::new_file::{NewFile, sync_folder_of};
 use frames::{OldHeader, OldRecord, Verifier};
 use records::{Placed, Signing};
 
+/// The file name of the store.
 pub const STATE_FILE: &str = "state.redb";
+/// The name under which the original is kept after the upgrade.
 pub const ORIGINAL_FILE: &str = "state-5034089.redb";
 const NEXT_FILE: &str = "state.redb.upgrade";
 
@@ -43,6 +45,7 @@ const OUTDATED: &str = "outdated";
 /// The verified content of a store of format 2.
 pub struct Old {
     node: NodeId,
+    /// The id that the mesh had in release 5034089.
     pub mesh: MeshId,
     incarnation: Option<u64>,
     /// Whether peers may hold newer records.
@@ -53,27 +56,29 @@ pub struct Old {
     records: BTreeMap<Slot, OldRecord>,
 }
 
-/// What a node signed up to an incarnation is void.
+/// A revocation of all that a node signed up to an incarnation.
 #[derive(Clone, Copy, Debug)]
 pub struct Void {
+    /// The node.
     pub node: NodeId,
+    /// The last revoked incarnation.
     pub up_to: Incarnation,
 }
 
 impl Void {
+    /// Whether it covers all incarnations.
     pub fn is_for_ever(&self) -> bool {
         self.up_to == Denial::FOR_EVER
     }
 }
 
-/// Whether the file is a store of format 2. Whoever opens any other file reports what is wrong
-/// with it.
+/// Whether the file is a store of format 2. Errors count as no; opening the file reports them.
 pub(crate) fn is_format_2(path: &Path) -> bool {
     matches!(database::look(path, FORMAT, |copy| Ok(has_format_2(copy))), Ok(Some(true)))
 }
 
-/// Whether the store in `folder` has format 2. One that is in use cannot be read, but only a node
-/// of release 5034089 runs without a file for the records of others.
+/// Whether the store in `folder` has format 2. A store in use cannot be read; then the absence of
+/// `others.log` shows that release 5034089 is running.
 pub fn is_of_release(folder: &Path) -> bool {
     match database::look(&folder.join(STATE_FILE), FORMAT, |copy| Ok(has_format_2(copy))) {
         Err(StoreError::InUse { .. }) => !folder.join("others.log").exists(),
@@ -134,10 +139,11 @@ impl Old {
     }
 }
 
-/// A store of format 2 that no other node can use or upgrade.
+/// A locked store of format 2, which no other process can use or upgrade.
 pub struct Locked {
     folder: PathBuf,
     _locks: (File, Lock),
+    /// Its verified content.
     pub old: Old,
     placed: Vec<Placed>,
 }
@@ -149,8 +155,8 @@ impl Locked {
         if !is_format_2(&path) {
             return Ok(None);
         }
-        // An upgrade replaces the file, so two of them meet at the lock of the folder. The lock of
-        // the file keeps a node of release 5034089 out.
+        // An upgrade replaces the file, so concurrent upgrades are excluded by a lock on the
+        // folder. The lock on the file keeps a node of release 5034089 out.
         let open = |path: &Path| File::open(path).map_err(|reason| unusable(path, reason));
         let of_folder = open(folder)?;
         if matches!(of_folder.try_lock(), Err(TryLockError::WouldBlock)) {
@@ -161,11 +167,12 @@ impl Locked {
         Ok(Old::read(&path, node)?.map(locked))
     }
 
+    /// The path of the store.
     pub fn path(&self) -> PathBuf {
         self.folder.join(STATE_FILE)
     }
 
-    /// Finds a slot for each record of an application that is neither dead nor void.
+    /// Assigns a slot to each application record that is above the floor and not revoked.
     pub fn plan(&mut self, voids: &[Void], is_open: bool) -> Result<(), UpgradeError> {
         let old = &mut self.old;
         let floor = old.newest.map(|header| header.floor).unwrap_or_default();
@@ -222,7 +229,7 @@ impl Locked {
             }
             let mut own = transaction.open_table(OWN_3)?;
             for (key, message) in rows {
-                // The original is replaced only by what a node accepts.
+                // Verify each new record as a node would, before the original is replaced.
                 Unverified::read(&message)
                     .and_then(|message| verify(Job::new(message, *signing.mesh)))
                     .map_err(|why| io::Error::other(format!("a new record is refused: {why}")))?;
@@ -235,8 +242,8 @@ impl Locked {
     }
 }
 
-/// Gives the store a second name. The original of an earlier upgrade, before a backup was restored,
-/// is not overwritten.
+/// Keeps the original under a hard link. The original of an earlier upgrade, from before a backup
+/// was restored, is not overwritten.
 fn keep_original(folder: &Path) -> io::Result<()> {
     let state = folder.join(STATE_FILE);
     let mut kept = folder.join(ORIGINAL_FILE);

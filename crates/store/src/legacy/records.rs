@@ -1,9 +1,9 @@
-//! Gives each record of release 5034089 a slot of today, and signs it again. It keeps its payload
-//! and its timestamp, so all values merge as before.
+//! Assigns each record of release 5034089 a slot in the current layout, and signs it again. It
+//! keeps its payload and its timestamp, so all values merge as before.
 //!
-//! A folder and each of its backups may be upgraded, at different times. For this not to be a fork,
-//! a record gets a frame of its own, at a position that follows from its old position and its new
-//! slot. Two upgrades then sign the same frame or frames that do not touch.
+//! A folder and each of its backups may be upgraded at different times, which must not look like a
+//! fork. So each record gets its own frame, at a position derived from its old position and its new
+//! slot. Two upgrades then sign either identical frames or frames that are not adjacent.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -19,25 +19,25 @@ use sha2::{Digest as _, Sha256};
 use super::frames::{Age, OldHeader, OldRecord};
 use crate::error::UpgradeError;
 
-/// How long a deletion keeps its slot: 30 days, in tenths of a second. It may hide a value of a
-/// node that is not upgraded yet, and of which this one knows nothing until then.
-const DELETIONS_STAY_DS: u32 = 30 * 24 * 36_000;
+/// The TTL of a tombstone: 30 days, in tenths of a second. It may hide a value of a node that is
+/// not upgraded yet, and that this node cannot see until then.
+const TOMBSTONE_TTL_DS: u32 = 30 * 24 * 36_000;
 /// A backup's incarnations are lowered by about 34 years. So in each slot, whatever peers hold of
 /// the upgraded folder is newer than the backup.
 const BACKUP_LOWERED_BY: u64 = 1 << 54;
-/// What each frame names as the root before it. No frame ends right before it.
+/// The previous root in every frame. It is never checked, because no frame is adjacent to another.
 const NO_ROOT: Hash = [0xff; 32];
 
-/// A record and its place today.
+/// A record with its new author and slot.
 pub(super) struct Placed {
-    /// 0 for the node itself, otherwise the number of a further key of it.
+    /// 0 for the node itself, otherwise the number of an extra key derived from the node's key.
     author: u16,
     slot: Slot,
     record: OldRecord,
 }
 
-/// Finds a place for each record. What does not fit into the node's slots goes to further keys,
-/// if the mesh `is_open` to them.
+/// Assigns a slot to each record. Records that do not fit into the node's slots go to extra keys,
+/// if the mesh is open and so accepts them.
 pub(super) fn place(
     records: Vec<OldRecord>,
     is_open: bool,
@@ -52,12 +52,12 @@ pub(super) fn place(
         (large, Slot::LARGE, "values and members of sets above 1 KiB"),
     ] {
         records.sort_by_key(|old| (rank(old.head.kind), old.head.slot));
-        let up_to_rank = |most| records.partition_point(|old| rank(old.head.kind) <= most);
+        let up_to_rank = |max| records.partition_point(|old| rank(old.head.kind) <= max);
         let (held, room) = (if is_open { up_to_rank(0) } else { records.len() }, slots.len());
         if held > room {
             return Err(UpgradeError::NoRoom { path: path.into(), what, held, room });
         }
-        // A node that needs further keys keeps half of its slots for new writes.
+        // A node that needs extra keys keeps half of its slots free for new writes.
         let own = if records.len() <= room { room } else { up_to_rank(1).clamp(room / 2, room) };
         let further = records.split_off(own.min(records.len()));
         place_own(records, &slots, &mut placed);
@@ -65,8 +65,10 @@ pub(super) fn place(
         let further = places.zip(further);
         placed.extend(further.map(|((author, slot), record)| Placed { author, slot, record }));
     }
-    let has_moved = |it: &Placed| it.author != 0 || it.slot != it.record.head.slot;
-    if is_backup && placed.iter().any(|it| it.record.head.kind == Kind::COUNTER && has_moved(it)) {
+    let has_moved = |entry: &Placed| entry.author != 0 || entry.slot != entry.record.head.slot;
+    if is_backup
+        && placed.iter().any(|entry| entry.record.head.kind == Kind::COUNTER && has_moved(entry))
+    {
         return Err(UpgradeError::Ambiguous { path: path.into() });
     }
     Ok(placed)
@@ -102,7 +104,7 @@ pub(super) struct Signing<'a> {
 impl Signing<'_> {
     pub(super) fn record(&self, Placed { author, slot, record }: &Placed) -> (Vec<u8>, Bytes) {
         let deletes = record.head.tombstone || record.head.kind == Kind::SET_REMOVE;
-        let ttl_ds = if deletes { DELETIONS_STAY_DS } else { record.head.ttl_ds };
+        let ttl_ds = if deletes { TOMBSTONE_TTL_DS } else { record.head.ttl_ds };
         // It is not known whether others wrote the key.
         let head = RecordHead { slot: *slot, shared: true, ttl_ds, ..record.head };
         let agent = if record.agent == 0 { String::new() } else { record.agent.to_string() };
@@ -110,7 +112,7 @@ impl Signing<'_> {
         let floor = self.floor(record.floor);
         let mut chain =
             Chain { scope: ScopeId::MESH, incarnation, next, last_root: NO_ROOT, floor };
-        let further = (*author > 0).then(|| self.further_key(*author));
+        let further = (*author > 0).then(|| self.extra_key(*author));
         let bytes = [head.encode_by(&agent, &record.payload)];
         let frame = sign_frame(&mut chain, &bytes, self.mesh, further.as_ref().unwrap_or(self.key));
         let mut row = row_of(*slot);
@@ -147,7 +149,7 @@ impl Signing<'_> {
         (Incarnation(lowered.unwrap_or(incarnation)), Seq(seq << 17))
     }
 
-    fn further_key(&self, number: u16) -> Keypair {
+    fn extra_key(&self, number: u16) -> Keypair {
         let hash = Sha256::new().chain_update(b"knhk-mesh further key v1\0");
         let hash = hash.chain_update(self.key.secret()).chain_update(number.to_le_bytes());
         Keypair::from_secret(&hash.finalize().into())
@@ -166,7 +168,7 @@ mod tests {
 
     use super::*;
 
-    /// Records in the first `count` slots of applications.
+    /// Records in the first `count` application slots.
     fn records(count: u16, kind: Kind, len: usize) -> Vec<OldRecord> {
         let record = |n: u16| OldRecord {
             age: (1 << 55, n.into()),
@@ -188,10 +190,13 @@ mod tests {
             let mut all = records(64_984, Kind::LWW, len);
             all.iter_mut().rev().take(200).for_each(|old| old.head.kind = Kind::SET_ADD);
             let placed = places(all, true).unwrap();
-            let distinct: BTreeSet<_> = placed.iter().map(|it| (it.author, it.slot)).collect();
+            let distinct: BTreeSet<_> =
+                placed.iter().map(|entry| (entry.author, entry.slot)).collect();
             assert_eq!(distinct.len(), 64_984);
-            assert!(placed.iter().all(|it| len <= it.slot.max_payload()));
-            assert!(placed.iter().all(|it| it.record.head.kind == Kind::LWW || it.author == 0));
+            assert!(placed.iter().all(|entry| len <= entry.slot.max_payload()));
+            assert!(
+                placed.iter().all(|entry| entry.record.head.kind == Kind::LWW || entry.author == 0)
+            );
         }
     }
 
@@ -213,7 +218,7 @@ mod tests {
         let both = [0, 1].map(|skipped| records(4, Kind::LWW, 2_000).split_off(skipped));
         let placed = both.into_iter().flat_map(|records| places(records, false).unwrap());
         let frames: Vec<_> =
-            placed.map(|it| Unverified::read(&signing.record(&it).1).unwrap()).collect();
+            placed.map(|entry| Unverified::read(&signing.record(&entry).1).unwrap()).collect();
         for frame in &frames {
             assert!(frames.iter().all(|other| !frame.header().equivocates(other.header())));
         }
