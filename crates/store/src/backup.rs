@@ -21,10 +21,10 @@ use super::{database, legacy};
 use crate::fs::StoreError;
 use crate::fs::new_file::NewFile;
 
-/// What a backup holds.
+/// The node's own records in a backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Summary {
-    /// Own records.
+    /// Their number.
     pub records: u64,
     /// The highest incarnation.
     pub incarnation: Incarnation,
@@ -216,7 +216,7 @@ pub fn inspect(from: &Path) -> Result<Option<Contents>, RestoreError> {
     contents.and_then(|found| found.ok_or_else(missing)).map(Some).map_err(RestoreError::Copy)
 }
 
-/// Restores a backup of `mesh`, whose id in release 5034089 was `former`, if that is known.
+/// Like [`restore`]. `former` is the id that the mesh had in release 5034089, if it is known.
 pub fn restore_for(
     from: &Path,
     folder: &Path,
@@ -234,7 +234,7 @@ pub fn restore_for(
         return legacy::restore(from, &to, node, former, trust);
     }
     let (copy, mut file) = NewFile::create(&to).map_err(|error| failed(error.to_string()))?;
-    // The check writes to the file. The backup itself may be on a read-only medium.
+    // Verify a copy, because redb writes to the file and the backup may be on a read-only medium.
     with_files::database(from)
         .and_then(|mut backup| io::copy(&mut backup, &mut file))
         .map_err(|reason| RestoreError::Copy(StoreError::Unusable { path: from.into(), reason }))?;

@@ -1,14 +1,14 @@
-//! Opens the databases of a node. Opening a file with redb changes it, and redb trusts parts of it
-//! that it has not verified. So it is examined first through an overlay that takes all changes, and
-//! a file that is damaged or newer stays as it is.
+//! Opens the redb databases of a node safely. Opening a file with redb modifies it, and redb trusts
+//! parts of it that it has not verified. So the file is first verified through a copy-on-write
+//! overlay, and one that is damaged or newer is left untouched.
 //!
 //! ```text
-//!   file ──view──> layout of redb ─> checksums of all pages ─> number of the format ─> content
+//!   file ──view──> layout of redb ─> checksums of all pages ─> format version ───────> content
 //!     └────────────────────── only then opened for writing <──────────────────────────────┘
 //! ```
 //!
-//! The header of a redb file describes two commits, and one bit without a checksum says which of
-//! them counts. The offsets below are those of redb's design document for its layout 3.
+//! The header of a redb file has two commit slots, and one bit without a checksum selects the
+//! current one. The offsets below are from redb's design document for its file layout 3.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -29,31 +29,32 @@ use crate::fs::new_file::NewFile;
 /// The name of the thread that reads files which may be damaged. A panic there is reported as
 /// damage, so a panic hook need not print it.
 pub const CHECK_THREAD: &str = "knhk-mesh-store-check";
-/// Every database has this table, with the number of its format in the row [`FORMAT`].
+/// The metadata table, which every database has.
 pub const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
+/// The row of [`META`] that holds the format version.
 pub const FORMAT: &str = "format";
 /// Size of redb's page cache. The node has all records in memory, and reads them only at its start.
 pub(super) const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
 const MAGIC: &[u8] = b"redb\x1a\x0a\xa9\x0d\x0a";
 const HEADER_BYTES: usize = 320;
-/// The place of the flags in the header.
+/// The offset of the flags in the header.
 const FLAGS: usize = 9;
-/// The flag that selects one of the [`COMMITS`].
+/// The flag that selects one of the two commit slots.
 const SELECTED: u8 = 1;
-/// The flag that all of the selected commit is on disk. redb sets it in commits with two phases.
+/// The flag that the selected commit is completely on disk. redb sets it in two-phase commits.
 const TWO_PHASES: u8 = 4;
-/// Each begins with the number of the layout.
+/// The two commit slots. Each begins with the layout version.
 const COMMITS: [Range<usize>; 2] = [64..192, 192..320];
-/// The place of the serial number in a commit.
+/// The offset of the transaction id in a commit slot.
 const SERIAL: usize = 104;
 const LAYOUT: u8 = 3;
-/// A greater number is taken for damage.
-const LAST_LAYOUT: u8 = 32;
+/// A greater layout version is treated as damage.
+const MAX_LAYOUT: u8 = 32;
 
 type Header = [u8; HEADER_BYTES];
 
-/// Calls `read` with a verified copy of the database at `path`, whose format is at most `known`.
+/// Calls `read` with a verified view of the database at `path`, whose format is at most `known`.
 /// Returns `None` if there is no such file. Changes nothing.
 pub fn look<T: Send>(
     path: &Path,
@@ -82,7 +83,7 @@ pub fn open<T: Send>(
     let (found, header) = examine(Section::whole(&file), name, known, read)?;
     if header_of(Section::whole(&file), name)? != header {
         let bytes = read_all(&file, name)?;
-        // After a failed sync, the newer commit may only be in the cache of the system.
+        // Rewrite the file: after a failed sync, the newer commit may only be in the page cache.
         let written = overwrite(&file, &bytes).and_then(|()| overwrite(&file, &header));
         written.map_err(|reason| unusable(name, reason))?;
     }
@@ -91,8 +92,8 @@ pub fn open<T: Send>(
     Ok((catch_panic(name, || open().map_err(|error| refused(name, error)))?, found))
 }
 
-/// Creates an empty database at `path` unless there is a file. A crash leaves all of it or nothing,
-/// so a file that is too short is always damaged.
+/// Atomically creates an empty database at `path`, unless the file exists. A file that is too short
+/// is therefore always damaged.
 pub fn create(path: &Path) -> Result<(), StoreError> {
     if let Some(folder) = path.parent() {
         create_folder(folder).map_err(|reason| unusable(folder, reason))?;
@@ -109,8 +110,8 @@ pub fn create(path: &Path) -> Result<(), StoreError> {
     }
 }
 
-/// Begins a commit in two phases. With one, a damaged last commit would look like one that a crash
-/// interrupted, and would be dropped in silence.
+/// Begins a two-phase commit. With one phase, a damaged last commit would look like one that a
+/// crash interrupted, and would be silently rolled back.
 pub fn begin_write(database: &Database) -> Result<WriteTransaction, redb::Error> {
     let mut transaction = database.begin_write()?;
     transaction.set_durability(redb::Durability::Immediate)?;
@@ -118,8 +119,8 @@ pub fn begin_write(database: &Database) -> Result<WriteTransaction, redb::Error>
     Ok(transaction)
 }
 
-/// A database whose commits wait for one sync instead of two. The flag that a commit is complete
-/// follows without a sync, so it survives the end of the process, and is never set too early.
+/// A database whose commits take one fsync instead of two. The two-phase flag is written afterwards
+/// without a sync, so it survives a process crash and is never set too early.
 pub struct OneSync {
     database: Database,
     file: File,
@@ -131,7 +132,7 @@ impl OneSync {
         Ok(OneSync { database, file: OpenOptions::new().read(true).write(true).open(path)? })
     }
 
-    /// Makes what `change` does durable, all or nothing.
+    /// Commits `change` atomically and durably.
     pub fn commit(
         &mut self,
         change: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
@@ -143,16 +144,16 @@ impl OneSync {
     }
 
     fn mark_complete(&mut self) -> io::Result<()> {
-        let place = SeekFrom::Start(FLAGS as u64);
+        let offset = SeekFrom::Start(FLAGS as u64);
         let mut flags = [0];
-        self.file.seek(place)?;
+        self.file.seek(offset)?;
         self.file.read_exact(&mut flags)?;
-        self.file.seek(place)?;
+        self.file.seek(offset)?;
         self.file.write_all(&[flags[0] | TWO_PHASES])
     }
 }
 
-/// The number of the format, if the database has one.
+/// The format version, if the database has one.
 pub fn format_of(database: &Database) -> Result<Option<u64>, redb::Error> {
     let meta = match database.begin_read()?.open_table(META) {
         Err(TableError::TableDoesNotExist(_)) => return Ok(None),
@@ -185,8 +186,9 @@ pub(super) fn examine<T: Send>(
     let other = 1 - selected;
     let verified = verify_commit(file, header, selected, path);
     let takes_other = match verified {
-        // Either the flag was changed, or a crash came just before it was set. A commit that was
-        // never acknowledged may be kept, and one that was has to be.
+        // A newer commit in the other slot: either the selector bit is damaged, or a crash came
+        // just before it was set. Prefer it, since an acknowledged commit must be kept, and an
+        // unacknowledged one may be.
         Ok(()) => serial(&header, other) > serial(&header, selected),
         Err(_) => header[FLAGS] & TWO_PHASES == 0,
     };
@@ -207,14 +209,14 @@ pub(super) fn examine<T: Send>(
     })
 }
 
-/// The checksums of a newer layout cannot be verified. But it is named in both commits, or it is
-/// the next one, which no single flipped bit makes of this one.
+/// Tells a newer layout, whose checksums cannot be verified, from damage. It is newer if both slots
+/// name it, or if it is the next version, which no single bit flip produces.
 fn check_layout(header: &Header, path: &Path) -> Result<(), StoreError> {
     let [first, second] = COMMITS.map(|commit| header[commit.start]);
     let found = first.max(second);
     if (first, second) == (LAYOUT, LAYOUT) {
         Ok(())
-    } else if found == LAYOUT + 1 || (first == second && (LAYOUT..=LAST_LAYOUT).contains(&found)) {
+    } else if found == LAYOUT + 1 || (first == second && (LAYOUT..=MAX_LAYOUT).contains(&found)) {
         Err(StoreError::Version { path: path.into(), found: found.into(), known: LAYOUT.into() })
     } else {
         Err(damaged(path, &"its header is not valid"))
@@ -226,8 +228,8 @@ fn serial(header: &Header, commit: usize) -> u64 {
     u64::from_le_bytes(std::array::from_fn(|byte| header[at + byte]))
 }
 
-/// Verifies the pages of one commit. Without the flag for two phases, redb does that before it uses
-/// any of them, and with the commit in both places, it has no other one to fall back to.
+/// Verifies the pages of one commit. Clearing the two-phase flag makes redb verify them on opening,
+/// and copying the commit into both slots leaves it no fallback.
 fn verify_commit(
     file: Section<'_>,
     mut header: Header,
@@ -237,7 +239,7 @@ fn verify_commit(
     header.copy_within(COMMITS[commit].clone(), COMMITS[1 - commit].start);
     header[FLAGS] &= !TWO_PHASES;
     catch_panic(path, || overlaid(file, &header, path).map(drop)).map_err(|error| match error {
-        // The words of redb would be about the changed header.
+        // redb's message would describe the patched header.
         StoreError::Damaged { .. } => damaged(path, &"it is cut off, or a checksum is wrong"),
         other => other,
     })
@@ -273,10 +275,11 @@ fn overwrite(mut file: &File, bytes: &[u8]) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Keeps redb from opening a file for writing, in any process.
+/// A file lock that keeps redb from opening the file for writing, in any process.
 pub struct Lock(FileBackend);
 
 impl Lock {
+    /// Takes the lock without waiting; fails with [`StoreError::InUse`] if it is held.
     pub fn take(file: &File, path: &Path, exclusive: bool) -> Result<Lock, StoreError> {
         let file = file.try_clone().map_err(|reason| unusable(path, reason))?;
         let lock = Lock(FileBackend::new(file).map_err(|error| refused(path, error))?);
@@ -314,6 +317,7 @@ pub(crate) fn catch_panic<T: Send>(
     })
 }
 
+/// Converts redb's error from opening `path`.
 pub fn refused(path: &Path, error: DatabaseError) -> StoreError {
     match error {
         DatabaseError::DatabaseAlreadyOpen => StoreError::InUse { path: path.into() },
@@ -329,6 +333,7 @@ pub fn refused(path: &Path, error: DatabaseError) -> StoreError {
     }
 }
 
+/// Builds a [`StoreError::Unusable`].
 pub fn unusable(path: &Path, reason: io::Error) -> StoreError {
     StoreError::Unusable { path: path.into(), reason }
 }
@@ -355,7 +360,7 @@ mod tests {
         examine(Section::whole(&file), path, 1, count)
     }
 
-    /// A database of this format that has counted to three, as a kill and as a stop leave it.
+    /// The bytes of a database with three commits, as left by a kill and by a clean stop.
     fn killed_and_stopped(path: &Path, format: u64) -> [Vec<u8>; 2] {
         create(path).unwrap();
         let (database, ()) = open(path, path, 1, |_| Ok(())).unwrap();
@@ -372,8 +377,8 @@ mod tests {
         let path = folder.path().join("file");
         for whole in killed_and_stopped(&path, 1) {
             // All bits of the flags and the serial numbers, and one of each other byte.
-            let places = [FLAGS, COMMITS[0].start + SERIAL, COMMITS[1].start + SERIAL];
-            let all = places.into_iter().flat_map(|at| (0..8).map(move |bit| (at, bit)));
+            let offsets = [FLAGS, COMMITS[0].start + SERIAL, COMMITS[1].start + SERIAL];
+            let all = offsets.into_iter().flat_map(|at| (0..8).map(move |bit| (at, bit)));
             for (at, bit) in all.chain((0..HEADER_BYTES).map(|at| (at, at % 8))) {
                 let mut bytes = whole.clone();
                 bytes[at] ^= 1 << bit;

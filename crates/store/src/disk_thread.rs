@@ -1,6 +1,6 @@
-//! The thread that writes to the file of a store. Batches that arrive while the disk is busy share
-//! the next commit. Only the newest message of each key waits, so a stalled disk needs a bounded
-//! amount of memory.
+//! The writer thread of `state.redb`, with group commit: batches that arrive while the disk is busy
+//! share the next commit. Only the newest value of each key is queued, so a stalled disk needs
+//! bounded memory.
 //!
 //! ```text
 //!   Good ──a commit fails──> Failed: batches are refused and kept, the file is closed
@@ -8,8 +8,8 @@
 //!    └──────────────────────────┘
 //! ```
 //!
-//! The file is closed because after a failed sync nobody knows what is on the disk. Opening it
-//! again verifies every page.
+//! The file is closed after a failure because a failed sync leaves its state on disk unknown.
+//! Reopening verifies every page.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -30,12 +30,12 @@ use super::file::{Changes, StateFile};
 use super::repeats::Remembered;
 use crate::fs::StoreError;
 
-/// Most backups that wait.
+/// The maximum number of queued backups.
 const MAX_BACKUPS: usize = 4;
-/// The pause after a failure. An observer that looks every second sees the failure. If opening the
-/// file takes long, the pause is ten times as long as that, up to [`LONGEST_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_secs(2);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// The delay before the first retry; long enough for an observer that polls every second to see the
+/// failure. Later delays are ten times the duration of the last attempt, within these bounds.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 type Reply = oneshot::Sender<Result<Summary, BackupError>>;
 
@@ -45,14 +45,14 @@ pub struct DiskThread {
     /// One answer for each commit. The channel ends when the file is closed.
     answers: mpsc::Receiver<Answer>,
     /// Whether there are batches for which the thread was not woken yet.
-    has_news: AtomicBool,
+    needs_wake: AtomicBool,
     /// The idempotency keys that were in the file, until the node takes them.
     pub(super) remembered: Remembered,
 }
 
 #[derive(Default)]
 struct State {
-    /// The changes of the next commit, and its last batch.
+    /// The id of the last queued batch, and the changes for the next commit.
     waiting: Option<(PersistId, Changes)>,
     backups: VecDeque<(PathBuf, Reply)>,
     failure: Option<StoreFault>,
@@ -120,8 +120,8 @@ impl DiskThread {
             .name("knhk-mesh-store".into())
             .spawn(move || worker.run())
             .map_err(|reason| StoreError::Unusable { path, reason })?;
-        let has_news = AtomicBool::new(false);
-        Ok(DiskThread { queue, answers, has_news, remembered: Remembered::default() })
+        let needs_wake = AtomicBool::new(false);
+        Ok(DiskThread { queue, answers, needs_wake, remembered: Remembered::default() })
     }
 
     pub(super) fn persist(&self, batch: Persist) {
@@ -130,12 +130,13 @@ impl DiskThread {
         *last = batch.id;
         let records = batch.records.into_iter().map(|record| (record.key, record.bytes));
         changes.add(batch.incarnation, records);
-        self.has_news.store(true, Ordering::Relaxed);
+        self.needs_wake.store(true, Ordering::Relaxed);
     }
 
-    /// An idle thread begins only here, so that all batches of a turn of the node share a commit.
+    /// Wakes the thread if batches are queued. Waking it here, not in `persist`, lets all batches
+    /// of one turn of the node task share a commit.
     pub(super) fn answers(&mut self) -> &mut mpsc::Receiver<Answer> {
-        if std::mem::take(self.has_news.get_mut()) {
+        if std::mem::take(self.needs_wake.get_mut()) {
             self.queue.wake.notify_one();
         }
         &mut self.answers
@@ -165,12 +166,12 @@ enum Disk {
     Failed { kept: Changes, retry: Instant },
 }
 
-/// What the thread owns.
+/// The state of the thread.
 struct Worker<O> {
     queue: Arc<Queue>,
     open: O,
     disk: Disk,
-    /// Declared after the file, so that it is dropped when the file is closed.
+    /// Declared after `disk`, so that the channel closes only after the file is closed.
     answers: mpsc::Sender<Answer>,
 }
 
@@ -217,7 +218,7 @@ impl<O: Fn() -> Result<StateFile, StoreError>> Worker<O> {
     /// Closes the file. The failure is visible in the store's health before any batch is answered.
     fn fail(&mut self, kept: Changes, fault: StoreFault) -> StoreFault {
         self.queue.lock().failure = Some(fault.clone());
-        let retry = Instant::now() + FIRST_PAUSE;
+        let retry = Instant::now() + MIN_RETRY_DELAY;
         self.disk = Disk::Failed { kept, retry };
         fault
     }
@@ -236,7 +237,8 @@ impl<O: Fn() -> Result<StateFile, StoreError>> Worker<O> {
                 self.queue.lock().failure = None;
             }
             Err(reason) => {
-                *retry = Instant::now() + (10 * begun.elapsed()).clamp(FIRST_PAUSE, LONGEST_PAUSE);
+                *retry =
+                    Instant::now() + (10 * begun.elapsed()).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
                 self.queue.lock().failure = Some(StoreFault(reason));
             }
         }

@@ -31,7 +31,7 @@ struct DiskState {
     now: Vec<u8>,
     /// Writes since the last sync.
     unsynced: Vec<(usize, Vec<u8>)>,
-    /// Most bytes that fit.
+    /// The size limit in bytes.
     capacity: Option<u64>,
     /// Operations that succeed before the disk fails.
     healthy_for: Option<usize>,

@@ -1,5 +1,5 @@
-//! The file of a store: a redb database that belongs to one node and one mesh. Commits have two
-//! phases, so a crash leaves the newest commit intact. A file that does not verify is therefore
+//! The file `state.redb`: a redb database that belongs to one node and one mesh. Commits are
+//! two-phase, so a crash leaves the newest commit intact. A file that does not verify is therefore
 //! damaged, and is reported instead of being rolled back.
 
 use std::fs::{DirBuilder, File};
@@ -28,14 +28,14 @@ const NODE: &str = "node";
 /// Present in a restored backup until an incarnation is committed.
 const OUTDATED: &str = "outdated";
 
-/// The format of this version. It also changes with the signatures of the wire (docs/adr/0018).
+/// The current format version. It also changes with the signature scheme (docs/adr/0018).
 pub(super) const FORMAT_KNOWN: u64 = 3;
-/// The format of a file that does not name one.
+/// The version of a file that has no version row.
 const FORMAT_FIRST: u64 = 1;
 /// The oldest format that a release wrote. It is migrated before the store is opened.
 const FORMAT_MIGRATED: u64 = 2;
-/// All but the first records are read into blocks, which the allocator gives back to the system
-/// when the node has merged them. It would keep the memory of anything up to 32 MiB.
+/// Records after the first few are read into blocks above 32 MiB. The allocator returns those to
+/// the system once the node has merged the records, and would keep smaller ones.
 const FEW_RECORDS: usize = 128;
 const BLOCK_BYTES: usize = 33 << 20;
 /// The file inside the data folder.
@@ -67,12 +67,12 @@ impl StateFile {
     ) -> Result<Self, StoreError> {
         database::verify(&mut database, path)?;
         let state = StateFile { database, path: path.to_owned() };
-        state.claim(node, mesh)?;
+        state.check_owner(node, mesh)?;
         Ok(state)
     }
 
-    fn claim(&self, node: NodeId, mesh: MeshId) -> Result<(), StoreError> {
-        let claimed = (|| -> Result<Option<Mismatch>, redb::Error> {
+    fn check_owner(&self, node: NodeId, mesh: MeshId) -> Result<(), StoreError> {
+        let checked = (|| -> Result<Option<Mismatch>, redb::Error> {
             let transaction = self.begin_write()?;
             let mismatch = {
                 let mut meta = transaction.open_table(META)?;
@@ -91,15 +91,15 @@ impl StateFile {
             }
             Ok(mismatch)
         })();
-        to_result(&self.path, claimed)
+        to_result(&self.path, checked)
     }
 
     fn begin_write(&self) -> Result<redb::WriteTransaction, redb::Error> {
         database::begin_write(&self.database)
     }
 
-    /// Makes `changes` durable, all or nothing. An incarnation ends the mark
-    /// that the store is outdated.
+    /// Commits `changes` atomically and durably. Committing an incarnation clears the outdated
+    /// mark.
     pub(super) fn commit(&self, changes: &Changes) -> Result<(), redb::Error> {
         let transaction = self.begin_write()?;
         {
@@ -117,7 +117,7 @@ impl StateFile {
             }
             let mut meta = transaction.open_table(META)?;
             if let Some(incarnation) = changes.incarnation {
-                // Each page that changes has to be written and synced.
+                // Skip an unchanged value, since each dirty page has to be written and synced.
                 if number(&meta, INCARNATION)? != Some(incarnation.0) {
                     meta.insert(INCARNATION, incarnation.0.to_le_bytes().as_slice())?;
                 }
@@ -254,8 +254,8 @@ pub(super) fn owner(database: &Database) -> Result<Option<(NodeId, MeshId)>, red
     Ok(id(NODE)?.map(NodeId).zip(id(MESH)?.map(MeshId)))
 }
 
-/// Whether the store in `folder` was created after the last start that it holds, as a copy is. A
-/// copy of a whole disk is not recognised.
+/// Whether the store in `folder` looks like a copy: the file was created after the last start that
+/// it records. A copy of a whole disk is not detected.
 pub fn is_copy(folder: &Path, restored: &Restored) -> bool {
     let created = folder.join(FILE_NAME).metadata().and_then(|file| file.created()).ok();
     let created = created.and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
@@ -277,6 +277,7 @@ pub(super) fn open_existing(path: &Path, name: &Path) -> Result<Database, StoreE
     Ok(database::open(path, name, FORMAT_KNOWN, |_| Ok(()))?.0)
 }
 
+/// Builds a [`StoreError::Damaged`].
 pub fn damaged(path: &Path, reason: &dyn std::fmt::Display) -> StoreError {
     StoreError::Damaged { path: path.into(), reason: reason.to_string() }
 }
@@ -291,13 +292,14 @@ pub fn inspect(folder: &Path, node: Option<NodeId>, mesh: MeshId) -> Result<(), 
     age_of_state(folder, node, Some(mesh)).map(drop)
 }
 
-/// How the file of a store relates to this release.
+/// The format of `state.redb`, relative to this release.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Age {
     /// There is no file, or no node has used it.
     Unused,
     /// It has this format, which has to be migrated. Its mesh was not compared.
     Older(u64),
+    /// It has the current format.
     Current,
 }
 

@@ -1,5 +1,5 @@
-//! The disk of a node, which holds everything that the node holds. A node without a data folder
-//! stores nothing.
+//! The storage of a node: its own records, those of other nodes, blobs and backups. A node without
+//! a data folder stores nothing.
 //!
 //! ```text
 //!   own records, denials, incarnation: every write is acknowledged
@@ -7,14 +7,13 @@
 //!                             │ after a failure: reported in `Health`, tried again
 //!                             └─ backup: a copy of the file, marked as outdated
 //!
-//!   records of others: peers hold them as well, nobody waits
+//!   records of others: written in the background, since peers hold them too
 //!   node task ──keep──> OthersThread ──> others.log
 //!                             └─ at the stop: messages on topics ──> topics.log
 //! ```
 //!
 //! This crate is a part of `knhk-mesh`, which re-exports what is stable. Depend on that one.
 #![forbid(unsafe_code)]
-#![allow(missing_docs, reason = "only knhk-mesh uses this crate")]
 
 pub mod backup;
 pub mod blob_store;
@@ -46,11 +45,9 @@ use repeats::Remembered;
 
 pub use crate::fs::StoreError;
 pub use database::CHECK_THREAD;
-pub use file::inspect;
-pub use file::{Age, age_of_state, create_folder, damaged, is_copy};
+pub use file::{Age, age_of_state, create_folder, damaged, inspect, is_copy};
 pub use others::{Messages, inspect as inspect_others};
-pub use others_thread::OthersFile;
-pub use others_thread::{OthersThread, Request};
+pub use others_thread::{OthersFile, OthersThread, Request};
 
 /// The error for a state file in `folder` that is intact, but has invalid signatures.
 pub fn not_as_signed(folder: &Path) -> StoreError {
@@ -69,11 +66,14 @@ pub enum Health {
     Failed(StoreFault),
 }
 
-/// The result for all batches since the last answer, up to this one.
+/// The result of a commit. It covers all batches since the previous answer, up to this id.
 pub type Answer = (PersistId, Result<(), StoreFault>);
 
+/// The store of a node's own records.
 pub enum Store {
+    /// No data folder: batches are acknowledged at once and discarded.
     Memory,
+    /// `state.redb`, behind its writer thread.
     Disk(DiskThread),
 }
 
@@ -114,7 +114,7 @@ impl Store {
         }
     }
 
-    /// Stores a batch. Returns the answer if there is no disk; otherwise [`Store::answer`] does.
+    /// Queues a batch. Without a disk the answer is returned here; otherwise by [`Store::answer`].
     pub fn persist(&self, batch: Persist) -> Option<Answer> {
         match self {
             Store::Memory => Some((batch.id, Ok(()))),
@@ -125,8 +125,8 @@ impl Store {
         }
     }
 
-    /// Begins to commit, and waits for the next answer. Returns `None` if there is no disk, or if
-    /// the store is closed.
+    /// Starts the commit of the queued batches, and waits for the next answer. Returns `None` if
+    /// there is no disk, or if the store is closed.
     pub async fn answer(&mut self) -> Option<Answer> {
         match self {
             Store::Memory => None,
@@ -134,6 +134,7 @@ impl Store {
         }
     }
 
+    /// Whether the disk works.
     pub fn health(&self) -> Health {
         match self {
             Store::Memory => Health::Memory,
@@ -154,7 +155,7 @@ impl Store {
         answer
     }
 
-    /// Commits what waits and closes the file. The file is closed when [`Store::answer`] returns
+    /// Commits the queued batches and closes the file. It is closed when [`Store::answer`] returns
     /// `None`.
     pub fn close(&self) {
         if let Store::Disk(disk) = self {

@@ -9,15 +9,14 @@
 //! The tag is an HMAC with a key that only this node can derive, so the signatures need not be
 //! checked again. The file is cut at the first entry that is not valid.
 //!
-//! The version in the header of a batch is the number of the format. A file with an entry of a
-//! newer one is not opened.
+//! The version in a batch header is the file's format version. A file with an entry of a newer
+//! version is not opened.
 //!
-//! A file that was cut off looks like one that lost its newest entries with the power. So the file
-//! `others.size` says how many bytes were on disk at the last start, stop or replacement.
+//! A truncated file looks like one that lost its newest entries in a power failure. So
+//! `others.size` records how many bytes were synced at the last start, stop or compaction.
 //!
-//! Messages are compressed together, but each is written at once: the last entry is written again
-//! with each message that joins it, until it is full. The disk hardly notices, because the system
-//! collects the changes of a page for some seconds.
+//! Messages are compressed together, yet written without delay: the last entry is rewritten with
+//! each new message until it is full. The page cache absorbs most of these writes.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, Read as _, Seek, SeekFrom, Write};
@@ -37,9 +36,9 @@ use crate::protocol::batch::{self, HEADER_BYTES, Header, MAX_MESSAGES};
 
 /// The file inside the data folder.
 pub(super) const FILE_NAME: &str = "others.log";
-/// The file that is going to replace it.
+/// The new file during a compaction.
 const NEXT_FILE_NAME: &str = "others.next";
-/// The file with the number of bytes that the log has at least.
+/// The file that records the minimum size of the log.
 const SIZE_FILE_NAME: &str = "others.size";
 const SIZE_FORMAT: u32 = 1;
 /// The format of the entries, which is in the low bits of the first byte of each batch.
@@ -63,11 +62,11 @@ pub(super) struct Log {
     /// The messages of the last entry, and where it begins.
     last: Vec<Bytes>,
     begin: u64,
-    /// Its size.
+    /// The size of the file.
     pub(super) bytes: u64,
-    /// The size of its messages. They can be compressed to a small part of that, and the next start
-    /// reads all of them.
-    pub(super) unpacked: u64,
+    /// The uncompressed size of the messages, which the next start has to read. It can be many
+    /// times the size of the file.
+    pub(super) uncompressed: u64,
 }
 
 /// What a file held when it was opened.
@@ -80,25 +79,25 @@ pub(super) struct Contents {
 }
 
 impl Log {
-    fn new(file: File, key: hmac::Key, bytes: u64, unpacked: u64) -> Log {
-        Log { file, key, last: Vec::new(), begin: bytes, bytes, unpacked }
+    fn new(file: File, key: hmac::Key, bytes: u64, uncompressed: u64) -> Log {
+        Log { file, key, last: Vec::new(), begin: bytes, bytes, uncompressed }
     }
 
     /// Opens or creates the file in `folder` and cuts off what is not valid.
     pub(super) fn open(folder: &Path, key: hmac::Key) -> Result<(Log, Contents), StoreError> {
         let path = folder.join(FILE_NAME);
         let failed = |reason| unusable(&path, reason);
-        let Read { valid, unpacked, damaged } = read(folder, &key)?;
+        let Read { valid, uncompressed, damaged } = read(folder, &key)?;
         let file = private().write(true).open(&path).map_err(failed)?;
         file.set_len(valid).map_err(failed)?;
         remove_next(folder);
         let messages = Messages::of(File::open(&path).map_err(failed)?, valid, key.clone());
-        let log = Log::new(file, key, valid, unpacked);
+        let log = Log::new(file, key, valid, uncompressed);
         log.note_size(folder);
         Ok((log, Contents { messages, damaged }))
     }
 
-    /// Notes that the file has at least its present size. Its last entry must not be written again.
+    /// Records the current size in `others.size`. The last entry must not be rewritten afterwards.
     pub(super) fn note_size(&self, folder: &Path) {
         if noted_size(folder).is_ok_and(|noted| noted == self.bytes) {
             return;
@@ -107,7 +106,7 @@ impl Log {
         let write = |()| new_file::replace(&folder.join(SIZE_FILE_NAME), &note);
         let noted = self.file.sync_data().and_then(write);
         if noted.or_warn("the size of others.log cannot be noted").is_none() {
-            // The records are safe without the note, and an old one may be too great.
+            // The log works without the size file, but a stale size could be too large.
             forget_size(folder).or_warn("the old size of others.log cannot be deleted");
         }
     }
@@ -118,7 +117,7 @@ impl Log {
         self.last.clear();
         self.begin = 0;
         self.bytes = 0;
-        self.unpacked = 0;
+        self.uncompressed = 0;
         self.file.set_len(0)
     }
 
@@ -129,8 +128,8 @@ impl Log {
         Ok(Log::new(file, key, 0, 0))
     }
 
-    /// Gives the file of [`Log::create_next`] the name of the log. It is durable before, because
-    /// the log that it replaces is older and therefore safer.
+    /// Renames the file from [`Log::create_next`] over the log. It is synced first, so that a crash
+    /// cannot replace a durable log with an incomplete one.
     pub(super) fn replace_log(&mut self, folder: &Path) -> io::Result<()> {
         self.file.sync_all()?;
         forget_size(folder)?;
@@ -147,13 +146,13 @@ impl Log {
     pub(super) fn append(&mut self, messages: &[Bytes]) -> io::Result<()> {
         for message in messages {
             let size = batch::body_bytes(std::slice::from_ref(message));
-            if !has_room(&self.last, size) {
+            if !fits_into(&self.last, size) {
                 self.write_last()?;
                 self.last.clear();
                 self.begin = self.bytes;
             }
             self.last.push(message.clone());
-            self.unpacked += size as u64;
+            self.uncompressed += size as u64;
         }
         if messages.is_empty() { Ok(()) } else { self.write_last() }
     }
@@ -175,7 +174,7 @@ impl Log {
     }
 }
 
-fn has_room(entry: &[Bytes], size: usize) -> bool {
+fn fits_into(entry: &[Bytes], size: usize) -> bool {
     batch::body_bytes(entry) + size <= ENTRY_BYTES && entry.len() < MAX_MESSAGES
 }
 
@@ -188,7 +187,7 @@ fn entry_of(key: &hmac::Key, messages: &[Bytes]) -> Vec<u8> {
 pub(super) fn encode(key: &hmac::Key, mut messages: &[Bytes]) -> Vec<u8> {
     let mut file = Vec::new();
     while !messages.is_empty() {
-        let fits = |n: &usize| has_room(&messages[..*n], batch::body_bytes(&messages[*n..=*n]));
+        let fits = |n: &usize| fits_into(&messages[..*n], batch::body_bytes(&messages[*n..=*n]));
         let count = (1..messages.len()).take_while(fits).count() + 1;
         file.extend(entry_of(key, &messages[..count]));
         messages = &messages[count..];
@@ -196,7 +195,7 @@ pub(super) fn encode(key: &hmac::Key, mut messages: &[Bytes]) -> Vec<u8> {
     file
 }
 
-/// Removes what is left of a replacement that was not completed. It may fill the disk.
+/// Removes the file of an unfinished compaction, which may fill the disk.
 pub(super) fn remove_next(folder: &Path) {
     // Usually there is none.
     let _ = fs::remove_file(folder.join(NEXT_FILE_NAME));
@@ -211,12 +210,12 @@ fn private() -> OpenOptions {
     options
 }
 
-/// The number of bytes that the log had on disk; 0 if that is not known.
+/// The size recorded in `others.size`; 0 if it is unknown.
 fn noted_size(folder: &Path) -> Result<u64, StoreError> {
     let path = folder.join(SIZE_FILE_NAME);
     let note = new_file::read(&path, 4_096).ok().flatten().unwrap_or_default();
     match sealed::open(&note, SIZE_FORMAT) {
-        // What is left of a frame can have the length of a size.
+        // Require an envelope: one that is cut to 8 bytes would otherwise pass for a size.
         Ok((_, size)) if size.len() < note.len() => {
             Ok(size.try_into().map_or(0, u64::from_le_bytes))
         }
@@ -245,7 +244,7 @@ pub fn inspect(folder: &Path, node: &Keypair, mesh: MeshId) -> Result<u64, Store
 struct Read {
     /// Their length, and that of their messages.
     valid: u64,
-    unpacked: u64,
+    uncompressed: u64,
     damaged: u64,
 }
 
@@ -266,7 +265,7 @@ fn read(folder: &Path, key: &hmac::Key) -> Result<Read, StoreError> {
             Ok(None) => break true,
             Ok(Some(batch)) => {
                 found.valid += bytes.len() as u64;
-                found.unpacked += batch::body_bytes(&messages_of(&batch)) as u64;
+                found.uncompressed += batch::body_bytes(&messages_of(&batch)) as u64;
             }
             // After a loss of power, the file may have its length but not yet its content.
             Err(Unreadable::Damaged) => {
@@ -282,7 +281,7 @@ fn read(folder: &Path, key: &hmac::Key) -> Result<Read, StoreError> {
     Ok(Read { damaged: expected.saturating_sub(found.valid), ..found })
 }
 
-/// Reads as much of the next entry as there is, and as its header announces.
+/// Reads the next entry, or as much of it as the file has.
 fn next_entry(file: &mut impl io::Read) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
     file.take((TAG_BYTES + HEADER_BYTES) as u64).read_to_end(&mut bytes)?;
@@ -294,7 +293,7 @@ fn next_entry(file: &mut impl io::Read) -> io::Result<Bytes> {
     Ok(bytes.into())
 }
 
-/// The format of a batch, and its header as if it had this one.
+/// The format version of a batch, and its header parsed as the current version.
 fn header_in(bytes: &[u8; HEADER_BYTES]) -> Result<(u8, Header), Unreadable> {
     let mut header = *bytes;
     header[0] = header[0] & !FORMAT_BITS | FORMAT;
@@ -308,7 +307,8 @@ fn entry(bytes: &Bytes, key: &hmac::Key) -> Result<Option<Bytes>, Unreadable> {
     let (format, header) = header_in(header)?;
     let batch = batch.get(..HEADER_BYTES + header.body_bytes);
     let is_tagged = batch.is_some_and(|batch| hmac::verify(key, batch, tag).is_ok());
-    // A newer format may have other tags. Then only a number that no flipped bit explains counts.
+    // A newer format may compute tags differently. Without a valid tag, accept only a version that
+    // is not a single bit flip away from ours.
     if format > FORMAT && (is_tagged || !(format ^ FORMAT).is_power_of_two()) {
         return Err(Unreadable::Newer(format.into()));
     }
@@ -324,8 +324,8 @@ fn messages_of(batch: &Bytes) -> Vec<Bytes> {
     batch::decode(batch).map(|(_, messages)| messages).unwrap_or_default()
 }
 
-/// The messages of a file up to its first invalid entry. They are read when they are needed, which
-/// blocks on the disk, because the file may be larger than all records together.
+/// Iterates over the messages of a file up to its first invalid entry. It reads lazily and blocks
+/// on the disk, because the file may be larger than all live records together.
 #[derive(Default)]
 pub struct Messages {
     file: Option<(BufReader<io::Take<File>>, hmac::Key)>,

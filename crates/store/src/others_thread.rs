@@ -1,14 +1,14 @@
-//! The thread that writes the records of others to their file, each as soon as it was merged.
-//! What is merged within [`PAUSE`] after a write shares the next one.
+//! The writer thread of `others.log`. It appends each record as soon as it was merged; records that
+//! arrive within [`WRITE_INTERVAL`] after a write are batched into the next one.
 //!
 //! ```text
-//!   node task ──keep──┬─> others.log     too long, or a write failed: write it anew
+//!   node task ──keep──┬─> others.log     too long, or a write failed: compact it
 //!       │             └─> others.next ──complete──> others.log
-//!       └──living records, a part for each request──^
+//!       └──live records, one chunk for each request─^
 //! ```
 //!
-//! The file has at most twice the size of the living records when it was last rewritten, and
-//! [`MARGIN`].
+//! The file is compacted when it exceeds twice the size of the live records at the last compaction,
+//! plus [`MARGIN`].
 
 use std::io;
 use std::mem::take;
@@ -25,16 +25,16 @@ use super::others::{FILE_NAME, Log, Messages, key_of, remove_next};
 use super::topics;
 use crate::fs::StoreError;
 
-/// The most bytes that wait for a stalled disk. Further messages are dropped until the file is
-/// rewritten.
+/// The limit of the queue while the disk stalls, in bytes. Further messages are dropped, and the
+/// next compaction restores them.
 const MAX_WAITING: usize = 64 * 1024 * 1024;
-/// How many bytes of messages the file may have besides twice the living records.
+/// The slack before a compaction, in bytes of messages.
 const MARGIN: u64 = 16 * 1024 * 1024;
-/// The pause after a write. Each one compresses and tags the whole last entry again, which takes
-/// longer than it took to verify a short frame.
-const PAUSE: Duration = Duration::from_millis(5);
-/// The time after a failure until the file is rewritten.
-const RETRY: Duration = Duration::from_secs(30);
+/// The minimum time between writes. Each write compresses and tags the whole last entry again,
+/// which costs more than verifying a short frame.
+const WRITE_INTERVAL: Duration = Duration::from_millis(5);
+/// The delay between a failure and the compaction that repairs it.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The file with the records of other nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -63,10 +63,12 @@ impl OthersFile {
     }
 }
 
-/// The thread asks for a part of the living records.
+/// The thread's request for a chunk of the live records, during a compaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Request {
+    /// Start from the beginning.
     First,
+    /// Continue after the previous chunk.
     Next,
 }
 
@@ -95,20 +97,20 @@ struct State {
 #[derive(Default)]
 struct Work {
     merged: Vec<Bytes>,
-    /// The answer to a request; empty after the last part.
-    living: Option<Vec<Bytes>>,
-    /// Messages were dropped.
+    /// The answer to a request; empty after the last chunk.
+    live: Option<Vec<Bytes>>,
+    /// Messages were dropped because the queue was full.
     incomplete: bool,
-    /// What is in the file has to go.
+    /// The file has to be cleared.
     outdated: bool,
-    /// What is saved of topics when the file is closed.
+    /// The topic messages to save on closing.
     topics: Option<Vec<Bytes>>,
     closing: bool,
 }
 
 impl Work {
     const fn is_urgent(&self) -> bool {
-        self.closing || self.outdated || self.living.is_some()
+        self.closing || self.outdated || self.live.is_some()
     }
 }
 
@@ -117,11 +119,11 @@ impl Queue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for [`PAUSE`], or until there is other work than messages.
+    /// Waits for [`WRITE_INTERVAL`], or until there is urgent work.
     fn pause(&self) {
         let mut state = self.lock();
         state.is_idle = false;
-        drop(self.wake.wait_timeout_while(state, PAUSE, |state| !state.work.is_urgent()));
+        drop(self.wake.wait_timeout_while(state, WRITE_INTERVAL, |state| !state.work.is_urgent()));
     }
 
     /// Waits for work. Returns without any at `retry`.
@@ -147,8 +149,8 @@ impl Queue {
 }
 
 impl OthersThread {
-    /// Opens or creates the file in `folder`, and returns the messages in it and the saved ones on
-    /// topics. Blocks on the disk.
+    /// Opens or creates the file in `folder`, and starts the thread. Also returns the stored
+    /// records and the saved topic messages. Blocks on the disk.
     pub fn open(
         folder: &Path,
         node: &Keypair,
@@ -170,7 +172,7 @@ impl OthersThread {
             requests: sender,
             log: Some(log),
             next: None,
-            // How much of the file is still alive is not known.
+            // How much of the file is still live is not known.
             limit: MARGIN,
             retry: None,
             is_asking: false,
@@ -180,7 +182,7 @@ impl OthersThread {
         Ok((OthersThread { queue, requests }, [found.messages, topics]))
     }
 
-    /// Writes a message to the file soon.
+    /// Queues a message for the file.
     pub fn keep(&self, message: &[u8]) {
         let mut state = self.queue.lock();
         if state.waiting_bytes + message.len() > MAX_WAITING {
@@ -188,7 +190,7 @@ impl OthersThread {
             return;
         }
         state.waiting_bytes += message.len();
-        // A copy, because the message is a part of the larger batch in which it arrived.
+        // Copy it, or the slice would keep the whole received batch in memory.
         state.work.merged.push(Bytes::copy_from_slice(message));
         let is_idle = take(&mut state.is_idle);
         drop(state);
@@ -197,7 +199,7 @@ impl OthersThread {
         }
     }
 
-    /// Deletes what is in the file.
+    /// Clears the file.
     pub fn drop_kept(&self) {
         let mut state = self.queue.lock();
         state.work.merged.clear();
@@ -210,17 +212,18 @@ impl OthersThread {
         this.as_mut()?.requests.recv().await
     }
 
-    /// Answers a request with a part of the living records. An empty part is the last one.
-    pub fn answer(&self, living: Vec<Bytes>) {
-        self.queue.lock().work.living = Some(living);
+    /// Answers a request with a chunk of the live records. An empty chunk is the last one.
+    pub fn answer(&self, live: Vec<Bytes>) {
+        self.queue.lock().work.live = Some(live);
         self.queue.wake.notify_one();
     }
 
+    /// The size and the health of the file.
     pub fn status(&self) -> OthersFile {
         self.queue.lock().status.clone()
     }
 
-    /// Saves the messages on topics, and does the same as [`OthersThread::close`].
+    /// Like [`OthersThread::close`], and also saves these topic messages.
     pub async fn close_with(self, saved: Vec<Bytes>) {
         {
             let work = &mut self.queue.lock().work;
@@ -229,7 +232,7 @@ impl OthersThread {
         self.close().await;
     }
 
-    /// Writes what waits, and returns when the file is closed.
+    /// Writes the queued messages, and returns when the file is closed.
     pub async fn close(mut self) {
         self.end();
         while self.requests.recv().await.is_some() {}
@@ -247,22 +250,22 @@ impl Drop for OthersThread {
     }
 }
 
-/// What the thread owns.
+/// The state of the thread.
 struct Worker {
     folder: PathBuf,
     key: hmac::Key,
     queue: Arc<Queue>,
     /// `None` after a failed write, because the end of the file is unknown.
     log: Option<Log>,
-    /// The file that is going to replace the log.
+    /// The new file during a compaction.
     next: Option<Log>,
-    /// The size of the messages at which the log is rewritten.
+    /// The uncompressed size at which the log is compacted.
     limit: u64,
-    /// When to rewrite the log after a failure.
+    /// When to compact the log after a failure.
     retry: Option<Instant>,
     /// Whether a request has no answer yet.
     is_asking: bool,
-    /// Declared after the files, so that it is dropped when they are closed.
+    /// Declared after the files, so that the channel closes only after they are closed.
     requests: mpsc::Sender<Request>,
 }
 
@@ -272,7 +275,7 @@ impl Worker {
             let retry = self.retry.filter(|_| !self.is_asking);
             let work = self.queue.next(retry);
             if work.incomplete {
-                self.retry = Some(Instant::now() + RETRY);
+                self.retry = Some(Instant::now() + RETRY_DELAY);
             }
             if work.outdated {
                 self.next = None;
@@ -287,8 +290,8 @@ impl Worker {
                 work.topics.iter().for_each(|saved| topics::save(&self.folder, &self.key, saved));
                 return;
             }
-            self.is_asking &= work.living.is_none();
-            if let Err(error) = self.rewrite(work.living) {
+            self.is_asking &= work.live.is_none();
+            if let Err(error) = self.compact(work.live) {
                 self.next = None;
                 self.fail(&error);
             }
@@ -310,14 +313,14 @@ impl Worker {
 
     fn fail(&mut self, error: &io::Error) {
         remove_next(&self.folder);
-        self.retry = Some(Instant::now() + RETRY);
+        self.retry = Some(Instant::now() + RETRY_DELAY);
         self.queue.lock().status.failure = Some(error.to_string());
     }
 
-    /// Takes the next step to replace the log with a file of the living records.
-    fn rewrite(&mut self, living: Option<Vec<Bytes>>) -> io::Result<()> {
+    /// Advances the compaction by one step, or starts it if it is due.
+    fn compact(&mut self, live: Option<Vec<Bytes>>) -> io::Result<()> {
         let Some(next) = &mut self.next else {
-            let is_long = self.log.as_ref().is_some_and(|log| log.unpacked > self.limit);
+            let is_long = self.log.as_ref().is_some_and(|log| log.uncompressed > self.limit);
             let is_due = self.retry.map_or(is_long, |retry| retry <= Instant::now());
             if is_due && !self.is_asking {
                 // What is merged from now on goes to both files.
@@ -326,14 +329,14 @@ impl Worker {
             }
             return Ok(());
         };
-        let Some(living) = living else { return Ok(()) };
-        if !living.is_empty() {
-            next.append(&living)?;
+        let Some(live) = live else { return Ok(()) };
+        if !live.is_empty() {
+            next.append(&live)?;
             self.ask(Request::Next);
             return Ok(());
         }
         next.replace_log(&self.folder)?;
-        self.limit = 2 * next.unpacked + MARGIN;
+        self.limit = 2 * next.uncompressed + MARGIN;
         self.log = self.next.take();
         self.retry = None;
         self.queue.lock().status.failure = None;
@@ -352,6 +355,11 @@ mod tests {
     use tempfile::TempDir;
 
     const MESH: MeshId = MeshId([2; 32]);
+    const LIMIT: Duration = Duration::from_secs(20);
+
+    async fn next_request(others: &mut Option<OthersThread>) -> Option<Request> {
+        tokio::time::timeout(LIMIT, OthersThread::request(others)).await.expect("a request")
+    }
 
     fn open(folder: &TempDir, key: u8) -> (OthersThread, Vec<Bytes>) {
         super::super::create_folder(folder.path()).unwrap();
@@ -375,10 +383,17 @@ mod tests {
         (0..300).for_each(|number| others.keep(&message(number)));
         // A process that is killed now leaves this copy behind.
         let copy = TempDir::new().unwrap();
-        std::thread::sleep(Duration::from_millis(400));
-        super::super::create_folder(copy.path()).unwrap();
-        std::fs::copy(folder.path().join(FILE_NAME), copy.path().join(FILE_NAME)).unwrap();
-        assert_eq!(open(&copy, 1).1, (0..300).map(message).collect::<Vec<_>>());
+        let deadline = Instant::now() + LIMIT;
+        let found = loop {
+            std::fs::copy(folder.path().join(FILE_NAME), copy.path().join(FILE_NAME)).unwrap();
+            let (reader, found) = open(&copy, 1);
+            reader.close().await;
+            if found.len() >= 300 || Instant::now() >= deadline {
+                break found;
+            }
+            tokio::time::sleep(WRITE_INTERVAL).await;
+        };
+        assert_eq!(found, (0..300).map(message).collect::<Vec<_>>());
         others.close().await;
     }
 
@@ -424,7 +439,7 @@ mod tests {
         }
     }
 
-    /// Returns the file, which has two entries, and the place of the second one.
+    /// Returns the bytes of a file with two entries, and the offset of the second.
     async fn two_entries(folder: &TempDir) -> (Vec<u8>, usize) {
         let mut second = 0;
         for number in 0..2 {
@@ -480,7 +495,7 @@ mod tests {
         }
     }
 
-    /// Random messages, because others are compressed.
+    /// A large message of random bytes, which cannot be compressed.
     fn large(number: u64) -> Bytes {
         let mut rng = knhk_mesh_core::rng::Rng::new(number);
         (0..25_000).flat_map(|_| rng.next_u64().to_le_bytes()).collect()
@@ -493,7 +508,7 @@ mod tests {
         let message = Bytes::from([&large(0)[..10_000], &[0; 190_000]].concat());
         (0..MARGIN / 200_000 + 1).for_each(|_| others.keep(&message));
         let mut others = Some(others);
-        assert_eq!(OthersThread::request(&mut others).await, Some(Request::First));
+        assert_eq!(next_request(&mut others).await, Some(Request::First));
         assert!(size(&folder) < MARGIN / 8);
     }
 
@@ -516,11 +531,13 @@ mod tests {
         let thread = others.as_ref().unwrap();
         thread.answer(vec![message(1), message(2)]);
         thread.keep(&message(3));
-        assert_eq!(OthersThread::request(&mut others).await, Some(Request::Next));
+        assert_eq!(next_request(&mut others).await, Some(Request::Next));
         let thread = others.take().unwrap();
         assert!(size(&folder) > MARGIN, "the old file is there until the new one is complete");
         thread.answer(Vec::new());
+        let deadline = Instant::now() + LIMIT;
         while thread.status().bytes > MARGIN {
+            assert!(Instant::now() < deadline, "the file is not replaced");
             std::thread::sleep(Duration::from_millis(5));
         }
         thread.keep(&message(4));

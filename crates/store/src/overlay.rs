@@ -1,5 +1,5 @@
-//! Lets redb open a file without changing it, and without a copy of the whole file in memory. What
-//! redb writes goes to pages that cover those of the file.
+//! A copy-on-write backend for redb, which lets it open a file without changing it or reading all
+//! of it into memory. Pages that redb writes are kept in memory, and hide those of the file.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -32,8 +32,8 @@ pub(super) struct Overlay(Mutex<Content>);
 struct Content {
     file: File,
     start: u64,
-    /// How much of the file shows. Zeros follow up to `len`.
-    shown: u64,
+    /// The visible length of the file. Zeros follow up to `len`.
+    visible: u64,
     len: u64,
     written: BTreeMap<u64, Vec<u8>>,
 }
@@ -42,7 +42,13 @@ impl Overlay {
     pub(super) fn over(Section { file, start, max_len }: Section<'_>) -> io::Result<Self> {
         let len = file.metadata()?.len().saturating_sub(start).min(max_len);
         let file = file.try_clone()?;
-        Ok(Overlay(Mutex::new(Content { file, start, shown: len, len, written: BTreeMap::new() })))
+        Ok(Overlay(Mutex::new(Content {
+            file,
+            start,
+            visible: len,
+            len,
+            written: BTreeMap::new(),
+        })))
     }
 
     fn lock(&self) -> MutexGuard<'_, Content> {
@@ -52,8 +58,8 @@ impl Overlay {
 
 impl Content {
     fn read_file(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let shown = self.shown.saturating_sub(offset).min(out.len() as u64);
-        let (of_file, beyond) = out.split_at_mut(shown as usize);
+        let visible = self.visible.saturating_sub(offset).min(out.len() as u64);
+        let (of_file, beyond) = out.split_at_mut(visible as usize);
         beyond.fill(0);
         let mut file = &self.file;
         file.seek(SeekFrom::Start(self.start + offset))?;
@@ -69,7 +75,7 @@ impl Content {
     }
 }
 
-/// What a page has in common with `len` bytes at `offset`, as a range of each.
+/// The intersection of a page with `len` bytes at `offset`, as a range in each of the two.
 fn overlap(page: u64, offset: u64, len: usize) -> (Range<usize>, Range<usize>) {
     let (start, end) = (offset.max(page * PAGE), (offset + len as u64).min((page + 1) * PAGE));
     let from = |base: u64| (start - base) as usize..(end - base) as usize;
@@ -94,7 +100,7 @@ impl StorageBackend for Overlay {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut content = self.lock();
-        (content.len, content.shown) = (len, content.shown.min(len));
+        (content.len, content.visible) = (len, content.visible.min(len));
         content.written.split_off(&len.div_ceil(PAGE));
         if let Some(last) = content.written.get_mut(&(len / PAGE)) {
             last[(len % PAGE) as usize..].fill(0);
@@ -133,7 +139,7 @@ mod tests {
     #[test]
     fn it_reads_like_a_copy_and_leaves_the_file_as_it_is() {
         let mut rng = Rng::new(1);
-        let original = Vec::from_iter((0..20_000).map(|_| rng.next_u64() as u8));
+        let original = (0..20_000).map(|_| rng.next_u64() as u8).collect::<Vec<_>>();
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(&original).unwrap();
         let (overlay, mut copy) =

@@ -1,11 +1,11 @@
-//! The part of a backup besides the node's own records: files of its data folder, by name, in the
-//! table `files`. Releases that do not know this table restore the rest.
+//! The small files of a data folder that a backup carries in its table `files`. Releases that do
+//! not know this table restore the rest.
 //!
-//! | file | from | in a folder that has it |
+//! | file | source | if the target folder has it |
 //! |---|---|---|
 //! | `others.log` | the records in memory | both are kept |
 //! | `restored` | the leaders | it is replaced |
-//! | `peers`, and on request [`KEYS`] | the folder | it stays |
+//! | `peers`, and on request keys and credentials | the data folder | it is kept |
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -23,11 +23,12 @@ use crate::fs::StoreError;
 use crate::fs::key_file::{self, KEY_FILE};
 use crate::fs::new_file::{self, NewFile};
 
-/// By name and number, because a value of redb has a limited length.
+/// Keyed by file name and chunk number, because redb limits the length of a value.
 const FILES: TableDefinition<'_, (&str, u32), &[u8]> = TableDefinition::new("files");
-const PART_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 const PEERS: &str = "peers";
-/// What makes a node this node, besides its key. Old invitations would admit again.
+/// The node's credentials and settings, besides its key. `invitations` is left out, because
+/// restoring it would make used invitations valid again.
 const KEYS: [&str; 8] = [
     "membership",
     "operator.key",
@@ -38,9 +39,10 @@ const KEYS: [&str; 8] = [
     "notices",
     "node.pass",
 ];
-/// More than any of these files has.
+/// The read limit; none of these files is this long.
 const MAX_BYTES: u64 = 64 << 20;
 
+/// The packed files, by name.
 #[derive(Default)]
 pub struct PackedFiles(BTreeMap<String, Vec<u8>>);
 
@@ -86,13 +88,14 @@ impl PackedFiles {
         Ok(packed)
     }
 
+    /// Writes the files into the database at `backup`.
     pub fn add_to(&self, backup: &Path) -> Result<(), redb::Error> {
         let backup = Database::builder().set_cache_size(CACHE_BYTES).open(backup)?;
         let transaction = database::begin_write(&backup)?;
         {
             let mut files = transaction.open_table(FILES)?;
             for (name, bytes) in &self.0 {
-                for (number, part) in (0..).zip(bytes.chunks(PART_BYTES)) {
+                for (number, part) in (0..).zip(bytes.chunks(CHUNK_BYTES)) {
                     files.insert((name.as_str(), number), part)?;
                 }
             }
@@ -109,7 +112,7 @@ impl PackedFiles {
         Ok(note.transpose()?.unwrap_or_default())
     }
 
-    /// Writes the files into `folder`. After an interruption, it can be done again.
+    /// Writes the files into `folder`. It can be repeated after an interruption.
     pub(super) fn unpack(&self, folder: &Path) -> io::Result<()> {
         if let Some(log) = self.0.get(others::FILE_NAME) {
             let path = folder.join(others::FILE_NAME);

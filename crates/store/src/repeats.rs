@@ -1,7 +1,8 @@
-//! The writes that were made under an idempotency key, in memory and in `state.redb`.
+//! The table of idempotency keys, in memory and in `state.redb`, by which a node detects a repeated
+//! write.
 //!
-//! Their keys travel to the disk in the batch that holds their records, so both become true in one
-//! commit. Each commit adds one row to a table of its own, which older releases ignore.
+//! A key is stored in the same batch as the record of its write, so both are committed atomically.
+//! Each commit adds one row to a separate table, which older releases ignore.
 //!
 //! ```text
 //!   row:   the number of entries up to its last one -> entries
@@ -20,18 +21,18 @@ use redb::{
     Database, ReadableDatabase, ReadableTable, TableDefinition, TableError, WriteTransaction,
 };
 
-/// How many of its latest writes under an idempotency key a node remembers at least.
+/// How many of its latest idempotency keys a node remembers at least.
 pub const REMEMBERED_WRITES: usize = 600_000;
-/// Entries are forgotten one table at a time. This many fill a table of 65,536 places.
+/// Entries are evicted one generation at a time. This many fill a hash table of 65,536 buckets.
 const GENERATION: usize = 57_344;
 /// Old rows are deleted after this many new entries.
 const TRIM_EVERY: u64 = 1_024;
 
 const ROWS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("idempotency");
-/// In a batch, the key of entries is this and their number.
+/// In a batch, entries have this key prefix, followed by their running count.
 const PREFIX: &[u8] = b"\xffidempotency";
 const ENTRY_LEN: usize = 40;
-/// Stands for the `seq` of a write that changed nothing.
+/// The `seq` of a write that changed nothing.
 const NO_SEQ: u64 = u64::MAX;
 
 /// The hash of an idempotency key.
@@ -42,17 +43,19 @@ pub type KeyHash = [u8; 12];
 pub struct Outcome {
     /// The hash of the request.
     pub request: [u8; 4],
-    /// The numbers of the receipt, as bytes so that a table needs no padding.
+    /// Incarnation, seq and timestamp of the receipt, as bytes to avoid padding in the table.
     receipt: [[u8; 8]; 3],
 }
 
 impl Outcome {
+    /// The outcome of the request with the hash `request`.
     pub fn new(request: [u8; 4], receipt: &Receipt) -> Self {
         let seq = receipt.seq.map_or(NO_SEQ, |seq| seq.0);
         let receipt = [receipt.incarnation.0, seq, receipt.hlc.0].map(u64::to_le_bytes);
         Outcome { request, receipt }
     }
 
+    /// Rebuilds the receipt of the write to `key`.
     pub fn receipt(&self, key: Key) -> Receipt {
         let [incarnation, seq, hlc] = self.receipt.map(u64::from_le_bytes);
         let seq = (seq != NO_SEQ).then_some(Seq(seq));
@@ -60,29 +63,30 @@ impl Outcome {
     }
 }
 
-/// The latest writes under a key.
+/// The latest writes that had an idempotency key.
 #[derive(Debug, Default)]
 pub struct Remembered {
     /// The newest first.
     generations: VecDeque<HashMap<KeyHash, Outcome>>,
     /// The entries for the next batch.
     unsaved: Vec<u8>,
-    /// The number of entries that were ever given to the disk.
+    /// The number of entries that were ever handed to the store.
     saved: u64,
 }
 
 impl Remembered {
+    /// Looks up an idempotency key.
     pub fn get(&self, key: &KeyHash) -> Option<&Outcome> {
         self.generations.iter().find_map(|generation| generation.get(key))
     }
 
-    /// Remembers a write until the node stops.
+    /// Remembers a write in memory only.
     pub fn insert(&mut self, key: KeyHash, outcome: Outcome) {
         if self.generations.front().is_none_or(|newest| newest.len() >= GENERATION) {
             self.generations.truncate(REMEMBERED_WRITES.div_ceil(GENERATION));
-            // A node that has filled one table will fill the next.
-            let room = if self.generations.is_empty() { 0 } else { GENERATION };
-            self.generations.push_front(HashMap::with_capacity(room));
+            // Preallocate from the second generation on: a node that filled one will fill the next.
+            let capacity = if self.generations.is_empty() { 0 } else { GENERATION };
+            self.generations.push_front(HashMap::with_capacity(capacity));
         }
         self.generations[0].insert(key, outcome);
     }
@@ -94,7 +98,7 @@ impl Remembered {
         }
     }
 
-    /// Returns what has to be added to the next batch.
+    /// Takes the unsaved entries, as a record for the next batch.
     pub fn take_unsaved(&mut self) -> Option<Stored> {
         if self.unsaved.is_empty() {
             return None;
@@ -129,7 +133,7 @@ fn decode(entry: &[u8]) -> Option<(KeyHash, Outcome)> {
     Some((*key, Outcome { request: *request, receipt: rest.as_chunks().0.try_into().ok()? }))
 }
 
-/// Returns the number of the entries that a batch has under `key`; `None` if it has a record there.
+/// The running count in the batch key of entries; `None` for the key of an ordinary record.
 pub(super) fn number_in(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.strip_prefix(PREFIX)?.try_into().ok()?))
 }

@@ -1,5 +1,5 @@
-//! The file `restored`, which `restore` leaves in a data folder. It holds the claims and the tasks
-//! of the backup until the node has met leaders that know them.
+//! The file `restored`, which a restore leaves in the data folder. It holds the claims and the
+//! tasks of the backup until the leaders have them again.
 
 use std::io;
 use std::path::Path;
@@ -8,13 +8,14 @@ use super::database::unusable;
 use crate::fs::sealed::{self, Unreadable};
 use crate::fs::{StoreError, new_file};
 
+/// The name of the file.
 pub const FILE: &str = "restored";
 const FORMAT: u32 = 2;
-/// The most claims with the longest names are shorter.
+/// The read limit; above the maximum number of claims with the longest names.
 const MAX_BYTES: u64 = 512 << 20;
 
-/// The content of the file, in postcard. The store parses only its [`Prefix`]; `knhk-mesh` defines
-/// the claims and tasks that follow.
+/// The content of the file, in postcard. The store parses only the first fields; `knhk-mesh`
+/// defines the claims and tasks that follow.
 #[derive(Debug)]
 pub struct NoteFile {
     /// Whether its node was the only member.

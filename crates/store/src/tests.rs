@@ -19,7 +19,12 @@ fn open(folder: impl AsRef<Path>) -> Result<(Store, Restored), StoreError> {
 pub(super) fn answer(store: &mut Store) -> Option<Answer> {
     match store {
         Store::Memory => None,
-        Store::Disk(disk) => disk.answers().blocking_recv(),
+        Store::Disk(disk) => {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+            let limit = std::time::Duration::from_secs(60);
+            let next = async { tokio::time::timeout(limit, disk.answers().recv()).await };
+            runtime.unwrap().block_on(next).expect("the store answers")
+        }
     }
 }
 
@@ -43,7 +48,7 @@ fn acknowledged_batches_are_there_after_a_restart() {
     for one in [batch(1, 16, b"old"), batch(2, 17, b"other"), batch(3, 16, b"new")] {
         assert!(store.persist(one).is_none());
     }
-    while answer(&mut store) != Some((PersistId(3), Ok(()))) {}
+    while answer(&mut store).expect("the store is open") != (PersistId(3), Ok(())) {}
     close(store);
     let (_store, found) = open(&folder).unwrap();
     assert_eq!(found.incarnation, Some(Incarnation(43)));

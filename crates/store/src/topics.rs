@@ -1,6 +1,6 @@
-//! The file `topics.log`, with the messages on topics that a node had when it last stopped in
-//! order. It has the format of `others.log`, and is read up to its first invalid entry. Nothing
-//! depends on it: without it, subscribers are told that messages may be missing.
+//! The file `topics.log`, with the topic messages that a node held at its last clean stop. It has
+//! the format of `others.log`, and is read up to its first invalid entry. It is optional: without
+//! it, subscribers are told that messages may be missing.
 
 use std::fs::File;
 use std::io;

@@ -1,8 +1,8 @@
-//! A backup that has files. They are streamed, so they follow the database instead of being in
-//! it. A backup without files is only the database.
+//! The container format of a backup with blobs. They are streamed, so they follow the database
+//! instead of being stored in it. A backup without blobs is only the database.
 //!
 //! ```text
-//!   mark (16), u64 length of the database, u64 files, u64 files that are missing, the database,
+//!   magic (16), u64 length of the database, u64 files, u64 files that are missing, the database,
 //!   for each file: its content (41) and its bytes
 //! ```
 
@@ -17,14 +17,17 @@ use super::file::damaged;
 use super::overlay::Section;
 use crate::protocol::files::{Content, RANGE};
 
-const MARK: &[u8; 16] = b"knhk-mesh files1";
+const MAGIC: &[u8; 16] = b"knhk-mesh files1";
 const HEAD_BYTES: u64 = 40;
 
-/// The start of a backup with files.
+/// The header of a backup with blobs.
 #[derive(Clone, Copy, Default)]
 pub struct Head {
+    /// The length of the database.
     pub database_bytes: u64,
+    /// The number of blobs that follow it.
     pub files: u64,
+    /// The number of blobs that the records name and the backup lacks.
     pub missing: u64,
 }
 
@@ -33,7 +36,7 @@ impl Head {
     pub(super) fn of(backup: &Path) -> Option<Head> {
         let mut bytes = [0; HEAD_BYTES as usize];
         File::open(backup).ok()?.read_exact(&mut bytes).ok()?;
-        let ([a, b, c], _) = bytes.strip_prefix(MARK)?.as_chunks() else { return None };
+        let ([a, b, c], _) = bytes.strip_prefix(MAGIC)?.as_chunks() else { return None };
         let [database_bytes, files, missing] = [*a, *b, *c].map(u64::from_le_bytes);
         Some(Head { database_bytes, files, missing })
     }
@@ -42,11 +45,11 @@ impl Head {
         Section { file: backup, start: HEAD_BYTES, max_len: self.database_bytes }
     }
 
-    /// Writes it at the start of `backup`, and stays behind it.
+    /// Writes the header at the start of `backup`, and leaves the cursor after it.
     pub fn write(self, backup: &mut File) -> io::Result<()> {
         let numbers = [self.database_bytes, self.files, self.missing].map(u64::to_le_bytes);
         backup.rewind()?;
-        backup.write_all(&[MARK, numbers.as_flattened()].concat())
+        backup.write_all(&[MAGIC, numbers.as_flattened()].concat())
     }
 }
 
@@ -58,7 +61,8 @@ pub(super) fn database(backup: &Path) -> io::Result<io::Take<File>> {
     Ok(file.take(head.database_bytes))
 }
 
-/// Verifies the files of a backup, and puts them into a data folder. If one fails, none stays.
+/// Verifies the blobs of a backup, and stores them in a data folder. If one fails, all new ones are
+/// removed again.
 pub(super) fn unpack(backup: &Path, folder: &Path) -> Result<(), RestoreError> {
     let Some(head) = Head::of(backup) else { return Ok(()) };
     let broken = |why: &dyn std::fmt::Display| RestoreError::Copy(damaged(backup, why));
@@ -67,24 +71,25 @@ pub(super) fn unpack(backup: &Path, folder: &Path) -> Result<(), RestoreError> {
         |error: FileError| RestoreError::Io { path: folder.into(), reason: error.to_string() };
     let mut file = File::open(backup).map_err(cut_off)?;
     file.seek(SeekFrom::Start(HEAD_BYTES.saturating_add(head.database_bytes))).map_err(cut_off)?;
-    let shelf = BlobStore::open(folder, u64::MAX);
-    let all = || BTreeSet::from_iter(shelf.items().0.into_keys().chain(shelf.task_contents().0));
+    let store = BlobStore::open(folder, u64::MAX);
+    let all =
+        || store.items().0.into_keys().chain(store.task_contents().0).collect::<BTreeSet<_>>();
     let before = all();
     let mut buffer = vec![0; RANGE as usize];
     let mut next = || {
         file.read_exact(&mut buffer[..Content::LEN]).map_err(cut_off)?;
         let (content, _) = Content::decode(&buffer).ok_or_else(|| broken(&"a file has no hash"))?;
-        let mut intake = BlobWriter::begin(shelf.clone(), (content.scope, content.of_task))
+        let mut writer = BlobWriter::begin(store.clone(), (content.scope, content.of_task))
             .map_err(unwritten)?;
-        while intake.size < content.size {
-            let part = &mut buffer[..RANGE.min(content.size - intake.size) as usize];
+        while writer.size < content.size {
+            let part = &mut buffer[..RANGE.min(content.size - writer.size) as usize];
             file.read_exact(part).map_err(cut_off)?;
-            intake.write(part).map_err(unwritten)?;
+            writer.write(part).map_err(unwritten)?;
         }
-        let is_right = intake.finish().map_err(unwritten)?.content == content;
-        is_right.then_some(()).ok_or_else(|| broken(&"a file in it does not match its hash"))
+        let is_right = writer.finish().map_err(unwritten)?.content == content;
+        if is_right { Ok(()) } else { Err(broken(&"a file in it does not match its hash")) }
     };
     (0..head.files).try_for_each(|_| next()).inspect_err(|_| {
-        all().difference(&before).for_each(|content| shelf.remove(content, u64::MAX));
+        all().difference(&before).for_each(|content| store.remove(content, u64::MAX));
     })
 }
