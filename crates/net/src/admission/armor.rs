@@ -1,5 +1,5 @@
-//! The text of the secrets that are kept in files: a prefix, and base32 of the content and a
-//! checksum. White space and lines that begin with `#` are skipped.
+//! The text encoding of secrets in files: a prefix, then base32 of the content and a checksum.
+//! Decoding skips white space and lines that begin with `#`.
 
 use data_encoding::BASE32_NOPAD;
 use sha2::{Digest as _, Sha256};
@@ -13,7 +13,7 @@ pub(super) fn encode(prefix: &str, content: &[u8]) -> String {
 
 pub(super) fn decode(prefix: &str, text: &str) -> Option<Vec<u8>> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
-    let word = String::from_iter(lines.flat_map(str::split_whitespace));
+    let word = lines.flat_map(str::split_whitespace).collect::<String>();
     let mut whole =
         BASE32_NOPAD.decode(word.strip_prefix(prefix)?.to_ascii_uppercase().as_bytes()).ok()?;
     let sum = whole.split_off(whole.len().checked_sub(CHECKSUM_BYTES)?);

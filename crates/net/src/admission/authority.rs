@@ -1,5 +1,5 @@
-//! Creates and describes the certificates of an operator's authority. Its key is in a key file like
-//! that of a node, so the same key can sign denials.
+//! An operator's X.509 certificate authority: creates it, issues node certificates, and describes
+//! them. Its key is in a key file like that of a node, so the same key can sign denials.
 //!
 //! ```text
 //!   authority: ca.key ──self-signed──► ca.crt          every node trusts it
@@ -57,7 +57,7 @@ impl Authority {
         let mut params = CertificateParams::default();
         params.distinguished_name = named(name);
         set_dates(&mut params, now, valid);
-        // Below it are the identity certificate of a node and a leaf.
+        // Path length 1: it signs a node's identity certificate, which signs the TLS leaf.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = CertificateKey::new(Arc::new(keypair));
@@ -68,7 +68,7 @@ impl Authority {
     /// Opens the authority with this key and the first certificate of `file`.
     ///
     /// # Errors
-    /// Fails if the file cannot be read, or holds no certificate that fits.
+    /// Fails if the file cannot be read, or its first certificate is invalid or has another key.
     pub fn open(file: &Path, keypair: Keypair) -> Result<Self, CertificateError> {
         let malformed = || CertificateError::Malformed { path: file.into() };
         let certificate = read(file)?.into_iter().next().ok_or_else(malformed)?;
@@ -151,7 +151,7 @@ fn parts_of_uri(uri: &str) -> Option<(&str, &str)> {
 /// Describes each certificate of a PEM file.
 ///
 /// # Errors
-/// Fails if the file cannot be read, or holds no certificate that fits.
+/// Fails if the file cannot be read, or holds no valid certificate.
 pub fn describe(path: &Path) -> Result<Vec<Description>, CertificateError> {
     let malformed = || CertificateError::Malformed { path: path.into() };
     let one = |der: &CertificateDer<'_>| {

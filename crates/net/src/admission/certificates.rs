@@ -1,4 +1,4 @@
-//! Certificates of nodes: their key, their dates, and the PEM files that hold them.
+//! X.509 helpers: the signing key, validity periods, and reading PEM files.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use rustls::pki_types::{CertificateDer, TrustAnchor};
 
 /// A certificate is valid from this long before it is created, because clocks differ.
 pub(crate) const BACKDATED: Duration = Duration::from_secs(3_600);
-/// Most certificates in one file.
+/// The maximum number of certificates read from one file.
 const MAX_CERTIFICATES: usize = 64;
-/// More than any file of certificates has.
+/// The read limit for a PEM file.
 const MAX_BYTES: u64 = 1 << 20;
 
 /// Why a certificate could not be created or read. Nothing was changed.

@@ -39,12 +39,12 @@ pub(crate) struct Proven {
     pub(crate) until: WallMs,
 }
 
-/// The signers of identity certificates.
+/// The trust anchors for identity certificates.
 #[derive(Clone, Debug)]
 pub(crate) enum Anchors {
-    /// Each node signs its own.
-    Themselves,
-    /// These roots sign those of this mesh.
+    /// Identity certificates are self-signed.
+    SelfSigned,
+    /// Identity certificates must name this mesh, and be signed by one of these roots.
     Roots(MeshId, Vec<TrustAnchor<'static>>),
 }
 
@@ -59,7 +59,7 @@ impl Anchors {
         let [leaf, identity] = chain else { return Err(Unproven::BadProof) };
         let node = public_key(identity).ok_or(Unproven::BadProof)?;
         node.verifying_key().ok_or(Unproven::BadProof)?;
-        // The signature of the leaf proves the key, so that of the identity by itself adds nothing.
+        // The leaf's signature proves possession of the key, so the self-signature is not checked.
         let own = [anchor_from_trusted_cert(identity).map_err(|_| Unproven::BadProof)?];
         let end = EndEntityCert::try_from(leaf).map_err(|_| Unproven::BadProof)?;
         end.verify_for_usage(&[ED25519], &own, &[], now, usage, None, None)
@@ -95,7 +95,7 @@ impl Anchors {
         chain: &[CertificateDer<'_>],
         now: WallMs,
     ) -> Result<Proven, Unproven> {
-        let (Anchors::Themselves, [leaf, identity]) = (self, chain) else {
+        let (Anchors::SelfSigned, [leaf, identity]) = (self, chain) else {
             let now = UnixTime::since_unix_epoch(Duration::from_millis(now.0));
             return self.prove(chain, now, KeyUsage::client_auth());
         };
@@ -119,7 +119,7 @@ pub(super) fn uri(mesh: &MeshId, node: &NodeId) -> String {
     format!("{URI_SCHEME}{mesh}/{node}")
 }
 
-/// Whether the certificate is for this node in this mesh, and for no other one.
+/// Whether the certificate's URI names this node and mesh, and no other.
 pub(crate) fn names(certificate: &CertificateDer<'_>, mesh: &MeshId, node: &NodeId) -> bool {
     let Ok(certificate) = EndEntityCert::try_from(certificate) else { return false };
     let mut ours = certificate.valid_uri_names().filter(|name| name.starts_with(URI_SCHEME));

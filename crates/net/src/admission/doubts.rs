@@ -1,13 +1,13 @@
-//! What this node has seen of the clocks, passes and certificates of others. A wrong clock keeps
-//! two nodes from linking, so each of them has to find out by itself which machine is to blame.
+//! Diagnosis of clock skew and expired credentials of peers. A wrong clock keeps two nodes from
+//! linking, so each has to work out by itself which machine is wrong.
 //!
 //! | evidence | what it shows |
 //! |---|---|
 //! | a digest | the peer's clock |
-//! | a TLS key outside its dates | the direction, and a least difference |
-//! | the peer refuses the dates of the own TLS key | the own clock is at least an hour ahead |
+//! | a TLS key outside its validity | the direction of the skew, and a lower bound |
+//! | the peer refuses the validity of our TLS key | our clock is at least an hour ahead |
 //!
-//! Nothing here decides about admission.
+//! The findings are only reported; they do not affect admission.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,28 +23,29 @@ use webpki::KeyUsage;
 use super::certificates::BACKDATED;
 use super::{Anchors, Credentials, Trust, chain};
 
-/// The most nodes that are remembered.
+/// The maximum number of nodes with a finding.
 const MAX_NODES: usize = 256;
-/// How long a doubt lasts. A member is dialled again sooner than that.
-const LASTS: Duration = Duration::from_secs(90);
+/// How long a finding is reported. A member is redialled sooner, which refreshes it.
+const FINDING_TTL: Duration = Duration::from_secs(90);
 
-/// What is wrong between this node and another one.
+/// A problem with the clock or the credentials of a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Doubt {
-    /// Its clock is this many milliseconds ahead of the own one.
+    /// Its clock is this many milliseconds ahead of ours; negative if behind.
     Clock(i64),
-    /// Its clock is at least this far ahead, or behind, so that there can be no link.
+    /// Its clock is off by at least this many milliseconds, which prevents a link.
     FarClock(i64),
-    /// Its pass has ended.
+    /// Its pass has expired.
     Pass,
-    /// The certificate that an authority gave it is outside its dates.
+    /// Its certificate from the authority has expired, or is not valid yet.
     Certificate,
 }
 
+/// The latest finding about each peer.
 #[derive(Default)]
 pub struct Doubts {
     all: BTreeMap<NodeId, (Doubt, Instant)>,
-    /// Whether the clock of a peer has agreed with the own one since that was last set.
+    /// Whether a peer's clock has agreed with ours since ours was last set.
     pub is_clock_confirmed: bool,
 }
 
@@ -57,11 +58,12 @@ impl Doubts {
         self.all.insert(node, (doubt, Instant::now()));
     }
 
+    /// Drops the finding about `node`.
     pub fn forget(&mut self, node: &NodeId) {
         self.all.remove(node);
     }
 
-    /// A digest of `node` showed the time `theirs`.
+    /// Compares the time `theirs`, from a digest of `node`, with our clock.
     pub fn hear_clock(&mut self, node: NodeId, theirs: WallMs, own: WallMs) {
         let ahead_ms = theirs.0.wrapping_sub(own.0).cast_signed();
         if u128::from(ahead_ms.unsigned_abs()) > MAX_AHEAD.as_millis() {
@@ -71,34 +73,36 @@ impl Doubts {
         self.forget(&node);
     }
 
+    /// The findings that have not expired.
     pub fn recent(&self) -> Vec<(NodeId, Doubt)> {
-        let recent = self.all.iter().filter(|(_, (_, at))| at.elapsed() < LASTS);
+        let recent = self.all.iter().filter(|(_, (_, at))| at.elapsed() < FINDING_TTL);
         recent.map(|(node, (doubt, _))| (*node, *doubt)).collect()
     }
 }
 
 impl Trust {
-    /// Notes why the dates of `chain` were refused at `now`.
-    pub(super) fn doubt_dates(&self, chain: &[CertificateDer<'_>], now: WallMs) -> Option<()> {
-        let (from, until) = chain::validity(chain.first()?).ok()?;
-        // Without the signature, anybody could name any node.
+    /// Records why `chain` is outside its validity at `now`, if it proves a node at all.
+    pub(super) fn doubt_dates(&self, chain: &[CertificateDer<'_>], now: WallMs) {
+        let Some(Ok((from, until))) = chain.first().map(chain::validity) else { return };
+        // Verify the signature at a time when it was valid, or anybody could name any node.
         let then = UnixTime::since_unix_epoch(Duration::from_millis(from.0));
-        let node = Anchors::Themselves.prove(chain, then, KeyUsage::client_auth()).ok()?.node;
+        let Ok(proven) = Anchors::SelfSigned.prove(chain, then, KeyUsage::client_auth()) else {
+            return;
+        };
         let made = from.0 + BACKDATED.as_millis() as u64;
         let doubt = if now < from {
             Doubt::FarClock((made - now.0).cast_signed())
         } else if now >= until {
-            // A node replaces its key soon after half of its time.
+            // A node rotates its key soon after half of the key's lifetime.
             let replaced = made + until.0.saturating_sub(made) / 5 * 3;
             Doubt::FarClock(replaced.wrapping_sub(now.0).cast_signed())
         } else {
             Doubt::Certificate
         };
-        self.doubts().note(node, doubt);
-        Some(())
+        self.doubts().note(proven.node, doubt);
     }
 
-    /// `node`, whose certificates this node has accepted, refused the dates of the own ones.
+    /// Records that `node`, whose certificates we accepted, refused ours as outside their validity.
     pub(crate) fn dates_refused_by(&self, node: NodeId) {
         let is_issued =
             matches!(self.credentials, Credentials::Certificate { .. }) || self.gate.uses_tokens();

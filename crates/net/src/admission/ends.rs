@@ -1,4 +1,4 @@
-//! When the pass or the certificates of this node end.
+//! The expiry times of this node's pass and certificates.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use rustls::pki_types::CertificateDer;
 use super::chain::end_of_validity;
 use super::{Credentials, NEVER, Trust, certificates};
 
-/// What admits a node.
+/// A kind of credential that admits a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum CredentialKind {
@@ -16,7 +16,7 @@ pub enum CredentialKind {
     Pass,
     /// Its certificate, which an authority issues.
     Certificate,
-    /// The certificate of that authority; of several, the one that ends last.
+    /// The certificate of that authority; of several, the one that expires last.
     Authority,
 }
 
@@ -43,8 +43,8 @@ impl CredentialKind {
 }
 
 impl Trust {
-    /// The credentials that end, and when they do. The key of TLS is not among them, because the
-    /// node renews it without help.
+    /// The credentials that expire, and when. The TLS key is left out, because the node renews it
+    /// by itself.
     pub fn ends(&self) -> Vec<(CredentialKind, WallMs)> {
         let pass = self.pass().map(|pass| pass.terms().until).filter(|until| *until != NEVER);
         let roots_end = self.lock().roots_end;
@@ -57,15 +57,17 @@ impl Trust {
     }
 
     fn end_of_certificate(&self) -> Option<WallMs> {
-        matches!(self.credentials, Credentials::Certificate { .. }).then_some(())?;
+        if !matches!(self.credentials, Credentials::Certificate { .. }) {
+            return None;
+        }
         let chain = self.own_proof();
         let (length, both) = chain.split_first_chunk()?;
         let identity = both.get(usize::from(u16::from_le_bytes(*length))..)?;
         end_of_validity(&CertificateDer::from(identity)).ok()
     }
 
-    /// Notes when the last root in `file` ends. An older one beside it is being replaced. Blocks on
-    /// the disk.
+    /// Records the latest expiry among the roots in `file`; an earlier one belongs to a root that
+    /// is being replaced. Blocks on the disk.
     pub(super) fn note_end_of_roots(&self, file: &Path) {
         // The caller reads the file too, and reports what is wrong with it.
         if let Ok(roots) = certificates::read(file) {

@@ -1,6 +1,6 @@
-//! The invitations that this node made and that have not ended, in a file of its data folder. Of a
-//! secret only the hash is kept. Each use of a counted invitation is on disk before the node gets
-//! its pass, and a node that asks again gets its pass again.
+//! This node's open invitations, stored in the file `invitations`. Only the hash of a secret is
+//! kept. Each use of a limited invitation is on disk before the pass is sent, and redeeming is
+//! idempotent: a node that asks again gets a pass without another use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -20,13 +20,13 @@ use crate::fs::sealed::{self, Unreadable};
 
 /// The name of the file.
 pub(crate) const FILE: &str = "invitations";
-/// It has the content of format 1, in a frame.
+/// Format 2 is the content of format 1 in a checksummed envelope.
 const FORMAT: u32 = 2;
-/// Invitations that are kept. Another one replaces the one that ends first.
+/// The maximum number of open invitations. A further one evicts the one that expires first.
 const MAX_OPEN: usize = 256;
-/// The most uses that are counted.
+/// The highest limit on the uses of an invitation.
 pub const MAX_USES: u32 = 1_000;
-/// More than the file ever has.
+/// The read limit; no valid file is this long.
 const MAX_BYTES: u64 = 16 << 20;
 
 /// What an invitation grants.
@@ -52,7 +52,7 @@ impl Default for Grant {
     }
 }
 
-/// An invitation that has not ended.
+/// An invitation that has not expired.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Open {
     until: WallMs,
@@ -72,7 +72,7 @@ pub(crate) struct Granted {
     pub(crate) inviter: bool,
     pub(crate) may_lead: bool,
     pub(crate) ephemeral: bool,
-    /// Whether the use has to be on disk before the pass leaves.
+    /// Whether the use has to be on disk before the pass is sent.
     pub(crate) counted: bool,
 }
 
@@ -106,7 +106,8 @@ impl Invitations {
     }
 
     fn of_file(bytes: &[u8]) -> Result<(Self, bool), Unreadable> {
-        // Format 1 is empty without invitations. A file that was cut to nothing admits nobody.
+        // Format 1 is empty without invitations. Accepting a truncated file here is safe: it admits
+        // nobody.
         if bytes.is_empty() {
             return Ok((Self::default(), true));
         }
@@ -118,6 +119,7 @@ impl Invitations {
         sealed::seal(FORMAT, &self.encode())
     }
 
+    /// Adds an invitation that expires at `until`.
     pub fn add(&mut self, secret: &[u8; 16], grant: Grant, until: WallMs) {
         let first = self.0.iter().min_by_key(|(_, open)| open.until).map(|(id, _)| *id);
         if let Some(first) = first.filter(|_| self.0.len() >= MAX_OPEN) {
@@ -137,7 +139,8 @@ impl Invitations {
         }
     }
 
-    /// Lets those that end after `since` end `by_ms` earlier. Returns whether there were any.
+    /// Makes the invitations that expire after `since` expire `by_ms` earlier. Returns whether
+    /// there were any.
     pub(crate) fn set_back(&mut self, since: WallMs, by_ms: u64) -> bool {
         let later = self.0.values_mut().filter(|open| open.until > since);
         later.map(|open| open.until.0 = open.until.0.saturating_sub(by_ms)).count() > 0

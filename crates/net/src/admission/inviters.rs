@@ -1,4 +1,4 @@
-//! Which members may invite, according to their member records.
+//! Finds the members that may invite, from their member records.
 
 use std::net::SocketAddr;
 

@@ -1,5 +1,5 @@
-//! An invitation holds only IP addresses. Names follow it in the same word, so that the machine
-//! which joins can look them up itself: `knhk1...@vm.example.org:9000`.
+//! The text form of an invitation with host names. An invitation itself holds only IP addresses.
+//! Names are appended, so that the joining machine resolves them: `knhk1...@vm.example.org:9000`.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -8,10 +8,10 @@ use std::str::FromStr;
 use super::{Invitation, NotAnInvitation};
 use crate::host::{Host, USUAL_PORT, is_private};
 
-/// The most hosts behind an invitation.
+/// The maximum number of appended hosts.
 const MAX_HOSTS: usize = 4;
-/// So many of the last characters of an invitation show where it ends in a text.
-const END: usize = 6;
+/// The length of the invitation's suffix by which its end is found in a text.
+const SUFFIX_LEN: usize = 6;
 
 /// An invitation as people pass it on, with further hosts at which its mesh is found. It is a
 /// secret, which [`fmt::Display`] shows and [`fmt::Debug`] does not.
@@ -25,8 +25,8 @@ pub struct InvitationLine {
 }
 
 impl InvitationLine {
-    /// Puts those of `hosts` behind the invitation that add something to it. The brackets of an
-    /// IPv6 address would be a pattern for a shell, so these are left out.
+    /// Appends those `hosts` that the invitation does not have yet. IPv6 addresses are left out,
+    /// because a shell would take their brackets for a glob.
     #[doc(hidden)]
     pub fn new(invitation: Invitation, hosts: &[Host]) -> Self {
         let port = port_of(&invitation);
@@ -37,7 +37,7 @@ impl InvitationLine {
         InvitationLine { invitation, hosts }
     }
 
-    /// The port that is meant if somebody names a host of this mesh without one.
+    /// The default port for a host of this mesh that is named without one.
     #[must_use]
     pub fn port(&self) -> u16 {
         port_of(&self.invitation)
@@ -92,14 +92,15 @@ impl FromStr for InvitationLine {
     fn from_str(text: &str) -> Result<Self, NotAnInvitation> {
         let invitation: Invitation = text.parse()?;
         let (whole, text) = (invitation.to_string(), text.to_ascii_lowercase());
-        let end = format!("{}@", &whole[whole.len() - END..]);
+        let end = format!("{}@", &whole[whole.len() - SUFFIX_LEN..]);
         let rest = text.split_once(&end).map_or("", |(_, rest)| rest);
         let is_inside = |c: char| c.is_ascii_alphanumeric() || "@.:-_".contains(c);
         let word = rest.split(|c| !is_inside(c)).next().unwrap_or_default();
         let after = &rest[word.len()..];
         let is_port_cut = after.starts_with(char::is_whitespace)
             && after.trim_start().starts_with(|c: char| c.is_ascii_digit());
-        let word = if is_port_cut { word.rsplit_once('@').map_or("", |it| it.0) } else { word };
+        let word =
+            if is_port_cut { word.rsplit_once('@').map_or("", |(before, _)| before) } else { word };
         let hosts = word.trim_end_matches('.').split('@').filter_map(|host| host.parse().ok());
         let hosts = hosts.filter(|host: &Host| host.port().is_some()).take(MAX_HOSTS).collect();
         Ok(InvitationLine { invitation, hosts })
@@ -122,7 +123,8 @@ mod tests {
             for_many: true,
             addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
         };
-        InvitationLine::new(invitation, &Vec::from_iter(hosts.iter().map(|it| it.parse().unwrap())))
+        let hosts: Vec<Host> = hosts.iter().map(|host| host.parse().unwrap()).collect();
+        InvitationLine::new(invitation, &hosts)
     }
 
     #[test]

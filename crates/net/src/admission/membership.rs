@@ -1,8 +1,8 @@
 //! The membership of a node: the genesis of its mesh and its own pass. With this file in its data
 //! folder, a node starts without any other setting.
 //!
-//! The file has the bytes that an inviter sends. Its first byte is 1, like its format, and the
-//! signature of the pass covers all of it. A later format has the frame of [`sealed`].
+//! The file has the bytes that an inviter sends. Its first byte is 1, like its format version, and
+//! the signature of the pass covers all of it. A later format would use the envelope of [`sealed`].
 
 use std::path::Path;
 
@@ -17,7 +17,7 @@ use crate::fs::sealed::{self, Unreadable};
 
 const FILE: &str = "membership";
 const FORMAT: u32 = sealed::UNFRAMED;
-/// More than the file ever has, also in a later format.
+/// The read limit, with headroom for later formats.
 const MAX_BYTES: u64 = 1 << 20;
 
 /// The mesh to which a node belongs, and its pass. It is not secret, because only the holder of the
@@ -69,7 +69,7 @@ impl Membership {
 
     fn of_file(bytes: &[u8]) -> Result<Self, Unreadable> {
         let (_, content) = sealed::open(bytes, FORMAT)?;
-        // A pass that has ended, or that of another node, is not damaged.
+        // Check only the signature: an expired pass, or that of another node, is not damage.
         let is_signed = |read: &Self| read.check(&read.pass.terms().node, WallMs(0)).is_ok();
         Self::decode(content).ok().filter(is_signed).ok_or(Unreadable::Damaged)
     }

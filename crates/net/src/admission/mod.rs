@@ -1,4 +1,4 @@
-//! Decides which nodes are admitted to links, and invites others.
+//! Admission control: which nodes may have links, and the invitations for new ones.
 //!
 //! ```text
 //!   membership (genesis, own pass) or certificate ─┐        ┌─ during and after each handshake
@@ -53,10 +53,10 @@ pub use inviters::{addresses_of_inviter, inviters};
 pub use line::port_of;
 pub use node_secret::FirstGroup;
 pub use standing::{Application, Outlook};
-pub(crate) use trust::Basis;
 pub use trust::Trust;
+pub(crate) use trust::TrustSettings;
 
-/// The name of the operator's key in the data folder of the founder.
+/// The file with the operator's key, in the data folder of the founder.
 pub const OPERATOR_FILE: &str = "operator.key";
 
 /// What proves that a node is admitted.
@@ -183,7 +183,7 @@ impl AdmissionError {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvitationRefused {
-    /// It has ended, or the node that made it does not know it.
+    /// It has expired, or the node that made it does not know it.
     #[error("the invitation has ended: ask for a new one")]
     Ended,
     /// As many nodes have used it as it allows.

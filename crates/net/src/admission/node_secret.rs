@@ -1,5 +1,5 @@
-//! The key and the pass of a lasting node, which the operator makes ahead of its first start
-//! (ADR 0079). With them a node is the same member whatever becomes of its disk.
+//! The key and the pass of a permanent node, which the operator creates before its first start (ADR
+//! 0079). With them a node keeps its identity even if it loses its disk.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,21 +18,23 @@ const PREFIX: &str = "knhkn1";
 /// The operator's permission for one node to start the first group of leaders.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FirstGroup {
+    /// The signed id of that group.
     pub group: GroupId,
     /// The other nodes with which the mesh was founded. None of them may know of a group.
     pub others: Vec<NodeId>,
 }
 
-/// All that a lasting node needs in order to be a member and an inviter: see
-/// `MeshBuilder::secret`. Whoever has it can act as the node.
-/// [`fmt::Display`] shows it as the content of a file, and [`fmt::Debug`] does not.
+/// The identity and credentials of a permanent node that may also invite: see
+/// `MeshBuilder::secret`. Whoever has it can act as the node. [`fmt::Display`] shows it as the
+/// content of a file, and [`fmt::Debug`] does not.
 #[derive(Clone, PartialEq, Eq)]
 pub struct NodeSecret {
     name: String,
     key: [u8; 32],
     #[doc(hidden)]
     pub membership: Membership,
-    /// Until then, an empty disk may mean that the mesh is new. It is 0 for a node that was added.
+    /// Until this time, an empty disk may mean that the mesh is new. It is 0 for a node that was
+    /// added later.
     #[doc(hidden)]
     pub founding_ends: WallMs,
     #[doc(hidden)]
@@ -60,7 +62,7 @@ pub enum NodeSecretError {
 }
 
 impl NodeSecret {
-    /// Makes a further node of the mesh that has this operator and `genesis`.
+    /// Creates the secret of an additional node for the mesh of this operator and `genesis`.
     ///
     /// # Errors
     /// Fails if the name is not valid, or there are no random numbers.
@@ -78,8 +80,8 @@ impl NodeSecret {
         Ok(NodeSecret { name, key, membership, founding_ends: WallMs(0), first_group: None })
     }
 
-    /// Founds the mesh of a new operator's key with nodes of these names. The first of them starts
-    /// the leaders when all run and none has heard of any, if that is before `until`.
+    /// Creates the secrets of a new mesh's first nodes. The first node starts the Raft group once
+    /// all of them run and none knows of a group, provided that this happens before `until`.
     ///
     /// # Errors
     /// Fails unless there are 3 to 64 different and valid names.
@@ -88,7 +90,7 @@ impl NodeSecret {
         names: &[impl AsRef<str>],
         until: WallMs,
     ) -> Result<Vec<Self>, NodeSecretError> {
-        let different = std::collections::BTreeSet::from_iter(names.iter().map(AsRef::as_ref));
+        let different: std::collections::BTreeSet<&str> = names.iter().map(AsRef::as_ref).collect();
         if different.len() != names.len() || !(3..=64).contains(&names.len()) {
             return Err(NodeSecretError::Count);
         }

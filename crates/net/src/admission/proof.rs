@@ -1,5 +1,5 @@
-//! The proof of admission in a member record. A node has to prove to all members that it is
-//! admitted, and not only to the peers of its links. Otherwise it is not counted as a member.
+//! The proof of admission in a member record. A node has to prove its admission to all members, not
+//! only to its direct peers, or they do not count it as a member.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ impl CheckProof for Trust {
             return false;
         }
         if matches!(self.credentials, Credentials::None) && !self.gate.uses_tokens() {
-            // The list of members is all that counts.
+            // Without credentials, only the member list decides.
             return true;
         }
         let Some((length, both)) = proof.split_first_chunk() else { return false };

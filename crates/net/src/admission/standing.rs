@@ -1,5 +1,5 @@
-//! Standing invitations, which any inviter redeems (ADR 0079). One has a key of its own, whose
-//! terms the operator has signed, so no inviter has to know it beforehand.
+//! Standing invitations, which any inviter can redeem (ADR 0079). Each is a key pair whose terms
+//! the operator has signed, so inviters need no state about it.
 //!
 //! ```text
 //!   operator's key ──signs──► voucher: the id of the invitation's key, and the terms
@@ -7,7 +7,7 @@
 //!   invitation's key ──signs──► the id of the node that joins
 //! ```
 //!
-//! The secret never leaves the node that joins. What it sends is of no use to another node.
+//! The secret never leaves the joining node, and its request cannot be replayed for another node.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -26,11 +26,11 @@ const APPLICATION: &[u8] = b"knhk-mesh application v1\0";
 const NO_LEAD: u8 = 1;
 const EPHEMERAL: u8 = 2;
 
-/// What a standing invitation grants. By default it has no end, and admits lasting members.
+/// What a standing invitation grants. By default it never expires, and admits permanent members.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct StandingTerms {
-    /// When it ends.
+    /// When it expires.
     pub until: WallMs,
     /// The only region in which the nodes become members; `None` for any region.
     pub region: Option<String>,
@@ -46,7 +46,7 @@ impl Default for StandingTerms {
     }
 }
 
-/// The terms of an invitation under the operator's signature.
+/// The terms of an invitation, signed by the operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Voucher {
     pub(crate) id: NodeId,
@@ -64,7 +64,7 @@ impl Voucher {
         w.into_vec()
     }
 
-    fn statement(&self, mesh: &MeshId) -> Vec<u8> {
+    fn signed_bytes(&self, mesh: &MeshId) -> Vec<u8> {
         [VOUCHER, &mesh.0, &self.fields()].concat()
     }
 
@@ -86,7 +86,7 @@ impl Voucher {
     }
 }
 
-/// What a node shows in order to get a pass for a standing invitation.
+/// A node's request for a pass under a standing invitation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Application {
     pub(crate) voucher: Voucher,
@@ -94,14 +94,14 @@ pub struct Application {
 }
 
 impl Application {
-    fn statement(mesh: &MeshId, node: &NodeId) -> Vec<u8> {
+    fn signed_bytes(mesh: &MeshId, node: &NodeId) -> Vec<u8> {
         [APPLICATION, &mesh.0, &node.0].concat()
     }
 
-    /// Whether `operator` has made the invitation, and its holder applies for `node`.
+    /// Whether `operator` signed the invitation, and the invitation's key signed `node`.
     pub(crate) fn is_signed(&self, node: &NodeId, operator: &NodeId, mesh: &MeshId) -> bool {
-        operator.has_signed(&self.voucher.statement(mesh), &self.voucher.signature)
-            && self.voucher.id.has_signed(&Self::statement(mesh, node), &self.signature)
+        operator.has_signed(&self.voucher.signed_bytes(mesh), &self.voucher.signature)
+            && self.voucher.id.has_signed(&Self::signed_bytes(mesh, node), &self.signature)
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -115,7 +115,7 @@ impl Application {
     }
 }
 
-/// What a node that gets an application knows about its mesh.
+/// What an inviter has to know about its mesh to answer an [`Application`].
 #[derive(Debug)]
 pub struct Outlook {
     /// Whether it has caught up with its peers, and so knows what was revoked.
@@ -156,7 +156,7 @@ impl StandingInvitation {
         }
         let key = key_file::fresh().map_err(InviteError::Randomness)?;
         let mut voucher = Voucher { id: key.node_id(), terms, signature: [0; 64] };
-        voucher.signature = operator.sign(&voucher.statement(&mesh));
+        voucher.signature = operator.sign(&voucher.signed_bytes(&mesh));
         let revocation = Denial::sign(operator, &mesh, voucher.id, now);
         Ok(StandingInvitation { mesh, secret: key.secret(), voucher, revocation })
     }
@@ -188,8 +188,8 @@ impl StandingInvitation {
 
     #[doc(hidden)]
     pub fn application_of(&self, node: &NodeId) -> Application {
-        let statement = Application::statement(&self.mesh, node);
-        let signature = Keypair::from_secret(&self.secret).sign(&statement);
+        let signed_bytes = Application::signed_bytes(&self.mesh, node);
+        let signature = Keypair::from_secret(&self.secret).sign(&signed_bytes);
         Application { voucher: self.voucher.clone(), signature }
     }
 
@@ -198,9 +198,11 @@ impl StandingInvitation {
         let (mesh, secret) = (MeshId(r.array().ok()?), r.array().ok()?);
         let voucher = Voucher::read(&mut r).ok()?;
         let revocation = Denial::decode(r.rest()).ok()?;
-        // Whoever revokes an invitation must not exclude a node by that.
+        // Check the id, so that a forged invitation cannot trick an operator into denying a node.
         let id = Keypair::from_secret(&secret).node_id();
-        (voucher.id == id && revocation.node == id).then_some(())?;
+        if voucher.id != id || revocation.node != id {
+            return None;
+        }
         Some(StandingInvitation { mesh, secret, voucher, revocation })
     }
 }
@@ -258,7 +260,7 @@ mod tests {
                 let mut bytes = whole.clone();
                 bytes[at] ^= 1 << bit;
                 let changed = Application::decode(&bytes);
-                assert!(!changed.is_ok_and(|it| it.is_signed(&node, &by, &mesh)), "{at} {bit}");
+                assert!(!changed.is_ok_and(|read| read.is_signed(&node, &by, &mesh)), "{at} {bit}");
             }
         }
         let text = invitation.to_string();

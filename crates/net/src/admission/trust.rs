@@ -1,6 +1,6 @@
-//! Decides whether a node is admitted. Nodes are checked by TLS during a handshake; after each
-//! handshake, because a resumed session skips the verifier of TLS; and on every live link when
-//! something changes.
+//! Decides whether a node is admitted. A node is checked during the TLS handshake; again after it,
+//! because a resumed session skips the certificate verifier; and on every live link when denials or
+//! roots change.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -31,69 +31,77 @@ use crate::clock::WallClock;
 use crate::dropped::Dropped;
 use crate::fs::new_file;
 
-/// Nodes whose passes are remembered for as long as their sessions may be resumed.
-const MAX_SHOWN: usize = 8_192;
-/// How often a denied node that dials gets the proof. In between, TLS refuses it.
+/// The size of the cache of peers' passes, which resumed sessions need.
+const MAX_PEER_PASSES: usize = 8_192;
+/// How often a denied node that dials is sent its denial. In between, TLS refuses it.
 const SEND_DENIAL_EVERY: Duration = Duration::from_secs(10);
-/// How often a node asks for a new pass.
+/// The minimum time between requests for a new pass.
 const RENEW_EVERY: Duration = Duration::from_secs(30);
 
+/// The admission state of a node, shared by its transport and its node task.
 pub struct Trust {
+    /// This node's key.
     pub keypair: Arc<Keypair>,
     own: NodeId,
+    /// The id of its mesh.
     pub mesh: MeshId,
     /// The id of the operator's key, if the mesh has one.
     admission_key: Option<NodeId>,
     /// The operator's key, at the node that founded the mesh.
     pub operator: Option<Arc<Keypair>>,
+    /// What admits this node.
     pub credentials: Credentials,
+    /// The rules of release 5034089.
     pub gate: Gate,
     clock: WallClock,
+    /// The data folder, if there is one.
     pub folder: Option<PathBuf>,
     state: Mutex<State>,
     doubts: Mutex<Doubts>,
     anchors: RwLock<Arc<Anchors>>,
-    /// Counts the changes after which every live link is checked again.
+    /// Incremented whenever every live link has to be checked again.
     changes: watch::Sender<u64>,
     /// Notifies the node task of a new own proof or a denial of this node.
     pub update: Notify,
     saving: Mutex<()>,
-    /// Whether [`Trust::deny`] got the denials that were on disk.
+    /// Whether the stored denials have been loaded through [`Trust::deny`].
     knows_denials: AtomicBool,
-    /// Asks the node what it knows of its mesh.
+    /// The channel for asking the node task about the mesh.
     pub outlook: OnceLock<mpsc::Sender<oneshot::Sender<Outlook>>>,
 }
 
+/// The mutable part of [`Trust`].
 #[derive(Default)]
 pub struct State {
     /// The denials in the node's state.
     denials: HashMap<NodeId, Denial>,
     /// A denial of this node that a peer sent when it closed a connection.
     own_denial: Option<Denial>,
+    /// This node's open invitations.
     pub invitations: Invitations,
     pass: Option<Pass>,
-    /// When this node asked for a new pass.
+    /// When this node last asked for a new pass.
     asked: Option<Instant>,
-    /// The certificates that TLS shows.
+    /// This node's TLS certificates, encoded as its proof of admission.
     pub(crate) chain: Bytes,
-    /// When the last of the roots ends.
+    /// When the last root expires.
     pub(crate) roots_end: Option<WallMs>,
-    /// The valid passes that nodes showed.
-    shown: HashMap<NodeId, Pass>,
-    /// When denied nodes that dialled got the proof.
+    /// The valid passes that peers presented.
+    peer_passes: HashMap<NodeId, Pass>,
+    /// When each denied node was last sent its denial.
     denial_sent: HashMap<NodeId, Instant>,
 }
 
 impl State {
     /// Whether an inviter on whom `pass` depends was denied.
-    fn is_of_denied(&self, pass: &Pass) -> bool {
+    fn has_denied_inviter(&self, pass: &Pass) -> bool {
         let mut denials = pass.inviters().filter_map(|node| self.denials.get(&node));
         denials.any(|denial| denial.voids(pass))
     }
 }
 
-/// What a node knows about admission when it starts. The fields are those of [`Trust`].
-pub(crate) struct Basis {
+/// The initial values of the fields of [`Trust`].
+pub(crate) struct TrustSettings {
     pub(crate) keypair: Arc<Keypair>,
     pub(crate) mesh: MeshId,
     pub(crate) admission_key: Option<NodeId>,
@@ -105,8 +113,9 @@ pub(crate) struct Basis {
 
 impl Trust {
     /// Reads the open invitations from the data folder. Blocks on the disk.
-    pub(crate) fn open(basis: Basis, gate: Gate) -> Result<Arc<Self>, AdmissionError> {
-        let Basis { keypair, mesh, admission_key, operator, credentials, clock, folder } = basis;
+    pub(crate) fn open(settings: TrustSettings, gate: Gate) -> Result<Arc<Self>, AdmissionError> {
+        let TrustSettings { keypair, mesh, admission_key, operator, credentials, clock, folder } =
+            settings;
         let trust = Trust {
             own: keypair.node_id(),
             keypair,
@@ -119,7 +128,7 @@ impl Trust {
             folder,
             state: Mutex::default(),
             doubts: Mutex::default(),
-            anchors: RwLock::new(Arc::new(Anchors::Themselves)),
+            anchors: RwLock::new(Arc::new(Anchors::SelfSigned)),
             changes: watch::Sender::new(0),
             update: Notify::new(),
             saving: Mutex::default(),
@@ -129,7 +138,8 @@ impl Trust {
         match &trust.credentials {
             Credentials::None => {}
             Credentials::Membership(membership) => {
-                // A pass that seems to have ended is shown as a problem. The clock may be wrong.
+                // Ignore expiry here, since the clock may be wrong. It is reported as a health
+                // problem.
                 membership.check(&trust.own, WallMs(0)).map_err(AdmissionError::OwnPass)?;
                 let mut state = trust.lock();
                 state.pass = Some(membership.pass.clone());
@@ -148,6 +158,7 @@ impl Trust {
         self.folder.as_deref().map_or_else(|| Ok(Invitations::default()), Invitations::open)
     }
 
+    /// The wall clock's time.
     pub fn now(&self) -> WallMs {
         self.clock.now()
     }
@@ -157,7 +168,7 @@ impl Trust {
         self.changes.subscribe()
     }
 
-    /// Finds out which node a chain of certificates proves.
+    /// Verifies a certificate chain, and returns the node that it identifies.
     pub(crate) fn prove(
         &self,
         chain: &[CertificateDer<'_>],
@@ -168,7 +179,7 @@ impl Trust {
         self.gate.prove(&self.anchors(), chain, wall, |anchors| anchors.prove(chain, now, usage))
     }
 
-    /// Does the same for a node in a handshake, and notes if its dates are wrong.
+    /// Like [`Trust::prove`] during a handshake; also records a chain that is outside its validity.
     pub(crate) fn prove_peer(
         &self,
         chain: &[CertificateDer<'_>],
@@ -182,6 +193,7 @@ impl Trust {
         proven
     }
 
+    /// Locks the findings about peers' clocks and credentials.
     pub fn doubts(&self) -> MutexGuard<'_, Doubts> {
         self.doubts.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -190,9 +202,9 @@ impl Trust {
         self.anchors.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Checks a node without its pass. After an error, no pass would admit it.
+    /// Checks a node against denials and the legacy lists, regardless of its pass.
     pub(crate) fn check_node(&self, node: &NodeId) -> Result<(), NotAdmitted> {
-        // Not `Denied`, because there is no denial that the node could be shown.
+        // Not `Denied`, because there is no signed denial to send to the node.
         if self.gate.refuses(node) {
             return Err(NotAdmitted::OtherNode);
         }
@@ -207,11 +219,11 @@ impl Trust {
             return Ok(NEVER);
         }
         let state = self.lock();
-        let shown = state.shown.get(node).ok_or(NotAdmitted::OtherNode)?;
-        if state.is_of_denied(shown) {
+        let pass = state.peer_passes.get(node).ok_or(NotAdmitted::OtherNode)?;
+        if state.has_denied_inviter(pass) {
             return Err(NotAdmitted::Denied);
         }
-        let until = shown.terms().until;
+        let until = pass.terms().until;
         if until <= self.now() { Err(NotAdmitted::Expired) } else { Ok(until) }
     }
 
@@ -223,8 +235,8 @@ impl Trust {
         Ok(Proven { until, ..proven })
     }
 
-    /// Finds out which node has these certificates, which TLS has verified. It may still have to
-    /// show a pass.
+    /// Identifies the node behind certificates that TLS has verified. It may still have to present
+    /// a pass.
     pub(crate) fn identify(&self, chain: &[CertificateDer<'_>]) -> Result<Proven, NotAdmitted> {
         let now = self.now();
         let again = |anchors: &Anchors| anchors.prove_again(chain, now);
@@ -236,7 +248,7 @@ impl Trust {
         self.check_node(&proven.node).map(|()| proven)
     }
 
-    /// Whether links begin with passes.
+    /// Whether peers have to present a pass when a link opens.
     pub fn uses_passes(&self) -> bool {
         matches!(self.credentials, Credentials::Membership(_))
     }
@@ -246,11 +258,11 @@ impl Trust {
         self.lock().pass.clone()
     }
 
-    /// Checks a pass that `node` showed, and remembers it.
+    /// Verifies and caches a pass that `node` presented.
     pub(crate) fn check_pass(&self, node: &NodeId, pass: &Pass) -> Result<(), NotAdmitted> {
         let key = self.admission_key.as_ref().ok_or(NotAdmitted::Signature)?;
         let now = self.now();
-        if self.lock().is_of_denied(pass) {
+        if self.lock().has_denied_inviter(pass) {
             return Err(NotAdmitted::Denied);
         }
         let checked = pass.check(node, key, &self.mesh, now);
@@ -260,15 +272,15 @@ impl Trust {
         }
         checked?;
         let mut state = self.lock();
-        if state.shown.len() >= MAX_SHOWN {
-            state.shown.retain(|_, shown| shown.terms().until > now);
+        if state.peer_passes.len() >= MAX_PEER_PASSES {
+            state.peer_passes.retain(|_, pass| pass.terms().until > now);
         }
-        if state.shown.len() >= MAX_SHOWN
-            && let Some(first) = state.shown.keys().next().copied()
+        if state.peer_passes.len() >= MAX_PEER_PASSES
+            && let Some(first) = state.peer_passes.keys().next().copied()
         {
-            state.shown.remove(&first);
+            state.peer_passes.remove(&first);
         }
-        state.shown.insert(*node, pass.clone());
+        state.peer_passes.insert(*node, pass.clone());
         Ok(())
     }
 
@@ -309,7 +321,7 @@ impl Trust {
     ) -> Result<Membership, InvitationRefused> {
         self.check_node(&node).map_err(|_| InvitationRefused::Excluded)?;
         let granted = self.lock().invitations.redeem(secret, node, self.now())?;
-        // After a failure the use stays with the node, which can ask again.
+        // If saving fails, the use stays reserved for the node, which can retry.
         let what = "the use of an invitation cannot be stored";
         if granted.counted && self.save_invitations().await.or_debug(what).is_none() {
             return Err(InvitationRefused::Busy);
@@ -343,7 +355,8 @@ impl Trust {
         if !self.may_admit() || !outlook.is_informed || (ephemeral && outlook.version < 2) {
             return Err(InvitationRefused::Busy);
         }
-        // After a theft, this shows whom to deny. The limit of handshakes bounds the lines.
+        // An audit log: if an invitation leaks, it shows whom to deny. The handshake rate limit
+        // bounds it.
         tracing::info!(target: "knhk_mesh", %node, %invitation, "admitted a node");
         Ok(Ok(given))
     }
@@ -391,7 +404,7 @@ impl Trust {
 
     /// Adds a denial from the node's state.
     pub fn deny(&self, denial: Denial) {
-        // The link of a node that leaves ends with its goodbye, which is still on its way.
+        // Keep the link of a node that denies itself to leave: its goodbye is still in flight.
         let leaves = denial.is_of_itself();
         self.lock().denials.insert(denial.node, denial);
         if !leaves {
@@ -399,7 +412,7 @@ impl Trust {
         }
     }
 
-    /// The denials that were on disk are known, so this node may give passes.
+    /// Allows issuing passes. Call it once the stored denials have been loaded.
     pub fn begin_to_admit(&self) {
         self.knows_denials.store(true, Ordering::Release);
     }
@@ -409,8 +422,7 @@ impl Trust {
         self.knows_denials.load(Ordering::Acquire)
     }
 
-    /// Returns the message that proves that the node with these certificates is denied; empty if it
-    /// is not.
+    /// The encoded denial of the node with these certificates; empty if it is not denied.
     pub fn denial_of(&self, chain: &[CertificateDer<'_>]) -> Bytes {
         let node = chain.get(1).and_then(chain::public_key);
         let denial = node.and_then(|node| self.lock().denials.get(&node).cloned());
@@ -429,13 +441,13 @@ impl Trust {
         }
     }
 
-    /// Takes the denial that [`Trust::receive_denial`] kept.
+    /// Takes the denial of this node that a peer sent when it closed a connection.
     pub fn take_own_denial(&self) -> Option<Denial> {
         self.lock().own_denial.take()
     }
 
-    /// Checks a node that dials, during the handshake. A denied node may pass now and then, so that
-    /// it gets the proof afterwards.
+    /// Checks a dialling node during the handshake. A denied node is let through once in
+    /// [`SEND_DENIAL_EVERY`], so that it can be sent its denial.
     pub(crate) fn may_dial(&self, node: &NodeId) -> Result<(), NotAdmitted> {
         let may = self.check_node(node);
         if may != Err(NotAdmitted::Denied) {
@@ -459,8 +471,8 @@ impl Trust {
         self.update.notified().await;
     }
 
-    /// The clock was set back by `by_ms`. Invitations that were made since it showed `since` would
-    /// last so much longer than they were meant to.
+    /// Handles a clock that was set back by `by_ms` from `since`: shortens the open invitations,
+    /// which would otherwise last that much longer than intended.
     pub fn set_invitations_back(self: &Arc<Self>, since: WallMs, by_ms: u64) {
         if self.lock().invitations.set_back(since, by_ms) {
             let trust = Arc::clone(self);
@@ -475,7 +487,7 @@ impl Trust {
         let path = folder.join(invitations::FILE);
         let trust = Arc::clone(self);
         let write = move || {
-            // The caller may have given up, so only this function knows when the write ends.
+            // Lock inside the blocking task, which keeps running if the caller is cancelled.
             let _one_at_a_time = trust.saving.lock().unwrap_or_else(PoisonError::into_inner);
             let bytes = trust.lock().invitations.to_file();
             new_file::replace(&path, &bytes)
@@ -523,6 +535,7 @@ impl Trust {
         Ok(())
     }
 
+    /// Locks the mutable state.
     pub fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

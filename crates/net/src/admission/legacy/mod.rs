@@ -1,7 +1,8 @@
-//! Whom a node admitted in release 5034089. `Trust` asks the gate in addition to its own checks.
+//! The admission rules of release 5034089: deny list, member list and tokens. `Trust` applies them
+//! in addition to its own checks.
 //!
-//! With tokens, a node puts its pass into the certificate of its own key. So TLS carries it in
-//! each handshake, and the member record carries it to all members, like a certificate of an
+//! With tokens, a node embeds its pass in its identity certificate. TLS then carries it in each
+//! handshake, and the member record carries it to all members, like a certificate from an
 //! authority.
 
 mod tokens;
@@ -26,17 +27,21 @@ use super::{Anchors, CertificateError, Proven, Unproven, names};
 /// The start of the URI that holds a pass.
 const PASS_URI: &str = "knhk-mesh-pass:";
 
-/// By default it refuses nobody, and admits nobody in addition.
+/// The legacy admission rules. The default refuses nobody, and admits nobody extra.
 #[derive(Debug, Default)]
 pub struct Gate {
+    /// The deny list.
     pub denied: BTreeSet<NodeId>,
+    /// The member list, if only listed nodes are admitted.
     pub listed: Option<Arc<dyn CheckProof>>,
+    /// Present if admission is by token.
     pub tokens: Option<Tokens>,
     /// The id of the mesh in the certificates that were issued for release 5034089.
     pub certified_for: Option<MeshId>,
 }
 
-// The released API promises this of the transports. The list is only asked, and never changed here.
+// The public transport types must stay unwind safe. That is sound, since `listed` is only read
+// here.
 impl UnwindSafe for Gate {}
 impl RefUnwindSafe for Gate {}
 
@@ -56,7 +61,7 @@ impl Gate {
             || self.listed.as_ref().is_some_and(|list| !list.check(node, &[], WallMs(0)))
     }
 
-    /// Checks `chain` with `prove`, under the old id of the mesh too, and the pass in it.
+    /// Verifies `chain` with `prove`, falling back to the old mesh id, and then the pass in it.
     pub(crate) fn prove(
         &self,
         anchors: &Anchors,

@@ -1,5 +1,5 @@
-//! Admission by the tokens of release 5034089. The passes that they led to stay valid, and no new
-//! one is made.
+//! Admission by the tokens of release 5034089. Passes from those tokens stay valid, but no new ones
+//! are issued.
 //!
 //! ```text
 //!   token   id (16), u64 redeem by, u64 until, 0 or (1, node), signature of the admission key
@@ -12,14 +12,18 @@ use knhk_mesh_core::error::Refused;
 use knhk_mesh_core::identity::{MeshId, NodeId};
 use knhk_mesh_core::time::WallMs;
 
+/// The first byte of a pass that is only a token.
 pub const BY_TOKEN: u8 = 0;
 const BY_NODE: u8 = 1;
 
 /// Checks passes, and holds that of this node.
 #[derive(Debug)]
 pub struct Tokens {
+    /// The public key that signs tokens.
     pub admission_key: NodeId,
+    /// The id that the mesh had in release 5034089.
     pub mesh: MeshId,
+    /// This node's pass.
     pub own: Vec<u8>,
 }
 
@@ -76,6 +80,6 @@ impl Tokens {
         signature: &[u8; 64],
     ) -> Result<(), Refused> {
         let statement = [domain, &self.mesh.0, fields].concat();
-        signer.has_signed(&statement, signature).then_some(()).ok_or(Refused::Signature)
+        if signer.has_signed(&statement, signature) { Ok(()) } else { Err(Refused::Signature) }
     }
 }

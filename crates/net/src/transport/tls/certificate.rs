@@ -105,7 +105,7 @@ mod tests {
     }
 
     fn check(chain: &[CertificateDer<'static>], time: Duration) -> Result<[u8; 32], Unproven> {
-        let proven = Anchors::Themselves.prove(chain, at(time), webpki::KeyUsage::client_auth());
+        let proven = Anchors::SelfSigned.prove(chain, at(time), webpki::KeyUsage::client_auth());
         proven.map(|proven| proven.node.0)
     }
 
