@@ -2,7 +2,6 @@
 //!
 //! This crate is a part of `knhk-mesh`, which re-exports what is stable. Depend on that one.
 #![forbid(unsafe_code)]
-#![allow(missing_docs, reason = "only knhk-mesh uses this crate")]
 
 pub mod transport;
 

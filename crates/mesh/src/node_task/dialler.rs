@@ -308,8 +308,7 @@ impl Dialler {
         };
         let Some(node) = target.node else {
             let seed = self.seeds.iter_mut().find(|seed| seed.addr == target.addr)?;
-            seed.has_answered |=
-                matches!(why, DialError::AlreadyLinked) || why.is_for_lack_of_room();
+            seed.has_answered |= matches!(why, DialError::AlreadyLinked) || why.is_at_capacity();
             // A dial over UDP also fails if one over TCP has reached the seed meanwhile.
             if reached || (seed.link.is_some() && *why == DialError::TimedOut) {
                 seed.reached();
@@ -330,7 +329,7 @@ impl Dialler {
         let member = self.members.get_mut(&node)?;
         member.open = member.open.saturating_sub(1);
         // A node that has no room for a link has none at its other addresses either.
-        if member.open > 0 && !why.is_for_lack_of_room() {
+        if member.open > 0 && !why.is_at_capacity() {
             return None;
         }
         member.pause(now);

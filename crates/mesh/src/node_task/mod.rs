@@ -305,7 +305,7 @@ impl NodeTask {
                 let linked = self.effects.links.has(target.node.as_ref());
                 let now = Instant::now();
                 if let Some(node) = self.effects.dialler.dial_failed(target, &why, linked, now) {
-                    let no_room = why.is_for_lack_of_room();
+                    let no_room = why.is_at_capacity();
                     self.input(if no_room { Input::NoRoom(node) } else { Input::DialFailed(node) });
                 }
             }

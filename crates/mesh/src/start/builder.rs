@@ -296,7 +296,7 @@ impl MeshBuilder {
     /// Sets how many bytes a second the node relays for each member, at least 32 KiB (default:
     /// [`transport::RELAY_BUDGET`]).
     pub const fn relay_budget(mut self, bytes: u64) -> Self {
-        self.relays.bytes_a_second = bytes;
+        self.relays.bytes_per_second = bytes;
         self
     }
 
@@ -383,8 +383,8 @@ impl MeshBuilder {
             let (key, value) = ("node.advertise (addresses)", advertised.to_string());
             return Err(OutOfRange { key, value, allowed: "0-4" }.into());
         }
-        if self.relays.bytes_a_second < transport::LEAST_RELAY_BUDGET {
-            let value = self.relays.bytes_a_second.to_string();
+        if self.relays.bytes_per_second < transport::MIN_RELAY_BUDGET {
+            let value = self.relays.bytes_per_second.to_string();
             return Err(
                 OutOfRange { key: "reach.relay_budget", value, allowed: "32768 or more" }.into()
             );

@@ -258,7 +258,7 @@ fn bind(
     let mesh = options.config.genesis.mesh_id();
     let settings = Settings { operator, ..options.transport_settings(keypair, mesh) };
     let (event, events) = mpsc::channel(transport::EVENT_CAPACITY);
-    let transport = Transport::behind(gate, options.transport.clone(), settings, event)?;
+    let transport = Transport::bind_with_gate(gate, options.transport.clone(), settings, event)?;
     transport.relays().inspect(|relays| relays.configure(options.relays));
     transport.open_tcp(&options.tcp);
     Ok((transport, events))

@@ -1,12 +1,12 @@
-//! What a link carried, and what a transport refused.
+//! Counters for the traffic of a link, and for the handshakes and batches that a transport refused.
 
 use std::ops::AddAssign;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::protocol::batch::BatchError;
 
-/// What a link carried so far, or all links of a node since it started. Bytes are those of batches
-/// as they were sent, without the overhead of QUIC, TLS, TCP and UDP.
+/// The traffic of one link, or of all links of a node since it started. Bytes are those of batches
+/// as sent, without the overhead of QUIC, TLS, TCP and UDP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Traffic {
     /// Bytes received.

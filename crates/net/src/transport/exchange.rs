@@ -61,7 +61,9 @@ struct State {
 
 /// The request of a peer.
 pub struct Asked {
+    /// The blob that it is about.
     pub content: Content,
+    /// What the peer wants.
     pub ask: Ask,
     link: Link,
     id: u64,
@@ -69,6 +71,7 @@ pub struct Asked {
 }
 
 impl Asked {
+    /// The node that sent it.
     pub fn peer(&self) -> NodeId {
         self.link.node()
     }

@@ -1,4 +1,4 @@
-//! Chooses a transport, and binds it with all that decides about admission in place.
+//! Selects a transport, and binds it with admission control in place.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use super::quic::faults::Network;
 use super::tcp::Tcp;
 use super::{BindError, Event, Settings, TcpSettings, TcpStatus, Transport};
 use crate::admission::legacy::Gate;
-use crate::admission::{AdmissionError, Basis, Credentials, Trust};
+use crate::admission::{AdmissionError, Credentials, Trust, TrustSettings};
 
 /// The transport of the links.
 #[derive(Clone, Default)]
@@ -21,7 +21,7 @@ pub enum TransportKind {
     /// QUIC with TLS 1.3 over UDP.
     #[default]
     Quic,
-    /// TCP in clear, for development on one host.
+    /// Unencrypted TCP, for development on one host.
     Tcp,
     /// Channels inside this process, for tests. Nodes with clones of one hub reach each other.
     Memory(MemoryHub),
@@ -42,18 +42,18 @@ impl fmt::Debug for TransportKind {
 }
 
 impl Settings {
-    /// What admits the peers of a transport with these settings. Blocks on the disk.
+    /// Builds the admission state for these settings. Blocks on the disk.
     pub(super) fn trust(&self, gate: Gate) -> Result<Arc<Trust>, AdmissionError> {
         let Settings { keypair, mesh, admission_key, operator, credentials, clock, folder, .. } =
             self.clone();
         Trust::open(
-            Basis { keypair, mesh, admission_key, operator, credentials, clock, folder },
+            TrustSettings { keypair, mesh, admission_key, operator, credentials, clock, folder },
             gate,
         )
     }
 }
 
-/// QUIC over TCP. The other transports have none.
+/// The fallback from UDP to WebSockets. Only the QUIC transport has it.
 impl Transport {
     /// Begins to accept and dial over TCP.
     #[doc(hidden)]
@@ -78,8 +78,9 @@ impl Transport {
 }
 
 impl Transport {
+    /// Binds a transport of this `kind`, whose peers also have to pass `gate`.
     #[doc(hidden)]
-    pub fn behind(
+    pub fn bind_with_gate(
         gate: Gate,
         kind: TransportKind,
         settings: Settings,

@@ -1,13 +1,12 @@
-//! A link: its handle and the messages that wait to be sent. Each of the five lanes has a queue
-//! with a bound. One writer takes whole batches from them, so priorities and bounds are the same
-//! for all transports.
+//! The handle of a link, and its outbox. Each of the five lanes has a bounded queue. One writer
+//! takes whole batches from them, so priorities and bounds are the same for all transports.
 //!
 //! ```text
 //! Link::send ─► control 64 KiB │ digest: newest │ broadcast, delta 1 MiB │ bulk 3 MiB ─► writer
 //! ```
 //!
-//! The writer never waits for more messages. What is sent while it is busy becomes the next batch,
-//! so batches grow with the load.
+//! The writer never waits for more messages. Those queued while it is busy form the next batch, so
+//! batches grow with the load.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -36,6 +35,7 @@ use crate::protocol::batch::{MAX_MESSAGE_BYTES, MAX_MESSAGES};
 pub struct LinkId(u64);
 
 impl LinkId {
+    /// Allocates the next id.
     pub fn fresh() -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         LinkId(NEXT.fetch_add(1, Ordering::Relaxed))
@@ -61,8 +61,8 @@ pub(crate) trait Connection: Send + Sync {
         Path::Direct
     }
 
-    /// The address that leads to the peer on the same path, if that is not its own.
-    fn stand_in(&self) -> Option<SocketAddr> {
+    /// The mapped address of the peer, if the link runs over a relay or a WebSocket.
+    fn mapped_addr(&self) -> Option<SocketAddr> {
         None
     }
 
@@ -154,7 +154,7 @@ impl Link {
     /// The address at which the peer is dialled on the same path.
     #[doc(hidden)]
     pub fn addr_to_dial(&self) -> SocketAddr {
-        self.0.connection.stand_in().unwrap_or_else(|| self.addr())
+        self.0.connection.mapped_addr().unwrap_or_else(|| self.addr())
     }
 
     /// The address from which the peer's own packets come, and at which it may be dialled later.
@@ -163,7 +163,8 @@ impl Link {
         self.0.connection.addr()
     }
 
-    /// How often the peer has acknowledged packets. While this grows, the path works both ways.
+    /// The number of ACKs received from the peer. While it grows, the path works in both
+    /// directions.
     pub(crate) fn acknowledged(&self) -> u64 {
         self.0.connection.acknowledged()
     }
@@ -200,14 +201,14 @@ impl Link {
         self.0.outbox.push(lane, message)
     }
 
-    /// Whether so many new frames wait that their author should send no more for the moment. A
-    /// peer that has stopped reading holds up nobody.
+    /// Whether so many new frames are queued that their author should pause (backpressure). A peer
+    /// that has stopped reading does not count as busy, so it holds up nobody.
     #[doc(hidden)]
     pub fn is_busy(&self) -> bool {
         let state = self.0.outbox.lock();
         let waiting = |lane: Lane| state.queues[lane as usize].bytes;
         waiting(Lane::Broadcast) + waiting(Lane::Delta) > BUSY_BYTES
-            && state.taken.elapsed() < STOPPED
+            && state.taken.elapsed() < STALLED_AFTER
     }
 
     /// Ends the link and drops what waits. [`Event::Down`](super::Event::Down) follows.
@@ -253,8 +254,8 @@ impl Link {
         WallMs(self.0.admitted_until.load(Ordering::Relaxed))
     }
 
-    /// Notes when the peer's admission ends. A new handshake is due after three quarters of the
-    /// time.
+    /// Records when the peer's admission expires, and schedules a new handshake after three
+    /// quarters of the remaining time.
     pub(crate) fn set_admitted_until(&self, until: WallMs, now: WallMs) {
         let left = until.0.saturating_sub(now.0);
         let renew_at = if until == NEVER { NEVER.0 } else { until.0 - left / 4 };
@@ -302,17 +303,18 @@ impl fmt::Debug for Link {
     }
 }
 
-/// A batch takes no further message beyond this many bytes.
+/// The target size of a batch. Only a single larger message exceeds it.
 const BATCH_BYTES: usize = 64 * 1_024;
-/// A link is busy while more bytes of new frames wait. This leaves room for those of other authors.
+/// A link is busy above this many queued bytes of new frames. The rest of the lanes' capacity is
+/// left for forwarded frames.
 const BUSY_BYTES: usize = 256 * 1_024;
-/// A peer has stopped reading if the writer took no batch for this long.
-const STOPPED: Duration = Duration::from_secs(1);
-/// The bulk lane comes first once in this many batches, so that a stream of new frames does not
-/// stop repair and direct messages.
+/// A peer counts as stalled if the writer took no batch for this long.
+const STALLED_AFTER: Duration = Duration::from_secs(1);
+/// Every so many batches the bulk lane has top priority, so that a stream of new frames cannot
+/// starve repair and direct messages.
 const BULK_EVERY: u64 = 8;
-/// An empty queue frees its memory if it has room for more messages.
-const KEPT_CAPACITY: usize = 32;
+/// An empty queue frees its buffer if its capacity is above this.
+const MAX_IDLE_CAPACITY: usize = 32;
 
 /// Why a message was not queued.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
@@ -368,7 +370,7 @@ impl Queue {
         }
         self.bytes -= bytes;
         let taken = self.messages.drain(..count).collect();
-        if self.messages.is_empty() && self.messages.capacity() > KEPT_CAPACITY {
+        if self.messages.is_empty() && self.messages.capacity() > MAX_IDLE_CAPACITY {
             self.messages = VecDeque::new();
         }
         taken
@@ -378,7 +380,7 @@ impl Queue {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Open,
-    /// New messages are refused, and those that wait are still written.
+    /// New messages are refused, and queued ones are still written.
     Draining,
     Closed,
 }
@@ -395,7 +397,7 @@ struct State {
     queues: [Queue; Lane::ALL.len()],
 }
 
-/// The messages that wait to be sent on one link.
+/// The send queues of one link.
 pub(crate) struct Outbox {
     state: Mutex<State>,
     wake_writer: Notify,
@@ -505,14 +507,14 @@ impl Outbox {
     }
 }
 
-/// Most bytes that wait in a lane.
+/// The capacity of a lane's queue in bytes.
 const fn capacity(lane: Lane) -> usize {
     match lane {
         Lane::Control | Lane::Digest => 64 * 1_024,
-        // Some frames of 256 KiB, which is as large as they get.
+        // A few frames of the maximum size, 256 KiB.
         Lane::Broadcast | Lane::Delta => 1 << 20,
-        // The records of a session, their proofs and its digests are queued at once. What does not
-        // fit is lost and has to wait for another session.
+        // A repair session queues its records, proofs and digests at once. What does not fit is
+        // dropped, and has to wait for another session.
         Lane::Bulk => MAX_RECORD_BYTES + (1 << 20),
     }
 }

@@ -19,9 +19,10 @@ use super::{BindError, DialError, Down, Event, Settings, Target};
 use crate::admission::Trust;
 use crate::protocol::batch::body_bytes;
 
-/// Most batches under way in one direction. Then the writer waits, as it does for credit in QUIC.
-const UNDER_WAY: usize = 32;
-/// The port that the first node gets if it asks for any.
+/// The maximum number of batches in flight in one direction. Then the writer waits, as under QUIC's
+/// flow control.
+const MAX_IN_FLIGHT: usize = 32;
+/// The first port that is assigned for port 0.
 const FIRST_PORT: u16 = 1_024;
 
 /// A network inside this process. Clones are the same network.
@@ -228,8 +229,8 @@ fn connect(
     to: SocketAddr,
 ) -> (End, End) {
     let closed = Arc::new(watch::Sender::new(None));
-    let (to_far, at_far) = mpsc::channel(UNDER_WAY);
-    let (to_near, at_near) = mpsc::channel(UNDER_WAY);
+    let (to_far, at_far) = mpsc::channel(MAX_IN_FLIGHT);
+    let (to_near, at_near) = mpsc::channel(MAX_IN_FLIGHT);
     let end = |own: &Arc<TransportState>, other: NodeId, addr, dialled, to_peer, from_peer| {
         let connection = MemoryConnection { own: own.own, closed: closed.clone() };
         let link = Link::new(other, addr, dialled, connection);

@@ -1,6 +1,6 @@
-//! Links between nodes: authenticated and bounded, with five lanes for messages. There are three
-//! transports behind one type: QUIC for production, TCP in clear for development on one host, and
-//! memory for tests.
+//! Links between nodes: authenticated and bounded, with five priority lanes for messages. There are
+//! three transports behind one type: QUIC for production, unencrypted TCP for development on one
+//! host, and memory for tests.
 //!
 //! ```text
 //!   dial(Target) ──► handshake: keys, mesh id, admission ──► one link a node ──► Event::Up(Link)
@@ -9,9 +9,9 @@
 //!   wire ──► reader: batches ──► Event::Batch ──► bounded channel of the owner
 //! ```
 //!
-//! The owner of a transport never waits: `dial` and `send` return at once, and results are
-//! [`Event`]s. If the owner does not keep up with its events, nothing more is read. The peers'
-//! credit runs out, their queues fill, and their owners get [`SendError::Full`].
+//! The owner of a transport never waits: `dial` and `send` return at once, and results arrive as
+//! [`Event`]s. If the owner falls behind, the transport stops reading. Flow control then stalls the
+//! peers, their queues fill, and their owners get [`SendError::Full`].
 
 mod counters;
 pub mod exchange;
@@ -46,12 +46,10 @@ pub use counters::{Counters, Datagrams, Refusal, Traffic};
 pub use kind::TransportKind;
 pub use limits::HandshakeLimits;
 pub use link::{Link, LinkId, SendError};
-pub use path::{LEAST_RELAY_BUDGET, RelaySettings};
-pub use path::{Path, RELAY_BUDGET, Relaying};
+pub use path::{MIN_RELAY_BUDGET, Path, RELAY_BUDGET, RelaySettings, Relaying};
 pub use quic::HelloDigest;
-pub use quic::websocket::TcpSettings;
-pub use quic::websocket::TcpStatus;
 pub use quic::websocket::proxy::{NotAProxy, Proxy};
+pub use quic::websocket::{TcpSettings, TcpStatus};
 
 /// The recommended capacity of a transport's event channel. It is small, so that senders notice
 /// soon if the owner falls behind.
@@ -87,7 +85,8 @@ pub struct Settings {
     pub folder: Option<PathBuf>,
     /// The clock by which certificates and passes expire.
     pub clock: WallClock,
-    /// Whether known peers get a hello as early data. Has no effect with [`Profile::Lean`].
+    /// Whether the hello to a known peer is sent as 0-RTT data. Has no effect with
+    /// [`Profile::Lean`].
     pub zero_rtt: bool,
     /// Address to listen on and to dial from. Port 0 takes a free one.
     pub bind: SocketAddr,
@@ -103,13 +102,13 @@ pub struct Settings {
     /// Carries QUIC's datagrams instead of the system's sockets, for tests of whole nodes.
     #[doc(hidden)]
     pub network: Option<quic::faults::Network>,
-    /// Whether open admission and TCP in clear are allowed beyond loopback.
+    /// Whether open admission and unencrypted TCP are allowed beyond loopback.
     pub insecure: bool,
-    /// Most links, accepted ones included.
+    /// The maximum number of links, accepted ones included.
     pub max_links: usize,
     /// How much memory an idle connection may use.
     pub profile: Profile,
-    /// Longest handshake, dialled or accepted (3 s).
+    /// The timeout of a handshake, dialled or accepted (3 s).
     pub handshake_timeout: Duration,
     /// Limits of handshakes that peers begin.
     pub handshakes: HandshakeLimits,
@@ -164,7 +163,8 @@ impl Settings {
     }
 }
 
-/// Checks that a node does not admit everybody (`open`), or send in `clear`, beyond this host.
+/// Checks that a node which admits everybody (`open`) or does not encrypt (`clear`) listens only on
+/// loopback, unless it is `insecure`.
 pub fn check_exposure(
     bind: SocketAddr,
     open: bool,
@@ -265,7 +265,7 @@ pub enum Down {
 }
 
 impl Down {
-    /// The reason that the peer gets.
+    /// The close code that is sent to the peer.
     fn code(self) -> Close {
         match self {
             Down::ClosedHere(code) => code,
@@ -324,10 +324,10 @@ pub enum DialError {
     /// The address cannot be dialled from here.
     #[error("address cannot be reached: {0}")]
     Unreachable(String),
-    /// One end refused the dates of the other's certificates.
+    /// One end refused the other's certificates as expired or not valid yet.
     #[error("the clocks of the two machines are more than an hour apart, or a certificate ended")]
     Dates,
-    /// The pass of the target has ended.
+    /// The pass of the target has expired.
     #[error("its pass has ended")]
     PassEnded,
 }
@@ -342,9 +342,9 @@ fn other_version(theirs: u8) -> String {
 }
 
 impl DialError {
-    /// Whether one of the two nodes has too many links. The target itself is all right then.
+    /// Whether one of the two nodes is at its link limit, so the target itself is healthy.
     #[doc(hidden)]
-    pub const fn is_for_lack_of_room(&self) -> bool {
+    pub const fn is_at_capacity(&self) -> bool {
         matches!(self, DialError::NoRoom | DialError::Full)
     }
 }
@@ -357,7 +357,7 @@ impl From<Close> for DialError {
             Close::Full => DialError::Full,
             Close::Denied | Close::Expired => DialError::NotAdmitted,
             Close::Leaving | Close::Silent => DialError::Leaving,
-            // Only a version before this one closes without saying its own.
+            // Only an older version closes without naming its own.
             Close::Version => DialError::OtherVersion(0),
             Close::Protocol => DialError::Handshake("the peer reported a protocol error".into()),
         }
@@ -401,7 +401,7 @@ pub enum BindError {
 pub enum Transport {
     /// QUIC with TLS 1.3 over one UDP socket.
     Quic(quic::Quic),
-    /// TCP in clear, for development on one host.
+    /// Unencrypted TCP, for development on one host.
     Tcp(tcp::Tcp),
     /// Channels inside this process.
     Memory(memory::Memory),
@@ -495,7 +495,7 @@ impl Transport {
         }
     }
 
-    /// Makes the next handshake with each peer a whole one.
+    /// Clears the TLS session caches, so that the next handshake with each peer is a full one.
     #[doc(hidden)]
     pub fn forget_sessions(&self) {
         if let Transport::Quic(quic) = self {
@@ -503,7 +503,7 @@ impl Transport {
         }
     }
 
-    /// The address of the socket now. That of a network in memory can change.
+    /// The current address of the socket, which can change in a simulated network.
     #[doc(hidden)]
     pub fn current_addr(&self) -> SocketAddr {
         match self {
@@ -512,7 +512,7 @@ impl Transport {
         }
     }
 
-    /// Asks other nodes for a pass. Only QUIC supports this.
+    /// A client for requesting a pass from other nodes. Only QUIC supports this.
     #[doc(hidden)]
     pub fn asker(&self) -> Option<quic::ask::Asker> {
         match self {

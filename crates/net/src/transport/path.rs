@@ -1,4 +1,4 @@
-//! The ways on which the packets of a link travel, and what a node relays for others.
+//! The path of a link (direct, TCP or relayed), and the settings and counters of relaying.
 
 use knhk_mesh_core::identity::NodeId;
 
@@ -47,8 +47,8 @@ impl Path {
 
 /// The default number of bytes a second that a node relays for one member.
 pub const RELAY_BUDGET: u64 = 32 << 20;
-/// The least budget. A smaller one would not let a handshake through.
-pub const LEAST_RELAY_BUDGET: u64 = 32 << 10;
+/// The minimum budget. A smaller one would not let a handshake through.
+pub const MIN_RELAY_BUDGET: u64 = 32 << 10;
 
 /// What a node has relayed for others since its start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -69,20 +69,23 @@ pub struct Relaying {
 /// Whether a node relays, and whether it lets others relay for it.
 #[derive(Clone, Copy, Debug)]
 pub struct RelaySettings {
+    /// Whether it relays for others.
     pub serves: bool,
-    pub bytes_a_second: u64,
+    /// The rate limit for each member that it relays for.
+    pub bytes_per_second: u64,
+    /// Whether it reaches others through relays.
     pub uses_relays: bool,
 }
 
 impl RelaySettings {
     /// The budget of each member; `None` if the node does not relay.
     pub(crate) fn budget(self) -> Option<u64> {
-        self.serves.then_some(self.bytes_a_second)
+        self.serves.then_some(self.bytes_per_second)
     }
 }
 
 impl Default for RelaySettings {
     fn default() -> Self {
-        RelaySettings { serves: true, bytes_a_second: RELAY_BUDGET, uses_relays: true }
+        RelaySettings { serves: true, bytes_per_second: RELAY_BUDGET, uses_relays: true }
     }
 }

@@ -13,8 +13,8 @@
 //! during the handshake, because both nodes dialled at once; or the peer gave the old link up, and
 //! the new one replaces it.
 //!
-//! A link on a cheaper [`Path`] always replaces the old one. A link on a dearer path does not
-//! replace a young one, which has just shown that it works.
+//! A link on a cheaper [`Path`] always replaces the old one. A link on a costlier path does not
+//! replace a recent one, which has just shown that it works.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ use bytes::Bytes;
 use knhk_mesh_core::admission::{NEVER, NotAdmitted};
 use knhk_mesh_core::identity::{NodeId, Signer};
 use knhk_mesh_core::messages::{Close, Lane};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout_at};
 
 use super::counters::{Counters, Refusal};
@@ -35,19 +35,20 @@ use super::{DialError, Down, Event, HelloDigest, Link, LinkId, Path, Profile, Se
 use crate::admission::Trust;
 use crate::protocol::batch::BatchError;
 
-/// Links that a full node may still dial. The node then ends another one for each. Otherwise peers
-/// that take all of its links could cut it off from everybody else.
+/// Extra links that a full node may still dial; it then closes another one for each. Otherwise
+/// peers that take all of its links could isolate it (an eclipse attack).
 const DIAL_RESERVE: usize = 8;
-/// Frames wait for busy links at most one pause for this many bytes. So the slowest peer cannot
-/// throttle the tree below 400 KB a second, and a single update never waits.
-const BYTES_A_PAUSE: usize = 2_048;
+/// Backpressure: incoming frames wait for busy links at most one [`PAUSE`] per this many bytes. So
+/// the slowest peer cannot throttle the broadcast tree below 400 KB/s, and a single update never
+/// waits.
+const BYTES_PER_PAUSE: usize = 2_048;
 const PAUSE: Duration = Duration::from_millis(5);
 /// A larger batch waits no longer than one of this size, because heartbeats wait behind it.
 const MAX_HELD_BYTES: usize = 64 << 10;
-/// A link that came up this lately may be the result of a dial on another path at the same time.
-const YOUNG: Duration = Duration::from_secs(3);
+/// A link up to this age may be the result of a simultaneous dial on another path.
+const RECENT: Duration = Duration::from_secs(3);
 /// How long a link stays open after one on a cheaper path has replaced it.
-const CHANGE_OVER: Duration = Duration::from_secs(2);
+const SWITCH_OVER_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) struct TransportState {
     pub(crate) own: NodeId,
@@ -57,7 +58,7 @@ pub(crate) struct TransportState {
     pub(crate) events: mpsc::Sender<Event>,
     pub(crate) trust: Arc<Trust>,
     pub(crate) hello_digest: Arc<HelloDigest>,
-    /// Takes the messages about files, if the owner has asked for that.
+    /// Handles file transfer messages, once the owner has enabled that.
     pub(super) exchange: OnceLock<Arc<Exchange>>,
     handshakes: Arc<Handshakes>,
 }
@@ -101,7 +102,7 @@ impl TransportState {
         self.trust.admits(&node).map(drop).map_err(|_| Close::Denied)
     }
 
-    /// Adds a link whose handshake does not say which other links its peer knew.
+    /// Adds a link whose handshake duration is unknown, assuming the longest.
     pub(crate) fn add_link(&self, link: &Link) -> Result<Option<Link>, Close> {
         let length = self.settings.handshake_timeout;
         self.links.add(link, Handshake { length, early: false })
@@ -111,9 +112,9 @@ impl TransportState {
     pub(crate) async fn up(&self, link: &Link, replaced: Option<Link>) -> bool {
         match replaced {
             Some(old) if old.path().cost() > link.path().cost() => {
-                // It still works, and the peer may not have changed over yet.
+                // Keep it for a moment: it still works, and the peer may not have switched yet.
                 tokio::spawn(async move {
-                    tokio::time::sleep(CHANGE_OVER).await;
+                    tokio::time::sleep(SWITCH_OVER_DELAY).await;
                     old.close(Close::Rotated);
                 });
             }
@@ -148,11 +149,11 @@ impl TransportState {
             || self.events.send(Event::Batch { link: link.id(), lane, messages }).await.is_ok()
     }
 
-    /// Holds back `bytes` of frames while other links cannot forward what they have. So the links
-    /// fill up to the author, which slows down.
+    /// Delays `bytes` of incoming frames while other links are too busy to forward them. This
+    /// propagates backpressure up to the author.
     async fn wait_for_busy_links(&self, from: &Link, bytes: usize) {
         let is_busy = |link: &Link| link.id() != from.id() && link.is_busy();
-        for _ in 0..bytes.min(MAX_HELD_BYTES) / BYTES_A_PAUSE {
+        for _ in 0..bytes.min(MAX_HELD_BYTES) / BYTES_PER_PAUSE {
             if !self.links.lock().links.values().any(is_busy) {
                 return;
             }
@@ -200,8 +201,8 @@ impl TransportState {
         self.counters.count(reason);
     }
 
-    /// Closes the links of peers that are not admitted any more: when their admission ends, and
-    /// when something changed for all. Never returns.
+    /// Closes the links of peers that are no longer admitted: when their credentials expire, and
+    /// after a change of denials or roots. Never returns.
     pub(crate) async fn watch_admission(
         self: Arc<Self>,
         on_change: impl Fn(),
@@ -251,7 +252,7 @@ impl TransportState {
         let (relayed, others): (Vec<Link>, Vec<Link>) =
             self.links.close().into_iter().partition(|link| link.path().relay().is_some());
         if !relayed.is_empty() {
-            // They need the others, also to say that they end.
+            // Relayed links first, since they need the other links to send their close.
             flush(&relayed, deadline - grace / 2).await;
             tokio::time::sleep(PAUSE.min(grace)).await;
         }
@@ -277,15 +278,17 @@ async fn flush(links: &[Link], deadline: Instant) {
 /// The links of a transport, at most one for each node, and its dials.
 pub(crate) struct LinkTable {
     own: NodeId,
-    /// Most links, apart from [`DIAL_RESERVE`].
+    /// The maximum number of links, not counting [`DIAL_RESERVE`].
     max_links: usize,
     state: Mutex<State>,
+    /// Notified when a link is added or a dial ends.
+    changed: Notify,
 }
 
 #[derive(Default)]
 struct State {
     closed: bool,
-    /// Sorted, so that what is done to all links happens in the same order each time.
+    /// Ordered, so that iterating over all links is deterministic.
     links: BTreeMap<NodeId, Link>,
     /// The nodes that have answered a dial under way, and the cost of its path.
     dialled_nodes: HashSet<(NodeId, u8)>,
@@ -293,30 +296,30 @@ struct State {
     dials: usize,
 }
 
-/// A dial under way. Several may be, also of one node: the packets of an old one come ever more
-/// rarely, so a new one is faster when the network works again. The first that is answered counts.
+/// A dial in progress. There may be several to one node: an old one retransmits ever more rarely,
+/// so a new one connects sooner when the network recovers. The first to be answered wins.
 pub(crate) struct Dial<'a> {
     table: &'a LinkTable,
     begun: Instant,
     node: Option<NodeId>,
     renews: bool,
     path: Path,
-    /// The silent link that it is meant to replace, and its number of acknowledgements.
+    /// The silent link that it is meant to replace, and its ACK count.
     pub(crate) silent: Option<(LinkId, u64)>,
 }
 
 /// The handshake of a new link, which decides whether the link replaces another one.
 #[derive(Clone, Copy)]
 pub(crate) struct Handshake {
-    /// A link that came up within this time may have been dialled at the same moment.
+    /// Its duration. A link that came up within this time may have been dialled simultaneously.
     pub(crate) length: Duration,
-    /// Whether the peer sent its hello before it could know about its other dials.
+    /// Whether the peer's hello was 0-RTT data, sent before it could know about its other dials.
     pub(crate) early: bool,
 }
 
 impl LinkTable {
     fn new(own: NodeId, max_links: usize) -> Self {
-        LinkTable { own, max_links, state: Mutex::default() }
+        LinkTable { own, max_links, state: Mutex::default(), changed: Notify::new() }
     }
 
     /// Begins a dial of `target`. If it `renews` a link, it replaces the one that there is.
@@ -325,8 +328,8 @@ impl LinkTable {
         if state.closed {
             return Err(DialError::Leaving);
         }
-        let most = self.most_links(true);
-        if (state.links.len() >= most && !renews) || state.dials >= most {
+        let limit = self.link_limit(true);
+        if (state.links.len() >= limit && !renews) || state.dials >= limit {
             return Err(DialError::NoRoom);
         }
         let is_linked = match target.node {
@@ -356,15 +359,15 @@ impl LinkTable {
             return Err(Close::Leaving);
         }
         match state.links.get(&node) {
-            None if state.links.len() >= self.most_links(link.dialled()) => {
+            None if state.links.len() >= self.link_limit(link.dialled()) => {
                 return Err(Close::Full);
             }
             None => {}
             Some(old) if link.path().cost() < old.path().cost() => {}
             Some(old) if link.path().cost() > old.path().cost() => {
                 // The acceptor does not know when the dial began.
-                let young = if link.dialled() { handshake.length } else { YOUNG };
-                if old.age() <= young {
+                let recent = if link.dialled() { handshake.length } else { RECENT };
+                if old.age() <= recent {
                     return Err(Close::Duplicate);
                 }
             }
@@ -378,15 +381,30 @@ impl LinkTable {
             }
             Some(_) => {}
         }
-        Ok(state.links.insert(node, link.clone()))
+        let replaced = state.links.insert(node, link.clone());
+        drop(state);
+        self.changed.notify_waiters();
+        Ok(replaced)
     }
 
-    const fn most_links(&self, dialled: bool) -> usize {
+    /// Waits until `check` returns a value. It is called again whenever a link is added or a dial
+    /// ends.
+    pub(crate) async fn wait_for<T>(&self, mut check: impl FnMut() -> Option<T>) -> T {
+        loop {
+            let changed = self.changed.notified();
+            if let Some(value) = check() {
+                return value;
+            }
+            changed.await;
+        }
+    }
+
+    const fn link_limit(&self, dialled: bool) -> usize {
         if dialled { self.max_links + DIAL_RESERVE } else { self.max_links }
     }
 
-    /// Whether there is room for a link that `node` dials.
-    pub(crate) fn has_room(&self, node: &NodeId) -> bool {
+    /// Whether an inbound link from `node` would be accepted.
+    pub(crate) fn would_accept(&self, node: &NodeId) -> bool {
         let state = self.lock();
         let linked = state.links.contains_key(node);
         *node != self.own && !state.closed && (linked || state.links.len() < self.max_links)
@@ -431,15 +449,15 @@ impl Dial<'_> {
         self.path = path;
     }
 
-    /// Does the same as [`Dial::set_node`], but waits while another dial of that node has its turn.
-    /// That one may fail, and a denied node gets its proof on only one of its connections.
+    /// Like [`Dial::set_node`], but waits while another dial of that node is exchanging hellos.
+    /// That one may fail, and a denied node gets its denial on only one of its connections.
     pub(crate) async fn take_turn(&mut self, node: NodeId) -> Result<(), DialError> {
-        loop {
-            match self.set_node(node) {
-                Err(DialError::AlreadyDialling) => tokio::time::sleep(PAUSE).await,
-                result => return result,
-            }
-        }
+        let table = self.table;
+        let attempt = || match self.set_node(node) {
+            Err(DialError::AlreadyDialling) => None,
+            result => Some(result),
+        };
+        table.wait_for(attempt).await
     }
 
     /// Sets the node that answered. If there are several dials of it, only the first answer counts.
@@ -477,6 +495,8 @@ impl Drop for Dial<'_> {
         state.dials -= 1;
         if let Some(node) = self.node {
             state.dialled_nodes.remove(&(node, self.path.cost()));
+            drop(state);
+            self.table.changed.notify_waiters();
         }
     }
 }

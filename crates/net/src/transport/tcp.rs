@@ -1,5 +1,5 @@
-//! TCP in clear, for development on one host. Peers prove their keys in the handshake, but nothing
-//! is encrypted, and nothing protects what follows. Therefore it binds to loopback only, unless the
+//! Unencrypted TCP, for development on one host. Peers prove their keys in the handshake, but what
+//! follows is neither encrypted nor authenticated. Therefore it binds to loopback only, unless the
 //! settings are insecure.
 //!
 //! ```text
@@ -36,14 +36,15 @@ use crate::admission::Trust;
 use crate::dropped::Dropped;
 use crate::protocol::batch::{self, BatchError, HEADER_BYTES, Header};
 
-/// A link ends if its peer reads nothing for so long.
-const STALL: Duration = Duration::from_secs(10);
+/// A link ends if its peer reads nothing for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long it may take to send the close code.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
-/// First byte of the end of a link. No batch starts with it. The close code follows, then zeros.
+/// The first byte of the close message, with which no batch starts. The close code follows, then
+/// zeros.
 const CLOSE_BYTE: u8 = 0xff;
-/// Accepting pauses this long if the system has no more sockets.
-const NO_SOCKET_PAUSE: Duration = Duration::from_millis(50);
+/// The delay after a failed accept, such as for lack of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const BACKLOG: u32 = 1_024;
 /// The buffer of a body grows in steps, so that an announced length alone allocates little.
 const STEP_BYTES: usize = 64 * 1_024;
@@ -128,7 +129,7 @@ async fn accept_loop(local: Arc<TransportState>, listener: TcpListener) {
     loop {
         let Some((stream, addr)) = listener.accept().await.or_debug("no connection was accepted")
         else {
-            tokio::time::sleep(NO_SOCKET_PAUSE).await;
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         // To refuse a connection, the stream is dropped.
@@ -232,7 +233,7 @@ async fn write_batches(
     while let Some(batch) = link.outbox().next().await {
         let bytes = batch::encode(batch.lane, &batch.messages, compress);
         link.traffic_counters().sent(bytes.len(), batch.messages.len());
-        match timeout(STALL, to_peer.write_all(&bytes)).await {
+        match timeout(STALL_TIMEOUT, to_peer.write_all(&bytes)).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => break,
             Err(_) => {
@@ -344,11 +345,11 @@ enum Role {
 }
 
 /// What the end with this `role` signs.
-fn statement(role: Role, dialler: &Hello, acceptor: &Hello) -> Vec<u8> {
+fn signed_bytes(role: Role, dialler: &Hello, acceptor: &Hello) -> Vec<u8> {
     [DOMAIN, &[role as u8], &dialler.to_bytes(), &acceptor.to_bytes()].concat()
 }
 
-/// Makes the handshake as the dialler. Returns the node that answered.
+/// Runs the handshake as the dialler. Returns the node that answered.
 async fn dial_handshake(
     local: &TransportState,
     expected: Option<NodeId>,
@@ -364,7 +365,7 @@ async fn dial_handshake(
     let node = NodeId(theirs.node);
     let fault = if theirs.mesh != own.mesh {
         Some(DialError::OtherMesh)
-    } else if !node.has_signed(&statement(Role::Acceptor, &own, &theirs), &signature) {
+    } else if !node.has_signed(&signed_bytes(Role::Acceptor, &own, &theirs), &signature) {
         return Err(no_proof());
     } else if expected.is_some_and(|expected| expected != node) {
         Some(DialError::WrongKey)
@@ -377,13 +378,13 @@ async fn dial_handshake(
         stream.write_all(&[status_of(&why)]).await.map_err(io_error)?;
         return Err(why);
     }
-    let signature = local.settings.keypair.sign(&statement(Role::Dialler, &own, &theirs));
+    let signature = local.settings.keypair.sign(&signed_bytes(Role::Dialler, &own, &theirs));
     stream.write_all(&[&[GOOD], signature.as_slice()].concat()).await.map_err(io_error)?;
     read_status(stream).await?;
     Ok(node)
 }
 
-/// Makes the handshake as the acceptor, up to its last status. Returns the node that dialled.
+/// Runs the handshake as the acceptor, except for the final status. Returns the node that dialled.
 async fn accept_handshake(
     local: &TransportState,
     stream: &mut TcpStream,
@@ -409,13 +410,13 @@ async fn accept_handshake(
         stream.write_all(&[status_of(&why)]).await.map_err(io_error)?;
         return Err(why);
     }
-    let signature = local.settings.keypair.sign(&statement(Role::Acceptor, &theirs, &own));
+    let signature = local.settings.keypair.sign(&signed_bytes(Role::Acceptor, &theirs, &own));
     let answer = [&[GOOD], own.to_bytes().as_slice(), &signature].concat();
     stream.write_all(&answer).await.map_err(io_error)?;
     read_status(stream).await?;
     let mut signature = [0; 64];
     stream.read_exact(&mut signature).await.map_err(io_error)?;
-    if node.has_signed(&statement(Role::Dialler, &theirs, &own), &signature) {
+    if node.has_signed(&signed_bytes(Role::Dialler, &theirs, &own), &signature) {
         Ok(node)
     } else {
         Err(no_proof())
@@ -460,7 +461,7 @@ mod tests {
     use super::super::{Profile, Refusal};
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const LIMIT: Duration = Duration::from_secs(20);
 
     fn settings(secret: u8) -> Settings {
         let keypair = Arc::new(Keypair::from_secret(&[secret; 32]));
@@ -473,12 +474,12 @@ mod tests {
     }
 
     async fn next(events: &mut Receiver<Event>) -> Event {
-        timeout(PATIENCE, events.recv()).await.unwrap().unwrap()
+        timeout(LIMIT, events.recv()).await.unwrap().unwrap()
     }
 
     async fn until_closed(stream: &mut TcpStream) {
         let mut rest = Vec::new();
-        let closed = timeout(PATIENCE, stream.read_to_end(&mut rest)).await;
+        let closed = timeout(LIMIT, stream.read_to_end(&mut rest)).await;
         // The connection may also be reset.
         let _ = closed.expect("the server closes the connection");
     }

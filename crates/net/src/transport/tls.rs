@@ -1,6 +1,6 @@
-//! TLS 1.3 with mutual authentication by node keys. A node shows two certificates: a leaf with a
-//! new key, by default renewed every 24 h and valid for 48 h, and its identity certificate, whose
-//! key signed the leaf. TLS never uses the identity key itself.
+//! TLS 1.3 with mutual authentication by node keys. A node presents two certificates: a leaf with a
+//! short-lived key, by default renewed every 24 h and valid for 48 h, and its identity certificate,
+//! whose key signed the leaf. TLS never uses the identity key itself.
 //!
 //! ```text
 //! [ leaf: new key, now-1h .. now+48h ] ──signed by──► [ identity: NodeId, signed by itself ]
@@ -48,22 +48,23 @@ use crate::clock::{WallClock, WallMs};
 use crate::dropped::Dropped;
 use certificate::IdentityCertificate;
 
-/// Version of the handshake and of batches, as part of the application protocol's name.
+/// The ALPN prefix, with the version of the handshake and of batches. The mesh id follows.
 const PROTOCOL: &str = "knhk-mesh/1/";
-/// The end of the name that a node offers first if it knows relays. Older ones take the other.
+/// The suffix of the preferred ALPN name, which announces relay support. Older nodes pick the name
+/// without it.
 pub(super) const WITH_RELAYS: &str = "/relay";
 /// Follows the node id in the name of a dialled server.
 const NAME_SUFFIX: &str = ".mesh.invalid";
 /// The name of a server whose key is not known yet.
 const SEED_NAME: &str = "seed.mesh.invalid";
-/// A leaf is valid for two renewals, so one that fails does no harm.
+/// A leaf is valid for two rotations, so one failed rotation does no harm.
 const LEAF_TTL_IN_ROTATIONS: u32 = 2;
-/// Sessions that are kept for each link, in each direction.
+/// The size of each session cache, per link.
 const SESSIONS_PER_LINK: usize = 2;
-/// A leaf that was made this much later than now was made with a wrong clock.
-const FROM_THE_FUTURE_MS: u64 = 5_000;
+/// A leaf that was issued this far in the future was issued with a wrong clock.
+const MAX_FUTURE_MS: u64 = 5_000;
 
-/// The name under which a node is dialled. It tells the verifier which key to expect, and is never
+/// The TLS server name for dialling a node. It tells the verifier which key to expect, and is never
 /// sent.
 pub(crate) fn server_name(node: Option<NodeId>) -> String {
     node.map_or_else(|| SEED_NAME.to_owned(), |node| format!("{node}{NAME_SUFFIX}"))
@@ -97,10 +98,10 @@ impl Tls {
         trust.check_own(&leaf.cert)?;
         trust.certificates_changed(&leaf.cert);
         let leaf = Arc::new(Leaf(RwLock::new(leaf)));
-        let most = SESSIONS_PER_LINK * settings.max_links;
-        let sessions = settings
-            .zero_rtt
-            .then(|| (Arc::new(ServerSessions::new(most)), Arc::new(ClientSessions::new(most))));
+        let capacity = SESSIONS_PER_LINK * settings.max_links;
+        let sessions = settings.zero_rtt.then(|| {
+            (Arc::new(ServerSessions::new(capacity)), Arc::new(ClientSessions::new(capacity)))
+        });
         let mut provider = ring::default_provider();
         // If the two ends prefer different groups, the handshake costs several times as much.
         provider.kx_groups = vec![ring::kx_group::X25519];
@@ -113,7 +114,8 @@ impl Tls {
         let mesh = BASE32_NOPAD.encode(&settings.mesh.0);
         let protocol = format!("{PROTOCOL}{}", mesh.to_ascii_lowercase());
         let mut protocols = vec![protocol.clone().into_bytes()];
-        // Many nodes in one process reach each other, or are kept apart on purpose.
+        // The lean profile needs no relays: its nodes reach each other, or are partitioned on
+        // purpose.
         if settings.profile == super::Profile::Normal {
             protocols.insert(0, (protocol + WITH_RELAYS).into_bytes());
         }
@@ -171,11 +173,12 @@ impl Tls {
         Ok(())
     }
 
-    /// Replaces the leaf before a handshake, if the clock was set so that its dates do not fit.
+    /// Reissues the leaf before a handshake, if the clock has jumped so that its validity does not
+    /// fit.
     pub(crate) fn follow_clock(&self) {
         let (now, made) = (self.trust.now().0, self.made_ms.load(Ordering::Relaxed));
         let is_overdue = Duration::from_millis(now.saturating_sub(made)) > self.leaf_ttl / 5 * 3;
-        if is_overdue || made.saturating_sub(now) > FROM_THE_FUTURE_MS {
+        if is_overdue || made.saturating_sub(now) > MAX_FUTURE_MS {
             // After a failure the peer refuses the old leaf, and the next handshake tries again.
             self.rotate().or_debug("the TLS key cannot be renewed");
         }
@@ -199,7 +202,7 @@ impl Tls {
         self.trust.certificates_changed(&leaf.cert);
         *self.leaf.0.write().unwrap_or_else(PoisonError::into_inner) = leaf;
         if let Some((_, dialled)) = &self.sessions {
-            // Peers keep the old certificates with the sessions, and see new ones only in a whole
+            // Peers cache the old certificates with the sessions, and see new ones only in a full
             // handshake.
             dialled.clear();
         }
@@ -281,7 +284,7 @@ impl fmt::Debug for Leaf {
     }
 }
 
-/// Checks during a whole handshake which node the peer is, and whether it may be admitted. The TLS
+/// Checks during a full handshake which node the peer is, and whether it may be admitted. The TLS
 /// alert tells both ends the reason of a refusal: `bad_certificate` for another key than the
 /// dialled one, `access_denied` for a node that is not admitted, `certificate_expired`, and
 /// anything else for an invalid proof.
@@ -386,8 +389,8 @@ impl ClientCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let node = self.prove(leaf, rest, now, KeyUsage::client_auth())?;
-        // A denied node may pass here. It is refused after the handshake, with the proof, for which
-        // an alert has no room.
+        // A denied node may pass here. It is refused after the handshake with its denial, which an
+        // alert could not carry.
         self.0.may_dial(&node).map_err(|_| not_admitted())?;
         Ok(ClientCertVerified::assertion())
     }
@@ -397,17 +400,17 @@ impl ClientCertVerifier for Verifier {
 
 /// Sessions that peers resume with this node. Each can be used once, so a replay finds none.
 struct ServerSessions {
-    most: usize,
+    capacity: usize,
     cache: RwLock<Arc<ServerSessionMemoryCache>>,
 }
 
 impl ServerSessions {
-    fn new(most: usize) -> Self {
-        ServerSessions { most, cache: RwLock::new(ServerSessionMemoryCache::new(most)) }
+    fn new(capacity: usize) -> Self {
+        ServerSessions { capacity, cache: RwLock::new(ServerSessionMemoryCache::new(capacity)) }
     }
 
     fn clear(&self) {
-        let empty = ServerSessionMemoryCache::new(self.most);
+        let empty = ServerSessionMemoryCache::new(self.capacity);
         *self.cache.write().unwrap_or_else(PoisonError::into_inner) = empty;
     }
 
@@ -442,17 +445,20 @@ impl fmt::Debug for ServerSessions {
 
 /// Sessions that this node resumes with peers, by the names under which it dials them.
 struct ClientSessions {
-    most: usize,
+    capacity: usize,
     cache: RwLock<Arc<ClientSessionMemoryCache>>,
 }
 
 impl ClientSessions {
-    fn new(most: usize) -> Self {
-        ClientSessions { most, cache: RwLock::new(Arc::new(ClientSessionMemoryCache::new(most))) }
+    fn new(capacity: usize) -> Self {
+        ClientSessions {
+            capacity,
+            cache: RwLock::new(Arc::new(ClientSessionMemoryCache::new(capacity))),
+        }
     }
 
     fn clear(&self) {
-        let empty = Arc::new(ClientSessionMemoryCache::new(self.most));
+        let empty = Arc::new(ClientSessionMemoryCache::new(self.capacity));
         *self.cache.write().unwrap_or_else(PoisonError::into_inner) = empty;
     }
 

@@ -1,5 +1,5 @@
-//! Questions of nodes that want a pass. Each has a connection of its own, which never becomes a
-//! link:
+//! Requests of nodes that want a pass, which run before admission. Each has its own connection,
+//! which never becomes a link:
 //!
 //! ```text
 //!   TLS: both ends prove their keys
@@ -24,13 +24,13 @@ use quinn::{ClientConfig, Connection, Endpoint};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::carrier::{Carriers, StandIn};
+use super::carrier::{Carriers, MappedAddr};
 use super::close::{code, dial_error, malformed};
 use super::endpoint::Opened;
 use super::hello::Hello;
 use super::relay::{self, guest};
 use super::streams::write_stream;
-use super::websocket::{Connector, HEAD_START, PATIENCE, TcpSettings};
+use super::websocket::{CONNECT_TIMEOUT, Connector, HEAD_START, TcpSettings};
 use super::{Quic, Shared, certificates_of, endpoint};
 use crate::admission::{Application, Doubt, InvitationRefused, Membership, Trust};
 use crate::protocol::batch::{self, BatchError};
@@ -40,13 +40,13 @@ use crate::transport::{BindError, DialError, Event, Settings, Target};
 const MEMBERSHIP: u8 = 0;
 const ADDRESSES: u8 = 1;
 const REFUSED: u8 = 2;
-/// More than any answer has.
+/// The size limit of an answer.
 const MAX_ANSWER: usize = 1_024;
 const MAX_ADDRESSES: usize = 4;
-/// How long the last packet of a relayed connection has to leave.
-const LAST_PACKET: Duration = Duration::from_millis(10);
+/// The time to let the last packet of a relayed connection leave.
+const LINGER: Duration = Duration::from_millis(10);
 
-/// What a node asks.
+/// A request before admission.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Question {
     /// For a pass, with the secret of an invitation.
@@ -61,11 +61,14 @@ pub enum Question {
     Apply(Box<Application>),
 }
 
-/// What it gets.
+/// The reply to a [`Question`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Answer {
+    /// The genesis and the new pass.
     Membership(Box<Membership>),
+    /// The addresses of the member, or of other inviters.
     Addresses(Vec<SocketAddr>),
+    /// The request was refused.
     Refused(InvitationRefused),
 }
 
@@ -126,18 +129,18 @@ impl Answer {
     }
 }
 
-/// Asks other nodes.
+/// The client that sends a [`Question`].
 pub struct Asker {
     endpoint: Endpoint,
     carriers: Arc<Carriers>,
     client: ClientConfig,
     trust: Arc<Trust>,
-    patience: Duration,
+    handshake_timeout: Duration,
     tcp: Option<Arc<Connector>>,
 }
 
 /// A connection, the node at its other end, and the WebSocket that carries it, if one does.
-type Connected = (Connection, NodeId, Option<Arc<StandIn>>);
+type Connected = (Connection, NodeId, Option<Arc<MappedAddr>>);
 
 impl Asker {
     /// An endpoint that accepts no connections, for a node that is not a member yet.
@@ -146,11 +149,11 @@ impl Asker {
         let tls = Tls::new(settings, &trust)?;
         let opened = endpoint::open(settings, &tls)?;
         opened.endpoint.set_server_config(None);
-        let patience = settings.handshake_timeout;
+        let handshake_timeout = settings.handshake_timeout;
         let client = opened.without_resumption;
         let Opened { endpoint, carriers, .. } = opened;
         let tcp = tcp.connector(settings, &carriers, None);
-        Ok(Asker { endpoint, carriers, client, trust, patience, tcp })
+        Ok(Asker { endpoint, carriers, client, trust, handshake_timeout, tcp })
     }
 
     /// Asks the node at `target`. `question` depends on which node that is.
@@ -159,7 +162,7 @@ impl Asker {
         target: Target,
         question: impl FnOnce(NodeId) -> Question + Send,
     ) -> Result<Answer, DialError> {
-        let answer = timeout(self.limit(), self.exchange(target, question)).await;
+        let answer = timeout(self.total_timeout(), self.exchange(target, question)).await;
         answer.unwrap_or(Err(DialError::TimedOut))
     }
 
@@ -173,26 +176,26 @@ impl Asker {
         let asking = async {
             let (connection, member, _carrier) = self.connect(Target { node: None, addr }).await?;
             if !relay::is_offered(&connection)
-                || self.put(&connection, member, Question::Relay(inviter)).await?
+                || self.request(&connection, member, Question::Relay(inviter)).await?
                     != Answer::Addresses(Vec::new())
             {
                 return Ok(None);
             }
-            let stand_in = guest::to_inviter(&self.carriers, &connection, member, inviter);
-            let target = Target { node: Some(inviter), addr: stand_in.addr() };
+            let mapped = guest::to_inviter(&self.carriers, &connection, member, inviter);
+            let target = Target { node: Some(inviter), addr: mapped.addr() };
             let answer = tokio::select! {
                 biased;
                 answer = self.exchange(target, |_| question) => answer?,
-                () = guest::from_inviter(&connection, &stand_in) => return Err(DialError::TimedOut),
+                () = guest::from_inviter(&connection, &mapped) => return Err(DialError::TimedOut),
             };
-            tokio::time::sleep(LAST_PACKET).await;
+            tokio::time::sleep(LINGER).await;
             Ok(Some(answer))
         };
-        timeout(self.limit(), asking).await.unwrap_or(Err(DialError::TimedOut))
+        timeout(self.total_timeout(), asking).await.unwrap_or(Err(DialError::TimedOut))
     }
 
-    /// How many milliseconds the clock of a node that was asked is ahead at least, or behind, if
-    /// the handshake failed for that.
+    /// If a handshake failed because of clock skew: by how many milliseconds the peer's clock is at
+    /// least ahead; negative if behind.
     pub fn far_clock(&self) -> Option<i64> {
         self.trust.doubts().recent().into_iter().find_map(|(_, doubt)| match doubt {
             Doubt::FarClock(ahead_ms) => Some(ahead_ms),
@@ -206,26 +209,27 @@ impl Asker {
         question: impl FnOnce(NodeId) -> Question + Send,
     ) -> Result<Answer, DialError> {
         let (connection, peer, _carrier) = self.connect(target).await?;
-        let answer = self.put(&connection, peer, question(peer)).await;
+        let answer = self.request(&connection, peer, question(peer)).await;
         connection.close(code(Close::Leaving), b"");
         answer
     }
 
-    /// How long a question may take in all.
-    fn limit(&self) -> Duration {
-        self.patience + self.tcp.as_ref().map_or(Duration::ZERO, |_| HEAD_START + PATIENCE)
+    /// The total timeout of a request.
+    fn total_timeout(&self) -> Duration {
+        self.handshake_timeout
+            + self.tcp.as_ref().map_or(Duration::ZERO, |_| HEAD_START + CONNECT_TIMEOUT)
     }
 
     /// Connects over UDP, and over TCP if UDP stays silent.
     async fn connect(&self, target: Target) -> Result<Connected, DialError> {
-        let mut over_udp = pin!(timeout(self.patience, self.shake_hands(target, None)));
+        let mut over_udp = pin!(timeout(self.handshake_timeout, self.handshake(target, None)));
         let Some(tcp) = self.tcp.as_ref().filter(|tcp| tcp.may_dial(target.addr)) else {
             return over_udp.await.unwrap_or(Err(DialError::TimedOut));
         };
         let mut over_tcp = pin!(async {
             tokio::time::sleep(HEAD_START).await;
-            let stand_in = tcp.open(target.addr).await?;
-            self.shake_hands(Target { addr: stand_in.addr(), ..target }, Some(stand_in)).await
+            let mapped = tcp.open(target.addr).await?;
+            self.handshake(Target { addr: mapped.addr(), ..target }, Some(mapped)).await
         });
         tokio::select! {
             biased;
@@ -240,10 +244,10 @@ impl Asker {
         }
     }
 
-    async fn shake_hands(
+    async fn handshake(
         &self,
         target: Target,
-        carrier: Option<Arc<StandIn>>,
+        carrier: Option<Arc<MappedAddr>>,
     ) -> Result<Connected, DialError> {
         let connecting = self
             .endpoint
@@ -255,7 +259,7 @@ impl Asker {
         Ok((connection, peer.node, carrier))
     }
 
-    async fn put(
+    async fn request(
         &self,
         connection: &Connection,
         peer: NodeId,
@@ -278,7 +282,7 @@ impl Asker {
 }
 
 impl Quic {
-    /// Asks from the address of this node.
+    /// A client that uses this node's endpoint.
     #[doc(hidden)]
     pub fn asker(&self) -> Asker {
         let Shared { endpoint, without_resumption, local, .. } = &*self.shared;
@@ -287,7 +291,7 @@ impl Quic {
             carriers: self.shared.carriers.clone(),
             client: without_resumption.clone(),
             trust: local.trust.clone(),
-            patience: local.settings.handshake_timeout,
+            handshake_timeout: local.settings.handshake_timeout,
             tcp: self.shared.tcp.get().map(|tcp| tcp.connector.clone()),
         }
     }

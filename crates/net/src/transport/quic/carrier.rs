@@ -1,14 +1,15 @@
-//! Carries the packets of QUIC over something else than UDP. Each such way has a stand-in address,
-//! which quinn dials and accepts like any other:
+//! Tunnels QUIC packets through a relay or a WebSocket. Each such carrier gets a mapped address, a
+//! synthetic one that quinn dials and accepts like any other:
 //!
 //! ```text
-//!   quinn ─ try_send ─► a stand-in? ─ no ──► the socket ─────────────────┬─ poll_recv ─► quinn
+//!   quinn ─ try_send ─► is mapped?  ─ no ──► the socket ─────────────────┬─ poll_recv ─► quinn
 //!                            └─────── yes ─► Carrier::send               │
-//!                                            StandIn::receive ─► queue ──┘
+//!                                            MappedAddr ─► queue ────────┘
 //! ```
 //!
-//! Stand-ins are IPv4 multicast addresses. An endpoint of either family can dial them, no host has
-//! one, and member records cannot hold them. They are never sent to or taken from the network.
+//! Mapped addresses are IPv4 multicast addresses. An endpoint of either family can dial them, no
+//! host has one, and member records cannot hold them. They are never sent to or accepted from the
+//! network.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -24,35 +25,35 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 
 use crate::transport::Path;
 
-/// The first byte of every stand-in.
+/// The first octet of every mapped address.
 const PREFIX: u8 = 239;
-/// Most packets that wait for quinn. Further ones are lost, as in a kernel's buffer.
+/// The capacity of the receive queue. Further packets are dropped, as in a kernel's buffer.
 const MAX_WAITING: usize = 1_024;
-/// The largest packet that quinn takes.
+/// The largest packet that quinn accepts.
 const MAX_PACKET: usize = 1_472;
 
-/// A way to one peer.
+/// A tunnel to one peer.
 pub(crate) trait Carrier: Send + Sync {
-    /// Sends one packet, or loses it. quinn holds the lock of a connection or of the endpoint
-    /// during this call, so it must not wait, or use a connection that a peer can migrate.
+    /// Sends one packet, or drops it. quinn holds the lock of a connection or of the endpoint
+    /// during this call, so it must not block, or use a connection that a peer can migrate.
     fn send(&self, packet: &[u8]);
 
     /// The path of the links that it carries.
     fn path(&self) -> Path;
 
-    /// The real address from which its packets come, for the limits of handshakes.
+    /// The real source address of its packets, for the handshake rate limits.
     fn origin(&self) -> SocketAddr;
 }
 
-/// A carrier and its address, which is valid until this value is dropped. A link holds the one that
-/// it uses.
-pub(crate) struct StandIn {
+/// A carrier and its mapped address, which is valid until this value is dropped. A link keeps a
+/// reference to the one that it uses.
+pub(crate) struct MappedAddr {
     number: u64,
     carriers: Arc<Carriers>,
     carrier: Box<dyn Carrier>,
 }
 
-impl StandIn {
+impl MappedAddr {
     /// The address to dial.
     pub(crate) fn addr(&self) -> SocketAddr {
         let [.., a, b, c] = self.number.to_be_bytes();
@@ -64,7 +65,7 @@ impl StandIn {
         &*self.carrier
     }
 
-    /// Gives quinn a packet that has arrived. It must not be a slice of a much larger buffer.
+    /// Queues a received packet for quinn. It must not be a slice of a much larger buffer.
     pub(crate) fn receive(&self, packet: Bytes) {
         let mut inbox = lock(&self.carriers.inbox);
         if packet.len() > MAX_PACKET || inbox.packets.len() >= MAX_WAITING {
@@ -77,14 +78,14 @@ impl StandIn {
     }
 }
 
-impl Drop for StandIn {
+impl Drop for MappedAddr {
     fn drop(&mut self) {
-        lock(&self.carriers.table).stand_ins.remove(&self.number);
+        lock(&self.carriers.table).mapped.remove(&self.number);
     }
 }
 
-/// Whether `addr` has the form of a stand-in.
-pub(crate) fn is_stand_in(addr: SocketAddr) -> bool {
+/// Whether `addr` is in the range of mapped addresses.
+pub(crate) fn is_mapped(addr: SocketAddr) -> bool {
     number_of(addr).is_some()
 }
 
@@ -103,7 +104,7 @@ pub(crate) struct Carriers {
 
 #[derive(Default)]
 struct Table {
-    stand_ins: HashMap<u64, Weak<StandIn>>,
+    mapped: HashMap<u64, Weak<MappedAddr>>,
     last: u64,
 }
 
@@ -111,44 +112,44 @@ struct Table {
 struct Inbox {
     packets: VecDeque<(SocketAddr, Bytes)>,
     reader: Option<Waker>,
-    /// The last read took carried packets, so the next one asks the socket first.
+    /// The last read took tunnelled packets, so the next one polls the socket first.
     had_turn: bool,
 }
 
 impl Carriers {
-    /// Gives `carrier` an address that no other has had. The caller limits their number.
-    pub(crate) fn add(self: &Arc<Self>, carrier: impl Carrier + 'static) -> Arc<StandIn> {
+    /// Assigns `carrier` a new mapped address. The caller limits their number.
+    pub(crate) fn add(self: &Arc<Self>, carrier: impl Carrier + 'static) -> Arc<MappedAddr> {
         let mut table = lock(&self.table);
         table.last = (table.last + 1) % (u64::from(u16::MAX) << 24);
         let number = table.last;
         let carriers = Arc::clone(self);
-        let stand_in = Arc::new(StandIn { number, carriers, carrier: Box::new(carrier) });
-        table.stand_ins.insert(number, Arc::downgrade(&stand_in));
-        stand_in
+        let mapped = Arc::new(MappedAddr { number, carriers, carrier: Box::new(carrier) });
+        table.mapped.insert(number, Arc::downgrade(&mapped));
+        mapped
     }
 
-    /// Whether quinn is so far behind that carried packets will soon be lost.
-    pub(crate) fn is_crowded(&self) -> bool {
+    /// Whether the receive queue is half full, so that packets will soon be dropped.
+    pub(crate) fn is_congested(&self) -> bool {
         lock(&self.inbox).packets.len() >= MAX_WAITING / 2
     }
 
-    /// The stand-in with this address, if it is one and still exists.
-    pub(crate) fn find(&self, addr: SocketAddr) -> Option<Arc<StandIn>> {
+    /// Looks up a mapped address; `None` for a real address, or if its carrier is gone.
+    pub(crate) fn find(&self, addr: SocketAddr) -> Option<Arc<MappedAddr>> {
         let number = number_of(addr)?;
-        lock(&self.table).stand_ins.get(&number)?.upgrade()
+        lock(&self.table).mapped.get(&number)?.upgrade()
     }
 
     /// The path on which packets to `addr` travel.
     pub(crate) fn path(&self, addr: SocketAddr) -> Path {
-        self.find(addr).map_or(Path::Direct, |stand_in| stand_in.carrier.path())
+        self.find(addr).map_or(Path::Direct, |mapped| mapped.carrier.path())
     }
 
     /// The real address behind `addr`.
     pub(crate) fn origin(&self, addr: SocketAddr) -> SocketAddr {
-        self.find(addr).map_or(addr, |stand_in| stand_in.carrier.origin())
+        self.find(addr).map_or(addr, |mapped| mapped.carrier.origin())
     }
 
-    /// Returns a socket that sends to stand-ins through their carriers, and all else over `socket`.
+    /// Wraps `socket`, so that packets for mapped addresses go through their carriers.
     pub(super) fn wrap(
         self: &Arc<Self>,
         socket: Arc<dyn AsyncUdpSocket>,
@@ -169,7 +170,8 @@ struct Socket {
 }
 
 impl Socket {
-    /// Returns how many carried packets there were. If there are none, `cx` is woken by the next.
+    /// Reads tunnelled packets, and returns their number. If there are none, `cx` is woken by the
+    /// next.
     fn take_carried(
         &self,
         cx: &Context<'_>,
@@ -203,12 +205,12 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if !is_stand_in(transmit.destination) {
+        if !is_mapped(transmit.destination) {
             return self.socket.try_send(transmit);
         }
-        if let Some(stand_in) = self.carriers.find(transmit.destination) {
+        if let Some(mapped) = self.carriers.find(transmit.destination) {
             let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
-            transmit.contents.chunks(size).for_each(|packet| stand_in.carrier.send(packet));
+            transmit.contents.chunks(size).for_each(|packet| mapped.carrier.send(packet));
         }
         Ok(())
     }
@@ -226,7 +228,7 @@ impl AsyncUdpSocket for Socket {
         }
         match self.socket.poll_recv(cx, bufs, meta) {
             Poll::Ready(Ok(count)) => {
-                let forged = meta.iter_mut().take(count).filter(|meta| is_stand_in(meta.addr));
+                let forged = meta.iter_mut().take(count).filter(|meta| is_mapped(meta.addr));
                 forged.for_each(|meta| meta.len = 0);
                 if is_turn_of_socket {
                     lock(&self.carriers.inbox).had_turn = false;

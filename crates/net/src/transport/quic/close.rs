@@ -1,12 +1,12 @@
-//! How connections end, and what that means at each end. A connection is closed with one of the
-//! codes of [`Close`]. A node that is denied also gets the proof as the reason:
+//! Maps between QUIC close codes and the errors of links and dials. A connection is closed with one
+//! of the codes of [`Close`]. A denied node also gets its signed denial as the close reason:
 //!
 //! ```text
 //!   close ── code 3; reason: the denial, as a message ──► checked and stored by the denied node
 //! ```
 //!
-//! It has no links that could bring it the denial. Without it, the node would go on as if it were
-//! alone. A denied node that dials gets the proof at most every 10 s, and is refused by TLS in
+//! It has no link over which it could learn of the denial, and would otherwise go on as if it were
+//! alone. A denied node that dials gets the denial at most every 10 s, and is refused by TLS in
 //! between.
 
 use knhk_mesh_core::WIRE_VERSION;
@@ -30,7 +30,7 @@ fn close_of(code: VarInt) -> Option<Close> {
     Close::ALL.into_iter().find(|close| u64::from(close.code()) == code.into_inner())
 }
 
-/// Closes a connection, with the proof if the peer is denied.
+/// Closes a connection. The reason carries the peer's denial, or our protocol version.
 pub(super) fn close(connection: &Connection, why: Close, trust: &Trust) {
     // A denial has at most 453 bytes, so QUIC does not truncate it.
     let denial = match why {
@@ -50,7 +50,7 @@ pub(super) fn receive_denial(connection: &Connection, trust: &Trust) {
     }
 }
 
-/// Why a link ended whose connection is closed.
+/// Converts the close reason of a link's connection.
 pub(super) fn link_error(connection: &Connection) -> Down {
     match connection.close_reason() {
         Some(ConnectionError::ApplicationClosed(close)) => {
@@ -61,7 +61,7 @@ pub(super) fn link_error(connection: &Connection) -> Down {
     }
 }
 
-/// The reason for which a handshake that failed at this end is closed.
+/// The close code for a handshake that failed at this end.
 pub(super) fn close_for(why: &DialError) -> Close {
     match why {
         DialError::NotAdmitted | DialError::PassEnded => Close::Denied,
@@ -82,8 +82,8 @@ pub(super) fn malformed(error: &BatchError) -> DialError {
     }
 }
 
-/// Why a handshake failed whose connection is closed. Text that the peer sent is left out, because
-/// this error may be printed to a terminal.
+/// Converts the error of a failed handshake. Text that the peer sent is left out, because this
+/// error may be printed to a terminal.
 pub(super) fn dial_error(error: &ConnectionError) -> DialError {
     match error {
         ConnectionError::TransportError(error) => handshake_error(error.code, || error.to_string()),

@@ -1,4 +1,4 @@
-//! Opens the socket and sets the limits of connections.
+//! Opens the UDP socket and the quinn endpoint, and sets the flow control limits.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,13 +25,13 @@ use super::carrier::Carriers;
 use super::faults::Network;
 use crate::dropped::Dropped;
 
-/// Nothing else that a node signs begins like this.
+/// The domain separator for the signature from which the reset key is derived.
 const RESET_DOMAIN: &[u8] = b"knhk-mesh 1 quic stateless reset";
 const MAX_INCOMING: usize = 1_024;
-/// Most bytes of a connection that is not accepted yet, and of all of them.
+/// The buffer limits for a connection that is not accepted yet, and for all of them.
 const INCOMING_BYTES: u64 = 8 << 10;
 const INCOMING_BYTES_TOTAL: u64 = 1 << 20;
-/// Bytes that a peer may send before it is admitted: a hello.
+/// The receive window before a peer is admitted: enough for a hello.
 const HELLO_WINDOW: VarInt = VarInt::from_u32(4 << 10);
 
 /// A bound endpoint and its two client configurations.
@@ -40,23 +40,23 @@ pub(super) struct Opened {
     pub(super) carriers: Arc<Carriers>,
     /// Resumes sessions.
     pub(super) client: ClientConfig,
-    /// Always makes a whole handshake.
+    /// Always makes a full handshake.
     pub(super) without_resumption: ClientConfig,
 }
 
 pub(super) fn open(settings: &Settings, tls: &Tls) -> Result<Opened, BindError> {
-    let initial = first_packets()?;
+    let initial = initial_suite()?;
     let transport = Arc::new(transport_config(settings));
     let mut accepting = transport_config(settings);
-    // Only the hello, until the handshake has ended. The dialler remembers this limit for its next
-    // early data.
+    // Allow only the hello until the handshake has ended. The dialler remembers this limit for its
+    // next 0-RTT data.
     accepting.max_concurrent_uni_streams(VarInt::from_u32(1)).receive_window(HELLO_WINDOW);
 
     let crypto = QuicServerConfig::with_initial(tls.server.clone(), initial).map_err(no_suite)?;
     let mut server = ServerConfig::with_crypto(Arc::new(crypto));
     let mut tokens = ValidationTokenConfig::default();
-    // Tokens let a peer skip the address check. Checks are rare, and the memory for tokens would be
-    // larger than that of the whole endpoint.
+    // No address validation tokens: Retry is rare, and the token log would take more memory than
+    // the whole endpoint.
     tokens.sent(0).log(Arc::new(NoneTokenLog));
     server
         .transport_config(Arc::new(accepting))
@@ -98,8 +98,8 @@ fn endpoint_config(keypair: &Keypair) -> EndpointConfig {
     config
 }
 
-/// The cipher suite of the first packets, which is always AES-128 (RFC 9001, 5.2).
-fn first_packets() -> Result<Suite, BindError> {
+/// The cipher suite of Initial packets, which is always AES-128 (RFC 9001, 5.2).
+fn initial_suite() -> Result<Suite, BindError> {
     let suite = TLS13_AES_128_GCM_SHA256.tls13().and_then(|suite| suite.quic_suite());
     suite.ok_or_else(|| BindError::Certificate("no suite for the first packets".into()))
 }
@@ -131,7 +131,7 @@ pub(super) fn system_socket(
         socket.set_send_buffer_size(SOCKET_BUFFER_BYTES).or_debug("the send buffer stays small");
     }
     if addr.is_ipv6() && addr.ip().is_unspecified() {
-        // Whether such a socket also has IPv4 depends on the system, unless it is told.
+        // Ask for dual-stack, since the default depends on the system.
         socket.set_only_v6(false).or_debug("the socket has only IPv6");
     }
     socket.set_nonblocking(true)?;
@@ -145,7 +145,7 @@ pub(super) fn widen(connection: &Connection, profile: Profile) {
     connection.set_max_concurrent_uni_streams(VarInt::from_u32(uni_streams(profile)));
 }
 
-/// Most open streams from one peer.
+/// The maximum number of open streams from one peer.
 pub(super) const fn uni_streams(profile: Profile) -> u32 {
     match profile {
         Profile::Normal => 32,
@@ -180,7 +180,7 @@ fn transport_config(settings: &Settings) -> TransportConfig {
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
         .stream_receive_window(VarInt::from_u32(stream_kib << 10))
         .receive_window(VarInt::from_u32(receive_kib << 10))
-        // Batches that share the link in turns would all arrive late, and out of order.
+        // With round-robin between streams, all batches would arrive late and out of order.
         .send_fairness(false)
         .send_window(send_kib << 10)
         .datagram_receive_buffer_size(Some(datagram_kib << 10))
@@ -188,7 +188,7 @@ fn transport_config(settings: &Settings) -> TransportConfig {
         .datagram_send_buffer_size(datagram_kib << if relays { 12 } else { 10 })
         .keep_alive_interval(settings.keep_alive)
         .max_idle_timeout(idle_timeout(settings.idle_timeout));
-    // With finer steps, the probes take more bytes than the handshake.
+    // With finer steps, the MTU probes take more bytes than the handshake.
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.minimum_change(100);
     config.mtu_discovery_config((settings.profile == Profile::Normal).then_some(discovery));

@@ -1,5 +1,5 @@
-//! A network below QUIC that delays and loses datagrams on purpose. The nodes cannot distinguish
-//! this from slow lines, broken cables and dead machines.
+//! Fault injection below QUIC: a network that delays and drops datagrams. The nodes cannot tell
+//! this from slow links, partitions and dead machines.
 //!
 //! ```text
 //!   quinn ─ try_send ─► Switch: dropped? delayed? ─► Inbox of the address, sorted by time
@@ -29,12 +29,12 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::super::Profile;
 use super::endpoint::system_socket;
 
-/// Most datagrams that wait for one receiver. Further ones are lost, as in a kernel's buffer.
-const INBOX: usize = 4_096;
+/// The capacity of a receiver's queue. Further datagrams are dropped, as in a kernel's buffer.
+const INBOX_CAPACITY: usize = 4_096;
 /// The port of the first socket in memory.
 const FIRST_PORT: u16 = 1_024;
 
-/// What happens to datagrams on their way.
+/// The delay and loss of datagrams.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Conditions {
     /// Added to the time that a datagram takes.
@@ -45,7 +45,7 @@ pub struct Conditions {
     pub loss: f64,
 }
 
-/// What was sent in memory, or while faults were set.
+/// Statistics of the datagrams sent in memory, or while faults were set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Trace {
     /// A hash over the time, addresses, size and outcome of every datagram. The content is left
@@ -63,7 +63,7 @@ pub struct Trace {
     pub overtaking: u64,
 }
 
-/// How long a datagram takes from one node to another. A part of it may be random.
+/// The one-way latency between two nodes, which may be random.
 type OneWay = Box<dyn Fn(usize, usize, &mut Rng) -> Duration + Send>;
 
 /// Whether a datagram passes from one node to another.
@@ -93,11 +93,11 @@ struct Switch {
     trace: Trace,
 }
 
-/// Addresses that are separated from all others.
+/// A partition: addresses that are separated from all others.
 #[derive(Default)]
 struct Cut {
     side: BTreeSet<SocketAddr>,
-    /// They still receive datagrams.
+    /// The partition is one-way: they still receive datagrams.
     mute: bool,
 }
 
@@ -379,7 +379,7 @@ impl Inbox {
     /// Adds a datagram. Returns whether it overtakes another one.
     fn push(&self, key: (Instant, u64), datagram: Datagram) -> bool {
         let mut waiting = self.lock();
-        if waiting.datagrams.len() >= INBOX {
+        if waiting.datagrams.len() >= INBOX_CAPACITY {
             return false;
         }
         let is_first = waiting.datagrams.first_key_value().is_none_or(|(first, _)| key < *first);
@@ -526,7 +526,9 @@ mod tests {
         let destination = to.local_addr().unwrap();
         let transmit =
             Transmit { destination, ecn: None, contents, segment_size: None, src_ip: None };
+        let deadline = Instant::now() + 20 * SECOND;
         while from.try_send(&transmit).is_err() {
+            assert!(Instant::now() < deadline, "the socket is not writable");
             tokio::task::yield_now().await;
         }
         let sent = Instant::now();

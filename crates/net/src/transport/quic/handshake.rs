@@ -1,5 +1,5 @@
-//! From an address to a link: both ends prove their keys, check each other's admission, and make
-//! sure that there is only one link.
+//! The QUIC handshake: both ends prove their keys, check each other's admission, and make sure that
+//! there is only one link between them.
 //!
 //! ```text
 //!   dialler                                   acceptor
@@ -33,14 +33,14 @@ use super::super::limits::{HalfOpen, HandshakeRefused};
 use super::super::state::{Dial, Handshake, TransportState};
 use super::super::tls::server_name;
 use super::super::{DialError, Down, Event, Link, LinkId, Path, Target};
-use super::carrier::is_stand_in;
+use super::carrier::is_mapped;
 use super::close::{self, close_for, code, dial_error, malformed};
 use super::hello::Hello;
 use super::{QuicConnection, Shared, ask, endpoint, relay, streams};
 use crate::admission::Proven;
 use crate::host::canonical;
 
-/// Most digests and heartbeats that wait for the owner, on a link that relays may use.
+/// The capacity of the queue for digests and heartbeats, on a link that supports relaying.
 const WAITING_DATAGRAMS: usize = 64;
 
 /// An admitted peer and its hello.
@@ -53,13 +53,14 @@ struct Admitted {
     answered: bool,
 }
 
-/// Creates a hello with the newest digest. The dialler's asks for one, the acceptor's is a `reply`.
+/// Creates a hello with the newest digest. The dialler's digest asks for a reply, and the
+/// acceptor's is the `reply`.
 fn hello_with_digest(local: &TransportState, reply: bool) -> Hello {
     Hello::of_digest(local.hello_digest.encode(reply, local.trust.now()))
 }
 
 /// Creates a hello with the pass of this node, if it has one.
-fn whole_hello(local: &TransportState, reply: bool) -> Hello {
+fn hello_with_pass(local: &TransportState, reply: bool) -> Hello {
     Hello { pass: local.trust.pass(), ..hello_with_digest(local, reply) }
 }
 
@@ -112,8 +113,8 @@ async fn accept(shared: Arc<Shared>, half_open: HalfOpen, incoming: Incoming) {
         }
     };
     drop(half_open);
-    // A dialler that makes a whole handshake knows the links that came up before it. One that sends
-    // early data may not know the newest.
+    // After a full handshake, the dialler knows all links that came up before it. With 0-RTT it may
+    // not know the newest.
     let length = if admitted.early { local.settings.handshake_timeout } else { begun.elapsed() };
     let handshake = Handshake { length, early: admitted.early };
     let added = local.admits(admitted.peer.node);
@@ -127,8 +128,8 @@ async fn accept(shared: Arc<Shared>, half_open: HalfOpen, incoming: Incoming) {
         }
     };
     if !admitted.answered {
-        // A new connection has credit, so this does not wait.
-        if whole_hello(local, true).send(&connection).await.is_err() {
+        // A new connection has flow control credit, so this does not wait.
+        if hello_with_pass(local, true).send(&connection).await.is_err() {
             link.end(Down::Lost);
         }
     }
@@ -155,7 +156,7 @@ async fn accept_hello(
             return Err(DialError::NotAdmitted);
         };
         let hello = Hello::read(&mut stream).await.map_err(|error| malformed(&error))?;
-        if local.links.has_room(&peer.node) {
+        if local.links.would_accept(&peer.node) {
             hello_with_digest(local, true).send(connection).await?;
             answered = true;
         }
@@ -196,11 +197,11 @@ fn check_pass(shared: &Shared, node: NodeId, hello: &Hello) -> Result<(), DialEr
 }
 
 /// Dials a target and reads from it until the link ends. A dial that `renews` a link reports no
-/// failure, because the old link is still up or ends by itself, or another dial is under way. If it
-/// `resumes`, it uses an earlier session if there is one.
+/// failure, because the old link is still up or ends by itself, or another dial is under way. If
+/// `resumes` is set, an earlier TLS session is used if there is one.
 pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resumes: bool) {
     match shared.local.links.begin_dial(target, renews) {
-        Ok(dial) => follow_dial(&shared, target, dial, renews, resumes).await,
+        Ok(dial) => run_dial(&shared, target, dial, renews, resumes).await,
         Err(why) => {
             target.node.inspect(|node| shared.relays.end_search(node));
             if !renews {
@@ -211,7 +212,7 @@ pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resu
     }
 }
 
-/// Dials like one that renews a link, but gives way if the `silent` link is heard again.
+/// Dials to replace a link, but gives up if the `silent` link gets an ACK meanwhile.
 pub(super) async fn dial_unless_heard(
     shared: Arc<Shared>,
     target: Target,
@@ -219,11 +220,11 @@ pub(super) async fn dial_unless_heard(
 ) {
     if let Ok(mut dial) = shared.local.links.begin_dial(target, true) {
         dial.silent = silent;
-        follow_dial(&shared, target, dial, true, false).await;
+        run_dial(&shared, target, dial, true, false).await;
     }
 }
 
-async fn follow_dial(
+async fn run_dial(
     shared: &Arc<Shared>,
     target: Target,
     mut dial: Dial<'_>,
@@ -234,7 +235,7 @@ async fn follow_dial(
     dial.set_path(path);
     let connected = connect(shared, target, &mut dial, resumes && !renews).await;
     if let (Some(node), None) = (&target.node, path.relay())
-        && connected.as_ref().map_or_else(is_of_target, |_| true)
+        && connected.as_ref().map_or_else(is_refused_by_target, |_| true)
     {
         shared.relays.end_search(node);
     }
@@ -254,7 +255,7 @@ async fn follow_dial(
             run(shared, connection, link, replaced, digest).await;
         }
         Err(error) if renews => {
-            tracing::debug!(target: "knhk_mesh", %error, "a link cannot be renewed")
+            tracing::debug!(target: "knhk_mesh", %error, "a link cannot be renewed");
         }
         Err(why) => {
             let addr = shared.carriers.origin(target.addr);
@@ -263,9 +264,9 @@ async fn follow_dial(
     }
 }
 
-/// Whether the target itself has refused a dial, as it would through a relay. Other errors may come
-/// from another machine with the same private address.
-const fn is_of_target(why: &DialError) -> bool {
+/// Whether the error comes from the target itself, so that a relay would not help. Other errors may
+/// come from another machine with the same private address.
+const fn is_refused_by_target(why: &DialError) -> bool {
     matches!(
         why,
         DialError::AlreadyLinked
@@ -277,8 +278,8 @@ const fn is_of_target(why: &DialError) -> bool {
     )
 }
 
-/// Connects with a target, under an earlier session if there is one. A dial that `renews` a link
-/// shows the pass again, which may be a new one.
+/// Connects to a target, resuming an earlier session if `resumes` is set. Falls back to a full
+/// handshake if the resumed one is refused.
 async fn connect(
     shared: &Shared,
     target: Target,
@@ -287,12 +288,13 @@ async fn connect(
 ) -> Result<(Connection, Admitted), DialError> {
     let limit = shared.local.settings.handshake_timeout;
     shared.tls.follow_clock();
-    // All seeds have the same name, so a session found under it could be that of another node.
+    // All seeds have the same server name, so a session found under it could be that of another
+    // node.
     let mut resumed = target.node.is_some() && resumes;
     let connected = timeout(limit, connect_once(shared, target, dial, &mut resumed)).await;
     match connected.unwrap_or(Err(DialError::TimedOut)) {
-        // The session may be outdated: certificates were renewed, or the peer has forgotten a pass.
-        // A whole handshake shows both again.
+        // The session may be stale: certificates were renewed, or the peer has forgotten our pass.
+        // A full handshake presents both again.
         Err(DialError::NotAdmitted) if resumed => {
             let connected = timeout(limit, connect_once(shared, target, dial, &mut false)).await;
             connected.unwrap_or(Err(DialError::TimedOut))
@@ -330,7 +332,7 @@ async fn connect_once(
     Ok((connection, admitted?))
 }
 
-/// Sends a hello with the first packet, under an earlier session.
+/// Exchanges hellos on a resumed session, sending ours as 0-RTT data.
 async fn exchange_early_hellos(
     shared: &Shared,
     connection: &Connection,
@@ -352,7 +354,7 @@ async fn exchange_early_hellos(
     Ok(Admitted { peer, hello, early: true, answered: true })
 }
 
-/// Sends a hello after a whole handshake.
+/// Exchanges hellos after a full handshake.
 async fn exchange_hellos(
     shared: &Shared,
     connection: &Connection,
@@ -360,7 +362,7 @@ async fn exchange_hellos(
 ) -> Result<Admitted, DialError> {
     let peer = shared.identify(connection).map_err(|_| DialError::NotAdmitted)?;
     dial.take_turn(peer.node).await?;
-    let sent = whole_hello(&shared.local, false).send(connection).await;
+    let sent = hello_with_pass(&shared.local, false).send(connection).await;
     let hello = Hello::receive(connection).await;
     if matches!(hello, Err(DialError::Dates)) {
         shared.local.trust.dates_refused_by(peer.node);
@@ -382,18 +384,18 @@ fn add_link(
 ) -> Result<(Link, Option<Link>), Close> {
     let local = &shared.local;
     let remote = connection.remote_address();
-    let stand_in = shared.carriers.find(remote);
-    let addr = match stand_in.as_ref().map(|stand_in| stand_in.carrier()) {
+    let mapped = shared.carriers.find(remote);
+    let addr = match mapped.as_ref().map(|mapped| mapped.carrier()) {
         Some(carrier) => match carrier.path() {
             Path::Relayed(_) => SocketAddr::from(([0; 4], 0)),
             Path::Direct | Path::Tcp => carrier.origin(),
         },
         // Its carrier has ended during the handshake.
-        None if is_stand_in(remote) => return Err(Close::Leaving),
+        None if is_mapped(remote) => return Err(Close::Leaving),
         None => remote,
     };
     let (connection, trust) = (connection.clone(), local.trust.clone());
-    let connection = QuicConnection { connection, trust, stand_in };
+    let connection = QuicConnection { connection, trust, mapped };
     let link = Link::new(peer.node, addr, dialled, connection);
     link.set_admitted_until(peer.until, local.trust.now());
     link.set_handshake(handshake.length);
@@ -423,21 +425,23 @@ async fn run(
         ));
         let digest: Vec<Bytes> = digest.into_iter().collect();
         let bytes = digest.iter().map(Bytes::len).sum();
-        let reads = async |sorted| {
+        let reads = async |datagrams| {
             if local.deliver(&link, bytes, Lane::Digest, digest).await {
-                streams::read_batches(local, &link, &connection, sorted).await;
+                streams::read_batches(local, &link, &connection, datagrams).await;
             }
         };
-        let (sorter, sorted) =
+        let (datagram_sender, datagrams) =
             relay::is_offered(&connection).then(|| mpsc::channel(WAITING_DATAGRAMS)).unzip();
-        // The box keeps the tasks of other links small.
+        // Boxed, to keep the futures of links without relaying small.
         let serves = async {
-            let Some(sorter) = sorter else { return std::future::pending().await };
-            Box::pin(relay::serve(shared, &link, &connection, is_punched, sorter)).await;
+            let Some(datagram_sender) = datagram_sender else {
+                return std::future::pending().await;
+            };
+            Box::pin(relay::serve(shared, &link, &connection, is_punched, datagram_sender)).await;
         };
         tokio::select! {
             biased;
-            () = reads(sorted) => {}
+            () = reads(datagrams) => {}
             () = serves => {}
         }
     }

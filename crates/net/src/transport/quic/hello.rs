@@ -5,8 +5,8 @@
 //! Its first byte is the version of the protocol. All versions begin like this, so that two nodes
 //! can say which of them is outdated.
 //!
-//! An attacker can replay early data, so an early hello may hold a digest or nothing. A digest that
-//! is received twice does no harm.
+//! An attacker can replay 0-RTT data, so an early hello may hold only a digest or nothing. A digest
+//! that is received twice does no harm.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -39,7 +39,7 @@ const MAX_MESSAGES: usize = 2;
 #[derive(Default)]
 pub(super) struct Hello {
     pub(super) pass: Option<Pass>,
-    /// The connection serves this question only.
+    /// If set, the connection serves only this request and does not become a link.
     pub(super) question: Option<Question>,
     pub(super) digest: Option<Bytes>,
 }
@@ -50,7 +50,8 @@ impl Hello {
         Hello { digest, ..Hello::default() }
     }
 
-    /// Encodes the hello as the version and a batch: of the digest lane if it holds nothing else.
+    /// Encodes the hello as the version byte and a batch. The batch has the digest lane if it holds
+    /// at most a digest, and otherwise the control lane.
     pub(super) fn encode(&self) -> Vec<u8> {
         let tagged = |tag: u8, bytes: &[u8]| Bytes::from([&[tag][..], bytes].concat());
         let mut messages = Vec::new();

@@ -22,7 +22,7 @@ mod streams;
 mod tests;
 pub mod websocket;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ use super::tls::Tls;
 use super::{BindError, Datagrams, Event, Link, Path, Profile, Settings, Target};
 use crate::admission::{Proven, Trust};
 use crate::dropped::Dropped;
-use carrier::{Carriers, StandIn, is_stand_in};
+use carrier::{Carriers, MappedAddr, is_mapped};
 use close::code;
 use endpoint::Opened;
 use relay::Relays;
@@ -57,9 +57,9 @@ pub const SOCKET_BUFFER_BYTES: usize = 2 << 20;
 
 /// How often the age of the TLS key is checked.
 const CHECK_AGE_EVERY: Duration = Duration::from_secs(10);
-/// How long the last packets may take to leave the socket.
-const LAST_PACKETS: Duration = Duration::from_millis(200);
-/// How long a direct dial has before a relay is sought. On this machine, a late answer is usually
+/// How long a shutdown waits for the last packets to leave the socket.
+const LINGER: Duration = Duration::from_millis(200);
+/// The head start of a direct dial before a relay is sought. On loopback, a late answer is usually
 /// due to a lack of CPU, which further dials would make worse.
 const HEAD_START: Duration = Duration::from_millis(250);
 const HEAD_START_ON_LOOPBACK: Duration = Duration::from_secs(1);
@@ -80,7 +80,7 @@ struct Shared {
     relays: Arc<Relays>,
     /// Resumes sessions.
     client: quinn::ClientConfig,
-    /// Always makes a whole handshake.
+    /// Always makes a full handshake.
     without_resumption: quinn::ClientConfig,
     tls: Tls,
     tcp: OnceLock<websocket::Tcp>,
@@ -139,8 +139,8 @@ impl Quic {
         self.runtime.spawn(websocket::dial(self.shared.clone(), target, false, true));
     }
 
-    /// Dials all addresses of a node at once. Early data would open a link over each of them, so
-    /// with several addresses no session is resumed.
+    /// Dials all addresses of a node at once. 0-RTT would open a link over each of them, so with
+    /// several addresses no session is resumed.
     pub(super) fn dial_all(&self, node: Option<NodeId>, addresses: &[SocketAddr], renews: bool) {
         let resumes = addresses.len() == 1;
         for &addr in addresses {
@@ -184,7 +184,7 @@ impl Quic {
         self.stop();
         self.shared.local.shutdown(grace).await;
         self.shared.endpoint.close(code(Close::Leaving), b"");
-        let _ = tokio::time::timeout(LAST_PACKETS, self.shared.endpoint.wait_idle()).await;
+        let _ = tokio::time::timeout(LINGER, self.shared.endpoint.wait_idle()).await;
     }
 
     fn stop(&self) {
@@ -225,7 +225,7 @@ struct QuicConnection {
     connection: Connection,
     trust: Arc<Trust>,
     /// `None` over UDP.
-    stand_in: Option<Arc<StandIn>>,
+    mapped: Option<Arc<MappedAddr>>,
 }
 
 impl LinkConnection for QuicConnection {
@@ -240,22 +240,19 @@ impl LinkConnection for QuicConnection {
 
     fn addr(&self) -> Option<SocketAddr> {
         let addr = self.connection.remote_address();
-        if self.stand_in.is_some() || is_stand_in(addr) {
+        if self.mapped.is_some() || is_mapped(addr) {
             return None;
         }
-        // A socket for IPv6 shows IPv4 addresses as a part of IPv6.
-        match addr.ip().to_canonical() {
-            ip @ IpAddr::V4(_) => Some(SocketAddr::new(ip, addr.port())),
-            IpAddr::V6(_) => Some(addr),
-        }
+        // A dual-stack socket reports IPv4 peers as IPv4-mapped addresses.
+        Some(crate::host::canonical(addr))
     }
 
     fn path(&self) -> Path {
-        self.stand_in.as_ref().map_or(Path::Direct, |stand_in| stand_in.carrier().path())
+        self.mapped.as_ref().map_or(Path::Direct, |mapped| mapped.carrier().path())
     }
 
-    fn stand_in(&self) -> Option<SocketAddr> {
-        self.stand_in.as_ref().map(|stand_in| stand_in.addr())
+    fn mapped_addr(&self) -> Option<SocketAddr> {
+        self.mapped.as_ref().map(|mapped| mapped.addr())
     }
 
     fn acknowledged(&self) -> u64 {
@@ -281,7 +278,7 @@ async fn watch_admission(shared: Arc<Shared>) {
     shared.local.clone().watch_admission(|| shared.tls.forget_sessions(), on_renewal).await;
 }
 
-/// Gives new connections another TLS key from time to time.
+/// Rotates the TLS key for new connections.
 async fn rotate_keys(shared: Arc<Shared>) {
     // The first byte of the node id spreads the nodes of a mesh over +-10 % of the interval.
     let [first, ..] = shared.local.own.0;
@@ -291,7 +288,7 @@ async fn rotate_keys(shared: Arc<Shared>) {
     let mut rotated = (Instant::now(), trust.now());
     loop {
         tokio::time::sleep(pause.min(CHECK_AGE_EVERY)).await;
-        // Only the wall clock goes on while a machine sleeps.
+        // Also check the wall clock, which keeps running while the machine is suspended.
         let (at, wall) = rotated;
         let age = at.elapsed().max(Duration::from_millis(trust.now().0.saturating_sub(wall.0)));
         if age >= pause {

@@ -1,9 +1,9 @@
 //! The streams of one connection. Each batch has a stream of its own; a digest is sent in a
 //! datagram if it fits.
 //!
-//! One task reads all open streams side by side, so a large batch does not delay a small one. A
+//! One task reads all open streams concurrently, so a large batch does not delay a small one. A
 //! batch is delivered when its stream is complete. Nothing is read while the owner of the transport
-//! does not take events, and then the peer's credit runs out.
+//! takes no events; flow control then stalls the peer.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -22,22 +22,22 @@ use crate::transport::link::Batch;
 use crate::transport::state::TransportState;
 use crate::transport::{Down, Link};
 
-/// First buffer of a stream. Most small batches fit.
-const FIRST_BYTES: usize = 1_024;
-/// A link ends if its peer gives no credit for so long.
-const STALL: Duration = Duration::from_secs(10);
-/// Error code of a stream that the writer gave up.
-const GIVEN_UP: VarInt = VarInt::from_u32(1);
+/// The initial buffer size of a stream. Most small batches fit.
+const INITIAL_BUFFER_BYTES: usize = 1_024;
+/// A link ends if its peer grants no flow control credit for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The reset code of a stream that the writer abandoned.
+const ABANDONED: VarInt = VarInt::from_u32(1);
 
-/// Reads until the connection ends or the peer breaks the protocol. Datagrams come from `sorted` if
-/// somebody else reads them.
+/// Reads batches until the connection ends or the peer breaks the protocol. If the relay task reads
+/// the connection's datagrams, those with batches arrive through `forwarded`.
 pub(super) async fn read_batches(
     local: &TransportState,
     link: &Link,
     connection: &Connection,
-    mut sorted: Option<Receiver<Bytes>>,
+    mut forwarded: Option<Receiver<Bytes>>,
 ) {
-    let most = uni_streams(local.settings.profile) as usize;
+    let max_streams = uni_streams(local.settings.profile) as usize;
     let mut streams: Vec<PartialBatch> = Vec::new();
     let mut accepts = true;
     let mut datagrams = true;
@@ -45,7 +45,7 @@ pub(super) async fn read_batches(
         let read = tokio::select! {
             // Digests are rare and must not starve. Open streams come before new ones.
             biased;
-            datagram = next_datagram(connection, &mut sorted), if datagrams => match datagram {
+            datagram = next_datagram(connection, &mut forwarded), if datagrams => match datagram {
                 Some(bytes) => check_datagram(bytes),
                 None => {
                     datagrams = false;
@@ -53,7 +53,7 @@ pub(super) async fn read_batches(
                 }
             },
             read = poll_fn(|cx| poll_any(&mut streams, cx)), if !streams.is_empty() => read,
-            accepted = connection.accept_uni(), if accepts && streams.len() < most => {
+            accepted = connection.accept_uni(), if accepts && streams.len() < max_streams => {
                 match accepted {
                     Ok(stream) => streams.push(PartialBatch::new(stream)),
                     // What arrived before the end is still read.
@@ -80,16 +80,16 @@ pub(super) async fn read_batches(
 
 async fn next_datagram(
     connection: &Connection,
-    sorted: &mut Option<Receiver<Bytes>>,
+    forwarded: &mut Option<Receiver<Bytes>>,
 ) -> Option<Bytes> {
-    match sorted {
-        Some(sorted) => sorted.recv().await,
+    match forwarded {
+        Some(forwarded) => forwarded.recv().await,
         // Without a copy, the much larger buffer of the packet would be kept.
         None => connection.read_datagram().await.ok().map(|bytes| Bytes::copy_from_slice(&bytes)),
     }
 }
 
-/// A datagram may be early data, which an attacker can replay. So it has to be of the digest lane.
+/// A datagram may be 0-RTT data, which an attacker can replay. So only the digest lane is allowed.
 fn check_datagram(datagram: Bytes) -> Result<Option<Bytes>, BatchError> {
     match datagram.get(1) {
         Some(lane) if *lane != Lane::Digest as u8 => Err(BatchError::Unknown),
@@ -97,7 +97,7 @@ fn check_datagram(datagram: Bytes) -> Result<Option<Bytes>, BatchError> {
     }
 }
 
-/// Returns the content of the next complete stream, or `None` if the peer gave it up.
+/// Returns the content of the next complete stream, or `None` if the peer reset it.
 fn poll_any(
     streams: &mut Vec<PartialBatch>,
     cx: &mut Context<'_>,
@@ -127,10 +127,10 @@ impl PartialBatch {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, BatchError>> {
         loop {
             let filled = self.bytes.len();
-            let room = self.room();
-            // A stream that never ends should not occupy more than it sent.
-            self.bytes.reserve_exact(room);
-            self.bytes.resize(filled + room, 0);
+            let step = self.read_size();
+            // Grow exactly, so that an unfinished stream holds little more memory than it sent.
+            self.bytes.reserve_exact(step);
+            self.bytes.resize(filled + step, 0);
             let read = self.stream.poll_read(cx, &mut self.bytes[filled..]);
             let count = match &read {
                 Poll::Ready(Ok(count)) => *count,
@@ -154,9 +154,10 @@ impl PartialBatch {
         }
     }
 
-    /// How many bytes to read next. The buffer doubles, up to one byte more than the batch has.
-    fn room(&self) -> usize {
-        let doubled = self.bytes.len().max(FIRST_BYTES);
+    /// How many bytes to read next. The buffer doubles, up to one byte beyond the batch, which
+    /// detects trailing data.
+    fn read_size(&self) -> usize {
+        let doubled = self.bytes.len().max(INITIAL_BUFFER_BYTES);
         match self.length {
             Some(length) => doubled.min(length - self.bytes.len() + 1),
             None => doubled,
@@ -195,15 +196,16 @@ pub(super) enum WriteError {
     Stalled,
 }
 
-/// Writes until the link ends. If this node ends it, the connection is closed only after the peer
-/// has acknowledged everything, because QUIC drops what is under way.
+/// Writes batches until the link ends. If this node ends it, the connection is closed only after
+/// the peer has acknowledged everything, because closing discards data in flight.
 pub(super) async fn write_batches(
     link: Link,
     connection: Connection,
     compress: bool,
     streams: u32,
 ) {
-    // The peer allows no more open streams, so older ones were acknowledged.
+    // Keep only the last `streams`. The peer allows no more to be open, so older ones were
+    // acknowledged.
     let mut finished: VecDeque<SendStream> = VecDeque::new();
     while let Some(batch) = link.outbox().next().await {
         match write_batch(&link, &connection, &batch, compress).await {
@@ -245,8 +247,8 @@ async fn write_batch(
     write_stream(connection, batch.lane, bytes).await.map(Some)
 }
 
-/// Whether a datagram has room in the packet and in the buffer. A full buffer would drop its oldest
-/// datagram.
+/// Whether a datagram fits into a packet and into the send buffer. A full buffer would drop its
+/// oldest datagram.
 fn fits_datagram(connection: &Connection, bytes: usize) -> bool {
     connection.max_datagram_size().is_some_and(|max| bytes <= max)
         && connection.datagram_send_buffer_space() >= bytes
@@ -258,7 +260,7 @@ pub(super) async fn write_stream(
     lane: Lane,
     bytes: Bytes,
 ) -> Result<SendStream, WriteError> {
-    let opened = timeout(STALL, connection.open_uni()).await;
+    let opened = timeout(STALL_TIMEOUT, connection.open_uni()).await;
     let mut stream = opened.map_err(|_| WriteError::Stalled)?.map_err(|_| WriteError::Lost)?;
     let priority = match lane {
         Lane::Control => 1,
@@ -268,10 +270,10 @@ pub(super) async fn write_stream(
     if priority != 0 {
         stream.set_priority(priority).map_err(|_| WriteError::Lost)?;
     }
-    let written = timeout(STALL, stream.write_chunk(bytes)).await;
+    let written = timeout(STALL_TIMEOUT, stream.write_chunk(bytes)).await;
     let Ok(written) = written else {
         // To the peer, a stream that is dropped looks complete, and a reset one does not.
-        let _ = stream.reset(GIVEN_UP);
+        let _ = stream.reset(ABANDONED);
         return Err(WriteError::Stalled);
     };
     written.map_err(|_| WriteError::Lost)?;

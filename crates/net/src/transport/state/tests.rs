@@ -137,6 +137,21 @@ async fn a_dial_that_has_lost_the_race_goes_on_only_if_the_winner_gets_no_link()
         assert!(tokio::time::timeout(LENGTH, loser.take_turn(LARGE)).await.is_err());
         assert!(!gets_link || table.add(&link(LARGE, true), WHOLE).is_ok());
         drop(winner);
-        assert_eq!(loser.take_turn(LARGE).await, result);
+        assert_eq!(tokio::time::timeout(LENGTH, loser.take_turn(LARGE)).await, Ok(result));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_dial_goes_on_as_soon_as_the_other_one_ends() {
+    let table = LinkTable::new(SMALL, 8);
+    let begin = |port| table.begin_dial(Target { node: None, addr: addr(port) }, false).unwrap();
+    let (mut winner, mut loser) = (begin(1), begin(2));
+    winner.set_node(LARGE).unwrap();
+    let began = Instant::now();
+    let ends = async move {
+        tokio::time::sleep(Duration::from_millis(7)).await;
+        drop(winner);
+    };
+    let (turn, ()) = tokio::join!(tokio::time::timeout(LENGTH, loser.take_turn(LARGE)), ends);
+    assert_eq!((turn, began.elapsed().as_millis()), (Ok(Ok(())), 7));
 }

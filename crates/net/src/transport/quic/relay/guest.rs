@@ -16,10 +16,10 @@ use knhk_mesh_core::identity::NodeId;
 use quinn::Connection;
 use tokio::time::Instant;
 
-use super::super::carrier::{Carrier, Carriers, StandIn};
+use super::super::carrier::{Carrier, Carriers, MappedAddr};
 use super::Relays;
 use super::hop::Hop;
-use super::wire::{Datagram, Halves, MAX_PACKET};
+use super::wire::{Datagram, MAX_PACKET, Reassembler};
 use crate::transport::Path;
 
 /// Most packets of one guest. A handshake and a question take about ten.
@@ -65,7 +65,7 @@ impl Relays {
 impl Visit<'_> {
     /// Passes the guest's packets on until it closes the connection or has sent too many.
     pub(in super::super) async fn serve(&self) {
-        let mut halves = Halves::default();
+        let mut halves = Reassembler::default();
         let mut packets = 0;
         while packets < MAX_PACKETS
             && let Ok(bytes) = self.connection.read_datagram().await
@@ -121,19 +121,19 @@ pub(in super::super) fn to_inviter(
     connection: &Connection,
     member: NodeId,
     inviter: NodeId,
-) -> Arc<StandIn> {
+) -> Arc<MappedAddr> {
     let hop = Hop::new(member, carriers.origin(connection.remote_address()), connection);
     carriers.add(ToInviter { hop, inviter })
 }
 
-/// Gives `stand_in` what the member delivers, until the connection ends.
-pub(in super::super) async fn from_inviter(connection: &Connection, stand_in: &StandIn) {
-    let mut halves = Halves::default();
+/// Gives `mapped` what the member delivers, until the connection ends.
+pub(in super::super) async fn from_inviter(connection: &Connection, mapped: &MappedAddr) {
+    let mut halves = Reassembler::default();
     while let Ok(bytes) = connection.read_datagram().await {
         if let Some(Datagram::Deliver(_, packet)) =
             halves.join(bytes).as_deref().and_then(Datagram::decode)
         {
-            stand_in.receive(Bytes::copy_from_slice(packet));
+            mapped.receive(Bytes::copy_from_slice(packet));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A hop: a connection that carries the packets of relayed links in its datagrams.
+//! A hop: a direct connection that carries the packets of relayed links in its datagrams.
 
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -15,25 +15,26 @@ use super::lock;
 use super::wire::{self, Datagram};
 use crate::transport::Link;
 
-/// The part of the buffer for datagrams that is left to digests and heartbeats.
+/// The part of the datagram send buffer that is reserved for digests and heartbeats.
 const RESERVE: usize = 8 << 10;
-/// Datagrams are sent before streams. If they have been queueing for this long, further ones are
-/// dropped until the streams have had their turn.
+/// quinn sends datagrams before streams. If the datagram queue has not been empty for this long (a
+/// standing queue), further ones are dropped until the streams have had their turn.
 const STANDING: Duration = Duration::from_millis(200);
-/// So many members may each send so many bytes in that time all the same, which is enough for
-/// heartbeats, claims and short messages.
+/// Sparse flows are exempt, as in FQ-CoDel: this many members may each send this many bytes in that
+/// time, which is enough for heartbeats, claims and short messages.
 const MAX_SPARSE: usize = 8;
 const SPARSE_BYTES: usize = 4 << 10;
 
 pub(super) struct Hop {
     pub(super) node: NodeId,
-    /// `None` between a member and a node that joins.
+    /// `None` between a member and a joining node.
     pub(super) link: Option<Link>,
     /// The real address of the other end when the hop began.
     pub(super) origin: SocketAddr,
     /// Whether the other end has said that it relays.
     pub(super) serves: AtomicBool,
-    /// Whether its link has replaced a relayed one, so that others may not reach the other end.
+    /// Whether its link replaced a relayed one by hole punching, so that others may not reach the
+    /// peer.
     pub(super) is_punched: bool,
     /// The packets of this node's own relayed links, each with its receiver.
     pub(super) outgoing: Option<mpsc::Sender<(NodeId, Bytes)>>,
@@ -66,14 +67,15 @@ impl Hop {
         self.connection.rtt()
     }
 
-    /// Leaves a packet for `to` to the task of the link. It is lost if too many wait.
+    /// Queues a packet for `to`, which the link's task sends. It is dropped if the queue is full.
     pub(super) fn queue_own(&self, to: NodeId, packet: &[u8]) {
-        if let Some(place) = self.outgoing.as_ref().and_then(|queue| queue.try_reserve().ok()) {
-            place.send((to, Bytes::copy_from_slice(packet)));
+        if let Some(permit) = self.outgoing.as_ref().and_then(|queue| queue.try_reserve().ok()) {
+            permit.send((to, Bytes::copy_from_slice(packet)));
         }
     }
 
-    /// Sends a datagram, in halves if the path is too narrow. Returns false if it was dropped.
+    /// Sends a datagram, in two fragments if it exceeds the path MTU. Returns false if it was
+    /// dropped.
     pub(super) fn send(&self, datagram: Datagram<'_>) -> bool {
         let bytes = datagram.encode();
         let member = match datagram {
@@ -99,17 +101,17 @@ impl Hop {
     }
 }
 
-/// Watches the buffer for datagrams, so that relayed packets cannot take a whole link, and those of
-/// one member cannot keep out the few of others.
+/// Active queue management for the datagram send buffer, so that relayed packets cannot take a
+/// whole link, and one member's flood cannot crowd out the few packets of others.
 #[derive(Default)]
 struct Queue {
-    /// The space of the empty buffer.
-    most_space: usize,
-    /// Since when the buffer has not been seen empty, and when it was seen last.
+    /// The free space of the empty buffer.
+    capacity: usize,
+    /// Since when the buffer has not been seen empty, and when it was last checked.
     filled: Option<(Instant, Instant)>,
     is_draining: bool,
     paused_until: Option<Instant>,
-    /// The bytes of some members in the present period, and when that ends.
+    /// The bytes of each sparse flow in the current period.
     sent: Vec<(NodeId, usize)>,
     period_ends: Option<Instant>,
     number: u16,
@@ -118,16 +120,16 @@ struct Queue {
 impl Queue {
     /// Whether a packet of or for `member` may be added to a buffer with `space` free bytes.
     fn admits(&mut self, (member, bytes): (NodeId, usize), space: usize, now: Instant) -> bool {
-        let has_room = self.has_room(space, now) && space >= 2 * RESERVE;
-        self.is_sparse(member, bytes, now) || has_room
+        let is_open = self.is_open(space, now) && space >= 2 * RESERVE;
+        self.is_sparse(member, bytes, now) || is_open
     }
 
-    fn has_room(&mut self, space: usize, now: Instant) -> bool {
-        self.most_space = self.most_space.max(space);
+    fn is_open(&mut self, space: usize, now: Instant) -> bool {
+        self.capacity = self.capacity.max(space);
         // Without packets, the buffer may have been empty in between.
         let watched = self.filled.filter(|(_, seen)| now - *seen < STANDING / 2);
         let since = watched.map_or(now, |(since, _)| since);
-        let is_empty = space == self.most_space;
+        let is_empty = space == self.capacity;
         self.filled = (!is_empty).then_some((since, now));
         let is_standing = !is_empty && now - since >= STANDING;
         if std::mem::replace(&mut self.is_draining, is_standing) && !is_standing {
@@ -136,7 +138,7 @@ impl Queue {
         !is_standing && self.paused_until.is_none_or(|until| now >= until)
     }
 
-    /// Counts a packet, and returns whether its member has sent little of late.
+    /// Counts a packet, and returns whether its member is a sparse flow.
     fn is_sparse(&mut self, member: NodeId, bytes: usize, now: Instant) -> bool {
         if self.period_ends.is_none_or(|end| now >= end) {
             self.period_ends = Some(now + STANDING);

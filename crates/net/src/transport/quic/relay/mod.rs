@@ -42,7 +42,7 @@ use hop::Hop;
 use routes::Route;
 use search::Sought;
 use service::{Account, Budget};
-use wire::{Datagram, Halves};
+use wire::{Datagram, Reassembler};
 
 /// Most relayed links whose peers are dialled at a time, which leaves room for other dials. New
 /// links have as many places of their own, so that hopeless ones do not delay them.
@@ -88,6 +88,7 @@ struct Counters {
 
 /// A link that can carry relayed ones, as the owner of the transport sees it.
 pub struct HopInfo {
+    /// The link.
     pub link: Link,
     /// Whether a dial has reached one end without the help of a relay.
     pub is_plain: bool,
@@ -119,14 +120,17 @@ impl Relays {
         })
     }
 
+    /// Replaces the settings.
     pub fn configure(&self, settings: RelaySettings) {
         self.lock().settings = settings;
     }
 
+    /// The current settings.
     pub fn settings(&self) -> RelaySettings {
         self.lock().settings
     }
 
+    /// The counters of what this node relayed for others.
     pub fn relaying(&self) -> Relaying {
         let Counters { packets, bytes, over_budget, undelivered } = &self.counters;
         let [packets, bytes, over_budget, undelivered] =
@@ -276,7 +280,7 @@ pub(super) async fn serve(
     let hop = Arc::clone(&hop);
     let reads = async move {
         let listed = relay.is_none().then(|| Listed::new(&shared.relays, hop));
-        let (mut halves, mut account) = (Halves::default(), Account::new());
+        let (mut halves, mut account) = (Reassembler::default(), Account::new());
         while let Ok(bytes) = connection.read_datagram().await {
             if !wire::is_for_relays(&bytes) {
                 // If the owner is behind, the digest is lost, and the next one replaces it. Without
@@ -287,7 +291,7 @@ pub(super) async fn serve(
             {
                 shared.relays.receive(hop, &mut account, datagram);
             }
-            if shared.carriers.is_crowded() {
+            if shared.carriers.is_congested() {
                 // So a hop that floods loses its own packets, and not those of the others.
                 tokio::task::yield_now().await;
             }

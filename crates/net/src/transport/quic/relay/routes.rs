@@ -1,5 +1,5 @@
-//! The routes of a node: for each relay and each peer behind it, a stand-in address. A route
-//! outlasts the link with its relay, so a relayed link goes on when that one is replaced.
+//! The routes of a node: a mapped address for each pair of relay and peer. A route outlives the
+//! link with its relay, so a relayed link survives when that link is replaced.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Weak};
@@ -8,25 +8,25 @@ use bytes::Bytes;
 use knhk_mesh_core::identity::NodeId;
 use tokio::time::Instant;
 
-use super::super::carrier::{Carrier, StandIn};
+use super::super::carrier::{Carrier, MappedAddr};
 use super::Relays;
 use super::hop::Hop;
 use super::wire::MAX_PACKET;
 use crate::transport::{Link, Path};
 
-/// Most routes through one relay that no link uses. A relay can make up any number of senders, and
-/// so displaces only its own routes.
+/// The maximum number of unused routes per relay. A relay can invent any number of senders, but
+/// evicts only its own routes.
 const MAX_UNUSED: usize = 128;
-/// The bounds of all ids.
-const ALL: [NodeId; 2] = [NodeId([0; 32]), NodeId([255; 32])];
-/// The handshakes of guests count against this reserved address. Against that of their relay, they
-/// would let a stranger keep members out.
-const OF_GUESTS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(240, 0, 0, 1)), 0);
+/// The smallest and the largest id, for range queries.
+const ID_BOUNDS: [NodeId; 2] = [NodeId([0; 32]), NodeId([255; 32])];
+/// The handshakes of guests are rate limited under this reserved address. Under that of their
+/// relay, a stranger could lock members out.
+const GUEST_ORIGIN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(240, 0, 0, 1)), 0);
 
 pub(super) struct Route {
-    stand_in: Arc<StandIn>,
+    mapped: Arc<MappedAddr>,
     used: Instant,
-    /// Where the relay sees the peer.
+    /// The peer's address as the relay sees it.
     pub(super) seen: Option<SocketAddr>,
     /// The addresses in the peer's member record.
     pub(super) announced: Vec<SocketAddr>,
@@ -35,18 +35,18 @@ pub(super) struct Route {
 impl Route {
     /// Whether a link uses it.
     pub(super) fn is_held(&self) -> bool {
-        Arc::strong_count(&self.stand_in) > 1
+        Arc::strong_count(&self.mapped) > 1
     }
 }
 
-struct Through {
+struct RelayCarrier {
     relays: Weak<Relays>,
     relay: NodeId,
     origin: SocketAddr,
     to: NodeId,
 }
 
-impl Carrier for Through {
+impl Carrier for RelayCarrier {
     fn send(&self, packet: &[u8]) {
         let hop = self.relays.upgrade().and_then(|relays| relays.hop(&self.relay));
         if let Some(hop) = hop.filter(|_| packet.len() <= MAX_PACKET) {
@@ -64,42 +64,43 @@ impl Carrier for Through {
 }
 
 impl Relays {
-    /// The stand-in for `to` behind `hop`; `None` if this node uses no relays.
+    /// Finds or creates the mapped address of `to` behind `hop`; `None` if this node uses no
+    /// relays.
     pub(super) fn route(
         self: &Arc<Self>,
         hop: &Hop,
         to: NodeId,
         is_guest: bool,
-    ) -> Option<Arc<StandIn>> {
+    ) -> Option<Arc<MappedAddr>> {
         let (relay, used) = (hop.node, Instant::now());
         let mut state = self.lock();
         if !state.settings.uses_relays {
             return None;
         }
         // A guest that has become a member gets a new route.
-        let fits = |it: &&mut Route| {
-            is_guest || it.is_held() || it.stand_in.carrier().origin() != OF_GUESTS
+        let fits = |route: &&mut Route| {
+            is_guest || route.is_held() || route.mapped.carrier().origin() != GUEST_ORIGIN
         };
         if let Some(route) = state.routes.get_mut(&(relay, to)).filter(fits) {
             route.used = used;
-            return Some(Arc::clone(&route.stand_in));
+            return Some(Arc::clone(&route.mapped));
         }
-        let of_relay = state.routes.range((relay, ALL[0])..=(relay, ALL[1]));
+        let of_relay = state.routes.range((relay, ID_BOUNDS[0])..=(relay, ID_BOUNDS[1]));
         let unused = of_relay.filter(|(_, route)| !route.is_held());
         if unused.clone().count() >= MAX_UNUSED
             && let Some((&oldest, _)) = unused.min_by_key(|(_, route)| route.used)
         {
             state.routes.remove(&oldest);
         }
-        let origin = if is_guest { OF_GUESTS } else { hop.origin };
-        let carrier = Through { relays: Arc::downgrade(self), relay, origin, to };
-        let stand_in = self.carriers.add(carrier);
-        let route = Route { stand_in: stand_in.clone(), used, seen: None, announced: Vec::new() };
+        let origin = if is_guest { GUEST_ORIGIN } else { hop.origin };
+        let carrier = RelayCarrier { relays: Arc::downgrade(self), relay, origin, to };
+        let mapped = self.carriers.add(carrier);
+        let route = Route { mapped: mapped.clone(), used, seen: None, announced: Vec::new() };
         state.routes.insert((relay, to), route);
-        Some(stand_in)
+        Some(mapped)
     }
 
-    /// Takes a packet that `from` has sent, as far as the relay can be believed. TLS finds out.
+    /// Accepts a packet that the relay says is from `from`. TLS verifies that claim.
     pub(super) fn deliver(
         self: &Arc<Self>,
         hop: &Hop,
@@ -107,8 +108,8 @@ impl Relays {
         packet: &[u8],
         is_guest: bool,
     ) {
-        if let Some(stand_in) = self.route(hop, from, is_guest) {
-            stand_in.receive(Bytes::copy_from_slice(packet));
+        if let Some(mapped) = self.route(hop, from, is_guest) {
+            mapped.receive(Bytes::copy_from_slice(packet));
         }
     }
 

@@ -265,8 +265,8 @@ impl Seeker {
 
     fn dial(&mut self, shared: &Arc<Shared>, hop: &Hop) {
         self.tried.push(hop.node);
-        let Some(stand_in) = shared.relays.route(hop, self.node, false) else { return };
-        let target = Target { node: Some(self.node), addr: stand_in.addr() };
+        let Some(mapped) = shared.relays.route(hop, self.node, false) else { return };
+        let target = Target { node: Some(self.node), addr: mapped.addr() };
         let silent = self.old.as_ref().filter(|_| !matches!(self.cause, Cause::Loss(_)));
         let silent = silent.map(|(acknowledged, link)| (link.id(), *acknowledged));
         tokio::spawn(handshake::dial_unless_heard(shared.clone(), target, silent));

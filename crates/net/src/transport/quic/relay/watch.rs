@@ -1,9 +1,8 @@
-//! Watches the path of a link. If it falls silent or its relay loses too much, another relay is
-//! sought. If it is relayed, both ends dial each other now and then.
+//! Path monitoring and hole punching. If a link falls silent, or its relay drops too much, another
+//! relay is sought. If it is relayed, both ends dial each other periodically.
 //!
-//! Those dials begin at the same ages of the link, so they meet. Each opens the router at its own
-//! end for the other one. What is watched are acknowledgements of the peer, which a relay cannot
-//! forge or repeat.
+//! Both ends dial at the same link ages, so the dials are simultaneous, and each opens its own NAT
+//! for the other. The monitor watches the peer's ACKs, which a relay cannot forge or replay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,15 +16,15 @@ use super::search::{self, Cause};
 use super::wire::Datagram;
 use crate::transport::{Link, Target};
 
-/// The time between two looks at a link.
+/// The interval between checks of a link.
 const TICK: Duration = Duration::from_millis(500);
-/// A path is silent if packets have waited for this long, and four round trips, in vain.
+/// A path is silent if packets have gone unacknowledged for this long plus four round trips.
 const SILENCE: Duration = Duration::from_secs(1);
-/// Losses are counted over at least this many packets and ticks. Congestion control keeps them far
-/// below a fifth, also at the limit of a budget.
+/// Loss is measured over at least this many packets and ticks. A path is lossy if it loses one
+/// packet in `LOSSY`; congestion control stays far below that, even at a relay's rate limit.
 const SAMPLE: (u64, u32) = (20, 3);
 const LOSSY: u64 = 5;
-/// The loss may be that of this node's own network, so it changes relays no more often than this.
+/// The minimum time between relay changes for loss, which may be that of this node's own network.
 const CHANGE_EVERY: Duration = Duration::from_secs(10);
 
 /// What the acknowledgements say about a path.
@@ -37,7 +36,7 @@ enum Verdict {
 }
 
 #[derive(Default)]
-struct Pulse {
+struct PathMonitor {
     acknowledged: u64,
     /// The frames that had been sent at the last acknowledgement.
     sent: u64,
@@ -47,7 +46,7 @@ struct Pulse {
     sample: (u64, u64, u32),
 }
 
-impl Pulse {
+impl PathMonitor {
     fn tick(&mut self, stats: &ConnectionStats) -> Verdict {
         let sent = stats.frame_tx.stream + stats.frame_tx.datagram + stats.frame_tx.ping;
         if stats.frame_rx.acks != self.acknowledged {
@@ -79,14 +78,14 @@ fn is_current(shared: &Shared, link: &Link) -> bool {
 /// Seeks a relay whenever the path of `link` fails. Returns when the link has been replaced.
 pub(super) async fn keep_working(shared: &Arc<Shared>, link: &Link, connection: &Connection) {
     let (node, relay) = (link.node(), link.path().relay());
-    let mut pulse = Pulse::default();
+    let mut monitor = PathMonitor::default();
     let mut next_change = Instant::now();
     loop {
         sleep(TICK).await;
         if !is_current(shared, link) {
             return;
         }
-        let cause = match (pulse.tick(&connection.stats()), relay) {
+        let cause = match (monitor.tick(&connection.stats()), relay) {
             (_, Some(relay)) if shared.relays.hop(&relay).is_none() => Cause::Silence,
             (Verdict::Silent, _) => Cause::Silence,
             (Verdict::Lossy, Some(relay)) if Instant::now() >= next_change => {
@@ -100,8 +99,8 @@ pub(super) async fn keep_working(shared: &Arc<Shared>, link: &Link, connection: 
     }
 }
 
-/// The time until the next attempt at a direct path, for a link of this age.
-fn pause_at(age: Duration) -> Duration {
+/// The interval between hole punching attempts, for a link of this age.
+fn punch_interval(age: Duration) -> Duration {
     Duration::from_secs(match age.as_secs() {
         0..120 => 4,
         120..600 => 8,
@@ -109,14 +108,14 @@ fn pause_at(age: Duration) -> Duration {
     })
 }
 
-/// Dials the peer of a link that `relay` carries, until the link has been replaced.
+/// Tries to replace a relayed link by a direct one, until it has been replaced.
 pub(super) async fn find_direct_path(shared: &Arc<Shared>, link: &Link, relay: NodeId) {
     let (node, began) = (link.node(), Instant::now());
     let mut due = began;
     while is_current(shared, link) {
         let relays = &shared.relays;
-        let places = if due == began { &relays.first_punches } else { &relays.punches };
-        let Ok(turn) = places.acquire().await else { return };
+        let permits = if due == began { &relays.first_punches } else { &relays.punches };
+        let Ok(permit) = permits.acquire().await else { return };
         let hop = shared.relays.hop(&relay);
         let rtt = hop.inspect(|hop| _ = hop.send(Datagram::Seek(node))).map(|hop| hop.rtt());
         sleep(Duration::from_millis(20) + 2 * rtt.unwrap_or_default().min(TICK)).await;
@@ -129,15 +128,16 @@ pub(super) async fn find_direct_path(shared: &Arc<Shared>, link: &Link, relay: N
             dial(shared, Target { node: Some(node), addr });
         }
         sleep(shared.local.settings.handshake_timeout).await;
-        drop(turn);
+        drop(permit);
         while due <= Instant::now() {
-            due += pause_at(due - began);
+            due += punch_interval(due - began);
         }
         sleep_until(due).await;
     }
 }
 
-/// This is not in the async function, because the task of a dial contains that one.
+/// Spawns a dial. A separate function breaks the recursion of async types: the dial's future
+/// contains that of `find_direct_path`.
 fn dial(shared: &Arc<Shared>, target: Target) {
     tokio::spawn(handshake::dial(Arc::clone(shared), target, true, false));
 }
@@ -148,13 +148,13 @@ mod tests {
 
     /// Each step has the packets that were sent, acknowledged and lost since the last one.
     fn verdicts(steps: &[(u64, u64, u64)]) -> Vec<Verdict> {
-        let (mut pulse, mut stats) = (Pulse::default(), ConnectionStats::default());
+        let (mut monitor, mut stats) = (PathMonitor::default(), ConnectionStats::default());
         let tick = |&(sent, acknowledged, lost): &(u64, u64, u64)| {
             stats.frame_tx.stream += sent;
             stats.path.sent_packets += sent;
             stats.frame_rx.acks += acknowledged;
             stats.path.lost_packets += lost;
-            pulse.tick(&stats)
+            monitor.tick(&stats)
         };
         steps.iter().map(tick).collect()
     }

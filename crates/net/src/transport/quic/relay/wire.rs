@@ -5,8 +5,8 @@
 //!   33 deliver   node (32)  packet             from the relay: the node has sent this
 //!   34 seek      node (32)                     to the relay: do you reach the node?
 //!   35 found     node (32)  ip (16)  port (2)  from the relay: yes, and I see it there
-//!   36 first     number (2)  bytes             the halves of a datagram that is too long for the
-//!   37 second    number (2)  bytes             path
+//!   36 first     number (2)  bytes             the two fragments of a datagram that exceeds
+//!   37 second    number (2)  bytes             the path MTU
 //!   38 of guest  node (32)  packet             like deliver, for a node that has no pass
 //! ```
 
@@ -18,11 +18,11 @@ use bytes::Bytes;
 use knhk_mesh_core::codec::{Reader, Writer};
 use knhk_mesh_core::identity::NodeId;
 
-/// The longest packet that is relayed: the least that QUIC needs. The probes for a larger size are
-/// lost, so a relayed connection stays at this one.
+/// The largest relayed packet: QUIC's minimum MTU. Larger probes are dropped, so a relayed
+/// connection stays at this size.
 pub(super) const MAX_PACKET: usize = 1_200;
 const MAX_DATAGRAM: usize = 1 + 32 + MAX_PACKET;
-/// The first bytes of these datagrams. Those that are not known yet are skipped.
+/// The range of first bytes that is reserved for relaying. Unknown kinds in it are skipped.
 const KINDS: RangeInclusive<u8> = 32..=63;
 const FORWARD: u8 = 32;
 const DELIVER: u8 = 33;
@@ -31,8 +31,8 @@ const FOUND: u8 = 35;
 const FIRST: u8 = 36;
 const SECOND: u8 = 37;
 const OF_GUEST: u8 = 38;
-/// Most halves that wait for their other one.
-const MAX_HALVES: usize = 16;
+/// The maximum number of fragments that wait for reassembly.
+const MAX_FRAGMENTS: usize = 16;
 
 /// A whole datagram.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -97,19 +97,20 @@ fn is_of_one_host(addr: &SocketAddr) -> bool {
     addr.port() != 0 && !addr.ip().is_unspecified() && !addr.ip().is_multicast() && !is_broadcast
 }
 
-/// Splits a datagram. `number` tells its halves from those of others.
+/// Splits a datagram into two fragments, which `number` identifies.
 pub(in super::super) fn split(datagram: &[u8], number: u16) -> [Bytes; 2] {
     let (first, second) = datagram.split_at(datagram.len() / 2);
     [(FIRST, first), (SECOND, second)]
         .map(|(kind, half)| [&[kind][..], &number.to_le_bytes(), half].concat().into())
 }
 
-/// The halves that have arrived on one link, the oldest first.
+/// Reassembles fragments. It holds the unmatched ones of one link, the oldest first.
 #[derive(Default)]
-pub(super) struct Halves(VecDeque<(u8, u16, Vec<u8>)>);
+pub(super) struct Reassembler(VecDeque<(u8, u16, Vec<u8>)>);
 
-impl Halves {
-    /// Returns a whole datagram as it is, and joins a half with its other one if that has arrived.
+impl Reassembler {
+    /// Returns an unfragmented datagram as it is, and a fragmented one when its second half
+    /// arrives.
     pub(super) fn join(&mut self, bytes: Bytes) -> Option<Bytes> {
         let &[kind @ (FIRST | SECOND), low, high, ref half @ ..] = &bytes[..] else {
             return Some(bytes);
@@ -123,7 +124,7 @@ impl Halves {
             let halves = if kind == FIRST { [half, &other] } else { [&other, half] };
             return Some(halves.concat().into());
         }
-        if self.0.len() == MAX_HALVES {
+        if self.0.len() == MAX_FRAGMENTS {
             self.0.pop_front();
         }
         self.0.push_back((kind, number, half.to_vec()));
@@ -131,21 +132,22 @@ impl Halves {
     }
 }
 
-/// Reads `datagrams` as a link would, and returns the encodings of those that are valid.
+/// The entry point for fuzzing: reads `datagrams` as a link would, and returns the encodings of the
+/// valid ones.
 ///
 /// # Panics
 /// If a limit does not hold, or a datagram changes when it is encoded, split and read again.
 pub fn exercise<'a>(datagrams: impl IntoIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
-    let mut halves = Halves::default();
+    let mut halves = Reassembler::default();
     let mut valid = Vec::new();
     for bytes in datagrams {
         let whole = halves.join(Bytes::copy_from_slice(bytes));
-        assert!(halves.0.len() <= MAX_HALVES);
+        assert!(halves.0.len() <= MAX_FRAGMENTS);
         assert!(halves.0.iter().all(|(.., half)| half.len() < MAX_DATAGRAM));
         let Some(datagram) = whole.as_deref().and_then(Datagram::decode) else { continue };
         let encoded = datagram.encode();
         assert!(is_for_relays(bytes) && encoded.len() <= MAX_DATAGRAM);
-        let (mut again, [first, second]) = (Halves::default(), split(&encoded, 7));
+        let (mut again, [first, second]) = (Reassembler::default(), split(&encoded, 7));
         assert_eq!(again.join(second), None);
         assert_eq!(again.join(first).as_deref().and_then(Datagram::decode), Some(datagram));
         valid.push(encoded.to_vec());
@@ -196,7 +198,7 @@ mod tests {
     fn halves_find_each_other_in_any_order_and_lone_ones_are_forgotten() {
         let whole = |n: u16| Datagram::Deliver(NODE, &[n as u8; MAX_PACKET]).encode();
         let half = |n: u16, which: usize| split(&whole(n), n)[which].clone();
-        let mut halves = Halves::default();
+        let mut halves = Reassembler::default();
         assert!((0..100).all(|n| halves.join(half(n, usize::from(n % 2))).is_none()));
         assert_eq!(halves.join(half(99, 0)), Some(whole(99)));
         assert_eq!(halves.join(half(90, 1)), Some(whole(90)));
@@ -209,7 +211,7 @@ mod tests {
             datagrams in vec((30..40u8, 0..2u8, vec(any::<u8>(), 0..1_300)), 0..40),
         ) {
             let bytes = |(kind, number, rest): (u8, u8, Vec<u8>)| [vec![kind, number, 0], rest];
-            let datagrams = Vec::from_iter(datagrams.into_iter().map(|one| bytes(one).concat()));
+            let datagrams: Vec<_> = datagrams.into_iter().map(|one| bytes(one).concat()).collect();
             prop_assert!(exercise(datagrams.iter().map(Vec::as_slice)).len() <= datagrams.len());
         }
     }

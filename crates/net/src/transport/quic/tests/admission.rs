@@ -172,7 +172,7 @@ async fn the_peer_of_a_resumed_session_is_checked_again() {
     let (connection, accepted) = connecting.into_0rtt().expect("a session to resume");
     let hello = super::super::hello::Hello::default().encode();
     stream_of(&connection, &hello).await;
-    accepted.await;
+    within(accepted).await;
     let closed = timeout(Duration::from_secs(20), connection.closed()).await.unwrap();
     let quinn::ConnectionError::ApplicationClosed(close) = closed else { panic!("{closed}") };
     assert_eq!(close.error_code, code(Close::Denied));

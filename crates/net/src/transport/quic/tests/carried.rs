@@ -1,18 +1,20 @@
-//! Links over carriers.
+//! Tests of links over carriers.
 
+use std::net::IpAddr;
 use std::sync::{OnceLock, Weak};
 
 use bytes::Bytes;
 
-use super::super::carrier::{Carrier, StandIn};
+use super::super::carrier::{Carrier, MappedAddr};
 use super::super::faults::Network;
 use super::*;
 use crate::transport::Path;
 
+/// Only reported by the carrier; nothing is sent to it.
 const ORIGIN: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 7)), 443);
 
-/// Hands each packet to the stand-in at the other end.
-struct Pipe(Arc<OnceLock<Weak<StandIn>>>);
+/// Hands each packet to the mapped address at the other end.
+struct Pipe(Arc<OnceLock<Weak<MappedAddr>>>);
 
 impl Carrier for Pipe {
     fn send(&self, packet: &[u8]) {
@@ -30,7 +32,7 @@ impl Carrier for Pipe {
     }
 }
 
-fn pipe(a: &Quic, b: &Quic) -> [Arc<StandIn>; 2] {
+fn pipe(a: &Quic, b: &Quic) -> [Arc<MappedAddr>; 2] {
     let others = [(); 2].map(|()| Arc::new(OnceLock::new()));
     let ends = [(a, 0), (b, 1)].map(|(quic, i)| quic.shared.carriers.add(Pipe(others[i].clone())));
     others[0].set(Arc::downgrade(&ends[1])).unwrap();
@@ -77,7 +79,7 @@ async fn a_direct_link_replaces_a_carried_one_whichever_end_dials() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_network_cannot_speak_for_a_stand_in() {
+async fn a_packet_from_the_network_cannot_spoof_a_mapped_address() {
     let net = Network::in_memory(1);
     let (mut a, b) = (at(&net, 1, "127.0.0.1:0"), at(&net, 2, "127.0.0.1:0"));
     let ends = pipe(&a.0, &b.0);

@@ -1,4 +1,4 @@
-//! A connection that is closed with a denial tells its peer that it is denied.
+//! Tests of close reasons: the denial of a peer, and the protocol version.
 
 use bytes::Bytes;
 use knhk_mesh_core::admission::Denial;
@@ -43,7 +43,7 @@ async fn a_denied_node_gets_the_proof_when_its_link_ends_and_when_it_dials() {
     let mut b = member(2);
     not_admitted(&mut b, &a).await;
     assert_eq!(received(&b), [node(2)], "it dialled");
-    // Not every time, because a whole handshake is expensive for the acceptor.
+    // Not every time, because a full handshake is expensive for the acceptor.
     let mut b = member(2);
     not_admitted(&mut b, &a).await;
     assert_eq!(received(&b), []);
@@ -99,7 +99,7 @@ async fn two_nodes_of_different_versions_tell_each_other_theirs() {
     let (_endpoint, connection) = raw_client(&b.0).await;
     let theirs = knhk_mesh_core::WIRE_VERSION + 1;
     stream_of(&connection, &[theirs, 99, 99]).await;
-    let told = super::super::close::dial_error(&connection.closed().await);
+    let told = super::super::close::dial_error(&within(connection.closed()).await);
     assert_eq!(told, DialError::OtherVersion(knhk_mesh_core::WIRE_VERSION));
     let event = next(&mut b.1).await;
     let Event::OtherVersion { node: from, version, .. } = event else { panic!("{event:?}") };

@@ -1,4 +1,4 @@
-//! Early data: known peers need one round trip, and a replay has no effect.
+//! Tests of 0-RTT: known peers need one round trip, and a replay has no effect.
 
 use std::net::SocketAddr;
 
@@ -157,7 +157,7 @@ async fn early_data_with_anything_but_a_digest_closes_the_connection() {
     stream_of(&connection, &whole()).await;
     let more = timeout(Duration::from_millis(300), connection.open_uni()).await;
     assert!(!matches!(more, Ok(Ok(_))), "early data has one stream");
-    let _ = accepted.await;
+    let _ = within(accepted).await;
     timeout(Duration::from_secs(20), connection.closed()).await.unwrap();
     assert!(b.1.is_empty(), "no link, no message");
     assert_eq!(b.0.shared.local.counters.refused(Refusal::BadProof), 1);

@@ -73,8 +73,13 @@ async fn down(events: &mut Receiver<Event>) -> Down {
     }
 }
 
+/// Awaits `future`, and fails the test after 20 s.
+async fn within<T>(future: impl Future<Output = T>) -> T {
+    timeout(Duration::from_secs(20), future).await.expect("a result in time")
+}
+
 async fn next(events: &mut Receiver<Event>) -> Event {
-    timeout(Duration::from_secs(20), events.recv()).await.expect("an event").expect("an event")
+    within(events.recv()).await.expect("an event")
 }
 
 async fn up(events: &mut Receiver<Event>) -> Link {
@@ -97,13 +102,13 @@ async fn raw_client(server: &Quic) -> (Endpoint, Connection) {
     let Opened { endpoint, client, .. } = endpoint::open(&settings, &tls).unwrap();
     let name = server_name(None);
     let connecting = endpoint.connect_with(client, server.local_addr(), &name).unwrap();
-    (endpoint, connecting.await.unwrap())
+    (endpoint, within(connecting).await.unwrap())
 }
 
 async fn stream_of(connection: &Connection, bytes: &[u8]) -> SendStream {
-    let mut stream = connection.open_uni().await.unwrap();
+    let mut stream = within(connection.open_uni()).await.unwrap();
     // The receiver may close the connection before everything is written.
-    let _ = stream.write_all(bytes).await;
+    let _ = within(stream.write_all(bytes)).await;
     let _ = stream.finish();
     stream
 }

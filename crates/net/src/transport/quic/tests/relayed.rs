@@ -1,4 +1,4 @@
-//! Relays that lie, and members and strangers that ask too much of one.
+//! Tests of malicious relays, and of members and strangers that flood a relay.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -116,7 +116,7 @@ async fn a_relay_that_alters_or_drops_packets_reads_and_forges_nothing_and_is_av
         assert_eq!(b.link(1).unwrap().path(), Path::Relayed(node(4)), "lie {which}");
 
         let got = b.got.lock().unwrap().clone();
-        let once = BTreeSet::from_iter(got.iter().cloned());
+        let once = got.iter().cloned().collect::<BTreeSet<_>>();
         assert_eq!(once.len(), got.len());
         assert!(once.is_subset(&(0..400).map(message).collect()));
         assert!((100..400).all(|number| once.contains(&message(number))));
@@ -137,7 +137,7 @@ async fn packets_that_a_relay_repeats_arrive_once_and_end_no_link() {
     a.dial(&b).await;
     let link = a.link(2).unwrap();
     stream(&a, 0..200).await;
-    assert_eq!(*b.got.lock().unwrap(), Vec::from_iter((0..200).map(message)));
+    assert_eq!(*b.got.lock().unwrap(), (0..200).map(message).collect::<Vec<_>>());
     assert_eq!((link.ended(), link.path()), (None, Path::Relayed(node(3))));
 }
 
@@ -173,7 +173,7 @@ async fn a_member_that_floods_a_relay_is_held_to_its_budget_and_others_keep_thei
     const BUDGET: u64 = 100_000;
     let (net, [a, b, relay, _]) = two_relays().await;
     let relays = &relay.quic.shared.relays;
-    relays.configure(RelaySettings { bytes_a_second: BUDGET, ..RelaySettings::default() });
+    relays.configure(RelaySettings { bytes_per_second: BUDGET, ..RelaySettings::default() });
     a.dial(&b).await;
     let (_endpoint, connection) = flooder(&net, &relay).await;
     stream_of(&connection, &hello::Hello::default().encode()).await;

@@ -1,5 +1,5 @@
-//! Relays between two nodes. One records and can change its address, the other lets round trips
-//! pass one by one.
+//! UDP proxies for tests. [`Relay`] records packets and can change its source address; [`Flights`]
+//! lets round trips pass one by one.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -53,8 +53,7 @@ impl Relay {
                     }
                     Ok(asked) = asked.acquire() => {
                         asked.forget();
-                        // Like a router that lost its table: the old address does not work any
-                        // more.
+                        // Like a NAT that lost its table: the old address does not work any more.
                         far = socket().await;
                     }
                 }

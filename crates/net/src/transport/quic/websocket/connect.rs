@@ -1,4 +1,4 @@
-//! Opens WebSockets to members: directly, or through the proxy if that is faster.
+//! Dials WebSockets to members, racing a direct connection against the HTTP proxy.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +13,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 
-use super::super::carrier::{Carriers, StandIn};
+use super::super::carrier::{Carriers, MappedAddr};
 use super::PATH;
 use super::proxy::{Proxy, Refusal};
 use super::pump::{self, Pump};
@@ -22,16 +22,18 @@ use crate::host::{canonical, is_one_host};
 use crate::transport::DialError;
 use crate::transport::state::TransportState;
 
-/// How long the direct way is tried alone.
-const BEFORE_THE_PROXY: Duration = Duration::from_millis(250);
-/// How long TCP, TLS and the upgrade may take together.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(4);
-/// Most dials at a time, so that the addresses of members cannot use up the file descriptors.
+/// The head start of the direct connection before the proxy is tried.
+const PROXY_DELAY: Duration = Duration::from_millis(250);
+/// The timeout for TCP, TLS and the WebSocket upgrade together.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// The maximum number of concurrent dials, so that members' addresses cannot exhaust the file
+/// descriptors.
 const MAX_DIALS: usize = 32;
-/// Most dials that are under way or wait for their turn.
-pub(super) const MAX_PLACES: usize = 512;
-/// How long a password that the proxy has refused is not sent again. It could lock an account.
-const AFTER_A_WRONG_PASSWORD: Duration = Duration::from_secs(600);
+/// The maximum number of dials that are running or queued.
+pub(super) const MAX_PENDING_DIALS: usize = 512;
+/// How long a password that the proxy refused is not sent again, since retries could lock the
+/// account.
+const PASSWORD_BACKOFF: Duration = Duration::from_secs(600);
 
 type Socket = WebSocketStream<TlsStream<TcpStream>>;
 
@@ -39,19 +41,19 @@ type Socket = WebSocketStream<TlsStream<TcpStream>>;
 pub(crate) struct Connector {
     tls: TlsConnector,
     proxy: Option<Proxy>,
-    /// A node on loopback stays there.
+    /// A node that is bound to loopback dials only loopback.
     only_loopback: bool,
     carriers: Arc<Carriers>,
     local: Option<Arc<TransportState>>,
     dialling: Mutex<HashSet<SocketAddr>>,
-    turns: Semaphore,
-    /// Why the proxy has failed since it last worked.
+    permits: Semaphore,
+    /// The proxy's last error, unless it has worked since.
     refusal: Mutex<Option<Refusal>>,
     password_refused: Mutex<Option<Instant>>,
 }
 
-/// A dial that is under way or waits.
-pub(super) struct Place<'a>(&'a Connector, SocketAddr);
+/// A dial that is running or queued.
+pub(super) struct PendingDial<'a>(&'a Connector, SocketAddr);
 
 impl Connector {
     pub(super) fn new(
@@ -68,13 +70,14 @@ impl Connector {
             carriers,
             local,
             dialling: Mutex::default(),
-            turns: Semaphore::new(MAX_DIALS),
+            permits: Semaphore::new(MAX_DIALS),
             refusal: Mutex::default(),
             password_refused: Mutex::default(),
         }
     }
 
-    /// Whether a member can be at `addr`. Clouds have their metadata at link-local addresses.
+    /// Whether `addr` may be dialled. Link-local addresses are refused, because clouds serve
+    /// instance metadata there.
     pub(crate) fn may_dial(&self, addr: SocketAddr) -> bool {
         let addr = canonical(addr);
         let is_link_local = match addr.ip() {
@@ -84,30 +87,31 @@ impl Connector {
         is_one_host(addr) && !is_link_local && (addr.ip().is_loopback() || !self.only_loopback)
     }
 
-    /// Takes a place for a dial of `addr`, unless one is under way or there are too many.
-    pub(super) fn begin(&self, addr: SocketAddr) -> Option<Place<'_>> {
+    /// Registers a dial of `addr`, unless one exists already or the queue is full.
+    pub(super) fn begin(&self, addr: SocketAddr) -> Option<PendingDial<'_>> {
         let mut dialling = lock(&self.dialling);
-        (dialling.len() < MAX_PLACES && dialling.insert(addr)).then(|| Place(self, addr))
+        (dialling.len() < MAX_PENDING_DIALS && dialling.insert(addr))
+            .then(|| PendingDial(self, addr))
     }
 
-    /// Opens a WebSocket, which lasts while somebody holds the result. Only a failure of the proxy
-    /// says more than that nobody has answered.
-    pub(crate) async fn open(&self, addr: SocketAddr) -> Result<Arc<StandIn>, DialError> {
+    /// Opens a WebSocket, which stays open while the result is held. Errors of the proxy are
+    /// reported as such; any other failure is a timeout.
+    pub(crate) async fn open(&self, addr: SocketAddr) -> Result<Arc<MappedAddr>, DialError> {
         let addr = canonical(addr);
-        let socket = self.either_way(addr).await?;
+        let socket = self.race(addr).await?;
         let pump = Pump::new(&self.carriers, addr, self.local.clone());
-        let stand_in = Arc::clone(&pump.stand_in);
+        let mapped = Arc::clone(&pump.mapped);
         tokio::spawn(pump.run(socket, None));
-        Ok(stand_in)
+        Ok(mapped)
     }
 
-    /// The proxy, and why it has failed if it has not worked since.
+    /// Describes the proxy's last error, unless it has worked since.
     pub(super) fn proxy_failure(&self) -> Option<String> {
         Some(format!("the proxy {} {}", self.proxy.as_ref()?, lock(&self.refusal).as_ref()?))
     }
 
-    async fn either_way(&self, addr: SocketAddr) -> Result<Socket, DialError> {
-        let deadline = Instant::now() + PATIENCE;
+    async fn race(&self, addr: SocketAddr) -> Result<Socket, DialError> {
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut direct = pin!(async {
             let stream = timeout_at(deadline, TcpStream::connect(addr)).await.ok();
             let stream = stream.and_then(|stream| stream.or_debug("TCP cannot connect"));
@@ -117,9 +121,9 @@ impl Connector {
             return direct.await;
         };
         let mut proxied = pin!(async {
-            self.upgrade(self.through(proxy, addr, deadline).await?, addr, deadline).await
+            self.upgrade(self.connect_via_proxy(proxy, addr, deadline).await?, addr, deadline).await
         });
-        match timeout(BEFORE_THE_PROXY, &mut direct).await {
+        match timeout(PROXY_DELAY, &mut direct).await {
             Ok(Ok(socket)) => Ok(socket),
             Ok(Err(_)) => proxied.await,
             Err(_) => tokio::select! {
@@ -129,14 +133,14 @@ impl Connector {
         }
     }
 
-    async fn through(
+    async fn connect_via_proxy(
         &self,
         proxy: &Proxy,
         addr: SocketAddr,
         deadline: Instant,
     ) -> Result<TcpStream, DialError> {
         let refused_at = *lock(&self.password_refused);
-        let is_paused = refused_at.is_some_and(|at| at.elapsed() < AFTER_A_WRONG_PASSWORD);
+        let is_paused = refused_at.is_some_and(|at| at.elapsed() < PASSWORD_BACKOFF);
         let connected = match is_paused {
             true => Err(Refusal::Password),
             false => proxy.connect(addr, deadline).await,
@@ -146,11 +150,13 @@ impl Connector {
         }
         let refusal = connected.as_ref().err().cloned();
         let before = std::mem::replace(&mut *lock(&self.refusal), refusal.clone());
-        let said = |why: &Refusal| format!("the proxy {proxy} {why}");
-        if let Some(why) = refusal.filter(|why| why.is_for_all() && Some(why) != before.as_ref()) {
-            tracing::warn!(target: "knhk_mesh", "{}", said(&why));
+        let describe = |why: &Refusal| format!("the proxy {proxy} {why}");
+        if let Some(why) =
+            refusal.filter(|why| why.affects_all_members() && Some(why) != before.as_ref())
+        {
+            tracing::warn!(target: "knhk_mesh", "{}", describe(&why));
         }
-        connected.map_err(|why| DialError::Unreachable(said(&why)))
+        connected.map_err(|why| DialError::Unreachable(describe(&why)))
     }
 
     async fn upgrade(
@@ -170,14 +176,14 @@ impl Connector {
     }
 }
 
-impl<'a> Place<'a> {
-    /// Waits until this dial may begin.
-    pub(super) async fn turn(&self) -> Option<SemaphorePermit<'a>> {
-        self.0.turns.acquire().await.ok()
+impl<'a> PendingDial<'a> {
+    /// Waits for a permit to begin this dial.
+    pub(super) async fn permit(&self) -> Option<SemaphorePermit<'a>> {
+        self.0.permits.acquire().await.ok()
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for PendingDial<'_> {
     fn drop(&mut self) {
         lock(&self.0.dialling).remove(&self.1);
     }

@@ -1,5 +1,5 @@
-//! Accepts WebSockets. Until one carries a link, it counts against limits like those of handshakes.
-//! These are counted apart, so that a flood of connections leaves UDP alone.
+//! Accepts WebSockets. Until one carries a link, it counts against the handshake limits. TCP has
+//! its own counters for them, so that a flood of connections does not block handshakes over UDP.
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,14 +27,14 @@ use crate::transport::state::TransportState;
 
 const BACKLOG: i32 = 128;
 /// The pause after a failure to accept, such as for lack of file descriptors.
-const AFTER_A_FAILURE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, Some(Protocol::TCP))?;
     if addr.is_ipv6() && addr.ip().is_unspecified() {
         socket.set_only_v6(false).or_debug("the TCP port has only IPv6");
     }
-    // The connections of the last process linger for a minute.
+    // Connections of the previous process may still be in TIME_WAIT.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&addr.into())?;
@@ -42,31 +42,31 @@ pub(super) fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// What all ports of a node share.
+/// The state that all TCP listeners of a node share.
 #[derive(Clone)]
-pub(super) struct Door {
+pub(super) struct Acceptor {
     pub(super) tls: TlsAcceptor,
-    pub(super) strangers: Arc<Handshakes>,
+    pub(super) handshakes: Arc<Handshakes>,
     pub(super) carriers: Arc<Carriers>,
     pub(super) local: Arc<TransportState>,
 }
 
-impl Door {
-    /// Never returns.
+impl Acceptor {
+    /// Accepts connections. Never returns.
     pub(super) async fn serve(self, listener: TcpListener) {
         loop {
             let Some((stream, from)) = listener.accept().await.or_debug("TCP cannot accept") else {
-                sleep(AFTER_A_FAILURE).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             };
-            match self.strangers.begin(from.ip(), true, Instant::now()) {
-                Ok(place) => drop(tokio::spawn(self.clone().accept(stream, from, place))),
+            match self.handshakes.begin(from.ip(), true, Instant::now()) {
+                Ok(half_open) => drop(tokio::spawn(self.clone().accept(stream, from, half_open))),
                 Err(_) => self.local.counters.count(Refusal::Busy),
             }
         }
     }
 
-    async fn accept(self, stream: TcpStream, from: SocketAddr, place: HalfOpen) {
+    async fn accept(self, stream: TcpStream, from: SocketAddr, half_open: HalfOpen) {
         stream.set_nodelay(true).or_debug("TCP delays packets");
         let opening = async {
             let stream = self.tls.accept(stream).await.ok()?;
@@ -74,7 +74,7 @@ impl Door {
         };
         if let Ok(Some(socket)) = timeout(self.local.settings.handshake_timeout, opening).await {
             Pump::new(&self.carriers, canonical(from), Some(self.local))
-                .run(socket, Some(place))
+                .run(socket, Some(half_open))
                 .await;
         }
     }

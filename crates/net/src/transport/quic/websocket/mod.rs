@@ -1,4 +1,5 @@
-//! Where UDP does not get through, the same packets travel over a WebSocket with TLS:
+//! The TCP fallback: where UDP is blocked, the same QUIC packets are tunnelled through a WebSocket
+//! over TLS.
 //!
 //! ```text
 //!   dial ─► UDP ───────────────────────────────────────────────────────► link (direct)
@@ -6,8 +7,8 @@
 //!                                                 QUIC handshake inside ─► link (TCP)
 //! ```
 //!
-//! A WebSocket is only a [carrier](super::carrier). It admits nobody, and what it carries is
-//! encrypted from end to end.
+//! A WebSocket is only a carrier (`carrier.rs`). It admits nobody, and the QUIC inside is encrypted
+//! end to end.
 
 mod connect;
 mod listen;
@@ -33,24 +34,26 @@ use crate::dropped::Dropped;
 use crate::transport::limits::Handshakes;
 use crate::transport::state::TransportState;
 use crate::transport::{LinkId, Path, Profile, Settings, Target};
-use listen::Door;
+use listen::Acceptor;
 use proxy::Proxy;
 
-pub(super) use connect::{Connector, PATIENCE};
+pub(super) use connect::{CONNECT_TIMEOUT, Connector};
 
 /// The path of the request that opens a WebSocket.
 const PATH: &str = "/knhk-mesh/1";
-/// How long UDP is tried alone.
+/// The head start of UDP before TCP is tried.
 pub(super) const HEAD_START: Duration = Duration::from_secs(1);
 
 /// How a node uses TCP.
 #[derive(Clone, Debug)]
 pub struct TcpSettings {
+    /// Whether it uses TCP at all.
     pub is_on: bool,
-    /// Whether it listens on the port with the number of its UDP port.
+    /// Whether it listens on the same port number as for UDP.
     pub listens: bool,
-    /// A further port on which it listens.
+    /// An additional port to listen on.
     pub port: Option<u16>,
+    /// The HTTP proxy for outgoing connections.
     pub proxy: Option<Proxy>,
 }
 
@@ -62,7 +65,7 @@ pub struct TcpStatus {
     pub is_on: bool,
     /// The addresses on which it listens.
     pub listening: Vec<SocketAddr>,
-    /// The addresses on which it was to listen and cannot, and why.
+    /// The addresses on which it failed to listen, with the errors.
     pub failures: Vec<(SocketAddr, String)>,
     /// The host and port of its proxy.
     pub proxy: Option<String>,
@@ -78,8 +81,8 @@ pub(super) struct Tcp {
 }
 
 impl TcpSettings {
-    /// What dials for an endpoint. Many nodes in one process, and those of a network in memory,
-    /// have no TCP.
+    /// Creates the TCP dialler of an endpoint; `None` if TCP is off, with the lean profile, or on a
+    /// simulated network.
     pub(super) fn connector(
         &self,
         settings: &Settings,
@@ -94,24 +97,24 @@ impl TcpSettings {
 }
 
 impl Tcp {
-    /// Closes the ports. Returns what can be awaited until they are free.
+    /// Takes the listener tasks. Dropping them closes the ports; `shutdown` also waits for that.
     pub(super) fn stop(&self) -> JoinSet<()> {
         std::mem::take(&mut self.listeners.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 impl Quic {
-    /// Begins to accept and dial over TCP. A port that cannot be opened is only noted, because the
-    /// node works without it.
+    /// Starts to accept and dial over TCP. A port that cannot be opened is only recorded in the
+    /// status, because the node works without it.
     pub(in crate::transport) fn open_tcp(&self, wanted: &TcpSettings) {
         let Shared { local, carriers, .. } = &*self.shared;
         let Some(connector) = wanted.connector(&local.settings, carriers, Some(local)) else {
             return;
         };
-        let strangers = Handshakes::new(local.settings.handshakes);
-        let door = tls::acceptor(local.settings.aes_256_only).map(|tls| Door {
+        let handshakes = Handshakes::new(local.settings.handshakes);
+        let acceptor = tls::acceptor(local.settings.aes_256_only).map(|tls| Acceptor {
             tls,
-            strangers,
+            handshakes,
             carriers: carriers.clone(),
             local: local.clone(),
         });
@@ -122,8 +125,8 @@ impl Quic {
         for port in own.into_iter().chain(wanted.port.filter(|port| Some(*port) != own)) {
             let mut addr = self.local_addr;
             addr.set_port(port);
-            let door = door.as_ref().map_err(|error| io::Error::other(error.to_string()));
-            match door.and_then(|door| Ok(door.clone().serve(listen::bind(addr)?))) {
+            let acceptor = acceptor.as_ref().map_err(|error| io::Error::other(error.to_string()));
+            match acceptor.and_then(|acceptor| Ok(acceptor.clone().serve(listen::bind(addr)?))) {
                 Ok(serving) => {
                     listeners.spawn(serving);
                     status.listening.push(addr);
@@ -161,7 +164,7 @@ pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resu
             Fallback { shared: Arc::downgrade(&shared), target, renews, silent },
         )
     });
-    // After a handshake, this goes on for as long as the link.
+    // After a successful handshake, this future runs for as long as the link.
     let mut over_udp = pin!(handshake::dial(shared, target, renews, resumes));
     if let Some((connector, fallback)) = fallback {
         if timeout(HEAD_START, &mut over_udp).await.is_ok() {
@@ -176,7 +179,7 @@ pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resu
 
 /// The dial over TCP that follows one over UDP.
 struct Fallback {
-    /// The socket of a transport that stops must not wait for TCP.
+    /// Weak, so that a pending TCP dial does not keep the socket of a stopped transport open.
     shared: Weak<Shared>,
     target: Target,
     renews: bool,
@@ -198,16 +201,16 @@ impl Fallback {
         })
     }
 
-    /// The failure of the dial over UDP is reported in any case, so one of TCP is not.
-    async fn run(self, connector: Arc<Connector>) -> Option<()> {
-        let place = connector.begin(self.target.addr)?;
-        let turn = place.turn().await.filter(|_| self.is_needed())?;
-        let stand_in =
-            connector.open(self.target.addr).await.or_debug("TCP does not get through")?;
-        drop(turn);
-        drop(place);
-        let shared = self.shared.upgrade().filter(|_| self.is_needed())?;
-        let target = Target { addr: stand_in.addr(), ..self.target };
+    /// Dials over TCP. Failures are not reported, because that of the dial over UDP is.
+    async fn run(self, connector: Arc<Connector>) {
+        let Some(pending) = connector.begin(self.target.addr) else { return };
+        let Some(permit) = pending.permit().await.filter(|_| self.is_needed()) else { return };
+        let opened = connector.open(self.target.addr).await;
+        let Some(mapped) = opened.or_debug("TCP does not get through") else { return };
+        drop(permit);
+        drop(pending);
+        let Some(shared) = self.shared.upgrade().filter(|_| self.is_needed()) else { return };
+        let target = Target { addr: mapped.addr(), ..self.target };
         match target.node.and_then(|node| shared.local.links.get(&node)) {
             Some(link) => {
                 let silent = self.silent.filter(|_| link.path().relay().is_none());
@@ -215,6 +218,5 @@ impl Fallback {
             }
             None => handshake::dial(shared, target, self.renews, false).await,
         }
-        None
     }
 }

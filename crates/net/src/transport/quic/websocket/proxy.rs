@@ -1,4 +1,4 @@
-//! An HTTP proxy, which opens a TCP connection for whoever sends it `CONNECT`.
+//! The client for an HTTP proxy, which opens a TCP tunnel on `CONNECT`.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::host::Host;
 
-/// The longest answer to `CONNECT` that is read.
+/// The size limit of the response to `CONNECT`.
 const MAX_ANSWER: usize = 8 << 10;
 const HTTP_PORT: u16 = 80;
 
@@ -41,30 +41,36 @@ pub struct Proxy {
 #[non_exhaustive]
 pub struct NotAProxy;
 
-/// Why a proxy has opened no connection.
+/// Why a proxy opened no tunnel.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refusal {
+    /// The connection to the proxy failed.
     #[error("cannot be reached ({0})")]
     Unreachable(String),
+    /// Status 407.
     #[error("wants another user or password (407): write http://USER:PASSWORD@HOST:PORT")]
     Password,
     #[error(
         "forbids the connection (403). If it allows only port 443, start a member with \
          `--tcp-port 443`"
     )]
+    /// Status 403.
     Forbidden,
+    /// Another error status.
     #[error("did not get through ({0})")]
     Status(u16),
+    /// The proxy did not respond in time.
     #[error("did not get through in time")]
     Silent,
+    /// The response is not HTTP.
     #[error("does not answer as an HTTP proxy")]
     NoHttp,
 }
 
 impl Refusal {
-    /// Whether it keeps the node from every member. The others are normal for an address in a
-    /// network that the proxy is not in.
-    pub(super) const fn is_for_all(&self) -> bool {
+    /// Whether it blocks every member. The other errors are normal for an address that the proxy
+    /// cannot reach.
+    pub(super) const fn affects_all_members(&self) -> bool {
         matches!(self, Refusal::Unreachable(_) | Refusal::Password)
     }
 }
@@ -99,13 +105,14 @@ impl Proxy {
     /// Fails like [`Proxy::new`].
     pub fn from_environment() -> Result<Option<Proxy>, NotAProxy> {
         let read = |names: [&str; 2]| {
-            names.iter().find_map(|name| std::env::var(name).ok().filter(|it| !it.is_empty()))
+            names.iter().find_map(|name| std::env::var(name).ok().filter(|text| !text.is_empty()))
         };
         let no_proxy = read(["no_proxy", "NO_PROXY"]).unwrap_or_default();
         read(["https_proxy", "HTTPS_PROXY"]).map(|url| Proxy::new(&url, &no_proxy)).transpose()
     }
 
-    /// Whether connections to `ip` may go through it. To a proxy, loopback is its own machine.
+    /// Whether connections to `ip` may use the proxy. Loopback never does, since it would mean the
+    /// proxy's own machine.
     pub(super) fn serves(&self, ip: IpAddr) -> bool {
         let contains = |(network, length): &(IpAddr, u32)| match (network, ip) {
             (IpAddr::V4(a), IpAddr::V4(b)) => {
@@ -119,7 +126,7 @@ impl Proxy {
         !ip.is_loopback() && !self.exceptions.iter().any(contains)
     }
 
-    /// Returns a connection that the proxy has extended to `target`.
+    /// Opens a tunnel to `target`.
     pub(super) async fn connect(
         &self,
         target: SocketAddr,
@@ -160,8 +167,8 @@ fn networks(item: &str) -> Vec<(IpAddr, u32)> {
     network.into_iter().collect()
 }
 
-/// Reads the head of the answer. The node at the other end says nothing before it is spoken to, so
-/// none of its bytes can be among these.
+/// Reads the response head. The target sends nothing before our TLS hello, so none of its bytes can
+/// be consumed here.
 async fn read_answer(stream: &mut (impl AsyncRead + Unpin)) -> Result<(), Refusal> {
     let mut head = vec![0; MAX_ANSWER];
     let mut length = 0;
@@ -176,7 +183,7 @@ async fn read_answer(stream: &mut (impl AsyncRead + Unpin)) -> Result<(), Refusa
     }
 }
 
-/// What the start of an answer means; `None` if more of it is needed.
+/// Parses the response head so far; `None` if more bytes are needed.
 pub fn verdict(head: &[u8]) -> Option<Result<(), Refusal>> {
     let mut headers = [httparse::EMPTY_HEADER; 64];
     let mut answer = httparse::Response::new(&mut headers);
@@ -265,7 +272,8 @@ mod tests {
         };
         let deadline = Instant::now() + std::time::Duration::from_secs(60);
         let connecting = proxy.connect("[2001:db8::1]:443".parse().unwrap(), deadline);
-        let (request, connected) = tokio::join!(answering, connecting);
+        let (request, connected) = tokio::join!(timeout_at(deadline, answering), connecting);
+        let request = request.unwrap();
         assert_eq!((&*request, connected.is_ok()), (wanted, true));
     }
 }

@@ -1,7 +1,7 @@
 //! Moves packets between quinn and one WebSocket, each as a binary message.
 //!
-//! A WebSocket lives while a dial or a link holds its stand-in. One that a peer has opened gets a
-//! little time and a few packets to become a link, or to ask its question.
+//! A WebSocket stays open while a dial or a link holds its mapped address. An inbound one is a
+//! "stranger" until it carries a link, and has a time limit and a message limit until then.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,28 +11,27 @@ use bytes::Bytes;
 use futures_util::{Sink, SinkExt, Stream, StreamExt};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-use super::super::carrier::{Carrier, Carriers, StandIn};
+use super::super::carrier::{Carrier, Carriers, MappedAddr};
 use crate::transport::limits::HalfOpen;
 use crate::transport::state::TransportState;
 use crate::transport::{Down, Link, Path};
 
-/// More than any packet has.
+/// The size limit of a message; larger than any QUIC packet.
 const MAX_MESSAGE: usize = 2_048;
-/// Most packets that wait for the connection. Further ones are lost, which slows QUIC down.
+/// The capacity of the send queue. Further packets are dropped, which QUIC treats as congestion.
 const MAX_WAITING: usize = 256;
-/// The time and the messages of a peer that has no link yet.
+/// The time limit and the message limit of a stranger.
 pub(super) const STRANGER_TIME: Duration = Duration::from_secs(10);
 pub(super) const STRANGER_MESSAGES: usize = 256;
-/// How often it is checked whether somebody uses the WebSocket, for a stranger and later.
-const LOOK_SOON: Duration = Duration::from_millis(100);
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long quinn may take for the last packets, which say why a link ends.
-const LAST_PACKETS: Duration = Duration::from_millis(100);
+/// How often to check whether the WebSocket is still in use.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time to let quinn send its last packets, which carry the close reason.
+const LINGER: Duration = Duration::from_millis(100);
 
 pub(super) fn limits() -> WebSocketConfig {
     WebSocketConfig::default()
@@ -50,8 +49,8 @@ struct Queue {
 
 impl Carrier for Queue {
     fn send(&self, packet: &[u8]) {
-        if let Ok(place) = self.packets.try_reserve() {
-            place.send(Bytes::copy_from_slice(packet));
+        if let Ok(permit) = self.packets.try_reserve() {
+            permit.send(Bytes::copy_from_slice(packet));
         }
     }
 
@@ -66,7 +65,7 @@ impl Carrier for Queue {
 
 /// One WebSocket as a carrier.
 pub(super) struct Pump {
-    pub(super) stand_in: Arc<StandIn>,
+    pub(super) mapped: Arc<MappedAddr>,
     packets: mpsc::Receiver<Bytes>,
     /// `None` for a node that is not a member yet.
     local: Option<Arc<TransportState>>,
@@ -79,29 +78,29 @@ impl Pump {
         local: Option<Arc<TransportState>>,
     ) -> Self {
         let (sender, packets) = mpsc::channel(MAX_WAITING);
-        Pump { stand_in: carriers.add(Queue { packets: sender, origin }), packets, local }
+        Pump { mapped: carriers.add(Queue { packets: sender, origin }), packets, local }
     }
 
-    /// Runs until the WebSocket breaks or is not used any more. `stranger` is the place that one
-    /// which a peer has opened takes until it carries a link.
+    /// Runs until the WebSocket breaks or is not used any more. `stranger` is the handshake permit
+    /// that an inbound WebSocket holds until it carries a link.
     pub(super) async fn run<S: AsyncRead + AsyncWrite + Unpin>(
         self,
         socket: WebSocketStream<S>,
         stranger: Option<HalfOpen>,
     ) {
-        let Pump { stand_in, mut packets, local } = self;
+        let Pump { mapped, mut packets, local } = self;
         let link = || {
             let links = local.as_ref()?.links.all();
-            links.into_iter().find(|link| link.addr_to_dial() == stand_in.addr())
+            links.into_iter().find(|link| link.addr_to_dial() == mapped.addr())
         };
         let (mut sink, stream) = socket.split();
         tokio::select! {
-            () = read(stream, &stand_in, stranger.is_some().then_some(&link)) => {}
+            () = read(stream, &mapped, stranger.is_some().then_some(&link)) => {}
             _ = write(&mut sink, &mut packets) => {}
-            () = until_unused(&stand_in, stranger, &link) => {}
+            () = until_unused(&mapped, stranger.zip(local.as_deref()), &link) => {}
         }
-        let _ = timeout(LAST_PACKETS, sink.close()).await;
-        sleep(LAST_PACKETS).await;
+        let _ = timeout(LINGER, sink.close()).await;
+        sleep(LINGER).await;
         // QUIC would notice only after its idle timeout.
         link().inspect(|link| link.end(Down::Lost));
     }
@@ -110,7 +109,7 @@ impl Pump {
 /// Returns when the peer has closed the WebSocket, or has broken its rules.
 async fn read(
     mut stream: impl Stream<Item = Result<Message, Error>> + Unpin,
-    stand_in: &StandIn,
+    mapped: &MappedAddr,
     mut link_of_stranger: Option<&impl Fn() -> Option<Link>>,
 ) {
     let mut messages = 0;
@@ -125,7 +124,7 @@ async fn read(
         }
         match message {
             // A slice would keep the whole read buffer.
-            Message::Binary(packet) => stand_in.receive(Bytes::copy_from_slice(&packet)),
+            Message::Binary(packet) => mapped.receive(Bytes::copy_from_slice(&packet)),
             Message::Ping(_) | Message::Pong(_) => {}
             Message::Text(_) | Message::Close(_) | Message::Frame(_) => return,
         }
@@ -147,22 +146,19 @@ async fn write(
 }
 
 async fn until_unused(
-    stand_in: &Arc<StandIn>,
-    stranger: Option<HalfOpen>,
+    mapped: &Arc<MappedAddr>,
+    stranger: Option<(HalfOpen, &TransportState)>,
     link: &impl Fn() -> Option<Link>,
 ) {
-    if let Some(_place) = stranger {
-        let deadline = Instant::now() + STRANGER_TIME;
-        while link().is_none() {
-            if Instant::now() >= deadline {
-                return;
-            }
-            sleep(LOOK_SOON).await;
+    if let Some((_half_open, local)) = stranger {
+        let linked = local.links.wait_for(link);
+        if timeout(STRANGER_TIME, linked).await.is_err() {
+            return;
         }
     }
     // Links and dials hold the other references.
-    while Arc::strong_count(stand_in) > 1 {
-        sleep(LOOK_EVERY).await;
+    while Arc::strong_count(mapped) > 1 {
+        sleep(IDLE_CHECK_INTERVAL).await;
     }
-    sleep(LAST_PACKETS).await;
+    sleep(LINGER).await;
 }

@@ -1,4 +1,5 @@
-//! What strangers can do at the TCP port of a node. `tests/tcp.rs` has the nodes that use it.
+//! Tests of unauthenticated clients at a node's TCP port. `crates/mesh/tests/tcp.rs` tests the
+//! nodes that use it.
 
 use futures_util::{SinkExt, StreamExt};
 use knhk_mesh_core::identity::{Keypair, MeshId};
@@ -15,19 +16,21 @@ use crate::transport::{Event, HandshakeLimits};
 
 const ON: TcpSettings = TcpSettings { is_on: true, listens: true, port: None, proxy: None };
 
+const LIMIT: Duration = Duration::from_secs(60);
+
 fn settings() -> Settings {
     Settings::new(Arc::new(Keypair::from_secret(&[1; 32])), MeshId([7; 32]), Profile::Normal)
 }
 
 fn node(settings: &Settings) -> (Quic, mpsc::Receiver<Event>) {
     // Another test may have the TCP port of that number.
-    let mut nodes = std::iter::repeat_with(|| {
+    let nodes = std::iter::repeat_with(|| {
         let (sender, events) = mpsc::channel(8);
         let quic = Quic::bind(settings.clone(), sender).unwrap();
         quic.open_tcp(&ON);
         (quic, events)
     });
-    nodes.find(|(quic, _)| quic.tcp_status().failures.is_empty()).unwrap()
+    nodes.take(100).find(|(quic, _)| quic.tcp_status().failures.is_empty()).unwrap()
 }
 
 async fn open(
@@ -37,10 +40,11 @@ async fn open(
 ) -> Option<WebSocketStream<TlsStream<TcpStream>>> {
     let addr = node.local_addr;
     let stream = TcpStream::connect(addr).await.unwrap();
-    let stream = tls::connector(false).unwrap().connect(addr.ip().into(), stream).await.ok()?;
+    let connecting = tls::connector(false).unwrap().connect(addr.ip().into(), stream);
+    let stream = timeout(LIMIT, connecting).await.unwrap().ok()?;
     let mut request = format!("wss://{addr}{path}").into_client_request().unwrap();
     origin.map(|origin| request.headers_mut().insert("origin", origin.parse().unwrap()));
-    Some(client_async(request, stream).await.ok()?.0)
+    Some(timeout(LIMIT, client_async(request, stream)).await.unwrap().ok()?.0)
 }
 
 #[tokio::test]
@@ -52,7 +56,7 @@ async fn web_pages_other_paths_and_plain_text_are_refused() {
     let mut plain = TcpStream::connect(node.local_addr).await.unwrap();
     plain.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let mut answer = Vec::new();
-    let _ = plain.read_to_end(&mut answer).await;
+    let _ = timeout(LIMIT, plain.read_to_end(&mut answer)).await.unwrap();
     assert!(!answer.starts_with(b"HTTP"));
 }
 
@@ -72,7 +76,7 @@ async fn a_stranger_is_cut_off_after_too_many_too_long_or_wrong_messages() {
 }
 
 #[tokio::test]
-async fn strangers_have_few_places_and_lose_them_with_time() {
+async fn strangers_are_limited_in_number_and_time() {
     let handshakes = HandshakeLimits { under_way: 2, ..HandshakeLimits::default() };
     let (node, _events) = node(&Settings { handshakes, ..settings() });
     let mut idle = open(&node, PATH, None).await.unwrap();
@@ -94,9 +98,9 @@ async fn only_addresses_at_which_a_member_can_be_are_dialled_and_each_once_at_a_
     for addr in ["169.254.0.7:9", "[::ffff:169.254.0.7]:9", "[fe80::7]:9", "239.0.0.1:9"] {
         assert!(!wide.may_dial(at(addr)), "{addr}");
     }
-    let place = |port| wide.begin(SocketAddr::from(([192, 0, 2, 1], port)));
-    let places = Vec::from_iter([1].into_iter().chain(1..1_000).filter_map(place));
-    assert_eq!(places.len(), connect::MAX_PLACES);
-    drop(places);
-    assert!(place(1).is_some());
+    let begin = |port| wide.begin(SocketAddr::from(([192, 0, 2, 1], port)));
+    let pending: Vec<_> = [1].into_iter().chain(1..1_000).filter_map(begin).collect();
+    assert_eq!(pending.len(), connect::MAX_PENDING_DIALS);
+    drop(pending);
+    assert!(begin(1).is_some());
 }

@@ -1,5 +1,5 @@
-//! The TLS around a WebSocket. Firewalls and proxies expect it, and it hides which mesh is spoken.
-//! It proves nothing: the QUIC inside checks both keys, as it does over UDP.
+//! The outer TLS of a WebSocket. Firewalls and proxies expect it, and it hides the mesh id. It
+//! authenticates nobody: the QUIC inside checks both keys, as it does over UDP.
 
 use std::io;
 use std::sync::Arc;
@@ -24,14 +24,16 @@ fn provider(aes_256_only: bool) -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// Shows a certificate with a new key, which says nothing about the node.
+/// Presents a self-signed certificate with a throwaway key, which reveals nothing about the node.
 pub(super) fn acceptor(aes_256_only: bool) -> io::Result<TlsAcceptor> {
     let key = KeyPair::generate().map_err(io::Error::other)?;
     let certificate = CertificateParams::default().self_signed(&key).map_err(io::Error::other)?;
     let key = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
     let mut config = ServerConfig::builder_with_provider(provider(aes_256_only))
         .with_protocol_versions(&[&TLS13])
-        .and_then(|it| it.with_no_client_auth().with_single_cert(vec![certificate.into()], key))
+        .and_then(|builder| {
+            builder.with_no_client_auth().with_single_cert(vec![certificate.into()], key)
+        })
         .map_err(io::Error::other)?;
     config.alpn_protocols = vec![HTTP.into()];
     config.send_tls13_tickets = 0;
