@@ -138,7 +138,8 @@ def contents(trial: Trial) -> None:
     need(all((source / name).is_file() for name in LICENCES), "the sdist lacks a licence")
     run(CARGO, "metadata", "--locked", "--format-version", "1", cwd=source / "rust")
     packed = [unpack(file, trial.work) for file in trial.dist.glob("*.crate")]
-    need(len(packed) == len(list(ROOT.glob("crates/*/Cargo.toml"))), "a crate is missing")
+    published = [it for it in ROOT.glob("crates/*/Cargo.toml") if it.parent.name != "testkit"]
+    need(len(packed) == len(published), "a crate is missing")
     for crate in [*packed, *source.glob("rust/crates/*")]:
         wanted = [*LICENCES, "README.md"]
         if "telemetry" in crate.name:

@@ -16,7 +16,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 CARGO = os.environ.get("CARGO", "cargo")
 PACKAGE = [CARGO, "package", "--locked", "--allow-dirty", "--workspace"]
-PACKAGE += ["--exclude", "knhk-mesh-fuzz"]
+PACKAGE += ["--exclude", "knhk-mesh-fuzz", "--exclude", "knhk-mesh-testkit"]
 COMPLETIONS = {
     "bash": "bash-completion/completions/knhk-mesh",
     "fish": "fish/vendor_completions.d/knhk-mesh.fish",

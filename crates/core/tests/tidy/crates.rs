@@ -6,7 +6,7 @@ use super::tree::Tree;
 use super::{Violation, found, holds};
 
 /// Each crate's folder, and the crates of this repository that it may depend on.
-const ARROWS: [(&str, &[&str]); 9] = [
+const ARROWS: [(&str, &[&str]); 10] = [
     ("core", &[]),
     ("base", &["knhk-mesh-core"]),
     ("net", &["knhk-mesh-base", "knhk-mesh-core"]),
@@ -25,7 +25,10 @@ const ARROWS: [(&str, &[&str]); 9] = [
             "knhk-mesh-telemetry",
         ],
     ),
+    ("testkit", &["knhk-mesh"]),
 ];
+/// The test harness, which mesh, gateway and cli may have as a dev-dependency.
+const TESTKIT: &str = "knhk-mesh-testkit";
 /// Crates with sockets, threads or the system's randomness: none is for core.
 const NOT_IN_CORE: [&str; 9] =
     ["tokio", "mio", "quinn", "rustls", "socket2", "rand", "getrandom", "rayon", "redb"];
@@ -63,7 +66,8 @@ fn arrows_point_one_way(tree: &Tree) -> Vec<Violation> {
             continue;
         };
         for (name, line, dev) in dependencies(manifest) {
-            if name.starts_with("knhk-mesh") && !allowed.contains(&name) {
+            let is_harness = dev && name == TESTKIT && matches!(folder, "mesh" | "gateway" | "cli");
+            if name.starts_with("knhk-mesh") && !is_harness && !allowed.contains(&name) {
                 let say = format!("{folder} depends on {name}; it may only on {allowed:?}");
                 out.push(Violation::new(&manifest.path, line, say));
             }
