@@ -1,10 +1,9 @@
 //! Open admission, and denials by the operator.
-use crate::common;
 
+use knhk_mesh_testkit::{InTime, await_members, eventually, on, on_loopback, over};
 use std::time::Duration;
 use tempfile::TempDir;
 
-use crate::common::{on, over};
 use knhk_mesh::admission::{AdmissionError, Denial};
 use knhk_mesh::config::Config;
 use knhk_mesh::identity::{Keypair, NodeId, Signer};
@@ -18,7 +17,7 @@ use knhk_mesh_core::time::WallMs;
 async fn open_admission_beyond_loopback_is_refused_before_anything_is_created() {
     let parent = TempDir::new().unwrap();
     let folder = parent.path().join("node");
-    let open = Mesh::builder().bind(([0, 0, 0, 0], 0)).data_dir(&folder);
+    let open = on_loopback().bind(([0, 0, 0, 0], 0)).data_dir(&folder);
     let refused = open.join().await.err().unwrap();
     assert!(matches!(refused, JoinError::Bind(BindError::OpenBeyondLoopback(_))), "{refused}");
     assert!(!folder.exists());
@@ -57,34 +56,34 @@ async fn a_denial_reaches_all_members_and_deletes_the_records_of_the_node() {
     let bob = with_operator(&net, 2, Some(&ada)).join().await.unwrap();
     let eve = with_operator(&net, 3, Some(&bob)).join().await.unwrap();
     for node in [&ada, &bob, &eve] {
-        common::eventually(|| async { node.status().await.unwrap().members == 3 }).await;
+        await_members(node, 3).await;
     }
     eve.set("by-eve", "1").await.unwrap();
     bob.set("by-bob", "2").await.unwrap();
-    common::eventually(|| async { ada.get("by-eve").await.unwrap().is_some() }).await;
+    eventually(|| async { ada.get("by-eve").await.unwrap().is_some() }).await;
     let mut watch = bob.watch("by-eve").await.unwrap();
     // When the denial is signed, only one side of the split has this record.
     let alone = ada.local_addr();
     net.cut([alone], false);
     eve.set("late", "3").await.unwrap();
-    common::eventually(|| async { bob.get("late").await.unwrap().is_some() }).await;
+    eventually(|| async { bob.get("late").await.unwrap().is_some() }).await;
     assert!(ada.deny(denial(&ada, eve.node_id())).await.unwrap());
     assert!(!ada.deny(denial(&ada, eve.node_id())).await.unwrap(), "known already");
     assert!(bob.denials().await.unwrap().is_empty());
     net.heal();
-    common::eventually(|| async { bob.denials().await.unwrap().len() == 1 }).await;
-    common::eventually(|| async { eve.status().await.unwrap().links == 0 }).await;
-    assert!(watch.next().await.is_some(), "watchers see that the record was deleted");
+    eventually(|| async { bob.denials().await.unwrap().len() == 1 }).await;
+    eventually(|| async { eve.status().await.unwrap().links == 0 }).await;
+    assert!(watch.next().in_time().await.is_some(), "watchers see that the record was deleted");
     for node in [&ada, &bob] {
-        common::eventually(|| async { node.status().await.unwrap().members == 2 }).await;
+        await_members(node, 2).await;
         assert_eq!(node.get("by-eve").await.unwrap(), None);
         assert_eq!(node.get("late").await.unwrap(), None);
         assert!(node.get("by-bob").await.unwrap().is_some());
     }
-    common::eventually(|| async { ada.digest().await == bob.digest().await }).await;
+    eventually(|| async { ada.digest().await == bob.digest().await }).await;
     // A new node gets the denial from its peers, so eve cannot link to it.
     let dan = with_operator(&net, 4, Some(&bob)).join().await.unwrap();
-    common::eventually(|| async { dan.denials().await.unwrap().len() == 1 }).await;
+    eventually(|| async { dan.denials().await.unwrap().len() == 1 }).await;
     dan.set("by-dan", "4").await.unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(eve.get("by-dan").await.unwrap(), None);
@@ -98,9 +97,9 @@ async fn a_forgotten_node_is_not_a_member_and_can_join_again() {
     let bob = with_operator(&net, 2, Some(&ada)).join().await.unwrap();
     let eve = with_operator(&net, 3, Some(&bob)).join().await.unwrap();
     let members = async |node: &Mesh| node.status().await.unwrap().members;
-    common::eventually(|| async { members(&ada).await == 3 && members(&bob).await == 3 }).await;
+    eventually(|| async { members(&ada).await == 3 && members(&bob).await == 3 }).await;
     eve.set("by-eve", "1").await.unwrap();
-    common::eventually(|| async { ada.get("by-eve").await.unwrap().is_some() }).await;
+    eventually(|| async { ada.get("by-eve").await.unwrap().is_some() }).await;
     let node = eve.node_id();
     let up_to = eve.status().await.unwrap().incarnation;
     eve.close().await;
@@ -108,19 +107,19 @@ async fn a_forgotten_node_is_not_a_member_and_can_join_again() {
     let forget = Denial::up_to(&operator, &ada.mesh_id(), node, up_to, WallMs(5));
     assert!(ada.deny(forget.clone()).await.unwrap());
     for mesh in [&ada, &bob] {
-        common::eventually(|| async { members(mesh).await == 2 }).await;
+        eventually(|| async { members(mesh).await == 2 }).await;
         assert_eq!(mesh.get("by-eve").await.unwrap(), None);
         assert_eq!(mesh.denials().await.unwrap(), std::slice::from_ref(&forget));
     }
     let eve = with_operator(&net, 3, Some(&bob)).join().await.unwrap();
     eve.set("by-eve", "2").await.unwrap();
-    common::eventually(|| async { ada.get("by-eve").await.unwrap().is_some() }).await;
-    common::eventually(|| async { members(&ada).await == 3 }).await;
+    eventually(|| async { ada.get("by-eve").await.unwrap().is_some() }).await;
+    eventually(|| async { members(&ada).await == 3 }).await;
     assert!(eve.status().await.unwrap().incarnation > up_to);
     // A purge deletes the records of the node.
     eve.purge().await;
-    common::eventually(|| async { bob.get("by-eve").await.unwrap().is_none() }).await;
-    common::eventually(|| async { members(&bob).await == 2 }).await;
+    eventually(|| async { bob.get("by-eve").await.unwrap().is_none() }).await;
+    eventually(|| async { members(&bob).await == 2 }).await;
     // A denial for ever replaces one up to an incarnation.
     assert!(bob.deny(Denial::sign(&operator, &ada.mesh_id(), node, WallMs(6))).await.unwrap());
     assert!(!bob.deny(forget).await.unwrap());
@@ -155,6 +154,6 @@ async fn a_joiner_gets_more_records_of_a_lone_founder_than_one_repair_carries() 
         }
         let invitation = ada.invite(Default::default()).await.unwrap();
         let bob = over(&net, 2 * seed + 2).invitation(invitation).join().await.unwrap();
-        common::eventually(|| async { bob.list("k/").await.unwrap().len() == 1_500 }).await;
+        eventually(|| async { bob.list("k/").await.unwrap().len() == 1_500 }).await;
     }
 }

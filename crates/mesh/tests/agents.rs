@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::config::{Config, Level};
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::{Agent, AgentError, AgentState, Filter, Mesh};
-
-use crate::common::{eventually, on, swarm};
+use knhk_mesh_testkit::{InTime, eventually, on, swarm, virtual_clock};
 
 fn in_state(state: AgentState) -> Filter {
     Filter { state: Some(state), ..Filter::default() }
@@ -26,7 +24,7 @@ async fn few_agents_are_found_in_the_index_and_their_addresses_work() {
     assert_eq!((found.asked, &found.agents[0].agent.note[..]), (0, "for a review"));
     // All three nodes have the same name.
     nodes[1].send(&found.agents[0].address, "done").await.unwrap();
-    assert_eq!(eve.inbox().next().await.unwrap().payload, "done");
+    assert_eq!(eve.inbox().next().in_time().await.unwrap().payload, "done");
     drop(eve);
     eventually(|| async { count(AgentState::Gone).await == 1 }).await;
     assert_eq!(nodes[1].find(Filter::default()).await.unwrap().total, 0);
@@ -57,7 +55,7 @@ async fn only_nodes_whose_counts_match_are_asked_and_no_more_than_needed() {
 #[tokio::test(start_paused = true)]
 async fn totals_survive_new_coordinators_and_end_with_the_last_agent() {
     let hub = MemoryHub::new();
-    let clock = WallClock::virtual_from(WallMs(1_800_000_000_000));
+    let clock = virtual_clock();
     let first = on(&hub, 0).clock(clock.clone()).join().await.unwrap();
     first.init_leaders(None).await.unwrap();
     let agents = ["a", "b"].map(|name| first.attach(Agent::new(name, &[])).unwrap());

@@ -3,17 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use knhk_mesh::admission::Grant;
-use knhk_mesh::clock::{WallClock, WallMs};
+use knhk_mesh::clock::WallClock;
 use knhk_mesh::leaders::ClaimState;
 use knhk_mesh::status::Phase;
 use knhk_mesh::storage::backup::{self, Keys, RestoreError, Trust};
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{ClaimError, Mesh, MeshBuilder, WriteError};
+use knhk_mesh_testkit::{agree, eventually, invited, over, problem_names, started, virtual_clock};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
-
-use crate::common::{agree, eventually, over, started};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -27,7 +25,7 @@ struct Site {
 impl Site {
     fn new() -> Self {
         let root = TempDir::new().unwrap();
-        let clock = WallClock::virtual_from(WallMs(1_800_000_000_000));
+        let clock = virtual_clock();
         Site { root, net: Network::in_memory(1), clock }
     }
 
@@ -43,8 +41,7 @@ impl Site {
     /// A founder, which is the only voter, and a member.
     async fn two(&self) -> [Mesh; 2] {
         let ada = started(self.node(1, "ada").found().join().await.unwrap()).await;
-        let invitation = ada.invite(Grant::default()).await.unwrap();
-        let bob = started(self.node(2, "bob").invitation(invitation).join().await.unwrap()).await;
+        let bob = started(invited(self.node(2, "bob"), &ada).await).await;
         agree(&[ada.clone(), bob.clone()]).await;
         [ada, bob]
     }
@@ -67,10 +64,6 @@ async fn finish(node: &Mesh, name: &str) -> u64 {
 async fn is_done(node: &Mesh, name: &str) -> bool {
     let all = node.claims(name).await.unwrap_or_default();
     all.iter().any(|claim| claim.state == ClaimState::Done)
-}
-
-async fn problems(node: &Mesh) -> Vec<&'static str> {
-    node.health().await.unwrap().problems.iter().map(knhk_mesh::Problem::name).collect()
 }
 
 fn holds(file: &Path, text: &[u8]) -> bool {
@@ -103,7 +96,7 @@ async fn one_backup_brings_back_all_results_and_done_tasks_and_no_fence_twice() 
         assert_eq!(ada.get("result").await.unwrap().unwrap().value, "of bob");
         sleep(Duration::from_secs(20)).await;
         assert_eq!(ada.status().await.unwrap().phase, Phase::Recovering);
-        assert_eq!(problems(&ada).await, ["restored"]);
+        assert_eq!(problem_names(&ada).await, ["restored"]);
         ada.recover_leaders(None).await.unwrap();
         ada.set("works", "again").await.unwrap();
         let fence = finish(&ada, "new").await;
@@ -111,7 +104,7 @@ async fn one_backup_brings_back_all_results_and_done_tasks_and_no_fence_twice() 
         last = fence;
         assert!(matches!(ada.claim("before", HOUR).await, Err(ClaimError::Taken(_))));
         eventually(|| async { !site.path(folder).join("restored").exists() }).await;
-        assert!(!problems(&ada).await.contains(&"restored"));
+        assert!(!problem_names(&ada).await.contains(&"restored"));
         ada.close().await;
     }
 }
@@ -148,10 +141,10 @@ async fn members_send_the_operator_to_the_restored_voter_and_not_to_themselves()
     drop(ada);
     sleep(Duration::from_secs(5)).await;
     let ada = site.restored(1, "file", "again").await;
-    eventually(|| async { problems(&bob).await == ["copied_folder"] }).await;
+    eventually(|| async { problem_names(&bob).await == ["copied_folder"] }).await;
     let advice = bob.health().await.unwrap().problems[0].to_string();
     assert!(advice.contains("recover --yes` on ") && !advice.contains("this node"), "{advice}");
-    eventually(|| async { problems(&ada).await == ["restored"] }).await;
+    eventually(|| async { problem_names(&ada).await == ["restored"] }).await;
     ada.recover_leaders(None).await.unwrap();
     eventually(|| is_done(&bob, "before")).await;
 }
@@ -168,7 +161,7 @@ async fn a_member_that_is_restored_beside_its_leader_needs_no_command() {
     bob.incr("n", 1).await.unwrap();
     assert_eq!(bob.counter("n").await.unwrap(), Some(3));
     assert_eq!(finish(&bob, "task").await, 1);
-    eventually(|| async { problems(&bob).await.is_empty() }).await;
+    eventually(|| async { problem_names(&bob).await.is_empty() }).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -237,7 +230,7 @@ async fn a_clone_and_its_original_lose_no_write_that_they_acknowledged() {
         sleep(Duration::from_millis(200)).await;
     }
     eventually(|| async { !bob.is_yielding().await }).await;
-    assert_eq!(problems(&bob).await.first(), Some(&"key_in_use"));
+    assert_eq!(problem_names(&bob).await.first(), Some(&"key_in_use"));
     agree(&[ada.clone(), clone]).await;
     for key in acknowledged {
         assert!(ada.get(&key).await.unwrap().is_some(), "{key} is lost");

@@ -6,18 +6,16 @@ use knhk_mesh::admission::{AdmissionError, Grant, InvitationRefused};
 use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{JoinError, MailState, Mesh, MeshBuilder};
+use knhk_mesh_testkit::{START, agree, eventually, invited, over, started};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use crate::common::{agree, eventually, over, started};
-
-const NOW: WallMs = WallMs(1_800_000_000_000);
 const HOUR: i64 = 3_600_000;
 const DAY: i64 = 24 * HOUR;
 const ERRORS: [i64; 5] = [HOUR / 6, 2 * HOUR, -2 * HOUR, 800 * DAY, -800 * DAY];
 
 fn off_by(error: i64) -> WallMs {
-    WallMs(NOW.0.saturating_add_signed(error))
+    WallMs(START.0.saturating_add_signed(error))
 }
 
 fn node(net: &Network, number: u8, clock: &WallClock) -> MeshBuilder {
@@ -26,8 +24,7 @@ fn node(net: &Network, number: u8, clock: &WallClock) -> MeshBuilder {
 }
 
 async fn joined(node: MeshBuilder, by: &Mesh) -> Mesh {
-    let node = node.invitation(by.invite(Grant::default()).await.unwrap());
-    let node = started(node.join().await.unwrap()).await;
+    let node = started(invited(node, by).await).await;
     agree(&[node.clone(), by.clone()]).await;
     node
 }
@@ -64,8 +61,8 @@ async fn work_again(ada: &Mesh, bob: &Mesh) {
 async fn a_node_that_starts_with_a_wrong_clock_is_told_and_works_when_it_is_set() {
     for error in ERRORS {
         let (net, folder) = (Network::in_memory(1), TempDir::new().unwrap());
-        let clock = WallClock::manual(NOW);
-        let ada = node(&net, 1, &WallClock::manual(NOW)).found().join().await.unwrap();
+        let clock = WallClock::manual(START);
+        let ada = node(&net, 1, &WallClock::manual(START)).found().join().await.unwrap();
         joined(node(&net, 2, &clock).data_dir(folder.path()), &ada).await.close().await;
         clock.set(off_by(error));
         let bob =
@@ -74,7 +71,7 @@ async fn a_node_that_starts_with_a_wrong_clock_is_told_and_works_when_it_is_set(
         assert!(only_problem(&bob, "wrong_clock").await.contains(side), "{error}");
         let named = only_problem(&ada, "peer_clock").await;
         assert!(named.contains("bob") && named.contains(side), "{named}");
-        clock.set(NOW);
+        clock.set(START);
         work_again(&ada, &bob).await;
         bob.close().await;
     }
@@ -84,13 +81,13 @@ async fn a_node_that_starts_with_a_wrong_clock_is_told_and_works_when_it_is_set(
 async fn a_clock_that_jumps_while_the_node_runs_is_told_and_needs_no_restart() {
     for error in ERRORS {
         let net = Network::in_memory(1);
-        let clock = WallClock::manual(NOW);
-        let ada = node(&net, 1, &WallClock::manual(NOW)).found().join().await.unwrap();
+        let clock = WallClock::manual(START);
+        let ada = node(&net, 1, &WallClock::manual(START)).found().join().await.unwrap();
         let bob = joined(node(&net, 2, &clock), &ada).await;
         clock.set(off_by(error));
         only_problem(&bob, "wrong_clock").await;
         only_problem(&ada, "peer_clock").await;
-        clock.set(NOW);
+        clock.set(START);
         work_again(&ada, &bob).await;
     }
 }
@@ -98,12 +95,12 @@ async fn a_clock_that_jumps_while_the_node_runs_is_told_and_needs_no_restart() {
 #[tokio::test(start_paused = true)]
 async fn joining_with_a_wrong_clock_says_so_and_does_not_use_the_invitation_up() {
     let net = Network::in_memory(1);
-    let ada = node(&net, 1, &WallClock::manual(NOW)).found().join().await.unwrap();
+    let ada = node(&net, 1, &WallClock::manual(START)).found().join().await.unwrap();
     let invitation = ada.invite(Grant { uses: Some(1), ..Grant::default() }).await.unwrap();
     let join = |error| {
         node(&net, 2, &WallClock::manual(off_by(error))).invitation(invitation.clone()).join()
     };
-    for error in [2 * HOUR, -2 * HOUR, 30 * HOUR, 800 * DAY, -(NOW.0 as i64)] {
+    for error in [2 * HOUR, -2 * HOUR, 30 * HOUR, 800 * DAY, -(START.0 as i64)] {
         let Err(JoinError::Admission(AdmissionError::Invitation(why))) = join(error).await else {
             panic!("{error}: it is not the invitation that fails");
         };
@@ -131,7 +128,7 @@ async fn an_invitation_from_a_clock_that_was_ahead_lasts_no_longer_than_it_shoul
 #[tokio::test(start_paused = true)]
 async fn mail_outlasts_a_clock_that_is_years_ahead() {
     let (net, folder) = (Network::in_memory(1), TempDir::new().unwrap());
-    let clock = WallClock::manual(NOW);
+    let clock = WallClock::manual(START);
     let ada = node(&net, 1, &clock).found().join().await.unwrap();
     let bob = joined(node(&net, 2, &clock).data_dir(folder.path()), &ada).await;
     bob.close().await;
@@ -144,7 +141,7 @@ async fn mail_outlasts_a_clock_that_is_years_ahead() {
 #[tokio::test(start_paused = true)]
 async fn a_node_whose_pass_has_ended_is_told_and_joins_again_with_its_data() {
     let (net, folder) = (Network::in_memory(1), TempDir::new().unwrap());
-    let clock = WallClock::manual(NOW);
+    let clock = WallClock::manual(START);
     let ada = node(&net, 1, &clock).found().join().await.unwrap();
     let again = || node(&net, 2, &clock).data_dir(folder.path());
     let bob = joined(again(), &ada).await;

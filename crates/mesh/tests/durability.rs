@@ -1,8 +1,8 @@
 //! Lost, outdated, damaged and inaccessible stores, and seeds that restart.
 
+use knhk_mesh_testkit::{agree, await_members, eventually, on, over};
 use tempfile::TempDir;
 
-use crate::common::{agree, eventually, on, over};
 use knhk_mesh::identity::{Keypair, Signer};
 use knhk_mesh::key_file;
 use knhk_mesh::storage::backup::{BackupError, Trust, restore};
@@ -17,10 +17,6 @@ fn durable(hub: &MemoryHub, random: u64, folder: &TempDir, seeds: &[&Mesh]) -> M
     on(hub, random).data_dir(folder.path()).seeds(seeds.iter().map(|mesh| mesh.local_addr()))
 }
 
-async fn members(node: &Mesh, wanted: usize) {
-    eventually(|| async { node.status().await.unwrap().members == wanted }).await;
-}
-
 #[tokio::test]
 async fn a_node_restored_from_a_backup_gets_newer_records_from_its_peers() {
     let hub = MemoryHub::new();
@@ -32,7 +28,7 @@ async fn a_node_restored_from_a_backup_gets_newer_records_from_its_peers() {
     let bob = peer(2).await.unwrap();
     // With three seeds nobody waits for more of them.
     let others = [peer(5).await.unwrap(), peer(6).await.unwrap()];
-    members(&ada, 4).await;
+    await_members(&ada, 4).await;
     ada.incr("n", 3).await.unwrap();
     ada.set("k", "monday").await.unwrap();
     assert_eq!(ada.storage().await.unwrap(), Health::Good);
@@ -64,7 +60,7 @@ async fn a_node_restored_from_a_backup_gets_newer_records_from_its_peers() {
     bob.close().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_without_a_folder_has_nothing_to_back_up() {
     let node = on(&MemoryHub::new(), 1).join().await.unwrap();
     assert_eq!(node.storage().await.unwrap(), Health::Memory);
@@ -126,7 +122,7 @@ async fn a_seed_that_left_or_crashed_is_dialled_again() {
         let bob = over(&net, 2).seed(addr).join().await.unwrap();
         let eve = over(&net, 3).seed(addr).join().await.unwrap();
         for node in [&seed, &bob, &eve] {
-            members(node, 3).await;
+            await_members(node, 3).await;
         }
         if vanishes {
             // The other nodes do not get its goodbye, and its links end by timeout.
@@ -143,7 +139,7 @@ async fn a_seed_that_left_or_crashed_is_dialled_again() {
         let seed = seed.join().await.unwrap();
         assert_eq!(seed.local_addr(), addr);
         for node in [&seed, &bob, &eve] {
-            members(node, 3).await;
+            await_members(node, 3).await;
         }
         bob.set("k", "v").await.unwrap();
         eventually(|| async { seed.get("k").await.unwrap().is_some() }).await;
@@ -153,7 +149,7 @@ async fn a_seed_that_left_or_crashed_is_dialled_again() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn handles_of_agents_share_the_state_of_their_node() {
     let node = on(&MemoryHub::new(), 1).join().await.unwrap();
     let third = node.named("third");

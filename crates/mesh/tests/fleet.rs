@@ -12,12 +12,10 @@ use knhk_mesh::leaders::ClaimState;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{ClaimError, JoinError, Mesh, key_file};
 use knhk_mesh_core::node::Phase;
+use knhk_mesh_testkit::{MINUTE, eventually, over};
 use tokio::time::sleep;
 
-use crate::common::{eventually, over};
-
 const HOUR: Duration = Duration::from_secs(3_600);
-const MINUTE: Duration = Duration::from_secs(60);
 
 /// Three lasting nodes without disks, so each start is one after a lost disk.
 struct Fleet {

@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::{Agent, Consumer, FindError, MailState, Mesh, SendError};
+use knhk_mesh_testkit::{InTime, agree, eventually, on, swarm};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-
-use crate::common::{agree, eventually, on, swarm};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -28,7 +27,7 @@ async fn each_message_is_lent_to_one_consumer_and_to_the_next_if_that_one_ends()
         node.send("ada", text).await.unwrap();
     }
     assert_eq!(within_a_second(&mut first).await.unwrap(), "a");
-    let b = second.next().await.unwrap();
+    let b = second.next().in_time().await.unwrap();
     assert_eq!(within_a_second(&mut first).await.unwrap(), "c");
     assert!(tokio::time::timeout(SECOND, second.next()).await.is_err(), "it has no room");
     drop(first);
@@ -51,8 +50,8 @@ async fn readers_that_give_up_waiting_or_end_lose_no_message() {
         readers.spawn(async move {
             let (mut got, end) = (Vec::new(), Instant::now() + number * SECOND / 10);
             while Instant::now() < end {
-                let patience = Duration::from_millis(number.into());
-                got.extend(tokio::time::timeout(patience, inbox.next()).await.map(Result::unwrap));
+                let limit = Duration::from_millis(number.into());
+                got.extend(tokio::time::timeout(limit, inbox.next()).await.map(Result::unwrap));
             }
             got
         });
@@ -146,7 +145,7 @@ async fn a_name_means_a_node_or_else_the_one_agent_that_has_it() {
     means(&ada, "eve", &bob, "eve").await;
     means(&ada, "cy", &cy, "").await;
     ada.send("eve", "hello").await.unwrap();
-    assert_eq!(eve.inbox().next().await.unwrap().payload, "hello");
+    assert_eq!(eve.inbox().next().in_time().await.unwrap().payload, "hello");
     let _reader = cy.named("reader").inbox();
     means(&ada, "reader", &cy, "reader").await;
 

@@ -1,10 +1,10 @@
 //! Founding a mesh, invitations, and the passes that nodes get for them.
 
+use knhk_mesh_testkit::{START, await_members, eventually, invited, over, started};
 use std::path::Path;
 use std::time::Duration;
 use tempfile::TempDir;
 
-use crate::common::{eventually, over, started};
 use knhk_mesh::admission::{
     AdmissionError, Denial, Grant, Invitation, InvitationRefused, InviteError, Membership,
 };
@@ -13,7 +13,6 @@ use knhk_mesh::identity::NodeId;
 use knhk_mesh::transport::quic::faults::{Conditions, Network};
 use knhk_mesh::{JoinError, Mesh, MeshBuilder, key_file};
 
-const BEGIN: WallMs = WallMs(1_800_000_000_000);
 const DAY: u64 = 24 * 3_600 * 1_000;
 
 fn for_one() -> Grant {
@@ -23,11 +22,6 @@ fn for_one() -> Grant {
 /// Node `number` with its data folder.
 fn at(net: &Network, number: u64, folder: &TempDir) -> MeshBuilder {
     over(net, number).data_dir(folder.path())
-}
-
-async fn invited(node: MeshBuilder, by: &Mesh) -> Mesh {
-    let invitation = by.invite(Grant::default()).await.unwrap();
-    node.invitation(invitation).join().await.unwrap()
 }
 
 fn refusal(joined: Result<Mesh, JoinError>) -> InvitationRefused {
@@ -57,7 +51,7 @@ async fn nodes_join_with_one_line_each_and_start_again_without_any_setting() {
         nodes.push(node);
     }
     for node in &nodes {
-        eventually(|| async { members(node).await == 3 }).await;
+        await_members(node, 3).await;
     }
     let before = nodes.iter().map(Mesh::node_id).collect::<Vec<_>>();
     let mesh = nodes[0].mesh_id();
@@ -73,7 +67,7 @@ async fn nodes_join_with_one_line_each_and_start_again_without_any_setting() {
     assert_eq!(nodes.iter().map(Mesh::node_id).collect::<Vec<_>>(), before);
     for node in &nodes {
         assert_eq!(node.mesh_id(), mesh);
-        eventually(|| async { members(node).await == 3 }).await;
+        await_members(node, 3).await;
     }
 }
 
@@ -123,7 +117,7 @@ async fn an_invitation_for_one_admits_one_of_two_that_redeem_it_at_once_through_
     let net = Network::in_memory(2);
     let ada = over(&net, 1).found().join().await.unwrap();
     let bob = invited(over(&net, 2), &ada).await;
-    eventually(|| async { members(&bob).await == 2 }).await;
+    await_members(&bob, 2).await;
     for round in 0..4 {
         let invitation = ada.invite(for_one()).await.unwrap();
         let through_bob = Invitation { addresses: vec![bob.local_addr()], ..invitation.clone() };
@@ -161,29 +155,29 @@ async fn a_node_that_lost_its_pass_gets_it_again_and_nobody_else_does_also_after
     assert!(matches!(cat.invite(may_invite).await, Err(InviteError::NoOperatorKey)));
     let dan = invited(over(&net, 5), &cat).await;
     assert_eq!(dan.status().await.unwrap().region, "eu", "an inviter admits to its own region");
-    eventually(|| async { members(&ada).await == 4 }).await;
+    await_members(&ada, 4).await;
     eventually(|| async { ada.inviters().await.unwrap().len() == 2 }).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_invitation_that_cannot_be_used_is_refused_with_the_reason() {
     let net = Network::in_memory(4);
-    let clock = WallClock::manual(BEGIN);
+    let clock = WallClock::manual(START);
     let ada = over(&net, 1).clock(clock.clone()).found().join().await.unwrap();
     let bob = invited(over(&net, 2).clock(clock.clone()), &ada).await;
-    eventually(|| async { members(&bob).await == 2 }).await;
+    await_members(&bob, 2).await;
     let hour = Grant { within: Duration::from_secs(3_600), ..Grant::default() };
     let invitation = ada.invite(hour).await.unwrap();
     let join = |invitation: Invitation| over(&net, 3).clock(clock.clone()).invitation(invitation);
 
     let guessed = Invitation { secret: [1; 16], ..invitation.clone() };
     assert_eq!(refusal(join(guessed).join().await), InvitationRefused::Ended);
-    let longer = Invitation { until: WallMs(BEGIN.0 + 9 * DAY), ..invitation.clone() };
-    clock.set(WallMs(BEGIN.0 + 3_600_000));
+    let longer = Invitation { until: WallMs(START.0 + 9 * DAY), ..invitation.clone() };
+    clock.set(WallMs(START.0 + 3_600_000));
     for ended in [invitation.clone(), longer] {
         assert_eq!(refusal(join(ended).join().await), InvitationRefused::Ended);
     }
-    clock.set(BEGIN);
+    clock.set(START);
 
     let other = over(&net, 4).clock(clock.clone()).found().join().await.unwrap();
     let elsewhere = Invitation { addresses: vec![other.local_addr()], ..invitation.clone() };
@@ -204,7 +198,7 @@ async fn an_invitation_that_cannot_be_used_is_refused_with_the_reason() {
 #[tokio::test(start_paused = true)]
 async fn passes_are_renewed_by_any_inviter_and_end_without_one() {
     let net = Network::in_memory(5);
-    let clock = WallClock::manual(BEGIN);
+    let clock = WallClock::manual(START);
     let [of_ada, of_bob] = [(); 2].map(|()| TempDir::new().unwrap());
     let node = |number, folder: &TempDir| at(&net, number, folder).clock(clock.clone());
     let ada = node(1, &of_ada).found().join().await.unwrap();
@@ -214,18 +208,18 @@ async fn passes_are_renewed_by_any_inviter_and_end_without_one() {
     let invitation = ada.invite(Grant::default()).await.unwrap();
     let bob = node(2, &of_bob).invitation(invitation).join().await.unwrap();
     let until = || Membership::read(of_bob.path()).unwrap().unwrap().pass.terms().until;
-    assert_eq!(until(), WallMs(BEGIN.0 + 90 * DAY));
-    eventually(|| async { members(&bob).await == 3 }).await;
+    assert_eq!(until(), WallMs(START.0 + 90 * DAY));
+    await_members(&bob, 3).await;
     // The founder is gone for good, and another inviter renews the pass.
     ada.close().await;
-    clock.set(WallMs(BEGIN.0 + 46 * DAY));
-    eventually(|| async { until() == WallMs(BEGIN.0 + 136 * DAY) }).await;
-    clock.set(WallMs(BEGIN.0 + 91 * DAY));
+    clock.set(WallMs(START.0 + 46 * DAY));
+    eventually(|| async { until() == WallMs(START.0 + 136 * DAY) }).await;
+    clock.set(WallMs(START.0 + 91 * DAY));
     bob.set("late", "1").await.unwrap();
     eventually(|| async { cat.get("late").await.unwrap().is_some() }).await;
     // Away for too long.
     bob.close().await;
-    clock.set(WallMs(BEGIN.0 + 400 * DAY));
+    clock.set(WallMs(START.0 + 400 * DAY));
     let late = node(2, &of_bob).seed(cat.local_addr()).join().await.err().unwrap().to_string();
     assert!(late.contains("new invitation"), "{late}");
     let again = cat.invite(Grant::default()).await.unwrap();
@@ -279,7 +273,7 @@ async fn a_removed_node_stays_outside_and_so_do_those_that_it_invited() {
 #[tokio::test(start_paused = true)]
 async fn a_renewed_pass_still_depends_on_who_invited_the_node() {
     let net = Network::in_memory(8);
-    let clock = WallClock::manual(BEGIN);
+    let clock = WallClock::manual(START);
     let [of_ada, of_friend] = [(); 2].map(|()| TempDir::new().unwrap());
     let ada = at(&net, 1, &of_ada).clock(clock.clone()).found().join().await.unwrap();
     let grant = Grant { inviter: true, ..Grant::default() };
@@ -288,13 +282,13 @@ async fn a_renewed_pass_still_depends_on_who_invited_the_node() {
     let friend = invited(at(&net, 3, &of_friend).clock(clock.clone()), &eve).await;
     eventually(|| async { members(&ada).await == 3 && members(&friend).await == 3 }).await;
     eve.close().await;
-    clock.set(WallMs(BEGIN.0 + 46 * DAY));
+    clock.set(WallMs(START.0 + 46 * DAY));
     let pass = || Membership::read(of_friend.path()).unwrap().unwrap().pass;
     eventually(|| async { pass().inviter().is_none() }).await;
     let operator = key_file::load(&of_ada.path().join("operator.key")).unwrap();
     let denial = Denial::sign(&operator, &ada.mesh_id(), eve.node_id(), WallMs(1));
     assert!(ada.deny(denial).await.unwrap());
-    eventually(|| async { members(&ada).await == 1 }).await;
+    await_members(&ada, 1).await;
     eventually(|| async { friend.status().await.unwrap().links == 0 }).await;
 }
 

@@ -5,16 +5,15 @@ use knhk_mesh::config::{Config, Detect, Mode};
 use knhk_mesh::identity::Keypair;
 use knhk_mesh::{FindError, JoinError, LeaveError, Mesh, MeshBuilder, NotRetired, RetireError};
 use knhk_mesh::{Problem, WriteError};
+use knhk_mesh_testkit::{InTime, eventually, on_loopback};
 use tempfile::TempDir;
 
-use crate::common::eventually;
-
 async fn founder() -> Mesh {
-    Mesh::builder().name("ada").found().join().await.unwrap()
+    on_loopback().name("ada").found().join().await.unwrap()
 }
 
-async fn invited(by: &Mesh, name: &str) -> MeshBuilder {
-    Mesh::builder().name(name).invitation(by.invite(Grant::default()).await.unwrap())
+async fn with_invitation(by: &Mesh, name: &str) -> MeshBuilder {
+    on_loopback().name(name).invitation(by.invite(Grant::default()).await.unwrap())
 }
 
 async fn knows(node: &Mesh, others: usize) {
@@ -29,8 +28,8 @@ async fn knows(node: &Mesh, others: usize) {
 async fn a_node_that_leaves_hands_its_records_and_its_mail_for_an_absent_member_to_another() {
     let folder = TempDir::new().unwrap();
     let ada = founder().await;
-    let bob = invited(&ada, "bob").await.data_dir(folder.path()).join().await.unwrap();
-    let job = invited(&ada, "job").await.join().await.unwrap();
+    let bob = with_invitation(&ada, "bob").await.data_dir(folder.path()).join().await.unwrap();
+    let job = with_invitation(&ada, "job").await.join().await.unwrap();
     knows(&job, 2).await;
     bob.close().await;
     eventually(|| async { job.links().await.unwrap().len() == 1 }).await;
@@ -45,13 +44,13 @@ async fn a_node_that_leaves_hands_its_records_and_its_mail_for_an_absent_member_
     assert_eq!((handover.records, handover.mail_forwarded), (301, 300));
     assert!(job.has_left() && ada.region().get("near").await.unwrap().is_some());
     assert_eq!(ada.records_of(job.node_id()).await.unwrap(), 301);
-    assert_eq!(ada.inbox().next().await.unwrap().payload, "goodbye");
+    assert_eq!(ada.inbox().next().in_time().await.unwrap().payload, "goodbye");
     knows(&ada, 1).await;
 
-    let bob = Mesh::builder().name("bob").data_dir(folder.path()).join().await.unwrap();
+    let bob = on_loopback().name("bob").data_dir(folder.path()).join().await.unwrap();
     let mut inbox = bob.named("coder").inbox();
     for i in 0..300 {
-        let letter = inbox.next().await.unwrap();
+        let letter = inbox.next().in_time().await.unwrap();
         assert_eq!((letter.sender, &*letter.sender_agent), (job.node_id(), "ci"));
         assert_eq!(letter.payload, format!("report {i}"));
     }
@@ -61,7 +60,7 @@ async fn a_node_that_leaves_hands_its_records_and_its_mail_for_an_absent_member_
 #[tokio::test]
 async fn a_node_stays_if_something_would_be_lost_unless_it_is_forced() {
     let ada = founder().await;
-    let bob = invited(&ada, "bob").await.join().await.unwrap();
+    let bob = with_invitation(&ada, "bob").await.join().await.unwrap();
     ada.vanish().await;
     eventually(|| async { bob.links().await.unwrap().is_empty() }).await;
     bob.set("result", "42").await.unwrap();
@@ -77,7 +76,7 @@ async fn a_node_stays_if_something_would_be_lost_unless_it_is_forced() {
 #[tokio::test]
 async fn retiring_an_absent_member_frees_its_name_and_returns_its_mail() {
     let ada = founder().await;
-    let old = invited(&ada, "bob").await.join().await.unwrap();
+    let old = with_invitation(&ada, "bob").await.join().await.unwrap();
     old.set("result", "42").await.unwrap();
     eventually(|| async { ada.get("result").await.unwrap().is_some() }).await;
     for here in [&ada, &old] {
@@ -85,7 +84,7 @@ async fn retiring_an_absent_member_frees_its_name_and_returns_its_mail() {
     }
     old.close().await;
     ada.named("lead").send("coder@bob", "a secret").await.unwrap();
-    let new = invited(&ada, "bob").await.join().await.unwrap();
+    let new = with_invitation(&ada, "bob").await.join().await.unwrap();
     knows(&ada, 2).await;
     assert!(matches!(ada.find_node("bob").await, Err(FindError::Ambiguous { .. })));
     eventually(|| async { ada.absent_namesakes("bob").await.unwrap().len() == 1 }).await;
@@ -98,10 +97,10 @@ async fn retiring_an_absent_member_frees_its_name_and_returns_its_mail() {
     assert_eq!(ada.retire(old.node_id(), None).await, Ok(true));
     assert_eq!(ada.retire(old.node_id(), None).await, Ok(false));
     assert_eq!(ada.has_lost_majority().await, Ok(false));
-    let notice = ada.named("lead").inbox().next().await.unwrap().payload;
+    let notice = ada.named("lead").inbox().next().in_time().await.unwrap().payload;
     assert!(notice.starts_with(b"Not delivered") && notice.ends_with(b"a secret"));
     ada.send("coder@bob", "welcome").await.unwrap();
-    assert_eq!(new.named("coder").inbox().next().await.unwrap().payload, "welcome");
+    assert_eq!(new.named("coder").inbox().next().in_time().await.unwrap().payload, "welcome");
     knows(&new, 1).await;
     assert!(new.get("result").await.unwrap().is_some());
 }
@@ -109,7 +108,7 @@ async fn retiring_an_absent_member_frees_its_name_and_returns_its_mail() {
 #[tokio::test]
 async fn the_member_that_stays_when_the_founder_leaves_has_its_claims_and_no_problem() {
     let ada = founder().await;
-    let bob = invited(&ada, "bob").await.join().await.unwrap();
+    let bob = with_invitation(&ada, "bob").await.join().await.unwrap();
     knows(&ada, 1).await;
     assert!(ada.depart(false).await.unwrap().was_last_inviter);
     eventually(|| async { bob.network().await.unwrap().seeds[0].failure.is_some() }).await;
@@ -121,8 +120,8 @@ async fn the_member_that_stays_when_the_founder_leaves_has_its_claims_and_no_pro
 async fn an_inviter_retires_without_the_key_of_the_operator() {
     let ada = founder().await;
     let invitation = ada.invite(Grant { inviter: true, ..Grant::default() }).await.unwrap();
-    let bob = Mesh::builder().name("bob").invitation(invitation).join().await.unwrap();
-    let cy = invited(&ada, "cy").await.join().await.unwrap();
+    let bob = on_loopback().name("bob").invitation(invitation).join().await.unwrap();
+    let cy = with_invitation(&ada, "cy").await.join().await.unwrap();
     knows(&bob, 2).await;
     cy.vanish().await;
     assert_eq!(bob.retire(cy.node_id(), None).await, Ok(true));
@@ -136,13 +135,13 @@ async fn an_ephemeral_node_leaves_when_it_is_closed_and_cannot_come_back() {
     let as_inviter = ada.invite_ephemeral(Grant { inviter: true, ..Grant::default() }).await;
     assert!(matches!(as_inviter, Err(InviteError::EphemeralInviter)));
     let invitation = ada.invite_ephemeral(Grant::default()).await.unwrap();
-    let job = Mesh::builder().data_dir(folder.path()).invitation(invitation).join().await.unwrap();
+    let job = on_loopback().data_dir(folder.path()).invitation(invitation).join().await.unwrap();
     assert!(job.is_ephemeral().await.unwrap() && !ada.is_ephemeral().await.unwrap());
     job.set("result", "42").await.unwrap();
     job.close().await;
     assert!(job.has_left() && ada.get("result").await.unwrap().is_some());
     knows(&ada, 0).await;
-    let again = Mesh::builder().data_dir(folder.path()).join().await;
+    let again = on_loopback().data_dir(folder.path()).join().await;
     assert!(matches!(again, Err(JoinError::Admission(AdmissionError::Left))));
 }
 
@@ -150,9 +149,9 @@ async fn an_ephemeral_node_leaves_when_it_is_closed_and_cannot_come_back() {
 async fn a_node_that_comes_back_names_the_member_that_went_on_and_writes_when_that_is_retired() {
     let folder = TempDir::new().unwrap();
     let config = Config { mode: Mode::ReadOnly, detect: Detect::Auto, ..Config::default() };
-    let start = || Mesh::builder().config(config.clone()).name("ada").data_dir(folder.path());
+    let start = || on_loopback().config(config.clone()).name("ada").data_dir(folder.path());
     let ada = start().found().join().await.unwrap();
-    let bob = invited(&ada, "bob").await.join().await.unwrap();
+    let bob = with_invitation(&ada, "bob").await.join().await.unwrap();
     knows(&ada, 1).await;
     ada.close().await;
     bob.vanish().await;
@@ -169,9 +168,9 @@ async fn a_node_that_comes_back_names_the_member_that_went_on_and_writes_when_th
 async fn mail_survives_the_leaving_of_its_courier_and_nothing_is_written_behind_the_hand_over() {
     let folder = TempDir::new().unwrap();
     let ada = founder().await;
-    let bob = invited(&ada, "bob").await.data_dir(folder.path()).join().await.unwrap();
-    let courier = invited(&ada, "cy").await.always_on(true).join().await.unwrap();
-    let job = invited(&ada, "job").await.join().await.unwrap();
+    let bob = with_invitation(&ada, "bob").await.data_dir(folder.path()).join().await.unwrap();
+    let courier = with_invitation(&ada, "cy").await.always_on(true).join().await.unwrap();
+    let job = with_invitation(&ada, "job").await.join().await.unwrap();
     eventually(|| async { job.links().await.unwrap().len() == 3 }).await;
     bob.close().await;
     eventually(|| async { job.links().await.unwrap().len() == 2 }).await;
@@ -186,8 +185,8 @@ async fn mail_survives_the_leaving_of_its_courier_and_nothing_is_written_behind_
     let (handover, acknowledged) = tokio::join!(job.depart(false), writing);
     assert_eq!(handover.unwrap().records, acknowledged);
     assert_eq!(courier.depart(false).await.unwrap().mail_forwarded, 1);
-    let bob = Mesh::builder().name("bob").data_dir(folder.path()).join().await.unwrap();
-    let letter = bob.inbox().next().await.unwrap();
+    let bob = on_loopback().name("bob").data_dir(folder.path()).join().await.unwrap();
+    let letter = bob.inbox().next().in_time().await.unwrap();
     assert_eq!((letter.sender, &letter.payload[..]), (job.node_id(), &b"twice forwarded"[..]));
     bob.close().await;
 }

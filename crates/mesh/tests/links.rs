@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{eventually, on, swarm};
 use knhk_mesh::Identity;
 use knhk_mesh::config::{Config, Detect};
 use knhk_mesh::identity::Keypair;
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::{EVENT_CAPACITY, Profile, Settings, Transport};
+use knhk_mesh_testkit::{eventually, on, swarm};
 
 #[tokio::test(start_paused = true)]
 async fn peers_that_fill_all_links_of_a_node_do_not_cut_it_off_from_its_own_choice() {

@@ -1,13 +1,13 @@
 //! Direct messages between nodes with data folders.
 
+use knhk_mesh_testkit::{InTime, eventually, on};
 use tempfile::TempDir;
 
-use crate::common::{eventually, on};
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::{Inbox, MailState, Mesh, SendError, WriteError};
 
 async fn next(inbox: &mut Inbox) -> String {
-    String::from_utf8(inbox.next().await.unwrap().payload.to_vec()).unwrap()
+    String::from_utf8(inbox.next().in_time().await.unwrap().payload.to_vec()).unwrap()
 }
 
 async fn states(node: &Mesh) -> Vec<MailState> {
@@ -44,17 +44,17 @@ async fn messages_survive_restarts_of_both_ends_and_one_that_was_not_finished_co
     bob.close().await;
     let bob = start_bob(5).await.unwrap();
     let mut of_eve = bob.named("eve").inbox();
-    let again = of_eve.next().await.unwrap();
+    let again = of_eve.next().in_time().await.unwrap();
     assert_eq!((&again.payload[..], again.sender), (&b"two"[..], ada.node_id()));
     assert_eq!((&*again.sender_agent, &*again.agent), ("adam", "eve"));
     bob.named("eve").remove_read(again.id).await.unwrap();
     assert_eq!(next(&mut bob.inbox()).await, "three");
     bob.close().await;
-    assert!(of_eve.next().await.is_err(), "the node stopped");
+    assert!(of_eve.next().in_time().await.is_err(), "the node stopped");
     ada.close().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_message_that_cannot_be_sent_is_refused_with_the_reason() {
     let node = on(&MemoryHub::new(), 1).name("ada").join().await.unwrap();
     let long = vec![0; 64_001];

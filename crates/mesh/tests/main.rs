@@ -11,7 +11,6 @@ mod agents;
 mod backups;
 mod chaos;
 mod clocks;
-mod common;
 #[cfg(feature = "config-file")]
 mod config_file;
 mod durability;

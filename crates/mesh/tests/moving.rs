@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::common::{eventually, over};
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Mesh, Presence};
 use knhk_mesh_core::config::{Config, Detect};
+use knhk_mesh_testkit::{eventually, over};
 use tokio::time::{sleep, timeout};
 
 /// The time within which a node is back.

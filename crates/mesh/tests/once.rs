@@ -2,10 +2,9 @@
 
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::{BatchError, Condition, Mesh, SendError, Update, UpdateError, WriteError};
+use knhk_mesh_testkit::{InTime, eventually, on};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
-
-use crate::common::{eventually, on};
 
 fn set(value: &'static str) -> Update {
     Update::Set { value: value.into(), ttl: None }
@@ -50,8 +49,8 @@ async fn a_repetition_gets_the_same_answer_and_changes_nothing_also_after_a_rest
     assert_eq!(node.list("").await.unwrap(), before);
     node.send(node.name(), "last").await.unwrap();
     let mut inbox = node.inbox();
-    assert_eq!(inbox.next().await.unwrap().payload, "hello");
-    assert_eq!(inbox.next().await.unwrap().payload, "last");
+    assert_eq!(inbox.next().in_time().await.unwrap().payload, "hello");
+    assert_eq!(inbox.next().in_time().await.unwrap().payload, "last");
 }
 
 #[tokio::test]
@@ -100,7 +99,7 @@ async fn a_message_is_published_once_and_mail_is_answered_when_its_receiver_has_
         ada.once(key).publish("t", key).await.unwrap();
     }
     for wanted in ["one", "two"] {
-        assert_eq!(messages.next().await.unwrap().unwrap().payload, wanted);
+        assert_eq!(messages.next().in_time().await.unwrap().unwrap().payload, wanted);
     }
     eventually(|| async { ada.find_node("bob").await.is_ok() }).await;
     let id = ada.once("mail").send("bob", "hello").await.unwrap();

@@ -1,13 +1,12 @@
 //! The disk of a node holds the records of all others as well.
 
+use knhk_mesh_testkit::{START, agree, await_members, on};
 use tempfile::TempDir;
 
-use crate::common::{agree, eventually, on};
 use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::{Mesh, MeshBuilder};
 
-const START: WallMs = WallMs(1_800_000_000_000);
 const HOUR_MS: u64 = 3_600_000;
 
 /// Nodes on one network, with folders and a clock that the test sets.
@@ -41,7 +40,7 @@ impl Machines {
         let bob = self.start(1, &[&ada]).await;
         let eve = self.start(2, &[&ada, &bob]).await;
         for node in [&ada, &bob, &eve] {
-            members(node, 3).await;
+            await_members(node, 3).await;
         }
         [ada, bob, eve]
     }
@@ -49,10 +48,6 @@ impl Machines {
     fn set_hours(&self, hours: u64) {
         self.clock.set(WallMs(START.0 + hours * HOUR_MS));
     }
-}
-
-async fn members(node: &Mesh, wanted: usize) {
-    eventually(|| async { node.status().await.unwrap().members == wanted }).await;
 }
 
 async fn shows(node: &Mesh, key: &str) -> bool {
@@ -118,7 +113,7 @@ async fn an_old_disk_brings_back_neither_deleted_values_nor_nodes_that_left() {
         for node in [&bob, &eve] {
             assert!(!shows(node, "deleted").await, "deleted by {deleter}");
             assert!(shows(node, "kept").await);
-            members(node, 2 + deleter).await;
+            await_members(node, 2 + deleter).await;
         }
         bob.close().await;
         eve.close().await;

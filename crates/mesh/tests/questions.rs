@@ -7,10 +7,9 @@ use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Agent, AgentState, AskError, DirectMessage, Mesh, MeshBuilder};
 use knhk_mesh::{ReplyError, Unanswerable};
+use knhk_mesh_testkit::{InTime, on, over};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
-
-use crate::common::{on, over};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -58,7 +57,8 @@ async fn only_the_answer_of_the_asked_agent_ends_the_wait() {
     sleep(HOUR / 6).await;
 
     let mut inbox = eve.inbox();
-    let (first, question) = (inbox.next().await.unwrap(), inbox.next().await.unwrap());
+    let (first, question) =
+        (inbox.next().in_time().await.unwrap(), inbox.next().in_time().await.unwrap());
     assert_eq!((&*question.sender_agent, &question.payload[..]), ("adam", &b"why?"[..]));
     assert_eq!(eve.answer_by(question.id).unwrap().0, question.time.0 + 3_600_000);
     assert_eq!(eve.answer_by(first.id), None);
@@ -112,7 +112,7 @@ async fn a_question_fails_at_once_if_its_agent_is_not_there_or_goes() {
 
     eve.set_state(AgentState::Working, "").unwrap();
     let asking = ask(&ada, "eve@bob", HOUR);
-    let question = eve.inbox().next().await.unwrap();
+    let question = eve.inbox().next().in_time().await.unwrap();
     drop(eve);
     fails(asking, Unanswerable::Detached, at_once).await;
     assert_eq!(bob.named("eve").reply(question.id, "").await, Err(ReplyError::Refused));
@@ -125,7 +125,7 @@ async fn an_agent_that_is_not_attached_answers_what_it_has_read_and_no_more() {
     let eve = bob.named("eve");
     let mut reader = eve.consumer(1);
     let (read, unread) = (ask(&ada, "eve@bob", HOUR), ask(&ada, "eve@bob", HOUR));
-    let question = reader.next().await.unwrap();
+    let question = reader.next().in_time().await.unwrap();
     eve.remove_message(question.id).await.unwrap();
     drop(reader);
     fails(unread, Unanswerable::NoReader, 2 * SECOND).await;
@@ -153,7 +153,7 @@ async fn a_question_fails_at_both_ends_soon_after_the_link_falls_silent() {
     let (ada, bob) = pair_of(|random| over(&net, random)).await;
     let mut inbox = bob.inbox();
     let asking = ask(&ada, "bob", HOUR);
-    let question = inbox.next().await.unwrap();
+    let question = inbox.next().in_time().await.unwrap();
     net.cut([bob.local_addr()], false);
     fails(asking, Unanswerable::LinkLost, 10 * SECOND).await;
     sleep(2 * SECOND).await;

@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use knhk_mesh_core::config::Config;
 use knhk_mesh_core::identity::Keypair;
-use knhk_mesh_core::time::WallMs;
+use knhk_mesh_testkit::{over, virtual_clock};
 use tokio::time::{Instant, sleep, timeout};
 
-use knhk_mesh::clock::WallClock;
 use knhk_mesh::transport::Profile;
 use knhk_mesh::transport::quic::faults::Network;
-use knhk_mesh::{Identity, Mesh, TransportKind};
+use knhk_mesh::{Identity, Mesh};
 
 const REGIONS: [&str; 3] = ["a", "b", "c"];
 const LIMIT: Duration = Duration::from_secs(5);
@@ -20,18 +19,16 @@ const LIMIT: Duration = Duration::from_secs(5);
 async fn start(count: usize) -> (Network, Vec<Mesh>) {
     let network = Network::in_memory(1);
     network.set_one_way(|a, b, _| Duration::from_millis(if a % 3 == b % 3 { 1 } else { 80 }));
-    let clock = WallClock::virtual_from(WallMs(1_800_000_000_000));
+    let clock = virtual_clock();
     let mut nodes: Vec<Mesh> = Vec::new();
     for i in 0..count {
-        let node = Mesh::builder()
+        let node = over(&network, i as u64)
             .config(Config::default())
             .region(REGIONS[i % 3])
-            .transport(TransportKind::QuicOver(network.of_node(i)))
             .seeds(nodes.get(i / 4).map(Mesh::local_addr))
             .identity(Identity::New(Keypair::from_secret(&[i as u8; 32])))
             .clock(clock.clone())
-            .profile(Profile::Lean)
-            .random_seed(i as u64);
+            .profile(Profile::Lean);
         nodes.push(node.join().await.unwrap());
     }
     sleep(LIMIT).await;

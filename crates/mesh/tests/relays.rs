@@ -10,9 +10,8 @@ use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::config::{Config, Detect};
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Mesh, MeshBuilder, Path, Presence};
+use knhk_mesh_testkit::{InTime, eventually, on_loopback, over};
 use tokio::time::{Instant, sleep};
-
-use crate::common::{eventually, over};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -139,7 +138,7 @@ async fn a_question_outlasts_the_change_to_a_direct_path() {
     until_path(home, office, Path::Relayed(vm.node_id())).await;
     let answers = async {
         let mut inbox = office.inbox();
-        let question = inbox.next().await.unwrap();
+        let question = inbox.next().in_time().await.unwrap();
         internet.broken.lock().unwrap().clear();
         until_path(home, office, Path::Direct).await;
         sleep(5 * SECOND).await;
@@ -225,7 +224,7 @@ async fn a_node_can_refuse_to_relay_and_to_be_relayed() {
         assert_eq!(path(&nodes[1], &nodes[2]).await, None);
         assert_eq!(nodes[0].relaying().await.unwrap().packets == 0, who == 0);
     }
-    assert!(Mesh::builder().relay_budget(100).join().await.is_err());
+    assert!(on_loopback().relay_budget(100).join().await.is_err());
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,16 +1,14 @@
 //! Acknowledged writes survive a restart and `kill -9`.
-use crate::common;
 #[allow(dead_code, reason = "its main is not called here")]
 #[path = "../examples/durable.rs"]
 mod durable;
 
+use knhk_mesh_testkit::{Run, eventually, on, program};
 use std::collections::HashMap;
-use std::io::{BufRead, BufReader};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 use tempfile::TempDir;
 
-use crate::common::on;
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::{JoinError, Mesh, MeshBuilder};
 
@@ -58,10 +56,10 @@ async fn former_peers_find_each_other_without_a_seed() {
         nodes.push(node(i).await.unwrap());
     }
     for node in &nodes {
-        common::eventually(|| async { node.status().await.unwrap().links == 2 }).await;
+        eventually(|| async { node.status().await.unwrap().links == 2 }).await;
     }
     for folder in &folders {
-        common::eventually(|| async { folder.path().join("peers").exists() }).await;
+        eventually(|| async { folder.path().join("peers").exists() }).await;
     }
     seed.close().await;
     for node in nodes.drain(..) {
@@ -71,7 +69,7 @@ async fn former_peers_find_each_other_without_a_seed() {
         nodes.push(node(i).await.unwrap());
     }
     nodes[0].set("k", "v").await.unwrap();
-    common::eventually(|| async { nodes[1].get("k").await.unwrap().is_some() }).await;
+    eventually(|| async { nodes[1].get("k").await.unwrap().is_some() }).await;
 }
 
 #[tokio::test]
@@ -83,7 +81,7 @@ async fn a_node_without_a_seed_dials_its_former_peers_at_once() {
     let line = format!("{} {}\n", peer.node_id(), peer.local_addr());
     std::fs::write(folder.path().join("peers"), line).unwrap();
     let node = on(&hub, 2).data_dir(folder.path()).join().await.unwrap();
-    let linked = common::eventually(|| async { node.status().await.unwrap().links == 1 });
+    let linked = eventually(|| async { node.status().await.unwrap().links == 1 });
     // The next attempt would be after five seconds.
     tokio::time::timeout(Duration::from_secs(4), linked).await.unwrap();
 }
@@ -101,29 +99,26 @@ async fn a_folder_serves_one_node_at_a_time() {
 /// Where the killed process of the test below keeps its state.
 const FOLDER: &str = "KNHK_MESH_TEST_FOLDER";
 
-/// The process that the next test kills: without its folder in the environment it has nothing to
-/// do.
 #[tokio::test]
+#[ignore = "the entry point of the child process that the next test kills"]
 async fn writer_to_be_killed() {
-    let Some(folder) = std::env::var_os(FOLDER) else { return };
+    let folder = std::env::var_os(FOLDER).unwrap();
     durable::write_for_ever(Mesh::builder().data_dir(folder)).await.unwrap();
 }
 
 /// Runs the writer until `lines` writes are acknowledged, kills it, and gives what it printed.
 fn write_and_kill(folder: &TempDir, lines: usize) -> Vec<String> {
-    let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "restart::writer_to_be_killed", "--nocapture"])
+    let mut child = program(std::env::current_exe().unwrap())
+        .args(["--exact", "restart::writer_to_be_killed", "--ignored", "--nocapture"])
         .env(FOLDER, folder.path())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    let mut out = BufReader::new(child.stdout.take().unwrap()).lines();
-    let mut printed: Vec<String> = out.by_ref().take(lines).map(Result::unwrap).collect();
-    child.kill().unwrap();
-    // What was acknowledged before the signal arrived; its last line may be cut off.
-    printed.extend(out.map_while(Result::ok));
-    child.wait().unwrap();
+        .start();
+    let mut out = child.take_stdout();
+    let mut printed: Vec<String> = std::iter::from_fn(|| out.line()).take(lines).collect();
+    child.kill();
+    // These were acknowledged before the signal arrived. The last line may be cut off.
+    printed.extend(std::iter::from_fn(|| out.line()));
     printed
 }
 

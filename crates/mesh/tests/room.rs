@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use knhk_mesh_testkit::{agree, await_members, eventually, on, on_loopback, virtual_clock};
 use tempfile::TempDir;
 
-use crate::common::{agree, eventually, on};
-use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::{Condition, Mesh, Update, UpdateError, WriteError};
 use tokio::task::JoinSet;
@@ -33,7 +32,7 @@ async fn twenty_thousand_deleted_keys_leave_a_small_file() {
     let folder = TempDir::new().unwrap();
     let node = on(&hub, 1).data_dir(folder.path()).join().await.unwrap();
     let peer = on(&hub, 2).seed(node.local_addr()).join().await.unwrap();
-    eventually(|| async { peer.status().await.unwrap().members == 2 }).await;
+    await_members(&peer, 2).await;
     let size = || std::fs::metadata(folder.path().join("state.redb")).unwrap().len();
     for turn in 0..40 {
         let keys: Vec<String> = (0..500).map(|n| format!("key-{turn}-{n}")).collect();
@@ -48,10 +47,10 @@ async fn twenty_thousand_deleted_keys_leave_a_small_file() {
 /// Over QUIC on the loopback interface.
 #[tokio::test]
 async fn large_values_reach_the_nodes_that_are_there_and_one_that_comes_later() {
-    let node = || Mesh::builder().bind(([127, 0, 0, 1], 0));
+    let node = || on_loopback().bind(([127, 0, 0, 1], 0));
     let ada = node().join().await.unwrap();
     let bob = node().seed(ada.local_addr()).join().await.unwrap();
-    eventually(|| async { bob.status().await.unwrap().members == 2 }).await;
+    await_members(&bob, 2).await;
     for n in 0..100_u8 {
         ada.set(format!("large-{n}"), vec![n; 64_000]).await.unwrap();
     }
@@ -69,7 +68,7 @@ async fn large_values_reach_the_nodes_that_are_there_and_one_that_comes_later() 
 
 #[tokio::test(start_paused = true)]
 async fn every_type_expires_and_is_deleted_at_all_nodes() {
-    let (hub, clock) = (MemoryHub::new(), WallClock::virtual_from(WallMs(1_800_000_000_000)));
+    let (hub, clock) = (MemoryHub::new(), virtual_clock());
     let ada = on(&hub, 1).clock(clock.clone()).join().await.unwrap();
     let bob = on(&hub, 2).clock(clock).seed(ada.local_addr()).join().await.unwrap();
     let nodes = [ada, bob];

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::common::{agree, eventually, on, swarm};
 use bytes::Bytes;
 use knhk_mesh::clock::WallClock;
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::{Change, Stopped, Value, ValueKind, WatchError, WriteError};
 use knhk_mesh_core::time::WallMs;
+use knhk_mesh_testkit::{InTime, agree, await_members, eventually, on, swarm};
 
 #[tokio::test(start_paused = true)]
 async fn a_value_is_set_replaced_and_deleted_everywhere() {
@@ -45,7 +45,7 @@ async fn a_write_does_not_wait_for_its_frame_and_whoever_reads_it_does() {
     nodes[0].set("n", "101").await.unwrap();
     let mut later = nodes[0].watch("n").await.unwrap();
     nodes[0].set("n", "102").await.unwrap();
-    let Some(Value::Lww(entry)) = later.next().await.unwrap().unwrap().value else {
+    let Some(Value::Lww(entry)) = later.next().in_time().await.unwrap().unwrap().value else {
         panic!("another type");
     };
     assert_eq!(entry.value, "102", "a watch does not begin with earlier writes");
@@ -151,8 +151,8 @@ async fn calls_on_a_stopped_node_return_an_error() {
     assert_eq!(clone.get("k").await, Err(Stopped));
     assert!(clone.status().await.is_err());
     assert!(registry.get_random_peers(3).await.is_err());
-    assert_eq!(watch.next().await, Some(Err(WatchError::Stopped)));
-    assert_eq!(watch.next().await, None);
+    assert_eq!(watch.next().in_time().await, Some(Err(WatchError::Stopped)));
+    assert_eq!(watch.next().in_time().await, None);
     assert_eq!(node.watch("").await.err(), Some(Stopped));
     assert_eq!(node.list("").await, Err(Stopped));
     assert_eq!(node.set_seeds(["127.0.0.1:1"]), Err(Stopped));
@@ -201,6 +201,6 @@ async fn a_node_that_left_is_not_a_member() {
     let mut nodes = swarm(&MemoryHub::new(), 3).await;
     nodes.pop().unwrap().leave().await;
     for node in &nodes {
-        eventually(|| async { node.status().await.unwrap().members == 2 }).await;
+        await_members(node, 2).await;
     }
 }

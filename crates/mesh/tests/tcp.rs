@@ -2,41 +2,39 @@
 //! knows only that port needs TCP.
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};
-use std::time::Duration;
 
 use knhk_mesh::admission::{Grant, Invitation};
 use knhk_mesh::{Mesh, MeshBuilder, Path};
-use tokio::time::{sleep, timeout};
-
-const PATIENCE: Duration = Duration::from_secs(60);
+use knhk_mesh_testkit::{MINUTE, on_loopback, within};
+use tokio::time::timeout;
 
 /// A founder that announces only `hole`, where UDP is lost, and that listens there for TCP.
 async fn without_udp() -> (Mesh, UdpSocket) {
-    loop {
+    for _ in 0..100 {
         let hole = UdpSocket::bind("127.0.0.1:0").unwrap();
         let addr = hole.local_addr().unwrap();
-        let ada = Mesh::builder().name("ada").found().advertise(addr).tcp_port(addr.port());
+        let ada = on_loopback().name("ada").found().advertise(addr).tcp_port(addr.port());
         let ada = ada.join().await.unwrap();
         // Another test may have the TCP port of that number.
         if ada.tcp().await.unwrap().listening.contains(&addr) {
             return (ada, hole);
         }
     }
+    panic!("no port is free for both UDP and TCP");
 }
 
 /// A node that nobody can dial.
 fn hidden(hole: &UdpSocket, invitation: Invitation) -> MeshBuilder {
     let nowhere = SocketAddr::from(([127, 0, 0, 9], hole.local_addr().unwrap().port()));
-    Mesh::builder().advertise(nowhere).invitation(invitation)
+    on_loopback().advertise(nowhere).invitation(invitation)
 }
 
 async fn await_path(from: &Mesh, to: &Mesh, path: Option<Path>) {
-    let waiting = async {
-        while from.path(&to.node_id()).await.unwrap() != path {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("the path is not {path:?}"));
+    within(MINUTE, async || match from.path(&to.node_id()).await.unwrap() {
+        found if found == path => Ok(()),
+        found => Err(format!("the path is {found:?}, not {path:?}")),
+    })
+    .await;
 }
 
 async fn await_value(writer: &Mesh, reader: &Mesh, key: &str) {
@@ -45,7 +43,7 @@ async fn await_value(writer: &Mesh, reader: &Mesh, key: &str) {
     let mut rng = knhk_mesh::rng::Rng::new(7);
     let value = Vec::from_iter((0..40_000).map(|_| rng.below(256) as u8));
     writer.set(key, value).await.unwrap();
-    timeout(PATIENCE, watch.next()).await.unwrap().unwrap().unwrap();
+    timeout(MINUTE, watch.next()).await.unwrap().unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -69,7 +67,7 @@ async fn a_node_joins_and_works_over_tcp_and_the_port_is_free_after_the_end() {
 #[tokio::test]
 async fn udp_replaces_tcp_when_it_gets_through() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let ada = Mesh::builder().found().tcp_port(port).join().await.unwrap();
+    let ada = on_loopback().found().tcp_port(port).join().await.unwrap();
     let mut invitation = ada.invite(Grant::default()).await.unwrap();
     assert_eq!(invitation.addresses, [ada.local_addr(), ([127, 0, 0, 1], port).into()]);
     invitation.addresses.remove(0);
@@ -83,10 +81,10 @@ async fn udp_replaces_tcp_when_it_gets_through() {
 async fn a_taken_port_is_reported_and_not_announced_and_tcp_can_be_turned_off() {
     let other = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = other.local_addr().unwrap();
-    let ada = Mesh::builder().tcp_port(taken.port()).join().await.unwrap();
+    let ada = on_loopback().tcp_port(taken.port()).join().await.unwrap();
     assert!(ada.tcp().await.unwrap().failures.iter().any(|(addr, _)| *addr == taken));
     assert_eq!(ada.addresses().await.unwrap(), [ada.local_addr()]);
-    let bob = Mesh::builder().tcp(false).seed(ada.local_addr()).join().await.unwrap();
+    let bob = on_loopback().tcp(false).seed(ada.local_addr()).join().await.unwrap();
     await_path(&bob, &ada, Some(Path::Direct)).await;
     let status = bob.tcp().await.unwrap();
     assert!(!status.is_on && status.listening.is_empty());
@@ -94,8 +92,8 @@ async fn a_taken_port_is_reported_and_not_announced_and_tcp_can_be_turned_off() 
 
 #[tokio::test]
 async fn the_tcp_port_is_left_to_the_program_unless_it_asks_for_tcp() {
-    let plain = Mesh::builder().join().await.unwrap().tcp().await.unwrap();
+    let plain = on_loopback().join().await.unwrap().tcp().await.unwrap();
     assert!(plain.is_on && plain.listening.is_empty() && plain.failures.is_empty());
-    let asked = Mesh::builder().tcp(true).join().await.unwrap().tcp().await.unwrap();
+    let asked = on_loopback().tcp(true).join().await.unwrap().tcp().await.unwrap();
     assert_eq!(asked.listening.len() + asked.failures.len(), 1);
 }

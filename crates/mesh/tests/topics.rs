@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use crate::common::{eventually, on, over, swarm};
-use knhk_mesh::clock::WallClock;
 use knhk_mesh::config::Config;
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Mesh, SubscribeError, Subscription, WriteError};
-use knhk_mesh_core::time::WallMs;
+use knhk_mesh_testkit::{
+    InTime, await_members, eventually, on, on_loopback, over, swarm, virtual_clock,
+};
 
 /// The next message: its topic, its content and the name of its sender.
 async fn next(subscription: &mut Subscription) -> (String, String) {
@@ -23,16 +23,16 @@ fn heard(topic: &str, text: &str) -> (String, String) {
 
 #[tokio::test]
 async fn messages_over_quic_arrive_with_their_verified_sender_and_in_order() {
-    let ada = Mesh::builder().join().await.unwrap();
-    let bob = Mesh::builder().seed(ada.local_addr()).join().await.unwrap();
-    let cat = Mesh::builder().seed(ada.local_addr()).join().await.unwrap();
+    let ada = on_loopback().join().await.unwrap();
+    let bob = on_loopback().seed(ada.local_addr()).join().await.unwrap();
+    let cat = on_loopback().seed(ada.local_addr()).join().await.unwrap();
     let mut all = cat.subscribe("build/*").await.unwrap();
     let mut own = bob.subscribe("build/done").await.unwrap();
     for i in 0..2_000 {
         bob.publish("build/done", i.to_string()).await.unwrap();
     }
     for i in 0..2_000 {
-        let message = all.next().await.unwrap().unwrap();
+        let message = all.next().in_time().await.unwrap().unwrap();
         assert_eq!(
             (message.sender, &message.payload[..]),
             (bob.node_id(), i.to_string().as_bytes())
@@ -43,20 +43,20 @@ async fn messages_over_quic_arrive_with_their_verified_sender_and_in_order() {
     bob.publish("build/last", "word").await.unwrap();
     bob.close().await;
     assert_eq!(next(&mut all).await, heard("build/last", "word"));
-    assert_eq!(own.next().await, Some(Err(SubscribeError::Stopped)));
-    assert_eq!(own.next().await, None);
+    assert_eq!(own.next().in_time().await, Some(Err(SubscribeError::Stopped)));
+    assert_eq!(own.next().in_time().await, None);
     assert_eq!(bob.publish("build/done", "").await, Err(WriteError::Stopped));
 }
 
 #[tokio::test(start_paused = true)]
 async fn latecomers_get_what_is_kept_and_regions_keep_to_themselves() {
     let hub = MemoryHub::new();
-    let clock = WallClock::virtual_from(WallMs(1_800_000_000_000));
+    let clock = virtual_clock();
     let node = |random| on(&hub, random).clock(clock.clone());
     let ada = node(1).join().await.unwrap();
     let bob = node(2).seed(ada.local_addr()).join().await.unwrap();
     let far = node(3).region("far").seed(ada.local_addr()).join().await.unwrap();
-    eventually(|| async { far.status().await.unwrap().members == 3 }).await;
+    await_members(&far, 3).await;
     ada.publish("chat", "old").await.unwrap();
     bob.region().publish("chat", "regional").await.unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;
@@ -91,11 +91,12 @@ async fn a_slow_subscriber_learns_how_much_it_missed_and_gets_the_newest_message
     }
     nodes[0].publish("large", "last").await.unwrap();
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let Some(Err(SubscribeError::Missed { author: None, messages })) = slow.next().await else {
+    let Some(Err(SubscribeError::Missed { author: None, messages })) = slow.next().in_time().await
+    else {
         panic!("nothing was missed");
     };
     assert!((30..40).contains(&messages), "{messages}");
-    assert_eq!(slow.next().await.unwrap().unwrap().payload[0], messages as u8);
+    assert_eq!(slow.next().in_time().await.unwrap().unwrap().payload[0], messages as u8);
     let too_large = nodes[0].publish("large", vec![0; 64_001]).await;
     assert!(matches!(too_large, Err(WriteError::TooLarge { .. })));
 }
@@ -115,14 +116,14 @@ async fn a_node_that_was_cut_off_gets_what_is_kept_and_learns_how_much_is_missin
     // Nodes keep the last 69 of these messages.
     for i in 0..100_u8 {
         ada.publish("load", vec![i; 60_000]).await.unwrap();
-        assert_eq!(at_bob.next().await.unwrap().unwrap().payload[0], i);
+        assert_eq!(at_bob.next().in_time().await.unwrap().unwrap().payload[0], i);
     }
     tokio::time::sleep(Duration::from_secs(10)).await;
     net.heal();
     let mut received = Vec::new();
     let mut missed = 0;
     while received.last() != Some(&99) {
-        match at_cat.next().await.unwrap() {
+        match at_cat.next().in_time().await.unwrap() {
             Ok(message) => received.push(message.payload[0]),
             Err(SubscribeError::Missed { author, messages }) => {
                 assert_eq!(author, Some(ada.node_id()));
@@ -152,28 +153,30 @@ async fn an_author_does_not_exceed_the_rate_limit_of_its_peers() {
     let config = Config { rate_limit_per_peer: 100, ..Config::default() };
     let ada = on(&hub, 1).config(config.clone()).join().await.unwrap();
     let bob = on(&hub, 2).config(config).seed(ada.local_addr()).join().await.unwrap();
-    eventually(|| async { ada.status().await.unwrap().members == 2 }).await;
+    await_members(&ada, 2).await;
     let mut at_bob = bob.subscribe("load").await.unwrap();
     for _ in 0..400 {
         ada.publish("load", vec![7; 60_000]).await.unwrap();
     }
     for _ in 0..400 {
-        at_bob.next().await.unwrap().unwrap();
+        at_bob.next().in_time().await.unwrap().unwrap();
     }
     assert_eq!(bob.status().await.unwrap().counters.refused_total(), 0);
 }
 
 #[tokio::test]
 async fn subscriptions_that_begin_with_older_messages_share_them() {
-    let mesh = knhk_mesh::Mesh::builder().join().await.unwrap();
+    let mesh = on_loopback().join().await.unwrap();
     let mut live = mesh.subscribe("t").await.unwrap();
     mesh.publish("t", "one").await.unwrap();
-    live.next().await.unwrap().unwrap();
+    live.next().in_time().await.unwrap().unwrap();
     let hour = std::time::Duration::from_secs(3_600);
     let mut first = mesh.subscribe_since("t", hour).await.unwrap();
     let mut second = mesh.subscribe_since("*", hour).await.unwrap();
-    let (first, second) =
-        (first.next().await.unwrap().unwrap(), second.next().await.unwrap().unwrap());
+    let (first, second) = (
+        first.next().in_time().await.unwrap().unwrap(),
+        second.next().in_time().await.unwrap().unwrap(),
+    );
     assert_eq!(first.payload, "one");
     assert_eq!(first.payload.as_ptr(), second.payload.as_ptr());
 }

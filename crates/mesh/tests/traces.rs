@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use knhk_mesh::TraceContext;
 use knhk_mesh::transport::quic::faults::Network;
+use knhk_mesh_testkit::{InTime, over};
 use tokio::time::sleep;
-
-use crate::common::over;
 
 #[tokio::test(start_paused = true)]
 async fn each_message_keeps_its_own_context_through_a_cut_and_in_batches() {
@@ -29,7 +28,7 @@ async fn each_message_keeps_its_own_context_through_a_cut_and_in_batches() {
     net.heal();
     let mut inbox = bob.inbox();
     for number in 0..900_u16 {
-        let message = inbox.next().await.unwrap();
+        let message = inbox.next().in_time().await.unwrap();
         assert_eq!(message.payload, number.to_string());
         assert_eq!(bob.trace_of(message.id), context(number), "{number}");
     }

@@ -6,9 +6,8 @@ use std::time::Duration;
 use knhk_mesh::admission::Grant;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Mesh, PROTOCOL_VERSION, RELEASE, VersionError};
+use knhk_mesh_testkit::{eventually, over, started};
 use tempfile::TempDir;
-
-use crate::common::{eventually, over, started};
 
 async fn version(node: &Mesh) -> u8 {
     node.versions().await.unwrap().mesh

@@ -1,17 +1,15 @@
 //! Watches of keys, and the directory of peers.
 
-use crate::common;
-
 use std::time::Duration;
 
-use crate::common::{agree, over, swarm};
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::quic::faults::{Conditions, Network};
 use knhk_mesh::{Value, Watch, WatchError};
+use knhk_mesh_testkit::{InTime, agree, eventually, over, swarm};
 
 /// The next key that changed, and its value if that is a register.
 async fn next(watch: &mut Watch) -> (String, Option<String>) {
-    let change = watch.next().await.unwrap().unwrap();
+    let change = watch.next().in_time().await.unwrap().unwrap();
     let text = |value| match value {
         Value::Lww(entry) => String::from_utf8(entry.value.to_vec()).unwrap(),
         other => format!("{other:?}"),
@@ -50,7 +48,7 @@ async fn a_slow_watch_reports_how_many_changes_it_missed_and_continues() {
         nodes[1].incr(format!("b/{i}"), 1).await.unwrap();
     }
     agree(&nodes).await;
-    assert_eq!(watch.next().await, Some(Err(WatchError::Lagged(6))));
+    assert_eq!(watch.next().in_time().await, Some(Err(WatchError::Lagged(6))));
     for _ in 0..1_024 {
         assert_eq!(next(&mut watch).await.1, Some("Counter(1)".into()));
     }
@@ -63,10 +61,7 @@ async fn the_directory_can_be_read_and_changed() {
     let nodes = swarm(&MemoryHub::new(), 5).await;
     let registry = nodes[0].peer_registry();
     // The region of a peer is known when its member record has arrived.
-    common::eventually(|| async {
-        registry.get_peers_by_region("local").await.unwrap().len() == 4
-    })
-    .await;
+    eventually(|| async { registry.get_peers_by_region("local").await.unwrap().len() == 4 }).await;
     assert_eq!(registry.peer_count().await, Ok(4));
     assert_eq!(registry.active_peer_count().await, Ok(4));
     assert_eq!(registry.quorum_size().await, Ok(4));
@@ -95,7 +90,7 @@ async fn the_nearest_peers_are_those_with_a_measured_latency() {
         nodes.push(over(&net, random).seed(first.local_addr()).join().await.unwrap());
     }
     let registry = first.peer_registry();
-    common::eventually(|| async { registry.get_nearest_peers(3).await.unwrap().len() == 3 }).await;
+    eventually(|| async { registry.get_nearest_peers(3).await.unwrap().len() == 3 }).await;
     let nearest = registry.get_nearest_peers(3).await.unwrap();
     assert!(nearest.iter().all(|peer| peer.latency >= Some(Duration::from_millis(10))));
     tokio::time::sleep(Duration::from_secs(20)).await;

@@ -77,7 +77,7 @@ impl Victim {
     /// as many others as `denied` says.
     pub(crate) fn start(records: u32, denied: u32) -> Self {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "hostile::victim", "--nocapture"]);
+        command.args(["--exact", "hostile::victim", "--ignored", "--nocapture"]);
         command.env(ROLE, format!("{records} {denied}"));
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap());

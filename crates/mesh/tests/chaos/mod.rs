@@ -17,7 +17,8 @@ use knhk_mesh::transport::quic::faults::{Conditions, Trace};
 use knhk_mesh::{Identity, WriteError};
 use knhk_mesh_core::node::Phase;
 use knhk_mesh_core::partition::PartitionStatus;
-use swarm::{BEGIN, FINE, Swarm, rounds, run};
+use knhk_mesh_testkit::START;
+use swarm::{FINE, Swarm, rounds, run};
 use tokio::time::sleep;
 
 const LOSSY: Conditions = Conditions { loss: 0.3, ..FINE };
@@ -120,7 +121,7 @@ fn denials_of_both_sides_of_a_cut_are_in_force_everywhere_after_the_heal() {
         let mut denied = Vec::new();
         for (at, node) in [(0, 8), (9, 3)] {
             let node = swarm.nodes[node].node_id();
-            let denial = Denial::sign(&operator, &swarm.nodes[at].mesh_id(), node, BEGIN);
+            let denial = Denial::sign(&operator, &swarm.nodes[at].mesh_id(), node, START);
             assert!(swarm.nodes[at].deny(denial).await.unwrap());
             denied.push(node);
         }

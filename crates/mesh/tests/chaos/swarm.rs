@@ -8,21 +8,17 @@ use knhk_mesh::config::{Config, Delivery, Detect};
 use knhk_mesh::identity::Keypair;
 use knhk_mesh::transport::quic::faults::{Conditions, Network};
 use knhk_mesh::transport::{Profile, Settings};
-use knhk_mesh::{Identity, Mesh, TransportKind};
+use knhk_mesh::{Identity, Mesh};
 use knhk_mesh_core::node::Status;
 use knhk_mesh_core::rng::mix;
-use knhk_mesh_core::time::WallMs;
+use knhk_mesh_testkit::{MINUTE, over, virtual_clock, within};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
-/// The wall clock at the start of each test.
-pub(crate) const BEGIN: WallMs = WallMs(1_800_000_000_000);
 /// One round.
 pub(crate) const ROUND: Duration = Duration::from_millis(100);
 /// Nodes that start at once. More would overload their seeds.
 const WAVE: usize = 50;
-/// The longest wait for anything.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) const FINE: Conditions =
     Conditions { delay: Duration::from_millis(4), jitter: Duration::from_millis(4), loss: 0.0 };
@@ -62,7 +58,7 @@ impl Swarm {
     pub(crate) async fn configured(n: usize, seed: u64, config: Config) -> Self {
         let net = Network::in_memory(seed);
         net.set_conditions(FINE);
-        let wall = WallClock::virtual_from(BEGIN);
+        let wall = virtual_clock();
         let mut swarm = Swarm { net, nodes: Vec::new(), seed, config, born: 0, wall, writes: 0 };
         while swarm.nodes.len() < n {
             for _ in 0..WAVE.min(n - swarm.nodes.len()) {
@@ -92,9 +88,8 @@ impl Swarm {
 
     /// Starts a node without adding it to the swarm.
     pub(crate) async fn start(&self, identity: Identity, number: u64) -> Mesh {
-        let node = Mesh::builder()
+        let node = over(&self.net, number)
             .config(self.config.clone())
-            .transport(TransportKind::QuicOver(self.net.of_node(number as usize)))
             .seeds(self.nodes.iter().take(3).map(Mesh::local_addr))
             .identity(identity)
             .clock(self.wall.clone())
@@ -153,10 +148,11 @@ impl Swarm {
 
     async fn until(&self, what: &str, holds: impl AsyncFn(&Self) -> bool) -> Duration {
         let start = Instant::now();
-        while !holds(self).await {
-            assert!(start.elapsed() < PATIENCE, "seed {}: {what}: not in time", self.seed);
-            sleep(Duration::from_millis(10)).await;
-        }
+        let attempt = async || match holds(self).await {
+            true => Ok(()),
+            false => Err(format!("seed {}: awaited: {what}", self.seed)),
+        };
+        within(MINUTE, attempt).await;
         start.elapsed()
     }
 
@@ -176,7 +172,7 @@ impl Swarm {
         }
         let start = Instant::now();
         self.nodes[writer].set(&key, "said").await.unwrap();
-        let seen = timeout(PATIENCE, watches.join_all()).await;
+        let seen = timeout(MINUTE, watches.join_all()).await;
         let seen = seen.unwrap_or_else(|_| panic!("seed {}: {key}: not everywhere", self.seed));
         assert!(seen.into_iter().all(|shown| shown), "a node stopped");
         start.elapsed()

@@ -319,13 +319,13 @@ fn the_key_of_the_node_is_the_one_of_its_file() {
 }
 
 /// A mesh of two nodes from two files: do they hear each other?
-async fn meet(first: &str, second: &str, patience_ms: u64) -> bool {
+async fn meet(first: &str, second: &str, timeout_ms: u64) -> bool {
     let node = |file| right(file).builder().unwrap().bind(([127, 0, 0, 1], 0)).random_seed(7);
     let ada = node(first).join().await.unwrap();
     let bob = node(second).seed(ada.local_addr()).join().await.unwrap();
     let mut watch = bob.watch("key").await.unwrap();
     ada.set("key", "value").await.unwrap();
-    let heard = tokio::time::timeout(Duration::from_millis(patience_ms), watch.next()).await;
+    let heard = tokio::time::timeout(Duration::from_millis(timeout_ms), watch.next()).await;
     ada.close().await;
     bob.close().await;
     heard.is_ok()

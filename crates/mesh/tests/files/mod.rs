@@ -11,9 +11,8 @@ use knhk_mesh::health::QuotaKind;
 use knhk_mesh::storage::backup::{self, Keys, RestoreError, Trust};
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::{FileError, LeaveError, Mesh, MeshBuilder, TransportKind};
+use knhk_mesh_testkit::{InTime, agree, eventually, invited, on, on_loopback};
 use tempfile::TempDir;
-
-use crate::common::{agree, eventually, on};
 
 const RANGE: usize = 128 << 10;
 
@@ -37,7 +36,7 @@ impl Site {
     }
 
     fn node(&self, name: &str) -> MeshBuilder {
-        Mesh::builder().name(name).data_dir(self.path(name))
+        on_loopback().name(name).data_dir(self.path(name))
     }
 
     /// What a node has on its disk, besides the trees.
@@ -63,11 +62,11 @@ impl Site {
 async fn mesh<const N: usize>(builders: [MeshBuilder; N]) -> [Mesh; N] {
     let mut nodes: Vec<Mesh> = Vec::new();
     for builder in builders {
-        let builder = match nodes.first() {
-            Some(first) => builder.invitation(first.invite(Grant::default()).await.unwrap()),
-            None => builder.found(),
+        let node = match nodes.first() {
+            Some(first) => invited(builder, first).await,
+            None => builder.found().join().await.unwrap(),
         };
-        nodes.push(builder.join().await.unwrap());
+        nodes.push(node);
     }
     linked(&nodes).await;
     nodes.try_into().unwrap()
@@ -104,7 +103,7 @@ fn damage(path: &PathBuf, at: usize) {
 #[tokio::test]
 async fn files_of_any_size_outlast_their_author_and_reach_a_node_without_a_folder() {
     let site = Site::new();
-    let [ada, bob, eve] = mesh([site.node("ada"), site.node("bob"), Mesh::builder()]).await;
+    let [ada, bob, eve] = mesh([site.node("ada"), site.node("bob"), on_loopback()]).await;
     let sizes = [0, 1, 1_025, RANGE - 1, RANGE, RANGE + 1, 20 * RANGE + 77];
     for size in sizes {
         let content = bytes(size, 1);
@@ -126,7 +125,7 @@ async fn files_of_any_size_outlast_their_author_and_reach_a_node_without_a_folde
     }
     let mut reader = eve.open_file(&format!("f/{}", RANGE + 1)).await.unwrap();
     reader.seek(RANGE as u64 - 2);
-    assert_eq!(reader.next().await.unwrap().unwrap(), bytes(RANGE, 1)[RANGE - 2..]);
+    assert_eq!(reader.next().in_time().await.unwrap().unwrap(), bytes(RANGE, 1)[RANGE - 2..]);
     assert_eq!(reader.info().agent, "ci");
     assert_eq!(eve.files("f/1").await.unwrap().len(), 5);
     assert!(matches!(eve.create_file("x", None).await, Err(FileError::NoFolder)));
@@ -149,7 +148,7 @@ async fn files_travel_over_tcp_and_memory() {
 #[tokio::test]
 async fn a_holder_with_wrong_bytes_spoils_no_file_and_mends_its_copy() {
     let site = Site::new();
-    let [ada, bob, eve] = mesh([site.node("ada"), site.node("bob"), Mesh::builder()]).await;
+    let [ada, bob, eve] = mesh([site.node("ada"), site.node("bob"), on_loopback()]).await;
     let content = bytes(40 * RANGE, 1);
     put(&ada, "f", &content).await;
     agree(&[ada.clone(), bob.clone(), eve.clone()]).await;
@@ -165,7 +164,7 @@ async fn a_holder_with_wrong_bytes_spoils_no_file_and_mends_its_copy() {
 #[tokio::test]
 async fn a_file_without_an_intact_copy_ends_with_an_error_before_the_damage() {
     let site = Site::new();
-    let [ada, eve] = mesh([site.node("ada"), Mesh::builder().name("eve")]).await;
+    let [ada, eve] = mesh([site.node("ada"), on_loopback().name("eve")]).await;
     let content = bytes(4 * RANGE, 1);
     assert_eq!(put(&ada, "f", &content).await.unwrap(), "eve has no data folder");
     agree(&[ada.clone(), eve.clone()]).await;
@@ -186,10 +185,7 @@ async fn a_file_is_copied_when_a_member_comes_and_again_when_it_leaves_or_is_ret
     let [ada] = mesh([site.node("ada")]).await;
     let content = bytes(3 * RANGE, 1);
     assert!(put(&ada, "f", &content).await.unwrap().contains("no other lasting member"));
-    let join = async |name| {
-        let invitation = ada.invite(Grant::default()).await.unwrap();
-        site.node(name).invitation(invitation).join().await.unwrap()
-    };
+    let join = |name| invited(site.node(name), &ada);
     let bob = join("bob").await;
     site.has("bob", &content).await;
     bob.depart(false).await.unwrap();
@@ -266,7 +262,7 @@ async fn the_names_of_files_are_neither_paths_nor_keys() {
     assert_eq!(ada.list("").await.unwrap(), []);
     assert!(ada.delete(b"\xff\xfeknhk\x00f../../escaped").await.is_err());
     ada.set("k", "v").await.unwrap();
-    assert_eq!(watch.next().await.unwrap().unwrap().key.as_bytes(), b"k");
+    assert_eq!(watch.next().in_time().await.unwrap().unwrap().key.as_bytes(), b"k");
 }
 
 #[tokio::test]

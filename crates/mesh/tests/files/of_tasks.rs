@@ -22,7 +22,7 @@ async fn queue_of(node: &Mesh) -> Queue {
 /// Adds a task, and finishes it with `result`.
 async fn done(queue: &Queue, result: Vec<u8>) -> Result<Payload, TaskError> {
     let id = queue.add(NewTask::new("x").attempts(1)).await?;
-    queue.take().await?.finish(result).await?;
+    queue.take().in_time().await?.finish(result).await?;
     Ok(queue.get(&id).await?.result.unwrap())
 }
 
@@ -73,8 +73,8 @@ async fn a_node_that_leaves_hands_over_the_results_that_only_it_has() {
     let site = Site::new();
     let [ada] = mesh([site.node("ada")]).await;
     let result = done(&queue_of(&ada).await, bytes(5_000, 1)).await.unwrap();
-    let invitation = ada.invite(Grant::default()).await.unwrap();
-    let nodes = [ada, site.node("bob").invitation(invitation).join().await.unwrap()];
+    let bob = invited(site.node("bob"), &ada).await;
+    let nodes = [ada, bob];
     linked(&nodes).await;
     assert_eq!(nodes[0].depart(true).await.unwrap().files_unconfirmed, 0);
     assert!(nodes[1].queue("q").read(&result).await.unwrap() == bytes(5_000, 1));

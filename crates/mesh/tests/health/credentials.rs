@@ -6,11 +6,10 @@ use knhk_mesh::admission::Grant;
 use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::health::CredentialKind;
 use knhk_mesh::transport::quic::faults::Network;
+use knhk_mesh_testkit::{START, invited, problem_names, started};
 
-use super::{START, is_well, join, names, node, shows};
+use super::{is_well, node, shows};
 use tempfile::TempDir;
-
-use crate::common::started;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
@@ -24,13 +23,13 @@ async fn a_pass_that_nobody_renews_is_a_problem_until_an_inviter_runs() {
     let folder = TempDir::new().unwrap();
     let at = |i, day| node(&net, i).data_dir(folder.path().join(i.to_string())).clock(on_day(day));
     let ada = started(at(0, 0).found().join().await.unwrap()).await;
-    let bob = join(&ada, at(1, 0)).await;
+    let bob = invited(at(1, 0), &ada).await;
     assert_eq!(ada.health().await.unwrap().credentials, [], "that of an inviter never ends");
     bob.close().await;
     ada.close().await;
 
     let bob = started(at(1, 75).join().await.unwrap()).await;
-    assert!(!names(&bob).await.contains(&"pass_ends"));
+    assert!(!problem_names(&bob).await.contains(&"pass_ends"));
     bob.close().await;
     let bob = started(at(1, 77).join().await.unwrap()).await;
     let text = shows(&bob, "pass_ends").await;
@@ -48,11 +47,11 @@ async fn the_short_pass_of_an_ephemeral_node_is_a_problem_only_if_its_renewal_is
     let ada = node(&net, 0).clock(on_day(0)).found().join().await.unwrap();
     let invitation = ada.invite_ephemeral(Grant::default()).await.unwrap();
     let bob = node(&net, 1).clock(clock.clone()).invitation(invitation).join().await.unwrap();
-    assert!(!names(&bob).await.contains(&"pass_ends"));
+    assert!(!problem_names(&bob).await.contains(&"pass_ends"));
     net.cut([ada.local_addr()], false);
     for (hours, is_overdue) in [(90, false), (100, true)] {
         clock.set(WallMs(START.0 + hours * 3_600_000));
-        assert_eq!(names(&bob).await.contains(&"pass_ends"), is_overdue, "{hours}");
+        assert_eq!(problem_names(&bob).await.contains(&"pass_ends"), is_overdue, "{hours}");
     }
 }
 
@@ -87,7 +86,7 @@ async fn a_certificate_and_its_authority_are_problems_until_newer_ones_are_loade
 
     issue(&old, 30);
     ada.reload_certificates().await.unwrap();
-    assert_eq!(names(&ada).await, ["authority_ends"]);
+    assert_eq!(problem_names(&ada).await, ["authority_ends"]);
     std::fs::write(&roots, old.pem() + &new.pem()).unwrap();
     ada.reload_certificates().await.unwrap();
     is_well(&ada).await;

@@ -7,17 +7,16 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use knhk_mesh::admission::{Denial, Grant};
-use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::config::{Config, Detect, Mode};
 use knhk_mesh::health::Claims;
 use knhk_mesh::identity::Keypair;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{ClaimError, Identity, Mesh, MeshBuilder};
+use knhk_mesh_testkit::{
+    MINUTE, START, await_members, eventually, invited, over, problem_names, virtual_clock, within,
+};
 use tokio::time::{Instant, sleep};
 
-use crate::common::{eventually, over};
-
-const START: WallMs = WallMs(1_800_000_000_000);
 const TTL: Duration = Duration::from_secs(60);
 
 fn address(i: u8) -> SocketAddr {
@@ -33,17 +32,13 @@ fn node(net: &Network, i: u8) -> MeshBuilder {
     node_with(net, i, Config { detect: Detect::Auto, ..Config::default() })
 }
 
-async fn join(inviter: &Mesh, node: MeshBuilder) -> Mesh {
-    node.invitation(inviter.invite(Grant::default()).await.unwrap()).join().await.unwrap()
-}
-
 /// Three nodes that are all voters.
 async fn three(net: &Network, mode: Mode) -> [Mesh; 3] {
-    let clock = WallClock::virtual_from(START);
+    let clock = virtual_clock();
     let config = Config { detect: Detect::Auto, mode, ..Config::default() };
     let node = |i| node_with(net, i, config.clone()).clock(clock.clone());
     let ada = node(0).found().join().await.unwrap();
-    let all = [join(&ada, node(1)).await, join(&ada, node(2)).await, ada];
+    let all = [invited(node(1), &ada).await, invited(node(2), &ada).await, ada];
     for node in &all {
         eventually(|| async { node.leaders().first().is_some_and(|all| all.voters.len() == 3) })
             .await;
@@ -52,33 +47,23 @@ async fn three(net: &Network, mode: Mode) -> [Mesh; 3] {
     all
 }
 
-async fn names(node: &Mesh) -> Vec<&'static str> {
-    node.health().await.unwrap().problems.iter().map(knhk_mesh::Problem::name).collect()
-}
-
 /// Waits for the problem with this name, and returns its text.
 async fn shows(node: &Mesh, name: &str) -> String {
-    let end = Instant::now() + Duration::from_secs(60);
-    loop {
+    within(MINUTE, async || {
         let problems = node.health().await.unwrap().problems;
-        if let Some(problem) = problems.iter().find(|problem| problem.name() == name) {
-            return problem.to_string();
-        }
-        assert!(Instant::now() < end, "{name} is not among {problems:?}");
-        sleep(Duration::from_millis(10)).await;
-    }
+        let found = problems.iter().find(|problem| problem.name() == name);
+        found.map(ToString::to_string).ok_or_else(|| format!("{name} is not among {problems:?}"))
+    })
+    .await
 }
 
 async fn is_well(node: &Mesh) {
-    let end = Instant::now() + Duration::from_secs(60);
-    loop {
+    let health = within(MINUTE, async || {
         let health = node.health().await.unwrap();
-        if health.problems.is_empty() {
-            return assert!(health.is_ready(), "{health:?}");
-        }
-        assert!(Instant::now() < end, "{:?}", health.problems);
-        sleep(Duration::from_millis(10)).await;
-    }
+        if health.problems.is_empty() { Ok(health) } else { Err(format!("{:?}", health.problems)) }
+    })
+    .await;
+    assert!(health.is_ready(), "{health:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -102,7 +87,7 @@ async fn claims_without_a_majority_show_within_a_second_and_work_when_the_voters
 async fn a_claim_that_failed_counts_for_two_seconds_unless_another_one_succeeds() {
     let net = Network::in_memory(1);
     let ada = node(&net, 0).found().join().await.unwrap();
-    let bob = join(&ada, node(&net, 1)).await;
+    let bob = invited(node(&net, 1), &ada).await;
     for claims_again in [false, true] {
         is_well(&bob).await;
         net.cut([bob.local_addr()], false);
@@ -169,7 +154,7 @@ async fn mail_for_an_ephemeral_member_that_was_killed_is_never_a_problem() {
     net.kill(bob.local_addr());
     ada.send("bob", "hello").await.unwrap();
     for second in 0..120 {
-        assert_eq!(names(&ada).await, [""; 0], "{second}");
+        assert_eq!(problem_names(&ada).await, [""; 0], "{second}");
         sleep(Duration::from_secs(1)).await;
     }
     assert_eq!(ada.health().await.unwrap().undelivered.len(), 1);
@@ -183,15 +168,17 @@ async fn a_read_only_node_shows_a_problem_for_as_long_as_it_refuses_writes() {
     assert!(shows(bob, "partitioned").await.contains("refuses writes"));
     net.heal();
     let mut seen = Vec::new();
-    loop {
+    within(5 * MINUTE, async || {
         let health = bob.recent_health().await.unwrap();
         seen.extend(health.problems.iter().map(knhk_mesh::Problem::name));
         if bob.set("key", "value").await.is_ok() {
-            break assert!(bob.recent_health().await.unwrap().can_write);
+            return Ok(());
         }
         assert!(!health.can_write, "{health:?}");
-        sleep(Duration::from_millis(10)).await;
-    }
+        Err(format!("it refuses writes: {health:?}"))
+    })
+    .await;
+    assert!(bob.recent_health().await.unwrap().can_write);
     assert!(seen.contains(&"catching_up"));
     is_well(bob).await;
 }
@@ -230,14 +217,14 @@ async fn a_removed_node_comes_back_with_a_new_key() {
     let node = |i| node_with(&net, i, config.clone());
     let ada = node(0).join().await.unwrap();
     let bob = node(1).seed(address(0)).join().await.unwrap();
-    eventually(|| async { ada.status().await.unwrap().members == 2 }).await;
+    await_members(&ada, 2).await;
     ada.deny(Denial::sign(&operator, &ada.mesh_id(), bob.node_id(), START)).await.unwrap();
     shows(&bob, "removed").await;
     assert!(!bob.health().await.unwrap().is_member);
     bob.close().await;
     let bob = node(1).random_seed(7).seed(address(0)).join().await.unwrap();
-    eventually(|| async { bob.status().await.unwrap().members == 2 }).await;
-    assert_eq!(names(&bob).await, [""; 0]);
+    await_members(&bob, 2).await;
+    assert_eq!(problem_names(&bob).await, [""; 0]);
 }
 
 #[test]

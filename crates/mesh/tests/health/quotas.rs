@@ -3,17 +3,16 @@
 use std::time::Duration;
 
 use knhk_mesh::admission::Grant;
-use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::config::Config;
 use knhk_mesh::health::{Quota, QuotaKind};
 use knhk_mesh::identity::Scope;
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Agent, Mesh, SendError, WriteError};
+use knhk_mesh_testkit::{InTime, agree, eventually, on, problem_names, virtual_clock};
 use tokio::time::sleep;
 
-use super::{TTL, is_well, names, node, node_with, shows};
-use crate::common::{agree, eventually, on};
+use super::{TTL, is_well, node, node_with, shows};
 
 async fn quota(node: &Mesh, kind: QuotaKind) -> Quota {
     node.health().await.unwrap().quotas.into_iter().find(|quota| quota.kind == kind).unwrap()
@@ -37,7 +36,7 @@ async fn large_values_warn_at_four_fifths_and_keys_that_any_node_deletes_make_ro
     let [ada, bob] = pair_with_small_room([true; 2]).await;
     let set = async |n: usize| ada.set(format!("key-{n}"), [7; 2_000]).await;
     for n in 0..256 {
-        assert_eq!(names(&ada).await.contains(&"quota"), n >= 205, "{n}");
+        assert_eq!(problem_names(&ada).await.contains(&"quota"), n >= 205, "{n}");
         set(n).await.unwrap();
     }
     assert!(matches!(set(256).await, Err(WriteError::QuotaExceeded { .. })));
@@ -66,7 +65,7 @@ async fn one_member_with_the_small_room_limits_all_and_both_say_so() {
 
 #[tokio::test(start_paused = true)]
 async fn small_values_count_in_their_scope_until_they_expire() {
-    let clock = WallClock::virtual_from(WallMs(1_800_000_000_000));
+    let clock = virtual_clock();
     let ada = on(&MemoryHub::new(), 1).clock(clock).small_room(true).join().await.unwrap();
     for n in 0..13_200 {
         ada.region().set_with_ttl(format!("key-{n}"), "value", TTL).await.unwrap();
@@ -94,10 +93,10 @@ async fn mail_that_nobody_reads_shows_at_both_ends_until_it_is_read() {
     assert!(quota(&bob, QuotaKind::Inbox).await.share() > 0.98);
     assert!(shows(&bob, "quota").await.contains("`knhk-mesh inbox --as eve`"));
     ada.send("coder@bob", "urgent").await.unwrap();
-    assert_eq!(bob.named("coder").inbox().next().await.unwrap().payload, "urgent");
+    assert_eq!(bob.named("coder").inbox().next().in_time().await.unwrap().payload, "urgent");
     let mut inbox = bob.named("eve").inbox();
     for _ in 0..sent {
-        inbox.next().await.unwrap();
+        inbox.next().in_time().await.unwrap();
     }
     is_well(&ada).await;
     is_well(&bob).await;
@@ -153,7 +152,7 @@ async fn ephemeral_members_take_links_until_they_stop() {
     let ada = ada.found().join().await.unwrap();
     let mut guests = Vec::new();
     for i in 1..3 {
-        assert_eq!(names(&ada).await, [""; 0]);
+        assert_eq!(problem_names(&ada).await, [""; 0]);
         let invitation = ada.invite_ephemeral(Grant::default()).await.unwrap();
         guests.push(node(&net, i).invitation(invitation).join().await.unwrap());
     }

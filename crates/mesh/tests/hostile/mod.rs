@@ -23,11 +23,12 @@ use std::time::Duration;
 use allocate::{Member, Stranger};
 use answer::Way;
 use data_encoding::HEXLOWER;
+use knhk_mesh_testkit::keep_alive;
 
-/// The process of a victim starts here; as a test it does nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "the entry point of the child processes that the tests below attack"]
 async fn victim() {
-    process::be().await;
+    assert!(process::be().await, "only `Victim::start` may run this");
 }
 
 /// Lines of the vectors at the end of docs/WIRE.md, those that continue included.
@@ -55,6 +56,7 @@ fn the_encoding_of_the_hostile_node_equals_the_documented_vectors() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stranger_gets_a_few_times_what_it_sent_at_most() {
+    keep_alive();
     let secret = wire::noise();
     for answered in answer::join(Way::ALL.map(|way| way.run(secret, 2))).await {
         let counts = answered.counts;
@@ -65,6 +67,7 @@ async fn a_stranger_gets_a_few_times_what_it_sent_at_most() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_memory_that_an_attacker_can_occupy_is_bounded() {
+    keep_alive();
     let secret = wire::noise();
     let strangers = [Stranger::LongChains, Stranger::Streams, Stranger::Datagrams];
     for held in answer::join(strangers.map(|stranger| stranger.run(secret, 70))).await {

@@ -1,11 +1,11 @@
 //! Fair attempts, their history and their output on whole nodes.
 
 use knhk_mesh::tasks::{AttemptEnd, MAX_LOG, NewTask, Stream, TaskError, TaskState};
+use knhk_mesh_testkit::{InTime, eventually};
 use tokio::time::sleep;
 
 use super::cluster::Cluster;
 use super::seconds;
-use crate::common::eventually;
 
 async fn cluster(regions: &'static str) -> Cluster {
     let cluster = Cluster::without_disks(regions).await;
@@ -41,7 +41,7 @@ async fn a_broken_worker_fails_no_task_and_is_listed_as_paused() {
     workers.sort_by_key(|worker| worker.agent.clone());
     let seen = workers.iter().map(|it| (&it.agent[..], it.tasks.len(), it.pause.is_some()));
     assert_eq!(Vec::from_iter(seen), [("broken", 0, true), ("sound", 1, false)]);
-    assert_eq!(queue.wait("sum").await.unwrap().state, TaskState::Done);
+    assert_eq!(queue.wait("sum").in_time().await.unwrap().state, TaskState::Done);
     let task = queue.get("t-2").await.unwrap();
     let history = task.history.iter().map(|it| (&it.agent[..], it.end, it.duration.as_secs()));
     let expected = [("broken", Some(AttemptEnd::Failed), 0), ("sound", Some(AttemptEnd::Done), 2)];
@@ -55,7 +55,7 @@ async fn a_worker_goes_on_without_leaders_and_its_result_counts_afterwards() {
     let queue = cluster.nodes[1].queue("q");
     eventually(|| async { queue.workers().await.is_ok() }).await;
     queue.add(NewTask::new("x").id("a")).await.unwrap();
-    let mut attempt = queue.take().await.unwrap();
+    let mut attempt = queue.take().in_time().await.unwrap();
     cluster.kill(0).await;
     assert!(tokio::time::timeout(seconds(100), attempt.keep()).await.is_err());
     let finished = tokio::spawn(attempt.finish("late"));
@@ -71,9 +71,9 @@ async fn a_panic_costs_an_attempt() {
     let cluster = cluster("a").await;
     let queue = cluster.nodes[0].queue("q");
     queue.add(NewTask::new("x").id("a").attempts(1)).await.unwrap();
-    let attempt = queue.take().await.unwrap();
+    let attempt = queue.take().in_time().await.unwrap();
     tokio::spawn(async move { panic!("in {}", attempt.task().id) }).await.unwrap_err();
-    assert_eq!(queue.wait("a").await.unwrap().error.unwrap(), "the worker panicked");
+    assert_eq!(queue.wait("a").in_time().await.unwrap().error.unwrap(), "the worker panicked");
 }
 
 #[tokio::test(start_paused = true)]
@@ -96,14 +96,14 @@ async fn output_is_read_from_another_node_while_it_runs_and_after_its_worker_has
     eventually(|| async { worker.workers().await.is_ok() }).await;
     eventually(|| async { cluster.nodes[1].versions().await.unwrap().mesh >= 3 }).await;
     reader.add(NewTask::new("x").id("a").attempts(1)).await.unwrap();
-    let mut attempt = worker.take().await.unwrap();
+    let mut attempt = worker.take().in_time().await.unwrap();
     attempt.write_log(Stream::Stderr, b"begun\n").unwrap();
     let log = reader.log("a", 0, [0, 2]).await.unwrap();
     assert_eq!((&log.stderr.bytes[..], log.attempt, log.has_ended), (&b"gun\n"[..], 1, false));
     let output = Vec::from_iter((0..100_000).map(|at| (at % 251) as u8));
     attempt.write_log(Stream::Stdout, &output).unwrap();
     std::mem::forget(attempt);
-    assert_eq!(reader.wait("a").await.unwrap().history[0].end, Some(AttemptEnd::Lost));
+    assert_eq!(reader.wait("a").in_time().await.unwrap().history[0].end, Some(AttemptEnd::Lost));
     eventually(|| async { reader.log("a", 0, [0; 2]).await.unwrap().has_ended }).await;
     cluster.kill(1).await;
     let log = reader.log("a", 0, [0; 2]).await.unwrap();

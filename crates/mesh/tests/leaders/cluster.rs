@@ -3,15 +3,14 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use knhk_mesh::clock::{WallClock, WallMs};
+use knhk_mesh::clock::WallClock;
 use knhk_mesh::identity::Keypair;
 use knhk_mesh::leaders::Group;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Identity, Mesh};
 use knhk_mesh_core::rng::mix;
+use knhk_mesh_testkit::{eventually, over, started, virtual_clock};
 use tempfile::TempDir;
-
-use crate::common::{eventually, over, started};
 
 pub(super) struct Cluster {
     pub(super) net: Network,
@@ -47,7 +46,7 @@ impl Cluster {
             Duration::from_millis(if is_near { 1 } else { 80 })
         });
         let folder = TempDir::new().unwrap();
-        let clock = WallClock::virtual_from(WallMs(1_800_000_000_000));
+        let clock = virtual_clock();
         let mut cluster =
             Cluster { net, nodes: Vec::new(), regions, folder, clock, seed, has_disks };
         for _ in 0..count {

@@ -16,9 +16,8 @@ use knhk_mesh::identity::Keypair;
 use knhk_mesh::leaders::{ClaimState, FoundError};
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Claim, ClaimError, Mesh};
+use knhk_mesh_testkit::{InTime, START, eventually, over};
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::common::{eventually, over};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -58,7 +57,7 @@ async fn a_claim_is_kept_freed_done_or_expires_and_a_watcher_sees_each_change() 
     let _other = bob.claim("other", HOUR).await.unwrap();
     bob.claim("task", HOUR).await.unwrap().done().await.unwrap();
     for state in [Held, Expired, Held, Released, Held, Done] {
-        assert_eq!(changes.next().await.unwrap().unwrap().state, state);
+        assert_eq!(changes.next().in_time().await.unwrap().unwrap().state, state);
     }
 }
 
@@ -89,7 +88,7 @@ async fn claims_that_share_a_request_each_get_their_own_answer() {
 
 #[tokio::test(start_paused = true)]
 async fn a_holder_whose_machine_slept_does_not_believe_in_its_lease() {
-    let clock = WallClock::manual(WallMs(1_800_000_000_000));
+    let clock = WallClock::manual(START);
     let node = over(&Network::in_memory(1), 0).clock(clock.clone()).found().join().await.unwrap();
     let mut claim = node.claim("task", seconds(60)).await.unwrap();
     clock.set(WallMs(clock.now().0 + 60_000));

@@ -3,20 +3,23 @@
 use std::path::Path;
 
 use knhk_mesh::leaders::{FoundError, ObstacleKind};
+use knhk_mesh_testkit::eventually;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, address};
 use super::{claim, is_taken, seconds};
-use crate::common::eventually;
 
-/// Puts a copy of the file `from` at `to`. Returns false if the file system cannot tell them apart.
-fn copy(from: &Path, to: &Path) -> bool {
+/// Puts a copy of the file `from` at `to`. A node tells them apart by their times of creation.
+fn copy(from: &Path, to: &Path) {
     let bytes = std::fs::read(from).unwrap();
     // File systems take their times from a coarse clock.
     std::thread::sleep(std::time::Duration::from_millis(20));
     let _ = std::fs::remove_file(to);
     std::fs::write(to, bytes).unwrap();
-    to.metadata().unwrap().created().is_ok()
+    to.metadata()
+        .unwrap()
+        .created()
+        .expect("TMPDIR has to be on a file system with times of creation");
 }
 
 #[tokio::test(start_paused = true)]
@@ -52,9 +55,7 @@ async fn a_copy_of_the_only_voter_names_its_remedy_and_no_fence_returns_if_it_is
         let _ = std::fs::remove_dir_all(&folder);
         std::fs::create_dir(&folder).unwrap();
         for file in std::fs::read_dir(&kept).unwrap().map(Result::unwrap) {
-            if !copy(&file.path(), &folder.join(file.file_name())) {
-                return;
-            }
+            copy(&file.path(), &folder.join(file.file_name()));
         }
         cluster.restart(0, true).await;
         let node = &cluster.nodes[0];

@@ -3,11 +3,11 @@
 use knhk_mesh::leaders::Action;
 use knhk_mesh::tasks::{NewTask, TaskAction, TaskError, TaskState};
 use knhk_mesh::{Agent, AgentState, ClaimError, Filter};
+use knhk_mesh_testkit::{InTime, eventually, on_loopback};
 use tokio::time::{sleep, timeout};
 
 use super::cluster::Cluster;
 use super::{HOUR, claim, is_taken, seconds};
-use crate::common::eventually;
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_worker_writes_nothing_and_gets_a_task_from_the_next_leader() {
@@ -23,7 +23,7 @@ async fn an_idle_worker_writes_nothing_and_gets_a_task_from_the_next_leader() {
     cluster.kill(leader).await;
     eventually(|| async { adder.add(NewTask::new("6 * 7").id("a")).await.is_ok() }).await;
     timeout(seconds(5), idle).await.unwrap().unwrap().unwrap();
-    let task = adder.wait("a").await.unwrap();
+    let task = adder.wait("a").in_time().await.unwrap();
     assert_eq!((task.result, task.attempts), (Some("42".into()), 1));
 }
 
@@ -38,8 +38,8 @@ async fn a_recovery_keeps_tasks_with_their_attempts_and_dependencies() {
     });
     eventually(|| async { queue.counts().await.is_ok() }).await;
     queue.add_all(chain.collect()).await.unwrap();
-    queue.take().await.unwrap().finish("first").await.unwrap();
-    let held = queue.take().await.unwrap();
+    queue.take().in_time().await.unwrap().finish("first").await.unwrap();
+    let held = queue.take().in_time().await.unwrap();
     for other in [1, 2] {
         cluster.kill((leader + other) % 3).await;
     }
@@ -47,7 +47,7 @@ async fn a_recovery_keeps_tasks_with_their_attempts_and_dependencies() {
     cluster.nodes[leader].recover_leaders(None).await.unwrap();
     let fence = held.task().fence;
     held.finish("second").await.unwrap();
-    let next = queue.take().await.unwrap();
+    let next = queue.take().in_time().await.unwrap();
     assert!(next.task().id == "2" && next.task().fence > fence);
     assert_eq!(queue.get("0").await.unwrap().result, Some("first".into()));
     assert_eq!(queue.list(Some(TaskState::Waiting), 0, 1_000).await.unwrap().len(), 97);
@@ -64,7 +64,7 @@ async fn the_tasks_of_a_region_move_to_its_own_group() {
     cluster.add().await;
     cluster.complete(1, Some("a"), 1).await;
     sleep(seconds(2)).await;
-    assert_eq!(queue.take().await.unwrap().task().body, "near".into());
+    assert_eq!(queue.take().in_time().await.unwrap().task().body, "near".into());
     assert_eq!(cluster.nodes[1].queues().await.unwrap(), []);
 }
 
@@ -108,11 +108,11 @@ async fn a_claim_stays_done_for_its_time_or_until_it_is_reopened() {
 #[tokio::test]
 async fn a_long_body_or_result_is_a_file() {
     let folder = tempfile::tempdir().unwrap();
-    let mesh = knhk_mesh::Mesh::builder().data_dir(folder.path()).found().join().await.unwrap();
+    let mesh = on_loopback().data_dir(folder.path()).found().join().await.unwrap();
     let queue = mesh.queue("q");
     for (size, files) in [(4_096, 0), (4_097, 2)] {
         let id = queue.add(NewTask::new(vec![1; size])).await.unwrap();
-        let attempt = queue.take().await.unwrap();
+        let attempt = queue.take().in_time().await.unwrap();
         assert_eq!(queue.read(&attempt.task().body).await.unwrap(), vec![1; size]);
         attempt.finish(vec![2; size]).await.unwrap();
         let result = queue.get(&id).await.unwrap().result.unwrap();

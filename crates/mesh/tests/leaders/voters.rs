@@ -10,14 +10,13 @@ use knhk_mesh::clock::WallMs;
 use knhk_mesh::key_file;
 use knhk_mesh::leaders::{ObstacleKind, WhyKept};
 use knhk_mesh::transport::quic::faults::Network;
+use knhk_mesh_testkit::{eventually, over, started};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, address};
 use super::{HOUR, claim, is_taken, runs, seconds};
 use tempfile::TempDir;
-
-use crate::common::{eventually, over, started};
 
 impl Cluster {
     /// The voters of the mesh, as node `at` sees them.
