@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use knhk_mesh_gateway::{Client, Method, Request};
+use knhk_mesh_testkit::{TIMEOUT, within};
 use serde_json::{Value, json};
 
 use crate::{Node, ask};
@@ -21,8 +22,11 @@ async fn an_attached_agent_sleeps_until_it_is_renewed_and_survives_a_wrong_updat
     let client = &mut node.client().await;
     let first = json!({ "skills": ["rust"], "state": "working", "note": "n", "ttl_ms": 1.0 });
     let attached = ask(client, put(&first)).await.unwrap();
-    let sleeps = async { while listed(client).await["state"] != "asleep" {} };
-    tokio::time::timeout(Duration::from_secs(30), sleeps).await.unwrap();
+    within(TIMEOUT, async || match listed(client).await {
+        agent if agent["state"] == "asleep" => Ok(()),
+        agent => Err(format!("it is not asleep: {agent}")),
+    })
+    .await;
 
     ask(client, put(&json!({ "skills": ["no name"] }))).await.unwrap_err();
     assert_eq!(listed(client).await["state"], "asleep");

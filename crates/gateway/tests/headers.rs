@@ -4,6 +4,7 @@ use knhk_mesh_gateway::operations::{
     ChangeKey, DeleteKey, GetKey, GetOpenApi, GetStatus, Publish, SendMail, SetKey,
 };
 use knhk_mesh_gateway::{Change, Code, Error, Method, Request};
+use knhk_mesh_testkit::InTime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
@@ -18,7 +19,7 @@ async fn raw(node: &Node, request: &str, header: &str) -> String {
     let head = format!("{request} HTTP/1.1\r\nHost: n\r\nConnection: close\r\n{header}\r\n\r\n");
     stream.write_all(head.as_bytes()).await.unwrap();
     let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
+    stream.read_to_string(&mut answer).in_time().await.unwrap();
     answer.split_off("HTTP/1.1 ".len())
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use knhk_mesh_gateway::{Client, Error, Event, Method, Request};
+use knhk_mesh_testkit::{InTime, TIMEOUT, eventually, within};
 
 use crate::{Node, ask};
 
@@ -19,7 +20,7 @@ async fn a_slow_watcher_holds_up_nobody_and_gets_the_newest_value() {
     let node = Node::start().await;
     node.mesh.set("k", "exists").await.unwrap();
     let mut events = node.client().await.events(watch()).await.unwrap();
-    let first: Event = serde_json::from_str(&events.next().await.unwrap()).unwrap();
+    let first: Event = serde_json::from_str(&events.next().in_time().await.unwrap()).unwrap();
     assert!(matches!(first, Event::Changed(item) if item.key == b"k"[..].into()));
     // More than all buffers on the way to the watcher hold.
     for i in 0..1_000 {
@@ -27,7 +28,7 @@ async fn a_slow_watcher_holds_up_nobody_and_gets_the_newest_value() {
     }
     let newest = format!("{:0900}", 999);
     let mut seen = 0;
-    while !events.next().await.unwrap().contains(&newest) {
+    while !events.next().in_time().await.unwrap().contains(&newest) {
         seen += 1;
     }
     assert!(seen < 999, "every value was kept for it");
@@ -51,12 +52,14 @@ async fn watches_leave_room_for_requests_and_end_with_their_clients() {
     let ready = ask(&mut node.client().await, Request::new(Method::GET, "/v1/ready")).await;
     assert_eq!(ready.unwrap()["problems"][0]["code"], "quota", "a warning leaves it ready");
     drop(watches);
-    let again = async {
-        while !problems().await[0].is_null() || node.client().await.events(watch()).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
+    within(TIMEOUT, async || {
+        let problem = problems().await[0].take();
+        if !problem.is_null() {
+            return Err(problem.to_string());
         }
-    };
-    tokio::time::timeout(Duration::from_secs(30), again).await.unwrap();
+        node.client().await.events(watch()).await.map_err(|error| error.message)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -74,9 +77,7 @@ async fn waiting_connections_beyond_their_limit_are_refused_and_others_are_serve
     let problem = ask(&mut node.client().await, status()).await.unwrap()["problems"][0].take();
     assert!(problem["message"].as_str().unwrap().contains("connections of agents (300 of 300)"));
     drop(long);
-    while Client::connect_long(&node.socket).await.is_err() {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    eventually(|| async { Client::connect_long(&node.socket).await.is_ok() }).await;
 }
 
 #[tokio::test]

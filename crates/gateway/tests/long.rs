@@ -3,6 +3,7 @@
 use futures_util::{SinkExt, StreamExt};
 use knhk_mesh_gateway::operations::{GetInbox, GetKey, GetStatus, Publish, SetKey, Subscribe};
 use knhk_mesh_gateway::{Code, Content, Data, Heard, MAX_BODY};
+use knhk_mesh_testkit::InTime;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::task::JoinSet;
@@ -19,7 +20,7 @@ async fn raw(node: &Node) -> Socket {
 }
 
 async fn next(socket: &mut Socket) -> String {
-    socket.next().await.unwrap().unwrap().into_text().unwrap().to_string()
+    socket.next().in_time().await.unwrap().unwrap().into_text().unwrap().to_string()
 }
 
 async fn ask(socket: &mut Socket, request: &str) -> String {
@@ -45,7 +46,7 @@ async fn each_answer_reaches_its_call_while_others_wait() {
     let absent = client.share().unwrap().call(GetKey::new("absent")).await;
     assert_eq!(absent.unwrap_err().kind(), Code::NotFound);
     node.mesh.send(node.mesh.name(), "hello").await.unwrap();
-    assert_eq!(waiting.await.unwrap().unwrap().messages.len(), 1);
+    assert_eq!(waiting.in_time().await.unwrap().unwrap().messages.len(), 1);
 }
 
 #[tokio::test]
@@ -58,7 +59,7 @@ async fn a_stream_stops_at_its_window_and_holds_up_nothing_else() {
         node.mesh.publish("t", format!("{i:010000}")).await.unwrap();
     }
     for _ in 0..100 {
-        assert!(matches!(all.next().await.unwrap().parse().unwrap(), Heard::Message(_)));
+        assert!(matches!(all.next().in_time().await.unwrap().parse().unwrap(), Heard::Message(_)));
     }
     let mut events = Vec::new();
     let mut read = 0;
@@ -86,7 +87,10 @@ async fn a_client_that_never_reads_holds_up_nobody() {
     let mut events = client.share().unwrap().stream(Subscribe::new("t")).await.unwrap();
     for _ in 0..100 {
         client.call(Publish::new("t", vec![b'x'; 50_000])).await.unwrap();
-        assert!(matches!(events.next().await.unwrap().parse().unwrap(), Heard::Message(_)));
+        assert!(matches!(
+            events.next().in_time().await.unwrap().parse().unwrap(),
+            Heard::Message(_)
+        ));
     }
 }
 
@@ -104,7 +108,9 @@ async fn a_wrong_request_gets_an_error_and_a_wrong_message_ends_only_its_connect
         let mut socket = raw(&node).await;
         // The node does not read a message that is too large.
         let _ = socket.get_mut().write_all(&frame(&Message::into_data(wrong))).await;
-        let Message::Close(Some(why)) = socket.next().await.unwrap().unwrap() else { panic!() };
+        let Message::Close(Some(why)) = socket.next().in_time().await.unwrap().unwrap() else {
+            panic!()
+        };
         assert_eq!(u16::from(why.code), code, "{why}");
     }
     client.call(GetStatus::new()).await.unwrap();
@@ -120,7 +126,7 @@ async fn reads_are_refused_while_too_many_answers_are_unread() {
         socket.feed(format!("{id} GET /v1/keys/k").into()).await.unwrap();
     }
     socket.send("1000 PUT /v1/keys/last\n\nv".into()).await.unwrap();
-    last.next().await.unwrap().unwrap();
+    last.next().in_time().await.unwrap().unwrap();
     let mut refused = 0;
     for _ in 0..1_000 {
         let answer = next(&mut socket).await;
@@ -156,7 +162,7 @@ async fn calls_and_streams_end_with_the_server() {
     let mut client = node.long_client().await;
     let mut events = client.share().unwrap().stream(Subscribe::new("t")).await.unwrap();
     drop(node);
-    assert_eq!(events.next().await.unwrap_err().kind(), Code::Unreachable);
+    assert_eq!(events.next().in_time().await.unwrap_err().kind(), Code::Unreachable);
     assert_eq!(client.call(GetStatus::new()).await.unwrap_err().kind(), Code::Unreachable);
     assert!(client.share().is_none());
 }

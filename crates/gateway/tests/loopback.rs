@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::{SinkExt, StreamExt};
 use knhk_mesh_gateway::{Access, Loopback};
+use knhk_mesh_testkit::{InTime, TIMEOUT};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -32,7 +33,7 @@ async fn send(access: &Access, request: &str, headers: &[&str]) -> String {
     let mut stream = TcpStream::connect(&access.address).await.unwrap();
     stream.write_all(head.as_bytes()).await.unwrap();
     let mut answer = String::new();
-    timeout(Duration::from_secs(30), stream.read_to_string(&mut answer)).await.unwrap().unwrap();
+    timeout(TIMEOUT, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
     answer.split_off("HTTP/1.1 ".len())
 }
 
@@ -88,7 +89,7 @@ async fn the_long_connection_has_the_same_checks() {
     for (request, answer) in [("1 GET /v1/status", "1 200\n\n{"), ("2 GET /v1/page", "2 403\n\n{")]
     {
         socket.send(request.into()).await.unwrap();
-        let got = socket.next().await.unwrap().unwrap().into_text().unwrap();
+        let got = socket.next().in_time().await.unwrap().unwrap().into_text().unwrap();
         assert!(got.starts_with(answer), "{got}");
     }
 }

@@ -16,10 +16,10 @@ mod typed;
 mod values;
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use knhk_mesh::Mesh;
 use knhk_mesh_gateway::{Client, Error, MAX_CONNECTIONS, Nodes, Request, Served, serve};
+use knhk_mesh_testkit::{TIMEOUT, on_loopback};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::net::UnixListener;
@@ -41,7 +41,7 @@ impl Node {
     async fn with_limit(connections: usize) -> Node {
         let folder = TempDir::new().unwrap();
         let socket = folder.path().join("control.sock");
-        let mesh = Mesh::builder().join().await.unwrap();
+        let mesh = on_loopback().join().await.unwrap();
         let listener = UnixListener::bind(&socket).unwrap();
         let served = Served::with_limit(Nodes::new(vec![mesh.clone()]), None, connections);
         let server = tokio::spawn(serve(listener, served));
@@ -64,6 +64,6 @@ impl Drop for Node {
 }
 
 async fn ask(client: &mut Client, request: Request) -> Result<Value, Error> {
-    let answer = tokio::time::timeout(Duration::from_secs(30), client.ask(request)).await;
+    let answer = tokio::time::timeout(TIMEOUT, client.ask(request)).await;
     answer.unwrap().map(|json| serde_json::from_str(&json).unwrap())
 }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use knhk_mesh::Mesh;
 use knhk_mesh::config::{Config, Detect};
 use knhk_mesh::survey::MAX_HOPS;
 use knhk_mesh_gateway::{Method, Request};
+use knhk_mesh_testkit::on_loopback;
 use serde_json::{Value, json};
 
 use crate::{Node, ask};
@@ -26,9 +26,9 @@ async fn picture_with(node: &Node, is_wanted: impl Fn(&Value) -> bool) -> Value 
 #[tokio::test]
 async fn a_node_without_a_link_is_asked_through_another_and_tells_the_way_of_a_message() {
     let node = Node::start().await;
-    let middle = Mesh::builder().name("middle").seed(node.mesh.local_addr()).join().await.unwrap();
+    let middle = on_loopback().name("middle").seed(node.mesh.local_addr()).join().await.unwrap();
     let config = Config { max_links: 1, detect: Detect::Off, ..Config::default() };
-    let far = Mesh::builder().config(config).name("far").seed(middle.local_addr());
+    let far = on_loopback().config(config).name("far").seed(middle.local_addr());
     let far = far.join().await.unwrap();
     picture_with(&node, |all| all["regions"][0]["nodes"] == json!({ "converged": 3 })).await;
 

@@ -1,17 +1,16 @@
 //! Questions, and streams that share an inbox.
 
-use std::time::Duration;
-
 use knhk_mesh::Agent;
 use knhk_mesh_gateway::operations::{
     Answer, Ask, BorrowLetters, GetAgent, GetInbox, RemoveRead, SendMail,
 };
 use knhk_mesh_gateway::{Client, Code, Data, EventStream, Lent, WholeLetter};
+use knhk_mesh_testkit::{InTime, eventually};
 
 use crate::Node;
 
 async fn next(stream: &mut EventStream<Lent>) -> Option<WholeLetter> {
-    match stream.next().await.unwrap().parse().unwrap() {
+    match stream.next().in_time().await.unwrap().parse().unwrap() {
         Lent::Letter(letter) => Some(*letter),
         _ => None,
     }
@@ -63,13 +62,14 @@ async fn a_question_is_withdrawn_when_its_client_goes() {
         tokio::spawn(async move { adam.call(Ask::new("eve", "").timeout_ms(1 << 30)).await });
     let id = next(&mut stream).await.unwrap().letter.id;
     asking.abort();
-    while !node.mesh.unread_by_agent().await.unwrap().is_empty() {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    eventually(|| async { node.mesh.unread_by_agent().await.unwrap().is_empty() }).await;
     let late = of_eve(&node).await.call(Answer::new(&id, "")).await.unwrap_err();
     assert_eq!(late.kind(), Code::TooLate);
     of_eve(&node).await.call(RemoveRead::new(id).only(true)).await.unwrap();
-    assert!(stream.next().await.is_err(), "the stream ends when its one letter is removed");
+    assert!(
+        stream.next().in_time().await.is_err(),
+        "the stream ends when its one letter is removed"
+    );
 }
 
 #[tokio::test]
@@ -87,7 +87,7 @@ async fn streams_get_different_letters_and_what_one_has_not_removed_goes_to_the_
     assert_eq!(b.message, text("b"));
 
     let mut idle = of_eve(&node).await.stream(BorrowLetters::new().idle_ms(0)).await.unwrap();
-    assert!(next(&mut idle).await.is_none() && idle.next().await.is_err());
+    assert!(next(&mut idle).await.is_none() && idle.next().in_time().await.is_err());
     for _ in 0..2 {
         eve.call(RemoveRead::new(&b.id).only(true)).await.unwrap();
     }

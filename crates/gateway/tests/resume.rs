@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use knhk_mesh_gateway::operations::{Subscribe, WatchKeys};
 use knhk_mesh_gateway::{Client, EventStream};
+use knhk_mesh_testkit::InTime;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
@@ -18,7 +19,7 @@ async fn connect(node: &Node, is_long: bool) -> Client {
 async fn read<T>(mut events: EventStream<T>, count: usize) -> (String, String) {
     let mut words = Vec::new();
     for _ in 0..count {
-        let event: Value = events.next().await.unwrap().text().parse().unwrap();
+        let event: Value = events.next().in_time().await.unwrap().text().parse().unwrap();
         words.push(match event.get("missed").or(event.get("lagged")) {
             Some(number) => format!("gap:{number}"),
             None if event.get("topic").is_some() => event["message"].as_str().unwrap().into(),
@@ -69,7 +70,7 @@ async fn a_subscription_reports_a_gap_where_it_cannot_go_on_exactly() {
     let mut others = node.mesh.subscribe("other").await.unwrap();
     for _ in 0..280 {
         node.mesh.publish("other", [0; 64_000]).await.unwrap();
-        others.next().await.unwrap().unwrap();
+        others.next().in_time().await.unwrap().unwrap();
     }
     node.mesh.publish("t", "3").await.unwrap();
     assert_eq!(read(open(&node, &id).await, 2).await.0, "gap:0 3");
@@ -118,7 +119,7 @@ async fn an_idle_stream_tells_its_position_and_that_it_lives() {
     stream.write_all(request).await.unwrap();
     let mut lines = BufReader::new(stream).lines();
     let mut until = async |start: &str| loop {
-        let line = lines.next_line().await.unwrap().unwrap();
+        let line = lines.next_line().in_time().await.unwrap().unwrap();
         if let Some(rest) = line.strip_prefix(start) {
             break rest.to_owned();
         }

@@ -1,8 +1,7 @@
 //! Messages over the interface.
 
-use std::time::Duration;
-
 use knhk_mesh_gateway::{Method, Request};
+use knhk_mesh_testkit::TIMEOUT;
 use serde_json::{Value, json};
 
 use crate::{Node, ask};
@@ -19,7 +18,7 @@ async fn messages_are_published_and_heard_with_their_sender() {
     ask(&mut client, topic(Method::POST, "other").body("not heard")).await.unwrap();
     ask(&mut client, topic(Method::POST, "a b/new").body(vec![0xff])).await.unwrap();
     for (topic, message) in [("a b/old", json!("one")), ("a b/new", json!({ "base64": "/w==" }))] {
-        let event = tokio::time::timeout(Duration::from_secs(30), events.next()).await;
+        let event = tokio::time::timeout(TIMEOUT, events.next()).await;
         let event: Value = serde_json::from_str(&event.unwrap().unwrap()).unwrap();
         assert_eq!((&event["topic"], &event["message"]), (&json!(topic), &message));
         assert_eq!(event["sender"], node.mesh.node_id().to_string());

@@ -5,6 +5,7 @@ use knhk_mesh_gateway::operations::{
     WatchKeys,
 };
 use knhk_mesh_gateway::{Change, Code, Content, Data, Event, Method, Request, Scope, WholeStatus};
+use knhk_mesh_testkit::InTime;
 use serde_json::json;
 
 use crate::{Node, ask};
@@ -27,7 +28,7 @@ async fn a_typed_call_carries_its_name_parameters_body_and_caller() {
     assert_eq!((item.kind.as_str(), item.agent.as_deref()), ("multi", Some("ada")));
     assert_eq!(item.value, Some(Content::Many(vec![text("one")])));
     assert_eq!(client.call(ListKeys::new().prefix("a/?& ")).await.unwrap().len(), 1);
-    let event = changes.next().await.unwrap().parse().unwrap();
+    let event = changes.next().in_time().await.unwrap().parse().unwrap();
     assert!(matches!(event, Event::Changed(changed) if changed.key == key[..].into()));
     let in_mesh = node.client().await.call(GetKey::new(key)).await;
     assert_eq!(in_mesh.unwrap_err().kind(), Code::NotFound);
@@ -114,7 +115,7 @@ async fn a_batch_is_written_in_order_or_refused_whole() {
     let numbered = |name| Vec::from_iter((0..256).map(|i| entry(name, &i.to_string())));
     assert_eq!(client.call(PublishMany::new(numbered("t"))).await.unwrap().count, 256);
     for i in 0..256 {
-        assert_eq!(messages.next().await.unwrap().unwrap().payload, i.to_string());
+        assert_eq!(messages.next().in_time().await.unwrap().unwrap().payload, i.to_string());
     }
     client.call(SetKeys::new(numbered("k"))).await.unwrap();
     assert_eq!(node.mesh.get("k").await.unwrap().unwrap().value, "255");
