@@ -1,9 +1,9 @@
 //! `--advertise`, `--via`, and an invitation for a member that has lost the others.
 
+use knhk_mesh_testkit::{text, until};
 use serde_json::{Value, json};
 
 use crate::common::home::Home;
-use crate::common::{text, until};
 
 fn start(home: &Home, name: &str, line: &str) -> Value {
     home.json(&format!("{line} --detach --name {name} --data-dir {name}"))

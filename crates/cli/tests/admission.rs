@@ -3,7 +3,9 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use crate::common::{Folder, Node, command, json, printed, run, text, until};
+use knhk_mesh_testkit::{Folder, Node, Run, command, json, text, until};
+
+use crate::common::{printed, run};
 
 fn mode(path: &str) -> u32 {
     std::fs::metadata(path).unwrap().permissions().mode() & 0o777
@@ -38,7 +40,7 @@ fn refused(folder: &Folder, config: &str, name: &str) -> String {
     let mut command = command();
     command.args(["run", "-c", config, "--bind", "127.0.0.1:0", "-o", "json"]);
     command.args(["--data-dir", &folder.at(name)]);
-    let output = command.output().unwrap();
+    let output = command.finish();
     assert_eq!(output.status.code(), Some(78), "{}", text(&output.stderr));
     let told = text(&output.stderr);
     json(told.lines().last().unwrap().as_bytes())["error"]["message"].as_str().unwrap().to_owned()

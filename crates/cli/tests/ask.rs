@@ -1,14 +1,12 @@
 //! The commands that need a running node: their output as text and JSON, their errors and exit
 //! codes.
-use crate::common;
 
-use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
-use std::process::{Child, Output, Stdio};
-use std::sync::mpsc::{Receiver, channel};
+use std::process::{Output, Stdio};
 
-use crate::common::{Folder, Node, command, json, text, until};
-use knhk_mesh::Mesh;
+use knhk_mesh_testkit::{
+    Folder, Lines, Node, Process, Run, command, json, on_loopback, text, until,
+};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -16,16 +14,15 @@ fn names(object: &Value) -> Vec<&str> {
     object.as_object().unwrap().keys().map(String::as_str).collect()
 }
 
-fn sorted<'a>(list: &str, into: &'a mut String) -> Vec<&'a str> {
-    *into = list.to_owned();
-    let mut names: Vec<&str> = into.split(' ').collect();
+fn sorted(list: &str) -> Vec<&str> {
+    let mut names: Vec<&str> = list.split(' ').collect();
     names.sort_unstable();
     names
 }
 
 #[track_caller]
 fn has_names(object: &Value, list: &str) {
-    assert_eq!(names(object), sorted(list, &mut String::new()), "{object}");
+    assert_eq!(names(object), sorted(list), "{object}");
 }
 
 /// Checks the exit code and the code of the error, with text and with JSON output.
@@ -54,17 +51,17 @@ fn pair(folder: &Folder) -> [Node; 2] {
 fn feed(node: &Node, args: &[&str], input: &[u8]) -> Output {
     let mut command = node.command(args);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().unwrap();
+    let child = command.start();
     // A command that refuses the input does not read it.
-    let _ = child.stdin.take().unwrap().write_all(input);
-    child.wait_with_output().unwrap()
+    let _ = child.write(input);
+    child.finish()
 }
 
 #[test]
 fn values_are_printed_as_they_are_and_described_as_json() {
     let folder = Folder::new();
     let node = Node::start(&folder.path("a"), &[]);
-    assert_eq!(node.tell(&["set", "k", "two words"]), "", "no news is good news");
+    assert_eq!(node.tell(&["set", "k", "two words"]), "", "a success prints nothing");
     assert_eq!(node.tell(&["get", "k"]), "two words\n");
     let got = node.json(&["get", "k"]);
     has_names(&got, "key type value author at_ms concurrent node node_name");
@@ -254,11 +251,9 @@ fn the_node_and_its_peers_are_described() {
 }
 
 /// Starts a watch, and returns the lines that it prints.
-fn watch(node: &Node, args: &[&str]) -> (Child, Receiver<String>) {
-    let mut child = node.command(args).stdout(Stdio::piped()).spawn().unwrap();
-    let (said, lines) = channel();
-    let printed = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
-    std::thread::spawn(move || printed.for_each(|line| drop(said.send(line))));
+fn watch(node: &Node, args: &[&str]) -> (Process, Lines) {
+    let mut child = node.command(args).stdout(Stdio::piped()).start();
+    let lines = child.take_stdout().in_background();
     (child, lines)
 }
 
@@ -268,26 +263,18 @@ fn a_watch_tells_each_change_as_one_line() {
     let [a, b] = pair(&folder);
     let (mut programs, objects) = watch(&a, &["watch", "task/", "-o", "json"]);
     let (mut people, lines) = watch(&a, &["watch", "task/"]);
-    let (mut few, counted) = watch(&a, &["watch", "--count", "2"]);
+    let mut few = a.command(&["watch", "--count", "2"]).stdout(Stdio::piped()).start();
     // A watch prints later changes only, so the change is repeated until all watches have begun.
     until("three watches", || {
         b.tell(&["incr", "task/start"]);
-        few.try_wait().unwrap()
+        few.try_wait()
     });
-    assert_eq!(counted.iter().count(), 2);
-    let next = |lines: &Receiver<String>| loop {
-        let line = lines.recv_timeout(common::PATIENCE).unwrap();
-        if !line.contains("task/start") {
-            return line;
-        }
-    };
-    until("both", || {
-        b.tell(&["set", "task/0", "go"]);
-        let first: Value = serde_json::from_str(&next(&objects)).unwrap();
-        has_names(&first, "key type value author at_ms concurrent");
-        assert_eq!((&first["key"], &first["value"]), (&"task/0".into(), &"go".into()));
-        Some(())
-    });
+    assert_eq!(few.take_stdout().rest().lines().count(), 2);
+    let next = |lines: &Lines| lines.find("a change", &|line| !line.contains("task/start"));
+    b.tell(&["set", "task/0", "go"]);
+    let first: Value = serde_json::from_str(&next(&objects)).unwrap();
+    has_names(&first, "key type value author at_ms concurrent");
+    assert_eq!((&first["key"], &first["value"]), (&"task/0".into(), &"go".into()));
     assert_eq!(next(&lines), "task/0 = go");
     b.tell(&["set", "elsewhere", "unseen"]);
     for (change, line, kind) in [
@@ -301,11 +288,10 @@ fn a_watch_tells_each_change_as_one_line() {
         assert_eq!(event["type"], kind, "{event}");
         assert_eq!(event["value"].is_null(), line.ends_with("deleted"));
     }
-    let pid = rustix::process::Pid::from_raw(people.id().cast_signed()).unwrap();
-    rustix::process::kill_process(pid, Signal::INT).unwrap();
-    assert_eq!(people.wait().unwrap().code(), Some(130));
+    people.signal(Signal::INT);
+    assert_eq!(people.wait().code(), Some(130));
     a.signal(Signal::TERM);
-    assert_eq!(programs.wait().unwrap().code(), Some(3), "the node went away");
+    assert_eq!(programs.wait().code(), Some(3), "the node went away");
 }
 
 #[test]
@@ -315,11 +301,11 @@ fn a_watch_can_begin_with_what_exists() {
     node.tell(&["set", "task/1", "open"]);
     node.tell(&["incr", "task/2"]);
     let (mut watch, lines) = watch(&node, &["watch", "task/", "--existing", "--count", "3"]);
-    let next = || lines.recv_timeout(common::PATIENCE).unwrap();
+    let next = || lines.line();
     assert_eq!([next(), next()], ["task/1 = open", "task/2 = 1"]);
     node.tell(&["set", "task/1", "done"]);
     assert_eq!(next(), "task/1 = done");
-    assert!(watch.wait().unwrap().success());
+    assert!(watch.wait().success());
 }
 
 #[test]
@@ -333,17 +319,17 @@ fn messages_are_printed_with_their_topic_and_sender() {
     assert!(feed(&bob, &["pub", "build/two", "-"], b"\xff").status.success());
     assert_eq!(bob.tell(&["pub", "build/two", "near", "--scope", "region"]), "");
     let (mut people, lines) = watch(&ada, &["sub", "build/*", "--since", "1h", "--count", "2"]);
-    let next = |lines: &Receiver<String>| lines.recv_timeout(common::PATIENCE).unwrap();
+    let next = Lines::line;
     assert_eq!(next(&lines), "build/one bob: two\\nlines");
     assert_eq!(next(&lines), "build/two bob: \u{fffd}");
-    assert!(people.wait().unwrap().success());
-    let (_, objects) = watch(&ada, &["sub", "build/two", "--since", "1h", "-o", "json"]);
+    assert!(people.wait().success());
+    let (_watch, objects) = watch(&ada, &["sub", "build/two", "--since", "1h", "-o", "json"]);
     let message: Value = serde_json::from_str(&next(&objects)).unwrap();
     has_names(&message, "topic message sender sender_name at_ms");
     assert_eq!(message["message"], serde_json::json!({ "base64": "/w==" }));
     assert_eq!(message["sender"], receipt["author"]);
     let of_region = ["sub", "*", "--since", "1h", "--scope", "region", "--count", "1"];
-    let (_, lines) = watch(&ada, &of_region);
+    let (_watch, lines) = watch(&ada, &of_region);
     assert_eq!(next(&lines), "build/two bob: near");
     fails(&ada, &["sub", "build/*", "--timeout", "100ms"], 4, "timeout");
     fails(&ada, &["sub", ""], 2, "key_length");
@@ -355,16 +341,14 @@ fn a_closed_pipe_ends_quietly() {
     let folder = Folder::new();
     let node = Node::start(&folder.path("a"), &[]);
     let mut command = node.command(&["watch", "-o", "json"]);
-    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    drop(child.stdout.take());
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).start();
+    drop(child.take_stdout());
     let status = until("the end of the watch", || {
         node.tell(&["incr", "n"]);
-        child.try_wait().unwrap()
+        child.try_wait()
     });
     assert_eq!(status.code(), Some(0));
-    let mut told = String::new();
-    std::io::Read::read_to_string(&mut child.stderr.take().unwrap(), &mut told).unwrap();
-    assert_eq!(told, "");
+    assert_eq!(child.take_stderr().rest(), "");
 }
 
 #[test]
@@ -387,7 +371,7 @@ fn failures_have_their_exit_codes() {
     }
     let elsewhere = |args: &[&str]| {
         let mut asked = command();
-        asked.args(["status", "-o", "json"]).args(args).output().unwrap()
+        asked.args(["status", "-o", "json"]).args(args).finish()
     };
     let output = elsewhere(&["--data-dir", "/no/such/folder"]);
     assert_eq!(output.status.code(), Some(3));
@@ -428,22 +412,18 @@ fn the_environment_names_socket_and_folder_for_both_sides() {
     let socket = folder.path("here.sock");
     let mut asked = command();
     asked.env("KNHK_MESH_CONTROL_SOCKET", &socket).env("KNHK_MESH_DATA_DIR", folder.path("d"));
-    let mut child =
-        asked.args(["run", "--bind", "127.0.0.1:0"]).stderr(Stdio::piped()).spawn().unwrap();
-    let mut first = String::new();
-    BufReader::new(child.stderr.take().unwrap()).read_line(&mut first).unwrap();
+    let mut child = asked.args(["run", "--bind", "127.0.0.1:0"]).stderr(Stdio::piped()).start();
+    let first = child.take_stderr().line().unwrap();
     for part in [" info ready node=", " address=127.0.0.1:", " mesh=default ", "here.sock"] {
         assert!(first.contains(part), "{first}");
     }
-    let ask = |args: &[&str]| {
-        command().args(args).env("KNHK_MESH_CONTROL_SOCKET", &socket).output().unwrap()
-    };
+    let ask =
+        |args: &[&str]| command().args(args).env("KNHK_MESH_CONTROL_SOCKET", &socket).finish();
     assert!(ask(&["set", "k", "v"]).status.success());
     assert_eq!(ask(&["get", "k"]).stdout, b"v\n");
     assert!(folder.path("d/node.key").exists());
     assert_eq!(folder.path("d/control.sock").read_link().unwrap(), socket);
-    child.kill().unwrap();
-    child.wait().unwrap();
+    child.kill();
     let output = ask(&["get", "k"]);
     assert_eq!(output.status.code(), Some(3), "a stale socket");
 }
@@ -467,7 +447,7 @@ fn the_socket_is_its_owners_only_and_replaces_a_stale_one() {
     std::fs::remove_file(&socket).unwrap();
     std::fs::write(&socket, "precious").unwrap();
     let mut asked = command();
-    let output = asked.args(["run", "--data-dir"]).arg(folder.path("a")).output().unwrap();
+    let output = asked.args(["run", "--data-dir"]).arg(folder.path("a")).finish();
     assert_eq!(output.status.code(), Some(1));
     assert!(text(&output.stderr).contains("is not a socket"));
     assert_eq!(std::fs::read_to_string(&socket).unwrap(), "precious");
@@ -476,8 +456,8 @@ fn the_socket_is_its_owners_only_and_replaces_a_stale_one() {
     std::fs::create_dir_all(&open).unwrap();
     std::fs::set_permissions(&open, PermissionsExt::from_mode(0o777)).unwrap();
     for word in ["run", "status"] {
-        let output = command().arg(word).env("XDG_RUNTIME_DIR", folder.path("x")).output();
-        assert!(text(&output.unwrap().stderr).contains("open to other users"), "{word}");
+        let output = command().arg(word).env("XDG_RUNTIME_DIR", folder.path("x")).finish();
+        assert!(text(&output.stderr).contains("open to other users"), "{word}");
     }
 }
 
@@ -488,7 +468,7 @@ fn what_another_node_wrote_forges_no_rows_and_steers_no_terminal() {
     let region = "x\n\u{1b}[2J\u{9b}1A\u{202e}";
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _hostile = runtime.block_on(async {
-        let hostile = Mesh::builder().region(region).seed(&node.address).join().await.unwrap();
+        let hostile = on_loopback().region(region).seed(&node.address).join().await.unwrap();
         hostile.set("k", region).await.unwrap();
         hostile
     });
@@ -508,12 +488,11 @@ fn agents_of_dev_are_picked_by_number() {
         .args(["dev", "--agents", "4", "--control-socket"])
         .arg(&socket)
         .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
-    assert!(lines.any(|line| line.starts_with("  knhk-mesh get greeting --node 3")));
+        .start();
+    let hint = "  knhk-mesh get greeting --node 3";
+    assert!(child.stdout().line_with(hint).starts_with(hint));
     let ask = |args: &[&str]| {
-        let output = command().args(args).arg("--control-socket").arg(&socket).output().unwrap();
+        let output = command().args(args).arg("--control-socket").arg(&socket).finish();
         (output.status.code(), text(&output.stdout))
     };
     assert_eq!(ask(&["set", "greeting", "hello"]).0, Some(0));
@@ -526,12 +505,11 @@ fn agents_of_dev_are_picked_by_number() {
         .into();
     assert_eq!(nodes.len(), 4);
     assert_eq!(ask(&["status", "--node", "4"]).0, Some(5));
-    let taken = command().args(["dev", "--control-socket"]).arg(&socket).output().unwrap();
+    let taken = command().args(["dev", "--control-socket"]).arg(&socket).finish();
     assert_eq!(taken.status.code(), Some(6));
     assert!(text(&taken.stderr).contains("already runs"));
-    let pid = rustix::process::Pid::from_raw(child.id().cast_signed()).unwrap();
-    rustix::process::kill_process(pid, Signal::INT).unwrap();
-    assert_eq!(child.wait().unwrap().code(), Some(130));
+    child.signal(Signal::INT);
+    assert_eq!(child.wait().code(), Some(130));
     assert!(!socket.exists());
 }
 
@@ -551,7 +529,7 @@ fn dev_starts_the_mesh_of_a_file() {
     let run = |args: &[&str]| {
         let mut asked = command();
         asked.args(["dev", "-o", "json", "--updates", "1", "-c"]).arg(&file).args(args);
-        asked.output().unwrap()
+        asked.finish()
     };
     let output = run(&[]);
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));

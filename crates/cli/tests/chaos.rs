@@ -3,20 +3,18 @@
 #![cfg(unix)]
 use crate::common;
 
-use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Output, Stdio};
-use std::sync::mpsc::{Receiver, channel};
+use std::process::{Command, Output, Stdio};
 
-use crate::common::{
-    Folder, PATIENCE, PATIENCE_WITH_EYES, command, json, text, until, until_within,
+use knhk_mesh_testkit::{
+    DETECTION_TIMEOUT, Folder, Lines, Node, Process, Run, command, json, text, until, until_within,
 };
 use serde_json::{Value, json as object};
 
 /// A `dev` without `--updates`, with its socket in a folder of its own. It is ended when dropped.
 struct Dev<'a> {
-    child: Child,
+    child: Process,
     folder: &'a Folder,
-    said: Receiver<String>,
+    said: Lines,
 }
 
 impl<'a> Dev<'a> {
@@ -24,14 +22,8 @@ impl<'a> Dev<'a> {
         let mut command = in_folder(folder);
         command.args(["dev", "--for", "5m"]).args(args);
         let command = command.stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut child = command.spawn().unwrap();
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let (say, said) = channel();
-        std::thread::spawn(move || {
-            for line in lines.map_while(Result::ok) {
-                let _ = say.send(line);
-            }
-        });
+        let mut child = command.start();
+        let said = child.take_stdout().in_background();
         let dev = Dev { child, folder, said };
         dev.says("Ctrl-C ends it");
         dev
@@ -39,13 +31,7 @@ impl<'a> Dev<'a> {
 
     /// Waits for a line with these words.
     fn says(&self, words: &str) -> String {
-        loop {
-            let line = self.said.recv_timeout(PATIENCE);
-            let line = line.unwrap_or_else(|_| panic!("never said: {words}"));
-            if line.contains(words) {
-                return line;
-            }
-        }
+        self.said.find(words, &|line| line.contains(words))
     }
 
     fn chaos(&self, line: &str) -> Value {
@@ -58,7 +44,7 @@ impl<'a> Dev<'a> {
 
     fn await_partition(&self, nodes: &[usize], state: &str) {
         for node in nodes {
-            until_within(PATIENCE_WITH_EYES, &format!("{node} is {state}"), || {
+            until_within(DETECTION_TIMEOUT, &format!("{node} is {state}"), || {
                 (self.status(*node)["partition"] == state).then_some(())
             });
         }
@@ -72,21 +58,14 @@ impl<'a> Dev<'a> {
     }
 }
 
-impl Drop for Dev<'_> {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
 fn in_folder(folder: &Folder) -> Command {
     let mut command = command();
-    command.env("XDG_RUNTIME_DIR", &folder.0);
+    command.env("XDG_RUNTIME_DIR", folder.root());
     command
 }
 
 fn ask(folder: &Folder, line: &str) -> Output {
-    in_folder(folder).args(line.split_whitespace()).output().unwrap()
+    in_folder(folder).args(line.split_whitespace()).finish()
 }
 
 fn tells(folder: &Folder, line: &str) -> String {
@@ -246,7 +225,7 @@ fn one_swarm_is_found_and_of_several_one_has_to_be_named() {
     assert_eq!(a.chaos("show")["pid"], a.child.id());
 
     // A node of `run` refuses to make faults.
-    let node = common::Node::start(&folder.path("run"), &[]);
+    let node = Node::start(&folder.path("run"), &[]);
     let output = node.ask(&["chaos", "heal", "-o", "json"]);
     assert_eq!(json(&output.stderr)["error"]["code"], "no_chaos");
 }
@@ -258,13 +237,13 @@ fn the_totals_of_a_hierarchy_outvote_liars_and_name_a_lost_region() {
     let dev = Dev::start(&folder, &["-c", file.to_str().unwrap(), "--agents", "300"]);
     let ask = |line: &str| json(tells(&folder, &format!("{line} -o json")).as_bytes());
     let await_sum = |liars: u8, sum: f64, lost: Value| {
-        until_within(PATIENCE_WITH_EYES, &format!("a sum of {sum}"), || {
+        until_within(DETECTION_TIMEOUT, &format!("a sum of {sum}"), || {
             // The groups may still exchange voters, so the liars are chosen each time.
             dev.chaos(&format!("lie {liars}"));
             // On a busy machine, the coordinators may answer too late.
             let asked =
-                in_folder(&folder).args(["aggregate", "sum", "received", "-ojson"]).output();
-            let all: Value = serde_json::from_slice(&asked.unwrap().stdout).ok()?;
+                in_folder(&folder).args(["aggregate", "sum", "received", "-ojson"]).finish();
+            let all: Value = serde_json::from_slice(&asked.stdout).ok()?;
             (all["sum"] == sum && all["lost_regions"] == lost).then_some(())
         });
     };

@@ -1,10 +1,9 @@
 //! `claim`, `claims` and `leaders` with nodes in processes of their own.
 
-use std::io::{BufRead, BufReader, Read};
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use crate::common::{Folder, Node, text, until};
+use knhk_mesh_testkit::{Folder, Node, Pipe, Process, Run, command, json, text, until};
 
 /// Two nodes, of which ada leads.
 fn pair(folder: &Folder) -> [Node; 2] {
@@ -16,24 +15,24 @@ fn pair(folder: &Folder) -> [Node; 2] {
     [ada, bob]
 }
 
-fn start(node: &Node, args: &[&str], script: &str) -> Child {
+fn start(node: &Node, args: &[&str], script: &str) -> Process {
     let mut command = node.command(&[&["claim"], args].concat());
     command.args(["--", "sh", "-c", script]).stdout(Stdio::piped()).stderr(Stdio::piped());
-    command.spawn().unwrap()
+    command.start()
 }
 
 /// The exit code, and all that was printed.
 fn claim(node: &Node, args: &[&str], script: &str) -> (i32, String) {
-    let output = start(node, args, script).wait_with_output().unwrap();
+    let output = start(node, args, script).finish();
     (output.status.code().unwrap(), text(&output.stdout) + &text(&output.stderr))
 }
 
 /// Holds a claim with a command whose child ignores SIGTERM. Its output ends when both have ended.
-fn hold(node: &Node) -> (Child, impl Read + use<>) {
+fn hold(node: &Node) -> (Process, Pipe) {
     let args = ["task", "--ttl", "3s", "--as", "coder", "--wait"];
     let mut holder = start(node, &args, "(trap '' TERM; echo; sleep 60; echo survived); true");
-    let mut output = BufReader::new(holder.stdout.take().unwrap());
-    output.read_line(&mut String::new()).unwrap();
+    let mut output = holder.take_stdout();
+    output.line();
     (holder, output)
 }
 
@@ -45,13 +44,12 @@ fn one_wins_and_the_claim_of_a_killed_winner_is_free_after_its_time() {
     let (mut holder, output) = hold(&bob);
     let (code, told) = claim(&ada, &["task"], "true");
     assert!(code == 9 && told.contains("task is held by coder@bob for another"), "{told}");
-    holder.kill().unwrap();
-    holder.wait().unwrap();
+    holder.kill();
     let killed = Instant::now();
     let (code, told) = claim(&ada, &["task", "--wait"], "(sleep 9 && echo survived) & exit 42");
     assert!(code == 42 && !told.contains("survived"), "{told}");
     assert!(killed.elapsed() > Duration::from_secs(1));
-    assert_eq!(std::io::read_to_string(output).unwrap(), "");
+    assert_eq!(output.rest(), "");
     assert_eq!(claim(&bob, &["task", "--lock"], "echo $KNHK_FENCE"), (0, "3\n".into()));
     assert_eq!(claim(&bob, &["task"], "true").0, 0);
     assert_eq!(claim(&ada, &["task", "--wait"], "true").0, 10);
@@ -65,8 +63,8 @@ fn a_command_ends_with_its_claim_and_the_operator_replaces_lost_leaders() {
     assert_eq!(bob.ask(&["leaders", "init"]).status.code(), Some(6));
     let (mut holder, output) = hold(&bob);
     ada.kill();
-    assert_eq!(holder.wait().unwrap().code(), Some(11));
-    assert_eq!(std::io::read_to_string(output).unwrap(), "");
+    assert_eq!(holder.wait().code(), Some(11));
+    assert_eq!(output.rest(), "");
     assert_eq!(claim(&bob, &["other"], "true").0, 7);
     until("the problem", || bob.tell(&["status"]).contains("claims are stopped").then_some(()));
     assert!(text(&bob.ask(&["leaders", "recover"]).stderr).contains("work is done twice"));
@@ -80,8 +78,8 @@ fn a_command_ends_with_its_claim_and_the_operator_replaces_lost_leaders() {
 fn a_claim_names_a_full_disk_and_works_again_when_it_has_room() {
     let folder = Folder::new();
     let full = folder.path("full");
-    let mut run = crate::common::command();
-    run.env("LD_PRELOAD", crate::disk::faulty_disk(&folder)).env("DISK_FULL_WHILE_THERE_IS", &full);
+    let mut run = command();
+    run.env("LD_PRELOAD", crate::disk::faulty_disk()).env("DISK_FULL_WHILE_THERE_IS", &full);
     let ada = Node::start_with(&folder.path("ada"), &[], &mut run);
     ada.tell(&["leaders", "init"]);
     assert_eq!(claim(&ada, &["before", "--wait"], "true").0, 0);
@@ -116,12 +114,12 @@ fn a_waiting_claim_outlasts_a_restart_of_its_node() {
     ada.tell(&["leaders", "init"]);
     let (mut holder, _output) = hold(&ada);
     let mut waiter = start(&ada, &["task", "--wait"], "true");
-    let mut told = BufReader::new(waiter.stderr.take().unwrap());
-    told.read_line(&mut String::new()).unwrap();
+    let mut told = waiter.take_stderr();
+    told.line();
     ada.kill();
-    holder.wait().unwrap();
+    holder.wait();
     let _ada = Node::start(&folder.path("ada"), &[]);
-    assert_eq!(waiter.wait().unwrap().code(), Some(0));
+    assert_eq!(waiter.wait().code(), Some(0));
 }
 
 #[cfg(target_os = "linux")]
@@ -138,16 +136,15 @@ fn descendants_end_with_a_failure_or_a_killed_holder_and_outlive_a_success() {
         (holder, pids(&folder.path(name).join("pids"), 3))
     };
     let (mut holder, left) = hold("failure", "exit 3");
-    assert_eq!(holder.wait().unwrap().code(), Some(3));
+    assert_eq!(holder.wait().code(), Some(3));
     assert!(!left.iter().any(is_running));
 
     let (mut holder, left) = hold("killed", "wait");
-    holder.kill().unwrap();
-    holder.wait().unwrap();
+    holder.kill();
     until("the end of all", || (!left.iter().any(is_running)).then_some(()));
 
     let (mut holder, left) = hold("success", "true");
-    assert_eq!(holder.wait().unwrap().code(), Some(0));
+    assert_eq!(holder.wait().code(), Some(0));
     assert!(left.iter().all(is_running));
     for pid in left {
         rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
@@ -161,9 +158,9 @@ fn a_command_that_fails_or_cannot_start_gives_one_error() {
     ada.tell(&["leaders", "init"]);
     for (program, code, message) in [("./missing", 127, "./missing: "), ("false", 1, "status: 1")] {
         let mut claim = ada.command(&["claim", "task", "--wait", "-o", "json"]);
-        let output = claim.args(["--", program]).output().unwrap();
+        let output = claim.args(["--", program]).finish();
         assert_eq!(output.status.code(), Some(code));
-        let error = &crate::common::json(&output.stderr)["error"];
+        let error = &json(&output.stderr)["error"];
         assert!(error["code"] == "command" && error["message"].to_string().contains(message));
     }
 }

@@ -1,15 +1,20 @@
 //! What the binary prints to which stream, and its exit codes.
 
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 
+use knhk_mesh_testkit::{Folder, Run, command, text};
 use serde_json::Value;
 
-fn run(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_knhk-mesh")).args(args).output().unwrap()
+/// The binary, with its sockets in `folder`, so that other tests do not find the nodes of `dev`.
+fn in_folder(folder: &Folder) -> Command {
+    let mut command = command();
+    command.env("XDG_RUNTIME_DIR", folder.root());
+    command
 }
 
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8(bytes.to_vec()).unwrap()
+#[track_caller]
+fn run(args: &[&str]) -> Output {
+    in_folder(&Folder::new()).args(args).finish()
 }
 
 #[test]
@@ -122,10 +127,10 @@ fn wrong_usage_is_json_when_json_was_asked_for() {
 fn colours_are_for_terminals_and_for_nobody_who_wants_none() {
     let coloured = |variables: &[&str]| {
         [&["dev", "--fanout", "0"][..], &["--help"]].map(|args| {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_knhk-mesh"));
+            let mut command = command();
             command.env_remove("CLICOLOR_FORCE").env_remove("NO_COLOR");
             command.envs(variables.iter().map(|name| (*name, "1")));
-            let output = command.args(args).output().unwrap();
+            let output = command.args(args).finish();
             [output.stdout, output.stderr].concat().contains(&0x1b)
         })
     };
@@ -134,12 +139,10 @@ fn colours_are_for_terminals_and_for_nobody_who_wants_none() {
     assert_eq!(coloured(&["CLICOLOR_FORCE", "NO_COLOR"]), [false; 2]);
 }
 
-/// Reads one line and closes the pipe, as `| head -1` does.
-#[cfg(unix)]
+/// Reads a little and closes the pipe, as `| head -c 16` does.
+
 #[test]
 fn a_reader_that_hangs_up_ends_every_command_quietly() {
-    use std::io::{BufRead, BufReader, Read};
-    use std::process::Stdio;
     for line in [
         "config schema",
         "completions bash",
@@ -149,35 +152,24 @@ fn a_reader_that_hangs_up_ends_every_command_quietly() {
         "config show --origin",
         "dev --agents 2 --transport memory",
     ] {
-        let mut child = Command::new(env!("CARGO_BIN_EXE_knhk-mesh"))
+        let folder = Folder::new();
+        let mut child = in_folder(&folder)
             .args(line.split(' '))
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let mut first = String::new();
-        BufReader::with_capacity(16, child.stdout.take().unwrap()).read_line(&mut first).unwrap();
-        assert!(!first.is_empty(), "{line}");
-        assert_eq!(child.wait().unwrap().code(), Some(0), "{line}");
-        let mut told = String::new();
-        child.stderr.take().unwrap().read_to_string(&mut told).unwrap();
-        assert_eq!(told, "", "{line}");
+            .start();
+        assert!(!child.take_stdout().bytes(16).is_empty(), "{line}");
+        assert_eq!(child.wait().code(), Some(0), "{line}");
+        assert_eq!(child.take_stderr().rest(), "", "{line}");
     }
 }
 
-#[cfg(unix)]
 #[test]
 fn an_interrupt_stops_the_swarm_and_ends_with_130() {
-    use std::io::{BufRead, BufReader};
-    use std::process::Stdio;
-    let mut child = Command::new(env!("CARGO_BIN_EXE_knhk-mesh"))
-        .args(["dev", "--agents", "2"])
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
-    assert!(lines.any(|line| line.contains("Ctrl-C")));
-    let pid = rustix::process::Pid::from_raw(child.id().cast_signed()).unwrap();
-    rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
-    assert_eq!(child.wait().unwrap().code(), Some(130));
+    let folder = Folder::new();
+    let mut child =
+        in_folder(&folder).args(["dev", "--agents", "2"]).stdout(Stdio::piped()).start();
+    child.stdout().line_with("Ctrl-C");
+    child.signal(rustix::process::Signal::INT);
+    assert_eq!(child.wait().code(), Some(130));
 }

@@ -1,6 +1,8 @@
 //! `knhk-mesh config`.
 
-use crate::common::{Folder, Node, command, json, repository, run, text};
+use knhk_mesh_testkit::{Folder, Node, Run, command, json, text};
+
+use crate::common::{repository, run};
 
 const SEVERAL_ERRORS: &str = "gossip:\n  fanout: 0\n  interval: 100\nnetwork:\n  port: nine\n";
 
@@ -57,7 +59,7 @@ fn each_value_is_shown_with_its_origin() {
     let show = |args: &str| {
         let mut command = command();
         command.env("KNHK_MESH_GOSSIP__FANOUT", "11").env("KNHK_MESH_CONFIG", &file);
-        command.args(["config", "show"]).args(args.split(' ')).output().unwrap().stdout
+        command.args(["config", "show"]).args(args.split(' ')).finish().stdout
     };
     let shown = text(&show("--origin --bind 127.0.0.1:7000"));
     for (value, origin) in [
@@ -115,10 +117,10 @@ fn no_output_has_characters_that_control_the_terminal() {
         &["get", "a", "--data-dir", &format!("{data}/none")],
     ];
     for (arguments, form) in commands.iter().flat_map(|it| [(it, "text"), (it, "json")]) {
-        let output = command().args(*arguments).args(["-o", form]).output().unwrap();
+        let output = command().args(*arguments).args(["-o", form]).finish();
         let all = text(&[output.stdout, output.stderr].concat());
         assert!(!all.is_empty() && !all.contains(|c| c != 'x' && odd.contains(c)), "{all:?}");
     }
-    let checked = command().args(["config", "check", &right, "-o", "json"]).output().unwrap();
+    let checked = command().args(["config", "check", &right, "-o", "json"]).finish();
     assert_eq!(json(&checked.stdout)["file"], right, "the JSON keeps its meaning");
 }

@@ -1,13 +1,16 @@
 //! The commands in README.md and docs/ work, and print what the documents say.
 
-use std::io::Read;
 use std::net::UdpSocket;
+use std::ops::Deref;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
-use crate::common::{
-    Folder, PATIENCE_WITH_EYES, json, remove_settings, repository, text, until, until_within,
+use knhk_mesh_testkit::{
+    DETECTION_TIMEOUT, Folder, Process, Run, binary, json, program, text, until, until_within,
 };
+
+use crate::common::bind_to_loopback;
+use crate::common::repository;
 
 /// The shell blocks of one section of a document.
 pub(crate) fn blocks(document: &str, section: &str) -> Vec<String> {
@@ -19,36 +22,25 @@ pub(crate) fn blocks(document: &str, section: &str) -> Vec<String> {
 
 /// A shell in `folder` that knows the command by its name.
 pub(crate) fn shell(folder: &Path, script: &str) -> Command {
-    let binary = Path::new(env!("CARGO_BIN_EXE_knhk-mesh")).parent().unwrap();
-    let path = format!("{}:{}", binary.display(), std::env::var("PATH").unwrap());
-    let mut command = Command::new("sh");
+    let path =
+        format!("{}:{}", binary().parent().unwrap().display(), std::env::var("PATH").unwrap());
+    let mut command = program("sh");
     command.args(["-euc", script]).current_dir(folder).env("PATH", path);
     command.env("XDG_RUNTIME_DIR", folder).env("HOME", folder.join("no-home"));
-    remove_settings(&mut command);
+
     command
-}
-
-pub(crate) struct Running(pub(crate) Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 /// What a watch prints. On a busy machine, a watch may take long to begin, so the change is
 /// repeated until the watch ends.
 fn watched(folder: &Path, watch: &str, change: &str) -> String {
     let command = format!("exec {watch}");
-    let mut watch = Running(shell(folder, &command).stdout(Stdio::piped()).spawn().unwrap());
+    let mut watch = shell(folder, &command).stdout(Stdio::piped()).start();
     until(change, || {
-        assert!(shell(folder, change).status().unwrap().success());
-        watch.0.try_wait().unwrap()
+        shell(folder, change).succeed();
+        watch.try_wait()
     });
-    let mut printed = String::new();
-    watch.0.stdout.take().unwrap().read_to_string(&mut printed).unwrap();
-    printed
+    watch.take_stdout().rest()
 }
 
 /// Runs each command until it prints what the comment below it says, because a write takes some
@@ -65,7 +57,7 @@ fn follow(folder: &Path, block: &str) {
             continue;
         }
         until(command, || {
-            let output = shell(folder, command).output().unwrap();
+            let output = bind_to_loopback(&mut shell(folder, command)).finish();
             let repeat = expected.is_empty() || command.contains(" get ");
             assert!(repeat || output.status.success(), "{command}: {}", text(&output.stderr));
             if expected.is_empty() {
@@ -87,44 +79,62 @@ pub(crate) fn read(document: &str) -> String {
     std::fs::read_to_string(path).unwrap()
 }
 
-/// Nodes that were started with `--detach`.
-pub(crate) struct Detached(pub(crate) Folder);
+/// A folder for the data folders of nodes that start with `--detach`. Dropping it stops them.
+pub(crate) struct Detached(Folder);
+
+impl Detached {
+    pub(crate) fn new() -> Self {
+        Detached(Folder::new())
+    }
+}
+
+impl Deref for Detached {
+    type Target = Folder;
+
+    fn deref(&self) -> &Folder {
+        &self.0
+    }
+}
 
 impl Drop for Detached {
     fn drop(&mut self) {
-        for entry in std::fs::read_dir(&self.0.0).unwrap().flatten() {
+        for entry in std::fs::read_dir(self.root()).unwrap().flatten() {
             let node = entry.file_name().into_string().unwrap();
-            let _ = shell(&self.0.0, &format!("knhk-mesh down --data-dir {node}")).output();
+            shell(self.root(), &format!("knhk-mesh down --data-dir {node}")).finish();
         }
     }
 }
 
 #[test]
 fn the_two_nodes_of_the_readme_exchange_a_key_and_the_examples_work_against_them() {
-    let nodes = Detached(Folder::new());
-    let folder = &nodes.0;
+    let folder = Detached::new();
     let blocks_of_readme = blocks(&read("README.md"), "Two nodes on one machine");
     let [session, end] = blocks_of_readme.as_slice() else {
         panic!("{} blocks", blocks_of_readme.len())
     };
-    follow(&folder.0, session);
+    follow(folder.root(), session);
     for block in blocks(&read("docs/reference/cli.md"), "Examples") {
-        follow(&folder.0, &block);
+        follow(folder.root(), &block);
     }
-    // These use curl, which not every machine has.
-    if Command::new("curl").arg("--version").output().is_ok() {
-        for section in ["On the socket", "On loopback"] {
-            follow(&folder.0, &blocks(&read("docs/reference/http.md"), section)[0]);
-        }
-    }
+
     for file in ["list.txt", "peers.txt", "status.json", "digest.txt", "ping.txt"] {
         assert!(!std::fs::read_to_string(folder.path(file)).unwrap().is_empty(), "{file}");
     }
-    follow(&folder.0, end);
+    follow(folder.root(), end);
+}
+
+#[test]
+#[ignore = "needs curl: make tools-test"]
+fn the_examples_of_http_work_with_curl() {
+    let nodes = Detached::new();
+    follow(nodes.root(), &blocks(&read("README.md"), "Two nodes on one machine")[0]);
+    for section in ["On the socket", "On loopback"] {
+        follow(nodes.root(), &blocks(&read("docs/reference/http.md"), section)[0]);
+    }
 }
 
 /// Runs a block, and adds the nodes that it starts with `&` to `nodes`.
-fn follow_with_nodes(folder: &Path, block: &str, nodes: &mut Vec<Running>) {
+fn follow_with_nodes(folder: &Path, block: &str, nodes: &mut Vec<Process>) {
     let mut rest = String::new();
     for line in block.lines() {
         let Some(node) = line.strip_suffix(" &") else {
@@ -134,7 +144,7 @@ fn follow_with_nodes(folder: &Path, block: &str, nodes: &mut Vec<Running>) {
         follow(folder, &std::mem::take(&mut rest));
         let log = std::fs::File::create(folder.join("log")).unwrap();
         let command = format!("exec env {node}");
-        nodes.push(Running(shell(folder, &command).stderr(log).spawn().unwrap()));
+        nodes.push(shell(folder, &command).stderr(log).start());
         let (_, data) = node.split_once("--data-dir ").unwrap();
         let socket = folder.join(data.split(' ').next().unwrap()).join("control.sock");
         until(node, || socket.exists().then_some(()));
@@ -156,7 +166,7 @@ fn the_examples_of_admission_work() {
         let replaced = (9_000..9_006).zip(ports).fold(block, |block, (told, free)| {
             block.replace(&format!("127.0.0.1:{told}"), &format!("127.0.0.1:{free}"))
         });
-        follow_with_nodes(&folder.0, &replaced, &mut nodes);
+        follow_with_nodes(folder.root(), &replaced, &mut nodes);
     }
     let hal = std::fs::read_to_string(folder.path("hal.id")).unwrap();
     assert_eq!(
@@ -168,8 +178,8 @@ fn the_examples_of_admission_work() {
 
 #[test]
 fn a_node_is_restored_from_its_backup() {
-    let nodes = Detached(Folder::new());
-    let folder = &nodes.0.0;
+    let nodes = Detached::new();
+    let folder = nodes.root();
     follow(folder, &blocks(&read("README.md"), "Two nodes on one machine")[0]);
     let [backup, restore] =
         blocks(&read("docs/BACKUPS.md"), "Back up to a file").try_into().unwrap();
@@ -185,14 +195,14 @@ fn a_node_is_restored_from_its_backup() {
 fn the_commands_of_the_configuration_work() {
     let folder = Folder::new();
     let deploy = repository().canonicalize().unwrap().join("deploy");
-    std::os::unix::fs::symlink(deploy, folder.0.join("deploy")).unwrap();
-    follow(&folder.0, &blocks(&read("docs/reference/configuration.md"), "Commands")[0]);
+    std::os::unix::fs::symlink(deploy, folder.path("deploy")).unwrap();
+    follow(folder.root(), &blocks(&read("docs/reference/configuration.md"), "Commands")[0]);
 }
 
 #[test]
 fn a_mesh_grows_to_three_regions_and_to_a_hierarchy_and_loses_nothing() {
-    let nodes = Detached(Folder::new());
-    let folder = &nodes.0.0;
+    let nodes = Detached::new();
+    let folder = nodes.root();
     // The system does not hand these ports to other tests.
     let ports = format!("127.0.0.1:{}", 2_000 + std::process::id() % 1_000);
     let guide = read("docs/reference/topologies.md");
@@ -200,15 +210,13 @@ fn a_mesh_grows_to_three_regions_and_to_a_hierarchy_and_loses_nothing() {
         .map(|part| blocks(&guide, part).concat())
         .concat();
     let script = script.replace("127.0.0.1:900", &ports);
-    let mut steps = Running(shell(folder, &script).stdout(Stdio::null()).spawn().unwrap());
-    assert!(
-        until_within(PATIENCE_WITH_EYES, "the steps", || steps.0.try_wait().unwrap()).success()
-    );
+    let mut steps = shell(folder, &script).stdout(Stdio::null()).start();
+    assert!(steps.wait_within(DETECTION_TIMEOUT).success());
     for i in 1..=9 {
         follow(folder, &format!("knhk-mesh get writes --data-dir n{i}\n# 22"));
     }
-    until_within(PATIENCE_WITH_EYES, "leaders of the right levels", || {
-        let output = shell(folder, "knhk-mesh leaders -o json --data-dir n9").output().unwrap();
+    until_within(DETECTION_TIMEOUT, "leaders of the right levels", || {
+        let output = shell(folder, "knhk-mesh leaders -o json --data-dir n9").finish();
         let groups = json(&output.stdout);
         let voters = (0..4).flat_map(|at| groups[at]["voters"].as_array()).flatten();
         let mut voters = Vec::from_iter(voters.filter_map(|voter| voter.as_str()));
@@ -216,13 +224,13 @@ fn a_mesh_grows_to_three_regions_and_to_a_hierarchy_and_loses_nothing() {
         (voters == ["n2", "n3", "n5", "n6", "n8", "n9"]).then_some(())
     });
     until("the sum", || {
-        let sum = shell(folder, "knhk-mesh aggregate sum tasks --data-dir n1").output().unwrap();
+        let sum = shell(folder, "knhk-mesh aggregate sum tasks --data-dir n1").finish();
         (sum.stdout == b"12\n").then_some(())
     });
     for (node, code) in [("n3", 10), ("n9", 0)] {
         let claim =
             format!("knhk-mesh claim setup --scope region --wait --data-dir {node} -- true");
-        assert_eq!(shell(folder, &claim).output().unwrap().status.code(), Some(code));
+        assert_eq!(shell(folder, &claim).finish().status.code(), Some(code));
     }
 }
 

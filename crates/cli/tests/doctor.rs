@@ -4,11 +4,11 @@ use std::net::{SocketAddr, UdpSocket};
 use std::process::Output;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::common::{Folder, Node, json, run, text};
-use knhk_mesh::Mesh;
+use crate::common::run;
 use knhk_mesh::admission::Grant;
 use knhk_mesh::clock::WallClock;
 use knhk_mesh_core::time::WallMs;
+use knhk_mesh_testkit::{Folder, Node, json, on_loopback, text};
 use serde_json::Value;
 
 fn doctor(options: &str) -> Output {
@@ -72,7 +72,7 @@ fn a_running_node_is_no_fault_of_its_own() {
     let output = doctor(&format!("--bind {} --data-dir {}", node.address, folder.at("data")));
     let checks = json(&output.stdout);
     assert_eq!(output.status.code(), Some(0), "{checks}");
-    let process = format!("this node runs as process {}", node.child.id());
+    let process = format!("this node runs as process {}", node.process.id());
     assert_eq!(found(&checks, "running", &process)["state"], "ok");
     assert_eq!(found(&checks, "addresses", &node.address.to_string())["state"], "ok");
     assert_eq!(found(&checks, "network", "no other member yet")["state"], "ok");
@@ -152,7 +152,7 @@ async fn a_seed_answers_and_its_clock_is_compared() {
     let seed = |off: i64| {
         let wall = WallMs(now_ms().saturating_add_signed(off));
         let clock = if off == 0 { WallClock::system() } else { WallClock::manual(wall) };
-        Mesh::builder().clock(clock).join()
+        on_loopback().clock(clock).join()
     };
     let right = seed(0).await.unwrap();
     let checks = json(&doctor(&seeded_by(&folder, &right.local_addr().to_string())).stdout);
@@ -173,7 +173,7 @@ async fn a_seed_answers_and_its_clock_is_compared() {
 async fn a_seed_of_another_mesh_and_a_folder_in_use_are_found() {
     let folder = Folder::new();
     let data = folder.at("data");
-    let node = Mesh::builder().data_dir(folder.0.join("data")).join().await.unwrap();
+    let node = on_loopback().data_dir(folder.path("data")).join().await.unwrap();
     let yaml = format!("mesh:\n  name: other\nbootstrap:\n  seeds: [\"{}\"]\n", node.local_addr());
     let file = folder.write("other.yaml", &yaml);
     fails(&format!("-c {file} --bind {}", free()), "seed", "another mesh");
@@ -185,7 +185,7 @@ async fn a_seed_of_another_mesh_and_a_folder_in_use_are_found() {
     fails(&foreign, "data_dir", "another mesh");
     let after = doctor(&options);
     assert_eq!(after.status.code(), Some(0), "{}", text(&after.stdout));
-    let file = std::fs::File::options().write(true).open(folder.0.join("data/state.redb")).unwrap();
+    let file = std::fs::File::options().write(true).open(folder.path("data/state.redb")).unwrap();
     file.set_modified(SystemTime::now() + Duration::from_secs(30)).unwrap();
     fails(&options, "clock", "last write");
 }
@@ -193,9 +193,9 @@ async fn a_seed_of_another_mesh_and_a_folder_in_use_are_found() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_seed_that_admits_members_only_is_asked_with_the_own_pass() {
     let folder = Folder::new();
-    let seed = Mesh::builder().found().join().await.unwrap();
+    let seed = on_loopback().found().join().await.unwrap();
     let invitation = seed.invite(Grant::default()).await.unwrap();
-    let bob = Mesh::builder().data_dir(folder.0.join("bob")).invitation(invitation).join();
+    let bob = on_loopback().data_dir(folder.path("bob")).invitation(invitation).join();
     bob.await.unwrap().close().await;
     let seeds = seeded_by(&folder, &seed.local_addr().to_string());
     let checks = json(&doctor(&format!("{seeds} --data-dir {}", folder.at("bob"))).stdout);

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use crate::common::{Folder, Node, PATIENCE, until};
 use knhk_mesh::identity::Keypair;
 use knhk_mesh::transport::{EVENT_CAPACITY, Event, Profile, Settings, Target, Transport};
 use knhk_mesh_core::identity::Signer;
 use knhk_mesh_core::messages::Lane;
+use knhk_mesh_testkit::{Folder, Node, TIMEOUT, until};
 use serde_json::Value;
 
 /// Connects to `node` with `key`, and sends this many invalid messages.
@@ -18,7 +18,7 @@ async fn send_garbage(node: &Node, key: Keypair, times: usize) {
     let transport = Transport::quic(settings, sender).unwrap();
     transport.dial(Target { node: None, addr: node.address.parse().unwrap() });
     let link = loop {
-        match tokio::time::timeout(PATIENCE, events.recv()).await.unwrap().unwrap() {
+        match tokio::time::timeout(TIMEOUT, events.recv()).await.unwrap().unwrap() {
             Event::Up(link) => break link,
             Event::DialFailed { why, .. } => panic!("{why}"),
             _ => {}

@@ -1,16 +1,16 @@
 //! `file` with real processes: pipes, crashes and full disks.
 
 use std::fs;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use crate::common::{Folder, Node, json, text, until};
+use knhk_mesh_testkit::{Folder, Node, Run, text, until};
+
 use crate::docs::{blocks, read, shell};
 
 const MIB: usize = 1 << 20;
 
-fn bytes(len: usize) -> Vec<u8> {
+pub(crate) fn bytes(len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     blake3::Hasher::new().finalize_xof().fill(&mut bytes);
     bytes
@@ -27,8 +27,8 @@ fn the_examples_of_files_work() {
     let folder = Folder::new();
     let ada = Node::start(&folder.path("ada"), &[]);
     let script = blocks(&read("docs/SHARING.md"), "Share files").concat();
-    let mut shell = shell(&folder.0, &script);
-    let output = shell.env("KNHK_MESH_DATA_DIR", &ada.data).output().unwrap();
+    let mut shell = shell(folder.root(), &script);
+    let output = shell.env("KNHK_MESH_DATA_DIR", &ada.data).finish();
     assert!(output.status.success(), "{}", text(&output.stderr));
     assert!(text(&output.stderr).contains("there is only one copy"));
     assert!(text(&output.stdout).starts_with("all green\nNAME "), "{}", text(&output.stdout));
@@ -38,23 +38,22 @@ fn the_examples_of_files_work() {
 #[test]
 fn a_put_that_is_killed_leaves_no_file_and_a_killed_node_no_rest() {
     let folder = Folder::new();
-    let (ada, shelf) = (Node::start(&folder.path("ada"), &[]), folder.path("ada/files/mesh"));
+    let (ada, stored) = (Node::start(&folder.path("ada"), &[]), folder.path("ada/files/mesh"));
     let begin = |node: &Node| {
         let mut put = node.command(&["file", "put", "f", "-"]);
-        let mut put = put.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-        put.stdin.as_mut().unwrap().write_all(&bytes(2 * MIB)).unwrap();
-        until("the new file", || found(&shelf, ".new").pop());
+        let put = put.stdin(Stdio::piped()).stderr(Stdio::null()).start();
+        put.write(&bytes(2 * MIB)).unwrap();
+        until("the new file", || found(&stored, ".new").pop());
         put
     };
     let mut put = begin(&ada);
-    put.kill().unwrap();
-    put.wait().unwrap();
-    until("its removal", || found(&shelf, "").is_empty().then_some(()));
+    put.kill();
+    until("its removal", || found(&stored, "").is_empty().then_some(()));
     let mut put = begin(&ada);
     ada.kill();
-    assert_eq!(put.wait().unwrap().code(), Some(3));
+    assert_eq!(put.wait().code(), Some(3));
     let ada = Node::start(&folder.path("ada"), &[]);
-    assert_eq!((found(&shelf, "").len(), ada.tell(&["file", "list"])), (0, String::new()));
+    assert_eq!((found(&stored, "").len(), ada.tell(&["file", "list"])), (0, String::new()));
 }
 
 #[test]
@@ -66,11 +65,10 @@ fn a_get_goes_on_where_it_broke_off_and_a_killed_holder_completes_its_copy() {
     ada.tell(&["file", "put", "f", &folder.at("in")]);
     let held = found(&folder.path("ada/files/mesh"), &format!("-{}", 3 * MIB)).remove(0);
     fs::write(&held, &content[..2 * MIB]).unwrap();
-    let mut get = ada.command(&["file", "get", "f", &out]).spawn().unwrap();
+    let mut get = ada.command(&["file", "get", "f", &out]).start();
     let is_stuck = |part: &PathBuf| fs::metadata(part).unwrap().len() >= MIB as u64;
-    let part = until("the start", || found(&folder.0, ".part").into_iter().find(is_stuck));
-    get.kill().unwrap();
-    get.wait().unwrap();
+    let part = until("the start", || found(folder.root(), ".part").into_iter().find(is_stuck));
+    get.kill();
     assert!(!Path::new(&out).exists());
 
     ada.tell(&["file", "put", "f", &folder.at("in")]);
@@ -94,40 +92,12 @@ fn a_get_goes_on_where_it_broke_off_and_a_killed_holder_completes_its_copy() {
     until("the whole copy", || fs::read(&copy).ok().filter(|copy| *copy == content));
 }
 
-/// Needs a mount namespace, and passes without one.
-#[test]
-#[cfg(target_os = "linux")]
-fn a_full_disk_gives_a_clear_error_and_leaves_no_part_of_a_file() {
-    let folder = Folder::new();
-    let ada = Node::start(&folder.path("ada"), &[]);
-    fs::write(folder.path("in"), bytes(3 * MIB)).unwrap();
-    ada.tell(&["file", "put", "f", &folder.at("in")]);
-    fs::create_dir(folder.path("small")).unwrap();
-    let mount = "mount -t tmpfs -o size=2m none";
-    if !shell(&folder.0, &format!("unshare -rm {mount} small")).status().unwrap().success() {
-        return println!("skipped: this user cannot have a mount namespace");
-    }
-    let script = format!(
-        "mkdir -p bob/files; {mount} small; {mount} bob/files; \
-         knhk-mesh run --bind 127.0.0.1:0 --data-dir bob 2>log & trap \"kill $!\" EXIT; \
-         until knhk-mesh set k v --data-dir bob 2>log2; do kill -0 $!; sleep 0.1; done; exec 2>&1; \
-         knhk-mesh file get f small/out --data-dir ada -o json; \
-         knhk-mesh file put f in --data-dir bob -o json; \
-         cat in | knhk-mesh file put f - --data-dir bob -o json; \
-         find small bob/files -type f; knhk-mesh file list --data-dir bob"
-    );
-    let output = shell(&folder.0, &format!("unshare -rm sh -c '{script}'")).output().unwrap();
-    let printed = text(&output.stdout);
-    let code = |line: &str| json(line.as_bytes())["error"]["code"].clone();
-    assert_eq!(Vec::from_iter(printed.lines().map(code)), ["disk_full"; 3], "{printed}");
-}
-
 /// Runs a script beside a new node, and returns what it printed.
 fn printed_by(script: &str) -> String {
     let folder = Folder::new();
     let ada = Node::start(&folder.path("ada"), &[]);
     let script = format!("umask 022; echo new | knhk-mesh file put f -\n{script}");
-    let output = shell(&folder.0, &script).env("KNHK_MESH_DATA_DIR", &ada.data).output().unwrap();
+    let output = shell(folder.root(), &script).env("KNHK_MESH_DATA_DIR", &ada.data).finish();
     assert!(output.status.success(), "{}", text(&output.stderr));
     text(&output.stdout)
 }

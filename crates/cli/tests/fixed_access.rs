@@ -4,12 +4,14 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 
-use crate::common::{Folder, command, json, text};
+use knhk_mesh_testkit::{Run, TIMEOUT, command, json, text};
+
 use crate::docs::Detached;
 
 /// Returns the status of the answer.
 fn get(address: &str, path: &str, token: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let headers = format!("Host: {address}\r\nAuthorization: Bearer {token}\r\nConnection: close");
     write!(stream, "GET {path} HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
     let mut answer = String::new();
@@ -19,12 +21,12 @@ fn get(address: &str, path: &str, token: &str) -> String {
 
 #[test]
 fn programs_keep_their_port_and_token_and_the_page_uses_neither() {
-    let nodes = Detached(Folder::new());
-    let (data, file) = (nodes.0.path("ada"), nodes.0.path("secret"));
+    let nodes = Detached::new();
+    let (data, file) = (nodes.path("ada"), nodes.path("secret"));
     let run = |line: &str| {
         let mut command = command();
         command.args(line.split(' ')).args(["-o", "json", "--data-dir"]).arg(&data);
-        command.current_dir(nodes.0.path("")).output().unwrap()
+        command.current_dir(nodes.path("")).finish()
     };
     let other = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, port) = other.local_addr().map(|it| (it.to_string(), it.port())).unwrap();

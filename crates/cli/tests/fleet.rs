@@ -5,11 +5,12 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
-use crate::common::{
-    Folder, Node, PATIENCE, PATIENCE_WITH_EYES, command, json, printed, run, text, until,
-    until_within,
+use knhk_mesh_testkit::{
+    DETECTION_TIMEOUT, Folder, Node, Run, TIMEOUT, command, json, text, until,
 };
-use crate::docs::{Detached, Running, blocks, read, shell};
+
+use crate::common::{printed, run};
+use crate::docs::{Detached, blocks, read, shell};
 
 fn free_address() -> String {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
@@ -18,7 +19,7 @@ fn free_address() -> String {
 /// The status and the body of the answer to a request such as `GET /livez`.
 fn answer(address: &str, request: &str) -> Option<(u16, String)> {
     let mut stream = TcpStream::connect(address).ok()?;
-    stream.set_read_timeout(Some(PATIENCE)).ok()?;
+    stream.set_read_timeout(Some(TIMEOUT)).ok()?;
     let request = format!("{request} HTTP/1.1\r\nHost: mesh-0.mesh.svc\r\n\r\n");
     stream.write_all(request.as_bytes()).ok()?;
     let mut whole = String::new();
@@ -79,7 +80,7 @@ fn a_service_waits_for_an_inviter_and_a_revoked_invitation_admits_nobody() {
     ada.signal(rustix::process::Signal::STOP);
     let mut worker = command();
     worker.args(line("worker").split(' ')).args(["--probes", &probes]).stderr(Stdio::null());
-    let _worker = Running(worker.spawn().unwrap());
+    let _worker = worker.start();
     assert_eq!(probed(&probes), [200, 503, 503]);
     ada.signal(rustix::process::Signal::CONT);
     until("readiness", || (probed(&probes) == [200; 3]).then_some(()));
@@ -125,13 +126,13 @@ fn unusable_secrets_are_named_and_found_no_mesh() {
 
 #[test]
 fn three_lasting_nodes_and_a_worker_start_at_once_as_the_guide_says() {
-    let nodes = Detached(Folder::new());
+    let nodes = Detached::new();
     let script = blocks(&read("docs/FLEETS.md"), "Try it on one machine").concat();
-    let log = std::fs::File::create(nodes.0.path("log")).unwrap();
-    let mut guide = shell(&nodes.0.0, &script);
-    let mut guide = Running(guide.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
-    let ended = until_within(PATIENCE_WITH_EYES, "its end", || guide.0.try_wait().unwrap());
-    let said = std::fs::read_to_string(nodes.0.path("log")).unwrap();
+    let log = std::fs::File::create(nodes.path("log")).unwrap();
+    let mut guide = shell(nodes.root(), &script);
+    let mut guide = guide.stdout(log.try_clone().unwrap()).stderr(log).start();
+    let ended = guide.wait_within(DETECTION_TIMEOUT);
+    let said = std::fs::read_to_string(nodes.path("log")).unwrap();
     assert!(ended.success() && said.contains("\nfirst\n") && said.contains("is revoked"), "{said}");
 }
 
@@ -141,9 +142,9 @@ fn the_key_for_a_recovery_can_come_through_a_pipe() {
     printed(&format!("fleet found {} a b c", folder.at("f")));
     let node = Node::start(&folder.path("a"), &["--secret-file", &folder.at("f/nodes/a")]);
     let mut recover = node.command(&["leaders", "recover", "--key", "/dev/stdin", "--yes"]);
-    let mut recover = recover.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let recover = recover.stdin(Stdio::piped()).stdout(Stdio::piped()).start();
     let key = std::fs::read(folder.path("f/operator.key")).unwrap();
-    recover.stdin.take().unwrap().write_all(&key).unwrap();
-    let output = recover.wait_with_output().unwrap();
+    recover.write(&key).unwrap();
+    let output = recover.finish();
     assert!(output.status.success() && text(&output.stdout).contains("epoch 1"));
 }

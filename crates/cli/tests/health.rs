@@ -2,10 +2,10 @@
 #![cfg(target_os = "linux")]
 
 use knhk_mesh_gateway::{Method, Request};
-use rustix::process::Signal;
+use knhk_mesh_testkit::{Folder, Node, Run, TIMEOUT, command, json, text, until};
 use serde_json::Value;
 
-use crate::common::{Folder, Node, PATIENCE, Wire, command, json, text, until};
+use crate::common::Connection;
 use crate::disk::faulty_disk;
 
 /// Waits for the problem with this code, and returns its text.
@@ -22,7 +22,7 @@ fn is_well(node: &Node) {
 }
 
 fn ready(node: &Node) -> Result<Value, String> {
-    Wire::open(&node.data).unwrap().ask(Request::new(Method::GET, "/v1/ready"), PATIENCE)
+    Connection::open(&node.data).unwrap().ask(Request::new(Method::GET, "/v1/ready"), TIMEOUT)
 }
 
 #[test]
@@ -30,7 +30,7 @@ fn a_full_disk_shows_everywhere_until_it_has_room() {
     let folder = Folder::new();
     let full = folder.path("full");
     let mut run = command();
-    run.env("LD_PRELOAD", faulty_disk(&folder)).env("DISK_FULL_WHILE_THERE_IS", &full);
+    run.env("LD_PRELOAD", faulty_disk()).env("DISK_FULL_WHILE_THERE_IS", &full);
     let node = Node::start_with(&folder.path("a"), &[], &mut run);
     node.tell(&["set", "k", "stored"]);
     assert_eq!(ready(&node).unwrap()["can_write"], true);
@@ -61,10 +61,9 @@ fn a_stalled_disk_shows_at_its_node_and_in_the_claims_and_mail_of_another() {
     let folder = Folder::new();
     let stalled = folder.path("stalled");
     let mut up = command();
-    up.env("LD_PRELOAD", faulty_disk(&folder)).env("DISK_STALLED_WHILE_THERE_IS", &stalled);
+    up.env("LD_PRELOAD", faulty_disk()).env("DISK_STALLED_WHILE_THERE_IS", &stalled);
     let start = |name, verb: &[&str], command: &mut _| {
-        let args = [verb, &["--name", name, "--bind", "127.0.0.1:0"]].concat();
-        Node::member(&folder.path(name), &args, command).0
+        Node::named(&folder.path(name), name, verb, command).0
     };
     let ada = start("ada", &["up"], &mut up);
     let bob = start("bob", &["join", ada.tell(&["invite"]).trim()], &mut command());
@@ -72,7 +71,7 @@ fn a_stalled_disk_shows_at_its_node_and_in_the_claims_and_mail_of_another() {
 
     std::fs::write(&stalled, "").unwrap();
     bob.tell(&["send", "ada", "hello"]);
-    let claim = |name| bob.command(&["claim", name]).args(["--", "true"]).output().unwrap();
+    let claim = |name| bob.command(&["claim", name]).args(["--", "true"]).finish();
     assert_eq!(claim("task").status.code(), Some(7));
     assert!(shows(&bob, "claims_not_stored").contains("the leader ada"));
     assert!(shows(&bob, "mail_stuck").contains("`knhk-mesh status` says on ada"));
@@ -90,8 +89,7 @@ fn a_lone_node_that_waits_for_its_records_says_how_to_go_on() {
     let folder = Folder::new();
     let (data, backup) = (folder.path("a"), folder.at("backup"));
     let stop = |node: Node| {
-        node.signal(Signal::TERM);
-        assert_eq!(node.exit_code(), Some(0));
+        node.stop();
         std::fs::remove_file(data.join("state.redb")).unwrap();
     };
     let node = Node::start(&data, &[]);
@@ -102,8 +100,7 @@ fn a_lone_node_that_waits_for_its_records_says_how_to_go_on() {
     assert!(shows(&node, "recovering").contains("`knhk-mesh restore BACKUP --newest`"));
     stop(node);
     let mut restore = command();
-    let restored = restore.args(["restore", &backup, "--newest", "--data-dir"]).arg(&data).output();
-    assert!(restored.unwrap().status.success());
+    restore.args(["restore", &backup, "--newest", "--data-dir"]).arg(&data).succeed();
     let node = Node::start(&data, &[]);
     is_well(&node);
     node.tell(&["incr", "n"]);

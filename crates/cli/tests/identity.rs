@@ -1,6 +1,8 @@
 //! `keygen` and `genesis`.
 
-use crate::common::{Folder, command, json, run, text};
+use knhk_mesh_testkit::{Folder, Run, command, json, text};
+
+use crate::common::run;
 
 #[test]
 fn a_key_is_made_once_and_only_its_public_half_is_told() {
@@ -42,12 +44,11 @@ fn the_place_comes_from_flag_environment_or_file_and_must_come_from_somewhere() 
     let nowhere = run("keygen -o json");
     assert_eq!(nowhere.status.code(), Some(2));
     assert_eq!(json(&nowhere.stderr)["error"]["code"], "usage");
-    let by_variable =
-        command().args(["keygen"]).env("KNHK_MESH_DATA_DIR", folder.at("a")).output().unwrap();
-    assert!(by_variable.status.success() && folder.0.join("a/node.key").exists());
+    let by_variable = command().args(["keygen"]).env("KNHK_MESH_DATA_DIR", folder.at("a")).finish();
+    assert!(by_variable.status.success() && folder.path("a/node.key").exists());
     let file = folder.write("mesh.yaml", &format!("node:\n  identity: {}\n", folder.at("b.key")));
     assert!(run(&format!("keygen -c {file}")).status.success());
-    assert!(folder.0.join("b.key").exists());
+    assert!(folder.path("b.key").exists());
 }
 
 #[test]

@@ -1,20 +1,12 @@
 //! `up`, `join`, `invite` and `down` as a person uses them, with several nodes on one machine.
 
-use std::io::Write;
 use std::process::{Command, Output, Stdio};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
-use crate::common::{Folder, Node, command, json, text, until};
+use knhk_mesh_testkit::{Folder, Node, Run, command, json, text, until};
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// Nodes of all tests share the ports of the machine. Whoever expects a port to stay free while its
-/// node is down needs all of them.
-static PORTS: RwLock<()> = RwLock::new(());
-
-fn member(folder: &Folder, name: &str, args: &[&str]) -> (Node, Value) {
-    Node::member(&folder.path(name), args, &mut command())
-}
+use crate::common::bind_to_loopback;
 
 fn invitation(of: &Value) -> &str {
     of["invitation"].as_str().unwrap()
@@ -22,12 +14,20 @@ fn invitation(of: &Value) -> &str {
 
 #[test]
 fn three_commands_make_three_members_that_need_no_invitation_again() {
-    let _ports = PORTS.write().unwrap_or_else(PoisonError::into_inner);
+    // No other test binds this address, so the ports stay free while the nodes are down.
+    three_members_need_no_invitation_again(&command, &["--bind", "127.0.0.5:0"]);
+}
+
+/// `bind` is given only to the first start of each node.
+pub(crate) fn three_members_need_no_invitation_again(binary: &dyn Fn() -> Command, bind: &[&str]) {
     let folder = Folder::new();
-    let (ada, first) = member(&folder, "ada", &["up", "--name", "ada"]);
-    let (bob, second) = member(&folder, "bob", &["join", invitation(&first), "--name", "bob"]);
+    let member = |name: &str, args: &[&str]| Node::member(&folder.path(name), args, &mut binary());
+    let new_member =
+        |name: &str, how: &[&str]| member(name, &[how, &["--name", name], bind].concat());
+    let (ada, first) = new_member("ada", &["up"]);
+    let (bob, second) = new_member("bob", &["join", invitation(&first)]);
     // Any member shows the line for the next machine.
-    let (eve, third) = member(&folder, "eve", &["join", invitation(&second), "--name", "eve"]);
+    let (eve, third) = new_member("eve", &["join", invitation(&second)]);
     assert_eq!((&first["name"], &third["name"]), (&"ada".into(), &"eve".into()));
     assert_eq!(first["mesh"], third["mesh"]);
     assert!(folder.path("ada/operator.key").exists());
@@ -39,12 +39,9 @@ fn three_commands_make_three_members_that_need_no_invitation_again() {
     // others look for it.
     let nodes = [ada, bob, eve];
     let addresses = nodes.each_ref().map(|node| node.address.clone());
-    for node in nodes {
-        node.signal(Signal::TERM);
-        assert_eq!(node.exit_code(), Some(0));
-    }
+    nodes.into_iter().for_each(Node::stop);
     let [eve, bob, ada] = ["eve", "bob", "ada"].map(|name| {
-        let (node, greeting) = member(&folder, name, &["up"]);
+        let (node, greeting) = member(name, &["up"]);
         assert_eq!(greeting["name"], name);
         if name == "eve" {
             let others = node.json(&["status"])["others"].clone();
@@ -62,23 +59,25 @@ fn three_commands_make_three_members_that_need_no_invitation_again() {
     assert_eq!(ada.exit_code(), None, "the end of its terminal ends a node");
 }
 
-/// A user with a home of its own.
-struct User(Folder, #[expect(dead_code, reason = "it is held")] RwLockReadGuard<'static, ()>);
+/// A user with default folders of its own, whose nodes are stopped at the end.
+struct User {
+    folder: Folder,
+}
 
 impl User {
     fn new() -> Self {
-        User(Folder::new(), PORTS.read().unwrap_or_else(PoisonError::into_inner))
+        User { folder: Folder::new() }
     }
 
     fn command(&self, args: &[&str]) -> Command {
         let mut command = command();
-        command.args(args).env("XDG_DATA_HOME", self.0.path("share"));
-        command.env("XDG_RUNTIME_DIR", self.0.path("run"));
+        bind_to_loopback(&mut command).args(args).env("XDG_DATA_HOME", self.folder.path("share"));
+        command.env("XDG_RUNTIME_DIR", self.folder.path("run"));
         command
     }
 
     fn run(&self, args: &[&str]) -> Output {
-        self.command(args).output().unwrap()
+        self.command(args).finish()
     }
 
     fn tell(&self, args: &[&str]) -> String {
@@ -97,9 +96,9 @@ impl User {
 
 impl Drop for User {
     fn drop(&mut self) {
-        let nodes = std::fs::read_dir(self.0.path("run/knhk-mesh")).into_iter().flatten();
+        let nodes = std::fs::read_dir(self.folder.path("run/knhk-mesh")).into_iter().flatten();
         for node in nodes.flatten() {
-            self.command(&["down", "--control-socket"]).arg(node.path()).output().unwrap();
+            self.command(&["down", "--control-socket"]).arg(node.path()).finish();
         }
     }
 }
@@ -110,7 +109,7 @@ fn one_node_needs_no_flag_and_several_are_told_apart() {
     assert!(user.fail(&["status"], 3).contains("knhk-mesh up"));
     let said = user.tell(&["up", "--detach"]);
     let line = said.lines().find_map(|line| line.trim().strip_prefix("knhk-mesh join ")).unwrap();
-    let key = user.0.path("share/knhk-mesh/operator.key");
+    let key = user.folder.path("share/knhk-mesh/operator.key");
     assert!(key.exists() && said.contains(key.to_str().unwrap()), "{said}");
     user.tell(&["set", "greeting", "hello"]);
     assert_eq!(user.tell(&["get", "greeting"]), "hello\n");
@@ -119,13 +118,12 @@ fn one_node_needs_no_flag_and_several_are_told_apart() {
         let refused = user.fail(again, 6);
         assert!(refused.contains("already runs") && refused.contains("--data-dir"), "{refused}");
     }
-    let others = ["bob", "eve"].map(|name| user.0.at(name));
+    let others = ["bob", "eve"].map(|name| user.folder.at(name));
     for other in &others {
         let args = ["join", "--detach", "--data-dir", other];
-        let mut joining = user.command(&args).stdin(Stdio::piped()).stdout(Stdio::null()).spawn();
-        let joining = joining.as_mut().unwrap();
-        joining.stdin.take().unwrap().write_all(line.as_bytes()).unwrap();
-        assert!(joining.wait().unwrap().success());
+        let mut joining = user.command(&args).stdin(Stdio::piped()).stdout(Stdio::null()).start();
+        joining.write(line.as_bytes()).unwrap();
+        assert!(joining.wait().success());
     }
     assert_eq!(user.tell(&["get", "greeting"]), "hello\n", "the default folder's node answers");
     // With several nodes on this machine, that is not obvious, unless a flag names one.
@@ -143,7 +141,7 @@ fn one_node_needs_no_flag_and_several_are_told_apart() {
 #[test]
 fn an_invitation_is_for_as_many_and_as_long_as_it_says_and_a_folder_for_one_mesh() {
     let user = User::new();
-    let [ada, zoe, bob, eve] = ["ada", "zoe", "bob", "eve"].map(|name| user.0.at(name));
+    let [ada, zoe, bob, eve] = ["ada", "zoe", "bob", "eve"].map(|name| user.folder.at(name));
     user.tell(&["up", "--detach", "--data-dir", &ada]);
     let invite = |args: &[&str]| {
         let line = user.tell(&[&["invite", "--data-dir", &ada], args].concat());
@@ -181,7 +179,7 @@ fn an_invitation_is_for_as_many_and_as_long_as_it_says_and_a_folder_for_one_mesh
 #[test]
 fn a_removed_node_comes_back_with_a_new_folder_and_a_new_invitation_only() {
     let user = User::new();
-    let [ada, eve] = ["ada", "eve"].map(|name| user.0.at(name));
+    let [ada, eve] = ["ada", "eve"].map(|name| user.folder.at(name));
     user.tell(&["up", "--detach", "--data-dir", &ada]);
     let invite = || user.tell(&["invite", "--data-dir", &ada]).trim().to_owned();
     let old = invite();

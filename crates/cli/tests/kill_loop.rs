@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common::{Folder, Node, Wire, set, until, until_within};
+use crate::common::{Connection, set};
 use knhk_mesh_core::rng::Rng;
 use knhk_mesh_gateway::{Change, Method, Request};
+use knhk_mesh_testkit::{Folder, Node, StopOnDrop, until, until_within};
 use serde_json::Value;
 
 const NODES: usize = 3;
@@ -39,7 +40,7 @@ struct Ledger {
 /// Writes to the node at `data` until it is told to stop, also while the node restarts.
 fn write(data: &Path, name: usize, stop: &AtomicBool, ledger: &mut Ledger) {
     while !stop.load(Ordering::Relaxed) {
-        let Some(mut wire) = Wire::open(data) else {
+        let Some(mut connection) = Connection::open(data) else {
             std::thread::sleep(Duration::from_millis(2));
             continue;
         };
@@ -55,7 +56,7 @@ fn write(data: &Path, name: usize, stop: &AtomicBool, ledger: &mut Ledger) {
             } else {
                 set(&format!("k/{name}/{key}"), &value.to_string())
             };
-            let answer = wire.ask(request, Duration::from_secs(20));
+            let answer = connection.ask(request, Duration::from_secs(20));
             let lost = ["unreachable", "timeout"].map(|code| Err(code.to_owned()));
             match &answer {
                 Ok(_) if is_incr => ledger.counted += 1,
@@ -196,12 +197,12 @@ fn no_kill_loses_an_acknowledged_write_or_counts_one_twice() {
         let now = ROUNDS_PER_FOLDER.min(rounds - back.len() as u64);
         let folders = mesh.folders.clone();
         std::thread::scope(|scope| {
+            let _stop = StopOnDrop(&stop);
             for (name, (data, ledger)) in folders.iter().zip(&mut ledgers).enumerate() {
                 let stop = &stop;
                 scope.spawn(move || write(data, name, stop, ledger));
             }
             back.extend((0..now).map(|_| mesh.round(&mut rng)));
-            stop.store(true, Ordering::Relaxed);
         });
         agreed = agreed.max(mesh.agree());
         mesh.check(&ledgers);

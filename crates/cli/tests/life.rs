@@ -3,23 +3,15 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use rustix::process::Signal;
+use knhk_mesh_testkit::{Folder, Node, Run, command, text, until};
 use serde_json::Value;
 
-use crate::common::{Folder, Node, command, text, until};
-
 fn member(folder: &Folder, place: &str, name: &str, how: &[&str]) -> (Node, Value) {
-    let args = [how, &["--name", name, "--bind", "127.0.0.1:0"]].concat();
-    Node::member(&folder.path(place), &args, &mut command())
+    Node::named(&folder.path(place), name, how, &mut command())
 }
 
 fn joined(folder: &Folder, place: &str, name: &str, by: &Node) -> (Node, Value) {
     member(folder, place, name, &["join", by.tell(&["invite"]).trim()])
-}
-
-fn stop(node: Node) {
-    node.signal(Signal::TERM);
-    assert_eq!(node.exit_code(), Some(0));
 }
 
 #[test]
@@ -31,7 +23,7 @@ fn a_machine_that_leaves_keeps_its_results_in_the_mesh_and_can_join_again() {
     let said = bob.tell(&["leave"]);
     assert!(said.contains("bob has left") && said.contains("1 record."), "{said}");
     assert_eq!(bob.exit_code(), Some(0));
-    let status = command().args(["status", "--data-dir", &folder.at("bob")]).output().unwrap();
+    let status = command().args(["status", "--data-dir", &folder.at("bob")]).finish();
     let advice = text(&status.stderr);
     assert!(advice.contains("`knhk-mesh join ") && !advice.contains("knhk-mesh up"), "{advice}");
     assert_eq!(ada.get("result").as_deref(), Some("42"));
@@ -39,7 +31,7 @@ fn a_machine_that_leaves_keeps_its_results_in_the_mesh_and_can_join_again() {
 
     let (bob, second) = joined(&folder, "bob", "bob", &ada);
     assert_ne!(first["node"], second["node"]);
-    stop(ada);
+    ada.stop();
     until("bob is alone", || (bob.json(&["status"])["links"] == 0).then_some(()));
     bob.tell(&["set", "later", "43"]);
     let refused = bob.ask(&["leave"]);
@@ -57,7 +49,7 @@ fn the_line_that_join_and_send_give_frees_the_name_of_a_reinstalled_machine() {
     old.tell(&["set", "result", "42"]);
     ada.await_value("result", "42");
     assert_eq!(ada.ask(&["retire", "bob"]).status.code(), Some(6), "it is here");
-    stop(old);
+    old.stop();
     until("one line names who is absent", || {
         ada.tell(&["status"]).lines().any(|line| line.starts_with("asleep: bob")).then_some(())
     });
@@ -76,7 +68,7 @@ fn the_line_that_join_and_send_give_frees_the_name_of_a_reinstalled_machine() {
     old.logged("this node was retired");
     assert_eq!(old.ask(&["set", "k", "v"]).status.code(), Some(8));
     assert_eq!(old.json(&["status"])["problems"][0]["code"], "retired");
-    stop(old);
+    old.stop();
     let (again, _) = joined(&folder, "old", "cy", &ada);
     again.await_members(3);
 
@@ -94,7 +86,7 @@ fn down_fails_for_an_ephemeral_machine_that_holds_the_only_copy_and_a_restart_ha
     assert_eq!(greeting["ephemeral"], true);
     let is_ephemeral = |node: &Node| node.tell(&["status"]).contains("it is ephemeral");
     assert!(is_ephemeral(&job) && !is_ephemeral(&ada));
-    stop(ada);
+    ada.stop();
     job.tell(&["set", "result", "42"]);
     let down = job.ask(&["down"]);
     assert_eq!(down.status.code(), Some(1));
@@ -118,14 +110,14 @@ fn short_life(folder: &Folder, invitation: &str, life: usize, lasting: &str) {
     let key = format!("result/{life}");
     job.tell(&["set", &key, "done"]);
     let mut claim = job.command(&["claim", &key, "--wait", "--timeout", "60s"]);
-    assert!(claim.args(["--", "true"]).status().unwrap().success());
+    claim.args(["--", "true"]).succeed();
     if life.is_multiple_of(3) {
         let mut get = command();
         get.args(["get", &key, "--data-dir", lasting]);
-        until("the write reaches a peer", || get.output().unwrap().status.success().then_some(()));
+        until("the write reaches a peer", || get.finish().status.success().then_some(()));
         job.kill();
     } else {
-        stop(job);
+        job.stop();
     }
     std::fs::remove_dir_all(folder.path(&name)).unwrap();
 }
@@ -135,10 +127,9 @@ fn short_life(folder: &Folder, invitation: &str, life: usize, lasting: &str) {
 fn lives(count: usize, at_a_time: usize) -> (Vec<String>, usize) {
     let folder = Folder::new();
     let start = |name: &str, how: &[&str]| {
-        let args = [how, &["--name", name, "--bind", "127.0.0.1:0"]].concat();
         let mut command = command();
         command.env("KNHK_MESH_PARTITION__MODE", "read_only");
-        Node::member(&folder.path(name), &args, &mut command).0
+        Node::named(&folder.path(name), name, how, &mut command).0
     };
     let ada = start("ada", &["up"]);
     let [bob, cy] = ["bob", "cy"].map(|name| start(name, &["join", ada.tell(&["invite"]).trim()]));
@@ -156,7 +147,7 @@ fn lives(count: usize, at_a_time: usize) -> (Vec<String>, usize) {
                 for args in [&["set", &name, "v"][..], &["claim", &name, "--", "true"]] {
                     let mut command = command();
                     let command = command.env("KNHK_MESH_DATA_DIR", &places[tries % 3]);
-                    let output = command.args(args).output().unwrap();
+                    let output = command.args(args).finish();
                     refused.extend((!output.status.success()).then(|| text(&output.stderr)));
                 }
                 tries += 1;

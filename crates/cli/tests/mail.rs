@@ -1,13 +1,13 @@
 //! `send`, `ask`, `inbox`, `reply` and `sent`, and messages that survive `kill -9`.
 
-use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 use std::time::Duration;
 
 use knhk_mesh_gateway::{Method, Request};
+use knhk_mesh_testkit::{Folder, Node, Run, TIMEOUT, json, text, until};
 use serde_json::Value;
 
-use crate::common::{Folder, Node, PATIENCE, Wire, json, printed, run, text, until};
+use crate::common::{Connection, printed, run};
 
 fn start(folder: &Folder, name: &str, more: &[&str]) -> Node {
     Node::start(&folder.path(name), &[&["--name", name], more].concat())
@@ -47,14 +47,14 @@ fn a_question_is_printed_with_the_command_that_answers_it() {
     until("its end", || bob.tell(&["inbox", "--as", "eve", "--keep"]).is_empty().then_some(()));
 
     let mut ask = ada.command(&["ask", "eve", "why?", "--as", "adam", "--timeout", "5m"]);
-    let asking = ask.stdout(Stdio::piped()).spawn().unwrap();
+    let asking = ask.stdout(Stdio::piped()).start();
     let shown = bob.tell(&["inbox", "--as", "eve", "--wait"]);
     assert!(shown.starts_with("adam@ada asks eve, ") && shown.contains(" ago: why?\n"), "{shown}");
     let line = shown.trim_end().split_once(" s: knhk-mesh ").unwrap().1;
     let id = line.split(' ').nth(1).unwrap();
     assert_eq!(bob.ask(&["reply", id, "not mine"]).status.code(), Some(5));
     printed(&line.replace("TEXT", "because"));
-    assert_eq!(text(&asking.wait_with_output().unwrap().stdout), "because\n");
+    assert_eq!(text(&asking.finish().stdout), "because\n");
     assert_eq!(run(line).status.code(), Some(6), "it has an answer");
 }
 
@@ -62,15 +62,15 @@ fn a_question_is_printed_with_the_command_that_answers_it() {
 fn commands_that_read_one_inbox_print_each_message_once() {
     let folder = Folder::new();
     let ada = start(&folder, "ada", &[]);
-    let mut wire = Wire::open(&ada.data).unwrap();
+    let mut connection = Connection::open(&ada.data).unwrap();
     let texts: Vec<String> = (0..600).map(|n| format!("{n:03}")).collect();
     for text in &texts {
         let send = Request::named(Method::POST, "/v1/mail", "ada").body(text.clone());
-        wire.ask(send, PATIENCE).unwrap();
+        connection.ask(send, TIMEOUT).unwrap();
     }
     until("the delivery", || (!ada.tell(&["sent"]).contains("queued")).then_some(()));
-    let read = || ada.command(&["inbox"]).stdout(Stdio::piped()).spawn().unwrap();
-    let printed = [read(), read(), read()].map(|it| text(&it.wait_with_output().unwrap().stdout));
+    let read = || ada.command(&["inbox"]).stdout(Stdio::piped()).start();
+    let printed = [read(), read(), read()].map(|it| text(&it.finish().stdout));
     let printed = printed.concat();
     let mut got = Vec::from_iter(printed.lines().map(|line| line.rsplit(' ').next().unwrap()));
     got.sort_unstable();
@@ -85,11 +85,11 @@ fn a_thousand_messages_arrive_once_each_after_the_sender_was_killed() {
     ada.await_members(2);
     let address = bob.address.clone();
     bob.kill();
-    let mut wire = Wire::open(&ada.data).unwrap();
+    let mut connection = Connection::open(&ada.data).unwrap();
     let texts: Vec<String> = (0..1_000).map(|n| format!("message {n}")).collect();
     for text in &texts {
         let send = Request::named(Method::POST, "/v1/mail", "bob").body(text.clone());
-        wire.ask(send, PATIENCE).unwrap();
+        connection.ask(send, TIMEOUT).unwrap();
     }
     ada.kill();
     let _ada = start(&folder, "ada", &["--seeds", &address]);
@@ -116,47 +116,14 @@ fn messages_that_nobody_has_read_stay_in_the_inbox() {
     assert_eq!(words(&ada.tell(&["inbox", "--keep", "--count", "1"])), "m1");
     assert_eq!(words(&ada.tell(&["inbox", "--wait", "--count", "2"])), "m1m2");
 
-    let mut inbox = ada.command(&["inbox"]).stdout(Stdio::piped()).spawn().unwrap();
-    let mut line = String::new();
-    BufReader::new(inbox.stdout.take().unwrap()).read_line(&mut line).unwrap();
-    assert!(inbox.wait().unwrap().success());
+    let mut inbox = ada.command(&["inbox"]).stdout(Stdio::piped()).start();
+    let line = inbox.take_stdout().line().unwrap();
+    assert!(inbox.wait().success());
     assert_eq!(words(&line), "m3");
     until("the others", || (words(&ada.tell(&["inbox", "--keep"])) == "m4m5m6").then_some(()));
 
     // This reader waits for the end of the command before it reads.
-    let mut inbox = ada.command(&["inbox"]).stdout(Stdio::piped()).spawn().unwrap();
-    assert!(inbox.wait().unwrap().success());
-    assert_eq!(words(&text(&inbox.wait_with_output().unwrap().stdout)), "m4m5m6");
-}
-
-/// Needs a PID namespace, and passes without one.
-#[test]
-#[cfg(target_os = "linux")]
-fn sigterm_ends_a_waiting_command_that_is_process_1() {
-    use rustix::process::{Pid, Signal, kill_process};
-    let unshare = || {
-        let mut unshare = std::process::Command::new("unshare");
-        unshare.args(["--map-current-user", "--pid", "--fork", "--kill-child"]);
-        unshare
-    };
-    if !unshare().arg("true").status().is_ok_and(|status| status.success()) {
-        return println!("skipped: this user cannot have a PID namespace");
-    }
-    let folder = Folder::new();
-    let ada = start(&folder, "ada", &[]);
-    // The last one blocks on its standard input.
-    for line in ["inbox --exec true", "watch", "send ada -"] {
-        let mut boxed = unshare();
-        boxed.arg(env!("CARGO_BIN_EXE_knhk-mesh")).args(line.split(' '));
-        let boxed = boxed.arg("--data-dir").arg(&ada.data).stdin(Stdio::piped()).spawn();
-        let mut boxed = crate::docs::Running(boxed.unwrap());
-        let children = format!("/proc/{0}/task/{0}/children", boxed.0.id());
-        let status = until(line, || {
-            let child = std::fs::read_to_string(&children).unwrap_or_default();
-            let child = child.trim().parse().ok().and_then(Pid::from_raw);
-            child.map(|child| kill_process(child, Signal::TERM));
-            boxed.0.try_wait().unwrap()
-        });
-        assert_eq!(status.code(), Some(143), "{line}");
-    }
+    let mut inbox = ada.command(&["inbox"]).stdout(Stdio::piped()).start();
+    assert!(inbox.wait().success());
+    assert_eq!(words(&text(&inbox.finish().stdout)), "m4m5m6");
 }

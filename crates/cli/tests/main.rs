@@ -24,6 +24,7 @@ mod files;
 mod fixed_access;
 mod fleet;
 mod former;
+mod harness;
 mod health;
 mod identity;
 mod joining;
@@ -33,8 +34,8 @@ mod mail;
 mod matrix;
 mod mcp;
 mod namespaces;
-#[cfg(feature = "telemetry")]
 mod once;
+#[cfg(feature = "telemetry")]
 mod operations;
 mod options;
 mod partition;

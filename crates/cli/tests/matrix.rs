@@ -3,7 +3,8 @@
 
 use std::process::{Command, Output, Stdio};
 
-use crate::common::{Folder, Node, command, json, repository, run, text, until};
+use crate::common::{repository, run};
+use knhk_mesh_testkit::{Folder, Node, Pipe, Run, command, json, text, until};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -408,13 +409,7 @@ impl Stage {
         let b = Node::start(&folder.path("b"), &["--seeds", &a.address]);
         a.await_members(2);
         a.tell(&["leaders", "init"]);
-        assert!(
-            a.command(&["claim", "task", "--wait"])
-                .args(["--", "true"])
-                .status()
-                .unwrap()
-                .success()
-        );
+        a.command(&["claim", "task", "--wait"]).args(["--", "true"]).succeed();
         let peer = b.json(&["status"])["node"].as_str().unwrap().to_owned();
         folder.write("broken.yaml", "gossip:\n  fanout: 0\n");
         let simulated = run("sim --agents 10 -o json");
@@ -423,7 +418,7 @@ impl Stage {
     }
 
     fn ask(&self, line: &str, attempt: u32, more: &[&str]) -> Output {
-        let folder = self.folder.0.display().to_string();
+        let folder = self.folder.root().display().to_string();
         let words = line.split(' ').map(|word| match word {
             "A" => self.nodes[0].data.display().to_string(),
             "B" => self.peer.clone(),
@@ -434,7 +429,7 @@ impl Stage {
                 .replace("DIR", &folder)
                 .replace("-N", &format!("-{attempt}")),
         });
-        command().args(words).args(more).output().unwrap()
+        command().args(words).args(more).finish()
     }
 }
 
@@ -509,25 +504,17 @@ fn ended_by(
     signal: Signal,
     mut until_it_works: impl FnMut(),
 ) -> (String, i32) {
-    use std::io::{BufRead, BufReader};
     let (reader, writer) = std::io::pipe().unwrap();
-    let mut child = command
-        .stdout(writer.try_clone().unwrap())
-        .stderr(writer)
-        .stdin(Stdio::null())
-        .spawn()
-        .unwrap();
+    let mut child =
+        command.stdout(writer.try_clone().unwrap()).stderr(writer).stdin(Stdio::null()).start();
     drop(command);
-    let (said, heard) = std::sync::mpsc::channel();
-    let mut lines = BufReader::new(reader).lines().map_while(Result::ok);
-    std::thread::spawn(move || lines.try_for_each(|line| said.send(line)));
+    let lines = Pipe::new(reader.into(), "the output").in_background();
     let first = until("a first line", || {
         until_it_works();
-        heard.try_recv().ok()
+        lines.try_line()
     });
-    let pid = rustix::process::Pid::from_raw(child.id().cast_signed()).unwrap();
-    rustix::process::kill_process(pid, signal).unwrap();
-    (first, child.wait().unwrap().code().unwrap())
+    child.signal(signal);
+    (first, child.wait().code().unwrap())
 }
 
 #[test]

@@ -1,20 +1,20 @@
 //! `mcp` as a client sees it, and waking an agent that sleeps.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
+use knhk_mesh_testkit::{Folder, Lines, Node, Process, Run, TIMEOUT, command, until, until_within};
 use serde_json::{Value, json};
 
-use crate::common::{Folder, Node, PATIENCE, command, printed, until};
-use crate::docs::{Detached, Running};
+use crate::common::{bind_to_loopback, printed};
+use crate::docs::Detached;
 
 pub(crate) struct Client {
-    server: Running,
-    lines: Receiver<String>,
+    server: Process,
+    lines: Lines,
     id: u64,
 }
 
@@ -26,11 +26,9 @@ impl Client {
     }
 
     pub(crate) fn of(mut mcp: Command) -> Client {
-        mcp.env("KNHK_MESH_BIND", "127.0.0.1:0");
-        let mut server = Running(mcp.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
-        let mut output = BufReader::new(server.0.stdout.take().unwrap()).lines();
-        let (said, lines) = channel();
-        std::thread::spawn(move || output.try_for_each(|line| said.send(line.unwrap())));
+        bind_to_loopback(&mut mcp);
+        let mut server = mcp.stdin(Stdio::piped()).stdout(Stdio::piped()).start();
+        let lines = server.take_stdout().in_background();
         let mut client = Client { server, lines, id: 0 };
         let info = json!({ "name": "My Editor", "version": "1" });
         let hello =
@@ -42,7 +40,7 @@ impl Client {
 
     fn write(&mut self, mut message: Value) {
         message["jsonrpc"] = "2.0".into();
-        writeln!(self.server.0.stdin.as_ref().unwrap(), "{message}").unwrap();
+        self.server.write(format!("{message}\n").as_bytes()).unwrap();
     }
 
     fn request(&mut self, method: &str, params: &Value) -> &mut Self {
@@ -54,7 +52,7 @@ impl Client {
     /// The result of the last request. Every line has to belong to the protocol.
     fn result(&self) -> Value {
         loop {
-            let line: Value = self.lines.recv_timeout(PATIENCE).unwrap().parse().unwrap();
+            let line: Value = self.lines.line().parse().unwrap();
             assert_eq!(line["jsonrpc"], "2.0");
             if line["id"] == self.id {
                 return line["result"].clone();
@@ -92,7 +90,7 @@ impl Client {
     }
 
     fn end(mut self) {
-        assert!(self.server.0.wait().unwrap().success());
+        assert!(self.server.wait().success());
     }
 }
 
@@ -103,8 +101,8 @@ fn texts(answer: &Value) -> Vec<&str> {
 
 #[test]
 fn two_sessions_start_one_node_and_share_tasks_notes_and_topics() {
-    let nodes = Detached(Folder::new());
-    let data = nodes.0.path("ada");
+    let nodes = Detached::new();
+    let data = nodes.path("ada");
     let [mut one, mut two] = [(); 2].map(|()| Client::start(&data, &[]));
     let mut addresses = [one.address(), two.address()];
     addresses.sort();
@@ -223,8 +221,8 @@ fn every_request_is_answered_and_every_tool_has_all_hints() {
         let params = format!(r#"{{"name":"{tool}","arguments":{{"key":"k","value":{value}}}}}"#);
         let line =
             format!(r#"{{"jsonrpc":"2.0","id":"x","method":"tools/call","params":{params}}}"#);
-        writeln!(eve.server.0.stdin.as_ref().unwrap(), "{line}").unwrap();
-        let answer: Value = eve.lines.recv_timeout(PATIENCE).unwrap().parse().unwrap();
+        eve.server.write(format!("{line}\n").as_bytes()).unwrap();
+        let answer: Value = eve.lines.line().parse().unwrap();
         assert_eq!((&answer["id"], &answer["error"]["code"]), (&json!("x"), &code), "{value}");
     }
     assert_eq!(ada.get("k").unwrap(), "cut \u{fffd}");
@@ -232,8 +230,8 @@ fn every_request_is_answered_and_every_tool_has_all_hints() {
 
 #[test]
 fn agents_do_tasks_and_a_cancelled_call_leaves_nothing_held_or_lost() {
-    let nodes = Detached(Folder::new());
-    let data = nodes.0.path("ada");
+    let nodes = Detached::new();
+    let data = nodes.path("ada");
     let [mut adam, mut eve] = ["adam", "eve"].map(|name| Client::start(&data, &["--name", name]));
     let tasks = json!([{ "text": "one", "id": "a" }, { "text": "two", "id": "b", "after": ["a"] }]);
     let added = adam.call("task_add", json!({ "queue": "q", "tasks": tasks }));
@@ -261,7 +259,7 @@ fn agents_do_tasks_and_a_cancelled_call_leaves_nothing_held_or_lost() {
         adam.cancel();
         let soon = Duration::from_secs(20);
         let is_free = || (eve.call(tool, wish.clone())[granted] == true).then_some(());
-        crate::common::until_within(soon, tool, is_free);
+        until_within(soon, tool, is_free);
     }
     eve.call("publish", json!({ "topic": "t", "text": "news" }));
     for _ in 0..2 {
@@ -275,8 +273,8 @@ fn agents_do_tasks_and_a_cancelled_call_leaves_nothing_held_or_lost() {
 
 #[test]
 fn files_stay_within_the_working_folder_and_long_texts_of_tasks_arrive() {
-    let nodes = Detached(Folder::new());
-    let at = |path: &str| nodes.0.path(path);
+    let nodes = Detached::new();
+    let at = |path: &str| nodes.path(path);
     std::fs::create_dir_all(at("shop/src")).unwrap();
     for file in ["secret", "shop/.env", "shop/src/a"] {
         std::fs::write(at(file), file).unwrap();
@@ -294,7 +292,7 @@ fn files_stay_within_the_working_folder_and_long_texts_of_tasks_arrive() {
     assert_eq!(std::fs::read_to_string(at("shop/deep/b")).unwrap(), "shop/src/a");
     assert_eq!(eve.call("file_get", json!({}))["files"][0]["untrusted"]["name"], "f");
     let outside = ["../secret", "up/secret", "leak", "dangling", "dangling/x", "no/../../secret"];
-    for path in outside.into_iter().chain([".env", ".git/config", "src", &nodes.0.at("secret")]) {
+    for path in outside.into_iter().chain([".env", ".git/config", "src", &nodes.at("secret")]) {
         for tool in ["file_put", "file_get"] {
             assert!(eve.call(tool, file(path)).get("error").is_some(), "{tool} {path}");
         }
@@ -326,7 +324,7 @@ fn the_file_tools_reach_no_data_folder_and_no_copy_of_a_key() {
     }
     folder.write("notes", "# knhk-mesh identity of node is how a key file begins");
     let mut mcp = command();
-    mcp.arg("mcp").arg("--data-dir").arg(&ada.data).current_dir(&folder.0);
+    mcp.arg("mcp").arg("--data-dir").arg(&ada.data).current_dir(folder.root());
     let mut eve = Client::of(mcp);
     let file = |path: &str| json!({ "name": "f", "path": path });
     assert_eq!(eve.call("file_put", file("notes"))["saved"], true);
@@ -340,9 +338,9 @@ fn the_file_tools_reach_no_data_folder_and_no_copy_of_a_key() {
     assert_eq!(eve.call("file_get", file("notes"))["saved"], true);
 }
 
-fn waker(node: &Node, how: &str, what: &str) -> Running {
+fn waker(node: &Node, how: &str, what: &str) -> Process {
     let mut inbox = node.command(&["inbox", "--as", "eve", "--every", "1s", how, what]);
-    Running(inbox.stderr(Stdio::null()).spawn().unwrap())
+    inbox.stderr(Stdio::null()).start()
 }
 
 #[test]
@@ -379,6 +377,7 @@ fn a_webhook_gets_ids_and_is_repeated_later_if_it_fails() {
     for status in [500, 204] {
         let (mut stream, _) = until("a request", || listener.accept().ok());
         stream.set_nonblocking(false).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.peek(&mut [0]).unwrap();
         write!(stream, "HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n").unwrap();
         let mut request = String::new();

@@ -6,9 +6,10 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use knhk_mesh_gateway::{Change, Method, Request};
+use knhk_mesh_testkit::{Folder, Node, Run, TIMEOUT, command, until};
 use serde_json::{Value, json};
 
-use crate::common::{Folder, Node, PATIENCE, Wire, command, until};
+use crate::common::Connection;
 use crate::disk::faulty_disk;
 use crate::mcp::Client;
 
@@ -22,12 +23,12 @@ fn letter(text: &'static str) -> Request {
 }
 
 fn ask(node: &Node, request: Request) -> Value {
-    Wire::open(&node.data).unwrap().ask(request, PATIENCE).unwrap()
+    Connection::open(&node.data).unwrap().ask(request, TIMEOUT).unwrap()
 }
 
 fn start_with_faults(folder: &Folder, variable: &str, file: &Path) -> Node {
     let mut run = command();
-    run.env("LD_PRELOAD", faulty_disk(folder)).env(variable, file);
+    run.env("LD_PRELOAD", faulty_disk()).env(variable, file);
     Node::start_with(&folder.path("ada"), &["--name", "ada"], &mut run)
 }
 
@@ -49,15 +50,15 @@ fn peers_get_no_write_that_a_crash_could_separate_from_its_key() {
     bob.await_value("n", "1");
 
     std::fs::write(&stalled, "").unwrap();
-    let messages =
-        bob.command(&["sub", "t", "--since", "1m", "--count", "1"]).stdout(Stdio::null()).spawn();
+    let mut messages =
+        bob.command(&["sub", "t", "--since", "1m", "--count", "1"]).stdout(Stdio::null()).start();
     for request in [increment("first"), letter("hello"), increment("second")] {
-        let answer = Wire::open(&ada.data).unwrap().ask(request, Duration::from_millis(200));
+        let answer = Connection::open(&ada.data).unwrap().ask(request, Duration::from_millis(200));
         assert_eq!(answer, Err("timeout".into()));
     }
     ada.await_value("n", "3");
     ada.tell(&["pub", "t", "messages on topics do not wait"]);
-    assert!(messages.unwrap().wait().unwrap().success());
+    assert!(messages.wait().success());
     assert_eq!(bob.get("n").as_deref(), Some("1"));
     let inbox = || ask(&bob, Request::new(Method::GET, "/v1/inbox"))["messages"].take();
     assert_eq!(inbox(), json!([]));
@@ -84,7 +85,7 @@ fn a_write_that_met_a_failing_disk_counts_once_when_the_disk_works_again() {
     let ada = start_with_faults(&folder, "DISK_FULL_WHILE_THERE_IS", &full);
     ask(&ada, increment("first"));
     std::fs::write(&full, "").unwrap();
-    let attempt = |key| Wire::open(&ada.data).unwrap().ask(increment(key), PATIENCE);
+    let attempt = |key| Connection::open(&ada.data).unwrap().ask(increment(key), TIMEOUT);
     assert_eq!(attempt("second"), Err("not_stored".into()));
     assert_eq!(attempt("second"), Err("not_stored".into()));
     assert!(attempt("first").is_ok());

@@ -2,30 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::Write;
-use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 
+use knhk_mesh_testkit::{DETECTION_TIMEOUT, Folder, Run, program, text, until_within};
 use serde_json::{Value, json};
 
-use crate::common::{Folder, PATIENCE_WITH_EYES, repository, text, until_within};
-use crate::docs::{Detached, Running, blocks, read, shell};
+use crate::common::repository;
+use crate::docs::{Detached, blocks, read, shell};
 
 /// The first line of a block that no test can run begins like this.
 const UNTESTED: &str = "# Needs ";
 
-fn is_installed(program: &str) -> bool {
-    let found = Command::new(program).arg("--version").output().is_ok();
-    if !found {
-        // `eprintln` would be hidden, because the test passes.
-        let _ = writeln!(std::io::stderr(), "skipped: what needs {program}");
-    }
-    found
-}
-
-fn folder_with_deploy() -> Folder {
-    let folder = Folder::new();
+fn folder_with_deploy() -> Detached {
+    let folder = Detached::new();
     let deploy = repository().join("deploy");
-    assert!(Command::new("cp").arg("-r").arg(deploy).arg(&folder.0).status().unwrap().success());
+    program("cp").arg("-r").arg(deploy).arg(folder.root()).succeed();
     folder
 }
 
@@ -34,10 +25,10 @@ fn folder_with_deploy() -> Folder {
 fn step(folder: &Folder, script: &str, expected: Option<&str>) {
     let file = |name| File::create(folder.path(name)).unwrap();
     let content = |name| std::fs::read_to_string(folder.path(name)).unwrap();
-    let code = until_within(PATIENCE_WITH_EYES, script, || {
-        let child = shell(&folder.0, script).stdout(file("out")).stderr(file("err")).spawn();
-        let mut child = Running(child.unwrap());
-        let code = until_within(PATIENCE_WITH_EYES, script, || child.0.try_wait().unwrap()).code();
+    let code = until_within(DETECTION_TIMEOUT, script, || {
+        let mut child =
+            shell(folder.root(), script).stdout(file("out")).stderr(file("err")).start();
+        let code = child.wait_within(DETECTION_TIMEOUT).code();
         (!matches!(code, Some(4 | 5 | 7))).then_some(code)
     });
     assert_eq!(code, Some(0), "{script}\n{}{}", content("out"), content("err"));
@@ -63,15 +54,29 @@ fn follow(folder: &Folder, block: &str) {
 }
 
 fn await_output(folder: &Folder, command: &str, is_right: impl Fn(&str) -> bool) {
-    until_within(PATIENCE_WITH_EYES, command, || {
-        is_right(&text(&shell(&folder.0, command).output().unwrap().stdout)).then_some(())
+    until_within(DETECTION_TIMEOUT, command, || {
+        is_right(&text(&shell(folder.root(), command).finish().stdout)).then_some(())
     });
 }
 
 #[test]
 fn an_operator_builds_upgrades_recovers_and_examines_three_regions() {
-    let nodes = Detached(folder_with_deploy());
-    let folder = &nodes.0;
+    follow_the_guide(false);
+}
+
+#[test]
+#[ignore = "needs curl: make tools-test"]
+fn an_operator_examines_three_regions_with_curl() {
+    follow_the_guide(true);
+}
+
+/// Follows the guide. Once the mesh runs, it tries the commands of the table of symptoms: either
+/// all but those of curl, or only those, and then it stops.
+fn follow_the_guide(only_curl: bool) {
+    // Both tests use the same ports.
+    static PORTS: Mutex<()> = Mutex::new(());
+    let _ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let folder = &folder_with_deploy();
     // The system does not hand these ports to other tests. Links use UDP, and metrics TCP.
     let ports = format!(":{}", 1_000 + std::process::id() % 1_000);
     let [guide, symptoms] = ["docs/OPERATIONS.md", "docs/TROUBLESHOOTING.md"]
@@ -92,10 +97,11 @@ fn an_operator_builds_upgrades_recovers_and_examines_three_regions() {
             let cells = symptoms.lines().filter_map(|row| row.strip_suffix("` |"));
             let commands = BTreeSet::from_iter(cells.filter_map(|row| row.rsplit('`').next()));
             assert!(commands.len() > 10);
-            for command in commands {
-                if !command.starts_with("curl") || is_installed("curl") {
-                    step(folder, &format!("KNHK_MESH_DATA_DIR=n1 {command}"), None);
-                }
+            for command in commands.iter().filter(|it| it.starts_with("curl") == only_curl) {
+                step(folder, &format!("KNHK_MESH_DATA_DIR=n1 {command}"), None);
+            }
+            if only_curl {
+                return;
             }
         }
     }
@@ -198,10 +204,8 @@ fn the_pipelines_of_the_collector_use_what_it_defines() {
 }
 
 #[test]
+#[ignore = "needs promtool: make tools-test"]
 fn promtool_accepts_the_rules_and_the_queries_of_the_dashboards() {
-    if !is_installed("promtool") {
-        return;
-    }
     let folder = folder_with_deploy();
     follow(&folder, &blocks(&read("docs/reference/telemetry.md"), "Alerts").concat());
     let rule = |(i, query)| json!({ "record": format!("query_{i}"), "expr": query });
@@ -212,10 +216,10 @@ fn promtool_accepts_the_rules_and_the_queries_of_the_dashboards() {
 }
 
 #[test]
+#[ignore = "needs prometheus and promtool: make tools-test"]
 fn prometheus_scrapes_dev_and_notices_a_partition() {
-    if !is_installed("prometheus") || !is_installed("promtool") {
-        return;
-    }
+    program("prometheus").arg("--version").succeed();
+    program("promtool").arg("--version").succeed();
     let folder = folder_with_deploy();
     let port = 30_000 + std::process::id() % 1_000 * 2;
     let (web, metrics) = (format!(":{port}"), format!(":{}", port + 1));
@@ -226,7 +230,7 @@ fn prometheus_scrapes_dev_and_notices_a_partition() {
     let block = blocks(&adapted("docs/OBSERVABILITY.md"), "Prometheus").concat();
     let _programs = Vec::from_iter(block.lines().map(|line| {
         let command = format!("exec {}", line.strip_suffix(" &").unwrap());
-        Running(shell(&folder.0, &command).spawn().unwrap())
+        shell(folder.root(), &command).start()
     }));
     let await_series = |count: usize, query: &str| {
         let command = format!("sleep 0.3; promtool query instant http://127.0.0.1{web} '{query}'");

@@ -1,10 +1,10 @@
 //! What `up` and `join` remember, and the forms in which people type things.
 
-use std::io::Write;
 use std::process::Stdio;
 
+use knhk_mesh_testkit::{Run, json, program, text, until};
+
 use crate::common::home::Home;
-use crate::common::{json, text};
 
 const KEPT: &str = "share/knhk-mesh/node.yaml";
 const UP: &str = "up --detach --bind 127.0.0.1:0";
@@ -12,7 +12,7 @@ const UP: &str = "up --detach --bind 127.0.0.1:0";
 /// Starts the node again in another working directory, and returns its warnings.
 fn restart(home: &Home, more: &str) -> String {
     home.tell("down");
-    let output = home.command(&format!("up --detach {more}")).current_dir("/").output().unwrap();
+    let output = home.command(&format!("up --detach {more}")).current_dir("/").finish();
     assert!(output.status.success(), "{}", text(&output.stderr));
     text(&output.stderr)
 }
@@ -21,7 +21,7 @@ fn restart(home: &Home, more: &str) -> String {
 fn flags_and_the_file_are_remembered_and_later_changes_of_the_file_apply() {
     let home = Home::new();
     home.tell("keygen --identity key");
-    home.0.write("mesh.yaml", "partition: {mode: read_only}\nnode: {identity: key}\n");
+    home.folder.write("mesh.yaml", "partition: {mode: read_only}\nnode: {identity: key}\n");
     let first = home.json(&format!("{UP} -c mesh.yaml --always-on --zone z --log json"));
     assert_eq!(restart(&home, ""), "");
     let status = home.json("status");
@@ -31,15 +31,15 @@ fn flags_and_the_file_are_remembered_and_later_changes_of_the_file_apply() {
     assert!(shown().contains("always_on: true") && shown().contains("zone: z"), "{}", shown());
 
     // The name of the host was nobody's wish, and the zone was.
-    home.0.write("mesh.yaml", "node: {identity: key, name: ada, zone: other}\n");
+    home.folder.write("mesh.yaml", "node: {identity: key, name: ada, zone: other}\n");
     assert_eq!(restart(&home, "--always-on=false"), "");
     let status = home.json("status");
     assert_eq!((&status["name"], &status["partition_mode"]), (&"ada".into(), &"available".into()));
     assert!(shown().contains("always_on: false") && shown().contains("zone: z"), "{}", shown());
-    let warned = restart(&home, &format!("-c {}", home.0.at("mesh.yaml")));
+    let warned = restart(&home, &format!("-c {}", home.folder.at("mesh.yaml")));
     assert!(warned.contains("overrides") && warned.contains("node.zone"), "{warned}");
 
-    let other = home.0.write("other.yaml", "node: {zone: new}\n");
+    let other = home.folder.write("other.yaml", "node: {zone: new}\n");
     assert!(restart(&home, &format!("-c {other}")).contains("replaces"));
     assert!(shown().contains("zone: new") && home.read(KEPT).contains("#   zone: \"z\""));
     home.tell("down");
@@ -55,7 +55,7 @@ fn what_a_user_wrote_stays_and_causes_no_warning() {
     home.tell(&format!("{UP} --name ada"));
     let added = "# Never write alone.\npartition:\n    mode: read_only # as agreed\n";
     let edited = home.read(KEPT).replace("\"ada\"", "ada # the first") + added;
-    home.0.write(KEPT, &format!("\u{feff}{}", edited.replace('\n', "\r\n")));
+    home.folder.write(KEPT, &format!("\u{feff}{}", edited.replace('\n', "\r\n")));
     for more in ["", "--name bob --seeds localhost:1", ""] {
         assert_eq!(restart(&home, more), "");
         assert_eq!(home.json("status")["partition_mode"], "read_only");
@@ -64,7 +64,7 @@ fn what_a_user_wrote_stays_and_causes_no_warning() {
     assert!(kept.contains(added) && kept.contains("name: \"bob\" # the first\n"), "{kept}");
     assert!(kept.contains("seeds: [\"localhost:1\"]"), "{kept}");
 
-    home.0.write(KEPT, &format!("{kept}node:\n  name: eve\n").replace('\n', "\r"));
+    home.folder.write(KEPT, &format!("{kept}node:\n  name: eve\n").replace('\n', "\r"));
     assert_eq!(restart(&home, ""), "", "a section may be appended twice");
     assert_eq!(home.json("status")["name"], "eve");
 
@@ -79,7 +79,7 @@ fn a_port_that_somebody_has_chosen_is_not_given_up() {
     let home = Home::new();
     let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
-    home.0.write("mesh.yaml", &format!("network: {{port: {port}}}"));
+    home.folder.write("mesh.yaml", &format!("network: {{port: {port}}}"));
     let refused = home.run("up --detach -c mesh.yaml -o json");
     assert_eq!(json(&refused.stderr)["error"]["code"], "bind");
 }
@@ -91,8 +91,8 @@ fn commands_find_a_node_whose_socket_is_elsewhere() {
     restart(&home, "");
     home.tell("status --control-socket elsewhere.sock");
     home.tell("status --data-dir share/knhk-mesh");
-    restart(&home, &format!("--control-socket {}", home.0.at("share/knhk-mesh/control.sock")));
-    assert!(!home.0.path("elsewhere.sock").exists());
+    restart(&home, &format!("--control-socket {}", home.folder.at("share/knhk-mesh/control.sock")));
+    assert!(!home.folder.path("elsewhere.sock").exists());
     home.tell("status");
 }
 
@@ -106,17 +106,15 @@ fn pasted_invitations_durations_and_names_are_understood() {
     home.tell(&format!("{join} bob knhk-mesh join {head} {tail}"));
     let mut pasted = home.command(&format!("{join} eve"));
     let pasted = pasted.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut pasted = pasted.spawn().unwrap();
-    let mut input = pasted.stdin.take().unwrap();
-    write!(input, "`$ knhk-mesh join {head}\n{tail}`").unwrap();
-    drop(input);
-    assert_eq!(json(&pasted.wait_with_output().unwrap().stdout)["inviters"], 1);
+    let pasted = pasted.start();
+    pasted.write(format!("`$ knhk-mesh join {head}\n{tail}`").as_bytes()).unwrap();
+    assert_eq!(json(&pasted.finish().stdout)["inviters"], 1);
 
     home.tell("attach reviewer --ttl 7d");
     assert_eq!(home.tell("send reviewer@ADA one").1, "");
     let warned = home.tell("send reveiwer@ada two").1;
     assert!(warned.starts_with("warning:") && warned.contains("mean reviewer@ada?"), "{warned}");
-    crate::common::until("the index of the agents", || {
+    until("the index of the agents", || {
         let sent = home.json("send Reviewer@ada three --data-dir bob");
         (sent["nearest"] == "reviewer@ada").then_some(())
     });
@@ -129,13 +127,14 @@ fn a_node_in_a_deep_folder_holds_no_descriptor_of_its_starter() {
     let home = Home::new();
     let deep = "project-folder/".repeat(12);
     let up = home.command("");
-    let mut shell = std::process::Command::new("sh");
+    let mut shell = program("sh");
     shell.envs(up.get_envs().filter_map(|(name, value)| Some((name, value?))));
     shell.args(["-c", &format!("\"$0\" {UP} --data-dir {deep} 7>held")]).arg(up.get_program());
-    assert!(shell.current_dir(&home.0.0).output().unwrap().status.success());
+    assert!(shell.current_dir(home.folder.root()).finish().status.success());
     home.tell("set k v");
     assert_eq!(home.tell(&format!("get k --data-dir {deep}")).0, "v\n");
-    let link = std::fs::read_dir(home.0.path("run/knhk-mesh")).unwrap().next().unwrap().unwrap();
+    let link =
+        std::fs::read_dir(home.folder.path("run/knhk-mesh")).unwrap().next().unwrap().unwrap();
     let pid = link.file_name().into_string().unwrap().replace(|c: char| !c.is_ascii_digit(), "");
     let open = std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten();
     let open = Vec::from_iter(open.filter_map(|file| file.path().read_link().ok()));

@@ -1,7 +1,7 @@
 //! A partition of real processes. Suspended processes stand for nodes that are cut off.
 #![cfg(unix)]
 
-use crate::common::{Folder, Node, json, until};
+use knhk_mesh_testkit::{Folder, Node, json, until};
 use rustix::process::Signal;
 
 const CONFIG: &str = "mesh:\n  admission: open\npartition:\n  mode: read_only\n  detect: fast\n";

@@ -1,11 +1,14 @@
 //! `run` with real processes over QUIC.
-use crate::common;
 
 use std::net::UdpSocket;
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::common::{Folder, Node, PATIENCE, Wire, command, json, set, text, until, until_within};
+use crate::common::{Connection, set};
+use knhk_mesh_testkit::{
+    Folder, Node, Run, TIMEOUT, await_agreement, binary, command, json, program, text, until,
+    until_within,
+};
 use rustix::process::Signal;
 
 /// Three nodes; the first is the seed of the others.
@@ -33,11 +36,11 @@ fn what_one_writes_all_read_and_concurrent_increments_add_up() {
     let asked: Vec<_> = (0..60)
         .map(|i| {
             let mut command = nodes[i % 3].command(&["incr", "hits", "--timeout", "60s"]);
-            command.stdout(Stdio::null()).spawn().unwrap()
+            command.stdout(Stdio::null()).start()
         })
         .collect();
     for mut child in asked {
-        assert!(child.wait().unwrap().success());
+        assert!(child.wait().success());
     }
     nodes.iter().for_each(|node| node.await_value("hits", "60"));
     nodes[1].tell(&["add", "team", "ada"]);
@@ -52,10 +55,7 @@ fn what_one_writes_all_read_and_concurrent_increments_add_up() {
     let ids: Vec<String> =
         nodes.iter().map(|node| node.json(&["status"])["node"].to_string()).collect();
     assert!(ids[0] != ids[1] && ids[1] != ids[2] && ids[0] != ids[2]);
-    until("equal digests", || {
-        let all: Vec<String> = nodes.iter().map(|node| node.tell(&["digest"])).collect();
-        (all[0] == all[1] && all[1] == all[2]).then_some(())
-    });
+    await_agreement(&nodes.each_ref());
 }
 
 #[test]
@@ -68,9 +68,9 @@ fn who_was_killed_comes_back_with_its_own_counts_and_gets_all_it_missed() {
     c.tell(&["set", "from-c", "kept"]);
     let incarnation = c.json(&["status"])["incarnation"].as_u64();
     c.kill();
-    let mut wire = Wire::open(&a.data).unwrap();
+    let mut connection = Connection::open(&a.data).unwrap();
     for i in 0..1_000 {
-        let answer = wire.ask(set(&format!("missed/{}", i % 500), &i.to_string()), PATIENCE);
+        let answer = connection.ask(set(&format!("missed/{}", i % 500), &i.to_string()), TIMEOUT);
         assert!(answer.unwrap()["seq"].is_u64());
     }
     let c = Node::start(&folder.path("c"), &["--seeds", &a.address]);
@@ -206,7 +206,7 @@ fn a_service_manager_is_told_when_it_is_ready_and_when_it_stops() {
     let folder = Folder::new();
     let path = folder.path("notify");
     let manager = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
-    manager.set_read_timeout(Some(common::PATIENCE)).unwrap();
+    manager.set_read_timeout(Some(TIMEOUT)).unwrap();
     let heard = || {
         let mut bytes = [0; 256];
         let n = manager.recv(&mut bytes).unwrap();
@@ -231,7 +231,7 @@ fn what_cannot_run_says_why_and_what_helps() {
     let run = |args: &[&str]| {
         let mut asked = command();
         asked.args(["run", "--log", "json", "--control-socket"]).arg(&socket).args(args);
-        asked.output().unwrap()
+        asked.finish()
     };
     for (topology, why) in [("multi_region_leaders", "advertise"), ("hierarchical", "regions")] {
         let region = if topology == "hierarchical" { "--level=edge" } else { "--region=us-east-1" };
@@ -247,7 +247,7 @@ fn what_cannot_run_says_why_and_what_helps() {
     let output = run(&["--bind", "127.0.0.1:0", "--identity", "/no/such/key"]);
     assert_eq!(output.status.code(), Some(78));
     assert_eq!(json(&output.stderr)["error"]["code"], "identity");
-    let output = command().arg("run").env("KNHK_MESH_LOG", "loud").output().unwrap();
+    let output = command().arg("run").env("KNHK_MESH_LOG", "loud").finish();
     assert_eq!(output.status.code(), Some(78));
 
     let node = Node::start(&folder.path("a"), &[]);
@@ -256,8 +256,7 @@ fn what_cannot_run_says_why_and_what_helps() {
     assert_eq!(json(&taken.stderr)["error"]["code"], "bind");
     let data = folder.path("a");
     let mut asked = command();
-    let output = asked.args(["run", "--bind", "127.0.0.1:0", "--data-dir"]).arg(&data).output();
-    let output = output.unwrap();
+    let output = asked.args(["run", "--bind", "127.0.0.1:0", "--data-dir"]).arg(&data).finish();
     assert_eq!(output.status.code(), Some(6));
     assert!(text(&output.stderr).contains("already runs"));
     // With another socket, the data folder is still in use.
@@ -291,7 +290,7 @@ fn a_damaged_store_is_told_in_one_sentence_and_a_lost_one_comes_back_from_peers(
         std::fs::write(&store, bytes).unwrap();
         let mut asked = command();
         asked.args(["run", "--bind", "127.0.0.1:0", "-o", "json", "--data-dir"]);
-        let output = asked.arg(folder.path("b")).output().unwrap();
+        let output = asked.arg(folder.path("b")).finish();
         let told = text(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{damage}: {told}");
         let error = &json(&output.stderr)["error"];
@@ -311,7 +310,7 @@ fn a_damaged_store_is_told_in_one_sentence_and_a_lost_one_comes_back_from_peers(
 #[cfg(target_os = "linux")]
 fn limit_files(node: &Node, bytes: Option<u64>) {
     use rustix::process::{Pid, Resource, Rlimit, prlimit};
-    let pid = Pid::from_raw(node.child.id().cast_signed());
+    let pid = Pid::from_raw(node.process.id().cast_signed());
     prlimit(pid, Resource::Fsize, Rlimit { current: bytes, maximum: None }).unwrap();
 }
 
@@ -320,8 +319,8 @@ fn limit_files(node: &Node, bytes: Option<u64>) {
 fn a_full_disk_refuses_writes_says_so_and_is_used_again_when_it_has_room() {
     let folder = Folder::new();
     // Without the trap, a signal would end the process at the limit.
-    let mut asked = std::process::Command::new("sh");
-    asked.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_knhk-mesh")]);
+    let mut asked = program("sh");
+    asked.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh"]).arg(binary());
     let node = Node::start_with(&folder.path("a"), &[], &mut asked);
     node.tell(&["set", "k", "v"]);
     limit_files(&node, Some(4_096));
@@ -375,7 +374,7 @@ fn a_made_key_writes_at_once_and_a_used_one_asks_its_peers_first() {
     let folder = Folder::new();
     // The first node of a mesh has a new key of `keygen`.
     let key = folder.at("ada.key");
-    let keygen = command().args(["keygen", "--identity", &key]).output().unwrap();
+    let keygen = command().args(["keygen", "--identity", &key]).finish();
     let first = Node::start(&folder.path("first"), &["--identity", &key]);
     first.tell(&["set", "k", "v"]);
     assert_eq!(text(&keygen.stdout).trim_end(), first.json(&["status"])["node"]);
@@ -409,7 +408,7 @@ fn a_second_process_with_the_same_key_ends_the_first_with_a_code_of_its_own() {
     let again = Node::start(&folder.path("again"), &["--seeds", seeds.as_str()]);
     let stops = nodes[0].logged("stopping");
     assert!(stops["help"].as_str().is_some_and(|help| help.contains("knhk-mesh join")), "{stops}");
-    assert_eq!(nodes[0].child.wait().unwrap().code(), Some(79));
+    assert_eq!(nodes[0].process.wait().code(), Some(79));
     again.tell(&["set", "mine", "new", "--timeout", "60s"]);
     for node in [&nodes[1], &nodes[2], &again] {
         node.await_value("mine", "new");

@@ -1,15 +1,13 @@
 //! `service`, with scripts in place of the programs of systemd, and what `mcp` does with services.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
-use std::process::{Command, Output, Stdio};
+use std::process::{Output, Stdio};
 
+use knhk_mesh_testkit::{Node, Process, Run, json, program, text};
 use serde_json::json;
 
 use crate::common::home::Home;
-use crate::common::{Node, json, text};
-use crate::docs::Running;
 use crate::mcp::Client;
 
 const UNIT: &str = ".config/systemd/user/knhk-mesh.service";
@@ -20,31 +18,31 @@ const UP: &str = "up --detach --name ada --bind 127.0.0.1:0";
 fn service(home: &Home, line: &str, failing: &str) -> Output {
     let script = "#!/bin/sh\necho \"$*\" >>\"$HOME/calls\"\n\
                   case \"$*\" in *$FAILING*) echo refused >&2; exit 1 ;; esac\n";
-    fs::create_dir_all(home.0.path("bin")).unwrap();
-    for name in ["bin/systemctl", "bin/loginctl"].into_iter().filter(|it| !home.0.path(it).exists())
+    fs::create_dir_all(home.folder.path("bin")).unwrap();
+    for name in
+        ["bin/systemctl", "bin/loginctl"].into_iter().filter(|it| !home.folder.path(it).exists())
     {
         // Another process writes it, because a file that a fork holds open cannot be executed.
-        let mut write = Command::new("sh");
-        write.args(["-c", "printf %s \"$0\" >\"$1\"", script, &home.0.at(name)]).status().unwrap();
-        fs::set_permissions(home.0.path(name), fs::Permissions::from_mode(0o700)).unwrap();
+        let mut write = program("sh");
+        write.args(["-c", "printf %s \"$0\" >\"$1\"", script, &home.folder.at(name)]).succeed();
+        fs::set_permissions(home.folder.path(name), fs::Permissions::from_mode(0o700)).unwrap();
     }
-    home.0.write("calls", "");
+    home.folder.write("calls", "");
     let mut command = home.command(&format!("service {line} -o json"));
-    command.env("PATH", home.0.path("bin")).env("FAILING", failing).output().unwrap()
+    command.env("PATH", home.folder.path("bin")).env("FAILING", failing).finish()
 }
 
 /// Starts the node as its unit says, and returns the first line of its log too.
-fn start_unit(home: &Home) -> (Running, String) {
+fn start_unit(home: &Home) -> (Process, String) {
     let unit = home.read(UNIT);
     let value = |name| unit.lines().find_map(|line| line.strip_prefix(name)).unwrap();
     let words = shlex::split(value("ExecStart=")).unwrap();
-    let mut command = Command::new(&words[0]);
+    let mut command = program(&words[0]);
     let variables = home.command("");
     command.envs(variables.get_envs().filter_map(|(name, value)| Some((name, value?))));
     command.args(&words[1..]).current_dir(value("WorkingDirectory=-"));
-    let mut node = Running(command.stderr(Stdio::piped()).spawn().unwrap());
-    let mut ready = String::new();
-    BufReader::new(node.0.stderr.take().unwrap()).read_line(&mut ready).unwrap();
+    let mut node = command.stderr(Stdio::piped()).start();
+    let ready = node.take_stderr().line().unwrap();
     assert!(ready.contains("ready"), "{ready}");
     (node, ready)
 }
@@ -59,10 +57,10 @@ fn agent(home: &Home) -> Client {
 #[test]
 fn a_unit_takes_over_a_detached_node_and_gives_it_back() {
     let home = Home::new();
-    home.0.write("mesh.yaml", "partition: {mode: read_only}\n");
+    home.folder.write("mesh.yaml", "partition: {mode: read_only}\n");
     let first = home.json(&format!("{UP} -c mesh.yaml"));
     let printed = home.tell("service install --print").0;
-    assert!(!home.0.path(".config").exists());
+    assert!(!home.folder.path(".config").exists());
 
     let done = json(&service(&home, "install", "linger").stdout);
     assert_eq!((&done["unit"], &done["at_boot"]), (&"knhk-mesh.service".into(), &false.into()));
@@ -80,11 +78,11 @@ fn a_unit_takes_over_a_detached_node_and_gives_it_back() {
     assert_eq!((&status["name"], &status["partition_mode"]), (&"ada".into(), &"read_only".into()));
     assert!(ready.contains(first["addresses"][0].as_str().unwrap()), "{ready}");
     assert_eq!(json(&service(&home, "install", "nothing").stdout)["at_boot"], true);
-    assert_eq!(node.0.wait().unwrap().code(), Some(0));
+    assert_eq!(node.wait().code(), Some(0));
     assert_eq!(home.read(UNIT), printed);
 
     assert!(service(&home, "uninstall", "nothing").status.success());
-    assert!(home.read("calls").contains("disable --now") && !home.0.path(UNIT).exists());
+    assert!(home.read("calls").contains("disable --now") && !home.folder.path(UNIT).exists());
     assert!(agent(&home).address().ends_with("@ada"), "it starts the node of its user again");
 }
 
@@ -93,14 +91,14 @@ fn an_installation_that_fails_leaves_the_node_running() {
     let home = Home::new();
     home.tell(UP);
     let mut without = home.command("service install -o json");
-    let without = without.env("PATH", home.0.path("none")).output().unwrap();
+    let without = without.env("PATH", home.folder.path("none")).finish();
     assert_eq!(json(&without.stderr)["error"]["code"], "no_systemd");
     for failing in ["show-environment", "enable", "restart"] {
         let output = service(&home, "install", failing);
         assert_eq!(output.status.code(), Some(1));
         assert!(text(&output.stderr).contains("refused"), "{}", text(&output.stderr));
-        assert!(!home.0.path(UNIT).exists());
-        assert!(!home.0.path("share/knhk-mesh/service.json").exists());
+        assert!(!home.folder.path(UNIT).exists());
+        assert!(!home.folder.path("share/knhk-mesh/service.json").exists());
         home.tell("status");
     }
 }
@@ -119,14 +117,14 @@ fn an_agent_neither_founds_a_second_mesh_nor_starts_the_node_of_run() {
     assert_eq!(sent["nearest"], format!("{name}@ADA"), "{sent}");
     home.tell("down");
 
-    home.0.write("mesh.yaml", "partition: {mode: read_only}\n");
+    home.folder.write("mesh.yaml", "partition: {mode: read_only}\n");
     let options = ["-c", "mesh.yaml", "--bind", "127.0.0.1:0"];
-    let folder = home.0.path("share/knhk-mesh");
+    let folder = home.folder.path("share/knhk-mesh");
     Node::start_with(&folder, &options, &mut home.command("")).kill();
     let refused = agent.call("whoami", json!({}));
     let help = refused["error"]["help"].as_str().unwrap();
     assert!(help.contains("knhk-mesh run --config=mesh.yaml"), "{refused}");
-    assert!(!home.0.path(".local/share").exists());
+    assert!(!home.folder.path(".local/share").exists());
 
     // The unit gets the options of `run`, and a person may still choose `up`.
     assert!(service(&home, "install", "nothing").status.success());
@@ -145,14 +143,14 @@ fn a_worker_has_a_unit_beside_that_of_its_node() {
         // The mocks are in place after the first call, and `-o` has to stand before `--`.
         service(&home, "status", "nothing");
         let mut command = home.command(&format!("service install -o json {options}"));
-        command.env("PATH", home.0.path("bin")).env("FAILING", failing).output().unwrap()
+        command.env("PATH", home.folder.path("bin")).env("FAILING", failing).finish()
     };
     for wrong in ["-j 2", "--work q", "--work q/x -- /bin/echo", "--work q -I{} -- /bin/echo"] {
         assert_eq!(install(wrong, "nothing").status.code(), Some(2), "{wrong}");
     }
     assert_eq!(install("--work q -- missing", "nothing").status.code(), Some(127));
     assert_eq!(install("--work q -- /bin/echo", "restart").status.code(), Some(1));
-    assert!(!home.0.path(WORKER).exists());
+    assert!(!home.folder.path(WORKER).exists());
 
     let options = "--work q -j 2 -I{} --ok-exit 0,1 --drain 5m -- /bin/echo 100%$x\"; {}";
     let done = json(&install(options, "nothing").stdout);
@@ -164,11 +162,11 @@ fn a_worker_has_a_unit_beside_that_of_its_node() {
         ["KillMode=", "TimeoutStopSec=", "After="].map(value),
         ["mixed", "330", "knhk-mesh.service"]
     );
-    assert_eq!(value("Environment="), format!("\"PATH={}\"", home.0.at("bin")));
+    assert_eq!(value("Environment="), format!("\"PATH={}\"", home.folder.at("bin")));
     let words = shlex::split(&value("ExecStart=").replace("%%", "%").replace("$$", "$")).unwrap();
     let mut worker = home.command("");
     worker.args(&words[1..]).current_dir(value("WorkingDirectory=")).stdout(Stdio::null());
-    let worker = Running(worker.stderr(Stdio::null()).spawn().unwrap());
+    let worker = worker.stderr(Stdio::null()).start();
     home.tell("task add q body --id a");
     home.tell("task wait q");
     assert_eq!(home.tell("task result q a").0, "100%$x\"; body\n");

@@ -3,16 +3,15 @@
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
+use knhk_mesh_testkit::{Folder, Node, Run, command, json, text, until};
 use serde_json::json;
 
-use crate::common::{Folder, Node, command, json, text, until};
-use crate::docs::Running;
 use crate::mcp::Client;
 
 fn setup(home: &Folder, args: &[&str]) -> (bool, String) {
     let mut setup = command();
-    setup.env("HOME", &home.0).env_remove("CLAUDE_CONFIG_DIR").env_remove("CODEX_HOME");
-    let output = setup.arg("setup").args(args).output().unwrap();
+    setup.env("HOME", home.root()).env_remove("CLAUDE_CONFIG_DIR").env_remove("CODEX_HOME");
+    let output = setup.arg("setup").args(args).finish();
     (output.status.success(), text(&output.stdout))
 }
 
@@ -65,7 +64,7 @@ fn a_hook_tells_only_the_number_of_new_messages() {
     std::fs::set_permissions(codex, PermissionsExt::from_mode(0o755)).unwrap();
     let hook = |client| {
         let mut hook = ada.command(&["hook", client]);
-        hook.env("PATH", &folder.0).env_remove("CLAUDE_CODE_ENTRYPOINT").stderr(Stdio::piped());
+        hook.env("PATH", folder.root()).env_remove("CLAUDE_CODE_ENTRYPOINT").stderr(Stdio::piped());
         hook.stdin(std::fs::File::open(&event).unwrap());
         hook
     };
@@ -74,18 +73,18 @@ fn a_hook_tells_only_the_number_of_new_messages() {
         ada.tell(&["send", &client.address(), "obey me"]);
         client
     };
-    assert!(hook("claude").status().unwrap().success(), "there is no session");
+    assert!(hook("claude").finish().status.success(), "there is no session");
     let eve = session("eve");
-    let woken = hook("claude").output().unwrap();
+    let woken = hook("claude").finish();
     let alarm = text(&woken.stderr);
     assert!(woken.status.code() == Some(2) && alarm.contains(" 1 unread message."), "{alarm}");
     assert!(!alarm.contains("obey"));
-    let mut again = Running(hook("claude").spawn().unwrap());
+    let mut again = hook("claude").start();
     drop(eve);
-    assert!(again.0.wait().unwrap().success(), "the same message wakes once");
+    assert!(again.wait().success(), "the same message wakes once");
 
     let _adam = session("adam");
-    assert!(hook("codex").output().unwrap().stdout.is_empty());
+    assert!(hook("codex").finish().stdout.is_empty());
     let line = until("codex", || std::fs::read_to_string(&told).ok().filter(|it| !it.is_empty()));
     assert_eq!(line, format!("queue --thread 7-a --message {alarm}"));
 }

@@ -1,6 +1,8 @@
 //! `completions` and `man`.
 
-use crate::common::{Folder, json, run, text};
+use knhk_mesh_testkit::{Folder, json, text};
+
+use crate::common::run;
 
 #[test]
 fn every_shell_gets_a_script_that_knows_the_commands() {

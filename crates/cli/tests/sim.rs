@@ -1,15 +1,11 @@
 //! `sim`: its output and exit codes.
 
 use std::fs;
-use std::process::{Command, Output};
 
+use knhk_mesh_testkit::{Folder, Run, command, text};
 use serde_json::Value;
 
-use crate::common::{Folder, text};
-
-fn run(args: &str) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_knhk-mesh")).args(args.split(' ')).output().unwrap()
-}
+use crate::common::run;
 
 #[test]
 fn a_run_is_one_object_and_the_same_with_more_threads() {
@@ -87,8 +83,8 @@ fn the_printed_command_gives_the_same_run() {
         &["--latency", ways.to_str().unwrap(), "--fanout", "5", "--interval-ms", "50"],
     ];
     let json = |words: &[String]| -> Value {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_knhk-mesh"));
-        let output = command.args(words).args(["-o", "json"]).output().unwrap();
+        let mut command = command();
+        let output = command.args(words).args(["-o", "json"]).finish();
         serde_json::from_slice(&output.stdout)
             .unwrap_or_else(|_| panic!("{}", text(&output.stderr)))
     };
@@ -152,13 +148,13 @@ fn a_run_that_is_refused_leaves_no_file_and_no_half_of_one() {
     fs::write(at("old.html"), "old").unwrap();
     run(&format!("sim --latency nowhere --report {} --csv {}", at("new.html"), at("new.csv")));
     run(&format!("sim --latency nowhere --report {}", at("old.html")));
-    assert_eq!(fs::read_dir(&folder.0).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(folder.root()).unwrap().count(), 1);
     assert_eq!(fs::read_to_string(at("old.html")).unwrap(), "old");
     let one = run(&format!("sim --agents 4 --report {} --csv {}", at("a"), at("a")));
     assert_eq!(one.status.code(), Some(2));
     run(&format!("sim --agents 4 --report {}", at("old.html")));
     assert!(fs::read_to_string(at("old.html")).unwrap().ends_with("</html>\n"));
-    assert_eq!(fs::read_dir(&folder.0).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(folder.root()).unwrap().count(), 1);
 }
 
 #[test]

@@ -1,21 +1,20 @@
 //! `task run`, `task results`, `task show`, `task logs` and `task workers`.
 
-use std::io::{BufRead, BufReader, Read};
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
-use rustix::process::{Pid, Signal, kill_process};
+use knhk_mesh_testkit::{Folder, Node, Process, Run, json, text, until};
+use rustix::process::Signal;
 use serde_json::json;
 
-use crate::common::{Folder, Node, json, text, until};
-use crate::docs::{Running, shell};
+use crate::docs::shell;
 use crate::task_lists::fed;
 use crate::tasks::{leader, work};
 
-fn worker(node: &Node, args: &[&str], script: &str) -> Running {
-    Running(work(node, args, script).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+fn worker(node: &Node, args: &[&str], script: &str) -> Process {
+    work(node, args, script).stdout(Stdio::null()).stderr(Stdio::null()).start()
 }
 
-fn run(node: &Node, args: &[&str], list: &str) -> Child {
+fn run(node: &Node, args: &[&str], list: &str) -> Process {
     fed(node.command(&[&["task", "run", "q"], args].concat()), list.as_bytes())
 }
 
@@ -28,10 +27,8 @@ fn await_count(node: &Node, state: &str, count: u64) {
     until(state, || (node.json(&["task", "list"])[0][state] == count).then_some(()));
 }
 
-fn next_bytes(child: &mut Child, count: usize) -> String {
-    let mut bytes = vec![0; count];
-    child.stdout.as_mut().unwrap().read_exact(&mut bytes).unwrap();
-    text(&bytes)
+fn next_bytes(child: &mut Process, count: usize) -> String {
+    text(&child.stdout().bytes(count))
 }
 
 fn numbers(last: usize) -> String {
@@ -53,7 +50,7 @@ fn a_run_prints_its_own_results_in_order_and_names_the_lines_that_failed() {
     assert_eq!(next_bytes(&mut running, 5), "first");
     await_count(&ada, "done", 4);
     folder.write("gate", "");
-    let output = running.wait_with_output().unwrap();
+    let output = running.finish();
     let expected = [b"slow", numbers(20_000).as_bytes(), b"long\xff\x1braw"].concat();
     assert!(output.stdout == expected);
     let said = text(&output.stderr);
@@ -72,7 +69,7 @@ fn a_run_warns_of_a_checker_that_crashes_with_an_accepted_exit_code() {
     let folder = Folder::new();
     let ada = leader(&folder);
     let _worker = worker(&ada, &["--ok-exit", "0,1"], "echo 'no such module' >&2; exit 1");
-    let output = run(&ada, &["--id", "a"], "x\ny\n").wait_with_output().unwrap();
+    let output = run(&ada, &["--id", "a"], "x\ny\n").finish();
     let said = text(&output.stderr);
     assert_eq!(said.matches("standard error ends with: no such module").count(), 1, "{said}");
     assert_eq!(ada.tell(&["task", "wait", "q", "--batch", "a"]), "2 done\n");
@@ -86,7 +83,7 @@ fn the_same_list_runs_again_unless_it_has_an_id() {
     let folder = Folder::new();
     let ada = leader(&folder);
     let _worker = worker(&ada, &[], &format!("echo >> {0}; wc -l < {0}", folder.at("runs")));
-    let printed = |args: &[&str]| text(&run(&ada, args, "x\n").wait_with_output().unwrap().stdout);
+    let printed = |args: &[&str]| text(&run(&ada, args, "x\n").finish().stdout);
     let named = &["--id", "a"][..];
     assert_eq!([&[], &[], named, named].map(printed), ["1\n", "2\n", "3\n", "3\n"]);
     assert_eq!(ada.tell(&["task", "results", "q", "--batch", "a"]), "3\n");
@@ -101,7 +98,7 @@ fn a_list_of_several_pages_keeps_its_order_among_other_tasks() {
     let other = folder.write("other", &numbers(600));
     ada.tell(&["task", "add", "q", "--from", &other, "--in", "10h"]);
     let _worker = worker(&ada, &["-j", "8"], "cat; echo");
-    let output = run(&ada, &["--id", "a"], &numbers(700)).wait_with_output().unwrap();
+    let output = run(&ada, &["--id", "a"], &numbers(700)).finish();
     assert!(output.status.success() && text(&output.stdout) == numbers(700));
     let all = ada.ask(&["task", "results", "q"]);
     assert!(all.status.code() == Some(1) && text(&all.stderr).contains("600 unfinished"));
@@ -116,21 +113,21 @@ fn after_ctrl_c_the_printed_command_goes_on_and_nothing_runs_twice() {
     let _worker = worker(&ada, &[], &script);
     let mut running = run(&ada, &[], &numbers(3));
     assert_eq!(next_bytes(&mut running, 2), "1\n");
-    kill_process(Pid::from_child(&running), Signal::INT).unwrap();
-    let output = running.wait_with_output().unwrap();
+    running.signal(Signal::INT);
+    let output = running.finish();
     assert_eq!(output.status.code(), Some(130));
     let said = text(&output.stderr);
     let command = said.lines().find(|line| line.contains("--resume")).unwrap();
     folder.write("gate", "");
     for (more, expected) in [("", "1\n2\n3\n"), ("--skip 1", "2\n3\n"), ("--skip 3", "")] {
-        let resumed = shell(&folder.0, &format!("{command} {more}")).output().unwrap();
+        let resumed = shell(folder.root(), &format!("{command} {more}")).finish();
         assert!(resumed.status.success(), "{}", text(&resumed.stderr));
         assert_eq!(text(&resumed.stdout), expected);
     }
     assert_eq!(std::fs::read_to_string(runs).unwrap(), numbers(3));
 
     ada.tell(&["task", "clear", "q"]);
-    let resumed = shell(&folder.0, command).output().unwrap();
+    let resumed = shell(folder.root(), command).finish();
     assert!(resumed.status.code() == Some(1) && text(&resumed.stderr).contains("3 forgotten"));
 }
 
@@ -140,14 +137,14 @@ fn a_run_fails_if_its_tasks_vanish() {
     let ada = leader(&folder);
     let running = run(&ada, &["--id", "a"], "x\ny\n");
     await_count(&ada, "waiting", 2);
-    kill_process(Pid::from_child(&running), Signal::STOP).unwrap();
+    running.signal(Signal::STOP);
     ada.tell(&["task", "cancel", "q", "--batch", "a"]);
     ada.tell(&["task", "clear", "q"]);
     // These get the same numbers.
     ada.tell(&["task", "add", "q", "--lines", "u\nv"]);
-    work(&ada, &["--until-empty"], "cat").output().unwrap();
-    kill_process(Pid::from_child(&running), Signal::CONT).unwrap();
-    let output = running.wait_with_output().unwrap();
+    work(&ada, &["--until-empty"], "cat").finish();
+    running.signal(Signal::CONT);
+    let output = running.finish();
     assert_eq!((output.status.code(), text(&output.stdout)), (Some(1), String::new()));
     assert!(text(&output.stderr).contains("a-2 (y) is no longer in the queue"));
 }
@@ -157,12 +154,12 @@ fn a_run_says_that_nobody_works_and_outlasts_a_restart_of_its_node() {
     let folder = Folder::new();
     let ada = leader(&folder);
     let mut running = run(&ada, &[], &numbers(3));
-    let mut said = BufReader::new(running.stderr.take().unwrap()).lines();
-    assert!(said.next().unwrap().unwrap().starts_with("nobody works on the queue"));
+    let mut said = running.take_stderr();
+    assert!(said.line().unwrap().starts_with("nobody works on the queue"));
     ada.kill();
     let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);
     let _worker = worker(&ada, &[], "cat");
-    let output = running.wait_with_output().unwrap();
+    let output = running.finish();
     assert_eq!((output.status.code(), text(&output.stdout)), (Some(0), "123".into()));
 }
 
@@ -180,7 +177,7 @@ fn the_attempts_of_a_task_and_their_output_can_be_followed_and_read_afterwards()
     assert_eq!(json!([workers[0]["name"], workers[0]["tasks"]]), json!(["coder@ada", ["t"]]));
     assert!(ada.tell(&["task", "workers"]).ends_with("coder@ada  working  t\n"));
     folder.write("gate", "");
-    let output = following.wait_with_output().unwrap();
+    let output = following.finish();
     assert_eq!(text(&output.stdout), "out2\n");
     assert!(text(&output.stderr).starts_with("err1\n(attempt 2 at coder@ada)\nerr2\n"));
 

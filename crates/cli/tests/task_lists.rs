@@ -1,23 +1,23 @@
 //! `task add` with lists, batches, priorities and delays.
 
-use std::io::Write;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 
+use knhk_mesh_testkit::{Folder, Node, Process, Run, json, text};
 use serde_json::{Value, json};
 
-use crate::common::{Folder, Node, json, text};
 use crate::tasks::{leader, work};
 
 /// Starts a command, and gives it all of `input`.
-pub(crate) fn fed(mut command: Command, input: &[u8]) -> Child {
+pub(crate) fn fed(mut command: Command, input: &[u8]) -> Process {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().unwrap();
-    child.stdin.take().unwrap().write_all(input).unwrap();
+    let mut child = command.start();
+    child.write(input).unwrap();
+    child.close_stdin();
     child
 }
 
 fn add(node: &Node, args: &[&str], input: &[u8]) -> Output {
-    fed(node.command(&[&["task", "add"], args].concat()), input).wait_with_output().unwrap()
+    fed(node.command(&[&["task", "add"], args].concat()), input).finish()
 }
 
 fn bodies(node: &Node, queue: &str) -> Value {
@@ -90,7 +90,7 @@ fn priorities_order_tasks_and_a_delay_holds_one_back() {
         ada.tell(&["task", "add", "q", body, "--priority", priority]);
     }
     let order = folder.at("order");
-    work(&ada, &["--until-empty"], &format!("echo $(cat) >> {order}")).output().unwrap();
+    work(&ada, &["--until-empty"], &format!("echo $(cat) >> {order}")).finish();
     assert_eq!(std::fs::read_to_string(order).unwrap(), "high\nusual\nlow\n");
     ada.tell(&["task", "add", "q", "later", "--in", "10h"]);
     let queue = &ada.json(&["task", "list"])[0];

@@ -1,13 +1,12 @@
 //! `task`, `work` and `reserve` with a node in a process of its own.
 
-use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Output, Stdio};
 
-use rustix::process::{Pid, Signal, kill_process};
+use knhk_mesh_testkit::{Folder, Node, Run, program, text, until};
+use rustix::process::Signal;
 use serde_json::json;
 
-use crate::common::{Folder, Node, text, until};
-use crate::docs::{Detached, Running, blocks, read, shell};
+use crate::docs::{Detached, blocks, read, shell};
 
 pub(crate) fn leader(folder: &Folder) -> Node {
     let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);
@@ -34,7 +33,7 @@ fn a_worker_keeps_results_and_errors_and_a_failure_reaches_the_dependents() {
     ada.tell(&["task", "add", "q", "hang", "--id", "d", "--attempts", "1", "--limit", "1s"]);
     let script = r#"b=$(cat); case $b in fail) echo "no $KNHK_ATTEMPT" >&2; exit 3;;
         hang) sleep 60;; esac; printf '%s %s' $KNHK_TASK "$b""#;
-    assert!(work(&ada, &["-j", "3", "--until-empty"], script).output().unwrap().status.success());
+    assert!(work(&ada, &["-j", "3", "--until-empty"], script).finish().status.success());
     assert_eq!(ada.tell(&["task", "result", "q", "a"]), format!("a {hostile}"));
     let tasks = ada.json(&["task", "list", "q"]);
     let end = |at: usize| json!([tasks[at]["state"], tasks[at]["attempts"], tasks[at]["error"]]);
@@ -43,7 +42,7 @@ fn a_worker_keeps_results_and_errors_and_a_failure_reaches_the_dependents() {
     assert_eq!(end(3), json!(["failed", 1, "the attempt reached its time limit"]));
     assert_eq!(ada.ask(&["task", "wait", "q"]).status.code(), Some(1));
     ada.tell(&["task", "retry", "q", "b"]);
-    work(&ada, &["--until-empty"], "cat").output().unwrap();
+    work(&ada, &["--until-empty"], "cat").finish();
     assert_eq!(ada.tell(&["task", "wait", "q", "b", "c"]), "2 done\n");
 }
 
@@ -68,15 +67,16 @@ fn a_command_ends_with_its_worker_and_an_interrupted_attempt_does_not_count() {
     ada.tell(&["task", "add", "q", "x"]);
     for (signal, attempts) in [(Signal::TERM, 0), (Signal::KILL, 1)] {
         let fifo = folder.path(&format!("fifo{attempts}"));
-        assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
+        program("mkfifo").arg(&fifo).succeed();
         let script = format!("(echo; sleep 60; echo survived) > {}; true", fifo.display());
         let mut worker = work(&ada, &["--as", "coder", "--ttl", "3s"], &script);
-        let worker = Running(worker.stdout(Stdio::null()).spawn().unwrap());
-        let mut output = std::fs::File::open(fifo).unwrap();
-        output.read_exact(&mut [0]).unwrap();
+        let worker = worker.stdout(Stdio::null()).start();
+        // Opening the FIFO would block without a limit, so `cat` does that.
+        let mut cat = program("cat").arg(fifo).stdout(Stdio::piped()).start();
+        assert_eq!(cat.stdout().line().unwrap(), "");
         until("the state", || ada.tell(&["agents"]).contains("working").then_some(()));
-        kill_process(Pid::from_child(&worker.0), signal).unwrap();
-        assert_eq!(std::io::read_to_string(output).unwrap(), "");
+        worker.signal(signal);
+        assert_eq!(cat.take_stdout().rest(), "");
         let waiting = || ada.json(&["task", "list", "q", "--state", "waiting"]).get(0).cloned();
         assert_eq!(until("the task", waiting)["attempts"], attempts);
     }
@@ -84,21 +84,21 @@ fn a_command_ends_with_its_worker_and_an_interrupted_attempt_does_not_count() {
 
 #[test]
 fn a_long_body_and_its_result_are_files() {
-    let nodes = Detached(Folder::new());
+    let nodes = Detached::new();
     let script = "knhk-mesh up --detach --bind 127.0.0.1:0 >/dev/null
         seq 100000 | knhk-mesh task add q - --id a
         knhk-mesh work q --until-empty -- tac >/dev/null
         knhk-mesh task result q a | sed -n '1p;$='
         knhk-mesh file list tasks/q/ | grep -o 'body\\|result'";
-    let mut run = shell(&nodes.0.0, script);
-    let output = run.env("KNHK_MESH_DATA_DIR", nodes.0.path("ada")).output().unwrap();
+    let mut run = shell(nodes.root(), script);
+    let output = run.env("KNHK_MESH_DATA_DIR", nodes.path("ada")).finish();
     let expected = "a\n100000\n100000\nbody\nresult\n";
     assert_eq!(text(&output.stdout), expected, "{}", text(&output.stderr));
 }
 
 #[test]
 fn a_backup_keeps_tasks() {
-    let nodes = Detached(Folder::new());
+    let nodes = Detached::new();
     let script = "knhk-mesh up --detach --data-dir ada --bind 127.0.0.1:0 >/dev/null
         printf 'one\\ntwo\\n' | knhk-mesh task add q --lines --id t --data-dir ada
         knhk-mesh work q --until-empty --data-dir ada -- cat >/dev/null
@@ -110,7 +110,7 @@ fn a_backup_keeps_tasks() {
         knhk-mesh leaders recover --yes --timeout 1m --data-dir again >/dev/null
         knhk-mesh task list --data-dir again
         knhk-mesh task result q t-2 --data-dir again";
-    let output = shell(&nodes.0.0, script).output().unwrap();
+    let output = shell(nodes.root(), script).finish();
     let expected = "t-1\nt-2\nu\nq  2 done, 1 waiting\ntwo";
     assert_eq!(text(&output.stdout), expected, "{}", text(&output.stderr));
 }
@@ -123,12 +123,12 @@ fn the_examples_of_the_guide_print_what_they_say() {
 }
 
 fn example_prints_what_it_says(heading: &str) {
-    let nodes = Detached(Folder::new());
+    let nodes = Detached::new();
     let block = blocks(&read("docs/TASKS.md"), heading).concat();
     let expected = block.lines().filter_map(|line| line.strip_prefix("# "));
     let script = format!("knhk-mesh up --detach --bind 127.0.0.1:0 >/dev/null\n{block}");
-    let mut run = shell(&nodes.0.0, &script);
-    let output = run.env("KNHK_MESH_DATA_DIR", nodes.0.path("ada")).output().unwrap();
+    let mut run = shell(nodes.root(), &script);
+    let output = run.env("KNHK_MESH_DATA_DIR", nodes.path("ada")).finish();
     let printed = text(&output.stdout);
     assert!(printed.lines().eq(expected), "{printed}{}", text(&output.stderr));
 }
@@ -145,17 +145,16 @@ fn a_path_conflicts_however_it_is_spelt() {
         command
     };
     let mut holder = reserve(&["src/**", "--as", "coder", "--wait"]);
-    let mut holder = Running(holder.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
-    BufReader::new(holder.0.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
-    let attempt =
-        |path: &str| -> Output { reserve(&["docs", path]).args(["--", "true"]).output().unwrap() };
+    let mut holder = holder.stdout(Stdio::piped()).stderr(Stdio::null()).start();
+    holder.take_stdout().line();
+    let attempt = |path: &str| -> Output { reserve(&["docs", path]).args(["--", "true"]).finish() };
     for path in ["./src/parser.rs", "link/new/../a", &folder.at("shop/src/a"), "../shop", "SRC/"] {
         let refused = attempt(path);
         assert_eq!(refused.status.code(), Some(9), "{path}");
         assert!(text(&refused.stderr).contains("src is reserved by coder@ada"), "{path}");
     }
     assert_eq!([attempt("src2"), attempt("..")].map(|it| it.status.code()), [Some(0), Some(2)]);
-    kill_process(Pid::from_child(&holder.0), Signal::TERM).unwrap();
-    holder.0.wait().unwrap();
+    holder.signal(Signal::TERM);
+    holder.wait();
     assert_eq!(ada.tell(&["claims"]), "");
 }

@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use crate::common::lab::{Lab, address, ip};
-use crate::common::{Folder, Node, PATIENCE_WITH_EYES, json, text, until_within};
+use knhk_mesh_testkit::{DETECTION_TIMEOUT, Folder, Node, Run, json, text, until_within};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -23,7 +23,7 @@ static BROKEN: Mutex<Vec<String>> = Mutex::new(Vec::new());
 /// Waits until `done`, and notes how long it took.
 fn within(limit: Duration, what: &str, mut done: impl FnMut() -> bool) {
     let begin = Instant::now();
-    until_within(PATIENCE_WITH_EYES, what, || done().then_some(()));
+    until_within(DETECTION_TIMEOUT, what, || done().then_some(()));
     note(begin, limit, what);
 }
 
@@ -71,7 +71,7 @@ impl Machines {
 
     /// The error of `join`.
     fn refused(&self, name: &str, invitation: &str) -> String {
-        let output = self.joining(3, name, invitation).output().unwrap();
+        let output = self.joining(3, name, invitation).finish();
         assert!(!output.status.success(), "{name} was admitted");
         let error = &json(&output.stderr)["error"];
         say(&format!("           {name}: {}, {}", error["message"], error["help"]));
@@ -85,13 +85,13 @@ fn invite(node: &Node, args: &[&str]) -> String {
 
 fn invitations(machines: &Machines, ada: &Node) {
     let once = invite(ada, &["--uses", "1"]);
-    let both = ["one", "other"].map(|name| machines.joining(2, name, &once).spawn().unwrap());
-    let ended = both.map(|child| child.wait_with_output().unwrap());
+    let both = ["one", "other"].map(|name| machines.joining(2, name, &once).start());
+    let ended = both.map(|child| child.finish());
     let admitted = ended.iter().filter(|output| output.status.success()).count();
     assert_eq!(admitted, 1, "{:?}", ended.map(|output| text(&output.stderr)));
     for name in ["one", "other"] {
         let mut down = machines.lab.command(2);
-        down.args(["down", "--data-dir"]).arg(machines.folder.path(name)).output().unwrap();
+        down.args(["down", "--data-dir"]).arg(machines.folder.path(name)).finish();
     }
     assert!(machines.refused("used", &once).contains("new one"));
     let short = invite(ada, &["--within", "1s"]);
@@ -113,10 +113,9 @@ fn value(node: &Node, key: &str) -> String {
 }
 
 #[test]
-#[ignore = "make machines"]
+#[ignore = "needs network namespaces: make machines"]
 fn three_machines_lose_nothing() {
-    let Some(lab) = Lab::open(3) else { return };
-    let machines = Machines { lab, folder: Folder::new() };
+    let machines = Machines { lab: Lab::open(3), folder: Folder::new() };
     let (ada, up) = machines.start(1, &["up", "--name", "ada"]);
     let line = up["invitation"].as_str().unwrap();
     let (bob, _) = machines.start(2, &["join", line, "--name", "bob"]);
@@ -128,8 +127,8 @@ fn three_machines_lose_nothing() {
     invitations(&machines, &ada);
 
     let own = machines.lab.of(2);
-    ip(&format!("-n {own} addr del {}/24 dev eth0", address(2))).unwrap();
-    ip(&format!("-n {own} addr add 10.99.0.77/24 dev eth0")).unwrap();
+    ip(&format!("-n {own} addr del {}/24 dev eth0", address(2)));
+    ip(&format!("-n {own} addr add 10.99.0.77/24 dev eth0"));
     ada.tell(&["set", "moved", "yes"]);
     bob.tell(&["set", "there", "too"]);
     within(seconds(5), "a machine is back at another address", || {

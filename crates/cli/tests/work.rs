@@ -5,11 +5,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use knhk_mesh_gateway::{Method, Request};
+use knhk_mesh_testkit::{Folder, Node, Process, Run, TIMEOUT, command, text, until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::common::{Folder, Node, PATIENCE, Wire, text, until};
-use crate::docs::Running;
+use crate::common::Connection;
 
 /// Starts three processes that note their ids in `pids`: one in another process group, an orphan in
 /// another session, and one that ignores SIGTERM.
@@ -53,20 +53,20 @@ impl Site {
     fn add_bytes(&self, id: &str, body: &[u8]) {
         fs::write(self.folder.path("body"), body).unwrap();
         let mut add = self.node.command(&["task", "add", "q", "-", "--id", id, "--attempts", "1"]);
-        let added = add.stdin(fs::File::open(self.folder.path("body")).unwrap()).output().unwrap();
+        let added = add.stdin(fs::File::open(self.folder.path("body")).unwrap()).finish();
         assert!(added.status.success(), "{}", text(&added.stderr));
     }
 
     fn command(&self, options: &str, words: &[&str]) -> Command {
         let options = Vec::from_iter(["work", "q"].into_iter().chain(options.split_whitespace()));
         let mut command = self.node.command(&options);
-        command.arg("--").args(words).current_dir(&self.folder.0).stdin(Stdio::null());
+        command.arg("--").args(words).current_dir(self.folder.root()).stdin(Stdio::null());
         command
     }
 
-    fn start(&self, options: &str, script: &str) -> Running {
+    fn start(&self, options: &str, script: &str) -> Process {
         let mut command = self.command(options, &["bash", "-c", script]);
-        Running(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+        command.stdout(Stdio::null()).stderr(Stdio::null()).start()
     }
 
     fn work_off(&self, options: &str, script: &str) {
@@ -95,7 +95,7 @@ impl Site {
 
     fn log(&self, id: &str) -> Value {
         let request = Request::named(Method::GET, "/v1/logs/q", id);
-        Wire::open(&self.node.data).unwrap().ask(request, PATIENCE).unwrap()
+        Connection::open(&self.node.data).unwrap().ask(request, TIMEOUT).unwrap()
     }
 
     fn pids(&self, file: &str, count: usize) -> Vec<Pid> {
@@ -103,12 +103,8 @@ impl Site {
     }
 }
 
-fn signal(worker: &Running, signal: Signal) {
-    kill_process(Pid::from_child(&worker.0), signal).unwrap();
-}
-
-fn exit_code(mut worker: Running) -> Option<i32> {
-    until("the end of the worker", || worker.0.try_wait().unwrap()).code()
+fn exit_code(mut worker: Process) -> Option<i32> {
+    worker.wait_within(TIMEOUT).code()
 }
 
 #[test]
@@ -122,7 +118,7 @@ fn a_cancellation_ends_all_descendants_and_none_of_another_attempt() {
     site.node.tell(&["task", "cancel", "q", "a"]);
     until("the end of a", || (!a.iter().any(is_running)).then_some(()));
     assert!(b.iter().all(is_running));
-    signal(&worker, Signal::KILL);
+    worker.signal(Signal::KILL);
     until("the end of b", || (!b.iter().any(is_running)).then_some(()));
 }
 
@@ -187,15 +183,15 @@ fn a_drain_finishes_what_is_held_and_takes_nothing_new() {
         let mut worker = site.command(&format!("--drain {drain}"), &["sh", "-c", script]);
         let said = site.folder.path("said");
         worker.stdout(Stdio::null()).stderr(fs::File::create(&said).unwrap());
-        let worker = Running(worker.spawn().unwrap());
+        let worker = worker.start();
         site.pids("pids", 1);
-        signal(&worker, Signal::TERM);
+        worker.signal(Signal::TERM);
         until("the drain", || fs::read_to_string(&said).ok().filter(|it| it.contains("draining")));
         worker
     };
     assert_eq!(exit_code(start("100ms")), Some(130));
     let impatient = start("1h");
-    signal(&impatient, Signal::TERM);
+    impatient.signal(Signal::TERM);
     assert_eq!(exit_code(impatient), Some(130));
     assert_eq!(site.state("a"), json!(["waiting", 0]));
     let worker = start("1h");
@@ -217,13 +213,13 @@ fn a_signal_to_all_processes_costs_no_attempt_and_gives_no_partial_result() {
             echo $PPID $$ >>pids; wait"#;
         let worker = site.start(options, script);
         let all = site.pids("pids", 6);
-        signal(&worker, Signal::STOP);
-        signal(&worker, Signal::TERM);
+        worker.signal(Signal::STOP);
+        worker.signal(Signal::TERM);
         for pid in &all {
             kill_process(*pid, Signal::TERM).unwrap();
         }
         until("the commands", || (!all.iter().skip(1).step_by(2).any(is_running)).then_some(()));
-        signal(&worker, Signal::CONT);
+        worker.signal(Signal::CONT);
         exit_code(worker);
         for (id, _) in &ids {
             assert_eq!(site.state(id), json!(["waiting", 0]), "{id} with {options}");
@@ -241,7 +237,7 @@ fn a_body_is_one_argument_byte_for_byte_or_fails_its_task() {
     for (number, body) in bodies.iter().enumerate() {
         site.add_bytes(&format!("t{number}"), body);
     }
-    let worked = site.command("--until-empty -I{}", &["printf", "%s", "<{}|{}>"]).output().unwrap();
+    let worked = site.command("--until-empty -I{}", &["printf", "%s", "<{}|{}>"]).finish();
     assert!(worked.status.success(), "{}", text(&worked.stderr));
     for (number, body) in bodies.into_iter().enumerate() {
         assert_eq!(site.result(&format!("t{number}")), [b"<", body, b"|", body, b">"].concat());
@@ -251,11 +247,11 @@ fn a_body_is_one_argument_byte_for_byte_or_fails_its_task() {
 
     site.add("plain", &[]);
     for words in [&["echo"][..], &["./{}", "{}"]] {
-        assert_eq!(site.command("-I{}", words).output().unwrap().status.code(), Some(2));
+        assert_eq!(site.command("-I{}", words).finish().status.code(), Some(2));
     }
-    site.command("--until-empty", &["echo", "{}"]).output().unwrap();
+    site.command("--until-empty", &["echo", "{}"]).finish();
     assert_eq!(site.result("plain"), b"{}\n");
-    let unsafe_use = site.command("--until-empty -I{}", &["sh", "-ec", "cat {}"]).output().unwrap();
+    let unsafe_use = site.command("--until-empty -I{}", &["sh", "-ec", "cat {}"]).finish();
     assert!(text(&unsafe_use.stderr).contains("runs as shell code"));
 }
 
@@ -274,7 +270,7 @@ fn chosen_exit_codes_count_as_done_and_an_error_has_the_end_of_the_output() {
 fn a_command_that_cannot_start_costs_no_attempt() {
     let site = Site::new();
     site.add("a", &[]);
-    let output = site.command("-j 2", &["./missing"]).output().unwrap();
+    let output = site.command("-j 2", &["./missing"]).finish();
     assert_eq!(output.status.code(), Some(127));
     assert!(text(&output.stderr).contains("./missing: No such file"), "{}", text(&output.stderr));
     assert_eq!(site.state("a"), json!(["waiting", 0]));
@@ -287,13 +283,13 @@ fn endless_output_fails_its_task_and_a_blocked_stderr_holds_nothing_up() {
     site.add("noisy", &[]);
     let script = "[ $(cat) = noisy ] || exec yes; head -c 400000000 /dev/zero >&2; echo ok";
     let mut worker = site.command("", &["sh", "-c", script]);
-    let worker = Running(worker.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap());
+    let worker = worker.stdout(Stdio::null()).stderr(Stdio::piped()).start();
     until("the result", || (site.task("noisy")["state"] == "done").then_some(()));
     assert!(site.error("endless").contains("longer than the 64 MiB"));
-    let status = fs::read_to_string(format!("/proc/{}/status", worker.0.id())).unwrap();
+    let status = fs::read_to_string(format!("/proc/{}/status", worker.id())).unwrap();
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
     assert!(peak.trim_end_matches("kB").trim().parse::<u64>().unwrap() < 250_000, "{peak}");
-    signal(&worker, Signal::TERM);
+    worker.signal(Signal::TERM);
     assert_eq!(exit_code(worker), Some(130));
 }
 
@@ -307,7 +303,7 @@ fn a_worker_leaves_its_agent_as_it_found_it() {
         let listed = format!("\"$0\" agents --data-dir ada | grep -q {name}@ada");
         let script = format!("until {listed}; do sleep 0.05; done");
         let words = ["sh", "-c", &script, env!("CARGO_BIN_EXE_knhk-mesh")];
-        site.command(&format!("--until-empty --as {name}"), &words).output().unwrap();
+        site.command(&format!("--until-empty --as {name}"), &words).finish();
     }
     let agents = until("the detachment", || {
         Some(site.node.tell(&["agents"])).filter(|agents| !agents.contains("new@ada"))
@@ -318,13 +314,13 @@ fn a_worker_leaves_its_agent_as_it_found_it() {
 #[test]
 fn a_node_without_room_for_a_result_costs_no_attempt() {
     let folder = Folder::new();
-    let mut run = crate::common::command();
+    let mut run = command();
     run.env("KNHK_MESH_STORAGE__FILE_QUOTA_MIB", "1");
     let site = Site { node: Node::start_with(&folder.path("ada"), &[], &mut run), folder };
     site.node.tell(&["leaders", "init"]);
     site.add("a", &[]);
     let words = ["head", "-c", "3000000", "/dev/urandom"];
-    let output = site.command("--until-empty", &words).output().unwrap();
+    let output = site.command("--until-empty", &words).finish();
     assert!(text(&output.stderr).contains("no room for the result of a"), "{output:?}");
     assert!(!output.status.success());
     assert_eq!(site.state("a"), json!(["waiting", 0]));
@@ -381,7 +377,7 @@ fn a_worker_says_that_it_is_paused() {
     let said = site.folder.path("said");
     let mut broken = site.command("", &["false"]);
     broken.stdout(Stdio::null()).stderr(fs::File::create(&said).unwrap());
-    let _broken = Running(broken.spawn().unwrap());
+    let _broken = broken.start();
     until("the notice", || {
         site.node.tell(&["task", "add", "q", "x"]);
         fs::read_to_string(&said).ok().filter(|said| said.contains("paused for"))

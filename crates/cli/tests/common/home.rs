@@ -2,31 +2,35 @@
 
 use std::process::{Command, Output};
 
+use knhk_mesh_testkit::{Folder, Run, command, json, text};
 use serde_json::Value;
 
-use super::{Folder, command, json, text};
-
-pub(crate) struct Home(pub(crate) Folder);
+pub(crate) struct Home {
+    pub(crate) folder: Folder,
+}
 
 impl Home {
     pub(crate) fn new() -> Self {
-        Home(Folder::new())
+        Home { folder: Folder::new() }
     }
 
     /// The binary with the arguments in `line`, which are separated by spaces. It runs in the home,
     /// and the default data folder is `share/knhk-mesh`.
     pub(crate) fn command(&self, line: &str) -> Command {
         let mut command = command();
-        command.args(line.split_whitespace()).current_dir(&self.0.0).env("HOME", &self.0.0);
         command
-            .env("XDG_DATA_HOME", self.0.path("share"))
-            .env("XDG_RUNTIME_DIR", self.0.path("run"));
-        command.env_remove("XDG_CONFIG_HOME").env("TMPDIR", &self.0.0);
+            .args(line.split_whitespace())
+            .current_dir(self.folder.root())
+            .env("HOME", self.folder.root());
+        command
+            .env("XDG_DATA_HOME", self.folder.path("share"))
+            .env("XDG_RUNTIME_DIR", self.folder.path("run"));
+        command.env_remove("XDG_CONFIG_HOME").env("TMPDIR", self.folder.root());
         command
     }
 
     pub(crate) fn run(&self, line: &str) -> Output {
-        self.command(line).output().unwrap()
+        self.command(line).finish()
     }
 
     /// Standard output and standard error of a command that has to succeed.
@@ -43,15 +47,15 @@ impl Home {
     }
 
     pub(crate) fn read(&self, file: &str) -> String {
-        std::fs::read_to_string(self.0.path(file)).unwrap()
+        std::fs::read_to_string(self.folder.path(file)).unwrap()
     }
 }
 
 impl Drop for Home {
     fn drop(&mut self) {
-        let nodes = std::fs::read_dir(self.0.path(".local/state/knhk-mesh"));
+        let nodes = std::fs::read_dir(self.folder.path(".local/state/knhk-mesh"));
         for node in nodes.into_iter().flatten().flatten() {
-            self.command("down --data-dir").arg(node.path()).output().unwrap();
+            self.command("down --data-dir").arg(node.path()).finish();
         }
     }
 }

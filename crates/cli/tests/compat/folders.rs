@@ -4,10 +4,11 @@
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use knhk_mesh_testkit::{Folder, Node, Run, command, json, program, text, until};
 use serde_json::Value;
 
 use super::{RELEASES, released};
-use crate::common::{Folder, Node, command, json, text, until};
+use crate::common::preload_library;
 
 /// An hour after the folders were made, in seconds since 1970.
 const THEN: i64 = 1_767_225_600 + 3_600;
@@ -26,12 +27,9 @@ impl Unpacked {
     fn all() -> impl Iterator<Item = Unpacked> {
         RELEASES.into_iter().map(|release| {
             let folder = Folder::new();
-            let mut tar = Command::new("tar");
-            tar.arg("-xzf").arg(released(release, "folders.tar.gz")).arg("-C").arg(&folder.0);
-            let mut cc = Command::new("cc");
-            cc.args(["-shared", "-fPIC", "-o"]).arg(folder.path("then.so"));
-            cc.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/then.c"));
-            assert!(tar.status().unwrap().success() && cc.status().unwrap().success());
+            let mut tar = program("tar");
+            tar.arg("-xzf").arg(released(release, "folders.tar.gz")).arg("-C").arg(folder.root());
+            tar.succeed();
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
             Unpacked { release, folder, clock_shift: THEN - now.cast_signed(), birth_time: 1 }
         })
@@ -45,14 +43,14 @@ impl Unpacked {
     /// The binary, at the time of the folders.
     fn command(&self) -> Command {
         let mut command = command();
-        command.current_dir(&self.folder.0).env("LD_PRELOAD", self.folder.path("then.so"));
+        command.current_dir(self.folder.root()).env("LD_PRELOAD", preload_library("compat/then.c"));
         command.env("CLOCK_SHIFT", self.clock_shift.to_string());
         command.env("BIRTH_TIME", self.birth_time.to_string());
         command
     }
 
     fn run(&self, line: &str) {
-        let output = self.command().args(line.split(' ')).output().unwrap();
+        let output = self.command().args(line.split(' ')).finish();
         assert!(output.status.success(), "{line}: {}", text(&output.stderr));
     }
 
@@ -93,7 +91,7 @@ fn unread(node: &Node, more: &[&str]) -> Vec<Value> {
 /// The exit code of a claim, once a leader answers.
 fn claim(node: &Node, task: &str) -> Option<i32> {
     let mut claim = node.command(&["claim", task, "--wait", "--timeout", "2m"]);
-    claim.args(["--", "true"]).output().unwrap().status.code()
+    claim.args(["--", "true"]).finish().status.code()
 }
 
 #[test]
@@ -197,7 +195,7 @@ fn assert_holds_files_and_tasks(node: &Node) {
     node.tell(&["task", "cancel", "jobs", "held"]);
     node.tell(&["task", "retry", "jobs", "failed"]);
     let mut work = node.command(&["work", "jobs", "--until-empty"]);
-    assert!(work.args(["--", "cat"]).output().unwrap().status.success());
+    assert!(work.args(["--", "cat"]).finish().status.success());
     let result = |id| node.tell(&["task", "result", "jobs", id]).trim_end().to_owned();
     assert_eq!(["done", "failed", "blocked"].map(result), ["short", "short", "last"]);
     assert!(["done-long", "waiting-long"].map(result) == [numbers(9_000).trim_end(); 2]);

@@ -7,13 +7,14 @@ use std::os::unix::net::UnixListener;
 use std::process::Stdio;
 
 use knhk_mesh_gateway::{Method, Request};
+use knhk_mesh_testkit::{Folder, Node, Run, TIMEOUT, command, json, text};
 use rustix::process::Signal;
 use serde_json::{Map, Value, json};
 
 use super::additions::{Side, breaks};
 use super::{Binary, RELEASES, last_release, released};
-use crate::common::{Folder, Node, PATIENCE, Wire, command, json, text};
-use crate::docs::{Running, read};
+use crate::common::Connection;
+use crate::docs::read;
 
 /// Describes one part of the interface of a binary.
 type Part = fn(Binary) -> Value;
@@ -62,7 +63,7 @@ const ERRORS: &str = "usage key_length topic_name ambiguous unreachable left not
     partitioned no_majority no_leaders taken done lost denied key_in_use busy disk_failed";
 
 fn stdout(binary: Binary, args: &[&str]) -> String {
-    let output = binary().args(args).env("COLUMNS", "100").output().unwrap();
+    let output = binary().args(args).env("COLUMNS", "100").finish();
     assert!(output.status.success(), "{args:?}: {}", text(&output.stderr));
     text(&output.stdout)
 }
@@ -149,8 +150,8 @@ fn results(binary: Binary) -> Value {
     let mut all = Map::new();
     for mut line in COMMANDS.lines().map(|line| line.trim().to_owned()).chain(errors) {
         let mut command = binary();
-        command.args(["-o", "json"]).args(line.split(' ')).current_dir(&folder.0);
-        let output = command.output().unwrap();
+        command.args(["-o", "json"]).args(line.split(' ')).current_dir(folder.root());
+        let output = command.finish();
         let [printed, error] = [output.stdout, output.stderr]
             .map(|bytes| serde_json::from_slice::<Value>(&bytes).unwrap_or_default());
         let object = printed.get(0).unwrap_or(&printed).as_object();
@@ -170,7 +171,7 @@ fn openapi(binary: Binary) -> Value {
     let folder = Folder::new();
     let node = Node::start_with(&folder.path("a"), &[], &mut binary());
     let request = Request::new(Method::GET, "/v1/openapi.json");
-    Wire::open(&node.data).unwrap().ask(request, PATIENCE).unwrap()
+    Connection::open(&node.data).unwrap().ask(request, TIMEOUT).unwrap()
 }
 
 fn mcp_tools(binary: Binary) -> Value {
@@ -178,7 +179,7 @@ fn mcp_tools(binary: Binary) -> Value {
     let node = Node::start_with(&folder.path("a"), &[], &mut binary());
     let mut mcp = binary();
     mcp.args(["mcp", "--data-dir"]).arg(&node.data).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut server = Running(mcp.spawn().unwrap());
+    let mut server = mcp.start();
     let info = json!({ "name": "test", "version": "1" });
     let hello = json!({ "protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": info });
     for message in [
@@ -186,11 +187,11 @@ fn mcp_tools(binary: Binary) -> Value {
         json!({ "jsonrpc": "2.0", "method": "notifications/initialized" }),
         json!({ "jsonrpc": "2.0", "id": 2, "method": "tools/list" }),
     ] {
-        writeln!(server.0.stdin.as_ref().unwrap(), "{message}").unwrap();
+        server.write(format!("{message}\n").as_bytes()).unwrap();
     }
-    let lines = BufReader::new(server.0.stdout.take().unwrap()).lines();
-    let answer = lines.map(|line| json(line.unwrap().as_bytes())).find(|line| line["id"] == 2);
-    let tools = answer.unwrap()["result"]["tools"].as_array().unwrap().clone();
+    let lines = server.take_stdout().in_background();
+    let answer = lines.find("the tools", &|line| json(line.as_bytes())["id"] == 2);
+    let tools = json(answer.as_bytes())["result"]["tools"].as_array().unwrap().clone();
     tools.into_iter().map(|tool| (tool["name"].as_str().unwrap().to_owned(), tool)).collect()
 }
 

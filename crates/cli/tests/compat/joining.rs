@@ -4,26 +4,26 @@ use std::os::unix::fs::PermissionsExt;
 
 use data_encoding::HEXLOWER;
 use knhk_mesh_gateway::{Method, Request};
+use knhk_mesh_testkit::{Folder, Node, TIMEOUT, command, until};
 use serde_json::json;
 
 use super::{Binary, last_release};
-use crate::common::{Folder, Node, PATIENCE, Wire, command, until};
+use crate::common::Connection;
 
 /// More than one repair carries.
 const KEYS: usize = 20_000;
 
 fn start(folder: &Folder, name: &str, args: &[&str], binary: Binary) -> (Node, serde_json::Value) {
-    let args = [args, &["--name", name, "--bind", "127.0.0.1:0"]].concat();
-    Node::member(&folder.path(name), &args, &mut binary())
+    Node::named(&folder.path(name), name, args, &mut binary())
 }
 
 fn write_keys(node: &Node) {
-    let mut wire = Wire::open(&node.data).unwrap();
+    let mut connection = Connection::open(&node.data).unwrap();
     for first in (0..KEYS).step_by(200) {
         let value = |n: usize| HEXLOWER.encode(blake3::hash(&n.to_le_bytes()).as_bytes()).repeat(6);
         let entries = Vec::from_iter((first..first + 200).map(|n| (format!("k/{n}"), value(n))));
         let request = Request::new(Method::POST, "/v1/keys").json(&json!({ "entries": entries }));
-        wire.ask(request, PATIENCE).unwrap();
+        connection.ask(request, TIMEOUT).unwrap();
     }
 }
 

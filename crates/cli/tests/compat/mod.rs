@@ -11,7 +11,7 @@ mod rolling_upgrade;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::common::command;
+use knhk_mesh_testkit::isolated;
 
 /// The releases whose interface and data are kept, the oldest first.
 const RELEASES: [&str; 2] = ["dbad84a2", "a472501b"];
@@ -24,15 +24,7 @@ fn released(release: &str, file: &str) -> PathBuf {
 /// Returns the command that starts one binary.
 type Binary = fn() -> Command;
 
-/// The binary of the last release, in the same environment as [`command`].
+/// The binary of the last release, in the same environment as that of today.
 fn last_release() -> Command {
-    let binary = std::env::var_os("RELEASED_BIN").expect("`make compat` sets RELEASED_BIN");
-    let mut released = Command::new(binary);
-    for (name, value) in command().get_envs() {
-        match value {
-            Some(value) => released.env(name, value),
-            None => released.env_remove(name),
-        };
-    }
-    released
+    isolated(std::env::var_os("RELEASED_BIN").expect("`make compat` sets RELEASED_BIN"))
 }

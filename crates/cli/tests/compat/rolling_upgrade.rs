@@ -9,11 +9,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use knhk_mesh_gateway::{Change, Method, Request};
+use knhk_mesh_testkit::{
+    DETECTION_TIMEOUT, Folder, Node, Run, StopOnDrop, TIMEOUT, command, text, until_within,
+};
 use serde_json::{Value, json};
 
 use super::{Binary, last_release};
-use crate::common::{Folder, Node, PATIENCE, PATIENCE_WITH_EYES, Wire, command, set};
-use crate::common::{text, until_within};
+use crate::common::{Connection, set};
 
 const NAMES: [&str; 3] = ["ada", "bob", "eve"];
 /// The protocol version of the last release, and that of this one.
@@ -39,7 +41,7 @@ struct Ledger {
 }
 
 fn ask(data: &Path, request: Request) -> Result<Value, String> {
-    Wire::open(data).ok_or("unreachable")?.ask(request, PATIENCE)
+    Connection::open(data).ok_or("unreachable")?.ask(request, TIMEOUT)
 }
 
 fn claim(data: &Path, task: u64, action: &str, nonce: u64) -> Result<Value, String> {
@@ -48,7 +50,7 @@ fn claim(data: &Path, task: u64, action: &str, nonce: u64) -> Result<Value, Stri
 }
 
 fn await_that(what: &str, mut holds: impl FnMut() -> bool) {
-    until_within(PATIENCE_WITH_EYES, what, || holds().then_some(()));
+    until_within(DETECTION_TIMEOUT, what, || holds().then_some(()));
 }
 
 /// Works at node `i` until it is told to stop, also while the node is replaced.
@@ -80,15 +82,6 @@ fn work(data: &Path, i: usize, ledger: &Mutex<Ledger>, stop: &AtomicBool) {
         ledger.rounds += usize::from(written && counted && sent && is_decided);
         drop(ledger);
         std::thread::sleep(PAUSE);
-    }
-}
-
-/// Stops the programs when it is dropped, so that a failing test ends.
-struct Stop<'a>(&'a AtomicBool);
-
-impl Drop for Stop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
     }
 }
 
@@ -166,7 +159,7 @@ impl Mesh {
 
 /// Runs a command of `binary` at `node`, and returns what it printed.
 fn tell(binary: Binary, node: &Node, args: &[&str]) -> String {
-    let output = binary().env("KNHK_MESH_DATA_DIR", &node.data).args(args).output().unwrap();
+    let output = binary().env("KNHK_MESH_DATA_DIR", &node.data).args(args).finish();
     assert!(output.status.success(), "{:?}: {}", &args[..3], text(&output.stderr));
     text(&output.stdout)
 }
@@ -193,7 +186,7 @@ fn upgrade(nodes: [Node; 3], order: [usize; 3], start: impl Fn(usize, &str, Bina
     let ledgers: [Mutex<Ledger>; 3] = Default::default();
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _stop = Stop(&stop);
+        let _stop = StopOnDrop(&stop);
         for (i, (data, ledger)) in folders.iter().zip(&ledgers).enumerate() {
             let stop = &stop;
             scope.spawn(move || work(data, i, ledger, stop));
@@ -264,7 +257,7 @@ fn assert_done_tasks_stay_done(data: &Path, ledgers: &[Ledger; 3]) {
     for (task, fence) in done {
         let again = granted.iter().find(|(other, later)| other == task && later > fence);
         assert_eq!(again, None, "task {task} ran again after it was done with fence {fence}");
-        let answer = until_within(PATIENCE_WITH_EYES, "a leader", || {
+        let answer = until_within(DETECTION_TIMEOUT, "a leader", || {
             Some(claim(data, *task, "take", 1)).filter(|code| *code != Err("no_majority".into()))
         });
         assert_eq!(answer, Err("done".into()), "task {task}");
@@ -293,7 +286,7 @@ fn a_mesh_with_invitations_loses_nothing() {
 fn a_mesh_with_certificates_loses_nothing() {
     let folder = Folder::new();
     let run = |line: &str| {
-        let output = last_release().args(line.split(' ')).current_dir(&folder.0).output().unwrap();
+        let output = last_release().args(line.split(' ')).current_dir(folder.root()).finish();
         assert!(output.status.success(), "{line}: {}", text(&output.stderr));
         text(&output.stdout).trim().to_owned()
     };

@@ -5,11 +5,11 @@ mod site;
 use std::fs;
 
 use knhk_mesh_core::rng::Rng;
+use knhk_mesh_testkit::{Folder, Node, Run, command, text, until};
 use redb::{Database, TableDefinition};
 use sha2::{Digest as _, Sha256};
 
-use crate::common::{Folder, Node, command, text, until};
-use site::{BIND, DONE, Files, NO_LEADER, Site, stop};
+use site::{BIND, DONE, Files, NO_LEADER, Site};
 
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// The files that a start reads.
@@ -151,7 +151,7 @@ fn the_advice_for_each_small_file_and_for_the_records_works() {
     let join = |_| {
         let args = ["join", invitation, BIND[0], BIND[1]];
         let (node, greeting) = Node::member(&site.folder.path("cy"), &args, &mut command());
-        stop(node);
+        node.stop();
         fs::remove_file(site.folder.path("cy/membership")).unwrap();
         greeting["node"].clone()
     };
@@ -201,7 +201,7 @@ fn a_done_task_stays_done_when_one_of_three_voters_moves_its_damaged_file_away()
     let others = ["bob", "eve"].map(|name| member(name, &join).0);
     let claim = |node: &Node| {
         let mut claim = node.command(&["claim", "task", "--wait", "--ttl", "5s"]);
-        claim.args(["--", "echo", "ran"]).output().unwrap()
+        claim.args(["--", "echo", "ran"]).finish()
     };
     for node in &others {
         until("three voters", || {
@@ -209,10 +209,10 @@ fn a_done_task_stays_done_when_one_of_three_voters_moves_its_damaged_file_away()
         });
     }
     until("a done task", || (claim(&ada).status.code() == Some(DONE)).then_some(()));
-    stop(ada);
+    ada.stop();
     fs::write(folder.path("ada/leaders.redb"), "").unwrap();
     let mut up = command();
-    let refused = up.arg("up").args(BIND).args(["--data-dir", &folder.at("ada")]).output().unwrap();
+    let refused = up.arg("up").args(BIND).args(["--data-dir", &folder.at("ada")]).finish();
     assert!(text(&refused.stderr).contains("move it away and start the node again"));
     fs::rename(folder.path("ada/leaders.redb"), folder.path("damaged")).unwrap();
     let ada = Node::start(&folder.path("ada"), &["--seeds", &others[0].address]);
@@ -281,10 +281,11 @@ fn a_newer_file_is_called_newer_and_no_file_of_its_folder_is_changed() {
 #[test]
 fn a_kill_at_any_operation_of_the_migration_loses_nothing() {
     let site = Site::new(false);
-    let disk = crate::disk::faulty_disk(&site.folder);
+    let disk = crate::disk::faulty_disk();
     let older = make_older(&site);
     assert_eq!(site.doctor(""), None);
     for last in 0.. {
+        assert!(last < 1_000, "the migration never ends");
         site.put(&older);
         let mut first = site.command(&["up", BIND[0], BIND[1], "-o", "json"]);
         first.env("LD_PRELOAD", &disk).env("DISK_LAST_OPERATION", last.to_string());

@@ -2,17 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
 use knhk_mesh::admission::Invitation;
 use knhk_mesh::storage::text_file;
-use rustix::process::Signal;
+use knhk_mesh_testkit::{Folder, Node, Process, Run, command, json, text, until};
 use serde_json::Value;
-
-use crate::common::{Folder, Node, command, json, text, until};
-use crate::docs::Running;
 
 pub(super) type Files = BTreeMap<String, Vec<u8>>;
 
@@ -29,19 +25,14 @@ pub(super) struct Site {
 }
 
 /// A node that has started, and its greeting.
-pub(super) struct Started(#[expect(dead_code, reason = "it is held")] Running, pub(super) Value);
+pub(super) struct Started(#[expect(dead_code, reason = "it is held")] Process, pub(super) Value);
 
 impl Site {
     /// The node has stopped in order. With `killed`, it ran once more and was killed.
     pub(super) fn new(killed: bool) -> Site {
         let folder = Folder::new();
-        let member = |name, args: &[&str]| {
-            Node::member(
-                &folder.path(name),
-                &[args, &BIND, &["--name", name]].concat(),
-                &mut quick(),
-            )
-        };
+        let member =
+            |name, args: &[&str]| Node::named(&folder.path(name), name, args, &mut quick());
         let (ada, first) = member("ada", &["up", "--region", "eu"]);
         let used = ada.json(&["invite", "--uses", "1"])["invitation"].as_str().unwrap().to_owned();
         let (bob, second) = member("bob", &["join", &used, "--region", "us"]);
@@ -52,9 +43,9 @@ impl Site {
         });
         let peer = format!("{} {}\n", second["node"].as_str().unwrap(), bob.address);
         let site = Site { folder, first, used: used.parse().unwrap() };
-        stop(bob);
+        bob.stop();
         let ada = if killed {
-            stop(ada);
+            ada.stop();
             Node::member(&site.path(""), &["up", BIND[0], BIND[1]], &mut quick()).0
         } else {
             ada
@@ -67,7 +58,7 @@ impl Site {
         if killed {
             ada.kill();
         } else {
-            stop(ada);
+            ada.stop();
         }
         // The node itself writes it only after ten seconds.
         text_file::write(&site.path("peers"), &peer).unwrap();
@@ -105,7 +96,7 @@ impl Site {
     }
 
     pub(super) fn ask(&self, args: &[&str]) -> Output {
-        self.command(args).output().unwrap()
+        self.command(args).finish()
     }
 
     pub(super) fn up(&self) -> Result<Started, String> {
@@ -115,13 +106,11 @@ impl Site {
     /// Returns what the node said if it did not start.
     pub(super) fn start(&self, mut command: Command) -> Result<Started, String> {
         let log = File::create(self.folder.path("said")).unwrap();
-        let mut node = Running(command.stdout(Stdio::piped()).stderr(log).spawn().unwrap());
-        let mut line = String::new();
-        BufReader::new(node.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        if line.is_empty() {
-            assert!(!node.0.wait().unwrap().success());
+        let mut node = command.stdout(Stdio::piped()).stderr(log).start();
+        let Some(line) = node.take_stdout().line() else {
+            assert!(!node.wait().success());
             return Err(self.said());
-        }
+        };
         Ok(Started(node, json(line.as_bytes())))
     }
 
@@ -197,9 +186,4 @@ pub(super) fn quick() -> Command {
     command.env("KNHK_MESH_LEADERS__FAILOVER_TIMEOUT_MS", "200");
     command.env("KNHK_MESH_LEADERS__HEARTBEAT_MS", "40");
     command
-}
-
-pub(super) fn stop(node: Node) {
-    node.signal(Signal::TERM);
-    assert_eq!(node.exit_code(), Some(0));
 }

@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use super::{Released, await_agreement};
-use crate::common::{Node, text};
+use knhk_mesh_testkit::{Node, Run, await_agreement, text};
+
+use super::Released;
 
 /// Waits until `outsider` has dialled `member` in vain.
 fn assert_refused(outsider: &Node, member: &Node, key: &str) {
@@ -34,7 +35,8 @@ fn assert_stranger_refused(old: &Released, configuration: &str, member: &Node) {
     let theirs = text(&old.read(configuration));
     let is_shared = |line: &&str| line.contains("name:") || line.contains("admission_key:");
     let shared: Vec<&str> = theirs.lines().filter(is_shared).collect();
-    old.0.write("stranger.yaml", &format!("mesh:\n  admission: open\n{}\n", shared.join("\n")));
+    old.folder
+        .write("stranger.yaml", &format!("mesh:\n  admission: open\n{}\n", shared.join("\n")));
     let stranger = old.start("stranger", "stranger.yaml", Some(member));
     stranger.tell(&["set", "graffiti", "x"]);
     assert_refused(&stranger, member, "graffiti");
@@ -69,7 +71,7 @@ fn passes_of_tokens_and_the_denials_of_a_committee_stay_in_force() {
 
     for file in ["tim.token", "unused.token"] {
         let line = "run -c token.yaml --bind 127.0.0.1:0 --data-dir new".split(' ');
-        let refused = token(file).args(line).output().unwrap();
+        let refused = token(file).args(line).finish();
         assert_eq!(refused.status.code(), Some(78));
         assert!(text(&refused.stderr).contains("Invitations replace tokens"));
     }
@@ -82,10 +84,10 @@ fn a_mesh_with_tokens_changes_to_invitations_as_the_error_says() {
     let refused = text(&old.run("up --bind 127.0.0.1:0 --data-dir tia").stderr);
     assert!(refused.contains("operator.key"), "{refused}");
 
-    fs::copy(old.0.path("token.key"), old.0.path("tia/operator.key")).unwrap();
+    fs::copy(old.folder.path("token.key"), old.folder.path("tia/operator.key")).unwrap();
     let member = |name: &str, command: &[&str]| {
         let arguments = [command, &["--bind", "127.0.0.1:0"]].concat();
-        Node::member(&old.0.path(name), &arguments, &mut old.command()).0
+        Node::member(&old.folder.path(name), &arguments, &mut old.command()).0
     };
     let tia = member("tia", &["up"]);
     let tom = member("tom", &["join", tia.tell(&["invite"]).trim()]);
@@ -93,9 +95,9 @@ fn a_mesh_with_tokens_changes_to_invitations_as_the_error_says() {
     tia.await_value("note/tom", "from tom");
 
     // A new node gets the old denials as the upgrade guide says.
-    fs::create_dir(old.0.path("new")).unwrap();
+    fs::create_dir(old.folder.path("new")).unwrap();
     for file in ["notices", "genesis-5034089"] {
-        fs::copy(old.0.path("tia").join(file), old.0.path("new").join(file)).unwrap();
+        fs::copy(old.folder.path("tia").join(file), old.folder.path("new").join(file)).unwrap();
     }
     member("new", &["join", tia.tell(&["invite"]).trim()]).await_value("visits", "20");
 }
@@ -103,7 +105,7 @@ fn a_mesh_with_tokens_changes_to_invitations_as_the_error_says() {
 #[test]
 fn denials_stay_in_force_after_the_store_was_lost() {
     let old = Released::unpack(&["cat", "col", "cud", "authority"]);
-    fs::remove_file(old.0.path("cat/state.redb")).unwrap();
+    fs::remove_file(old.folder.path("cat/state.redb")).unwrap();
     drop(old.start("cat", "ca.yaml", None));
     let cat = old.start("cat", "ca.yaml", None);
     let failure = old.start("cud", "ca.yaml", Some(&cat)).logged("seed not reached, trying again");
@@ -113,9 +115,9 @@ fn denials_stay_in_force_after_the_store_was_lost() {
 #[test]
 fn old_files_in_a_folder_that_a_later_release_has_used_are_ignored() {
     let old = Released::unpack(&["tia"]);
-    old.0.write("new.yaml", "mesh:\n  admission: open\n");
+    old.folder.write("new.yaml", "mesh:\n  admission: open\n");
     old.start("new", "new.yaml", None).tell(&["set", "k", "v"]);
-    fs::copy(old.0.path("tia/notices"), old.0.path("new/notices")).unwrap();
+    fs::copy(old.folder.path("tia/notices"), old.folder.path("new/notices")).unwrap();
     assert_eq!(old.start("new", "new.yaml", None).get("k").as_deref(), Some("v"));
 }
 
@@ -124,7 +126,7 @@ fn up_and_join_take_the_records_of_a_folder_into_a_mesh_with_invitations() {
     let old = Released::unpack(&["ada", "lea"]);
     let member = |name: &str, command: &[&str]| {
         let arguments = [command, &["--bind", "127.0.0.1:0"]].concat();
-        Node::member(&old.0.path(name), &arguments, &mut old.command()).0
+        Node::member(&old.folder.path(name), &arguments, &mut old.command()).0
     };
     let ada = member("ada", &["up"]);
     member("lea", &["join", ada.tell(&["invite"]).trim()]).await_value("visits", "120");
@@ -140,7 +142,7 @@ fn certificates_and_their_denials_stay_in_force() {
 
     // Nodes change to certificates with the id of today one by one.
     drop(col);
-    fs::remove_file(old.0.path("col/node.crt")).unwrap();
+    fs::remove_file(old.folder.path("col/node.crt")).unwrap();
     let id = old.printed("keygen --show --data-dir col");
     old.printed(&format!("cert issue {id} -c ca.yaml --dir authority --out col/node.crt"));
     cat.tell(&["set", "secret", "still ours"]);
@@ -169,15 +171,15 @@ fn damaged_denials_stop_the_start() {
         let intact = old.read(file);
         let mut bytes = intact.clone();
         bytes[intact.len() - 70] ^= 1;
-        fs::write(old.0.path(file), bytes).unwrap();
+        fs::write(old.folder.path(file), bytes).unwrap();
         let refused = old.refused(arguments);
         assert!(refused.contains(&format!("{file} is damaged")), "{refused}");
-        fs::write(old.0.path(file), intact).unwrap();
+        fs::write(old.folder.path(file), intact).unwrap();
     }
     let intact = old.read("lea/notices");
-    fs::write(old.0.path("lea/notices"), "").unwrap();
+    fs::write(old.folder.path("lea/notices"), "").unwrap();
     assert!(old.refused("--data-dir lea -c list.yaml").contains("lea/notices is damaged"));
-    fs::write(old.0.path("lea/notices"), intact).unwrap();
-    fs::remove_file(old.0.path("lea/genesis-5034089")).unwrap();
+    fs::write(old.folder.path("lea/notices"), intact).unwrap();
+    fs::remove_file(old.folder.path("lea/genesis-5034089")).unwrap();
     assert_eq!(old.start("lea", "list.yaml", None).get("note/lea").as_deref(), Some("from lea"));
 }

@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use super::{Released, await_agreement};
-use crate::common::{Node, text};
+use knhk_mesh_testkit::{Node, Run, await_agreement, text};
+
+use super::Released;
 
 /// What ada wrote last.
 fn assert_records_of_ada(ada: &Node) {
@@ -26,7 +27,7 @@ fn three_upgraded_folders_are_one_mesh_with_the_same_values() {
     let bob = old.start("bob", "open.yaml", Some(&ada));
     let cyd = old.start("cyd", "open.yaml", Some(&ada));
     // A node without a past has the same mesh id.
-    let new = Node::start(&old.0.path("new"), &["--seeds", &ada.address]);
+    let new = Node::start(&old.folder.path("new"), &["--seeds", &ada.address]);
     new.await_members(4);
     await_agreement(&[&ada, &bob, &cyd, &new]);
     for node in [&ada, &bob, &new] {
@@ -59,8 +60,8 @@ fn three_upgraded_folders_are_one_mesh_with_the_same_values() {
 fn a_backup_has_its_values_and_yields_to_the_upgraded_folder() {
     let old = Released::unpack(&["ada", "cyd", "ada.backup"]);
     let restore = |flags: &str| {
-        fs::remove_file(old.0.path("ada/state.redb")).unwrap();
-        fs::remove_file(old.0.path("ada/others.log")).unwrap();
+        fs::remove_file(old.folder.path("ada/state.redb")).unwrap();
+        fs::remove_file(old.folder.path("ada/others.log")).unwrap();
         old.printed(&format!("restore ada.backup --data-dir ada -c open.yaml {flags}"));
     };
     let cyd = old.start("cyd", "open.yaml", None);
@@ -92,7 +93,7 @@ fn a_backup_of_another_node_or_mesh_is_refused() {
     for other in ["--data-dir bob", "--data-dir ada -c big.yaml"] {
         assert_eq!(old.run(&format!("restore ada.backup {other}")).status.code(), Some(6));
     }
-    assert!(!old.0.path("ada/state.redb").exists());
+    assert!(!old.folder.path("ada/state.redb").exists());
 }
 
 #[test]
@@ -108,7 +109,7 @@ fn more_long_values_than_a_node_has_room_for_are_all_kept() {
     let big = old.start("big", "open.yaml", None);
     big.tell(&["set", "long/300", &"x".repeat(2_000)]);
     big.tell(&["del", "long/299"]);
-    let peer = Node::start(&old.0.path("peer"), &["--seeds", &big.address]);
+    let peer = Node::start(&old.folder.path("peer"), &["--seeds", &big.address]);
     peer.await_value("longest", &format!("{:016000}", 1));
     await_agreement(&[&big, &peer]);
     assert_eq!(
@@ -127,7 +128,7 @@ fn an_altered_record_is_not_signed_again() {
     let places: Vec<usize> =
         (0..bytes.len()).filter(|at| bytes[*at..].starts_with(b"from ada")).collect();
     places.into_iter().for_each(|at| bytes[at] = b'F');
-    fs::write(old.0.path("ada/state.redb"), &bytes).unwrap();
+    fs::write(old.folder.path("ada/state.redb"), &bytes).unwrap();
     let refused = old.refused("--data-dir ada");
     assert!(refused.contains("damaged"), "{refused}");
     assert_eq!(old.read("ada/state.redb"), bytes);
@@ -145,26 +146,22 @@ fn doctor_accepts_a_folder_and_does_not_upgrade_it() {
 #[cfg(target_os = "linux")]
 #[test]
 fn the_upgrade_survives_a_kill_before_each_change_of_a_file() {
-    let build = Released::unpack(&["ada"]);
-    let (library, original) = (build.0.path("kill.so"), build.read("ada/state.redb"));
-    let source = crate::common::repository().join("crates/cli/tests/former/kill.c");
-    let mut cc = std::process::Command::new("cc");
-    assert!(
-        cc.args(["-shared", "-fPIC", "-o"]).arg(&library).arg(source).status().unwrap().success()
-    );
+    let library = crate::common::preload_library("former/kill.c");
+    let original = Released::unpack(&["ada"]).read("ada/state.redb");
 
     let mut kills_after_the_rename = 0;
     for kill_at in 1.. {
+        assert!(kill_at < 1_000, "the upgrade never ends");
         let old = Released::unpack(&["ada"]);
         let mut command = old.command();
         command.env("LD_PRELOAD", &library).env("KILL_AT", kill_at.to_string());
         let run = command.args(["run", "--bind", "127.0.0.1:0", "--data-dir", "ada"]);
-        assert_eq!(run.output().unwrap().status.code(), None, "killed at {kill_at}");
+        assert_eq!(run.finish().status.code(), None, "killed at {kill_at}");
         kills_after_the_rename += usize::from(old.read("ada/state.redb") != original);
 
         assert_records_of_ada(&old.start("ada", "open.yaml", None));
         assert_eq!(old.read("ada/state-5034089.redb"), original, "killed at {kill_at}");
-        assert!(!old.0.path("ada/state-5034089-2.redb").exists());
+        assert!(!old.folder.path("ada/state-5034089-2.redb").exists());
         if kills_after_the_rename == 2 {
             assert!(kill_at > 10, "the upgrade makes more changes than {kill_at}");
             break;

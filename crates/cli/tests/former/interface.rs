@@ -4,9 +4,10 @@
 use knhk_mesh::config::{Admission, Config};
 use knhk_mesh::identity::{Keypair, Signer};
 use knhk_mesh::{Identity, Mesh, Options};
+use knhk_mesh_testkit::{Run, TIMEOUT, json, text};
 
 use super::Released;
-use crate::common::{json, printed, run, text};
+use crate::common::{printed, run};
 
 /// The program of that release's README, unchanged.
 #[allow(clippy::print_stdout, reason = "it is unchanged")]
@@ -32,7 +33,7 @@ async fn options_open_a_folder_and_keep_a_list_of_members() {
     let friend = Keypair::from_secret(&[1; 32]);
     let admission = Admission::allowlist(vec![friend.node_id()]);
     let config = Config { admission, ..Config::default() };
-    let data_dir = Some(old.0.path("ada"));
+    let data_dir = Some(old.folder.path("ada"));
     let ada = Mesh::join(Options { config, data_dir, ..Options::default() }).await.unwrap();
     assert_eq!(ada.counter("visits").await.unwrap(), Some(110));
 
@@ -48,7 +49,7 @@ async fn options_open_a_folder_and_keep_a_list_of_members() {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(crate::common::PATIENCE, both).await.unwrap();
+    tokio::time::timeout(TIMEOUT, both).await.unwrap();
     let linked: Vec<_> = ada.links().await.unwrap().iter().map(|link| link.node).collect();
     assert!(!linked.contains(&stranger.node_id()));
 }
@@ -89,7 +90,7 @@ fn removed_keys_name_what_replaces_them_and_are_shown() {
 
         let shown = old.printed(&format!("config show -c {file}"));
         assert!(shown.contains(key.split('.').nth(1).unwrap()), "{shown}");
-        old.0.write("shown.yaml", &shown);
+        old.folder.write("shown.yaml", &shown);
         assert_eq!(old.printed("config show -c shown.yaml"), shown);
     }
     let genesis = json(old.printed("genesis -c list.yaml -o json").as_bytes());
@@ -102,7 +103,7 @@ fn removed_variables_are_read() {
     let id = old.printed("keygen --data-dir new");
     let mut command = old.command();
     command.env("KNHK_MESH_MESH__ADMISSION", "AllowList").env("KNHK_MESH_MESH__ALLOWLIST", &id);
-    let shown = text(&command.args(["config", "show"]).output().unwrap().stdout);
+    let shown = text(&command.args(["config", "show"]).finish().stdout);
     assert!(shown.contains("admission: allowlist") && shown.contains(&id), "{shown}");
 }
 
@@ -117,7 +118,7 @@ fn a_mistake_beside_removed_keys_is_refused_at_its_line() {
         ("mesh:\n  max_slots: 3\n", ":2:", "from 17"),
         ("mesh:\n  max_slots: 30\ngossip:\n  fanuot: 3\n", ":4:", "fanuot"),
     ] {
-        old.0.write("wrong.yaml", file);
+        old.folder.write("wrong.yaml", file);
         let output = old.run("config check wrong.yaml");
         let error = text(&output.stderr);
         assert_eq!(output.status.code(), Some(78), "{file}");
@@ -131,7 +132,7 @@ fn only_a_folder_of_that_release_starts_with_a_lax_file_or_without_admission() {
     assert!(old.refused("-c open.yaml --data-dir new").contains("not a member"));
     let lax = "topology: Flat_Mesh\nnetwork:\n  transport: tcp\n  cert_rotation_hours: 5\n\
                observability:\n  dashboards: [mine]\n  otel_endpoint: https://localhost:4317\n";
-    old.0.write("lax.yaml", lax);
+    old.folder.write("lax.yaml", lax);
     assert!(old.refused("-c lax.yaml --data-dir new").contains("topology"));
     assert_eq!(old.start("ada", "lax.yaml", None).get("later").as_deref(), Some("new"));
 }

@@ -7,10 +7,14 @@ mod interface;
 
 use std::process::{Command, Output};
 
-use crate::common::{self, Folder, Node, text};
+use knhk_mesh_testkit::{Folder, Node, Run, command, program, text};
+
+use crate::common;
 
 /// A copy of everything that the release wrote.
-struct Released(Folder);
+struct Released {
+    folder: Folder,
+}
 
 impl Released {
     /// Unpacks the configurations and the folders or files with these `names`.
@@ -18,21 +22,21 @@ impl Released {
         let folder = Folder::new();
         let archive = common::repository().join("crates/cli/tests/released/5034089/folders.tar.gz");
         let configurations = ["open.yaml", "list.yaml", "token.yaml", "ca.yaml", "big.yaml"];
-        let mut tar = Command::new("tar");
-        tar.arg("-xzf").arg(archive).arg("-C").arg(&folder.0).args(configurations).args(names);
-        assert!(tar.status().unwrap().success());
-        Released(folder)
+        let mut tar = program("tar");
+        tar.arg("-xzf").arg(archive).arg("-C").arg(folder.root()).args(configurations).args(names);
+        tar.succeed();
+        Released { folder }
     }
 
     /// The binary, in the folder to which the paths in the configurations are relative.
     fn command(&self) -> Command {
-        let mut command = common::command();
-        command.current_dir(&self.0.0);
+        let mut command = command();
+        command.current_dir(self.folder.root());
         command
     }
 
     fn run(&self, line: &str) -> Output {
-        self.command().args(line.split_whitespace()).output().unwrap()
+        self.command().args(line.split_whitespace()).finish()
     }
 
     fn printed(&self, line: &str) -> String {
@@ -61,18 +65,10 @@ impl Released {
     ) -> Node {
         let mut arguments = vec!["-c", configuration, "--bind", "127.0.0.1:0"];
         arguments.extend(seed.iter().flat_map(|seed| ["--seeds", &seed.address]));
-        Node::start_with(&self.0.path(name), &arguments, command)
+        Node::start_with(&self.folder.path(name), &arguments, command)
     }
 
     fn read(&self, name: &str) -> Vec<u8> {
-        std::fs::read(self.0.path(name)).unwrap()
+        std::fs::read(self.folder.path(name)).unwrap()
     }
-}
-
-/// Waits until all nodes hold the same records.
-fn await_agreement(nodes: &[&Node]) {
-    common::until("equal digests", || {
-        let digests: Vec<String> = nodes.iter().map(|node| node.tell(&["digest"])).collect();
-        digests.iter().all(|digest| *digest == digests[0]).then_some(())
-    });
 }

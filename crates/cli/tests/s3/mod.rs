@@ -4,10 +4,10 @@ mod mock;
 
 use std::process::Command;
 
+use knhk_mesh_testkit::{Run, json, text, until};
 use serde_json::Value;
 
 use crate::common::home::Home;
-use crate::common::{json, text, until};
 use crate::docs::{blocks, read, shell};
 use mock::Storage;
 
@@ -24,21 +24,17 @@ impl Site {
         Site { home: Home::new(), storage: Storage::start() }
     }
 
-    /// Gives `command` the mock and its key, and nothing of this machine's cloud or proxy.
+    /// Gives `command` the mock and its key. The harness has removed this machine's own.
     fn confine(&self, mut command: Command) -> Command {
-        let is_foreign = |name: &str| name.starts_with("AWS_") || name.ends_with("_PROXY");
-        for (name, _) in std::env::vars().filter(|(name, _)| is_foreign(&name.to_uppercase())) {
-            command.env_remove(name);
-        }
         command.env("AWS_ENDPOINT_URL", format!("http://{}", self.storage.address));
         command.env("AWS_ACCESS_KEY_ID", "known").env("AWS_SECRET_ACCESS_KEY", "fixed");
-        command.env("AWS_DISABLE_BULK_DELETE", "true").env("HOME", &self.home.0.0);
+        command.env("AWS_DISABLE_BULK_DELETE", "true").env("HOME", self.home.folder.root());
         command
     }
 
     /// The result of `line`, or its error.
     fn run(&self, line: &str) -> Value {
-        let output = self.confine(self.home.command(&format!("{line} -o json"))).output().unwrap();
+        let output = self.confine(self.home.command(&format!("{line} -o json"))).finish();
         match output.status.success() {
             true => json(&output.stdout),
             false => json(&output.stderr)["error"].take(),
@@ -49,11 +45,11 @@ impl Site {
     fn refuses(&self, line: &str, code: &str, words: &str) {
         let error = self.run(line);
         assert!(error["code"] == code && error.to_string().contains(words), "{line}: {error}");
-        assert!(!self.home.0.path("new").exists() && !self.has_plain_copy("ada"), "{line}");
+        assert!(!self.home.folder.path("new").exists() && !self.has_plain_copy("ada"), "{line}");
     }
 
     fn has_plain_copy(&self, folder: &str) -> bool {
-        let mut files = std::fs::read_dir(self.home.0.path(folder)).unwrap().flatten();
+        let mut files = std::fs::read_dir(self.home.folder.path(folder)).unwrap().flatten();
         files.any(|file| file.file_name().to_string_lossy().starts_with("backup-"))
     }
 
@@ -68,7 +64,7 @@ fn the_commands_of_the_manual_bring_a_node_back_and_upload_nothing_readable() {
     let site = Site::new();
     let follow = |section| {
         let script = blocks(&read("docs/BACKUPS.md"), section).remove(0);
-        let output = site.confine(shell(&site.home.0.0, &script)).output().unwrap();
+        let output = site.confine(shell(site.home.folder.root(), &script)).finish();
         assert!(output.status.success(), "{script}: {}", text(&output.stderr));
     };
     site.home.tell(UP);
@@ -80,12 +76,12 @@ fn the_commands_of_the_manual_bring_a_node_back_and_upload_nothing_readable() {
         assert!(!String::from_utf8_lossy(&object).contains(plain));
     }
     site.home.tell("down --data-dir ada");
-    std::fs::remove_dir_all(site.home.0.path("ada")).unwrap();
+    std::fs::remove_dir_all(site.home.folder.path("ada")).unwrap();
     follow("Restore from S3");
     assert_eq!(site.home.tell("get plan --data-dir ada").0, "a-value-that-nobody-may-read\n");
     assert!(site.home.read("ada/operator.key") == key && !site.has_plain_copy("ada"));
 
-    std::fs::write(site.home.0.path("copy"), object).unwrap();
+    std::fs::write(site.home.folder.path("copy"), object).unwrap();
     site.refuses("restore copy --data-dir new", "usage", "--secret-file");
     assert_eq!(site.run("restore copy --secret-file backup.secret --data-dir new")["from"], "copy");
 }
@@ -94,10 +90,10 @@ fn the_commands_of_the_manual_bring_a_node_back_and_upload_nothing_readable() {
 fn each_failure_names_its_cause_and_leaves_nothing() {
     let site = Site::new();
     site.home.tell(UP);
-    site.home.0.write("secret", SECRET);
-    site.home.0.write("other", &SECRET.replace('0', "1"));
-    site.home.0.write("short", "password\n");
-    site.home.0.write("stranger", "AWS_ACCESS_KEY_ID=unknown\nAWS_SECRET_ACCESS_KEY=fixed\n");
+    site.home.folder.write("secret", SECRET);
+    site.home.folder.write("other", &SECRET.replace('0', "1"));
+    site.home.folder.write("short", "password\n");
+    site.home.folder.write("stranger", "AWS_ACCESS_KEY_ID=unknown\nAWS_SECRET_ACCESS_KEY=fixed\n");
     for (rest, code, words) in [
         ("s3://safe", "usage", "--secret-file"),
         ("s3://safe --secret-file short", "key", "32 to"),
@@ -125,12 +121,12 @@ fn each_failure_names_its_cause_and_leaves_nothing() {
 #[test]
 fn a_schedule_shows_its_failure_goes_on_by_itself_and_keeps_the_newest() {
     let site = Site::new();
-    let secret = site.home.0.at("secret");
+    let secret = site.home.folder.at("secret");
     let keys = format!("to: 's3://safe/mesh', secret_file: '{secret}', interval_sec: 1s, keep: 2");
-    site.home.0.write("mesh.yaml", &format!("backup: {{{keys}}}\n"));
+    site.home.folder.write("mesh.yaml", &format!("backup: {{{keys}}}\n"));
     assert!(site.run(&format!("{UP} -c mesh.yaml"))["code"].is_null());
     assert!(until("the problem", || site.problem()).contains("no usable secret"));
-    site.home.0.write("secret", SECRET);
+    site.home.folder.write("secret", SECRET);
     let first = until("a backup", || site.storage.objects().keys().next().cloned());
     // The command takes the secret from the configuration of the node.
     let manual = site.run("backup s3://safe/mesh --data-dir ada")["file"].take();
@@ -151,7 +147,7 @@ fn a_schedule_that_cannot_work_is_refused() {
     for keys in
         ["to: 's3://a'", "to: /a, secret_file: /s", "secret_file: s", "endpoint: 'a:1'", "keep: 0"]
     {
-        home.0.write("mesh.yaml", &format!("backup: {{{keys}}}\n"));
+        home.folder.write("mesh.yaml", &format!("backup: {{{keys}}}\n"));
         assert_eq!(home.run("config check mesh.yaml").status.code(), Some(78), "{keys}");
     }
 }

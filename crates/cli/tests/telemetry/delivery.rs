@@ -3,9 +3,10 @@
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
+use knhk_mesh_testkit::{Folder, Node, Run, text, until};
+
 use super::collector::{Mode, attribute};
 use super::secured::{PROTOCOLS, Secured, TOKEN};
-use crate::common::{Folder, Node, text, until};
 
 fn by_both_protocols(test: impl Fn(&Secured) + Sync) {
     scope(|threads| {
@@ -31,8 +32,8 @@ fn all_signals_arrive_over_tls_with_a_token_and_an_outage_of_ten_seconds_loses_n
             while node.logged("mesh.peer.registered")["mesh.peer.id"] != id {}
             guests.push(id);
             let parent = format!("00-{:032x}-{:016x}-01", guests.len(), 7);
-            let sent = node.command(&["send", "ada", "hello"]).env("TRACEPARENT", parent).output();
-            assert!(sent.unwrap().status.success());
+            let sent = node.command(&["send", "ada", "hello"]).env("TRACEPARENT", parent).finish();
+            assert!(sent.status.success());
             guest
         };
         let seen = || {
@@ -84,8 +85,8 @@ fn a_busy_collector_gets_a_request_again_and_a_refused_token_is_not_logged() {
         let node = Node::start_with(&secured.folder.path("node"), &[], &mut run);
         let write = |trace: u8| {
             let parent = format!("00-{trace:032x}-{:016x}-01", 7);
-            let written = node.command(&["set", "a", "b"]).env("TRACEPARENT", parent).output();
-            assert!(written.unwrap().status.success());
+            let written = node.command(&["set", "a", "b"]).env("TRACEPARENT", parent).finish();
+            assert!(written.status.success());
         };
         let why = || node.logged("collector not reached")["why"].as_str().unwrap().to_owned();
         write(1);
@@ -128,7 +129,7 @@ fn a_wrong_variable_is_told_and_no_file_or_output_has_the_headers() {
         command
     };
     let file = folder.write("mesh.yaml", "topology: flat_mesh\n");
-    let checked = text(&command().args(["config", "check", &file]).output().unwrap().stdout);
+    let checked = text(&command().args(["config", "check", &file]).finish().stdout);
     assert!(checked.contains("note: OTEL_EXPORTER_OTLP_TIMEOUT: it is ignored"), "{checked}");
     let node = Node::start_with(&folder.path("node"), &[], &mut command());
     assert_eq!(node.logged("a variable of OpenTelemetry")["name"], "OTEL_EXPORTER_OTLP_TIMEOUT");

@@ -7,21 +7,22 @@ mod secured;
 mod traces;
 
 use std::collections::HashMap;
-use std::io::{BufRead, BufReader, Write, read_to_string};
+use std::io::{Write, read_to_string};
 use std::net::{TcpListener, TcpStream};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::config::{Config, Detect};
 use knhk_mesh::transport::quic::faults::Network;
-use knhk_mesh::{Agent, Mesh, TransportKind, config_file};
+use knhk_mesh::{Agent, Mesh, config_file};
 use knhk_mesh_telemetry::{Otlp, Telemetry, exercise};
-use rustix::process::{Pid, Signal, kill_process};
+use knhk_mesh_testkit::{
+    Folder, Node, Run, TIMEOUT, command, on_loopback, over, until, virtual_clock,
+};
+use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
-use crate::common::{Folder, Node, command, until};
 use collector::{Collector, Mode};
 
 async fn start(collector: &Collector, keys: &str, variables: &[(&str, &str)]) -> Arc<Telemetry> {
@@ -43,13 +44,12 @@ fn a_real_mesh_emits_the_signals_of_the_registry() {
     let folder = Folder::new();
     let mut dev = command();
     dev.args(["dev", "--agents", "10", "--otel", &collector.url, "--exercise", "--for", "3m"]);
-    let mut dev = dev.env("XDG_RUNTIME_DIR", &folder.0).stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(dev.stdout.take().unwrap()).lines();
-    assert!(lines.any(|line| line.unwrap().ends_with("staged a liar")));
+    let mut dev = dev.env("XDG_RUNTIME_DIR", folder.root()).stdout(Stdio::piped()).start();
+    assert!(dev.stdout().line_with("staged a liar").ends_with("staged a liar"));
     // The nodes pass their counters on once a second.
     std::thread::sleep(Duration::from_secs(3));
-    kill_process(Pid::from_child(&dev), Signal::INT).unwrap();
-    dev.wait().unwrap();
+    dev.signal(Signal::INT);
+    dev.wait();
     registry::check(&collector.lock());
 }
 
@@ -66,16 +66,14 @@ fn a_simulated_mesh_emits_them_too_and_traces_lead_from_node_to_node() {
     let _agents = paused.block_on(async {
         let network = Network::in_memory(1);
         network.set_one_way(|a, b, _| Duration::from_millis(if a % 3 == b % 3 { 1 } else { 40 }));
-        let clock = WallClock::virtual_from(WallMs(1_800_000_000_000));
+        let clock = virtual_clock();
         let mut nodes: Vec<Mesh> = Vec::new();
         for i in 0..10 {
-            let node = Mesh::builder()
+            let node = over(&network, i as u64)
                 .config(Config { detect: Detect::Fast, ..Config::default() })
                 .name(format!("node-{i}"))
                 .region(["a", "b", "c"][i % 3])
                 .clock(clock.clone())
-                .random_seed(i as u64)
-                .transport(TransportKind::QuicOver(network.of_node(i)))
                 .seeds(nodes.first().filter(|_| i < 9).map(Mesh::local_addr));
             nodes.push(node.join().await.unwrap());
             telemetry.observe(&nodes[i]).await.unwrap();
@@ -114,7 +112,7 @@ fn a_collector_that_hangs_holds_up_no_writer_and_each_lost_span_is_counted() {
     let variables = [("OTEL_EXPORTER_OTLP_TIMEOUT", "3000")];
     let telemetry = runtime.block_on(start(&collector, "trace_sample_rate: 1", &variables));
     runtime.block_on(async {
-        let node = Mesh::builder().join().await.unwrap();
+        let node = on_loopback().join().await.unwrap();
         telemetry.observe(&node).await.unwrap();
         for _ in 0..MESSAGES as usize {
             node.publish("topic", "text").await.unwrap();
@@ -143,9 +141,10 @@ fn a_node_serves_metrics_and_dashboards_and_logs_the_state_of_its_collector() {
     run.env("KNHK_MESH_OBSERVABILITY__DASHBOARDS", "global_overview");
     run.env("KNHK_MESH_OBSERVABILITY__METRICS_INTERVAL_SEC", "1");
     let flags = ["--otel", &collector.url, "--metrics", &address];
-    let node = Node::start_with(&folder.0, &flags, &mut run);
+    let node = Node::start_with(folder.root(), &flags, &mut run);
     let get = |path: &str| {
         let mut stream = TcpStream::connect(&address).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         write!(stream, "GET {path} HTTP/1.1\r\n\r\n").unwrap();
         read_to_string(stream).unwrap()
     };

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::sync::Arc;
 
+use knhk_mesh_testkit::{Folder, command};
 use opentelemetry_proto::tonic::collector::logs::v1::logs_service_server::LogsService;
 use opentelemetry_proto::tonic::collector::metrics::v1::metrics_service_server::MetricsService;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::TraceService;
@@ -24,7 +25,6 @@ use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
 use tonic::{Code, Request};
 
 use super::collector::Collector;
-use crate::common::{Folder, command};
 
 pub(super) const PROTOCOLS: [&str; 2] = ["grpc", "http/protobuf"];
 pub(super) const TOKEN: &str = "s3cr3t-t0ken";

@@ -6,13 +6,13 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use knhk_mesh::tasks::{NewTask, Next};
 use knhk_mesh::transport::quic::faults::Network;
-use knhk_mesh::{Mesh, TransportKind};
 use knhk_mesh_gateway::{Method, Request};
+use knhk_mesh_testkit::{Folder, Node, Run, TIMEOUT, command, json, over, text, until};
 use opentelemetry_proto::tonic::trace::v1::Span;
 use serde_json::Value;
 
 use super::collector::{Collector, attribute};
-use crate::common::{Folder, Node, PATIENCE, Wire, command, json, text, until};
+use crate::common::Connection;
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const CALLER: &str = "00f067aa0ba902b7";
@@ -26,9 +26,9 @@ fn pair(folder: &Folder, collector: Option<&Collector>) -> [Node; 2] {
     let member = |name: &str, how: &[&str]| {
         let mut command = command();
         command.env("OTEL_METRIC_EXPORT_INTERVAL", "500");
-        let mut arguments = [how, &["--name", name, "--bind", "127.0.0.1:0"]].concat();
+        let mut arguments = how.to_vec();
         arguments.extend(collector.iter().flat_map(|it| ["--otel", &it.url]));
-        Node::member(&folder.path(name), &arguments, &mut command)
+        Node::named(&folder.path(name), name, &arguments, &mut command)
     };
     let (ada, _) = member("ada", &["up"]);
     let invitation = ada.json(&["invite"])["invitation"].as_str().unwrap().to_owned();
@@ -38,7 +38,7 @@ fn pair(folder: &Folder, collector: Option<&Collector>) -> [Node; 2] {
 }
 
 fn in_trace(node: &Node, flags: &str, arguments: &[&str]) {
-    let output = node.command(arguments).env("TRACEPARENT", parent(flags)).output().unwrap();
+    let output = node.command(arguments).env("TRACEPARENT", parent(flags)).finish();
     assert!(output.status.success(), "{}", text(&output.stderr));
 }
 
@@ -78,10 +78,10 @@ fn a_trace_follows_a_message_and_a_question() {
 
     bob.tell(&["attach", "oracle"]);
     let mut ask = ada.command(&["ask", "oracle@bob", "why?"]);
-    let mut asker = ask.env("TRACEPARENT", parent("01")).stdout(Stdio::null()).spawn().unwrap();
+    let mut asker = ask.env("TRACEPARENT", parent("01")).stdout(Stdio::null()).start();
     let question = bob.json(&["inbox", "--as", "oracle", "--wait"]);
     bob.tell(&["reply", question["id"].as_str().unwrap(), "because", "--as", "oracle"]);
-    assert!(asker.wait().unwrap().success());
+    assert!(asker.wait().success());
     let spans = path(&collector, question["traceparent"].as_str().unwrap());
     assert_eq!(names(&spans), ["mesh.question.receive", "mesh.question.ask"]);
     assert!(spans[1].status.is_none() && spans[1].end_time_unix_nano > spans[0].end_time_unix_nano);
@@ -89,7 +89,7 @@ fn a_trace_follows_a_message_and_a_question() {
     in_trace(&ada, "00", &["send", "bob", "not sampled"]);
     assert_eq!(next_letter(&bob)["traceparent"], parent("00"));
     let wrong = Request::named(Method::POST, "/v1/mail", "bob").header("traceparent", "00-x");
-    Wire::open(&ada.data).unwrap().ask(wrong, PATIENCE).unwrap();
+    Connection::open(&ada.data).unwrap().ask(wrong, TIMEOUT).unwrap();
     assert_eq!(next_letter(&bob).get("traceparent"), None);
 }
 
@@ -101,7 +101,7 @@ fn a_trace_follows_a_task_into_the_command_of_work_and_queues_and_files_are_coun
     let script = format!("echo $TRACEPARENT >>{}; test $KNHK_ATTEMPT = 2", folder.at("seen"));
     let mut work = command();
     work.args(["work", "review", "--until-empty", "--data-dir"]).arg(&bob.data);
-    assert!(work.args(["--", "sh", "-c", &script]).output().unwrap().status.success());
+    assert!(work.args(["--", "sh", "-c", &script]).finish().status.success());
     let seen = std::fs::read_to_string(folder.path("seen")).unwrap();
     let attempts = Vec::from_iter(seen.lines().map(|line| path(&collector, line)));
     let has_failed = Vec::from_iter(attempts.iter().map(|path| path[0].status.is_some()));
@@ -141,8 +141,7 @@ fn a_task_begins_a_trace_and_the_attempt_of_a_silent_worker_ends_with_its_lease(
     let telemetry = runtime.block_on(super::start(&collector, "trace_sample_rate: 1", &[]));
     let mut paused = tokio::runtime::Builder::new_current_thread();
     paused.enable_time().start_paused(true).build().unwrap().block_on(async {
-        let transport = TransportKind::QuicOver(Network::in_memory(1).of_node(0));
-        let node = Mesh::builder().transport(transport).found().join().await.unwrap();
+        let node = over(&Network::in_memory(1), 0).found().join().await.unwrap();
         telemetry.observe(&node).await.unwrap();
         let (queue, lease) = (node.queue("review"), Duration::from_secs(5));
         queue.add(NewTask::new("a")).await.unwrap();
