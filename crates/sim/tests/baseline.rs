@@ -1,4 +1,4 @@
-//! The regression gate: a fixed set of small runs against the figures that are committed. What got
+//! The regression gate: it compares a fixed set of small runs with the committed figures. What got
 //! better or worse shows up here before it shows up at a million nodes.
 //!
 //! `make sim-check` compares; `make sim-accept` writes the figures of this code into
@@ -13,7 +13,7 @@ use knhk_mesh_sim::report::Verdict;
 use knhk_mesh_sim::spread::{Spread, run};
 use serde::{Deserialize, Serialize};
 
-/// What is compared of a run.
+/// The figures of a run that are compared.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 struct Figures {
     rounds: u32,

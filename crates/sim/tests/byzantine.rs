@@ -1,5 +1,5 @@
-//! Beside a third of liars, of each kind alone and of all together, everything holds that is
-//! promised to the honest.
+//! The guarantees for honest nodes hold when a third of the nodes lie, with each kind of liar alone
+//! and with all kinds together.
 
 use knhk_mesh_sim::adversary::Kind;
 use knhk_mesh_sim::drill::Byzantine;
@@ -22,14 +22,14 @@ fn beside_liars_of_every_kind_and_of_all_together_the_promises_hold() {
 }
 
 #[test]
-fn liars_that_were_there_first_take_no_write_from_who_lost_its_disk() {
+fn liars_that_answer_first_cost_a_node_without_its_disk_no_write() {
     let kinds = vec![Kind::ColdBoot];
     let drill = Byzantine { agents: 40, runs: 2, kinds, threads: 2, ..Byzantine::default() };
     assert_eq!(play(&drill).broken(), None);
 }
 
 #[test]
-fn who_met_only_liars_at_first_hears_of_everything_in_time() {
+fn a_node_that_first_met_only_liars_gets_everything_in_time() {
     let kinds = vec![Kind::Eclipse];
     let drill = Byzantine { seed: 2, runs: 2, kinds, threads: 2, ..Byzantine::default() };
     assert_eq!(play(&drill).broken(), None);
@@ -44,7 +44,7 @@ fn equal_drills_have_equal_figures_on_any_number_of_threads() {
 }
 
 #[test]
-fn what_makes_no_drill_is_said() {
+fn invalid_options_of_a_drill_are_reported() {
     let played = |agents, share, kinds: &[Kind]| {
         Byzantine { agents, share, kinds: kinds.to_vec(), ..Byzantine::default() }.run(&|_, _| ())
     };

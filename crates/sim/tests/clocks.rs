@@ -57,7 +57,7 @@ fn what_was_written_while_the_clock_was_ahead_arrives_once_it_is_right() {
         world.run_for(seconds(2));
         assert!(world.outcome(0, id).unwrap().is_ok());
         shown_by_all(&world, "own", "after");
-        // The old stamps are void everywhere once the floor has passed them.
+        // The old timestamps are invalid everywhere once the author's floor has passed them.
         world.run_for(seconds(90));
         agree_within(&mut world, seconds(5));
     }
@@ -76,7 +76,7 @@ fn a_node_that_is_ahead_of_its_only_peer_is_told_so_instead_of_writing_in_vain()
         }
         other => panic!("{other:?}"),
     }
-    // Two nodes cannot find out which of their clocks is wrong, so both say it.
+    // Two nodes cannot find out which of their clocks is wrong, so both report it.
     let said = [0, 1].map(|i| world.node(i).clock_skew_ms(world.clock_of(i)).unwrap() / 60_000);
     assert!(matches!(said, [59..=60, -60..=-59]), "{said:?}");
     let id = world.write(1, &set("j", "seen"));

@@ -1,4 +1,4 @@
-//! The answer to "converged?", the lag, and how often an idle mesh speaks.
+//! Whether a node reports convergence, its lag, and how often an idle mesh starts a round.
 
 use crate::common::{agree_within, ms, seconds, set, settled, shown, status};
 use core::time::Duration;
@@ -54,7 +54,7 @@ fn the_lag_of_a_peer_that_stays_behind_grows() {
     let config = Config { delivery: Delivery::RoundsOnly, ..Config::default() };
     let mut world = settled(2, config, 4);
     world.run_for(seconds(1));
-    // Node 1 hears nothing new, and says so again and again.
+    // Node 1 receives nothing new, and keeps sending its old digest.
     let stale = {
         use knhk_mesh_core::{
             identity::ScopeId,
@@ -86,7 +86,8 @@ fn the_lag_of_a_peer_that_stays_behind_grows() {
 #[test]
 fn an_idle_mesh_falls_silent_and_one_write_wakes_it() {
     let mut world = settled(8, Config { chosen_links: 3, ..Config::default() }, 5);
-    // No rotation for a while would be another mesh: links greet, they do not wake.
+    // Links keep rotating meanwhile. A new link exchanges a greeting, which does not end the
+    // backoff.
     world.run_for(seconds(10));
     let before = rounds(&world);
     world.run_for(seconds(60));
@@ -105,8 +106,8 @@ fn an_idle_mesh_falls_silent_and_one_write_wakes_it() {
     assert!(rounds(&world) - before < 8 * 60, "and sleeps again");
 }
 
-/// With many links each is seldom heard from while all back off: that nobody spoke for a while is
-/// no reason to hurry, or one node after the other goes on at full rate until the next write.
+/// With many links, each one is rarely heard from during the backoff. Silence must not end the
+/// backoff, or one node after another would run at full rate until the next write.
 #[test]
 fn silence_wakes_nobody_in_an_idle_mesh() {
     let mut world = settled(40, Config { chosen_links: 6, ..Config::default() }, 5);
@@ -119,7 +120,7 @@ fn silence_wakes_nobody_in_an_idle_mesh() {
     assert!(most.is_some_and(|most| most < 100), "{most:?} rounds in two minutes");
 }
 
-/// Milliseconds between the rounds of a node that a write of its peer wakes.
+/// The milliseconds between the rounds of a node after a write of its peer.
 fn gaps_after_a_write(config: Config) -> Vec<u128> {
     let mut world = settled(2, config, 6);
     world.run_for(seconds(10));

@@ -1,4 +1,4 @@
-//! The partition drill holds what the project promises, in as many runs as a test may take.
+//! The partition drill meets the documented bounds, in as many runs as a test has time for.
 
 use std::time::Duration;
 

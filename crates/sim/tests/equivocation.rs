@@ -1,5 +1,6 @@
-//! An evil twin signs other frames with the key of a node. Two headers that cannot both be honest
-//! are a proof that anybody can check: the fork is convicted everywhere, and nobody else is.
+//! Equivocation: a twin signs other frames with the key of a node, which forks its chain. Two
+//! conflicting headers are a proof that anybody can check, so every node convicts the fork, and no
+//! other author.
 
 use crate::common;
 use knhk_mesh_core::identity::Scope;
@@ -58,7 +59,7 @@ fn a_fork_is_convicted_everywhere_and_its_records_vanish() {
 }
 
 #[test]
-fn what_the_twin_brings_to_another_corner_at_the_same_time_changes_nothing() {
+fn a_fork_that_enters_at_another_node_at_the_same_time_changes_nothing() {
     let mut world = settled(10, Config::default(), 9);
     let mut a = Author::new(&[9; 32], 1);
     let mut b = Author::new(&[9; 32], 1);

@@ -35,7 +35,7 @@ fn honest_up(world: &World) -> Vec<NodeIx> {
     (0..world.len()).filter(|&i| world.is_up(i) && world.is_honest(i)).collect()
 }
 
-/// How often honest nodes that run list one of `who`.
+/// How many entries for `who` the running honest nodes have in their lists.
 fn listed(world: &World, who: &[NodeIx]) -> usize {
     let in_list = |i: NodeIx| who.iter().filter(|&&o| o != i && lists(world, i, o)).count();
     honest_up(world).into_iter().map(in_list).sum()
@@ -47,7 +47,7 @@ fn all_list_all(world: &World) {
     assert!(all.iter().all(|&i| world.node(i).partition() == PartitionStatus::Healthy));
 }
 
-/// How often honest nodes said that one of `who` failed.
+/// How often honest nodes reported that one of `who` failed.
 fn failures(world: &World, who: &[NodeIx]) -> usize {
     let ids: Vec<NodeId> = who.iter().map(|&i| world.id(i)).collect();
     let failed = |event: &&Event| matches!(event, Event::MemberFailed(id) if ids.contains(id));
@@ -68,7 +68,7 @@ fn run_suspected(world: &mut World, span: u64) {
     }
 }
 
-/// The place of the member record of `i` in its chain: each refutation moves it.
+/// The position of the member record of `i` in its chain. Refuting a suspicion advances it.
 fn record_of(world: &World, i: NodeIx) -> u64 {
     world.node(i).store(Scope::Mesh).record(&world.id(i), Slot::MEMBER).unwrap().seq.0
 }

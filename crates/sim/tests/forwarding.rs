@@ -8,7 +8,8 @@ use knhk_mesh_core::messages::Lane;
 use knhk_mesh_core::time::Hlc;
 use knhk_mesh_sim::{Network, World};
 
-/// A record of the frame is `overwritten` on the way: what is left of it travels as proofs.
+/// With `overwritten`, one record of the frame is replaced on the way, so the others travel with
+/// Merkle proofs.
 fn crosses_three_nodes(overwritten: bool) {
     let config = Config { chosen_links: 1, fanout: 1, ..Config::default() };
     let mut world = World::new(3, config, Network::default(), 1);

@@ -19,7 +19,7 @@ fn watching() -> Config {
 /// Node 2 is off while so many nodes leave that their goodbyes are forgotten.
 #[test]
 fn a_disk_older_than_all_goodbyes_brings_nobody_back() {
-    // With 7 and 8, two nodes once refused each other's sessions for ever.
+    // Seeds 7 and 8 check that two nodes do not refuse each other's repair sessions for ever.
     (6..9).for_each(restart_with_an_old_disk);
 }
 
@@ -148,7 +148,7 @@ fn a_live_node_that_is_forgotten_starts_anew() {
 }
 
 #[test]
-fn joined_lost_and_left_are_told_at_transitions_only() {
+fn joined_lost_and_left_are_reported_at_transitions_only() {
     for seed in 10..12 {
         let thrifty = Config { detect: Detect::Thrifty, ..watching() };
         let mut world = settled(8, thrifty, seed);
@@ -180,7 +180,7 @@ fn joined_lost_and_left_are_told_at_transitions_only() {
                     assert_eq!(listed.insert(*id, false), Some(true), "lost twice, seed {seed}");
                 }
                 Event::MemberLeft(id) => {
-                    // Lost or not: it was a member until now.
+                    // It was a member until now, whether it was reported as lost or not.
                     assert!(listed.remove(id).is_some(), "left twice, seed {seed}");
                 }
                 _ => {}

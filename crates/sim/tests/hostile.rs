@@ -1,5 +1,5 @@
-//! The gate of a whole node: what is forged, altered, late or foreign is refused, counted by its
-//! reason, and leaves no trace in the state.
+//! How a whole node validates frames. One that is forged, altered, late or of another mesh is
+//! refused, is counted with the reason, and does not change the state.
 
 use crate::common::{Author, agree_within, key, ms, seconds, set, settled, shown};
 use bytes::Bytes;
@@ -38,7 +38,7 @@ fn refused(world: &mut World, bytes: &Bytes, why: Refused) {
 }
 
 #[test]
-fn what_is_altered_or_foreign_is_refused_by_its_reason_and_blamed_on_who_brought_it() {
+fn an_altered_or_foreign_frame_is_refused_with_its_reason_and_blamed_on_its_sender() {
     let mut world = settled(3, Config::default(), 1);
     let good = Author::new(&SECRET, 1).set(&world, 16, "k", "v");
     let altered = |at: usize| {
@@ -77,7 +77,7 @@ fn another_mesh_and_another_scope_are_refused() {
     let other = Genesis { name: "other".into(), ..Genesis::default() }.mesh_id();
     let mut chain = Chain::start(ScopeId::MESH, Incarnation(1), Default::default());
     let foreign = sign_frame(&mut chain, std::slice::from_ref(&record), &other, &author);
-    // Leaves commit to the mesh: it already shows in the root.
+    // The leaves of the Merkle tree include the mesh id, so the root is already wrong.
     refused(&mut world, foreign.bytes(), Refused::Root);
 
     let mesh = world.node(0).settings().mesh;
@@ -154,7 +154,7 @@ fn a_distrusted_link_gets_no_pushes_and_is_still_asked_now_and_then() {
 }
 
 #[test]
-fn who_has_no_reputation_left_is_out_for_a_minute_and_trusted_again_in_time() {
+fn a_peer_without_reputation_is_barred_for_a_minute_and_trusted_again_in_time() {
     let mut world = settled(4, Config::default(), 7);
     let mut forged = Author::new(&SECRET, 1).set(&world, 16, "k", "v").to_vec();
     *forged.last_mut().unwrap() ^= 1;
@@ -177,7 +177,7 @@ fn who_has_no_reputation_left_is_out_for_a_minute_and_trusted_again_in_time() {
 }
 
 #[test]
-fn who_has_no_link_is_unknown() {
+fn a_sender_without_a_link_is_unknown() {
     let mut world = settled(2, Config::default(), 8);
     let bytes = Author::new(&SECRET, 1).set(&world, 16, "k", "v");
     let stranger = PeerIx::new(77, 3);
@@ -252,7 +252,7 @@ proptest! {
 }
 
 #[test]
-fn who_asks_for_its_own_records_without_end_gets_them_once_in_a_while() {
+fn repeated_requests_of_a_peer_for_its_own_records_are_rate_limited() {
     let mut world = settled(2, Config::default(), 21);
     world.write(1, &set("k", "v"));
     agree_within(&mut world, seconds(1));
@@ -271,7 +271,7 @@ fn who_asks_for_its_own_records_without_end_gets_them_once_in_a_while() {
 }
 
 #[test]
-fn who_dials_again_finds_its_allowances_as_it_left_them() {
+fn reconnecting_does_not_reset_the_rate_limits_of_a_peer() {
     let mut world = settled(3, Config::default(), 23);
     world.write(1, &set("k", "v"));
     agree_within(&mut world, seconds(1));
@@ -297,7 +297,7 @@ fn who_dials_again_finds_its_allowances_as_it_left_them() {
 }
 
 #[test]
-fn who_is_barred_is_not_dialled_again_and_again() {
+fn a_barred_peer_is_not_dialled_again_and_again() {
     let detect = knhk_mesh_core::config::Detect::Fast;
     let mut world = settled(4, Config { detect, ..Config::default() }, 22);
     let mut forged = Author::new(&SECRET, 1).set(&world, 16, "k", "v").to_vec();

@@ -71,7 +71,7 @@ fn messages_to_a_node_that_is_off_arrive_once_although_the_sender_is_killed() {
         world.restart(receiver, true, &[1]);
         world.run_for(seconds(60));
         assert_eq!(states(&world, sender), [State::Delivered]);
-        // What was read is told once for each link.
+        // Read receipts are sent once for each link.
         *world.network() = Network::default();
         assert_eq!(read(&mut world, receiver), texts, "seed {seed}");
         world.run_for(seconds(60));

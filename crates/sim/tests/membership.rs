@@ -46,7 +46,7 @@ fn is_connected(world: &World) -> bool {
 }
 
 #[test]
-fn who_leaves_is_gone_everywhere_and_its_records_stay() {
+fn a_node_that_leaves_is_gone_everywhere_and_its_records_stay() {
     let mut world = settled(6, Config::default(), 1);
     world.write(2, &set("k", "v"));
     world.write(2, &set("k2", "v2"));
@@ -145,13 +145,13 @@ fn a_full_node_takes_no_more_links_but_keeps_room_for_its_own_choice() {
 }
 
 #[test]
-fn a_death_is_no_leave_and_links_are_chosen_anew() {
+fn a_crash_does_not_count_as_leaving_and_links_are_chosen_anew() {
     let config = Config { chosen_links: 4, ..Config::default() };
     let mut world = settled(12, config, 5);
     (9..12).for_each(|i| world.kill(i));
     world.run_for(seconds(10));
     assert!((0..9).all(|i| world.node(i).registry().members() == 12));
-    // A rotation's other end may miss one link for a moment.
+    // The other end of a rotated link may lack one link for a moment.
     let mut complete = 0;
     for _ in 0..40 {
         world.run_for(Duration::from_millis(250));
@@ -161,7 +161,7 @@ fn a_death_is_no_leave_and_links_are_chosen_anew() {
     assert!(complete >= 20, "a lost link is made up for: all were complete {complete} times of 40");
 }
 
-/// A member record with this payload, of an author outside.
+/// A member record with this payload, by an author that is no node of the world.
 fn member_frame(world: &World, secret: u8, payload: &[u8]) -> Bytes {
     let head = RecordHead::new(Slot::MEMBER, Kind::MEMBER, Hlc::at(world.clock().wall));
     Author::new(&[secret; 32], 1).frame(world, &[head.encode(payload)]).bytes().clone()
@@ -241,7 +241,7 @@ fn a_pass_for_one_region_makes_no_member_of_another() {
         world.inject(neighbour(&world, 0), 0, Lane::Delta, &frame);
         assert_eq!(world.node(0).registry().members(), members, "{region}");
     }
-    // A link does not make it one either.
+    // A link does not make it a member either.
     let stranger = Keypair::from_secret(&[1; 32]).node_id();
     let now = world.clock_of(0);
     let peer = world.node_mut(0).add_peer(now, stranger, &mut Nowhere).unwrap();

@@ -1,5 +1,5 @@
-//! What a node costs in memory when a simulator holds a million of them: counted by an allocator of
-//! its own, so this file has one test.
+//! The memory of one node in a simulation of a million. A global allocator counts it, so this
+//! binary has only one test.
 #![expect(unsafe_code, reason = "a global allocator is unsafe by its trait; this one only counts")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -65,8 +65,8 @@ impl Signer for Listed {
 
 const NODES: usize = 1_000;
 const LINKS: usize = 24;
-/// What a node may cost beyond the shared directory.
-const HELD: usize = 9_216;
+/// The most bytes that a node may use besides the shared directory.
+const MAX_BYTES_PER_NODE: usize = 9_216;
 
 fn now(ms: u64) -> Now {
     Now { mono: Time::from_ms(ms), wall: WallMs(1_000_000 + ms) }
@@ -157,7 +157,7 @@ fn a_simulated_node_stays_within_its_memory() {
         "{} on the stack, {made} made, {links} links, {record} record, {digests} digests",
         size_of::<Node>()
     );
-    assert!(all <= HELD, "{all} bytes a node: {parts}");
+    assert!(all <= MAX_BYTES_PER_NODE, "{all} bytes a node: {parts}");
     assert!(
         lives.iter().all(|life| life.node.store(Scope::Mesh).len() == 2 && life.before >= start)
     );

@@ -15,7 +15,7 @@ fn phase(world: &mut World, i: usize) -> Phase {
     status(world, i).phase
 }
 
-/// The counter `k` as `node` shows it.
+/// The value of the counter `k` at `node`.
 fn count(world: &World, node: usize, k: &str) -> Option<i128> {
     world.node(node).store(Scope::Mesh).counter(&key(k), world.clock().wall)
 }
@@ -159,9 +159,9 @@ fn all_nodes_without_their_disks_start_again() {
     assert!((0..4).all(|i| phase(&mut world, i) == Phase::Ready));
 }
 
-/// Three that know nothing yet are at hand at once; who holds the records comes later.
+/// Three peers without any records answer at once. The peer that holds the records comes later.
 #[test]
-fn who_started_together_with_it_does_not_answer_for_the_mesh() {
+fn answers_of_peers_that_have_just_started_do_not_end_the_recovery() {
     let mut world = settled(5, Config::default(), 12);
     world.write(0, &incr("n", 3));
     world.run_for(seconds(6));
@@ -221,7 +221,7 @@ fn fifty_starts_under_writes_fork_nothing_and_lose_nothing() {
         }
         world.run_for(ms(u64::from(rng.below(40))));
         if !with_disk {
-            // What only the lost disk held is lost: let it spread first.
+            // Records that only the lost disk held would be gone, so they spread first.
             world.run_for(ms(500));
         }
         world.kill(victim);
@@ -229,7 +229,7 @@ fn fifty_starts_under_writes_fork_nothing_and_lose_nothing() {
         let seeds: Vec<usize> = (0..n).filter(|&i| i != victim).collect();
         world.restart(victim, with_disk, &seeds);
         world.run_for(ms(200 + u64::from(rng.below(800))));
-        // A node that lost its disk waits for peers that started lately themselves.
+        // A node that lost its disk waits longer if its peers have just started too.
         let ready = |w: &mut World| (0..n).all(|i| phase(w, i) == Phase::Ready);
         let deadline = world.now() + seconds(15);
         while !ready(&mut world) {
@@ -248,7 +248,7 @@ fn fifty_starts_under_writes_fork_nothing_and_lose_nothing() {
     }
 }
 
-/// What came back from peers is the own state again: it has to survive the next start.
+/// Records that were recovered from peers have to survive the next start.
 #[test]
 fn what_was_taken_back_is_on_disk_before_the_next_start() {
     let mut world = settled(5, Config::default(), 31);
@@ -301,8 +301,8 @@ fn an_older_copy_of_the_disk_is_brought_up_to_date_before_the_first_write() {
     no_conviction(&world);
 }
 
-/// The one peer that answered in time did not have the newest: what another one brings later goes
-/// to the disk as well.
+/// The only peer that answered in time lacked the newest records. Those that another peer sends
+/// later are stored too.
 #[test]
 fn what_comes_back_after_the_recovery_survives_the_next_start_too() {
     let mut world = settled(3, Config::default(), 33);

@@ -1,4 +1,4 @@
-//! The room of one author: slots come back, nothing that was deleted comes back with them, and the
+//! The quota of one author: freed slots are reused, reuse brings back no deleted value, and the
 //! limits are the same at every node.
 
 use core::time::Duration;
@@ -68,7 +68,7 @@ fn twenty_thousand_expired_keys_take_the_room_of_those_that_live_at_a_time() {
         if n % 20 == 19 {
             world.run_for(Duration::from_millis(10));
         }
-        // A restart forgets nothing of what is free.
+        // The free slots are still known after a restart.
         if n % 5_000 == 4_999 {
             world.run_for(seconds(1));
             world.kill(0);
@@ -192,7 +192,7 @@ fn what_was_deleted_stays_deleted_whoever_comes_back() {
     }
 }
 
-/// Writes at node `i` as fast as it takes that.
+/// Writes at node `i` as fast as it accepts writes.
 fn write_all(world: &mut World, i: usize, ops: impl IntoIterator<Item = Op>) {
     for (n, op) in ops.into_iter().enumerate() {
         world.write(i, &op);

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use knhk_mesh_sim::report::{Report, Verdict};
 use knhk_mesh_sim::scenario::{name, run};
 
-/// More than a second or two each without optimisation: the nightly set runs them.
+/// These take more than a second or two each without optimisation, so only `make sim-nightly` runs
+/// them.
 const SLOW: [&str; 7] = [
     "autoscale",
     "clock-skew",
@@ -93,7 +94,7 @@ fn equal_seeds_lead_to_equal_runs_on_any_number_of_threads() {
 
 /// What a scenario says when an expectation does not hold.
 #[test]
-fn a_miss_fails_the_run_and_says_how_to_see_it_again() {
+fn a_missed_expectation_fails_the_run_and_says_how_to_reproduce_it() {
     let text = "name = 'islands'\nsource = 'made up'\nagents = 4\nseconds = 8\n\
                 [[at]]\nms = 3000\nwrite = { node = 0, key = 'k', value = 'v', measured = true }\n\
                 [[at]]\nms = 2000\nsplit = 2\n\
@@ -111,7 +112,7 @@ fn a_miss_fails_the_run_and_says_how_to_see_it_again() {
     assert!(report.curve.iter().any(|point| point.informed == 0.5));
 }
 
-/// Agreement of nobody is no agreement.
+/// Without any running node, agreement would hold trivially.
 #[test]
 fn a_scenario_that_leaves_nobody_fails() {
     let text = "name = 'nobody'\nsource = 'made up'\nagents = 4\nseconds = 2\n\

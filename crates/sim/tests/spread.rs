@@ -1,4 +1,5 @@
-//! One update through a crowd: bounds, invariants, and one trace whatever drives it.
+//! How one update spreads through a large mesh: its bounds, its invariants, and the same trace on
+//! any number of threads.
 
 use knhk_mesh_core::config::Delivery;
 use knhk_mesh_sim::adversary::{self, Kind};
@@ -52,7 +53,7 @@ fn a_pruned_tree_brings_one_copy() {
     assert_eq!(report.rounds, 1);
 }
 
-/// Copies on their way when the last node learns it are paid for as well.
+/// The cost includes copies that are still in flight when the last node gets the update.
 #[test]
 fn the_cost_is_counted_until_no_copy_is_under_way() {
     // Nothing is pruned yet, and messages take long.
@@ -72,7 +73,7 @@ fn the_cost_is_counted_until_no_copy_is_under_way() {
 }
 
 #[test]
-fn copies_that_never_end_are_said() {
+fn endless_copies_are_reported() {
     let adversaries = vec![(Kind::TimeShift, 0.3)];
     let loud = Spread { agents: 60, seed: 12, adversaries, ..Spread::default() };
     assert!(report(&loud).notes.iter().any(|note| note.contains("still sent copies")));
@@ -135,7 +136,7 @@ fn liars_of_every_kind_stop_nobody_and_spoil_nothing() {
 }
 
 #[test]
-fn what_cannot_be_run_is_said() {
+fn invalid_options_are_reported() {
     let progress = &mut |_| ();
     let one = Spread { agents: 1, ..Spread::default() };
     assert_eq!(run(&one, progress), Err(SpreadError::Agents(1)));

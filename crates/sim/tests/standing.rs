@@ -1,5 +1,5 @@
-//! Why a peer's reputation is what it is: every part has its reason, adds up to the number that is
-//! used, and goes with time as announced.
+//! The explanation of a peer's reputation: each penalty has its reason, the penalties add up to the
+//! number that is used, and they decay as announced.
 
 use core::time::Duration;
 
@@ -65,7 +65,7 @@ fn every_part_of_a_reputation_has_its_reason_and_is_restored_when_it_says() {
 }
 
 #[test]
-fn who_was_thrown_out_is_listed_with_the_time_that_it_stays_out() {
+fn a_barred_peer_is_listed_with_its_remaining_time() {
     let mut world = settled(3, Config::default(), 2);
     let good = Author::new(&[0x5e; 32], 1).set(&world, 16, "k", "v");
     let liar = world.id(1);
@@ -97,7 +97,7 @@ fn the_dead_and_the_denied_are_listed_with_who_says_so() {
         seen.extend(standing.suspected.filter(|said| !seen.contains(said)));
         standing.failed
     }));
-    // First some of its observers said so, then enough of them for long enough.
+    // First some of its observers suspect it, and then enough of them for long enough.
     assert!(seen.iter().any(|said| !said.confirmed), "{seen:?}");
     let last = seen.last().unwrap();
     assert!(last.observers >= last.quorum && last.quorum > 0, "{seen:?}");

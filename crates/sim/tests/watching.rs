@@ -1,5 +1,5 @@
-//! A watcher hears of each change of a view once: own writes, those of others, deletions, and what
-//! convictions and floors take away.
+//! A watcher is notified once of each change of a value: own writes, those of others, deletions,
+//! and records that a conviction or a floor invalidates.
 
 use crate::common::{Author, incr, key, ms, neighbour, seconds, set, settled, shown, status};
 use knhk_mesh_core::config::Config;

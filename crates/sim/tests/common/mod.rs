@@ -44,7 +44,7 @@ pub fn settled_over(network: Network, n: usize, config: Config, seed: u64) -> Wo
     let know = |w: &mut World| (0..n).all(|i| w.node(i).registry().members() == n) && w.agrees();
     let deadline = world.now() + seconds(60);
     assert!(world.run_until(deadline, know), "all {n} join within 60 s (seed {seed})");
-    // Old enough to answer a node that lost its state.
+    // Only a node that has been up for 5 s answers one that lost its state.
     world.run_for(seconds(5));
     world
 }
@@ -71,13 +71,13 @@ pub fn status(world: &mut World, node: usize) -> Status {
     world.node_mut(node).status(now)
 }
 
-/// The register `k` as `node` shows it.
+/// The value of the register `k` at `node`.
 pub fn shown(world: &World, node: usize, k: &str) -> Option<String> {
     let value = world.node(node).store(Scope::Mesh).get(&key(k), world.clock().wall)?.value;
     Some(String::from_utf8(value.to_vec()).unwrap())
 }
 
-/// An author outside of the world: a key and its chain.
+/// An author that is no node of the world: a key, and its chain of frames.
 pub struct Author {
     pub key: Keypair,
     pub chain: Chain,
@@ -89,18 +89,18 @@ impl Author {
         Author { key: Keypair::from_secret(secret), chain }
     }
 
-    /// A register in a slot, as a record.
+    /// Encodes a record that sets a register in a slot.
     pub fn record(slot: u16, k: &str, value: &str, wall: WallMs) -> Vec<u8> {
         let payload = [&[k.len() as u8], k.as_bytes(), value.as_bytes()].concat();
         RecordHead::new(Slot(slot), Kind::LWW, Hlc::at(wall)).encode(&payload)
     }
 
-    /// The next frame of its chain.
+    /// Signs the next frame of its chain.
     pub fn frame(&mut self, world: &World, records: &[Vec<u8>]) -> Verified {
         sign_frame(&mut self.chain, records, &world.node(0).settings().mesh, &self.key)
     }
 
-    /// The next frame with one register, for the world's time.
+    /// Signs a frame that sets one register, at the current time of the world.
     pub fn set(&mut self, world: &World, slot: u16, k: &str, value: &str) -> Bytes {
         let record = Self::record(slot, k, value, world.clock().wall);
         self.frame(world, &[record]).bytes().clone()

@@ -1,4 +1,5 @@
-//! Reports as runs give them, made by formulas, so that nothing but their printing is tested.
+//! Example reports. They come from formulas and not from runs, so that only their printing is
+//! tested.
 
 use knhk_mesh_sim::report::{
     FaultSpan, Point, RegionCurve, Report, RoundRow, Setup, Target, Verdict,
@@ -162,7 +163,7 @@ pub(crate) fn stormy() -> Report {
     report
 }
 
-/// A scenario that fails, with names that attack whoever prints them.
+/// A scenario that fails, with names that need escaping.
 pub(crate) fn hostile() -> Report {
     let mut curve: Vec<Point> = (0..=40)
         .map(|i| {

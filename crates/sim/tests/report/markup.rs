@@ -1,5 +1,5 @@
-//! Checks that a page is well-formed as XML is: every element closed, in order; every attribute
-//! quoted; ids unique and every one that is named there.
+//! Checks that a page is well-formed XML: elements are closed in order, attributes are quoted, ids
+//! are unique, and every referenced id exists.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
-//! What is printed of a report. The texts are compared with files in `snapshots`; after a
-//! deliberate change `UPDATE_SNAPSHOTS=1 cargo test -p knhk-mesh-sim --test all report` writes them
-//! anew. With `WRITE_PAGES=DIR` the pages are left there, to be looked at.
+//! How reports are printed. The texts are compared with files in `snapshots`; after a deliberate
+//! change `UPDATE_SNAPSHOTS=1 cargo test -p knhk-mesh-sim --test all report` writes them anew. With
+//! `WRITE_PAGES=DIR` the HTML pages are written to that folder.
 
 mod examples;
 mod markup;
@@ -13,7 +13,7 @@ use knhk_mesh_sim::report::{Aftermath, Report, compare, csv, page, table};
 
 /// Compares `text` with the file of this name.
 #[track_caller]
-fn same_as_before(name: &str, text: &str) {
+fn assert_snapshot(name: &str, text: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/report/snapshots").join(name);
     if env::var_os("UPDATE_SNAPSHOTS").is_some() {
         fs::write(&path, text).unwrap();
@@ -23,7 +23,7 @@ fn same_as_before(name: &str, text: &str) {
 }
 
 #[test]
-fn tables_are_what_was_agreed_and_fit_a_terminal() {
+fn tables_equal_their_snapshots_and_fit_a_terminal() {
     for (name, report) in [("calm", calm()), ("stormy", stormy()), ("hostile", hostile())] {
         let text = table(&report);
         for line in text.lines().filter(|line| !line.contains("knhk-mesh sim --")) {
@@ -31,7 +31,7 @@ fn tables_are_what_was_agreed_and_fit_a_terminal() {
             assert!(!line.contains(char::is_control), "{name}: {line:?}");
         }
         assert!(text.lines().count() <= 48, "{name} has {} lines", text.lines().count());
-        same_as_before(&format!("{name}.table.txt"), &text);
+        assert_snapshot(&format!("{name}.table.txt"), &text);
     }
 }
 
@@ -49,7 +49,7 @@ fn the_csv_is_one_table() {
         for line in text.lines().filter(|line| !line.contains('"')) {
             assert_eq!(line.split(',').count(), columns, "{line}");
         }
-        same_as_before(&format!("{name}.csv"), &text);
+        assert_snapshot(&format!("{name}.csv"), &text);
     }
     let report = stormy();
     let curves: usize = report.regions.iter().map(|region| region.curve.len()).sum();
@@ -67,7 +67,7 @@ fn a_comparison_says_what_differs_and_by_how_much() {
     assert_eq!(changed, ["nodes", "lanes", "latency", "loss", "adversaries", "warm-up"]);
     let rounds = &comparison.figures[0];
     assert_eq!((rounds.a, rounds.b, rounds.difference), (9.0, 1.0, -8.0));
-    same_as_before("compare.txt", &comparison.table(["stormy.json", "calm.json"]));
+    assert_snapshot("compare.txt", &comparison.table(["stormy.json", "calm.json"]));
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn figures_that_one_run_does_not_have_are_left_out() {
 }
 
 #[test]
-fn pages_are_well_formed_and_ask_nobody_for_anything() {
+fn pages_are_well_formed_and_load_nothing_external() {
     for (name, report) in [("calm", calm()), ("stormy", stormy()), ("hostile", hostile())] {
         let text = page(&report);
         markup::check(&text).unwrap_or_else(|wrong| panic!("{name}: {wrong}"));
