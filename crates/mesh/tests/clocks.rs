@@ -1,4 +1,4 @@
-//! Wrong clocks and ended passes: who is told, and that the remedy is enough.
+//! Wrong clocks and expired passes: which nodes report them, and that the advised remedy works.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 const HOUR: i64 = 3_600_000;
 const DAY: i64 = 24 * HOUR;
-const ERRORS: [i64; 5] = [HOUR / 6, 2 * HOUR, -2 * HOUR, 800 * DAY, -800 * DAY];
+const CLOCK_ERRORS: [i64; 5] = [HOUR / 6, 2 * HOUR, -2 * HOUR, 800 * DAY, -800 * DAY];
 
 fn off_by(error: i64) -> WallMs {
     WallMs(START.0.saturating_add_signed(error))
@@ -59,7 +59,7 @@ async fn work_again(ada: &Mesh, bob: &Mesh) {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_starts_with_a_wrong_clock_is_told_and_works_when_it_is_set() {
-    for error in ERRORS {
+    for error in CLOCK_ERRORS {
         let (net, folder) = (Network::in_memory(1), TempDir::new().unwrap());
         let clock = WallClock::manual(START);
         let ada = node(&net, 1, &WallClock::manual(START)).found().join().await.unwrap();
@@ -79,7 +79,7 @@ async fn a_node_that_starts_with_a_wrong_clock_is_told_and_works_when_it_is_set(
 
 #[tokio::test(start_paused = true)]
 async fn a_clock_that_jumps_while_the_node_runs_is_told_and_needs_no_restart() {
-    for error in ERRORS {
+    for error in CLOCK_ERRORS {
         let net = Network::in_memory(1);
         let clock = WallClock::manual(START);
         let ada = node(&net, 1, &WallClock::manual(START)).found().join().await.unwrap();

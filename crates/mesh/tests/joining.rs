@@ -235,7 +235,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Whether a node that starts with `folder` stays outside.
+/// Asserts that the node which starts with `folder` gets no link, and that its writes reach nobody.
 async fn stays_outside(net: &Network, folder: &TempDir, members: &[&Mesh], node: NodeId) {
     let back = at(net, 9, folder).join().await.unwrap();
     assert_eq!(back.node_id(), node);

@@ -16,7 +16,7 @@ async fn with_invitation(by: &Mesh, name: &str) -> MeshBuilder {
     on_loopback().name(name).invitation(by.invite(Grant::default()).await.unwrap())
 }
 
-async fn knows(node: &Mesh, others: usize) {
+async fn await_other_members(node: &Mesh, others: usize) {
     eventually(|| async {
         let members = node.member_states().await.unwrap();
         members.len() == others + 1
@@ -30,7 +30,7 @@ async fn a_node_that_leaves_hands_its_records_and_its_mail_for_an_absent_member_
     let ada = founder().await;
     let bob = with_invitation(&ada, "bob").await.data_dir(folder.path()).join().await.unwrap();
     let job = with_invitation(&ada, "job").await.join().await.unwrap();
-    knows(&job, 2).await;
+    await_other_members(&job, 2).await;
     bob.close().await;
     eventually(|| async { job.links().await.unwrap().len() == 1 }).await;
     for i in 0..300 {
@@ -45,7 +45,7 @@ async fn a_node_that_leaves_hands_its_records_and_its_mail_for_an_absent_member_
     assert!(job.has_left() && ada.region().get("near").await.unwrap().is_some());
     assert_eq!(ada.records_of(job.node_id()).await.unwrap(), 301);
     assert_eq!(ada.inbox().next().in_time().await.unwrap().payload, "goodbye");
-    knows(&ada, 1).await;
+    await_other_members(&ada, 1).await;
 
     let bob = on_loopback().name("bob").data_dir(folder.path()).join().await.unwrap();
     let mut inbox = bob.named("coder").inbox();
@@ -85,7 +85,7 @@ async fn retiring_an_absent_member_frees_its_name_and_returns_its_mail() {
     old.close().await;
     ada.named("lead").send("coder@bob", "a secret").await.unwrap();
     let new = with_invitation(&ada, "bob").await.join().await.unwrap();
-    knows(&ada, 2).await;
+    await_other_members(&ada, 2).await;
     assert!(matches!(ada.find_node("bob").await, Err(FindError::Ambiguous { .. })));
     eventually(|| async { ada.absent_namesakes("bob").await.unwrap().len() == 1 }).await;
     let label = ada.absent_namesakes("bob").await.unwrap().remove(0);
@@ -101,7 +101,7 @@ async fn retiring_an_absent_member_frees_its_name_and_returns_its_mail() {
     assert!(notice.starts_with(b"Not delivered") && notice.ends_with(b"a secret"));
     ada.send("coder@bob", "welcome").await.unwrap();
     assert_eq!(new.named("coder").inbox().next().in_time().await.unwrap().payload, "welcome");
-    knows(&new, 1).await;
+    await_other_members(&new, 1).await;
     assert!(new.get("result").await.unwrap().is_some());
 }
 
@@ -109,7 +109,7 @@ async fn retiring_an_absent_member_frees_its_name_and_returns_its_mail() {
 async fn the_member_that_stays_when_the_founder_leaves_has_its_claims_and_no_problem() {
     let ada = founder().await;
     let bob = with_invitation(&ada, "bob").await.join().await.unwrap();
-    knows(&ada, 1).await;
+    await_other_members(&ada, 1).await;
     assert!(ada.depart(false).await.unwrap().was_last_inviter);
     eventually(|| async { bob.network().await.unwrap().seeds[0].failure.is_some() }).await;
     eventually(|| async { bob.health().await.unwrap().problems.is_empty() }).await;
@@ -122,10 +122,10 @@ async fn an_inviter_retires_without_the_key_of_the_operator() {
     let invitation = ada.invite(Grant { inviter: true, ..Grant::default() }).await.unwrap();
     let bob = on_loopback().name("bob").invitation(invitation).join().await.unwrap();
     let cy = with_invitation(&ada, "cy").await.join().await.unwrap();
-    knows(&bob, 2).await;
+    await_other_members(&bob, 2).await;
     cy.vanish().await;
     assert_eq!(bob.retire(cy.node_id(), None).await, Ok(true));
-    knows(&ada, 1).await;
+    await_other_members(&ada, 1).await;
 }
 
 #[tokio::test]
@@ -140,7 +140,7 @@ async fn an_ephemeral_node_leaves_when_it_is_closed_and_cannot_come_back() {
     job.set("result", "42").await.unwrap();
     job.close().await;
     assert!(job.has_left() && ada.get("result").await.unwrap().is_some());
-    knows(&ada, 0).await;
+    await_other_members(&ada, 0).await;
     let again = on_loopback().data_dir(folder.path()).join().await;
     assert!(matches!(again, Err(JoinError::Admission(AdmissionError::Left))));
 }
@@ -152,7 +152,7 @@ async fn a_node_that_comes_back_names_the_member_that_went_on_and_writes_when_th
     let start = || on_loopback().config(config.clone()).name("ada").data_dir(folder.path());
     let ada = start().found().join().await.unwrap();
     let bob = with_invitation(&ada, "bob").await.join().await.unwrap();
-    knows(&ada, 1).await;
+    await_other_members(&ada, 1).await;
     ada.close().await;
     bob.vanish().await;
     let ada = start().join().await.unwrap();

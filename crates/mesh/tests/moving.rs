@@ -9,8 +9,8 @@ use knhk_mesh_core::config::{Config, Detect};
 use knhk_mesh_testkit::{eventually, over};
 use tokio::time::{sleep, timeout};
 
-/// The time within which a node is back.
-const BACK: Duration = Duration::from_secs(5);
+/// The time within which a node has to reconnect.
+const RECONNECT_LIMIT: Duration = Duration::from_secs(5);
 
 /// `n` linked nodes. The founder, which was their only seed, has stopped.
 async fn without_founder(net: &Network, n: u64) -> Vec<Mesh> {
@@ -40,7 +40,7 @@ async fn are_back(nodes: &[Mesh], key: &str) {
         writer.set(&key, "x").await.unwrap();
         for node in nodes {
             let arrives = eventually(|| async { node.get(&key).await.unwrap().is_some() });
-            timeout(BACK, arrives).await.unwrap_or_else(|_| panic!("{key} is late"));
+            timeout(RECONNECT_LIMIT, arrives).await.unwrap_or_else(|_| panic!("{key} is late"));
         }
     }
     for node in nodes {
@@ -70,7 +70,8 @@ async fn a_node_that_moves_is_back_in_seconds_and_all_but_one_may_move_at_once()
                 are_back(&nodes, &format!("{round}/{again}")).await;
             }
         }
-        // Somebody has to stay where the others know him, so the next ones wait for that.
+        // One node has to stay at an address that the others know, so the next round waits until
+        // they know the new ones.
         for &i in who {
             let id = nodes[i].node_id();
             for node in &nodes {

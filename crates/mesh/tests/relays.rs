@@ -1,4 +1,4 @@
-//! Whole nodes behind routers and broken lines, in virtual time.
+//! Whole nodes behind NAT routers and on broken paths, in virtual time.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,9 +19,9 @@ const SECOND: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, PartialEq)]
 enum Router {
     None,
-    /// It lets in those to whom the node has sent.
+    /// A NAT that admits packets from the addresses to which the node has sent.
     Ordinary,
-    /// The same, but only nodes without a router find the port.
+    /// A symmetric NAT: only nodes without a router find the port.
     RandomPorts,
 }
 

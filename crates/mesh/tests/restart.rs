@@ -106,7 +106,7 @@ async fn writer_to_be_killed() {
     durable::write_for_ever(Mesh::builder().data_dir(folder)).await.unwrap();
 }
 
-/// Runs the writer until `lines` writes are acknowledged, kills it, and gives what it printed.
+/// Runs the writer until `lines` writes are acknowledged, kills it, and returns what it printed.
 fn write_and_kill(folder: &TempDir, lines: usize) -> Vec<String> {
     let mut child = program(std::env::current_exe().unwrap())
         .args(["--exact", "restart::writer_to_be_killed", "--ignored", "--nocapture"])

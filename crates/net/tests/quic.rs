@@ -17,8 +17,8 @@ async fn proxy(
 ) -> (SocketAddr, Arc<Mutex<Vec<Vec<u8>>>>, tokio::task::AbortHandle) {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let addr = socket.local_addr().unwrap();
-    let tape = Arc::new(Mutex::new(Vec::new()));
-    let record = tape.clone();
+    let packets = Arc::new(Mutex::new(Vec::new()));
+    let record = packets.clone();
     let relay = tokio::spawn(async move {
         let mut client = None;
         let mut buffer = vec![0; 65_536];
@@ -35,11 +35,11 @@ async fn proxy(
             }
         }
     });
-    (addr, tape, relay.abort_handle())
+    (addr, packets, relay.abort_handle())
 }
 
-fn holds(tape: &[Vec<u8>], text: &[u8]) -> bool {
-    tape.iter().any(|packet| packet.windows(text.len()).any(|window| window == text))
+fn holds(packets: &[Vec<u8>], text: &[u8]) -> bool {
+    packets.iter().any(|packet| packet.windows(text.len()).any(|window| window == text))
 }
 
 #[tokio::test]
@@ -47,7 +47,7 @@ async fn nothing_on_the_wire_is_in_clear() {
     let plain = |number| Settings { compression: false, ..settings(number) };
     let mut a = Node::with(&Kind::Quic, plain(1), 64);
     let mut b = Node::with(&Kind::Quic, plain(2), 64);
-    let (addr, tape, _relay) = proxy(b.transport.local_addr()).await;
+    let (addr, packets, _relay) = proxy(b.transport.local_addr()).await;
     a.transport.dial(Target { node: Some(b.id), addr });
     let link = a.up().await;
     let _ = b.up().await;
@@ -56,10 +56,10 @@ async fn nothing_on_the_wire_is_in_clear() {
         link.send(lane, Bytes::from_static(secret)).unwrap();
         assert!(matches!(b.event().await, Event::Batch { .. }));
     }
-    let tape = tape.lock().unwrap();
-    assert!(tape.len() >= 8, "the exchange went through the proxy");
-    assert!(!holds(&tape, &secret[..8]));
-    assert!(!holds(&tape, &a.id.0) && !holds(&tape, &b.id.0), "identities are hidden, too");
+    let packets = packets.lock().unwrap();
+    assert!(packets.len() >= 8, "the exchange went through the proxy");
+    assert!(!holds(&packets, &secret[..8]));
+    assert!(!holds(&packets, &a.id.0) && !holds(&packets, &b.id.0), "identities are hidden, too");
 }
 
 #[tokio::test]

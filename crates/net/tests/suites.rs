@@ -50,7 +50,7 @@ impl ServerCertVerifier for Anybody {
     }
 }
 
-/// How a handshake ends whose client has this suite only.
+/// The error code that ends a handshake whose client has only this cipher suite.
 async fn refusal(aes_256_only: bool, suite: SupportedCipherSuite) -> u64 {
     let keypair = Arc::new(Keypair::from_secret(&[1; 32]));
     let settings =

@@ -78,7 +78,7 @@ impl Flood {
             Kind::Digests => {
                 let mut root = [0; 32];
                 root[..8].copy_from_slice(&number.to_le_bytes());
-                // Not of the digest lane, whose queue keeps the newest only.
+                // The digest lane would drop all but the newest.
                 (Lane::Control, wire::digest(root, 9, now))
             }
             Kind::Recover => (Lane::Control, vec![wire::RECOVER, 0, 0, 0]),
@@ -117,7 +117,7 @@ async fn flood(transport: Transport, mut events: mpsc::Receiver<Event>, mut floo
     sent
 }
 
-/// Times of writes that spread, sorted.
+/// Writes for `length`, and returns the sorted times in which the writes reached all nodes.
 async fn times(swarm: &mut Swarm, length: Duration) -> Vec<Duration> {
     let all = (0..NODES).collect::<Vec<_>>();
     let start = Instant::now();

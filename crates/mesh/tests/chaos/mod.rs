@@ -25,7 +25,7 @@ const LOSSY: Conditions = Conditions { loss: 0.3, ..FINE };
 /// Writes that are measured.
 const WRITES: usize = 5;
 /// Time after which the rounds have backed off.
-const REST: Duration = Duration::from_millis(1_500);
+const BACKOFF_TIME: Duration = Duration::from_millis(1_500);
 
 fn number(name: &str, otherwise: usize) -> usize {
     std::env::var(name).map_or(otherwise, |text| text.parse().unwrap())
@@ -44,13 +44,13 @@ fn bound(nodes: usize) -> u32 {
     nodes.next_power_of_two().ilog2() + 3
 }
 
-/// How many rounds some writes take, each in a mesh at rest.
+/// How many rounds each of several writes takes in an idle mesh.
 async fn spreads(swarm: &mut Swarm, conditions: Conditions) -> Vec<u32> {
     swarm.net.set_conditions(conditions);
     let all: Vec<usize> = (0..swarm.nodes.len()).collect();
     let mut rounds = Vec::new();
     for write in 0..WRITES {
-        sleep(REST).await;
+        sleep(BACKOFF_TIME).await;
         rounds.push(swarm.spread(write * 7 % all.len(), &all).await);
     }
     rounds

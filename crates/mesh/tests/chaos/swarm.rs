@@ -15,7 +15,7 @@ use knhk_mesh_testkit::{MINUTE, over, virtual_clock, within};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-/// One round.
+/// The interval of gossip rounds.
 pub(crate) const ROUND: Duration = Duration::from_millis(100);
 /// Nodes that start at once. More would overload their seeds.
 const WAVE: usize = 50;
@@ -48,13 +48,13 @@ impl Swarm {
             .await
     }
 
-    /// The same, and they watch for partitions.
+    /// `n` nodes that know each other and detect partitions.
     pub(crate) async fn watchful(n: usize, seed: u64) -> Self {
         let detect = if n <= 64 { Detect::Fast } else { Detect::Thrifty };
         Self::configured(n, seed, Config { detect, ..Config::default() }).await
     }
 
-    /// The same with another configuration.
+    /// `n` nodes with this configuration that know each other.
     pub(crate) async fn configured(n: usize, seed: u64, config: Config) -> Self {
         let net = Network::in_memory(seed);
         net.set_conditions(FINE);
@@ -72,7 +72,7 @@ impl Swarm {
         swarm
     }
 
-    /// One more node.
+    /// Starts one more node, and adds it to the swarm.
     pub(crate) async fn join(&mut self) {
         self.born += 1;
         let node = self.start(Identity::New(self.key(self.born)), self.born).await;
@@ -119,7 +119,7 @@ impl Swarm {
         self.every("all are members everywhere", |status| status.members >= n).await
     }
 
-    /// Waits until the status of every node is as wanted; how long that took.
+    /// Waits until the status of every node is as wanted, and returns how long that took.
     pub(crate) async fn every(&self, what: &str, wanted: impl Fn(&Status) -> bool) -> Duration {
         self.until(what, async |swarm: &Self| {
             for node in &swarm.nodes {
@@ -132,7 +132,7 @@ impl Swarm {
         .await
     }
 
-    /// Waits until all nodes hold the same records; how long that took.
+    /// Waits until all nodes hold the same records, and returns how long that took.
     pub(crate) async fn agreed(&self) -> Duration {
         self.until("all nodes hold the same", async |swarm: &Self| {
             let first = swarm.nodes[0].digest().await.unwrap();
@@ -161,7 +161,7 @@ impl Swarm {
         rounds(self.spread_time(writer, nodes).await)
     }
 
-    /// The same as time.
+    /// The time from a write at one of `nodes` until all of them show it.
     pub(crate) async fn spread_time(&mut self, writer: usize, nodes: &[usize]) -> Duration {
         self.writes += 1;
         let key = format!("news/{}", self.writes);
@@ -191,7 +191,7 @@ impl Swarm {
     }
 }
 
-/// Rounds of an event that took `elapsed`.
+/// The number of rounds in `elapsed`, rounded up.
 pub(crate) fn rounds(elapsed: Duration) -> u32 {
     elapsed.as_nanos().div_ceil(ROUND.as_nanos()) as u32
 }

@@ -7,7 +7,7 @@ use knhk_mesh::config_file::{NodeConfig, Origin, keys};
 
 use super::{TOPOLOGIES, right, shipped, wrong};
 
-/// What reaches the node, without what differs by chance.
+/// The settings that a node gets from `config`, without the random ones.
 fn started_with(config: &NodeConfig) -> String {
     let binds: Vec<_> = config.bind_candidates().collect();
     format!("{:?} {binds:?} {:?}", config.builder().unwrap(), config.check_runnable())
@@ -318,7 +318,7 @@ fn the_key_of_the_node_is_the_one_of_its_file() {
     assert!(format!("{:?}", right(&file).builder().unwrap()).contains("a.key"));
 }
 
-/// A mesh of two nodes from two files: do they hear each other?
+/// Starts two nodes from two files. Returns whether a write of one reaches the other in time.
 async fn meet(first: &str, second: &str, timeout_ms: u64) -> bool {
     let node = |file| right(file).builder().unwrap().bind(([127, 0, 0, 1], 0)).random_seed(7);
     let ada = node(first).join().await.unwrap();

@@ -1,4 +1,4 @@
-//! Files have two copies, arrive intact or not at all, and free their room.
+//! Files have two copies, arrive intact or not at all, and free their quota.
 
 mod of_tasks;
 
@@ -39,7 +39,7 @@ impl Site {
         on_loopback().name(name).data_dir(self.path(name))
     }
 
-    /// What a node has on its disk, besides the trees.
+    /// The contents that a node has on its disk, without their hash trees.
     fn held(&self, name: &str) -> Vec<PathBuf> {
         let all = self.all(name).into_iter();
         all.filter(|path| path.extension().is_none_or(|ending| ending != "tree")).collect()
@@ -51,10 +51,10 @@ impl Site {
     }
 
     async fn has(&self, name: &str, content: &[u8]) {
-        let is_it = |path: &PathBuf| {
+        let has_content = |path: &PathBuf| {
             path.extension().is_none() && fs::read(path).is_ok_and(|held| held == content)
         };
-        eventually(|| async { self.held(name).iter().any(is_it) }).await;
+        eventually(|| async { self.held(name).iter().any(has_content) }).await;
     }
 }
 

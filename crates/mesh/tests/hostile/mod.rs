@@ -1,5 +1,5 @@
-//! The hostile node of `make hostile` in small. These tests count bytes and never measure time.
-//! Their victims are processes of this test.
+//! A small version of `make hostile`. These tests count bytes and never measure time. Their victims
+//! are processes of this test.
 #![allow(clippy::print_stdout, clippy::unwrap_used, clippy::panic, reason = "a test")]
 #![allow(dead_code, reason = "the example uses the rest")]
 
@@ -31,7 +31,7 @@ async fn victim() {
     assert!(process::be().await, "only `Victim::start` may run this");
 }
 
-/// Lines of the vectors at the end of docs/WIRE.md, those that continue included.
+/// The test vector of this name in the description of the wire format, which may span lines.
 fn vector(name: &str) -> Vec<u8> {
     let text = include_str!("../../../../docs/internals/wire.md");
     let mut lines = text.lines().skip_while(|line| !line.starts_with(&format!("{name}  ")));

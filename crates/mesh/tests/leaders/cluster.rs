@@ -76,7 +76,7 @@ impl Cluster {
         started(node.join().await.unwrap()).await
     }
 
-    /// Stops a node without a word to the others.
+    /// Stops a node as in a crash.
     pub(super) async fn kill(&self, i: usize) {
         self.net.kill(address(i));
         self.nodes[i].vanish().await;
@@ -93,12 +93,12 @@ impl Cluster {
 
     /// Waits until node `at` sees that the group has `voters` that all answer.
     pub(super) async fn complete(&self, at: usize, region: Option<&str>, voters: usize) -> Group {
-        let is_it = |group: &Group| group.region.as_deref() == region;
+        let is_of_region = |group: &Group| group.region.as_deref() == region;
         let is_complete = |(group, silent): &(Group, Option<Vec<_>>)| {
-            is_it(group) && group.voters.len() == voters && *silent == Some(Vec::new())
+            is_of_region(group) && group.voters.len() == voters && *silent == Some(Vec::new())
         };
         eventually(|| async { self.nodes[at].check_leaders().await.iter().any(is_complete) }).await;
-        self.nodes[at].leaders().into_iter().find(is_it).unwrap()
+        self.nodes[at].leaders().into_iter().find(is_of_region).unwrap()
     }
 
     pub(super) fn leader_of(&self, group: &Group) -> usize {

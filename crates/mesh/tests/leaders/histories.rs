@@ -1,5 +1,6 @@
-//! Agents compete for a few claims while nodes are cut off, killed and robbed of their disks, and
-//! while holders sleep. A checker compares the times in which they believed to hold a claim.
+//! Agents compete for a few claims while nodes are cut off, killed and restarted without their
+//! disks, and while holders sleep. A checker compares the times in which they believed that they
+//! held a claim.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
