@@ -142,7 +142,7 @@ fn knows_that_it_is_denied(node: &Node) {
 }
 
 #[test]
-fn who_is_gone_is_forgotten_and_may_come_back_as_somebody_new() {
+fn an_absent_member_is_forgotten_and_may_come_back_as_a_new_one() {
     let folder = Folder::new();
     let (config, key) = mesh(&folder, "ca");
     let authority = folder.at("authority");

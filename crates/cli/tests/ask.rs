@@ -258,7 +258,7 @@ fn watch(node: &Node, args: &[&str]) -> (Process, Lines) {
 }
 
 #[test]
-fn a_watch_tells_each_change_as_one_line() {
+fn a_watch_prints_each_change_as_one_line() {
     let folder = Folder::new();
     let [a, b] = pair(&folder);
     let (mut programs, objects) = watch(&a, &["watch", "task/", "-o", "json"]);

@@ -98,7 +98,7 @@ fn a_minority_says_that_it_is_cut_off_and_all_agree_after_the_heal() {
     assert_eq!(minority.len(), 3, "{cut}");
     let rest: Vec<usize> = (0..10).filter(|i| !minority.contains(i)).collect();
     dev.await_partition(&minority, "partitioned");
-    // On a busy machine, each of them may notice it at another look, and get a line of its own.
+    // On a busy machine, each of them may notice it at another check, and get a line of its own.
     dev.says("partitioned: node");
     // Seven of ten members are enough, but their records do not reach the others.
     dev.await_partition(&rest, "healthy");

@@ -23,7 +23,7 @@ fn the_command_says_what_it_is_for() {
 }
 
 #[test]
-fn the_version_is_told() {
+fn the_version_is_printed() {
     let version = text(&run(&["--version"]).stdout);
     assert_eq!(version, concat!("knhk-mesh ", env!("CARGO_PKG_VERSION"), "\n"));
     let output = run(&["--version", "-o", "json"]);
@@ -57,7 +57,7 @@ fn updates_are_measured_and_printed_as_one_object() {
 }
 
 #[test]
-fn a_swarm_at_rest_shows_what_it_costs_and_nothing_of_updates_that_were_not() {
+fn an_idle_swarm_reports_its_cost_and_no_figures_for_updates() {
     let args = "dev --agents 3 --detect fast --idle 1s -o json";
     let output = run(&args.split(' ').collect::<Vec<_>>());
     assert!(output.status.success(), "{}", text(&output.stderr));
@@ -124,7 +124,7 @@ fn wrong_usage_is_json_when_json_was_asked_for() {
 }
 
 #[test]
-fn colours_are_for_terminals_and_for_nobody_who_wants_none() {
+fn colours_need_a_terminal_or_clicolor_force_and_no_color_wins() {
     let coloured = |variables: &[&str]| {
         [&["dev", "--fanout", "0"][..], &["--help"]].map(|args| {
             let mut command = command();

@@ -20,7 +20,7 @@ pub(crate) fn blocks(document: &str, section: &str) -> Vec<String> {
     blocks.map(|block| block.split("```").next().unwrap().to_owned()).collect()
 }
 
-/// A shell in `folder` that knows the command by its name.
+/// A shell in `folder` that has `knhk-mesh` on its path.
 pub(crate) fn shell(folder: &Path, script: &str) -> Command {
     let path =
         format!("{}:{}", binary().parent().unwrap().display(), std::env::var("PATH").unwrap());

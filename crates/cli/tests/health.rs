@@ -9,7 +9,7 @@ use crate::common::Connection;
 use crate::disk::faulty_disk;
 
 /// Waits for the problem with this code, and returns its text.
-fn shows(node: &Node, code: &str) -> String {
+fn await_problem(node: &Node, code: &str) -> String {
     until(code, || {
         let status = node.json(&["status"]);
         let problem = status["problems"].as_array()?.iter().find(|one| one["code"] == code)?;
@@ -17,7 +17,7 @@ fn shows(node: &Node, code: &str) -> String {
     })
 }
 
-fn is_well(node: &Node) {
+fn await_healthy(node: &Node) {
     until("no problems", || node.ask(&["status", "--check"]).status.success().then_some(()));
 }
 
@@ -38,7 +38,7 @@ fn a_full_disk_shows_everywhere_until_it_has_room() {
 
     std::fs::write(&full, "").unwrap();
     assert!(!node.ask(&["set", "k", "refused"]).status.success());
-    let message = shows(&node, "disk_failed");
+    let message = await_problem(&node, "disk_failed");
     assert!(message.contains("No space left") && message.contains("Make room"), "{message}");
     let checked = node.ask(&["status", "--check", "-o", "json"]);
     assert_eq!(checked.status.code(), Some(1));
@@ -52,7 +52,7 @@ fn a_full_disk_shows_everywhere_until_it_has_room() {
 
     std::fs::remove_file(&full).unwrap();
     assert_eq!(node.logged("problem ended")["code"], "disk_failed");
-    is_well(&node);
+    await_healthy(&node);
     node.tell(&["set", "k", "stored again"]);
 }
 
@@ -67,19 +67,19 @@ fn a_stalled_disk_shows_at_its_node_and_in_the_claims_and_mail_of_another() {
     };
     let ada = start("ada", &["up"], &mut up);
     let bob = start("bob", &["join", ada.tell(&["invite"]).trim()], &mut command());
-    is_well(&bob);
+    await_healthy(&bob);
 
     std::fs::write(&stalled, "").unwrap();
     bob.tell(&["send", "ada", "hello"]);
     let claim = |name| bob.command(&["claim", name]).args(["--", "true"]).finish();
     assert_eq!(claim("task").status.code(), Some(7));
-    assert!(shows(&bob, "claims_not_stored").contains("the leader ada"));
-    assert!(shows(&bob, "mail_stuck").contains("`knhk-mesh status` says on ada"));
-    shows(&ada, "disk_stalled");
+    assert!(await_problem(&bob, "claims_not_stored").contains("the leader ada"));
+    assert!(await_problem(&bob, "mail_stuck").contains("`knhk-mesh status` says on ada"));
+    await_problem(&ada, "disk_stalled");
 
     std::fs::remove_file(&stalled).unwrap();
-    is_well(&ada);
-    is_well(&bob);
+    await_healthy(&ada);
+    await_healthy(&bob);
     assert!(ada.tell(&["inbox"]).contains("hello"));
     until("a claim", || claim("other").status.success().then_some(()));
 }
@@ -97,12 +97,12 @@ fn a_lone_node_that_waits_for_its_records_says_how_to_go_on() {
     node.tell(&["backup", &backup]);
     stop(node);
     let node = Node::start(&data, &[]);
-    assert!(shows(&node, "recovering").contains("`knhk-mesh restore BACKUP --newest`"));
+    assert!(await_problem(&node, "recovering").contains("`knhk-mesh restore BACKUP --newest`"));
     stop(node);
     let mut restore = command();
     restore.args(["restore", &backup, "--newest", "--data-dir"]).arg(&data).succeed();
     let node = Node::start(&data, &[]);
-    is_well(&node);
+    await_healthy(&node);
     node.tell(&["incr", "n"]);
     assert_eq!(node.get("k").as_deref(), Some("v"));
 }

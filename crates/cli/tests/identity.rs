@@ -52,7 +52,7 @@ fn the_place_comes_from_flag_environment_or_file_and_must_come_from_somewhere() 
 }
 
 #[test]
-fn what_cannot_be_shown_or_made_is_told_with_its_reason() {
+fn a_key_that_cannot_be_shown_or_made_gives_an_error_with_the_reason() {
     let folder = Folder::new();
     let missing = run(&format!("keygen --show --identity {} -o json", folder.at("none")));
     assert_eq!(missing.status.code(), Some(5));

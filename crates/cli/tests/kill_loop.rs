@@ -18,11 +18,11 @@ const NODES: usize = 3;
 /// The number of keys that a writer sets in turn.
 const KEYS: u64 = 40;
 /// How long the nodes may take to agree after the last start.
-const AGREE: Duration = Duration::from_secs(60);
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// After this many rounds a folder is lost.
 const ROUNDS_PER_FOLDER: u64 = 50;
 /// The records of others are on disk this long after they arrived.
-const KEPT: Duration = Duration::from_millis(500);
+const FLUSH_DELAY: Duration = Duration::from_millis(500);
 
 /// What a writer knows about its writes.
 #[derive(Default)]
@@ -131,7 +131,7 @@ impl Loop {
     /// Waits until all nodes hold the same records.
     fn agree(&self) -> Duration {
         let agreeing = Instant::now();
-        until_within(AGREE, "equal digests", || {
+        until_within(AGREEMENT_TIMEOUT, "equal digests", || {
             let nodes = self.nodes.iter().flatten();
             let digests: Vec<String> = nodes.map(|node| node.tell(&["digest"])).collect();
             digests.iter().all(|digest| *digest == digests[0]).then_some(())
@@ -142,7 +142,7 @@ impl Loop {
     /// Kills all nodes and destroys the folder of one. Each of the others still has everything. A
     /// new node takes the place of the lost one.
     fn lose_a_folder(&mut self, rng: &mut Rng, ledgers: &[Ledger]) {
-        std::thread::sleep(KEPT);
+        std::thread::sleep(FLUSH_DELAY);
         self.nodes.iter_mut().flat_map(Option::take).for_each(Node::kill);
         let lost = rng.below(NODES as u32) as usize;
         std::fs::remove_dir_all(&self.folders[lost]).unwrap();

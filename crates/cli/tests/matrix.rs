@@ -357,7 +357,7 @@ const ROWS: &[Row] = &[
     // tests/joining.rs shows success, because this needs an invitation.
     row("join", "", "", "join nonsense --data-dir DIR/j", 2, "invitation"),
     row("down", "down --data-dir DIR/up-N", "pid", "down --data-dir DIR/none", 3, "unreachable"),
-    // `those_that_go_on` shows success, because `run` and `watch` run until they are ended.
+    // The last test of this file shows success, because `run` and `watch` run until they are ended.
     row("run", "", "", "run --bind B-ADDRESS --control-socket DIR/s", 1, "bind"),
     row("watch", "", "", "watch --data-dir DIR/none", 3, "unreachable"),
     // tests/mail.rs shows success, because an empty inbox prints nothing.
@@ -396,14 +396,14 @@ fn every_command_has_a_row() {
 }
 
 /// The folder and the nodes that the rows need.
-struct Stage {
+struct Fixture {
     folder: Folder,
     nodes: [Node; 2],
     peer: String,
 }
 
-impl Stage {
-    fn new() -> Stage {
+impl Fixture {
+    fn new() -> Fixture {
         let folder = Folder::new();
         let a = Node::start(&folder.path("a"), &[]);
         let b = Node::start(&folder.path("b"), &["--seeds", &a.address]);
@@ -414,7 +414,7 @@ impl Stage {
         folder.write("broken.yaml", "gossip:\n  fanout: 0\n");
         let simulated = run("sim --agents 10 -o json");
         folder.write("run", &text(&simulated.stdout));
-        Stage { folder, nodes: [a, b], peer }
+        Fixture { folder, nodes: [a, b], peer }
     }
 
     fn ask(&self, line: &str, attempt: u32, more: &[&str]) -> Output {
@@ -442,9 +442,9 @@ fn names_of(value: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn every_command_goes_well_and_fails_as_text_and_as_json() {
-    let stage = Stage::new();
-    let _deaf = std::os::unix::net::UnixListener::bind(stage.folder.path("deaf")).unwrap();
+fn every_command_succeeds_and_fails_as_text_and_as_json() {
+    let fixture = Fixture::new();
+    let _deaf = std::os::unix::net::UnixListener::bind(fixture.folder.path("deaf")).unwrap();
     let mut wrong = Vec::new();
     for row in ROWS {
         let mut expect = |holds: bool, what: &str, output: &Output| {
@@ -455,7 +455,7 @@ fn every_command_goes_well_and_fails_as_text_and_as_json() {
             }
         };
         if !row.well.is_empty() {
-            let output = stage.ask(row.well, 1, &[]);
+            let output = fixture.ask(row.well, 1, &[]);
             expect(output.status.code() == Some(0), "text goes well", &output);
             expect(
                 serde_json::from_slice::<Value>(&output.stdout).is_err()
@@ -465,8 +465,8 @@ fn every_command_goes_well_and_fails_as_text_and_as_json() {
             );
             let again = ["set k v --data-dir A", "add s x --data-dir A"];
             // The row may have deleted these, and runs again with JSON output.
-            again.iter().for_each(|line| drop(stage.ask(line, 1, &[])));
-            let output = stage.ask(row.well, 2, &["-o", "json"]);
+            again.iter().for_each(|line| drop(fixture.ask(line, 1, &[])));
+            let output = fixture.ask(row.well, 2, &["-o", "json"]);
             expect(output.status.code() == Some(0), "json goes well", &output);
             expect(output.stderr.is_empty(), "json tells nothing beside it", &output);
             let Ok(object) = serde_json::from_slice::<Value>(&output.stdout) else {
@@ -477,12 +477,12 @@ fn every_command_goes_well_and_fails_as_text_and_as_json() {
             names.sort_unstable();
             expect(names.is_empty() || names_of(&object) == names, row.names, &output);
         }
-        let output = stage.ask(row.wrong, 1, &[]);
+        let output = fixture.ask(row.wrong, 1, &[]);
         expect(output.status.code() == Some(row.exit), "text fails", &output);
         expect(text(&output.stderr).starts_with("error: "), "it says error:", &output);
         let silent = output.stdout.is_empty() || row.name == "doctor" || row.name == "dev";
         expect(silent, "standard output is for data", &output);
-        let output = stage.ask(row.wrong, 1, &["-o", "json"]);
+        let output = fixture.ask(row.wrong, 1, &["-o", "json"]);
         expect(output.status.code() == Some(row.exit), "json fails", &output);
         let Ok(told) = serde_json::from_slice::<Value>(&output.stderr) else {
             expect(false, "the error is JSON", &output);
@@ -499,18 +499,14 @@ fn every_command_goes_well_and_fails_as_text_and_as_json() {
 
 /// Runs a command until it prints a line, ends it with a signal, and returns the line and the exit
 /// code.
-fn ended_by(
-    mut command: Command,
-    signal: Signal,
-    mut until_it_works: impl FnMut(),
-) -> (String, i32) {
+fn ended_by(mut command: Command, signal: Signal, mut cause_output: impl FnMut()) -> (String, i32) {
     let (reader, writer) = std::io::pipe().unwrap();
     let mut child =
         command.stdout(writer.try_clone().unwrap()).stderr(writer).stdin(Stdio::null()).start();
     drop(command);
     let lines = Pipe::new(reader.into(), "the output").in_background();
     let first = until("a first line", || {
-        until_it_works();
+        cause_output();
         lines.try_line()
     });
     child.signal(signal);
@@ -518,9 +514,9 @@ fn ended_by(
 }
 
 #[test]
-fn those_that_go_on_say_what_they_do_until_a_signal_ends_them() {
-    let stage = Stage::new();
-    let a = &stage.nodes[0];
+fn long_running_commands_print_lines_until_a_signal_ends_them() {
+    let fixture = Fixture::new();
+    let a = &fixture.nodes[0];
     for form in [&[][..], &["-o", "json"]] {
         let mut watch = a.command(&["watch", "n"]);
         watch.args(form);
@@ -533,7 +529,7 @@ fn those_that_go_on_say_what_they_do_until_a_signal_ends_them() {
         }
         for (signal, wanted) in [(Signal::TERM, 0), (Signal::INT, 130)] {
             let mut run = command();
-            run.args(["run", "--bind", "127.0.0.1:0", "--data-dir"]).arg(stage.folder.path("r"));
+            run.args(["run", "--bind", "127.0.0.1:0", "--data-dir"]).arg(fixture.folder.path("r"));
             run.args(form);
             let (line, code) = ended_by(run, signal, || ());
             assert_eq!(code, wanted, "{line}");

@@ -30,7 +30,7 @@ fn flags_and_the_file_are_remembered_and_later_changes_of_the_file_apply() {
     let shown = || home.tell(&format!("config show -c {KEPT}")).0;
     assert!(shown().contains("always_on: true") && shown().contains("zone: z"), "{}", shown());
 
-    // The name of the host was nobody's wish, and the zone was.
+    // The file overrides the name, which was only the default, but not the zone, which was a flag.
     home.folder.write("mesh.yaml", "node: {identity: key, name: ada, zone: other}\n");
     assert_eq!(restart(&home, "--always-on=false"), "");
     let status = home.json("status");

@@ -59,7 +59,7 @@ fn what_one_writes_all_read_and_concurrent_increments_add_up() {
 }
 
 #[test]
-fn who_was_killed_comes_back_with_its_own_counts_and_gets_all_it_missed() {
+fn a_killed_node_comes_back_with_its_own_counts_and_gets_all_it_missed() {
     let folder = Folder::new();
     let [a, b, c] = three(&folder);
     for _ in 0..3 {

@@ -17,8 +17,8 @@ const NOTES: usize = 200;
 const INCREMENTS: usize = 50;
 const SLEEP: Duration = Duration::from_secs(120);
 
-/// What was promised and did not happen. The script goes on and fails at its end.
-static BROKEN: Mutex<Vec<String>> = Mutex::new(Vec::new());
+/// The time limits that were missed. The test goes on, and fails at its end.
+static MISSED_LIMITS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Waits until `done`, and notes how long it took.
 fn within(limit: Duration, what: &str, mut done: impl FnMut() -> bool) {
@@ -38,7 +38,7 @@ fn note(begin: Instant, limit: Duration, what: &str) {
     let line = format!("{:>6} ms  {what}{late}", took.as_millis());
     say(&line);
     if !late.is_empty() && std::env::var_os("TIMED").is_some() {
-        BROKEN.lock().unwrap().push(line);
+        MISSED_LIMITS.lock().unwrap().push(line);
     }
 }
 
@@ -163,6 +163,6 @@ fn three_machines_lose_nothing() {
                 && value(node, "visits") == INCREMENTS.to_string()
         })
     });
-    let broken = BROKEN.lock().unwrap();
+    let broken = MISSED_LIMITS.lock().unwrap();
     assert!(broken.is_empty(), "too late:\n{}", broken.join("\n"));
 }

@@ -13,7 +13,7 @@ use site::{BIND, DONE, Files, NO_LEADER, Site};
 
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// The files that a start reads.
-const READ: [&str; 11] = [
+const FILES_OF_A_START: [&str; 11] = [
     "state.redb",
     "leaders.redb",
     "leaders-region.redb",
@@ -31,7 +31,8 @@ fn places_of(bytes: &[u8], word: &[u8]) -> Vec<usize> {
     (0..bytes.len()).filter(|at| bytes[*at..].starts_with(word)).collect()
 }
 
-/// Cuts or flips. Most of a database is empty, so flips aim at the rest, and at what matters most.
+/// Truncates the bytes or flips a bit, and says which. Most of a database is empty, so flips aim at
+/// the rest, and at the records that the test reads.
 fn damage(bytes: &mut Vec<u8>, turn: usize, rng: &mut Rng) -> String {
     let mut below = |count: usize| (rng.next_u64() % count as u64) as usize;
     let aimed = [places_of(bytes, b"task"), places_of(bytes, b"of ada")].concat();
@@ -56,7 +57,7 @@ fn damage(bytes: &mut Vec<u8>, turn: usize, rng: &mut Rng) -> String {
 /// A start may create its lock, and nothing else, before it refuses a folder.
 fn assert_untouched(site: &Site, files: &Files, case: &str) {
     let now = site.files();
-    for name in READ {
+    for name in FILES_OF_A_START {
         assert!(now.get(name) == files.get(name), "{case}: {name} was changed");
     }
 }
@@ -67,7 +68,7 @@ fn no_damage_gives_a_wrong_answer(killed: bool) {
     let mut rng = Rng::new(2 * seed + u64::from(killed));
     let site = Site::new(killed);
     let whole = site.files();
-    assert!(READ.iter().all(|name| whole.contains_key(*name)), "{:?}", whole.keys());
+    assert!(FILES_OF_A_START.iter().all(|name| whole.contains_key(*name)), "{:?}", whole.keys());
     let names = Vec::from_iter(whole.keys().filter(|name| !whole[*name].is_empty()));
     for round in 0..100 {
         let name = names[round % names.len()];
@@ -247,7 +248,7 @@ fn make_older(site: &Site) -> Files {
 fn a_newer_file_is_called_newer_and_no_file_of_its_folder_is_changed() {
     let site = Site::new(false);
     let older = make_older(&site);
-    for file in READ {
+    for file in FILES_OF_A_START {
         site.put(&older);
         let path = site.path(file);
         match file {
