@@ -7,7 +7,7 @@ use bytes::Bytes;
 use knhk_mesh_core::messages::{Close, Lane};
 use knhk_mesh_net::transport::{DialError, Down, Event, Refusal, Settings, Target};
 
-use super::pair::{Kind, Node, PATIENCE, kinds, link, linked, settings};
+use super::pair::{EVENT_TIMEOUT, Kind, Node, kinds, link, linked, settings};
 
 #[tokio::test]
 async fn every_lane_carries_messages_both_ways() {
@@ -95,7 +95,7 @@ struct Dialler {
 impl Dialler {
     fn new(kind: &Kind, number: u8) -> Self {
         // On a busy machine many handshakes at once take seconds.
-        let settings = Settings { handshake_timeout: PATIENCE, ..settings(number) };
+        let settings = Settings { handshake_timeout: EVENT_TIMEOUT, ..settings(number) };
         Dialler { node: Node::with(kind, settings, 8), answered: false, up: HashMap::new() }
     }
 
@@ -129,11 +129,11 @@ async fn dial_each_other(kind: Kind, number: u8) {
     loop {
         // Both dials are over, so only the end of a surplus link can follow.
         let settled = a.is_settled() && b.is_settled();
-        let patience = if settled { Duration::from_millis(300) } else { PATIENCE };
+        let limit = if settled { Duration::from_millis(300) } else { EVENT_TIMEOUT };
         tokio::select! {
             event = a.node.events.recv() => a.follow(event.unwrap()),
             event = b.node.events.recv() => b.follow(event.unwrap()),
-            () = tokio::time::sleep(patience) => break,
+            () = tokio::time::sleep(limit) => break,
         }
     }
     assert_eq!((a.up.len(), b.up.len()), (1, 1));

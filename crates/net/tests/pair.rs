@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 pub(crate) const MESH: MeshId = MeshId([9; 32]);
 /// The longest wait for an event. It only ends a test that would hang.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
+pub(crate) const EVENT_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Clone)]
 pub(crate) enum Kind {
@@ -65,7 +65,7 @@ impl Node {
     }
 
     pub(crate) async fn event(&mut self) -> Event {
-        timeout(PATIENCE, self.events.recv()).await.expect("an event").expect("a transport")
+        timeout(EVENT_TIMEOUT, self.events.recv()).await.expect("an event").expect("a transport")
     }
 
     pub(crate) async fn up(&mut self) -> Link {
