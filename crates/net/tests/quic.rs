@@ -64,7 +64,8 @@ async fn nothing_on_the_wire_is_in_clear() {
 
 #[tokio::test]
 async fn a_connection_dies_when_its_peer_falls_silent() {
-    let idle_timeout = Duration::from_millis(300);
+    // It also limits the handshake, which a busy machine delays.
+    let idle_timeout = Duration::from_secs(2);
     let short = |number| Settings { idle_timeout, keep_alive: None, ..settings(number) };
     let mut a = Node::with(&Kind::Quic, short(1), 64);
     let mut b = Node::with(&Kind::Quic, short(2), 64);

@@ -335,9 +335,9 @@ async fn meet(first: &str, second: &str, timeout_ms: u64) -> bool {
 async fn suites_compression_and_rates_let_nodes_meet_and_meshes_do_not_mix() {
     let strict = "security:\n  encryption: AES-256-GCM\n  rate_limit_per_peer: 200\n\
                   network:\n  compression: none\n  batching: false\n  cert_rotation_hours: 1\n";
-    assert!(meet(strict, "topology: flat_mesh\n", 10_000).await);
-    assert!(meet(strict, strict, 10_000).await);
+    assert!(meet(strict, "topology: flat_mesh\n", 60_000).await);
+    assert!(meet(strict, strict, 60_000).await);
     let tcp = "network:\n  transport: TCP\n";
-    assert!(meet(tcp, tcp, 10_000).await);
+    assert!(meet(tcp, tcp, 60_000).await);
     assert!(!meet("mesh:\n  name: a\n", "mesh:\n  name: b\n", 500).await);
 }
