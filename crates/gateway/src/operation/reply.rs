@@ -1,4 +1,5 @@
 //! What an operation answers: one JSON value, or a stream of them.
+#![allow(unreachable_pub, reason = "`Operation` names these, which Rust 1.90 overlooks")]
 
 use std::pin::Pin;
 use std::time::Duration;
