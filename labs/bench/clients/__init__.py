@@ -1,1 +1,1 @@
-"""Benchmarks of what a Python agent gets from real nodes. docs/PERFORMANCE.md describes them."""
+"""Benchmarks of what a Python agent gets from real nodes (docs/internals/performance.md)."""
