@@ -7,7 +7,7 @@ use hyper::body::Bytes;
 use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
 use serde::Serialize;
 
-use crate::operation::{Arguments, Caller, Operation, Route};
+use crate::operation::{Arguments, Caller, Operation};
 
 /// What is escaped in a path or a query.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
@@ -36,15 +36,31 @@ impl Request {
         Request::new(method, &format!("{path}/{}", utf8_percent_encode(name, ESCAPED)))
     }
 
-    pub(super) fn of<O: Operation>(operation: O, caller: &Caller) -> Self {
-        Request::encoded(O::ROUTE, operation.encode(), caller)
+    /// The request for `operation`, which [`Client::call_request`](super::Client::call_request)
+    /// sends. Code that retries or queues requests need not be generic over their operations then.
+    #[must_use]
+    pub fn for_operation<O: Operation>(operation: O) -> Self {
+        Request::from_arguments(O::ROUTE.method, O::ROUTE.start(), operation.encode())
     }
 
-    fn encoded(route: Route, mut arguments: Arguments, caller: &Caller) -> Self {
+    fn from_arguments(method: Method, path: &str, mut arguments: Arguments) -> Self {
+        let target = format!("{path}{}", percent_encode(&arguments.name, ESCAPED));
+        let body = std::mem::take(&mut arguments.body);
+        Request::new(method, &target).body(body).with_query(&arguments)
+    }
+
+    pub(super) fn of<O: Operation>(operation: O, caller: &Caller) -> Self {
+        Request::for_operation(operation).with_caller(caller)
+    }
+
+    pub(super) fn with_caller(self, caller: &Caller) -> Self {
+        let mut arguments = Arguments::default();
         caller.put(&mut arguments);
-        let target = format!("{}{}", route.start(), percent_encode(&arguments.name, ESCAPED));
-        let request = Request::new(route.method, &target).body(arguments.body);
-        arguments.query.iter().fold(request, |request, (name, value)| request.with(name, value))
+        self.with_query(&arguments)
+    }
+
+    fn with_query(self, arguments: &Arguments) -> Self {
+        arguments.query.iter().fold(self, |request, (name, value)| request.with(name, value))
     }
 
     /// Adds a parameter to the query.

@@ -77,11 +77,8 @@ impl Client {
         self
     }
 
-    fn request<O: Operation>(&mut self, operation: O) -> Request {
-        self.add_headers(Request::of(operation, &self.caller))
-    }
-
-    fn add_headers(&mut self, request: Request) -> Request {
+    fn prepare(&mut self, request: Request) -> Request {
+        let request = request.with_caller(&self.caller);
         self.next_headers.extend(self.trace.map(|parent| ("traceparent", parent.to_string())));
         self.next_headers.drain(..).fold(request, |it, (name, value)| it.header(name, &value))
     }
@@ -109,7 +106,17 @@ impl Client {
     where
         O: Operation<Answer: Serialize>,
     {
-        let request = self.request(operation);
+        self.call_request(Request::for_operation(operation)).await.map(Json::cast)
+    }
+
+    /// Like [`Client::call_json`], for a request of [`Request::for_operation`]. [`Json::cast`] gives
+    /// the answer its type.
+    ///
+    /// # Errors
+    ///
+    /// The errors are those of [`Client::call`].
+    pub async fn call_request(&mut self, request: Request) -> Result<Json<()>, Error> {
+        let request = self.prepare(request);
         let (headers, text) = self.exchange(request).await?;
         Ok(Json { headers, ..Json::new(text) })
     }
@@ -123,7 +130,7 @@ impl Client {
     where
         O: Operation<Answer = Streamed<T>>,
     {
-        let request = self.request(operation);
+        let request = self.prepare(Request::for_operation(operation));
         Ok(EventStream { events: self.events(request).await?, of: PhantomData })
     }
 }
@@ -140,6 +147,12 @@ pub struct Json<T> {
 impl<T> Json<T> {
     pub(super) fn new(text: String) -> Self {
         Json { text, headers: String::new(), of: PhantomData }
+    }
+
+    /// Treats the same JSON as a `U`. Nothing is checked before [`Json::parse`].
+    #[must_use]
+    pub fn cast<U>(self) -> Json<U> {
+        Json { text: self.text, headers: self.headers, of: PhantomData }
     }
 
     fn header(&self, name: &str) -> Option<&str> {

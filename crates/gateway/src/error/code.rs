@@ -172,6 +172,26 @@ impl Code {
         Code::DiskFailed,
     ];
 
+    /// Returns whether the error usually ends by itself, so that the same request may succeed
+    /// later: after an election, a partition, an overload or a restart of the node.
+    ///
+    /// This does not say that a repetition is safe. After [`Code::NoMajority`], [`Code::Timeout`]
+    /// and [`Code::Unreachable`], the request may have taken effect.
+    #[must_use]
+    pub const fn is_transient(self) -> bool {
+        matches!(
+            self,
+            Code::NoMajority
+                | Code::NoLeaders
+                | Code::Partitioned
+                | Code::NotReady
+                | Code::Busy
+                | Code::Timeout
+                | Code::Unreachable
+                | Code::Left
+        )
+    }
+
     /// Returns the code with this name, if this release knows one.
     #[must_use]
     pub fn named(name: &str) -> Option<Code> {

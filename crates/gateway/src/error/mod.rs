@@ -96,6 +96,12 @@ impl Error {
         Code::named(&self.code).unwrap_or(Code::Failed)
     }
 
+    /// Returns whether the same request may succeed later; see [`Code::is_transient`].
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        self.kind().is_transient()
+    }
+
     /// Marks a `busy` after which room comes by itself soon.
     pub(crate) fn passing(self) -> Self {
         self.with(&json!({ "retry_after_ms": RETRY_BUSY_MS }))
