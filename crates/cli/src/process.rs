@@ -1,5 +1,6 @@
 //! This process: its runtime, CPU time, memory and limits, and the name of its host.
 
+use std::pin::Pin;
 use std::time::Duration;
 
 use knhk_mesh::config::is_name;
@@ -7,9 +8,20 @@ use tokio::runtime::Builder;
 
 use crate::failure::{Failure, Local};
 
+/// A future behind a pointer. Generic code that takes one, such as tokio's schedulers, is compiled
+/// once for each output type and not for each future, which saves build time and binary size.
+pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+/// A [`BoxFuture`] that stays on its thread.
+pub(crate) type LocalBoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
+
+/// Erases the type of `future`; see [`BoxFuture`].
+pub(crate) fn boxed<'a, T>(future: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, T> {
+    Box::pin(future)
+}
+
 /// Runs `work` on all cores.
 pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    run(Builder::new_multi_thread(), work, "raise the limit of threads (ulimit -u)")
+    run(Builder::new_multi_thread(), Box::pin(work), "raise the limit of threads (ulimit -u)")
 }
 
 /// Runs the `work` of a single node with one thread for every four cores, unless tokio's variable
@@ -23,17 +35,17 @@ pub(crate) fn block_as_node<T>(
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         builder.worker_threads(cores.div_ceil(4));
     }
-    run(builder, work, "raise the limit of threads (ulimit -u)")
+    run(builder, Box::pin(work), "raise the limit of threads (ulimit -u)")
 }
 
 /// Runs `work` on this thread, which starts faster.
 pub(crate) fn block_here<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    run(Builder::new_current_thread(), work, "raise the limit of open files (ulimit -n)")
+    run(Builder::new_current_thread(), Box::pin(work), "raise the limit of open files (ulimit -n)")
 }
 
 fn run<T>(
     mut builder: Builder,
-    work: impl Future<Output = Result<T, Failure>>,
+    work: LocalBoxFuture<'_, Result<T, Failure>>,
     help: &str,
 ) -> Result<T, Failure> {
     let runtime =

@@ -9,12 +9,12 @@ use knhk_mesh_gateway::claims::{Act, Acted, Verb};
 use knhk_mesh_gateway::operations::{ActOnClaim, ActOnPaths};
 use knhk_mesh_gateway::reservations::Reservation;
 
+use super::lease::{Held, OnExpiry, Renew};
 use super::link::Link;
+use super::retry::Retry;
 use crate::failure::{Code, Failure};
 use crate::flags::millis;
-
-/// The errors that may pass with an election, or when a partition ends.
-pub(crate) const NO_QUORUM: &[Code] = &[Code::Partitioned, Code::NoMajority, Code::NoLeaders];
+use crate::process::boxed;
 
 /// Somebody who wants the claim `name`, or holds it.
 #[derive(Clone)]
@@ -54,6 +54,30 @@ impl Claimant {
             self.link.call(ActOnPaths::new(name, reservation)).await?
         };
         Ok((fence, deadline))
+    }
+
+    /// Like [`Claimant::act`], but retries until `--timeout` is over, also while the node restarts.
+    pub(crate) async fn act_retrying(
+        &self,
+        action: Verb,
+    ) -> Result<(Option<u64>, Deadline), Failure> {
+        let mut retry = Retry::within(self.link.reach.patience());
+        loop {
+            match self.act(action).await {
+                Ok(acted) => return Ok(acted),
+                Err(why) => retry.after(why).await?,
+            }
+        }
+    }
+
+    /// Keeps renewing the claim that was granted under `fence`.
+    pub(crate) fn hold(&self, fence: Option<u64>, deadline: Deadline, on_expiry: OnExpiry) -> Held {
+        let claimant = self.clone();
+        let renew: Renew = Box::new(move || {
+            let claimant = claimant.clone();
+            boxed(async move { claimant.renew(fence).await })
+        });
+        Held::new(deadline, on_expiry, renew)
     }
 
     /// Asks once to extend the claim that was granted under `fence`.

@@ -5,23 +5,24 @@ use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use indicatif::ProgressBar;
 use knhk_mesh::TraceContext;
 use knhk_mesh_gateway::operations::{Ask, GetInbox};
 use knhk_mesh_gateway::{
-    Client, EventStream, Json, Operation, Scope, Streamed, WholeLetter, WholeUnread,
+    Client, EventStream, Json, Operation, Request, Scope, Streamed, WholeLetter, WholeUnread,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::claimant::random_nonce;
+use super::retry::Retry;
 use super::{connect, connect_long, running};
 use crate::failure::{Code, Failure, Local};
 use crate::flags::{InScope, Reach, ScopeFlag, millis};
-
-/// The pause before a node that has stopped is tried again.
-const RECONNECT: Duration = Duration::from_millis(100);
+use crate::output::terminal::escaped;
+use crate::process::BoxFuture;
 
 /// The trace in which this process runs. As with the header, a value that is not valid is ignored.
 static TRACE: LazyLock<Option<TraceContext>> =
@@ -31,6 +32,31 @@ static TRACE: LazyLock<Option<TraceContext>> =
 pub(crate) trait Question: Operation<Answer: Serialize + DeserializeOwned> + Clone {}
 
 impl<O: Operation<Answer: Serialize + DeserializeOwned> + Clone> Question for O {}
+
+/// An operation as a request. With its type erased, the code that sends it is compiled only once.
+struct Encoded {
+    request: Request,
+    /// Whether the node accepts an idempotency key for it.
+    counts_once: bool,
+}
+
+impl Encoded {
+    fn new<O: Operation>(operation: O) -> Self {
+        Encoded { request: Request::for_operation(operation), counts_once: O::counts_once() }
+    }
+}
+
+/// The answer to an [`Encoded`] operation.
+type Reply = Result<Json<()>, Failure>;
+
+/// How [`Link::send`] treats a transient error.
+enum Retries<'a> {
+    None,
+    /// Until `--timeout` is over, unless the node is down.
+    WithinTimeout,
+    /// Without a limit. The bar shows the last error.
+    Forever(&'a ProgressBar),
+}
 
 /// A node, and what all requests to it have in common.
 #[derive(Clone)]
@@ -76,32 +102,90 @@ impl Link {
         Link { agent, ..self }
     }
 
+    /// The same link, whose requests may take `extra` longer.
+    pub(crate) fn with_extra_time(&self, extra: Duration) -> Link {
+        let mut link = self.clone();
+        link.reach.timeout = Some(link.reach.patience() + extra);
+        link
+    }
+
     /// Returns the answer to `operation`.
     pub(crate) async fn call<O: Question>(&self, operation: O) -> Result<O::Answer, Failure> {
-        Ok(self.json(operation).await?.parse()?)
+        parse(self.send(Encoded::new(operation), Retries::None).await)
+    }
+
+    /// Like [`Link::call`], but retries until `--timeout` is over, so that an election goes
+    /// unnoticed. The operation has to be idempotent.
+    pub(crate) async fn call_retrying<O: Question>(
+        &self,
+        operation: O,
+    ) -> Result<O::Answer, Failure> {
+        parse(self.send(Encoded::new(operation), Retries::WithinTimeout).await)
+    }
+
+    /// Like [`Link::call`], but retries until the node and the leaders answer, and shows on `bar`
+    /// why they do not. The operation has to be idempotent.
+    pub(crate) async fn call_until_answered<O: Question>(
+        &self,
+        bar: &ProgressBar,
+        operation: O,
+    ) -> Result<O::Answer, Failure> {
+        parse(self.send(Encoded::new(operation), Retries::Forever(bar)).await)
     }
 
     /// Returns the answer to `operation` as the node wrote it.
     pub(crate) async fn json<O: Question>(&self, operation: O) -> Result<Json<O::Answer>, Failure> {
-        if O::counts_once() && self.long.is_some() {
-            return self.in_time(self.write_once(operation)).await;
-        }
-        self.in_time(async { Ok(self.client().await?.call_json(operation).await?) }).await
+        self.send(Encoded::new(operation), Retries::None).await.map(Json::cast)
     }
 
-    /// Sends a write under one key, until a node answers it.
-    async fn write_once<O: Question>(&self, write: O) -> Result<Json<O::Answer>, Failure> {
+    fn send<'a>(&'a self, operation: Encoded, retries: Retries<'a>) -> BoxFuture<'a, Reply> {
+        Box::pin(async move {
+            let mut retry = match retries {
+                Retries::None => return self.send_once(&operation).await,
+                Retries::WithinTimeout => {
+                    Retry::within(self.reach.patience()).unless_node_is_down()
+                }
+                Retries::Forever(_) => Retry::forever(),
+            };
+            loop {
+                let why = match self.send_once(&operation).await {
+                    Ok(answer) => return Ok(answer),
+                    Err(why) => why,
+                };
+                if let Retries::Forever(bar) = retries
+                    && why.is_transient()
+                {
+                    bar.set_message(escaped(&why.message));
+                }
+                retry.after(why).await?;
+            }
+        })
+    }
+
+    async fn send_once(&self, Encoded { request, counts_once }: &Encoded) -> Reply {
+        self.in_time(async {
+            if *counts_once && self.long.is_some() {
+                return self.write_with_key(request).await;
+            }
+            Ok(self.client().await?.call_request(request.clone()).await?)
+        })
+        .await
+    }
+
+    /// Sends a write under one idempotency key, and repeats it across a restart of the node. Other
+    /// errors are for the caller: a write in a partition, for example, has to fail at once.
+    async fn write_with_key(&self, write: &Request) -> Reply {
         let key = format!("{:016x}{:016x}", random_nonce(), random_nonce());
-        let mut client = self.client().await?;
+        let (mut client, mut retry) = (self.client().await?, Retry::forever());
         loop {
             // A node without long connections ignores the key.
             let knows_keys = client.share().is_some();
-            match client.once(&key).call_json(write.clone()).await {
+            match client.once(&key).call_request(write.clone()).await {
                 Err(why) if knows_keys && why.kind() == Code::Unreachable => {}
                 answer => return Ok(answer?),
             }
             client = loop {
-                sleep(RECONNECT).await;
+                retry.wait().await;
                 match self.client().await {
                     Err(why) if why.is(Code::Unreachable) => {}
                     client => break client?,
@@ -149,13 +233,15 @@ impl Link {
     }
 
     /// Connects, without a time limit for what follows.
-    pub(crate) async fn client(&self) -> Result<Client, Failure> {
-        let client = match &self.long {
-            Some(long) => self.share(&mut *long.lock().await).await?,
-            None => connect(&self.socket).await?,
-        };
-        let client = client.at_node(self.reach.number).in_scope(self.scope).in_trace(*TRACE);
-        Ok(client.as_agent(self.agent.as_deref()))
+    pub(crate) fn client(&self) -> BoxFuture<'_, Result<Client, Failure>> {
+        Box::pin(async move {
+            let client = match &self.long {
+                Some(long) => self.share(&mut *long.lock().await).await?,
+                None => connect(&self.socket).await?,
+            };
+            let client = client.at_node(self.reach.number).in_scope(self.scope).in_trace(*TRACE);
+            Ok(client.as_agent(self.agent.as_deref()))
+        })
     }
 
     /// Returns a client on the `kept` connection, which is replaced if it has ended.
@@ -175,6 +261,10 @@ impl Link {
         let patience = self.reach.patience();
         timeout(patience, asking).await.unwrap_or_else(|_| Err(too_late(patience)))
     }
+}
+
+fn parse<T: DeserializeOwned>(reply: Reply) -> Result<T, Failure> {
+    Ok(reply?.cast::<T>().parse()?)
 }
 
 fn too_late(timeout: Duration) -> Failure {

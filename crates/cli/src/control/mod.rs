@@ -4,12 +4,14 @@
 pub(crate) mod claimant;
 pub(crate) mod former_member;
 pub(crate) mod known;
+pub(crate) mod lease;
 pub(crate) mod letters;
 pub(crate) mod link;
 pub(crate) mod payloads;
 pub(crate) mod place;
 pub(crate) mod project;
 pub(crate) mod replace;
+pub(crate) mod retry;
 pub(crate) mod running;
 pub(crate) mod service_mark;
 pub(crate) mod sessions;

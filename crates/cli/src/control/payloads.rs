@@ -8,11 +8,11 @@ use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::files::File;
 use knhk_mesh_gateway::operations::{GetStatus, PutFile, PutPayload};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::link::{Link, Question};
+use super::retry::Retry;
 use super::transfer;
-use super::worker::RETRY;
 use crate::failure::{Code, Failure};
 use crate::flags::millis;
 
@@ -82,11 +82,11 @@ pub(crate) async fn short_text(link: &Link, name: &str) -> Option<String> {
 }
 
 async fn find(link: &Link, name: &str) -> Result<File, Failure> {
-    let end = Instant::now() + LATE;
+    let (end, mut retry) = (Instant::now() + LATE, Retry::forever());
     loop {
         match transfer::find(link, name).await? {
             Some(file) => return Ok(file),
-            None if Instant::now() < end => sleep(RETRY).await,
+            None if Instant::now() < end => retry.wait().await,
             None => return Err(transfer::unknown(name)),
         }
     }

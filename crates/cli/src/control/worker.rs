@@ -4,51 +4,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use knhk_mesh::lease::Renewal;
+use knhk_mesh::clock::WallClock;
+use knhk_mesh::lease::{Deadline, Renewal};
 use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::operations::{ActOnTask, AddTasks, GiveBackTask, ListTasks, TakeTask};
 use knhk_mesh_gateway::queues::{Added, NewTask, NewTasks};
 use knhk_mesh_gateway::tasks::{Taken, Taking, TaskAct, TaskVerb};
-use tokio::time::{Instant, sleep};
 
-use super::claimant::{NO_QUORUM, random_nonce};
-use super::link::{Link, Question};
-use crate::failure::{Code, Failure, Local};
+use super::claimant::random_nonce;
+use super::lease::{Held, OnExpiry, Renew};
+use super::link::Link;
+use crate::failure::{Code, Failure};
 use crate::flags::millis;
+use crate::process::boxed;
 
-/// The pause before a request is repeated.
-pub(crate) const RETRY: Duration = Duration::from_millis(200);
 /// So many tasks and bytes are added together or not at all.
 const TASKS_AT_ONCE: usize = 256;
 const BYTES_AT_ONCE: usize = 40_000;
 
 /// Tells the leader which attempts belong to this process.
 static WORKER_ID: LazyLock<u64> = LazyLock::new(|| (random_nonce() >> 11).max(1));
-
-/// Whether an error may end with an election or a restart of the node.
-pub(crate) fn may_pass(why: &Failure) -> bool {
-    why.is_any(NO_QUORUM) || why.is_any(&[Code::Unreachable, Code::Busy]) || why.is(Local::Timeout)
-}
-
-/// Sends a request that can be repeated, also through an election, for as long as `--timeout` says.
-pub(crate) async fn insist<O: Question>(link: &Link, request: O) -> Result<O::Answer, Failure> {
-    let end = Instant::now() + link.reach.patience();
-    loop {
-        match link.call(request.clone()).await {
-            Err(why) if why.is_any(NO_QUORUM) && Instant::now() < end => {}
-            result => return result,
-        }
-        sleep(RETRY).await;
-    }
-}
-
-/// A link whose requests may take `wait` longer.
-pub(crate) fn patient(link: &Link, wait: Duration) -> Link {
-    let mut link = link.clone();
-    link.reach.timeout = Some(link.reach.patience() + wait);
-    link
-}
 
 /// Adds tasks in their order, and calls `told` for each part that the leaders have.
 pub(crate) async fn add(
@@ -63,9 +39,9 @@ pub(crate) async fn add(
         task
     };
     // The node waits for the second copies of long bodies.
-    let link = patient(link, Duration::from_secs(30));
+    let link = link.with_extra_time(Duration::from_secs(30));
     for part in parts(tasks.into_iter().map(with_id)) {
-        told(insist(&link, AddTasks::new(queue, part)).await?)?;
+        told(link.call_retrying(AddTasks::new(queue, part)).await?)?;
     }
     Ok(())
 }
@@ -86,7 +62,7 @@ pub(crate) async fn check(
     for part in parts(with_ids.into_iter()) {
         let mut part = NewTasks::from(part);
         part.check = true;
-        match insist(link, AddTasks::new(queue, part)).await {
+        match link.call_retrying(AddTasks::new(queue, part)).await {
             Ok(all) => differing.extend(all.into_iter().filter(|it| it.differs).map(|it| it.id)),
             Err(why) if is_unknown_field(&why, "check") => {
                 differing.extend(compare_with_list(link, queue, tasks).await?);
@@ -109,7 +85,8 @@ async fn compare_with_list(
     let by_id: BTreeMap<_, _> = tasks.iter().filter_map(|it| Some((it.id.as_ref()?, it))).collect();
     let (mut differing, mut after) = (Vec::new(), 0);
     loop {
-        let page = insist(link, ListTasks::new().queue(queue.to_owned()).after(after)).await?;
+        let page =
+            link.call_retrying(ListTasks::new().queue(queue.to_owned()).after(after)).await?;
         let Some(last) = page.last() else { return Ok(differing) };
         after = last.number;
         for known in page {
@@ -163,7 +140,7 @@ impl Worker {
         let mut taking = Taking::default();
         (taking.nonce, taking.ttl_ms) = (self.nonce, Some(millis(self.ttl)));
         (taking.wait_ms, taking.until_empty) = (millis(wait), until_empty);
-        let link = patient(&self.link, wait);
+        let link = self.link.with_extra_time(wait);
         let mut with_id = taking;
         with_id.worker = *WORKER_ID;
         match link.call(TakeTask::new(&self.queue, with_id)).await {
@@ -176,15 +153,27 @@ impl Worker {
 
     /// Frees what this worker has taken. If that fails, the attempt expires.
     pub(crate) async fn give_back(&self) {
-        let _ = insist(&self.link, GiveBackTask::new(&self.queue).nonce(self.nonce)).await;
+        let _ = self.link.call_retrying(GiveBackTask::new(&self.queue).nonce(self.nonce)).await;
     }
 
     pub(crate) fn request(&self, id: &str, act: TaskAct) -> ActOnTask {
         ActOnTask::new(format!("{}/{id}", self.queue), act)
     }
 
+    /// Keeps renewing an attempt until the leader refuses that. While no leader answers, the work
+    /// can go on: the fence makes sure that a late result counts only if nobody has taken over.
+    pub(crate) fn hold(&self, id: &str, fence: u64) -> Held {
+        let (worker, id) = (self.clone(), id.to_owned());
+        let renew: Renew = Box::new(move || {
+            let (worker, id) = (worker.clone(), id.clone());
+            boxed(async move { worker.renew(&id, fence).await })
+        });
+        let deadline = Deadline::after(self.ttl, WallClock::system());
+        Held::new(deadline, OnExpiry::KeepTrying { ttl: self.ttl }, renew)
+    }
+
     /// Asks once to extend an attempt.
-    pub(crate) async fn renew(&self, id: &str, fence: u64) -> Renewal {
+    async fn renew(&self, id: &str, fence: u64) -> Renewal {
         let mut act = TaskAct::new(TaskVerb::Renew, fence);
         act.ttl_ms = Some(millis(self.ttl));
         match self.link.call(self.request(id, act)).await {

@@ -49,6 +49,19 @@ impl Failure {
         codes.iter().any(|code| self.is(*code))
     }
 
+    /// Whether the same request may succeed later, as after an election or a restart of the node.
+    pub(crate) fn is_transient(&self) -> bool {
+        match self.cause {
+            Cause::Shared(code) => code.is_transient(),
+            Cause::Local(code) => code == Local::Timeout,
+        }
+    }
+
+    /// Whether the node does not run, or is stopping.
+    pub(crate) fn is_node_down(&self) -> bool {
+        self.is_any(&[Code::Unreachable, Code::Left])
+    }
+
     /// Replaces the exit code that follows from the code of the error.
     pub(crate) fn ending_with(self, exit_code: u8) -> Self {
         Failure { exit_code, ..self }

@@ -5,28 +5,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use knhk_mesh::clock::WallClock;
-use knhk_mesh::lease::{self, Deadline, Loss, Renewal};
+use knhk_mesh::lease::Renewal;
 use knhk_mesh_gateway::claims::Verb;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
 
 use super::answer::Answer;
-use super::node::RETRY;
-use super::session::Session;
 use super::tool::{Call, Tool};
-use crate::control::claimant::{Claimant, NO_QUORUM, random_nonce};
+use crate::control::claimant::{Claimant, random_nonce};
+use crate::control::lease::{Held, OnExpiry, Renew};
 use crate::failure::{Code, Failure};
+use crate::process::boxed;
 
 /// How long others wait for the claims of a session that was killed.
 pub(super) const TTL: Duration = Duration::from_secs(30);
 /// The most claims of a session.
 const MAX_CLAIMS: usize = 64;
-/// The pause between attempts to renew a claim whose time is over.
-pub(super) const LATE_RETRY: Duration = Duration::from_secs(1);
 
 pub(super) fn tools() -> Vec<Tool> {
     let takes = "Takes a name for you alone, until you release it or exit. Use it for shared work \
@@ -60,19 +55,16 @@ pub(super) struct Claims {
     /// The nonce of the next claim. It changes with each release, so that a request to release that
     /// arrives late cannot free a later claim of the same name.
     nonce: AtomicU64,
-    by_name: Mutex<BTreeMap<String, Held>>,
+    by_name: Mutex<BTreeMap<String, Entry>>,
 }
 
 /// A claim that the agent has taken, and that is not known to be released.
-struct Held {
+struct Entry {
     claimant: Claimant,
     fence: Option<u64>,
-    deadline: Deadline,
+    lease: Held,
     /// `Done` or `Release`, if the agent has asked for that and no leader has confirmed it yet.
     ending: Option<Verb>,
-    is_lost: bool,
-    /// The task that renews the claim, until this is dropped.
-    _keeper: JoinSet<()>,
 }
 
 async fn claim(Call { session, id }: Call, Claim { name }: Claim) -> Answer {
@@ -82,7 +74,7 @@ async fn claim(Call { session, id }: Call, Claim { name }: Claim) -> Answer {
         return Err(Failure::new(Code::QuotaExceeded, &message, "release one first"));
     }
     // With the same nonce, the leaders grant a claim again to the one who has it.
-    let is_kept = |held: &&Held| held.ending.is_none();
+    let is_kept = |held: &&Entry| held.ending.is_none();
     let nonce = claims.lock().get(&name).filter(is_kept).map(|held| held.claimant.nonce);
     let is_new = nonce.is_none();
     let nonce = nonce.unwrap_or_else(|| claims.nonce.load(Ordering::Relaxed));
@@ -91,7 +83,7 @@ async fn claim(Call { session, id }: Call, Claim { name }: Claim) -> Answer {
         let unwanted = claimant.clone();
         session.undo.note(id, |session| async move { session.claims.forgo(unwanted).await });
     }
-    let (fence, deadline) = match insist(&claimant, Verb::Take).await {
+    let (fence, deadline) = match claimant.act_retrying(Verb::Take).await {
         Err(why) if why.is_any(&[Code::Taken, Code::Done]) => {
             claims.lock().remove(&name);
             let it = why.to_json();
@@ -99,9 +91,14 @@ async fn claim(Call { session, id }: Call, Claim { name }: Claim) -> Answer {
         }
         taken => taken?,
     };
-    let mut keeper = JoinSet::new();
-    keeper.spawn(keep(Arc::clone(&session), name.clone(), deadline.clone()));
-    let held = Held { claimant, fence, deadline, ending: None, is_lost: false, _keeper: keeper };
+    let (renewer, renewed) = (Arc::clone(&session), name.clone());
+    let renew: Renew = Box::new(move || {
+        let (session, name) = (Arc::clone(&renewer), renewed.clone());
+        boxed(async move { session.claims.renew(&name).await })
+    });
+    // A late renewal can save the claim, until the agent has been told of the loss.
+    let lease = Held::new(deadline, OnExpiry::KeepTrying { ttl: TTL }, renew);
+    let held = Entry { claimant, fence, lease, ending: None };
     let mut answer = json!({ "claimed": true, "fence": fence });
     if claims.lock().insert(name, held).is_some_and(|before| before.fence != fence) {
         answer["help"] = "You had lost this claim, so others may have had it.".into();
@@ -124,76 +121,44 @@ async fn release(Call { session, .. }: Call, Release { name, done }: Release) ->
     Ok(json!({ "released": true, "done": done }))
 }
 
-/// Sends a request, and repeats it during an election or a restart of the node.
-pub(super) async fn insist(
-    claimant: &Claimant,
-    verb: Verb,
-) -> Result<(Option<u64>, Deadline), Failure> {
-    let end = Instant::now() + claimant.link.reach.patience();
-    let may_pass = |why: &Failure| why.is_any(NO_QUORUM) || why.is(Code::Unreachable);
-    loop {
-        match claimant.act(verb).await {
-            Err(why) if may_pass(&why) && Instant::now() < end => sleep(RETRY).await,
-            result => return result,
-        }
-    }
-}
-
-/// Keeps the claim `name` until it is lost.
-async fn keep(session: Arc<Session>, name: String, mut deadline: Deadline) {
-    let renew = |next| session.claims.renew(&name, next);
-    while lease::keep(&mut deadline, Duration::ZERO, renew).await == Loss::Expired {
-        // If the only leader slept as well, it still counts the claim as held. So a late renewal
-        // can save it, until the agent has been told of the loss.
-        let next = Deadline::after(TTL, WallClock::system());
-        match renew(next.clone()).await {
-            Renewal::Granted => deadline = next,
-            Renewal::Failed => sleep(LATE_RETRY).await,
-            Renewal::Refused => return,
-        }
-    }
-}
-
 impl Claims {
     pub(super) fn new() -> Self {
         Claims { nonce: random_nonce().into(), by_name: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Held>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
         self.by_name.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn names(&self, wanted: impl Fn(&Held) -> bool) -> Vec<String> {
+    fn names(&self, wanted: impl Fn(&Entry) -> bool) -> Vec<String> {
         self.lock().iter().filter(|(_, held)| wanted(held)).map(|(name, _)| name.clone()).collect()
     }
 
     /// The claims on which the agent may work.
     pub(super) fn held(&self) -> Vec<String> {
-        self.names(|held| !held.is_lost && held.ending.is_none() && !held.deadline.left().is_zero())
+        self.names(|held| {
+            !held.lease.is_lost() && !held.lease.is_expired() && held.ending.is_none()
+        })
     }
 
     /// The claims that others may have by now. From now on, they are not renewed.
     pub(super) fn report_lost(&self) -> Vec<String> {
-        self.lock().values_mut().for_each(|held| held.is_lost |= held.deadline.left().is_zero());
-        self.names(|held| held.is_lost)
+        for held in self.lock().values_mut().filter(|held| held.lease.is_expired()) {
+            held.lease.abandon();
+        }
+        self.names(|held| held.lease.is_lost())
     }
 
-    /// Asks once to extend a claim until `next`, or repeats its release if that has failed.
-    async fn renew(&self, name: &str, next: Deadline) -> Renewal {
-        let of = |held: &Held| (held.claimant.clone(), held.fence, held.ending);
-        let held = self.lock().get(name).filter(|held| !held.is_lost).map(of);
+    /// Asks once to extend a claim, or repeats its release if that has failed.
+    async fn renew(&self, name: &str) -> Renewal {
+        let of = |held: &Entry| (held.claimant.clone(), held.fence, held.ending);
+        let held = self.lock().get(name).map(of);
         let Some((claimant, fence, ending)) = held else { return Renewal::Refused };
         if let Some(verb) = ending {
-            // When the claim has ended, `Refused` stops its keeper.
+            // When the claim has ended, `Refused` stops the renewals.
             return self.end(&claimant, verb).await.map_or(Renewal::Failed, |()| Renewal::Refused);
         }
-        let renewal = claimant.renew(fence).await;
-        match (self.lock().get_mut(name), renewal) {
-            (Some(held), Renewal::Granted) => held.deadline = next,
-            (Some(held), Renewal::Refused) => held.is_lost = true,
-            _ => {}
-        }
-        renewal
+        claimant.renew(fence).await
     }
 
     /// Frees a claim of which the agent may not know that it has it.
@@ -202,12 +167,12 @@ impl Claims {
         self.lock()
             .retain(|name, it| *name != claimant.name || it.claimant.nonce != claimant.nonce);
         // If this fails, the claim expires after its time.
-        let _ = insist(&claimant, Verb::Release).await;
+        let _ = claimant.act_retrying(Verb::Release).await;
     }
 
     /// Ends a claim, and forgets it unless the request has to be repeated.
     async fn end(&self, claimant: &Claimant, verb: Verb) -> Result<(), Failure> {
-        let ended = insist(claimant, verb).await.map(drop);
+        let ended = claimant.act_retrying(verb).await.map(drop);
         if ended.as_ref().err().is_none_or(|why| why.is(Code::Lost)) {
             // The agent may have taken the claim again meanwhile.
             let Claimant { name, nonce, .. } = claimant;
@@ -218,9 +183,9 @@ impl Claims {
 
     pub(super) async fn release_all(&self) {
         let all = std::mem::take(&mut *self.lock());
-        for Held { claimant, ending, .. } in all.into_values() {
+        for Entry { claimant, ending, .. } in all.into_values() {
             // If this fails, the claim expires after its time.
-            let _ = insist(&claimant, ending.unwrap_or(Verb::Release)).await;
+            let _ = claimant.act_retrying(ending.unwrap_or(Verb::Release)).await;
         }
     }
 }

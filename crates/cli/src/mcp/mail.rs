@@ -11,13 +11,13 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 use tokio::sync::{Mutex, Notify};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use super::answer::{Answer, MAX_ITEMS, Page, WARNING};
-use super::node::RETRY;
 use super::session::Session;
 use super::tool::{Call, MAX_WAIT_SECONDS, Tool, end_of_wait, seconds};
 use crate::control::letters::Letters;
+use crate::control::retry::Retry;
 use crate::failure::{Code, Failure};
 use crate::output::words::{address, age, seconds_until};
 
@@ -228,10 +228,11 @@ async fn inbox(Call { session, id }: Call, Wait { wait_seconds }: Wait) -> Answe
             return Ok(page.into_answer("messages"));
         }
         let arrived = async {
+            let mut retry = Retry::forever();
             loop {
                 match Letters::first(&session.link).await {
                     Ok(letters) => return letters,
-                    Err(_) => sleep(RETRY).await,
+                    Err(_) => retry.wait().await,
                 }
             }
         };

@@ -14,8 +14,8 @@ use crate::failure::{Code, Failure};
 use crate::flags::Reach;
 use crate::node::kept;
 
-/// The pause before something is tried again.
-pub(super) const RETRY: Duration = Duration::from_millis(100);
+/// How often a socket or a lock file is checked while another process starts or ends.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a node gets that somebody else may be starting.
 const STARTING: Duration = Duration::from_secs(3);
 
@@ -57,7 +57,7 @@ async fn until_it_listens(socket: &Path) -> Result<(), Failure> {
     let began = Instant::now();
     loop {
         match control::connect(socket).await {
-            Err(_) if began.elapsed() < STARTING => sleep(RETRY).await,
+            Err(_) if began.elapsed() < STARTING => sleep(POLL_INTERVAL).await,
             result => return result.map(drop),
         }
     }

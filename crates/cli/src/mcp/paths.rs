@@ -1,24 +1,20 @@
 //! The tool `reserve`. A session has one set of paths, which it renews, and frees when it ends.
 
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::Mutex;
 
-use knhk_mesh::clock::WallClock;
-use knhk_mesh::lease::{self, Deadline, Loss, Renewal};
 use knhk_mesh_gateway::claims::Verb;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 use tokio::sync::OnceCell;
-use tokio::task::JoinSet;
-use tokio::time::sleep;
 
 use super::answer::{Answer, WARNING};
-use super::claims::{LATE_RETRY, TTL, insist};
+use super::claims::TTL;
 use super::session::Session;
 use super::tool::{Call, Tool};
 use super::undo::lock;
 use crate::control::claimant::{Claimant, random_nonce};
+use crate::control::lease::{Held, OnExpiry};
 use crate::control::project::Project;
 use crate::failure::{Code, Failure};
 
@@ -38,19 +34,16 @@ struct Reserve {
 
 #[derive(Default)]
 pub(super) struct Paths {
-    held: Mutex<Option<Held>>,
+    held: Mutex<Option<Reservation>>,
     /// The project and the nonce. With one nonce, the agent's own paths do not conflict.
     owner: OnceCell<(Project, u64)>,
     /// The lock is held while the set changes.
     changing: tokio::sync::Mutex<()>,
 }
 
-struct Held {
+struct Reservation {
     claimant: Claimant,
-    deadline: Deadline,
-    is_lost: bool,
-    /// The task that renews the paths, until this is dropped.
-    _keeper: JoinSet<()>,
+    lease: Held,
 }
 
 async fn reserve(Call { session, id }: Call, Reserve { paths }: Reserve) -> Answer {
@@ -77,17 +70,16 @@ fn plain(path: &str) -> String {
     Vec::from_iter(parts.filter(|part| *part != ".")).join("/").to_lowercase()
 }
 
-async fn replace(session: &Arc<Session>, paths: Vec<String>) -> Result<(), Failure> {
+async fn replace(session: &Session, paths: Vec<String>) -> Result<(), Failure> {
     let _alone = session.paths.changing.lock().await;
     let (project, nonce) = session.paths.owner().await?;
     let claimant = Claimant::new(session.link.clone(), project.name.clone(), *nonce, TTL);
     let claimant = Claimant { paths: paths.clone(), ..claimant };
     let mut held = None;
     if !paths.is_empty() {
-        let (fence, deadline) = insist(&claimant, Verb::Take).await?;
-        let mut keeper = JoinSet::new();
-        keeper.spawn(keep(Arc::clone(session), claimant.clone(), fence, deadline.clone()));
-        held = Some(Held { claimant, deadline, is_lost: false, _keeper: keeper });
+        let (fence, deadline) = claimant.act_retrying(Verb::Take).await?;
+        let lease = claimant.hold(fence, deadline, OnExpiry::KeepTrying { ttl: TTL });
+        held = Some(Reservation { claimant, lease });
     }
     let before = std::mem::replace(&mut *lock(&session.paths.held), held);
     if let Some(mut before) = before.map(|held| held.claimant) {
@@ -100,30 +92,7 @@ async fn replace(session: &Arc<Session>, paths: Vec<String>) -> Result<(), Failu
 async fn release(claimant: &Claimant) {
     if !claimant.paths.is_empty() {
         // If this fails, the paths expire after their time.
-        let _ = insist(claimant, Verb::Release).await;
-    }
-}
-
-/// Keeps the paths until the leader refuses that.
-async fn keep(session: Arc<Session>, claimant: Claimant, fence: Option<u64>, mut end: Deadline) {
-    let (paths, claimant) = (&session.paths, &claimant);
-    let renew = |next: Deadline| async move {
-        let renewal = claimant.renew(fence).await;
-        match (lock(&paths.held).as_mut(), renewal) {
-            (Some(held), Renewal::Granted) => held.deadline = next,
-            (Some(held), Renewal::Refused) => held.is_lost = true,
-            _ => {}
-        }
-        renewal
-    };
-    while lease::keep(&mut end, Duration::ZERO, renew).await == Loss::Expired {
-        // If the only leader slept as well, it still counts the paths as held.
-        let next = Deadline::after(TTL, WallClock::system());
-        match renew(next.clone()).await {
-            Renewal::Granted => end = next,
-            Renewal::Failed => sleep(LATE_RETRY).await,
-            Renewal::Refused => return,
-        }
+        let _ = claimant.act_retrying(Verb::Release).await;
     }
 }
 
@@ -134,7 +103,7 @@ impl Paths {
 
     fn select(&self, wants_lost: bool) -> Vec<String> {
         let held = lock(&self.held);
-        let is_lost = |held: &&Held| held.is_lost || held.deadline.left().is_zero();
+        let is_lost = |held: &&Reservation| held.lease.is_lost() || held.lease.is_expired();
         let wanted = held.as_ref().filter(|held| is_lost(held) == wants_lost);
         wanted.map(|held| held.claimant.paths.clone()).unwrap_or_default()
     }

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Mcp;
 use super::claims::Claims;
 use super::mail::Inbox;
-use super::node::{self, RETRY};
+use super::node::{self, POLL_INTERVAL};
 use super::paths::Paths;
 use super::tasks::Tasks;
 use super::topics::Cursors;
@@ -172,7 +172,9 @@ async fn free_name(locks: &Path, wanted: &str) -> io::Result<(String, File)> {
             File::options().write(true).create(true).truncate(false).open(locks.join(&name))?;
         match file.try_lock() {
             Ok(()) => return Ok((name, file)),
-            Err(TryLockError::WouldBlock) if began.elapsed() < HANDOVER => sleep(RETRY).await,
+            Err(TryLockError::WouldBlock) if began.elapsed() < HANDOVER => {
+                sleep(POLL_INTERVAL).await
+            }
             Err(TryLockError::WouldBlock) => number += 1,
             Err(TryLockError::Error(error)) => return Err(error),
         }

@@ -2,10 +2,9 @@
 //! it ends.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
 
-use knhk_mesh::lease::Renewal;
 use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListQueues, ListTasks};
@@ -14,17 +13,19 @@ use knhk_mesh_gateway::tasks::{Task, TaskAct, TaskVerb};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::answer::{Answer, MAX_ITEMS, Page, WARNING};
-use super::claims::{LATE_RETRY, TTL};
+use super::claims::TTL;
 use super::session::Session;
 use super::tool::{Call, Tool, end_of_wait, seconds};
 use super::undo::lock;
+use crate::control::lease::Held;
 use crate::control::payloads;
-use crate::control::worker::{self, RETRY, Worker, insist, may_pass};
+use crate::control::retry::Retry;
+use crate::control::worker::{self, Worker};
 use crate::failure::{Code, Failure};
+use crate::process::boxed;
 
 /// The most tasks that a session holds.
 const MAX_HELD: usize = 16;
@@ -119,14 +120,12 @@ struct List {
 
 /// The attempts of a session, by `queue/id`.
 #[derive(Default)]
-pub(super) struct Tasks(Mutex<BTreeMap<String, Held>>);
+pub(super) struct Tasks(Mutex<BTreeMap<String, Attempt>>);
 
-struct Held {
+struct Attempt {
     worker: Worker,
     fence: u64,
-    is_lost: bool,
-    /// The task that renews the attempt, until this is dropped.
-    _keeper: JoinSet<()>,
+    lease: Held,
 }
 
 async fn task_add(Call { session, .. }: Call, Add { queue, tasks, limit_minutes }: Add) -> Answer {
@@ -180,6 +179,7 @@ async fn task_take(Call { session, id }: Call, Take { queue, wait_seconds }: Tak
         unwanted.give_back().await;
     });
     let mut input = session.input.clone();
+    let mut retry = Retry::until(end);
     let taken = loop {
         let taken = tokio::select! {
             taken = worker.take(end.saturating_duration_since(Instant::now()), true) => taken,
@@ -188,11 +188,12 @@ async fn task_take(Call { session, id }: Call, Take { queue, wait_seconds }: Tak
         match taken {
             Ok(taken) if taken.paused.is_some() && Instant::now() < end => {}
             Ok(taken) => break taken,
-            Err(why) if may_pass(&why) && Instant::now() < end => sleep(RETRY).await,
             Err(why) => {
-                // The request may have taken a task all the same.
-                tokio::spawn(async move { worker.give_back().await });
-                return Err(why);
+                if let Err(why) = retry.after(why).await {
+                    // The request may have taken a task all the same.
+                    tokio::spawn(boxed(async move { worker.give_back().await }));
+                    return Err(why);
+                }
             }
         }
     };
@@ -210,30 +211,12 @@ async fn task_take(Call { session, id }: Call, Take { queue, wait_seconds }: Tak
         }
         return Ok(answer);
     };
-    let mut keeper = JoinSet::new();
-    keeper.spawn(keep(Arc::clone(&session), worker.clone(), task.id.clone(), task.fence));
-    let held = Held { worker, fence: task.fence, is_lost: false, _keeper: keeper };
+    let held = Attempt { lease: worker.hold(&task.id, task.fence), worker, fence: task.fence };
     lock(&session.tasks.0).insert(format!("{queue}/{}", task.id), held);
     let mut shown = json!({ "id": task.id, "attempt": task.attempts });
     shown["minutes"] = (task.limit_ms / 60_000).into();
     shown["untrusted"] = in_full(&session, &task).await;
     Ok(json!({ "task": shown, "warning": WARNING }))
-}
-
-/// Renews an attempt until the leader refuses that. Its fence protects the result, so the agent
-/// need not stop while no leader answers.
-async fn keep(session: Arc<Session>, worker: Worker, id: String, fence: u64) {
-    let mut pause = TTL / 3;
-    loop {
-        sleep(pause).await;
-        pause = match worker.renew(&id, fence).await {
-            Renewal::Granted => TTL / 3,
-            Renewal::Failed => LATE_RETRY,
-            Renewal::Refused => break,
-        };
-    }
-    let mut all = lock(&session.tasks.0);
-    all.values_mut().filter(|held| held.fence == fence).for_each(|held| held.is_lost = true);
 }
 
 async fn task_finish(Call { session, .. }: Call, finish: Finish) -> Answer {
@@ -252,8 +235,8 @@ async fn task_finish(Call { session, .. }: Call, finish: Finish) -> Answer {
         let stored = payloads::store(&session.link, &queue, Purpose::Result, result.into_bytes());
         (act.result, act.result_file) = stored.await?;
     }
-    let link = worker::patient(&session.link, Duration::from_secs(15));
-    let ended = insist(&link, worker.request(&id, act)).await;
+    let link = session.link.with_extra_time(Duration::from_secs(15));
+    let ended = link.call_retrying(worker.request(&id, act)).await;
     // After any other error, the agent still has the task, and can repeat the call.
     if ended.as_ref().err().is_none_or(|why| why.is_any(&[Code::Lost, Code::NotFound])) {
         lock(&session.tasks.0).retain(|_, held| held.fence != fence);
@@ -294,7 +277,7 @@ fn texts(task: &Task, most: usize) -> Json {
 async fn task_list(Call { session, .. }: Call, List { queue, id, state, after }: List) -> Answer {
     let link = &session.link;
     if queue.is_empty() {
-        let queues = insist(link, ListQueues::new()).await?;
+        let queues = link.call_retrying(ListQueues::new()).await?;
         let shown = &queues[..queues.len().min(MAX_ITEMS)];
         return Ok(json!({ "queues": shown, "total": queues.len() }));
     }
@@ -303,26 +286,29 @@ async fn task_list(Call { session, .. }: Call, List { queue, id, state, after }:
         json!({ "id": id, "state": state, "by": holder, "untrusted": untrusted })
     };
     if !id.is_empty() {
-        let task = insist(link, GetTask::new(format!("{queue}/{id}"))).await?;
+        let task = link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?;
         let task = describe(&task, in_full(&session, &task).await);
         return Ok(json!({ "task": task, "warning": WARNING }));
     }
     let list = ListTasks::new().queue(queue.clone()).state(Some(state).filter(|it| !it.is_empty()));
-    let tasks = insist(link, list.limit(MAX_ITEMS + 1).after(after)).await?;
+    let tasks = link.call_retrying(list.limit(MAX_ITEMS + 1).after(after)).await?;
     let mut page = Page::default();
     let last = tasks.iter().take_while(|it| page.add(describe(it, texts(it, PREVIEW)))).last();
     let mut answer = page.into_answer("tasks");
     if answer["more"] == true {
         answer["next"] = last.map(|task| task.number).into();
     }
-    answer["counts"] = json!(insist(link, GetQueue::new(queue)).await?);
+    answer["counts"] = json!(link.call_retrying(GetQueue::new(queue)).await?);
     Ok(answer)
 }
 
 impl Tasks {
     fn names(&self, is_lost: bool) -> Vec<String> {
         let all = lock(&self.0);
-        all.iter().filter(|(_, held)| held.is_lost == is_lost).map(|it| it.0.clone()).collect()
+        all.iter()
+            .filter(|(_, held)| held.lease.is_lost() == is_lost)
+            .map(|it| it.0.clone())
+            .collect()
     }
 
     pub(super) fn held(&self) -> Vec<String> {
@@ -333,7 +319,7 @@ impl Tasks {
     pub(super) fn add_news(&self, answer: &mut Json) {
         let lost = self.names(true);
         if lost.len() > MAX_HELD {
-            lock(&self.0).retain(|_, held| !held.is_lost);
+            lock(&self.0).retain(|_, held| !held.lease.is_lost());
         }
         if !lost.is_empty() {
             let help =

@@ -9,13 +9,13 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::answer::{Answer, Page};
-use super::node::RETRY;
 use super::session::Session;
 use super::tool::{Call, Tool, end_of_wait, seconds};
-use crate::failure::{Code, Failure};
+use crate::control::retry::Retry;
+use crate::failure::Failure;
 use crate::flags::millis;
 use crate::output::words::{address, age};
 
@@ -80,12 +80,12 @@ async fn read(Call { session, id }: Call, Read { topic, wait_seconds }: Read) ->
     session.undo.note(id, |session| async move {
         session.cursors.lock().await.entry(unread).and_modify(|cursor| *cursor = before);
     });
+    let mut retry = Retry::until(end);
     let (answer, cursor) = loop {
         match read_after(&session, &topic, cursor.clone(), end).await {
-            Err(why) if why.is(Code::Unreachable) && Instant::now() < end => {}
-            result => break result?,
+            Ok(read) => break read,
+            Err(why) => retry.after(why).await?,
         }
-        sleep(RETRY).await;
     };
     let mut cursors = session.cursors.lock().await;
     cursors.insert(topic, cursor);

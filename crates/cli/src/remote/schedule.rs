@@ -11,6 +11,7 @@ use knhk_mesh::config_file::NodeConfig;
 use knhk_mesh::config_file::sections::Backup;
 use knhk_mesh::health::Claims;
 use knhk_mesh::storage::backup::Keys;
+use knhk_mesh_core::backoff::Backoff;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -21,9 +22,8 @@ use super::staging::Staged;
 use super::transfer::{Unfinished, blocking, unreadable};
 use crate::failure::{Failure, Local};
 
-/// The pause after a failure. It doubles up to [`LONGEST_RETRY`], and never exceeds the interval.
-const FIRST_RETRY: Duration = Duration::from_secs(10);
-const LONGEST_RETRY: Duration = Duration::from_secs(900);
+/// The pauses after failures. None exceeds the interval of the backups.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(900));
 /// How long a backup waits for a node that is not ready, as after its start.
 const READY_WITHIN: Duration = Duration::from_secs(30);
 
@@ -78,22 +78,20 @@ impl Plan {
         if self.mesh.is_ephemeral().await == Ok(true) {
             return tracing::info!("an ephemeral node makes no scheduled backups");
         }
-        let mut retry = FIRST_RETRY;
+        let mut backoff = BACKOFF;
         loop {
             let result = self.turn(unfinished).await;
             unfinished.abort().await;
             let pause = match result {
                 Ok(pause) => {
                     self.mesh.report_backups(None);
-                    retry = FIRST_RETRY;
+                    backoff.reset();
                     pause
                 }
                 Err(Failure { message, help, .. }) => {
                     tracing::warn!(why = message.as_str(), "a scheduled backup failed");
                     self.mesh.report_backups(Some((message, help)));
-                    let pause = retry.min(self.interval());
-                    retry = LONGEST_RETRY.min(2 * retry);
-                    pause
+                    backoff.next_delay().min(self.interval())
                 }
             };
             sleep(pause).await;

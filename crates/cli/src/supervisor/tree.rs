@@ -6,6 +6,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use knhk_mesh_core::backoff::Backoff;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, getsid, kill_process, wait};
 use tokio::signal::unix::{self, SignalKind};
@@ -14,7 +15,8 @@ use tokio::time::{Instant, sleep};
 /// How long a process may outlive SIGKILL before it is given up: it belongs to another user, or
 /// hangs in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The pauses between checks whether the signalled processes have ended.
+const POLL: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(50));
 
 /// A process that has not ended.
 #[derive(Clone, Debug)]
@@ -116,7 +118,7 @@ pub(super) fn subtrees(all: &[Process], is_root: impl Fn(&Process) -> bool) -> V
 /// Sends SIGTERM to the [`subtrees`] of `is_root`, and SIGKILL after `grace`. Returns when they
 /// have ended.
 pub(super) async fn terminate(grace: Duration, is_root: impl Fn(&Process) -> bool) {
-    let (kill_at, mut interval) = (Instant::now() + grace, Duration::from_millis(1));
+    let (kill_at, mut poll) = (Instant::now() + grace, POLL);
     // A process stays a target when it loses its parent.
     let mut targets = HashSet::new();
     while Instant::now() < kill_at + KILL_TIMEOUT {
@@ -136,8 +138,7 @@ pub(super) async fn terminate(grace: Duration, is_root: impl Fn(&Process) -> boo
                 let _ = kill_process(process.pid, *signal);
             }
         }
-        sleep(interval).await;
-        interval = MAX_POLL_INTERVAL.min(interval * 2);
+        sleep(poll.next_delay()).await;
     }
 }
 

@@ -6,23 +6,25 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use knhk_mesh::lease::{self, Deadline};
+use knhk_mesh::lease::Deadline;
 use knhk_mesh_gateway::claims::Verb;
 use knhk_mesh_gateway::operations::ListQueues;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use crate::control::claimant::{Claimant, NO_QUORUM, random_nonce};
+use crate::control::claimant::{Claimant, random_nonce};
+use crate::control::lease::{Held, OnExpiry};
 use crate::control::link::Link;
 use crate::control::project::Project;
+use crate::control::retry::Retry;
 use crate::failure::{Code, Failure, Local, exit};
 use crate::flags::{InScope, duration};
 use crate::output::terminal::escaped;
 use crate::output::{eprint, stdout};
 use crate::supervisor::{self, foreground};
 
-/// The pause before a request is repeated.
-const RETRY: Duration = Duration::from_millis(200);
+/// The errors that mean that too few leaders answer.
+const NO_QUORUM: &[Code] = &[Code::Partitioned, Code::NoMajority, Code::NoLeaders];
 
 #[derive(Debug, Args)]
 #[command(mut_arg("timeout", |arg| {
@@ -116,11 +118,17 @@ pub(super) async fn run(claim: Claim, json: bool) -> Result<(), Failure> {
 }
 
 async fn hold(holder: Holder, taken: (u64, Deadline), json: bool) -> Result<(), Failure> {
-    let (fence, mut deadline) = taken;
-    let result = match holder.claim.command.is_empty() {
-        true => holder.keep(fence, &mut deadline, json).await,
-        false => holder.supervise(fence, &mut deadline, json).await,
+    let (fence, deadline) = taken;
+    let has_command = !holder.claim.command.is_empty();
+    // The command has to be ended, by SIGKILL if need be, before others can get the claim.
+    let grace = if has_command { supervisor::grace(holder.claim.ttl) } else { Duration::ZERO };
+    let on_expiry = OnExpiry::Lose { reserve: grace * 5 / 4 };
+    let mut lease = holder.claimant.hold(Some(fence), deadline, on_expiry);
+    let result = match has_command {
+        true => holder.supervise(fence, &lease, grace, json).await,
+        false => holder.keep(fence, &lease, json).await,
     };
+    lease.abandon();
     if result.is_err() || holder.claim.lock {
         // If this fails, the claim expires after its time.
         let _ = holder.claimant.act(Verb::Release).await;
@@ -132,7 +140,7 @@ async fn hold(holder: Holder, taken: (u64, Deadline), json: bool) -> Result<(), 
         return result;
     }
     tokio::select! {
-        result = holder.mark_done(&deadline, json) => result,
+        result = holder.mark_done(&lease, json) => result,
         _ = tokio::signal::ctrl_c() => Err(Failure::interrupted()),
     }
 }
@@ -155,7 +163,7 @@ impl Holder {
     }
 
     /// Holds the paths until a signal arrives.
-    async fn keep(&self, fence: u64, deadline: &mut Deadline, json: bool) -> Result<(), Failure> {
+    async fn keep(&self, fence: u64, lease: &Held, json: bool) -> Result<(), Failure> {
         let failed = |error| Failure::new(Local::Signals, &error, "name a command after --");
         let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
@@ -167,7 +175,7 @@ impl Holder {
             false => escaped(&format!("reserved {} of {name} until Ctrl-C", paths.join(", "))),
         })?;
         tokio::select! {
-            _ = lease::keep(deadline, Duration::ZERO, |_| self.claimant.renew(Some(fence))) => {
+            () = lease.lost() => {
                 Err(lost("the reservation could not be renewed"))
             }
             _ = interrupt.recv() => Err(Failure::interrupted()),
@@ -183,7 +191,7 @@ impl Holder {
                 _ => {}
             }
         }
-        let (began, mut has_met_node) = (Instant::now(), false);
+        let (began, mut has_met_node, mut retry) = (Instant::now(), false, Retry::forever());
         loop {
             let why = match self.claimant.act(Verb::Take).await {
                 Ok((Some(fence), deadline)) if deadline.left() > self.claim.ttl / 2 => {
@@ -196,11 +204,10 @@ impl Holder {
                 Err(why) => why,
             };
             let is_over = self.claim.at.reach.timeout.is_some_and(|t| began.elapsed() >= t);
-            let may_pass = why.is(Code::Taken) || why.is_any(NO_QUORUM) || why.is(Local::Timeout);
-            // A node that has answered before is only restarting.
-            has_met_node |= may_pass;
-            let may_pass = may_pass || (has_met_node && why.is(Code::Unreachable));
-            if !self.claim.wait || !may_pass || is_over {
+            // A node that is down is waited for only if it has answered before, and so restarts.
+            has_met_node |= !why.is_node_down();
+            let can_wait = why.is(Code::Taken) || (why.is_transient() && has_met_node);
+            if !self.claim.wait || !can_wait || is_over {
                 return Err(why);
             }
             if !std::mem::replace(&mut is_quiet, true) {
@@ -210,23 +217,25 @@ impl Holder {
                     eprint(&format!("  help: {}\n", escaped(&why.help)));
                 }
             }
-            sleep(RETRY).await;
+            retry.wait().await;
         }
     }
 
-    async fn mark_done(&self, deadline: &Deadline, mut is_quiet: bool) -> Result<(), Failure> {
+    async fn mark_done(&self, lease: &Held, mut is_quiet: bool) -> Result<(), Failure> {
+        // The work is done, so any error is worth a retry for as long as the claim lasts.
+        let mut retry = Retry::forever();
         while let Err(why) = self.claimant.act(Verb::Done).await {
             let message = format!("the command succeeded, but is not marked done: {why}");
             if why.is(Code::QuotaExceeded) {
                 return Err(Failure::new(Code::QuotaExceeded, &message, &why.help));
             }
-            if why.is(Code::Lost) || deadline.left().is_zero() {
+            if why.is(Code::Lost) || lease.is_expired() {
                 return Err(lost(&message));
             }
             if !std::mem::replace(&mut is_quiet, true) {
                 eprint(&format!("waiting: {}\n", escaped(&message)));
             }
-            sleep(RETRY).await;
+            retry.wait().await;
         }
         Ok(())
     }
@@ -235,16 +244,16 @@ impl Holder {
     async fn supervise(
         &self,
         fence: u64,
-        deadline: &mut Deadline,
+        lease: &Held,
+        grace: Duration,
         json: bool,
     ) -> Result<(), Failure> {
         let not_run = |error| supervisor::not_started(&self.claim.command[0], &error);
         let mut interrupt = signal(SignalKind::interrupt()).map_err(not_run)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(not_run)?;
-        let grace = supervisor::grace(self.claim.ttl);
         let stop = async {
             tokio::select! {
-                _ = lease::keep(deadline, grace * 5 / 4, |_| self.claimant.renew(Some(fence))) => {
+                () = lease.lost() => {
                     lost("the claim could not be renewed, so the command was ended")
                 }
                 // A terminal sends Ctrl-C to the command as well, which may go on after it.

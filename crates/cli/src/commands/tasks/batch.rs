@@ -5,7 +5,6 @@ use knhk_mesh_gateway::tasks::Task;
 
 use crate::control::claimant::random_nonce;
 use crate::control::link::Link;
-use crate::control::worker::insist;
 use crate::failure::{Code, Failure};
 
 /// The most entries of `after` that a node accepts.
@@ -53,10 +52,11 @@ pub(super) async fn dependencies(
     if ids.len() <= MAX_DEPENDENCIES {
         return Ok(ids);
     }
-    let exists = async |id: &str| match insist(link, GetTask::new(format!("{queue}/{id}"))).await {
-        Err(why) if why.is(Code::NotFound) => Ok(false),
-        answer => answer.map(|_| true),
-    };
+    let exists =
+        async |id: &str| match link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await {
+            Err(why) if why.is(Code::NotFound) => Ok(false),
+            answer => answer.map(|_| true),
+        };
     ids.sort_unstable();
     ids.dedup();
     let firsts = ids.iter().filter_map(|id| parse(id)).filter(|(_, index)| *index == 0);

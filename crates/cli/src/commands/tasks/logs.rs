@@ -12,11 +12,10 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::outcome::End;
-use super::read::outlast;
+use super::read::POLL_INTERVAL;
 use super::{SCOPE, warn};
 use crate::commands::until_timeout;
 use crate::control::link::Link;
-use crate::control::worker::{RETRY, insist, patient};
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
 use crate::output::stdout;
@@ -83,7 +82,9 @@ impl Reader {
     }
 
     async fn task(&self) -> Result<Task, Failure> {
-        outlast(&self.link, &ProgressBar::hidden(), GetTask::new(self.path.as_str())).await
+        self.link
+            .call_until_answered(&ProgressBar::hidden(), GetTask::new(self.path.as_str()))
+            .await
     }
 
     fn print(&self, log: &Log, [out, err]: &mut [Stream; 2]) -> Result<(), Failure> {
@@ -109,7 +110,11 @@ impl Reader {
     async fn follow_attempt(&self, fence: u64) -> Result<(), Failure> {
         let (mut streams, mut is_told) = (<[Stream; 2]>::default(), false);
         loop {
-            match outlast(&self.link, &ProgressBar::hidden(), self.request(fence, &streams)).await {
+            match self
+                .link
+                .call_until_answered(&ProgressBar::hidden(), self.request(fence, &streams))
+                .await
+            {
                 Ok(log) => {
                     if log.ended
                         || [&log.stdout, &log.stderr].iter().any(|it| !bytes(&it.data).is_empty())
@@ -132,7 +137,7 @@ impl Reader {
                 }
                 Err(why) => return Err(why),
             }
-            sleep(RETRY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -153,7 +158,7 @@ impl Reader {
                 self.follow_attempt(fence).await?;
                 printed = fence;
             } else if End::of(&task) == End::Unfinished {
-                sleep(RETRY).await;
+                sleep(POLL_INTERVAL).await;
             } else {
                 if task.state != "done" && !self.json {
                     warn(&format!("(the state of {} is {})", task.id, task.state), false);
@@ -168,10 +173,10 @@ impl Reader {
 pub(super) async fn run(logs: Logs, json: bool) -> Result<(), Failure> {
     let Logs { queue, id, follow, attempt, fence, at } = logs;
     // The node waits for that of the worker, and then says why there is no output.
-    let link = patient(&Link::in_scope(&at)?.lasting(), Duration::from_secs(10));
+    let link = Link::in_scope(&at)?.lasting().with_extra_time(Duration::from_secs(10));
     let limit = Link::in_scope(&at)?;
     let reader = Reader { link, path: format!("{queue}/{id}"), json };
-    let task = insist(&reader.link, GetTask::new(reader.path.as_str())).await?;
+    let task = reader.link.call_retrying(GetTask::new(reader.path.as_str())).await?;
     let is_chosen = |it: &&PastAttempt| Some(it.number) == attempt || Some(it.fence) == fence;
     let chosen = task.history.iter().rfind(is_chosen).map(|it| it.fence);
     if chosen.is_none() && (attempt.is_some() || fence.is_some()) {
@@ -180,7 +185,7 @@ pub(super) async fn run(logs: Logs, json: bool) -> Result<(), Failure> {
     }
     if !follow {
         let mut streams = <[Stream; 2]>::default();
-        let log = insist(&reader.link, reader.request(chosen.unwrap_or(0), &streams)).await?;
+        let log = reader.link.call_retrying(reader.request(chosen.unwrap_or(0), &streams)).await?;
         if log.fence == 0 && !json {
             warn(&format!("({id} is {}, and has had no attempt)", task.state), false);
         }

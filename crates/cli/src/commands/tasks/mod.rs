@@ -20,7 +20,6 @@ use tokio::task::JoinSet;
 
 use super::until_interrupted;
 use crate::control::link::Link;
-use crate::control::worker::insist;
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
 use crate::output::terminal::escaped;
@@ -180,7 +179,7 @@ async fn possible(
 ) -> Result<Vec<String>, Failure> {
     let mut possible = Vec::new();
     for id in ids {
-        let task = insist(link, GetTask::new(format!("{queue}/{id}"))).await?;
+        let task = link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?;
         if !(is_retry && ["waiting", "held"].contains(&task.state.as_str())) {
             possible.push(id);
         }
@@ -215,7 +214,7 @@ async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> 
         let asked = JoinSet::from_iter(part.iter().map(|id| {
             let request = ActOnTask::new(format!("{queue}/{id}"), TaskAct::new(verb, 0));
             let (link, id) = (link.clone(), id.clone());
-            async move { (insist(&link, request).await, id) }
+            async move { (link.call_retrying(request).await, id) }
         }));
         for (result, id) in asked.join_all().await {
             match result {

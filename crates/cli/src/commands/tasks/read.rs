@@ -12,9 +12,8 @@ use tokio::time::sleep;
 
 use super::{SCOPE, table};
 use crate::commands::{show, until_timeout};
-use crate::control::link::{Link, Question};
+use crate::control::link::Link;
 use crate::control::payloads;
-use crate::control::worker::{RETRY, insist, may_pass, patient};
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
 use crate::output::terminal::{escaped, escaped_json};
@@ -23,6 +22,8 @@ use crate::output::{eprint, stdout};
 
 pub(super) const NO_LIMIT: &str = "Give up after this time, such as 2m [default: never]";
 pub(super) const PAGE: usize = 500;
+/// How often a command that waits for tasks reads them. The node has no long poll for that.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
@@ -73,7 +74,7 @@ pub(super) async fn page(
 ) -> Result<Vec<Task>, Failure> {
     let list = ListTasks::new().queue(queue.to_owned()).state(state.map(String::from));
     // Long pages come at the rate that the leader allows.
-    insist(&patient(link, Duration::from_secs(5)), list.limit(PAGE).after(after)).await
+    link.with_extra_time(Duration::from_secs(5)).call_retrying(list.limit(PAGE).after(after)).await
 }
 
 pub(super) async fn all(
@@ -127,36 +128,16 @@ fn in_words(queue: &Queue) -> String {
     others.fold(format!("{done} done"), |text, (count, state)| format!("{text}, {count} {state}"))
 }
 
-/// Whether an error may end with an election or a restart of the node, or comes from its stop.
-pub(super) fn is_transient(why: &Failure) -> bool {
-    may_pass(why) || why.is_any(&[Code::Left, Code::TooLate])
-}
-
 pub(super) fn progress_bar(length: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{bar:12} {pos} of {len}, {elapsed}: {wide_msg}");
     let style = style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("██░");
     ProgressBar::new(length).with_style(style).with_finish(ProgressFinish::AndClear)
 }
 
-/// Asks until the node and the leaders answer, and shows on `bar` why they do not.
-pub(super) async fn outlast<O: Question>(
-    link: &Link,
-    bar: &ProgressBar,
-    it: O,
-) -> Result<O::Answer, Failure> {
-    loop {
-        match link.call(it.clone()).await {
-            Err(why) if is_transient(&why) => bar.set_message(escaped(&why.message)),
-            result => return result,
-        }
-        sleep(RETRY).await;
-    }
-}
-
 pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
     let Wait { queue, mut ids, batch, at } = wait;
     let link = Link::in_scope(&at)?.lasting();
-    let first = insist(&link, GetQueue::new(&queue)).await?;
+    let first = link.call_retrying(GetQueue::new(&queue)).await?;
     if has_no_tasks(&first) {
         let help = "`knhk-mesh task list` shows the queues";
         return Err(Failure::new(Code::NotFound, &format!("the queue {queue} has no tasks"), help));
@@ -183,7 +164,7 @@ pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
 
 async fn whole_queue(link: &Link, bar: &ProgressBar, queue: &str) -> Result<Queue, Failure> {
     loop {
-        let counts = outlast(link, bar, GetQueue::new(queue)).await?;
+        let counts = link.call_until_answered(bar, GetQueue::new(queue)).await?;
         let finished = counts.done + counts.failed + counts.cancelled;
         if counts.waiting + counts.held == 0 {
             return Ok(counts);
@@ -192,7 +173,7 @@ async fn whole_queue(link: &Link, bar: &ProgressBar, queue: &str) -> Result<Queu
         bar.set_position(finished);
         let is_idle = counts.held == 0 && counts.ready > 0;
         bar.set_message(in_words(&counts) + if is_idle { "; nobody works on it" } else { "" });
-        sleep(RETRY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -206,13 +187,13 @@ async fn some_tasks(
     (*waiting, *ready, *held, *done, *failed, *cancelled) = Default::default();
     for id in ids {
         loop {
-            let task = outlast(link, bar, GetTask::new(format!("{name}/{id}"))).await?;
+            let task = link.call_until_answered(bar, GetTask::new(format!("{name}/{id}"))).await?;
             bar.set_message(escaped(&format!("{id} is {}", task.state)));
             match task.state.as_str() {
                 "done" => break *done += 1,
                 "failed" => break *failed += 1,
                 "cancelled" => break *cancelled += 1,
-                _ => sleep(RETRY).await,
+                _ => sleep(POLL_INTERVAL).await,
             }
         }
         bar.inc(1);
@@ -222,7 +203,7 @@ async fn some_tasks(
 
 pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Result<(), Failure> {
     let link = Link::in_scope(&at)?;
-    let task = insist(&link, GetTask::new(format!("{queue}/{id}"))).await?;
+    let task = link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?;
     if task.state != "done" {
         let why = task.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
         let (code, help) = match task.state.as_str() {

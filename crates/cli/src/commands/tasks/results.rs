@@ -9,7 +9,6 @@ use super::outcome::{End, FETCHED_AT_ONCE, Outcome, Tally, fetch, fetched};
 use super::read::{PAGE, page, total};
 use super::{SCOPE, batch, warn};
 use crate::control::link::Link;
-use crate::control::worker::insist;
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
 use crate::output::eprint;
@@ -30,7 +29,7 @@ pub(crate) struct Results {
 
 pub(super) async fn run(Results { queue, batch, at }: Results, json: bool) -> Result<(), Failure> {
     let link = Link::in_scope(&at)?.lasting();
-    let before = insist(&link, GetQueue::new(&queue)).await?;
+    let before = link.call_retrying(GetQueue::new(&queue)).await?;
     let (mut tally, mut after, mut batch_size) = (Tally::default(), 0, 0);
     loop {
         let mut tasks = page(&link, &queue, None, after).await?;

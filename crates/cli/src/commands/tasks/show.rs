@@ -14,7 +14,6 @@ use super::SCOPE;
 use super::read::OneTask;
 use super::table::{aligned, payload};
 use crate::control::link::Link;
-use crate::control::worker::insist;
 use crate::failure::Failure;
 use crate::flags::InScope;
 use crate::output::terminal::{escaped, escaped_json};
@@ -88,7 +87,7 @@ fn attempts(history: &[PastAttempt]) -> String {
 }
 
 pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Result<(), Failure> {
-    let task = insist(&Link::in_scope(&at)?, GetTask::new(format!("{queue}/{id}"))).await?;
+    let task = Link::in_scope(&at)?.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?;
     if json {
         return stdout::print_line(&escaped_json(&json!(task).to_string()));
     }
@@ -103,7 +102,8 @@ pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Resu
 }
 
 pub(super) async fn workers(Workers { queue, at }: Workers, json: bool) -> Result<(), Failure> {
-    let workers = insist(&Link::in_scope(&at)?, ListWorkers::new().queue(queue.clone())).await?;
+    let workers =
+        Link::in_scope(&at)?.call_retrying(ListWorkers::new().queue(queue.clone())).await?;
     if json {
         return stdout::print_line(&escaped_json(&json!(workers).to_string()));
     }

@@ -11,11 +11,10 @@ use knhk_mesh_gateway::tasks::Task;
 use tokio::time::sleep;
 
 use super::super::outcome::{End, FETCHED_AT_ONCE, Outcome, fetch, fetched};
-use super::super::read::{PAGE, outlast};
+use super::super::read::{PAGE, POLL_INTERVAL};
 use super::super::{batch, warn};
 use super::Job;
 use super::progress::Progress;
-use crate::control::worker::RETRY;
 use crate::failure::{Code, Failure};
 use crate::output::words::bytes;
 
@@ -71,7 +70,7 @@ impl<'a> Collector<'a> {
     pub(super) async fn run(mut self) -> Result<(), Failure> {
         let job = self.job;
         while job.added.get() == 0 {
-            sleep(RETRY / 20).await;
+            job.has_added.notified().await;
         }
         // Earlier tasks of the queue need not be read.
         match self.get(self.first_unseen).await? {
@@ -80,7 +79,7 @@ impl<'a> Collector<'a> {
         }
         let (mut progress, mut last) = (Progress::new(), None::<(_, Instant)>);
         loop {
-            let queue = outlast(&job.link, &job.bar, GetQueue::new(&job.queue)).await?;
+            let queue = job.link.call_until_answered(&job.bar, GetQueue::new(&job.queue)).await?;
             if last.as_ref().is_none_or(|(it, at)| *it != queue || at.elapsed() >= REFRESH_EVERY) {
                 self.refresh().await?;
                 self.advance(WINDOW + queue.held as usize).await?;
@@ -90,14 +89,14 @@ impl<'a> Collector<'a> {
                 return Ok(());
             }
             progress.show(job, &queue, self.finished as u64, self.failed).await;
-            sleep(RETRY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     async fn get(&self, index: usize) -> Result<Option<Task>, Failure> {
         let Job { link, bar, queue, batch, .. } = self.job;
         let request = GetTask::new(format!("{queue}/{}", batch::id(batch, index)));
-        match outlast(link, bar, request).await {
+        match link.call_until_answered(bar, request).await {
             Err(why) if why.is(Code::NotFound) => Ok(None),
             answer => answer.map(Some),
         }
@@ -105,7 +104,11 @@ impl<'a> Collector<'a> {
 
     async fn page(&self, after: u64, limit: usize) -> Result<Vec<Task>, Failure> {
         let Job { link, bar, queue, .. } = self.job;
-        outlast(link, bar, ListTasks::new().queue(queue.clone()).after(after).limit(limit)).await
+        link.call_until_answered(
+            bar,
+            ListTasks::new().queue(queue.clone()).after(after).limit(limit),
+        )
+        .await
     }
 
     /// Reads the open tasks again.

@@ -25,11 +25,12 @@ use tokio::time::sleep;
 
 use super::add::{MAX_LIST, Settings, Source};
 use super::outcome::{End, Outcome, Tally};
-use super::read::{NO_LIMIT, is_transient, progress_bar};
+use super::read::{NO_LIMIT, progress_bar};
 use super::{SCOPE, batch, table, warn};
 use crate::commands::until_timeout;
 use crate::control::link::Link;
-use crate::control::worker::{self, RETRY, insist};
+use crate::control::retry::Retry;
+use crate::control::worker;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::{InScope, ScopeFlag};
 use crate::output::eprint;
@@ -89,6 +90,8 @@ struct Job {
     json: bool,
     bar: ProgressBar,
     added: Cell<usize>,
+    /// Notified when `added` grows.
+    has_added: Notify,
     printed: Cell<usize>,
     is_full: Cell<bool>,
     is_writing: Cell<bool>,
@@ -104,7 +107,7 @@ pub(super) async fn run(run: Run, json: bool) -> Result<(), Failure> {
     let bodies = if run.resume.is_some() { Vec::new() } else { run.source.list(json)? };
     let link = Link::in_scope(&run.at)?.lasting();
     // Only a node that has answered once is waited for.
-    insist(&link, GetQueue::new(&run.queue)).await?;
+    link.call_retrying(GetQueue::new(&run.queue)).await?;
     let (batch, tasks) = match &run.resume {
         Some(batch) => (batch.clone(), Vec::new()),
         None => run.settings.batch(&link, &run.queue, run.id.as_deref(), bodies).await?,
@@ -123,6 +126,7 @@ pub(super) async fn run(run: Run, json: bool) -> Result<(), Failure> {
         queue: run.queue.clone(),
         bar: if json { ProgressBar::hidden() } else { progress_bar(count as u64) },
         added: Cell::new(count - tasks.len()),
+        has_added: Notify::new(),
         printed: Cell::new(skipped),
         is_full: Cell::default(),
         is_writing: Cell::default(),
@@ -159,11 +163,12 @@ impl Job {
     }
 
     async fn add(&self, is_named: bool) -> Result<(), Failure> {
-        let mut old = 0;
+        let (mut old, mut retry) = (0, Retry::forever());
         while self.added.get() < self.count {
             let told = |part: Vec<Added>| {
                 old += part.iter().filter(|added| !added.new).count();
                 self.added.set(self.added.get() + part.len());
+                self.has_added.notify_one();
                 self.is_full.set(false);
                 Ok(())
             };
@@ -175,9 +180,9 @@ impl Job {
                     self.is_full.set(true);
                     sleep(WHEN_FULL).await;
                 }
-                Err(why) if is_transient(&why) => {
+                Err(why) if why.is_transient() => {
                     self.bar.set_message(escaped(&why.message));
-                    sleep(RETRY).await;
+                    retry.wait().await;
                 }
                 Err(why) => return Err(why),
             }

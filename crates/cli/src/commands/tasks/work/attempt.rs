@@ -3,12 +3,9 @@
 use std::cell::Cell;
 use std::io;
 use std::os::unix::process::ExitStatusExt;
-use std::pin::pin;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use knhk_mesh::clock::WallClock;
-use knhk_mesh::lease::{Deadline, Renewal};
 use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::tasks::{Task, TaskAct, TaskVerb};
 use rustix::process::Signal;
@@ -19,9 +16,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::logs::Logs;
 use super::{Phase, Shared, WAIT, Work};
+use crate::control::lease::Held;
 use crate::control::payloads::{self, MAX_PAYLOAD};
+use crate::control::retry::Retry;
 use crate::control::work_options::TOO_LONG;
-use crate::control::worker::{RETRY, Worker, patient};
+use crate::control::worker::Worker;
 use crate::failure::{Code, Failure};
 use crate::output::stdout;
 use crate::output::terminal::{escaped, escaped_json};
@@ -55,8 +54,7 @@ pub(super) struct Attempt<'a> {
     task: &'a Task,
     limit: Instant,
     logs: Logs<'a>,
-    /// Holds a permit once the leaders have refused a renewal.
-    lost: Notify,
+    lease: Held,
 }
 
 /// Whether the node cannot store a result that another one could.
@@ -68,11 +66,11 @@ impl<'a> Attempt<'a> {
     pub(super) fn new(shared: &'a Shared, worker: &'a Worker, task: &'a Task) -> Self {
         let limit = Instant::now() + Duration::from_millis(task.limit_ms);
         let logs = Logs::new(&shared.link, format!("{}/{}", worker.queue, task.id), task.fence);
-        Attempt { shared, worker, task, limit, logs, lost: Notify::new() }
+        Attempt { shared, worker, task, limit, logs, lease: worker.hold(&task.id, task.fence) }
     }
 
     /// Fails if the worker is at fault. It has given the task back then.
-    pub(super) async fn run(&self, slot: &mut Slot) -> Result<(), Failure> {
+    pub(super) async fn run(mut self, slot: &mut Slot) -> Result<(), Failure> {
         let working = async {
             let outcome = self.execute(slot).await?;
             tokio::select! {
@@ -83,35 +81,12 @@ impl<'a> Attempt<'a> {
                 }
             }
         };
-        let mut working = pin!(working);
-        let line = tokio::select! {
-            biased;
-            line = &mut working => line,
-            () = self.keep_lease() => {
-                self.lost.notify_one();
-                working.await
-            }
-        };
+        let line = working.await;
+        self.lease.abandon();
         if line.is_err() {
             self.give_back().await;
         }
         self.print(line?).await
-    }
-
-    /// Returns when the leaders refuse a renewal. While they do not answer, the work goes on: they
-    /// accept a late result unless another worker has taken the task.
-    async fn keep_lease(&self) {
-        let ttl = self.worker.ttl;
-        let mut deadline = Deadline::after(ttl, WallClock::system());
-        loop {
-            deadline.until_left(ttl * 2 / 3).await;
-            let next = Deadline::after(ttl, WallClock::system());
-            match self.worker.renew(&self.task.id, self.task.fence).await {
-                Renewal::Granted => deadline = next,
-                Renewal::Failed => sleep(RETRY).await,
-                Renewal::Refused => return,
-            }
-        }
     }
 
     /// Returns when the command has to end, with the reason.
@@ -119,7 +94,7 @@ impl<'a> Attempt<'a> {
         tokio::select! {
             biased;
             () = sleep_until(self.limit) => Outcome::TimedOut,
-            () = self.lost.notified() => Outcome::Lost,
+            () = self.lease.lost() => Outcome::Lost,
             () = self.shared.until(Phase::Stopping) => Outcome::Interrupted,
         }
     }
@@ -131,11 +106,12 @@ impl<'a> Attempt<'a> {
 
     async fn load_body(&self) -> Result<Vec<u8>, Failure> {
         let (data, file) = (self.task.body.as_ref(), self.task.body_file.as_deref());
+        let mut retry = Retry::forever();
         loop {
             let load = async || payloads::load(&self.shared.link, data, file).await;
             match self.shared.retry(load).await {
                 // Its holders may come back, and the limit of the attempt ends this.
-                Err(why) if why.is(Code::Unavailable) => sleep(RETRY).await,
+                Err(why) if why.is(Code::Unavailable) => retry.wait().await,
                 loaded => return loaded,
             }
         }
@@ -331,7 +307,7 @@ impl<'a> Attempt<'a> {
     }
 
     async fn end(&self, act: TaskAct) -> Result<(), Failure> {
-        let link = patient(&self.shared.link, WAIT);
+        let link = self.shared.link.with_extra_time(WAIT);
         let end = async || {
             self.logs.flush(act.action == TaskVerb::Finish).await;
             link.call(self.worker.request(&self.task.id, act.clone())).await

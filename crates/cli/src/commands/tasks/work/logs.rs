@@ -8,7 +8,6 @@ use knhk_mesh_gateway::operations::AppendLog;
 use tokio::time::sleep;
 
 use crate::control::link::Link;
-use crate::control::worker::may_pass;
 use crate::failure::Failure;
 use crate::supervisor::Stream;
 
@@ -50,7 +49,7 @@ impl<'a> Logs<'a> {
     pub(super) async fn stream(&self) {
         loop {
             sleep(SEND_EVERY).await;
-            if self.send(true).await.is_err_and(|why| !may_pass(&why)) {
+            if self.send(true).await.is_err_and(|why| !why.is_transient()) {
                 return;
             }
         }

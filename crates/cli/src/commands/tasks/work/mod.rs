@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use clap::Args;
+use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_gateway::operations::GetQueue;
 use knhk_mesh_gateway::tasks::{Paused, Taken};
 use serde_json::json;
@@ -23,9 +24,10 @@ use tokio::time::sleep;
 use super::SCOPE;
 use super::read::has_no_tasks;
 use crate::control::link::Link;
+use crate::control::retry::Retry;
 use crate::control::work_options::WorkOptions;
-use crate::control::worker::{RETRY, Worker, may_pass};
-use crate::failure::{Code, Failure, Local};
+use crate::control::worker::Worker;
+use crate::failure::{Failure, Local};
 use crate::flags::InScope;
 use crate::output::eprint;
 use crate::output::terminal::escaped;
@@ -37,8 +39,8 @@ use stderr::Stderr;
 
 /// How long one request waits for a task.
 const WAIT: Duration = Duration::from_secs(60);
-/// The first and the longest pause of a job whose node has no room for results.
-const BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
+/// The pauses of a job whose node has no space for results.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
@@ -87,7 +89,7 @@ pub(super) async fn run(work: Work, json: bool) -> Result<(), Failure> {
     let link = Link::in_scope(&work.at)?.for_agent(work.options.as_agent.clone()).lasting();
     // Only now does a missing node end the command. Later it means that the node restarts.
     match link.call(GetQueue::new(&work.queue)).await {
-        Err(why) if !may_pass(&why) || why.is(Code::Unreachable) => return Err(why),
+        Err(why) if !why.is_transient() || why.is_node_down() => return Err(why),
         Ok(queue) if has_no_tasks(&queue) && !json => {
             eprint(&format!("the queue {} has no tasks yet\n", work.queue));
         }
@@ -186,9 +188,10 @@ impl Shared {
 
     /// Repeats a request until the node and the leaders answer it.
     async fn retry<T>(&self, request: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
+        let mut retry = Retry::forever();
         loop {
             match request().await {
-                Err(why) if may_pass(&why) => {
+                Err(why) if why.is_transient() => {
                     if !self.has_complained.replace(true) {
                         self.notify(&format!("waiting: {why}")).await;
                     }
@@ -198,7 +201,7 @@ impl Shared {
                     return result;
                 }
             }
-            sleep(RETRY).await;
+            retry.wait().await;
         }
     }
 
@@ -228,7 +231,7 @@ impl Shared {
     /// Does one task after the other.
     async fn run_job(self: Rc<Self>) -> Result<(), Failure> {
         let Work { queue, options, until_empty, .. } = &self.work;
-        let (mut slot, mut backoff) = (Slot::default(), BACKOFF.0);
+        let (mut slot, mut backoff) = (Slot::default(), BACKOFF);
         while !self.is_in(Phase::Draining) {
             let worker = Worker::new(&self.link, queue, options.ttl);
             let taken = tokio::select! {
@@ -246,12 +249,12 @@ impl Shared {
                 None => continue,
             };
             match Attempt::new(&self, &worker, &task).run(&mut slot).await {
-                Ok(()) => backoff = BACKOFF.0,
+                Ok(()) => backoff.reset(),
                 // With --until-empty, somebody waits for the end, which might never come.
                 Err(why) if attempt::lacks_room(&why) && !until_empty => {
-                    self.notify(&format!("paused for {backoff:?}: {why}; {}", why.help)).await;
-                    let _ = tokio::time::timeout(backoff, self.until(Phase::Draining)).await;
-                    backoff = BACKOFF.1.min(backoff * 2);
+                    let pause = backoff.next_delay();
+                    self.notify(&format!("paused for {pause:?}: {why}; {}", why.help)).await;
+                    let _ = tokio::time::timeout(pause, self.until(Phase::Draining)).await;
                 }
                 Err(why) => return Err(why),
             }
