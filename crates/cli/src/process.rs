@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use knhk_mesh::config::is_name;
 use tokio::runtime::Builder;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::{Failure, Local};
 
@@ -56,17 +57,42 @@ fn run<T>(
     result
 }
 
+/// Installs a handler for a signal. Its default action is off from then on, for the whole process.
+pub(crate) fn listen(kind: SignalKind) -> Result<Signal, Failure> {
+    signal(kind).map_err(|error| Failure::new(Local::Signals, &error, "try again"))
+}
+
+/// The handlers of SIGINT and SIGTERM, for a command that has to clean up before it ends.
+pub(crate) struct StopSignals {
+    pub(crate) interrupt: Signal,
+    pub(crate) terminate: Signal,
+}
+
+impl StopSignals {
+    pub(crate) fn listen() -> Result<Self, Failure> {
+        let interrupt = listen(SignalKind::interrupt())?;
+        Ok(StopSignals { interrupt, terminate: listen(SignalKind::terminate())? })
+    }
+
+    /// Waits for either signal, and returns which it was. Cancel safe.
+    pub(crate) async fn next(&mut self) -> SignalKind {
+        tokio::select! {
+            biased;
+            _ = self.terminate.recv() => SignalKind::terminate(),
+            _ = self.interrupt.recv() => SignalKind::interrupt(),
+        }
+    }
+}
+
 /// Lets SIGTERM end this process also if it is process 1 of a container, which gets only the
 /// signals that it handles. It takes a thread, because the command may block on a read or a write.
 pub(crate) fn end_on_sigterm() {
-    use tokio::signal::unix::{SignalKind, signal};
     /// What a shell reports for a process that SIGTERM has ended.
     const TERMINATED: i32 = 128 + 15;
     if std::process::id() == 1 {
         std::thread::spawn(|| {
             block_here(async {
-                let terminate = signal(SignalKind::terminate());
-                terminate.map_err(|error| Failure::new(Local::Signals, &error, ""))?.recv().await;
+                listen(SignalKind::terminate())?.recv().await;
                 Ok(())
             })
             .map(|()| std::process::exit(TERMINATED))

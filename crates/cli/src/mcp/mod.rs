@@ -37,7 +37,7 @@ use rmcp::model::{
 use rmcp::service::{NotificationContext, RequestContext, ServerInitializeError};
 use rmcp::{ErrorData, RoleServer, ServerHandler, ServiceExt};
 use serde_json::json;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 
@@ -45,7 +45,7 @@ use crate::failure::{Code, Failure, Local};
 use crate::flags::Reach;
 use crate::output::eprint;
 use crate::output::terminal::escaped_json;
-use crate::process::block_here;
+use crate::process::{StopSignals, block_here, listen};
 use answer::Answer;
 use session::Session;
 use tool::{Call, Tool};
@@ -85,15 +85,19 @@ pub(crate) fn run(options: Mcp) -> Result<(), Failure> {
     }
     // On one thread, a cancellation is handled before the call that follows it.
     block_here(async {
-        let served = serve(options).await;
+        let (mut signals, mut hangup) = (StopSignals::listen()?, listen(SignalKind::hangup())?);
+        let stop = async {
+            tokio::select! {
+                _ = signals.next() => {}
+                _ = hangup.recv() => {}
+            }
+        };
+        let served = serve(options, stop).await;
         served.map_err(|error| Failure::new(Local::Mcp, &error, "see `knhk-mesh mcp --help`"))
     })
 }
 
-async fn serve(options: Mcp) -> io::Result<()> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut hangup = signal(SignalKind::hangup())?;
+async fn serve(options: Mcp, stop: impl Future<Output = ()>) -> io::Result<()> {
     let stdio::Stdio { stream, input, mut output } = stdio::open()?;
     let tools = [agents::tools, mail::tools, topics::tools, claims::tools, notes::tools];
     let tools = tools.into_iter().chain([tasks::tools, paths::tools, files::tools]);
@@ -111,9 +115,7 @@ async fn serve(options: Mcp) -> io::Result<()> {
     };
     let result = tokio::select! {
         result = serving => result,
-        _ = interrupt.recv() => Ok(()),
-        _ = terminate.recv() => Ok(()),
-        _ = hangup.recv() => Ok(()),
+        () = stop => Ok(()),
     };
     if let Some(session) = server.session.get() {
         // If this takes too long, the claims and the agent expire after their time.

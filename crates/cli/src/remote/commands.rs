@@ -9,7 +9,6 @@ use indicatif::ProgressBar;
 use knhk_mesh::config_file::sections::Backup;
 use knhk_mesh_gateway::operations::{BackUp, GetStatus};
 use serde_json::{Value, json};
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::bucket::{Bucket, Owner};
 use super::names::{self, Name};
@@ -19,17 +18,14 @@ use super::transfer::{PART, Unfinished, unreadable};
 use crate::control::link::Link;
 use crate::failure::{Failure, Local};
 use crate::output::bar;
-use crate::process::block_here;
+use crate::process::{StopSignals, block_here};
 
 /// Runs `work` until a signal comes, so that what it has half made is removed.
 async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let listen = |kind| signal(kind).map_err(|error| Failure::new(Local::Signals, &error, ""));
-    let mut interrupt = listen(SignalKind::interrupt())?;
-    let mut terminate = listen(SignalKind::terminate())?;
+    let mut signals = StopSignals::listen()?;
     tokio::select! {
         result = work => result,
-        _ = interrupt.recv() => Err(Failure::interrupted()),
-        _ = terminate.recv() => Err(Failure::interrupted()),
+        _ = signals.next() => Err(Failure::interrupted()),
     }
 }
 

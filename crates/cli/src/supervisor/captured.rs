@@ -13,13 +13,13 @@ use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf, pipe};
-use tokio::signal::unix::{self, SignalKind};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 
 use super::frames::{self, End, Request};
 use super::leftovers::{Leftovers, Verdict};
 use super::tree::{self, Children, Process};
+use crate::process::{StopSignals, block_here};
 
 const CHUNK: usize = 64 << 10;
 /// How often the processes that keep the output open are looked at.
@@ -32,9 +32,8 @@ pub(super) fn main() -> ExitCode {
     // of `work`, it would be stopped until its limit.
     let _ = rustix::process::setsid();
     tree::adopt_orphans();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     // The usual end is that the socket closes.
-    let _ = runtime.and_then(|runtime| runtime.block_on(serve()));
+    let _ = block_here(async { Ok(serve(StopSignals::listen()?).await.is_ok()) });
     ExitCode::SUCCESS
 }
 
@@ -43,14 +42,13 @@ struct Supervisor {
     to: Mutex<OwnedWriteHalf>,
     children: Children,
     /// These do not end the supervisor, because `work` decides what a signal means.
-    signals: [unix::Signal; 2],
+    signals: StopSignals,
 }
 
-async fn serve() -> io::Result<()> {
+async fn serve(signals: StopSignals) -> io::Result<()> {
     let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     socket.set_nonblocking(true)?;
     let (from, mut to) = UnixStream::from_std(socket)?.into_split();
-    let signals = [unix::signal(SignalKind::terminate())?, unix::signal(SignalKind::interrupt())?];
     let children = Children::new()?;
     frames::write(&mut to, frames::READY, &[]).await?;
     let mut own = Supervisor { from: BufReader::new(from), to: Mutex::new(to), children, signals };
@@ -110,11 +108,9 @@ impl Supervisor {
         };
         let (out, err) = (output.relay(out, frames::STDOUT), output.relay(err, frames::STDERR));
         let (ended, ..) = tokio::join!(supervising, feeding, out, err);
-        let [terminate, interrupt] = &mut self.signals;
         let was_signalled = tokio::select! {
             biased;
-            _ = terminate.recv() => true,
-            _ = interrupt.recv() => true,
+            _ = self.signals.next() => true,
             () = std::future::ready(()) => false,
         };
         Ok(match ended {

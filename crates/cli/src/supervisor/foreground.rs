@@ -10,7 +10,6 @@ use std::process::{Command, ExitCode, ExitStatus};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, getpid, getppid, kill_process, setpgid};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
 use super::tree::{self, Children};
@@ -18,7 +17,7 @@ use super::{no_supervisor, not_started, own_binary};
 use crate::failure::{Failure, Local, exit};
 use crate::flags::millis;
 use crate::output;
-use crate::process::block_here;
+use crate::process::{StopSignals, block_here};
 
 /// How often the supervisor checks that its parent lives.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -87,9 +86,8 @@ async fn supervise(
 ) -> Result<(), Failure> {
     tree::adopt_orphans();
     let failed = |error| no_supervisor(&error);
-    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    // Ctrl-C is for the command and for the parent.
-    let _interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+    // SIGINT is caught and ignored: Ctrl-C is for the command and for the parent.
+    let mut signals = StopSignals::listen()?;
     let mut children = Children::new().map_err(failed)?;
     children.spawn(command).map_err(|error| not_started(command.get_program(), &error))?;
     // Outside of the group, this process survives a SIGKILL for all of it.
@@ -101,7 +99,7 @@ async fn supervise(
     };
     let failure = tokio::select! {
         biased;
-        _ = terminate.recv() => Failure::interrupted(),
+        _ = signals.terminate.recv() => Failure::interrupted(),
         status = children.wait() => {
             if status.success() {
                 return Ok(());

@@ -9,7 +9,6 @@ use clap::Args;
 use knhk_mesh::lease::Deadline;
 use knhk_mesh_gateway::claims::Verb;
 use knhk_mesh_gateway::operations::ListQueues;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use crate::control::claimant::{Claimant, random_nonce};
@@ -21,6 +20,7 @@ use crate::failure::{Code, Failure, Local, exit};
 use crate::flags::{InScope, duration};
 use crate::output::terminal::escaped;
 use crate::output::{eprint, stdout};
+use crate::process::StopSignals;
 use crate::supervisor::{self, foreground};
 
 /// The errors that mean that too few leaders answer.
@@ -164,9 +164,7 @@ impl Holder {
 
     /// Holds the paths until a signal arrives.
     async fn keep(&self, fence: u64, lease: &Held, json: bool) -> Result<(), Failure> {
-        let failed = |error| Failure::new(Local::Signals, &error, "name a command after --");
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
-        let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+        let mut signals = StopSignals::listen()?;
         let Claimant { name, paths, .. } = &self.claimant;
         stdout::print_line(&match json {
             true => {
@@ -178,8 +176,7 @@ impl Holder {
             () = lease.lost() => {
                 Err(lost("the reservation could not be renewed"))
             }
-            _ = interrupt.recv() => Err(Failure::interrupted()),
-            _ = terminate.recv() => Err(Failure::interrupted()),
+            _ = signals.next() => Err(Failure::interrupted()),
         }
     }
 
@@ -248,9 +245,7 @@ impl Holder {
         grace: Duration,
         json: bool,
     ) -> Result<(), Failure> {
-        let not_run = |error| supervisor::not_started(&self.claim.command[0], &error);
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(not_run)?;
-        let mut terminate = signal(SignalKind::terminate()).map_err(not_run)?;
+        let StopSignals { mut interrupt, mut terminate } = StopSignals::listen()?;
         let stop = async {
             tokio::select! {
                 () = lease.lost() => {

@@ -15,6 +15,7 @@ use knhk_mesh_gateway::operations::{FindAgents, GetStatus};
 use knhk_mesh_gateway::{Status, WholeUnread};
 use serde::Serialize;
 use tokio::net::TcpStream;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::control::link::Link;
@@ -139,6 +140,7 @@ async fn raise(wake: &Wake, alarm: &Alarm) -> Result<(), Box<dyn Error>> {
         let posted = timeout(WEBHOOK_PATIENCE, post(url, alarm)).await;
         return posted.map_err(|_| "the webhook did not answer in time")?;
     }
+    let mut exits = signal(SignalKind::child())?;
     let mut child = Command::new("/bin/sh")
         .arg("-c")
         .args(&wake.exec)
@@ -152,7 +154,7 @@ async fn raise(wake: &Wake, alarm: &Alarm) -> Result<(), Box<dyn Error>> {
         match child.try_wait()? {
             Some(status) if status.success() => return Ok(()),
             Some(status) => return Err(format!("the command failed ({status})").into()),
-            None => sleep(LOOK_EVERY / 10).await,
+            None => _ = exits.recv().await,
         }
     }
 }

@@ -28,11 +28,11 @@ use knhk_mesh::{LeaveError, Mesh};
 use knhk_mesh_core::node::Phase;
 use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_gateway::Nodes;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind};
 
 use crate::control::running::{self, Kind};
 use crate::control::{former_member, place};
-use crate::failure::{Failure, Local, exit};
+use crate::failure::{Failure, exit};
 use crate::node::config::NodeFlags;
 use crate::node::fixed_access::{self, FixedAccess};
 use crate::node::kept;
@@ -45,7 +45,7 @@ use crate::node::up::Greeter;
 use crate::node::up::invitation;
 use crate::node::up::warnings::about_reach;
 use crate::output;
-use crate::process::block_as_node;
+use crate::process::{StopSignals, block_as_node, listen};
 use crate::remote::Schedule;
 pub(crate) use entry::Entry;
 use options::has_own_port;
@@ -119,10 +119,7 @@ pub(crate) async fn serve(
     config.check_runnable().map_err(|why| start::not_runnable(&why))?;
     let socket = place::Socket::open(run.socket(&config), Kind::Node)?;
     let fixed = FixedAccess::open(&config).await?;
-    let mut signals = Signals {
-        terminate: listen(SignalKind::terminate())?,
-        interrupt: listen(SignalKind::interrupt())?,
-    };
+    let mut signals = StopSignals::listen()?;
     // The end of its terminal stops the node of `up`, unless `nohup` started it.
     let reloads = greeter.is_none().then(|| listen(SignalKind::hangup()));
     let mut reloads = reloads.transpose()?;
@@ -132,7 +129,7 @@ pub(crate) async fn serve(
     let probes = Probes::open(&config, export.metrics()).await?;
     let mesh = tokio::select! {
         mesh = joining => mesh?,
-        ending = signals.ending() => {
+        ending = next_signal(&mut signals) => {
             // Removing it could wait for a stalled disk. The next start replaces it.
             std::mem::forget(socket);
             return Ok(ending.exit_code());
@@ -161,7 +158,7 @@ pub(crate) async fn serve(
     let mut service = Service::new(run, log, mesh, config);
     // A signal ends the process even if the service is waiting.
     let ending = tokio::select! {
-        ending = signals.ending() => ending,
+        ending = next_signal(&mut signals) => ending,
         ending = service.run(&mut reloads) => ending,
     };
     probes.node_stops();
@@ -177,7 +174,7 @@ pub(crate) async fn serve(
     let stopped = tokio::select! {
         () = service.close(serving) => true,
         () = tokio::time::sleep(CLOSE_WITHIN) => false,
-        _ = signals.ending() => return Ok(ExitCode::from(exit::INTERRUPTED)),
+        _ = next_signal(&mut signals) => return Ok(ExitCode::from(exit::INTERRUPTED)),
     };
     export.stop().await;
     log_stopped(log, stopped);
@@ -269,23 +266,9 @@ impl Ending {
     }
 }
 
-fn listen(kind: SignalKind) -> Result<Signal, Failure> {
-    signal(kind).map_err(|e| Failure::new(Local::Signals, &e, "this is a bug: please report it"))
-}
-
-/// The signals that stop the node.
-struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-}
-
-impl Signals {
-    async fn ending(&mut self) -> Ending {
-        tokio::select! {
-            _ = self.terminate.recv() => Ending::Terminated,
-            _ = self.interrupt.recv() => Ending::Interrupted,
-        }
-    }
+async fn next_signal(signals: &mut StopSignals) -> Ending {
+    let is_sigterm = signals.next().await == SignalKind::terminate();
+    if is_sigterm { Ending::Terminated } else { Ending::Interrupted }
 }
 
 /// The running node, and what was logged about it.

@@ -19,7 +19,6 @@ use indicatif::ProgressBar;
 use knhk_mesh_gateway::operations::GetQueue;
 use knhk_mesh_gateway::queues::{Added, NewTask};
 use serde_json::json;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -37,6 +36,7 @@ use crate::output::eprint;
 use crate::output::stdout::{self, Reader};
 use crate::output::terminal::escaped;
 use crate::output::words::counted;
+use crate::process::StopSignals;
 use collect::Collector;
 use spool::Spool;
 
@@ -147,16 +147,13 @@ pub(super) async fn run(run: Run, json: bool) -> Result<(), Failure> {
 
 impl Job {
     async fn until_signal(&self, is_named: bool) -> Result<Reader, Failure> {
-        let listen = |kind| signal(kind).map_err(|error| Failure::new(Local::Signals, &error, ""));
-        let mut interrupt = listen(SignalKind::interrupt())?;
-        let mut terminate = listen(SignalKind::terminate())?;
+        let mut signals = StopSignals::listen()?;
         let fill = until_timeout(&self.link, async {
             tokio::try_join!(self.add(is_named), Collector::new(self).run()).map(drop)
         });
         tokio::select! {
             biased;
-            _ = interrupt.recv() => Err(Failure::interrupted()),
-            _ = terminate.recv() => Err(Failure::interrupted()),
+            _ = signals.next() => Err(Failure::interrupted()),
             printed = self.print() => printed,
             Err(why) = fill => Err(why),
         }

@@ -16,7 +16,6 @@ use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_gateway::operations::GetQueue;
 use knhk_mesh_gateway::tasks::{Paused, Taken};
 use serde_json::json;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::sleep;
@@ -27,11 +26,12 @@ use crate::control::link::Link;
 use crate::control::retry::Retry;
 use crate::control::work_options::WorkOptions;
 use crate::control::worker::Worker;
-use crate::failure::{Failure, Local};
+use crate::failure::Failure;
 use crate::flags::InScope;
 use crate::output::eprint;
 use crate::output::terminal::escaped;
 use crate::output::words::counted;
+use crate::process::StopSignals;
 use crate::supervisor::{self, slot::Slot};
 use agent::Agent;
 use attempt::Attempt;
@@ -95,11 +95,7 @@ pub(super) async fn run(work: Work, json: bool) -> Result<(), Failure> {
         }
         _ => {}
     }
-    let [Ok(interrupt), Ok(terminate)] =
-        [SignalKind::interrupt(), SignalKind::terminate()].map(signal)
-    else {
-        return Err(Failure::new(Local::Signals, &"signals cannot be handled", "try again"));
-    };
+    let signals = StopSignals::listen()?;
     let agent = Agent::new(&link);
     let shared = Rc::new(Shared {
         work,
@@ -111,7 +107,7 @@ pub(super) async fn run(work: Work, json: bool) -> Result<(), Failure> {
         paused_for: Cell::new(None),
     });
     let background = async {
-        let signals = shared.handle_signals(interrupt, terminate);
+        let signals = shared.handle_signals(signals);
         tokio::join!(signals, agent.stay_attached(), supervisor::reap_forever());
         std::future::pending().await
     };
@@ -143,14 +139,8 @@ impl Shared {
         if self.is_in(Phase::Stopping) { Err(Failure::interrupted()) } else { Ok(()) }
     }
 
-    async fn handle_signals(&self, mut interrupt: Signal, mut terminate: Signal) {
-        let mut next_signal = async || {
-            tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-            }
-        };
-        next_signal().await;
+    async fn handle_signals(&self, mut signals: StopSignals) {
+        signals.next().await;
         if let Some(time) = self.work.options.drain {
             self.enter(Phase::Draining);
             let notice = format!(
@@ -159,7 +149,7 @@ impl Shared {
             let draining = async { tokio::join!(self.notify(&notice), sleep(time)) };
             tokio::select! {
                 _ = draining => {}
-                () = next_signal() => {}
+                _ = signals.next() => {}
             }
         }
         self.enter(Phase::Stopping);
