@@ -11,10 +11,10 @@ use knhk_mesh_gateway::operations::{BackUp, GetStatus};
 use serde_json::{Value, json};
 
 use super::bucket::{Bucket, Owner};
-use super::names::{self, Name};
+use super::names;
 use super::seal::{HEAD, Opener, Secret, Unopened};
 use super::staging::Staged;
-use super::transfer::{PART, Unfinished, unreadable};
+use super::transfer::{PART, Snapshot, Unfinished, unreadable};
 use crate::control::link::Link;
 use crate::failure::{Failure, Local};
 use crate::output::bar;
@@ -69,19 +69,20 @@ async fn upload(
     let done = link.call(BackUp::new(wanted)).await?;
     let file = staged.take().map_err(|error| unreadable(&error))?;
     drop(spinner);
-    let has_claims = done.claims.is_some() || health.claims == "off";
-    let name = Name {
+    let snapshot = Snapshot {
+        file,
         at: names::time_after(before.first().and_then(|one| one.name.as_ref())),
-        node: names::short(&owner.id).into(),
         is_scheduled: false,
-        is_complete: health.can_write && has_claims && done.files_missing == 0,
+        could_write: health.can_write,
+        has_claims: done.claims.is_some() || health.claims == "off",
+        files_missing: done.files_missing,
     };
-    let path = bucket.folder_of(&owner).join(name.to_string());
-    let bytes = bucket.upload(file, &path, unfinished, &bar("uploading", Some(0))).await?;
+    let bar = bar("uploading", Some(0));
+    let uploaded = bucket.upload_snapshot(&owner, snapshot, unfinished, &bar).await?;
     let mut answer = json!(done);
-    answer["file"] = bucket.url(&path).into();
-    answer["bytes"] = bytes.into();
-    answer["complete"] = name.is_complete.into();
+    answer["file"] = uploaded.url.into();
+    answer["bytes"] = uploaded.bytes.into();
+    answer["complete"] = uploaded.is_complete.into();
     Ok(answer)
 }
 

@@ -17,9 +17,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::bucket::{Bucket, Owner};
-use super::names::{self, Name};
+use super::names;
 use super::staging::Staged;
-use super::transfer::{Unfinished, blocking, unreadable};
+use super::transfer::{Snapshot, Unfinished, Uploaded, blocking, unreadable};
 use crate::failure::{Failure, Local};
 
 /// The pauses after failures. None exceeds the interval of the backups.
@@ -162,13 +162,12 @@ impl Plan {
         let done = done.map_err(|why| failed(&why))?;
         let file = file.map_err(|error| unreadable(&error))?;
         let has_claims = done.claims.is_some() || health.claims == Claims::Off;
-        let is_complete = health.can_write && has_claims && done.files_missing == 0;
-        let name =
-            Name { at, node: names::short(&owner.id).into(), is_scheduled: true, is_complete };
-        let path = bucket.folder_of(owner).join(name.to_string());
-        let bytes = bucket.upload(file, &path, unfinished, &ProgressBar::hidden()).await?;
-        let url = bucket.url(&path);
-        let (to, files_missing) = (url.as_str(), done.files_missing);
+        let (could_write, files_missing) = (health.can_write, done.files_missing);
+        let snapshot =
+            Snapshot { file, at, is_scheduled: true, could_write, has_claims, files_missing };
+        let Uploaded { url, bytes, is_complete } =
+            bucket.upload_snapshot(owner, snapshot, unfinished, &ProgressBar::hidden()).await?;
+        let to = url.as_str();
         match is_complete {
             true => tracing::info!(to, bytes, "backed up"),
             false => tracing::warn!(to, bytes, files_missing, has_claims, "backed up in part"),

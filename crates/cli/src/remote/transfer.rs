@@ -6,11 +6,13 @@ use std::io;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
+use jiff::Timestamp;
 use object_store::path::Path;
 use object_store::{MultipartUpload, ObjectStoreExt};
 use ring::rand::{SecureRandom, SystemRandom};
 
-use super::bucket::{Bucket, Stored};
+use super::bucket::{Bucket, Owner, Stored};
+use super::names::{self, Name};
 use super::seal::{HEAD, Sealer, sealed_size};
 use crate::failure::{Failure, Local};
 
@@ -44,7 +46,43 @@ pub(super) fn unreadable(error: &io::Error) -> Failure {
     Failure::new(Local::Backup, &message, "check the disk, and run this as the user of the node")
 }
 
+/// A backup that the node has written to its data folder.
+pub(super) struct Snapshot {
+    /// The open file and its length.
+    pub(super) file: (File, u64),
+    pub(super) at: Timestamp,
+    pub(super) is_scheduled: bool,
+    /// Whether the node accepted writes. If not, it may have lacked records.
+    pub(super) could_write: bool,
+    /// Whether the file has the claims, or the mesh has none.
+    pub(super) has_claims: bool,
+    pub(super) files_missing: u64,
+}
+
+/// A [`Snapshot`] in the bucket.
+pub(super) struct Uploaded {
+    pub(super) url: String,
+    pub(super) bytes: u64,
+    pub(super) is_complete: bool,
+}
+
 impl Bucket {
+    /// Names and uploads a backup of `owner`, whether it is manual or scheduled.
+    pub(super) async fn upload_snapshot(
+        &self,
+        owner: &Owner,
+        snapshot: Snapshot,
+        unfinished: &mut Unfinished,
+        bar: &ProgressBar,
+    ) -> Result<Uploaded, Failure> {
+        let Snapshot { file, at, is_scheduled, could_write, has_claims, files_missing } = snapshot;
+        let is_complete = could_write && has_claims && files_missing == 0;
+        let name = Name { at, node: names::short(&owner.id).into(), is_scheduled, is_complete };
+        let path = self.folder_of(owner).join(name.to_string());
+        let bytes = self.upload(file, &path, unfinished, bar).await?;
+        Ok(Uploaded { url: self.url(&path), bytes, is_complete })
+    }
+
     /// Encrypts `file` into the object at `path`, and returns the size of that.
     pub(super) async fn upload(
         &self,
