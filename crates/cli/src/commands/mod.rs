@@ -32,12 +32,16 @@ use crate::failure::{Code, Failure, Local};
 use crate::output::eprint;
 use crate::output::stdout::{self, Reader};
 use crate::output::terminal::{escaped, escaped_json};
-use crate::process::block_here;
+use crate::process::{LocalBoxFuture, block_here};
 
 /// Runs `command` until it ends or Ctrl-C or SIGTERM interrupts it.
 pub(crate) fn until_interrupted(
     command: impl Future<Output = Result<(), Failure>>,
 ) -> Result<(), Failure> {
+    run_until_interrupted(Box::pin(command))
+}
+
+fn run_until_interrupted(command: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(), Failure> {
     crate::process::end_on_sigterm();
     block_here(async {
         tokio::select! {
@@ -51,9 +55,16 @@ pub(crate) fn until_interrupted(
 }
 
 /// Runs a command that does not end by itself, until `--timeout` is over.
-async fn until_timeout(
+fn until_timeout<'a>(
+    link: &'a Link,
+    command: impl Future<Output = Result<(), Failure>> + 'a,
+) -> impl Future<Output = Result<(), Failure>> + 'a {
+    run_until_timeout(link, Box::pin(command))
+}
+
+async fn run_until_timeout(
     link: &Link,
-    command: impl Future<Output = Result<(), Failure>>,
+    command: LocalBoxFuture<'_, Result<(), Failure>>,
 ) -> Result<(), Failure> {
     let limit = link.reach.timeout.unwrap_or(Duration::MAX);
     tokio::time::timeout(limit, command).await.unwrap_or_else(|_| {
@@ -111,8 +122,9 @@ async fn follow<T: DeserializeOwned>(
 
 /// Reads the answer of a node, and escapes all its strings for a terminal.
 fn without_controls<T: DeserializeOwned>(answer: &Json<T>) -> Result<T, Failure> {
-    let escaped = serde_json::from_str(answer.text()).map(all_escaped);
-    escaped.and_then(serde_json::from_value).map_err(|error| Failure::other_version(&error))
+    // Deserializing from text reuses the code of `Json::parse`; `from_value` would compile more.
+    let escaped = serde_json::from_str(answer.text()).map(|json| all_escaped(json).to_string());
+    escaped.and_then(|text| serde_json::from_str(&text)).map_err(|why| Failure::other_version(&why))
 }
 
 fn all_escaped(object: Value) -> Value {

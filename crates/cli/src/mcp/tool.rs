@@ -1,13 +1,12 @@
 //! A tool: what a model sees of it, and the function that answers it. Every word of a description
 //! takes room in the context of the model, and so do the comments on the arguments.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh::parse_duration;
 use rmcp::handler::server::common::schema_for_input;
-use rmcp::model::{self, RequestId, ToolAnnotations};
+use rmcp::model::{self, JsonObject, RequestId, ToolAnnotations};
 use schemars::JsonSchema;
 use serde::de::{self, DeserializeOwned};
 use serde::{Deserialize, Deserializer};
@@ -16,6 +15,7 @@ use tokio::time::Instant;
 
 use super::answer::Answer;
 use super::session::Session;
+use crate::process::BoxFuture;
 
 /// Clients give up on a call after a minute, and some do so without telling the server.
 pub(super) const MAX_WAIT_SECONDS: f64 = 50.0;
@@ -28,13 +28,14 @@ pub(super) struct Call {
 }
 
 /// A handler with its arguments, which is ready to be called.
-pub(super) type Prepared =
-    Box<dyn FnOnce(Call) -> Pin<Box<dyn Future<Output = Answer> + Send>> + Send>;
+pub(super) type Prepared = Box<dyn FnOnce(Call) -> BoxFuture<'static, Answer> + Send>;
+
+/// Parses the arguments of a call.
+type Prepare = Box<dyn Fn(Json) -> serde_json::Result<Prepared> + Send + Sync>;
 
 pub(super) struct Tool {
     pub(super) declaration: model::Tool,
-    /// Reads the arguments of a call.
-    pub(super) prepare: Box<dyn Fn(Json) -> serde_json::Result<Prepared> + Send + Sync>,
+    pub(super) prepare: Prepare,
     pub(super) may_be_cancelled: bool,
 }
 
@@ -49,19 +50,29 @@ impl Tool {
         A: DeserializeOwned + JsonSchema + Send + 'static,
         F: Future<Output = Answer> + Send + 'static,
     {
-        // The schema of a struct is always valid.
-        let mut schema = (*schema_for_input::<A>().unwrap_or_default()).clone();
-        // Some clients refuse a schema with the former, or without the latter.
-        schema.remove("$schema");
-        schema.entry("properties").or_insert(json!({}));
         let prepare = move |arguments| -> serde_json::Result<Prepared> {
             let arguments = serde_json::from_value(arguments)?;
             Ok(Box::new(move |call| Box::pin(handler(call, arguments))))
         };
+        // The schema of a struct is always valid.
+        let schema = schema_for_input::<A>().unwrap_or_default();
+        Tool::with_schema(name, text, &schema, Box::new(prepare))
+    }
+
+    fn with_schema(
+        name: &'static str,
+        text: &'static str,
+        schema: &JsonObject,
+        prepare: Prepare,
+    ) -> Tool {
+        let mut schema = schema.clone();
+        // Some clients refuse a schema that has `$schema`, or lacks `properties`.
+        schema.remove("$schema");
+        schema.entry("properties").or_insert(json!({}));
         // Until a method says otherwise, a tool may overwrite, and deals with what others wrote.
         let hints = ToolAnnotations::new().read_only(false).destructive(true).idempotent(false);
         let declaration = model::Tool::new(name, text, schema).annotate(hints.open_world(true));
-        Tool { declaration, prepare: Box::new(prepare), may_be_cancelled: true }
+        Tool { declaration, prepare, may_be_cancelled: true }
     }
 
     fn hinting(mut self, change: fn(ToolAnnotations) -> ToolAnnotations) -> Tool {

@@ -2,13 +2,13 @@
 //! client then drops, so the agent must not be left with something that it does not know of.
 
 use std::collections::VecDeque;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rmcp::model::RequestId;
 use serde_json::Value as Json;
 
 use super::session::Session;
+use crate::process::BoxFuture;
 
 /// How many steps are remembered, and how many answers wait to be told.
 const MAX_STEPS: usize = 128;
@@ -16,7 +16,7 @@ const MAX_LATE: usize = 8;
 /// The name under which a later answer has those of cancelled questions.
 const LATE: &str = "answers_to_cancelled_questions";
 
-type Step = Box<dyn FnOnce(Arc<Session>) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
+type Step = Box<dyn FnOnce(Arc<Session>) -> BoxFuture<'static, ()> + Send>;
 
 #[derive(Default)]
 pub(super) struct Undo {
