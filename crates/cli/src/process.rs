@@ -6,6 +6,7 @@ use std::time::Duration;
 use knhk_mesh::config::is_name;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::oneshot;
 
 use crate::failure::{Failure, Local};
 
@@ -18,6 +19,26 @@ pub(crate) type LocalBoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 /// Erases the type of `future`; see [`BoxFuture`].
 pub(crate) fn boxed<'a, T>(future: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, T> {
     Box::pin(future)
+}
+
+/// Like [`tokio::spawn`], but with one task type for all callers; see [`BoxFuture`]. The result is
+/// an error if the task has panicked.
+pub(crate) fn spawn<T: Send + 'static>(
+    future: impl Future<Output = T> + Send + 'static,
+) -> oneshot::Receiver<T> {
+    let (sender, result) = oneshot::channel();
+    tokio::spawn(boxed(async move { drop(sender.send(future.await)) }));
+    result
+}
+
+/// The same for [`tokio::task::spawn_blocking`].
+pub(crate) fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> oneshot::Receiver<T> {
+    let (sender, result) = oneshot::channel();
+    let task: Box<dyn FnOnce() + Send> = Box::new(move || drop(sender.send(work())));
+    tokio::task::spawn_blocking(task);
+    result
 }
 
 /// Runs `work` on all cores.

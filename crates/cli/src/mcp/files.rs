@@ -26,6 +26,7 @@ use crate::control::source::Source;
 use crate::control::transfer;
 use crate::failure::{Code, Failure};
 use crate::output::words::address;
+use crate::process::spawn_blocking;
 
 pub(super) fn tools() -> Vec<Tool> {
     let put = "Shares a file of your working folder under a name, which it replaces.";
@@ -77,8 +78,8 @@ async fn on_disk<T: Send + 'static>(
     path: &str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Failure> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| Err(error.into())).map_err(|error| unusable(path, error))
+    let done = spawn_blocking(work).await;
+    done.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| unusable(path, error))
 }
 
 fn open(folder: &OwnedFd, name: &OsString) -> io::Result<fs::File> {

@@ -1,11 +1,11 @@
 //! Finds the node of a session, and starts it if it does not run.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value as Json;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use crate::control::service_mark::ServiceMark;
@@ -13,6 +13,7 @@ use crate::control::{self, former_member, known, place, running};
 use crate::failure::{Code, Failure};
 use crate::flags::Reach;
 use crate::node::kept;
+use crate::process::spawn_blocking;
 
 /// How often a socket or a lock file is checked while another process starts or ends.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -70,7 +71,7 @@ async fn start(folder: &Path) -> Result<(), Failure> {
         let mut up = Command::new(std::env::current_exe()?);
         up.args(["up", "--detach", "-o", "json", "--data-dir"]).arg(data_dir).output()
     });
-    let said = match up.await.unwrap_or_else(|error| Err(error.into())) {
+    let said = match up.await.unwrap_or_else(|error| Err(io::Error::other(error))) {
         Ok(output) => {
             // Warnings may come before the error.
             let last = output.stderr.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();

@@ -25,6 +25,7 @@ use super::undo::Undo;
 use crate::control::link::Link;
 use crate::control::sessions::{self, Started};
 use crate::failure::{Failure, Local};
+use crate::process::boxed;
 
 /// How often a session tells the node that it lives.
 const BEAT: Duration = Duration::from_secs(1);
@@ -85,7 +86,7 @@ impl Session {
             _lock_of_name: lock,
         });
         session.attach().await?;
-        session.background.lock().await.spawn(Arc::clone(&session).keep_alive());
+        session.background.lock().await.spawn(boxed(Arc::clone(&session).keep_alive()));
         Ok(session)
     }
 

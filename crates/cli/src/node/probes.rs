@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::telemetry::Metrics;
 use crate::failure::{Failure, Local};
+use crate::process::boxed;
 
 const MAX_CONNECTIONS: usize = 64;
 /// The most bytes of a request.
@@ -67,11 +68,11 @@ impl Probes {
                 Failure::new(Local::Bind, &message, "choose another address: --probes IP:PORT")
             })?;
             let (health, page) = Default::default();
-            server.spawn(serve(
+            server.spawn(boxed(serve(
                 listener,
                 Arc::new(Site { stage, metrics, health, page }),
                 PATIENCE,
-            ));
+            )));
         }
         Ok(Probes { stage: sender, _server: server })
     }
@@ -109,7 +110,9 @@ async fn serve(listener: TcpListener, site: Arc<Site>, patience: Duration) {
             .keep_alive(false)
             .max_buf_size(MAX_REQUEST)
             .serve_connection(TokioIo::new(stream), service);
-        by_age.push_back(connections.spawn(timeout(patience, connection)));
+        by_age.push_back(
+            connections.spawn(boxed(async move { drop(timeout(patience, connection).await) })),
+        );
         // The connection that was ended closes its socket, and the new one reads its request.
         tokio::task::yield_now().await;
     }

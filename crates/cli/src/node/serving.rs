@@ -16,6 +16,7 @@ use super::log::{Log, text};
 use crate::control::known;
 use crate::control::place::Socket;
 use crate::failure::{Failure, Local};
+use crate::process::boxed;
 
 /// The file in the data folder with the token for loopback.
 const TOKEN_FILE: &str = "token";
@@ -64,9 +65,9 @@ impl Serving {
         let access = loopback.as_ref().map(|loopback| loopback.access().clone());
         if let Some(loopback) = loopback {
             served = served.with_access(loopback.access().clone());
-            listeners.spawn(loopback.serve(served.clone()));
+            listeners.spawn(boxed(loopback.serve(served.clone())));
         }
-        listeners.spawn(serve(listener, served));
+        listeners.spawn(boxed(serve(listener, served)));
         Ok(Serving { _listeners: listeners, socket, access })
     }
 

@@ -21,6 +21,7 @@ use super::names;
 use super::staging::Staged;
 use super::transfer::{Snapshot, Unfinished, Uploaded, blocking, unreadable};
 use crate::failure::{Failure, Local};
+use crate::process::boxed;
 
 /// The pauses after failures. None exceeds the interval of the backups.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(900));
@@ -35,14 +36,14 @@ impl Schedule {
         let folder = config.node.data_dir.clone();
         let plan = Plan { mesh: mesh.clone(), folder, url, keys: config.backup.clone() };
         let (stop, stopped) = oneshot::channel();
-        let task = tokio::spawn(async move {
+        let task = tokio::spawn(boxed(async move {
             let mut unfinished = Unfinished::default();
             tokio::select! {
                 () = plan.follow(&mut unfinished) => {}
                 _ = stopped => {}
             }
             unfinished.abort().await;
-        });
+        }));
         Schedule(Some((stop, task)))
     }
 

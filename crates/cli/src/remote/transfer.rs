@@ -15,6 +15,7 @@ use super::bucket::{Bucket, Owner, Stored};
 use super::names::{self, Name};
 use super::seal::{HEAD, Sealer, sealed_size};
 use crate::failure::{Failure, Local};
+use crate::process::spawn_blocking;
 
 /// S3 wants at least 5 MiB in a part, and at most 10,000 parts.
 pub(super) const PART: u64 = 8 << 20;
@@ -37,7 +38,7 @@ impl Unfinished {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = spawn_blocking(work).await;
     done.map_err(|error| Failure::new(Local::Runtime, &error, "try again"))
 }
 

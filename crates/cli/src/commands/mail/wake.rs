@@ -22,6 +22,7 @@ use crate::control::link::Link;
 use crate::failure::Failure;
 use crate::flags::duration;
 use crate::output::eprint;
+use crate::process::spawn;
 
 /// The pause while there are messages and no reason to wake the agent, or no node.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -164,7 +165,7 @@ async fn post(url: &Uri, alarm: &Alarm) -> Result<(), Box<dyn Error>> {
     let address = format!("{}:{}", url.host().unwrap_or_default(), url.port_u16().unwrap_or(80));
     let stream = TokioIo::new(TcpStream::connect(&address).await?);
     let (mut requests, connection) = http1::handshake(stream).await?;
-    tokio::spawn(connection);
+    spawn(connection);
     let target = url.path_and_query().map_or_else(|| "/".into(), ToString::to_string);
     let request = hyper::Request::post(target)
         .header("host", address)

@@ -16,7 +16,6 @@ use clap::{Args, Subcommand};
 use knhk_mesh_gateway::operations::{ActOnTask, ClearQueue, GetTask};
 use knhk_mesh_gateway::tasks::{TaskAct, TaskVerb};
 use serde_json::json;
-use tokio::task::JoinSet;
 
 use super::until_interrupted;
 use crate::control::link::Link;
@@ -25,7 +24,7 @@ use crate::flags::InScope;
 use crate::output::terminal::escaped;
 use crate::output::words::counted;
 use crate::output::{eprint, stdout};
-use crate::process::block_here;
+use crate::process::{block_here, spawn};
 
 /// How many tasks are retried or cancelled at a time.
 const AT_ONCE: usize = 64;
@@ -211,12 +210,16 @@ async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> 
     }
     let mut changed = 0;
     for part in ids.chunks(if all { AT_ONCE } else { 1 }) {
-        let asked = JoinSet::from_iter(part.iter().map(|id| {
+        let send = |id: &String| {
             let request = ActOnTask::new(format!("{queue}/{id}"), TaskAct::new(verb, 0));
-            let (link, id) = (link.clone(), id.clone());
-            async move { (link.call_retrying(request).await, id) }
-        }));
-        for (result, id) in asked.join_all().await {
+            let link = link.clone();
+            spawn(async move { link.call_retrying(request).await })
+        };
+        let mut results = Vec::new();
+        for pending in part.iter().map(send).collect::<Vec<_>>() {
+            results.push(pending.await.unwrap_or_else(|_| Err(Failure::interrupted())));
+        }
+        for (result, id) in results.into_iter().zip(part) {
             match result {
                 Ok(()) => changed += 1,
                 // It has finished meanwhile, or its dependency was cancelled.

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
-use tokio::task::JoinHandle;
+use tokio::sync::oneshot;
 
 use super::table::{payload, shortened};
 use crate::control::link::Link;
@@ -13,6 +13,7 @@ use crate::failure::{Code, Failure};
 use crate::output::stdout;
 use crate::output::terminal::{escaped, escaped_json, escaped_lines};
 use crate::output::words::whole;
+use crate::process::spawn;
 
 /// How many long results are fetched at a time.
 pub(super) const FETCHED_AT_ONCE: usize = 8;
@@ -54,15 +55,18 @@ pub(super) struct Outcome {
     pub(super) remark: String,
 }
 
+/// The result of a task, while it is fetched in the background.
+pub(super) type Fetch = oneshot::Receiver<Result<Vec<u8>, Failure>>;
+
 /// Begins to fetch the result of a task. One that is not done has no bytes.
-pub(super) fn fetch(link: &Link, task: &Task) -> JoinHandle<Result<Vec<u8>, Failure>> {
+pub(super) fn fetch(link: &Link, task: &Task) -> Fetch {
     let (link, data, file) = (link.clone(), task.result.clone(), task.result_file.clone());
-    tokio::spawn(async move { payloads::load(&link, data.as_ref(), file.as_deref()).await })
+    spawn(async move { payloads::load(&link, data.as_ref(), file.as_deref()).await })
 }
 
 /// Awaits what [`fetch`] has begun.
-pub(super) async fn fetched(it: JoinHandle<Result<Vec<u8>, Failure>>) -> Result<Vec<u8>, Failure> {
-    it.await.unwrap_or_else(|error| Err(Failure::new(Code::Failed, &error, "")))
+pub(super) async fn fetched(fetch: Fetch) -> Result<Vec<u8>, Failure> {
+    fetch.await.unwrap_or_else(|error| Err(Failure::new(Code::Failed, &error, "")))
 }
 
 fn json_line(object: &serde_json::Value) -> Vec<u8> {

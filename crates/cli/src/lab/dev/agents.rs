@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout};
 use super::measure::{Board, of_scope};
 use super::swarm::stopped;
 use crate::failure::{Code, Failure, exit};
+use crate::process::spawn;
 
 /// The topic to which all agents subscribe.
 pub(super) const TOPIC: &str = "all";
@@ -56,7 +57,7 @@ impl Agents {
             let subscription = handle.subscribe(TOPIC).await.map_err(|e| stopped(&e))?;
             all.push(Running { handle, subscription, received: 0 });
         }
-        tokio::spawn(Arc::clone(self).listen(all));
+        spawn(Arc::clone(self).listen(all));
         Ok(())
     }
 

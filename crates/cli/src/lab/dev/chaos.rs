@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 
 use super::plan::Plan;
 use crate::failure::{Code, Failure};
+use crate::process::boxed;
 
 /// Characters of a node id that are enough to name the node.
 const LEAST_PREFIX: usize = 4;
@@ -101,7 +102,7 @@ impl Chaos {
             // The network is silent first, so that nobody hears the node say goodbye.
             network.kill(self.known[i].1);
             if let Some(node) = self.nodes.replace(i, None) {
-                self.ending.spawn(async move { node.vanish().await });
+                self.ending.spawn(boxed(async move { node.vanish().await }));
                 self.in_force.killed.push(i);
             }
         }

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use super::swarm::{Swarm, stopped};
 use crate::failure::{Failure, Local};
+use crate::process::boxed;
 
 const PREFIX: &str = "dev/";
 /// Further updates reuse the keys, so that no author runs out of slots.
@@ -103,7 +104,7 @@ impl Meter {
         for watch in
             swarm.each(|node| async move { of_scope(node, scope).watch(PREFIX).await }).await?
         {
-            watchers.spawn(watcher(watch, Arc::clone(&board)));
+            watchers.spawn(boxed(watcher(watch, Arc::clone(&board))));
         }
         Ok(Meter { board, made: 0, scope, regions, _watchers: watchers })
     }

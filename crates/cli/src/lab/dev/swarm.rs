@@ -18,6 +18,7 @@ use super::plan::Plan;
 use super::report::{progress, progress_bar};
 use crate::failure::{Failure, Local};
 use crate::node::serving::Serving;
+use crate::process::{boxed, spawn};
 
 /// Nodes that start at a time.
 const AT_ONCE: usize = 16;
@@ -80,7 +81,7 @@ impl Swarm {
         T: Send + 'static,
         F: Future<Output = Result<T, Stopped>> + Send + 'static,
     {
-        let asked = self.nodes.running().into_iter().map(|(_, node)| tokio::spawn(ask(node)));
+        let asked = self.nodes.running().into_iter().map(|(_, node)| spawn(ask(node)));
         let mut answers = Vec::new();
         for answer in Vec::from_iter(asked) {
             answers.push(answer.await.map_err(|e| stopped(&e))?.map_err(|e| stopped(&e))?);
@@ -116,7 +117,7 @@ impl Swarm {
         drop(self.control);
         let mut stopping = JoinSet::new();
         for (_, node) in self.nodes.running() {
-            stopping.spawn(async move { node.vanish().await });
+            stopping.spawn(boxed(async move { node.vanish().await }));
         }
         stopping.join_all().await;
     }
@@ -131,7 +132,7 @@ async fn start_nodes(
     for first in numbers.clone().step_by(AT_ONCE) {
         let starting = (first..numbers.end).take(AT_ONCE).map(|i| {
             let plan = Arc::clone(plan);
-            tokio::spawn(async move { plan.start(i, mix(seed ^ i as u64)).await })
+            spawn(async move { plan.start(i, mix(seed ^ i as u64)).await })
         });
         for node in Vec::from_iter(starting) {
             nodes.push(node.await.map_err(|e| stopped(&e))??);

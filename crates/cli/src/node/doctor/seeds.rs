@@ -28,12 +28,12 @@ use knhk_mesh_core::messages::{Digest, Lane, Message};
 use knhk_mesh_core::time::WallMs;
 use tokio::net::lookup_host;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Check;
 use super::clock::Reading;
 use super::port::Port;
+use crate::process::spawn;
 
 const SEED: &str = "seed";
 /// Time limit for resolving a name, and again for the handshake.
@@ -114,20 +114,22 @@ pub(super) async fn check(
 type Resolved = (String, Result<Vec<SocketAddr>, String>);
 
 async fn resolve(names: &[String]) -> Vec<Resolved> {
-    let mut asking = JoinSet::new();
-    for (i, name) in names.iter().cloned().enumerate() {
-        asking.spawn(async move {
+    let lookup = |name: String| {
+        spawn(async move {
             let found = match timeout(PATIENCE, lookup_host(&name)).await {
                 Ok(Ok(found)) => Ok(found.take(MOST_ADDRESSES).collect()),
                 Ok(Err(error)) => Err(error.to_string()),
                 Err(_) => Err("the name server does not answer".into()),
             };
-            (i, (name, found))
-        });
+            (name, found)
+        })
+    };
+    let lookups: Vec<_> = names.iter().cloned().map(lookup).collect();
+    let mut resolved = Vec::new();
+    for (name, lookup) in names.iter().zip(lookups) {
+        resolved.push(lookup.await.unwrap_or_else(|error| (name.clone(), Err(error.to_string()))));
     }
-    let mut resolved = asking.join_all().await;
-    resolved.sort_unstable_by_key(|(i, _)| *i);
-    resolved.into_iter().map(|(_, one)| one).collect()
+    resolved
 }
 
 /// What the node shows to its seeds.

@@ -45,7 +45,7 @@ use crate::node::up::Greeter;
 use crate::node::up::invitation;
 use crate::node::up::warnings::about_reach;
 use crate::output;
-use crate::process::{StopSignals, block_as_node, listen};
+use crate::process::{StopSignals, block_as_node, listen, spawn_blocking};
 use crate::remote::Schedule;
 pub(crate) use entry::Entry;
 use options::has_own_port;
@@ -387,7 +387,7 @@ impl<'a> Service<'a> {
     async fn close(&mut self, serving: Serving) {
         self.backups.stop().await;
         // Removing the socket could wait for a stalled disk, so the node stops meanwhile.
-        let removal = tokio::task::spawn_blocking(move || drop(serving));
+        let removal = spawn_blocking(move || drop(serving));
         // `down` reads the note when the folder is free, so it is written while the node runs.
         if self.mesh.is_ephemeral().await == Ok(true)
             && let Err(why @ LeaveError::WouldLose(_)) = self.mesh.depart(false).await

@@ -12,6 +12,7 @@ use tokio::sync::broadcast::error::RecvError;
 use crate::failure::{Failure, Local};
 use crate::node::config::environment;
 use crate::node::log::{Log, text};
+use crate::process::{boxed, spawn_blocking};
 
 /// The telemetry if any is wanted, and what lets it write to the log.
 pub(crate) struct Export(Option<Arc<Telemetry>>, Arc<Notify>);
@@ -39,17 +40,17 @@ impl Export {
         let telemetry = started.map_err(|error| Failure::new(Local::Bind, &error, help))?;
         let notices = telemetry.notices();
         let allowed = Arc::clone(&may_log);
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             allowed.notified().await;
             // Standard error may block.
-            tokio::task::spawn_blocking(move || {
+            spawn_blocking(move || {
                 for (name, why) in warnings {
                     let fields = [("name", name.into()), ("why", why.into())];
                     log.warn("a variable of OpenTelemetry", &fields);
                 }
                 log_notices(notices, log, logs_events);
             });
-        });
+        }));
         Ok(Export(Some(telemetry), may_log))
     }
 

@@ -36,7 +36,7 @@ use crate::output::eprint;
 use crate::output::stdout::{self, Reader};
 use crate::output::terminal::escaped;
 use crate::output::words::counted;
-use crate::process::StopSignals;
+use crate::process::{StopSignals, spawn_blocking};
 use collect::Collector;
 use spool::Spool;
 
@@ -226,7 +226,7 @@ impl Job {
             }
             let bar = if stdout::is_terminal() { self.bar.clone() } else { ProgressBar::hidden() };
             self.is_writing.set(!output.is_empty());
-            let write = tokio::task::spawn_blocking(move || bar.suspend(|| stdout::write(&output)));
+            let write = spawn_blocking(move || bar.suspend(|| stdout::write(&output)));
             if write.await.map_err(|why| Failure::new(Code::Output, &why, ""))?? == Reader::Gone {
                 return Ok(Reader::Gone);
             }

@@ -11,7 +11,6 @@ use knhk_mesh_gateway::tasks::{Task, TaskAct, TaskVerb};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::logs::Logs;
@@ -24,6 +23,7 @@ use crate::control::worker::Worker;
 use crate::failure::{Code, Failure};
 use crate::output::stdout;
 use crate::output::terminal::{escaped, escaped_json};
+use crate::process::spawn_blocking;
 use crate::supervisor::slot::Slot;
 use crate::supervisor::{self, End, Request, Stream};
 
