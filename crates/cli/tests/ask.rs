@@ -160,6 +160,7 @@ fn all_bytes_of_a_value_go_through_the_commands_and_back() {
         let refused = feed(&node, &["set", "huge", "-", "-o", "json"], &vec![b'x'; huge]);
         assert_eq!(refused.status.code(), Some(1));
         assert_eq!(json(&refused.stderr)["error"]["code"], "too_large");
+        assert!(json(&refused.stderr)["error"]["help"].to_string().contains("file put"));
     }
 }
 

@@ -128,7 +128,7 @@ pub enum WriteError {
         max: usize,
     },
     /// The value of a register or the member of a set is too long.
-    #[error("{len} bytes, but a value has at most {max}: store it elsewhere and share where it is")]
+    #[error("{len} bytes, but a value has at most {max}: store it as a file, and share its name")]
     TooLarge {
         /// The length of the value in bytes.
         len: usize,

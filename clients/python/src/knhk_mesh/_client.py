@@ -310,7 +310,7 @@ async def insist(
 def _check_size(head: str, body: bytes) -> None:
     """Refuses an oversized request, for which the node would close the shared connection."""
     if len(body) > MAX_BODY:
-        help = "store the value elsewhere, and its location here"
+        help = "store the value as a file, and share the name of the file"
         raise MeshError("too_large", f"the request has more than {MAX_BODY} bytes", help)
     if len(head) > MAX_HEAD:
         raise MeshError("key_length", "the name is too long", "choose one of 1 to 255 bytes")

@@ -21,6 +21,10 @@ pub const MAX_BODY: usize = 512 * 1024;
 /// After this many milliseconds, a node that had too many requests is likely to have room.
 const RETRY_BUSY_MS: u64 = 10;
 
+/// The advice for a value or a message that is too large.
+const USE_A_FILE: &str =
+    "nothing was written: store it with `knhk-mesh file put`, and share the name of the file";
+
 /// Why a request failed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Error {
@@ -83,11 +87,7 @@ impl Error {
 
     pub(crate) fn body_too_large() -> Self {
         let message = format!("the request has more than {MAX_BODY} bytes");
-        Error::with_code(
-            Code::TooLarge,
-            message,
-            "store the value elsewhere, and its location here",
-        )
+        Error::with_code(Code::TooLarge, message, USE_A_FILE)
     }
 
     /// Returns the code as a type. A code that this release does not know is [`Code::Failed`].
@@ -158,7 +158,7 @@ impl From<WriteError> for Error {
             }
             WriteError::ReservedKey => refused(Code::KeyLength, "nothing was written"),
             WriteError::Outdated => refused(Code::Conflict, "`knhk-mesh peers` shows the releases"),
-            WriteError::TooLarge { .. } => refused(Code::TooLarge, "nothing was written"),
+            WriteError::TooLarge { .. } => refused(Code::TooLarge, USE_A_FILE),
             WriteError::QuotaExceeded { .. } => refused(Code::QuotaExceeded, "nothing was written"),
             WriteError::Busy { .. } => {
                 refused(Code::Busy, "nothing was written: try again").passing()
