@@ -215,7 +215,7 @@ async fn revoke(Revoke { file, reach }: &Revoke, json: bool) -> Result<(), Failu
         false => entry::read(file, help)?,
     };
     let invitation = text.parse::<StandingInvitation>().map_err(|why| {
-        Failure::new(Local::Invitation, &why, help).ending_with(exit::WRONG_USAGE)
+        Failure::new(Local::Invitation, &why, help).with_exit_code(exit::WRONG_USAGE)
     })?;
     let link = Link::to(reach)?;
     if link.call(GetStatus::new()).await?.status.mesh != invitation.mesh_id().to_string() {

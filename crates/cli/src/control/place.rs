@@ -51,7 +51,7 @@ pub(crate) fn of_own_node(reach: &Reach) -> Result<PathBuf, Failure> {
             &"this user has no home folder",
             "name its folder: --data-dir DIR",
         )
-        .ending_with(exit::FAILED)
+        .with_exit_code(exit::FAILED)
     })
 }
 

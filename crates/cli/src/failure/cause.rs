@@ -1,4 +1,4 @@
-//! The codes of errors, and the exit code of each.
+//! Error codes, and the exit code that each leads to.
 
 use knhk_mesh_gateway::Code;
 use serde::Serialize;
@@ -51,7 +51,7 @@ pub(crate) enum Local {
     Signals,
     Simulation,
     Time,
-    /// The command has stopped waiting. If the node has, the code is [`Code::Timeout`].
+    /// The command's own timeout. If the node reports a timeout, the code is [`Code::Timeout`].
     Timeout,
     Unhealthy,
     Unreadable,
@@ -64,7 +64,7 @@ pub(crate) enum Local {
 /// The code of any error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Cause {
-    /// One that a node can answer as well.
+    /// A code of the gateway, which a node can return too.
     Shared(Code),
     Local(Local),
 }

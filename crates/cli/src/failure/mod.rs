@@ -63,19 +63,21 @@ impl Failure {
     }
 
     /// Replaces the exit code that follows from the code of the error.
-    pub(crate) fn ending_with(self, exit_code: u8) -> Self {
+    pub(crate) fn with_exit_code(self, exit_code: u8) -> Self {
         Failure { exit_code, ..self }
     }
 
-    /// If the cause of `error` is a file that is damaged or newer, gives the advice for that file.
-    pub(crate) fn about_file(self, error: &JoinError) -> Self {
+    /// If `error` is due to a damaged file or one of a newer release, uses the message and the
+    /// advice for that file.
+    pub(crate) fn with_file_advice(self, error: &JoinError) -> Self {
         match Finding::of(error) {
             Some(found) => Failure { message: found.problem, help: found.advice, ..self },
             None => self,
         }
     }
 
-    pub(crate) fn told_as(self, text: String) -> Self {
+    /// Prints `text` in place of the message and the help, unless the output is JSON.
+    pub(crate) fn with_text(self, text: String) -> Self {
         Failure { text: Some(text.into()), ..self }
     }
 
@@ -88,19 +90,19 @@ impl Failure {
         Failure { details, ..self }
     }
 
-    /// The node answered something that this version does not know.
+    /// The node's answer has a form that this release does not know.
     pub(crate) fn other_version(error: &dyn Display) -> Self {
         Failure::new(Code::Protocol, error, "use the same version of knhk-mesh as the node")
     }
 
-    /// The end by Ctrl-C, which prints nothing.
+    /// The command was interrupted by a signal. Nothing is printed for this.
     pub(crate) fn interrupted() -> Self {
         Failure::new(Local::Interrupted, &"", "")
     }
 
-    /// The end after another process has printed the error.
+    /// A child process has printed the error already, so only its exit code is passed on.
     pub(crate) fn already_printed(exit_code: u8) -> Self {
-        Failure::interrupted().ending_with(exit_code)
+        Failure::interrupted().with_exit_code(exit_code)
     }
 
     pub(crate) fn to_json(&self) -> serde_json::Value {

@@ -59,7 +59,7 @@ pub(crate) async fn run(
             let message = format!("the supervisor of the command was killed ({status})");
             let died =
                 Failure::new(Local::Command, &message, "the command was ended; run it again");
-            Err(stopped.unwrap_or_else(|| died.ending_with(exit_code(status))))
+            Err(stopped.unwrap_or_else(|| died.with_exit_code(exit_code(status))))
         }
         None => {
             children.terminate(Duration::ZERO).await;
@@ -106,7 +106,7 @@ async fn supervise(
             }
             let message = format!("the command failed ({status})");
             let failure = Failure::new(Local::Command, &message, "");
-            failure.told_as(String::new()).ending_with(exit_code(status))
+            failure.with_text(String::new()).with_exit_code(exit_code(status))
         }
         () = orphaned => Failure::interrupted(),
     };

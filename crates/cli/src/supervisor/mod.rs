@@ -67,13 +67,14 @@ pub(crate) fn die_of_interrupt() {
 /// The error for a command that cannot be started.
 pub(crate) fn not_started(program: &OsStr, why: &dyn Display) -> Failure {
     let message = format!("{}: {why}", program.display());
-    Failure::new(Local::Command, &message, "check the command after --").ending_with(exit::NOT_RUN)
+    Failure::new(Local::Command, &message, "check the command after --")
+        .with_exit_code(exit::NOT_RUN)
 }
 
 fn no_supervisor(why: &dyn Display) -> Failure {
     let message = format!("cannot start the process that supervises the command: {why}");
     let help = "check the limits on processes and open files (ulimit -u, ulimit -n)";
-    Failure::new(Local::Process, &message, help).ending_with(exit::NOT_RUN)
+    Failure::new(Local::Process, &message, help).with_exit_code(exit::NOT_RUN)
 }
 
 fn own_binary(mode: &str) -> Command {

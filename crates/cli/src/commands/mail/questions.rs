@@ -51,10 +51,9 @@ pub(super) async fn ask(ask: Ask, json: bool) -> Result<(), Failure> {
     let question = bytes_of(&ask.text)?;
     let link = Link::to(&ask.reach)?.for_agent(ask.as_agent);
     let timeout = ask.reach.timeout.unwrap_or(USUAL_TIMEOUT);
-    let answer = link
-        .ask(&ask.address, question, timeout)
-        .await
-        .map_err(|why| if why.is(Code::Timeout) { why.ending_with(exit::TIMEOUT) } else { why })?;
+    let answer = link.ask(&ask.address, question, timeout).await.map_err(|why| {
+        if why.is(Code::Timeout) { why.with_exit_code(exit::TIMEOUT) } else { why }
+    })?;
     if json {
         return print_json(&answer);
     }

@@ -91,8 +91,8 @@ pub(super) fn run(hook: &Hook) -> Result<(), Failure> {
     }
     match block_here(async { Ok(until_mail(link, &folder, &agent).await) })? {
         Some(text) => {
-            let alarm = Failure::new(Local::Mcp, &text, "").ending_with(WAKE);
-            Err(alarm.told_as(format!("{text}\n")))
+            let alarm = Failure::new(Local::Mcp, &text, "").with_exit_code(WAKE);
+            Err(alarm.with_text(format!("{text}\n")))
         }
         None => Ok(()),
     }

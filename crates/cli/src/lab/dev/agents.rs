@@ -50,7 +50,7 @@ impl Agents {
         let node = of_scope(node.clone(), self.scope);
         let handles: Result<Vec<_>, _> = numbers.map(|i| self.attach(&node, i)).collect();
         let handles = handles.map_err(|e| {
-            Failure::new(Code::Usage, &e, "lower --per-node").ending_with(exit::FAILED)
+            Failure::new(Code::Usage, &e, "lower --per-node").with_exit_code(exit::FAILED)
         })?;
         let mut all = Vec::with_capacity(handles.len());
         for handle in handles {

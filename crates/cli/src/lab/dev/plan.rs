@@ -89,7 +89,7 @@ impl Plan {
         if latency.is_some() && wire != Wire::Quic {
             let message = format!("--regions and --latency need QUIC, not {}", wire.name());
             return Err(Failure::new(Code::NeedsQuic, &message, "remove --transport")
-                .ending_with(exit::WRONG_USAGE));
+                .with_exit_code(exit::WRONG_USAGE));
         }
         file.iter_mut().for_each(|file| share_machine(file, nodes));
         let stays = args.measured_updates().is_none();

@@ -122,5 +122,5 @@ fn json(value: &impl serde::Serialize) -> Result<String, Failure> {
 
 /// An error before anything ran. The exit code is that of wrong usage.
 fn cannot(code: Local, message: &dyn std::fmt::Display, help: &str) -> Failure {
-    Failure::new(code, message, help).ending_with(exit::WRONG_USAGE)
+    Failure::new(code, message, help).with_exit_code(exit::WRONG_USAGE)
 }

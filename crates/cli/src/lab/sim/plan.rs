@@ -14,7 +14,8 @@ use crate::failure::{Failure, exit};
 pub(super) fn spread(args: &Run) -> Result<Spread, Failure> {
     let file = args.topology.as_deref().map(Topology::read).transpose();
     // Nothing ran, so the exit code is that of wrong usage.
-    let file = file.map_err(|failure| failure.ending_with(exit::WRONG_USAGE))?.unwrap_or_default();
+    let file =
+        file.map_err(|failure| failure.with_exit_code(exit::WRONG_USAGE))?.unwrap_or_default();
     let usual = Spread::default();
     let silent = (args.silent > 0.0).then_some((Kind::Silent, args.silent));
     let interval_ms = args.interval_ms.or(file.interval_ms);

@@ -82,7 +82,7 @@ impl From<Diagnostics> for Failure {
                 (message, "correct each; `knhk-mesh config check FILE` shows their lines")
             }
         };
-        Failure::new(Local::BadConfiguration, &message, help).told_as(text).with_diagnostics(each)
+        Failure::new(Local::BadConfiguration, &message, help).with_text(text).with_diagnostics(each)
     }
 }
 

@@ -110,5 +110,5 @@ pub(crate) fn read(file: &Path, help: &str) -> Result<String, Failure> {
 
 fn unusable(file: &Path, why: &dyn std::fmt::Display, help: &str) -> Failure {
     let message = format!("{}: {why}", file.display());
-    Failure::new(Local::Unreadable, &message, help).ending_with(exit::BAD_CONFIGURATION)
+    Failure::new(Local::Unreadable, &message, help).with_exit_code(exit::BAD_CONFIGURATION)
 }

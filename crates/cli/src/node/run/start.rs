@@ -143,7 +143,7 @@ async fn join(
 pub(crate) fn node(config: &NodeConfig) -> Result<MeshBuilder, Failure> {
     let node = config.builder().map_err(|error| {
         let help = "make a key with `knhk-mesh keygen`; only its owner may be able to read it";
-        Failure::new(Local::Identity, &error, help).ending_with(exit::BAD_CONFIGURATION)
+        Failure::new(Local::Identity, &error, help).with_exit_code(exit::BAD_CONFIGURATION)
     })?;
     // A proxy that is of no use to the node gets a warning when the node runs.
     let node = node.proxy(Proxy::from_environment().ok().flatten());
@@ -171,7 +171,7 @@ fn not_invited(error: &JoinError, entry: &Entry, via: &[Host]) -> Option<Failure
     let causes = match why {
         InvitationRefused::NoAnswer(causes) => causes,
         InvitationRefused::NoInviter(_) => return Some(Failure::new(Code::Unreachable, error, "")),
-        _ => return Some(Failure::new(Local::Invitation, error, "").ending_with(exit::DENIED)),
+        _ => return Some(Failure::new(Local::Invitation, error, "").with_exit_code(exit::DENIED)),
     };
     let invitation = entry.invitation()?;
     Some(match Proxy::from_environment() {
@@ -244,7 +244,7 @@ fn not_joined(error: &JoinError) -> Failure {
         }
         JoinError::Bind(_) => {
             let help = "join a mesh with an invitation, or listen on 127.0.0.1";
-            Failure::new(Local::Bind, error, help).ending_with(exit::BAD_CONFIGURATION)
+            Failure::new(Local::Bind, error, help).with_exit_code(exit::BAD_CONFIGURATION)
         }
         JoinError::Config(_) => {
             let help = "see where the value was set: knhk-mesh config show --origin";
@@ -257,7 +257,7 @@ fn not_joined(error: &JoinError) -> Failure {
         JoinError::Store(why) => Failure::new(Local::DataDir, error, store_help(why)),
         _ => Failure::new(Code::Start, error, "see the message"),
     };
-    failure.about_file(error)
+    failure.with_file_advice(error)
 }
 
 fn store_help(why: &StoreError) -> &'static str {

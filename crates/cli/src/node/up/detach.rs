@@ -78,5 +78,5 @@ fn why_it_ended(said: &str, log: &Path, code: i32) -> Failure {
     let code_of_error = text("code").unwrap_or_else(|| "stopped".into());
     let exit_code = u8::try_from(code).ok().filter(|code| *code != 0).unwrap_or(exit::FAILED);
     Failure::from(knhk_mesh_gateway::Error::new(&code_of_error, message, &help))
-        .ending_with(exit_code)
+        .with_exit_code(exit_code)
 }

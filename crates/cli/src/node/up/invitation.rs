@@ -91,7 +91,7 @@ fn from_input() -> Result<String, Failure> {
 /// Finds the invitation in `text`, which may be all that `up` prints.
 pub(crate) fn parse(text: &str) -> Result<Given, Failure> {
     let wrong = |error: &dyn std::fmt::Display, help| {
-        Failure::new(Local::Invitation, error, help).ending_with(exit::WRONG_USAGE)
+        Failure::new(Local::Invitation, error, help).with_exit_code(exit::WRONG_USAGE)
     };
     if text.split_whitespace().any(|word| word.starts_with(StandingInvitation::PREFIX)) {
         let help = "`knhk-mesh fleet invite` prints it; give nothing else";

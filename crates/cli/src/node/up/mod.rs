@@ -193,7 +193,7 @@ fn progress(invitation: Option<&Invitation>, via: &[Host]) -> ProgressBar {
 fn is_new(folder: &Path, entry: &Entry) -> Result<bool, Failure> {
     let failed = |error: AdmissionError| {
         let error = error.into();
-        Failure::new(Local::Membership, &error, "see the message").about_file(&error)
+        Failure::new(Local::Membership, &error, "see the message").with_file_advice(&error)
     };
     if entry.invited_to().is_some() && former_member::is_marked(folder) {
         return Ok(true);
