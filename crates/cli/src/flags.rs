@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 use knhk_mesh::identity::Scope;
 
 /// How long an answer may take without --timeout.
-const PATIENCE: Duration = Duration::from_secs(5);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How results are printed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -38,7 +38,7 @@ impl From<ScopeFlag> for Scope {
 
 /// Which node, and how long to wait for it.
 #[derive(Clone, Debug, Default, Args)]
-pub(crate) struct Reach {
+pub(crate) struct ConnectionFlags {
     /// Socket of the node [default: $KNHK_MESH_CONTROL_SOCKET, else in the data folder]
     #[arg(long, value_name = "PATH")]
     pub(crate) control_socket: Option<PathBuf>,
@@ -53,10 +53,10 @@ pub(crate) struct Reach {
     pub(crate) timeout: Option<Duration>,
 }
 
-impl Reach {
+impl ConnectionFlags {
     /// How long an answer may take.
-    pub(crate) fn patience(&self) -> Duration {
-        self.timeout.unwrap_or(PATIENCE)
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.timeout.unwrap_or(DEFAULT_TIMEOUT)
     }
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct InScope {
     #[arg(long, value_enum, default_value_t = ScopeFlag::Mesh)]
     pub(crate) scope: ScopeFlag,
     #[command(flatten)]
-    pub(crate) reach: Reach,
+    pub(crate) connection: ConnectionFlags,
 }
 
 /// `500ms`, `1.5h`, `1h30m`, `7d`; a bare number is seconds.
@@ -79,7 +79,7 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     allowed.contains(&time).then_some(time).ok_or_else(|| "from 1ms to 30 days".into())
 }
 
-/// A value of [`duration`] as requests carry it.
+/// A duration in milliseconds, as requests carry it.
 pub(crate) fn millis(time: Duration) -> u64 {
     time.as_millis() as u64
 }

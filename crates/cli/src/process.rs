@@ -1,4 +1,4 @@
-//! This process: its runtime, CPU time, memory and limits, and the name of its host.
+//! This process: its tokio runtime, signals, CPU time, memory and limits, and the host name.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -46,10 +46,9 @@ pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Res
     run(Builder::new_multi_thread(), Box::pin(work), "raise the limit of threads (ulimit -u)")
 }
 
-/// Runs the `work` of a single node with one thread for every four cores, unless tokio's variable
-/// says otherwise. One task owns the node, and to wake a second thread takes longer than most
-/// requests do (ADR 0071).
-pub(crate) fn block_as_node<T>(
+/// Runs a node, with one worker thread for every four cores unless `TOKIO_WORKER_THREADS` is set.
+/// One task owns the node, and waking a second thread takes longer than most requests (ADR 0071).
+pub(crate) fn block_on_node_runtime<T>(
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
     let mut builder = Builder::new_multi_thread();
@@ -61,7 +60,9 @@ pub(crate) fn block_as_node<T>(
 }
 
 /// Runs `work` on this thread, which starts faster.
-pub(crate) fn block_here<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+pub(crate) fn block_on_current_thread<T>(
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
     run(Builder::new_current_thread(), Box::pin(work), "raise the limit of open files (ulimit -n)")
 }
 
@@ -105,14 +106,14 @@ impl StopSignals {
     }
 }
 
-/// Lets SIGTERM end this process also if it is process 1 of a container, which gets only the
-/// signals that it handles. It takes a thread, because the command may block on a read or a write.
+/// Makes SIGTERM end this process even as PID 1 of a container, which ignores signals that have no
+/// handler. This needs its own thread, because the command may block on a read or a write.
 pub(crate) fn end_on_sigterm() {
     /// What a shell reports for a process that SIGTERM has ended.
     const TERMINATED: i32 = 128 + 15;
     if std::process::id() == 1 {
         std::thread::spawn(|| {
-            block_here(async {
+            block_on_current_thread(async {
                 listen(SignalKind::terminate())?.recv().await;
                 Ok(())
             })

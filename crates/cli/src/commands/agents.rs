@@ -13,7 +13,7 @@ use knhk_mesh_gateway::operations::{
 use super::{show, show_nothing};
 use crate::control::link::Link;
 use crate::failure::Failure;
-use crate::flags::{Reach, duration, millis};
+use crate::flags::{ConnectionFlags, duration, millis};
 use crate::output::eprint;
 use crate::output::terminal::escaped;
 
@@ -57,7 +57,7 @@ pub(crate) struct Agents {
     #[arg(long, value_name = "N", default_value_t = 50)]
     limit: usize,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 #[derive(Debug, Args)]
@@ -77,7 +77,7 @@ pub(crate) struct Attach {
     #[arg(long, value_name = "D", value_parser = duration)]
     ttl: Option<Duration>,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 #[derive(Debug, Args)]
@@ -85,7 +85,7 @@ pub(crate) struct Detach {
     /// Name of the agent
     name: String,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 #[derive(Debug, Args)]
@@ -102,7 +102,7 @@ pub(crate) struct Report {
     #[arg(long = "as", value_name = "AGENT")]
     as_agent: Option<String>,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 fn finite(text: &str) -> Result<f64, &'static str> {
@@ -120,7 +120,7 @@ pub(crate) struct Aggregate {
     #[arg(long, value_parser = ["region"])]
     by: Option<String>,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -137,25 +137,26 @@ enum Function {
 
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
-        Command::Agents(Agents { skill, state, region, limit, reach }) => {
+        Command::Agents(Agents { skill, state, region, limit, connection }) => {
             let find = FindAgents::new().skill(skill).state(state).region(region).limit(limit);
-            show(&Link::to(&reach)?, find, json, list).await
+            show(&Link::to(&connection)?, find, json, list).await
         }
-        Command::Attach(Attach { name, skills, state, note, ttl, reach }) => {
+        Command::Attach(Attach { name, skills, state, note, ttl, connection }) => {
             let about = agents::Attach { skills, state, note, ttl_ms: ttl.map(millis) };
             let attach = AttachAgent::new(name, about);
-            show(&Link::to(&reach)?, attach, json, |agent| agent.address + "\n").await
+            show(&Link::to(&connection)?, attach, json, |agent| agent.address + "\n").await
         }
-        Command::Detach(Detach { name, reach }) => {
-            show_nothing(&Link::to(&reach)?, DetachAgent::new(name), json).await
+        Command::Detach(Detach { name, connection }) => {
+            show_nothing(&Link::to(&connection)?, DetachAgent::new(name), json).await
         }
-        Command::Report(Report { key, value, weight, as_agent, reach }) => {
+        Command::Report(Report { key, value, weight, as_agent, connection }) => {
             let report = ReportNumber::new(key, agents::Report { value, weight });
-            show_nothing(&Link::to(&reach)?.for_agent(as_agent), report, json).await
+            show_nothing(&Link::to(&connection)?.for_agent(as_agent), report, json).await
         }
         Command::Aggregate(aggregate) => {
             let get = GetSummary::new(&aggregate.key);
-            show(&Link::to(&aggregate.reach)?, get, json, |summary| aggregate.text(&summary)).await
+            show(&Link::to(&aggregate.connection)?, get, json, |summary| aggregate.text(&summary))
+                .await
         }
     }
 }

@@ -12,7 +12,7 @@ use super::{absolute_path, print_json, until_interrupted};
 use crate::control::link::Link;
 use crate::control::place;
 use crate::failure::{Code, Failure};
-use crate::flags::{InScope, Reach, ScopeFlag};
+use crate::flags::{ConnectionFlags, InScope, ScopeFlag};
 use crate::node::config::{self, NodeFlags};
 use crate::node::kept;
 use crate::output::words::counted;
@@ -48,7 +48,7 @@ pub(crate) struct Backup {
     #[command(flatten)]
     remote: RemoteFlags,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 pub(crate) fn run(Command::Backup(backup): Command, json: bool) -> Result<(), Failure> {
@@ -59,9 +59,9 @@ pub(crate) fn run(Command::Backup(backup): Command, json: bool) -> Result<(), Fa
 }
 
 fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
-    let link = Link::to(&backup.reach)?;
+    let link = Link::to(&backup.connection)?;
     // The node writes its copy there, and a hardened service may write nowhere else.
-    let folder = place::named_folder(backup.reach.data_dir.as_deref()).unwrap_or_else(|| {
+    let folder = place::named_folder(backup.connection.data_dir.as_deref()).unwrap_or_else(|| {
         link.socket.canonicalize().unwrap_or_else(|_| link.socket.clone()).with_file_name(".")
     });
     let folder = absolute_path(&folder)?;
@@ -89,13 +89,13 @@ fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
 async fn to_file(backup: Backup, json: bool) -> Result<(), Failure> {
     let file = absolute_path(&backup.file)?.display().to_string();
     let request = BackUp::new(knhk_mesh_gateway::Backup::new(file, backup.with_keys));
-    let mut link = Link::to(&backup.reach)?;
-    let spinner = match link.reach.timeout.is_none() && has_files(&backup.reach).await? {
+    let mut link = Link::to(&backup.connection)?;
+    let spinner = match link.connection.timeout.is_none() && has_files(&backup.connection).await? {
         true => ProgressBar::new_spinner().with_message("copying the files"),
         false => ProgressBar::hidden(),
     };
     if !spinner.message().is_empty() {
-        link.reach.timeout = Some(Duration::MAX);
+        link.connection.timeout = Some(Duration::MAX);
         spinner.enable_steady_tick(Duration::from_millis(100));
     }
     let answer = link.json(request).await;
@@ -117,9 +117,9 @@ async fn to_file(backup: Backup, json: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn has_files(reach: &Reach) -> Result<bool, Failure> {
+async fn has_files(connection: &ConnectionFlags) -> Result<bool, Failure> {
     for scope in [ScopeFlag::Mesh, ScopeFlag::Region] {
-        let link = Link::in_scope(&InScope { scope, reach: reach.clone() })?;
+        let link = Link::in_scope(&InScope { scope, connection: connection.clone() })?;
         match link.call(ListFiles::new().limit(1_usize)).await {
             // A node of release 0.1.0 has none.
             Err(why) if why.is(Code::NoSuchPath) => break,

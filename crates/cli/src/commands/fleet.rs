@@ -17,7 +17,7 @@ use serde_json::json;
 use super::{bytes_of, until_interrupted};
 use crate::control::link::Link;
 use crate::failure::{Code, Failure, Local, exit};
-use crate::flags::Reach;
+use crate::flags::ConnectionFlags;
 use crate::node::run::entry;
 use crate::operator::{key, keygen};
 use crate::output::{eprint, stdout};
@@ -87,7 +87,7 @@ pub(crate) struct Revoke {
     /// The file with the invitation; - reads standard input
     file: PathBuf,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
@@ -208,7 +208,7 @@ fn invite(options: Invite, json: bool) -> Result<(), Failure> {
     stdout::print_line(&invitation)
 }
 
-async fn revoke(Revoke { file, reach }: &Revoke, json: bool) -> Result<(), Failure> {
+async fn revoke(Revoke { file, connection }: &Revoke, json: bool) -> Result<(), Failure> {
     let help = "without the invitation, use its id: knhk-mesh deny ID --key operator.key";
     let text = match file == Path::new("-") {
         true => String::from_utf8_lossy(&bytes_of("-")?).into(),
@@ -217,7 +217,7 @@ async fn revoke(Revoke { file, reach }: &Revoke, json: bool) -> Result<(), Failu
     let invitation = text.parse::<StandingInvitation>().map_err(|why| {
         Failure::new(Local::Invitation, &why, help).with_exit_code(exit::WRONG_USAGE)
     })?;
-    let link = Link::to(reach)?;
+    let link = Link::to(connection)?;
     if link.call(GetStatus::new()).await?.status.mesh != invitation.mesh_id().to_string() {
         let message = "the invitation is for another mesh than this node";
         return Err(Failure::new(Code::Conflict, &message, "run this at a member of that mesh"));

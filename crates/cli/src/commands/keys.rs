@@ -212,7 +212,7 @@ async fn get(Get { key, kind, at }: Get, json: bool) -> Result<(), Failure> {
         return print_json(&link.json(get).await?);
     }
     let item = link.call(get).await?;
-    if place::named_by(&at.reach).is_none() {
+    if place::named_by(&at.connection).is_none() {
         tell_who_answered(&item);
     }
     stdout::write(&whole_value(&item, stdout::is_terminal())).map(drop)

@@ -16,13 +16,13 @@ use super::{absolute_path, print_json, show, until_interrupted, without_controls
 use crate::control::link::Link;
 use crate::control::place;
 use crate::failure::{Code, Failure, Local};
-use crate::flags::{Reach, duration, millis};
+use crate::flags::{ConnectionFlags, duration, millis};
 use crate::node::up;
 use crate::operator;
 use crate::output::terminal::{escaped, escaped_lines};
 use crate::output::words::{counted, short};
 use crate::output::{eprint, stdout};
-use crate::process::block_here;
+use crate::process::block_on_current_thread;
 
 /// How long a node may take to hand everything over, or to look for a member.
 const PATIENCE: Duration = Duration::from_secs(45);
@@ -58,7 +58,7 @@ pub(crate) enum Command {
     /// member. If it starts again, it is a new member. `retire` keeps what a node wrote.
     Forget(Deny),
     /// List the nodes that are denied or forgotten
-    Denied(Reach),
+    Denied(ConnectionFlags),
 }
 
 #[derive(Debug, Args)]
@@ -70,7 +70,7 @@ pub(crate) struct Leave {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 #[derive(Debug, Args)]
@@ -84,7 +84,7 @@ pub(crate) struct Retire {
     #[arg(long, hide = true)]
     yes: bool,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 #[derive(Debug, Args)]
@@ -98,7 +98,7 @@ pub(crate) struct Deny {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 #[derive(Debug, Args)]
@@ -122,23 +122,23 @@ pub(crate) struct Invite {
     #[arg(long, conflicts_with = "inviter")]
     ephemeral: bool,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         Command::Invite(options) => until_interrupted(invite(options, json)),
-        Command::Denied(reach) => until_interrupted(list_denied(&reach, json)),
+        Command::Denied(connection) => until_interrupted(list_denied(&connection, json)),
         Command::Retire(options) => until_interrupted(retire(&options, json)),
         // These wait for an answer on the terminal, which a handler of Ctrl-C would not end.
-        Command::Leave(options) => block_here(leave(&options, json)),
-        Command::Deny(options) => block_here(deny(&options, true, json)),
-        Command::Forget(options) => block_here(deny(&options, false, json)),
+        Command::Leave(options) => block_on_current_thread(leave(&options, json)),
+        Command::Deny(options) => block_on_current_thread(deny(&options, true, json)),
+        Command::Forget(options) => block_on_current_thread(deny(&options, false, json)),
     }
 }
 
 async fn invite(options: Invite, json: bool) -> Result<(), Failure> {
-    let Invite { uses, within, region, inviter, no_lead, ephemeral, reach } = options;
+    let Invite { uses, within, region, inviter, no_lead, ephemeral, connection } = options;
     let grant = Grant { uses, within_ms: Some(millis(within)), region, inviter, no_lead };
     let invite = operations::Invite::new(WholeGrant::new(grant, ephemeral));
     let text = |whole: WholeInvited| {
@@ -146,20 +146,20 @@ async fn invite(options: Invite, json: bool) -> Result<(), Failure> {
         eprint(&up::where_it_leads(&whole.addresses, whole.advice.as_deref()));
         whole.invited.invitation + "\n"
     };
-    show(&Link::to(&reach)?, invite, json, text).await
+    show(&Link::to(&connection)?, invite, json, text).await
 }
 
-async fn list_denied(reach: &Reach, json: bool) -> Result<(), Failure> {
+async fn list_denied(connection: &ConnectionFlags, json: bool) -> Result<(), Failure> {
     let line = |one: Excluded| {
         let what = if one.up_to.is_none() { "denied" } else { "forgotten" };
         format!("{what:<9}  {}\n", one.node)
     };
     let text = |all: Vec<Excluded>| all.into_iter().map(line).collect();
-    show(&Link::to(reach)?, ListDenials::new(), json, text).await
+    show(&Link::to(connection)?, ListDenials::new(), json, text).await
 }
 
-fn patient(reach: &Reach) -> Reach {
-    Reach { timeout: reach.timeout.or(Some(PATIENCE)), ..reach.clone() }
+fn patient(connection: &ConnectionFlags) -> ConnectionFlags {
+    ConnectionFlags { timeout: connection.timeout.or(Some(PATIENCE)), ..connection.clone() }
 }
 
 /// Asks a person before something that cannot be undone. A program is not asked.
@@ -178,11 +178,11 @@ fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
 }
 
 async fn leave(options: &Leave, json: bool) -> Result<(), Failure> {
-    let socket = place::of_own_node(&options.reach)?;
-    let mut link = Link::at(socket, &patient(&options.reach));
+    let socket = place::of_own_node(&options.connection)?;
+    let mut link = Link::at(socket, &patient(&options.connection));
     let Status { name, .. } = link.call(GetStatus::new()).await?.status;
     // Files take as long as they need, and the node gives up by itself if nobody takes them.
-    link.reach.timeout = options.reach.timeout.or(Some(Duration::MAX));
+    link.connection.timeout = options.connection.timeout.or(Some(Duration::MAX));
     let has_key = link.socket.with_file_name("operator.key").exists();
     let key = if has_key { " The mesh still needs the operator.key in its folder." } else { "" };
     let question = format!("{name} leaves the mesh for good. What it wrote stays.{key} Go on?");
@@ -236,7 +236,7 @@ fn left(left: &Left) -> String {
 async fn retire(options: &Retire, json: bool) -> Result<(), Failure> {
     let key = options.key.as_deref().map(absolute_path).transpose()?;
     let request = operations::Retire::new(Retirement::new(&options.node, key));
-    show(&Link::to(&patient(&options.reach))?, request, json, retired).await
+    show(&Link::to(&patient(&options.connection))?, request, json, retired).await
 }
 
 fn retired(retired: Retired) -> String {
@@ -253,7 +253,7 @@ fn retired(retired: Retired) -> String {
 
 /// Signs a denial, for ever or up to now. The node says which mesh it is for.
 async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure> {
-    let link = Link::to(&options.reach)?;
+    let link = Link::to(&options.connection)?;
     let own_key = link.socket.with_file_name("operator.key");
     if options.key.is_none() && !own_key.exists() {
         // Without a node, that is what to report.

@@ -32,7 +32,7 @@ use crate::failure::{Code, Failure, Local};
 use crate::output::eprint;
 use crate::output::stdout::{self, Reader};
 use crate::output::terminal::{escaped, escaped_json};
-use crate::process::{LocalBoxFuture, block_here};
+use crate::process::{LocalBoxFuture, block_on_current_thread};
 
 /// Runs `command` until it ends or Ctrl-C or SIGTERM interrupts it.
 pub(crate) fn until_interrupted(
@@ -43,7 +43,7 @@ pub(crate) fn until_interrupted(
 
 fn run_until_interrupted(command: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(), Failure> {
     crate::process::end_on_sigterm();
-    block_here(async {
+    block_on_current_thread(async {
         tokio::select! {
             // A command reads standard input before its first request. Ctrl-C ends that read only
             // while the signal has no handler, so the command has to begin first.
@@ -66,7 +66,7 @@ async fn run_until_timeout(
     link: &Link,
     command: LocalBoxFuture<'_, Result<(), Failure>>,
 ) -> Result<(), Failure> {
-    let limit = link.reach.timeout.unwrap_or(Duration::MAX);
+    let limit = link.connection.timeout.unwrap_or(Duration::MAX);
     tokio::time::timeout(limit, command).await.unwrap_or_else(|_| {
         let message = format!("the command ended after {limit:?}");
         let help = "use a longer --timeout, or none to go on until Ctrl-C";

@@ -9,7 +9,7 @@ use knhk_mesh_gateway::peers::{Explained, Peer, PeerRow};
 use super::{print_json, show};
 use crate::control::link::Link;
 use crate::failure::{Code, Failure};
-use crate::flags::Reach;
+use crate::flags::ConnectionFlags;
 use crate::output::stdout;
 
 const TITLES: [&str; 10] = [
@@ -42,7 +42,7 @@ pub(crate) struct Peers {
     #[arg(long)]
     explain: bool,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 #[derive(Debug, Args)]
@@ -50,21 +50,21 @@ pub(crate) struct Ping {
     /// Name or id of the peer, or the first characters of its id
     node: String,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
-        Command::Peers(Peers { explain, reach }) => {
+        Command::Peers(Peers { explain, connection }) => {
             let list = ListNodes::new().explain(explain);
             let text = |rows: Vec<PeerRow>| match explain {
                 true => explained(&Vec::from_iter(rows.into_iter().map(|row| row.peer))),
                 false => peers(&rows, stdout::is_terminal()),
             };
-            show(&Link::to(&reach)?, list, json, text).await
+            show(&Link::to(&connection)?, list, json, text).await
         }
-        Command::Ping(Ping { node, reach }) => {
-            let answer = Link::to(&reach)?.json(GetNode::new(node)).await?;
+        Command::Ping(Ping { node, connection }) => {
+            let answer = Link::to(&connection)?.json(GetNode::new(node)).await?;
             // Without a link it fails, also with JSON output.
             let text = round_trip(&answer.parse()?)?;
             if json { print_json(&answer) } else { stdout::print(&text) }

@@ -61,7 +61,7 @@ impl Claimant {
         &self,
         action: Verb,
     ) -> Result<(Option<u64>, Deadline), Failure> {
-        let mut retry = Retry::within(self.link.reach.patience());
+        let mut retry = Retry::within(self.link.connection.request_timeout());
         loop {
             match self.act(action).await {
                 Ok(acted) => return Ok(acted),

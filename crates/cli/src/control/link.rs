@@ -20,7 +20,7 @@ use super::claimant::random_nonce;
 use super::retry::Retry;
 use super::{connect, connect_long, running};
 use crate::failure::{Code, Failure, Local};
-use crate::flags::{InScope, Reach, ScopeFlag, millis};
+use crate::flags::{ConnectionFlags, InScope, ScopeFlag, millis};
 use crate::output::terminal::escaped;
 use crate::process::BoxFuture;
 
@@ -62,7 +62,7 @@ enum Retries<'a> {
 #[derive(Clone)]
 pub(crate) struct Link {
     pub(crate) socket: PathBuf,
-    pub(crate) reach: Reach,
+    pub(crate) connection: ConnectionFlags,
     /// The agent in whose name the requests are made; `None` for the node itself.
     pub(crate) agent: Option<String>,
     scope: Scope,
@@ -72,8 +72,8 @@ pub(crate) struct Link {
 
 impl Link {
     /// The link to the node at `socket`.
-    pub(crate) fn at(socket: PathBuf, reach: &Reach) -> Link {
-        Link { socket, reach: reach.clone(), agent: None, scope: Scope::Mesh, long: None }
+    pub(crate) fn at(socket: PathBuf, connection: &ConnectionFlags) -> Link {
+        Link { socket, connection: connection.clone(), agent: None, scope: Scope::Mesh, long: None }
     }
 
     /// Lets all requests of this link and its clones share one long connection. If the node
@@ -88,14 +88,14 @@ impl Link {
     }
 
     /// The link to the node that the flags name, or else to the one that runs.
-    pub(crate) fn to(reach: &Reach) -> Result<Link, Failure> {
-        Ok(Link::at(running::find(reach)?, reach))
+    pub(crate) fn to(connection: &ConnectionFlags) -> Result<Link, Failure> {
+        Ok(Link::at(running::find(connection)?, connection))
     }
 
     /// Does the same as [`Link::to`], for a command with `--scope`.
     pub(crate) fn in_scope(at: &InScope) -> Result<Link, Failure> {
         let scope = if at.scope == ScopeFlag::Region { Scope::Region } else { Scope::Mesh };
-        Ok(Link { scope, ..Link::to(&at.reach)? })
+        Ok(Link { scope, ..Link::to(&at.connection)? })
     }
 
     pub(crate) fn for_agent(self, agent: Option<String>) -> Link {
@@ -105,7 +105,7 @@ impl Link {
     /// The same link, whose requests may take `extra` longer.
     pub(crate) fn with_extra_time(&self, extra: Duration) -> Link {
         let mut link = self.clone();
-        link.reach.timeout = Some(link.reach.patience() + extra);
+        link.connection.timeout = Some(link.connection.request_timeout() + extra);
         link
     }
 
@@ -143,7 +143,7 @@ impl Link {
             let mut retry = match retries {
                 Retries::None => return self.send_once(&operation).await,
                 Retries::WithinTimeout => {
-                    Retry::within(self.reach.patience()).unless_node_is_down()
+                    Retry::within(self.connection.request_timeout()).unless_node_is_down()
                 }
                 Retries::Forever(_) => Retry::forever(),
             };
@@ -220,9 +220,11 @@ impl Link {
         within: Duration,
     ) -> Result<Json<WholeLetter>, Failure> {
         // The node says when the time is over, unless it hangs.
-        let reach =
-            Reach { timeout: Some(within + Reach::default().patience()), ..self.reach.clone() };
-        Link { reach, ..self.clone() }
+        let connection = ConnectionFlags {
+            timeout: Some(within + ConnectionFlags::default().request_timeout()),
+            ..self.connection.clone()
+        };
+        Link { connection, ..self.clone() }
             .json(Ask::new(address, question).timeout_ms(millis(within)))
             .await
     }
@@ -239,7 +241,8 @@ impl Link {
                 Some(long) => self.share(&mut *long.lock().await).await?,
                 None => connect(&self.socket).await?,
             };
-            let client = client.at_node(self.reach.number).in_scope(self.scope).in_trace(*TRACE);
+            let client =
+                client.at_node(self.connection.number).in_scope(self.scope).in_trace(*TRACE);
             Ok(client.as_agent(self.agent.as_deref()))
         })
     }
@@ -258,8 +261,8 @@ impl Link {
         &self,
         asking: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        let patience = self.reach.patience();
-        timeout(patience, asking).await.unwrap_or_else(|_| Err(too_late(patience)))
+        let request_timeout = self.connection.request_timeout();
+        timeout(request_timeout, asking).await.unwrap_or_else(|_| Err(too_late(request_timeout)))
     }
 }
 

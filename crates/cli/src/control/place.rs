@@ -18,7 +18,7 @@ use knhk_mesh_gateway::ShortPath;
 
 use super::running::{Kind, has_ended};
 use crate::failure::{Code, Failure, Local, exit};
-use crate::flags::Reach;
+use crate::flags::ConnectionFlags;
 
 /// The variable with the path of the socket.
 const PATH_VARIABLE: &str = "KNHK_MESH_CONTROL_SOCKET";
@@ -37,15 +37,15 @@ pub(crate) fn named(flag: Option<&Path>, data_dir: Option<&Path>) -> Option<Path
 }
 
 /// The socket that the flags of a command or a variable name.
-pub(crate) fn named_by(reach: &Reach) -> Option<PathBuf> {
-    named(reach.control_socket.as_deref(), reach.data_dir.as_deref())
+pub(crate) fn named_by(connection: &ConnectionFlags) -> Option<PathBuf> {
+    named(connection.control_socket.as_deref(), connection.data_dir.as_deref())
 }
 
 /// The socket of the node that a command stops. It is the named one or that of the default data
 /// folder, and never another one that happens to run.
-pub(crate) fn of_own_node(reach: &Reach) -> Result<PathBuf, Failure> {
+pub(crate) fn of_own_node(connection: &ConnectionFlags) -> Result<PathBuf, Failure> {
     let usual = || default_data_dir().map(|folder| in_folder(&folder));
-    named_by(reach).or_else(usual).ok_or_else(|| {
+    named_by(connection).or_else(usual).ok_or_else(|| {
         Failure::new(
             Code::Usage,
             &"this user has no home folder",

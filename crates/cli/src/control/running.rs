@@ -18,7 +18,7 @@ use super::place::{self, NoSocket, check_private, lock_of, runtime_dir};
 use super::{former_member, known};
 use crate::control::service_mark::ServiceMark;
 use crate::failure::{Code, Failure};
-use crate::flags::Reach;
+use crate::flags::ConnectionFlags;
 
 /// Most files of the folder that are searched.
 const MAX_ENTRIES: usize = 4_096;
@@ -83,7 +83,7 @@ pub(crate) fn word(text: &impl ToString) -> String {
 /// The end of a command that reaches the node at `socket`: a flag, if another node would answer
 /// without it.
 pub(crate) fn end_of_command(socket: &Path) -> String {
-    let is_usual = find(&Reach::default()).is_ok_and(|usual| usual == socket);
+    let is_usual = find(&ConnectionFlags::default()).is_ok_and(|usual| usual == socket);
     if is_usual { String::new() } else { format!(" {}", flag_of(socket)) }
 }
 
@@ -124,8 +124,8 @@ pub(crate) fn has_ended(socket: &Path) -> bool {
 
 /// The socket that a command means: the one that a flag or variable names, else that of the node in
 /// the default data folder, else that of the only process that runs.
-pub(crate) fn find(reach: &Reach) -> Result<PathBuf, Failure> {
-    if let Some(named) = place::named_by(reach) {
+pub(crate) fn find(connection: &ConnectionFlags) -> Result<PathBuf, Failure> {
+    if let Some(named) = place::named_by(connection) {
         return Ok(named);
     }
     let usual = place::default_data_dir().map(|folder| place::in_folder(&folder));

@@ -42,10 +42,10 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 
 use crate::failure::{Code, Failure, Local};
-use crate::flags::Reach;
+use crate::flags::ConnectionFlags;
 use crate::output::eprint;
 use crate::output::terminal::escaped_json;
-use crate::process::{StopSignals, block_here, listen};
+use crate::process::{StopSignals, block_on_current_thread, listen};
 use answer::Answer;
 use session::Session;
 use tool::{Call, Tool};
@@ -70,7 +70,7 @@ pub(crate) struct Mcp {
     #[arg(long = "skill", value_name = "SKILL", value_parser = name)]
     skills: Vec<String>,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 fn name(text: &str) -> Result<String, &'static str> {
@@ -84,7 +84,7 @@ pub(crate) fn run(options: Mcp) -> Result<(), Failure> {
         eprint("(coding agents start this command: `claude mcp add mesh -- knhk-mesh mcp`)\n");
     }
     // On one thread, a cancellation is handled before the call that follows it.
-    block_here(async {
+    block_on_current_thread(async {
         let (mut signals, mut hangup) = (StopSignals::listen()?, listen(SignalKind::hangup())?);
         let stop = async {
             tokio::select! {

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::control::service_mark::ServiceMark;
 use crate::control::{self, former_member, known, place, running};
 use crate::failure::{Code, Failure};
-use crate::flags::Reach;
+use crate::flags::ConnectionFlags;
 use crate::node::kept;
 use crate::process::spawn_blocking;
 
@@ -21,8 +21,8 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STARTING: Duration = Duration::from_secs(3);
 
 /// The socket of the node that other commands would use, or else that of a new one.
-pub(super) async fn find_or_start(reach: &Reach) -> Result<PathBuf, Failure> {
-    let socket = match running::find(reach) {
+pub(super) async fn find_or_start(connection: &ConnectionFlags) -> Result<PathBuf, Failure> {
+    let socket = match running::find(connection) {
         Err(why) if why.is(Code::Unreachable) => known::before_a_start()?,
         found => found?,
     };

@@ -58,10 +58,10 @@ impl Session {
         client: &str,
         input: watch::Receiver<()>,
     ) -> Result<Arc<Session>, Failure> {
-        let socket = node::find_or_start(&options.reach).await?;
+        let socket = node::find_or_start(&options.connection).await?;
         let folder = std::env::current_dir().unwrap_or_default();
         let wanted = options.name.clone().unwrap_or_else(|| default_name(client, &folder));
-        let locks = sessions::folder(&socket, options.reach.number);
+        let locks = sessions::folder(&socket, options.connection.number);
         let (name, lock) = free_name(&locks, &wanted).await.map_err(|error| {
             let message = format!("{}: {error}", locks.display());
             Failure::new(Local::DataDir, &message, "run the command as the user that runs the node")
@@ -71,7 +71,7 @@ impl Session {
         // Without this, only the hook does not find the agent.
         let _ = lock.set_len(0).and_then(|()| (&lock).write_all(&note));
         let session = Arc::new(Session {
-            link: Link::at(socket, &options.reach).lasting().for_agent(Some(name.clone())),
+            link: Link::at(socket, &options.connection).lasting().for_agent(Some(name.clone())),
             claims: Claims::new(),
             tasks: Tasks::default(),
             paths: Paths::default(),

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::control::{self, former_member, place};
 use crate::failure::{Failure, Local};
-use crate::flags::Reach;
+use crate::flags::ConnectionFlags;
 use crate::node::run::CLOSE_WITHIN;
 use crate::output::stdout;
 
@@ -22,13 +22,13 @@ const CHECK_EVERY: Duration = Duration::from_millis(20);
 #[derive(Debug, Args)]
 pub(crate) struct Down {
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 /// Runs `down`.
-pub(crate) async fn run(Down { reach }: Down, json: bool) -> Result<(), Failure> {
-    let socket = place::of_own_node(&reach)?;
-    let number = stop(&socket, reach.timeout).await?;
+pub(crate) async fn run(Down { connection }: Down, json: bool) -> Result<(), Failure> {
+    let socket = place::of_own_node(&connection)?;
+    let number = stop(&socket, connection.timeout).await?;
     socket.parent().map_or(Ok(()), former_member::check_nothing_is_kept)?;
     if json { stdout::print_line(&json!({ "pid": number })) } else { Ok(()) }
 }

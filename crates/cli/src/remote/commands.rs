@@ -18,7 +18,7 @@ use super::transfer::{PART, Snapshot, Unfinished, unreadable};
 use crate::control::link::Link;
 use crate::failure::{Failure, Local};
 use crate::output::bar;
-use crate::process::{StopSignals, block_here};
+use crate::process::{StopSignals, block_on_current_thread};
 
 /// Runs `work` until a signal comes, so that what it has half made is removed.
 async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
@@ -38,7 +38,7 @@ pub(crate) fn back_up(
     keys: &Backup,
 ) -> Result<Value, Failure> {
     let bucket = Bucket::open(url, keys)?;
-    block_here(async {
+    block_on_current_thread(async {
         let mut unfinished = Unfinished::default();
         let result = until_signal(upload(link, folder, &bucket, &mut unfinished)).await;
         unfinished.abort().await;
@@ -98,7 +98,7 @@ pub(crate) fn restore(
     let origin = match super::url(source) {
         Some(url) => {
             let bucket = Bucket::open(url, keys)?;
-            block_here(until_signal(download(&bucket, &mut staged)))?
+            block_on_current_thread(until_signal(download(&bucket, &mut staged)))?
         }
         None => {
             let secret = Secret::read(keys.secret_file.as_deref())?;

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::frames::{self, End, Request};
 use super::leftovers::{Leftovers, Verdict};
 use super::tree::{self, Children, Process};
-use crate::process::{StopSignals, block_here};
+use crate::process::{StopSignals, block_on_current_thread};
 
 const CHUNK: usize = 64 << 10;
 /// How often the processes that keep the output open are looked at.
@@ -33,7 +33,7 @@ pub(super) fn main() -> ExitCode {
     let _ = rustix::process::setsid();
     tree::adopt_orphans();
     // The usual end is that the socket closes.
-    let _ = block_here(async { Ok(serve(StopSignals::listen()?).await.is_ok()) });
+    let _ = block_on_current_thread(async { Ok(serve(StopSignals::listen()?).await.is_ok()) });
     ExitCode::SUCCESS
 }
 

@@ -17,7 +17,7 @@ use super::{no_supervisor, not_started, own_binary};
 use crate::failure::{Failure, Local, exit};
 use crate::flags::millis;
 use crate::output;
-use crate::process::{StopSignals, block_here};
+use crate::process::{StopSignals, block_on_current_thread};
 
 /// How often the supervisor checks that its parent lives.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -73,10 +73,16 @@ pub(super) fn main(arguments: &[OsString]) -> Option<ExitCode> {
     let [parent, grace, json, program, arguments @ ..] = arguments else { return None };
     let parent = Pid::from_raw(parent.to_str()?.parse::<u32>().ok()?.try_into().ok()?);
     let grace = Duration::from_millis(grace.to_str()?.parse().ok()?);
-    Some(match block_here(supervise(Command::new(program).args(arguments), parent, grace)) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => output::failed(&failure, json == "true"),
-    })
+    Some(
+        match block_on_current_thread(supervise(
+            Command::new(program).args(arguments),
+            parent,
+            grace,
+        )) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(failure) => output::failed(&failure, json == "true"),
+        },
+    )
 }
 
 async fn supervise(

@@ -195,12 +195,12 @@ impl Holder {
                     return Ok((fence, deadline));
                 }
                 // The answer took so long that the command might start after the claim ended.
-                Ok(_) if began.elapsed() < self.claim.at.reach.patience() => continue,
+                Ok(_) if began.elapsed() < self.claim.at.connection.request_timeout() => continue,
                 Ok(_) => too_late(),
                 Err(why) if why.is(Local::Timeout) => too_late(),
                 Err(why) => why,
             };
-            let is_over = self.claim.at.reach.timeout.is_some_and(|t| began.elapsed() >= t);
+            let is_over = self.claim.at.connection.timeout.is_some_and(|t| began.elapsed() >= t);
             // A node that is down is waited for only if it has answered before, and so restarts.
             has_met_node |= !why.is_node_down();
             let can_wait = why.is(Code::Taken) || (why.is_transient() && has_met_node);

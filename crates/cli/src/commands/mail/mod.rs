@@ -17,7 +17,7 @@ use super::{bytes_of, show, until_timeout};
 use crate::control::letters::Letters;
 use crate::control::link::Link;
 use crate::failure::{Failure, Local};
-use crate::flags::Reach;
+use crate::flags::ConnectionFlags;
 use crate::output::eprint;
 use crate::output::pipe::Confirmed;
 use crate::output::stdout::{self, Reader};
@@ -53,7 +53,7 @@ pub(crate) enum Command {
     /// of a pipe does not take, as with `| head -n 1`, stay in the inbox.
     Inbox(Inbox),
     /// List the last messages of this node, and what became of them
-    Sent(Reach),
+    Sent(ConnectionFlags),
 }
 
 #[derive(Debug, Args)]
@@ -68,7 +68,7 @@ pub(crate) struct Outgoing {
     #[arg(long = "as", value_name = "AGENT")]
     as_agent: Option<String>,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 #[derive(Debug, Args)]
@@ -91,14 +91,14 @@ pub(crate) struct Inbox {
     #[command(flatten)]
     wake: Wake,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
-        Command::Send(Outgoing { address, text, as_agent, reach }) => {
+        Command::Send(Outgoing { address, text, as_agent, connection }) => {
             let send = SendMail::new(address, bytes_of(&text)?);
-            let link = Link::to(&reach)?.for_agent(as_agent);
+            let link = Link::to(&connection)?.for_agent(as_agent);
             show(&link, send, json, |sent| {
                 sent.warning.inspect(|it| eprint(&format!("warning: {it}\n")));
                 String::new()
@@ -108,21 +108,21 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
         Command::Ask(ask) => questions::ask(ask, json).await,
         Command::Reply(reply) => questions::reply(reply, json).await,
         Command::Inbox(inbox) => {
-            let link = Link::to(&inbox.reach)?.for_agent(inbox.as_agent.clone());
+            let link = Link::to(&inbox.connection)?.for_agent(inbox.as_agent.clone());
             if inbox.wake.is_wanted() {
                 return until_timeout(&link, wake::watch(&link, &inbox.wake)).await;
             }
             read(&link.lasting(), &inbox, json).await
         }
-        Command::Sent(reach) => {
-            show(&Link::to(&reach)?, ListSent::new(), json, |all| sent(&all)).await
+        Command::Sent(connection) => {
+            show(&Link::to(&connection)?, ListSent::new(), json, |all| sent(&all)).await
         }
     }
 }
 
 /// Prints the unread messages and removes them.
 async fn read(link: &Link, inbox: &Inbox, json: bool) -> Result<(), Failure> {
-    let limit = inbox.reach.timeout.unwrap_or(Duration::MAX);
+    let limit = inbox.connection.timeout.unwrap_or(Duration::MAX);
     let text = |letter: &WholeLetter| if json { in_json(letter) } else { in_lines(link, letter) };
     let mut wanted = inbox.count.map_or(usize::MAX, usize::from);
     let mut letters = Letters::default();

@@ -9,7 +9,7 @@ use crate::commands::{bytes_of, print_json, show_nothing};
 use crate::control::link::Link;
 use crate::control::running::end_of_command;
 use crate::failure::{Code, Failure, exit};
-use crate::flags::Reach;
+use crate::flags::ConnectionFlags;
 use crate::output::stdout;
 use crate::output::words::{seconds_until, whole};
 
@@ -30,7 +30,7 @@ pub(crate) struct Ask {
     #[arg(long = "as", value_name = "AGENT")]
     as_agent: Option<String>,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 #[derive(Debug, Args)]
@@ -44,13 +44,13 @@ pub(crate) struct Reply {
     #[arg(long = "as", value_name = "AGENT")]
     as_agent: Option<String>,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 pub(super) async fn ask(ask: Ask, json: bool) -> Result<(), Failure> {
     let question = bytes_of(&ask.text)?;
-    let link = Link::to(&ask.reach)?.for_agent(ask.as_agent);
-    let timeout = ask.reach.timeout.unwrap_or(USUAL_TIMEOUT);
+    let link = Link::to(&ask.connection)?.for_agent(ask.as_agent);
+    let timeout = ask.connection.timeout.unwrap_or(USUAL_TIMEOUT);
     let answer = link.ask(&ask.address, question, timeout).await.map_err(|why| {
         if why.is(Code::Timeout) { why.with_exit_code(exit::TIMEOUT) } else { why }
     })?;
@@ -62,13 +62,13 @@ pub(super) async fn ask(ask: Ask, json: bool) -> Result<(), Failure> {
 
 pub(super) async fn reply(reply: Reply, json: bool) -> Result<(), Failure> {
     let answer = Answer::new(reply.id, bytes_of(&reply.text)?);
-    show_nothing(&Link::to(&reply.reach)?.for_agent(reply.as_agent), answer, json).await
+    show_nothing(&Link::to(&reply.connection)?.for_agent(reply.as_agent), answer, json).await
 }
 
 /// The line under a question, with the command that answers it.
 pub(super) fn how_to_reply(link: &Link, id: &str, answer_by_ms: u64) -> String {
     let agent = link.agent.as_ref().map(|agent| format!(" --as {agent}")).unwrap_or_default();
-    let node = Some(link.reach.number).filter(|number| *number > 0);
+    let node = Some(link.connection.number).filter(|number| *number > 0);
     let node = node.map(|number| format!(" --node {number}")).unwrap_or_default();
     let (left, place) = (seconds_until(answer_by_ms), end_of_command(&link.socket));
     format!("  answer within {left} s: knhk-mesh reply {id} TEXT{agent}{node}{place}\n")

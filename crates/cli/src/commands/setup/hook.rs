@@ -20,9 +20,9 @@ use crate::control::claimant::random_nonce;
 use crate::control::link::Link;
 use crate::control::sessions;
 use crate::failure::{Failure, Local};
-use crate::flags::Reach;
+use crate::flags::ConnectionFlags;
 use crate::output::words::counted;
-use crate::process::block_here;
+use crate::process::block_on_current_thread;
 
 /// The exit code with which Claude Code wakes its agent.
 const WAKE: u8 = 2;
@@ -43,7 +43,7 @@ pub(crate) struct Hook {
     #[arg(long, hide = true, num_args = 2, value_names = ["AGENT", "THREAD"])]
     waiter: Vec<String>,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 /// What both clients tell a hook.
@@ -56,10 +56,12 @@ struct Event {
 
 /// A hook must not disturb a session that has nothing to do with the mesh, so it has no errors.
 pub(super) fn run(hook: &Hook) -> Result<(), Failure> {
-    let Ok(link) = Link::to(&hook.reach) else { return Ok(()) };
-    let folder = sessions::folder(&link.socket, hook.reach.number);
+    let Ok(link) = Link::to(&hook.connection) else { return Ok(()) };
+    let folder = sessions::folder(&link.socket, hook.connection.number);
     if let [agent, thread] = &hook.waiter[..] {
-        if let Some(text) = block_here(async { Ok(until_mail(link, &folder, agent).await) })? {
+        if let Some(text) =
+            block_on_current_thread(async { Ok(until_mail(link, &folder, agent).await) })?
+        {
             let queued = Command::new("codex")
                 .args(["queue", "--thread", thread, "--message", &text])
                 .status();
@@ -89,7 +91,7 @@ pub(super) fn run(hook: &Hook) -> Result<(), Failure> {
     if std::env::var("CLAUDE_CODE_ENTRYPOINT").is_ok_and(|how| how.starts_with("sdk")) {
         return Ok(());
     }
-    match block_here(async { Ok(until_mail(link, &folder, &agent).await) })? {
+    match block_on_current_thread(async { Ok(until_mail(link, &folder, &agent).await) })? {
         Some(text) => {
             let alarm = Failure::new(Local::Mcp, &text, "").with_exit_code(WAKE);
             Err(alarm.with_text(format!("{text}\n")))
@@ -110,7 +112,7 @@ fn start_waiter(link: &Link, agent: &str, thread: &str) -> Option<()> {
     knhk_mesh::config::is_name(thread).then_some(())?;
     let mut waiter = Command::new(std::env::current_exe().ok()?);
     waiter.args(["hook", "codex", "--waiter", agent, thread, "--control-socket"]).arg(&link.socket);
-    waiter.args(["--node", &link.reach.number.to_string()]).process_group(0);
+    waiter.args(["--node", &link.connection.number.to_string()]).process_group(0);
     waiter.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok().map(drop)
 }
 

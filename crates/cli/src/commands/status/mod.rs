@@ -15,7 +15,7 @@ use knhk_mesh_gateway::{Digest, Path, Status, Versions, WholeStatus};
 use super::{print_json, show, without_controls};
 use crate::control::link::Link;
 use crate::failure::{Failure, Local};
-use crate::flags::{InScope, Reach};
+use crate::flags::{ConnectionFlags, InScope};
 use crate::output::stdout;
 use crate::output::words::short;
 
@@ -29,7 +29,7 @@ pub(crate) enum Command {
     /// Print the address of the page that shows the mesh
     ///
     /// It contains the token for HTTP, which is a secret, and works until the node stops.
-    Page(Reach),
+    Page(ConnectionFlags),
     /// Print a hash of a node's records
     ///
     /// It is equal at nodes with equal records.
@@ -45,14 +45,14 @@ pub(crate) struct Options {
     #[arg(long)]
     check: bool,
     #[command(flatten)]
-    reach: Reach,
+    connection: ConnectionFlags,
 }
 
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         Command::Status(options) => {
             let get = GetStatus::new().explain(options.explain);
-            let answer = Link::to(&options.reach)?.json(get).await?;
+            let answer = Link::to(&options.connection)?.json(get).await?;
             match json {
                 true => print_json(&answer)?,
                 false => {
@@ -61,8 +61,8 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
             }
             if options.check { check(&answer.parse()?.status) } else { Ok(()) }
         }
-        Command::Page(reach) => {
-            show(&Link::to(&reach)?, GetPage::new(), json, |access| access.url + "\n").await
+        Command::Page(connection) => {
+            show(&Link::to(&connection)?, GetPage::new(), json, |access| access.url + "\n").await
         }
         Command::Digest(at) => {
             let text = |Digest { scope, root, count }| format!("{scope} {root} {count}\n");

@@ -24,7 +24,7 @@ use crate::flags::InScope;
 use crate::output::terminal::escaped;
 use crate::output::words::counted;
 use crate::output::{eprint, stdout};
-use crate::process::{block_here, spawn};
+use crate::process::{block_on_current_thread, spawn};
 
 /// How many tasks are retried or cancelled at a time.
 const AT_ONCE: usize = 64;
@@ -133,9 +133,9 @@ pub(crate) struct Clear {
 pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         // It ends its commands when a signal arrives.
-        Command::Work(options) => block_here(work::run(options, json)),
+        Command::Work(options) => block_on_current_thread(work::run(options, json)),
         // It says how to go on when a signal arrives.
-        Command::Task(command @ Task::Run(_)) => block_here(task(command, json)),
+        Command::Task(command @ Task::Run(_)) => block_on_current_thread(task(command, json)),
         Command::Task(command) => until_interrupted(task(command, json)),
     }
 }

@@ -45,7 +45,7 @@ use crate::node::up::Greeter;
 use crate::node::up::invitation;
 use crate::node::up::warnings::about_reach;
 use crate::output;
-use crate::process::{StopSignals, block_as_node, listen, spawn_blocking};
+use crate::process::{StopSignals, block_on_node_runtime, listen, spawn_blocking};
 use crate::remote::Schedule;
 pub(crate) use entry::Entry;
 use options::has_own_port;
@@ -102,7 +102,7 @@ pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
             let folder = place::default_data_dir();
             run.node.data_dir = folder.map(|folder| folder.display().to_string());
         }
-        block_as_node(serve(&run, log, &entry, None))
+        block_on_node_runtime(serve(&run, log, &entry, None))
     });
     result.unwrap_or_else(|failure| output::failed(&failure, json))
 }

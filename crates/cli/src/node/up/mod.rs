@@ -35,7 +35,7 @@ use crate::node::kept;
 use crate::node::log::Log;
 use crate::node::run::{self, Entry, Run};
 use crate::node::service::marking;
-use crate::process::{block_as_node, block_here, host_name};
+use crate::process::{block_on_current_thread, block_on_node_runtime, host_name};
 pub(crate) use greeting::{Greeter, where_it_leads};
 use invitation::Given;
 use options::Options;
@@ -133,7 +133,7 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
         && !is_up
         && !is_new
         && !place::is_free(&place::in_folder(&folder))
-        && block_here(reconnect::running_node(
+        && block_on_current_thread(reconnect::running_node(
             &folder,
             invitation,
             &config.reach.via,
@@ -160,7 +160,7 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
         return detach::start(up, &folder, entry, &greeter, run.log_form(&config).is_some());
     }
     let log = Log::of_up(run.log_form(&config), json)?;
-    block_as_node(run::serve(&run, log, entry, Some(greeter)))
+    block_on_node_runtime(run::serve(&run, log, entry, Some(greeter)))
 }
 
 /// The data folder. Its own options are not known yet, so only a file that is given can be read.

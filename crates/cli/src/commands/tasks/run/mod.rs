@@ -249,13 +249,13 @@ fn quoted(words: impl IntoIterator<Item = String>) -> String {
 impl Run {
     /// The command `task VERB` for the same queue and node.
     fn command(&self, verb: &str, options: &[&str]) -> String {
-        let InScope { scope, reach } = &self.at;
+        let InScope { scope, connection } = &self.at;
         let path = |path: &Option<std::path::PathBuf>| Some(path.as_ref()?.display().to_string());
         let place = [
             ("--scope", (*scope == ScopeFlag::Region).then(|| "region".into())),
-            ("--control-socket", path(&reach.control_socket)),
-            ("--data-dir", path(&reach.data_dir)),
-            ("--node", (reach.number > 0).then(|| reach.number.to_string())),
+            ("--control-socket", path(&connection.control_socket)),
+            ("--data-dir", path(&connection.data_dir)),
+            ("--node", (connection.number > 0).then(|| connection.number.to_string())),
         ];
         let place = place.into_iter().filter_map(|(flag, value)| Some([flag.into(), value?]));
         let start = ["knhk-mesh", "task", verb, &self.queue];
