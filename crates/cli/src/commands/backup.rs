@@ -15,7 +15,7 @@ use crate::failure::{Code, Failure};
 use crate::flags::{ConnectionFlags, InScope, ScopeFlag};
 use crate::node::config::{self, NodeFlags};
 use crate::node::kept;
-use crate::output::words::counted;
+use crate::output::formatting::counted;
 use crate::output::{eprint, stdout};
 use crate::remote::{self, RemoteFlags};
 

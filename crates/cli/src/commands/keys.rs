@@ -14,7 +14,7 @@ use crate::control::link::Link;
 use crate::control::{place, running};
 use crate::failure::Failure;
 use crate::flags::{InScope, duration, millis};
-use crate::output::words::{address, age, bytes, short, shown, whole};
+use crate::output::formatting::{address, age, bytes, short, shown, whole};
 use crate::output::{eprint, stdout};
 
 /// The widest column of keys. Longer keys move the rest of their row.

@@ -19,8 +19,8 @@ use crate::failure::{Code, Failure, Local};
 use crate::flags::{ConnectionFlags, duration, millis};
 use crate::node::up;
 use crate::operator;
+use crate::output::formatting::{counted, short};
 use crate::output::terminal::{escaped, escaped_lines};
-use crate::output::words::{counted, short};
 use crate::output::{eprint, stdout};
 use crate::process::block_on_current_thread;
 

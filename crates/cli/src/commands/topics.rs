@@ -10,7 +10,7 @@ use super::{bytes_of, follow, show_nothing};
 use crate::control::link::Link;
 use crate::failure::Failure;
 use crate::flags::{InScope, duration, millis};
-use crate::output::words::{address, line_of, short, shown};
+use crate::output::formatting::{address, line_of, short, shown};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

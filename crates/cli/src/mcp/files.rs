@@ -25,7 +25,7 @@ use crate::control::replace::Target;
 use crate::control::source::Source;
 use crate::control::transfer;
 use crate::failure::{Code, Failure};
-use crate::output::words::address;
+use crate::output::formatting::address;
 use crate::process::spawn_blocking;
 
 pub(super) fn tools() -> Vec<Tool> {

@@ -19,7 +19,7 @@ use super::tool::{Call, MAX_WAIT_SECONDS, Tool, end_of_wait, seconds};
 use crate::control::letters::Letters;
 use crate::control::retry::Retry;
 use crate::failure::{Code, Failure};
-use crate::output::words::{address, age, seconds_until};
+use crate::output::formatting::{address, age, seconds_until};
 
 pub(super) fn tools() -> Vec<Tool> {
     let sends = "Sends a message to one agent, also one that is asleep.";

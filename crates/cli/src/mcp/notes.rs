@@ -9,7 +9,7 @@ use serde_json::{Value as Json, json};
 use super::answer::{Answer, Page, WARNING};
 use super::tool::{Call, Tool};
 use crate::failure::Code;
-use crate::output::words::{address, age};
+use crate::output::formatting::{address, age};
 
 /// The most characters of a value in a list.
 const PREVIEW: usize = 200;

@@ -17,7 +17,7 @@ use super::tool::{Call, Tool, end_of_wait, seconds};
 use crate::control::retry::Retry;
 use crate::failure::Failure;
 use crate::flags::millis;
-use crate::output::words::{address, age};
+use crate::output::formatting::{address, age};
 
 /// The age of the messages with which reading a topic begins.
 const HISTORY: Duration = Duration::from_secs(3_600);

@@ -1,9 +1,9 @@
 //! What commands print. Results go to standard output, and everything else to standard error.
 
+pub(crate) mod formatting;
 pub(crate) mod pipe;
 pub(crate) mod stdout;
 pub(crate) mod terminal;
-pub(crate) mod words;
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -20,7 +20,7 @@ pub(crate) fn eprint(text: &str) {
     let _ = io::stderr().lock().write_all(safe(text).as_bytes());
 }
 
-/// A bar on standard error, if that is a terminal. It vanishes when it is dropped.
+/// A progress bar on standard error, if that is a terminal. It is cleared when dropped.
 pub(crate) fn bar(stage: &'static str, size: Option<u64>) -> ProgressBar {
     let template = match size {
         Some(_) => "{msg} {bar:20} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left",
@@ -40,7 +40,7 @@ pub(crate) fn failed(failure: &Failure, json: bool) -> ExitCode {
         Some(text) => eprint(text),
         None => {
             // The message may contain lines of a file.
-            let [message, help] = [&failure.message, &failure.help].map(|it| escaped_lines(it));
+            let [message, help] = [&failure.message, &failure.help].map(|text| escaped_lines(text));
             // Some messages of the library say what to do.
             let help = if help.is_empty() { help } else { format!("\n  help: {help}") };
             eprint(&format!("error: {message}{help}\n"));

@@ -9,7 +9,7 @@ use super::terminal::safe;
 use crate::failure::{Code, Failure};
 
 /// How often [`reader_gone`] checks.
-const CHECK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Whether standard output is a terminal.
 pub(crate) fn is_terminal() -> bool {
@@ -22,7 +22,7 @@ pub(crate) fn columns() -> Option<usize> {
         return None;
     }
     let size = rustix::termios::tcgetwinsize(io::stdout()).ok();
-    // Some terminals do not tell it.
+    // Some terminals report no width.
     Some(size.map(|size| size.ws_col.into()).filter(|columns| *columns > 0).unwrap_or(80))
 }
 
@@ -34,7 +34,7 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
 /// Whether anybody still reads standard output.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Reader {
-    There,
+    Present,
     /// The command ends without an error, as with `| head -1`.
     Gone,
 }
@@ -43,7 +43,7 @@ pub(crate) enum Reader {
 pub(crate) fn write(bytes: &[u8]) -> Result<Reader, Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
-        Ok(()) => Ok(Reader::There),
+        Ok(()) => Ok(Reader::Present),
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(Reader::Gone),
         Err(error) => {
             Err(Failure::new(Code::Output, &error, "check where standard output is written to"))
@@ -56,15 +56,15 @@ pub(crate) fn print_line(line: &dyn Display) -> Result<(), Failure> {
     print(&format!("{line}\n"))
 }
 
-/// Completes when nobody reads standard output any more. Systems without `poll` never tell.
+/// Completes when nobody reads standard output any more; never on systems without `poll`.
 pub(crate) async fn reader_gone() {
-    while is_read() {
-        tokio::time::sleep(CHECK_EVERY).await;
+    while has_reader() {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 #[cfg(unix)]
-pub(super) fn is_read() -> bool {
+pub(super) fn has_reader() -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let out = io::stdout();
     let mut polled = [PollFd::new(&out, PollFlags::empty())];
@@ -74,6 +74,6 @@ pub(super) fn is_read() -> bool {
 }
 
 #[cfg(not(unix))]
-pub(super) fn is_read() -> bool {
+pub(super) fn has_reader() -> bool {
     true
 }

@@ -17,12 +17,12 @@ pub(crate) fn escaped(text: &str) -> String {
     out
 }
 
-/// Does the same, but keeps newlines.
+/// Like [`escaped`], but keeps newlines.
 pub(crate) fn escaped_lines(text: &str) -> String {
     text.split('\n').map(escaped).collect::<Vec<_>>().join("\n")
 }
 
-/// The same JSON, with JSON's own escapes for these characters.
+/// Like [`escaped`] for JSON text, with JSON's `\u` escapes, so that its value stays the same.
 pub(crate) fn escaped_json(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
     for c in json.chars() {
@@ -36,14 +36,16 @@ pub(crate) fn escaped_json(json: &str) -> String {
     out
 }
 
-/// Escapes those of these characters that a writer of JSON leaves as they are. All output passes
-/// this, so no command can forget it. JSON keeps its meaning, and line breaks and colours stay.
+/// Escapes the dangerous characters that a JSON serializer leaves alone: DEL, C1 controls and bidi
+/// marks. All output passes through this, so no command can forget it. JSON keeps its meaning, and
+/// line breaks and colours stay.
 pub(crate) fn safe(output: &str) -> Cow<'_, str> {
-    let is_left = |c: char| c > ' ' && controls_the_terminal(c);
-    if !output.contains(is_left) {
+    let needs_escape = |c: char| c > ' ' && controls_the_terminal(c);
+    if !output.contains(needs_escape) {
         return output.into();
     }
-    let piece = |c: char| if is_left(c) { escaped_json(&c.to_string()) } else { c.to_string() };
+    let piece =
+        |c: char| if needs_escape(c) { escaped_json(&c.to_string()) } else { c.to_string() };
     output.chars().map(piece).collect()
 }
 

@@ -32,7 +32,7 @@ pub(super) async fn run(link: &Link, get: &Get, json: bool) -> Result<(), Failur
     }
     let resumed_at = match destination(&get.path).map_err(|error| unwritable(&get.path, &error))? {
         Destination::Stream(mut stream) => {
-            let write = |bytes: &[u8]| stream.write_all(bytes).map(|()| Reader::There);
+            let write = |bytes: &[u8]| stream.write_all(bytes).map(|()| Reader::Present);
             fetch(link, &file, 0, write, &get.path).await.map(|()| 0)?
         }
         Destination::File(target) => to_path(link, &file, &get.path, &target).await?,
@@ -128,7 +128,7 @@ async fn fetch(
     bar.reset_eta();
     transfer::fetch(link, file, offset, |bytes| {
         bar.inc(bytes.len() as u64);
-        Ok(write(bytes).map_err(|error| unwritable(path, &error))? == Reader::There)
+        Ok(write(bytes).map_err(|error| unwritable(path, &error))? == Reader::Present)
     })
     .await
 }
@@ -212,7 +212,7 @@ async fn complete(
                 unflushed = 0;
                 part.sync_data()?;
             }
-            Ok(Reader::There)
+            Ok(Reader::Present)
         };
         fetch(link, file, had, write, path).await?;
         if had == 0 || *hasher.finalize().to_hex() == *file.hash {

@@ -19,7 +19,7 @@ use crate::control::link::Link;
 use crate::control::transfer::list_normalized;
 use crate::failure::{Failure, Local};
 use crate::flags::{InScope, duration};
-use crate::output::words::{address, age, seconds_until};
+use crate::output::formatting::{address, age, seconds_until};
 use crate::output::{bar, eprint};
 
 #[derive(Debug, Subcommand)]

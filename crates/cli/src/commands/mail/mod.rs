@@ -19,10 +19,10 @@ use crate::control::link::Link;
 use crate::failure::{Failure, Local};
 use crate::flags::ConnectionFlags;
 use crate::output::eprint;
-use crate::output::pipe::Confirmed;
+use crate::output::formatting::{address, age, line_of};
+use crate::output::pipe::ConfirmedStdout;
 use crate::output::stdout::{self, Reader};
 use crate::output::terminal::escaped_json;
-use crate::output::words::{address, age, line_of};
 use wake::Wake;
 
 /// For how many other agents `inbox` says that messages wait.
@@ -145,12 +145,12 @@ async fn read(link: &Link, inbox: &Inbox, json: bool) -> Result<(), Failure> {
         let all = String::from_iter(letters.all.iter().take(wanted).map(text));
         return stdout::write(all.as_bytes()).map(drop);
     }
-    let (mut output, mut reader) = (Confirmed::new(), Ok(Reader::There));
-    while wanted > 0 && !letters.all.is_empty() && matches!(reader, Ok(Reader::There)) {
+    let (mut output, mut reader) = (ConfirmedStdout::new(), Ok(Reader::Present));
+    while wanted > 0 && !letters.all.is_empty() && matches!(reader, Ok(Reader::Present)) {
         let (began, mut taken) = (Instant::now(), 0);
         for letter in letters.all.iter().take(wanted) {
             reader = output.write(text(letter).as_bytes()).await;
-            if !matches!(reader, Ok(Reader::There)) {
+            if !matches!(reader, Ok(Reader::Present)) {
                 break;
             }
             taken += 1;

@@ -10,8 +10,8 @@ use crate::control::link::Link;
 use crate::control::running::end_of_command;
 use crate::failure::{Code, Failure, exit};
 use crate::flags::ConnectionFlags;
+use crate::output::formatting::{seconds_until, whole};
 use crate::output::stdout;
-use crate::output::words::{seconds_until, whole};
 
 const USUAL_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -21,7 +21,7 @@ use crate::control::link::Link;
 use crate::control::sessions;
 use crate::failure::{Failure, Local};
 use crate::flags::ConnectionFlags;
-use crate::output::words::counted;
+use crate::output::formatting::counted;
 use crate::process::block_on_current_thread;
 
 /// The exit code with which Claude Code wakes its agent.

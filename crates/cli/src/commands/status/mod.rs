@@ -16,8 +16,8 @@ use super::{print_json, show, without_controls};
 use crate::control::link::Link;
 use crate::failure::{Failure, Local};
 use crate::flags::{ConnectionFlags, InScope};
+use crate::output::formatting::short;
 use crate::output::stdout;
-use crate::output::words::short;
 
 /// How many absent members `status` names.
 const MOST_NAMED: usize = 3;

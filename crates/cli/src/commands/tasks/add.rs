@@ -17,7 +17,7 @@ use crate::control::payloads::{self, MAX_PAYLOAD};
 use crate::control::worker;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::{InScope, duration, millis};
-use crate::output::words::counted;
+use crate::output::formatting::counted;
 use crate::output::{eprint, stdout};
 
 /// The most bytes that are read for a list. No queue has room for more.

@@ -18,9 +18,9 @@ use crate::commands::until_timeout;
 use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
+use crate::output::formatting::{bytes, counted};
 use crate::output::stdout;
 use crate::output::terminal::{escaped_json, escaped_lines};
-use crate::output::words::{bytes, counted};
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(SCOPE)))]

@@ -21,8 +21,8 @@ use super::until_interrupted;
 use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
+use crate::output::formatting::counted;
 use crate::output::terminal::escaped;
-use crate::output::words::counted;
 use crate::output::{eprint, stdout};
 use crate::process::{block_on_current_thread, spawn};
 

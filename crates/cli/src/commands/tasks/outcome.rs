@@ -10,9 +10,9 @@ use super::table::{payload, shortened};
 use crate::control::link::Link;
 use crate::control::payloads;
 use crate::failure::{Code, Failure};
+use crate::output::formatting::whole;
 use crate::output::stdout;
 use crate::output::terminal::{escaped, escaped_json, escaped_lines};
-use crate::output::words::whole;
 use crate::process::spawn;
 
 /// How many long results are fetched at a time.

@@ -16,8 +16,8 @@ use crate::control::link::Link;
 use crate::control::payloads;
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
+use crate::output::formatting::whole;
 use crate::output::terminal::{escaped, escaped_json};
-use crate::output::words::whole;
 use crate::output::{eprint, stdout};
 
 pub(super) const NO_LIMIT: &str = "Give up after this time, such as 2m [default: never]";

@@ -12,8 +12,8 @@ use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
 use crate::output::eprint;
+use crate::output::formatting::counted;
 use crate::output::stdout::{self, Reader};
-use crate::output::words::counted;
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(SCOPE)))]

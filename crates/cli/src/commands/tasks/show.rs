@@ -16,8 +16,8 @@ use super::table::{aligned, payload};
 use crate::control::link::Link;
 use crate::failure::Failure;
 use crate::flags::InScope;
+use crate::output::formatting::{age, counted};
 use crate::output::terminal::{escaped, escaped_json};
-use crate::output::words::{age, counted};
 use crate::output::{eprint, stdout};
 
 #[derive(Debug, Args)]

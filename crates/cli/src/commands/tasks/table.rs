@@ -3,8 +3,8 @@
 use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::tasks::Task;
 
+use crate::output::formatting::line_of;
 use crate::output::terminal::escaped;
-use crate::output::words::line_of;
 
 /// A longer cell does not widen its column.
 const WIDEST: usize = 120;

@@ -16,7 +16,7 @@ use super::super::{batch, warn};
 use super::Job;
 use super::progress::Progress;
 use crate::failure::{Code, Failure};
-use crate::output::words::bytes;
+use crate::output::formatting::bytes;
 
 /// The cursor stops at so many unfinished tasks beyond those that are held.
 const WINDOW: usize = 128;

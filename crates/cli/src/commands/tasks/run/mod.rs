@@ -33,9 +33,9 @@ use crate::control::worker;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::{InScope, ScopeFlag};
 use crate::output::eprint;
+use crate::output::formatting::counted;
 use crate::output::stdout::{self, Reader};
 use crate::output::terminal::escaped;
-use crate::output::words::counted;
 use crate::process::{StopSignals, spawn_blocking};
 use collect::Collector;
 use spool::Spool;
@@ -236,7 +236,7 @@ impl Job {
                 self.bar.suspend(|| eprint(&remark));
             }
         }
-        Ok(Reader::There)
+        Ok(Reader::Present)
     }
 }
 

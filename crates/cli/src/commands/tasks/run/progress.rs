@@ -8,8 +8,8 @@ use knhk_mesh_gateway::queues::Queue;
 
 use super::Job;
 use crate::output::eprint;
+use crate::output::formatting::counted;
 use crate::output::terminal::escaped;
-use crate::output::words::counted;
 
 /// How often the workers are listed.
 const WORKERS_EVERY: Duration = Duration::from_secs(2);

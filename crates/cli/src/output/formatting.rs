@@ -1,4 +1,4 @@
-//! Addresses, ages, counts and values as commands and tools write them.
+//! Formats addresses, ages, counts and values for commands and MCP tools.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -20,7 +20,7 @@ pub(crate) fn address(agent: Option<&str>, name: Option<&str>, id: &str) -> Stri
     agent.map_or_else(|| node.into(), |agent| format!("{agent}@{node}"))
 }
 
-/// The time since `at_ms`, milliseconds after 1970.
+/// The time since `at_ms`, which is in milliseconds since 1970.
 pub(crate) fn age(at_ms: u64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     match now.saturating_sub(Duration::from_millis(at_ms)).as_secs() {
