@@ -22,7 +22,7 @@ use super::tree::{self, Children, Process};
 use crate::process::{StopSignals, block_on_current_thread};
 
 const CHUNK: usize = 64 << 10;
-/// How often the processes that keep the output open are looked at.
+/// How often the processes that keep the output open are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest time between SIGTERM and SIGKILL for what a command has left running.
 const LEFTOVER_GRACE: Duration = Duration::from_secs(1);
@@ -58,7 +58,7 @@ async fn serve(signals: StopSignals) -> io::Result<()> {
         let end = own.run(&request, input).await.unwrap_or_else(|error| {
             End::NotStarted(error.raw_os_error().unwrap_or(Errno::INVAL.raw_os_error()))
         });
-        // A process that cannot be killed would count as one of the next command.
+        // A process that cannot be killed would be taken for a descendant of the next command.
         let is_reusable = !own.children.reap();
         let end = serde_json::to_vec(&(end, is_reusable))?;
         frames::write(own.to.get_mut(), frames::END, &end).await?;
@@ -69,7 +69,8 @@ impl Supervisor {
     async fn run(&mut self, request: &Request, input: Vec<u8>) -> io::Result<End> {
         let ((stdin, feed), (out, stdout), (err, stderr)) = (io::pipe()?, io::pipe()?, io::pipe()?);
         let mut feed = pipe::Sender::from_owned_fd(feed.into())?;
-        let [out, err] = [out, err].map(|it| pipe::Receiver::from_owned_fd(OwnedFd::from(it)));
+        let [out, err] =
+            [out, err].map(|reader| pipe::Receiver::from_owned_fd(OwnedFd::from(reader)));
         let (out, err, stdin_inode) = (out?, err?, rustix::fs::fstat(&stdin)?.st_ino);
         let child =
             self.children.spawn(command(request).stdin(stdin).stdout(stdout).stderr(stderr));
@@ -79,7 +80,7 @@ impl Supervisor {
             tokio::select! {
                 // A command need not read its input.
                 _ = feed.write_all(&input) => drop(feed),
-                () = output.until_cut() => {}
+                () = output.until_closing() => {}
             }
         };
         let (children, from) = (&mut self.children, &mut self.from);
@@ -87,7 +88,7 @@ impl Supervisor {
             let running = async {
                 let status = children.wait().await.into_raw();
                 let leftovers = Leftovers::new(group, stdin_inode, limit);
-                output.wait_until_whole(leftovers, children).await.map(|()| status)
+                output.wait_until_complete(leftovers, children).await.map(|()| status)
             };
             let ended = tokio::select! {
                 ended = running => Some(ended),
@@ -96,14 +97,14 @@ impl Supervisor {
             let mut grace = request.grace;
             if ended.is_some() {
                 // What a daemon prints as it ends is no part of the result.
-                output.cut.send_replace(true);
+                output.closing.send_replace(true);
                 grace = grace.min(LEFTOVER_GRACE);
                 if children.reap() {
                     output.report_leftovers().await;
                 }
             }
             terminate(children, group, grace).await;
-            output.cut.send_replace(true);
+            output.closing.send_replace(true);
             ended
         };
         let (out, err) = (output.relay(out, frames::STDOUT), output.relay(err, frames::STDERR));
@@ -134,7 +135,8 @@ fn command(request: &Request) -> Command {
     command
 }
 
-/// Ends all descendants. Where orphans are not adopted or not listed, their group still finds most.
+/// Ends all descendants. On systems that do not adopt or list orphans, the process group still
+/// reaches most of them.
 async fn terminate(children: &mut Children, group: Pid, grace: Duration) {
     let is_done = children.terminate(grace).await;
     if (!is_done || cfg!(not(target_os = "linux"))) && test_kill_process_group(group).is_ok() {
@@ -143,16 +145,16 @@ async fn terminate(children: &mut Children, group: Pid, grace: Duration) {
     }
 }
 
-/// Both outputs of one command.
+/// Relays the standard output and standard error of one command.
 struct Output<'a> {
     to: &'a Mutex<OwnedWriteHalf>,
-    /// How many of the two pipes are open.
+    /// How many of the two pipes are still open.
     open: watch::Sender<u8>,
     is_stdout_open: Cell<bool>,
     /// When standard output was last relayed; `None` while that is under way.
     last_stdout: Cell<Option<Instant>>,
-    /// Tells the relays to pass on what is in their pipes, and to end.
-    cut: watch::Sender<bool>,
+    /// Tells the relays to forward what is left in their pipes, and to end.
+    closing: watch::Sender<bool>,
 }
 
 impl<'a> Output<'a> {
@@ -162,12 +164,12 @@ impl<'a> Output<'a> {
             open: watch::Sender::new(2),
             is_stdout_open: Cell::new(true),
             last_stdout: Cell::new(Some(Instant::now())),
-            cut: watch::Sender::new(false),
+            closing: watch::Sender::new(false),
         }
     }
 
-    async fn until_cut(&self) {
-        let _ = self.cut.subscribe().wait_for(|cut| *cut).await;
+    async fn until_closing(&self) {
+        let _ = self.closing.subscribe().wait_for(|closing| *closing).await;
     }
 
     async fn send(&self, kind: u8, bytes: &[u8]) {
@@ -178,7 +180,7 @@ impl<'a> Output<'a> {
     /// Names the processes that outlive the command, because they are about to be ended.
     async fn report_leftovers(&self) {
         let left = tree::processes().into_iter().filter(Process::is_child);
-        let names = Vec::from_iter(left.take(5).map(|process| process.name)).join(", ");
+        let names = left.take(5).map(|process| process.name).collect::<Vec<_>>().join(", ");
         if !names.is_empty() {
             let notice = format!("knhk-mesh: ending what the command has left running ({names})\n");
             self.send(frames::STDERR, notice.as_bytes()).await;
@@ -191,7 +193,7 @@ impl<'a> Output<'a> {
             buffer.clear();
             tokio::select! {
                 biased;
-                () = self.until_cut() => break,
+                () = self.until_closing() => break,
                 read = pipe.read_buf(&mut buffer) => if !matches!(read, Ok(1..)) { break },
             }
             if is_stdout {
@@ -212,7 +214,7 @@ impl<'a> Output<'a> {
     }
 
     /// After the command has exited, waits until both pipes close or only daemons hold them.
-    async fn wait_until_whole(
+    async fn wait_until_complete(
         &self,
         mut leftovers: Leftovers,
         children: &mut Children,
@@ -233,9 +235,9 @@ impl<'a> Output<'a> {
             match verdict {
                 Verdict::Wait => {}
                 Verdict::Terminate(roots) => {
-                    tree::terminate(LEFTOVER_GRACE, |it| roots.contains(&it.pid)).await;
+                    tree::terminate(LEFTOVER_GRACE, |process| roots.contains(&process.pid)).await;
                 }
-                Verdict::Whole => return Ok(()),
+                Verdict::Complete => return Ok(()),
                 Verdict::Incomplete(why) => return Err(why),
             }
         }

@@ -1,8 +1,10 @@
-//! The supervisor of `claim` and `reserve`, and their side of it. The command keeps the terminal,
-//! the process group and the standard streams, and what it leaves running after a success stays.
+//! The supervisor of `claim` and `reserve`, and the parent's side of it. The command keeps the
+//! terminal, the process group and the standard streams. If it succeeds, its background processes
+//! are left running.
 //!
-//! No descriptor is free for a socket. So SIGTERM or the end of its parent stops the supervisor,
-//! it prints why a command has failed itself, and its exit code is that of the command.
+//! The command inherits all standard streams, so there is no socket to the parent. Instead, the
+//! supervisor stops on SIGTERM or when its parent exits, prints the command's failure itself, and
+//! exits with the command's exit code.
 
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
@@ -68,7 +70,7 @@ pub(crate) async fn run(
     }
 }
 
-/// The supervisor; `None` if the arguments are not those of [`run`].
+/// The supervisor's entry point; `None` if the arguments are not those that [`run`] passes.
 pub(super) fn main(arguments: &[OsString]) -> Option<ExitCode> {
     let [parent, grace, json, program, arguments @ ..] = arguments else { return None };
     let parent = Pid::from_raw(parent.to_str()?.parse::<u32>().ok()?.try_into().ok()?);
@@ -96,7 +98,7 @@ async fn supervise(
     let mut signals = StopSignals::listen()?;
     let mut children = Children::new().map_err(failed)?;
     children.spawn(command).map_err(|error| not_started(command.get_program(), &error))?;
-    // Outside of the group, this process survives a SIGKILL for all of it.
+    // By leaving the process group, the supervisor survives a SIGKILL to that group.
     let _ = setpgid(None, Some(getpid()));
     let orphaned = async {
         while getppid() == parent {

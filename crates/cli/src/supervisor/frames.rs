@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 /// To the supervisor: a [`Request`], and then the standard input of its command.
 pub(super) const REQUEST: u8 = 0;
 pub(super) const INPUT: u8 = 1;
-/// From the supervisor: once that it is ready, and for each command its output and an [`End`].
+/// From the supervisor: `READY` once, and then for each command its output and an [`End`].
 pub(super) const READY: u8 = 2;
 pub(super) const STDOUT: u8 = 3;
 pub(super) const STDERR: u8 = 4;
@@ -48,7 +48,7 @@ pub(crate) enum End {
         /// processes.
         was_signalled: bool,
     },
-    /// Its output is not whole, for this reason.
+    /// Its output is incomplete, for this reason.
     Incomplete(String),
     /// It was ended on request.
     Stopped,

@@ -1,4 +1,5 @@
-//! Decides when the output is whole, if a command has exited and its pipes are still open.
+//! Decides when a command's output is complete, if the command has exited but processes that it
+//! started still hold its pipes.
 //!
 //! | what the command has left | known by | is waited for |
 //! |---|---|---|
@@ -18,9 +19,9 @@ use tokio::time::Instant;
 use super::tree::{self, Process};
 
 /// The time in which a new process sets up its session and its standard input.
-const SETTLE: Duration = Duration::from_millis(500);
+const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// A background job that prints nothing for so long, and does not compute, counts as a daemon.
-const IDLE: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest wait for a background job.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);
 const REMEDY: &str = "let the command `wait` for it, or redirect its output";
@@ -29,18 +30,18 @@ pub(super) enum Verdict {
     Wait,
     /// End these processes, because they may keep the input of a filter open.
     Terminate(Vec<Pid>),
-    Whole,
+    Complete,
     Incomplete(String),
 }
 
 pub(super) struct Leftovers {
     group: Pid,
-    /// The pipe with the body, which makes no process a filter.
+    /// The inode of the pipe that carries the task's body. Reading it makes no process a filter.
     stdin_inode: u64,
     exited: Instant,
-    /// [`IDLE`], or less if that would let the attempt reach its limit.
+    /// [`IDLE_TIMEOUT`], or less if that would let the attempt reach its limit.
     idle: Duration,
-    /// When there last was something to wait for.
+    /// When a filter was last seen.
     awaited: Instant,
     filters: HashSet<Pid>,
     notice: Option<String>,
@@ -50,7 +51,7 @@ pub(super) struct Leftovers {
 impl Leftovers {
     pub(super) fn new(group: Pid, stdin_inode: u64, limit: Instant) -> Self {
         let (now, filters) = (Instant::now(), HashSet::new());
-        let (exited, awaited, idle) = (now, now, IDLE.min((limit - now) / 2));
+        let (exited, awaited, idle) = (now, now, IDLE_TIMEOUT.min((limit - now) / 2));
         Leftovers {
             group,
             stdin_inode,
@@ -93,19 +94,24 @@ impl Leftovers {
             }
             self.notify(format!("ending an idle background process{job}; {REMEDY}"));
         }
-        // Once standard output is closed, the result is whole, and an idle filter is a daemon.
+        // Once standard output is closed, the result is complete, and an idle filter counts as a
+        // daemon.
         let is_idle = self.exited.elapsed() >= self.idle
-            && tree::subtrees(&all, |it| self.filters.contains(&it.pid))
+            && tree::subtrees(&all, |process| self.filters.contains(&process.pid))
                 .iter()
-                .all(|it| !it.is_busy);
+                .all(|process| !process.is_busy);
         let Some(filter) = filters.first().filter(|_| last_stdout.is_some() || !is_idle) else {
-            return if self.awaited.elapsed() >= SETTLE { Verdict::Whole } else { Verdict::Wait };
+            return if self.awaited.elapsed() >= SETTLE_TIME {
+                Verdict::Complete
+            } else {
+                Verdict::Wait
+            };
         };
         self.awaited = Instant::now();
-        if !others.is_empty() && self.exited.elapsed() >= SETTLE {
+        if !others.is_empty() && self.exited.elapsed() >= SETTLE_TIME {
             return Verdict::Terminate(others.iter().map(|process| process.pid).collect());
         }
-        if self.exited.elapsed() >= IDLE {
+        if self.exited.elapsed() >= IDLE_TIMEOUT {
             let name = &filter.name;
             self.notify(format!("the command has ended; waiting for its output filter ({name})"));
         }

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! A supervisor is this binary with a hidden first argument. It runs one command at a time, and on
-//! Linux it is a child subreaper, so its descendants are exactly those of that command. It outlives
-//! a parent that is killed, and ends them then too.
+//! Linux it is a child subreaper, so its descendants are exactly those of that command. If its
+//! parent is killed, it survives and terminates them.
 
 mod captured;
 pub(crate) mod foreground;
@@ -58,8 +58,9 @@ pub(crate) fn grace(ttl: Duration) -> Duration {
     MAX_GRACE.min(ttl / 6)
 }
 
-/// Ends this process by SIGINT, because only then does a shell leave its loop. A handler cannot be
-/// removed without unsafe code, but a new program has none. Returns if that cannot be started.
+/// Ends this process by SIGINT, because a shell leaves its loop only if its child dies of that
+/// signal. A handler cannot be removed without unsafe code, so this execs the binary again, which
+/// resets it. Returns only if the exec fails.
 pub(crate) fn die_of_interrupt() {
     let _ = own_binary("interrupt").exec();
 }

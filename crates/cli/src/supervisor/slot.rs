@@ -1,4 +1,4 @@
-//! The side of `work`: one supervisor for each job, which is kept from one command to the next.
+//! The parent's side in `work`: each job has one supervisor, which it reuses for all its commands.
 
 use std::io;
 use std::os::fd::OwnedFd;

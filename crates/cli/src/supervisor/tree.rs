@@ -24,14 +24,14 @@ pub(super) struct Process {
     pub(super) pid: Pid,
     pub(super) parent: Option<Pid>,
     pub(super) session: Option<Pid>,
-    /// Whether it computes or waits for a disk.
+    /// Whether it is running, or waiting for a disk (state R or D).
     pub(super) is_busy: bool,
     pub(super) name: String,
 }
 
 impl Process {
-    /// Whether this process is its parent. Without a subreaper, an orphan is known only by its
-    /// session, if this process leads that.
+    /// Whether it is a child of the calling process. Without a subreaper, an orphan is recognised
+    /// only by its session, if the calling process leads that.
     pub(super) fn is_child(&self) -> bool {
         let own = Some(getpid());
         self.parent == own || (cfg!(not(target_os = "linux")) && self.session == own)
@@ -81,7 +81,7 @@ fn from_proc() -> Option<Vec<Process>> {
 /// Reads a line as proc_pid_stat(5) describes it.
 fn parse_stat(id: Pid, line: &str) -> Option<Process> {
     let (name, rest) = line.split_once('(')?.1.rsplit_once(')')?;
-    let fields = Vec::from_iter(rest.split_whitespace().take(18));
+    let fields: Vec<_> = rest.split_whitespace().take(18).collect();
     let [state, parent, _, session, .., threads] = fields[..] else { return None };
     // A process whose first thread has ended looks like a zombie.
     let has_ended = matches!(state, "Z" | "X") && matches!(threads, "0" | "1");
