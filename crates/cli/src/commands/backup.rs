@@ -10,7 +10,7 @@ use knhk_mesh_gateway::operations::{BackUp, ListFiles};
 
 use super::{absolute_path, print_json, until_interrupted};
 use crate::control::link::Link;
-use crate::control::place;
+use crate::control::socket;
 use crate::failure::{Code, Failure};
 use crate::flags::{ConnectionFlags, InScope, ScopeFlag};
 use crate::node::config::{self, NodeFlags};
@@ -61,7 +61,7 @@ pub(crate) fn run(Command::Backup(backup): Command, json: bool) -> Result<(), Fa
 fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
     let link = Link::to(&backup.connection)?;
     // The node writes its copy there, and a hardened service may write nowhere else.
-    let folder = place::named_folder(backup.connection.data_dir.as_deref()).unwrap_or_else(|| {
+    let folder = socket::named_folder(backup.connection.data_dir.as_deref()).unwrap_or_else(|| {
         link.socket.canonicalize().unwrap_or_else(|_| link.socket.clone()).with_file_name(".")
     });
     let folder = absolute_path(&folder)?;

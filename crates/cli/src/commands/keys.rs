@@ -11,7 +11,7 @@ use knhk_mesh_gateway::{Change, Content, Data, Event, Item};
 
 use super::{bytes_of, follow, print_json, show, show_nothing};
 use crate::control::link::Link;
-use crate::control::{place, running};
+use crate::control::{running, socket};
 use crate::failure::Failure;
 use crate::flags::{InScope, duration, millis};
 use crate::output::formatting::{address, age, bytes, short, shown, whole};
@@ -212,7 +212,7 @@ async fn get(Get { key, kind, at }: Get, json: bool) -> Result<(), Failure> {
         return print_json(&link.json(get).await?);
     }
     let item = link.call(get).await?;
-    if place::named_by(&at.connection).is_none() {
+    if socket::named_by(&at.connection).is_none() {
         tell_who_answered(&item);
     }
     stdout::write(&whole_value(&item, stdout::is_terminal())).map(drop)

@@ -14,7 +14,7 @@ use knhk_mesh_gateway::{Excluded, Grant, Status, WholeGrant, WholeInvited};
 
 use super::{absolute_path, print_json, show, until_interrupted, without_controls};
 use crate::control::link::Link;
-use crate::control::place;
+use crate::control::socket;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::{ConnectionFlags, duration, millis};
 use crate::node::up;
@@ -178,7 +178,7 @@ fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
 }
 
 async fn leave(options: &Leave, json: bool) -> Result<(), Failure> {
-    let socket = place::of_own_node(&options.connection)?;
+    let socket = socket::to_stop(&options.connection)?;
     let mut link = Link::at(socket, &patient(&options.connection));
     let Status { name, .. } = link.call(GetStatus::new()).await?.status;
     // Files take as long as they need, and the node gives up by itself if nobody takes them.
@@ -193,7 +193,7 @@ async fn leave(options: &Leave, json: bool) -> Result<(), Failure> {
     let answer = link.json(request).await;
     // The next command may be `join`, which needs the folder. The other nodes of `dev` go on.
     let ended = async {
-        while answer.is_ok() && !place::is_free(&link.socket) {
+        while answer.is_ok() && !socket::is_free(&link.socket) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };

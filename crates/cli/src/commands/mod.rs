@@ -27,7 +27,7 @@ use knhk_mesh_gateway::{Json, MAX_BODY, Operation, Streamed};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::control::link::{Link, Question};
+use crate::control::link::{Link, Unary};
 use crate::failure::{Code, Failure, Local};
 use crate::output::eprint;
 use crate::output::stdout::{self, Reader};
@@ -76,7 +76,7 @@ async fn run_until_timeout(
 
 /// Sends `operation` and prints the answer: as it is if `json`, else as `text` puts it. All strings
 /// in the argument of `text` are escaped for a terminal.
-async fn show<O: Question>(
+async fn show<O: Unary>(
     link: &Link,
     operation: O,
     json: bool,
@@ -87,7 +87,7 @@ async fn show<O: Question>(
 }
 
 /// Does the same as [`show`] for a command that has no text when it succeeds.
-async fn show_nothing(link: &Link, operation: impl Question, json: bool) -> Result<(), Failure> {
+async fn show_nothing(link: &Link, operation: impl Unary, json: bool) -> Result<(), Failure> {
     let answer = link.json(operation).await?;
     if json { print_json(&answer) } else { Ok(()) }
 }

@@ -1,4 +1,4 @@
-//! The requests of one holder about one claim or some paths, for the commands and for `mcp`.
+//! The requests of one holder for a claim or a set of paths. Commands and MCP tools share them.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -16,18 +16,18 @@ use crate::failure::{Code, Failure};
 use crate::flags::millis;
 use crate::process::boxed;
 
-/// Somebody who wants the claim `name`, or holds it.
+/// A holder, or would-be holder, of the claim `name`.
 #[derive(Clone)]
 pub(crate) struct Claimant {
     pub(crate) link: Link,
     pub(crate) name: String,
-    /// Tells this holder from others with the same agent and node.
+    /// Distinguishes this holder from others with the same agent and node.
     pub(crate) nonce: u64,
     /// How long the claim lasts without a renewal.
     pub(crate) ttl: Duration,
-    /// If there are any, it wants these paths of the project `name` instead.
+    /// If not empty, it reserves these paths of the project `name` instead of taking a claim.
     pub(crate) paths: Vec<String>,
-    /// How long the claim stays done, unless that is the usual time.
+    /// How long the claim stays done; `None` for the default.
     pub(crate) done_for: Option<Duration>,
 }
 

@@ -9,19 +9,19 @@ use knhk_mesh::key_file::{self, KEY_FILE};
 
 use crate::failure::{Failure, Local};
 
-/// A file that says that the node of its folder is no member any more.
-const MARK: &str = "left";
-/// A file with the reason why an ephemeral node has stopped without leaving.
-const KEPT: &str = "not-handed-over";
+/// Marker file: the node of this folder is no longer a member.
+const LEFT_MARKER: &str = "left";
+/// File with the reason why an ephemeral node stopped without handing over its data.
+const HANDOVER_FAILURE: &str = "not-handed-over";
 pub(crate) const START_AGAIN: &str =
     "start it again within ten minutes, while another member is here";
-/// The beginnings of the names of the files that belong to one key.
-const OF_ONE_KEY: [&str; 7] =
+/// Name prefixes of the files that belong to one node key.
+const IDENTITY_FILES: [&str; 7] =
     ["state.", "others.", "leaders", "peers", "invitations", "membership", KEY_FILE];
 
-/// Notes whether the node of `folder` is gone from its mesh.
+/// Writes or removes the marker that the node of `folder` has left its mesh.
 pub(crate) fn mark(folder: Option<&Path>, is_gone: bool) {
-    let Some(mark) = folder.map(|folder| folder.join(MARK)) else { return };
+    let Some(mark) = folder.map(|folder| folder.join(LEFT_MARKER)) else { return };
     // Without the mark, `join` says that it needs another folder.
     let _ = match is_gone {
         true => std::fs::write(mark, "This node has left its mesh, or was retired.\n"),
@@ -29,16 +29,16 @@ pub(crate) fn mark(folder: Option<&Path>, is_gone: bool) {
     };
 }
 
-/// Notes why an ephemeral node has stopped without leaving, or that it has started again.
-pub(crate) fn note_kept(folder: Option<&Path>, why: Option<&str>) {
-    let Some(note) = folder.map(|folder| folder.join(KEPT)) else { return };
+/// Records why an ephemeral node stopped without leaving. `None` clears the record.
+pub(crate) fn set_handover_failure(folder: Option<&Path>, why: Option<&str>) {
+    let Some(note) = folder.map(|folder| folder.join(HANDOVER_FAILURE)) else { return };
     // The log has the same text.
     let _ = why.map_or_else(|| std::fs::remove_file(&note), |why| std::fs::write(&note, why));
 }
 
-/// Fails if the node that has just stopped in `folder` holds what no other member has.
-pub(crate) fn check_nothing_is_kept(folder: &Path) -> Result<(), Failure> {
-    match std::fs::read_to_string(folder.join(KEPT)) {
+/// Fails if the node that has just stopped in `folder` has data that no other member has.
+pub(crate) fn check_handover(folder: &Path) -> Result<(), Failure> {
+    match std::fs::read_to_string(folder.join(HANDOVER_FAILURE)) {
         Ok(why) => Err(Failure::new(Local::NotHandedOver, &why, START_AGAIN)),
         Err(_) => Ok(()),
     }
@@ -46,29 +46,31 @@ pub(crate) fn check_nothing_is_kept(folder: &Path) -> Result<(), Failure> {
 
 /// Whether the node of `folder` is known to be gone from its mesh.
 pub(crate) fn is_marked(folder: &Path) -> bool {
-    folder.join(MARK).exists()
+    folder.join(LEFT_MARKER).exists()
 }
 
 /// Moves the files of a node that is gone out of the way. Returns whether there was one. The caller
 /// holds the lock of the folder.
-pub(crate) fn set_aside(folder: Option<&Path>) -> Result<bool, Failure> {
+pub(crate) fn archive_former_node(folder: Option<&Path>) -> Result<bool, Failure> {
     let Some(folder) = folder.filter(|folder| is_marked(folder)) else { return Ok(false) };
     // The key moves last, so a move that was interrupted goes on into the same folder.
     let moved = match key_file::load(&folder.join(KEY_FILE)) {
         Ok(key) => move_files(folder, &folder.join(format!("former-{}", key.node_id().short()))),
         Err(_) => Ok(false),
     };
-    moved.and_then(|moved| std::fs::remove_file(folder.join(MARK)).map(|()| moved)).map_err(|why| {
-        let message = format!("{}: the files of the former node stay: {why}", folder.display());
-        Failure::new(Local::DataDir, &message, "join with another folder: --data-dir DIR")
-    })
+    moved.and_then(|moved| std::fs::remove_file(folder.join(LEFT_MARKER)).map(|()| moved)).map_err(
+        |why| {
+            let message = format!("{}: the files of the former node stay: {why}", folder.display());
+            Failure::new(Local::DataDir, &message, "join with another folder: --data-dir DIR")
+        },
+    )
 }
 
 fn move_files(folder: &Path, to: &Path) -> io::Result<bool> {
     std::fs::create_dir_all(to)?;
     let names = std::fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name()));
     let names = names.collect::<io::Result<Vec<_>>>()?;
-    for start in OF_ONE_KEY {
+    for start in IDENTITY_FILES {
         for name in names.iter().filter(|name| name.to_string_lossy().starts_with(start)) {
             std::fs::rename(folder.join(name), to.join(name))?;
         }

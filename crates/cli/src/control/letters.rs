@@ -1,7 +1,8 @@
-//! Takes letters from an inbox so that no other reader gets them.
+//! Borrows messages from an inbox: the node shows them to no other reader until they are removed or
+//! given back.
 //!
-//! A node of release 0.1.0 lends nothing. It shows all readers the same letters, and removes all
-//! up to an id.
+//! A node of release 0.1.0 cannot lend messages. It shows all readers the same ones, and removes
+//! all up to an id.
 
 use std::collections::VecDeque;
 
@@ -12,22 +13,22 @@ use tokio::task::JoinSet;
 use super::link::Link;
 use crate::failure::Failure;
 
-/// The oldest letters that no other reader had. Dropping this gives back those that were not
-/// removed.
+/// The oldest messages that no other reader has borrowed. Dropping this gives back those that were
+/// not removed.
 #[derive(Default)]
 pub(crate) struct Letters {
     pub(crate) all: Vec<WholeLetter>,
     /// Whether the inbox may have further ones.
     pub(crate) has_more: bool,
-    /// The streams that have them, and how many each has.
+    /// The streams that hold the loans, each with its number of messages.
     streams: VecDeque<(EventStream<Lent>, usize)>,
 }
 
 impl Letters {
-    /// Waits without a limit until there is at least one letter. `link` has to be a lasting one.
+    /// Waits, without a timeout, for at least one message. `link` has to be persistent.
     pub(crate) async fn first(link: &Link) -> Result<Letters, Failure> {
         let mut letters = Letters::default();
-        if link.is_current().await? {
+        if link.is_newer_than_0_1_0().await? {
             letters.borrow(link, BorrowLetters::new(), 1).await?;
         } else {
             let unread = link.until_unread().await?;
@@ -36,12 +37,12 @@ impl Letters {
         Ok(letters)
     }
 
-    /// Adds the letters that are there now, until these are `most`.
-    pub(crate) async fn fill(&mut self, link: &Link, most: usize) -> Result<(), Failure> {
-        if !link.is_current().await? {
+    /// Borrows the messages that are available now, up to `max` in all.
+    pub(crate) async fn fill(&mut self, link: &Link, max: usize) -> Result<(), Failure> {
+        if !link.is_newer_than_0_1_0().await? {
             let unread = link.unread().await?;
             (self.all, self.has_more) = (unread.messages, unread.left > 0);
-        } else if let missing @ 1.. = most.saturating_sub(self.all.len()) {
+        } else if let missing @ 1.. = max.saturating_sub(self.all.len()) {
             let request = BorrowLetters::new().idle_ms(0);
             self.borrow(link, request, missing).await?;
         }
@@ -52,16 +53,16 @@ impl Letters {
         &mut self,
         link: &Link,
         request: BorrowLetters,
-        most: usize,
+        max: usize,
     ) -> Result<(), Failure> {
-        let mut stream = link.stream(request.limit(most).once(true)).await?;
+        let mut stream = link.stream(request.limit(max).once(true)).await?;
         let mut new = Vec::new();
-        while new.len() < most
+        while new.len() < max
             && let Lent::Letter(letter) = stream.next().await?.parse()?
         {
             new.push(*letter);
         }
-        self.has_more = new.len() == most;
+        self.has_more = new.len() == max;
         if !new.is_empty() {
             self.streams.push_back((stream, new.len()));
             self.all.extend(new);
@@ -69,11 +70,11 @@ impl Letters {
         Ok(())
     }
 
-    /// Removes the first `count` letters from the inbox, and from these.
+    /// Removes the first `count` messages from the inbox and from this set.
     pub(crate) async fn remove(&mut self, link: &Link, count: usize) -> Result<(), Failure> {
         let is_lent = !self.streams.is_empty();
-        let ids = self.all.iter().take(count).map(|it| it.letter.id.clone());
-        // All at once, so that they share a commit.
+        let ids = self.all.iter().take(count).map(|whole| whole.letter.id.clone());
+        // Concurrently, so that the node commits them together.
         let mut removals = JoinSet::new();
         for id in ids.skip(if is_lent { 0 } else { count.saturating_sub(1) }) {
             let link = link.clone();

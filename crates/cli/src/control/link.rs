@@ -1,5 +1,5 @@
-//! The way from a command to its node. A link connects when it needs to, so the node may restart
-//! between two requests.
+//! A command's client for its node. A link connects on demand, so the node may restart between two
+//! requests.
 
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
@@ -24,14 +24,15 @@ use crate::flags::{ConnectionFlags, InScope, ScopeFlag, millis};
 use crate::output::terminal::escaped;
 use crate::process::BoxFuture;
 
-/// The trace in which this process runs. As with the header, a value that is not valid is ignored.
+/// The parent trace of this process, from `TRACEPARENT`. As with the HTTP header, an invalid value
+/// is ignored.
 static TRACE: LazyLock<Option<TraceContext>> =
     LazyLock::new(|| std::env::var("TRACEPARENT").ok()?.parse().ok());
 
 /// An operation with one answer, and not with a stream of events.
-pub(crate) trait Question: Operation<Answer: Serialize + DeserializeOwned> + Clone {}
+pub(crate) trait Unary: Operation<Answer: Serialize + DeserializeOwned> + Clone {}
 
-impl<O: Operation<Answer: Serialize + DeserializeOwned> + Clone> Question for O {}
+impl<O: Operation<Answer: Serialize + DeserializeOwned> + Clone> Unary for O {}
 
 /// An operation as a request. With its type erased, the code that sends it is compiled only once.
 struct Encoded {
@@ -58,7 +59,7 @@ enum Retries<'a> {
     Forever(&'a ProgressBar),
 }
 
-/// A node, and what all requests to it have in common.
+/// The socket of a node, and the settings of all requests to it.
 #[derive(Clone)]
 pub(crate) struct Link {
     pub(crate) socket: PathBuf,
@@ -66,7 +67,7 @@ pub(crate) struct Link {
     /// The agent in whose name the requests are made; `None` for the node itself.
     pub(crate) agent: Option<String>,
     scope: Scope,
-    /// The long connection, if the link has one. Otherwise each request has its own connection.
+    /// The shared connection of a persistent link. Otherwise each request opens its own.
     long: Option<Arc<Mutex<Option<Client>>>>,
 }
 
@@ -76,14 +77,14 @@ impl Link {
         Link { socket, connection: connection.clone(), agent: None, scope: Scope::Mesh, long: None }
     }
 
-    /// Lets all requests of this link and its clones share one long connection. If the node
-    /// restarts during a write, the write is repeated so that it counts once.
-    pub(crate) fn lasting(self) -> Link {
+    /// Makes this link and its clones share one long connection. If the node restarts during a
+    /// write, the write is repeated under an idempotency key.
+    pub(crate) fn persistent(self) -> Link {
         Link { long: Some(Arc::default()), ..self }
     }
 
     /// The same link, with a connection for each request.
-    pub(super) fn brief(&self) -> Link {
+    pub(super) fn per_request(&self) -> Link {
         Link { long: None, ..self.clone() }
     }
 
@@ -103,29 +104,26 @@ impl Link {
     }
 
     /// The same link, whose requests may take `extra` longer.
-    pub(crate) fn with_extra_time(&self, extra: Duration) -> Link {
+    pub(crate) fn with_extra_timeout(&self, extra: Duration) -> Link {
         let mut link = self.clone();
         link.connection.timeout = Some(link.connection.request_timeout() + extra);
         link
     }
 
     /// Returns the answer to `operation`.
-    pub(crate) async fn call<O: Question>(&self, operation: O) -> Result<O::Answer, Failure> {
+    pub(crate) async fn call<O: Unary>(&self, operation: O) -> Result<O::Answer, Failure> {
         parse(self.send(Encoded::new(operation), Retries::None).await)
     }
 
     /// Like [`Link::call`], but retries until `--timeout` is over, so that an election goes
     /// unnoticed. The operation has to be idempotent.
-    pub(crate) async fn call_retrying<O: Question>(
-        &self,
-        operation: O,
-    ) -> Result<O::Answer, Failure> {
+    pub(crate) async fn call_retrying<O: Unary>(&self, operation: O) -> Result<O::Answer, Failure> {
         parse(self.send(Encoded::new(operation), Retries::WithinTimeout).await)
     }
 
     /// Like [`Link::call`], but retries until the node and the leaders answer, and shows on `bar`
     /// why they do not. The operation has to be idempotent.
-    pub(crate) async fn call_until_answered<O: Question>(
+    pub(crate) async fn call_until_answered<O: Unary>(
         &self,
         bar: &ProgressBar,
         operation: O,
@@ -134,7 +132,7 @@ impl Link {
     }
 
     /// Returns the answer to `operation` as the node wrote it.
-    pub(crate) async fn json<O: Question>(&self, operation: O) -> Result<Json<O::Answer>, Failure> {
+    pub(crate) async fn json<O: Unary>(&self, operation: O) -> Result<Json<O::Answer>, Failure> {
         self.send(Encoded::new(operation), Retries::None).await.map(Json::cast)
     }
 
@@ -163,7 +161,7 @@ impl Link {
     }
 
     async fn send_once(&self, Encoded { request, counts_once }: &Encoded) -> Reply {
-        self.in_time(async {
+        self.with_timeout(async {
             if *counts_once && self.long.is_some() {
                 return self.write_with_key(request).await;
             }
@@ -199,7 +197,7 @@ impl Link {
         &self,
         operation: impl Operation<Answer = Streamed<T>>,
     ) -> Result<EventStream<T>, Failure> {
-        self.in_time(async { Ok(self.client().await?.stream(operation).await?) }).await
+        self.with_timeout(async { Ok(self.client().await?.stream(operation).await?) }).await
     }
 
     /// The messages in the inbox of the agent.
@@ -219,7 +217,7 @@ impl Link {
         question: Vec<u8>,
         within: Duration,
     ) -> Result<Json<WholeLetter>, Failure> {
-        // The node says when the time is over, unless it hangs.
+        // The node reports the timeout itself. The longer one here is for a node that hangs.
         let connection = ConnectionFlags {
             timeout: Some(within + ConnectionFlags::default().request_timeout()),
             ..self.connection.clone()
@@ -229,9 +227,9 @@ impl Link {
             .await
     }
 
-    /// Whether the node is newer than release 0.1.0. Only a lasting link can tell.
-    pub(crate) async fn is_current(&self) -> Result<bool, Failure> {
-        self.in_time(async { Ok(self.client().await?.share().is_some()) }).await
+    /// Whether the node is newer than release 0.1.0. Only a persistent link can tell.
+    pub(crate) async fn is_newer_than_0_1_0(&self) -> Result<bool, Failure> {
+        self.with_timeout(async { Ok(self.client().await?.share().is_some()) }).await
     }
 
     /// Connects, without a time limit for what follows.
@@ -247,22 +245,22 @@ impl Link {
         })
     }
 
-    /// Returns a client on the `kept` connection, which is replaced if it has ended.
-    async fn share(&self, kept: &mut Option<Client>) -> Result<Client, Failure> {
-        if let Some(client) = kept.as_ref().and_then(Client::share) {
+    /// Returns a client on the `cached` connection, and reconnects if that has closed.
+    async fn share(&self, cached: &mut Option<Client>) -> Result<Client, Failure> {
+        if let Some(client) = cached.as_ref().and_then(Client::share) {
             return Ok(client);
         }
         let client = connect_long(&self.socket).await?;
-        *kept = client.share();
+        *cached = client.share();
         Ok(client)
     }
 
-    async fn in_time<T>(
+    async fn with_timeout<T>(
         &self,
         asking: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         let request_timeout = self.connection.request_timeout();
-        timeout(request_timeout, asking).await.unwrap_or_else(|_| Err(too_late(request_timeout)))
+        timeout(request_timeout, asking).await.unwrap_or_else(|_| Err(timed_out(request_timeout)))
     }
 }
 
@@ -270,7 +268,7 @@ fn parse<T: DeserializeOwned>(reply: Reply) -> Result<T, Failure> {
     Ok(reply?.cast::<T>().parse()?)
 }
 
-fn too_late(timeout: Duration) -> Failure {
+fn timed_out(timeout: Duration) -> Failure {
     let message = format!("no answer within {} s", timeout.as_secs_f32());
     let help = "a write may still happen: read the value before you repeat it; `knhk-mesh status` \
                 shows whether the node is ready, and --timeout waits longer";

@@ -1,20 +1,20 @@
-//! Finds the nodes of this machine and reaches them. Each has a control socket, through which
-//! commands use its interface. Whoever can open it can do everything, so only its owner can.
+//! Finds the nodes of this machine, and sends requests to them. Each node serves its API on a Unix
+//! socket, the control socket. That grants full access, so only the node's user can open it.
 
 pub(crate) mod claimant;
 pub(crate) mod former_member;
-pub(crate) mod known;
+pub(crate) mod known_folders;
 pub(crate) mod lease;
 pub(crate) mod letters;
 pub(crate) mod link;
 pub(crate) mod payloads;
-pub(crate) mod place;
 pub(crate) mod project;
 pub(crate) mod replace;
 pub(crate) mod retry;
 pub(crate) mod running;
 pub(crate) mod service_mark;
 pub(crate) mod sessions;
+pub(crate) mod socket;
 pub(crate) mod source;
 pub(crate) mod transfer;
 pub(crate) mod work_options;
@@ -33,7 +33,7 @@ pub(crate) async fn connect(path: &Path) -> Result<Client, Failure> {
     Client::connect(path).await.map_err(|error| unreachable(path, &error))
 }
 
-/// Opens a long connection to that node.
+/// Opens a long connection: a persistent one, on which requests are multiplexed.
 async fn connect_long(path: &Path) -> Result<Client, Failure> {
     Client::connect_long(path).await.map_err(|error| match error.downcast::<Error>() {
         Ok(refusal) => refusal.into(),
@@ -54,14 +54,14 @@ fn unreachable(path: &Path, error: &io::Error) -> Failure {
         }
         _ => {
             let message = format!("no node answers at {at}: {error}");
-            let start = how_to_start(path, &running::end_of_command(path));
+            let start = how_to_start(path, &running::selecting_flag(path));
             let help = format!("{start}, or name the folder of a node that runs: --data-dir DIR");
             Failure::new(Code::Unreachable, &message, &help)
         }
     }
 }
 
-/// Says how to get a node at `socket` again. `flag` ends the commands that this names.
+/// The advice on how to start the node at `socket`. `flag` is appended to the commands in it.
 fn how_to_start(socket: &Path, flag: &str) -> String {
     let folder = socket.parent().unwrap_or(socket);
     if former_member::is_marked(folder) {

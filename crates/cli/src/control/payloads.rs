@@ -1,4 +1,5 @@
-//! The bodies and results of tasks. The node stores long ones, which are read like files.
+//! Task payloads: bodies and results. Short ones travel inside the request, and long ones are
+//! stored as files.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use knhk_mesh_gateway::operations::{GetStatus, PutFile, PutPayload};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::link::{Link, Question};
+use super::link::{Link, Unary};
 use super::retry::Retry;
 use super::transfer;
 use crate::failure::{Code, Failure};
@@ -19,32 +20,37 @@ use crate::flags::millis;
 /// The longest body or result that a command handles. It holds them in memory.
 pub(crate) const MAX_PAYLOAD: usize = 64 << 20;
 /// A longer one is uploaded before its request.
-const MAX_IN_JSON: usize = 32 << 10;
+const MAX_INLINE: usize = 32 << 10;
 /// The longest file that the answer of a tool shows.
 const MAX_SHOWN: u64 = 32_000;
-/// The name of a file reaches a node on another way than its task, and may come so much later.
-const LATE: Duration = Duration::from_secs(10);
+/// A task reaches a node by Raft and its file's name by gossip, which may take this much longer.
+const NAME_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn too_large() -> Failure {
     let message = "a body or a result has up to 64 MiB";
     Failure::new(Code::TooLarge, &message, "use `knhk-mesh file`, and pass the name of the file")
 }
 
-/// Returns the bytes as a request carries them, or else the name under which the node has them.
+/// Returns a short payload inline. Uploads a long one, and returns its file name.
 pub(crate) async fn store(
     link: &Link,
     queue: &str,
     purpose: Purpose,
     bytes: Vec<u8>,
 ) -> Result<(Option<Data>, Option<String>), Failure> {
-    if bytes.len() <= MAX_IN_JSON {
+    if bytes.len() <= MAX_INLINE {
         return Ok((Some(bytes[..].into()), None));
     }
     if bytes.len() > MAX_PAYLOAD {
         return Err(too_large());
     }
-    // An upload has no time limit, so this request also shows a node that hangs.
-    let name = if link.call(GetStatus::new()).await?.versions.is_some_and(|it| it.protocol >= 3) {
+    // An upload has no timeout, so this request also detects a node that hangs.
+    let name = if link
+        .call(GetStatus::new())
+        .await?
+        .versions
+        .is_some_and(|versions| versions.protocol >= 3)
+    {
         let purpose = if purpose == Purpose::Body { "body" } else { "result" };
         let put = PutPayload::new(queue, Bytes::new()).purpose(purpose.to_owned());
         upload(link, put, bytes).await?.file
@@ -55,12 +61,12 @@ pub(crate) async fn store(
     Ok((None, Some(name)))
 }
 
-async fn upload<O: Question>(link: &Link, put: O, bytes: Vec<u8>) -> Result<O::Answer, Failure> {
+async fn upload<O: Unary>(link: &Link, put: O, bytes: Vec<u8>) -> Result<O::Answer, Failure> {
     let (size, (send, pieces)) = (bytes.len() as u64, mpsc::channel(1));
-    // The channel has room for it.
+    // This cannot fail: the channel is new and has capacity for one item.
     let _ = send.try_send(Ok(bytes.into()));
     drop(send);
-    Ok(link.brief().client().await?.upload(put, Some(size), pieces).await?.parse()?)
+    Ok(link.per_request().client().await?.upload(put, Some(size), pieces).await?.parse()?)
 }
 
 /// The bytes of a body or a result.
@@ -78,11 +84,11 @@ pub(crate) async fn load(
 /// The text of a file, if it is short enough for the answer of a tool.
 pub(crate) async fn short_text(link: &Link, name: &str) -> Option<String> {
     let reading = async { read(link, &find(link, name).await?, MAX_SHOWN).await };
-    String::from_utf8(tokio::time::timeout(LATE, reading).await.ok()?.ok()?).ok()
+    String::from_utf8(tokio::time::timeout(NAME_TIMEOUT, reading).await.ok()?.ok()?).ok()
 }
 
 async fn find(link: &Link, name: &str) -> Result<File, Failure> {
-    let (end, mut retry) = (Instant::now() + LATE, Retry::forever());
+    let (end, mut retry) = (Instant::now() + NAME_TIMEOUT, Retry::forever());
     loop {
         match transfer::find(link, name).await? {
             Some(file) => return Ok(file),
@@ -92,8 +98,8 @@ async fn find(link: &Link, name: &str) -> Result<File, Failure> {
     }
 }
 
-async fn read(link: &Link, file: &File, most: u64) -> Result<Vec<u8>, Failure> {
-    if file.size > most {
+async fn read(link: &Link, file: &File, max_size: u64) -> Result<Vec<u8>, Failure> {
+    if file.size > max_size {
         return Err(too_large());
     }
     let mut all = Vec::new();

@@ -21,17 +21,18 @@ fn git(arguments: &[&str]) -> Option<String> {
     Some(text.trim_end_matches('\n').to_owned())
 }
 
-/// The last part of the address of a repository, or of the path of its `.git`, as a name.
-fn name_in(place: &str) -> String {
-    let place = place.trim_end_matches('/').trim_end_matches(".git").trim_end_matches('/');
-    let last = place.rsplit(['/', ':']).next().unwrap_or_default();
+/// Derives a project name from a repository's URL, or from the path of its `.git`.
+fn name_in(location: &str) -> String {
+    let location = location.trim_end_matches('/').trim_end_matches(".git").trim_end_matches('/');
+    let last = location.rsplit(['/', ':']).next().unwrap_or_default();
     let allowed = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c } else { '-' };
     let name = last.trim_start_matches(|c: char| !c.is_ascii_alphanumeric());
     let name: String = name.chars().map(allowed).take(64).collect();
     if name.is_empty() { "project".into() } else { name.to_ascii_lowercase() }
 }
 
-/// Where `path` leads from `folder`, through all links that exist. The rest need not exist.
+/// Resolves `path` against `folder`, following the symbolic links that exist. The rest of the path
+/// need not exist.
 pub(crate) fn resolve(folder: &Path, path: &Path) -> PathBuf {
     let mut whole = PathBuf::new();
     for part in folder.join(path).components() {
@@ -58,13 +59,13 @@ impl Project {
             let common = || Some(resolve(&here, git(&["rev-parse", "--git-common-dir"])?.as_ref()));
             git(&["config", "remote.origin.url"]).or_else(|| Some(common()?.display().to_string()))
         };
-        let place = top.as_ref().and_then(|_| of_git());
-        let place = place.unwrap_or_else(|| root.display().to_string());
-        let name = name.unwrap_or_else(|| name_in(&place));
+        let location = top.as_ref().and_then(|_| of_git());
+        let location = location.unwrap_or_else(|| root.display().to_string());
+        let name = name.unwrap_or_else(|| name_in(&location));
         Ok(Project { name, root, has_git: top.is_some(), here })
     }
 
-    /// The paths from the root of the project.
+    /// Makes `paths` relative to the project's root. Fails if one lies outside.
     pub(crate) fn inside(&self, paths: &[impl AsRef<Path>]) -> Result<Vec<String>, Failure> {
         let inside = |path: &Path| match resolve(&self.here, path).strip_prefix(&self.root) {
             Ok(rest) if rest.as_os_str().is_empty() => Ok(".".into()),
@@ -84,8 +85,8 @@ mod tests {
 
     #[test]
     fn every_address_of_a_repository_gives_the_same_name() {
-        for place in ["git@host:Shop.git", "https://host/ada/shop/", "/home/bob/shop/.git"] {
-            assert_eq!(name_in(place), "shop");
+        for location in ["git@host:Shop.git", "https://host/ada/shop/", "/home/bob/shop/.git"] {
+            assert_eq!(name_in(location), "shop");
         }
         assert_eq!([name_in("/a/.my shop"), name_in("/")], ["my-shop", "project"]);
     }

@@ -1,5 +1,5 @@
-//! Puts a complete download in the place of its target, which keeps its owner, its mode and its
-//! extended attributes. It is renamed if that keeps them, and otherwise copied into the target.
+//! Replaces a file by a finished download, and preserves its owner, mode and extended attributes.
+//! The download is renamed if that can preserve them, and otherwise copied into the file.
 
 use std::fs::File;
 use std::io::{self, Seek};

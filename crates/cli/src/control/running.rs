@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use knhk_mesh_gateway::ShortPath;
 use serde_json::json;
 
-use super::place::{self, NoSocket, check_private, lock_of, runtime_dir};
-use super::{former_member, known};
+use super::socket::{self, SocketError, check_private, lock_of, runtime_dir};
+use super::{former_member, known_folders};
 use crate::control::service_mark::ServiceMark;
 use crate::failure::{Code, Failure};
 use crate::flags::ConnectionFlags;
@@ -65,35 +65,35 @@ pub(crate) struct Running {
 /// The flag with which a command selects the node at `socket`.
 fn flag_of(socket: &Path) -> String {
     match socket.parent() {
-        Some(folder) if socket == place::in_folder(folder) => {
-            format!("--data-dir {}", word(&folder.display()))
+        Some(folder) if socket == socket::in_folder(folder) => {
+            format!("--data-dir {}", shell_quote(&folder.display()))
         }
-        _ => format!("--control-socket {}", word(&socket.display())),
+        _ => format!("--control-socket {}", shell_quote(&socket.display())),
     }
 }
 
-/// `text` as one word of a shell.
-pub(crate) fn word(text: &impl ToString) -> String {
+/// Quotes `text` as one word for a shell.
+pub(crate) fn shell_quote(text: &impl ToString) -> String {
     let text = text.to_string();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@".contains(c);
     let quoted = shlex::try_quote(&text).ok().filter(|_| !text.chars().all(is_plain));
     quoted.map_or_else(|| text.clone(), String::from)
 }
 
-/// The end of a command that reaches the node at `socket`: a flag, if another node would answer
-/// without it.
-pub(crate) fn end_of_command(socket: &Path) -> String {
+/// The flag to append to a suggested command so that it reaches the node at `socket`. Empty if that
+/// node is the default.
+pub(crate) fn selecting_flag(socket: &Path) -> String {
     let is_usual = find(&ConnectionFlags::default()).is_ok_and(|usual| usual == socket);
     if is_usual { String::new() } else { format!(" {}", flag_of(socket)) }
 }
 
 /// Every process of this user that answers commands. Removes the sockets of those that ended.
-pub(crate) fn all() -> Result<Vec<Running>, NoSocket> {
+pub(crate) fn all() -> Result<Vec<Running>, SocketError> {
     listed_in(&runtime_dir())
 }
 
 /// Does the same as [`all`] in one runtime folder.
-pub(super) fn listed_in(folder: &Path) -> Result<Vec<Running>, NoSocket> {
+pub(super) fn listed_in(folder: &Path) -> Result<Vec<Running>, SocketError> {
     let Ok(entries) = fs::read_dir(folder) else { return Ok(Vec::new()) };
     check_private(folder)?;
     let names =
@@ -115,7 +115,8 @@ pub(super) fn listed_in(folder: &Path) -> Result<Vec<Running>, NoSocket> {
     Ok(found)
 }
 
-/// Whether no process listens. A process listens before its socket gets its name.
+/// Whether no process listens at `socket`. A starting node listens before it renames its socket to
+/// this path, so it is never taken for dead.
 pub(crate) fn has_ended(socket: &Path) -> bool {
     let gone = [ErrorKind::ConnectionRefused, ErrorKind::NotFound];
     let connected = ShortPath::to(socket).and_then(UnixStream::connect);
@@ -125,21 +126,21 @@ pub(crate) fn has_ended(socket: &Path) -> bool {
 /// The socket that a command means: the one that a flag or variable names, else that of the node in
 /// the default data folder, else that of the only process that runs.
 pub(crate) fn find(connection: &ConnectionFlags) -> Result<PathBuf, Failure> {
-    if let Some(named) = place::named_by(connection) {
+    if let Some(named) = socket::named_by(connection) {
         return Ok(named);
     }
-    let usual = place::default_data_dir().map(|folder| place::in_folder(&folder));
+    let usual = socket::default_data_dir().map(|folder| socket::in_folder(&folder));
     if let Some(usual) = usual.filter(|usual| !has_ended(usual)) {
         return Ok(usual);
     }
     let mut running = all()?;
     if running.is_empty() {
-        running = known::out_of_sight();
+        running = known_folders::outside_runtime_dir();
     }
     only(running)
 }
 
-/// The socket of the only one.
+/// The socket of the only process in `running`. Fails if there is none, or several.
 pub(super) fn only(mut running: Vec<Running>) -> Result<PathBuf, Failure> {
     match (running.pop(), running.is_empty()) {
         (Some(only), true) => Ok(only.socket),
@@ -151,8 +152,8 @@ pub(super) fn only(mut running: Vec<Running>) -> Result<PathBuf, Failure> {
             let is_used = |folder: &PathBuf| {
                 former_member::is_marked(folder) || ServiceMark::read(folder).is_some()
             };
-            let help = match place::default_data_dir().filter(is_used) {
-                Some(folder) => super::how_to_start(&place::in_folder(&folder), ""),
+            let help = match socket::default_data_dir().filter(is_used) {
+                Some(folder) => super::how_to_start(&socket::in_folder(&folder), ""),
                 None => {
                     "start one with `knhk-mesh up`, or join a mesh with `knhk-mesh join`".into()
                 }

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::running::word;
+use crate::control::running::shell_quote;
 
 pub(crate) const FILE: &str = "service.json";
 const FORMAT: u32 = 1;
@@ -43,20 +43,26 @@ impl Invocation {
 
     fn line(&self, folder: &Path) -> String {
         let variables =
-            self.environment.iter().map(|(name, text)| format!("{name}={} ", word(text)));
-        let words = Vec::from_iter(self.words(folder).iter().map(word)).join(" ");
-        format!("cd {} && {}knhk-mesh {words}", word(&self.directory), String::from_iter(variables))
+            self.environment.iter().map(|(name, text)| format!("{name}={} ", shell_quote(text)));
+        let words = self.words(folder).iter().map(shell_quote).collect::<Vec<_>>().join(" ");
+        format!(
+            "cd {} && {}knhk-mesh {words}",
+            shell_quote(&self.directory),
+            variables.collect::<String>()
+        )
     }
 }
 
 impl ServiceMark {
-    /// The mark of `folder`. One that cannot be read still counts.
+    /// Reads the mark of `folder`. A file that cannot be parsed still marks the folder as a
+    /// service.
     pub(crate) fn read(folder: &Path) -> Option<ServiceMark> {
         let path = folder.join(FILE);
         let read = || serde_json::from_slice::<ServiceMark>(&fs::read(&path).ok()?).ok();
         path.exists().then(|| {
             read().filter(|mark| mark.format == FORMAT).unwrap_or_else(|| {
-                let start = format!("knhk-mesh run --data-dir {} OPTIONS", word(&folder.display()));
+                let start =
+                    format!("knhk-mesh run --data-dir {} OPTIONS", shell_quote(&folder.display()));
                 ServiceMark { format: 0, start, unit: None, run: None }
             })
         })

@@ -1,5 +1,5 @@
-//! The sessions of `mcp` at a node. Each locks a file with the name of its agent, and notes there
-//! who started it, so that a hook of the same client finds the agent.
+//! The registry of a node's MCP sessions. Each session locks a file named after its agent, and
+//! writes its client's process id into it, so that a hook of the same client finds the agent.
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -18,16 +18,19 @@ pub(crate) fn folder(socket: &Path, number: usize) -> PathBuf {
     socket.with_extension("agents").join(number.to_string())
 }
 
-/// Whether a session has this file.
-pub(crate) fn runs(file: &Path) -> bool {
-    File::open(file).is_ok_and(|it| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock)))
+/// Whether a running session has locked `file`.
+pub(crate) fn is_locked(file: &Path) -> bool {
+    File::open(file)
+        .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 /// The agent of the session that `client` has started. Of several, it is the newest in `cwd`.
 pub(crate) fn of_client(sessions: &Path, client: u32, cwd: &Path) -> Option<String> {
     let own = fs::read_dir(sessions).ok()?.flatten().filter_map(|file| {
         let started: Started = serde_json::from_slice(&fs::read(file.path()).ok()?).ok()?;
-        (started.client == client && runs(&file.path())).then_some(())?;
+        if started.client != client || !is_locked(&file.path()) {
+            return None;
+        }
         let at = file.metadata().ok()?.modified().ok()?;
         Some((cwd.starts_with(&started.folder), at, file.file_name().into_string().ok()?))
     });

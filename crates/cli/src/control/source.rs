@@ -1,17 +1,19 @@
-//! Reads a local file for an upload, and fails if the bytes are not one whole version of it.
+//! Reads a local file for an upload, and fails if the file is modified during the read.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Read, Seek};
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
-/// The files of /proc and /sys state a size up to this one, which is not theirs. An ordinary file
-/// of this size takes one read.
-const PAGE: u64 = 4_096;
-/// The coarsest timestamps of a file system. A second change within this time may not show in them.
-const TIME_STEP: Duration = Duration::from_secs(2);
+/// Files in /proc and /sys report a false size of up to one page, so smaller sizes are not trusted.
+/// An ordinary file of that size takes one read anyway.
+const PAGE_SIZE: u64 = 4_096;
+/// The coarsest timestamp resolution of any file system. A second change within this time may not
+/// change the timestamp.
+const MTIME_RESOLUTION: Duration = Duration::from_secs(2);
 
-/// A file, a pipe or a device. Of a file that grows, it has the bytes that were there at the start.
+/// A file, a pipe or a device. Of a growing file, only the bytes that existed at the start are
+/// read.
 pub(crate) struct Source {
     file: File,
     opened: Metadata,
@@ -29,10 +31,10 @@ impl Source {
             let why = "it is a folder, which `tar -c FOLDER` turns into one file";
             return Err(io::Error::other(why));
         }
-        let has_size = opened.is_file() && opened.len() > PAGE;
+        let has_size = opened.is_file() && opened.len() > PAGE_SIZE;
         let start = if has_size { file.stream_position()? } else { 0 };
         let size = has_size.then(|| opened.len().saturating_sub(start));
-        let was_just_written = opened.modified()?.elapsed().unwrap_or_default() < TIME_STEP;
+        let was_just_written = opened.modified()?.elapsed().unwrap_or_default() < MTIME_RESOLUTION;
         Ok(Source { file, opened, was_just_written, start, size, hasher: blake3::Hasher::new() })
     }
 
@@ -50,10 +52,18 @@ impl Source {
         self.size.is_some() && self.file.metadata().is_ok_and(|now| now.len() > self.opened.len())
     }
 
-    /// If the file may have changed, it is read again: appending or renaming does no harm.
+    /// If the metadata suggest a change, hashes the file again, so that a mere append or rename is
+    /// no error.
     fn check_unchanged(&mut self, size: u64) -> io::Result<()> {
-        let stamp =
-            |it: &Metadata| (it.len(), it.mtime(), it.mtime_nsec(), it.ctime(), it.ctime_nsec());
+        let stamp = |metadata: &Metadata| {
+            (
+                metadata.len(),
+                metadata.mtime(),
+                metadata.mtime_nsec(),
+                metadata.ctime(),
+                metadata.ctime_nsec(),
+            )
+        };
         if !self.was_just_written && stamp(&self.file.metadata()?) == stamp(&self.opened) {
             return Ok(());
         }
@@ -68,7 +78,8 @@ fn changed() -> io::Error {
 }
 
 impl Read for Source {
-    /// The last bytes are given only after the check, because the node stores a complete upload.
+    /// The last bytes are returned only after the check, because they make the node store the
+    /// upload.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Some(size) = self.size else { return self.file.read(buffer) };
         let left = size - self.hasher.count();

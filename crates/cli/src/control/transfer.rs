@@ -14,21 +14,21 @@ use super::source::Source;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::millis;
 
-const PIECE: u64 = 256 << 10;
+const CHUNK_SIZE: u64 = 256 << 10;
 
 pub(crate) async fn find(link: &Link, name: &str) -> Result<Option<File>, Failure> {
-    // A name comes before all that begin with it.
+    // A name sorts before all names that it is a prefix of.
     let first = link.call(ListFiles::new().prefix(name).limit(1_usize)).await?.pop();
     Ok(first.filter(|file| file.name == name))
 }
 
 /// The files whose names begin with `prefix`, in whichever Unicode form their accents are.
 pub(crate) async fn list_normalized(link: &Link, prefix: &str) -> Result<Vec<File>, Failure> {
-    let wanted = String::from_iter(prefix.nfc());
+    let wanted: String = prefix.nfc().collect();
     // Up to the first accent, all forms are the same.
-    let common = String::from_iter(wanted.chars().take_while(char::is_ascii));
+    let common: String = wanted.chars().take_while(char::is_ascii).collect();
     let mut files = link.call(ListFiles::new().prefix(common)).await?;
-    files.retain(|file| String::from_iter(file.name.nfc()).starts_with(&wanted));
+    files.retain(|file| file.name.nfc().collect::<String>().starts_with(&wanted));
     Ok(files)
 }
 
@@ -48,15 +48,15 @@ pub(crate) fn unknown(name: &str) -> Failure {
     Failure::new(Code::NotFound, &format!("this node knows no file {name:?}"), help)
 }
 
-/// Gives the bytes from `offset` on to `write`, as long as that returns true. An answer that breaks
-/// off is asked for again, which goes on at another holder or tells the cause.
+/// Passes the bytes from `offset` on to `write`, as long as that returns true. A download that
+/// breaks off is resumed, so that the node tries another holder or reports the cause.
 pub(crate) async fn fetch(
     link: &Link,
     file: &File,
     mut offset: u64,
     mut write: impl FnMut(&[u8]) -> Result<bool, Failure>,
 ) -> Result<(), Failure> {
-    let link = link.brief();
+    let link = link.per_request();
     while offset < file.size {
         let rest = GetFile::new(file.name.as_str()).offset(offset).hash(file.hash.clone());
         let (mut pieces, before) = (link.client().await?.download(rest).await?, offset);
@@ -88,18 +88,20 @@ pub(crate) fn unreadable(path: &dyn std::fmt::Display, error: &io::Error) -> Fai
     }
 }
 
-/// Stores the local file `path`, which `source` reads, and tells `progress` the bytes that were
-/// read. Returns the answer of the node, and what to warn of.
+/// Uploads the local file `path`, which `source` reads, and reports the bytes read to `progress`.
+/// Returns the node's answer and any warnings.
 pub(crate) async fn upload(
     link: &Link,
-    (name, life): (&str, Option<Duration>),
+    (name, ttl): (&str, Option<Duration>),
     (mut source, path): (Source, &str),
     progress: impl Fn(u64) + Send + 'static,
 ) -> Result<(knhk_mesh_gateway::Json<File>, Vec<String>), Failure> {
-    // A node that hangs or knows no files shows before any input is used up.
+    // Detects a node that hangs or does not support files, before any input is consumed.
     find(link, name).await?;
     let (size, mut executable, mut warnings) = (source.size(), source.is_executable(), Vec::new());
-    if executable && link.call(GetStatus::new()).await?.versions.is_none_or(|it| it.protocol < 3) {
+    if executable
+        && link.call(GetStatus::new()).await?.versions.is_none_or(|versions| versions.protocol < 3)
+    {
         executable = false;
         warnings.push("the executable bit is lost, because the node runs an older release".into());
     }
@@ -114,8 +116,8 @@ pub(crate) async fn upload(
         // Nobody receives if the node has refused the file.
         let _ = (report.send(result), send.blocking_send(last));
     });
-    let request = PutFile::new(name, Bytes::new()).ttl_ms(life.map(millis)).executable(executable);
-    let answer = link.brief().client().await?.upload(request, size, pieces).await;
+    let request = PutFile::new(name, Bytes::new()).ttl_ms(ttl.map(millis)).executable(executable);
+    let answer = link.per_request().client().await?.upload(request, size, pieces).await;
     if outcome.try_recv().unwrap_or(Ok(false)).map_err(|error| unreadable(&path, &error))? {
         let size = size.unwrap_or_default();
         warnings.push(format!("{path} grew while it was read; its first {size} bytes are stored"));
@@ -123,7 +125,7 @@ pub(crate) async fn upload(
     Ok((answer?, warnings))
 }
 
-/// Returns the last piece, which makes the node store the file.
+/// Sends all chunks but the last, and returns that one: sending it makes the node store the file.
 fn send_all_but_last(
     source: &mut Source,
     send: &mpsc::Sender<io::Result<Bytes>>,
@@ -131,11 +133,11 @@ fn send_all_but_last(
 ) -> io::Result<Bytes> {
     let mut read = 0;
     loop {
-        let mut piece = Vec::with_capacity(PIECE as usize);
-        let len = source.by_ref().take(PIECE).read_to_end(&mut piece)? as u64;
+        let mut piece = Vec::with_capacity(CHUNK_SIZE as usize);
+        let len = source.by_ref().take(CHUNK_SIZE).read_to_end(&mut piece)? as u64;
         read += len;
         progress(read);
-        if len < PIECE || source.size() == Some(read) {
+        if len < CHUNK_SIZE || source.size() == Some(read) {
             return Ok(piece.into());
         }
         if send.blocking_send(Ok(piece.into())).is_err() {

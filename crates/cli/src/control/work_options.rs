@@ -44,7 +44,7 @@ impl WorkOptions {
     /// The arguments that give these options to `work`.
     pub(crate) fn arguments(&self) -> Vec<String> {
         let WorkOptions { jobs, replace, ok_exit, drain, ttl, as_agent } = self;
-        let codes = Vec::from_iter(ok_exit.iter().map(u8::to_string)).join(",");
+        let codes = ok_exit.iter().map(u8::to_string).collect::<Vec<_>>().join(",");
         let mut all = vec![format!("--jobs={jobs}"), format!("--ok-exit={codes}")];
         all.push(format!("--ttl={}ms", millis(*ttl)));
         all.extend(replace.iter().map(|text| format!("--replace={text}")));
@@ -53,8 +53,8 @@ impl WorkOptions {
         all
     }
 
-    /// Refuses a `command` that does not fit `-I`. Returns a warning if it is unsafe with it, or
-    /// seems to lack it.
+    /// Refuses a `command` that does not fit `-I`. Returns a warning if `-I` would inject the body
+    /// into a shell script, or if `-I` seems to be missing.
     pub(crate) fn check(&self, command: &[OsString]) -> Result<Option<String>, Failure> {
         let (Some(text), [program, arguments @ ..]) = (&self.replace, command) else {
             let has_braces =
@@ -74,7 +74,9 @@ impl WorkOptions {
             return Err(Failure::new(Code::Usage, &message, &help));
         }
         let is_shell = |word: &OsString| {
-            Path::new(word).file_name().is_some_and(|name| SHELLS.iter().any(|it| name == *it))
+            Path::new(word)
+                .file_name()
+                .is_some_and(|name| SHELLS.iter().any(|shell| name == *shell))
         };
         let is_script =
             |two: &[OsString]| matches!(two[0].as_bytes(), [b'-', .., b'c']) && has_text(&two[1]);
@@ -87,7 +89,7 @@ impl WorkOptions {
         }))
     }
 
-    /// The arguments and the standard input for a task, or why its body can be no argument.
+    /// The arguments and the standard input for a task, or why its body cannot be an argument.
     pub(crate) fn apply(
         &self,
         arguments: &[OsString],

@@ -1,4 +1,4 @@
-//! The requests about tasks that the commands and the tools of `mcp` share.
+//! The requests about tasks that commands and MCP tools share.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -19,34 +19,34 @@ use crate::failure::{Code, Failure};
 use crate::flags::millis;
 use crate::process::boxed;
 
-/// So many tasks and bytes are added together or not at all.
-const TASKS_AT_ONCE: usize = 256;
-const BYTES_AT_ONCE: usize = 40_000;
+/// Limits of one request, whose tasks are added atomically.
+const MAX_TASKS_PER_REQUEST: usize = 256;
+const MAX_BYTES_PER_REQUEST: usize = 40_000;
 
 /// Tells the leader which attempts belong to this process.
 static WORKER_ID: LazyLock<u64> = LazyLock::new(|| (random_nonce() >> 11).max(1));
 
-/// Adds tasks in their order, and calls `told` for each part that the leaders have.
+/// Adds tasks in order, and calls `on_added` for each request that the leaders have committed.
 pub(crate) async fn add(
     link: &Link,
     queue: &str,
     tasks: impl IntoIterator<Item = NewTask>,
-    mut told: impl FnMut(Vec<Added>) -> Result<(), Failure>,
+    mut on_added: impl FnMut(Vec<Added>) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    // With an id, a repetition adds nothing twice.
+    // An id makes a retry idempotent.
     let with_id = |mut task: NewTask| {
         task.id.get_or_insert_with(|| format!("{:016x}", random_nonce()));
         task
     };
-    // The node waits for the second copies of long bodies.
-    let link = link.with_extra_time(Duration::from_secs(30));
-    for part in parts(tasks.into_iter().map(with_id)) {
-        told(link.call_retrying(AddTasks::new(queue, part)).await?)?;
+    // The node waits until long bodies are replicated.
+    let link = link.with_extra_timeout(Duration::from_secs(30));
+    for part in into_requests(tasks.into_iter().map(with_id)) {
+        on_added(link.call_retrying(AddTasks::new(queue, part)).await?)?;
     }
     Ok(())
 }
 
-/// The ids that the queue or the list itself has with another body.
+/// Returns the ids that are already in use with another body, in the queue or earlier in `tasks`.
 pub(crate) async fn check(
     link: &Link,
     queue: &str,
@@ -58,12 +58,13 @@ pub(crate) async fn check(
         let id = task.id.as_ref().filter(|id| *bodies.entry(*id).or_insert(body) != body);
         differing.extend(id.cloned());
     }
-    let with_ids = Vec::from_iter(tasks.iter().filter(|task| task.id.is_some()).cloned());
-    for part in parts(with_ids.into_iter()) {
+    let with_ids: Vec<_> = tasks.iter().filter(|task| task.id.is_some()).cloned().collect();
+    for part in into_requests(with_ids.into_iter()) {
         let mut part = NewTasks::from(part);
         part.check = true;
         match link.call_retrying(AddTasks::new(queue, part)).await {
-            Ok(all) => differing.extend(all.into_iter().filter(|it| it.differs).map(|it| it.id)),
+            Ok(all) => differing
+                .extend(all.into_iter().filter(|added| added.differs).map(|added| added.id)),
             Err(why) if is_unknown_field(&why, "check") => {
                 differing.extend(compare_with_list(link, queue, tasks).await?);
                 break;
@@ -76,13 +77,15 @@ pub(crate) async fn check(
     Ok(differing)
 }
 
-/// A node of release 0.1.1 does not compare bodies. It names the file of a long one after its hash.
+/// Fallback for a node of release 0.1.1, which cannot compare bodies. A long body is compared by
+/// its file name, which contains its hash.
 async fn compare_with_list(
     link: &Link,
     queue: &str,
     tasks: &[NewTask],
 ) -> Result<Vec<String>, Failure> {
-    let by_id: BTreeMap<_, _> = tasks.iter().filter_map(|it| Some((it.id.as_ref()?, it))).collect();
+    let by_id: BTreeMap<_, _> =
+        tasks.iter().filter_map(|task| Some((task.id.as_ref()?, task))).collect();
     let (mut differing, mut after) = (Vec::new(), 0);
     loop {
         let page =
@@ -100,13 +103,13 @@ async fn compare_with_list(
     }
 }
 
-fn parts(tasks: impl Iterator<Item = NewTask>) -> impl Iterator<Item = Vec<NewTask>> {
+fn into_requests(tasks: impl Iterator<Item = NewTask>) -> impl Iterator<Item = Vec<NewTask>> {
     let mut tasks = tasks.peekable();
     std::iter::from_fn(move || {
         tasks.peek()?;
         let (mut part, mut bytes) = (Vec::new(), 0);
-        while part.len() < TASKS_AT_ONCE
-            && bytes < BYTES_AT_ONCE
+        while part.len() < MAX_TASKS_PER_REQUEST
+            && bytes < MAX_BYTES_PER_REQUEST
             && let Some(task) = tasks.next()
         {
             bytes += serde_json::to_vec(&task).map_or(0, |json| json.len());
@@ -121,7 +124,7 @@ fn is_unknown_field(why: &Failure, field: &str) -> bool {
     why.is(Code::Usage) && why.message.contains(&format!("unknown field `{field}`"))
 }
 
-/// Somebody who wants one task of `queue`, or holds it.
+/// One take of a task from `queue`, and then the attempt at that task. The nonce identifies it.
 #[derive(Clone)]
 pub(crate) struct Worker {
     pub(crate) link: Link,
@@ -135,12 +138,12 @@ impl Worker {
         Worker { link: link.clone(), queue: queue.into(), nonce: random_nonce(), ttl }
     }
 
-    /// Sends one request, which waits up to `wait` for a task.
+    /// Long-polls up to `wait` for a task.
     pub(crate) async fn take(&self, wait: Duration, until_empty: bool) -> Result<Taken, Failure> {
         let mut taking = Taking::default();
         (taking.nonce, taking.ttl_ms) = (self.nonce, Some(millis(self.ttl)));
         (taking.wait_ms, taking.until_empty) = (millis(wait), until_empty);
-        let link = self.link.with_extra_time(wait);
+        let link = self.link.with_extra_timeout(wait);
         let mut with_id = taking;
         with_id.worker = *WORKER_ID;
         match link.call(TakeTask::new(&self.queue, with_id)).await {

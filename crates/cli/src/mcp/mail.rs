@@ -127,7 +127,7 @@ struct Receiver {
 impl Session {
     /// Tools are about agents, so here the name of an agent counts before that of a node.
     async fn receiver(&self, to: String) -> Result<Receiver, Failure> {
-        if !self.link.is_current().await? {
+        if !self.link.is_newer_than_0_1_0().await? {
             return self.listed_receiver(to).await;
         }
         match self.link.call(GetAgent::new(&to)).await {
@@ -302,7 +302,7 @@ impl Session {
         let returned = self.inbox.returned.lock().await;
         let shown = returned.as_ref().map_or(&[][..], |it| &it.letters.all[..it.count]);
         let is_new = |one: &&WholeLetter| shown.iter().all(|it| it.letter.id != one.letter.id);
-        let request = GetInbox::new().alone(self.link.is_current().await?);
+        let request = GetInbox::new().alone(self.link.is_newer_than_0_1_0().await?);
         let WholeUnread { messages, left, .. } = self.link.call(request).await?;
         Ok(left + messages.iter().filter(is_new).count())
     }

@@ -9,7 +9,7 @@ use serde_json::Value as Json;
 use tokio::time::{Instant, sleep};
 
 use crate::control::service_mark::ServiceMark;
-use crate::control::{self, former_member, known, place, running};
+use crate::control::{self, former_member, known_folders, running, socket};
 use crate::failure::{Code, Failure};
 use crate::flags::ConnectionFlags;
 use crate::node::kept;
@@ -23,11 +23,12 @@ const STARTING: Duration = Duration::from_secs(3);
 /// The socket of the node that other commands would use, or else that of a new one.
 pub(super) async fn find_or_start(connection: &ConnectionFlags) -> Result<PathBuf, Failure> {
     let socket = match running::find(connection) {
-        Err(why) if why.is(Code::Unreachable) => known::before_a_start()?,
+        Err(why) if why.is(Code::Unreachable) => known_folders::socket_to_start()?,
         found => found?,
     };
     if control::connect(&socket).await.is_err() {
-        let is_new = |folder: &Path| !folder.join("node.key").exists() && !known::has_node(folder);
+        let is_new =
+            |folder: &Path| !folder.join("node.key").exists() && !known_folders::has_node(folder);
         match folder_of(&socket).filter(|folder| is_new(folder) || belongs_to_up(folder)) {
             Some(folder) => start(folder).await?,
             None => until_it_listens(&socket).await?,
@@ -43,7 +44,7 @@ pub(super) async fn revive(socket: &Path) -> Result<(), Failure> {
 }
 
 fn folder_of(socket: &Path) -> Option<&Path> {
-    socket.parent().filter(|folder| place::in_folder(folder) == socket)
+    socket.parent().filter(|folder| socket::in_folder(folder) == socket)
 }
 
 /// A node of `run` or `dev` has a configuration that `up` does not know, and a service could not
@@ -81,7 +82,7 @@ async fn start(folder: &Path) -> Result<(), Failure> {
         Err(error) => error.to_string(),
     };
     // If several sessions start the node at once, one succeeds, and all use that node.
-    until_it_listens(&place::in_folder(folder)).await.map_err(|_| {
+    until_it_listens(&socket::in_folder(folder)).await.map_err(|_| {
         let help = format!("run `knhk-mesh up --data-dir {}` to see more", folder.display());
         Failure::new(Code::Unreachable, &format!("the node did not start: {said}"), &help)
     })

@@ -71,7 +71,7 @@ impl Session {
         // Without this, only the hook does not find the agent.
         let _ = lock.set_len(0).and_then(|()| (&lock).write_all(&note));
         let session = Arc::new(Session {
-            link: Link::at(socket, &options.connection).lasting().for_agent(Some(name.clone())),
+            link: Link::at(socket, &options.connection).persistent().for_agent(Some(name.clone())),
             claims: Claims::new(),
             tasks: Tasks::default(),
             paths: Paths::default(),

@@ -235,7 +235,7 @@ async fn task_finish(Call { session, .. }: Call, finish: Finish) -> Answer {
         let stored = payloads::store(&session.link, &queue, Purpose::Result, result.into_bytes());
         (act.result, act.result_file) = stored.await?;
     }
-    let link = session.link.with_extra_time(Duration::from_secs(15));
+    let link = session.link.with_extra_timeout(Duration::from_secs(15));
     let ended = link.call_retrying(worker.request(&id, act)).await;
     // After any other error, the agent still has the task, and can repeat the call.
     if ended.as_ref().err().is_none_or(|why| why.is_any(&[Code::Lost, Code::NotFound])) {

@@ -8,7 +8,7 @@ use indicatif::{ProgressBar, ProgressFinish};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::control::{self, former_member, place};
+use crate::control::{self, former_member, socket};
 use crate::failure::{Failure, Local};
 use crate::flags::ConnectionFlags;
 use crate::node::run::CLOSE_WITHIN;
@@ -27,9 +27,9 @@ pub(crate) struct Down {
 
 /// Runs `down`.
 pub(crate) async fn run(Down { connection }: Down, json: bool) -> Result<(), Failure> {
-    let socket = place::of_own_node(&connection)?;
+    let socket = socket::to_stop(&connection)?;
     let number = stop(&socket, connection.timeout).await?;
-    socket.parent().map_or(Ok(()), former_member::check_nothing_is_kept)?;
+    socket.parent().map_or(Ok(()), former_member::check_handover)?;
     if json { stdout::print_line(&json!({ "pid": number })) } else { Ok(()) }
 }
 
@@ -52,7 +52,7 @@ pub(crate) async fn stop(socket: &Path, timeout: Option<Duration>) -> Result<i32
     progress.set_message("waiting for the node to hand over its work and stop");
     progress.enable_steady_tick(Duration::from_millis(100));
     let stopped = tokio::time::timeout(patience, async {
-        while !place::is_free(&socket) {
+        while !socket::is_free(&socket) {
             tokio::time::sleep(CHECK_EVERY).await;
         }
     });

@@ -13,8 +13,8 @@ use tokio::task::JoinSet;
 
 use super::fixed_access::FixedAccess;
 use super::log::{Log, text};
-use crate::control::known;
-use crate::control::place::Socket;
+use crate::control::known_folders;
+use crate::control::socket::Socket;
 use crate::failure::{Failure, Local};
 use crate::process::boxed;
 
@@ -46,7 +46,7 @@ impl Serving {
         })?;
         if let Some(folder) = data_dir {
             socket.link_from(folder);
-            known::add(folder);
+            known_folders::add(folder);
         }
         let mut listeners = JoinSet::new();
         let is_wanted = fixed.is_wanted();

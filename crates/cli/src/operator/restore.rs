@@ -12,7 +12,7 @@ use knhk_mesh::storage::StoreError;
 use knhk_mesh::storage::backup::{self, Contents, RestoreError, Trust};
 use serde_json::{Value, json};
 
-use crate::control::{place, running};
+use crate::control::{running, socket};
 use crate::failure::{Code, Failure, Local};
 use crate::node::config::{self, NodeFlags};
 use crate::node::kept;
@@ -57,7 +57,7 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
     if remote::url(&restore.file).is_none() && !remote::is_sealed(&restore.file) {
         return from_file(restore, &config, (&restore.file, json!({})), json);
     }
-    let folder = config.node.data_dir.clone().or_else(place::default_data_dir);
+    let folder = config.node.data_dir.clone().or_else(socket::default_data_dir);
     let folder = folder.ok_or_else(no_folder)?;
     // The download may take long.
     if folder.join("state.redb").symlink_metadata().is_ok() {
@@ -105,7 +105,7 @@ fn from_file(
     // Whatever is wrong with the file is reported below, after what is wrong with the folder.
     let contents = backup::inspect(file).ok().flatten();
     let has_keys = contents.is_some_and(|contents| contents.has_keys);
-    let default = || place::default_data_dir().filter(|_| has_keys);
+    let default = || socket::default_data_dir().filter(|_| has_keys);
     let folder = config.node.data_dir.clone().or_else(default).ok_or_else(no_folder)?;
     let trust = if restore.newest { Trust::Newest } else { Trust::AskPeers };
     let key = config.key_file().unwrap_or_else(|| folder.join(key_file::KEY_FILE));
@@ -124,7 +124,7 @@ fn from_file(
         }
         _ => refused(&error),
     })?;
-    let flag = running::end_of_command(&place::in_folder(&folder));
+    let flag = running::selecting_flag(&socket::in_folder(&folder));
     let start = match &config.file {
         Some(file) => format!("knhk-mesh run -c {file}{flag}"),
         None => format!("knhk-mesh up{flag}"),

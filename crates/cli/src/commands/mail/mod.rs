@@ -112,7 +112,7 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
             if inbox.wake.is_wanted() {
                 return until_timeout(&link, wake::watch(&link, &inbox.wake)).await;
             }
-            read(&link.lasting(), &inbox, json).await
+            read(&link.persistent(), &inbox, json).await
         }
         Command::Sent(connection) => {
             show(&Link::to(&connection)?, ListSent::new(), json, |all| sent(&all)).await

@@ -7,7 +7,7 @@ use knhk_mesh_gateway::operations::Answer;
 
 use crate::commands::{bytes_of, print_json, show_nothing};
 use crate::control::link::Link;
-use crate::control::running::end_of_command;
+use crate::control::running::selecting_flag;
 use crate::failure::{Code, Failure, exit};
 use crate::flags::ConnectionFlags;
 use crate::output::formatting::{seconds_until, whole};
@@ -70,6 +70,6 @@ pub(super) fn how_to_reply(link: &Link, id: &str, answer_by_ms: u64) -> String {
     let agent = link.agent.as_ref().map(|agent| format!(" --as {agent}")).unwrap_or_default();
     let node = Some(link.connection.number).filter(|number| *number > 0);
     let node = node.map(|number| format!(" --node {number}")).unwrap_or_default();
-    let (left, place) = (seconds_until(answer_by_ms), end_of_command(&link.socket));
+    let (left, place) = (seconds_until(answer_by_ms), selecting_flag(&link.socket));
     format!("  answer within {left} s: knhk-mesh reply {id} TEXT{agent}{node}{place}\n")
 }

@@ -129,7 +129,8 @@ async fn until_mail(link: Link, folder: &Path, agent: &str) -> Option<String> {
     let own = random_nonce().to_string();
     fs::write(&waiter, &own).ok()?;
     let is_wanted = || {
-        sessions::runs(&folder.join(agent)) && fs::read_to_string(&waiter).is_ok_and(|it| it == own)
+        sessions::is_locked(&folder.join(agent))
+            && fs::read_to_string(&waiter).is_ok_and(|it| it == own)
     };
     let count = tokio::select! {
         count = until_new(&link, &told) => count?,

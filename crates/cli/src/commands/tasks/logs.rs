@@ -173,7 +173,7 @@ impl Reader {
 pub(super) async fn run(logs: Logs, json: bool) -> Result<(), Failure> {
     let Logs { queue, id, follow, attempt, fence, at } = logs;
     // The node waits for that of the worker, and then says why there is no output.
-    let link = Link::in_scope(&at)?.lasting().with_extra_time(Duration::from_secs(10));
+    let link = Link::in_scope(&at)?.persistent().with_extra_timeout(Duration::from_secs(10));
     let limit = Link::in_scope(&at)?;
     let reader = Reader { link, path: format!("{queue}/{id}"), json };
     let task = reader.link.call_retrying(GetTask::new(reader.path.as_str())).await?;

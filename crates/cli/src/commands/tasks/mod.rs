@@ -189,7 +189,7 @@ async fn possible(
 async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> {
     let Chosen { queue, mut ids, all, batch, at } = chosen;
     let all = all || batch.is_some();
-    let link = Link::in_scope(&at)?.lasting();
+    let link = Link::in_scope(&at)?.persistent();
     let is_retry = verb == TaskVerb::Retry;
     if all {
         let mut tasks = Vec::new();

@@ -74,7 +74,9 @@ pub(super) async fn page(
 ) -> Result<Vec<Task>, Failure> {
     let list = ListTasks::new().queue(queue.to_owned()).state(state.map(String::from));
     // Long pages come at the rate that the leader allows.
-    link.with_extra_time(Duration::from_secs(5)).call_retrying(list.limit(PAGE).after(after)).await
+    link.with_extra_timeout(Duration::from_secs(5))
+        .call_retrying(list.limit(PAGE).after(after))
+        .await
 }
 
 pub(super) async fn all(
@@ -136,7 +138,7 @@ pub(super) fn progress_bar(length: u64) -> ProgressBar {
 
 pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
     let Wait { queue, mut ids, batch, at } = wait;
-    let link = Link::in_scope(&at)?.lasting();
+    let link = Link::in_scope(&at)?.persistent();
     let first = link.call_retrying(GetQueue::new(&queue)).await?;
     if has_no_tasks(&first) {
         let help = "`knhk-mesh task list` shows the queues";

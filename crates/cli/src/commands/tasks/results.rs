@@ -28,7 +28,7 @@ pub(crate) struct Results {
 }
 
 pub(super) async fn run(Results { queue, batch, at }: Results, json: bool) -> Result<(), Failure> {
-    let link = Link::in_scope(&at)?.lasting();
+    let link = Link::in_scope(&at)?.persistent();
     let before = link.call_retrying(GetQueue::new(&queue)).await?;
     let (mut tally, mut after, mut batch_size) = (Tally::default(), 0, 0);
     loop {

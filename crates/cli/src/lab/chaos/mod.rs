@@ -11,8 +11,8 @@ use knhk_mesh_gateway::faults::{InForce, MAX_DELAY_MS, Order, Whom};
 use knhk_mesh_gateway::operations::{GetFaults, Heal, MakeFault};
 
 use crate::control;
-use crate::control::place;
 use crate::control::running::{self, Kind, Running};
+use crate::control::socket;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::duration;
 use crate::output::stdout;
@@ -236,7 +236,7 @@ async fn find(at: &At) -> Result<PathBuf, Failure> {
     if let Some(pid) = at.pid {
         return Ok(Kind::Dev.socket_of(pid));
     }
-    if let Some(named) = place::named(at.control_socket.as_deref(), at.data_dir.as_deref()) {
+    if let Some(named) = socket::named(at.control_socket.as_deref(), at.data_dir.as_deref()) {
         return Ok(named);
     }
     let mut swarms = running::all()?;

@@ -22,8 +22,8 @@ use knhk_mesh_gateway::Served;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::control::place::{self, NoSocket, Socket};
 use crate::control::running::{self, Kind};
+use crate::control::socket::{self, Socket, SocketError};
 use crate::failure::{Failure, Local};
 use crate::flags::Output;
 use crate::node::fixed_access::FixedAccess;
@@ -292,11 +292,11 @@ async fn serve(
     if args.measured_updates().is_some() && args.control_socket.is_none() {
         return Ok(Control::None);
     }
-    let named = place::named(args.control_socket.as_deref(), args.data_dir.as_deref());
+    let named = socket::named(args.control_socket.as_deref(), args.data_dir.as_deref());
     let is_named = named.is_some();
     let socket = match Socket::open(named, Kind::Dev) {
         Ok(socket) => socket,
-        Err(NoSocket::Unusable(why, _)) if !is_named => return Ok(Control::Unavailable(why)),
+        Err(SocketError::Unusable(why, _)) if !is_named => return Ok(Control::Unavailable(why)),
         Err(why) => return Err(why.into()),
     };
     let path = socket.path().to_owned();

@@ -26,7 +26,7 @@ use clap::Args;
 use knhk_mesh::config_file::NodeConfig;
 use serde::Serialize;
 
-use crate::control::place;
+use crate::control::socket;
 use crate::failure::{Failure, Local};
 use crate::node::config::{self, NodeFlags};
 use crate::node::kept;
@@ -117,7 +117,7 @@ fn load(mut doctor: Doctor) -> Result<(NodeConfig, Option<Check>), Failure> {
     if config.file.is_some() {
         return Ok((config, None));
     }
-    let usual = || place::default_data_dir().filter(|folder| folder.exists());
+    let usual = || socket::default_data_dir().filter(|folder| folder.exists());
     let Some(folder) = config.node.data_dir.clone().or_else(usual) else {
         return Ok((config, None));
     };

@@ -10,7 +10,7 @@ use knhk_mesh_gateway::operations::GetStatus;
 
 use super::Check;
 use super::clock::Reading;
-use crate::control::{self, place};
+use crate::control::{self, socket};
 
 /// How long the node may take to answer.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -22,7 +22,7 @@ pub(super) async fn check(
     keypair: Option<&Keypair>,
 ) -> Option<(Vec<Check>, Option<Reading>)> {
     let node = keypair?.node_id().to_string();
-    let socket = place::named(None, config.node.data_dir.as_deref())?;
+    let socket = socket::named(None, config.node.data_dir.as_deref())?;
     let asked = tokio::time::timeout(PATIENCE, async {
         let mut client = control::connect(&socket).await.ok()?;
         Some((client.call(GetStatus::new()).await.ok()?, client.process()))

@@ -31,7 +31,7 @@ use knhk_mesh_gateway::Nodes;
 use tokio::signal::unix::{Signal, SignalKind};
 
 use crate::control::running::{self, Kind};
-use crate::control::{former_member, place};
+use crate::control::{former_member, socket};
 use crate::failure::{Failure, exit};
 use crate::node::config::NodeFlags;
 use crate::node::fixed_access::{self, FixedAccess};
@@ -99,7 +99,7 @@ pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
         let needs_folder = start::needs_pass(&config) || matches!(entry, Entry::Secret(_));
         if config.node.data_dir.is_none() && needs_folder {
             // `join` without a flag has put the membership there.
-            let folder = place::default_data_dir();
+            let folder = socket::default_data_dir();
             run.node.data_dir = folder.map(|folder| folder.display().to_string());
         }
         block_on_node_runtime(serve(&run, log, &entry, None))
@@ -117,7 +117,7 @@ pub(crate) async fn serve(
     let library_events = LibraryEvents::collect();
     let config = load(run)?;
     config.check_runnable().map_err(|why| start::not_runnable(&why))?;
-    let socket = place::Socket::open(run.socket(&config), Kind::Node)?;
+    let socket = socket::Socket::open(run.socket(&config), Kind::Node)?;
     let fixed = FixedAccess::open(&config).await?;
     let mut signals = StopSignals::listen()?;
     // The end of its terminal stops the node of `up`, unless `nohup` started it.
@@ -167,7 +167,7 @@ pub(crate) async fn serve(
         // The answer to `leave` is still on its way.
         tokio::time::sleep(LAST_ANSWER).await;
     } else if log.is_for_a_person() && !service.mesh.is_ephemeral().await.unwrap_or(false) {
-        let flag = running::end_of_command(serving.path());
+        let flag = running::selecting_flag(serving.path());
         log.say(&format!("stopping; `knhk-mesh up{flag}` starts the node again"));
     }
     log.info("stopping", &[("signal", text(&ending.name()))]);
@@ -299,7 +299,7 @@ struct Service<'a> {
 
 impl<'a> Service<'a> {
     fn new(run: &'a Run, log: Log, mesh: Mesh, config: NodeConfig) -> Self {
-        former_member::note_kept(config.node.data_dir.as_deref(), None);
+        former_member::set_handover_failure(config.node.data_dir.as_deref(), None);
         let started = config.clone();
         let current = config;
         let backups = Schedule::start(&mesh, &started);
@@ -394,11 +394,11 @@ impl<'a> Service<'a> {
         {
             let why = why.to_string();
             self.log.warn(&why, &[("help", former_member::START_AGAIN.into())]);
-            former_member::note_kept(self.started.node.data_dir.as_deref(), Some(&why));
+            former_member::set_handover_failure(self.started.node.data_dir.as_deref(), Some(&why));
         }
         self.mesh.close().await;
         if self.mesh.has_left() {
-            former_member::note_kept(self.started.node.data_dir.as_deref(), None);
+            former_member::set_handover_failure(self.started.node.data_dir.as_deref(), None);
             former_member::mark(self.started.node.data_dir.as_deref(), true);
             match self.log.is_for_a_person() {
                 true => self.log.say("this machine has left the mesh"),

@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use knhk_mesh::config_file::{self, FlagValue, NodeConfig, edit};
 
 use super::Run;
-use crate::control::place;
+use crate::control::socket;
 use crate::failure::Failure;
 use crate::node::config;
 use crate::node::kept;
@@ -60,8 +60,8 @@ impl Run {
     /// The socket that a flag, a variable or the file names, else that of the data folder.
     pub(super) fn socket(&self, config: &NodeConfig) -> Option<PathBuf> {
         let flag = self.control_socket.as_deref();
-        let of_file = config.control_socket.clone().filter(|_| !place::is_named_by_variable());
-        place::named(flag.or(of_file.as_deref()), config.node.data_dir.as_deref())
+        let of_file = config.control_socket.clone().filter(|_| !socket::is_named_by_variable());
+        socket::named(flag.or(of_file.as_deref()), config.node.data_dir.as_deref())
     }
 
     /// The format of the log that the flag names, or the file unless the variable does.

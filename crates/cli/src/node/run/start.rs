@@ -10,7 +10,7 @@ use knhk_mesh::transport::BindError;
 use knhk_mesh::{Host, JoinError, Mesh, MeshBuilder, Proxy};
 
 use super::Entry;
-use crate::control::former_member::{mark, set_aside};
+use crate::control::former_member::{archive_former_node, mark};
 use crate::failure::{Code, Failure, Local, exit};
 use crate::node::log::{Log, text};
 use crate::process;
@@ -109,7 +109,8 @@ async fn join(
 ) -> Result<Mesh, Failure> {
     let mut last = None;
     let folder = config.node.data_dir.as_deref();
-    let begins_anew = || Ok::<_, Failure>(entry.invited_to().is_some() && set_aside(folder)?);
+    let begins_anew =
+        || Ok::<_, Failure>(entry.invited_to().is_some() && archive_former_node(folder)?);
     begins_anew()?;
     for bind in addresses {
         let node = || Ok::<_, Failure>(entry.apply_to(node(config)?.bind(bind), config));

@@ -24,10 +24,10 @@ use indicatif::{ProgressBar, ProgressFinish};
 use knhk_mesh::config_file::{self, FlagValue};
 use serde_json::json;
 
-use crate::control::running::{self, word};
+use crate::control::running::{self, shell_quote};
 use crate::control::service_mark::{Invocation, ServiceMark};
 use crate::control::work_options::WorkOptions;
-use crate::control::{known, place};
+use crate::control::{known_folders, socket};
 use crate::failure::{Code, Failure, Local};
 use crate::flags::ScopeFlag;
 use crate::node::down;
@@ -137,7 +137,7 @@ impl Target {
 }
 
 fn data_folder(named: Option<&Path>) -> Result<PathBuf, Failure> {
-    let folder = place::named_folder(named).or_else(place::default_data_dir);
+    let folder = socket::named_folder(named).or_else(socket::default_data_dir);
     folder.map(|folder| whole(&folder)).ok_or_else(|| {
         let help = "name the folder: --data-dir DIR";
         Failure::new(Code::Usage, &"this user has no home folder", help)
@@ -179,7 +179,7 @@ struct Node {
 
 impl Node {
     fn flag(&self) -> String {
-        format!("--data-dir {}", word(&self.folder.display()))
+        format!("--data-dir {}", shell_quote(&self.folder.display()))
     }
 
     /// How `run` last started the node; `None` if `node.yaml` has its options.
@@ -188,7 +188,8 @@ impl Node {
         if let Some(run) = mark.as_ref().and_then(|mark| mark.run.clone()) {
             return Ok(Some(run));
         }
-        let is_known = known::has_node(&self.folder) && mark.is_none_or(|mark| mark.is_readable());
+        let is_known =
+            known_folders::has_node(&self.folder) && mark.is_none_or(|mark| mark.is_readable());
         let Some(file) = kept::find(&self.folder).filter(|_| is_known) else {
             let message =
                 format!("{} holds no node whose options are known", self.folder.display());
@@ -247,7 +248,7 @@ impl Node {
         let file = self.file()?;
         let name = systemd::name(&file);
         let is_new = !file.exists();
-        let socket = place::in_folder(&self.folder);
+        let socket = socket::in_folder(&self.folder);
         let was_running = !running::has_ended(&socket);
         let progress = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
         let started = async {
@@ -282,7 +283,7 @@ impl Node {
 
     /// The file that the unit of the node has, or would get.
     fn file(&self) -> Result<PathBuf, Failure> {
-        let is_default = place::default_data_dir().is_some_and(|it| whole(&it) == self.folder);
+        let is_default = socket::default_data_dir().is_some_and(|it| whole(&it) == self.folder);
         let file = self.manager.file_for(&self.folder, is_default);
         file.ok_or_else(|| failed(&"there is no place for the unit"))
     }
@@ -328,7 +329,7 @@ impl Node {
             let _ = self.manager.run(&["daemon-reload"]);
             let _ = ServiceMark::write(before.as_ref(), &self.folder);
             help.push_str(". The unit was removed again");
-            let is_stopped = || running::has_ended(&place::in_folder(&self.folder));
+            let is_stopped = || running::has_ended(&socket::in_folder(&self.folder));
             if was_running && is_stopped() && before.is_none() && self.manager == Systemd::User {
                 let _ = self.detach();
             }

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::systemd::{self, Systemd};
 use super::{Node, failed, unit};
-use crate::control::known;
+use crate::control::known_folders;
 use crate::control::work_options::WorkOptions;
 use crate::failure::{Code, Failure};
 use crate::flags::ScopeFlag;
@@ -40,7 +40,7 @@ impl Worker<'_> {
         if !(1_000..=86_400_000).contains(&self.options.ttl.as_millis()) {
             return Err(Failure::new(Code::Usage, &"--ttl is out of range", "use 1s to 24h"));
         }
-        if !known::has_node(&self.node.folder) {
+        if !known_folders::has_node(&self.node.folder) {
             let message = format!("{} holds no node", self.node.folder.display());
             let help = "start one with `knhk-mesh up --detach` or `join`, or name its folder: \
                         --data-dir DIR";

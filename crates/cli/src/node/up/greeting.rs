@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::options::Options;
 use crate::control::service_mark::ServiceMark;
-use crate::control::{place, running};
+use crate::control::{running, socket};
 use crate::failure::{Code, Failure, Local};
 use crate::output::stdout;
 
@@ -139,7 +139,7 @@ pub(crate) fn where_it_leads(addresses: &[String], advice: Option<&str>) -> Stri
 impl Greeting {
     fn text(&self, is_new: bool, founds: bool, folder: &Path) -> String {
         let Greeting { name, invitation, inviters, .. } = self;
-        let flag = running::end_of_command(&place::in_folder(folder));
+        let flag = running::selecting_flag(&socket::in_folder(folder));
         if self.retired {
             return format!(
                 "{name} was retired, and is no member. To come back, run\n\n  knhk-mesh \

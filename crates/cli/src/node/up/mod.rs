@@ -28,7 +28,7 @@ use knhk_mesh::admission::{AdmissionError, Invitation, Membership};
 use knhk_mesh::{Host, config_file};
 
 use crate::control::service_mark::ServiceMark;
-use crate::control::{former_member, place, running};
+use crate::control::{former_member, running, socket};
 use crate::failure::{Code, Failure, Local};
 use crate::node::config;
 use crate::node::kept;
@@ -123,7 +123,7 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
         run.node.name = Some(of_secret.unwrap_or_else(host_name));
     }
     if let Some(mark) =
-        ServiceMark::read(&folder).filter(|_| running::has_ended(&place::in_folder(&folder)))
+        ServiceMark::read(&folder).filter(|_| running::has_ended(&socket::in_folder(&folder)))
     {
         marking::warn_of_up(&mark, log);
     }
@@ -132,7 +132,7 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
     if let Some(invitation) = entry.invitation()
         && !is_up
         && !is_new
-        && !place::is_free(&place::in_folder(&folder))
+        && !socket::is_free(&socket::in_folder(&folder))
         && block_on_current_thread(reconnect::running_node(
             &folder,
             invitation,
@@ -173,7 +173,7 @@ fn folder(run: &Run) -> Result<PathBuf, Failure> {
         let variable = config::environment().filter(|(name, _)| name == "KNHK_MESH_DATA_DIR");
         config_file::load(None, &flags, variable)?
     };
-    let folder = config.node.data_dir.or_else(place::default_data_dir).ok_or_else(|| {
+    let folder = config.node.data_dir.or_else(socket::default_data_dir).ok_or_else(|| {
         let help = "name a folder for the node's key and records: --data-dir DIR";
         Failure::new(Local::DataDir, &"this user has no home folder", help)
     })?;
@@ -201,11 +201,11 @@ fn is_new(folder: &Path, entry: &Entry) -> Result<bool, Failure> {
     let Some(kept) = Membership::read(folder).map_err(failed)? else { return Ok(true) };
     match entry.invited_to() {
         Some(mesh) if mesh != kept.mesh_id() => {
-            let socket = place::in_folder(folder);
-            let down = if place::is_free(&socket) {
+            let socket = socket::in_folder(folder);
+            let down = if socket::is_free(&socket) {
                 String::new()
             } else {
-                format!("\n    knhk-mesh down{}", running::end_of_command(&socket))
+                format!("\n    knhk-mesh down{}", running::selecting_flag(&socket))
             };
             let folder = folder.display();
             let message = format!("{folder} belongs to another mesh");

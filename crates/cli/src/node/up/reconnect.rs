@@ -13,7 +13,7 @@ use knhk_mesh_gateway::operations::{AddContacts, GetStatus};
 use tokio::time::{Instant, sleep};
 
 use crate::control::link::Link;
-use crate::control::place;
+use crate::control::socket;
 use crate::failure::{Code, Failure};
 use crate::flags::ConnectionFlags;
 use crate::node::run::start::no_answer;
@@ -32,7 +32,7 @@ pub(super) async fn running_node(
     progress: &ProgressBar,
     json: bool,
 ) -> Result<bool, Failure> {
-    let link = Link::at(place::in_folder(folder), &ConnectionFlags::default());
+    let link = Link::at(socket::in_folder(folder), &ConnectionFlags::default());
     let status = async || link.call(GetStatus::new()).await.map(|whole| whole.status);
     let here = |status: &Status| status.others.iter().filter(|it| it.state == "here").count();
     let Ok(before) = status().await else { return Ok(false) };

@@ -307,7 +307,7 @@ impl<'a> Attempt<'a> {
     }
 
     async fn end(&self, act: TaskAct) -> Result<(), Failure> {
-        let link = self.shared.link.with_extra_time(WAIT);
+        let link = self.shared.link.with_extra_timeout(WAIT);
         let end = async || {
             self.logs.flush(act.action == TaskVerb::Finish).await;
             link.call(self.worker.request(&self.task.id, act.clone())).await

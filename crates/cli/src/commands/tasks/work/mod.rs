@@ -86,7 +86,7 @@ pub(super) async fn run(work: Work, json: bool) -> Result<(), Failure> {
     if let Some(warning) = work.options.check(&work.command)?.filter(|_| !json) {
         eprint(&warning);
     }
-    let link = Link::in_scope(&work.at)?.for_agent(work.options.as_agent.clone()).lasting();
+    let link = Link::in_scope(&work.at)?.for_agent(work.options.as_agent.clone()).persistent();
     // Only now does a missing node end the command. Later it means that the node restarts.
     match link.call(GetQueue::new(&work.queue)).await {
         Err(why) if !why.is_transient() || why.is_node_down() => return Err(why),

@@ -1,7 +1,7 @@
-//! Creates the control socket. It is created in a private folder and then moved to its path, so
-//! that no other user can open it at any moment. A lock file beside it shows whether its process
-//! still runs; if not, the next one replaces the socket. A link in the runtime folder of the user
-//! lets commands find it: [`running`](super::running).
+//! The path and the creation of the control socket. It is bound in a private folder and then
+//! renamed, so that no other user can open it at any moment. A lock file beside it shows whether
+//! its process still runs; if not, the next process replaces the socket. A link in the user's
+//! runtime folder lets commands find it: [`running`](super::running).
 //!
 //! ```text
 //!   control.sock.lock ─┬─ locked: refuse
@@ -41,9 +41,9 @@ pub(crate) fn named_by(connection: &ConnectionFlags) -> Option<PathBuf> {
     named(connection.control_socket.as_deref(), connection.data_dir.as_deref())
 }
 
-/// The socket of the node that a command stops. It is the named one or that of the default data
-/// folder, and never another one that happens to run.
-pub(crate) fn of_own_node(connection: &ConnectionFlags) -> Result<PathBuf, Failure> {
+/// The socket for a command that stops a node: the named one or that of the default data folder,
+/// and never another one that happens to run.
+pub(crate) fn to_stop(connection: &ConnectionFlags) -> Result<PathBuf, Failure> {
     let usual = || default_data_dir().map(|folder| in_folder(&folder));
     named_by(connection).or_else(usual).ok_or_else(|| {
         Failure::new(
@@ -101,32 +101,34 @@ pub(crate) struct Socket {
 
 /// Why a socket cannot be used.
 #[derive(Debug)]
-pub(crate) enum NoSocket {
+pub(crate) enum SocketError {
     /// Another process listens there.
     InUse(PathBuf),
     /// It cannot be created: the reason, and what to do.
     Unusable(String, &'static str),
 }
 
-impl From<NoSocket> for Failure {
-    fn from(why: NoSocket) -> Self {
+impl From<SocketError> for Failure {
+    fn from(why: SocketError) -> Self {
         match why {
-            NoSocket::InUse(path) => {
+            SocketError::InUse(path) => {
                 let folder = path.parent().filter(|_| path.ends_with(NAME)).unwrap_or(&path);
                 let message = format!("a node already runs in {}", folder.display());
                 let help = "`knhk-mesh status` shows it and `knhk-mesh down` stops it; a second \
                             node on this machine needs its own folder: --data-dir DIR";
                 Failure::new(Local::InUse, &message, help)
             }
-            NoSocket::Unusable(message, help) => Failure::new(Local::ControlSocket, &message, help),
+            SocketError::Unusable(message, help) => {
+                Failure::new(Local::ControlSocket, &message, help)
+            }
         }
     }
 }
 
 impl Socket {
-    /// Creates the socket at `named`, or one with the number of this process in the runtime folder
-    /// of this user.
-    pub(crate) fn open(named: Option<PathBuf>, kind: Kind) -> Result<Socket, NoSocket> {
+    /// Creates the socket at `named`, or else in the user's runtime folder, named after the process
+    /// id.
+    pub(crate) fn open(named: Option<PathBuf>, kind: Kind) -> Result<Socket, SocketError> {
         let listed = kind.socket_of(std::process::id());
         let private = private_folder(&runtime_dir());
         // An earlier process with the same id may have left it.
@@ -145,35 +147,38 @@ impl Socket {
         Ok(socket)
     }
 
-    fn create(path: PathBuf, listed: PathBuf) -> Result<Socket, NoSocket> {
+    fn create(path: PathBuf, listed: PathBuf) -> Result<Socket, SocketError> {
         let failed = |error: io::Error| {
             let message = format!("cannot create the socket {}: {error}", path.display());
-            NoSocket::Unusable(message, "choose a folder that this user owns: --data-dir DIR")
+            SocketError::Unusable(message, "choose a folder that this user owns: --data-dir DIR")
         };
-        let aside = aside(&path);
+        let temporary_path = temporary_path(&path);
         let folder = path.parent().unwrap_or(Path::new("/"));
         DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed)?;
         if ShortPath::to(&path).is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput) {
             let message = format!("the path {} is too long for a socket", path.display());
-            return Err(NoSocket::Unusable(message, "choose a shorter one: --control-socket PATH"));
+            return Err(SocketError::Unusable(
+                message,
+                "choose a shorter one: --control-socket PATH",
+            ));
         }
         if !lock(&path).map_err(failed)? {
-            return Err(NoSocket::InUse(path));
+            return Err(SocketError::InUse(path));
         }
         // A file that is not a socket is not replaced, except for a link that `link_from` has left.
         let is_left = path.ends_with(NAME) && path.is_symlink() && has_ended(&path);
         let is_other = |found: fs::Metadata| !found.file_type().is_socket() && !is_left;
         if fs::symlink_metadata(&path).is_ok_and(is_other) {
             if path.is_symlink() && path.ends_with(NAME) {
-                return Err(NoSocket::InUse(path));
+                return Err(SocketError::InUse(path));
             }
             let message = format!("{} exists and is not a socket", path.display());
-            return Err(NoSocket::Unusable(
+            return Err(SocketError::Unusable(
                 message,
                 "move the file away, or choose another folder",
             ));
         }
-        let listener = bind(&path, &aside).map_err(failed)?;
+        let listener = bind(&path, &temporary_path).map_err(failed)?;
         Ok(Socket { listener, path, listed })
     }
 
@@ -181,8 +186,8 @@ impl Socket {
         &self.path
     }
 
-    /// Lets commands that name the data folder find a socket that is elsewhere. The caller has to
-    /// hold the folder.
+    /// Links the usual path in `data_dir` to this socket, for commands that name only the folder.
+    /// The caller has to hold the folder's lock.
     pub(crate) fn link_from(&self, data_dir: &Path) {
         let usual = in_folder(data_dir);
         let is_stale = |found: fs::Metadata| found.is_symlink() || found.file_type().is_socket();
@@ -214,7 +219,7 @@ impl Drop for Socket {
     }
 }
 
-fn aside(path: &Path) -> PathBuf {
+fn temporary_path(path: &Path) -> PathBuf {
     path.with_file_name(format!(".c{}", std::process::id())).join("s")
 }
 
@@ -244,14 +249,14 @@ pub(crate) fn is_free(path: &Path) -> bool {
     File::open(lock_of(&path)).map_or(true, |file| file.try_lock().is_ok())
 }
 
-fn bind(path: &Path, aside: &Path) -> io::Result<UnixListener> {
-    let folder = aside.parent().unwrap_or(aside);
+fn bind(path: &Path, temporary_path: &Path) -> io::Result<UnixListener> {
+    let folder = temporary_path.parent().unwrap_or(temporary_path);
     // An earlier process with the same id may have left the folder.
     let _ = fs::remove_dir_all(folder);
     DirBuilder::new().mode(0o700).create(folder)?;
-    let bound = ShortPath::to(aside).and_then(UnixListener::bind).and_then(|listener| {
-        fs::set_permissions(aside, fs::Permissions::from_mode(0o600))?;
-        fs::rename(aside, path)?;
+    let bound = ShortPath::to(temporary_path).and_then(UnixListener::bind).and_then(|listener| {
+        fs::set_permissions(temporary_path, fs::Permissions::from_mode(0o600))?;
+        fs::rename(temporary_path, path)?;
         Ok(listener)
     });
     let _ = fs::remove_dir_all(folder);
@@ -260,17 +265,20 @@ fn bind(path: &Path, aside: &Path) -> io::Result<UnixListener> {
 
 /// Creates `folder` if it does not exist, and checks that no other user can open it, and so replace
 /// a socket.
-fn private_folder(folder: &Path) -> Result<(), NoSocket> {
+fn private_folder(folder: &Path) -> Result<(), SocketError> {
     // Whether it exists and is private is checked next.
     let _ = DirBuilder::new().recursive(true).mode(0o700).create(folder);
     check_private(folder)
 }
 
 /// Checks that no other user can open `folder`, and so replace the socket.
-pub(crate) fn check_private(folder: &Path) -> Result<(), NoSocket> {
+pub(crate) fn check_private(folder: &Path) -> Result<(), SocketError> {
     let refuse = |what: &str| {
         let message = format!("{} {what}", folder.display());
-        NoSocket::Unusable(message, "choose a folder that only this user can open: --data-dir DIR")
+        SocketError::Unusable(
+            message,
+            "choose a folder that only this user can open: --data-dir DIR",
+        )
     };
     let found = fs::symlink_metadata(folder).map_err(|error| refuse(&error.to_string()))?;
     if !found.is_dir() {

@@ -1,5 +1,5 @@
-//! The data folders in which nodes of this user have run. MCP clients, cron and systemd start
-//! programs without the `XDG_*` variables, so this list has a place that no such variable moves:
+//! A registry of the data folders in which this user's nodes have run. MCP clients, cron and
+//! systemd start programs without the `XDG_*` variables, so its path depends on none of them:
 //!
 //! ```text
 //!   ~/.local/state/knhk-mesh/default          ─> the default data folder, as a node last saw it
@@ -11,32 +11,33 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
-use super::place::{self, variable};
 use super::running::{self, Kind, Running};
+use super::socket::{self, variable};
 use crate::control::service_mark::ServiceMark;
 use crate::failure::{Code, Failure};
 
 const DEFAULT: &str = "default";
-/// Most links that are read.
+/// The maximum number of links that are read.
 const MAX_ENTRIES: usize = 4_096;
 
-fn list() -> Option<PathBuf> {
+fn registry_dir() -> Option<PathBuf> {
     // `sudo` may keep the home of another user.
     let is_own = |home: fs::Metadata| home.uid() == rustix::process::getuid().as_raw();
     let home = std::env::home_dir().filter(|home| home.metadata().is_ok_and(is_own))?;
     Some(home.join(".local/state/knhk-mesh"))
 }
 
-/// Adds the folder of a running node. If that fails, only programs in its environment find it.
+/// Registers the folder of a running node. If that fails, only programs with the node's environment
+/// find it.
 pub(crate) fn add(folder: &Path) -> Option<()> {
-    let list = list()?;
+    let registry_dir = registry_dir()?;
     let folder = std::path::absolute(folder).ok()?;
-    DirBuilder::new().recursive(true).mode(0o700).create(&list).ok()?;
+    DirBuilder::new().recursive(true).mode(0o700).create(&registry_dir).ok()?;
     let mut hasher = DefaultHasher::new();
     folder.hash(&mut hasher);
-    let _ = symlink(&folder, list.join(format!("{:016x}", hasher.finish())));
-    let default = list.join(DEFAULT);
-    if place::default_data_dir().as_ref() == Some(&folder) {
+    let _ = symlink(&folder, registry_dir.join(format!("{:016x}", hasher.finish())));
+    let default = registry_dir.join(DEFAULT);
+    if socket::default_data_dir().as_ref() == Some(&folder) {
         let _ = fs::remove_file(&default);
         let _ = symlink(&folder, default);
     }
@@ -47,12 +48,15 @@ pub(crate) fn add(folder: &Path) -> Option<()> {
 }
 
 fn links() -> impl Iterator<Item = PathBuf> {
-    let list = list().filter(|list| place::check_private(list).is_ok());
-    let entries = list.and_then(|list| fs::read_dir(list).ok()).into_iter().flatten();
+    let registry_dir =
+        registry_dir().filter(|registry_dir| socket::check_private(registry_dir).is_ok());
+    let entries =
+        registry_dir.and_then(|registry_dir| fs::read_dir(registry_dir).ok()).into_iter().flatten();
     entries.flatten().take(MAX_ENTRIES).map(|entry| entry.path())
 }
 
-/// The folders that exist and belong to this user. Another one could have made one in `/tmp`.
+/// The registered folders that exist and belong to this user. Another user could have recreated one
+/// in `/tmp`.
 fn folders() -> Vec<PathBuf> {
     let is_own = |folder: fs::Metadata| folder.uid() == rustix::process::getuid().as_raw();
     let all = links().filter_map(|link| link.canonicalize().ok());
@@ -63,14 +67,15 @@ fn folders() -> Vec<PathBuf> {
 }
 
 fn running_in(folders: impl IntoIterator<Item = PathBuf>) -> Vec<Running> {
-    let sockets = folders.into_iter().map(|folder| place::in_folder(&folder));
+    let sockets = folders.into_iter().map(|folder| socket::in_folder(&folder));
     let running = sockets.filter(|socket| !running::has_ended(socket));
     running.map(|socket| Running { kind: Kind::Node, pid: pid_of(&socket), socket }).collect()
 }
 
 /// The process that listens at `socket`, or 0 if the system does not tell.
 fn pid_of(socket: &Path) -> u32 {
-    // Only tokio asks for it on all systems, and the caller may be inside a runtime.
+    // Only tokio reads the peer's credentials portably. It gets its own thread, because the caller
+    // may be inside a runtime.
     let ask = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().ok()?;
         runtime.block_on(super::connect(socket)).ok()?.process()?.try_into().ok()
@@ -82,9 +87,10 @@ fn has_unit(folder: &Path) -> bool {
     ServiceMark::read(folder).is_some_and(|mark| mark.unit.is_some())
 }
 
-/// The nodes that are missing from the runtime folder, because they or this process lack its
-/// variable. Whoever sets the variable to another folder wants to keep nodes apart.
-pub(super) fn out_of_sight() -> Vec<Running> {
+/// The running nodes that the runtime folder does not list, because `XDG_RUNTIME_DIR` is unset for
+/// them or for this process. If it is set here, only services count: whoever points it at another
+/// folder wants to keep nodes apart.
+pub(super) fn outside_runtime_dir() -> Vec<Running> {
     if variable("XDG_RUNTIME_DIR").is_some() {
         return running_in(folders().into_iter().filter(|folder| has_unit(folder)));
     }
@@ -97,20 +103,21 @@ pub(super) fn out_of_sight() -> Vec<Running> {
     running::listed_in(Path::new(&usual)).unwrap_or_default()
 }
 
-/// The socket for a program that is about to start a node, because it has found none: that of a
-/// node which runs after all, else that of the node which its user has, else that of a new one.
-pub(crate) fn before_a_start() -> Result<PathBuf, Failure> {
+/// The socket for a program that has found no node and is about to start one. In order of
+/// preference: a registered node that runs, the user's existing node, the default data folder.
+pub(crate) fn socket_to_start() -> Result<PathBuf, Failure> {
     let none = match running::only(running_in(folders())) {
         Err(none) if none.is(Code::Unreachable) => none,
         found => return found,
     };
-    let usual = place::default_data_dir();
-    let hidden = list().filter(|_| variable("XDG_DATA_HOME").is_none());
-    let hidden = hidden.and_then(|list| list.join(DEFAULT).canonicalize().ok());
+    let usual = socket::default_data_dir();
+    let hidden = registry_dir().filter(|_| variable("XDG_DATA_HOME").is_none());
+    let hidden = hidden.and_then(|registry_dir| registry_dir.join(DEFAULT).canonicalize().ok());
     let is_meant = |folder: &PathBuf| Some(folder) == hidden.as_ref() || has_unit(folder);
     let found = usual.clone().filter(|folder| has_node(folder));
-    let found = found.or_else(|| folders().into_iter().find(|it| has_node(it) && is_meant(it)));
-    found.or(usual).map(|folder| place::in_folder(&folder)).ok_or(none)
+    let found =
+        found.or_else(|| folders().into_iter().find(|folder| has_node(folder) && is_meant(folder)));
+    found.or(usual).map(|folder| socket::in_folder(&folder)).ok_or(none)
 }
 
 /// Whether a node has run in `folder`.
