@@ -8,7 +8,7 @@
 //!   commands  mcp  lab     requests to a running node; the same for coding agents; dev, chaos, sim
 //!   operator               keys, certificates and restoring, without a running node
 //!   node                   up, run, down, service, config, doctor, and the log
-//!   remote                 backups in object storage
+//!   s3                     backups in object storage
 //!   control                finds the nodes of this machine, and sends requests to them
 //!   supervisor             runs the commands of work and claim, and ends their descendants
 //!   flags  output  process shared options; printing; the runtime and limits of this process
@@ -26,7 +26,7 @@ mod node;
 mod operator;
 mod output;
 mod process;
-mod remote;
+mod s3;
 mod supervisor;
 mod usage;
 

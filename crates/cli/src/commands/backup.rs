@@ -17,7 +17,7 @@ use crate::node::config::{self, NodeFlags};
 use crate::node::kept;
 use crate::output::formatting::counted;
 use crate::output::{eprint, stdout};
-use crate::remote::{self, RemoteFlags};
+use crate::s3::{self, S3Flags};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -46,15 +46,15 @@ pub(crate) struct Backup {
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
-    remote: RemoteFlags,
+    s3: S3Flags,
     #[command(flatten)]
     connection: ConnectionFlags,
 }
 
 pub(crate) fn run(Command::Backup(backup): Command, json: bool) -> Result<(), Failure> {
-    match remote::url(&backup.file) {
+    match s3::url(&backup.file) {
         Some(url) => to_bucket(&backup, url, json),
-        None => backup.remote.refuse().and_then(|()| until_interrupted(to_file(backup, json))),
+        None => backup.s3.refuse().and_then(|()| until_interrupted(to_file(backup, json))),
     }
 }
 
@@ -71,8 +71,8 @@ fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
         return Err(Failure::new(Code::Usage, &message, help));
     }
     let file = config::named(backup.config.as_deref()).or_else(|| kept::find(&folder));
-    let config = config::load_with(file.as_deref(), &NodeFlags::default(), backup.remote.values())?;
-    let answer = remote::back_up(link, &folder, url, &config.backup)?;
+    let config = config::load_with(file.as_deref(), &NodeFlags::default(), backup.s3.values())?;
+    let answer = s3::back_up(link, &folder, url, &config.backup)?;
     if json {
         return stdout::print_line(&answer);
     }

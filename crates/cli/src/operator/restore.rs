@@ -19,7 +19,7 @@ use crate::node::kept;
 use crate::output::eprint;
 use crate::output::stdout;
 use crate::output::terminal::escaped;
-use crate::remote::{self, RemoteFlags};
+use crate::s3::{self, S3Flags};
 
 /// Options of `restore`.
 #[derive(Debug, Args)]
@@ -40,7 +40,7 @@ pub(crate) struct Restore {
     #[arg(long)]
     newest: bool,
     #[command(flatten)]
-    remote: RemoteFlags,
+    s3: S3Flags,
 }
 
 /// Runs `restore`.
@@ -52,9 +52,9 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
         flag("node.data_dir", "--data-dir", &restore.data_dir),
         flag("node.identity", "--identity", &restore.identity),
     ];
-    let flags = flags.into_iter().flatten().chain(restore.remote.values());
+    let flags = flags.into_iter().flatten().chain(restore.s3.values());
     let config = config::load_with(restore.config.as_deref(), &NodeFlags::default(), flags)?;
-    if remote::url(&restore.file).is_none() && !remote::is_sealed(&restore.file) {
+    if s3::url(&restore.file).is_none() && !s3::is_encrypted(&restore.file) {
         return from_file(restore, &config, (&restore.file, json!({})), json);
     }
     let folder = config.node.data_dir.clone().or_else(socket::default_data_dir);
@@ -63,7 +63,7 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
     if folder.join("state.redb").symlink_metadata().is_ok() {
         return Err(occupied(&folder));
     }
-    remote::restore(&restore.file, &folder, &config.backup, |file, origin| {
+    s3::restore(&restore.file, &folder, &config.backup, |file, origin| {
         if !json {
             eprint(&where_from(&origin));
         }

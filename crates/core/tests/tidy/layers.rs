@@ -116,7 +116,7 @@ const CLI: Crate = Crate {
         &["flags", "output", "process"],
         &["supervisor"],
         &["control"],
-        &["remote"],
+        &["s3"],
         &["node"],
         &["operator"],
         &["commands", "mcp", "lab"],

@@ -46,7 +46,7 @@ use crate::node::up::invitation;
 use crate::node::up::warnings::about_reach;
 use crate::output;
 use crate::process::{StopSignals, block_on_node_runtime, listen, spawn_blocking};
-use crate::remote::Schedule;
+use crate::s3::Schedule;
 pub(crate) use entry::Entry;
 use options::has_own_port;
 pub(crate) use options::load;

@@ -1,5 +1,5 @@
-//! Backs a running node up at intervals, and deletes its old backups. A failure never stops the
-//! node: it is a problem of its health until a backup succeeds.
+//! Backs up a running node at intervals, and prunes its old backups. A failure never stops the
+//! node; it shows as a health problem until a backup succeeds.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,14 +19,14 @@ use tokio::time::{Instant, sleep, timeout};
 use super::bucket::{Bucket, Owner};
 use super::names;
 use super::staging::Staged;
-use super::transfer::{Snapshot, Unfinished, Uploaded, blocking, unreadable};
+use super::transfer::{PendingUpload, Snapshot, Uploaded, blocking, unreadable};
 use crate::failure::{Failure, Local};
 use crate::process::boxed;
 
 /// The pauses after failures. None exceeds the interval of the backups.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(900));
 /// How long a backup waits for a node that is not ready, as after its start.
-const READY_WITHIN: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Schedule(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
 
@@ -34,15 +34,15 @@ impl Schedule {
     pub(crate) fn start(mesh: &Mesh, config: &NodeConfig) -> Self {
         let Some(url) = config.backup.to.clone() else { return Schedule(None) };
         let folder = config.node.data_dir.clone();
-        let plan = Plan { mesh: mesh.clone(), folder, url, keys: config.backup.clone() };
+        let scheduler = Scheduler { mesh: mesh.clone(), folder, url, keys: config.backup.clone() };
         let (stop, stopped) = oneshot::channel();
         let task = tokio::spawn(boxed(async move {
-            let mut unfinished = Unfinished::default();
+            let mut pending = PendingUpload::default();
             tokio::select! {
-                () = plan.follow(&mut unfinished) => {}
+                () = scheduler.run(&mut pending) => {}
                 _ = stopped => {}
             }
-            unfinished.abort().await;
+            pending.abort().await;
         }));
         Schedule(Some((stop, task)))
     }
@@ -56,33 +56,34 @@ impl Schedule {
     }
 }
 
-struct Plan {
+struct Scheduler {
     mesh: Mesh,
     folder: Option<PathBuf>,
     url: String,
     keys: Backup,
 }
 
-impl Plan {
+impl Scheduler {
     fn interval(&self) -> Duration {
         Duration::from_secs(self.keys.interval_sec)
     }
 
     /// When the store of the node was made, if the file system says so.
-    fn disk_since(&self) -> Timestamp {
+    fn store_created_at(&self) -> Timestamp {
         let made = || self.folder.as_ref()?.join("state.redb").metadata().ok()?.created().ok();
         made().and_then(|at| at.try_into().ok()).unwrap_or(Timestamp::MIN)
     }
 
-    async fn follow(&self, unfinished: &mut Unfinished) {
-        // Each would leave backups that no later node deletes, and others hold all that it wrote.
+    async fn run(&self, pending: &mut PendingUpload) {
+        // Each ephemeral node would leave backups that nobody prunes, and other members have all
+        // its data anyway.
         if self.mesh.is_ephemeral().await == Ok(true) {
             return tracing::info!("an ephemeral node makes no scheduled backups");
         }
         let mut backoff = BACKOFF;
         loop {
-            let result = self.turn(unfinished).await;
-            unfinished.abort().await;
+            let result = self.back_up_if_due(pending).await;
+            pending.abort().await;
             let pause = match result {
                 Ok(pause) => {
                     self.mesh.report_backups(None);
@@ -99,9 +100,9 @@ impl Plan {
         }
     }
 
-    /// Makes a backup if one is due, and returns the time until the next. The bucket says when the
-    /// last one was made, so restarts neither add backups nor put them off.
-    async fn turn(&self, unfinished: &mut Unfinished) -> Result<Duration, Failure> {
+    /// Makes a backup if one is due, and returns the time until the next. The time of the last one
+    /// comes from the bucket, so a restart neither adds nor delays a backup.
+    async fn back_up_if_due(&self, pending: &mut PendingUpload) -> Result<Duration, Failure> {
         let began = Instant::now();
         // The secret and the credentials are read each time, so that they can be replaced.
         let (url, keys) = (self.url.clone(), self.keys.clone());
@@ -114,17 +115,17 @@ impl Plan {
             .and_then(|name| Duration::try_from(Timestamp::now().duration_since(name.at)).ok());
         let left = age.and_then(|age| self.interval().checked_sub(age));
         let pause = match left.zip(last) {
-            // One that the present secret does not open is no reason to wait.
-            Some((left, last)) if bucket.opener(last).await?.is_ok() => left,
+            // A backup that the current secret cannot decrypt does not count.
+            Some((left, last)) if bucket.decryptor(last).await?.is_ok() => left,
             _ => {
                 let at = names::time_after(before.first().and_then(|one| one.name.as_ref()));
-                self.back_up(&bucket, &owner, at, unfinished).await?;
+                self.back_up(&bucket, &owner, at, pending).await?;
                 // Backups that take longer than the interval must not follow without a pause.
                 self.interval().saturating_sub(began.elapsed()).max(self.interval() / 10)
             }
         };
         let deleted = bucket
-            .prune(&owner, self.keys.keep as usize, self.disk_since())
+            .prune(&owner, self.keys.keep as usize, self.store_created_at())
             .await
             .map_err(|mut why| {
                 why.message = format!("they are made, but old ones are not deleted: {why}");
@@ -141,7 +142,7 @@ impl Plan {
         bucket: &Bucket,
         owner: &Owner,
         at: Timestamp,
-        unfinished: &mut Unfinished,
+        pending: &mut PendingUpload,
     ) -> Result<(), Failure> {
         let Some(folder) = self.folder.clone() else {
             let help = "start the node with --data-dir";
@@ -152,7 +153,7 @@ impl Plan {
                 sleep(Duration::from_millis(500)).await;
             }
         };
-        let _ = timeout(READY_WITHIN, ready).await;
+        let _ = timeout(READY_TIMEOUT, ready).await;
         let failed = |why: &dyn std::fmt::Display| {
             Failure::new(Local::Backup, why, "the data folder needs room for a copy of the backup")
         };
@@ -167,7 +168,7 @@ impl Plan {
         let snapshot =
             Snapshot { file, at, is_scheduled: true, could_write, has_claims, files_missing };
         let Uploaded { url, bytes, is_complete } =
-            bucket.upload_snapshot(owner, snapshot, unfinished, &ProgressBar::hidden()).await?;
+            bucket.upload_snapshot(owner, snapshot, pending, &ProgressBar::hidden()).await?;
         let to = url.as_str();
         match is_complete {
             true => tracing::info!(to, bytes, "backed up"),

@@ -14,10 +14,10 @@ use object_store::path::Path;
 use serde_json::Value;
 
 use super::bucket::{Bucket, Owner};
+use super::encryption::{DecryptError, Decryptor, Encryptor, HEADER_LEN, Secret, encrypted_size};
 use super::names::{self, Name};
-use super::seal::{HEAD, Opener, Sealer, Secret, Unopened, sealed_size};
 use super::staging::Staged;
-use super::transfer::{PART, Unfinished};
+use super::transfer::{PART_SIZE, PendingUpload};
 use super::{access, commands};
 use crate::failure::{Code, Failure, Local};
 
@@ -30,15 +30,15 @@ fn pattern(length: u64) -> Vec<u8> {
 }
 
 fn sealed(plain: &[u8]) -> Vec<u8> {
-    let sealer = Sealer::new((plain, plain.len() as u64), &secret(b's'), [7; 32], "name");
-    sealer.unwrap().part(usize::MAX).unwrap()
+    let encryptor = Encryptor::new((plain, plain.len() as u64), &secret(b's'), [7; 32], "name");
+    encryptor.unwrap().part(usize::MAX).unwrap()
 }
 
-fn opened(object: &[u8], secret: &Secret) -> Result<Vec<u8>, Unopened> {
-    let mut opener = Opener::new(object, object.len() as u64, secret, Some("name"))?;
+fn opened(object: &[u8], secret: &Secret) -> Result<Vec<u8>, DecryptError> {
+    let mut decryptor = Decryptor::new(object, object.len() as u64, secret, Some("name"))?;
     let mut plain = Vec::new();
-    object[HEAD..].chunks(50_000).try_for_each(|bytes| opener.write(bytes, &mut plain))?;
-    opener.finish().map(|()| plain)
+    object[HEADER_LEN..].chunks(50_000).try_for_each(|bytes| decryptor.write(bytes, &mut plain))?;
+    decryptor.finish().map(|()| plain)
 }
 
 /// Another implementation has computed these from the description in docs/BACKUPS.md.
@@ -60,7 +60,7 @@ fn the_bytes_of_the_format_never_change() {
 #[test]
 fn every_change_is_damage_and_a_wrong_secret_is_not() {
     let is_damaged =
-        |bytes: &[u8]| matches!(opened(bytes, &secret(b's')), Err(Unopened::Damaged(_)));
+        |bytes: &[u8]| matches!(opened(bytes, &secret(b's')), Err(DecryptError::Damaged(_)));
     let object = sealed(b"a backup");
     for at in 0..object.len() {
         let mut changed = object.clone();
@@ -68,14 +68,14 @@ fn every_change_is_damage_and_a_wrong_secret_is_not() {
         assert!(is_damaged(&changed) && is_damaged(&object[..at]), "{at}");
     }
     assert!(is_damaged(&[&object[..], b"x"].concat()));
-    assert!(matches!(opened(&object, &secret(b't')), Err(Unopened::WrongSecret)));
+    assert!(matches!(opened(&object, &secret(b't')), Err(DecryptError::WrongSecret)));
     for length in [0, 65_535, 65_536, 65_537, 131_072] {
         let object = sealed(&pattern(length));
-        assert_eq!(object.len() as u64, sealed_size(length));
+        assert_eq!(object.len() as u64, encrypted_size(length));
         assert_eq!(opened(&object, &secret(b's')).unwrap(), pattern(length));
     }
     let mut swapped = sealed(&pattern(131_072));
-    swapped[HEAD..].rotate_left(65_552);
+    swapped[HEADER_LEN..].rotate_left(65_552);
     assert!(is_damaged(&swapped));
 }
 
@@ -103,7 +103,7 @@ async fn try_put(bucket: &Bucket, path: &Path, plain: &[u8], length: u64) -> Res
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(plain).unwrap();
     file.rewind().unwrap();
-    bucket.upload((file, length), path, &mut Unfinished::default(), &ProgressBar::hidden()).await
+    bucket.upload((file, length), path, &mut PendingUpload::default(), &ProgressBar::hidden()).await
 }
 
 async fn put(bucket: &Bucket, owner: &Owner, second: i64, kind: &str) -> Path {
@@ -129,7 +129,7 @@ async fn newest(bucket: &Bucket) -> Result<(Vec<u8>, Value), Failure> {
 
 #[tokio::test]
 async fn a_backup_of_several_parts_returns_and_one_that_breaks_off_does_not_count() {
-    let (bucket, ada, plain) = (bucket(), owner("ada", "a"), pattern(PART + 100_000));
+    let (bucket, ada, plain) = (bucket(), owner("ada", "a"), pattern(PART_SIZE + 100_000));
     let length = plain.len() as u64;
     try_put(&bucket, &path_of(&bucket, &ada, 1, "manual"), &plain, length).await.unwrap();
     try_put(&bucket, &path_of(&bucket, &ada, 2, "manual"), &plain, 2 * length).await.unwrap_err();
@@ -145,7 +145,7 @@ async fn a_restore_passes_over_damage_but_not_over_another_secret_or_node() {
     put(&bucket, &ada, 2, "incomplete").await;
     let changed = put(&bucket, &ada, 3, "scheduled").await;
     let mut bytes = bytes_of(&bucket, &changed).await;
-    bytes[HEAD] ^= 1;
+    bytes[HEADER_LEN] ^= 1;
     bucket.store.put(&changed, bytes.into()).await.unwrap();
     // An old backup does not pass for a new one.
     bucket.store.copy(&first, &path_of(&bucket, &ada, 4, "scheduled")).await.unwrap();
@@ -193,7 +193,7 @@ async fn retention_deletes_only_its_own_and_keeps_the_last_complete_backup() {
     ]);
     // One that is cut off does not take the place of a whole one.
     let cut = put(&bucket, &ada, 9, "scheduled").await;
-    let start = bytes_of(&bucket, &cut).await[..HEAD + 1].to_vec();
+    let start = bytes_of(&bucket, &cut).await[..HEADER_LEN + 1].to_vec();
     bucket.store.put(&cut, start.into()).await.unwrap();
     let new_disk = Name::parse(go[1].filename().unwrap()).unwrap().at;
     assert_eq!(bucket.prune(&ada, 2, new_disk).await.unwrap(), 1);

@@ -11,16 +11,16 @@ use knhk_mesh_gateway::operations::{BackUp, GetStatus};
 use serde_json::{Value, json};
 
 use super::bucket::{Bucket, Owner};
+use super::encryption::{DecryptError, Decryptor, HEADER_LEN, Secret};
 use super::names;
-use super::seal::{HEAD, Opener, Secret, Unopened};
 use super::staging::Staged;
-use super::transfer::{PART, Snapshot, Unfinished, unreadable};
+use super::transfer::{PART_SIZE, PendingUpload, Snapshot, unreadable};
 use crate::control::link::Link;
 use crate::failure::{Failure, Local};
 use crate::output::bar;
 use crate::process::{StopSignals, block_on_current_thread};
 
-/// Runs `work` until a signal comes, so that what it has half made is removed.
+/// Runs `work` until a signal arrives, and then drops it, so that its partial files are removed.
 async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let mut signals = StopSignals::listen()?;
     tokio::select! {
@@ -39,9 +39,9 @@ pub(crate) fn back_up(
 ) -> Result<Value, Failure> {
     let bucket = Bucket::open(url, keys)?;
     block_on_current_thread(async {
-        let mut unfinished = Unfinished::default();
-        let result = until_signal(upload(link, folder, &bucket, &mut unfinished)).await;
-        unfinished.abort().await;
+        let mut pending = PendingUpload::default();
+        let result = until_signal(upload(link, folder, &bucket, &mut pending)).await;
+        pending.abort().await;
         result
     })
 }
@@ -50,7 +50,7 @@ async fn upload(
     mut link: Link,
     folder: &Path,
     bucket: &Bucket,
-    unfinished: &mut Unfinished,
+    pending: &mut PendingUpload,
 ) -> Result<Value, Failure> {
     let whole = link.call(GetStatus::new()).await?;
     let owner = Owner { name: whole.status.name, id: whole.status.node };
@@ -78,7 +78,7 @@ async fn upload(
         files_missing: done.files_missing,
     };
     let bar = bar("uploading", Some(0));
-    let uploaded = bucket.upload_snapshot(&owner, snapshot, unfinished, &bar).await?;
+    let uploaded = bucket.upload_snapshot(&owner, snapshot, pending, &bar).await?;
     let mut answer = json!(done);
     answer["file"] = uploaded.url.into();
     answer["bytes"] = uploaded.bytes.into();
@@ -86,8 +86,8 @@ async fn upload(
     Ok(answer)
 }
 
-/// Decrypts the backup that `source` names into `folder`, and gives `then` the plain file and the
-/// fields of JSON that say where it came from. The file is removed afterwards.
+/// Decrypts the backup that `source` names into `folder`. Calls `then` with the decrypted file and
+/// with JSON fields that describe its origin, and removes the file afterwards.
 pub(crate) fn restore(
     source: &Path,
     folder: &Path,
@@ -145,17 +145,18 @@ pub(super) async fn download(bucket: &Bucket, staged: &mut Staged) -> Result<Val
 }
 
 /// Decrypts a copy of an object on this machine.
-fn decrypt(source: &Path, secret: &Secret, to: &mut File) -> Result<(), Unopened> {
-    let file = File::open(source).map_err(Unopened::Io)?;
-    let size = file.metadata().map_err(Unopened::Io)?.len();
+fn decrypt(source: &Path, secret: &Secret, to: &mut File) -> Result<(), DecryptError> {
+    let file = File::open(source).map_err(DecryptError::Io)?;
+    let size = file.metadata().map_err(DecryptError::Io)?.len();
     let mut file = bar("decrypting", Some(size)).wrap_read(file);
     let mut next = |most: u64| -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         file.by_ref().take(most).read_to_end(&mut bytes).map(|_| bytes)
     };
-    let mut opener = Opener::new(&next(HEAD as u64).map_err(Unopened::Io)?, size, secret, None)?;
-    for _ in 0..size.div_ceil(PART) {
-        opener.write(&next(PART).map_err(Unopened::Io)?, to)?;
+    let mut decryptor =
+        Decryptor::new(&next(HEADER_LEN as u64).map_err(DecryptError::Io)?, size, secret, None)?;
+    for _ in 0..size.div_ceil(PART_SIZE) {
+        decryptor.write(&next(PART_SIZE).map_err(DecryptError::Io)?, to)?;
     }
-    opener.finish()
+    decryptor.finish()
 }

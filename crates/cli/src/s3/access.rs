@@ -1,4 +1,4 @@
-//! The address of the storage and the credentials for it, from the keys and the `AWS_*` variables.
+//! The S3 endpoint and credentials, from the configuration and the `AWS_*` variables.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -14,11 +14,11 @@ use crate::failure::{Code, Failure, Local};
 const ID: &str = "aws_access_key_id";
 const KEY: &str = "aws_secret_access_key";
 const TOKEN: &str = "aws_session_token";
-/// The time for one request, which carries up to a part.
-const PATIENCE: Duration = Duration::from_secs(300);
-const LONGEST_FILE: u64 = 1 << 20;
+/// The timeout of one request, which may carry a whole part of an upload.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+const MAX_CREDENTIALS_BYTES: u64 = 1 << 20;
 
-/// Prepares a client, and contacts nobody. `environment` has the variables of the process.
+/// Configures a client, without network access. `environment` has the variables of the process.
 pub(super) fn client(
     keys: &Backup,
     environment: impl Iterator<Item = (String, String)>,
@@ -32,7 +32,7 @@ pub(super) fn client(
     }
     let has_key = check_credentials(&all, keys.instance_role)?;
     let mut first = |given: &Option<String>, names: &[&str]| {
-        let found = Vec::from_iter(names.iter().filter_map(|name| all.remove(*name)));
+        let found: Vec<_> = names.iter().filter_map(|name| all.remove(*name)).collect();
         given.clone().or_else(|| found.into_iter().next())
     };
     let endpoint =
@@ -44,9 +44,9 @@ pub(super) fn client(
         let message = format!("{region:?} is not the name of a region");
         return Err(Failure::new(Code::Usage, &message, "give one such as eu-west-1"));
     }
-    // The objects are encrypted and the requests are signed, so whoever writes http:// may have it.
+    // Plain HTTP is allowed on request, because the objects are encrypted and the requests signed.
     let is_plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http:"));
-    let options = ClientOptions::new().with_timeout(PATIENCE).with_allow_http(is_plain);
+    let options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT).with_allow_http(is_plain);
     let options = options.with_no_system_certificates(is_plain && has_key);
     let retry_timeout = Duration::from_secs(30);
     let retry = RetryConfig { max_retries: 5, retry_timeout, ..RetryConfig::default() };
@@ -59,11 +59,12 @@ pub(super) fn client(
     Ok(endpoint.into_iter().fold(client.with_region(region), AmazonS3Builder::with_endpoint))
 }
 
-/// Returns whether there is an access key. Without one, and without the token of a service account,
-/// the library would ask a metadata service.
+/// Returns whether there is an access key. Without one, or a service account's token,
+/// `object_store` would query the instance metadata service, which only `may_ask` allows.
 fn check_credentials(all: &BTreeMap<String, String>, may_ask: bool) -> Result<bool, Failure> {
     let has = |name: &str| all.contains_key(name);
-    let is_usable = |name| all.get(name).is_none_or(|it| it.chars().all(|c| c.is_ascii_graphic()));
+    let is_usable =
+        |name| all.get(name).is_none_or(|value| value.chars().all(|c| c.is_ascii_graphic()));
     let has_account = has("aws_web_identity_token_file") && has("aws_role_arn");
     let message = match (has(ID), has(KEY)) {
         _ if !is_usable(ID) || !is_usable(TOKEN) => {
@@ -81,7 +82,7 @@ fn check_credentials(all: &BTreeMap<String, String>, may_ask: bool) -> Result<bo
     Err(Failure::new(Code::Denied, &message, help))
 }
 
-/// Reads lines of `name = value`, before any heading or below that of `profile`.
+/// Reads the `name = value` lines that precede any section, or are in the section `profile`.
 fn credentials_in(file: &Path, profile: &str) -> Result<BTreeMap<String, String>, Failure> {
     let failed = |why: &dyn std::fmt::Display| {
         let message = format!("{} gives no credentials: {why}", file.display());
@@ -91,7 +92,7 @@ fn credentials_in(file: &Path, profile: &str) -> Result<BTreeMap<String, String>
     };
     let mut text = String::new();
     std::fs::File::open(file)
-        .and_then(|file| file.take(LONGEST_FILE).read_to_string(&mut text))
+        .and_then(|file| file.take(MAX_CREDENTIALS_BYTES).read_to_string(&mut text))
         .map_err(|error| failed(&error))?;
     let (mut found, mut counts) = (BTreeMap::new(), true);
     for line in text.lines().map(str::trim) {

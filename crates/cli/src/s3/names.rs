@@ -12,7 +12,7 @@ pub(super) struct Name {
     pub(super) at: Timestamp,
     /// The start of the id of the node.
     pub(super) node: String,
-    /// Only these are ever deleted.
+    /// Only scheduled backups are ever pruned.
     pub(super) is_scheduled: bool,
     /// False if it lacks files or claims, or if its node may have lacked records.
     pub(super) is_complete: bool,

@@ -11,16 +11,17 @@ use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt};
 
 use super::access;
+use super::encryption::{DecryptError, Decryptor, HEADER_LEN, Secret};
 use super::names::{self, Name};
-use super::seal::{HEAD, Opener, Secret, Unopened};
 use crate::failure::{Code, Failure, Local};
 
 /// A prefix with more objects is not searched.
-const MOST_OBJECTS: usize = 200_000;
+const MAX_OBJECTS: usize = 200_000;
 /// The most nodes that an error names.
-const MOST_NAMED: usize = 20;
-/// The time for one page of a list. It is the first request, so a silent server shows soon.
-const LIST_WITHIN: Duration = Duration::from_secs(40);
+const MAX_NAMED: usize = 20;
+/// The timeout for one page of a listing. Listing comes first, so this detects a server that does
+/// not answer.
+const LIST_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(super) struct Bucket {
     pub(super) store: Arc<dyn ObjectStore>,
@@ -31,21 +32,21 @@ pub(super) struct Bucket {
 
 /// An object whose name is that of a backup.
 #[derive(Clone, Debug)]
-pub(super) struct Stored {
+pub(super) struct Object {
     pub(super) path: Path,
     pub(super) size: u64,
-    /// `None` if it is restored under whatever name it has.
+    /// `None` if the user named an object that lacks the usual name.
     pub(super) name: Option<Name>,
 }
 
-/// The node whose backups are meant.
+/// The node that a backup belongs to.
 pub(super) struct Owner {
     pub(super) name: String,
     pub(super) id: String,
 }
 
 impl Bucket {
-    /// Reads the secret and the credentials, and contacts nobody.
+    /// Reads the secret and the credentials, without network access.
     pub(super) fn open(url: &str, keys: &Backup) -> Result<Self, Failure> {
         let wrong = || {
             let help = "write s3://BUCKET or s3://BUCKET/PREFIX";
@@ -58,7 +59,7 @@ impl Bucket {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
         let client = access::client(keys, variables)?.with_bucket_name(name);
-        // It fails if another part of the process has installed the same.
+        // This fails harmlessly if a provider is installed already.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let store = client.build().map_err(|error| {
             let message = format!("cannot make a client for {url}: {}", root_cause(&error));
@@ -77,26 +78,26 @@ impl Bucket {
     }
 
     /// The backups under `folder`, the newest first.
-    async fn list(&self, folder: &Path) -> Result<Vec<Stored>, Failure> {
+    async fn list(&self, folder: &Path) -> Result<Vec<Object>, Failure> {
         let (mut objects, mut found) = (self.store.list(Some(folder)), Vec::new());
-        for _ in 0..=MOST_OBJECTS {
-            let next = tokio::time::timeout(LIST_WITHIN, objects.next()).await;
-            let next = next.map_err(|_| self.unreached("it does not answer in time"))?;
+        for _ in 0..=MAX_OBJECTS {
+            let next = tokio::time::timeout(LIST_TIMEOUT, objects.next()).await;
+            let next = next.map_err(|_| self.unreachable("it does not answer in time"))?;
             let Some(object) = next.transpose().map_err(|error| self.failed(&error))? else {
                 found
-                    .sort_by_key(|one: &Stored| std::cmp::Reverse(one.name.as_ref().map(|n| n.at)));
+                    .sort_by_key(|one: &Object| std::cmp::Reverse(one.name.as_ref().map(|n| n.at)));
                 return Ok(found);
             };
             if let name @ Some(_) = object.location.filename().and_then(Name::parse) {
-                found.push(Stored { path: object.location, size: object.size, name });
+                found.push(Object { path: object.location, size: object.size, name });
             }
         }
-        let message = format!("{} has more than {MOST_OBJECTS} objects", self.url(folder));
+        let message = format!("{} has more than {MAX_OBJECTS} objects", self.url(folder));
         Err(Failure::new(Code::Usage, &message, "name a longer prefix"))
     }
 
     /// The backups of `owner`, the newest first.
-    pub(super) async fn list_own(&self, owner: &Owner) -> Result<Vec<Stored>, Failure> {
+    pub(super) async fn list_own(&self, owner: &Owner) -> Result<Vec<Object>, Failure> {
         let folder = self.folder_of(owner);
         let mut found = self.list(&folder).await?;
         found.retain(|one| {
@@ -106,8 +107,8 @@ impl Bucket {
         Ok(found)
     }
 
-    /// What a restore tries in turn: the object that the prefix names, or those under it.
-    pub(super) async fn candidates(&self) -> Result<Vec<Stored>, Failure> {
+    /// The objects that a restore tries in turn: the one that the prefix names, or those under it.
+    pub(super) async fn candidates(&self) -> Result<Vec<Object>, Failure> {
         let is_named = self.prefix.filename().and_then(Name::parse).is_some();
         let found = if is_named { Vec::new() } else { self.list(&self.prefix).await? };
         if found.is_empty() {
@@ -115,25 +116,25 @@ impl Bucket {
         }
         let mut nodes = BTreeSet::new();
         let newest = found.iter().filter(|one| nodes.insert(one.name.as_ref().map(|n| &n.node)));
-        let newest = Vec::from_iter(newest.map(|one| format!("\n    {}", self.url(&one.path))));
+        let newest: Vec<_> = newest.map(|one| format!("\n    {}", self.url(&one.path))).collect();
         if newest.len() == 1 {
             return Ok(found);
         }
-        // Two machines that took the newest of all would have one key.
+        // If two machines each restored the newest backup, they would share one node key.
         let message = format!("{} has backups of {} nodes", self.url(&self.prefix), newest.len());
         let help = format!(
             "name one backup, or a folder that only one node has written to. The newest of each \
              node are:{}",
-            newest[..newest.len().min(MOST_NAMED)].concat()
+            newest[..newest.len().min(MAX_NAMED)].concat()
         );
         Err(Failure::new(Code::Ambiguous, &message, &help))
     }
 
-    async fn named(&self) -> Result<Stored, Failure> {
+    async fn named(&self) -> Result<Object, Failure> {
         if !self.prefix.is_root() {
             match self.store.head(&self.prefix).await {
                 Ok(object) if object.size > 0 => {
-                    return Ok(Stored { path: object.location, size: object.size, name: None });
+                    return Ok(Object { path: object.location, size: object.size, name: None });
                 }
                 Ok(_) => {}
                 // The answer to HEAD has no body, so only a list tells what is wrong.
@@ -149,23 +150,26 @@ impl Bucket {
         Err(Failure::new(Code::NotFound, &message, "check the name; a shorter prefix finds more"))
     }
 
-    /// Reads and checks the head of an object. The outer error is one of the storage.
-    pub(super) async fn opener(&self, one: &Stored) -> Result<Result<Opener, Unopened>, Failure> {
-        let head = match one.size < HEAD as u64 {
+    /// Reads and authenticates the header of an object. The outer error comes from the storage.
+    pub(super) async fn decryptor(
+        &self,
+        one: &Object,
+    ) -> Result<Result<Decryptor, DecryptError>, Failure> {
+        let head = match one.size < HEADER_LEN as u64 {
             true => Ok(hyper::body::Bytes::new()),
-            false => self.store.get_range(&one.path, 0..HEAD as u64).await,
+            false => self.store.get_range(&one.path, 0..HEADER_LEN as u64).await,
         };
         let head = head.map_err(|error| self.failed(&error))?;
         let name = one.name.as_ref().and(one.path.filename());
-        Ok(Opener::new(&head, one.size, &self.secret, name))
+        Ok(Decryptor::new(&head, one.size, &self.secret, name))
     }
 
     /// Deletes the scheduled backups of `owner` except the newest `keep` and the newest complete
-    /// one, and returns their number. An object counts only if its head proves that a holder of the
-    /// secret wrote it under its name, and if it has its whole size.
+    /// one, and returns their number. Objects are ignored unless their header is authentic, matches
+    /// their name, and matches their size.
     ///
-    /// Those from before `since` stay. If the disk was lost then, they may have what no later one
-    /// has.
+    /// Backups older than `since`, the creation of the node's store, are kept: they predate a lost
+    /// disk, and may have data that no later backup has.
     pub(super) async fn prune(
         &self,
         owner: &Owner,
@@ -178,7 +182,7 @@ impl Bucket {
         });
         let (mut kept, mut has_complete, mut deleted) = (0, false, 0);
         for one in own.iter().filter(|_| own.len() > keep) {
-            if self.opener(one).await?.is_err() {
+            if self.decryptor(one).await?.is_err() {
                 continue;
             }
             let is_complete = one.name.as_ref().is_some_and(|name| name.is_complete);
@@ -193,20 +197,20 @@ impl Bucket {
         Ok(deleted)
     }
 
-    fn unreached(&self, why: &str) -> Failure {
+    fn unreachable(&self, why: &str) -> Failure {
         let message = format!("the storage of s3://{} is not reached: {why}", self.name);
         let help = "check the network and the endpoint (--s3-endpoint, `backup.endpoint`); \
                     SSL_CERT_FILE names the certificate of a private authority";
         Failure::new(Code::Unreachable, &message, help)
     }
 
-    /// The cause and the remedy. The answer of the server is not repeated as a whole, because it
-    /// may quote the request with its token.
+    /// Turns an error of the storage into a message and advice. The server's answer is not quoted
+    /// in full, because it may contain the request's token.
     pub(super) fn failed(&self, error: &Error) -> Failure {
         let (text, bucket) = (error.to_string(), &self.name);
         let between = |start: &str, end: &str| {
             let inner = text.split_once(start)?.1.split(end).next()?;
-            Some(String::from_iter(inner.chars().filter(|c| !c.is_control()).take(200)))
+            Some(inner.chars().filter(|c| !c.is_control()).take(200).collect::<String>())
         };
         let code = between("<Code>", "<").or_else(|| between("(code: ", ")"));
         let status = between("status code: ", ":").unwrap_or_default();
@@ -224,12 +228,14 @@ impl Bucket {
             Failure::new(Local::Backup, &message, "name it: --s3-region, `backup.region`")
         } else if code == "RequestTimeTooSkewed" {
             Failure::new(Local::Backup, &refuses, "set the clock of this machine")
-        } else if code == "AccessDenied" || ["401", "403"].iter().any(|it| status.starts_with(it)) {
+        } else if code == "AccessDenied"
+            || ["401", "403"].iter().any(|code| status.starts_with(code))
+        {
             let help = "check the access key, and that it may list the bucket, and get, put and \
                         delete objects under the prefix";
             Failure::new(Code::Denied, &refuses, help)
         } else if why.is_empty() {
-            self.unreached(&root_cause(error))
+            self.unreachable(&root_cause(error))
         } else {
             Failure::new(Local::Backup, &refuses, "check the endpoint and the storage")
         }

@@ -1,12 +1,12 @@
-//! The encryption of a backup. docs/BACKUPS.md describes the bytes.
+//! Encrypts backups with AES-256-GCM, in chunks. docs/BACKUPS.md describes the format.
 //!
 //! ```text
 //!   head: mark (16), u32 format, salt (32), u64 length, hash of the name (32), tag (16), check (8)
 //!   then: up to 64 KiB of the backup and their tag (16), as often as the length needs
 //! ```
 //!
-//! Each object has a key of its own, so the nonce can be the number of the piece. The check tells a
-//! damaged head from a wrong secret.
+//! Each object has its own key, derived from the secret and the salt, so the chunk number can be
+//! the nonce. The checksum distinguishes a damaged header from a wrong secret.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -16,21 +16,21 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::digest::{SHA256, digest};
 use ring::hkdf::{HKDF_SHA256, Salt};
 
-use super::MARK;
+use super::MAGIC;
 use crate::failure::{Code, Failure, Local};
 
 const FORMAT: u32 = 1;
-pub(super) const HEAD: usize = 116;
-const PIECE: u64 = 64 << 10;
-const TAG: usize = 16;
+pub(super) const HEADER_LEN: usize = 116;
+const CHUNK_SIZE: u64 = 64 << 10;
+const TAG_LEN: usize = 16;
 /// The key is not stretched, so the secret must be too long to guess.
-const SHORTEST_SECRET: usize = 32;
-const LONGEST_SECRET: usize = 4_096;
+const MIN_SECRET_LEN: usize = 32;
+const MAX_SECRET_LEN: usize = 4_096;
 
 pub(super) struct Secret(pub(super) Vec<u8>);
 
 impl Secret {
-    /// The content of `file` without white space at its ends. No error repeats it.
+    /// Reads the secret from `file`, trimmed of white space. No error message contains it.
     pub(super) fn read(file: Option<&Path>) -> Result<Self, Failure> {
         let help = "make one with `(umask 077; head -c 32 /dev/urandom | base64 >FILE)`, and keep \
                     a copy elsewhere. A restore needs the secret with which the backup was made";
@@ -44,12 +44,12 @@ impl Secret {
         };
         let mut bytes = Vec::new();
         File::open(file)
-            .and_then(|file| file.take(LONGEST_SECRET as u64 + 1).read_to_end(&mut bytes))
+            .and_then(|file| file.take(MAX_SECRET_LEN as u64 + 1).read_to_end(&mut bytes))
             .map_err(|error| failed(&error))?;
-        if bytes.trim_ascii().len() < SHORTEST_SECRET || bytes.len() > LONGEST_SECRET {
+        if bytes.trim_ascii().len() < MIN_SECRET_LEN || bytes.len() > MAX_SECRET_LEN {
             return Err(failed(&"it has to have 32 to 4,096 characters"));
         }
-        // `run` has a flag of the same name for that file.
+        // `run --secret-file` takes a node's secret, so the two are easily confused.
         if bytes.starts_with(b"# knhk-mesh secret of ") {
             return Err(failed(&"it is the secret of a node"));
         }
@@ -58,7 +58,7 @@ impl Secret {
 
     fn key(&self, salt: &[u8]) -> io::Result<LessSafeKey> {
         let material = Salt::new(HKDF_SHA256, salt).extract(&self.0);
-        let info: [&[u8]; 1] = [MARK];
+        let info: [&[u8]; 1] = [MAGIC];
         let key = material.expand(&info, &AES_256_GCM).map_err(|_| refused())?;
         Ok(LessSafeKey::new(UnboundKey::from(key)))
     }
@@ -68,7 +68,7 @@ fn refused() -> io::Error {
     io::Error::other("the cipher refuses its input")
 }
 
-/// The head has the number 0, and the pieces follow.
+/// The header has the number 0, and the chunks count from 1.
 fn nonce(number: u64) -> Nonce {
     let mut bytes = [0; 12];
     bytes[..8].copy_from_slice(&number.to_le_bytes());
@@ -76,12 +76,12 @@ fn nonce(number: u64) -> Nonce {
 }
 
 /// The size of the object for a backup of `length` bytes.
-pub(super) const fn sealed_size(length: u64) -> u64 {
-    length.saturating_add(HEAD as u64 + length.div_ceil(PIECE) * TAG as u64)
+pub(super) const fn encrypted_size(length: u64) -> u64 {
+    length.saturating_add(HEADER_LEN as u64 + length.div_ceil(CHUNK_SIZE) * TAG_LEN as u64)
 }
 
-/// Reads a backup, and gives it out encrypted.
-pub(super) struct Sealer<R> {
+/// Reads a backup, and returns it encrypted, part by part.
+pub(super) struct Encryptor<R> {
     source: R,
     key: LessSafeKey,
     number: u64,
@@ -89,7 +89,7 @@ pub(super) struct Sealer<R> {
     ready: Vec<u8>,
 }
 
-impl<R: Read> Sealer<R> {
+impl<R: Read> Encryptor<R> {
     /// `salt` has to be random. `name` is the last part of the name of the object.
     pub(super) fn new(
         (source, length): (R, u64),
@@ -100,19 +100,19 @@ impl<R: Read> Sealer<R> {
         let key = secret.key(&salt)?;
         let name = digest(&SHA256, name.as_bytes());
         let mut head =
-            [&MARK[..], &FORMAT.to_le_bytes(), &salt, &length.to_le_bytes(), name.as_ref()]
+            [&MAGIC[..], &FORMAT.to_le_bytes(), &salt, &length.to_le_bytes(), name.as_ref()]
                 .concat();
         let tag = key.seal_in_place_separate_tag(nonce(0), Aad::from(&head), &mut []);
         head.extend(tag.map_err(|_| refused())?.as_ref());
         let check = digest(&SHA256, &head);
         head.extend(&check.as_ref()[..8]);
-        Ok(Sealer { source, key, number: 0, left: length, ready: head })
+        Ok(Encryptor { source, key, number: 0, left: length, ready: head })
     }
 
     /// The next `size` bytes of the object, or fewer at its end.
     pub(super) fn part(&mut self, size: usize) -> io::Result<Vec<u8>> {
         while self.ready.len() < size && self.left > 0 {
-            let (start, length) = (self.ready.len(), self.left.min(PIECE));
+            let (start, length) = (self.ready.len(), self.left.min(CHUNK_SIZE));
             self.ready.resize(start + length as usize, 0);
             let piece = &mut self.ready[start..];
             self.source.read_exact(piece)?;
@@ -126,32 +126,32 @@ impl<R: Read> Sealer<R> {
     }
 }
 
-/// Why an object gives no backup.
+/// Why an object cannot be decrypted.
 #[derive(Debug)]
-pub(super) enum Unopened {
+pub(super) enum DecryptError {
     Damaged(&'static str),
     WrongSecret,
     Newer(u32),
     Io(io::Error),
 }
 
-impl Unopened {
+impl DecryptError {
     pub(super) fn failure(self, object: &str) -> Failure {
         match self {
-            Unopened::Damaged(why) => {
+            DecryptError::Damaged(why) => {
                 let message = format!("{object} is damaged: {why}");
                 Failure::new(Local::Damaged, &message, "use another backup; nothing was changed")
             }
-            Unopened::WrongSecret => {
+            DecryptError::WrongSecret => {
                 let message = format!("{object} was encrypted with another secret");
                 let help = "give --secret-file the one that its node had; nothing was changed";
                 Failure::new(Code::Denied, &message, help)
             }
-            Unopened::Newer(format) => {
+            DecryptError::Newer(format) => {
                 let message = format!("{object} has the format {format} of a newer release");
                 Failure::new(Local::Backup, &message, "restore it with that release")
             }
-            Unopened::Io(error) => {
+            DecryptError::Io(error) => {
                 let message = format!("cannot copy {object} into the data folder: {error}");
                 Failure::new(Local::DataDir, &message, "make room for twice its size on that disk")
             }
@@ -159,25 +159,25 @@ impl Unopened {
     }
 }
 
-/// Takes what follows the head of an object, and writes only bytes that are authentic.
-pub(super) struct Opener {
+/// Decrypts what follows the header of an object, and writes only authenticated bytes.
+pub(super) struct Decryptor {
     key: LessSafeKey,
     number: u64,
     left: u64,
     waiting: Vec<u8>,
 }
 
-impl Opener {
+impl Decryptor {
     /// Checks the `head` of an object of `size` bytes, and that it was written under `name`.
     pub(super) fn new(
         head: &[u8],
         size: u64,
         secret: &Secret,
         name: Option<&str>,
-    ) -> Result<Self, Unopened> {
-        use Unopened::Damaged;
-        let head = head.get(..HEAD).ok_or(Damaged("its end is missing"))?;
-        if !head.starts_with(MARK) {
+    ) -> Result<Self, DecryptError> {
+        use DecryptError::Damaged;
+        let head = head.get(..HEADER_LEN).ok_or(Damaged("its end is missing"))?;
+        if !head.starts_with(MAGIC) {
             return Err(Damaged("it does not begin as an encrypted backup does"));
         }
         let (signed, tag, check) = (&head[..92], &head[92..108], &head[108..]);
@@ -187,33 +187,35 @@ impl Opener {
         let number = |bytes: &[u8]| bytes.iter().rfold(0, |sum, byte| sum << 8 | u64::from(*byte));
         let (format, left) = (number(&head[16..20]) as u32, number(&head[52..60]));
         if format != FORMAT {
-            return Err(Unopened::Newer(format));
+            return Err(DecryptError::Newer(format));
         }
-        let key = secret.key(&head[20..52]).map_err(Unopened::Io)?;
+        let key = secret.key(&head[20..52]).map_err(DecryptError::Io)?;
         if key.open_in_place(nonce(0), Aad::from(signed), &mut tag.to_vec()).is_err() {
-            return Err(Unopened::WrongSecret);
+            return Err(DecryptError::WrongSecret);
         }
         if name.is_some_and(|name| digest(&SHA256, name.as_bytes()).as_ref() != &head[60..92]) {
             return Err(Damaged("it was written under another name"));
         }
-        match size.cmp(&sealed_size(left)) {
+        match size.cmp(&encrypted_size(left)) {
             std::cmp::Ordering::Less => Err(Damaged("its end is missing")),
             std::cmp::Ordering::Greater => Err(Damaged("bytes follow its end")),
-            std::cmp::Ordering::Equal => Ok(Opener { key, number: 0, left, waiting: Vec::new() }),
+            std::cmp::Ordering::Equal => {
+                Ok(Decryptor { key, number: 0, left, waiting: Vec::new() })
+            }
         }
     }
 
-    pub(super) fn write(&mut self, bytes: &[u8], to: &mut impl Write) -> Result<(), Unopened> {
+    pub(super) fn write(&mut self, bytes: &[u8], to: &mut impl Write) -> Result<(), DecryptError> {
         self.waiting.extend_from_slice(bytes);
         let mut used = 0;
         while self.left > 0
-            && let end = used + self.left.min(PIECE) as usize + TAG
+            && let end = used + self.left.min(CHUNK_SIZE) as usize + TAG_LEN
             && let Some(piece) = self.waiting.get_mut(used..end)
         {
             self.number += 1;
             let plain = self.key.open_in_place(nonce(self.number), Aad::empty(), piece);
-            let plain = plain.map_err(|_| Unopened::Damaged("its bytes were changed"))?;
-            to.write_all(plain).map_err(Unopened::Io)?;
+            let plain = plain.map_err(|_| DecryptError::Damaged("its bytes were changed"))?;
+            to.write_all(plain).map_err(DecryptError::Io)?;
             self.left -= plain.len() as u64;
             used = end;
         }
@@ -221,7 +223,7 @@ impl Opener {
         Ok(())
     }
 
-    pub(super) fn finish(&self) -> Result<(), Unopened> {
-        (self.left == 0).then_some(()).ok_or(Unopened::Damaged("its end is missing"))
+    pub(super) fn finish(&self) -> Result<(), DecryptError> {
+        (self.left == 0).then_some(()).ok_or(DecryptError::Damaged("its end is missing"))
     }
 }

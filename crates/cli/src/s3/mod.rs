@@ -1,8 +1,8 @@
 //! Backups in object storage: `backup s3://...`, `restore s3://...` and the schedule (ADR 0081).
 //!
 //! ```text
-//!   node ─> file in the data folder ─> seal.rs ─> transfer.rs ─> PREFIX/NAME/TIME-ID-KIND.backup
-//!           staging.rs                            bucket.rs      names.rs
+//!   node ─> file in the data folder ─> encryption.rs ─> transfer.rs ─> PREFIX/NAME/TIME-ID-KIND.backup
+//!           staging.rs                                  bucket.rs      names.rs
 //! ```
 
 #[cfg(not(feature = "s3"))]
@@ -14,11 +14,11 @@ mod bucket;
 #[cfg(feature = "s3")]
 mod commands;
 #[cfg(feature = "s3")]
+mod encryption;
+#[cfg(feature = "s3")]
 mod names;
 #[cfg(feature = "s3")]
 mod schedule;
-#[cfg(feature = "s3")]
-mod seal;
 #[cfg(feature = "s3")]
 mod staging;
 #[cfg(feature = "s3")]
@@ -43,11 +43,11 @@ pub(crate) use {
 use crate::failure::{Code, Failure};
 
 /// The first bytes of an encrypted backup.
-const MARK: &[u8; 16] = b"knhk-mesh sealed";
+const MAGIC: &[u8; 16] = b"knhk-mesh sealed";
 
 /// Each overrides its key in the section `backup:`.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub(crate) struct RemoteFlags {
+pub(crate) struct S3Flags {
     /// With s3://, the file with the secret that encrypts the backup [default: backup.secret_file]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
@@ -66,7 +66,7 @@ pub(crate) struct RemoteFlags {
     instance_role: bool,
 }
 
-impl RemoteFlags {
+impl S3Flags {
     /// The flags that were given.
     pub(crate) fn values(&self) -> Vec<FlagValue> {
         let path = |file: &Option<PathBuf>| {
@@ -85,7 +85,7 @@ impl RemoteFlags {
         all.into_iter().filter_map(given).collect()
     }
 
-    /// Refuses the flags, so that nobody takes a new local file for an encrypted one.
+    /// Fails if any flag was given, so that nobody mistakes a local backup for an encrypted one.
     pub(crate) fn refuse(&self) -> Result<(), Failure> {
         let Some(given) = self.values().into_iter().next() else { return Ok(()) };
         let message = format!("{} is only for a backup in object storage", given.flag);
@@ -99,9 +99,9 @@ pub(crate) fn url(argument: &Path) -> Option<&str> {
     argument.to_str().filter(|text| text.starts_with("s3://"))
 }
 
-/// Whether `file` is a copy of an object that `backup` has uploaded.
-pub(crate) fn is_sealed(file: &Path) -> bool {
-    let mut start = [0; MARK.len()];
+/// Whether `file` is an encrypted backup, as `backup` uploads them.
+pub(crate) fn is_encrypted(file: &Path) -> bool {
+    let mut start = [0; MAGIC.len()];
     let read = std::fs::File::open(file).and_then(|mut file| file.read_exact(&mut start));
-    read.is_ok() && start == *MARK
+    read.is_ok() && start == *MAGIC
 }

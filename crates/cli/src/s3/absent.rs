@@ -1,4 +1,4 @@
-//! Stands in for object storage in a build without the feature `s3`.
+//! Stubs for a build without the feature `s3`.
 
 use std::path::Path;
 

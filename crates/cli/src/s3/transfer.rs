@@ -11,26 +11,27 @@ use object_store::path::Path;
 use object_store::{MultipartUpload, ObjectStoreExt};
 use ring::rand::{SecureRandom, SystemRandom};
 
-use super::bucket::{Bucket, Owner, Stored};
+use super::bucket::{Bucket, Object, Owner};
+use super::encryption::{Encryptor, HEADER_LEN, encrypted_size};
 use super::names::{self, Name};
-use super::seal::{HEAD, Sealer, sealed_size};
 use crate::failure::{Failure, Local};
 use crate::process::spawn_blocking;
 
 /// S3 wants at least 5 MiB in a part, and at most 10,000 parts.
-pub(super) const PART: u64 = 8 << 20;
-const MOST_PARTS: u64 = 10_000;
-const ABORT_WITHIN: Duration = Duration::from_secs(3);
+pub(super) const PART_SIZE: u64 = 8 << 20;
+const MAX_PARTS: u64 = 10_000;
+const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An upload that has begun. Its caller keeps it, to end it also after an interruption.
+/// A multipart upload in progress. The caller owns it, so that it can abort it after a
+/// cancellation.
 #[derive(Default)]
-pub(super) struct Unfinished(Option<Box<dyn MultipartUpload>>);
+pub(super) struct PendingUpload(Option<Box<dyn MultipartUpload>>);
 
-impl Unfinished {
-    /// Frees the parts, which would otherwise take room in the bucket unseen.
+impl PendingUpload {
+    /// Deletes the uploaded parts, which would otherwise use storage without showing in a listing.
     pub(super) async fn abort(&mut self) {
         if let Some(mut upload) = self.0.take() {
-            let _ = tokio::time::timeout(ABORT_WITHIN, upload.abort()).await;
+            let _ = tokio::time::timeout(ABORT_TIMEOUT, upload.abort()).await;
         }
     }
 }
@@ -73,14 +74,14 @@ impl Bucket {
         &self,
         owner: &Owner,
         snapshot: Snapshot,
-        unfinished: &mut Unfinished,
+        pending: &mut PendingUpload,
         bar: &ProgressBar,
     ) -> Result<Uploaded, Failure> {
         let Snapshot { file, at, is_scheduled, could_write, has_claims, files_missing } = snapshot;
         let is_complete = could_write && has_claims && files_missing == 0;
         let name = Name { at, node: names::short(&owner.id).into(), is_scheduled, is_complete };
         let path = self.folder_of(owner).join(name.to_string());
-        let bytes = self.upload(file, &path, unfinished, bar).await?;
+        let bytes = self.upload(file, &path, pending, bar).await?;
         Ok(Uploaded { url: self.url(&path), bytes, is_complete })
     }
 
@@ -89,7 +90,7 @@ impl Bucket {
         &self,
         (file, length): (File, u64),
         path: &Path,
-        unfinished: &mut Unfinished,
+        pending: &mut PendingUpload,
         bar: &ProgressBar,
     ) -> Result<u64, Failure> {
         let mut salt = [0; 32];
@@ -97,50 +98,51 @@ impl Bucket {
             Failure::new(Local::Backup, &"the system gives no random numbers", "try again")
         })?;
         let name = path.filename().unwrap_or_default();
-        let sealer = Sealer::new((file, length), &self.secret, salt, name);
-        let mut sealer = sealer.map_err(|error| unreadable(&error))?;
-        let size = sealed_size(length);
-        let part_size = PART.max(size.div_ceil(MOST_PARTS));
+        let encryptor = Encryptor::new((file, length), &self.secret, salt, name);
+        let mut encryptor = encryptor.map_err(|error| unreadable(&error))?;
+        let size = encrypted_size(length);
+        let part_size = PART_SIZE.max(size.div_ceil(MAX_PARTS));
         let failed = |error| self.failed(&error);
         bar.set_length(size);
         if size > part_size {
-            unfinished.0 = Some(self.store.put_multipart(path).await.map_err(failed)?);
+            pending.0 = Some(self.store.put_multipart(path).await.map_err(failed)?);
         }
         for _ in 0..size.div_ceil(part_size) {
             let part;
-            (part, sealer) = blocking(move || (sealer.part(part_size as usize), sealer)).await?;
+            (part, encryptor) =
+                blocking(move || (encryptor.part(part_size as usize), encryptor)).await?;
             let part = part.map_err(|error| unreadable(&error))?;
             let sent = part.len() as u64;
-            match &mut unfinished.0 {
+            match &mut pending.0 {
                 Some(upload) => upload.put_part(part.into()).await.map_err(failed)?,
                 None => drop(self.store.put(path, part.into()).await.map_err(failed)?),
             }
             bar.inc(sent);
         }
-        if let Some(upload) = &mut unfinished.0 {
+        if let Some(upload) = &mut pending.0 {
             upload.complete().await.map_err(failed)?;
         }
-        unfinished.0 = None;
+        pending.0 = None;
         Ok(size)
     }
 
     /// Decrypts an object into `file`. No node runs in this process, so the disk may block it.
     pub(super) async fn download(
         &self,
-        one: &Stored,
+        one: &Object,
         file: &mut impl io::Write,
         bar: &ProgressBar,
     ) -> Result<(), Failure> {
         let url = self.url(&one.path);
-        let mut opener = self.opener(one).await?.map_err(|why| why.failure(&url))?;
+        let mut decryptor = self.decryptor(one).await?.map_err(|why| why.failure(&url))?;
         bar.set_length(one.size);
-        for start in (HEAD as u64..one.size).step_by(PART as usize) {
-            let end = one.size.min(start + PART);
+        for start in (HEADER_LEN as u64..one.size).step_by(PART_SIZE as usize) {
+            let end = one.size.min(start + PART_SIZE);
             let part = self.store.get_range(&one.path, start..end).await;
             let part = part.map_err(|error| self.failed(&error))?;
-            opener.write(&part, file).map_err(|why| why.failure(&url))?;
+            decryptor.write(&part, file).map_err(|why| why.failure(&url))?;
             bar.set_position(end);
         }
-        opener.finish().map_err(|why| why.failure(&url))
+        decryptor.finish().map_err(|why| why.failure(&url))
     }
 }

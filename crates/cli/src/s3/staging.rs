@@ -1,5 +1,5 @@
-//! The plain copy of a backup on its way to or from a bucket. It has the keys, so it is only ever
-//! in the data folder, and only its owner can read it.
+//! The temporary, unencrypted copy of a backup during an upload or a download. It contains the
+//! keys, so it is kept in the data folder and only its owner can read it.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
@@ -11,21 +11,21 @@ const PREFIX: &str = "backup-in-transit-";
 /// A copy of another process that has not changed for this long was left by one that was killed.
 const STALE: Duration = Duration::from_secs(3_600);
 
-/// A name in a folder. Dropping it removes the files whose names begin with it, so also those that
-/// the node is still writing.
+/// The path of a temporary copy. Dropping it removes all files whose names begin with its name,
+/// which includes those that the node is still writing.
 pub(super) struct Staged {
     folder: PathBuf,
     name: String,
     /// The folders that were made for it, the innermost first. Those that stay empty are removed.
-    made: Vec<PathBuf>,
+    created_folders: Vec<PathBuf>,
 }
 
 impl Staged {
-    /// `user` tells this copy from others that are made at the same time.
-    pub(super) fn new(folder: &Path, user: &str) -> Self {
-        let name = format!("{PREFIX}{user}.plain");
-        let staged = Staged { folder: folder.into(), name, made: Vec::new() };
-        staged.sweep();
+    /// `tag` distinguishes this copy from concurrent ones.
+    pub(super) fn new(folder: &Path, tag: &str) -> Self {
+        let name = format!("{PREFIX}{tag}.plain");
+        let staged = Staged { folder: folder.into(), name, created_folders: Vec::new() };
+        staged.remove_leftovers();
         staged
     }
 
@@ -36,20 +36,21 @@ impl Staged {
     /// Makes an empty file, and the folder if it is missing.
     pub(super) fn create(&mut self) -> io::Result<File> {
         let is_missing = |folder: &&Path| !folder.as_os_str().is_empty() && !folder.exists();
-        self.made.extend(self.folder.ancestors().take_while(is_missing).map(Path::to_owned));
+        self.created_folders
+            .extend(self.folder.ancestors().take_while(is_missing).map(Path::to_owned));
         DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
-        self.sweep();
+        self.remove_leftovers();
         OpenOptions::new().write(true).create_new(true).mode(0o600).open(self.path())
     }
 
-    /// Opens the file and removes its name, so that nothing is left however the upload ends.
+    /// Opens the file and unlinks it, so that nothing is left behind however the upload ends.
     pub(super) fn take(self) -> io::Result<(File, u64)> {
         let file = File::open(self.path())?;
         let length = file.metadata()?.len();
         Ok((file, length))
     }
 
-    fn sweep(&self) {
+    fn remove_leftovers(&self) {
         for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
@@ -62,8 +63,8 @@ impl Staged {
 
 impl Drop for Staged {
     fn drop(&mut self) {
-        self.sweep();
-        for folder in &self.made {
+        self.remove_leftovers();
+        for folder in &self.created_folders {
             let _ = fs::remove_dir(folder);
         }
     }
