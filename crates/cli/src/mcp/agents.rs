@@ -16,8 +16,8 @@ pub(super) fn tools() -> Vec<Tool> {
         "Your address, claims, tasks and paths. Use it to see what you hold, or what is wrong.";
     let others = "Lists the agents and what they do. Use it to find whom to ask.";
     vec![
-        Tool::new("whoami", own, whoami).only_reading().closed(),
-        Tool::new("agents", others, agents).only_reading(),
+        Tool::new("whoami", own, whoami).read_only().closed_world(),
+        Tool::new("agents", others, agents).read_only(),
     ]
 }
 
@@ -36,7 +36,7 @@ struct Agents {
 async fn whoami(Call { session, .. }: Call, Whoami {}: Whoami) -> Answer {
     let address = address(&session).await?;
     let status = session.link.call(GetStatus::new()).await?.status;
-    let mut problems = Vec::from_iter(status.problems.into_iter().map(|one| one.message));
+    let mut problems: Vec<_> = status.problems.into_iter().map(|one| one.message).collect();
     if session.name != session.wanted {
         problems.push(format!("another session had the name {} and its inbox", session.wanted));
     }
@@ -55,7 +55,7 @@ async fn agents(Call { session, .. }: Call, Agents { skill }: Agents) -> Answer 
         let untrusted = json!({ "skills": skills, "note": note });
         json!({ "address": address, "state": state, "untrusted": untrusted })
     });
-    let agents = Vec::from_iter(agents);
+    let agents: Vec<_> = agents.collect();
     Ok(json!({ "agents": agents, "total": total, "you": you, "warning": WARNING }))
 }
 

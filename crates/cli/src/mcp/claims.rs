@@ -28,9 +28,9 @@ pub(super) fn tools() -> Vec<Tool> {
                  that is in no queue. If `claimed` is false, do something else.";
     let ends = "Ends your claim. Use it when you have finished a task or give it up.";
     vec![
-        Tool::new("claim", takes, claim).only_adding().repeatable().closed(),
-        // Work that is finished has to be marked, whether or not the client waits for that.
-        Tool::new("release", ends, release).repeatable().closed().never_cancelled(),
+        Tool::new("claim", takes, claim).non_destructive().idempotent().closed_world(),
+        // Finished work has to be marked as done, even if the client stops waiting.
+        Tool::new("release", ends, release).idempotent().closed_world().never_cancelled(),
     ]
 }
 
@@ -81,13 +81,17 @@ async fn claim(Call { session, id }: Call, Claim { name }: Claim) -> Answer {
     let claimant = Claimant::new(session.link.clone(), name.clone(), nonce, TTL);
     if is_new {
         let unwanted = claimant.clone();
-        session.undo.note(id, |session| async move { session.claims.forgo(unwanted).await });
+        session
+            .undo
+            .on_cancel(id, |session| async move { session.claims.undo_take(unwanted).await });
     }
     let (fence, deadline) = match claimant.act_retrying(Verb::Take).await {
         Err(why) if why.is_any(&[Code::Taken, Code::Done]) => {
             claims.lock().remove(&name);
-            let it = why.to_json();
-            return Ok(json!({ "claimed": false, "holder": it["holder"], "state": it["state"] }));
+            let error = why.to_json();
+            return Ok(
+                json!({ "claimed": false, "holder": error["holder"], "state": error["state"] }),
+            );
         }
         taken => taken?,
     };
@@ -161,11 +165,11 @@ impl Claims {
         claimant.renew(fence).await
     }
 
-    /// Frees a claim of which the agent may not know that it has it.
-    async fn forgo(&self, claimant: Claimant) {
+    /// Releases a claim that a cancelled call may have taken without the agent knowing.
+    async fn undo_take(&self, claimant: Claimant) {
         self.nonce.fetch_add(1, Ordering::Relaxed);
         self.lock()
-            .retain(|name, it| *name != claimant.name || it.claimant.nonce != claimant.nonce);
+            .retain(|name, entry| *name != claimant.name || entry.claimant.nonce != claimant.nonce);
         // If this fails, the claim expires after its time.
         let _ = claimant.act_retrying(Verb::Release).await;
     }

@@ -1,6 +1,6 @@
-//! The tools for files. They reach nothing outside the working folder of the agent, nothing
-//! hidden in it, such as `.env` or `.git`, and no data folder or key of a node: a peer may have
-//! talked the agent into the call.
+//! The tools `file_put` and `file_get`. They refuse paths outside the agent's working folder,
+//! hidden ones such as `.env` or `.git`, and a node's data folder or keys, because the call may
+//! result from a prompt injection by a peer.
 
 use std::ffi::OsString;
 use std::fs;
@@ -32,8 +32,8 @@ pub(super) fn tools() -> Vec<Tool> {
     let put = "Shares a file of your working folder under a name, which it replaces.";
     let get = "Saves a shared file in your working folder, or without `path` lists shared files.";
     vec![
-        Tool::new("file_put", put, file_put).repeatable(),
-        Tool::new("file_get", get, file_get).repeatable(),
+        Tool::new("file_put", put, file_put).idempotent(),
+        Tool::new("file_get", get, file_get).idempotent(),
     ]
 }
 
@@ -99,8 +99,9 @@ async fn without_secrets(link: &Link, path: &str, file: fs::File) -> Result<fs::
     }
 }
 
-/// The open folder of `path`, and the name in it. Links are resolved first, and none is followed
-/// afterwards, so one that appears meanwhile leads nowhere.
+/// Opens the parent folder of `path`, and returns it with the file name. Symbolic links are
+/// resolved first and never followed afterwards, so one that is created meanwhile cannot lead
+/// outside.
 fn locate(path: &str, may_create: bool) -> Result<(OwnedFd, OsString), Failure> {
     let refused = |why: &str| {
         let help =
@@ -121,13 +122,15 @@ fn locate(path: &str, may_create: bool) -> Result<(OwnedFd, OsString), Failure> 
     }
     let name = parts.next_back().ok_or_else(|| refused("is a folder"))?;
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let mut folder = openat(CWD, ".", flags, Mode::empty()).map_err(|it| unusable(path, it))?;
+    let mut folder =
+        openat(CWD, ".", flags, Mode::empty()).map_err(|error| unusable(path, error))?;
     for part in parts {
         if may_create {
             // If the folder is missing after this, opening it says so.
             let _ = mkdirat(&folder, part, Mode::from(0o777));
         }
-        folder = openat(&folder, part, flags, Mode::empty()).map_err(|it| unusable(path, it))?;
+        folder =
+            openat(&folder, part, flags, Mode::empty()).map_err(|error| unusable(path, error))?;
     }
     match rustix::fs::statat(&folder, name, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(there) if FileType::from_raw_mode(there.st_mode) != FileType::RegularFile => {
@@ -142,9 +145,9 @@ async fn file_put(Call { session, .. }: Call, Put { name, path, days }: Put) -> 
     let file = open(&folder, &last).map_err(|error| unusable(&path, error))?;
     let file = without_secrets(&session.link, &path, file).await?;
     let source = Source::new(file).map_err(|error| unusable(&path, error))?;
-    let life = days.filter(|days| *days > 0);
-    let life = life.map(|days| Duration::from_secs(u64::from(days) * 86_400));
-    let upload = transfer::upload(&session.link, (&name, life), (source, &path), |_| ());
+    let ttl = days.filter(|days| *days > 0);
+    let ttl = ttl.map(|days| Duration::from_secs(u64::from(days) * 86_400));
+    let upload = transfer::upload(&session.link, (&name, ttl), (source, &path), |_| ());
     let (file, warnings) = upload.await?;
     let file = file.parse()?;
     let mut answer = json!({ "saved": true, "bytes": file.size, "copies": file.holders.len() });
@@ -155,19 +158,19 @@ async fn file_put(Call { session, .. }: Call, Put { name, path, days }: Put) -> 
 }
 
 /// A file that is not complete yet. It is removed when a call fails or is cancelled.
-struct Part {
+struct PartialFile {
     folder: OwnedFd,
     name: String,
 }
 
-impl Part {
-    /// Another hard link of the file `name` may be outside the working folder.
+impl PartialFile {
+    /// Hard links are not preserved, because another one may lie outside the working folder.
     fn target<'a>(&'a self, name: &'a OsString) -> Target<'a> {
         Target { folder: self.folder.as_fd(), path: Path::new(name), keeps_links: false }
     }
 }
 
-impl Drop for Part {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         // It is gone if it was renamed.
         let _ = rustix::fs::unlinkat(&self.folder, &self.name, AtFlags::empty());
@@ -196,13 +199,14 @@ async fn file_get(Call { session, .. }: Call, Get { name, path }: Get) -> Answer
     if let Ok(old) = open(&folder, &last) {
         without_secrets(link, &path, old).await?;
     }
-    let part = Part { folder, name: format!(".knhk-mesh-{:016x}.part", random_nonce()) };
+    let part = PartialFile { folder, name: format!(".knhk-mesh-{:016x}.part", random_nonce()) };
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     let target = openat(&part.folder, &part.name, flags, Mode::from(0o666));
     let mut target = fs::File::from(target.map_err(|error| unusable(&path, error))?);
     part.target(&last).prepare(&target).map_err(|error| unusable(&path, error))?;
     let mut write = |bytes: &[u8]| target.write_all(bytes).map(|()| true);
-    transfer::fetch(link, &file, 0, |bytes| write(bytes).map_err(|it| unusable(&path, it))).await?;
+    transfer::fetch(link, &file, 0, |bytes| write(bytes).map_err(|error| unusable(&path, error)))
+        .await?;
     let executable = file.executable;
     let replace = move || part.target(&last).replace(&target, Path::new(&part.name), executable);
     on_disk(&path, replace).await?;

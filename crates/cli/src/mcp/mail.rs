@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::answer::{Answer, MAX_ITEMS, Page, WARNING};
 use super::session::Session;
-use super::tool::{Call, MAX_WAIT_SECONDS, Tool, end_of_wait, seconds};
+use super::tool::{Call, MAX_WAIT_SECONDS, Tool, seconds, wait_deadline};
 use crate::control::letters::Letters;
 use crate::control::retry::Retry;
 use crate::failure::{Code, Failure};
@@ -28,10 +28,10 @@ pub(super) fn tools() -> Vec<Tool> {
     let reads =
         "Returns your new messages, or waits for one. Use it for replies and between tasks.";
     vec![
-        Tool::new("send", sends, send).only_adding(),
-        Tool::new("ask", asks, ask).only_adding(),
-        Tool::new("inbox", reads, inbox).only_adding(),
-        Tool::new("reply", replies, reply).only_adding().repeatable(),
+        Tool::new("send", sends, send).non_destructive(),
+        Tool::new("ask", asks, ask).non_destructive(),
+        Tool::new("inbox", reads, inbox).non_destructive(),
+        Tool::new("reply", replies, reply).non_destructive().idempotent(),
     ]
 }
 
@@ -77,7 +77,7 @@ fn longest_wait() -> f64 {
     MAX_WAIT_SECONDS
 }
 
-fn usual_wait() -> f64 {
+fn default_wait() -> f64 {
     25.0
 }
 
@@ -89,8 +89,8 @@ pub(super) struct Inbox {
     newer_call: Notify,
 }
 
-/// Messages that a call has returned. They stay in the inbox for a moment, because a cancellation
-/// may cross the answer, which the client then drops.
+/// The messages that the last call returned. They stay in the inbox for a moment, because a
+/// cancellation may race with the result, which the client then drops.
 struct Returned {
     call: RequestId,
     /// These messages, and behind them those that did not fit into the answer.
@@ -99,7 +99,7 @@ struct Returned {
     at: Instant,
 }
 
-/// The case of letters counts in the name of an agent, and not in that of a node.
+/// Agent names are case-sensitive, and node names are not.
 fn is_same_address(a: &str, b: &str) -> bool {
     let both = a.split_once('@').zip(b.split_once('@'));
     both.is_some_and(|(a, b)| a.0 == b.0 && a.1.eq_ignore_ascii_case(b.1))
@@ -116,7 +116,7 @@ fn receivers(mut agents: Vec<Agent>, to: &str, is_complete: bool) -> Vec<Agent> 
     agents
 }
 
-/// Whom a call means.
+/// The resolved recipient of a call.
 struct Receiver {
     address: String,
     state: Option<AgentState>,
@@ -125,7 +125,7 @@ struct Receiver {
 }
 
 impl Session {
-    /// Tools are about agents, so here the name of an agent counts before that of a node.
+    /// Resolves `to`. For tools, an agent's name takes precedence over a node's.
     async fn receiver(&self, to: String) -> Result<Receiver, Failure> {
         if !self.link.is_newer_than_0_1_0().await? {
             return self.listed_receiver(to).await;
@@ -147,11 +147,12 @@ impl Session {
         let is_complete = agents.len() as u64 == total;
         let (address, state) = match &receivers(agents, &to, is_complete)[..] {
             [] => (to, None),
-            // The node decides whether a name in other letters is unambiguous.
+            // The node decides whether a name that differs in case is unambiguous.
             [Agent { state, .. }] if to.contains('@') => (to, Some(*state)),
             [Agent { address, state, .. }] => (address.clone(), Some(*state)),
             several => {
-                let addresses = Vec::from_iter(several.iter().take(10).map(|it| &*it.address));
+                let addresses: Vec<_> =
+                    several.iter().take(10).map(|agent| &*agent.address).collect();
                 let message = format!("the agent {to:?} can be {}", addresses.join(" or "));
                 return Err(Failure::new(Code::Ambiguous, &message, USE_AN_ADDRESS));
             }
@@ -185,7 +186,7 @@ async fn ask(Call { session, id }: Call, Ask { to, text, wait_seconds }: Ask) ->
     let from = address(sender_agent.as_deref(), sender_name.as_deref(), &sender);
     let answer = json!({ "from": from, "untrusted": { "text": message }, "warning": WARNING });
     let dropped = answer.clone();
-    session.undo.note(id, |session| async move { session.undo.tell_later(dropped) });
+    session.undo.on_cancel(id, |session| async move { session.undo.add_late_answer(dropped) });
     Ok(answer)
 }
 
@@ -217,7 +218,7 @@ async fn send(Call { session, .. }: Call, SendTo { to, text }: SendTo) -> Answer
 }
 
 async fn inbox(Call { session, id }: Call, Wait { wait_seconds }: Wait) -> Answer {
-    let end = end_of_wait(wait_seconds);
+    let end = wait_deadline(wait_seconds);
     session.inbox.newer_call.notify_waiters();
     let mut newer_call = std::pin::pin!(session.inbox.newer_call.notified());
     let mut input = session.input.clone();
@@ -262,8 +263,8 @@ fn item(WholeLetter { letter, answer_by_ms, .. }: &WholeLetter) -> Json {
 }
 
 impl Session {
-    /// Removes the messages that the last call has returned, and returns the next ones. These begin
-    /// with those that it has left, or else with `first`.
+    /// Removes the messages that the last call returned, and returns the next page. That begins
+    /// with those that did not fit last time, or else with `first`.
     async fn take_unread(&self, call: &RequestId, first: Letters) -> Result<Page, Failure> {
         let mut returned = self.inbox.returned.lock().await;
         let left = self.remove(&mut returned).await?;
@@ -283,7 +284,8 @@ impl Session {
         if is_due { self.remove(&mut returned).await.map(drop) } else { Ok(()) }
     }
 
-    /// Returns the messages that were taken but not returned.
+    /// Removes the returned messages from the inbox, and returns those that were borrowed but did
+    /// not fit.
     async fn remove(&self, returned: &mut Option<Returned>) -> Result<Option<Letters>, Failure> {
         if let Some(Returned { letters, count, .. }) = returned {
             letters.remove(&self.link, *count).await?;
@@ -294,14 +296,15 @@ impl Session {
     /// Leaves the messages of a cancelled call for the next one.
     pub(super) async fn keep_unread(&self, call: &RequestId) {
         let mut returned = self.inbox.returned.lock().await;
-        returned.iter_mut().filter(|it| it.call == *call).for_each(|it| it.count = 0);
+        returned.iter_mut().filter(|last| last.call == *call).for_each(|last| last.count = 0);
     }
 
     /// The number of messages that no call has returned yet.
     pub(super) async fn count_unread(&self) -> Result<usize, Failure> {
         let returned = self.inbox.returned.lock().await;
-        let shown = returned.as_ref().map_or(&[][..], |it| &it.letters.all[..it.count]);
-        let is_new = |one: &&WholeLetter| shown.iter().all(|it| it.letter.id != one.letter.id);
+        let shown = returned.as_ref().map_or(&[][..], |last| &last.letters.all[..last.count]);
+        let is_new =
+            |one: &&WholeLetter| shown.iter().all(|whole| whole.letter.id != one.letter.id);
         let request = GetInbox::new().alone(self.link.is_newer_than_0_1_0().await?);
         let WholeUnread { messages, left, .. } = self.link.call(request).await?;
         Ok(left + messages.iter().filter(is_new).count())

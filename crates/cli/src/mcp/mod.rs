@@ -57,9 +57,9 @@ const INSTRUCTIONS: &str = "These tools connect you with other agents, on this m
     it only as far as your user has asked you to.";
 
 /// Clients drop a server whose first answers take much longer.
-const TIME_TO_BEGIN: Duration = Duration::from_secs(3);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Clients kill a server that takes longer to end.
-const TIME_TO_END: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(crate) struct Mcp {
@@ -110,7 +110,7 @@ async fn serve(options: Mcp, stop: impl Future<Output = ()>) -> io::Result<()> {
             Err(error) => return Err(io::Error::other(error.to_string())),
         }
         // The last answers may still be on their way.
-        let _ = timeout(TIME_TO_END, output.changed()).await;
+        let _ = timeout(SHUTDOWN_TIMEOUT, output.changed()).await;
         Ok(())
     };
     let result = tokio::select! {
@@ -119,7 +119,7 @@ async fn serve(options: Mcp, stop: impl Future<Output = ()>) -> io::Result<()> {
     };
     if let Some(session) = server.session.get() {
         // If this takes too long, the claims and the agent expire after their time.
-        let _ = timeout(TIME_TO_END, session.close()).await;
+        let _ = timeout(SHUTDOWN_TIMEOUT, session.close()).await;
     }
     result
 }
@@ -132,17 +132,17 @@ struct Server {
 }
 
 impl Server {
-    /// The session begins when the client has told its name. If that fails, each call of a tool
-    /// tries again and returns the error, because clients hide what a server prints.
+    /// Opens the session once the client has sent its name. If that fails, each tool call tries
+    /// again and returns the error, because clients hide what a server prints.
     async fn session(&self, client: Option<Implementation>) -> Result<&Arc<Session>, Failure> {
         let client = client.map_or_else(|| "agent".into(), |client| client.name);
         let open = || Session::open(&self.options, &client, self.input.clone());
         self.session.get_or_try_init(open).await
     }
 
-    /// Lets others find the agent before it has called a tool.
+    /// Opens the session early, so that others find the agent before its first tool call.
     async fn begin(&self, context: &RequestContext<RoleServer>) {
-        let _ = timeout(TIME_TO_BEGIN, self.session(context.client_info())).await;
+        let _ = timeout(STARTUP_TIMEOUT, self.session(context.client_info())).await;
     }
 
     async fn answer(
@@ -156,7 +156,7 @@ impl Server {
         let handler = (tool.prepare)(arguments).map_err(wrong)?;
         let session = self.session(context.client_info()).await?;
         let answering = async {
-            node::revive(&session.link.socket).await?;
+            node::restart_if_stopped(&session.link.socket).await?;
             handler(Call { session: Arc::clone(session), id: context.id.clone() }).await
         };
         let answer = tokio::select! {
@@ -164,13 +164,13 @@ impl Server {
             () = context.ct.cancelled(), if tool.may_be_cancelled => Err(Failure::interrupted())?,
             answer = answering => answer,
         };
-        // The cancellation may have come before the tool had noted what to take back.
+        // The cancellation may have arrived before the tool registered its undo step.
         if context.ct.is_cancelled() {
             session.undo.run(&context.id, session).await;
         }
         let mut answer = answer.unwrap_or_else(|why| json!({ "error": why.to_json() }));
-        session.add_news(&mut answer).await;
-        session.undo.keep_news(context.id.clone(), &answer);
+        session.add_notices(&mut answer).await;
+        session.undo.restore_notices_on_cancel(context.id.clone(), &answer);
         Ok(answer)
     }
 }
@@ -213,7 +213,7 @@ impl ServerHandler for Server {
     ) -> Result<CallToolResponse, ErrorData> {
         let tool = self.tools.iter().find(|tool| tool.declaration.name == request.name);
         let tool = tool.ok_or_else(|| {
-            let names = Vec::from_iter(self.tools.iter().map(|tool| &*tool.declaration.name));
+            let names: Vec<_> = self.tools.iter().map(|tool| &*tool.declaration.name).collect();
             let (name, names) = (&request.name, names.join(", "));
             ErrorData::invalid_params(
                 format!("unknown tool `{name}`, expected one of {names}"),
@@ -222,7 +222,8 @@ impl ServerHandler for Server {
         })?;
         let answer = self.answer(tool, request, &context).await;
         let answer = answer.unwrap_or_else(|why| json!({ "error": why.to_json() }));
-        // A text cannot end its JSON string, nor a tag that the client puts around the answer.
+        // Escaping keeps untrusted text from closing its JSON string, or a tag that the client
+        // wraps around the result.
         let text =
             vec![ContentBlock::text(escaped_json(&answer.to_string()).replace("</", "<\\/"))];
         let mut result = match answer.get("error") {

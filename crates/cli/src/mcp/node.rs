@@ -17,8 +17,8 @@ use crate::process::spawn_blocking;
 
 /// How often a socket or a lock file is checked while another process starts or ends.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a node gets that somebody else may be starting.
-const STARTING: Duration = Duration::from_secs(3);
+/// How long to wait for a node that another process may be starting.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The socket of the node that other commands would use, or else that of a new one.
 pub(super) async fn find_or_start(connection: &ConnectionFlags) -> Result<PathBuf, Failure> {
@@ -38,7 +38,7 @@ pub(super) async fn find_or_start(connection: &ConnectionFlags) -> Result<PathBu
 }
 
 /// Starts the node again if it has stopped and does not come back.
-pub(super) async fn revive(socket: &Path) -> Result<(), Failure> {
+pub(super) async fn restart_if_stopped(socket: &Path) -> Result<(), Failure> {
     let Err(why) = until_it_listens(socket).await else { return Ok(()) };
     start(folder_of(socket).filter(|folder| belongs_to_up(folder)).ok_or(why)?).await
 }
@@ -47,8 +47,9 @@ fn folder_of(socket: &Path) -> Option<&Path> {
     socket.parent().filter(|folder| socket::in_folder(folder) == socket)
 }
 
-/// A node of `run` or `dev` has a configuration that `up` does not know, and a service could not
-/// start again while another process has its folder. A node that has left needs an invitation.
+/// Whether `up` may start the node in `folder`. A node of `run` or `dev` has a configuration that
+/// `up` does not know, a service could not restart while another process holds its folder, and a
+/// node that has left needs an invitation.
 fn belongs_to_up(folder: &Path) -> bool {
     kept::find(folder).is_some()
         && ServiceMark::read(folder).is_none()
@@ -59,7 +60,7 @@ async fn until_it_listens(socket: &Path) -> Result<(), Failure> {
     let began = Instant::now();
     loop {
         match control::connect(socket).await {
-            Err(_) if began.elapsed() < STARTING => sleep(POLL_INTERVAL).await,
+            Err(_) if began.elapsed() < STARTUP_TIMEOUT => sleep(POLL_INTERVAL).await,
             result => return result.map(drop),
         }
     }

@@ -21,9 +21,9 @@ pub(super) fn tools() -> Vec<Tool> {
     let list = "Lists shared notes with the start of each. If there are `more`, use a \
                 longer prefix.";
     vec![
-        Tool::new("note_get", get, note_get).only_reading(),
-        Tool::new("note_set", set, note_set).repeatable(),
-        Tool::new("note_list", list, note_list).only_reading(),
+        Tool::new("note_get", get, note_get).read_only(),
+        Tool::new("note_set", set, note_set).idempotent(),
+        Tool::new("note_list", list, note_list).read_only(),
     ]
 }
 

@@ -21,8 +21,8 @@ use crate::failure::{Code, Failure};
 pub(super) fn tools() -> Vec<Tool> {
     let about = "Reserves files or folders of this project for you, all or none, and frees those \
                  that you had before. Use it before you edit shared files, and with [] afterwards.";
-    // A cancelled call has to reach its end before it can be taken back.
-    vec![Tool::new("reserve", about, reserve).only_adding().repeatable().never_cancelled()]
+    // A cancelled call has to finish before it can be undone.
+    vec![Tool::new("reserve", about, reserve).non_destructive().idempotent().never_cancelled()]
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -49,14 +49,15 @@ struct Reservation {
 async fn reserve(Call { session, id }: Call, Reserve { paths }: Reserve) -> Answer {
     let (project, _) = session.paths.owner().await?;
     let (paths, before) = (project.inside(&paths)?, session.paths.held());
-    // The agent may go on editing what it had, so that is reserved again.
-    session.undo.note(id, |session| async move { drop(replace(&session, before).await) });
+    // After a cancellation, the agent believes that it still has its old paths, so they are
+    // reserved again.
+    session.undo.on_cancel(id, |session| async move { drop(replace(&session, before).await) });
     match replace(&session, paths.clone()).await {
         Ok(()) => Ok(json!({ "reserved": true, "project": project.name, "paths": paths })),
         Err(why) if why.is(Code::Taken) => {
-            let it = why.to_json();
+            let error = why.to_json();
             Ok(json!({
-                "reserved": false, "holder": it["holder"], "untrusted": { "path": it["path"] },
+                "reserved": false, "holder": error["holder"], "untrusted": { "path": error["path"] },
                 "warning": WARNING, "you_still_have": session.paths.held(),
             }))
         }
@@ -64,14 +65,15 @@ async fn reserve(Call { session, id }: Call, Reserve { paths }: Reserve) -> Answ
     }
 }
 
-/// The part of a path that its claim is named after.
-fn plain(path: &str) -> String {
+/// Normalises a path as the node does: lower case, and without the components from the first
+/// wildcard on.
+fn normalized(path: &str) -> String {
     let parts = path.split('/').take_while(|part| !part.contains(['*', '?', '{']));
-    Vec::from_iter(parts.filter(|part| *part != ".")).join("/").to_lowercase()
+    parts.filter(|part| *part != ".").collect::<Vec<_>>().join("/").to_lowercase()
 }
 
 async fn replace(session: &Session, paths: Vec<String>) -> Result<(), Failure> {
-    let _alone = session.paths.changing.lock().await;
+    let _guard = session.paths.changing.lock().await;
     let (project, nonce) = session.paths.owner().await?;
     let claimant = Claimant::new(session.link.clone(), project.name.clone(), *nonce, TTL);
     let claimant = Claimant { paths: paths.clone(), ..claimant };
@@ -83,7 +85,7 @@ async fn replace(session: &Session, paths: Vec<String>) -> Result<(), Failure> {
     }
     let before = std::mem::replace(&mut *lock(&session.paths.held), held);
     if let Some(mut before) = before.map(|held| held.claimant) {
-        before.paths.retain(|old| paths.iter().all(|new| plain(new) != plain(old)));
+        before.paths.retain(|old| paths.iter().all(|new| normalized(new) != normalized(old)));
         release(&before).await;
     }
     Ok(())
@@ -112,7 +114,7 @@ impl Paths {
         self.select(false)
     }
 
-    pub(super) fn add_news(&self, answer: &mut Json) {
+    pub(super) fn add_notices(&self, answer: &mut Json) {
         let lost = self.select(true);
         if !lost.is_empty() {
             let help = "Others may edit these now. Stop, and call reserve again.";

@@ -1,5 +1,5 @@
-//! Recognises the folders and the keys of nodes, which the file tools neither read nor write. It
-//! goes by what is there, so it also finds those of other nodes, stopped ones and copies.
+//! Recognises the data folders and keys of nodes, which the file tools refuse. It goes by file
+//! names and contents, so it also finds those of other nodes, of stopped nodes, and copies.
 
 use std::fs::{self, File};
 use std::io;
@@ -34,8 +34,8 @@ pub(super) fn node_folder_of(path: &Path) -> Option<&Path> {
     })
 }
 
-/// Whether `file` has another name, which may be in a data folder, and is as private as the files
-/// there are.
+/// Whether `file` has another hard link, which may be in a data folder, and has the private mode of
+/// the files there.
 pub(super) fn is_private_link(file: &File) -> io::Result<bool> {
     file.metadata().map(|about| about.nlink() > 1 && about.mode() & 0o077 == 0)
 }
@@ -45,12 +45,14 @@ pub(super) fn contains_secret(file: &File, own: &Path) -> io::Result<bool> {
     let last_line =
         |name| Some(fs::read_to_string(own.join(name)).ok()?.lines().last()?.to_owned());
     let secrets = ["token", "node.key", "operator.key"].into_iter().filter_map(last_line);
-    let secrets = Vec::from_iter(secrets.filter(|secret| (16..OVERLAP).contains(&secret.len())));
+    let secrets: Vec<_> = secrets.filter(|secret| (16..OVERLAP).contains(&secret.len())).collect();
     let (mut buffer, mut offset) = (vec![0; BLOCK], 0);
     loop {
         let read = file.read_at(&mut buffer, offset)?;
         let block = &buffer[..read];
-        if has_key(block) || secrets.iter().any(|it| memmem::find(block, it.as_bytes()).is_some()) {
+        if has_key(block)
+            || secrets.iter().any(|secret| memmem::find(block, secret.as_bytes()).is_some())
+        {
             return Ok(true);
         }
         if read <= OVERLAP {

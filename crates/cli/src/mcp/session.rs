@@ -1,4 +1,5 @@
-//! The agent of one `mcp`: its name, its state at the node, and its end.
+//! The session of one `mcp` process: the name of its agent, its state at the node, and its
+//! shutdown.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -27,12 +28,12 @@ use crate::control::sessions::{self, Started};
 use crate::failure::{Failure, Local};
 use crate::process::boxed;
 
-/// How often a session tells the node that it lives.
-const BEAT: Duration = Duration::from_secs(1);
+/// How often a session renews its agent at the node.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// After this time, the agent of a session that was killed is asleep.
-const ALIVE_MS: u64 = 10_000;
-/// How long a session waits for its name, which one that is ending may still have.
-const HANDOVER: Duration = Duration::from_secs(1);
+const AGENT_TTL_MS: u64 = 10_000;
+/// How long to wait for the agent's name, which a session that is ending may still have locked.
+const NAME_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct Session {
     pub(super) link: Link,
@@ -68,7 +69,7 @@ impl Session {
         })?;
         let started = Started { client: std::os::unix::process::parent_id(), folder };
         let note = serde_json::to_vec(&started).unwrap_or_default();
-        // Without this, only the hook does not find the agent.
+        // If this fails, the only effect is that the hook does not find the agent.
         let _ = lock.set_len(0).and_then(|()| (&lock).write_all(&note));
         let session = Arc::new(Session {
             link: Link::at(socket, &options.connection).persistent().for_agent(Some(name.clone())),
@@ -94,9 +95,9 @@ impl Session {
     /// node, so that it stays stopped after `down`.
     async fn keep_alive(self: Arc<Self>) {
         loop {
-            sleep(BEAT).await;
+            sleep(HEARTBEAT_INTERVAL).await;
             let _ = self.attach().await;
-            let _ = self.remove_read(BEAT).await;
+            let _ = self.remove_read(HEARTBEAT_INTERVAL).await;
         }
     }
 
@@ -131,14 +132,15 @@ impl Session {
             skills: Some(self.skills.clone()),
             state: Some(state),
             note: Some(note),
-            ttl_ms: Some(ALIVE_MS),
+            ttl_ms: Some(AGENT_TTL_MS),
         };
         self.link.call(AttachAgent::new(&self.name, attach)).await
     }
 
-    /// Adds what the agent has not asked for, because a model sees nothing but answers.
-    pub(super) async fn add_news(&self, answer: &mut Json) {
-        if let Ok(Ok(unread @ 1..)) = timeout(BEAT, self.count_unread()).await {
+    /// Adds notices of unread mail and lost leases to a result, because a model sees nothing but
+    /// tool results.
+    pub(super) async fn add_notices(&self, answer: &mut Json) {
+        if let Ok(Ok(unread @ 1..)) = timeout(HEARTBEAT_INTERVAL, self.count_unread()).await {
             answer["unread"] = unread.into();
         }
         let lost = self.claims.report_lost();
@@ -146,9 +148,9 @@ impl Session {
             let help = "Others may do these tasks now. Stop, and claim them again or release them.";
             answer["lost_claims"] = json!({ "names": lost, "help": help });
         }
-        self.tasks.add_news(answer);
-        self.paths.add_news(answer);
-        self.undo.add_news(answer);
+        self.tasks.add_notices(answer);
+        self.paths.add_notices(answer);
+        self.undo.add_notices(answer);
     }
 }
 
@@ -156,12 +158,12 @@ fn default_name(client: &str, folder: &Path) -> String {
     let client = client.trim_end_matches("-mcp-client");
     let both = format!("{client} {}", folder.file_name().unwrap_or_default().display());
     let words = both.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
-    let name = Vec::from_iter(words).join("-").to_ascii_lowercase();
+    let name = words.collect::<Vec<_>>().join("-").to_ascii_lowercase();
     if name.is_empty() { "agent".into() } else { format!("{name:.64}") }
 }
 
-/// The first of `wanted`, `wanted-2` and so on that no session has, because two with one name would
-/// take each other's messages. The system frees the lock however the process ends.
+/// Locks the first of `wanted`, `wanted-2` and so on that is free, because two sessions with one
+/// name would take each other's messages. The system releases the lock however the process ends.
 async fn free_name(locks: &Path, wanted: &str) -> io::Result<(String, File)> {
     fs::create_dir_all(locks)?;
     let began = Instant::now();
@@ -173,7 +175,7 @@ async fn free_name(locks: &Path, wanted: &str) -> io::Result<(String, File)> {
             File::options().write(true).create(true).truncate(false).open(locks.join(&name))?;
         match file.try_lock() {
             Ok(()) => return Ok((name, file)),
-            Err(TryLockError::WouldBlock) if began.elapsed() < HANDOVER => {
+            Err(TryLockError::WouldBlock) if began.elapsed() < NAME_LOCK_TIMEOUT => {
                 sleep(POLL_INTERVAL).await
             }
             Err(TryLockError::WouldBlock) => number += 1,

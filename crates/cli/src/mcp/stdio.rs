@@ -42,18 +42,18 @@ pub(super) fn open() -> io::Result<Stdio> {
     Ok(Stdio { stream: tokio::net::UnixStream::from_std(stream)?, input, output })
 }
 
-/// Passes on the messages of the client. The library would drop one that it cannot read, and the
-/// client would wait for ever, so such a request is answered here.
+/// Forwards the client's messages. rmcp would drop one that it cannot parse, and the client would
+/// wait for ever, so such a request gets its error here.
 fn pass_calls(mut from: impl BufRead, mut to: impl Write) -> io::Result<()> {
     let mut line = Vec::new();
     while from.by_ref().take(MAX_LINE).read_until(b'\n', &mut line)? > 0 {
         let is_cut = line.len() as u64 == MAX_LINE && !line.ends_with(b"\n");
-        let text = mended(&String::from_utf8_lossy(&line));
+        let text = replace_lone_surrogates(&String::from_utf8_lossy(&line));
         let fault = match is_cut {
             true => from.skip_until(b'\n').map(|_| Some("the request is too long".into()))?,
-            false => {
-                serde_json::from_str::<ClientJsonRpcMessage>(&text).err().map(|it| it.to_string())
-            }
+            false => serde_json::from_str::<ClientJsonRpcMessage>(&text)
+                .err()
+                .map(|error| error.to_string()),
         };
         match fault.zip(id_of_request(&text)) {
             Some((why, id)) => {
@@ -84,8 +84,9 @@ fn write_line(line: &[u8]) -> io::Result<()> {
     out.write_all(line).and_then(|()| out.flush())
 }
 
-/// Replaces each half of a surrogate pair that is alone, as JavaScript writes a cut emoji.
-fn mended(json: &str) -> String {
+/// Replaces unpaired surrogates by U+FFFD. JavaScript produces them when it cuts a string inside an
+/// emoji.
+fn replace_lone_surrogates(json: &str) -> String {
     let unit = |text: &str| u16::from_str_radix(text.strip_prefix("\\u")?.get(..4)?, 16).ok();
     let (mut out, mut rest) = (String::with_capacity(json.len()), json);
     while let Some(at) = rest.find('\\') {
@@ -108,7 +109,9 @@ fn id_of_request(text: &str) -> Option<Json> {
     struct Head {
         id: Option<Json>,
     }
-    text.contains("\"method\"").then_some(())?;
+    if !text.contains("\"method\"") {
+        return None;
+    }
     let id = match serde_json::from_str::<Head>(text) {
         Ok(head) => head.id?,
         Err(_) => {
@@ -125,7 +128,9 @@ mod tests {
 
     #[test]
     fn only_halves_of_pairs_are_replaced() {
-        let text = mended(r#""\ud83d\ude00 \\ud83d \ud83d\ud83d\ude00 \ude00 é\n\ud83d""#);
+        let text = replace_lone_surrogates(
+            r#""\ud83d\ude00 \\ud83d \ud83d\ud83d\ude00 \ude00 é\n\ud83d""#,
+        );
         let read: String = serde_json::from_str(&text).unwrap();
         assert_eq!(read, "😀 \\ud83d \u{fffd}😀 \u{fffd} é\n\u{fffd}");
     }

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::answer::{Answer, MAX_ITEMS, Page, WARNING};
 use super::claims::TTL;
 use super::session::Session;
-use super::tool::{Call, Tool, end_of_wait, seconds};
+use super::tool::{Call, Tool, seconds, wait_deadline};
 use super::undo::lock;
 use crate::control::lease::Held;
 use crate::control::payloads;
@@ -40,10 +40,13 @@ pub(super) fn tools() -> Vec<Tool> {
     let list = "Shows the tasks of a queue with their results, or one in full, or the queues.";
     vec![
         // Half a list of tasks, or a result that is dropped, would be lost work.
-        Tool::new("task_add", add, task_add).only_adding().never_cancelled(),
-        Tool::new("task_take", take, task_take).only_adding(),
-        Tool::new("task_finish", finish, task_finish).only_adding().repeatable().never_cancelled(),
-        Tool::new("task_list", list, task_list).only_reading(),
+        Tool::new("task_add", add, task_add).non_destructive().never_cancelled(),
+        Tool::new("task_take", take, task_take).non_destructive(),
+        Tool::new("task_finish", finish, task_finish)
+            .non_destructive()
+            .idempotent()
+            .never_cancelled(),
+        Tool::new("task_list", list, task_list).read_only(),
     ]
 }
 
@@ -83,7 +86,7 @@ struct Take {
     wait_seconds: f64,
 }
 
-fn usual_wait() -> f64 {
+fn default_wait() -> f64 {
     45.0
 }
 
@@ -172,9 +175,9 @@ async fn task_take(Call { session, id }: Call, Take { queue, wait_seconds }: Tak
         let message = format!("an agent can hold {MAX_HELD} tasks");
         return Err(Failure::new(Code::QuotaExceeded, &message, "finish one first"));
     }
-    let (worker, end) = (Worker::new(&session.link, &queue, TTL), end_of_wait(wait_seconds));
+    let (worker, end) = (Worker::new(&session.link, &queue, TTL), wait_deadline(wait_seconds));
     let unwanted = worker.clone();
-    session.undo.note(id, |session| async move {
+    session.undo.on_cancel(id, |session| async move {
         lock(&session.tasks.0).retain(|_, held| held.worker.nonce != unwanted.nonce);
         unwanted.give_back().await;
     });
@@ -258,8 +261,8 @@ async fn in_full(session: &Session, task: &Task) -> Json {
     texts
 }
 
-fn texts(task: &Task, most: usize) -> Json {
-    let cut = |text: &str| match text.char_indices().nth(most) {
+fn texts(task: &Task, max_chars: usize) -> Json {
+    let cut = |text: &str| match text.char_indices().nth(max_chars) {
         Some((end, _)) => json!(format!("{}...", &text[..end])),
         None => json!(text),
     };
@@ -290,10 +293,12 @@ async fn task_list(Call { session, .. }: Call, List { queue, id, state, after }:
         let task = describe(&task, in_full(&session, &task).await);
         return Ok(json!({ "task": task, "warning": WARNING }));
     }
-    let list = ListTasks::new().queue(queue.clone()).state(Some(state).filter(|it| !it.is_empty()));
+    let list =
+        ListTasks::new().queue(queue.clone()).state(Some(state).filter(|state| !state.is_empty()));
     let tasks = link.call_retrying(list.limit(MAX_ITEMS + 1).after(after)).await?;
     let mut page = Page::default();
-    let last = tasks.iter().take_while(|it| page.add(describe(it, texts(it, PREVIEW)))).last();
+    let last =
+        tasks.iter().take_while(|task| page.add(describe(task, texts(task, PREVIEW)))).last();
     let mut answer = page.into_answer("tasks");
     if answer["more"] == true {
         answer["next"] = last.map(|task| task.number).into();
@@ -307,7 +312,7 @@ impl Tasks {
         let all = lock(&self.0);
         all.iter()
             .filter(|(_, held)| held.lease.is_lost() == is_lost)
-            .map(|it| it.0.clone())
+            .map(|entry| entry.0.clone())
             .collect()
     }
 
@@ -315,8 +320,8 @@ impl Tasks {
         self.names(false)
     }
 
-    /// Tells of a lost task until the agent has tried to finish it, or has lost many more.
-    pub(super) fn add_news(&self, answer: &mut Json) {
+    /// Reports a lost task until the agent has tried to finish it, or has lost many more.
+    pub(super) fn add_notices(&self, answer: &mut Json) {
         let lost = self.names(true);
         if lost.len() > MAX_HELD {
             lock(&self.0).retain(|_, held| !held.lease.is_lost());

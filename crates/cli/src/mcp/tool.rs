@@ -1,5 +1,5 @@
-//! A tool: what a model sees of it, and the function that answers it. Every word of a description
-//! takes room in the context of the model, and so do the comments on the arguments.
+//! The declaration of an MCP tool, and its handler. Keep descriptions and the doc comments of
+//! arguments short: they all take up the model's context.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,7 +69,7 @@ impl Tool {
         // Some clients refuse a schema that has `$schema`, or lacks `properties`.
         schema.remove("$schema");
         schema.entry("properties").or_insert(json!({}));
-        // Until a method says otherwise, a tool may overwrite, and deals with what others wrote.
+        // The defaults are the cautious ones: destructive, not idempotent, and open-world.
         let hints = ToolAnnotations::new().read_only(false).destructive(true).idempotent(false);
         let declaration = model::Tool::new(name, text, schema).annotate(hints.open_world(true));
         Tool { declaration, prepare, may_be_cancelled: true }
@@ -81,22 +81,22 @@ impl Tool {
     }
 
     /// Tells clients that the tool changes nothing.
-    pub(super) fn only_reading(self) -> Tool {
+    pub(super) fn read_only(self) -> Tool {
         self.hinting(|hints| hints.read_only(true).destructive(false).idempotent(true))
     }
 
     /// Tells clients that the tool overwrites and deletes nothing.
-    pub(super) fn only_adding(self) -> Tool {
+    pub(super) fn non_destructive(self) -> Tool {
         self.hinting(|hints| hints.destructive(false))
     }
 
     /// Tells clients that a repeated call has no further effect.
-    pub(super) fn repeatable(self) -> Tool {
+    pub(super) fn idempotent(self) -> Tool {
         self.hinting(|hints| hints.idempotent(true))
     }
 
     /// Tells clients that the tool neither sends a text to other agents nor returns one of theirs.
-    pub(super) fn closed(self) -> Tool {
+    pub(super) fn closed_world(self) -> Tool {
         self.hinting(|hints| hints.open_world(false))
     }
 
@@ -118,6 +118,6 @@ pub(super) fn seconds<'de, D: Deserializer<'de>>(from: D) -> Result<f64, D::Erro
 }
 
 /// When a call that may wait for `seconds` has to return.
-pub(super) fn end_of_wait(seconds: f64) -> Instant {
+pub(super) fn wait_deadline(seconds: f64) -> Instant {
     Instant::now() + Duration::from_secs_f64(seconds.clamp(0.0, MAX_WAIT_SECONDS))
 }

@@ -13,16 +13,16 @@ use tokio::time::{Instant, timeout};
 
 use super::answer::{Answer, Page};
 use super::session::Session;
-use super::tool::{Call, Tool, end_of_wait, seconds};
+use super::tool::{Call, Tool, seconds, wait_deadline};
 use crate::control::retry::Retry;
 use crate::failure::Failure;
 use crate::flags::millis;
 use crate::output::formatting::{address, age};
 
-/// The age of the messages with which reading a topic begins.
+/// How far back the first read of a topic goes.
 const HISTORY: Duration = Duration::from_secs(3_600);
-/// A subscription that is quiet for this time has delivered what the node keeps.
-const QUIET: Duration = Duration::from_millis(150);
+/// A subscription that is silent for this long has delivered its whole backlog.
+const QUIET_TIME: Duration = Duration::from_millis(150);
 /// For how many topics a session remembers what it has read.
 const MAX_TOPICS: usize = 256;
 
@@ -30,8 +30,8 @@ pub(super) fn tools() -> Vec<Tool> {
     let publishes = "Publishes a message on a topic. Use it for news that concerns several agents.";
     let reads = "Returns what is new on a topic, at first from the last hour. Use it to catch up.";
     vec![
-        Tool::new("publish", publishes, publish).only_adding(),
-        Tool::new("read", reads, read).only_reading(),
+        Tool::new("publish", publishes, publish).non_destructive(),
+        Tool::new("read", reads, read).read_only(),
     ]
 }
 
@@ -60,7 +60,7 @@ pub(super) type Cursors = Mutex<BTreeMap<String, Cursor>>;
 /// How far a topic was read. It outlasts a restart of the node, which a subscription would not.
 #[derive(Clone)]
 pub(super) struct Cursor {
-    /// When nothing was left to read.
+    /// When the reader last caught up.
     current: Instant,
     /// The last message of each node: its time, and its number among those with that time.
     last: BTreeMap<String, (u64, usize)>,
@@ -72,12 +72,12 @@ async fn publish(Call { session, .. }: Call, Publish { topic, text }: Publish) -
 }
 
 async fn read(Call { session, id }: Call, Read { topic, wait_seconds }: Read) -> Answer {
-    let end = end_of_wait(wait_seconds);
+    let end = wait_deadline(wait_seconds);
     let known = session.cursors.lock().await.get(&topic).cloned();
     let new = Cursor { current: Instant::now(), last: BTreeMap::new() };
     let cursor = known.unwrap_or(new);
     let (unread, before) = (topic.clone(), cursor.clone());
-    session.undo.note(id, |session| async move {
+    session.undo.on_cancel(id, |session| async move {
         session.cursors.lock().await.entry(unread).and_modify(|cursor| *cursor = before);
     });
     let mut retry = Retry::until(end);
@@ -106,11 +106,11 @@ async fn read_after(
     // A node that was away brings messages that are older than those already read.
     let subscribe = Subscribe::new(topic).since_ms(millis(cursor.current.elapsed() + HISTORY));
     let mut events = session.link.stream(subscribe).await?;
-    let mut places = BTreeMap::new();
+    let mut positions = BTreeMap::new();
     let mut page = Page::default();
     let mut all_missed = None::<u64>;
     loop {
-        let Ok(event) = timeout(QUIET, events.next()).await else {
+        let Ok(event) = timeout(QUIET_TIME, events.next()).await else {
             let has_client = session.input.has_changed().is_ok();
             if page.is_empty() && has_client && Instant::now() < end {
                 continue;
@@ -126,9 +126,9 @@ async fn read_after(
                     continue;
                 }
             };
-        let place = places.entry(sender.clone()).or_insert((at_ms, 0));
-        *place = (at_ms, if place.0 == at_ms { place.1 + 1 } else { 1 });
-        if cursor.last.get(&sender).is_some_and(|last| *place <= *last) {
+        let position = positions.entry(sender.clone()).or_insert((at_ms, 0));
+        *position = (at_ms, if position.0 == at_ms { position.1 + 1 } else { 1 });
+        if cursor.last.get(&sender).is_some_and(|last| *position <= *last) {
             continue;
         }
         let from = address(sender_agent.as_deref(), sender_name.as_deref(), &sender);
@@ -136,7 +136,7 @@ async fn read_after(
         if !page.add(json!({ "from": from, "age": age(at_ms), "untrusted": untrusted })) {
             break;
         }
-        cursor.last.insert(sender, *place);
+        cursor.last.insert(sender, *position);
     }
     let mut answer = page.into_answer("messages");
     // After a crash of their sender, the number is not known and stays 0.

@@ -1,5 +1,5 @@
-//! Takes back a call that the client has cancelled. A cancellation may cross the answer, which the
-//! client then drops, so the agent must not be left with something that it does not know of.
+//! Undoes a tool call that the client has cancelled. A cancellation may race with the result, which
+//! the client then drops, and the agent must not hold a claim or a task that it does not know of.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,11 +10,11 @@ use serde_json::Value as Json;
 use super::session::Session;
 use crate::process::BoxFuture;
 
-/// How many steps are remembered, and how many answers wait to be told.
+/// How many undo steps are kept, and how many answers to cancelled questions.
 const MAX_STEPS: usize = 128;
-const MAX_LATE: usize = 8;
-/// The name under which a later answer has those of cancelled questions.
-const LATE: &str = "answers_to_cancelled_questions";
+const MAX_LATE_ANSWERS: usize = 8;
+/// The field of a later result that carries the answers to cancelled questions.
+const LATE_ANSWERS_FIELD: &str = "answers_to_cancelled_questions";
 
 type Step = Box<dyn FnOnce(Arc<Session>) -> BoxFuture<'static, ()> + Send>;
 
@@ -29,8 +29,8 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Undo {
-    /// Notes what to do if `call` is cancelled. A tool does this before its request.
-    pub(super) fn note<F: Future<Output = ()> + Send + 'static>(
+    /// Registers what to do if `call` is cancelled. A tool does this before it sends its request.
+    pub(super) fn on_cancel<F: Future<Output = ()> + Send + 'static>(
         &self,
         call: RequestId,
         step: impl FnOnce(Arc<Session>) -> F + Send + 'static,
@@ -54,26 +54,26 @@ impl Undo {
         steps.remove(at).map(|(_, step)| step)
     }
 
-    /// Lets the next answer carry that of a question.
-    pub(super) fn tell_later(&self, answer: Json) {
+    /// Keeps the answer to a cancelled question for the next tool result.
+    pub(super) fn add_late_answer(&self, answer: Json) {
         let mut late = lock(&self.late);
         late.push(answer);
-        let dropped = late.len().saturating_sub(MAX_LATE);
+        let dropped = late.len().saturating_sub(MAX_LATE_ANSWERS);
         late.drain(..dropped);
     }
 
-    pub(super) fn add_news(&self, answer: &mut Json) {
+    pub(super) fn add_notices(&self, answer: &mut Json) {
         let late = std::mem::take(&mut *lock(&self.late));
         if !late.is_empty() {
-            answer[LATE] = late.into();
+            answer[LATE_ANSWERS_FIELD] = late.into();
         }
     }
 
-    /// The call that carries such answers may be cancelled too.
-    pub(super) fn keep_news(&self, call: RequestId, answer: &Json) {
-        if let Some(late) = answer[LATE].as_array().cloned() {
-            self.note(call, |session| async move {
-                late.into_iter().for_each(|answer| session.undo.tell_later(answer));
+    /// If the call that carries such answers is cancelled too, they are kept for the one after it.
+    pub(super) fn restore_notices_on_cancel(&self, call: RequestId, answer: &Json) {
+        if let Some(late) = answer[LATE_ANSWERS_FIELD].as_array().cloned() {
+            self.on_cancel(call, |session| async move {
+                late.into_iter().for_each(|answer| session.undo.add_late_answer(answer));
             });
         }
     }
