@@ -20,7 +20,7 @@ use crate::flags::{InScope, duration, millis};
 use crate::output::formatting::counted;
 use crate::output::{eprint, stdout};
 
-/// The most bytes that are read for a list. No queue has room for more.
+/// The maximum size of a list in bytes. No queue could hold more.
 pub(super) const MAX_LIST: usize = 128 << 20;
 
 #[derive(Debug, Args)]
@@ -83,9 +83,10 @@ impl Source {
         self.from.as_deref().filter(|path| *path != Path::new("-"))
     }
 
-    fn read(&self, most: usize) -> Result<Vec<u8>, Failure> {
+    fn read(&self, max_bytes: usize) -> Result<Vec<u8>, Failure> {
         let mut input = Vec::new();
-        let mut read = |from: &mut dyn Read| from.take(most as u64 + 1).read_to_end(&mut input);
+        let mut read =
+            |from: &mut dyn Read| from.take(max_bytes as u64 + 1).read_to_end(&mut input);
         if let Some(path) = self.file() {
             File::open(path).and_then(|mut file| read(&mut file)).map_err(|error| {
                 let message = format!("cannot read {}: {error}", path.display());
@@ -98,8 +99,9 @@ impl Source {
             let help = "give the text as an argument, or a list with --from";
             read(&mut io::stdin().lock()).map_err(|why| Failure::new(Local::Input, &why, help))?;
         }
-        if input.len() > most {
-            let message = format!("the input has more than {most} bytes, so nothing was added");
+        if input.len() > max_bytes {
+            let message =
+                format!("the input has more than {max_bytes} bytes, so nothing was added");
             return Err(Failure::new(Code::TooLarge, &message, "divide the work into parts"));
         }
         Ok(input)
@@ -107,7 +109,7 @@ impl Source {
 
     pub(super) fn list(&self, json: bool) -> Result<Vec<Vec<u8>>, Failure> {
         let bodies = lines::split(&self.read(MAX_LIST)?, self.null)?;
-        // Nobody sees them, but they may belong to the name of a file.
+        // Trailing spaces are invisible, but may be part of a file name, so they are kept.
         let padded = bodies.iter().filter(|body| body.ends_with(b" ") && !self.null).count();
         if padded > 0 {
             let lines = counted(padded, "line");
@@ -169,7 +171,8 @@ impl Settings {
 }
 
 impl Add {
-    /// clap takes `-0` for the text, because that may be a negative number.
+    /// clap parses `-0` as the text, since that may be a negative number. This turns it back into
+    /// the flag.
     fn recognise_null(&mut self) {
         let mut options = std::env::args_os().take_while(|argument| argument != "--");
         if self.text == "-0" && options.any(|argument| argument == "-0") {
@@ -223,7 +226,7 @@ pub(super) async fn run(mut add: Add, json: bool) -> Result<(), Failure> {
 async fn one(add: Add, link: &Link, body: Vec<Vec<u8>>, json: bool) -> Result<(), Failure> {
     let mut tasks = add.settings.tasks(link, &add.queue, body).await?;
     tasks.iter_mut().for_each(|task| task.id.clone_from(&add.id));
-    let tell = |added: &Added| {
+    let report = |added: &Added| {
         if added.differs {
             let warning = format!(
                 "not added: the queue has the id {} with another body, which stays; use another \
@@ -237,7 +240,7 @@ async fn one(add: Add, link: &Link, body: Vec<Vec<u8>>, json: bool) -> Result<()
         }
         stdout::print_line(&if json { json!(added).to_string() } else { added.id.clone() })
     };
-    worker::add(link, &add.queue, tasks, |part| part.iter().try_for_each(tell)).await
+    worker::add(link, &add.queue, tasks, |part| part.iter().try_for_each(report)).await
 }
 
 async fn list(add: &Add, link: &Link, bodies: Vec<Vec<u8>>, json: bool) -> Result<(), Failure> {
@@ -245,13 +248,13 @@ async fn list(add: &Add, link: &Link, bodies: Vec<Vec<u8>>, json: bool) -> Resul
     let (count, mut all) = (tasks.len(), Vec::new());
     let bar = if count > 1 { ProgressBar::new(count as u64) } else { ProgressBar::hidden() };
     let bar = bar.with_finish(ProgressFinish::AndClear);
-    let told = |part: Vec<Added>| {
+    let on_added = |part: Vec<Added>| {
         bar.inc(part.len() as u64);
-        let ids = String::from_iter(part.iter().flat_map(|added| [&added.id, "\n"]));
+        let ids: String = part.iter().flat_map(|added| [&added.id, "\n"]).collect();
         all.extend(part);
         if json { Ok(()) } else { bar.suspend(|| stdout::print(&ids)) }
     };
-    let added = worker::add(link, &add.queue, tasks, told).await;
+    let added = worker::add(link, &add.queue, tasks, on_added).await;
     bar.finish_and_clear();
     added.map_err(|mut why| {
         if !all.is_empty() {

@@ -19,7 +19,7 @@ pub(super) fn id(batch: &str, index: usize) -> String {
     format!("{batch}-{}", index + 1)
 }
 
-/// The batch and the index that [`id`] has made this id of.
+/// The inverse of [`id`].
 fn parse(id: &str) -> Option<(&str, usize)> {
     let (batch, number) = id.rsplit_once('-')?;
     let index = number.parse::<usize>().ok()?.checked_sub(1)?;
@@ -43,7 +43,7 @@ pub(super) async fn tasks(link: &Link, queue: &str, batch: &str) -> Result<Vec<T
     Ok(tasks)
 }
 
-/// Shortens too many dependencies: the name of a batch replaces the ids of all its tasks.
+/// If there are too many dependencies, replaces the ids of a complete batch by the batch's name.
 pub(super) async fn dependencies(
     link: &Link,
     queue: &str,
@@ -60,8 +60,8 @@ pub(super) async fn dependencies(
     ids.sort_unstable();
     ids.dedup();
     let firsts = ids.iter().filter_map(|id| parse(id)).filter(|(_, index)| *index == 0);
-    for batch in Vec::from_iter(firsts.map(|(batch, _)| batch.to_owned())) {
-        let indexes = Vec::from_iter(ids.iter().filter_map(|id| index(&batch, id)));
+    for batch in firsts.map(|(batch, _)| batch.to_owned()).collect::<Vec<_>>() {
+        let indexes: Vec<_> = ids.iter().filter_map(|id| index(&batch, id)).collect();
         let count = indexes.len();
         if ids.len() > MAX_DEPENDENCIES
             && indexes.iter().all(|index| *index < count)

@@ -58,7 +58,7 @@ fn is_line_end(byte: &u8) -> bool {
 
 /// In UTF-16, a line break has a NUL on each side, which no list of `find -print0` has.
 fn refuse_unmarked_utf16(text: &[u8]) -> Result<(), Failure> {
-    if !text.windows(3).any(|it| matches!(it, [0, b'\n' | b'\r', 0])) {
+    if !text.windows(3).any(|bytes| matches!(bytes, [0, b'\n' | b'\r', 0])) {
         return Ok(());
     }
     let help = "save it as UTF-8, or convert it with `iconv -f UTF-16LE -t UTF-8` (or UTF-16BE)";

@@ -43,7 +43,7 @@ pub(crate) struct Logs {
     at: InScope,
 }
 
-/// One output of an attempt.
+/// The read position in the standard output or standard error of an attempt.
 #[derive(Default)]
 struct Stream {
     offset: u64,
@@ -53,7 +53,7 @@ struct Stream {
 
 impl Stream {
     /// Moves past a chunk, and returns what to write.
-    fn pass(&mut self, chunk: &Chunk, on_terminal: bool, ended: bool) -> Vec<u8> {
+    fn advance(&mut self, chunk: &Chunk, on_terminal: bool, ended: bool) -> Vec<u8> {
         let data = bytes(&chunk.data);
         self.offset = self.offset.max(chunk.offset.saturating_add(data.len() as u64));
         if !on_terminal {
@@ -95,8 +95,8 @@ impl Reader {
                 warn(&format!("({lost} of standard {name} are no longer kept)"), false);
             }
         }
-        let output = out.pass(&log.stdout, stdout::is_terminal(), log.ended);
-        let errors = err.pass(&log.stderr, io::stderr().is_terminal(), log.ended);
+        let output = out.advance(&log.stdout, stdout::is_terminal(), log.ended);
+        let errors = err.advance(&log.stderr, io::stderr().is_terminal(), log.ended);
         if self.json {
             return stdout::print_line(&escaped_json(&json!(log).to_string()));
         }
@@ -108,7 +108,7 @@ impl Reader {
 
     /// Prints an attempt until it has ended.
     async fn follow_attempt(&self, fence: u64) -> Result<(), Failure> {
-        let (mut streams, mut is_told) = (<[Stream; 2]>::default(), false);
+        let (mut streams, mut has_warned) = (<[Stream; 2]>::default(), false);
         loop {
             match self
                 .link
@@ -117,7 +117,9 @@ impl Reader {
             {
                 Ok(log) => {
                     if log.ended
-                        || [&log.stdout, &log.stderr].iter().any(|it| !bytes(&it.data).is_empty())
+                        || [&log.stdout, &log.stderr]
+                            .iter()
+                            .any(|chunk| !bytes(&chunk.data).is_empty())
                     {
                         self.print(&log, &mut streams)?;
                     }
@@ -128,7 +130,7 @@ impl Reader {
                 // The node of the worker is away, or has no output of an attempt that is over.
                 Err(why) if why.is_any(&[Code::Unavailable, Code::NotFound]) => {
                     let task = self.task().await?;
-                    if !std::mem::replace(&mut is_told, true) {
+                    if !std::mem::replace(&mut has_warned, true) {
                         warn(&format!("({why})"), self.json);
                     }
                     if task.fence != fence || task.state != "held" {
@@ -148,11 +150,12 @@ impl Reader {
             warn("(waiting for the first attempt)", false);
         }
         loop {
-            let fences = task.history.iter().map(|it| it.fence).chain([task.fence]);
+            let fences = task.history.iter().map(|attempt| attempt.fence).chain([task.fence]);
             if let Some(fence) = fences.filter(|fence| *fence > printed).min() {
-                let attempt = task.history.iter().find(|it| it.fence == fence);
+                let attempt = task.history.iter().find(|attempt| attempt.fence == fence);
                 if !std::mem::take(&mut is_first) && !self.json {
-                    let named = attempt.map(|it| format!("attempt {} at {}", it.number, it.worker));
+                    let named = attempt
+                        .map(|attempt| format!("attempt {} at {}", attempt.number, attempt.worker));
                     warn(&format!("({})", named.as_deref().unwrap_or("next attempt")), false);
                 }
                 self.follow_attempt(fence).await?;
@@ -172,13 +175,14 @@ impl Reader {
 
 pub(super) async fn run(logs: Logs, json: bool) -> Result<(), Failure> {
     let Logs { queue, id, follow, attempt, fence, at } = logs;
-    // The node waits for that of the worker, and then says why there is no output.
+    // The node may wait that long for the worker's node, before it reports why there is no output.
     let link = Link::in_scope(&at)?.persistent().with_extra_timeout(Duration::from_secs(10));
     let limit = Link::in_scope(&at)?;
     let reader = Reader { link, path: format!("{queue}/{id}"), json };
     let task = reader.link.call_retrying(GetTask::new(reader.path.as_str())).await?;
-    let is_chosen = |it: &&PastAttempt| Some(it.number) == attempt || Some(it.fence) == fence;
-    let chosen = task.history.iter().rfind(is_chosen).map(|it| it.fence);
+    let is_chosen =
+        |attempt: &&PastAttempt| Some(attempt.number) == attempt || Some(attempt.fence) == fence;
+    let chosen = task.history.iter().rfind(is_chosen).map(|attempt| attempt.fence);
     if chosen.is_none() && (attempt.is_some() || fence.is_some()) {
         let help = format!("`knhk-mesh task show {queue} {id}` lists its attempts");
         return Err(Failure::new(Code::NotFound, &format!("{id} has no such attempt"), &help));
@@ -217,7 +221,7 @@ mod tests {
             ("é\u{1b}[2J🦀\n".as_bytes(), Stream::default(), vec![]);
         for (offset, byte) in text.chunks(1).enumerate() {
             let chunk = json!({ "offset": offset, "data": Data::from(byte) });
-            shown.extend(stream.pass(&serde_json::from_value(chunk).unwrap(), true, false));
+            shown.extend(stream.advance(&serde_json::from_value(chunk).unwrap(), true, false));
         }
         assert_eq!(shown, "é\\u{1b}[2J🦀\n".as_bytes());
         assert_eq!(stream.offset, text.len() as u64);

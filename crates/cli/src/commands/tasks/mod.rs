@@ -27,7 +27,7 @@ use crate::output::{eprint, stdout};
 use crate::process::{block_on_current_thread, spawn};
 
 /// How many tasks are retried or cancelled at a time.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT: usize = 64;
 const SCOPE: &str = "The queues of the whole mesh, or those of the region";
 
 #[derive(Debug, Subcommand)]
@@ -169,21 +169,22 @@ fn warn(text: &str, json: bool) {
     eprint(&format!("{line}\n"));
 }
 
-/// Fails for an unknown id before anything changes, and leaves out what needs no retry.
-async fn possible(
+/// Checks that all `ids` exist before anything changes. For a retry, leaves out tasks that wait or
+/// are held.
+async fn applicable_ids(
     link: &Link,
     queue: &str,
     ids: Vec<String>,
     is_retry: bool,
 ) -> Result<Vec<String>, Failure> {
-    let mut possible = Vec::new();
+    let mut applicable_ids = Vec::new();
     for id in ids {
         let task = link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?;
         if !(is_retry && ["waiting", "held"].contains(&task.state.as_str())) {
-            possible.push(id);
+            applicable_ids.push(id);
         }
     }
-    Ok(possible)
+    Ok(applicable_ids)
 }
 
 async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> {
@@ -206,10 +207,10 @@ async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> 
         tasks.sort_by_key(|task| if is_retry { task.number } else { u64::MAX - task.number });
         ids = tasks.into_iter().map(|task| task.id).collect();
     } else {
-        ids = possible(&link, &queue, ids, is_retry).await?;
+        ids = applicable_ids(&link, &queue, ids, is_retry).await?;
     }
     let mut changed = 0;
-    for part in ids.chunks(if all { AT_ONCE } else { 1 }) {
+    for part in ids.chunks(if all { MAX_CONCURRENT } else { 1 }) {
         let send = |id: &String| {
             let request = ActOnTask::new(format!("{queue}/{id}"), TaskAct::new(verb, 0));
             let link = link.clone();

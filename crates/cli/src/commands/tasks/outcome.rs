@@ -16,11 +16,11 @@ use crate::output::terminal::{escaped, escaped_json, escaped_lines};
 use crate::process::spawn;
 
 /// How many long results are fetched at a time.
-pub(super) const FETCHED_AT_ONCE: usize = 8;
+pub(super) const MAX_CONCURRENT_FETCHES: usize = 8;
 /// The most characters of a body in a remark.
-const BODY_SHOWN: usize = 200;
+const MAX_BODY_CHARS: usize = 200;
 /// The most lines from the end of an error in a remark.
-const LINES_SHOWN: usize = 12;
+const MAX_ERROR_LINES: usize = 12;
 
 /// What became of a task.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,7 +31,7 @@ pub(super) enum End {
     Unfinished,
     /// It is done, but its long result cannot be fetched.
     Unreadable,
-    /// It was cleared, or dropped for its age or for room.
+    /// The queue no longer has it: it was cleared, expired, or evicted.
     Forgotten,
 }
 
@@ -74,15 +74,16 @@ fn json_line(object: &serde_json::Value) -> Vec<u8> {
 }
 
 fn remark(id: &str, body: Option<String>, what: &str) -> String {
-    let body = body.map(|body| format!(" ({})", shortened(&body, BODY_SHOWN))).unwrap_or_default();
+    let body =
+        body.map(|body| format!(" ({})", shortened(&body, MAX_BODY_CHARS))).unwrap_or_default();
     // Further lines are indented, so that the output of a task cannot pass for a remark.
     format!("{}{body} {}\n", escaped(id), escaped_lines(what.trim_end()).replace('\n', "\n    "))
 }
 
-/// The cause with which an error begins, and its last lines.
+/// The first line of an error, which has the cause, and its last lines.
 fn abridged(error: &str) -> String {
-    let lines = Vec::from_iter(error.trim_end().lines());
-    match lines.len().checked_sub(LINES_SHOWN) {
+    let lines: Vec<_> = error.trim_end().lines().collect();
+    match lines.len().checked_sub(MAX_ERROR_LINES) {
         Some(skipped @ 2..) => format!("{}\n...\n{}", lines[0], lines[skipped..].join("\n")),
         _ => error.into(),
     }

@@ -21,7 +21,7 @@ use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
 
 pub(super) const NO_LIMIT: &str = "Give up after this time, such as 2m [default: never]";
-pub(super) const PAGE: usize = 500;
+pub(super) const PAGE_SIZE: usize = 500;
 /// How often a command that waits for tasks reads them. The node has no long poll for that.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -65,7 +65,7 @@ pub(crate) struct OneTask {
     pub(super) at: InScope,
 }
 
-/// Up to [`PAGE`] tasks whose numbers follow `after`.
+/// Up to [`PAGE_SIZE`] tasks whose numbers follow `after`.
 pub(super) async fn page(
     link: &Link,
     queue: &str,
@@ -73,9 +73,9 @@ pub(super) async fn page(
     after: u64,
 ) -> Result<Vec<Task>, Failure> {
     let list = ListTasks::new().queue(queue.to_owned()).state(state.map(String::from));
-    // Long pages come at the rate that the leader allows.
+    // The leader rate-limits long pages.
     link.with_extra_timeout(Duration::from_secs(5))
-        .call_retrying(list.limit(PAGE).after(after))
+        .call_retrying(list.limit(PAGE_SIZE).after(after))
         .await
 }
 
@@ -87,7 +87,7 @@ pub(super) async fn all(
     let mut all: Vec<Task> = Vec::new();
     loop {
         let page = page(link, queue, state, all.last().map_or(0, |last| last.number)).await?;
-        let is_last = page.len() < PAGE;
+        let is_last = page.len() < PAGE_SIZE;
         all.extend(page);
         if is_last {
             return Ok(all);
@@ -100,7 +100,9 @@ pub(super) async fn list(List { queue, state, at }: List, json: bool) -> Result<
     let Some(queue) = queue else {
         return show(&link, ListQueues::new(), json, |all| {
             let width = all.iter().map(|queue| queue.name.len()).max().unwrap_or(0);
-            all.iter().map(|it| format!("{:width$}  {}\n", it.name, in_words(it))).collect()
+            all.iter()
+                .map(|queue| format!("{:width$}  {}\n", queue.name, in_words(queue)))
+                .collect()
         })
         .await;
     };
@@ -145,7 +147,9 @@ pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
         return Err(Failure::new(Code::NotFound, &format!("the queue {queue} has no tasks"), help));
     }
     if let Some(batch) = batch {
-        ids.extend(super::batch::tasks(&link, &queue, &batch).await?.into_iter().map(|it| it.id));
+        ids.extend(
+            super::batch::tasks(&link, &queue, &batch).await?.into_iter().map(|task| task.id),
+        );
     }
     let bar = progress_bar(ids.len() as u64);
     until_timeout(&link, async {

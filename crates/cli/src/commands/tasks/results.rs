@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use clap::Args;
 use knhk_mesh_gateway::operations::GetQueue;
 
-use super::outcome::{End, FETCHED_AT_ONCE, Outcome, Tally, fetch, fetched};
-use super::read::{PAGE, page, total};
+use super::outcome::{End, MAX_CONCURRENT_FETCHES, Outcome, Tally, fetch, fetched};
+use super::read::{PAGE_SIZE, page, total};
 use super::{SCOPE, batch, warn};
 use crate::control::link::Link;
 use crate::failure::{Code, Failure};
@@ -33,7 +33,7 @@ pub(super) async fn run(Results { queue, batch, at }: Results, json: bool) -> Re
     let (mut tally, mut after, mut batch_size) = (Tally::default(), 0, 0);
     loop {
         let mut tasks = page(&link, &queue, None, after).await?;
-        let is_last = tasks.len() < PAGE;
+        let is_last = tasks.len() < PAGE_SIZE;
         after = tasks.last().map_or(after, |last| last.number);
         if let Some(batch) = &batch {
             tasks.retain(|task| batch::index(batch, &task.id).is_some());
@@ -50,7 +50,7 @@ pub(super) async fn run(Results { queue, batch, at }: Results, json: bool) -> Re
         }
         let (mut tasks, mut ahead) = (tasks.into_iter(), VecDeque::new());
         loop {
-            let next = tasks.by_ref().take(FETCHED_AT_ONCE - ahead.len());
+            let next = tasks.by_ref().take(MAX_CONCURRENT_FETCHES - ahead.len());
             ahead.extend(next.map(|task| (fetch(&link, &task), task)));
             let Some((fetching, task)) = ahead.pop_front() else { break };
             let outcome = Outcome::new(task, fetched(fetching).await, json);

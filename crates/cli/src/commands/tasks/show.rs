@@ -83,7 +83,7 @@ fn attempts(history: &[PastAttempt]) -> String {
         ]
     };
     let titles = ["attempt", "fence", "worker", "started", "took", "end"].map(String::from);
-    aligned(&Vec::from_iter([titles].into_iter().chain(history.iter().map(row))))
+    aligned(&[titles].into_iter().chain(history.iter().map(row)).collect::<Vec<_>>())
 }
 
 pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Result<(), Failure> {
@@ -124,5 +124,7 @@ pub(super) async fn workers(Workers { queue, at }: Workers, json: bool) -> Resul
         [&worker.queue, &worker.name, &state, &worker.tasks.join(" ")].map(|text| escaped(text))
     };
     let titles = ["queue", "worker", "state", "holds"].map(String::from);
-    stdout::print(&aligned(&Vec::from_iter([titles].into_iter().chain(workers.iter().map(row)))))
+    stdout::print(&aligned(
+        &[titles].into_iter().chain(workers.iter().map(row)).collect::<Vec<_>>(),
+    ))
 }

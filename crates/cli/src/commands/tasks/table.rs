@@ -7,11 +7,11 @@ use crate::output::formatting::line_of;
 use crate::output::terminal::escaped;
 
 /// A longer cell does not widen its column.
-const WIDEST: usize = 120;
-/// What a body and a result keep on a narrow terminal.
-const NARROWEST: usize = 12;
+const MAX_COLUMN_WIDTH: usize = 120;
+/// The minimum width of a body and of a result on a narrow terminal.
+const MIN_TEXT_WIDTH: usize = 12;
 const GAP: &str = "  ";
-const CUT: &str = "...";
+const ELLIPSIS: &str = "...";
 
 fn width<const N: usize>(rows: &[[String; N]], column: usize) -> usize {
     rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0)
@@ -19,28 +19,29 @@ fn width<const N: usize>(rows: &[[String; N]], column: usize) -> usize {
 
 /// Aligns the columns.
 pub(super) fn aligned<const N: usize>(rows: &[[String; N]]) -> String {
-    let widths: [usize; N] = std::array::from_fn(|column| width(rows, column).min(WIDEST));
+    let widths: [usize; N] =
+        std::array::from_fn(|column| width(rows, column).min(MAX_COLUMN_WIDTH));
     let line = |row: &[String; N]| {
         let cells = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}{GAP}"));
-        format!("{}\n", String::from_iter(cells).trim_end())
+        format!("{}\n", cells.collect::<String>().trim_end())
     };
     rows.iter().map(line).collect()
 }
 
-fn keep_start(text: &str, most: usize) -> String {
-    if text.chars().count() <= most {
+fn keep_start(text: &str, max_chars: usize) -> String {
+    if text.chars().count() <= max_chars {
         return text.into();
     }
-    text.chars().take(most.saturating_sub(CUT.len())).chain(CUT.chars()).collect()
+    text.chars().take(max_chars.saturating_sub(ELLIPSIS.len())).chain(ELLIPSIS.chars()).collect()
 }
 
 /// Shortens a body. Paths and addresses differ at their ends, and sentences at their starts.
-pub(super) fn shortened(body: &str, most: usize) -> String {
+pub(super) fn shortened(body: &str, max_chars: usize) -> String {
     let length = body.chars().count();
-    if length <= most || (body.contains(' ') && !body.contains('/')) {
-        return keep_start(body, most);
+    if length <= max_chars || (body.contains(' ') && !body.contains('/')) {
+        return keep_start(body, max_chars);
     }
-    CUT.chars().chain(body.chars().skip(length + CUT.len() - most)).collect()
+    ELLIPSIS.chars().chain(body.chars().skip(length + ELLIPSIS.len() - max_chars)).collect()
 }
 
 /// A body or a result in one line.
@@ -64,11 +65,11 @@ pub(super) fn of_tasks(tasks: &[Task], columns: Option<usize>) -> String {
     };
     let titles = ["id", "state", "attempts", "worker", "body", "result or error"].map(String::from);
     let titles = Some(titles).filter(|_| !tasks.is_empty());
-    let mut rows = Vec::from_iter(titles.into_iter().chain(tasks.iter().map(row)));
+    let mut rows: Vec<_> = titles.into_iter().chain(tasks.iter().map(row)).collect();
     let Some(columns) = columns else { return aligned(&rows) };
     let fixed: usize = (0..4).map(|column| width(&rows, column) + GAP.len()).sum();
-    let free = columns.saturating_sub(fixed + GAP.len()).max(2 * NARROWEST);
-    // Each of the two gets half, and what the other does not need.
+    let free = columns.saturating_sub(fixed + GAP.len()).max(2 * MIN_TEXT_WIDTH);
+    // The body and the result get half each, plus what the other does not need.
     let of_body = width(&rows, 4).min((free / 2).max(free.saturating_sub(width(&rows, 5))));
     for [.., body, end] in &mut rows {
         // A tab has no fixed width.

@@ -1,7 +1,7 @@
 //! Finds the finished tasks of a run, in any order, and puts their outcomes into the spool.
 //!
-//! A cursor goes through the queue once, by task number. The unfinished tasks that it has passed
-//! are polled, in pages where they lie close together. It stops while there are enough of them.
+//! A cursor scans the queue once, by task number. The unfinished tasks behind it are polled, by
+//! pages where their numbers are close. The cursor pauses while a window of them is open.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,25 +10,26 @@ use knhk_mesh_gateway::operations::{GetLog, GetQueue, GetTask, ListTasks};
 use knhk_mesh_gateway::tasks::Task;
 use tokio::time::sleep;
 
-use super::super::outcome::{End, FETCHED_AT_ONCE, Outcome, fetch, fetched};
-use super::super::read::{PAGE, POLL_INTERVAL};
+use super::super::outcome::{End, MAX_CONCURRENT_FETCHES, Outcome, fetch, fetched};
+use super::super::read::{PAGE_SIZE, POLL_INTERVAL};
 use super::super::{batch, warn};
 use super::Job;
 use super::progress::Progress;
 use crate::failure::{Code, Failure};
 use crate::output::formatting::bytes;
 
-/// The cursor stops at so many unfinished tasks beyond those that are held.
+/// The cursor pauses at this many unfinished tasks, not counting held ones.
 const WINDOW: usize = 128;
-/// Equal counts of the queue may hide a change, so the tasks are also read so often.
-const REFRESH_EVERY: Duration = Duration::from_secs(2);
-/// How long the node that has a long result may be away.
-const FETCH_FOR: Duration = Duration::from_secs(120);
-/// So many of the first empty results of each worker are checked.
-const CHECKED_OF_A_WORKER: u8 = 5;
+/// Tasks are re-read when the queue's counts change, and at this interval, because changes can
+/// cancel out.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+/// How long to retry a long result whose node is unavailable.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
+/// How many of each worker's first empty results are checked for error messages.
+const EMPTY_CHECKS_PER_WORKER: u8 = 5;
 
 /// A task whose outcome is not known yet.
-struct Open {
+struct OpenTask {
     index: usize,
     /// When its result could first not be fetched.
     unreadable_since: Option<Instant>,
@@ -44,7 +45,7 @@ pub(super) struct Collector<'a> {
     seen: Vec<bool>,
     first_unseen: usize,
     /// By task number.
-    open: BTreeMap<u64, Open>,
+    open: BTreeMap<u64, OpenTask>,
     finished: usize,
     failed: u64,
     /// For each worker, how many of its empty results were checked for error messages.
@@ -80,7 +81,10 @@ impl<'a> Collector<'a> {
         let (mut progress, mut last) = (Progress::new(), None::<(_, Instant)>);
         loop {
             let queue = job.link.call_until_answered(&job.bar, GetQueue::new(&job.queue)).await?;
-            if last.as_ref().is_none_or(|(it, at)| *it != queue || at.elapsed() >= REFRESH_EVERY) {
+            if last
+                .as_ref()
+                .is_none_or(|(old, at)| *old != queue || at.elapsed() >= REFRESH_INTERVAL)
+            {
                 self.refresh().await?;
                 self.advance(WINDOW + queue.held as usize).await?;
                 last = Some((queue.clone(), Instant::now()));
@@ -115,7 +119,7 @@ impl<'a> Collector<'a> {
     async fn refresh(&mut self) -> Result<(), Failure> {
         let mut from = 0;
         while let Some((&first, open)) = self.open.range(from..).next() {
-            let near = self.open.range(first..first.saturating_add(PAGE as u64));
+            let near = self.open.range(first..first.saturating_add(PAGE_SIZE as u64));
             let mut absent = BTreeMap::from_iter(near.map(|(number, open)| (*number, open.index)));
             let last = absent.keys().next_back().copied().unwrap_or(first);
             let mut tasks = match last - first {
@@ -144,8 +148,8 @@ impl<'a> Collector<'a> {
     async fn advance(&mut self, window: usize) -> Result<(), Failure> {
         while self.open.len() < window && self.first_unseen < self.job.added.get() {
             let added = self.job.added.get();
-            let tasks = self.page(self.cursor, PAGE).await?;
-            let is_end = tasks.len() < PAGE;
+            let tasks = self.page(self.cursor, PAGE_SIZE).await?;
+            let is_end = tasks.len() < PAGE_SIZE;
             self.cursor = tasks.last().map_or(self.cursor, |last| last.number);
             let tasks = self.admit(tasks)?;
             self.settle(tasks).await?;
@@ -158,7 +162,7 @@ impl<'a> Collector<'a> {
                 }
             }
             self.first_unseen +=
-                self.seen[self.first_unseen..].iter().take_while(|it| **it).count();
+                self.seen[self.first_unseen..].iter().take_while(|seen| **seen).count();
             if is_end && self.first_unseen < added {
                 // A task that was added again, or after a clear, may lie before the cursor.
                 (self.cursor, self.covered) = (0, added);
@@ -172,7 +176,7 @@ impl<'a> Collector<'a> {
         let mut admitted = Vec::new();
         for task in tasks {
             let index = batch::index(&self.job.batch, &task.id);
-            let Some(index) = index.filter(|it| self.seen.get(*it) == Some(&false)) else {
+            let Some(index) = index.filter(|index| self.seen.get(*index) == Some(&false)) else {
                 continue;
             };
             // An older node does not compare bodies, so the result may be that of another line.
@@ -183,7 +187,7 @@ impl<'a> Collector<'a> {
             }
             self.seen[index] = true;
             if let Some(cleared) =
-                self.open.insert(task.number, Open { index, unreadable_since: None })
+                self.open.insert(task.number, OpenTask { index, unreadable_since: None })
             {
                 self.finish(cleared.index, self.job.forgotten(cleared.index))?;
             }
@@ -195,14 +199,15 @@ impl<'a> Collector<'a> {
     /// Finishes those of these open tasks that have ended, and whose results can be fetched.
     async fn settle(&mut self, mut tasks: Vec<Task>) -> Result<(), Failure> {
         tasks.retain(|task| End::of(task) != End::Unfinished);
-        for part in tasks.chunks(FETCHED_AT_ONCE) {
-            let fetching = Vec::from_iter(part.iter().map(|task| fetch(&self.job.link, task)));
+        for part in tasks.chunks(MAX_CONCURRENT_FETCHES) {
+            let fetching: Vec<_> = part.iter().map(|task| fetch(&self.job.link, task)).collect();
             for (task, fetching) in part.iter().zip(fetching) {
                 let result = fetched(fetching).await;
                 let Some(open) = self.open.get_mut(&task.number) else { continue };
                 if let Err(why) = &result
                     && !why.is(Code::TooLarge)
-                    && open.unreadable_since.get_or_insert_with(Instant::now).elapsed() < FETCH_FOR
+                    && open.unreadable_since.get_or_insert_with(Instant::now).elapsed()
+                        < FETCH_TIMEOUT
                 {
                     self.job.stalled.replace(Some(format!("cannot fetch a result yet: {why}")));
                     continue;
@@ -227,7 +232,7 @@ impl<'a> Collector<'a> {
         let Job { link, bar, queue, json, .. } = self.job;
         let worker = task.holder.clone().unwrap_or_default();
         let checked = self.checked.entry(worker.clone()).or_default();
-        if *checked >= CHECKED_OF_A_WORKER {
+        if *checked >= EMPTY_CHECKS_PER_WORKER {
             return;
         }
         *checked += 1;
@@ -235,7 +240,7 @@ impl<'a> Collector<'a> {
         let Ok(log) = link.call(GetLog::new(format!("{queue}/{}", task.id))).await else { return };
         let errors = bytes(&log.stderr.data);
         if let Some(last) = String::from_utf8_lossy(&errors).trim_end().lines().last() {
-            *checked = CHECKED_OF_A_WORKER;
+            *checked = EMPTY_CHECKS_PER_WORKER;
             let text = format!(
                 "warning: {} is done at {worker} with an empty result, but its standard error ends \
                  with: {last:.200}",

@@ -4,8 +4,8 @@
 //!   list ─► add ─► the queue ─► collect ─► spool ─► print
 //! ```
 //!
-//! The three steps run side by side, so that neither a slow task nor a slow reader keeps results
-//! in the queue until it forgets them.
+//! The three steps run concurrently. Otherwise a slow task or a slow reader could leave results in
+//! the queue until it evicts them.
 
 mod collect;
 mod progress;
@@ -41,11 +41,11 @@ use collect::Collector;
 use spool::Spool;
 
 /// The pause before a full queue is tried again.
-const WHEN_FULL: Duration = Duration::from_secs(1);
+const FULL_QUEUE_PAUSE: Duration = Duration::from_secs(1);
 /// Results that are ready are joined into one write up to this size.
-const WRITTEN_AT_ONCE: usize = 64 << 10;
+const MAX_WRITE_BYTES: usize = 64 << 10;
 /// Further forgotten tasks are only counted.
-const FORGOTTEN_NAMED: u64 = 20;
+const MAX_FORGOTTEN_NAMED: u64 = 20;
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
@@ -106,7 +106,7 @@ pub(super) async fn run(run: Run, json: bool) -> Result<(), Failure> {
     // No signal has a handler yet, so Ctrl-C ends the process while it reads and checks the list.
     let bodies = if run.resume.is_some() { Vec::new() } else { run.source.list(json)? };
     let link = Link::in_scope(&run.at)?.persistent();
-    // Only a node that has answered once is waited for.
+    // A node that is down now is an error. Later, it is taken to be restarting.
     link.call_retrying(GetQueue::new(&run.queue)).await?;
     let (batch, tasks) = match &run.resume {
         Some(batch) => (batch.clone(), Vec::new()),
@@ -175,7 +175,7 @@ impl Job {
                 // The tasks of this run make room as they finish.
                 Err(why) if why.is(Code::QuotaExceeded) && self.added.get() > 0 => {
                     self.is_full.set(true);
-                    sleep(WHEN_FULL).await;
+                    sleep(FULL_QUEUE_PAUSE).await;
                 }
                 Err(why) if why.is_transient() => {
                     self.bar.set_message(escaped(&why.message));
@@ -203,14 +203,14 @@ impl Job {
     fn next_outcomes(&self) -> Result<(usize, Vec<u8>, String), Failure> {
         let (mut spool, mut tally) = (self.spool.borrow_mut(), self.tally.borrow_mut());
         let (mut count, mut output, mut remark) = (0, Vec::new(), String::new());
-        while output.len() < WRITTEN_AT_ONCE
+        while output.len() < MAX_WRITE_BYTES
             && remark.is_empty()
             && let Some(outcome) = spool.take(self.printed.get() + count)?
         {
             count += 1;
             tally.add(outcome.end, 1);
             output.extend(outcome.output);
-            if outcome.end != End::Forgotten || tally.of(End::Forgotten) <= FORGOTTEN_NAMED {
+            if outcome.end != End::Forgotten || tally.of(End::Forgotten) <= MAX_FORGOTTEN_NAMED {
                 remark = outcome.remark;
             }
         }
@@ -243,7 +243,7 @@ impl Job {
 /// A command line for a shell.
 fn quoted(words: impl IntoIterator<Item = String>) -> String {
     let quote = |word: String| shlex::try_quote(&word).map(String::from).unwrap_or_default();
-    Vec::from_iter(words.into_iter().map(quote)).join(" ")
+    words.into_iter().map(quote).collect::<Vec<_>>().join(" ")
 }
 
 impl Run {
@@ -251,18 +251,19 @@ impl Run {
     fn command(&self, verb: &str, options: &[&str]) -> String {
         let InScope { scope, connection } = &self.at;
         let path = |path: &Option<std::path::PathBuf>| Some(path.as_ref()?.display().to_string());
-        let place = [
+        let node_flags = [
             ("--scope", (*scope == ScopeFlag::Region).then(|| "region".into())),
             ("--control-socket", path(&connection.control_socket)),
             ("--data-dir", path(&connection.data_dir)),
             ("--node", (connection.number > 0).then(|| connection.number.to_string())),
         ];
-        let place = place.into_iter().filter_map(|(flag, value)| Some([flag.into(), value?]));
+        let node_flags =
+            node_flags.into_iter().filter_map(|(flag, value)| Some([flag.into(), value?]));
         let start = ["knhk-mesh", "task", verb, &self.queue];
-        quoted(start.iter().chain(options).map(ToString::to_string).chain(place.flatten()))
+        quoted(start.iter().chain(options).map(ToString::to_string).chain(node_flags.flatten()))
     }
 
-    /// The command that goes on with a run, and starts no task a second time.
+    /// The command that resumes a run without starting any task twice.
     fn resume_command(&self, job: &Job) -> String {
         if job.added.get() == job.count {
             let options = ["--resume", &job.batch, "--count", &job.count.to_string(), "-o", "json"];
@@ -273,7 +274,7 @@ impl Run {
         quoted(["knhk-mesh".into()].into_iter().chain(given).chain(id.into_iter().flatten()))
     }
 
-    fn how_to_go_on(&self, job: &Job) -> String {
+    fn how_to_resume(&self, job: &Job) -> String {
         let (added, printed, count) = (job.added.get(), job.printed.get(), job.count);
         let mut text = if added == count {
             "the tasks stay in the queue. To go on, and print all results from the first:".into()
@@ -294,13 +295,13 @@ impl Run {
         let resume = self.resume_command(job);
         let with_advice = |mut why: Failure| {
             let separator = if why.help.is_empty() { "" } else { "; " };
-            why.help += &format!("{separator}{}", self.how_to_go_on(job));
+            why.help += &format!("{separator}{}", self.how_to_resume(job));
             why.with_details([("resume".into(), resume.clone().into())].into_iter().collect())
         };
         match ended {
             Ok(reader) => {
                 if reader == Reader::Gone && !job.json {
-                    eprint(&format!("nobody reads the results; {}\n", self.how_to_go_on(job)));
+                    eprint(&format!("nobody reads the results; {}\n", self.how_to_resume(job)));
                 }
                 let retry = self.command("retry", &["--batch", &job.batch]);
                 let retry = format!("to try the failed ones again:\n    {retry} &&\n    {resume}");

@@ -12,9 +12,9 @@ use crate::output::formatting::counted;
 use crate::output::terminal::escaped;
 
 /// How often the workers are listed.
-const WORKERS_EVERY: Duration = Duration::from_secs(2);
-/// Without a terminal, an obstacle is told when it has lasted so long.
-const TELL_AFTER: Duration = Duration::from_secs(5);
+const WORKERS_INTERVAL: Duration = Duration::from_secs(2);
+/// Without a terminal, the reason for a stall is printed once it has lasted this long.
+const REPORT_AFTER: Duration = Duration::from_secs(5);
 
 pub(super) struct Progress {
     /// When the work began, and how many tasks were finished by then.
@@ -23,13 +23,13 @@ pub(super) struct Progress {
     active: Instant,
     workers_listed: Instant,
     paused: usize,
-    told: Option<String>,
+    reported: Option<String>,
 }
 
 impl Progress {
     pub(super) fn new() -> Self {
         let now = Instant::now();
-        Progress { start: None, active: now, workers_listed: now, paused: 0, told: None }
+        Progress { start: None, active: now, workers_listed: now, paused: 0, reported: None }
     }
 
     /// Shows that `finished` tasks of the job have ended, of which `failed` have no result.
@@ -42,7 +42,7 @@ impl Progress {
         if self.start.is_none_or(|(_, before)| before == finished && queue.held == 0) {
             self.start = Some((now, finished));
         }
-        if now - self.workers_listed >= WORKERS_EVERY {
+        if now - self.workers_listed >= WORKERS_INTERVAL {
             // An older node lists none.
             let list = ListWorkers::new().queue(job.queue.clone());
             let workers = job.link.call(list).await.unwrap_or_default();
@@ -50,22 +50,23 @@ impl Progress {
             self.workers_listed = now;
         }
         let obstacle = self.obstacle(job, queue);
-        let is_lasting = self.active.elapsed() >= TELL_AFTER;
+        let is_lasting = self.active.elapsed() >= REPORT_AFTER;
         if let Some(text) = obstacle.as_ref().filter(|_| bar.is_hidden() && is_lasting && !job.json)
-            && self.told.replace(text.clone()).as_ref() != Some(text)
+            && self.reported.replace(text.clone()).as_ref() != Some(text)
         {
             eprint(&format!("{text}\n"));
         }
         let failed = Some(format!("{failed} failed")).filter(|_| failed > 0);
         let parts = [self.time_left(bar), failed, obstacle];
-        let mut parts = Vec::from_iter(parts.into_iter().flatten());
+        let mut parts: Vec<_> = parts.into_iter().flatten().collect();
         if parts.is_empty() {
             parts.push(format!("{} held", queue.held));
         }
         bar.set_message(parts.join("; "));
     }
 
-    /// From the average rate, because single tasks may take longer than indicatif looks back.
+    /// Estimated from the average rate, because one task may take longer than the window of
+    /// indicatif's own estimate.
     fn time_left(&self, bar: &ProgressBar) -> Option<String> {
         let (began, before) = self.start?;
         let (finished, left) = (bar.position() - before, bar.length()? - bar.position());
@@ -74,7 +75,7 @@ impl Progress {
     }
 
     fn obstacle(&self, job: &Job, queue: &Queue) -> Option<String> {
-        let (name, is_idle) = (&job.queue, self.active.elapsed() >= WORKERS_EVERY);
+        let (name, is_idle) = (&job.queue, self.active.elapsed() >= WORKERS_INTERVAL);
         if let Some(why) = job.stalled.borrow().as_deref() {
             Some(escaped(why))
         } else if self.paused > 0 {

@@ -8,7 +8,7 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use super::super::outcome::{End, Outcome};
 use crate::failure::{Code, Failure};
 
-const IN_MEMORY: usize = 16 << 20;
+const MEMORY_BUDGET: usize = 16 << 20;
 
 enum Entry {
     Memory(Outcome),
@@ -34,7 +34,7 @@ fn failed(error: &io::Error) -> Failure {
 
 impl Spool {
     pub(super) fn put(&mut self, index: usize, outcome: Outcome) -> Result<(), Failure> {
-        let entry = if self.bytes_in_memory < IN_MEMORY {
+        let entry = if self.bytes_in_memory < MEMORY_BUDGET {
             self.bytes_in_memory += size(&outcome);
             Entry::Memory(outcome)
         } else {
@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn outcomes_beyond_the_budget_of_memory_come_back_as_they_were() {
         let mut spool = Spool::default();
-        let output = |index: usize| vec![index as u8; IN_MEMORY / 4 + index];
+        let output = |index: usize| vec![index as u8; MEMORY_BUDGET / 4 + index];
         for index in (0..8).rev() {
             let remark = format!("remark {index}");
             spool.put(index, Outcome { end: End::Done, output: output(index), remark }).unwrap();

@@ -12,13 +12,13 @@ use crate::control::claimant::random_nonce;
 use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 
-const RENEW_EVERY: Duration = Duration::from_secs(3);
+const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 /// Without a renewal, the agent falls asleep after this time.
 const TTL_MS: u64 = 15_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
-    /// Somebody else keeps the agent awake. A renewal would give it a time limit.
+    /// Another program keeps the agent attached. A renewal from here would give it a TTL.
     Guest,
     /// The agent was asleep, and falls asleep again after the worker.
     Renewer,
@@ -47,7 +47,7 @@ impl Agent {
                 // The next round tries again.
                 let _ = self.renew(name).await;
             }
-            sleep(RENEW_EVERY).await;
+            sleep(RENEW_INTERVAL).await;
         }
     }
 

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::logs::Logs;
-use super::{Phase, Shared, WAIT, Work};
+use super::{LONG_POLL, Phase, Shared, Work};
 use crate::control::lease::Held;
 use crate::control::payloads::{self, MAX_PAYLOAD};
 use crate::control::retry::Retry;
@@ -29,11 +29,11 @@ use crate::supervisor::{self, End, Request, Stream};
 
 /// How long a worker that stops waits for the leaders and for its standard output.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How much later than a command the worker may get a signal that was sent to all processes.
+/// When a signal goes to all processes, the worker may get it this much later than its command.
 const SIGNAL_DELAY: Duration = Duration::from_secs(1);
-/// How long a result waits for room, which a node frees some seconds after `task clear`.
-const ROOM_TIMEOUT: Duration = Duration::from_secs(10);
-const ROOM_RETRY: Duration = Duration::from_secs(2);
+/// How long a result waits for storage space, which a node frees some seconds after `task clear`.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(10);
+const SPACE_RETRY: Duration = Duration::from_secs(2);
 
 /// What is to be reported.
 enum Outcome {
@@ -45,7 +45,7 @@ enum Outcome {
     Interrupted,
 }
 
-/// The word for how an attempt has ended, and the reason.
+/// What is printed for an attempt: a word such as `done`, and the reason.
 type Line = (&'static str, Option<String>);
 
 pub(super) struct Attempt<'a> {
@@ -58,7 +58,7 @@ pub(super) struct Attempt<'a> {
 }
 
 /// Whether the node cannot store a result that another one could.
-pub(super) fn lacks_room(why: &Failure) -> bool {
+pub(super) fn is_out_of_space(why: &Failure) -> bool {
     why.is_any(&[Code::QuotaExceeded, Code::DiskFull, Code::NoStore])
 }
 
@@ -110,7 +110,8 @@ impl<'a> Attempt<'a> {
         loop {
             let load = async || payloads::load(&self.shared.link, data, file).await;
             match self.shared.retry(load).await {
-                // Its holders may come back, and the limit of the attempt ends this.
+                // The nodes that have the body may come back. The attempt's time limit ends this
+                // loop.
                 Err(why) if why.is(Code::Unavailable) => retry.wait().await,
                 loaded => return loaded,
             }
@@ -163,7 +164,7 @@ impl<'a> Attempt<'a> {
         };
         match stopped.take() {
             Some(outcome) => Ok(outcome),
-            None => self.judge(end, result, hint).await,
+            None => self.outcome_of(end, result, hint).await,
         }
     }
 
@@ -176,7 +177,7 @@ impl<'a> Attempt<'a> {
             ("KNHK_FENCE".into(), Some(fence.to_string())),
         ];
         if traceparent.is_some() {
-            // The state belongs to the trace of this process.
+            // An inherited `TRACESTATE` belongs to the worker's trace, not to the task's.
             environment.push(("TRACESTATE".into(), None));
             environment.push(("TRACEPARENT".into(), traceparent.clone()));
         }
@@ -186,7 +187,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// The outcome of a command that has ended by itself.
-    async fn judge(&self, end: End, result: Vec<u8>, hint: &str) -> Result<Outcome, Failure> {
+    async fn outcome_of(&self, end: End, result: Vec<u8>, hint: &str) -> Result<Outcome, Failure> {
         let Work { options, command, .. } = &self.shared.work;
         let (cause, may_be_stop) = match end {
             _ if result.len() > MAX_PAYLOAD => {
@@ -227,12 +228,12 @@ impl<'a> Attempt<'a> {
         Ok(Outcome::Failed(self.logs.error(&cause)))
     }
 
-    /// Whether the worker has been told to stop, or is in a moment.
+    /// Whether the worker has got a stop signal, or gets one within [`SIGNAL_DELAY`].
     async fn is_stop_signalled(&self) -> bool {
         timeout(SIGNAL_DELAY, self.shared.until(Phase::Draining)).await.is_ok()
     }
 
-    /// Fails only if the node has no room for the result.
+    /// Reports the outcome to the leaders. Fails only if the node has no space for the result.
     async fn report(&self, outcome: Outcome) -> Result<Line, Failure> {
         let stopped = |why: &str| Ok(("stopped", Some(why.into())));
         let error = match outcome {
@@ -241,7 +242,7 @@ impl<'a> Attempt<'a> {
                 Err(why) if why.is_any(&[Code::Lost, Code::NotFound]) => {
                     return Ok(("refused", Some(why.message)));
                 }
-                Err(mut why) if lacks_room(&why) => {
+                Err(mut why) if is_out_of_space(&why) => {
                     let id = &self.task.id;
                     why.message =
                         format!("no room for the result of {id}, so it waits again: {why}");
@@ -282,13 +283,14 @@ impl<'a> Attempt<'a> {
                 self.end(act).await
             };
             let why = match finishing.await {
-                Err(why) if lacks_room(&why) => why,
+                Err(why) if is_out_of_space(&why) => why,
                 finished => return finished,
             };
             // To wait until the limit would cost an attempt.
-            let end = *give_up.get_or_insert_with(|| self.limit.min(Instant::now() + ROOM_TIMEOUT));
-            if Instant::now() + 2 * ROOM_RETRY > end
-                || timeout(ROOM_RETRY, self.shared.until(Phase::Draining)).await.is_ok()
+            let end =
+                *give_up.get_or_insert_with(|| self.limit.min(Instant::now() + SPACE_TIMEOUT));
+            if Instant::now() + 2 * SPACE_RETRY > end
+                || timeout(SPACE_RETRY, self.shared.until(Phase::Draining)).await.is_ok()
             {
                 return Err(why);
             }
@@ -307,7 +309,7 @@ impl<'a> Attempt<'a> {
     }
 
     async fn end(&self, act: TaskAct) -> Result<(), Failure> {
-        let link = self.shared.link.with_extra_timeout(WAIT);
+        let link = self.shared.link.with_extra_timeout(LONG_POLL);
         let end = async || {
             self.logs.flush(act.action == TaskVerb::Finish).await;
             link.call(self.worker.request(&self.task.id, act.clone())).await
@@ -340,7 +342,7 @@ impl<'a> Attempt<'a> {
 /// Whether SIGTERM, SIGINT or SIGHUP has ended the command, or the last command of a shell.
 fn ended_by_stop_signal(status: ExitStatus) -> bool {
     let signal = status.signal().or_else(|| Some(status.code()? - 128));
-    [Signal::TERM, Signal::INT, Signal::HUP].iter().any(|it| signal == Some(it.as_raw()))
+    [Signal::TERM, Signal::INT, Signal::HUP].iter().any(|stop| signal == Some(stop.as_raw()))
 }
 
 /// What may have surprised a command that got `body` as an argument.

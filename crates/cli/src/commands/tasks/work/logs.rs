@@ -1,4 +1,4 @@
-//! The ends of both outputs of an attempt, and their way to the node.
+//! Keeps the tails of an attempt's standard output and standard error, and sends them to the node.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -11,11 +11,11 @@ use crate::control::link::Link;
 use crate::failure::Failure;
 use crate::supervisor::Stream;
 
-const SEND_EVERY: Duration = Duration::from_millis(250);
+const SEND_INTERVAL: Duration = Duration::from_millis(250);
 /// The most bytes of each output in one request.
 const CHUNK: usize = 32 << 10;
 /// How much of each output a node keeps.
-const KEPT: usize = 64 << 10;
+const TAIL_BYTES: usize = 64 << 10;
 /// How much of an output goes into the error of a task.
 const ERROR_BYTES: usize = 800;
 
@@ -48,15 +48,16 @@ impl<'a> Logs<'a> {
     /// Sends new output a few times a second. Returns if the node takes no logs.
     pub(super) async fn stream(&self) {
         loop {
-            sleep(SEND_EVERY).await;
+            sleep(SEND_INTERVAL).await;
             if self.send(true).await.is_err_and(|why| !why.is_transient()) {
                 return;
             }
         }
     }
 
-    /// Sends all that is kept, because the node may have restarted. If standard output `is_result`,
-    /// the node needs it only to complete what it has. No outcome is held up for its logs.
+    /// Sends both tails again in full, because the node may have restarted. If standard output
+    /// `is_result`, it is sent only to complete a part that was streamed. Errors are ignored, so
+    /// that logs never block an outcome.
     pub(super) async fn flush(&self, is_result: bool) {
         for tail in [&self.stdout, &self.stderr] {
             tail.borrow_mut().sent = 0;
@@ -66,17 +67,18 @@ impl<'a> Logs<'a> {
 
     async fn send(&self, with_stdout: bool) -> Result<(), Failure> {
         // Output that comes meanwhile waits for the next call, which limits the rate of requests.
-        for _ in 0..KEPT / CHUNK {
+        for _ in 0..TAIL_BYTES / CHUNK {
             let stdout = self.stdout.borrow().unsent().filter(|_| with_stdout);
             let stderr = self.stderr.borrow().unsent();
             if stdout.is_none() && stderr.is_none() {
                 break;
             }
-            let ends = [&stdout, &stderr].map(|it| it.as_ref().map(|(_, end)| *end));
+            let ends = [&stdout, &stderr].map(|unsent| unsent.as_ref().map(|(_, end)| *end));
             self.has_streamed.set(self.has_streamed.get() || stdout.is_some());
             let mut append = LogAppend::default();
             append.fence = self.fence;
-            (append.stdout, append.stderr) = (stdout.map(|it| it.0), stderr.map(|it| it.0));
+            (append.stdout, append.stderr) =
+                (stdout.map(|unsent| unsent.0), stderr.map(|unsent| unsent.0));
             self.link.call(AppendLog::new(&self.task, append)).await?;
             for (tail, end) in [&self.stdout, &self.stderr].into_iter().zip(ends) {
                 let mut tail = tail.borrow_mut();
@@ -90,9 +92,9 @@ impl<'a> Logs<'a> {
         let tail = if stream == Stream::Stdout { &self.stdout } else { &self.stderr };
         let mut tail = tail.borrow_mut();
         tail.bytes.extend(bytes);
-        // Cutting only at twice the size keeps the cost of a byte constant.
-        if tail.bytes.len() > 2 * KEPT {
-            let excess = tail.bytes.len() - KEPT;
+        // Trimming only at twice the size keeps the amortised cost per byte constant.
+        if tail.bytes.len() > 2 * TAIL_BYTES {
+            let excess = tail.bytes.len() - TAIL_BYTES;
             tail.bytes.drain(..excess);
             tail.offset += excess as u64;
         }
@@ -100,7 +102,7 @@ impl<'a> Logs<'a> {
 
     /// `cause`, and the end of standard error, or of standard output if that is empty.
     pub(super) fn error(&self, cause: &str) -> String {
-        let ends = [&self.stderr, &self.stdout].map(|tail| tail.borrow().last_words());
+        let ends = [&self.stderr, &self.stdout].map(|tail| tail.borrow().last_text());
         match ends.iter().find(|end| !end.is_empty()) {
             Some(end) => format!("{cause}: {end}"),
             None => cause.into(),
@@ -112,13 +114,13 @@ impl Tail {
     /// The next chunk for the node, and the position of its end. It skips what no node would keep.
     fn unsent(&self) -> Option<(Chunk, u64)> {
         let sent = self.sent.saturating_sub(self.offset) as usize;
-        let start = sent.max(self.bytes.len().saturating_sub(KEPT));
+        let start = sent.max(self.bytes.len().saturating_sub(TAIL_BYTES));
         let bytes = self.bytes[start..].chunks(CHUNK).next()?;
         let offset = self.offset + start as u64;
         Some((Chunk::new(offset, bytes), offset + bytes.len() as u64))
     }
 
-    fn last_words(&self) -> String {
+    fn last_text(&self) -> String {
         let bytes = self.bytes.trim_ascii();
         // Bytes that are not UTF-8 grow, so the text is cut again.
         let text = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(ERROR_BYTES + 3)..]);

@@ -1,5 +1,5 @@
-//! `work`: takes tasks, runs a command for each, and reports how it ended. It outlasts elections
-//! and restarts of its node.
+//! `work`: takes tasks, runs a command for each, and reports how it ended. It keeps running through
+//! elections and restarts of its node.
 
 mod agent;
 mod attempt;
@@ -38,7 +38,7 @@ use attempt::Attempt;
 use stderr::Stderr;
 
 /// How long one request waits for a task.
-const WAIT: Duration = Duration::from_secs(60);
+const LONG_POLL: Duration = Duration::from_secs(60);
 /// The pauses of a job whose node has no space for results.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 
@@ -77,7 +77,7 @@ struct Shared {
     phase: watch::Sender<Phase>,
     stderr: Stderr,
     /// Whether the user knows that the node or the leaders do not answer.
-    has_complained: Cell<bool>,
+    has_reported_outage: Cell<bool>,
     /// The number of failures for which the user was last told of a pause.
     paused_for: Cell<Option<u32>>,
 }
@@ -103,7 +103,7 @@ pub(super) async fn run(work: Work, json: bool) -> Result<(), Failure> {
         json,
         phase: watch::Sender::new(Phase::Working),
         stderr: Stderr::default(),
-        has_complained: Cell::new(false),
+        has_reported_outage: Cell::new(false),
         paused_for: Cell::new(None),
     });
     let background = async {
@@ -182,12 +182,12 @@ impl Shared {
         loop {
             match request().await {
                 Err(why) if why.is_transient() => {
-                    if !self.has_complained.replace(true) {
+                    if !self.has_reported_outage.replace(true) {
                         self.notify(&format!("waiting: {why}")).await;
                     }
                 }
                 result => {
-                    self.has_complained.set(false);
+                    self.has_reported_outage.set(false);
                     return result;
                 }
             }
@@ -230,7 +230,7 @@ impl Shared {
                     worker.give_back().await;
                     break;
                 }
-                taken = self.retry(async || worker.take(WAIT, *until_empty).await) => taken?,
+                taken = self.retry(async || worker.take(LONG_POLL, *until_empty).await) => taken?,
             };
             self.note_pause(&taken).await;
             let task = match taken.task {
@@ -241,7 +241,7 @@ impl Shared {
             match Attempt::new(&self, &worker, &task).run(&mut slot).await {
                 Ok(()) => backoff.reset(),
                 // With --until-empty, somebody waits for the end, which might never come.
-                Err(why) if attempt::lacks_room(&why) && !until_empty => {
+                Err(why) if attempt::is_out_of_space(&why) && !until_empty => {
                     let pause = backoff.next_delay();
                     self.notify(&format!("paused for {pause:?}: {why}; {}", why.help)).await;
                     let _ = tokio::time::timeout(pause, self.until(Phase::Draining)).await;

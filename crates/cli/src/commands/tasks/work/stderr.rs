@@ -1,5 +1,5 @@
-//! The standard error of `work`. A reader that stalls holds up neither commands nor renewals: what
-//! does not fit is left out, and a line says how much.
+//! The standard error of `work`. If its reader stalls, output is dropped, so that neither commands
+//! nor lease renewals block. A later line says how many bytes were dropped.
 
 use std::io::{self, Write};
 use std::time::Duration;
