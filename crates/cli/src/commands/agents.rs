@@ -222,11 +222,11 @@ fn list(Found { total, agents, unanswered, .. }: Found) -> String {
 }
 
 fn table(heads: [&str; 5], rows: impl Iterator<Item = [String; 5]>) -> String {
-    let rows = Vec::from_iter([heads.map(String::from)].into_iter().chain(rows));
+    let rows: Vec<_> = [heads.map(String::from)].into_iter().chain(rows).collect();
     let widths = [0, 1, 2, 3, 4].map(|i| rows.iter().map(|row| row[i].len()).max().unwrap_or(0));
     let line = |row: &[String; 5]| {
         let cells = row.iter().zip(widths).map(|(cell, width)| format!("{cell:<width$}  "));
-        format!("{}\n", String::from_iter(cells).trim_end())
+        format!("{}\n", cells.collect::<String>().trim_end())
     };
     rows.iter().map(line).collect()
 }

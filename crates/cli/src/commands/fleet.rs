@@ -23,7 +23,7 @@ use crate::operator::{key, keygen};
 use crate::output::{eprint, stdout};
 
 const OPERATOR_FILE: &str = "operator.key";
-/// The folder with one secret for each lasting node, and nothing else.
+/// The subfolder that holds one secret for each permanent node, and nothing else.
 const NODES: &str = "nodes";
 
 #[derive(Debug, Subcommand)]

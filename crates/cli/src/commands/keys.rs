@@ -18,9 +18,9 @@ use crate::output::formatting::{address, age, bytes, short, shown, whole};
 use crate::output::{eprint, stdout};
 
 /// The widest column of keys. Longer keys move the rest of their row.
-const WIDEST_KEY: usize = 40;
+const MAX_KEY_WIDTH: usize = 40;
 /// The fewest characters of a long value on a terminal, even if it is too narrow for them.
-const FEWEST_ON_TERMINAL: usize = 20;
+const MIN_VALUE_WIDTH: usize = 20;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -213,13 +213,13 @@ async fn get(Get { key, kind, at }: Get, json: bool) -> Result<(), Failure> {
     }
     let item = link.call(get).await?;
     if socket::named_by(&at.connection).is_none() {
-        tell_who_answered(&item);
+        report_answering_node(&item);
     }
     stdout::write(&whole_value(&item, stdout::is_terminal())).map(drop)
 }
 
 /// Names the node on standard error if another one might have been meant.
-fn tell_who_answered(item: &Item) {
+fn report_answering_node(item: &Item) {
     let several_run = running::all().is_ok_and(|running| running.len() > 1);
     if let (Some(name), Some(id), true) = (&item.node_name, &item.node, several_run) {
         // Nodes on one machine mostly have the same name.
@@ -283,22 +283,22 @@ fn rows(items: &[Item], columns: Option<usize>) -> String {
     }));
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let [keys, authors, ages] = [0, 1, 2].map(|column| width(column).unwrap_or_default());
-    let keys = keys.min(WIDEST_KEY);
+    let keys = keys.min(MAX_KEY_WIDTH);
     let mut out = String::new();
     for [key, author, age, value] in &rows {
         let row = format!("{key:<keys$}  {author:<authors$}  {age:>ages$}  ");
-        let room = columns.map(|columns| columns.saturating_sub(row.chars().count()));
-        let _ = writeln!(out, "{row}{}", cut(value, room));
+        let value_width = columns.map(|columns| columns.saturating_sub(row.chars().count()));
+        let _ = writeln!(out, "{row}{}", cut(value, value_width));
     }
     out
 }
 
-fn cut(value: &str, room: Option<usize>) -> Cow<'_, str> {
-    let room = room.map_or(usize::MAX, |room| room.max(FEWEST_ON_TERMINAL));
-    if value.chars().count() <= room {
+fn cut(value: &str, width: Option<usize>) -> Cow<'_, str> {
+    let width = width.map_or(usize::MAX, |width| width.max(MIN_VALUE_WIDTH));
+    if value.chars().count() <= width {
         return value.into();
     }
-    let kept: String = value.chars().take(room - 3).collect();
+    let kept: String = value.chars().take(width - 3).collect();
     format!("{kept}...").into()
 }
 

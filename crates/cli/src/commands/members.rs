@@ -25,7 +25,7 @@ use crate::output::{eprint, stdout};
 use crate::process::block_on_current_thread;
 
 /// How long a node may take to hand everything over, or to look for a member.
-const PATIENCE: Duration = Duration::from_secs(45);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -158,8 +158,8 @@ async fn list_denied(connection: &ConnectionFlags, json: bool) -> Result<(), Fai
     show(&Link::to(connection)?, ListDenials::new(), json, text).await
 }
 
-fn patient(connection: &ConnectionFlags) -> ConnectionFlags {
-    ConnectionFlags { timeout: connection.timeout.or(Some(PATIENCE)), ..connection.clone() }
+fn with_default_timeout(connection: &ConnectionFlags) -> ConnectionFlags {
+    ConnectionFlags { timeout: connection.timeout.or(Some(DEFAULT_TIMEOUT)), ..connection.clone() }
 }
 
 /// Asks a person before something that cannot be undone. A program is not asked.
@@ -179,9 +179,9 @@ fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
 
 async fn leave(options: &Leave, json: bool) -> Result<(), Failure> {
     let socket = socket::to_stop(&options.connection)?;
-    let mut link = Link::at(socket, &patient(&options.connection));
+    let mut link = Link::at(socket, &with_default_timeout(&options.connection));
     let Status { name, .. } = link.call(GetStatus::new()).await?.status;
-    // Files take as long as they need, and the node gives up by itself if nobody takes them.
+    // Handing over files has no time limit. The node gives up by itself if no member takes them.
     link.connection.timeout = options.connection.timeout.or(Some(Duration::MAX));
     let has_key = link.socket.with_file_name("operator.key").exists();
     let key = if has_key { " The mesh still needs the operator.key in its folder." } else { "" };
@@ -236,7 +236,7 @@ fn left(left: &Left) -> String {
 async fn retire(options: &Retire, json: bool) -> Result<(), Failure> {
     let key = options.key.as_deref().map(absolute_path).transpose()?;
     let request = operations::Retire::new(Retirement::new(&options.node, key));
-    show(&Link::to(&patient(&options.connection))?, request, json, retired).await
+    show(&Link::to(&with_default_timeout(&options.connection))?, request, json, retired).await
 }
 
 fn retired(retired: Retired) -> String {
@@ -256,7 +256,7 @@ async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure>
     let link = Link::to(&options.connection)?;
     let own_key = link.socket.with_file_name("operator.key");
     if options.key.is_none() && !own_key.exists() {
-        // Without a node, that is what to report.
+        // If no node runs, report that and not the missing key.
         link.call(GetStatus::new()).await?;
         let help = "run the command on the machine that founded the mesh, or name a copy of its \
                     operator.key: --key FILE";
@@ -267,7 +267,7 @@ async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure>
     let key = operator::key::load(options.key.as_ref().unwrap_or(&own_key))?;
     let mesh = mesh.parse().map_err(|error| Failure::other_version(&error))?;
     let node = node_id(&link, &options.node).await?;
-    // A node that was started before this command was upgraded cannot count.
+    // A node of an older release cannot count the records.
     let author = GetAuthor::new(node.to_string());
     let records = link.call(author).await.ok().map(|author| author.records);
     let records = records.map_or("the records".into(), |count| counted(count, "record"));
@@ -277,7 +277,7 @@ async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure>
          deleted can come back.\n`knhk-mesh retire` removes a machine that is gone, and keeps what \
          it wrote.\nDelete them?"
     );
-    // The node refuses to remove itself, so there is nothing to options.
+    // The node refuses to remove itself, so there is nothing to confirm.
     confirm(&question, options.yes || own == node.to_string())?;
     let now = operator::key::now();
     // Incarnations follow the clock, so a later start of the node has a higher one.

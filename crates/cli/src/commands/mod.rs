@@ -1,5 +1,5 @@
-//! The commands that need a running node. Each family has one file or folder with its arguments,
-//! its requests and its texts. With `-o json`, the answer of the node is printed as it is.
+//! The commands that need a running node. Each group of commands has one file or folder with its
+//! arguments, requests and output. With `-o json`, the node's answer is printed unchanged.
 //!
 //! ```text
 //!   arguments ─> Link ─> the node's interface ─> answer ─> show
@@ -97,7 +97,8 @@ fn print_json<T>(answer: &Json<T>) -> Result<(), Failure> {
 }
 
 /// Prints the events of a watch or a subscription, until there were `count` of them or nobody reads
-/// standard output any more. `text` returns a line of the result, or one for standard error.
+/// standard output. `text` returns `Ok` with a line for standard output, or `Err` with one for
+/// standard error.
 async fn follow<T: DeserializeOwned>(
     link: &Link,
     operation: impl Operation<Answer = Streamed<T>>,

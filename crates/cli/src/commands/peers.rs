@@ -58,7 +58,7 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
         Command::Peers(Peers { explain, connection }) => {
             let list = ListNodes::new().explain(explain);
             let text = |rows: Vec<PeerRow>| match explain {
-                true => explained(&Vec::from_iter(rows.into_iter().map(|row| row.peer))),
+                true => explained(&rows.into_iter().map(|row| row.peer).collect::<Vec<_>>()),
                 false => peers(&rows, stdout::is_terminal()),
             };
             show(&Link::to(&connection)?, list, json, text).await
@@ -98,8 +98,8 @@ fn round_trip(PeerRow { peer, path, mesh_version, .. }: &PeerRow) -> Result<Stri
     Ok(format!("{id}{address}{path}: {ms} ms\n"))
 }
 
-/// A table of the peers. Only programs need the ids and who has dialled, so that a row fits into a
-/// terminal. There, a relay stands in the place of the address.
+/// A table of the peers. On a terminal, it omits the ids and the direction of the link to fit the
+/// width, and shows a relay in place of the address.
 fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
     let mut out = String::new();
     let width = if on_terminal { 9 } else { 12 };

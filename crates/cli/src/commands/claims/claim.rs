@@ -44,7 +44,7 @@ pub(crate) struct Claim {
     #[arg(long)]
     lock: bool,
     /// How long nobody gets the claim after the command has succeeded, up to 365d [default: 30d]
-    #[arg(long, value_name = "D", value_parser = time_as_done, conflicts_with = "lock")]
+    #[arg(long, value_name = "D", value_parser = parse_done_for, conflicts_with = "lock")]
     done_for: Option<Duration>,
     /// The agent that holds the claim [default: the node itself]
     #[arg(long = "as", value_name = "AGENT")]
@@ -84,7 +84,7 @@ pub(crate) struct Reserve {
     command: Vec<OsString>,
 }
 
-fn time_as_done(text: &str) -> Result<Duration, String> {
+fn parse_done_for(text: &str) -> Result<Duration, String> {
     let time = duration(text).or_else(|why| knhk_mesh::parse_duration(text).map_err(|_| why))?;
     let allowed = Duration::from_secs(1)..=Duration::from_secs(365 * 86_400);
     allowed.contains(&time).then_some(time).ok_or_else(|| "from 1s to 365 days".into())
@@ -126,7 +126,7 @@ async fn hold(holder: Holder, taken: (u64, Deadline), json: bool) -> Result<(), 
     let mut lease = holder.claimant.hold(Some(fence), deadline, on_expiry);
     let result = match has_command {
         true => holder.supervise(fence, &lease, grace, json).await,
-        false => holder.keep(fence, &lease, json).await,
+        false => holder.wait_for_signal(fence, &lease, json).await,
     };
     lease.abandon();
     if result.is_err() || holder.claim.lock {
@@ -145,7 +145,7 @@ async fn hold(holder: Holder, taken: (u64, Deadline), json: bool) -> Result<(), 
     }
 }
 
-fn too_late() -> Failure {
+fn timed_out() -> Failure {
     let help = "check the node with `knhk-mesh status`; if it got the claim, that ends after --ttl";
     Failure::new(Local::Timeout, &"the node did not answer in time", help)
 }
@@ -163,7 +163,7 @@ impl Holder {
     }
 
     /// Holds the paths until a signal arrives.
-    async fn keep(&self, fence: u64, lease: &Held, json: bool) -> Result<(), Failure> {
+    async fn wait_for_signal(&self, fence: u64, lease: &Held, json: bool) -> Result<(), Failure> {
         let mut signals = StopSignals::listen()?;
         let Claimant { name, paths, .. } = &self.claimant;
         stdout::print_line(&match json {
@@ -182,13 +182,14 @@ impl Holder {
 
     async fn take(&self, mut is_quiet: bool) -> Result<(u64, Deadline), Failure> {
         if self.claim.done_for.is_some() {
-            // Nodes that cannot mark the claim have to say so before the work is done.
+            // A node that does not support `--done-for` has to fail before the work is done, not
+            // after.
             match self.claimant.link.call(ListQueues::new()).await {
                 Err(why) if why.is_any(&[Code::NoSuchPath, Code::Conflict]) => return Err(why),
                 _ => {}
             }
         }
-        let (began, mut has_met_node, mut retry) = (Instant::now(), false, Retry::forever());
+        let (began, mut has_answered, mut retry) = (Instant::now(), false, Retry::forever());
         loop {
             let why = match self.claimant.act(Verb::Take).await {
                 Ok((Some(fence), deadline)) if deadline.left() > self.claim.ttl / 2 => {
@@ -196,14 +197,14 @@ impl Holder {
                 }
                 // The answer took so long that the command might start after the claim ended.
                 Ok(_) if began.elapsed() < self.claim.at.connection.request_timeout() => continue,
-                Ok(_) => too_late(),
-                Err(why) if why.is(Local::Timeout) => too_late(),
+                Ok(_) => timed_out(),
+                Err(why) if why.is(Local::Timeout) => timed_out(),
                 Err(why) => why,
             };
             let is_over = self.claim.at.connection.timeout.is_some_and(|t| began.elapsed() >= t);
             // A node that is down is waited for only if it has answered before, and so restarts.
-            has_met_node |= !why.is_node_down();
-            let can_wait = why.is(Code::Taken) || (why.is_transient() && has_met_node);
+            has_answered |= !why.is_node_down();
+            let can_wait = why.is(Code::Taken) || (why.is_transient() && has_answered);
             if !self.claim.wait || !can_wait || is_over {
                 return Err(why);
             }

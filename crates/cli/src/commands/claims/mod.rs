@@ -112,8 +112,8 @@ async fn list(Claims { prefix, at }: Claims, json: bool) -> Result<(), Failure> 
 }
 
 async fn reopen(Reopen { name, at }: Reopen, json: bool) -> Result<(), Failure> {
-    show(&Link::in_scope(&at)?, ReopenClaim::new(name), json, |it| {
-        if it.reopened { "the claim is free again\n" } else { "the claim was free already\n" }
+    show(&Link::in_scope(&at)?, ReopenClaim::new(name), json, |answer| {
+        if answer.reopened { "the claim is free again\n" } else { "the claim was free already\n" }
             .into()
     })
     .await
@@ -129,7 +129,7 @@ async fn leaders(Leaders { action, key, yes, at }: Leaders, json: bool) -> Resul
         let help = "if more than half of the voters are gone for good, add --yes";
         return Err(Failure::new(Code::Usage, &RISKS, help));
     }
-    // The node opens the file, and has another standard input.
+    // The node opens the file, and its `/dev/stdin` is not that of this process.
     let own_input = PathBuf::from(format!("/proc/{}/fd/0", std::process::id()));
     let key = key.map(|key| if key.as_os_str() == "/dev/stdin" { own_input } else { key });
     let key = key.as_deref().map(absolute_path).transpose()?;

@@ -1,5 +1,6 @@
-//! `file get`: writes a file beside its path, and renames it when it is complete. The unfinished
-//! one is named after the path and the hash, so the same command finds it again.
+//! `file get`: downloads into a partial file beside the target, and renames that when it is
+//! complete. Its name derives from the path and the content's hash, so the same command can resume
+//! it.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Seek, Write};
@@ -8,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use knhk_mesh_gateway::files::File;
 
-use super::{Get, bar, is_pipe};
+use super::{Get, bar, is_dash};
 use crate::control::link::Link;
 use crate::control::replace::Target;
 use crate::control::transfer;
@@ -22,12 +23,12 @@ const FLUSH_BYTES: u64 = 64 << 20;
 const MAX_LINKS: usize = 40;
 
 pub(super) async fn run(link: &Link, get: &Get, json: bool) -> Result<(), Failure> {
-    if json && is_pipe(&get.path) {
+    if json && is_dash(&get.path) {
         let message = "the file and the JSON cannot both go to standard output";
         return Err(Failure::new(Code::Usage, &message, "name a path, or leave out -o json"));
     }
     let file = transfer::find_as_typed(link, &get.name).await?;
-    if is_pipe(&get.path) {
+    if is_dash(&get.path) {
         return to_standard_output(link, &file).await;
     }
     let resumed_at = match destination(&get.path).map_err(|error| unwritable(&get.path, &error))? {
@@ -69,12 +70,12 @@ fn destination(path: &Path) -> io::Result<Destination> {
                 },
             ));
         }
-        // A folder refuses to be opened.
+        // For a folder, the open fails with a suitable error.
         if fs::metadata(&path).is_ok_and(|there| !there.is_file()) && !path.is_symlink() {
             return OpenOptions::new().write(true).open(&path).map(Destination::Stream);
         }
         match fs::read_link(&path) {
-            // Links in /proc name pipes and sockets by what is no path.
+            // Links in /proc to pipes and sockets have targets that are not paths.
             Ok(_) if path.starts_with("/proc") && !path.is_file() => {
                 return OpenOptions::new().write(true).open(&path).map(Destination::Stream);
             }
@@ -103,7 +104,7 @@ async fn to_standard_output(link: &Link, file: &File) -> Result<(), Failure> {
         let written = if is_terminal {
             rest.extend_from_slice(bytes);
             let unfinished = rest.utf8_chunks().last().map_or(0, |last| last.invalid().len());
-            let whole = Vec::from_iter(rest.drain(..rest.len() - unfinished));
+            let whole: Vec<_> = rest.drain(..rest.len() - unfinished).collect();
             stdout::write(escaped_lines(&String::from_utf8_lossy(&whole)).as_bytes())
         } else {
             stdout::write(bytes)
@@ -122,7 +123,7 @@ async fn fetch(
     path: &Path,
 ) -> Result<(), Failure> {
     let bar = bar("fetching", Some(file.size)).with_position(offset);
-    if is_pipe(path) && stdout::is_terminal() {
+    if is_dash(path) && stdout::is_terminal() {
         bar.set_draw_target(indicatif::ProgressDrawTarget::hidden());
     }
     bar.reset_eta();
@@ -133,7 +134,7 @@ async fn fetch(
     .await
 }
 
-/// Returns the number of bytes that an earlier try had left.
+/// Downloads to a file, and returns the offset at which it resumed.
 async fn to_path(link: &Link, file: &File, path: &Path, target: &Path) -> Result<u64, Failure> {
     let part = part_of(target, file);
     let target = Target { folder: rustix::fs::CWD, path: target, keeps_links: true };
@@ -167,7 +168,8 @@ fn part_of(target: &Path, file: &File) -> PathBuf {
     target.with_file_name(format!(".knhk-mesh-{}.part", &hash[..16]))
 }
 
-/// Others can guess the name, so in a shared folder they could have put something there.
+/// Opens the partial file. Its name is predictable, so in a shared folder another user could have
+/// planted a link or a file there.
 #[cfg(unix)]
 fn open_part(part: &Path) -> io::Result<fs::File> {
     use std::os::unix::fs::{MetadataExt, OpenOptionsExt};

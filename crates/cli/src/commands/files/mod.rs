@@ -100,7 +100,11 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
         Command::List(List { prefix, at }) => {
             let (link, prefix) = (Link::in_scope(&at)?, prefix.unwrap_or_default());
             show(&link, ListFiles::new().prefix(&*prefix), json, |files| table(&files)).await?;
-            if json || prefix.is_ascii() { Ok(()) } else { tell_of_similar(&link, &prefix).await }
+            if json || prefix.is_ascii() {
+                Ok(())
+            } else {
+                report_other_unicode_forms(&link, &prefix).await
+            }
         }
         Command::Del(Del { name, at }) => {
             let link = Link::in_scope(&at)?;
@@ -118,7 +122,7 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
 }
 
 /// Names the files that `prefix` misses only because of the Unicode form of its accents.
-async fn tell_of_similar(link: &Link, prefix: &str) -> Result<(), Failure> {
+async fn report_other_unicode_forms(link: &Link, prefix: &str) -> Result<(), Failure> {
     let files = list_normalized(link, prefix).await?;
     for file in files.iter().filter(|file| !file.name.starts_with(prefix)) {
         let name = crate::output::terminal::escaped(&file.name);
@@ -127,7 +131,7 @@ async fn tell_of_similar(link: &Link, prefix: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-fn is_pipe(path: &Path) -> bool {
+fn is_dash(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
@@ -147,7 +151,7 @@ fn table(files: &[File]) -> String {
         ]
     };
     let titles = ["NAME", "SIZE", "AUTHOR", "AGE", "EXPIRES", "COPIES"].map(String::from);
-    let rows = Vec::from_iter([titles].into_iter().chain(files.iter().map(row)));
+    let rows: Vec<_> = [titles].into_iter().chain(files.iter().map(row)).collect();
     let widest = |at: usize| rows.iter().map(|row| row[at].width()).max().unwrap_or(0);
     let [a, b, c, d, e] = std::array::from_fn(widest);
     let mut text = String::new();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 use knhk_mesh_gateway::files::File;
 
-use super::{Put, bar, is_pipe};
+use super::{Put, bar, is_dash};
 use crate::commands::{print_json, without_controls};
 use crate::control::link::Link;
 use crate::control::source::Source;
@@ -17,8 +17,8 @@ use crate::control::transfer::{self, find};
 use crate::failure::Failure;
 use crate::output::eprint;
 
-/// How often the node is asked how far the second copy is.
-const ASK_EVERY: Duration = Duration::from_millis(250);
+/// How often the progress of the second copy is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) async fn run(link: &Link, put: &Put, json: bool) -> Result<(), Failure> {
     let path = put.path.display().to_string();
@@ -52,7 +52,7 @@ pub(super) async fn run(link: &Link, put: &Put, json: bool) -> Result<(), Failur
 }
 
 fn open(path: &Path) -> io::Result<Source> {
-    if !is_pipe(path) {
+    if !is_dash(path) {
         return Source::new(fs::File::open(path)?);
     }
     if io::stdin().is_terminal() {
@@ -65,7 +65,7 @@ fn open(path: &Path) -> io::Result<Source> {
 async fn show_copy(link: &Link, name: &str, bar: &ProgressBar) {
     let mut is_copying = false;
     while !bar.is_hidden() {
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         if let Ok(Some(File { copied: Some(copied), size, .. })) = find(link, name).await {
             if !std::mem::replace(&mut is_copying, true) {
                 bar.set_style(super::bar("", Some(size)).style());

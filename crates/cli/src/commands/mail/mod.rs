@@ -1,5 +1,5 @@
-//! `send`, `inbox` and `sent`: direct messages. One is removed from the inbox after it was read,
-//! and until then no other reader gets it.
+//! `send`, `inbox` and `sent`: direct messages. `inbox` borrows messages, so that no other reader
+//! gets them, and removes each only after it was printed.
 
 mod questions;
 mod wake;
@@ -26,9 +26,9 @@ use crate::output::terminal::escaped_json;
 use wake::Wake;
 
 /// For how many other agents `inbox` says that messages wait.
-const MOST_AGENTS: usize = 10;
+const MAX_AGENTS_NAMED: usize = 10;
 /// Printed messages are removed in batches of at most this size and age.
-const AT_A_TIME: usize = 256;
+const BATCH_SIZE: usize = 256;
 const BATCH_AGE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]
@@ -100,7 +100,7 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
             let send = SendMail::new(address, bytes_of(&text)?);
             let link = Link::to(&connection)?.for_agent(as_agent);
             show(&link, send, json, |sent| {
-                sent.warning.inspect(|it| eprint(&format!("warning: {it}\n")));
+                sent.warning.inspect(|warning| eprint(&format!("warning: {warning}\n")));
                 String::new()
             })
             .await
@@ -136,13 +136,13 @@ async fn read(link: &Link, inbox: &Inbox, json: bool) -> Result<(), Failure> {
             letters =
                 timeout(limit, Letters::first(link)).await.map_err(|_| no_message(limit))??;
         }
-        letters.fill(link, wanted.min(AT_A_TIME)).await?;
+        letters.fill(link, wanted.min(BATCH_SIZE)).await?;
     }
     if letters.all.is_empty() && !json {
-        tell_of_others(&link.unread().await?.others);
+        report_other_inboxes(&link.unread().await?.others);
     }
     if inbox.keep {
-        let all = String::from_iter(letters.all.iter().take(wanted).map(text));
+        let all: String = letters.all.iter().take(wanted).map(text).collect();
         return stdout::write(all.as_bytes()).map(drop);
     }
     let (mut output, mut reader) = (ConfirmedStdout::new(), Ok(Reader::Present));
@@ -161,7 +161,7 @@ async fn read(link: &Link, inbox: &Inbox, json: bool) -> Result<(), Failure> {
         letters.remove(link, taken).await?;
         wanted -= taken;
         if letters.all.is_empty() && letters.has_more {
-            letters.fill(link, wanted.min(AT_A_TIME)).await?;
+            letters.fill(link, wanted.min(BATCH_SIZE)).await?;
         }
     }
     reader.map(drop)
@@ -177,8 +177,8 @@ fn no_message(timeout: Duration) -> Failure {
 }
 
 /// Says for which other agents of the node messages wait.
-fn tell_of_others(others: &BTreeMap<String, usize>) {
-    for (agent, count) in others.iter().take(MOST_AGENTS) {
+fn report_other_inboxes(others: &BTreeMap<String, usize>) {
+    for (agent, count) in others.iter().take(MAX_AGENTS_NAMED) {
         let (whose, flag) = match agent.as_str() {
             "" => ("the node itself", String::new()),
             agent => (agent, format!(" --as {agent}")),

@@ -13,7 +13,7 @@ use crate::flags::ConnectionFlags;
 use crate::output::formatting::{seconds_until, whole};
 use crate::output::stdout;
 
-const USUAL_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 #[command(mut_arg("timeout", |arg| {
@@ -50,7 +50,7 @@ pub(crate) struct Reply {
 pub(super) async fn ask(ask: Ask, json: bool) -> Result<(), Failure> {
     let question = bytes_of(&ask.text)?;
     let link = Link::to(&ask.connection)?.for_agent(ask.as_agent);
-    let timeout = ask.connection.timeout.unwrap_or(USUAL_TIMEOUT);
+    let timeout = ask.connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
     let answer = link.ask(&ask.address, question, timeout).await.map_err(|why| {
         if why.is(Code::Timeout) { why.with_exit_code(exit::TIMEOUT) } else { why }
     })?;
@@ -70,6 +70,6 @@ pub(super) fn how_to_reply(link: &Link, id: &str, answer_by_ms: u64) -> String {
     let agent = link.agent.as_ref().map(|agent| format!(" --as {agent}")).unwrap_or_default();
     let node = Some(link.connection.number).filter(|number| *number > 0);
     let node = node.map(|number| format!(" --node {number}")).unwrap_or_default();
-    let (left, place) = (seconds_until(answer_by_ms), selecting_flag(&link.socket));
-    format!("  answer within {left} s: knhk-mesh reply {id} TEXT{agent}{node}{place}\n")
+    let (left, flag) = (seconds_until(answer_by_ms), selecting_flag(&link.socket));
+    format!("  answer within {left} s: knhk-mesh reply {id} TEXT{agent}{node}{flag}\n")
 }

@@ -1,5 +1,5 @@
-//! `inbox --exec` and `inbox --webhook` wake an agent that sleeps when it has new messages. They
-//! pass on nothing that a sender has chosen, and leave the messages for the agent.
+//! `inbox --exec` and `inbox --webhook` wake a sleeping agent when it has new messages. They pass
+//! on no text that a sender controls, and leave the messages in the inbox.
 
 use std::error::Error;
 use std::process::{Command, Stdio};
@@ -24,11 +24,12 @@ use crate::flags::duration;
 use crate::output::eprint;
 use crate::process::spawn;
 
-/// The pause while there are messages and no reason to wake the agent, or no node.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// The pause between checks while the long poll cannot be used: the inbox is not empty, or the node
+/// is down.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time in which agents that run attach themselves to a node that has restarted.
-const REATTACH: Duration = Duration::from_secs(3);
-const WEBHOOK_PATIENCE: Duration = Duration::from_secs(10);
+const REATTACH_TIME: Duration = Duration::from_secs(3);
+const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_IDS: usize = 100;
 
 #[derive(Debug, Args)]
@@ -63,7 +64,7 @@ fn webhook(text: &str) -> Result<Uri, &'static str> {
 
 /// What the command or the webhook is told.
 #[derive(PartialEq, Serialize)]
-struct Alarm {
+struct Notification {
     agent: Option<String>,
     count: usize,
     /// Those of the oldest messages.
@@ -77,15 +78,16 @@ pub(super) async fn watch(link: &Link, wake: &Wake) -> Result<(), Failure> {
     let mut incarnation = status(link).await?.incarnation;
     let mut last = None;
     loop {
-        let Ok(Some(alarm)) = next_alarm(link, last.as_ref(), &mut incarnation).await else {
-            sleep(LOOK_EVERY).await;
+        let Ok(Some(notification)) = next_notification(link, last.as_ref(), &mut incarnation).await
+        else {
+            sleep(POLL_INTERVAL).await;
             continue;
         };
         let next = Instant::now() + wake.every;
-        let agent = alarm.agent.as_deref().unwrap_or("the node");
-        eprint(&format!("waking {agent}: {} unread\n", alarm.count));
-        match raise(wake, &alarm).await {
-            Ok(()) => last = Some(alarm),
+        let agent = notification.agent.as_deref().unwrap_or("the node");
+        eprint(&format!("waking {agent}: {} unread\n", notification.count));
+        match deliver(wake, &notification).await {
+            Ok(()) => last = Some(notification),
             Err(why) => eprint(&format!("waking failed, and will be repeated: {why}\n")),
         }
         sleep_until(next).await;
@@ -96,27 +98,27 @@ async fn status(link: &Link) -> Result<Status, Failure> {
     Ok(link.call(GetStatus::new()).await?.status)
 }
 
-/// Waits for messages, and returns an alarm if they are a reason for one.
-async fn next_alarm(
+/// Waits for messages, and returns a notification if they are new and the agent sleeps.
+async fn next_notification(
     link: &Link,
-    last: Option<&Alarm>,
+    last: Option<&Notification>,
     incarnation: &mut u64,
-) -> Result<Option<Alarm>, Failure> {
+) -> Result<Option<Notification>, Failure> {
     let WholeUnread { messages, left, .. } = link.until_unread().await?;
     let count = messages.len() + left;
-    let ids = messages.into_iter().take(MAX_IDS).map(|it| it.letter.id).collect();
-    let alarm = Alarm { agent: link.agent.clone(), count, ids };
-    if count == 0 || last == Some(&alarm) {
+    let ids = messages.into_iter().take(MAX_IDS).map(|whole| whole.letter.id).collect();
+    let notification = Notification { agent: link.agent.clone(), count, ids };
+    if count == 0 || last == Some(&notification) {
         return Ok(None);
     }
     let status = status(link).await?;
     if std::mem::replace(incarnation, status.incarnation) != status.incarnation {
-        sleep(REATTACH).await;
+        sleep(REATTACH_TIME).await;
         return Ok(None);
     }
     // The agent may have read the messages and ended just now.
     let is_due = sleeps(link, &status.node).await? && !link.unread().await?.messages.is_empty();
-    Ok(is_due.then_some(alarm))
+    Ok(is_due.then_some(notification))
 }
 
 /// Whether the agent is asleep or not attached.
@@ -136,18 +138,18 @@ async fn sleeps(link: &Link, node: &str) -> Result<bool, Failure> {
     Ok(true)
 }
 
-async fn raise(wake: &Wake, alarm: &Alarm) -> Result<(), Box<dyn Error>> {
+async fn deliver(wake: &Wake, notification: &Notification) -> Result<(), Box<dyn Error>> {
     if let Some(url) = &wake.webhook {
-        let posted = timeout(WEBHOOK_PATIENCE, post(url, alarm)).await;
+        let posted = timeout(WEBHOOK_TIMEOUT, post(url, notification)).await;
         return posted.map_err(|_| "the webhook did not answer in time")?;
     }
     let mut exits = signal(SignalKind::child())?;
     let mut child = Command::new("/bin/sh")
         .arg("-c")
         .args(&wake.exec)
-        .env("KNHK_AGENT", alarm.agent.as_deref().unwrap_or_default())
-        .env("KNHK_COUNT", alarm.count.to_string())
-        .env("KNHK_IDS", alarm.ids.join(" "))
+        .env("KNHK_AGENT", notification.agent.as_deref().unwrap_or_default())
+        .env("KNHK_COUNT", notification.count.to_string())
+        .env("KNHK_IDS", notification.ids.join(" "))
         .stdin(Stdio::null())
         .spawn()?;
     // A thread that waits for the command would keep this process from ending.
@@ -161,7 +163,7 @@ async fn raise(wake: &Wake, alarm: &Alarm) -> Result<(), Box<dyn Error>> {
 }
 
 /// Errors do not name the URL, which may hold a secret.
-async fn post(url: &Uri, alarm: &Alarm) -> Result<(), Box<dyn Error>> {
+async fn post(url: &Uri, notification: &Notification) -> Result<(), Box<dyn Error>> {
     let address = format!("{}:{}", url.host().unwrap_or_default(), url.port_u16().unwrap_or(80));
     let stream = TokioIo::new(TcpStream::connect(&address).await?);
     let (mut requests, connection) = http1::handshake(stream).await?;
@@ -170,7 +172,7 @@ async fn post(url: &Uri, alarm: &Alarm) -> Result<(), Box<dyn Error>> {
     let request = hyper::Request::post(target)
         .header("host", address)
         .header("content-type", "application/json")
-        .body(serde_json::to_string(alarm)?)?;
+        .body(serde_json::to_string(notification)?)?;
     let status = requests.send_request(request).await?.status();
     if status.is_success() { Ok(()) } else { Err(format!("the webhook answered {status}").into()) }
 }

@@ -64,11 +64,12 @@ fn with(
         (Some(at), None) => drop(members.remove(at)),
         (None, value) => members.extend(value.map(|value| ((*name).to_owned(), value))),
     }
-    let lines = Vec::from_iter(members.iter().map(|(name, it)| format!("{}: {it}", json!(name))));
+    let lines: Vec<_> =
+        members.iter().map(|(name, value)| format!("{}: {value}", json!(name))).collect();
     Ok((!lines.is_empty()).then(|| enclosed(['{', '}'], &lines, depth)))
 }
 
-/// The same for a whole file, which may be empty.
+/// Like [`with`] for a whole file, which may be empty.
 fn file_with(text: &str, path: &[&str], new: Option<String>) -> Result<String, String> {
     let object = with(if text.trim().is_empty() { "{}" } else { text }, path, new, 0)?;
     let end = if text.ends_with('}') { "" } else { "\n" };
@@ -84,17 +85,18 @@ fn find(text: &str, path: &[&str]) -> Result<Option<String>, String> {
     let mut reader = serde_json::Deserializer::from_str(text);
     let members = reader.deserialize_map(Members).and_then(|all| reader.end().map(|()| all));
     let members = members.map_err(|error| format!("it is not the expected JSON: {error}"))?;
-    members.iter().find(|member| member.0 == *name).map_or(Ok(None), |it| find(&it.1, rest))
+    members.iter().find(|member| member.0 == *name).map_or(Ok(None), |member| find(&member.1, rest))
 }
 
 fn parse(text: &str) -> Result<Json, String> {
     serde_json::from_str(text).map_err(|error| error.to_string())
 }
 
-/// Whether `old` has to become `new`. A server of the user stays, with its name and skills.
+/// Whether the entry `old` has to be replaced by `new`. An entry that the user has customised, for
+/// example with a name or skills, is kept.
 fn has_to_change(old: Option<&Json>, new: Option<&Json>) -> Result<bool, String> {
     let is_ours = |server: &Json| {
-        server["command"].as_str().is_some_and(|it| it.contains("knhk-mesh"))
+        server["command"].as_str().is_some_and(|command| command.contains("knhk-mesh"))
             || server["args"].to_string().contains("knhk-mesh")
     };
     match (old, new) {
@@ -102,17 +104,20 @@ fn has_to_change(old: Option<&Json>, new: Option<&Json>) -> Result<bool, String>
             Err(format!("it has another server that is called {SERVER}"))
         }
         (Some(old), Some(new)) => {
-            let is_plain =
-                |it: &Json| it["args"] == json!(["mcp"]) || it["args"][1] == "--data-dir";
+            let is_plain = |server: &Json| {
+                server["args"] == json!(["mcp"]) || server["args"][1] == "--data-dir"
+            };
             let has_more = old["args"].as_array().is_some_and(|args| args.len() > 3)
-                || old.as_object().is_some_and(|it| it.keys().any(|key| new.get(key).is_none()));
+                || old
+                    .as_object()
+                    .is_some_and(|object| object.keys().any(|key| new.get(key).is_none()));
             Ok(is_plain(old) && !has_more && old != new)
         }
         (Some(old), None) => {
             let is_usual = |key: &String| ["command", "args", "type"].contains(&key.as_str());
             let args = old["args"].as_array().map_or(0, Vec::len);
             Ok(is_ours(old)
-                && old.as_object().is_some_and(|it| it.keys().all(is_usual))
+                && old.as_object().is_some_and(|object| object.keys().all(is_usual))
                 && (args == 1 || (args == 3 && old["args"][1] == "--data-dir")))
         }
         (None, new) => Ok(new.is_some()),
@@ -121,7 +126,7 @@ fn has_to_change(old: Option<&Json>, new: Option<&Json>) -> Result<bool, String>
 
 fn about_server(text: String, old: Option<&Json>, new: Option<&Json>) -> Edit {
     // The variables of a server may be secrets.
-    let line = |it: &Json| format!("server {SERVER}: {} {}", it["command"], it["args"]);
+    let line = |server: &Json| format!("server {SERVER}: {} {}", server["command"], server["args"]);
     let [removed, added] = [old, new].map(|server| Vec::from_iter(server.map(line)));
     Edit { text, removed, added }
 }
@@ -138,11 +143,11 @@ pub(super) fn server_in_json(text: &str, new: Option<&Json>) -> Edited {
 
 /// Removes the server from the settings, and returns it.
 fn split_off(toml: &str) -> Result<(Json, Option<Json>), String> {
-    let all =
-        toml::from_str::<Json>(toml).map_err(|it| format!("it is not valid: {}", it.message()));
+    let all = toml::from_str::<Json>(toml)
+        .map_err(|error| format!("it is not valid: {}", error.message()));
     let mut all = all?;
     let servers = all.as_object_mut().and_then(|all| all.remove("mcp_servers"));
-    let mut servers = servers.and_then(|it| it.as_object().cloned()).unwrap_or_default();
+    let mut servers = servers.and_then(|servers| servers.as_object().cloned()).unwrap_or_default();
     let own = servers.remove(SERVER);
     Ok((json!([all, servers]), own))
 }
@@ -187,7 +192,8 @@ pub(super) fn server_in_toml(text: &str, new: Option<&Json>) -> Edited {
 pub(super) fn hook(text: &str, client: &str, new: Option<&Json>) -> Edited {
     let path = ["hooks", "Stop"];
     let list = find(text, &path)?.unwrap_or_else(|| "[]".into());
-    let groups = serde_json::from_str::<Vec<&RawValue>>(&list).map_err(|it| it.to_string())?;
+    let groups =
+        serde_json::from_str::<Vec<&RawValue>>(&list).map_err(|error| error.to_string())?;
     let is_ours = |hook: &Json| {
         let line = hook["command"].as_str().unwrap_or_default();
         line.contains("knhk-mesh") && line.contains(&format!(" hook {client}"))

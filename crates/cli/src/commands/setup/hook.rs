@@ -25,14 +25,14 @@ use crate::output::formatting::counted;
 use crate::process::block_on_current_thread;
 
 /// The exit code with which Claude Code wakes its agent.
-const WAKE: u8 = 2;
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const WAKE_EXIT_CODE: u8 = 2;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A message that the agent has just read leaves its inbox within this time.
-const SETTLE: Duration = Duration::from_millis(2_500);
+const SETTLE_TIME: Duration = Duration::from_millis(2_500);
 /// The shortest time between two wake-ups of an agent, each of which costs a turn of its model.
-const EVERY: Duration = Duration::from_secs(10);
+const MIN_WAKE_INTERVAL: Duration = Duration::from_secs(10);
 /// A shell and a wrapper may stand between the client and its hook.
-const ANCESTORS: usize = 3;
+const MAX_ANCESTORS: usize = 3;
 
 #[derive(Debug, Args)]
 pub(crate) struct Hook {
@@ -46,7 +46,7 @@ pub(crate) struct Hook {
     connection: ConnectionFlags,
 }
 
-/// What both clients tell a hook.
+/// The JSON that both clients pass to a hook on standard input.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Event {
@@ -67,7 +67,7 @@ pub(super) fn run(hook: &Hook) -> Result<(), Failure> {
                 .status();
             if !queued.is_ok_and(|status| status.success()) {
                 // After the next turn, the same messages are a reason to try again.
-                let _ = fs::remove_file(note(&folder, agent, "told"));
+                let _ = fs::remove_file(state_file(&folder, agent, "told"));
             }
         }
         return Ok(());
@@ -79,7 +79,7 @@ pub(super) fn run(hook: &Hook) -> Result<(), Failure> {
     }
     let Event { session_id, cwd } = serde_json::from_slice(&input).unwrap_or_default();
     let mut clients =
-        std::iter::successors(Some(parent_id()), |pid| parent_of(*pid)).take(ANCESTORS);
+        std::iter::successors(Some(parent_id()), |pid| parent_of(*pid)).take(MAX_ANCESTORS);
     let Some(agent) = clients.find_map(|pid| sessions::of_client(&folder, pid, &cwd)) else {
         return Ok(());
     };
@@ -93,7 +93,7 @@ pub(super) fn run(hook: &Hook) -> Result<(), Failure> {
     }
     match block_on_current_thread(async { Ok(until_mail(link, &folder, &agent).await) })? {
         Some(text) => {
-            let alarm = Failure::new(Local::Mcp, &text, "").with_exit_code(WAKE);
+            let alarm = Failure::new(Local::Mcp, &text, "").with_exit_code(WAKE_EXIT_CODE);
             Err(alarm.with_text(format!("{text}\n")))
         }
         None => Ok(()),
@@ -109,15 +109,17 @@ fn parent_of(pid: u32) -> Option<u32> {
 }
 
 fn start_waiter(link: &Link, agent: &str, thread: &str) -> Option<()> {
-    knhk_mesh::config::is_name(thread).then_some(())?;
+    if !knhk_mesh::config::is_name(thread) {
+        return None;
+    }
     let mut waiter = Command::new(std::env::current_exe().ok()?);
     waiter.args(["hook", "codex", "--waiter", agent, thread, "--control-socket"]).arg(&link.socket);
     waiter.args(["--node", &link.connection.number.to_string()]).process_group(0);
     waiter.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok().map(drop)
 }
 
-/// A file beside that of the session. No agent has a name that begins with a dot.
-fn note(folder: &Path, agent: &str, what: &str) -> PathBuf {
+/// A state file beside the session's lock file. The leading dot keeps it apart from agent names.
+fn state_file(folder: &Path, agent: &str, what: &str) -> PathBuf {
     folder.join(format!(".{agent}.{what}"))
 }
 
@@ -125,37 +127,40 @@ fn note(folder: &Path, agent: &str, what: &str) -> PathBuf {
 /// when the session has ended, or a later hook waits for it.
 async fn until_mail(link: Link, folder: &Path, agent: &str) -> Option<String> {
     let link = link.for_agent(Some(agent.into()));
-    let (waiter, told) = (note(folder, agent, "waiter"), note(folder, agent, "told"));
+    let (waiter, told) = (state_file(folder, agent, "waiter"), state_file(folder, agent, "told"));
     let own = random_nonce().to_string();
     fs::write(&waiter, &own).ok()?;
     let is_wanted = || {
         sessions::is_locked(&folder.join(agent))
-            && fs::read_to_string(&waiter).is_ok_and(|it| it == own)
+            && fs::read_to_string(&waiter).is_ok_and(|nonce| nonce == own)
     };
     let count = tokio::select! {
         count = until_new(&link, &told) => count?,
-        () = async { while is_wanted() { sleep(LOOK_EVERY).await } } => return None,
+        () = async { while is_wanted() { sleep(POLL_INTERVAL).await } } => return None,
     };
     let messages = counted(count, "unread message");
     Some(format!("Your mesh inbox has {messages}. The tool `inbox` of the server mesh reads it."))
 }
 
-/// The file `told` has the last message and the count of the last wake-up.
+/// Waits for new mail, and returns the number of unread messages. The file `told` records what the
+/// inbox held at the last wake-up.
 async fn until_new(link: &Link, told: &Path) -> Option<usize> {
     let mark = |unread: WholeUnread| {
         let count = unread.messages.len() + unread.left;
         Some((count, format!("{} {}", unread.messages.last()?.letter.id, unread.left)))
     };
     let is_new =
-        |(_, mark): &(usize, String)| !fs::read_to_string(told).is_ok_and(|it| it == *mark);
+        |(_, mark): &(usize, String)| !fs::read_to_string(told).is_ok_and(|last| last == *mark);
     loop {
         // An error means that the node restarts.
         if link.until_unread().await.ok().and_then(mark).filter(is_new).is_none() {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
             continue;
         }
-        let ago = fs::metadata(told).ok().and_then(|it| it.modified().ok()?.elapsed().ok());
-        sleep(SETTLE.max(EVERY.saturating_sub(ago.unwrap_or(EVERY)))).await;
+        let ago =
+            fs::metadata(told).ok().and_then(|metadata| metadata.modified().ok()?.elapsed().ok());
+        sleep(SETTLE_TIME.max(MIN_WAKE_INTERVAL.saturating_sub(ago.unwrap_or(MIN_WAKE_INTERVAL))))
+            .await;
         if let Some((count, mark)) = link.unread().await.ok().and_then(mark).filter(is_new) {
             return fs::write(told, mark).ok().map(|()| count);
         }

@@ -54,7 +54,8 @@ impl Client {
 
     /// The files with its servers and with its hooks.
     fn files(self) -> Result<[PathBuf; 2], Failure> {
-        let variable = |name| std::env::var_os(name).filter(|it| !it.is_empty()).map(PathBuf::from);
+        let variable =
+            |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         let home = || {
             let unknown = || Failure::new(Code::Usage, &"the home folder is not known", "set HOME");
             variable("HOME").ok_or_else(unknown)
@@ -104,7 +105,7 @@ impl Setup {
         let program = absolute_path(&program)?.display().to_string();
         let folder = self.data_dir.as_deref().map(absolute_path).transpose()?;
         let folder = folder.map(|folder| folder.display().to_string());
-        let node = Vec::from_iter(folder.iter().flat_map(|folder| ["--data-dir", folder]));
+        let node: Vec<_> = folder.iter().flat_map(|folder| ["--data-dir", folder]).collect();
         let line =
             shlex::try_join([&[&*program, "hook", self.client.name()][..], &node[..]].concat());
         let line = line.map_err(|error| Failure::new(Code::Usage, &error, "use another folder"))?;
@@ -133,15 +134,15 @@ fn setup(options: &Setup, json: bool) -> Result<(), Failure> {
         (plan(&servers, in_servers)?, &servers),
         (plan(&hooks, |text| edit::hook(text, client.name(), hook))?, &hooks),
     ];
-    let (mut told, mut changes) = (String::new(), Vec::new());
+    let (mut report, mut changes) = (String::new(), Vec::new());
     for (edit, file) in edits {
         let Some(Edit { text, removed, added }) = edit else { continue };
         if !dry_run {
             replace(file, &text).map_err(|error| unusable(file, &error))?;
         }
-        told += &format!("{}:\n", file.display());
-        told.extend(removed.iter().map(|entry| format!("  - {entry}\n")));
-        told.extend(added.iter().map(|entry| format!("  + {entry}\n")));
+        report += &format!("{}:\n", file.display());
+        report.extend(removed.iter().map(|entry| format!("  - {entry}\n")));
+        report.extend(added.iter().map(|entry| format!("  + {entry}\n")));
         changes.push(
             json!({ "file": file.display().to_string(), "removed": removed, "added": added }),
         );
@@ -150,7 +151,7 @@ fn setup(options: &Setup, json: bool) -> Result<(), Failure> {
         return stdout::print_line(&json!({ "changes": changes, "written": !dry_run }));
     }
     let name = client.name();
-    told += &match (client, undo) {
+    report += &match (client, undo) {
         _ if changes.is_empty() => "nothing has to change\n".into(),
         _ if dry_run => "nothing was written\n".into(),
         (_, true) => format!("Start {name} again.\n"),
@@ -161,7 +162,7 @@ fn setup(options: &Setup, json: bool) -> Result<(), Failure> {
                                `knhk-mesh setup codex --undo` undoes this.\n"
             .into(),
     };
-    stdout::print(&escaped_lines(&told))
+    stdout::print(&escaped_lines(&report))
 }
 
 fn unusable(file: &Path, why: &dyn std::fmt::Display) -> Failure {

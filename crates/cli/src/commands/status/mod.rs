@@ -20,7 +20,7 @@ use crate::output::formatting::short;
 use crate::output::stdout;
 
 /// How many absent members `status` names.
-const MOST_NAMED: usize = 3;
+const MAX_NAMED: usize = 3;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -122,7 +122,7 @@ fn status(WholeStatus { status, versions, ephemeral, paths, .. }: &WholeStatus) 
     out
 }
 
-/// A node that sends no versions was started before this command was upgraded.
+/// `versions` is `None` for a node of an older release than this command.
 fn versions_in_words(name: &str, versions: Option<&Versions>) -> String {
     let Some(Versions { release, mesh_version, upgrade, .. }) = versions else {
         return format!("{name} runs an older release: restart it to run {RELEASE}\n");
@@ -135,12 +135,12 @@ fn versions_in_words(name: &str, versions: Option<&Versions>) -> String {
 fn absent(status: &Status) -> String {
     let mut absent: Vec<_> = status.others.iter().filter(|one| one.state == "asleep").collect();
     absent.sort_by_key(|one| one.asleep_s.unwrap_or(u64::MAX));
-    let named = absent.iter().take(MOST_NAMED).map(|one| match one.asleep_s {
+    let named = absent.iter().take(MAX_NAMED).map(|one| match one.asleep_s {
         Some(since @ 2..) => format!("{} for {}", one.name, in_words(Duration::from_secs(since))),
         _ => one.name.clone(),
     });
     let named = named.collect::<Vec<_>>().join(", ");
-    match absent.len().checked_sub(MOST_NAMED) {
+    match absent.len().checked_sub(MAX_NAMED) {
         _ if absent.is_empty() => String::new(),
         Some(more @ 1..) => format!("asleep: {named} and {more} more, see `knhk-mesh peers`\n"),
         _ => format!("asleep: {named}\n"),
@@ -149,7 +149,7 @@ fn absent(status: &Status) -> String {
 
 /// Fails if the node has a problem.
 fn check(status: &Status) -> Result<(), Failure> {
-    let codes = Vec::from_iter(status.problems.iter().map(|problem| &problem.code[..]));
+    let codes: Vec<_> = status.problems.iter().map(|problem| &problem.code[..]).collect();
     let message = match codes[..] {
         [] => return Ok(()),
         [code] => format!("the node has a problem: {code}"),
