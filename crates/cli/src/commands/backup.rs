@@ -14,7 +14,7 @@ use crate::control::socket;
 use crate::failure::{Code, Failure};
 use crate::flags::{ConnectionFlags, InScope, ScopeFlag};
 use crate::node::config::{self, NodeFlags};
-use crate::node::kept;
+use crate::node::node_yaml;
 use crate::output::formatting::counted;
 use crate::output::{eprint, stdout};
 use crate::s3::{self, S3Flags};
@@ -70,7 +70,7 @@ fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
         let help = "name it with --data-dir: the plain copy with the keys is written only there";
         return Err(Failure::new(Code::Usage, &message, help));
     }
-    let file = config::named(backup.config.as_deref()).or_else(|| kept::find(&folder));
+    let file = config::named(backup.config.as_deref()).or_else(|| node_yaml::find(&folder));
     let config = config::load_with(file.as_deref(), &NodeFlags::default(), backup.s3.values())?;
     let answer = s3::back_up(link, &folder, url, &config.backup)?;
     if json {

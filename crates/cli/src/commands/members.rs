@@ -143,7 +143,7 @@ async fn invite(options: Invite, json: bool) -> Result<(), Failure> {
     let invite = operations::Invite::new(WholeGrant::new(grant, ephemeral));
     let text = |whole: WholeInvited| {
         // Standard output is the invitation alone, so that it can be given to `join`.
-        eprint(&up::where_it_leads(&whole.addresses, whole.advice.as_deref()));
+        eprint(&up::describe_addresses(&whole.addresses, whole.advice.as_deref()));
         whole.invited.invitation + "\n"
     };
     show(&Link::to(&connection)?, invite, json, text).await

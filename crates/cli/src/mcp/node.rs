@@ -12,7 +12,7 @@ use crate::control::service_mark::ServiceMark;
 use crate::control::{self, former_member, known_folders, running, socket};
 use crate::failure::{Code, Failure};
 use crate::flags::ConnectionFlags;
-use crate::node::kept;
+use crate::node::node_yaml;
 use crate::process::spawn_blocking;
 
 /// How often a socket or a lock file is checked while another process starts or ends.
@@ -51,7 +51,7 @@ fn folder_of(socket: &Path) -> Option<&Path> {
 /// `up` does not know, a service could not restart while another process holds its folder, and a
 /// node that has left needs an invitation.
 fn belongs_to_up(folder: &Path) -> bool {
-    kept::find(folder).is_some()
+    node_yaml::find(folder).is_some()
         && ServiceMark::read(folder).is_none()
         && !former_member::is_marked(folder)
 }

@@ -11,12 +11,12 @@ use serde_json::json;
 use crate::control::{self, former_member, socket};
 use crate::failure::{Failure, Local};
 use crate::flags::ConnectionFlags;
-use crate::node::run::CLOSE_WITHIN;
+use crate::node::run::SHUTDOWN_TIMEOUT;
 use crate::output::stdout;
 
 /// More than a node may take to stop.
-const PATIENCE: Duration = CLOSE_WITHIN.saturating_add(Duration::from_secs(10));
-const CHECK_EVERY: Duration = Duration::from_millis(20);
+const DEFAULT_TIMEOUT: Duration = SHUTDOWN_TIMEOUT.saturating_add(Duration::from_secs(10));
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Options of `down`.
 #[derive(Debug, Args)]
@@ -47,17 +47,17 @@ pub(crate) async fn stop(socket: &Path, timeout: Option<Duration>) -> Result<i32
         let message = format!("cannot stop process {number}: {error}");
         Failure::new(Local::Process, &message, "run the command as the user that runs the node")
     })?;
-    let patience = timeout.unwrap_or(PATIENCE);
+    let limit = timeout.unwrap_or(DEFAULT_TIMEOUT);
     let progress = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
     progress.set_message("waiting for the node to hand over its work and stop");
     progress.enable_steady_tick(Duration::from_millis(100));
-    let stopped = tokio::time::timeout(patience, async {
+    let stopped = tokio::time::timeout(limit, async {
         while !socket::is_free(&socket) {
-            tokio::time::sleep(CHECK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
     stopped.await.map_err(|_| {
-        let message = format!("process {number} still runs after {} s", patience.as_secs_f32());
+        let message = format!("process {number} still runs after {} s", limit.as_secs_f32());
         let help = format!("its disk or its machine may be overloaded; `kill -9 {number}` ends it");
         Failure::new(Local::Timeout, &message, &help)
     })?;

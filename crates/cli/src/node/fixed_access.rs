@@ -1,5 +1,5 @@
-//! The port and the token on loopback, if the configuration fixes them. Programs rely on both, so a
-//! node does not start without them.
+//! A fixed HTTP port and token on loopback (`http.port`, `http.token_file`). Programs rely on both,
+//! so the node does not start if it cannot use them.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write};
@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use super::log::{Log, text};
 use crate::failure::{Failure, Local};
 
-/// No more is read of a file that is no token.
+/// The maximum number of bytes that are read from a token file.
 const MAX_FILE: u64 = 4_096;
 
 #[derive(Default)]

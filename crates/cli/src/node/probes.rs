@@ -34,19 +34,19 @@ const MAX_CONNECTIONS: usize = 64;
 /// The most bytes of a request.
 const MAX_REQUEST: usize = 16 << 10;
 /// How long a connection may take for its one request.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the node may take to tell its health.
-const NODE_PATIENCE: Duration = Duration::from_secs(3);
-/// For this long an answer is used again, so that a flood of requests does not reach the node.
-const FRESH: Duration = Duration::from_millis(250);
-/// The pause after the system refused a connection.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Answers are cached this long, so that a flood of requests does not reach the node.
+const CACHE_TTL: Duration = Duration::from_millis(250);
+/// The pause after `accept` has failed.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 enum Stage {
-    Joins,
-    Runs(Mesh),
-    Stops,
+    Joining,
+    Running(Mesh),
+    Stopping,
 }
 
 /// The server, if the configuration asks for one. Dropping it closes the port.
@@ -60,7 +60,7 @@ impl Probes {
         config: &NodeConfig,
         metrics: Option<Metrics>,
     ) -> Result<Self, Failure> {
-        let (sender, stage) = watch::channel(Stage::Joins);
+        let (sender, stage) = watch::channel(Stage::Joining);
         let mut server = JoinSet::new();
         if let Some(address) = config.probes {
             let listener = TcpListener::bind(address).await.map_err(|why| {
@@ -70,8 +70,8 @@ impl Probes {
             let (health, page) = Default::default();
             server.spawn(boxed(serve(
                 listener,
-                Arc::new(Site { stage, metrics, health, page }),
-                PATIENCE,
+                Arc::new(Endpoints { stage, metrics, health, page }),
+                CONNECTION_TIMEOUT,
             )));
         }
         Ok(Probes { stage: sender, _server: server })
@@ -79,15 +79,15 @@ impl Probes {
 
     /// Programs can use the node from now on.
     pub(crate) fn node_runs(&self, mesh: &Mesh) {
-        self.stage.send_replace(Stage::Runs(mesh.clone()));
+        self.stage.send_replace(Stage::Running(mesh.clone()));
     }
 
     pub(crate) fn node_stops(&self) {
-        self.stage.send_replace(Stage::Stops);
+        self.stage.send_replace(Stage::Stopping);
     }
 }
 
-async fn serve(listener: TcpListener, site: Arc<Site>, patience: Duration) {
+async fn serve(listener: TcpListener, endpoints: Arc<Endpoints>, limit: Duration) {
     let mut connections = JoinSet::new();
     let mut by_age: VecDeque<AbortHandle> = VecDeque::new();
     loop {
@@ -97,36 +97,37 @@ async fn serve(listener: TcpListener, site: Arc<Site>, patience: Duration) {
         };
         while connections.try_join_next().is_some() {}
         by_age.retain(|connection| !connection.is_finished());
-        // If a probe had to wait behind silent clients, these could get the node restarted.
+        // Evict the oldest connection. If a probe had to queue behind idle clients, they could get
+        // the node restarted.
         if by_age.len() >= MAX_CONNECTIONS {
             by_age.pop_front().iter().for_each(AbortHandle::abort);
         }
-        let site = Arc::clone(&site);
+        let endpoints = Arc::clone(&endpoints);
         let service = service_fn(move |request: Request<_>| {
-            let (site, (head, _)) = (Arc::clone(&site), request.into_parts());
-            async move { Ok::<_, Infallible>(site.respond(&head.method, head.uri.path()).await) }
+            let (endpoints, (head, _)) = (Arc::clone(&endpoints), request.into_parts());
+            async move { Ok::<_, Infallible>(endpoints.respond(&head.method, head.uri.path()).await) }
         });
         let connection = http1::Builder::new()
             .keep_alive(false)
             .max_buf_size(MAX_REQUEST)
             .serve_connection(TokioIo::new(stream), service);
         by_age.push_back(
-            connections.spawn(boxed(async move { drop(timeout(patience, connection).await) })),
+            connections.spawn(boxed(async move { drop(timeout(limit, connection).await) })),
         );
-        // The connection that was ended closes its socket, and the new one reads its request.
+        // Let the evicted connection close its socket, and the new one read its request.
         tokio::task::yield_now().await;
     }
 }
 
-/// A value that is made again only when it is older than [`FRESH`].
+/// A value that is recomputed when it is older than [`CACHE_TTL`].
 #[derive(Default)]
-struct Recent<T>(Mutex<Option<(Instant, T)>>);
+struct Cached<T>(Mutex<Option<(Instant, T)>>);
 
-impl<T: Clone> Recent<T> {
-    async fn or(&self, make: impl Future<Output = T>) -> T {
+impl<T: Clone> Cached<T> {
+    async fn get_or(&self, make: impl Future<Output = T>) -> T {
         let mut last = self.0.lock().await;
         match &*last {
-            Some((at, value)) if at.elapsed() < FRESH => value.clone(),
+            Some((at, value)) if at.elapsed() < CACHE_TTL => value.clone(),
             _ => {
                 let value = make.await;
                 last.insert((Instant::now(), value)).1.clone()
@@ -135,15 +136,15 @@ impl<T: Clone> Recent<T> {
     }
 }
 
-struct Site {
+struct Endpoints {
     stage: watch::Receiver<Stage>,
     metrics: Option<Metrics>,
     /// `None` if the node has not answered.
-    health: Recent<Option<Health>>,
-    page: Recent<String>,
+    health: Cached<Option<Health>>,
+    page: Cached<String>,
 }
 
-impl Site {
+impl Endpoints {
     async fn respond(&self, method: &Method, path: &str) -> Response<String> {
         let (status, body) = match *method {
             Method::GET | Method::HEAD => self.answer(path).await,
@@ -162,21 +163,24 @@ impl Site {
         let ok = (StatusCode::OK, "ok\n".to_owned());
         let stage = self.stage.borrow().clone();
         match (path, stage, &self.metrics) {
-            ("/metrics", _, Some(page)) => (StatusCode::OK, self.page.or(async { page() }).await),
-            ("/livez" | "/readyz", Stage::Runs(mesh), _) => {
-                let ask = async { timeout(NODE_PATIENCE, mesh.health()).await.ok()?.ok() };
-                match self.health.or(ask).await {
+            ("/metrics", _, Some(page)) => {
+                (StatusCode::OK, self.page.get_or(async { page() }).await)
+            }
+            ("/livez" | "/readyz", Stage::Running(mesh), _) => {
+                let ask = async { timeout(HEALTH_TIMEOUT, mesh.health()).await.ok()?.ok() };
+                match self.health.get_or(ask).await {
                     None => not("the node does not answer"),
                     Some(health) if path == "/livez" || health.is_ready() => ok,
-                    // The texts of problems name members and addresses.
+                    // Only the codes are shown, because the messages name members and addresses.
                     Some(health) => {
-                        let names = Vec::from_iter(health.problems.iter().map(|it| it.name()));
+                        let names: Vec<_> =
+                            health.problems.iter().map(|problem| problem.name()).collect();
                         not(&format!("not ready: {}", names.join(", ")))
                     }
                 }
             }
-            ("/startupz" | "/readyz", Stage::Joins, _) => not("the node starts or joins"),
-            ("/readyz", Stage::Stops, _) => not("the node stops"),
+            ("/startupz" | "/readyz", Stage::Joining, _) => not("the node starts or joins"),
+            ("/readyz", Stage::Stopping, _) => not("the node stops"),
             ("/livez" | "/startupz", ..) => ok,
             _ => (StatusCode::NOT_FOUND, "not found\n".into()),
         }
@@ -194,9 +198,10 @@ mod tests {
     async fn the_oldest_silent_client_loses_its_place_to_a_probe() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let ((_sender, stage), (health, page)) = (watch::channel(Stage::Joins), Default::default());
-        let site = Arc::new(Site { stage, metrics: None, health, page });
-        tokio::spawn(serve(listener, site, Duration::from_secs(86_400)));
+        let ((_sender, stage), (health, page)) =
+            (watch::channel(Stage::Joining), Default::default());
+        let endpoints = Arc::new(Endpoints { stage, metrics: None, health, page });
+        tokio::spawn(serve(listener, endpoints, Duration::from_secs(86_400)));
         let mut clients = Vec::new();
         for _ in 0..=MAX_CONNECTIONS {
             clients.push(TcpStream::connect(address).await.unwrap());

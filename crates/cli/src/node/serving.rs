@@ -20,10 +20,10 @@ use crate::process::boxed;
 
 /// The file in the data folder with the token for loopback.
 const TOKEN_FILE: &str = "token";
-/// The files for short connections on all listeners, for links over TCP and for the data folder.
-const OPEN_BESIDE_AGENTS: usize = 1_024;
+/// File descriptors that are reserved for short connections, TCP links and the data folder.
+const RESERVED_FILES: usize = 1_024;
 /// So many agents can connect, however low the limit of open files is.
-const FEWEST_AGENTS: usize = 128;
+const MIN_AGENTS: usize = 128;
 
 /// The running server. Dropping it stops the server and removes the socket.
 pub(crate) struct Serving {
@@ -81,18 +81,19 @@ impl Serving {
     }
 }
 
-/// Prepares to serve `nodes`. The limit of open files is raised for the connections of agents, and
-/// if the system allows fewer, so many connections are refused that the nodes keep theirs.
+/// Prepares to serve `nodes`. Raises the limit of open files for the connections of agents. If the
+/// system allows too few, those connections are capped, so that the nodes never run out.
 pub(crate) fn served(nodes: Nodes, faults: Option<mpsc::Sender<Asked>>) -> Served {
-    let reserved = OPEN_BESIDE_AGENTS + 4 * nodes.len();
+    let reserved = RESERVED_FILES + 4 * nodes.len();
     let wanted = (MAX_CONNECTIONS + reserved) as u64;
     let allowed = crate::process::allow_open_files(wanted).err().unwrap_or(wanted) as usize;
-    Served::with_limit(nodes, faults, allowed.saturating_sub(reserved).max(FEWEST_AGENTS))
+    Served::with_limit(nodes, faults, allowed.saturating_sub(reserved).max(MIN_AGENTS))
 }
 
 /// Opens the port, and writes its token into the data folder.
 async fn listen(data_dir: Option<&Path>, fixed: FixedAccess) -> io::Result<Loopback> {
-    let path = data_dir.map(|folder| folder.join(TOKEN_FILE)).filter(|it| !fixed.is_read_from(it));
+    let path =
+        data_dir.map(|folder| folder.join(TOKEN_FILE)).filter(|path| !fixed.is_read_from(path));
     let loopback = fixed.apply_to(Loopback::bind().await?)?;
     if let Some(path) = path {
         // An existing file could be a link, or readable by others.

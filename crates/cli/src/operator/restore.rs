@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::control::{running, socket};
 use crate::failure::{Code, Failure, Local};
 use crate::node::config::{self, NodeFlags};
-use crate::node::kept;
+use crate::node::node_yaml;
 use crate::output::eprint;
 use crate::output::stdout;
 use crate::output::terminal::escaped;
@@ -185,7 +185,7 @@ fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> Strin
 
 /// Names the files outside the data folder that the node had, and that no backup holds.
 fn what_is_missing(folder: &Path) -> Option<String> {
-    let Some(Ok(options)) = kept::find(folder).map(std::fs::read_to_string) else {
+    let Some(Ok(options)) = node_yaml::find(folder).map(std::fs::read_to_string) else {
         return Some("If the node ran with a configuration, add it to the start: -c FILE\n".into());
     };
     let missing = |key| {

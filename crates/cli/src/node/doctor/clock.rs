@@ -14,9 +14,9 @@ use super::Check;
 const CLOCK: &str = "clock";
 const SET_IT: &str = "set the wrong clock with chrony or systemd-timesyncd";
 /// Two readings of one clock differ by less.
-const SAME: Duration = Duration::from_secs(1);
+const TOLERANCE: Duration = Duration::from_secs(1);
 /// 2026-01-01, before which no node existed.
-const FIRST_MS: i64 = 1_767_225_600_000;
+const EARLIEST_MS: i64 = 1_767_225_600_000;
 
 /// The difference between another clock and the own one.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -43,13 +43,13 @@ impl Reading {
         Reading { whose: "the clock of the members".into(), ahead_ms: skew_ms.saturating_neg() }
     }
 
-    fn off(&self) -> Duration {
+    fn offset(&self) -> Duration {
         Duration::from_millis(self.ahead_ms.unsigned_abs())
     }
 
     fn text(&self) -> String {
         let direction = if self.ahead_ms < 0 { "behind" } else { "ahead of" };
-        format!("{} is {:.1} s {direction} this clock", self.whose, self.off().as_secs_f64())
+        format!("{} is {:.1} s {direction} this clock", self.whose, self.offset().as_secs_f64())
     }
 }
 
@@ -60,10 +60,10 @@ fn own_ms() -> i64 {
 
 /// Checks the own clock.
 pub(super) fn check(config: &NodeConfig, readings: &[Reading]) -> Check {
-    if own_ms() < FIRST_MS {
+    if own_ms() < EARLIEST_MS {
         return Check::fail(CLOCK, "this clock shows a time before 2026", SET_IT);
     }
-    if let Some(kernel) = kernel().filter(|kernel| kernel.off() > SAME) {
+    if let Some(kernel) = kernel().filter(|kernel| kernel.offset() > TOLERANCE) {
         let help = "a preloaded library may replace the clock of this process: check LD_PRELOAD";
         return Check::fail(CLOCK, kernel.text(), help);
     }
@@ -82,24 +82,24 @@ fn ms(time: Duration) -> i64 {
 }
 
 fn judge(readings: &[Reading]) -> Check {
-    let Some(worst) = readings.iter().max_by_key(|reading| reading.off()) else {
+    let Some(worst) = readings.iter().max_by_key(|reading| reading.offset()) else {
         let help = "run this again while another member or a seed runs, or give --clock-reference";
         return Check::warn(CLOCK, "there is no other clock to compare this one with", help);
     };
-    if worst.off() > MAX_AHEAD {
+    if worst.offset() > MAX_AHEAD {
         let detail =
             format!("{}: one of the two nodes refuses the records of the other", worst.text());
         Check::fail(CLOCK, detail, SET_IT)
-    } else if worst.off() > MAX_CLOCK_SKEW {
+    } else if worst.offset() > MAX_CLOCK_SKEW {
         Check::warn(
             CLOCK,
             format!("{}: records of one of the two nodes arrive late", worst.text()),
             SET_IT,
         )
     } else {
-        let most = worst.off().as_millis();
+        let max_ms = worst.offset().as_millis();
         let clocks = if readings.len() == 1 { "clock" } else { "clocks" };
-        Check::ok(CLOCK, format!("within {most} ms of {} other {clocks}", readings.len()))
+        Check::ok(CLOCK, format!("within {max_ms} ms of {} other {clocks}", readings.len()))
     }
 }
 
@@ -152,12 +152,12 @@ mod tests {
     fn a_reading_is_compared_with_the_clock_of_this_process() {
         let later = u64::try_from(own_ms()).unwrap() + 3_600_000;
         assert!(Reading::now("x", later).ahead_ms > 3_500_000);
-        assert!(Reading::now("x", u64::MAX).off() > MAX_AHEAD);
+        assert!(Reading::now("x", u64::MAX).offset() > MAX_AHEAD);
     }
 
     #[cfg(target_os = "linux")]
     #[test]
     fn the_kernel_and_the_c_library_agree() {
-        assert!(kernel().unwrap().off() <= SAME);
+        assert!(kernel().unwrap().offset() <= TOLERANCE);
     }
 }

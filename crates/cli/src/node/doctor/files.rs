@@ -13,7 +13,7 @@ use knhk_mesh::key_file::{self, KeyFileError};
 use knhk_mesh::storage::{self, StoreError};
 
 use super::{Check, State};
-use crate::node::kept;
+use crate::node::node_yaml;
 
 const CONFIGURATION: &str = "configuration";
 const KEY: &str = "key";
@@ -32,10 +32,10 @@ pub(super) fn configuration(config: &NodeConfig) -> Check {
     Check::ok(CONFIGURATION, format!("{name}, topology {}{noted}", config.topology))
 }
 
-/// Checks the options that `up` has kept in `file`; `None` if nothing suggests damage.
-pub(super) fn kept_options(file: &Path) -> Option<Check> {
-    match kept::check(file) {
-        Ok(changed) => Some(Check::warn(FOLDER, changed?, kept::IF_CHANGED)),
+/// Checks the options that `up` has saved in `file`; `None` if nothing suggests corruption.
+pub(super) fn saved_options(file: &Path) -> Option<Check> {
+    match node_yaml::check(file) {
+        Ok(changed) => Some(Check::warn(FOLDER, changed?, node_yaml::IF_CHANGED)),
         Err(failure) => Some(Check::fail(FOLDER, failure.to_string(), failure.help)),
     }
 }
@@ -163,7 +163,7 @@ pub(super) fn data_folder(config: &NodeConfig, keypair: Option<&Keypair>) -> Fol
     Folder { check, files, in_use }
 }
 
-/// Checks what release 5034089 left in the folder. Damage of a store is a finding already.
+/// Checks whether files of release 5034089 can be upgraded. A damaged store is reported elsewhere.
 fn upgrade(config: &NodeConfig, node: Option<NodeId>) -> Option<Check> {
     match config.check_upgrade(node) {
         Ok(true) => Some(Check::ok(FOLDER, "the next start upgrades it from release 5034089")),

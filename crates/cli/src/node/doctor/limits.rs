@@ -7,7 +7,7 @@ use crate::process;
 
 const OPEN_FILES: &str = "open_files";
 /// Files that a node opens besides its links: records, logs, the control socket and its clients.
-const OPEN_BESIDE_LINKS: u64 = 64;
+const RESERVED_FILES: u64 = 64;
 
 /// The limits that matter with this configuration.
 pub(super) fn check(config: &NodeConfig) -> Vec<Check> {
@@ -22,7 +22,7 @@ pub(super) fn check(config: &NodeConfig) -> Vec<Check> {
 }
 
 fn open_files(links: u64) -> Check {
-    let needed = links + OPEN_BESIDE_LINKS;
+    let needed = links + RESERVED_FILES;
     match process::allow_open_files(needed) {
         Ok(()) => {
             Check::ok(OPEN_FILES, format!("the limit allows the {needed} that the node needs"))

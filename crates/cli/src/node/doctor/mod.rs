@@ -13,10 +13,10 @@
 
 mod clock;
 mod files;
-mod holder;
 mod limits;
 mod network;
 mod port;
+mod port_owner;
 mod running;
 mod seeds;
 
@@ -29,7 +29,7 @@ use serde::Serialize;
 use crate::control::socket;
 use crate::failure::{Failure, Local};
 use crate::node::config::{self, NodeFlags};
-use crate::node::kept;
+use crate::node::node_yaml;
 use crate::output::stdout;
 use crate::output::terminal::escaped;
 
@@ -92,7 +92,7 @@ impl Check {
 
 /// Runs `doctor`.
 pub(crate) async fn run(doctor: Doctor, json: bool) -> Result<(), Failure> {
-    // The reference is compared first, because it ages.
+    // The reference time is compared first, before it gets stale.
     let reference = doctor.clock_reference.map(clock::Reading::reference);
     let (config, options) = load(doctor)?;
     let mut checks = examine(&config, reference).await;
@@ -110,8 +110,8 @@ pub(crate) async fn run(doctor: Doctor, json: bool) -> Result<(), Failure> {
     Err(Failure::new(Local::Unhealthy, &message, "follow the help of each failed check"))
 }
 
-/// The configuration, or without one, that of the node which `up` starts, and what is wrong
-/// with its kept options.
+/// Loads the given configuration, or else the `node.yaml` that `up` would use, with the result of
+/// checking that file.
 fn load(mut doctor: Doctor) -> Result<(NodeConfig, Option<Check>), Failure> {
     let config = config::load(doctor.config.as_deref(), &doctor.node)?;
     if config.file.is_some() {
@@ -122,8 +122,8 @@ fn load(mut doctor: Doctor) -> Result<(NodeConfig, Option<Check>), Failure> {
         return Ok((config, None));
     };
     doctor.node.data_dir = Some(folder.display().to_string());
-    let file = kept::find(&folder);
-    let check = file.as_deref().and_then(files::kept_options);
+    let file = node_yaml::find(&folder);
+    let check = file.as_deref().and_then(files::saved_options);
     let is_usable = check.as_ref().is_none_or(|check| check.state != State::Fail);
     Ok((config::load(file.as_deref().filter(|_| is_usable), &doctor.node)?, check))
 }

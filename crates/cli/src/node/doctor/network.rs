@@ -8,7 +8,7 @@ use knhk_mesh_gateway::{Path, Reach, WholeStatus};
 use super::Check;
 
 /// The most members that one check names.
-const MOST_NAMED: usize = 5;
+const MAX_NAMED: usize = 5;
 
 pub(super) fn not_running() -> Check {
     Check::ok("network", "not checked: a node learns what its network allows from its links")
@@ -18,7 +18,7 @@ pub(super) fn not_running() -> Check {
 pub(super) fn check(status: &WholeStatus) -> Vec<Check> {
     let Some(reach) = &status.reach else { return Vec::new() };
     let on = |wanted: &str| {
-        let paths = status.paths.iter().filter(|(_, it)| it.path.as_deref() == Some(wanted));
+        let paths = status.paths.iter().filter(|(_, path)| path.path.as_deref() == Some(wanted));
         Vec::from_iter(paths.map(|(name, path)| (name.as_str(), path)))
     };
     let mut checks = vec![addresses(reach)];
@@ -35,14 +35,14 @@ pub(super) fn check(status: &WholeStatus) -> Vec<Check> {
 
 type Peers<'a> = [(&'a str, &'a Path)];
 
-fn some(names: impl ExactSizeIterator<Item = String>) -> String {
-    let more = names.len().saturating_sub(MOST_NAMED);
-    let named = Vec::from_iter(names.take(MOST_NAMED)).join(", ");
+fn abbreviated(names: impl ExactSizeIterator<Item = String>) -> String {
+    let more = names.len().saturating_sub(MAX_NAMED);
+    let named = names.take(MAX_NAMED).collect::<Vec<_>>().join(", ");
     if more == 0 { named } else { format!("{named} and {more} more") }
 }
 
 fn names(peers: &Peers<'_>) -> String {
-    some(peers.iter().map(|(name, _)| (*name).into()))
+    abbreviated(peers.iter().map(|(name, _)| (*name).into()))
 }
 
 fn addresses(reach: &Reach) -> Check {
@@ -50,7 +50,7 @@ fn addresses(reach: &Reach) -> Check {
     if !reach.seen_at.is_empty() {
         detail += &format!("; it is behind NAT, and is seen at {}", reach.seen_at.join(", "));
     }
-    let host = |address: &String| address.parse().ok().map(|it: SocketAddr| it.ip());
+    let host = |address: &String| address.parse().ok().map(|address: SocketAddr| address.ip());
     let is_announced = |seen| reach.addresses.iter().any(|own| host(own) == host(seen));
     if reach.seen_at.is_empty() || reach.seen_at.iter().any(is_announced) {
         return Check::ok("addresses", detail);
@@ -80,10 +80,15 @@ fn links(direct: &Peers<'_>, tcp: &Peers<'_>, has_others: bool) -> Check {
 }
 
 fn tcp(reach: &Reach) -> Vec<Check> {
-    let mut checks = Vec::from_iter(reach.tcp_failures.iter().map(|(address, why)| {
-        let help = "members without UDP cannot reach it there: free the port, or set --tcp-port";
-        Check::warn("tcp", format!("this node cannot listen on {address}: {why}"), help)
-    }));
+    let mut checks: Vec<_> = reach
+        .tcp_failures
+        .iter()
+        .map(|(address, why)| {
+            let help =
+                "members without UDP cannot reach it there: free the port, or set --tcp-port";
+            Check::warn("tcp", format!("this node cannot listen on {address}: {why}"), help)
+        })
+        .collect();
     if !reach.tcp_addresses.is_empty() {
         let addresses = reach.tcp_addresses.join(", ");
         checks.push(Check::ok("tcp", format!("this node listens on {addresses}")));
@@ -105,7 +110,7 @@ fn relays(reach: &Reach, relayed: &Peers<'_>) -> Vec<Check> {
         format!("{name} (by {})", path.relay.as_deref().unwrap_or_default())
     };
     let used = (!relayed.is_empty()).then(|| {
-        let peers = some(relayed.iter().map(by));
+        let peers = abbreviated(relayed.iter().map(by));
         let why = "the routers or IP versions of both ends have allowed no direct path";
         Check::ok("relay", format!("{why}, so these are relayed: {peers}"))
     });

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 
 use knhk_mesh::config_file::{NodeConfig, Transport};
 
-use super::{Check, holder};
+use super::{Check, port_owner};
 
 const PORT: &str = "port";
 
@@ -66,7 +66,7 @@ fn refusal(addr: SocketAddr, error: &io::Error, protocol: &str, tried: usize) ->
         if tried > 1 { format!(", as are the {} after it", tried - 1) } else { String::new() };
     match error.kind() {
         ErrorKind::AddrInUse => {
-            let held = holder::of_port(addr.port(), protocol);
+            let held = port_owner::of_port(addr.port(), protocol);
             let by = held.map_or(String::new(), |name| format!(" by {name}"));
             let detail = format!("{addr} ({protocol}) is in use{by}{others}");
             Check::fail(PORT, detail, "stop that process, or choose another port: --bind IP:PORT")

@@ -1,5 +1,5 @@
-//! Finds out whether the node runs already. Then its data folder and port are in use by itself,
-//! and it tells its problems.
+//! Checks whether the node is running already. If so, it is no fault that its data folder and port
+//! are in use, and the node reports its own problems.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::clock::Reading;
 use crate::control::{self, socket};
 
 /// How long the node may take to answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns checks, and the clock of the members, if a node with this key answers at the socket of
 /// this node.
@@ -23,14 +23,16 @@ pub(super) async fn check(
 ) -> Option<(Vec<Check>, Option<Reading>)> {
     let node = keypair?.node_id().to_string();
     let socket = socket::named(None, config.node.data_dir.as_deref())?;
-    let asked = tokio::time::timeout(PATIENCE, async {
+    let asked = tokio::time::timeout(TIMEOUT, async {
         let mut client = control::connect(&socket).await.ok()?;
         Some((client.call(GetStatus::new()).await.ok()?, client.process()))
     });
     let (whole, process) = asked.await.ok()??;
     let WholeStatus { status, health, .. } = &whole;
     let process = process.map_or_else(String::new, |id| format!(" as process {id}"));
-    (status.node == node).then_some(())?;
+    if status.node != node {
+        return None;
+    }
     let mut checks = vec![Check::ok("running", format!("this node runs{process}"))];
     let is_ready = health.as_ref().is_none_or(|health| health.ready);
     checks.extend(status.problems.iter().map(|problem| {

@@ -37,13 +37,13 @@ use crate::process::spawn;
 
 const SEED: &str = "seed";
 /// Time limit for resolving a name, and again for the handshake.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for the answer with the clock, after the slowest handshake.
-const CLOCK_PATIENCE: Duration = Duration::from_secs(2);
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Requests may be lost, so they are repeated.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 /// Most addresses of one name that are tried.
-const MOST_ADDRESSES: usize = 4;
+const MAX_ADDRESSES: usize = 4;
 /// Time for closing the links.
 const GRACE: Duration = Duration::from_millis(100);
 
@@ -78,7 +78,7 @@ pub(super) async fn check(
     let open = matches!(credentials(config), Credentials::None) && !is_listed;
     let holder = port.taken.filter(|_| open);
     if names.is_empty() && holder.is_none() {
-        return only(none_named());
+        return only(no_seeds());
     }
     let key = match keypair {
         _ if open => key_file::fresh().ok(),
@@ -116,8 +116,8 @@ type Resolved = (String, Result<Vec<SocketAddr>, String>);
 async fn resolve(names: &[String]) -> Vec<Resolved> {
     let lookup = |name: String| {
         spawn(async move {
-            let found = match timeout(PATIENCE, lookup_host(&name)).await {
-                Ok(Ok(found)) => Ok(found.take(MOST_ADDRESSES).collect()),
+            let found = match timeout(CONNECT_TIMEOUT, lookup_host(&name)).await {
+                Ok(Ok(found)) => Ok(found.take(MAX_ADDRESSES).collect()),
                 Ok(Err(error)) => Err(error.to_string()),
                 Err(_) => Err("the name server does not answer".into()),
             };
@@ -132,7 +132,7 @@ async fn resolve(names: &[String]) -> Vec<Resolved> {
     resolved
 }
 
-/// What the node shows to its seeds.
+/// The credentials that the node presents to its seeds.
 fn credentials(config: &NodeConfig) -> Credentials {
     config.membership().map_or(Credentials::None, Credentials::Membership)
 }
@@ -151,7 +151,7 @@ fn bind(
         insecure: config.network.insecure,
         aes_256_only: config.security.encryption.is_some(),
         max_links: core.most_links(),
-        handshake_timeout: PATIENCE,
+        handshake_timeout: CONNECT_TIMEOUT,
         ..Settings::new(Arc::new(key), core.genesis.mesh_id(), Profile::Normal)
     };
     if config.network.transport == Wire::Quic {
@@ -190,9 +190,9 @@ impl Attempts {
     }
 
     async fn listen(mut self, mut events: mpsc::Receiver<Event>) -> BTreeMap<SocketAddr, Answer> {
-        let end = Instant::now() + PATIENCE + CLOCK_PATIENCE;
+        let end = Instant::now() + CONNECT_TIMEOUT + CLOCK_TIMEOUT;
         while self.waits() && Instant::now() < end {
-            match timeout_at(end.min(Instant::now() + ASK_AGAIN), events.recv()).await {
+            match timeout_at(end.min(Instant::now() + RESEND_INTERVAL), events.recv()).await {
                 Ok(Some(event)) => self.take(event),
                 Ok(None) => break,
                 Err(_) => self.ask_again(),
@@ -281,7 +281,7 @@ fn report(
         });
     }
     if resolved.is_empty() {
-        seeds.checks.push(none_named());
+        seeds.checks.push(no_seeds());
     }
     let readings = answers.values().filter_map(|answer| match answer {
         Answer::Clock(reading) => Some(reading.clone()),
@@ -291,7 +291,7 @@ fn report(
     seeds
 }
 
-fn none_named() -> Check {
+fn no_seeds() -> Check {
     Check::ok(SEED, "none are configured, which is right for a node of `up` or `join`")
 }
 

@@ -12,7 +12,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use super::{Field, Log, text};
 
 /// How many events may wait for standard error. Further ones are dropped.
-const WAITING: usize = 256;
+const QUEUE_CAPACITY: usize = 256;
 
 /// The events of the library that are not in the log yet.
 pub(crate) struct LibraryEvents(Receiver<Entry>);
@@ -21,8 +21,9 @@ impl LibraryEvents {
     /// Collects the events from now on. `RUST_LOG=debug` adds the errors that peers can cause, of
     /// which there may be many.
     pub(crate) fn collect() -> Self {
-        let (events, waiting) = sync_channel(WAITING);
-        let is_verbose = std::env::var("RUST_LOG").is_ok_and(|it| it.eq_ignore_ascii_case("debug"));
+        let (events, waiting) = sync_channel(QUEUE_CAPACITY);
+        let is_verbose =
+            std::env::var("RUST_LOG").is_ok_and(|level| level.eq_ignore_ascii_case("debug"));
         let finest = if is_verbose { Level::DEBUG } else { Level::INFO };
         // A process runs one node, so it has no subscriber yet.
         let _ = tracing::subscriber::set_global_default(Forwarder { events, finest });
@@ -115,7 +116,7 @@ impl Subscriber for Forwarder {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Form, line};
+    use super::super::{LogFormat, line};
     use super::*;
 
     #[test]
@@ -132,7 +133,8 @@ mod tests {
         let [first, second] = Vec::from_iter(waiting).try_into().unwrap();
         assert_eq!(second, Entry { level: Level::INFO, message: "news".into(), fields: vec![] });
         assert_eq!(first.level, Level::WARN);
-        let written = line(Form::Text, jiff::Timestamp::MIN, "warn", &first.message, &first.fields);
+        let written =
+            line(LogFormat::Text, jiff::Timestamp::MIN, "warn", &first.message, &first.fields);
         let end = r#" warn no a\nwarn \u{1b}[2J why="a\nwarn \u{1b}[2J" tries=3"#;
         assert!(written.ends_with(&format!("{end}\n")), "{written}");
     }

@@ -19,7 +19,7 @@ pub(crate) const VARIABLE: &str = "KNHK_MESH_LOG";
 
 /// How events are printed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub(crate) enum Form {
+pub(crate) enum LogFormat {
     /// A line of text
     Text,
     /// A JSON object
@@ -36,51 +36,51 @@ pub(crate) fn text(value: &impl Display) -> Json {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Log {
-    form: Form,
-    for_a_person: bool,
+    form: LogFormat,
+    interactive: bool,
 }
 
 impl Log {
     /// `flag`, else `KNHK_MESH_LOG`, else the form of the other output.
-    pub(crate) fn new(flag: Option<Form>, json: bool) -> Result<Log, Failure> {
+    pub(crate) fn new(flag: Option<LogFormat>, json: bool) -> Result<Log, Failure> {
         if let Some(form) = flag {
             return Ok(Log::of(form));
         }
         match std::env::var_os(VARIABLE).as_deref().and_then(|value| value.to_str()) {
-            None | Some("") => Ok(Log::of(if json { Form::Json } else { Form::Text })),
-            Some(value) => Form::from_str(value, true).map(Log::of).map_err(|_| {
+            None | Some("") => Ok(Log::of(if json { LogFormat::Json } else { LogFormat::Text })),
+            Some(value) => LogFormat::from_str(value, true).map(Log::of).map_err(|_| {
                 let message = format!("{VARIABLE} is {value:?}");
                 Failure::new(Local::BadConfiguration, &message, "set it to text or json")
             }),
         }
     }
 
-    fn of(form: Form) -> Log {
-        Log { form, for_a_person: false }
+    fn of(form: LogFormat) -> Log {
+        Log { form, interactive: false }
     }
 
-    /// The log of `up` and `join`. On a terminal, somebody reads it.
-    pub(crate) fn of_up(flag: Option<Form>, json: bool) -> Result<Log, Failure> {
+    /// The log of `up` and `join`, which is interactive if standard error is a terminal.
+    pub(crate) fn of_up(flag: Option<LogFormat>, json: bool) -> Result<Log, Failure> {
         let log = Log::new(flag, json)?;
-        let for_a_person = !log.is_json() && std::io::stderr().is_terminal();
-        Ok(Log { for_a_person, ..log })
+        let interactive = !log.is_json() && std::io::stderr().is_terminal();
+        Ok(Log { interactive, ..log })
     }
 
     pub(crate) fn is_json(self) -> bool {
-        self.form == Form::Json
+        self.form == LogFormat::Json
     }
 
-    pub(crate) fn is_for_a_person(self) -> bool {
-        self.for_a_person
+    pub(crate) fn is_interactive(self) -> bool {
+        self.interactive
     }
 
-    /// Tells a person what happened, without time and fields.
+    /// Prints a plain line for an interactive user, without timestamp and fields.
     pub(crate) fn say(self, what: &str) {
         eprint(&format!("{}\n", escaped(what)));
     }
 
     pub(crate) fn info(self, event: &str, fields: &[Field<'_>]) {
-        if !self.for_a_person {
+        if !self.interactive {
             self.write("info", event, fields);
         }
     }
@@ -94,9 +94,15 @@ impl Log {
     }
 }
 
-fn line(form: Form, time: Timestamp, level: &str, event: &str, fields: &[Field<'_>]) -> String {
+fn line(
+    form: LogFormat,
+    time: Timestamp,
+    level: &str,
+    event: &str,
+    fields: &[Field<'_>],
+) -> String {
     let time = format!("{time:.3}");
-    if form == Form::Text {
+    if form == LogFormat::Text {
         let mut line = format!("{time} {level:<4} {}", escaped(event));
         for (name, value) in fields {
             let text = plain_text(value);
@@ -142,7 +148,7 @@ mod tests {
             (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
         ] {
             let time = Timestamp::from_millisecond(ms).unwrap();
-            assert_eq!(line(Form::Text, time, "info", "x", &[]), format!("{text} info x\n"));
+            assert_eq!(line(LogFormat::Text, time, "info", "x", &[]), format!("{text} info x\n"));
         }
     }
 
@@ -155,21 +161,26 @@ mod tests {
             ("keys", vec!["a", "b"].into()),
         ];
         let hostile = line(
-            Form::Text,
+            LogFormat::Text,
             Timestamp::UNIX_EPOCH,
             "warn",
             "lost",
             &[("of", "\u{1b}[2J\u{202e}".into())],
         );
         assert!(hostile.ends_with(" of=\"\\u{1b}[2J\\u{202e}\"\n"), "{hostile}");
-        let text = line(Form::Text, Timestamp::UNIX_EPOCH, "warn", "lost", &fields);
+        let text = line(LogFormat::Text, Timestamp::UNIX_EPOCH, "warn", "lost", &fields);
         assert_eq!(
             text,
             "1970-01-01T00:00:00.000Z warn lost node=abc why=\"a \\\"b\\\"\\nc\" links=3 keys=a,b\n"
         );
-        let object: Json =
-            serde_json::from_str(&line(Form::Json, Timestamp::UNIX_EPOCH, "info", "x", &fields))
-                .unwrap();
+        let object: Json = serde_json::from_str(&line(
+            LogFormat::Json,
+            Timestamp::UNIX_EPOCH,
+            "info",
+            "x",
+            &fields,
+        ))
+        .unwrap();
         assert_eq!((&object["event"], &object["why"]), (&"x".into(), &"a \"b\"\nc".into()));
         assert_eq!((&object["links"], &object["keys"][1]), (&3.into(), &"b".into()));
     }

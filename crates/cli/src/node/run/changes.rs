@@ -25,7 +25,7 @@ impl Service<'_> {
         let Ok(storage) = self.mesh.storage().await else { return false };
         let Ok(others) = self.mesh.others_file().await else { return false };
         let counts = (status.members, status.links);
-        if self.log.is_for_a_person() {
+        if self.log.is_interactive() {
             self.tell_who_is_here().await;
         } else if counts != self.counts {
             self.counts = counts;

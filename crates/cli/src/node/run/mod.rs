@@ -35,8 +35,8 @@ use crate::control::{former_member, socket};
 use crate::failure::{Failure, exit};
 use crate::node::config::NodeFlags;
 use crate::node::fixed_access::{self, FixedAccess};
-use crate::node::kept;
-use crate::node::log::{Form, LibraryEvents, Log, text};
+use crate::node::log::{LibraryEvents, Log, LogFormat, text};
+use crate::node::node_yaml;
 use crate::node::probes::Probes;
 use crate::node::service::marking;
 use crate::node::serving::Serving;
@@ -52,11 +52,11 @@ use options::has_own_port;
 pub(crate) use options::load;
 
 /// How long the node may take to stop. A voter first hands over its seats.
-pub(crate) const CLOSE_WITHIN: Duration = Duration::from_secs(15);
+pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the process stays after its node has left.
 const LAST_ANSWER: Duration = Duration::from_millis(250);
 /// How often the state of the node is checked for changes to log.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Options of `run`.
 #[derive(Clone, Debug, Default, Args)]
@@ -75,7 +75,7 @@ pub(crate) struct Run {
     pub(crate) control_socket: Option<PathBuf>,
     /// Format of the log on standard error [default: $KNHK_MESH_LOG, else that of -o]
     #[arg(long, value_enum, value_name = "FORM")]
-    pub(crate) log: Option<Form>,
+    pub(crate) log: Option<LogFormat>,
     #[command(flatten)]
     pub(crate) telemetry: TelemetryFlags,
     #[command(flatten)]
@@ -89,9 +89,9 @@ pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
     let result = log.and_then(|_| {
         let line = invitation::from_environment()?;
         let mut run = run.clone();
-        kept::refuse_if_damaged(run.config.as_deref())?;
+        node_yaml::refuse_if_damaged(run.config.as_deref())?;
         let config = load(&run)?;
-        let log = Log::new(run.log_form(&config), json)?;
+        let log = Log::new(run.log_format(&config), json)?;
         let entry = match line {
             Some(given) if config.secret_file.is_none() => Entry::by(given, &mut run, &config),
             _ => Entry::of_files(&mut run, &config)?.unwrap_or(Entry::Member),
@@ -125,7 +125,7 @@ pub(crate) async fn serve(
     let mut reloads = reloads.transpose()?;
     let any_port = greeter.is_some() && !has_own_port(&config);
     let joining = start::until_joined(&config, entry, any_port, greeter.is_none().then_some(log))?;
-    let export = Export::start(&config, log, !log.is_for_a_person()).await?;
+    let export = Export::start(&config, log, !log.is_interactive()).await?;
     let probes = Probes::open(&config, export.metrics()).await?;
     let mesh = tokio::select! {
         mesh = joining => mesh?,
@@ -166,14 +166,14 @@ pub(crate) async fn serve(
     if ending == Ending::Left {
         // The answer to `leave` is still on its way.
         tokio::time::sleep(LAST_ANSWER).await;
-    } else if log.is_for_a_person() && !service.mesh.is_ephemeral().await.unwrap_or(false) {
+    } else if log.is_interactive() && !service.mesh.is_ephemeral().await.unwrap_or(false) {
         let flag = running::selecting_flag(serving.path());
         log.say(&format!("stopping; `knhk-mesh up{flag}` starts the node again"));
     }
     log.info("stopping", &[("signal", text(&ending.name()))]);
     let stopped = tokio::select! {
         () = service.close(serving) => true,
-        () = tokio::time::sleep(CLOSE_WITHIN) => false,
+        () = tokio::time::sleep(SHUTDOWN_TIMEOUT) => false,
         _ = next_signal(&mut signals) => return Ok(ExitCode::from(exit::INTERRUPTED)),
     };
     export.stop().await;
@@ -187,7 +187,7 @@ fn log_stopped(log: Log, is_complete: bool) {
     } else {
         log.warn(
             "stopped before everything was sent and stored",
-            &[("waited_s", CLOSE_WITHIN.as_secs().into())],
+            &[("waited_s", SHUTDOWN_TIMEOUT.as_secs().into())],
         );
     }
 }
@@ -324,7 +324,7 @@ impl<'a> Service<'a> {
 
     /// Logs changes and reloads the configuration, until the node stops by itself.
     async fn run(&mut self, reloads: &mut Option<Signal>) -> Ending {
-        let mut check = tokio::time::interval(CHECK_EVERY);
+        let mut check = tokio::time::interval(POLL_INTERVAL);
         check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -400,7 +400,7 @@ impl<'a> Service<'a> {
         if self.mesh.has_left() {
             former_member::set_handover_failure(self.started.node.data_dir.as_deref(), None);
             former_member::mark(self.started.node.data_dir.as_deref(), true);
-            match self.log.is_for_a_person() {
+            match self.log.is_interactive() {
                 true => self.log.say("this machine has left the mesh"),
                 false => self.log.info("left the mesh", &[]),
             }

@@ -9,8 +9,8 @@ use super::Run;
 use crate::control::socket;
 use crate::failure::Failure;
 use crate::node::config;
-use crate::node::kept;
-use crate::node::log::{self, Form};
+use crate::node::log::{self, LogFormat};
+use crate::node::node_yaml;
 
 /// Reads the configuration.
 pub(crate) fn load(run: &Run) -> Result<NodeConfig, Failure> {
@@ -30,7 +30,7 @@ pub(crate) fn load(run: &Run) -> Result<NodeConfig, Failure> {
 pub(super) fn has_own_port(config: &NodeConfig) -> bool {
     let is_automatic = |file| {
         let text = std::fs::read_to_string(file).unwrap_or_default();
-        edit::is_automatic(&kept::upgraded(&edit::join_sections(&text)), "network.port")
+        edit::is_automatic(&node_yaml::upgraded(&edit::join_sections(&text)), "network.port")
     };
     config.file_of("network.port_range").is_some()
         || config.file_of("network.port").is_some_and(|file| !is_automatic(file))
@@ -65,9 +65,9 @@ impl Run {
     }
 
     /// The format of the log that the flag names, or the file unless the variable does.
-    pub(crate) fn log_form(&self, config: &NodeConfig) -> Option<Form> {
+    pub(crate) fn log_format(&self, config: &NodeConfig) -> Option<LogFormat> {
         let has_variable = std::env::var_os(log::VARIABLE).is_some_and(|form| !form.is_empty());
         let of_file = config.log.as_ref().filter(|_| !has_variable);
-        self.log.or_else(|| Form::from_str(of_file?, true).ok())
+        self.log.or_else(|| LogFormat::from_str(of_file?, true).ok())
     }
 }

@@ -22,7 +22,7 @@ impl Problems {
             let key = (problem.name(), problem.subject().to_owned());
             let known = before.remove(&key);
             match known {
-                Some((_, false)) if log.is_for_a_person() => {
+                Some((_, false)) if log.is_interactive() => {
                     log.say(&format!("PROBLEM: {problem}"));
                 }
                 Some((_, false)) => {
@@ -34,7 +34,7 @@ impl Problems {
             self.0.entry(key).or_insert((begun, known.is_some()));
         }
         for ((code, subject), (begun, _)) in before.into_iter().filter(|(_, (_, logged))| *logged) {
-            if log.is_for_a_person() {
+            if log.is_interactive() {
                 log.say(format!("a problem has ended: {code} {subject}").trim_end());
             }
             let mut fields = vec![("code", code.into())];

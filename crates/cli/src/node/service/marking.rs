@@ -9,7 +9,7 @@ use crate::control::service_mark::{self, Invocation, ServiceMark};
 use crate::failure::{Failure, Local};
 use crate::node::log::Log;
 use crate::node::run::Run;
-use crate::node::{config, kept};
+use crate::node::{config, node_yaml};
 
 /// The variables that configure a node besides those of the keys. Secrets are not among them.
 const VARIABLES: [&str; 3] = ["KNHK_MESH_CONFIG", "KNHK_MESH_CONTROL_SOCKET", "KNHK_MESH_LOG"];
@@ -22,7 +22,7 @@ fn is_of_otlp(name: &str, value: &str) -> bool {
 
 /// The invocation of a node whose options are in `node.yaml`.
 pub(crate) fn invocation_of_up(folder: &Path) -> Invocation {
-    let arguments = vec![format!("--config={}", kept::path(folder).display())];
+    let arguments = vec![format!("--config={}", node_yaml::path(folder).display())];
     Invocation { arguments, environment: BTreeMap::new(), directory: folder.display().to_string() }
 }
 

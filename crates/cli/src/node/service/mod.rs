@@ -31,7 +31,7 @@ use crate::control::{known_folders, socket};
 use crate::failure::{Code, Failure, Local};
 use crate::flags::ScopeFlag;
 use crate::node::down;
-use crate::node::kept;
+use crate::node::node_yaml;
 use crate::output::stdout;
 use crate::output::terminal::escaped_lines;
 use systemd::Systemd;
@@ -190,14 +190,14 @@ impl Node {
         }
         let is_known =
             known_folders::has_node(&self.folder) && mark.is_none_or(|mark| mark.is_readable());
-        let Some(file) = kept::find(&self.folder).filter(|_| is_known) else {
+        let Some(file) = node_yaml::find(&self.folder).filter(|_| is_known) else {
             let message =
                 format!("{} holds no node whose options are known", self.folder.display());
             let help = "start it once with `knhk-mesh up --detach`, `join` or `run`, or name its \
                         folder: --data-dir DIR";
             return Err(Failure::new(Code::NotFound, &message, help));
         };
-        kept::check(&file)?;
+        node_yaml::check(&file)?;
         let folder =
             FlagValue::new("node.data_dir", "--data-dir", self.folder.display().to_string());
         config_file::load(Some(&file), &[folder], [])?;
@@ -210,8 +210,8 @@ impl Node {
         let owner = self.folder.metadata().map_err(|error| failed(&error))?;
         let owner = (self.manager == Systemd::System).then(|| (owner.uid(), owner.gid()));
         let text = unit::text(&program.display().to_string(), &self.folder, &run, owner);
-        let config =
-            kept::find(&self.folder).and_then(|file| config_file::load(Some(&file), &[], []).ok());
+        let config = node_yaml::find(&self.folder)
+            .and_then(|file| config_file::load(Some(&file), &[], []).ok());
         let has_low_port = config.is_some_and(|config| (1..1_024).contains(&config.reach.tcp_port));
         Ok(if has_low_port && owner.is_some() { unit::with_low_ports(&text) } else { text })
     }

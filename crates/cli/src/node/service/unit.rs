@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::control::service_mark::Invocation;
 use crate::failure::exit;
-use crate::node::run::CLOSE_WITHIN;
+use crate::node::run::SHUTDOWN_TIMEOUT;
 
 /// A restart repairs none of these.
 const FINAL: [u8; 4] = [exit::CONFLICT, exit::DENIED, exit::BAD_CONFIGURATION, exit::KEY_IN_USE];
@@ -100,7 +100,7 @@ pub(super) fn text(
          [Install]\n\
          WantedBy={target}.target\n",
         heading = heading(folder),
-        stop = 4 * CLOSE_WITHIN.as_secs(),
+        stop = 4 * SHUTDOWN_TIMEOUT.as_secs(),
     )
 }
 

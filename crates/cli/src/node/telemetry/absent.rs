@@ -1,4 +1,4 @@
-//! Stands in for the export in a build without the feature `telemetry`.
+//! Stubs for a build without the feature `telemetry`.
 
 use knhk_mesh::Mesh;
 use knhk_mesh::config_file::NodeConfig;

@@ -14,7 +14,7 @@ use crate::node::config::environment;
 use crate::node::log::{Log, text};
 use crate::process::{boxed, spawn_blocking};
 
-/// The telemetry if any is wanted, and what lets it write to the log.
+/// The exporter, if one is configured, and the signal that it may start to log.
 pub(crate) struct Export(Option<Arc<Telemetry>>, Arc<Notify>);
 
 /// The `OTEL_*` variables that are wrong or have no effect, each with the reason.
@@ -96,11 +96,15 @@ fn log_notices(mut notices: Receiver<Notice>, log: Log, logs_events: bool) {
 }
 
 fn log_event(event: &Event, log: Log) {
-    let fields = Vec::from_iter(event.attributes.iter().map(|(key, value)| match value {
-        Value::Text(value) => (*key, text(value)),
-        Value::Int(value) => (*key, (*value).into()),
-        Value::Double(value) => (*key, (*value).into()),
-    }));
+    let fields: Vec<_> = event
+        .attributes
+        .iter()
+        .map(|(key, value)| match value {
+            Value::Text(value) => (*key, text(value)),
+            Value::Int(value) => (*key, (*value).into()),
+            Value::Double(value) => (*key, (*value).into()),
+        })
+        .collect();
     let write = if event.is_warning() { Log::warn } else { Log::info };
     write(log, event.name, &fields);
 }

@@ -29,7 +29,7 @@ pub(super) fn start(
     folder: &Path,
     entry: &Entry,
     greeter: &Greeter,
-    has_log_form: bool,
+    has_log_format: bool,
 ) -> Result<ExitCode, Failure> {
     let failed = |error: io::Error| {
         let message = format!("cannot start the node in the background: {error}");
@@ -42,7 +42,7 @@ pub(super) fn start(
     let mut file = options.open(&path).map_err(failed)?;
     let begin = file.metadata().map_err(failed)?.len();
     let mut command = up.command(entry, true).map_err(failed)?;
-    if !has_log_form {
+    if !has_log_format {
         // The log is for people.
         command.env(log::VARIABLE, "text");
     }

@@ -129,7 +129,7 @@ impl Greeter {
 }
 
 /// The lines that tell a person about the addresses of an invitation.
-pub(crate) fn where_it_leads(addresses: &[String], advice: Option<&str>) -> String {
+pub(crate) fn describe_addresses(addresses: &[String], advice: Option<&str>) -> String {
     let leads = format!("The invitation leads to {}.", addresses.join(", "));
     // A node of an earlier release does not tell them.
     let lines = (!addresses.is_empty()).then_some(&*leads).into_iter().chain(advice);
@@ -170,7 +170,7 @@ impl Greeting {
                 "\nTo add a machine, run there within 24 hours:\n\n  knhk-mesh join {invitation}\n"
             ));
             text.push('\n');
-            text.push_str(&where_it_leads(&self.invitation_addresses, self.advice.as_deref()));
+            text.push_str(&describe_addresses(&self.invitation_addresses, self.advice.as_deref()));
         }
         if founded {
             let key = folder.join(OPERATOR_FILE);

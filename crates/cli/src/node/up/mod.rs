@@ -31,12 +31,12 @@ use crate::control::service_mark::ServiceMark;
 use crate::control::{former_member, running, socket};
 use crate::failure::{Code, Failure, Local};
 use crate::node::config;
-use crate::node::kept;
 use crate::node::log::Log;
+use crate::node::node_yaml;
 use crate::node::run::{self, Entry, Run};
 use crate::node::service::marking;
 use crate::process::{block_on_current_thread, block_on_node_runtime, host_name};
-pub(crate) use greeting::{Greeter, where_it_leads};
+pub(crate) use greeting::{Greeter, describe_addresses};
 use invitation::Given;
 use options::Options;
 
@@ -94,7 +94,7 @@ pub(crate) fn join(join: &Join, json: bool) -> Result<ExitCode, Failure> {
 
 /// The hosts of `reach.via` that leave room for those of an invitation. The start reports errors.
 fn configured_via(run: &Run) -> Option<String> {
-    let file = config::named(run.config.as_deref()).or_else(|| kept::find(&folder(run).ok()?));
+    let file = config::named(run.config.as_deref()).or_else(|| node_yaml::find(&folder(run).ok()?));
     let via = config::load(file.as_deref(), &run.node).ok()?.reach.via;
     let newest = Vec::from_iter(via.iter().rev().take(KEPT_HOSTS).rev().map(ToString::to_string));
     (!newest.is_empty()).then(|| newest.join(","))
@@ -157,16 +157,16 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
     if up.detach {
         // The other process reads the files itself.
         let entry = if is_up { &Entry::Found } else { entry };
-        return detach::start(up, &folder, entry, &greeter, run.log_form(&config).is_some());
+        return detach::start(up, &folder, entry, &greeter, run.log_format(&config).is_some());
     }
-    let log = Log::of_up(run.log_form(&config), json)?;
+    let log = Log::of_up(run.log_format(&config), json)?;
     block_on_node_runtime(run::serve(&run, log, entry, Some(greeter)))
 }
 
 /// The data folder. Its own options are not known yet, so only a file that is given can be read.
 fn folder(run: &Run) -> Result<PathBuf, Failure> {
     let config = if config::named(run.config.as_deref()).is_some() {
-        kept::refuse_if_damaged(run.config.as_deref())?;
+        node_yaml::refuse_if_damaged(run.config.as_deref())?;
         run::load(run)?
     } else {
         let flags = Vec::from_iter(run.flags().into_iter().filter(|it| it.key == "node.data_dir"));

@@ -17,8 +17,8 @@ use serde_json::{Value as Json, json};
 
 use crate::failure::{Failure, Local};
 use crate::node::config;
-use crate::node::kept;
 use crate::node::log::Log;
+use crate::node::node_yaml;
 use crate::node::run::Run;
 
 /// The keys with paths. They are kept as absolute ones, because the next start may be elsewhere.
@@ -42,7 +42,7 @@ pub(crate) struct Options {
 
 impl Options {
     pub(super) fn new(run: &Run, folder: &Path) -> Options {
-        let own = kept::path(folder).canonicalize().ok();
+        let own = node_yaml::path(folder).canonicalize().ok();
         let file = config::named(run.config.as_deref());
         let file = file.filter(|file| own.is_none() || file.canonicalize().ok() != own);
         let file = file.map(|file| std::path::absolute(&file).unwrap_or(file));
@@ -51,9 +51,9 @@ impl Options {
 
     /// The options together with those that were kept.
     pub(super) fn for_this_start(&self, log: Log) -> Result<Run, Failure> {
-        let path = kept::path(&self.folder);
-        if let Some(changed) = kept::check(&path)? {
-            log.warn(&changed, &[("help", kept::IF_CHANGED.into())]);
+        let path = node_yaml::path(&self.folder);
+        if let Some(changed) = node_yaml::check(&path)? {
+            log.warn(&changed, &[("help", node_yaml::IF_CHANGED.into())]);
         }
         if let Some(file) = self.file.as_ref().filter(|file| !is_lasting(file)) {
             let message = format!("{} is not a file that the next start can read", file.display());
@@ -61,7 +61,7 @@ impl Options {
             return Err(Failure::new(Local::BadConfiguration, &message, help));
         }
         // Without a text, the file itself is loaded, which tells why it cannot be read.
-        let text = kept::read(&self.folder).ok().map(|old| {
+        let text = node_yaml::read(&self.folder).ok().map(|old| {
             self.warn_of_differences(&old, log);
             self.with_file(&old)
         });
@@ -93,7 +93,7 @@ impl Options {
 
     /// A file that is given for the first time is newer than what was kept, and so it counts.
     fn with_file(&self, text: &str) -> String {
-        let text = kept::upgraded(text);
+        let text = node_yaml::upgraded(text);
         let Some(file) = self.file.as_ref().filter(|_| self.is_new_file(&text)) else {
             return text;
         };
@@ -109,7 +109,7 @@ impl Options {
         let both = both.filter(|(path, differs)| *differs && is_open(path));
         let paths = Vec::from_iter(both.map(|(path, _)| path));
         let Some(file) = self.file.as_ref().filter(|_| !paths.is_empty()) else { return };
-        let (file, own) = (file.display(), kept::path(&self.folder));
+        let (file, own) = (file.display(), node_yaml::path(&self.folder));
         let own = own.display();
         let (what, help) = match self.is_new_file(text) {
             true => (format!("{file} replaces values of {own}"), "they stay there as comments"),
@@ -122,8 +122,8 @@ impl Options {
     pub(super) fn remember_via(&self, config: &NodeConfig, log: Log) {
         let keys = Vec::from_iter(self.run.flags().into_iter().map(|flag| flag.key));
         let write = || {
-            let text = kept::upgraded(&kept::read(&self.folder)?);
-            kept::write(&self.folder, &edit::set(&text, "reach.via", &json!(config.reach.via)))
+            let text = node_yaml::upgraded(&node_yaml::read(&self.folder)?);
+            node_yaml::write(&self.folder, &edit::set(&text, "reach.via", &json!(config.reach.via)))
         };
         if keys.contains(&"reach.via")
             && let Err(why) = write()
@@ -142,10 +142,10 @@ impl Options {
     /// Writes the options of a node that has started with `config`, and listens on `port`.
     pub(super) fn remember(&self, config: &NodeConfig, port: u16) -> io::Result<()> {
         // Somebody may have edited the file while the node was joining.
-        let text = kept::read(&self.folder)?;
+        let text = node_yaml::read(&self.folder)?;
         // The variable may be meant for another node, so its file counts only for this start.
         let is_given = self.run.config.is_some();
-        let mut text = if is_given { self.with_file(&text) } else { kept::upgraded(&text) };
+        let mut text = if is_given { self.with_file(&text) } else { node_yaml::upgraded(&text) };
         let mut values = config.values();
         let bind = config.node.bind.map(|bind| SocketAddr::new(bind.ip(), port));
         values["node"]["bind"] = json!(bind);
@@ -169,7 +169,7 @@ impl Options {
                 text = edit::set_automatic(&text, path, &value);
             }
         }
-        let own = kept::path(&self.folder).display().to_string();
+        let own = node_yaml::path(&self.folder).display().to_string();
         let is_relative = |path: &&str| {
             let file = values.pointer(&format!("/{}", path.replace('.', "/")));
             let file = file.and_then(Json::as_str).filter(|file| Path::new(file).is_relative());
@@ -181,7 +181,7 @@ impl Options {
         {
             text = edit::set(&text, path, &value(path));
         }
-        kept::write(&self.folder, &text)
+        node_yaml::write(&self.folder, &text)
     }
 }
 

@@ -21,7 +21,7 @@ use crate::output::stdout;
 
 /// How long the node may take to reach a member.
 const PATIENCE: Duration = Duration::from_secs(15);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Gives the addresses to the node in `folder`, and waits until it reaches somebody new. Returns
 /// false if no node runs there that misses members.
@@ -55,7 +55,7 @@ pub(super) async fn running_node(
         if Instant::now() >= deadline {
             return if here(&before) == 0 { Err(no_answer(invitation, via)) } else { Ok(false) };
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
     progress.finish_and_clear();
     let Status { name, node, .. } = before;

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 const PATIENCE: Duration = Duration::from_millis(300);
 /// How long `join` waits for it on a machine that was a member before.
 const PATIENCE_OF_JOIN: Duration = Duration::from_secs(5);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The texts of these problems. Later ones are in the log.
 pub(super) async fn at_start(mesh: &Mesh, joins_again: bool) -> Vec<String> {
@@ -71,7 +71,7 @@ async fn stays_alone(mesh: &Mesh) -> bool {
         if Instant::now() >= deadline {
             return true;
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
     false
 }
@@ -85,7 +85,7 @@ async fn clock_and_pass(mesh: &Mesh) -> Vec<String> {
             let is_cause = |one: &&Problem| is_of_clock(one) || one.name() == "pass_ended";
             return health.problems.iter().filter(is_cause).map(ToString::to_string).collect();
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
     Vec::new()
 }

@@ -1,10 +1,10 @@
-//! The file `node.yaml` in the data folder, with which `up` alone starts the same node again. Both
-//! the node and its user write it.
+//! The file `node.yaml` in the data folder, which stores the node's options, so that a bare `up`
+//! starts the same node again. Both the node and its user write it.
 //!
-//! An edit fails the check of the file just as damage does, and damage matters: without `bind`, for
-//! example, the node would listen on all interfaces. The time of the file tells them apart. The
-//! node gives it a certain fraction of a second, which an editor replaces and a failing disk does
-//! not. A copy has a new time too, so then the kind of the change decides.
+//! A manual edit breaks the file's checksum just as corruption does, and corruption matters:
+//! without `bind`, for example, the node would listen on all interfaces. The modification time
+//! tells them apart. The node sets its nanoseconds to a fixed value, which an editor replaces and a
+//! failing disk does not. A copy gets a new time too, so in that case the kind of change decides.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,11 +18,11 @@ use knhk_mesh::storage::text_file::{self, Condition};
 use crate::failure::{Failure, Local};
 
 const FILE: &str = "node.yaml";
-/// The nanoseconds in the time of a file that nobody has written since the node.
-const STAMP: u32 = 123_456_700;
+/// The nanoseconds of the modification time, as long as the node was the last to write the file.
+const MTIME_NANOS: u32 = 123_456_700;
 const HEADING: &str = "# The configuration of this node. `knhk-mesh up` and `join` write their \
     options here, and keep\n# whatever you add. `knhk-mesh config check` checks it.\n";
-/// The heading of release dbad84a2, whose port was always one that the node had found.
+/// The heading of release dbad84a2, in which the port was always chosen automatically.
 const FORMER_HEADING: &str = "# The options of `knhk-mesh up` or `join`. New ones replace them.\n";
 
 /// What to do about a change that may be damage.
@@ -43,7 +43,7 @@ pub(crate) fn find(folder: &Path) -> Option<PathBuf> {
     Some(path(folder)).filter(|file| file.exists())
 }
 
-/// Checks `file`. Returns a warning if it has a change that damage makes as easily as a person.
+/// Checks `file`. Returns a warning if it has a change that could be either an edit or corruption.
 ///
 /// # Errors
 /// It is damaged, or a newer release wrote it.
@@ -51,7 +51,7 @@ pub(crate) fn check(file: &Path) -> Result<Option<String>, Failure> {
     // Loading the file reports why it cannot be read.
     let Ok(bytes) = fs::read(file) else { return Ok(None) };
     let name = file.display();
-    let doubt = |what| Ok(Some(format!("{name} was changed since the node wrote it: {what}")));
+    let warning = |what| Ok(Some(format!("{name} was changed since the node wrote it: {what}")));
     let damage = |what| (format!("{name} is damaged: {what}"), IF_DAMAGED.into());
     let (message, help) = match text_file::condition(&bytes) {
         Condition::Intact => return Ok(None),
@@ -60,13 +60,13 @@ pub(crate) fn check(file: &Path) -> Result<Option<String>, Failure> {
             (newer.problem, newer.advice)
         }
         _ if is_untouched(file) => damage("it has changed, although nobody has written to it"),
-        Condition::Cut if is_complete(&bytes) => return doubt("its last line is missing"),
+        Condition::Cut if is_complete(&bytes) => return warning("its last line is missing"),
         Condition::Cut => damage("its end is missing"),
         Condition::Flipped => match text_file::flipped_byte(&bytes) {
             // A line break that has become another character lets a comment swallow a key.
             Some((at, was)) if was != b'\n' && is_in_comment(&bytes, at) => return Ok(None),
             Some((at, was)) if bytes[at].is_ascii_alphanumeric() && was.is_ascii_alphanumeric() => {
-                return doubt("one letter differs");
+                return warning("one letter differs");
             }
             _ => damage("one bit differs"),
         },
@@ -83,7 +83,7 @@ pub(crate) fn refuse_if_damaged(file: Option<&Path>) -> Result<(), Failure> {
 fn is_untouched(file: &Path) -> bool {
     let time = file.metadata().and_then(|file| file.modified()).ok();
     let time = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    time.is_some_and(|time| time.subsec_nanos() == STAMP)
+    time.is_some_and(|time| time.subsec_nanos() == MTIME_NANOS)
 }
 
 /// Whether a file without its last line ends with a whole line, and says where the node listens.
@@ -114,7 +114,7 @@ fn with_usual_lines(text: &str) -> String {
     Vec::from_iter(parts.map(|part| part.replace('\r', "\n"))).join("\r\n")
 }
 
-/// Marks the port in a file of release dbad84a2 as one that nobody has asked for.
+/// Marks the port in a file of release dbad84a2 as chosen automatically.
 pub(crate) fn upgraded(text: &str) -> String {
     if !text.contains(FORMER_HEADING) {
         return text.into();
@@ -124,9 +124,9 @@ pub(crate) fn upgraded(text: &str) -> String {
     port.map(|port| edit::set_automatic(&text, "network.port", &port.into())).unwrap_or(text)
 }
 
-/// Gives the file in `folder` this text and a new check.
+/// Writes `text` to the file in `folder`, with a new checksum.
 pub(super) fn write(folder: &Path, text: &str) -> io::Result<()> {
-    // A link into a folder of configurations stays one.
+    // If the file is a symbolic link, its target is written.
     let file = path(folder).canonicalize().unwrap_or_else(|_| path(folder));
     let content = text_file::content(text);
     let old = fs::read_to_string(&file).unwrap_or_default();
@@ -137,10 +137,10 @@ pub(super) fn write(folder: &Path, text: &str) -> io::Result<()> {
     let written = text_file::write(&file, &content);
     if written.is_ok() {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let time = UNIX_EPOCH + Duration::new(now.as_secs().saturating_sub(1), STAMP);
+        let time = UNIX_EPOCH + Duration::new(now.as_secs().saturating_sub(1), MTIME_NANOS);
         // Without the time, the file is treated like a copy.
         let _ = File::open(&file).and_then(|file| file.set_modified(time));
     }
-    // A file that only lacks its check may stay read-only.
+    // A failed write does not matter if only the checksum would change: the file may be read-only.
     if is_same { Ok(()) } else { written }
 }
