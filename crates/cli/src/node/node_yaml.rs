@@ -111,7 +111,7 @@ pub(super) fn read(folder: &Path) -> io::Result<String> {
 /// that change the text do not.
 fn with_usual_lines(text: &str) -> String {
     let parts = text.trim_start_matches('\u{feff}').split("\r\n");
-    Vec::from_iter(parts.map(|part| part.replace('\r', "\n"))).join("\r\n")
+    parts.map(|part| part.replace('\r', "\n")).collect::<Vec<_>>().join("\r\n")
 }
 
 /// Marks the port in a file of release dbad84a2 as chosen automatically.

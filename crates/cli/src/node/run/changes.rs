@@ -15,7 +15,7 @@ use crate::control::former_member;
 use crate::node::log::text;
 
 /// The result of one seed is logged at most this often.
-const SAME_SEED_EVERY: Duration = Duration::from_secs(10);
+const SEED_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Service<'_> {
     /// Logs what changed; returns `false` if the node stopped.
@@ -26,7 +26,7 @@ impl Service<'_> {
         let Ok(others) = self.mesh.others_file().await else { return false };
         let counts = (status.members, status.links);
         if self.log.is_interactive() {
-            self.tell_who_is_here().await;
+            self.report_connections().await;
         } else if counts != self.counts {
             self.counts = counts;
             self.log.info("peers", &[("members", counts.0.into()), ("links", counts.1.into())]);
@@ -56,8 +56,8 @@ impl Service<'_> {
         }
     }
 
-    /// Says who comes and who goes.
-    async fn tell_who_is_here(&mut self) {
+    /// Tells an interactive user which members have connected or disconnected.
+    async fn report_connections(&mut self) {
         let names = self.mesh.names().await.unwrap_or_default();
         let links = self.mesh.links().await.unwrap_or_default();
         let name = |link: &LinkInfo| Some((link.node, names.get(&link.node)?.clone()));
@@ -76,7 +76,7 @@ impl Service<'_> {
         for SeedStatus { seed, failure } in now {
             let last = self.seeds_logged.get(seed);
             if last.map_or(failure.is_none(), |(before, _)| before == failure)
-                || last.is_some_and(|(_, at)| at.elapsed() < SAME_SEED_EVERY)
+                || last.is_some_and(|(_, at)| at.elapsed() < SEED_LOG_INTERVAL)
             {
                 continue;
             }

@@ -27,25 +27,27 @@ pub(crate) enum Entry {
     Invited(Invitation),
     /// By an invitation that any inviter redeems.
     Standing(Box<StandingInvitation>),
-    /// It has been one since the operator made its secret.
+    /// It is a member already, by the secret that `fleet found` or `fleet add` made.
     Secret(Box<NodeSecret>),
 }
 
 impl Entry {
-    /// The entry by an invitation. The hosts behind it are added to those of `run` and `config`.
+    /// Joining by an invitation. Its hosts are added to the `--via` hosts of `run` and `config`.
     pub(crate) fn by(given: Given, run: &mut Run, config: &NodeConfig) -> Self {
         let line = match given {
             Given::Line(line) => line,
             Given::Standing(invitation) => return Entry::Standing(invitation),
         };
         if !line.hosts.is_empty() {
-            let given = Vec::from_iter(config.reach.via.iter().map(ToString::to_string)).join(",");
-            run.node.via = invitation::via(&line, Some(&*given).filter(|it| !it.is_empty()));
+            let given =
+                config.reach.via.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+            run.node.via = invitation::via(&line, Some(&*given).filter(|hosts| !hosts.is_empty()));
         }
         Entry::Invited(line.invitation)
     }
 
-    /// The entry by the file that `config` names. A member starts even if that file is gone.
+    /// Joining by the secret or invitation file that `config` names. A node that is a member
+    /// already starts even if that file is gone.
     pub(crate) fn of_files(run: &mut Run, config: &NodeConfig) -> Result<Option<Self>, Failure> {
         let is_member = config.membership().is_some()
             && !config.node.data_dir.as_deref().is_some_and(former_member::is_marked);
@@ -98,7 +100,7 @@ impl Entry {
 /// files to a group.
 pub(crate) fn read(file: &Path, help: &str) -> Result<String, Failure> {
     let mut bytes = Vec::new();
-    match std::fs::File::open(file).and_then(|it| it.take(MAX_BYTES).read_to_end(&mut bytes)) {
+    match std::fs::File::open(file).and_then(|file| file.take(MAX_BYTES).read_to_end(&mut bytes)) {
         Ok(_) => Ok(String::from_utf8_lossy(&bytes).into()),
         Err(why) if why.kind() == ErrorKind::IsADirectory => {
             let why = "it is a folder, as in a pod whose Secret has no key of this name";

@@ -51,10 +51,10 @@ pub(crate) use entry::Entry;
 use options::has_own_port;
 pub(crate) use options::load;
 
-/// How long the node may take to stop. A voter first hands over its seats.
+/// How long the node may take to stop. A voter first hands its votes over to other members.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the process stays after its node has left.
-const LAST_ANSWER: Duration = Duration::from_millis(250);
+/// How long the process lingers after its node has left, to deliver the answer to `leave`.
+const LEAVE_LINGER: Duration = Duration::from_millis(250);
 /// How often the state of the node is checked for changes to log.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -120,7 +120,8 @@ pub(crate) async fn serve(
     let socket = socket::Socket::open(run.socket(&config), Kind::Node)?;
     let fixed = FixedAccess::open(&config).await?;
     let mut signals = StopSignals::listen()?;
-    // The end of its terminal stops the node of `up`, unless `nohup` started it.
+    // `up` installs no SIGHUP handler, so closing its terminal stops the node, except under
+    // `nohup`.
     let reloads = greeter.is_none().then(|| listen(SignalKind::hangup()));
     let mut reloads = reloads.transpose()?;
     let any_port = greeter.is_some() && !has_own_port(&config);
@@ -129,10 +130,10 @@ pub(crate) async fn serve(
     let probes = Probes::open(&config, export.metrics()).await?;
     let mesh = tokio::select! {
         mesh = joining => mesh?,
-        ending = next_signal(&mut signals) => {
+        reason = next_signal(&mut signals) => {
             // Removing it could wait for a stalled disk. The next start replaces it.
             std::mem::forget(socket);
-            return Ok(ending.exit_code());
+            return Ok(reason.exit_code());
         }
     };
     export.observe(&mesh).await;
@@ -157,20 +158,20 @@ pub(crate) async fn serve(
     notify::notify("READY=1");
     let mut service = Service::new(run, log, mesh, config);
     // A signal ends the process even if the service is waiting.
-    let ending = tokio::select! {
-        ending = next_signal(&mut signals) => ending,
-        ending = service.run(&mut reloads) => ending,
+    let reason = tokio::select! {
+        reason = next_signal(&mut signals) => reason,
+        reason = service.run(&mut reloads) => reason,
     };
     probes.node_stops();
     notify::notify("STOPPING=1");
-    if ending == Ending::Left {
+    if reason == StopReason::Left {
         // The answer to `leave` is still on its way.
-        tokio::time::sleep(LAST_ANSWER).await;
+        tokio::time::sleep(LEAVE_LINGER).await;
     } else if log.is_interactive() && !service.mesh.is_ephemeral().await.unwrap_or(false) {
         let flag = running::selecting_flag(serving.path());
         log.say(&format!("stopping; `knhk-mesh up{flag}` starts the node again"));
     }
-    log.info("stopping", &[("signal", text(&ending.name()))]);
+    log.info("stopping", &[("signal", text(&reason.name()))]);
     let stopped = tokio::select! {
         () = service.close(serving) => true,
         () = tokio::time::sleep(SHUTDOWN_TIMEOUT) => false,
@@ -178,7 +179,7 @@ pub(crate) async fn serve(
     };
     export.stop().await;
     log_stopped(log, stopped);
-    Ok(ending.exit_code())
+    Ok(reason.exit_code())
 }
 
 fn log_stopped(log: Log, is_complete: bool) {
@@ -204,8 +205,8 @@ fn log_ready(log: Log, mesh: &Mesh, config: &NodeConfig, serving: &Serving) {
     log.info("ready", &fields);
 }
 
-/// Logs the variables that look like ours and set no key, because their names may be mistyped.
-/// Those of OpenTelemetry begin the log of the export.
+/// Warns of `KNHK_MESH_*` variables that set no key, since they may be mistyped. The exporter warns
+/// of `OTEL_*` variables.
 fn warn_of_variables(log: Log, config: &NodeConfig, export: &Export) {
     export.begin_log();
     let stray = |note: Note| match (note.path, note.origin) {
@@ -236,7 +237,7 @@ fn warn_of_files(log: Log, config: &NodeConfig, mesh: &Mesh) {
 
 /// Why the node stops.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Ending {
+enum StopReason {
     Terminated,
     Interrupted,
     /// The node stopped by itself.
@@ -247,28 +248,28 @@ enum Ending {
     Left,
 }
 
-impl Ending {
+impl StopReason {
     fn name(self) -> &'static str {
         match self {
-            Ending::Terminated => "SIGTERM",
-            Ending::Interrupted => "SIGINT",
-            Ending::Stopped | Ending::KeyInUse | Ending::Left => "none",
+            StopReason::Terminated => "SIGTERM",
+            StopReason::Interrupted => "SIGINT",
+            StopReason::Stopped | StopReason::KeyInUse | StopReason::Left => "none",
         }
     }
 
     fn exit_code(self) -> ExitCode {
         match self {
-            Ending::Terminated | Ending::Left => ExitCode::SUCCESS,
-            Ending::Interrupted => ExitCode::from(exit::INTERRUPTED),
-            Ending::Stopped => ExitCode::FAILURE,
-            Ending::KeyInUse => ExitCode::from(exit::KEY_IN_USE),
+            StopReason::Terminated | StopReason::Left => ExitCode::SUCCESS,
+            StopReason::Interrupted => ExitCode::from(exit::INTERRUPTED),
+            StopReason::Stopped => ExitCode::FAILURE,
+            StopReason::KeyInUse => ExitCode::from(exit::KEY_IN_USE),
         }
     }
 }
 
-async fn next_signal(signals: &mut StopSignals) -> Ending {
+async fn next_signal(signals: &mut StopSignals) -> StopReason {
     let is_sigterm = signals.next().await == SignalKind::terminate();
-    if is_sigterm { Ending::Terminated } else { Ending::Interrupted }
+    if is_sigterm { StopReason::Terminated } else { StopReason::Interrupted }
 }
 
 /// The running node, and what was logged about it.
@@ -289,11 +290,11 @@ struct Service<'a> {
     phase: Phase,
     partition: PartitionStatus,
     storage: Health,
-    /// What was wrong with the file of others.
+    /// The last logged problem of the file with other nodes' records.
     others: Option<String>,
     problems: problems::Problems,
     backups: Schedule,
-    /// Whether the node was retired; `None` before the first look.
+    /// Whether the node was retired; `None` before the first check.
     is_retired: Option<bool>,
 }
 
@@ -323,7 +324,7 @@ impl<'a> Service<'a> {
     }
 
     /// Logs changes and reloads the configuration, until the node stops by itself.
-    async fn run(&mut self, reloads: &mut Option<Signal>) -> Ending {
+    async fn run(&mut self, reloads: &mut Option<Signal>) -> StopReason {
         let mut check = tokio::time::interval(POLL_INTERVAL);
         check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -334,10 +335,10 @@ impl<'a> Service<'a> {
                 }
                 _ = check.tick() => {
                     if !self.log_changes().await {
-                        return if self.mesh.has_left() { Ending::Left } else { Ending::Stopped };
+                        return if self.mesh.has_left() { StopReason::Left } else { StopReason::Stopped };
                     }
                     if self.phase == Phase::KeyInUse && !self.mesh.is_yielding().await {
-                        return Ending::KeyInUse;
+                        return StopReason::KeyInUse;
                     }
                 }
             }
@@ -358,7 +359,7 @@ impl<'a> Service<'a> {
                 let now = self.current.compare(&new).now;
                 let restart = self.started.compare(&new).restart;
                 if now.iter().any(|key| key == "bootstrap.seeds") {
-                    // A node that stopped is noticed at the next look.
+                    // A node that has stopped is noticed at the next check.
                     let _ = self.mesh.set_seeds(new.seeds());
                 }
                 self.current = new;
@@ -388,7 +389,8 @@ impl<'a> Service<'a> {
         self.backups.stop().await;
         // Removing the socket could wait for a stalled disk, so the node stops meanwhile.
         let removal = spawn_blocking(move || drop(serving));
-        // `down` reads the note when the folder is free, so it is written while the node runs.
+        // `down` reads the record of a failed handover once the folder is unlocked, so it is
+        // written before the node closes.
         if self.mesh.is_ephemeral().await == Ok(true)
             && let Err(why @ LeaveError::WouldLose(_)) = self.mesh.depart(false).await
         {

@@ -1,4 +1,4 @@
-//! What the options of `run`, `up` and `join` amount to.
+//! Turns the options of `run`, `up` and `join` into a configuration.
 
 use std::path::PathBuf;
 
@@ -25,8 +25,8 @@ pub(crate) fn load(run: &Run) -> Result<NodeConfig, Failure> {
     Ok(loaded?)
 }
 
-/// Whether somebody has chosen the port in a file. Then `up` takes no other one, for which a
-/// firewall would not be open.
+/// Whether the user has set the port in a file. Then `up` must not fall back to another port, which
+/// the firewall would block.
 pub(super) fn has_own_port(config: &NodeConfig) -> bool {
     let is_automatic = |file| {
         let text = std::fs::read_to_string(file).unwrap_or_default();
@@ -54,7 +54,8 @@ impl Run {
     /// The arguments that give these options to another process.
     pub(crate) fn arguments(&self) -> Vec<String> {
         let file = self.config.iter().map(|file| format!("--config={}", file.display()));
-        file.chain(self.flags().into_iter().map(|it| format!("{}={}", it.flag, it.text))).collect()
+        file.chain(self.flags().into_iter().map(|flag| format!("{}={}", flag.flag, flag.text)))
+            .collect()
     }
 
     /// The socket that a flag, a variable or the file names, else that of the data folder.

@@ -10,12 +10,12 @@ use crate::node::log::{Log, text};
 /// The name of a problem and its subject.
 type Key = (&'static str, String);
 
-/// The problems at the last look, each with its beginning and whether it was logged.
+/// The problems at the last check, each with its start time and whether it was logged.
 #[derive(Default)]
 pub(super) struct Problems(BTreeMap<Key, (Instant, bool)>);
 
 impl Problems {
-    /// Logs the problems that have lasted since the last look, so that an election leaves no lines.
+    /// Logs only problems that persist for two checks, so that an election causes no warning.
     pub(super) fn log(&mut self, log: Log, now: &[Problem]) {
         let mut before = std::mem::take(&mut self.0);
         for problem in now {

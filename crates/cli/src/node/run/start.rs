@@ -18,14 +18,15 @@ use crate::process;
 /// The first port that `up` tries.
 const FIRST_PORT: u16 = 9_000;
 /// The pause before a service tries its standing invitation again.
-const JOIN_AGAIN: Duration = Duration::from_secs(1);
+const JOIN_RETRY: Duration = Duration::from_secs(1);
 
 pub(crate) fn not_runnable(why: &Diagnostic) -> Failure {
     Failure::new(Local::NotRunnable, &why.message, &why.help)
 }
 
-/// Whether the node starts only as a member: a service with a file and TLS does, unless the file
-/// says who is admitted, or release 5034089 has used its data folder.
+/// Whether the node may start only as a member of a mesh with invitations. That holds with a
+/// configuration file and QUIC, unless the file sets `mesh.admission`, or the data folder comes
+/// from release 5034089.
 pub(super) fn needs_pass(config: &NodeConfig) -> bool {
     config.file.is_some()
         && config.network.transport == Transport::Quic
@@ -71,14 +72,16 @@ fn addresses(
         match is_free(ipv4) {
             // The system may lack IPv6, or another program may have its side of the port.
             true => Some(if is_quic && is_free(both) { both } else { ipv4 }),
-            // A port in use would cost a whole start.
+            // Skip a port that is in use here, since finding that out later costs a whole start of
+            // the node.
             false => (!any_port).then_some(ipv4),
         }
     })))
 }
 
-/// Checks that the node may start, and returns the start. With a standing invitation and a `log`,
-/// it goes on until an inviter answers, because the machines of a fleet start in any order.
+/// Checks that the node may start, and returns the future that starts it. With a standing
+/// invitation and a `log`, that retries until an inviter answers, because the machines of a fleet
+/// start in any order.
 pub(super) fn until_joined<'a>(
     config: &'a NodeConfig,
     entry: &'a Entry,
@@ -95,7 +98,7 @@ pub(super) fn until_joined<'a>(
                 }
                 (joined, _) => return joined,
             }
-            tokio::time::sleep(JOIN_AGAIN).await;
+            tokio::time::sleep(JOIN_RETRY).await;
             candidates = addresses(config, entry, any_port)?;
         }
     })
@@ -109,15 +112,15 @@ async fn join(
 ) -> Result<Mesh, Failure> {
     let mut last = None;
     let folder = config.node.data_dir.as_deref();
-    let begins_anew =
+    let archive_if_left =
         || Ok::<_, Failure>(entry.invited_to().is_some() && archive_former_node(folder)?);
-    begins_anew()?;
+    archive_if_left()?;
     for bind in addresses {
         let node = || Ok::<_, Failure>(entry.apply_to(node(config)?.bind(bind), config));
         let mut joined = node()?.join().await;
         if matches!(joined, Err(JoinError::Admission(AdmissionError::Left))) {
             mark(folder, true);
-            if begins_anew()? {
+            if archive_if_left()? {
                 joined = node()?.join().await;
             }
         }
@@ -163,8 +166,8 @@ pub(crate) fn is_taken(error: &JoinError) -> bool {
         if source.kind() == std::io::ErrorKind::AddrInUse)
 }
 
-/// The words of the failures that keep a node from every member.
-const FAULTS_OF_A_PROXY: [&str; 3] = ["(407)", "cannot be reached", "as an HTTP proxy"];
+/// Fragments of the error messages that mean that the proxy itself does not work.
+const PROXY_FAULTS: [&str; 3] = ["(407)", "cannot be reached", "as an HTTP proxy"];
 
 /// Says why an invitation did not make the node a member.
 fn not_invited(error: &JoinError, entry: &Entry, via: &[Host]) -> Option<Failure> {
@@ -178,7 +181,7 @@ fn not_invited(error: &JoinError, entry: &Entry, via: &[Host]) -> Option<Failure
     Some(match Proxy::from_environment() {
         // A proxy refuses a private address too, for which `--via` is the remedy.
         _ if causes.contains("the proxy ")
-            && !FAULTS_OF_A_PROXY.iter().any(|it| causes.contains(it)) =>
+            && !PROXY_FAULTS.iter().any(|fault| causes.contains(fault)) =>
         {
             no_answer_because(invitation, via, &format!(". The proxy did not help: {causes}"))
         }
@@ -201,10 +204,10 @@ fn not_invited(error: &JoinError, entry: &Entry, via: &[Host]) -> Option<Failure
 /// The hosts and addresses that a node tries when it joins.
 pub(crate) fn tried(invitation: &Invitation, via: &[Host]) -> String {
     let addresses = invitation.addresses.iter().map(ToString::to_string);
-    Vec::from_iter(via.iter().map(ToString::to_string).chain(addresses)).join(", ")
+    via.iter().map(ToString::to_string).chain(addresses).collect::<Vec<_>>().join(", ")
 }
 
-/// Nobody has answered at any of them.
+/// The error when none of the addresses of [`tried`] has answered.
 pub(crate) fn no_answer(invitation: &Invitation, via: &[Host]) -> Failure {
     no_answer_because(invitation, via, "")
 }

@@ -1,4 +1,5 @@
-//! Records in the mark of a service how `run` has started it, so that a unit can do the same.
+//! Records in `service.json` how `run` has started the node, so that a systemd unit can start it
+//! the same way.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -32,7 +33,7 @@ pub(crate) fn note_run(run: &Run, config: &NodeConfig) -> Result<(), Failure> {
     let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.clone());
     let mut run = run.clone();
     run.node.data_dir = None;
-    let of_keys = Vec::from_iter(keys::all().iter().filter_map(keys::Key::variable));
+    let of_keys: Vec<_> = keys::all().iter().filter_map(keys::Key::variable).collect();
     let counts = |name: &String| VARIABLES.contains(&name.as_str()) || of_keys.contains(name);
     let is_kept = |(name, value): &(String, String)| counts(name) || is_of_otlp(name, value);
     let environment = config::environment().filter(is_kept).collect();
@@ -51,7 +52,7 @@ pub(crate) fn note_run(run: &Run, config: &NodeConfig) -> Result<(), Failure> {
     })
 }
 
-/// Tells whoever starts a service with `up` what that means.
+/// Warns that `up` starts a service's node without its manager, or without its options.
 pub(crate) fn warn_of_up(mark: &ServiceMark, log: Log) {
     let what = match mark.run {
         Some(_) => "this node ran as a service, and `up` does not use the options of `run`",

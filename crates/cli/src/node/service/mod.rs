@@ -138,7 +138,7 @@ impl Target {
 
 fn data_folder(named: Option<&Path>) -> Result<PathBuf, Failure> {
     let folder = socket::named_folder(named).or_else(socket::default_data_dir);
-    folder.map(|folder| whole(&folder)).ok_or_else(|| {
+    folder.map(|folder| canonical(&folder)).ok_or_else(|| {
         let help = "name the folder: --data-dir DIR";
         Failure::new(Code::Usage, &"this user has no home folder", help)
     })
@@ -166,10 +166,10 @@ fn status(folder: &Path, json: bool) -> Result<(), Failure> {
     stdout::print_line(&escaped_lines(&lines.join("\n")))
 }
 
-/// One name for a folder, however it was written.
-fn whole(folder: &Path) -> PathBuf {
-    let whole = folder.canonicalize().or_else(|_| std::path::absolute(folder));
-    whole.unwrap_or_else(|_| folder.into())
+/// The canonical path of a folder, or its absolute path if it does not exist.
+fn canonical(folder: &Path) -> PathBuf {
+    let canonical = folder.canonicalize().or_else(|_| std::path::absolute(folder));
+    canonical.unwrap_or_else(|_| folder.into())
 }
 
 struct Node {
@@ -283,12 +283,14 @@ impl Node {
 
     /// The file that the unit of the node has, or would get.
     fn file(&self) -> Result<PathBuf, Failure> {
-        let is_default = socket::default_data_dir().is_some_and(|it| whole(&it) == self.folder);
+        let is_default =
+            socket::default_data_dir().is_some_and(|default| canonical(&default) == self.folder);
         let file = self.manager.file_for(&self.folder, is_default);
         file.ok_or_else(|| failed(&"there is no place for the unit"))
     }
 
-    /// Lets units start at boot. Returns the command that is left to do that, and a sentence on it.
+    /// Enables lingering, so that a user's units start at boot. Returns the command that the user
+    /// still has to run, if any, and a sentence about when the unit runs.
     fn linger(&self) -> (Option<String>, String) {
         let user = rustix::process::getuid().as_raw().to_string();
         if self.manager == Systemd::System || systemd::linger(&user).is_ok() {
@@ -313,7 +315,7 @@ impl Node {
         ServiceMark::write(Some(&ServiceMark::of_unit(name, start, run)), &self.folder)
     }
 
-    /// Takes back a first installation that has failed, to the mark that was there `before` it.
+    /// Rolls back a failed first installation, and restores the mark from `before` it.
     fn undo(
         &self,
         why: &Failure,
@@ -354,7 +356,7 @@ impl Node {
     fn uninstall(&self, json: bool) -> Result<(), Failure> {
         let mark = ServiceMark::read(&self.folder).filter(|mark| mark.unit.is_some());
         let file = self.manager.find(&self.folder);
-        let workers = Vec::from_iter(self.manager.workers(&self.folder).into_values());
+        let workers: Vec<_> = self.manager.workers(&self.folder).into_values().collect();
         if file.is_some() || !workers.is_empty() || Systemd::System.find(&self.folder).is_some() {
             self.check("uninstall")?;
         }
@@ -367,14 +369,18 @@ impl Node {
             return Err(Failure::new(Code::NotFound, &message, help));
         }
         // The workers go first, because they need the node to report their tasks.
-        let removed = workers.iter().chain(&file).try_for_each(|it| self.manager.remove(it));
+        let removed = workers.iter().chain(&file).try_for_each(|file| self.manager.remove(file));
         removed.map_err(|error| failed(&error))?;
-        let mut said = Vec::from_iter(workers.iter().map(|worker| {
-            format!("The worker {} is stopped, and its unit is removed.", systemd::name(worker))
-        }));
+        let mut said: Vec<_> = workers
+            .iter()
+            .map(|worker| {
+                format!("The worker {} is stopped, and its unit is removed.", systemd::name(worker))
+            })
+            .collect();
         let mut start = None;
         if has_unit {
-            let left = mark.and_then(|it| it.run).map(|run| ServiceMark::of_run(run, &self.folder));
+            let left =
+                mark.and_then(|mark| mark.run).map(|run| ServiceMark::of_run(run, &self.folder));
             ServiceMark::write(left.as_ref(), &self.folder).map_err(|error| failed(&error))?;
             let start = start.insert(left.map_or_else(|| self.up(), |mark| mark.start));
             said.push(format!("The unit is removed. `{start}` starts the node."));

@@ -1,4 +1,4 @@
-//! The manager of a user or of the system, and the folder of its units.
+//! Calls the systemd of the user or of the system, and finds its unit files.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,8 +9,8 @@ use std::process::{Command, Stdio};
 use super::unit;
 use crate::failure::{Failure, Local};
 
-/// The most nodes whose folders have the same name.
-const MOST_ALIKE: usize = 100;
+/// The highest number that is appended to make the name of a unit unique.
+const MAX_SUFFIX: usize = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Systemd {
@@ -19,7 +19,7 @@ pub(super) enum Systemd {
 }
 
 impl Systemd {
-    /// How a person calls it.
+    /// The `systemctl` command that a user would type.
     pub(super) const fn command(self) -> &'static str {
         match self {
             Systemd::User => "systemctl --user",
@@ -66,7 +66,7 @@ impl Systemd {
     /// The file for the unit of `folder`. It never is that of another unit.
     pub(super) fn file_for(self, folder: &Path, is_default: bool) -> Option<PathBuf> {
         let is_allowed = |c: &char| c.is_ascii_alphanumeric() || "-_".contains(*c);
-        let own = String::from_iter(name(folder).chars().filter(is_allowed).take(40));
+        let own: String = name(folder).chars().filter(is_allowed).take(40).collect();
         let is_plain = is_default || own.is_empty() || own == "knhk-mesh";
         let stem = if is_plain { "knhk-mesh".into() } else { format!("knhk-mesh-{own}") };
         self.find(folder).or_else(|| self.free_file(&stem))
@@ -75,7 +75,7 @@ impl Systemd {
     /// A file for a new unit whose name begins with `stem`.
     pub(super) fn free_file(self, stem: &str) -> Option<PathBuf> {
         let units = self.units()?;
-        let numbered = (2..=MOST_ALIKE).map(|number| format!("{stem}-{number}"));
+        let numbered = (2..=MAX_SUFFIX).map(|number| format!("{stem}-{number}"));
         let stems = [stem.to_owned()].into_iter().chain(numbered);
         let mut files = stems.map(|stem| units.join(format!("{stem}.service")));
         files.find(|file| file.symlink_metadata().is_err())
@@ -101,7 +101,7 @@ impl Systemd {
     pub(super) fn state(self, file: &Path) -> String {
         let mut command = Command::new("systemctl");
         let output = command.args([self.flag(), "is-active", &name(file)]).output();
-        let state = output.map(|it| String::from_utf8_lossy(&it.stdout).trim().to_owned());
+        let state = output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
         state.ok().filter(|state| !state.is_empty()).unwrap_or_else(|| "unknown".into())
     }
 

@@ -7,12 +7,13 @@ use crate::control::service_mark::Invocation;
 use crate::failure::exit;
 use crate::node::run::SHUTDOWN_TIMEOUT;
 
-/// A restart repairs none of these.
-const FINAL: [u8; 4] = [exit::CONFLICT, exit::DENIED, exit::BAD_CONFIGURATION, exit::KEY_IN_USE];
+/// Exit codes after which a restart would not help.
+const NO_RESTART_CODES: [u8; 4] =
+    [exit::CONFLICT, exit::DENIED, exit::BAD_CONFIGURATION, exit::KEY_IN_USE];
 
 /// Limits on system calls, which also the manager of a user can set. The node reads the addresses
 /// of its interfaces over netlink.
-const CALLS: &str = "\
+const SYSCALL_HARDENING: &str = "\
     LockPersonality=yes\n\
     MemoryDenyWriteExecute=yes\n\
     RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6 AF_NETLINK\n\
@@ -24,7 +25,7 @@ const CALLS: &str = "\
     SystemCallErrorNumber=EPERM\n";
 /// What only the manager of the system can set. The file system stays as its user sees it, because
 /// the node writes backups wherever it is told to, and commands find it through /tmp.
-const KERNEL: &str = "\
+const KERNEL_HARDENING: &str = "\
     PrivateDevices=yes\n\
     ProtectClock=yes\n\
     ProtectControlGroups=yes\n\
@@ -35,7 +36,7 @@ const KERNEL: &str = "\
 
 const WORKER_HEADING: &str = "# `knhk-mesh service install` wrote this for a worker of ";
 /// The time in which a worker ends its commands and gives their tasks back.
-const WORKER_STOP: Duration = Duration::from_secs(30);
+const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The first line, by which the unit of a folder is found again.
 pub(super) fn heading(folder: &Path) -> String {
@@ -66,14 +67,16 @@ pub(super) fn text(
     };
     let directory = working_directory(&run.directory);
     let variables = run.environment.iter().map(|(name, text)| quoted(&format!("{name}={text}")));
-    let variables = String::from_iter(variables.map(|one| format!("Environment={one}\n")));
+    let variables: String = variables.map(|one| format!("Environment={one}\n")).collect();
     let limits = match owner {
         // Root may need its capabilities to read the files that the configuration names.
-        Some((0, _)) => format!("{CALLS}{KERNEL}"),
-        Some(_) => format!("{CALLS}{KERNEL}CapabilityBoundingSet=CAP_NET_BIND_SERVICE\n"),
-        None => CALLS.into(),
+        Some((0, _)) => format!("{SYSCALL_HARDENING}{KERNEL_HARDENING}"),
+        Some(_) => format!(
+            "{SYSCALL_HARDENING}{KERNEL_HARDENING}CapabilityBoundingSet=CAP_NET_BIND_SERVICE\n"
+        ),
+        None => SYSCALL_HARDENING.into(),
     };
-    let codes = FINAL.map(|code| code.to_string()).join(" ");
+    let codes = NO_RESTART_CODES.map(|code| code.to_string()).join(" ");
     format!(
         "{heading}\
          [Unit]\n\
@@ -168,7 +171,7 @@ impl Worker<'_> {
             command = command_line(program, words),
             usage = exit::WRONG_USAGE,
             interrupted = exit::INTERRUPTED,
-            stop = (drain + WORKER_STOP).as_secs(),
+            stop = (drain + WORKER_STOP_TIMEOUT).as_secs(),
         )
     }
 }
@@ -178,7 +181,7 @@ fn command_line(program: &str, arguments: Vec<String>) -> String {
     let is_plain = !program.contains(|c: char| c.is_control() || "\"'\\$*?[".contains(c));
     let through = (!is_plain).then(|| "/usr/bin/env".to_owned());
     let words = through.into_iter().chain([program.into()]).chain(arguments);
-    Vec::from_iter(words.map(|word| quoted(&word).replace('$', "$$"))).join(" ")
+    words.map(|word| quoted(&word).replace('$', "$$")).collect::<Vec<_>>().join(" ")
 }
 
 /// This setting takes no quotes. With the last slash, no space or backslash ends its line.
@@ -199,7 +202,7 @@ fn quoted(text: &str) -> String {
         _ if c.is_ascii_control() => format!("\\x{:02x}", u32::from(c)),
         _ => c.into(),
     });
-    format!("\"{}\"", String::from_iter(escaped))
+    format!("\"{}\"", escaped.collect::<String>())
 }
 
 #[cfg(test)]
@@ -218,7 +221,10 @@ mod tests {
         assert!(!unit.contains("\nUser="), "{unit}");
         let unit = text("/it's/mesh", folder, &invocation_of_up(folder), Some((7, 8)));
         assert!(unit.contains("\nExecStart=\"/usr/bin/env\" \"/it's/mesh\" \"run\" "), "{unit}");
-        assert_eq!(Vec::from_iter(unit.lines().filter(|it| it.starts_with("User="))), ["User=7"]);
+        assert_eq!(
+            unit.lines().filter(|line| line.starts_with("User=")).collect::<Vec<_>>(),
+            ["User=7"]
+        );
         assert!(with_low_ports(&unit).contains("\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n"));
     }
 }

@@ -46,7 +46,7 @@ impl Worker<'_> {
                         --data-dir DIR";
             return Err(Failure::new(Code::NotFound, &message, help));
         }
-        let command = Vec::from_iter(self.command.iter().map(OsString::from));
+        let command: Vec<_> = self.command.iter().map(OsString::from).collect();
         if let Some(warning) = self.options.check(&command)?.filter(|_| !json) {
             eprint(&warning);
         }

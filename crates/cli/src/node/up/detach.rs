@@ -23,7 +23,7 @@ use crate::node::run::Entry;
 /// The file in the data folder with the log of a node in the background.
 const LOG_FILE: &str = "log";
 
-/// Starts the node and prints what it says.
+/// Starts the node in the background, and prints its greeting.
 pub(super) fn start(
     up: &Up,
     folder: &Path,
@@ -60,17 +60,17 @@ pub(super) fn start(
         Ok(greeting) => greeter.print(&greeting).map(|()| ExitCode::SUCCESS),
         Err(_) => {
             let code = child.wait().map_err(failed)?.code().unwrap_or_default();
-            let mut said = String::new();
+            let mut output_text = String::new();
             file.seek(SeekFrom::Start(begin)).map_err(failed)?;
-            file.read_to_string(&mut said).map_err(failed)?;
-            Err(why_it_ended(&said, &path, code))
+            file.read_to_string(&mut output_text).map_err(failed)?;
+            Err(why_it_ended(&output_text, &path, code))
         }
     }
 }
 
 /// The error that a process with the exit code `code` left in its log.
-fn why_it_ended(said: &str, log: &Path, code: i32) -> Failure {
-    let mut errors = said.lines().filter_map(|line| serde_json::from_str::<Json>(line).ok());
+fn why_it_ended(output_text: &str, log: &Path, code: i32) -> Failure {
+    let mut errors = output_text.lines().filter_map(|line| serde_json::from_str::<Json>(line).ok());
     let error = errors.next_back().map(|line| line["error"].clone()).unwrap_or_default();
     let text = |name: &str| error[name].as_str().map(str::to_owned);
     let help = text("help").unwrap_or_else(|| format!("see {}", log.display()));

@@ -36,7 +36,7 @@ pub(super) struct Greeting {
     inviters: usize,
     /// The address of the page, with the token.
     page: Option<String>,
-    /// What to call the absent members that have the name of this node.
+    /// Unambiguous names of the absent members that have the same name as this node.
     #[serde(default)]
     absent_namesakes: Vec<String>,
     /// Whether the node knows already that it was retired.
@@ -45,7 +45,7 @@ pub(super) struct Greeting {
     /// Whether the node leaves the mesh when it stops.
     #[serde(default)]
     ephemeral: bool,
-    /// What keeps the node from its mesh.
+    /// Problems that keep the node from reaching its mesh.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
 }
@@ -62,7 +62,7 @@ pub(crate) struct Greeter {
     pub(super) joined_with: Option<Invitation>,
     pub(super) folder: PathBuf,
     pub(super) options: Options,
-    /// What is shown until then.
+    /// The spinner that is shown until the greeting.
     pub(super) progress: ProgressBar,
 }
 
@@ -73,7 +73,7 @@ impl Greeter {
         config: &NodeConfig,
         page: Option<String>,
     ) -> Result<(), Failure> {
-        let kept = self.options.remember(config, mesh.local_addr().port());
+        let kept = self.options.save(config, mesh.local_addr().port());
         kept.and_then(|()| ServiceMark::note_up(&self.folder)).map_err(|error| {
             let message = format!("{}: {error}", self.folder.display());
             Failure::new(Local::DataDir, &message, "make room on the disk, and start again")

@@ -12,7 +12,7 @@ use crate::node::log::Log;
 
 /// The variable with an invitation.
 pub(crate) const VARIABLE: &str = "KNHK_MESH_INVITATION";
-/// The most that is read, which may be a whole mail.
+/// The maximum input, which may be a whole email that contains the invitation.
 const MAX_BYTES: u64 = 65_536;
 
 /// An invitation of either kind.
@@ -28,7 +28,8 @@ pub(super) fn read(argument: Option<&str>, json: bool) -> Result<Given, Failure>
     {
         return Ok(invitation);
     }
-    let text = argument.filter(|text| *text != "-").map_or_else(from_input, |it| Ok(it.into()))?;
+    let text =
+        argument.filter(|text| *text != "-").map_or_else(from_input, |text| Ok(text.into()))?;
     let invitation = parse(&text)?;
     let options = options_in(&text);
     if !options.is_empty() {
@@ -39,8 +40,8 @@ pub(super) fn read(argument: Option<&str>, json: bool) -> Result<Given, Failure>
     Ok(invitation)
 }
 
-/// Adds the hosts behind an invitation to the value of `--via`, and gives its port to those that
-/// have none. So they are remembered like any option.
+/// Merges the hosts of an invitation into the value of `--via`, so that they are saved like any
+/// option. Hosts without a port get that of the invitation.
 pub(crate) fn via(line: &InvitationLine, flag: Option<&str>) -> Option<String> {
     // The configuration says what is wrong with a host.
     let whole = |text: &str| {
@@ -95,7 +96,10 @@ pub(crate) fn parse(text: &str) -> Result<Given, Failure> {
     };
     if text.split_whitespace().any(|word| word.starts_with(StandingInvitation::PREFIX)) {
         let help = "`knhk-mesh fleet invite` prints it; give nothing else";
-        return text.parse().map(|it| Given::Standing(Box::new(it))).map_err(|e| wrong(&e, help));
+        return text
+            .parse()
+            .map(|invitation| Given::Standing(Box::new(invitation)))
+            .map_err(|e| wrong(&e, help));
     }
     let help = "`knhk-mesh up` and `knhk-mesh invite` print invitations; give only one";
     text.parse().map(Given::Line).map_err(|error| wrong(&error, help))

@@ -40,8 +40,8 @@ pub(crate) use greeting::{Greeter, describe_addresses};
 use invitation::Given;
 use options::Options;
 
-/// `reach.via` has eight hosts, and an invitation up to four.
-const KEPT_HOSTS: usize = 4;
+/// `reach.via` holds up to eight hosts, and an invitation may add four.
+const MAX_SAVED_HOSTS: usize = 4;
 
 /// Options of `up`, which `join` shares.
 #[derive(Clone, Debug, Args)]
@@ -85,18 +85,20 @@ pub(crate) fn join(join: &Join, json: bool) -> Result<ExitCode, Failure> {
         && !up.detach
         && let Ok(mut command) = up.command(&entry, json)
     {
-        // All users of this machine can list the arguments of a process. This one gets others, and
-        // goes on if the system does not allow that.
+        // Any user can see the arguments of a process, so exec again with the invitation in the
+        // environment. If that fails, this process continues.
         let _ = command.exec();
     }
     start(&up, &entry, json)
 }
 
-/// The hosts of `reach.via` that leave room for those of an invitation. The start reports errors.
+/// The newest hosts of `reach.via`, few enough to add those of an invitation. Errors are reported
+/// later, by the start.
 fn configured_via(run: &Run) -> Option<String> {
     let file = config::named(run.config.as_deref()).or_else(|| node_yaml::find(&folder(run).ok()?));
     let via = config::load(file.as_deref(), &run.node).ok()?.reach.via;
-    let newest = Vec::from_iter(via.iter().rev().take(KEPT_HOSTS).rev().map(ToString::to_string));
+    let newest: Vec<_> =
+        via.iter().rev().take(MAX_SAVED_HOSTS).rev().map(ToString::to_string).collect();
     (!newest.is_empty()).then(|| newest.join(","))
 }
 
@@ -119,7 +121,8 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
         log.warn(leaves, &[("help", help.into())]);
     }
     if config.node.name.is_none() {
-        let of_secret = if let Entry::Secret(it) = entry { Some(it.name().into()) } else { None };
+        let of_secret =
+            if let Entry::Secret(secret) = entry { Some(secret.name().into()) } else { None };
         run.node.name = Some(of_secret.unwrap_or_else(host_name));
     }
     if let Some(mark) =
@@ -141,7 +144,7 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
             json,
         ))?
     {
-        options.remember_via(&config, log);
+        options.save_via(&config, log);
         return Ok(ExitCode::SUCCESS);
     }
     let is_invited = !matches!(entry, Entry::Found);
@@ -163,13 +166,15 @@ fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
     block_on_node_runtime(run::serve(&run, log, entry, Some(greeter)))
 }
 
-/// The data folder. Its own options are not known yet, so only a file that is given can be read.
+/// The data folder. Its `node.yaml` cannot be read before that is known, so only a file that is
+/// named explicitly counts.
 fn folder(run: &Run) -> Result<PathBuf, Failure> {
     let config = if config::named(run.config.as_deref()).is_some() {
         node_yaml::refuse_if_damaged(run.config.as_deref())?;
         run::load(run)?
     } else {
-        let flags = Vec::from_iter(run.flags().into_iter().filter(|it| it.key == "node.data_dir"));
+        let flags: Vec<_> =
+            run.flags().into_iter().filter(|flag| flag.key == "node.data_dir").collect();
         let variable = config::environment().filter(|(name, _)| name == "KNHK_MESH_DATA_DIR");
         config_file::load(None, &flags, variable)?
     };

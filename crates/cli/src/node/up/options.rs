@@ -49,13 +49,13 @@ impl Options {
         Options { run: run.clone(), folder: folder.into(), file }
     }
 
-    /// The options together with those that were kept.
+    /// The given options, merged with those saved in `node.yaml`.
     pub(super) fn for_this_start(&self, log: Log) -> Result<Run, Failure> {
         let path = node_yaml::path(&self.folder);
         if let Some(changed) = node_yaml::check(&path)? {
             log.warn(&changed, &[("help", node_yaml::IF_CHANGED.into())]);
         }
-        if let Some(file) = self.file.as_ref().filter(|file| !is_lasting(file)) {
+        if let Some(file) = self.file.as_ref().filter(|file| !is_regular_file(file)) {
             let message = format!("{} is not a file that the next start can read", file.display());
             let help = "save the configuration in a file, and give that to -c";
             return Err(Failure::new(Local::BadConfiguration, &message, help));
@@ -91,7 +91,8 @@ impl Options {
             .collect()
     }
 
-    /// A file that is given for the first time is newer than what was kept, and so it counts.
+    /// Sets `extends` to the file of `-c`. A newly given file is more recent than the saved
+    /// options, so it overrides them.
     fn with_file(&self, text: &str) -> String {
         let text = node_yaml::upgraded(text);
         let Some(file) = self.file.as_ref().filter(|_| self.is_new_file(&text)) else {
@@ -104,10 +105,11 @@ impl Options {
 
     fn warn_of_differences(&self, text: &str, log: Log) {
         let flags = self.run.flags();
-        let is_open = |path: &str| !PATHS.contains(&path) && flags.iter().all(|it| it.key != path);
+        let is_open =
+            |path: &str| !PATHS.contains(&path) && flags.iter().all(|flag| flag.key != path);
         let both = self.in_both(text).into_iter().filter(|_| self.run.config.is_some());
         let both = both.filter(|(path, differs)| *differs && is_open(path));
-        let paths = Vec::from_iter(both.map(|(path, _)| path));
+        let paths: Vec<_> = both.map(|(path, _)| path).collect();
         let Some(file) = self.file.as_ref().filter(|_| !paths.is_empty()) else { return };
         let (file, own) = (file.display(), node_yaml::path(&self.folder));
         let own = own.display();
@@ -118,9 +120,10 @@ impl Options {
         log.warn(&what, &[("keys", paths.into()), ("help", help.into())]);
     }
 
-    /// Keeps `--via` for a node that was running already. It has taken no other option.
-    pub(super) fn remember_via(&self, config: &NodeConfig, log: Log) {
-        let keys = Vec::from_iter(self.run.flags().into_iter().map(|flag| flag.key));
+    /// Saves `--via` for a node that was running already, and warns that it ignores all other
+    /// options.
+    pub(super) fn save_via(&self, config: &NodeConfig, log: Log) {
+        let keys: Vec<_> = self.run.flags().into_iter().map(|flag| flag.key).collect();
         let write = || {
             let text = node_yaml::upgraded(&node_yaml::read(&self.folder)?);
             node_yaml::write(&self.folder, &edit::set(&text, "reach.via", &json!(config.reach.via)))
@@ -140,7 +143,7 @@ impl Options {
     }
 
     /// Writes the options of a node that has started with `config`, and listens on `port`.
-    pub(super) fn remember(&self, config: &NodeConfig, port: u16) -> io::Result<()> {
+    pub(super) fn save(&self, config: &NodeConfig, port: u16) -> io::Result<()> {
         // Somebody may have edited the file while the node was joining.
         let text = node_yaml::read(&self.folder)?;
         // The variable may be meant for another node, so its file counts only for this start.
@@ -195,7 +198,7 @@ fn replaced<'a>(
     paths.into_iter().filter(move |path| has_flag && config.origin(path) != Origin::Default)
 }
 
-/// Whether `file` is more than a pipe or a descriptor of this process.
-fn is_lasting(file: &Path) -> bool {
+/// Whether `file` will exist at the next start, unlike a pipe or a descriptor of this process.
+fn is_regular_file(file: &Path) -> bool {
     file.is_file() && !file.starts_with("/dev/fd") && !file.starts_with("/dev/stdin")
 }

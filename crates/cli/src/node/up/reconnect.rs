@@ -20,7 +20,7 @@ use crate::node::run::start::no_answer;
 use crate::output::stdout;
 
 /// How long the node may take to reach a member.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Gives the addresses to the node in `folder`, and waits until it reaches somebody new. Returns
@@ -34,7 +34,8 @@ pub(super) async fn running_node(
 ) -> Result<bool, Failure> {
     let link = Link::at(socket::in_folder(folder), &ConnectionFlags::default());
     let status = async || link.call(GetStatus::new()).await.map(|whole| whole.status);
-    let here = |status: &Status| status.others.iter().filter(|it| it.state == "here").count();
+    let here =
+        |status: &Status| status.others.iter().filter(|member| member.state == "here").count();
     let Ok(before) = status().await else { return Ok(false) };
     if before.node == invitation.inviter.to_string() || here(&before) == before.others.len() {
         return Ok(false);
@@ -49,8 +50,8 @@ pub(super) async fn running_node(
     if link.call(AddContacts::new(contacts)).await.is_err() {
         return Ok(false);
     }
-    // A node that has some company may only miss members that are switched off.
-    let deadline = Instant::now() + if here(&before) == 0 { PATIENCE } else { PATIENCE / 5 };
+    // If the node has some links already, the missing members may just be off, so it waits less.
+    let deadline = Instant::now() + if here(&before) == 0 { TIMEOUT } else { TIMEOUT / 5 };
     while here(&status().await?) <= here(&before) {
         if Instant::now() >= deadline {
             return if here(&before) == 0 { Err(no_answer(invitation, via)) } else { Ok(false) };

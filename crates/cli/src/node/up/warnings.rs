@@ -1,4 +1,5 @@
-//! What keeps a node that has just started from its mesh: its clock, its pass, or addresses.
+//! Warnings at the start of a node, about what keeps it from its mesh: its clock, its pass, or its
+//! addresses.
 
 use std::time::Duration;
 
@@ -6,12 +7,12 @@ use knhk_mesh::{Mesh, Problem, Proxy};
 use tokio::time::{Instant, sleep};
 
 /// How long `up` waits for the first handshake with a member. The node works meanwhile.
-const PATIENCE: Duration = Duration::from_millis(300);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long `join` waits for it on a machine that was a member before.
-const PATIENCE_OF_JOIN: Duration = Duration::from_secs(5);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The texts of these problems. Later ones are in the log.
+/// The warnings for the greeting. Problems that arise later go to the log.
 pub(super) async fn at_start(mesh: &Mesh, joins_again: bool) -> Vec<String> {
     let mut warnings = about_reach(mesh).await;
     let is_alone = joins_again && stays_alone(mesh).await;
@@ -66,7 +67,7 @@ fn unknown_names(mesh: &Mesh) -> Vec<String> {
 }
 
 async fn stays_alone(mesh: &Mesh) -> bool {
-    let deadline = Instant::now() + PATIENCE_OF_JOIN;
+    let deadline = Instant::now() + REJOIN_TIMEOUT;
     while mesh.status().await.is_ok_and(|status| status.links == 0 && status.members > 1) {
         if Instant::now() >= deadline {
             return true;
@@ -77,7 +78,7 @@ async fn stays_alone(mesh: &Mesh) -> bool {
 }
 
 async fn clock_and_pass(mesh: &Mesh) -> Vec<String> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
     let is_of_clock = |problem: &Problem| problem.name() == "wrong_clock";
     while let (Ok(status), Ok(health)) = (mesh.status().await, mesh.recent_health().await) {
         let has_met = status.members == 1 || (status.links > 0 && status.converged);
