@@ -116,7 +116,7 @@ fn make(dir: &Path, name: &str, valid: u32, json: bool) -> Result<(), Failure> {
     let key = dir.join(KEY);
     let certificate = dir.join(CERTIFICATE);
     let keypair = keygen::make(&key)?;
-    // Removes the mark of a node's key that was never used.
+    // `keygen` marks a key as not yet used by a node, which does not apply to an authority.
     let _ = key_file::mark_used(&key);
     let id = keypair.node_id();
     let authority =

@@ -50,7 +50,7 @@ pub(crate) const fn days(days: u32) -> Duration {
     DAY.saturating_mul(days)
 }
 
-/// Writes a new file, or, with `replace`, replaces an existing one at once.
+/// Writes a new file, or, with `replace`, replaces an existing one atomically.
 pub(crate) fn write(path: &Path, text: &str, mode: u32, replace: bool) -> Result<(), Failure> {
     let failed = |error: io::Error| {
         let message = format!("{}: {error}", path.display());
@@ -68,12 +68,12 @@ pub(crate) fn write(path: &Path, text: &str, mode: u32, replace: bool) -> Result
         let mut file = options.open(path).map_err(failed)?;
         return file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(failed);
     }
-    let mut aside = path.as_os_str().to_owned();
-    aside.push(format!(".{}.new", std::process::id()));
-    let written = options.open(&aside).and_then(|mut file| {
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(format!(".{}.new", std::process::id()));
+    let written = options.open(&temporary).and_then(|mut file| {
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        std::fs::rename(&aside, path)
+        std::fs::rename(&temporary, path)
     });
     written.map_err(failed)
 }

@@ -59,7 +59,7 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
     }
     let folder = config.node.data_dir.clone().or_else(socket::default_data_dir);
     let folder = folder.ok_or_else(no_folder)?;
-    // The download may take long.
+    // Check this before the download, which may take long.
     if folder.join("state.redb").symlink_metadata().is_ok() {
         return Err(occupied(&folder));
     }
@@ -159,13 +159,13 @@ fn from_file(
 fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> String {
     let claims = match contents.and_then(|contents| contents.claims) {
         Some(count) => format!(
-            "Claims in the backup: {count}. If the leaders are recovered from it, claims and \
-             queues are as they were then: tasks that were added later are lost, and those that \
+            "The backup has the queues and {count} claims. If the leaders are recovered from it, \
+             both are as they were then: tasks that were added later are lost, and those that \
              were done later can run again."
         ),
-        None => "The backup has no claims, so tasks that were done can run again.".into(),
+        None => "The backup has no claims and no queues, so finished work can run again.".into(),
     };
-    let files = match contents.map_or((0, 0), |it| (it.files, it.files_missing)) {
+    let files = match contents.map_or((0, 0), |contents| (contents.files, contents.files_missing)) {
         (0, 0) => String::new(),
         (files, 0) => format!("Files in the backup: {files}.\n"),
         (files, missing) => format!("Files in the backup: {files}. It lacks {missing} more.\n"),
