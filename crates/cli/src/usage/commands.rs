@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
-use super::shell_words;
+use super::generated;
 use crate::commands::{
     agents, backup, claims, files, keys, mail, members, peers, status, topics, until_interrupted,
 };
@@ -163,9 +163,9 @@ enum Command {
     /// Print a script that completes commands and options in a shell
     ///
     /// For bash, write it to ~/.local/share/bash-completion/completions/knhk-mesh
-    Completions(shell_words::Completions),
+    Completions(generated::Completions),
     /// Print or write the manual pages
-    Man(shell_words::ManualPages),
+    Man(generated::ManualPages),
 }
 
 impl Cli {
@@ -214,8 +214,8 @@ impl Cli {
             Command::Dev(dev) => block_on(dev::run(dev, output)),
             Command::Chaos(chaos) => block_on(chaos::run(chaos, json)),
             Command::Sim(sim) => sim::run(&sim, output),
-            Command::Completions(completions) => shell_words::completions(&completions, json),
-            Command::Man(man) => shell_words::man(&man, json),
+            Command::Completions(completions) => generated::completions(&completions, json),
+            Command::Man(man) => generated::man(&man, json),
         };
         result.map_or_else(failed, |()| ExitCode::SUCCESS)
     }
@@ -254,7 +254,7 @@ mod tests {
         let mut root = definition();
         root.build();
         let mut commands = Vec::from_iter(root.get_subcommands().map(clap::Command::get_name));
-        let mut grouped = Vec::from_iter(GROUPS.iter().flat_map(|(_, names)| names.split(' ')));
+        let mut grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
         commands.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(commands, grouped, "name each command once in GROUPS");

@@ -1,7 +1,7 @@
 //! Parses the command line. With `-o json`, wrong usage and the version are printed as JSON too.
 
 mod commands;
-mod shell_words;
+mod generated;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -30,7 +30,7 @@ pub(crate) fn run(arguments: Vec<OsString>) -> ExitCode {
             Ok(()) => ExitCode::SUCCESS,
             Err(failure) => failed(&failure, json),
         },
-        _ if json && error.use_stderr() => failed(&wrong(&error.render().to_string()), json),
+        _ if json && error.use_stderr() => failed(&usage_error(&error.render().to_string()), json),
         _ => {
             // If nobody reads the text, this is no failure.
             let _ = error.print();
@@ -41,7 +41,9 @@ pub(crate) fn run(arguments: Vec<OsString>) -> ExitCode {
 
 /// Says what replaces a command of release 5034089.
 fn replacement(error: &clap::Error) -> Option<Failure> {
-    (error.kind() == ErrorKind::InvalidSubcommand).then_some(())?;
+    if error.kind() != ErrorKind::InvalidSubcommand {
+        return None;
+    }
     let command = error.get(ContextKind::InvalidSubcommand)?.to_string();
     let help = match command.as_str() {
         "ticket" => {
@@ -60,7 +62,8 @@ fn replacement(error: &clap::Error) -> Option<Failure> {
     Some(Failure::new(Code::Usage, &message, help))
 }
 
-/// Whether the arguments ask for JSON. clap cannot tell if they are wrong anywhere else.
+/// Whether the arguments ask for JSON. They are scanned here, because clap returns no matches after
+/// a usage error.
 fn asks_for_json(arguments: &[OsString]) -> bool {
     let texts: Vec<&str> = arguments.iter().map(|text| text.to_str().unwrap_or_default()).collect();
     let end = texts.iter().position(|text| *text == "--").unwrap_or(texts.len());
@@ -80,8 +83,8 @@ fn version() -> serde_json::Value {
     })
 }
 
-/// Splits the text of clap at its first empty line: the error is in front of it, the help behind.
-fn wrong(text: &str) -> Failure {
+/// Splits clap's error text at its first empty line into the message and the help.
+fn usage_error(text: &str) -> Failure {
     let text = text.strip_prefix("error: ").unwrap_or(text);
     let (message, help) = text.split_once("\n\n").unwrap_or((text, ""));
     let one_line = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");

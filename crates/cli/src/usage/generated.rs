@@ -1,4 +1,4 @@
-//! `completions` and `man`, made from the definition of the commands.
+//! `completions` and `man`: shell completions and manual pages, generated from the clap definition.
 
 use std::path::{Path, PathBuf};
 
@@ -91,7 +91,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     /// The expected help texts, one file for each command.
-    const AGREED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/help");
+    const EXPECTED_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/help");
     const ACCEPT: &str = "make help-accept";
 
     /// The file of each command, and its help.
@@ -110,22 +110,23 @@ mod tests {
     fn every_help_text_is_as_agreed() {
         let now = all_help();
         if std::env::var_os("UPDATE_EXPECTED").is_some() {
-            let _ = std::fs::remove_dir_all(AGREED);
-            std::fs::create_dir(AGREED).unwrap();
+            let _ = std::fs::remove_dir_all(EXPECTED_DIR);
+            std::fs::create_dir(EXPECTED_DIR).unwrap();
             now.iter().for_each(|(name, help)| {
-                std::fs::write(format!("{AGREED}/{name}"), help).unwrap();
+                std::fs::write(format!("{EXPECTED_DIR}/{name}"), help).unwrap();
             });
         }
         for (name, help) in &now {
-            let agreed = std::fs::read_to_string(format!("{AGREED}/{name}")).unwrap_or_default();
-            let line = help.lines().zip(agreed.lines()).position(|(new, old)| new != old);
+            let expected =
+                std::fs::read_to_string(format!("{EXPECTED_DIR}/{name}")).unwrap_or_default();
+            let line = help.lines().zip(expected.lines()).position(|(new, old)| new != old);
             let at = line.map_or_else(|| "the end".into(), |line| format!("line {}", line + 1));
             assert!(
-                *help == agreed,
+                *help == expected,
                 "help differs from tests/help/{name}, first at {at}; to accept it: {ACCEPT}"
             );
         }
-        let files = std::fs::read_dir(AGREED).unwrap().count();
+        let files = std::fs::read_dir(EXPECTED_DIR).unwrap().count();
         assert_eq!(files, now.len(), "a file of tests/help belongs to no command; {ACCEPT}");
     }
 
