@@ -1,5 +1,5 @@
-//! `knhk-mesh chaos`: makes faults in a running `knhk-mesh dev`. If several run, the error lists
-//! them, and `--pid` selects one.
+//! `knhk-mesh chaos`: injects faults into a running `knhk-mesh dev`. If several run, the error
+//! lists them, and `--pid` selects one.
 
 pub(crate) mod words;
 

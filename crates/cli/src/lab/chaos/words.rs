@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 
 use knhk_mesh_gateway::faults::InForce;
 
-/// Ranges that fit into a line.
-const MOST_RUNS: usize = 12;
+/// The maximum number of ranges in one line.
+const MAX_RANGES: usize = 12;
 
 /// Whether there are any faults.
 pub(crate) fn any(faults: &InForce) -> bool {
@@ -27,7 +27,7 @@ pub(crate) fn kinds(faults: &InForce) -> String {
     if kinds.is_empty() { "no faults".into() } else { kinds.join(", ") }
 }
 
-/// What is in force, in words.
+/// Describes the active faults.
 pub(crate) fn text(faults: &InForce) -> String {
     let mut all = Vec::new();
     if !faults.killed.is_empty() {
@@ -74,9 +74,9 @@ pub(crate) fn nodes(numbers: &[usize]) -> String {
         1 => format!("{first} {last}"),
         _ => format!("{first}-{last}"),
     };
-    let shown: Vec<String> = runs.iter().take(MOST_RUNS).map(show).collect();
+    let shown: Vec<String> = runs.iter().take(MAX_RANGES).map(show).collect();
     let more =
-        if runs.len() > MOST_RUNS { format!(" ... ({})", numbers.len()) } else { String::new() };
+        if runs.len() > MAX_RANGES { format!(" ... ({})", numbers.len()) } else { String::new() };
     format!("node{} {}{more}", if numbers.len() == 1 { "" } else { "s" }, shown.join(" "))
 }
 

@@ -9,7 +9,7 @@ use knhk_mesh::identity::Scope;
 use knhk_mesh::{Agent, AgentError, AgentState, Attached, Mesh, Subscription};
 use tokio::time::{Instant, timeout};
 
-use super::measure::{Board, of_scope};
+use super::measure::{Tracker, of_scope};
 use super::swarm::stopped;
 use crate::failure::{Code, Failure, exit};
 use crate::process::spawn;
@@ -27,7 +27,7 @@ pub(crate) struct Agents {
     pub(super) report: bool,
     pub(super) scope: Scope,
     /// Counts the agents that have received a message whose text is a number.
-    pub(super) board: Board,
+    pub(super) tracker: Tracker,
 }
 
 struct Running {
@@ -38,7 +38,7 @@ struct Running {
 
 impl Agents {
     pub(super) fn new(report: bool, scope: Scope) -> Arc<Self> {
-        Arc::new(Agents { report, scope, board: Board::default() })
+        Arc::new(Agents { report, scope, tracker: Tracker::default() })
     }
 
     /// Starts the agents with these numbers, which run until `node` stops.
@@ -85,7 +85,7 @@ impl Agents {
                 continue;
             };
             report_at.get_or_insert_with(|| Instant::now() + REPORT_AFTER);
-            let measured = self.board.number();
+            let measured = self.tracker.number();
             let text = measured.to_string();
             let mut count = 0;
             for agent in &mut all {
@@ -96,7 +96,7 @@ impl Agents {
                 agent.received += u32::from(item.is_ok());
                 count += usize::from(item.is_ok_and(|message| message.payload == text));
             }
-            self.board.seen(measured, count, Instant::now());
+            self.tracker.seen(measured, count, Instant::now());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Carries out the faults that `knhk-mesh chaos` orders, in a swarm that stays up.
+//! Injects the faults that `knhk-mesh chaos` requests into the nodes of a running `dev`.
 //!
 //! ```text
 //!   chaos kill ... ─> control socket ─> queue ─> Chaos ─┬─> the network below the nodes' QUIC
@@ -23,9 +23,9 @@ use super::plan::Plan;
 use crate::failure::{Code, Failure};
 use crate::process::boxed;
 
-/// Characters of a node id that are enough to name the node.
-const LEAST_PREFIX: usize = 4;
-/// Seeds of a node that starts again.
+/// The minimum length of an id prefix that names a node.
+const MIN_ID_PREFIX: usize = 4;
+/// The number of seeds that a restarted node gets.
 const SEEDS: usize = 3;
 
 /// Carries out orders, one at a time.
@@ -55,13 +55,13 @@ impl Chaos {
         Chaos { plan, nodes, known, rng, in_force, ending: JoinSet::new() }
     }
 
-    /// What is in force.
+    /// The active faults.
     pub(super) fn in_force(&self) -> &InForce {
         &self.in_force
     }
 
     /// Carries `order` out. Returns the faults that are in force afterwards.
-    pub(super) async fn obey(&mut self, order: &Order) -> Result<InForce, Error> {
+    pub(super) async fn apply(&mut self, order: &Order) -> Result<InForce, Error> {
         let network = match order {
             Order::Show => return Ok(self.in_force.clone()),
             _ => self.network()?,
@@ -99,7 +99,7 @@ impl Chaos {
             ));
         }
         for i in chosen {
-            // The network is silent first, so that nobody hears the node say goodbye.
+            // Cut the network first, so that no peer receives the node's goodbye.
             network.kill(self.known[i].1);
             if let Some(node) = self.nodes.replace(i, None) {
                 self.ending.spawn(boxed(async move { node.vanish().await }));
@@ -155,7 +155,8 @@ impl Chaos {
         let mut groups = running[0].1.leaders();
         let has_regions = groups.len() > 1;
         groups.retain(|group| group.region.is_some() == has_regions);
-        let liars = Vec::from_iter(groups.iter().flat_map(|group| group.voters.iter().take(count)));
+        let liars: Vec<_> =
+            groups.iter().flat_map(|group| group.voters.iter().take(count)).collect();
         self.in_force.lying.clear();
         for (i, node) in running {
             let lies = liars.contains(&&node.node_id());
@@ -184,7 +185,7 @@ impl Chaos {
             let mut seeds = Vec::with_capacity(SEEDS);
             self.rng.sample(&running, SEEDS, &mut seeds);
             let again = self.plan.start_again(i, self.known[i].1, seeds, self.rng.next_u64());
-            let node: Mesh = again.await.map_err(|failure| not_back(i, &failure))?;
+            let node: Mesh = again.await.map_err(|failure| restart_failed(i, &failure))?;
             self.known[i].1 = node.local_addr();
             self.nodes.replace(i, Some(node));
             self.in_force.killed.remove(0);
@@ -192,7 +193,7 @@ impl Chaos {
         Ok(())
     }
 
-    /// The nodes that `whom` means. Random ones are drawn from `running`.
+    /// The nodes that `whom` selects. Random ones are drawn from `running`.
     fn chosen(&mut self, whom: &Whom, running: &[usize]) -> Result<BTreeSet<usize>, Error> {
         let count = match whom {
             Whom::Nodes(names) => return self.named(names),
@@ -234,7 +235,7 @@ impl Chaos {
         if let Some(i) = number.parse().ok().filter(|i| *i < self.known.len()) {
             return Ok(i);
         }
-        let begins = |id: &NodeId| name.len() >= LEAST_PREFIX && id.to_string().starts_with(name);
+        let begins = |id: &NodeId| name.len() >= MIN_ID_PREFIX && id.to_string().starts_with(name);
         let found = self.known.iter().enumerate().filter(|(_, (id, _))| begins(id));
         match found.map(|(i, _)| i).collect::<Vec<_>>()[..] {
             [i] => Ok(i),
@@ -242,7 +243,7 @@ impl Chaos {
                 let message = format!("there is no node {name:?}");
                 let most = self.known.len() - 1;
                 let help = format!(
-                    "name it by its number, 0 to {most}, or by {LEAST_PREFIX} or more characters \
+                    "name it by its number, 0 to {most}, or by {MIN_ID_PREFIX} or more characters \
                      of its id"
                 );
                 Err(Error::with_code(Code::NotFound, message, &help))
@@ -268,7 +269,7 @@ fn usage(message: &str) -> Error {
     Error::with_code(Code::Usage, message, help)
 }
 
-fn not_back(i: usize, failure: &Failure) -> Error {
+fn restart_failed(i: usize, failure: &Failure) -> Error {
     let message = format!("cannot restart node {i}: {failure}");
     Error::with_code(Code::Start, message, "remove the cause, and run `knhk-mesh chaos heal` again")
 }

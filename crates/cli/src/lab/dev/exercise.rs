@@ -28,7 +28,7 @@ pub(super) async fn run(
     output: Output,
     end: Instant,
 ) -> Result<(), Failure> {
-    let nodes = Vec::from_iter(swarm.nodes.running().into_iter().map(|(_, node)| node));
+    let nodes: Vec<_> = swarm.nodes.running().into_iter().map(|(_, node)| node).collect();
     let guest = plan.start(nodes.len(), 0).await?;
     let start = Instant::now();
     let done = |what: &str| {

@@ -18,27 +18,31 @@ use crate::failure::{Failure, Local};
 use crate::process;
 
 /// Time for the gossip rounds to back off before anything is measured.
-const SETTLE: Duration = Duration::from_secs(10);
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 /// What each link has sent so far: (node, address of the peer) to datagrams.
 type Sent = HashMap<(usize, SocketAddr), Option<Datagrams>>;
 
 /// Leaves the swarm alone for `rest` and measures what it costs.
-pub(super) async fn measured(swarm: &Swarm, rest: Duration, end: Instant) -> Result<Idle, Failure> {
-    if Instant::now() + SETTLE + rest > end {
+pub(super) async fn measured(
+    swarm: &Swarm,
+    duration: Duration,
+    end: Instant,
+) -> Result<Idle, Failure> {
+    if Instant::now() + SETTLE_TIME + duration > end {
         let message = "the time is too short for --idle, which begins 10 s after the start";
         return Err(Failure::new(Local::Time, &message, "allow more time with --for"));
     }
     progress("settling");
-    tokio::time::sleep(SETTLE).await;
-    let before = look(swarm).await?;
+    tokio::time::sleep(SETTLE_TIME).await;
+    let before = snapshot(swarm).await?;
     let cpu = process::cpu_time();
     let start = Instant::now();
     progress("resting");
-    tokio::time::sleep(rest).await;
+    tokio::time::sleep(duration).await;
     let took = start.elapsed().as_secs_f64();
     let cpu_after = process::cpu_time();
-    let after = look(swarm).await?;
+    let after = snapshot(swarm).await?;
 
     let agents = swarm.nodes.len() as f64;
     let per = |amount: f64| round(amount / agents / took);
@@ -53,7 +57,7 @@ pub(super) async fn measured(swarm: &Swarm, rest: Duration, end: Instant) -> Res
     })
 }
 
-async fn look(swarm: &Swarm) -> Result<Sent, Failure> {
+async fn snapshot(swarm: &Swarm) -> Result<Sent, Failure> {
     let mut sent = HashMap::new();
     for (i, node) in swarm.nodes.running() {
         let links = node.links().await.map_err(|e| stopped(&e))?;
@@ -62,8 +66,8 @@ async fn look(swarm: &Swarm) -> Result<Sent, Failure> {
     Ok(sent)
 }
 
-/// What was sent between two looks, without links that ended in between. `None` if the transport
-/// does not count datagrams.
+/// What was sent between two snapshots, without links that ended in between. `None` if the
+/// transport does not count datagrams.
 fn spent(before: &Sent, after: &Sent) -> Option<Datagrams> {
     let mut all = Datagrams::default();
     for (link, now) in after {

@@ -1,6 +1,6 @@
-//! A swarm that stays up: carries out the faults that are ordered and shows their effect. Each
-//! change is printed with the time since the swarm was up; on a terminal, the last line shows the
-//! current state.
+//! Keeps the nodes of `dev` running: injects the requested faults, and shows their effect. Each
+//! change is printed with the time since the start; on a terminal, the last line shows the current
+//! state.
 //!
 //! ```text
 //!   orders ─> Chaos ─┐
@@ -23,12 +23,12 @@ use crate::flags::Output;
 use crate::lab::chaos::words::{any, kinds, nodes, text};
 use crate::output::stdout;
 
-/// Pause between two looks at a healthy swarm.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How often the states are polled while all nodes are healthy.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The same while there are faults, and until all nodes are healthy again.
-const LOOK_EVERY_IN_FAULTS: Duration = Duration::from_millis(250);
-/// Larger swarms are never asked more often than healthy ones.
-const SMALL: usize = 64;
+const POLL_INTERVAL_DURING_FAULTS: Duration = Duration::from_millis(250);
+/// Larger swarms are always polled at the slower rate.
+const MAX_NODES_POLLED_FAST: usize = 64;
 
 /// States of nodes, in the words of `status`. Killed nodes are not running.
 const KILLED: &str = "killed";
@@ -46,32 +46,32 @@ pub(super) async fn show(
 ) -> Result<(), Failure> {
     let mut view = View::new(swarm.nodes.len(), output);
     let mut received = None;
-    let mut looked = Instant::now();
+    let mut polled_at = Instant::now();
     loop {
         let troubled = any(chaos.in_force()) || view.states.iter().any(|state| *state != HEALTHY);
-        let often = troubled && swarm.nodes.len() <= SMALL;
-        let pause = if often { LOOK_EVERY_IN_FAULTS } else { LOOK_EVERY };
-        let next = deadline.min(looked + pause);
+        let often = troubled && swarm.nodes.len() <= MAX_NODES_POLLED_FAST;
+        let pause = if often { POLL_INTERVAL_DURING_FAULTS } else { POLL_INTERVAL };
+        let next = deadline.min(polled_at + pause);
         let order = tokio::select! {
             () = tokio::time::sleep_until(next) => None,
             asked = orders.recv() => asked,
         };
         if let Some(Asked { order, reply }) = order {
-            let done = chaos.obey(&order).await;
+            let done = chaos.apply(&order).await;
             if let (Ok(in_force), false) = (&done, order == Order::Show) {
                 view.event(&text(in_force))?;
             }
             // The client may have gone away.
             let _ = reply.send(done);
-            // The page asks this all the time.
+            // The web page polls this constantly, which must not cause a poll of the nodes.
             if order == Order::Show {
                 continue;
             }
         } else if Instant::now() >= deadline {
             return Ok(());
         }
-        let first = look(swarm, &mut view, troubled || any(chaos.in_force())).await?;
-        looked = Instant::now();
+        let first = poll_states(swarm, &mut view, troubled || any(chaos.in_force())).await?;
+        polled_at = Instant::now();
         let Some((i, first, bytes)) = first else { continue };
         let before = received.replace((Instant::now(), i, bytes));
         let rate = before.filter(|(_, node, before)| *node == i && *before <= bytes);
@@ -84,7 +84,7 @@ pub(super) async fn show(
 
 /// Asks the first node that runs, and all others too if `all` is set. Returns the number and the
 /// status of the first.
-async fn look(
+async fn poll_states(
     swarm: &Swarm,
     view: &mut View,
     all: bool,

@@ -26,22 +26,23 @@ const KEYS: u32 = 512;
 
 /// The update that is being measured.
 #[derive(Default)]
-struct Underway {
+struct InFlight {
     /// Counted from 1; 0 is none.
     number: u32,
     missing: usize,
     last_seen: Option<Instant>,
 }
 
+/// Counts the receivers of the current update, and notes when the last one has seen it.
 #[derive(Default)]
-pub(super) struct Board {
-    underway: Mutex<Underway>,
+pub(super) struct Tracker {
+    in_flight: Mutex<InFlight>,
     everywhere: Notify,
 }
 
-impl Board {
-    fn lock(&self) -> MutexGuard<'_, Underway> {
-        self.underway.lock().unwrap_or_else(PoisonError::into_inner)
+impl Tracker {
+    fn lock(&self) -> MutexGuard<'_, InFlight> {
+        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn number(&self) -> u32 {
@@ -49,13 +50,13 @@ impl Board {
     }
 
     pub(super) fn seen(&self, number: u32, count: usize, at: Instant) {
-        let mut underway = self.lock();
-        if underway.number != number || count == 0 || underway.missing < count {
+        let mut in_flight = self.lock();
+        if in_flight.number != number || count == 0 || in_flight.missing < count {
             return;
         }
-        underway.last_seen = underway.last_seen.max(Some(at));
-        underway.missing -= count;
-        if underway.missing == 0 {
+        in_flight.last_seen = in_flight.last_seen.max(Some(at));
+        in_flight.missing -= count;
+        if in_flight.missing == 0 {
             self.everywhere.notify_one();
         }
     }
@@ -69,7 +70,7 @@ impl Board {
         update: impl Future<Output = Result<Receipt, WriteError>>,
         deadline: Instant,
     ) -> Result<(usize, Option<Duration>), Failure> {
-        *self.lock() = Underway { number, missing: receivers, last_seen: None };
+        *self.lock() = InFlight { number, missing: receivers, last_seen: None };
         let start = Instant::now();
         let everywhere = async {
             update.await.map_err(|e| Failure::new(Local::Write, &e, "see the message"))?;
@@ -79,17 +80,17 @@ impl Board {
             Ok::<_, Failure>(())
         };
         tokio::time::timeout_at(deadline, everywhere).await.unwrap_or(Ok(()))?;
-        let Underway { missing, last_seen, .. } = std::mem::take(&mut *self.lock());
+        let InFlight { missing, last_seen, .. } = std::mem::take(&mut *self.lock());
         Ok((receivers - missing, (missing == 0).then(|| last_seen.unwrap_or(start) - start)))
     }
 }
 
 /// Watchers at all nodes of a swarm.
 pub(crate) struct Meter {
-    board: Arc<Board>,
+    tracker: Arc<Tracker>,
     made: u32,
     scope: Scope,
-    /// Of each node.
+    /// The region of each node.
     regions: Vec<String>,
     /// Ends the watchers when dropped.
     _watchers: JoinSet<()>,
@@ -98,15 +99,15 @@ pub(crate) struct Meter {
 impl Meter {
     /// A meter of updates in `scope`.
     pub(crate) async fn attach(swarm: &Swarm, scope: Scope) -> Result<Self, Failure> {
-        let board = Arc::new(Board::default());
+        let tracker = Arc::new(Tracker::default());
         let mut watchers = JoinSet::new();
         let regions = swarm.statuses().await?.into_iter().map(|status| status.region).collect();
         for watch in
             swarm.each(|node| async move { of_scope(node, scope).watch(PREFIX).await }).await?
         {
-            watchers.spawn(boxed(watcher(watch, Arc::clone(&board))));
+            watchers.spawn(boxed(watcher(watch, Arc::clone(&tracker))));
         }
-        Ok(Meter { board, made: 0, scope, regions, _watchers: watchers })
+        Ok(Meter { tracker, made: 0, scope, regions, _watchers: watchers })
     }
 
     /// Makes one update at a random node; the time until the last watcher saw it, `None` if one had
@@ -126,7 +127,7 @@ impl Meter {
             |region: &&String| self.scope == Scope::Mesh || **region == self.regions[at];
         let missing = self.regions.iter().filter(is_reached).count();
         let update = author.set(format!("{PREFIX}{}", number % KEYS), number.to_string());
-        Ok(self.board.measure(number, missing, update, deadline).await?.1)
+        Ok(self.tracker.measure(number, missing, update, deadline).await?.1)
     }
 }
 
@@ -137,11 +138,11 @@ pub(super) fn of_scope(node: Mesh, scope: Scope) -> Mesh {
     }
 }
 
-async fn watcher(mut watch: Watch, board: Arc<Board>) {
+async fn watcher(mut watch: Watch, tracker: Arc<Tracker>) {
     let mut newest = 0;
     while let Some(item) = watch.next().await {
         let at = Instant::now();
-        let number = board.number();
+        let number = tracker.number();
         let seen = match item {
             Ok(change) => key_number(change.key.as_bytes()) == Some(number % KEYS),
             // Updates come one by one, so this cannot be the one under way.
@@ -149,7 +150,7 @@ async fn watcher(mut watch: Watch, board: Arc<Board>) {
         };
         if seen && number > newest {
             newest = number;
-            board.seen(number, 1, at);
+            tracker.seen(number, 1, at);
         }
     }
 }
@@ -164,16 +165,16 @@ mod tests {
 
     #[tokio::test]
     async fn the_last_watcher_ends_an_update_and_late_ones_do_not_count_for_the_next() {
-        let board = Board::default();
+        let tracker = Tracker::default();
         let now = Instant::now();
         let later = now + Duration::from_millis(7);
-        *board.lock() = Underway { number: 2, missing: 2, last_seen: None };
-        board.seen(1, 1, later);
-        board.seen(2, 1, later);
-        assert_eq!(board.lock().missing, 1);
-        board.seen(2, 1, now);
-        board.everywhere.notified().await;
-        assert_eq!(board.lock().last_seen, Some(later));
+        *tracker.lock() = InFlight { number: 2, missing: 2, last_seen: None };
+        tracker.seen(1, 1, later);
+        tracker.seen(2, 1, later);
+        assert_eq!(tracker.lock().missing, 1);
+        tracker.seen(2, 1, now);
+        tracker.everywhere.notified().await;
+        assert_eq!(tracker.lock().last_seen, Some(later));
     }
 
     #[test]

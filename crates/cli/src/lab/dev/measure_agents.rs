@@ -22,7 +22,7 @@ const SEARCHES: usize = 21;
 
 /// The figures of a run with agents; the field names are part of the command's interface.
 #[derive(Clone, PartialEq, Debug, Default, Serialize)]
-pub(crate) struct OfAgents {
+pub(crate) struct AgentFigures {
     /// From the start until the totals of a hierarchy covered all nodes.
     pub(super) ready_ms: u64,
     /// The least number of agents whose own subscription received a message.
@@ -55,7 +55,7 @@ pub(super) async fn measured(
     rng: &mut Rng,
     messages: u32,
     end: Instant,
-) -> Result<OfAgents, Failure> {
+) -> Result<AgentFigures, Failure> {
     let shape = &plan.shape;
     let nodes = swarm.nodes.running();
     let mut any_node = || &nodes[rng.below(nodes.len() as u32) as usize];
@@ -70,7 +70,7 @@ pub(super) async fn measured(
         let receivers = (0..nodes.len()).filter(is_reached).map(|i| shape.agents_of(i).len()).sum();
         let publish = author.publish(TOPIC, number.to_string());
         let give_up = end.min(Instant::now() + LOST_AFTER);
-        let (count, time) = agents.board.measure(number, receivers, publish, give_up).await?;
+        let (count, time) = agents.tracker.measure(number, receivers, publish, give_up).await?;
         delivered.push(count);
         times.extend(time);
     }
@@ -94,7 +94,7 @@ pub(super) async fn measured(
     }
     let [find_index_ms, find_asking_ms] =
         searches.map(|mut times| summarise(&mut times, plan.interval).0);
-    Ok(OfAgents {
+    Ok(AgentFigures {
         ready_ms: 0,
         delivered: delivered.into_iter().min().unwrap_or(0),
         lost: messages - times.len() as u32,

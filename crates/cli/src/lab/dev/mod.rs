@@ -34,7 +34,7 @@ use crate::process;
 pub(crate) use args::Dev;
 use chaos::Chaos;
 use measure::Meter;
-use measure_agents::OfAgents;
+use measure_agents::AgentFigures;
 use plan::Plan;
 use report::{Crossings, Report, progress, progress_done, round, summarise};
 use swarm::Swarm;
@@ -44,7 +44,7 @@ const DEFAULT_TIME: Duration = Duration::from_secs(60);
 /// After this time, an update that has not reached every node counts as lost.
 const LOST_AFTER: Duration = Duration::from_secs(20);
 /// Orders from `knhk-mesh chaos` that may wait in the queue.
-const ORDERS: usize = 16;
+const ORDER_QUEUE_CAPACITY: usize = 16;
 /// The part of the time that is kept for printing the result.
 const RESERVE: Duration = Duration::from_millis(300);
 
@@ -68,7 +68,7 @@ pub(crate) async fn run(mut args: Dev, output: Output) -> Result<(), Failure> {
     })?;
     let usual = DEFAULT_TIME * plan.shape.nodes().div_ceil(100) as u32;
     let time = args.time.or_else(|| args.measured_updates().map(|_| usual));
-    let deadline = time.map_or_else(far_away, |time| started + time);
+    let deadline = time.map_or_else(far_future, |time| started + time);
     let session = Session { args: &args, output, log, plan: &plan, seed, started, deadline };
     let mut stop = None;
     let result = tokio::select! {
@@ -79,7 +79,7 @@ pub(crate) async fn run(mut args: Dev, output: Output) -> Result<(), Failure> {
     progress_done();
     plan.export.stop().await;
     if let Some(swarm) = stop {
-        // A second Ctrl-C and the end of the time cut the goodbyes short.
+        // A second Ctrl-C or the deadline cuts the shutdown short.
         let end = deadline.max(Instant::now() + RESERVE / 2);
         tokio::select! {
             () = swarm.stop() => {}
@@ -102,9 +102,9 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    /// Runs until there is a result. The swarm is left in `kept`, so that the caller can stop it
-    /// after an error as well.
-    async fn run(&self, kept: &mut Option<Swarm>) -> Result<(), Failure> {
+    /// Runs until there is a result. The swarm is left in `started_swarm`, so that the caller can
+    /// stop it after an error as well.
+    async fn run(&self, started_swarm: &mut Option<Swarm>) -> Result<(), Failure> {
         let Session { args, output, plan, deadline, .. } = self;
         let mut rng = Rng::new(self.seed);
         let too_late = |what: &str| {
@@ -113,11 +113,11 @@ impl Session<'_> {
         };
         let end = *deadline - RESERVE;
         let swarm = tokio::time::timeout_at(end, Swarm::start(plan, &mut rng)).await;
-        let swarm: &mut Swarm =
-            kept.insert(swarm.map_err(|_| too_late("not all nodes have started and met"))??);
+        let swarm: &mut Swarm = started_swarm
+            .insert(swarm.map_err(|_| too_late("not all nodes have started and met"))??);
         match tokio::time::timeout_at(end, swarm.joined()).await {
             Ok(result) => result?,
-            Err(_) => return Err(too_late(&how_far(swarm).await)),
+            Err(_) => return Err(too_late(&join_progress(swarm).await)),
         }
         let setup = self.started.elapsed();
         if let Some(first) = swarm.nodes.get(0).filter(|_| plan.shape.leaders() > 0) {
@@ -129,7 +129,7 @@ impl Session<'_> {
         }
         let ready_ms = self.started.elapsed().as_millis() as u64;
         progress_done();
-        let (order_sender, orders) = mpsc::channel(ORDERS);
+        let (order_sender, orders) = mpsc::channel(ORDER_QUEUE_CAPACITY);
         let stays = args.measured_updates().is_none();
         let served = serving::served(swarm.nodes.clone(), stays.then_some(order_sender));
         let control = serve(args, swarm, served, self.log).await?;
@@ -152,7 +152,7 @@ impl Session<'_> {
             report.lost += measured.lost;
             report.converged &= measured.lost == 0;
             report.rss_bytes = process::peak_resident_bytes();
-            report.of_agents = Some(OfAgents { ready_ms, ..measured });
+            report.agent_figures = Some(AgentFigures { ready_ms, ..measured });
         }
         match output {
             Output::Json => stdout::print_line(&report.json())?,
@@ -243,7 +243,7 @@ async fn measured(
         rss_bytes: process::resident_bytes(),
         crossings: Crossings::between(&crossed),
         idle: None,
-        of_agents: None,
+        agent_figures: None,
     })
 }
 
@@ -267,7 +267,7 @@ fn header(output: Output, plan: &Plan, seed: u64) -> Result<(), Failure> {
 
 async fn table(plan: &Plan, swarm: &Swarm, setup: Duration) -> Result<(), Failure> {
     let addresses = swarm.nodes.running().into_iter().map(|(_, node)| node.local_addr());
-    let rows = Vec::from_iter(addresses.zip(swarm.statuses().await?));
+    let rows: Vec<_> = addresses.zip(swarm.statuses().await?).collect();
     stdout::print_line(&report::table(&rows, &plan.shape))?;
     stdout::print_line(&format!("all joined after {:.2} s", setup.as_secs_f64()))
 }
@@ -315,7 +315,7 @@ Ctrl-C ends it.";
 fn first_update(report: &Report, control: &Control, plan: &Plan) -> Result<(), Failure> {
     let took = report.convergence_ms.max.map_or("-".into(), |ms| format!("{ms:.2} ms"));
     let mut out = format!("a first update was at every node after {took}\n");
-    if let Some(agents) = &report.of_agents
+    if let Some(agents) = &report.agent_figures
         && let Some(ms) = agents.last_agent_ms.max
     {
         out.push_str(&format!(
@@ -361,7 +361,7 @@ fn to_try(plan: &Plan) -> Vec<String> {
 }
 
 /// Describes how many nodes know all members. Asks as many nodes as there is time for.
-async fn how_far(swarm: &Swarm) -> String {
+async fn join_progress(swarm: &Swarm) -> String {
     let wanted = swarm.nodes.len();
     let end = Instant::now() + RESERVE / 2;
     let mut joined = 0;
@@ -377,7 +377,7 @@ async fn how_far(swarm: &Swarm) -> String {
     format!("{joined} of the {asked} nodes that were asked know all {wanted} members")
 }
 
-fn far_away() -> Instant {
+fn far_future() -> Instant {
     Instant::now() + Duration::from_secs(30 * 365 * 86_400)
 }
 

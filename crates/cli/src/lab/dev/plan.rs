@@ -33,9 +33,9 @@ use crate::node::run::start;
 use crate::node::telemetry::Export;
 
 const DEFAULT_AGENTS: usize = 10;
-const MOST_NODES: usize = 10_000;
+const MAX_NODES: usize = 10_000;
 /// The agents of a file without a hierarchy share at most this many nodes.
-const MOST_NODES_OF_FILE: usize = 100;
+const MAX_NODES_FROM_FILE: usize = 100;
 /// Above this number of nodes, each connection gets little memory.
 const LEAN_ABOVE: usize = 64;
 /// Up to this number of nodes, a swarm detects partitions fast by default. In larger ones the
@@ -79,7 +79,7 @@ impl Plan {
             Some(file) if wire != Wire::Memory => Box::new(file.bind_candidates()),
             _ => Box::new(std::iter::empty()),
         };
-        // Numbered regions are nowhere, so they are apart only if a flag says so.
+        // Generated region names imply no location, so they get latencies only from a flag.
         let is_listed = file.as_ref().is_some_and(|file| !file.regions.is_empty());
         let are_apart = is_listed || args.distance.latency.is_some();
         let latency = args.distance.between(if are_apart { &shape.regions } else { &[] })?;
@@ -240,7 +240,7 @@ fn telemetry(args: &Dev, file: Option<&NodeConfig>, shape: &Shape) -> Result<Nod
     Ok(config)
 }
 
-/// Chooses what the file leaves open such that so many nodes can share one machine.
+/// Sets defaults that let so many nodes share one machine, where the file sets nothing.
 fn share_machine(file: &mut NodeConfig, nodes: usize) {
     // Small regions would detect fast, but their heartbeats add up.
     if nodes > DETECT_UP_TO {
@@ -265,7 +265,7 @@ fn shape(args: &Dev, file: Option<&NodeConfig>) -> Result<Shape, Failure> {
         let of_file = file.and_then(|file| file.agent_count).map(|count| count.min.max(1) as usize);
         let agents = agents.or(of_file).unwrap_or(DEFAULT_AGENTS);
         let edges = match per_node {
-            None if file.is_some() => agents.min(MOST_NODES_OF_FILE),
+            None if file.is_some() => agents.min(MAX_NODES_FROM_FILE),
             _ => agents.div_ceil(per_node.unwrap_or(1)),
         };
         let regions = file.map(NodeConfig::region_names).filter(|names| !names.is_empty());
@@ -278,8 +278,8 @@ fn shape(args: &Dev, file: Option<&NodeConfig>) -> Result<Shape, Failure> {
             agents,
         }
     };
-    if shape.nodes() > MOST_NODES {
-        let message = format!("that takes {} nodes, and the most is {MOST_NODES}", shape.nodes());
+    if shape.nodes() > MAX_NODES {
+        let message = format!("that takes {} nodes, and the most is {MAX_NODES}", shape.nodes());
         let help = "put more agents on each node with --per-node";
         return Err(Failure::new(Code::Usage, &message, help));
     }

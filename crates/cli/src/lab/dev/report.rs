@@ -9,10 +9,10 @@ use knhk_mesh_core::node::Status;
 use knhk_mesh_sim::shape::Shape;
 use serde::Serialize;
 
-use super::measure_agents::OfAgents;
+use super::measure_agents::AgentFigures;
 
-/// Nodes that fit into a table.
-const TABLE: usize = 20;
+/// With more nodes, a summary replaces the table.
+const MAX_TABLE_ROWS: usize = 20;
 
 /// The result of a run with `--updates`; the field names are part of the command's interface.
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -47,7 +47,7 @@ pub(crate) struct Report {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) idle: Option<Idle>,
     #[serde(flatten)]
-    pub(crate) of_agents: Option<OfAgents>,
+    pub(crate) agent_figures: Option<AgentFigures>,
 }
 
 /// How often records crossed from one region to another during an update.
@@ -159,7 +159,7 @@ impl Report {
         }
         let _ = writeln!(out, "  bytes per node and s  {}", show(self.bytes_per_agent_per_s));
         let _ = writeln!(out, "  CPU per update        {} ms", show(self.cpu_ms_per_update));
-        if let Some(agents) = &self.of_agents {
+        if let Some(agents) = &self.agent_figures {
             let last = show(agents.last_agent_ms.p50);
             let _ =
                 writeln!(out, "  message to last agent p50 {last} ms, {} agents", agents.delivered);
@@ -187,7 +187,7 @@ impl Report {
 pub(crate) fn table(nodes: &[(SocketAddr, Status)], shape: &Shape) -> String {
     let mut out = String::new();
     let has_regions = shape.regions.len() > 1;
-    if nodes.len() > TABLE {
+    if nodes.len() > MAX_TABLE_ROWS {
         let range = |value: fn(&Status) -> usize| {
             let values = || nodes.iter().map(|(_, status)| value(status));
             format!("{}-{}", values().min().unwrap_or(0), values().max().unwrap_or(0))
@@ -273,7 +273,7 @@ mod tests {
             rss_bytes: Some(50_000_000),
             crossings: None,
             idle: None,
-            of_agents: None,
+            agent_figures: None,
         }
     }
 

@@ -21,13 +21,13 @@ use crate::node::serving::Serving;
 use crate::process::{boxed, spawn};
 
 /// Nodes that start at a time.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_STARTS: usize = 16;
 /// Nodes that connect at a time. More would overload the earlier ones with handshakes.
-const WAVE: usize = 128;
+const MAX_WAVE_SIZE: usize = 128;
 /// Earlier nodes that a new node gets as seeds.
 const SEEDS: usize = 3;
-/// Pause between two looks at a node that has not joined yet.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+/// How often a node that has not joined yet is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(crate) struct Swarm {
     /// All nodes. Those that `knhk-mesh chaos` killed are absent.
@@ -67,10 +67,10 @@ impl Swarm {
             if known == wanted * wanted {
                 break;
             }
-            tokio::time::sleep(LOOK_AGAIN * (1 + wanted as u32 / 16)).await;
+            tokio::time::sleep(POLL_INTERVAL * (1 + wanted as u32 / 16)).await;
         }
         while !self.agree().await? {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -129,8 +129,8 @@ async fn start_nodes(
     seed: u64,
 ) -> Result<Vec<Mesh>, Failure> {
     let mut nodes = Vec::with_capacity(numbers.len());
-    for first in numbers.clone().step_by(AT_ONCE) {
-        let starting = (first..numbers.end).take(AT_ONCE).map(|i| {
+    for first in numbers.clone().step_by(MAX_CONCURRENT_STARTS) {
+        let starting = (first..numbers.end).take(MAX_CONCURRENT_STARTS).map(|i| {
             let plan = Arc::clone(plan);
             spawn(async move { plan.start(i, mix(seed ^ i as u64)).await })
         });
@@ -147,7 +147,7 @@ async fn connect(plan: &Plan, nodes: &[Mesh], rng: &mut Rng) -> Result<(), Failu
     let addresses: Vec<SocketAddr> = nodes.iter().map(Mesh::local_addr).collect();
     let mut connected = 1;
     while connected < nodes.len() {
-        let next = nodes.len().min(connected + WAVE.min(4 * connected));
+        let next = nodes.len().min(connected + MAX_WAVE_SIZE.min(4 * connected));
         for node in &nodes[connected..next] {
             let mut seeds = Vec::with_capacity(SEEDS);
             rng.sample(&addresses[..connected], SEEDS, &mut seeds);
@@ -156,7 +156,7 @@ async fn connect(plan: &Plan, nodes: &[Mesh], rng: &mut Rng) -> Result<(), Failu
         connected = next;
         // Nodes that detect partitions would suspect those that start slowly.
         for node in nodes[..connected].iter().filter(|_| plan.detects()) {
-            lists(node, connected).await?;
+            wait_for_members(node, connected).await?;
         }
         progress_bar(connected, plan.shape.nodes(), "nodes connected");
     }
@@ -174,14 +174,14 @@ async fn elect(plan: &Plan, first: &Mesh) {
     let is_complete =
         |group: &&Group| group.region.is_some() && group.voters.len() >= plan.region_voters();
     while regions > 1 && first.leaders().iter().filter(is_complete).count() < regions {
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until `node` has `wanted` members in its directory.
-async fn lists(node: &Mesh, wanted: usize) -> Result<(), Failure> {
+async fn wait_for_members(node: &Mesh, wanted: usize) -> Result<(), Failure> {
     while status(node).await?.members < wanted {
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use knhk_mesh_sim::report::{self, Report};
 
 use super::args::Compare;
-use super::{cannot, files, json};
+use super::{files, json, usage_failure};
 use crate::failure::{Failure, Local};
 use crate::flags::Output;
 use crate::output::stdout::print_line;
@@ -26,6 +26,6 @@ fn read(path: &Path) -> Result<Report, Failure> {
     let text = files::read(path, help)?;
     serde_json::from_str(&text).map_err(|e| {
         let message = format!("{} is not a report: {e}", path.display());
-        cannot(Local::Report, &message, help)
+        usage_failure(Local::Report, &message, help)
     })
 }

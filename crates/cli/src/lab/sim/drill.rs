@@ -10,7 +10,7 @@ use knhk_mesh_sim::drill::{Byzantine, Figures, Measure, Partition, byzantine};
 
 use super::args::{ByzantineDrill, Drill, HierarchyDrill, ModeArg, PartitionDrill};
 use super::progress::Count;
-use super::{cannot, json};
+use super::{json, usage_failure};
 use crate::failure::{Failure, Local};
 use crate::flags::Output;
 use crate::lab::latency;
@@ -28,7 +28,7 @@ pub(super) fn run(drill: &Drill, output: Output) -> Result<(), Failure> {
 fn run_hierarchy(args: &HierarchyDrill, output: Output) -> Result<(), Failure> {
     let file = config::load(Some(&args.config), &NodeFlags::default())?;
     if file.topology != Topology::Hierarchical {
-        return Err(cannot(
+        return Err(usage_failure(
             Local::Drill,
             &"the file has no hierarchy",
             "try deploy/hierarchical.yaml",
@@ -61,9 +61,9 @@ fn run_hierarchy(args: &HierarchyDrill, output: Output) -> Result<(), Failure> {
 }
 
 fn run_partition(args: &PartitionDrill, output: Output) -> Result<(), Failure> {
-    let figures = partition(args)?
-        .run(&|_| ())
-        .map_err(|e| cannot(Local::Drill, &e, "see `knhk-mesh sim drill partition --help`"))?;
+    let figures = partition(args)?.run(&|_| ()).map_err(|e| {
+        usage_failure(Local::Drill, &e, "see `knhk-mesh sim drill partition --help`")
+    })?;
     match output {
         Output::Json => print_line(&json(&figures)?),
         Output::Text => print_line(&text(&figures).trim_end()),
@@ -72,9 +72,9 @@ fn run_partition(args: &PartitionDrill, output: Output) -> Result<(), Failure> {
 
 fn run_byzantine(args: &ByzantineDrill, output: Output) -> Result<(), Failure> {
     let bar = Count::new();
-    let figures = byzantine(args)?
-        .run(&|over, all| bar.show(over, all))
-        .map_err(|e| cannot(Local::Drill, &e, "see `knhk-mesh sim drill byzantine --help`"))?;
+    let figures = byzantine(args)?.run(&|over, all| bar.show(over, all)).map_err(|e| {
+        usage_failure(Local::Drill, &e, "see `knhk-mesh sim drill byzantine --help`")
+    })?;
     bar.done();
     match output {
         Output::Json => print_line(&json(&figures)?)?,

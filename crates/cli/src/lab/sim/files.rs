@@ -4,21 +4,21 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
-use super::cannot;
+use super::usage_failure;
 use crate::failure::{Failure, Local};
 
 /// Largest file that is read, in bytes. A report of a thousand rounds and regions fits.
-const MOST_BYTES: u64 = 64 << 20;
+const MAX_BYTES: u64 = 64 << 20;
 
 /// The text of a file. If it cannot be read, `help` says which file to give.
 pub(super) fn read(path: &Path, help: &str) -> Result<String, Failure> {
     let wrong = |e: &dyn std::fmt::Display| {
-        cannot(Local::Unreadable, &format!("{}: {e}", path.display()), help)
+        usage_failure(Local::Unreadable, &format!("{}: {e}", path.display()), help)
     };
     let mut text = String::new();
-    let mut file = File::open(path).map_err(|e| wrong(&e))?.take(MOST_BYTES + 1);
+    let mut file = File::open(path).map_err(|e| wrong(&e))?.take(MAX_BYTES + 1);
     let read = file.read_to_string(&mut text).map_err(|e| wrong(&e))?;
-    if read as u64 > MOST_BYTES {
+    if read as u64 > MAX_BYTES {
         return Err(wrong(&"larger than 64 MiB"));
     }
     Ok(text)
@@ -29,27 +29,27 @@ pub(super) fn read(path: &Path, help: &str) -> Result<String, Failure> {
 pub(super) struct OutputFile {
     file: File,
     path: PathBuf,
-    beside: PathBuf,
+    temporary: PathBuf,
 }
 
 impl OutputFile {
     pub(super) fn open(path: &Path) -> Result<Self, Failure> {
         let wrong = |e: &dyn std::fmt::Display| {
             let help = "choose a file in a folder that this user may write to";
-            cannot(Local::Unwritable, &format!("{}: {e}", path.display()), help)
+            usage_failure(Local::Unwritable, &format!("{}: {e}", path.display()), help)
         };
         let name = path.file_name().filter(|_| !path.is_dir());
-        let mut beside = name.ok_or_else(|| wrong(&"not the name of a file"))?.to_owned();
-        beside.push(format!(".{}.part", std::process::id()));
-        let beside = path.with_file_name(beside);
-        let file = OpenOptions::new().create_new(true).write(true).open(&beside);
+        let mut temporary = name.ok_or_else(|| wrong(&"not the name of a file"))?.to_owned();
+        temporary.push(format!(".{}.part", std::process::id()));
+        let temporary = path.with_file_name(temporary);
+        let file = OpenOptions::new().create_new(true).write(true).open(&temporary);
         let file = file.map_err(|e| wrong(&e))?;
-        Ok(OutputFile { file, path: path.into(), beside })
+        Ok(OutputFile { file, path: path.into(), temporary })
     }
 
     pub(super) fn write(mut self, text: &str) -> Result<(), Failure> {
         let written = self.file.write_all(text.as_bytes());
-        let named = written.and_then(|()| fs::rename(&self.beside, &self.path));
+        let named = written.and_then(|()| fs::rename(&self.temporary, &self.path));
         named.map_err(|e| {
             let message = format!("{}: {e}", self.path.display());
             Failure::new(
@@ -64,6 +64,6 @@ impl OutputFile {
 impl Drop for OutputFile {
     fn drop(&mut self) {
         // It still exists if it was not renamed.
-        let _ = fs::remove_file(&self.beside);
+        let _ = fs::remove_file(&self.temporary);
     }
 }

@@ -48,7 +48,7 @@ pub(crate) fn run(sim: &Sim, output: Output) -> Result<(), Failure> {
 fn one(args: &Run, output: Output) -> Result<(), Failure> {
     if args.report.is_some() && args.report == args.csv {
         let message = "--report and --csv name the same file";
-        return Err(cannot(Local::Unwritable, &message, "choose different files"));
+        return Err(usage_failure(Local::Unwritable, &message, "choose different files"));
     }
     // A run can take minutes, so files that cannot be written are reported before it.
     let page = args.report.as_deref().map(OutputFile::open).transpose()?;
@@ -80,14 +80,14 @@ fn simulated(args: &Run) -> Result<Report, Failure> {
         let threads = args.threads.into();
         let mut report =
             scenario::run(&text, args.seed, threads, &mut |at| bar.show(at)).map_err(|e| {
-                cannot(Local::Scenario, &e, "docs/SIMULATION.md describes scenario files")
+                usage_failure(Local::Scenario, &e, "docs/SIMULATION.md describes scenario files")
             })?;
         report.reproduce = scenario::reproduce(&path.to_string_lossy(), report.setup.seed);
         report
     } else {
         let spread = plan::spread(args)?;
         spread::run(&spread, &mut |at| bar.show(at))
-            .map_err(|e| cannot(Local::Simulation, &e, "see `knhk-mesh sim --help`"))?
+            .map_err(|e| usage_failure(Local::Simulation, &e, "see `knhk-mesh sim --help`"))?
     };
     bar.done();
     cost(&mut report, before);
@@ -121,6 +121,6 @@ fn json(value: &impl serde::Serialize) -> Result<String, Failure> {
 }
 
 /// An error before anything ran. The exit code is that of wrong usage.
-fn cannot(code: Local, message: &dyn std::fmt::Display, help: &str) -> Failure {
+fn usage_failure(code: Local, message: &dyn std::fmt::Display, help: &str) -> Failure {
     Failure::new(code, message, help).with_exit_code(exit::WRONG_USAGE)
 }

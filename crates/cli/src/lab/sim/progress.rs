@@ -5,10 +5,10 @@ use knhk_mesh_sim::spread::Progress;
 
 /// Steps of the bar.
 const STEPS: u64 = 1_000;
-/// Shares of informed nodes closer than this to 0 or 1 count as this far away.
-const EDGE: f64 = 1e-4;
+/// The share of informed nodes is clamped this far from 0 and 1, where its logit is infinite.
+const MIN_SHARE: f64 = 1e-4;
 /// The share of a stage that has to be done before the remaining time is estimated.
-const KNOWN: f64 = 0.05;
+const MIN_PROGRESS_FOR_ETA: f64 = 0.05;
 /// The bar without an estimate.
 const PLAIN: &str = "{prefix}{msg} {bar:24} {percent:>3} %";
 
@@ -51,8 +51,8 @@ impl Bar {
             self.bar.reset();
             self.bar.set_prefix(self.label.clone());
         }
-        let done = if at.stage == "spreading" { evenly(at.done) } else { at.done };
-        if !self.estimates && done >= KNOWN {
+        let done = if at.stage == "spreading" { linear_progress(at.done) } else { at.done };
+        if !self.estimates && done >= MIN_PROGRESS_FOR_ETA {
             self.estimates = true;
             self.bar.set_style(style("{prefix}{msg} {bar:24} {percent:>3} %, {eta} left"));
         }
@@ -88,10 +88,10 @@ impl Count {
 
 /// Turns the share of informed nodes into progress that is linear in time. The share follows a
 /// logistic curve, so its logit is linear.
-fn evenly(informed: f64) -> f64 {
+fn linear_progress(informed: f64) -> f64 {
     let logit = |share: f64| (share / (1.0 - share)).ln();
-    let from = logit(EDGE);
-    let done = (logit(informed.clamp(EDGE, 1.0 - EDGE)) - from) / (-2.0 * from);
+    let from = logit(MIN_SHARE);
+    let done = (logit(informed.clamp(MIN_SHARE, 1.0 - MIN_SHARE)) - from) / (-2.0 * from);
     done.clamp(0.0, 1.0)
 }
 
@@ -101,10 +101,14 @@ mod tests {
 
     #[test]
     fn an_epidemic_is_shown_as_steady() {
-        let shown: Vec<f64> =
-            (0..=10).map(|i| evenly(1.0 / (1.0 + (f64::from(5 - i) * 1.8).exp()))).collect();
+        let shown: Vec<f64> = (0..=10)
+            .map(|i| linear_progress(1.0 / (1.0 + (f64::from(5 - i) * 1.8).exp())))
+            .collect();
         let steps: Vec<f64> = shown.windows(2).map(|pair| pair[1] - pair[0]).collect();
         assert!(steps.iter().all(|step| (step - steps[0]).abs() < 0.03), "{steps:?}");
-        assert_eq!((evenly(0.0), evenly(0.5), evenly(1.0)), (0.0, 0.5, 1.0));
+        assert_eq!(
+            (linear_progress(0.0), linear_progress(0.5), linear_progress(1.0)),
+            (0.0, 0.5, 1.0)
+        );
     }
 }

@@ -21,7 +21,7 @@ pub(super) struct Size {
     pub(super) sla_percent: Option<f64>,
     /// The largest number of runs, because large ones take long.
     #[serde(skip)]
-    pub(super) most_seeds: u32,
+    pub(super) max_seeds: u32,
 }
 
 impl Size {
@@ -53,7 +53,7 @@ const fn size(agents: u32, fanout: usize, rounds: [u32; 2], ms: [u64; 2], budget
             10_000..1_000_000 => Some(99.5),
             _ => Some(99.0),
         },
-        most_seeds: match agents {
+        max_seeds: match agents {
             0..100_000 => u32::MAX,
             100_000..1_000_000 => 3,
             _ => 1,
@@ -74,7 +74,7 @@ pub(super) const SIZES: [Size; 6] = [
 
 /// `ceil(log_(2k+1) n)`: in each round, an informed node tells `k` others, and `k` others ask it on
 /// average.
-pub(super) fn least_rounds(agents: u32, fanout: usize) -> u32 {
+pub(super) fn min_rounds(agents: u32, fanout: usize) -> u32 {
     let factor = 2 * fanout as u64 + 1;
     let mut rounds = 0;
     let mut reached = 1u64;
@@ -91,10 +91,10 @@ mod tests {
 
     #[test]
     fn the_least_rounds_are_a_logarithm() {
-        let least = |fanout| SIZES.map(|size| least_rounds(size.agents, fanout));
+        let least = |fanout| SIZES.map(|size| min_rounds(size.agents, fanout));
         assert_eq!(least(3), [2, 3, 4, 5, 6, 8]);
         assert_eq!(least(50), [1, 1, 2, 2, 3, 3]);
-        assert_eq!((least_rounds(1, 3), least_rounds(7, 3), least_rounds(9, 0)), (0, 1, 0));
+        assert_eq!((min_rounds(1, 3), min_rounds(7, 3), min_rounds(9, 0)), (0, 1, 0));
     }
 
     #[test]

@@ -18,11 +18,11 @@ use serde::Serialize;
 
 use super::args::Matrix;
 use super::progress::Bar;
-use super::{cannot, json, plan};
+use super::{json, plan, usage_failure};
 use crate::failure::{Failure, Local};
 use crate::flags::Output;
 use crate::output::stdout::print_line;
-use bounds::{SIZES, Size, least_rounds};
+use bounds::{SIZES, Size, min_rounds};
 
 /// A fanout with which each size runs in addition to its own.
 const COMMON_FANOUT: usize = 3;
@@ -179,7 +179,7 @@ fn line(
     fanout: usize,
     faults: bool,
 ) -> Result<Line, Failure> {
-    let seeds = args.seeds.min(size.most_seeds);
+    let seeds = args.seeds.min(size.max_seeds);
     let updates = args.updates.unwrap_or(size.updates()).div_ceil(seeds);
     let mut reports = Vec::new();
     for i in 0..seeds {
@@ -201,7 +201,9 @@ fn line(
         let mut bar = Bar::labelled(label);
         let report = spread::run(&spread, &mut |at| bar.show(at));
         bar.done();
-        reports.push(report.map_err(|e| cannot(Local::Simulation, &e, "see `sim matrix --help`"))?);
+        reports.push(
+            report.map_err(|e| usage_failure(Local::Simulation, &e, "see `sim matrix --help`"))?,
+        );
     }
     Ok(worst(&reports, size, fanout, faults))
 }
@@ -237,7 +239,7 @@ fn worst(reports: &[Report], size: &Size, fanout: usize, faults: bool) -> Line {
         seeds: reports.len() as u32,
         rounds,
         round_ms,
-        rounds_least: least_rounds(size.agents, fanout),
+        rounds_least: min_rounds(size.agents, fanout),
         sim_ms,
         megabytes_per_s: most(megabytes_per_s),
         copies_per_agent: most(|report| report.copies_per_agent),
