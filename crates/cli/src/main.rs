@@ -32,7 +32,7 @@ mod usage;
 
 fn main() -> std::process::ExitCode {
     hide_panics_of_the_store_check();
-    let arguments = Vec::from_iter(std::env::args_os());
+    let arguments: Vec<_> = std::env::args_os().collect();
     supervisor::run_if_asked(&arguments).unwrap_or_else(|| usage::run(arguments))
 }
 

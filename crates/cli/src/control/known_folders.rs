@@ -60,7 +60,7 @@ fn links() -> impl Iterator<Item = PathBuf> {
 fn folders() -> Vec<PathBuf> {
     let is_own = |folder: fs::Metadata| folder.uid() == rustix::process::getuid().as_raw();
     let all = links().filter_map(|link| link.canonicalize().ok());
-    let mut all = Vec::from_iter(all.filter(|folder| folder.metadata().is_ok_and(is_own)));
+    let mut all: Vec<_> = all.filter(|folder| folder.metadata().is_ok_and(is_own)).collect();
     all.sort_unstable();
     all.dedup();
     all

@@ -57,7 +57,8 @@ async fn reserve(Call { session, id }: Call, Reserve { paths }: Reserve) -> Answ
         Err(why) if why.is(Code::Taken) => {
             let error = why.to_json();
             Ok(json!({
-                "reserved": false, "holder": error["holder"], "untrusted": { "path": error["path"] },
+                "reserved": false, "holder": error["holder"],
+                "untrusted": { "path": error["path"] },
                 "warning": WARNING, "you_still_have": session.paths.held(),
             }))
         }

@@ -105,7 +105,10 @@ async fn serve(listener: TcpListener, endpoints: Arc<Endpoints>, limit: Duration
         let endpoints = Arc::clone(&endpoints);
         let service = service_fn(move |request: Request<_>| {
             let (endpoints, (head, _)) = (Arc::clone(&endpoints), request.into_parts());
-            async move { Ok::<_, Infallible>(endpoints.respond(&head.method, head.uri.path()).await) }
+            async move {
+                let response = endpoints.respond(&head.method, head.uri.path()).await;
+                Ok::<_, Infallible>(response)
+            }
         });
         let connection = http1::Builder::new()
             .keep_alive(false)

@@ -224,6 +224,6 @@ impl Decryptor {
     }
 
     pub(super) fn finish(&self) -> Result<(), DecryptError> {
-        (self.left == 0).then_some(()).ok_or(DecryptError::Damaged("its end is missing"))
+        if self.left == 0 { Ok(()) } else { Err(DecryptError::Damaged("its end is missing")) }
     }
 }

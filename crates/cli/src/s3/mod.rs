@@ -1,8 +1,8 @@
 //! Backups in object storage: `backup s3://...`, `restore s3://...` and the schedule (ADR 0081).
 //!
 //! ```text
-//!   node ─> file in the data folder ─> encryption.rs ─> transfer.rs ─> PREFIX/NAME/TIME-ID-KIND.backup
-//!           staging.rs                                  bucket.rs      names.rs
+//!   node ─> temporary file ─> encrypt ──────> upload ────> PREFIX/NAME/TIME-ID-KIND.backup
+//!           staging.rs        encryption.rs   transfer.rs  bucket.rs, names.rs
 //! ```
 
 #[cfg(not(feature = "s3"))]

@@ -253,7 +253,7 @@ mod tests {
     fn every_command_is_in_one_group() {
         let mut root = definition();
         root.build();
-        let mut commands = Vec::from_iter(root.get_subcommands().map(clap::Command::get_name));
+        let mut commands: Vec<_> = root.get_subcommands().map(clap::Command::get_name).collect();
         let mut grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
         commands.sort_unstable();
         grouped.sort_unstable();

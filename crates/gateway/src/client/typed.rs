@@ -109,8 +109,8 @@ impl Client {
         self.call_request(Request::for_operation(operation)).await.map(Json::cast)
     }
 
-    /// Like [`Client::call_json`], for a request of [`Request::for_operation`]. [`Json::cast`] gives
-    /// the answer its type.
+    /// Like [`Client::call_json`], for a request of [`Request::for_operation`]. [`Json::cast`]
+    /// gives the answer its type.
     ///
     /// # Errors
     ///

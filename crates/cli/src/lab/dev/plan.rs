@@ -228,7 +228,7 @@ impl Plan {
 
 /// The configuration of the telemetry. Without a file, flags and its own variables set it.
 fn telemetry(args: &Dev, file: Option<&NodeConfig>, shape: &Shape) -> Result<NodeConfig, Failure> {
-    let flags = Vec::from_iter(args.telemetry.values());
+    let flags: Vec<_> = args.telemetry.values().collect();
     let own = config::environment().filter(|(name, _)| name.starts_with("KNHK_MESH_OBSERVABILITY"));
     let mut config = file.cloned().map_or_else(|| config_file::load(None, &flags, own), Ok)?;
     if file.is_none() && shape.regions.len() > 1 {

@@ -83,7 +83,7 @@ impl Swarm {
     {
         let asked = self.nodes.running().into_iter().map(|(_, node)| spawn(ask(node)));
         let mut answers = Vec::new();
-        for answer in Vec::from_iter(asked) {
+        for answer in asked.collect::<Vec<_>>() {
             answers.push(answer.await.map_err(|e| stopped(&e))?.map_err(|e| stopped(&e))?);
         }
         Ok(answers)
@@ -134,7 +134,7 @@ async fn start_nodes(
             let plan = Arc::clone(plan);
             spawn(async move { plan.start(i, mix(seed ^ i as u64)).await })
         });
-        for node in Vec::from_iter(starting) {
+        for node in starting.collect::<Vec<_>>() {
             nodes.push(node.await.map_err(|e| stopped(&e))??);
         }
         progress_bar(numbers.start + nodes.len(), plan.shape.nodes(), "nodes started");

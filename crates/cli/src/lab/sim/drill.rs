@@ -57,7 +57,7 @@ fn run_hierarchy(args: &HierarchyDrill, output: Output) -> Result<(), Failure> {
         print_line(&json(&minutes)?)?;
     }
     let late = || Failure::new(Local::Verdict, &"a time exceeds 10 s", "the same seed repeats it");
-    minutes.iter().all(Minute::held).then_some(()).ok_or_else(late)
+    if minutes.iter().all(Minute::held) { Ok(()) } else { Err(late()) }
 }
 
 fn run_partition(args: &PartitionDrill, output: Output) -> Result<(), Failure> {

@@ -19,7 +19,7 @@ pub(super) fn check(status: &WholeStatus) -> Vec<Check> {
     let Some(reach) = &status.reach else { return Vec::new() };
     let on = |wanted: &str| {
         let paths = status.paths.iter().filter(|(_, path)| path.path.as_deref() == Some(wanted));
-        Vec::from_iter(paths.map(|(name, path)| (name.as_str(), path)))
+        paths.map(|(name, path)| (name.as_str(), path)).collect::<Vec<_>>()
     };
     let mut checks = vec![addresses(reach)];
     checks.extend(reach.unknown_names.iter().map(|(name, why)| {

@@ -335,7 +335,8 @@ impl<'a> Service<'a> {
                 }
                 _ = check.tick() => {
                     if !self.log_changes().await {
-                        return if self.mesh.has_left() { StopReason::Left } else { StopReason::Stopped };
+                        let has_left = self.mesh.has_left();
+                        return if has_left { StopReason::Left } else { StopReason::Stopped };
                     }
                     if self.phase == Phase::KeyInUse && !self.mesh.is_yielding().await {
                         return StopReason::KeyInUse;

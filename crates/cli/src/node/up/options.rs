@@ -134,7 +134,7 @@ impl Options {
             log.warn("--via counts only until the node stops", &[("why", why.to_string().into())]);
         }
         let others = keys.into_iter().filter(|key| !["reach.via", "node.data_dir"].contains(key));
-        let others = Vec::from_iter(others);
+        let others: Vec<_> = others.collect();
         if !others.is_empty() {
             let help = "run `knhk-mesh down`, and give them to `knhk-mesh up`";
             let fields = [("keys", others.into()), ("help", help.into())];
