@@ -185,7 +185,14 @@ pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task
 pub(super) async fn advised<T>(call: &Call, result: Result<T, TaskError>) -> Result<T, Error> {
     let error = match result {
         Ok(value) => return Ok(value),
-        Err(TaskError::Leaders(error)) => return Err(explained(call, error).await),
+        Err(TaskError::Leaders(error)) => {
+            let mut error = explained(call, error).await;
+            // The cause is worded for claims, which need the same leaders.
+            if error.message.starts_with("claims are stopped") {
+                error.message.insert_str(0, "tasks and ");
+            }
+            return Err(error);
+        }
         Err(TaskError::File(error)) => return Err(super::files::failed(error)),
         Err(error) => error,
     };
