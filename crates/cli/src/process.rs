@@ -165,7 +165,7 @@ pub(crate) fn resident_bytes() -> Option<u64> {
     None
 }
 
-/// The most memory that was in use, in bytes; `None` except on Linux.
+/// The peak resident memory, in bytes; `None` except on Linux.
 pub(crate) fn peak_resident_bytes() -> Option<u64> {
     #[cfg(target_os = "linux")]
     {

@@ -19,7 +19,7 @@ use crate::output::{eprint, stdout};
 
 /// The widest column of keys. Longer keys move the rest of their row.
 const MAX_KEY_WIDTH: usize = 40;
-/// The fewest characters of a long value on a terminal, even if it is too narrow for them.
+/// The minimum width of a long value, even on a terminal that is too narrow for it.
 const MIN_VALUE_WIDTH: usize = 20;
 
 #[derive(Debug, Subcommand)]

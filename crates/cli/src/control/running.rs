@@ -20,7 +20,7 @@ use crate::control::service_mark::ServiceMark;
 use crate::failure::{Code, Failure};
 use crate::flags::ConnectionFlags;
 
-/// Most files of the folder that are searched.
+/// The maximum number of files of the folder that are searched.
 const MAX_ENTRIES: usize = 4_096;
 
 /// What a process runs.

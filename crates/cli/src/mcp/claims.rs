@@ -20,7 +20,7 @@ use crate::process::boxed;
 
 /// How long others wait for the claims of a session that was killed.
 pub(super) const TTL: Duration = Duration::from_secs(30);
-/// The most claims of a session.
+/// The maximum number of claims of a session.
 const MAX_CLAIMS: usize = 64;
 
 pub(super) fn tools() -> Vec<Tool> {

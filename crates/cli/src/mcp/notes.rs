@@ -11,7 +11,7 @@ use super::tool::{Call, Tool};
 use crate::failure::Code;
 use crate::output::formatting::{address, age};
 
-/// The most characters of a value in a list.
+/// The maximum number of characters of a value in a list.
 const PREVIEW: usize = 200;
 
 pub(super) fn tools() -> Vec<Tool> {

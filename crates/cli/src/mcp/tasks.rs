@@ -27,9 +27,9 @@ use crate::control::worker::{self, Worker};
 use crate::failure::{Code, Failure};
 use crate::process::boxed;
 
-/// The most tasks that a session holds.
+/// The maximum number of tasks that a session holds.
 const MAX_HELD: usize = 16;
-/// The most characters of a text in a list.
+/// The maximum number of characters of a text in a list.
 const PREVIEW: usize = 200;
 
 pub(super) fn tools() -> Vec<Tool> {

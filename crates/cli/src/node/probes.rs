@@ -31,7 +31,7 @@ use crate::failure::{Failure, Local};
 use crate::process::boxed;
 
 const MAX_CONNECTIONS: usize = 64;
-/// The most bytes of a request.
+/// The maximum number of bytes of a request.
 const MAX_REQUEST: usize = 16 << 10;
 /// How long a connection may take for its one request.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);

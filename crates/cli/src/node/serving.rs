@@ -22,7 +22,7 @@ use crate::process::boxed;
 const TOKEN_FILE: &str = "token";
 /// File descriptors that are reserved for short connections, TCP links and the data folder.
 const RESERVED_FILES: usize = 1_024;
-/// So many agents can connect, however low the limit of open files is.
+/// This many agents can connect, however low the limit of open files is.
 const MIN_AGENTS: usize = 128;
 
 /// The running server. Dropping it stops the server and removes the socket.

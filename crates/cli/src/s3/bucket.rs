@@ -17,7 +17,7 @@ use crate::failure::{Code, Failure, Local};
 
 /// A prefix with more objects is not searched.
 const MAX_OBJECTS: usize = 200_000;
-/// The most nodes that an error names.
+/// The maximum number of nodes that an error names.
 const MAX_NAMED: usize = 20;
 /// The timeout for one page of a listing. Listing comes first, so this detects a server that does
 /// not answer.

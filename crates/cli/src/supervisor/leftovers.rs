@@ -20,7 +20,7 @@ use super::tree::{self, Process};
 
 /// The time in which a new process sets up its session and its standard input.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
-/// A background job that prints nothing for so long, and does not compute, counts as a daemon.
+/// A background job that prints nothing for this long, and uses no CPU, counts as a daemon.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest wait for a background job.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);

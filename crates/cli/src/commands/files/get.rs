@@ -19,7 +19,7 @@ use crate::output::terminal::{escaped_json, escaped_lines};
 
 /// The file is flushed after so many bytes, because the commits of a node may share its disk.
 const FLUSH_BYTES: u64 = 64 << 20;
-/// The most symbolic links that are followed, as in Linux.
+/// The maximum number of symbolic links that are followed, as in Linux.
 const MAX_LINKS: usize = 40;
 
 pub(super) async fn run(link: &Link, get: &Get, json: bool) -> Result<(), Failure> {

@@ -18,7 +18,7 @@ use crate::output::stdout;
 use crate::output::terminal::escaped_lines;
 use edit::Edit;
 
-/// For so long Claude Code lets the hook wait for mail: seven days.
+/// How long Claude Code lets the hook wait for mail: seven days.
 const WAIT_SECONDS: u64 = 7 * 86_400;
 
 #[derive(Debug, Subcommand)]

@@ -7,7 +7,7 @@ use crate::control::claimant::random_nonce;
 use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 
-/// The most entries of `after` that a node accepts.
+/// The maximum number of entries of `after` that a node accepts.
 const MAX_DEPENDENCIES: usize = 256;
 
 pub(super) fn random_name() -> String {

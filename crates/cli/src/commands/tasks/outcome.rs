@@ -17,9 +17,9 @@ use crate::process::spawn;
 
 /// How many long results are fetched at a time.
 pub(super) const MAX_CONCURRENT_FETCHES: usize = 8;
-/// The most characters of a body in a remark.
+/// The maximum number of characters of a body in a remark.
 const MAX_BODY_CHARS: usize = 200;
-/// The most lines from the end of an error in a remark.
+/// The maximum number of lines from the end of an error in a remark.
 const MAX_ERROR_LINES: usize = 12;
 
 /// What became of a task.

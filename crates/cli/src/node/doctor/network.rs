@@ -7,7 +7,7 @@ use knhk_mesh_gateway::{Path, Reach, WholeStatus};
 
 use super::Check;
 
-/// The most members that one check names.
+/// The maximum number of members that one check names.
 const MAX_NAMED: usize = 5;
 
 pub(super) fn not_running() -> Check {

@@ -42,7 +42,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Requests may be lost, so they are repeated.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
-/// Most addresses of one name that are tried.
+/// The maximum number of addresses of one name that are tried.
 const MAX_ADDRESSES: usize = 4;
 /// Time for closing the links.
 const GRACE: Duration = Duration::from_millis(100);

@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::supervisor::Stream;
 
 const SEND_INTERVAL: Duration = Duration::from_millis(250);
-/// The most bytes of each output in one request.
+/// The maximum number of bytes of each output in one request.
 const CHUNK: usize = 32 << 10;
 /// How much of each output a node keeps.
 const TAIL_BYTES: usize = 64 << 10;
