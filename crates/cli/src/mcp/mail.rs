@@ -48,7 +48,7 @@ struct SendTo {
 #[serde(deny_unknown_fields)]
 struct Wait {
     /// How long to wait if there is no message, from 0 to 50.
-    #[serde(default = "usual_wait", deserialize_with = "seconds")]
+    #[serde(default = "default_wait", deserialize_with = "seconds")]
     wait_seconds: f64,
 }
 

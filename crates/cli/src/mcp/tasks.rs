@@ -82,7 +82,7 @@ struct Wanted {
 struct Take {
     queue: String,
     /// How long to wait for a task that is not ready yet, from 0 to 50.
-    #[serde(default = "usual_wait", deserialize_with = "seconds")]
+    #[serde(default = "default_wait", deserialize_with = "seconds")]
     wait_seconds: f64,
 }
 

@@ -64,7 +64,7 @@ async fn upload(
     let before = bucket.list_own(&owner).await?;
     spinner.set_message("the node writes its copy");
     let staged = Staged::new(folder, &std::process::id().to_string());
-    link.reach.timeout.get_or_insert(Duration::MAX);
+    link.connection.timeout.get_or_insert(Duration::MAX);
     let wanted = knhk_mesh_gateway::Backup::new(staged.path().display().to_string(), true);
     let done = link.call(BackUp::new(wanted)).await?;
     let file = staged.take().map_err(|error| unreadable(&error))?;

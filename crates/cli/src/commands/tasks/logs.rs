@@ -180,8 +180,7 @@ pub(super) async fn run(logs: Logs, json: bool) -> Result<(), Failure> {
     let limit = Link::in_scope(&at)?;
     let reader = Reader { link, path: format!("{queue}/{id}"), json };
     let task = reader.link.call_retrying(GetTask::new(reader.path.as_str())).await?;
-    let is_chosen =
-        |attempt: &&PastAttempt| Some(attempt.number) == attempt || Some(attempt.fence) == fence;
+    let is_chosen = |past: &&PastAttempt| Some(past.number) == attempt || Some(past.fence) == fence;
     let chosen = task.history.iter().rfind(is_chosen).map(|attempt| attempt.fence);
     if chosen.is_none() && (attempt.is_some() || fence.is_some()) {
         let help = format!("`knhk-mesh task show {queue} {id}` lists its attempts");

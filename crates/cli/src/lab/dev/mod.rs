@@ -304,7 +304,7 @@ async fn serve(
         Serving::start(socket, served, args.data_dir.as_deref(), FixedAccess::default(), log)
             .await?;
     let page = swarm.control.insert(serving).page();
-    Ok(Control::Open { flag: running::end_of_command(&path), page })
+    Ok(Control::Open { flag: running::selecting_flag(&path), page })
 }
 
 const TRY_NEXT: &str = "  knhk-mesh dev --agents 100 --updates 50 --for 60s
