@@ -21,7 +21,7 @@ use crate::node_task::NodeHandle;
 use crate::protocol::tasks::Look;
 use crate::protocol::{Answer, PAGE, Query, Request};
 use crate::task_storage::live::LiveLogs;
-use crate::{finding, life, survey};
+use crate::{discovery, life, survey};
 
 /// The most requests that wait until they are handled.
 pub(crate) const MAX_REQUESTS: usize = 1_024;
@@ -115,7 +115,7 @@ impl Dispatcher {
                 .await?
                 .map(Answer::Holdings),
             Request::SeenAt => handle
-                .at_once(move |task| finding::seen::of_peer(task, &asker))
+                .at_once(move |task| discovery::seen::of_peer(task, &asker))
                 .await?
                 .map(Answer::SeenAt),
             Request::Leader(region, query) => leaders.on_query(from, &region, query).await,

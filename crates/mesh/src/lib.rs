@@ -57,7 +57,7 @@ mod life;
 pub mod survey;
 mod task_storage;
 
-mod finding;
+mod discovery;
 mod members;
 
 mod node_task;
@@ -119,8 +119,8 @@ pub use knhk_mesh_store::repeats::REMEMBERED_WRITES;
 pub use leaders::{Claim, ClaimError};
 pub use life::Handover;
 pub use members::{FindError, MemberStatus, Presence};
+pub use node_task::inboxes::{DirectMessage, ReplyError};
 pub use node_task::position::{NotAPosition, Position};
-pub use node_task::post::{DirectMessage, ReplyError};
 pub use node_task::seeds::SeedStatus;
 pub use node_task::topics::{Message, SubscribeError, Subscription};
 pub use node_task::watch::{Change, Watch, WatchError};

@@ -57,7 +57,7 @@ const MESH: Crate = Crate {
         &["admission"],
         &["transport", "storage"],
         &["node_task"],
-        &["members", "finding"],
+        &["members", "discovery"],
         &["agents", "blobs", "leaders", "life", "survey"],
         &["task_storage"],
         &["dispatch", "monitor"],

@@ -74,7 +74,7 @@ fn best(own: Option<Place>, others: &[Place]) -> Vec<Place> {
 impl Agents {
     /// How the agent `name` is at this node.
     pub(crate) fn standing(&self, task: &TaskContext<'_>, name: &str) -> Option<Standing> {
-        let standing = task.effects.post.lock().standing(name);
+        let standing = task.effects.inboxes.lock().standing(name);
         standing.or_else(|| self.lock().state(name).map(Standing::Attached))
     }
 

@@ -54,7 +54,7 @@ impl Drop for Attached {
     fn drop(&mut self) {
         self.inner.agents.change(|table| {
             table.detach(&self.agent);
-            self.tell_post(&self.agent, None);
+            self.tell_inboxes(&self.agent, None);
         });
     }
 }
@@ -87,7 +87,7 @@ impl Mesh {
         agent.check()?;
         let state = Some(agent.state);
         let attach =
-            |table: &mut Table| table.attach(agent).inspect(|it| self.tell_post(it, state));
+            |table: &mut Table| table.attach(agent).inspect(|it| self.tell_inboxes(it, state));
         let agent = self.inner.agents.change(attach)?;
         Ok(Attached(Mesh { agent, ..self.clone() }))
     }
@@ -100,14 +100,14 @@ impl Mesh {
         check_most(note.len(), MAX_NOTE, "bytes in a note")?;
         self.inner.agents.change(|table| {
             table.set_state(&self.agent, state, note)?;
-            self.tell_post(&self.agent, Some(state));
+            self.tell_inboxes(&self.agent, Some(state));
             Ok(())
         })
     }
 
     /// The table has to be locked, so that both see the changes in the same order.
-    fn tell_post(&self, agent: &Arc<str>, state: Option<AgentState>) {
-        self.change_post(|post| post.set_state(agent, state));
+    fn tell_inboxes(&self, agent: &Arc<str>, state: Option<AgentState>) {
+        self.change_inboxes(|inboxes| inboxes.set_state(agent, state));
     }
 
     /// Replaces the number that the handle's agent, or the node itself, contributes to `key` in

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 use super::Mesh;
 use crate::error::Stopped;
 use crate::node_task::Command;
-use crate::node_task::post::{Desks, DirectMessage, Next};
+use crate::node_task::inboxes::{DirectMessage, InboxTable, Next};
 
 /// # The inbox
 ///
@@ -31,7 +31,8 @@ impl Mesh {
     /// them itself with [`Mesh::remove_message`].
     #[must_use]
     pub fn consumer(&self, limit: usize) -> Consumer {
-        let (number, turn, room) = self.inner.post.lock().add_borrower(&self.agent, limit.max(1));
+        let (number, turn, room) =
+            self.inner.inboxes.lock().add_consumer(&self.agent, limit.max(1));
         Consumer { mesh: self.clone(), number, turn, room }
     }
 
@@ -45,7 +46,7 @@ impl Mesh {
         let (_reading, agent) = (Reading::begin(self), self.agent.clone());
         let page = self.inner.handle.at_once(move |task| {
             task.trace_arrivals();
-            task.effects.post.lock().page(&agent, task.node.inbox())
+            task.effects.inboxes.lock().page(&agent, task.node.inbox())
         });
         page.await.ok_or(Stopped)
     }
@@ -59,7 +60,7 @@ impl Mesh {
         let counts = self.inner.handle.at_once(move |task| {
             let stored = task.node.inbox().counts();
             let mut all = BTreeMap::from_iter(stored.map(|(agent, count)| (agent.into(), count)));
-            for agent in task.effects.post.lock().asked_agents() {
+            for agent in task.effects.inboxes.lock().asked_agents() {
                 *all.entry(agent.into()).or_insert_with(|| task.node.inbox().count(agent)) += 1;
             }
             all
@@ -73,13 +74,13 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn until_unread(&self) -> Result<(), Stopped> {
         let _reading = Reading::begin(self);
-        let bell = self.inner.post.lock().bell(&self.agent);
+        let bell = self.inner.inboxes.lock().notifier(&self.agent);
         loop {
             // This comes before the look into the inbox, so that no message slips in between.
             let arrived = bell.notified();
             let agent = self.agent.clone();
             let has_some = self.inner.handle.at_once(move |task| {
-                task.effects.post.lock().has_unread(&agent, task.node.inbox())
+                task.effects.inboxes.lock().has_unread(&agent, task.node.inbox())
             });
             if has_some.await.ok_or(Stopped)? {
                 return Ok(());
@@ -112,10 +113,10 @@ impl Mesh {
 
     /// Returns false if `id` is not known as that of a question.
     fn remove_question(&self, id: MailId) -> bool {
-        let mut post = self.inner.post.lock();
-        let is_question = post.answer_by(id).is_some();
+        let mut inboxes = self.inner.inboxes.lock();
+        let is_question = inboxes.answer_by(id).is_some();
         if is_question {
-            post.remove(&self.agent, &(id..=id));
+            inboxes.remove(&self.agent, &(id..=id));
         }
         is_question
     }
@@ -126,10 +127,10 @@ impl Mesh {
     }
 
     /// Changes the post, and wakes the node task if that has to act on the change.
-    pub(super) fn change_post(&self, change: impl FnOnce(&mut Desks)) {
-        let mut post = self.inner.post.lock();
-        change(&mut post);
-        if post.needs_task() {
+    pub(super) fn change_inboxes(&self, change: impl FnOnce(&mut InboxTable)) {
+        let mut inboxes = self.inner.inboxes.lock();
+        change(&mut inboxes);
+        if inboxes.needs_task() {
             // If the queue is full, the task is awake.
             self.inner.handle.try_send(Command::RunNow(Box::new(|_| ())));
         }
@@ -141,14 +142,14 @@ struct Reading<'a>(&'a Mesh);
 
 impl<'a> Reading<'a> {
     fn begin(mesh: &'a Mesh) -> Self {
-        mesh.inner.post.lock().begin_reading(&mesh.agent);
+        mesh.inner.inboxes.lock().begin_reading(&mesh.agent);
         Reading(mesh)
     }
 }
 
 impl Drop for Reading<'_> {
     fn drop(&mut self) {
-        self.0.change_post(|post| post.end_reading(&self.0.agent));
+        self.0.change_inboxes(|inboxes| inboxes.end_reading(&self.0.agent));
     }
 }
 
@@ -167,7 +168,7 @@ struct Turn<'a>(&'a Mesh);
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        self.0.inner.post.lock().pass_turn(&self.0.agent);
+        self.0.inner.inboxes.lock().pass_turn(&self.0.agent);
     }
 }
 
@@ -196,8 +197,8 @@ impl Consumer {
             let room = self.room.notified();
             let mut turn = pin!(self.turn.notified());
             let next = {
-                let mut post = mesh.inner.post.lock();
-                let next = post.next(&mesh.agent, number);
+                let mut inboxes = mesh.inner.inboxes.lock();
+                let next = inboxes.next(&mesh.agent, number);
                 // Under the lock, so that two messages wake two consumers.
                 let _ = matches!(next, Next::WaitForTurn) && turn.as_mut().enable();
                 next
@@ -227,7 +228,7 @@ impl Consumer {
     pub async fn until_empty(&self) -> Result<(), Stopped> {
         loop {
             let room = self.room.notified();
-            if self.mesh.inner.post.lock().borrowed(&self.mesh.agent, self.number) == 0 {
+            if self.mesh.inner.inboxes.lock().borrowed(&self.mesh.agent, self.number) == 0 {
                 return Ok(());
             }
             self.unless_stopped(room).await?;
@@ -238,7 +239,7 @@ impl Consumer {
         let (agent, number) = (self.mesh.agent.clone(), self.number);
         let lent = self.mesh.inner.handle.at_once(move |task| {
             task.trace_arrivals();
-            task.effects.post.lock().lend(&agent, number, task.node.inbox());
+            task.effects.inboxes.lock().lend(&agent, number, task.node.inbox());
         });
         lent.await.ok_or(Stopped)
     }
@@ -254,7 +255,7 @@ impl Consumer {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
-        self.mesh.change_post(|post| post.remove_borrower(&self.mesh.agent, self.number));
+        self.mesh.change_inboxes(|inboxes| inboxes.remove_consumer(&self.mesh.agent, self.number));
     }
 }
 

@@ -13,7 +13,7 @@ use super::once::{Request, of_entry, together};
 use super::update::{UpdateError, other_type};
 use super::values::key_of;
 use crate::node_task::Command;
-use crate::node_task::once::Ticket;
+use crate::node_task::dedup::IdempotencyKey;
 
 /// The most entries that [`Mesh::set_many`] and [`Mesh::publish_many`] take.
 pub const MAX_BATCH: usize = 256;
@@ -97,7 +97,7 @@ impl Mesh {
         &self,
         entries: &[(Key, Bytes)],
         describe: D,
-    ) -> impl Iterator<Item = Option<Ticket>> + use<D> {
+    ) -> impl Iterator<Item = Option<IdempotencyKey>> + use<D> {
         let ticket = self.ticket(|request| {
             let all = entries.iter();
             all.fold(describe(request), |it, (key, bytes)| it.part(key.as_bytes()).part(bytes))

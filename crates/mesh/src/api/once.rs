@@ -13,8 +13,8 @@ use tokio::sync::oneshot;
 
 use super::Mesh;
 use crate::node_task::Command;
+use crate::node_task::dedup::{Completes, IdempotencyKey};
 use crate::node_task::guarded::{Check, Guarded};
-use crate::node_task::once::{Completes, Ticket};
 use crate::node_task::spans::Step;
 use crate::storage::repeats::KeyHash;
 
@@ -53,18 +53,22 @@ impl Mesh {
     pub(super) fn ticket(
         &self,
         describe: impl FnOnce(&mut Request) -> &mut Request,
-    ) -> Option<Ticket> {
+    ) -> Option<IdempotencyKey> {
         let key = self.once?;
         let mut request = Request(blake3::Hasher::new());
         request.part([u8::from(self.scope == Scope::Region)]).part(&*self.agent);
         describe(&mut request);
-        Some(Ticket { key, request: start_of(&request.0.finalize()), completes: Completes::Always })
+        Some(IdempotencyKey {
+            key,
+            request: start_of(&request.0.finalize()),
+            completes: Completes::Always,
+        })
     }
 
     /// Passes a command with one write to the node, and returns its receipt.
     pub(super) async fn submit(
         &self,
-        ticket: Option<Ticket>,
+        ticket: Option<IdempotencyKey>,
         write: impl FnOnce(Reply) -> Command,
     ) -> Result<Receipt, WriteError> {
         let (reply, answer) = oneshot::channel();
@@ -121,7 +125,7 @@ impl Mesh {
     /// leads nowhere by now.
     pub(super) async fn send_once<E: From<WriteError> + Send + 'static>(
         &self,
-        ticket: Option<Ticket>,
+        ticket: Option<IdempotencyKey>,
         draft: Result<Draft, E>,
     ) -> Result<MailId, E> {
         let receipt = match draft {
@@ -158,7 +162,7 @@ pub(super) fn only(mut results: Vec<Result<Receipt, WriteError>>) -> Result<Rece
 
 /// Makes a command of each write, and returns them with the places where their receipts arrive.
 pub(super) fn together<T>(
-    writes: impl IntoIterator<Item = (Option<Ticket>, T)>,
+    writes: impl IntoIterator<Item = (Option<IdempotencyKey>, T)>,
     command: impl Fn(T, Reply) -> Command,
 ) -> (Guarded, Vec<Answer>) {
     let with_answer = |(ticket, write)| {
@@ -171,10 +175,10 @@ pub(super) fn together<T>(
 
 /// Returns the ticket of one entry of a request. The first has that of the request, so that a
 /// request with a single write cannot use the same key.
-pub(super) fn of_entry(ticket: Ticket, index: usize) -> Ticket {
+pub(super) fn of_entry(ticket: IdempotencyKey, index: usize) -> IdempotencyKey {
     let mut key: KeyHash = ticket.key;
     key.iter_mut().zip((index as u64).to_le_bytes()).for_each(|(byte, mask)| *byte ^= mask);
-    Ticket { key, ..ticket }
+    IdempotencyKey { key, ..ticket }
 }
 
 pub(super) fn start_of<const N: usize>(hash: &blake3::Hash) -> [u8; N] {

@@ -17,7 +17,7 @@ use crate::agents::Located;
 use crate::error::Stopped;
 use crate::members::FindError;
 use crate::node_task::TaskContext;
-use crate::node_task::post::{DirectMessage, ReplyError};
+use crate::node_task::inboxes::{DirectMessage, ReplyError};
 use crate::node_task::questions::{Answered, LONGEST_WAIT, Outgoing, Tried};
 use crate::node_task::spans::Step;
 use crate::protocol::{Question, Unanswerable};
@@ -77,7 +77,7 @@ struct Waiting {
 impl Drop for Waiting {
     fn drop(&mut self) {
         if let Some(id) = self.id {
-            self.mesh.change_post(|post| post.withdraw(self.to, id));
+            self.mesh.change_inboxes(|inboxes| inboxes.withdraw(self.to, id));
         }
     }
 }
@@ -238,7 +238,7 @@ impl Mesh {
     /// by this node's clock. That is also known of the last 4,096 questions that have ended.
     #[must_use]
     pub fn answer_by(&self, id: MailId) -> Option<WallMs> {
-        self.inner.post.lock().answer_by(id)
+        self.inner.inboxes.lock().answer_by(id)
     }
 }
 

@@ -13,7 +13,7 @@ use super::condition::{Condition, Version};
 use super::once::{only, together};
 use super::values::{held, key_of};
 use crate::error::{Stopped, VersionError};
-use crate::node_task::once::{Completes, Ticket};
+use crate::node_task::dedup::{Completes, IdempotencyKey};
 use crate::node_task::watch::Change;
 
 /// The order in which a key is searched for the value that it shows.
@@ -206,7 +206,7 @@ impl Mesh {
             None => Edit::Lasting(op),
             Some(ttl) => Edit::Expiring(op, ttl),
         };
-        let write = (ticket.map(|ticket| Ticket { completes, ..ticket }), edit);
+        let write = (ticket.map(|ticket| IdempotencyKey { completes, ..ticket }), edit);
         let receipt = only(self.write_if(&key, vec![write], Some(kind), condition).await?)?;
         if is_removal && receipt.seq.is_none() {
             return Err(UpdateError::NoMember(key));
@@ -238,7 +238,7 @@ impl Mesh {
     ) -> Result<Receipt, UpdateError> {
         let key = key_of(&key)?;
         let ticket = self.ticket(|it| condition.describe(it.part(key.as_bytes()).part("clear")));
-        let with = |completes| ticket.map(|ticket| Ticket { completes, ..ticket });
+        let with = |completes| ticket.map(|ticket| IdempotencyKey { completes, ..ticket });
         let Err(outdated) = self.require_version_2().await else {
             let write = (with(Completes::IfChanged), Edit::Clear(key.clone()));
             let receipt = only(self.write_if(&key, vec![write], None, condition).await?)?;
@@ -290,7 +290,7 @@ impl Mesh {
     async fn write_if(
         &self,
         key: &Key,
-        writes: Vec<(Option<Ticket>, Edit)>,
+        writes: Vec<(Option<IdempotencyKey>, Edit)>,
         wanted: Option<ValueKind>,
         condition: Condition,
     ) -> Result<Vec<Result<Receipt, WriteError>>, UpdateError> {

@@ -5,9 +5,9 @@
 //!                         └─ the receiver is absent ─► courier: a lasting member brings the mail
 //! ```
 
-pub(crate) mod courier;
-mod handing;
-mod parcel;
+mod envelope;
+pub(crate) mod forwarder;
+mod handover;
 
-pub use handing::Handover;
-pub(crate) use handing::{hand_over, holdings};
+pub use handover::Handover;
+pub(crate) use handover::{hand_over, holdings};

@@ -20,12 +20,12 @@ use knhk_mesh_core::topics::Delivery;
 use tokio::sync::{Notify, oneshot};
 
 use super::arrivals::Arrivals;
+use super::dedup::Dedup;
 use super::dialler::Dialler;
 use super::guarded::Guarded;
+use super::inboxes::Inboxes;
 use super::mail_traces::MailTraces;
 use super::observer::{Observer, Services};
-use super::once::Once;
-use super::post::Post;
 use super::questions::Questions;
 use super::relays::Needs;
 use super::requests::Requests;
@@ -49,7 +49,7 @@ pub(crate) struct Effects {
     pub(crate) watchers: Watchers,
     pub(crate) subscribers: Subscribers,
     pub(crate) arrivals: Arrivals,
-    pub(crate) post: Arc<Post>,
+    pub(crate) inboxes: Arc<Inboxes>,
     pub(super) questions: Questions,
     pub(crate) spans: Arc<Spans>,
     pub(super) mail_traces: MailTraces,
@@ -82,7 +82,7 @@ pub(crate) struct Effects {
     denials: Vec<(PersistId, DenialReply, bool)>,
     replies: HashMap<WriteId, Reply>,
     last_write: u64,
-    pub(super) once: Once,
+    pub(super) dedup: Dedup,
     pub(super) withheld: Withheld,
     /// Writes that wait until the state is new enough for their checks.
     pub(super) unchecked: Vec<(Mark, Guarded)>,
@@ -108,7 +108,7 @@ impl Effects {
             watchers: Watchers::default(),
             subscribers: Subscribers::default(),
             arrivals: Arrivals::default(),
-            post: Arc::default(),
+            inboxes: Arc::default(),
             questions: Questions::default(),
             spans: Arc::default(),
             mail_traces: MailTraces::default(),
@@ -119,7 +119,7 @@ impl Effects {
             dialler,
             needs: Needs::default(),
             hello_digest,
-            once: Once::new(store.take_remembered()),
+            dedup: Dedup::new(store.take_remembered()),
             withheld: Withheld::default(),
             unchecked: Vec::new(),
             store,
@@ -152,7 +152,7 @@ impl Effects {
         self.last_write += 1;
         let id = WriteId(self.last_write);
         self.replies.insert(id, reply);
-        self.once.begin(id);
+        self.dedup.begin(id);
         id
     }
 
@@ -193,7 +193,7 @@ impl Effects {
         self.storing.take_if(|last| *last <= id);
         self.writes.disk_answered(self.storing.is_some());
         if result.is_ok() {
-            self.once.disk_works();
+            self.dedup.disk_works();
         }
         while let Some(message) = self.withheld.release(id) {
             self.send_bytes(&message.to, message.lane, &message.bytes);
@@ -238,13 +238,13 @@ impl Sink for Effects {
     }
 
     fn storing(&mut self, writes: &[(WriteId, Receipt)]) {
-        self.once.storing(writes);
+        self.dedup.storing(writes);
         self.mail_traces.storing(writes);
     }
 
     fn persist(&mut self, mut batch: Persist) {
         let id = batch.id;
-        if let Some((keys, earliest)) = self.once.take_unsaved() {
+        if let Some((keys, earliest)) = self.dedup.take_unsaved() {
             batch.records.push(keys);
             // Without a disk, nothing outlasts a crash.
             if matches!(self.store, Store::Disk(_)) {
@@ -275,7 +275,7 @@ impl Sink for Effects {
     fn done(&mut self, id: WriteId, result: Result<Receipt, WriteError>) {
         self.observe(|observer| observer.written(result.as_ref().map(|_| ())));
         self.writes.ended(&result);
-        self.once.end(id, &result);
+        self.dedup.end(id, &result);
         self.mail_traces.end(id);
         if let Some(reply) = self.replies.remove(&id) {
             // The caller may have stopped waiting; the write is made all the same.

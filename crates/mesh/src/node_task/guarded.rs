@@ -11,7 +11,7 @@ use knhk_mesh_core::node::{Mark, Node};
 use knhk_mesh_core::time::WallMs;
 use tokio::sync::oneshot;
 
-use super::once::{Known, Ticket};
+use super::dedup::{IdempotencyKey, Known};
 use super::{Command, MAX_COMMANDS, NodeTask};
 use crate::protocol::TraceContext;
 
@@ -23,7 +23,7 @@ pub(crate) type Check = Box<dyn FnOnce(&Node, WallMs) -> bool + Send>;
 /// Writes, messages on topics or direct messages, which are taken or refused together.
 #[derive(Default)]
 pub(crate) struct Guarded {
-    pub(crate) writes: Vec<(Option<Ticket>, Command)>,
+    pub(crate) writes: Vec<(Option<IdempotencyKey>, Command)>,
     /// It sees all writes that were acknowledged before. A repetition is not checked again.
     pub(crate) check: Option<Check>,
     /// The check also sees the writes to this key that are not acknowledged yet.
@@ -81,7 +81,7 @@ impl NodeTask {
     }
 
     fn write_guarded(&mut self, mut guarded: Guarded) {
-        let once = &self.effects.once;
+        let once = &self.effects.dedup;
         let knows = |(ticket, _): &(Option<_>, _)| ticket.map_or(Known::No, |it| once.knows(&it));
         let known = Vec::from_iter(guarded.writes.iter().map(knows));
         if known.contains(&Known::Reused) {
@@ -101,15 +101,15 @@ impl NodeTask {
             if let (Some(ticket), Known::Yes) = (ticket, known) {
                 let Some((key, reply)) = parts_of(write) else { continue };
                 let disk = self.effects.health();
-                self.effects.once.repeat(&ticket, key, reply, disk);
+                self.effects.dedup.repeat(&ticket, key, reply, disk);
             } else if let Some((waiting, _)) = busy {
                 let Some((_, reply)) = parts_of(write) else { continue };
                 // The caller may have stopped waiting.
                 let _ = reply.send(Err(WriteError::Busy { waiting }));
             } else {
-                (self.effects.once.next, self.effects.trace) = (ticket, guarded.trace);
+                (self.effects.dedup.next, self.effects.trace) = (ticket, guarded.trace);
                 self.command(Some(write));
-                (self.effects.once.next, self.effects.trace) = (None, None);
+                (self.effects.dedup.next, self.effects.trace) = (None, None);
             }
         }
     }

@@ -14,18 +14,18 @@
 pub(crate) mod addresses;
 mod admission;
 mod arrivals;
+pub(crate) mod dedup;
 mod deliveries;
 mod dialler;
 mod effects;
 pub(crate) mod guarded;
 mod handle;
+pub(crate) mod inboxes;
 mod intake;
 mod mail_traces;
 pub mod observer;
-pub(crate) mod once;
 mod peer_cache;
 pub(crate) mod position;
-pub(crate) mod post;
 pub(crate) mod questions;
 mod relays;
 mod requests;
@@ -33,8 +33,8 @@ pub(crate) mod seeds;
 pub(crate) mod spans;
 mod tcp;
 pub(crate) mod topics;
-mod vigil;
 pub(crate) mod watch;
+mod watchdog;
 mod withheld;
 mod writes;
 
@@ -71,7 +71,7 @@ pub use effects::LinkInfo;
 pub(crate) use handle::{Command, Farewell, MAX_COMMANDS, NodeHandle};
 pub(crate) use peer_cache::PeerCache;
 pub(crate) use requests::Requests;
-pub(crate) use vigil::Vigil;
+pub(crate) use watchdog::Watchdog;
 
 /// Most messages that are handled before other tasks run: about 2 ms of signature checks.
 const MESSAGES_PER_TURN: usize = 64;
@@ -107,7 +107,7 @@ pub(crate) struct NodeTask {
     pub(crate) functions: VecDeque<(Mark, Function)>,
     pub(crate) trust: Arc<Trust>,
     pub(crate) peer_cache: PeerCache,
-    pub(crate) vigil: Vigil,
+    pub(crate) watchdog: Watchdog,
     /// The key file, if the key has never been used. It is marked as used with the first commit.
     pub(crate) unused_key: Option<PathBuf>,
     /// The living records that the file of others still lacks while it is rewritten.
@@ -200,7 +200,7 @@ impl NodeTask {
             self.check_addresses();
             self.fire_timers();
             self.run_functions();
-            self.context().serve_post();
+            self.context().serve_inboxes();
             self.show_observer();
             let deadline = self.next_timer();
             if timer.deadline() != deadline {
@@ -384,7 +384,7 @@ impl NodeTask {
             }
             Some(Command::Read { agent, places, reply }) => {
                 let id = self.effects.expect_reply(reply);
-                self.effects.post.lock().remove(&agent, &places);
+                self.effects.inboxes.lock().remove(&agent, &places);
                 self.node.remove_mail(self.clock.now(), id, &agent, &places, &mut self.effects);
                 self.follow_up();
             }

@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::TaskContext;
-use super::post::{Asker, DirectMessage, Ending, ReplyError};
+use super::inboxes::{Asker, DirectMessage, Ending, ReplyError};
 use super::spans::Step;
 use crate::dropped::Dropped;
 use crate::protocol::{Answer, ForPost, Question, Request, Unanswerable, encode};
@@ -149,10 +149,10 @@ impl TaskContext<'_> {
         place: MailId,
         answer: Outgoing,
     ) -> Result<Tried<()>, ReplyError> {
-        let asker = self.effects.post.lock().asker(agent, place)?;
+        let asker = self.effects.inboxes.lock().asker(agent, place)?;
         let tried = self.try_send(asker, true, answer).map_err(|_| ReplyError::Busy)?;
         if matches!(tried, Tried::Sent(())) {
-            self.effects.post.lock().end(place, Ending::Answered);
+            self.effects.inboxes.lock().end(place, Ending::Answered);
         }
         Ok(tried)
     }
@@ -222,16 +222,16 @@ impl TaskContext<'_> {
     }
 
     /// Does what has become due since the last turn of the node task.
-    pub(super) fn serve_post(&mut self) {
+    pub(super) fn serve_inboxes(&mut self) {
         self.trace_arrivals();
         let now = Instant::now();
         let (withdrawn, failed) = {
-            let mut post = self.effects.post.lock();
+            let mut inboxes = self.effects.inboxes.lock();
             for (place, stored) in self.node.inbox().arrived_after(self.effects.questions.told_of) {
-                post.arrived(&stored.mail.to_agent);
+                inboxes.arrived(&stored.mail.to_agent);
                 self.effects.questions.told_of = place;
             }
-            (post.take_withdrawn(), post.check(now))
+            (inboxes.take_withdrawn(), inboxes.check(now))
         };
         for asker in withdrawn {
             if self.effects.questions.asked.remove(&asker).is_some() {
@@ -245,7 +245,7 @@ impl TaskContext<'_> {
         if self.effects.questions.watch_at.take_if(|at| *at <= now).is_some() {
             self.watch_links();
         }
-        let check_at = self.effects.post.lock().next_check();
+        let check_at = self.effects.inboxes.lock().next_check();
         let questions = &mut self.effects.questions;
         questions.next_due = check_at.into_iter().chain(questions.watch_at).min();
     }
@@ -259,10 +259,10 @@ impl TaskContext<'_> {
                 }
             }
             Some(Request::Post(ForPost::Withdraw(id))) => {
-                self.effects.post.lock().end_of(from, id..=id, Ending::Late);
+                self.effects.inboxes.lock().end_of(from, id..=id, Ending::Late);
             }
             Some(Request::Post(ForPost::Standing(agent))) => {
-                let standing = self.effects.post.lock().standing(&agent);
+                let standing = self.effects.inboxes.lock().standing(&agent);
                 self.tell(asker, true, encode(&Answer::Standing(standing)));
             }
             _ => self.tell(asker, true, encode(&Answer::No)),
@@ -288,7 +288,7 @@ impl TaskContext<'_> {
         }
         let payload = payload.into();
         let message = DirectMessage { id: place, sender: from, sender_agent, agent, time, payload };
-        self.effects.post.lock().ask(id, message, deadline)?;
+        self.effects.inboxes.lock().ask(id, message, deadline)?;
         self.watch_link(&from);
         Ok(())
     }
@@ -317,7 +317,7 @@ impl TaskContext<'_> {
         let questions = &mut self.effects.questions;
         questions.paid_at.retain(|_, at| *at > now);
         questions.watch_at = (!questions.paid_at.is_empty()).then_some(now + WATCH_EVERY);
-        let mut nodes: BTreeSet<NodeId> = self.effects.post.lock().asking_nodes().collect();
+        let mut nodes: BTreeSet<NodeId> = self.effects.inboxes.lock().asking_nodes().collect();
         let mut next = questions.asked.keys().next();
         while let Some(&(node, _)) = next {
             nodes.insert(node);
@@ -352,7 +352,7 @@ impl TaskContext<'_> {
                 self.tell(asker, false, encode(&Request::Post(ForPost::Withdraw(asker.1))));
             }
         }
-        let askers = self.effects.post.lock().end_of(node, 0..=u64::MAX, Ending::LinkLost);
+        let askers = self.effects.inboxes.lock().end_of(node, 0..=u64::MAX, Ending::LinkLost);
         if self.is_linked(&node) {
             askers.into_iter().for_each(|asker| self.refuse(asker, Unanswerable::LinkLost));
         }
@@ -361,7 +361,7 @@ impl TaskContext<'_> {
     /// Tells all who wait for an answer that this node stops.
     pub(super) fn end_questions(&mut self) {
         self.effects.questions.asked.clear();
-        let askers = self.effects.post.lock().askers();
+        let askers = self.effects.inboxes.lock().askers();
         askers.into_iter().for_each(|asker| self.refuse(asker, Unanswerable::NodeStopped));
     }
 }

@@ -43,14 +43,14 @@ use crate::clock::Clock;
 use crate::dispatch::{Dispatcher, MAX_REQUESTS};
 use crate::fs::blocking;
 use crate::leaders::{Context, FoundError, Leaders};
-use crate::life::courier;
+use crate::life::forwarder;
 use crate::monitor::Monitor;
 use crate::node_task::addresses::OwnAddresses;
-use crate::node_task::post::Post;
+use crate::node_task::inboxes::Inboxes;
 use crate::node_task::seeds::SeedResolver;
 use crate::node_task::spans::Spans;
 use crate::node_task::{
-    Command, Dialler, Effects, MAX_COMMANDS, NodeHandle, NodeTask, PeerCache, Requests, Vigil,
+    Command, Dialler, Effects, MAX_COMMANDS, NodeHandle, NodeTask, PeerCache, Requests, Watchdog,
 };
 use crate::storage::{OthersThread, Store};
 use crate::task_storage::{self, live::LiveLogs};
@@ -79,7 +79,7 @@ pub(crate) struct Running {
     pub(crate) agents: Arc<Agents>,
     pub(crate) blobs: Arc<Blobs>,
     pub(crate) live_logs: Arc<LiveLogs>,
-    pub(crate) post: Arc<Post>,
+    pub(crate) inboxes: Arc<Inboxes>,
     pub(crate) spans: Arc<Spans>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) has_left: AtomicBool,
@@ -185,11 +185,11 @@ async fn launch(
     let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
     let leaders = Leaders::start(context, logs).await;
     let (agents, live_logs) = serve_requests(&handle, &leaders, asked, &effects);
-    let (post, spans) = (effects.post.clone(), effects.spans.clone());
+    let (inboxes, spans) = (effects.inboxes.clone(), effects.spans.clone());
     let shelf = (folder.clone(), options.file_quota);
     let (blobs, tasks) = Blobs::start(&handle, &transport, &effects, shelf).await;
     let task = NodeTask {
-        vigil: Vigil::begin(&mut node, &clock, is_copy),
+        watchdog: Watchdog::begin(&mut node, &clock, is_copy),
         node,
         effects,
         trust,
@@ -220,7 +220,7 @@ async fn launch(
         live_logs,
         handle,
         agents,
-        post,
+        inboxes,
         spans,
         leaders,
     })
@@ -287,7 +287,7 @@ fn tasks_beside(
     handle: &NodeHandle,
 ) -> JoinSet<Option<()>> {
     tasks.spawn(Arc::clone(agents).publish(handle.clone()));
-    tasks.spawn(courier::run(handle.clone()));
+    tasks.spawn(forwarder::run(handle.clone()));
     tasks.spawn(task_storage::run(Arc::clone(blobs), Arc::clone(&leaders.context)));
     let (agents, context) = (Arc::clone(agents), Arc::clone(&leaders.context));
     tasks.spawn(async move {

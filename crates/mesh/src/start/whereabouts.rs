@@ -1,4 +1,4 @@
-//! Starts the tasks of [`crate::finding`], and keeps what [`Mesh`](crate::Mesh) needs of them.
+//! Starts the tasks of [`crate::discovery`], and keeps what [`Mesh`](crate::Mesh) needs of them.
 
 use std::sync::Arc;
 
@@ -6,9 +6,9 @@ use tokio::task::JoinSet;
 
 use super::MeshBuilder;
 use crate::clock::Clock;
-use crate::finding::advertised::Advertised;
-use crate::finding::seen;
-use crate::finding::via::Via;
+use crate::discovery::advertised::Advertised;
+use crate::discovery::seen;
+use crate::discovery::via::Via;
 use crate::host::Host;
 use crate::node_task::NodeHandle;
 use crate::node_task::addresses::{Learned, OwnAddresses};

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::protocol::{AgentState, Standing, Unanswerable};
-use lending::Borrower;
+use lending::Consumer;
 pub(crate) use lending::Next;
 pub use open::ReplyError;
 pub(super) use open::{Asker, Ending, OpenQuestions};
@@ -65,18 +65,18 @@ impl DirectMessage {
 }
 
 #[derive(Default)]
-pub(crate) struct Post(Mutex<Desks>);
+pub(crate) struct Inboxes(Mutex<InboxTable>);
 
-impl Post {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Desks> {
+impl Inboxes {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, InboxTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 #[derive(Default)]
-pub(crate) struct Desks {
-    /// An agent has a desk while it is attached, reads, or has questions.
-    desks: HashMap<Arc<str>, Desk>,
+pub(crate) struct InboxTable {
+    /// An agent has a entry while it is attached, reads, or has questions.
+    by_agent: HashMap<Arc<str>, AgentInbox>,
     open: OpenQuestions,
     /// When to see whether an agent is still there.
     checks: BTreeSet<(Instant, Arc<str>)>,
@@ -84,23 +84,23 @@ pub(crate) struct Desks {
     withdrawn: Vec<(NodeId, u64)>,
     /// Whether the node task has something to do before its next timer.
     needs_task: bool,
-    last_borrower: u64,
+    last_consumer: u64,
 }
 
 #[derive(Default)]
-struct Desk {
+struct AgentInbox {
     /// `None` if the agent is not attached.
     state: Option<AgentState>,
     /// Whether it was detached or fell asleep, and has not begun to read since.
     has_gone: bool,
-    /// The borrowers, and the calls that wait for something unread.
+    /// The consumers, and the calls that wait for something unread.
     readers: usize,
     check_at: Option<Instant>,
     /// Wakes all who wait for something unread.
-    bell: Arc<Notify>,
-    /// Wakes one of the borrowers that have room.
+    notify: Arc<Notify>,
+    /// Wakes one of the consumers that have room.
     turn: Arc<Notify>,
-    borrowers: HashMap<u64, Borrower>,
+    consumers: HashMap<u64, Consumer>,
     lent: BTreeMap<MailId, u64>,
     /// The questions that are not lent, and the stored messages that were given back.
     free: BTreeSet<MailId>,
@@ -115,7 +115,7 @@ struct Desk {
     questions: BTreeSet<MailId>,
 }
 
-impl Desk {
+impl AgentInbox {
     fn is_awake(&self) -> bool {
         self.state.is_some_and(|state| !matches!(state, AgentState::Asleep | AgentState::Gone))
     }
@@ -134,61 +134,62 @@ impl Desk {
         }
     }
 
-    fn ring(&self) {
-        self.bell.notify_waiters();
+    fn wake_readers(&self) {
+        self.notify.notify_waiters();
         self.turn.notify_one();
     }
 }
 
-impl Desks {
-    fn desk(&mut self, agent: &str) -> &mut Desk {
-        let key = self.desks.get_key_value(agent).map_or_else(|| agent.into(), |it| it.0.clone());
-        self.desks.entry(key).or_default()
+impl InboxTable {
+    fn entry(&mut self, agent: &str) -> &mut AgentInbox {
+        let key =
+            self.by_agent.get_key_value(agent).map_or_else(|| agent.into(), |it| it.0.clone());
+        self.by_agent.entry(key).or_default()
     }
 
     /// Returns what wakes those who wait for the messages of `agent`. It works while it is held.
-    pub(crate) fn bell(&mut self, agent: &str) -> Arc<Notify> {
-        Arc::clone(&self.desk(agent).bell)
+    pub(crate) fn notifier(&mut self, agent: &str) -> Arc<Notify> {
+        Arc::clone(&self.entry(agent).notify)
     }
 
     /// The agent was attached or has a new state, or with `None` was detached.
     pub(crate) fn set_state(&mut self, agent: &str, state: Option<AgentState>) {
-        let desk = self.desk(agent);
-        let was_awake = desk.is_awake();
-        desk.state = state;
-        if desk.is_awake() {
-            desk.has_gone = false;
+        let entry = self.entry(agent);
+        let was_awake = entry.is_awake();
+        entry.state = state;
+        if entry.is_awake() {
+            entry.has_gone = false;
         } else if was_awake || state.is_none() {
-            desk.has_gone = true;
+            entry.has_gone = true;
             self.check_soon(agent);
         }
     }
 
     pub(crate) fn standing(&self, agent: &str) -> Option<Standing> {
-        let desk = self.desks.get(agent)?;
-        desk.state.map(Standing::Attached).or(desk.is_there().then_some(Standing::Reading))
+        let entry = self.by_agent.get(agent)?;
+        entry.state.map(Standing::Attached).or(entry.is_there().then_some(Standing::Reading))
     }
 
     pub(crate) fn begin_reading(&mut self, agent: &str) {
-        let desk = self.desk(agent);
-        desk.readers += 1;
-        desk.has_gone = false;
+        let entry = self.entry(agent);
+        entry.readers += 1;
+        entry.has_gone = false;
     }
 
     pub(crate) fn end_reading(&mut self, agent: &str) {
-        self.desk(agent).readers -= 1;
+        self.entry(agent).readers -= 1;
         self.check_soon(agent);
     }
 
     /// Unless the agent is certainly there, sees later whether it has come back.
     fn check_soon(&mut self, agent: &str) {
-        let desk = self.desk(agent);
-        if desk.is_awake() || desk.readers > 0 {
+        let entry = self.entry(agent);
+        if entry.is_awake() || entry.readers > 0 {
             return;
         }
-        let at = Instant::now() + if desk.has_gone { TO_COME_BACK } else { BETWEEN_READS };
-        let before = desk.check_at.replace(at);
-        self.needs_task |= !desk.asked.is_empty();
+        let at = Instant::now() + if entry.has_gone { TO_COME_BACK } else { BETWEEN_READS };
+        let before = entry.check_at.replace(at);
+        self.needs_task |= !entry.asked.is_empty();
         let agent = Arc::<str>::from(agent);
         before.map(|before| self.checks.remove(&(before, Arc::clone(&agent))));
         self.checks.insert((at, agent));
@@ -204,15 +205,15 @@ impl Desks {
         while self.checks.first().is_some_and(|(at, _)| *at <= now)
             && let Some((_, agent)) = self.checks.pop_first()
         {
-            let Some(desk) = self.desks.get_mut(&agent) else { continue };
-            desk.check_at = None;
-            if desk.is_awake() || desk.readers > 0 {
+            let Some(entry) = self.by_agent.get_mut(&agent) else { continue };
+            entry.check_at = None;
+            if entry.is_awake() || entry.readers > 0 {
                 continue;
             }
             // An agent that is not attached answers what it has read with another command.
-            let is_in_hand = |place| !desk.has_gone && self.open.was_shown(place);
-            let lost = Vec::from_iter(desk.asked.iter().copied().filter(|it| !is_in_hand(*it)));
-            let why = desk.why_not_there();
+            let is_in_hand = |place| !entry.has_gone && self.open.was_shown(place);
+            let lost = Vec::from_iter(entry.asked.iter().copied().filter(|it| !is_in_hand(*it)));
+            let why = entry.why_not_there();
             let askers = lost.into_iter().filter_map(|place| self.end(place, Ending::Refused));
             failed.extend(askers.map(|asker| (asker, why)));
             self.clear(&agent);
@@ -220,18 +221,18 @@ impl Desks {
         failed
     }
 
-    /// Removes the desk of `agent` if it holds nothing.
+    /// Removes the entry of `agent` if it holds nothing.
     fn clear(&mut self, agent: &str) {
-        let is_empty = |desk: &Desk| {
-            let is_used = desk.state.is_some() || desk.readers > 0 || desk.check_at.is_some();
-            !is_used && desk.asked.is_empty() && Arc::strong_count(&desk.bell) == 1
+        let is_empty = |entry: &AgentInbox| {
+            let is_used = entry.state.is_some() || entry.readers > 0 || entry.check_at.is_some();
+            !is_used && entry.asked.is_empty() && Arc::strong_count(&entry.notify) == 1
         };
-        if self.desks.get(agent).is_some_and(is_empty) {
-            self.desks.remove(agent);
+        if self.by_agent.get(agent).is_some_and(is_empty) {
+            self.by_agent.remove(agent);
         }
     }
 
-    /// When to call [`Desks::check`] next.
+    /// When to call [`InboxTable::check`] next.
     pub(super) fn next_check(&self) -> Option<Instant> {
         self.checks.first().map(|(at, _)| *at).into_iter().chain(self.open.first_deadline()).min()
     }

@@ -8,7 +8,7 @@ use knhk_mesh_core::mail::MailId;
 use knhk_mesh_core::time::WallMs;
 use tokio::time::Instant;
 
-use super::{Desks, DirectMessage};
+use super::{DirectMessage, InboxTable};
 use crate::error::Stopped;
 use crate::protocol::Unanswerable;
 
@@ -120,7 +120,7 @@ impl OpenQuestions {
     }
 }
 
-impl Desks {
+impl InboxTable {
     /// Puts a question into the inbox of its agent. `id` is that of the request.
     pub(in crate::node_task) fn ask(
         &mut self,
@@ -128,15 +128,15 @@ impl Desks {
         message: DirectMessage,
         (deadline, answer_by): (Instant, WallMs),
     ) -> Result<(), Unanswerable> {
-        let desk = self.desks.get_mut(&*message.agent).ok_or(Unanswerable::NoReader)?;
-        if !desk.is_there() {
-            return Err(desk.why_not_there());
+        let entry = self.by_agent.get_mut(&*message.agent).ok_or(Unanswerable::NoReader)?;
+        if !entry.is_there() {
+            return Err(entry.why_not_there());
         }
         let (open, size) = (&mut self.open, size(&message));
         let (place, asker) = (message.id, (message.sender, id));
         let of_node = open.bytes_of.get(&message.sender).map_or(size, |bytes| bytes + size);
         let has_room = of_node <= CAPACITY.saturating_sub(open.bytes) / 2
-            && desk.asked_bytes + size <= FOR_AN_AGENT;
+            && entry.asked_bytes + size <= FOR_AN_AGENT;
         if !has_room || open.by_asker.contains_key(&asker) {
             return Err(Unanswerable::Full);
         }
@@ -145,11 +145,11 @@ impl Desks {
         open.by_asker.insert(asker, place);
         open.deadlines.insert((deadline, place));
         open.by_place.insert(place, Open { message, asker, deadline, answer_by, was_shown: false });
-        desk.asked_bytes += size;
-        desk.asked.insert(place);
-        desk.questions.insert(place);
-        desk.free.insert(place);
-        desk.ring();
+        entry.asked_bytes += size;
+        entry.asked.insert(place);
+        entry.questions.insert(place);
+        entry.free.insert(place);
+        entry.wake_readers();
         Ok(())
     }
 
@@ -168,15 +168,15 @@ impl Desks {
             open.ended.pop_first();
         }
         open.ended.insert(place, Ended { agent: message.agent.clone(), answer_by, how });
-        let desk = self.desk(&message.agent);
-        desk.asked_bytes -= size;
-        desk.asked.remove(&place);
-        desk.end_question(place);
+        let entry = self.entry(&message.agent);
+        entry.asked_bytes -= size;
+        entry.asked.remove(&place);
+        entry.end_question(place);
         if matches!(how, Ending::Answered) {
-            desk.has_gone = false;
+            entry.has_gone = false;
         }
         // Other questions may have waited only because the agent was at work on this one.
-        if !matches!(how, Ending::Refused) && desk.check_at.is_none() {
+        if !matches!(how, Ending::Refused) && entry.check_at.is_none() {
             self.check_soon(&message.agent);
         }
         Some(asker)
@@ -233,7 +233,7 @@ impl Desks {
     pub(crate) fn asked_agents(&self) -> impl Iterator<Item = &str> {
         let all = self.open.by_place.values().map(|open| &open.message);
         let is_in_inbox = |it: &&DirectMessage| {
-            self.desks.get(&*it.agent).is_some_and(|desk| desk.questions.contains(&it.id))
+            self.by_agent.get(&*it.agent).is_some_and(|entry| entry.questions.contains(&it.id))
         };
         all.filter(is_in_inbox).map(|message| message.agent.as_str())
     }

@@ -22,7 +22,7 @@ type Reply = oneshot::Sender<Result<Receipt, WriteError>>;
 
 /// An idempotency key and the request that it stands for, as hashes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Ticket {
+pub(crate) struct IdempotencyKey {
     pub(crate) key: KeyHash,
     pub(crate) request: [u8; 4],
     pub(crate) completes: Completes,
@@ -48,7 +48,7 @@ pub(super) enum Known {
 }
 
 struct Running {
-    ticket: Ticket,
+    ticket: IdempotencyKey,
     /// Present once the write is on its way to the disk.
     outcome: Option<Outcome>,
     repetitions: Vec<Reply>,
@@ -56,24 +56,24 @@ struct Running {
 
 /// The writes under a key.
 #[derive(Default)]
-pub(super) struct Once {
+pub(super) struct Dedup {
     remembered: Remembered,
     running: HashMap<KeyHash, Running>,
     keys: HashMap<WriteId, KeyHash>,
     /// The ticket of the next write that the node gets.
-    pub(super) next: Option<Ticket>,
+    pub(super) next: Option<IdempotencyKey>,
     /// The earliest timestamp of the writes under a key in the next batch.
     earliest: Option<Hlc>,
     /// The writes that met a failing disk. They are stored as soon as it works again.
     unstored: HashSet<KeyHash>,
 }
 
-impl Once {
+impl Dedup {
     pub(super) fn new(remembered: Remembered) -> Self {
-        Once { remembered, ..Once::default() }
+        Dedup { remembered, ..Dedup::default() }
     }
 
-    pub(super) fn knows(&self, ticket: &Ticket) -> Known {
+    pub(super) fn knows(&self, ticket: &IdempotencyKey) -> Known {
         let running = self.running.get(&ticket.key).map(|running| running.ticket.request);
         match running.or_else(|| Some(self.remembered.get(&ticket.key)?.request)) {
             None => Known::No,
@@ -84,7 +84,7 @@ impl Once {
 
     /// Gives a repetition the answer of the first request, now or when there is one. The receipt
     /// is about `key`.
-    pub(super) fn repeat(&mut self, ticket: &Ticket, key: Key, reply: Reply, disk: Health) {
+    pub(super) fn repeat(&mut self, ticket: &IdempotencyKey, key: Key, reply: Reply, disk: Health) {
         if let Some(running) = self.running.get_mut(&ticket.key) {
             running.repetitions.retain(|reply| !reply.is_closed());
             return running.repetitions.push(reply);

@@ -13,7 +13,7 @@ use knhk_mesh_core::node::{Node, Phase};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::parcel;
+use super::envelope;
 use crate::admission::addresses_of_inviter;
 #[cfg(doc)]
 use crate::api::Mesh;
@@ -240,7 +240,7 @@ async fn forward_mail(handle: &NodeHandle) -> Option<BTreeSet<MailId>> {
         }
         let mut forwarded = BTreeSet::new();
         for (to, mails) in &waiting {
-            for (ids, sealed) in parcel::pack(&key, &mesh, to, mails) {
+            for (ids, sealed) in envelope::pack(&key, &mesh, to, mails) {
                 let payload = [&to.0[..], &sealed].concat().into();
                 let (to_agent, from_agent) = (TO_FORWARD.into(), TO_FORWARD.into());
                 let draft = Draft { to: courier, to_agent, from_agent, payload };

@@ -17,7 +17,7 @@ use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::Node;
 use tokio::time::{Instant, sleep};
 
-use super::parcel;
+use super::envelope;
 use crate::node_task::{NodeHandle, TaskContext};
 use crate::protocol::TO_FORWARD;
 
@@ -58,7 +58,7 @@ pub(crate) async fn run(handle: NodeHandle) -> Option<()> {
 
 /// Handles the parcels for `agent` in order. Each leaves the inbox when its next place has it.
 async fn serve(handle: &NodeHandle, agent: &'static str) -> Option<()> {
-    let mail = handle.with_node(move |task| task.effects.post.lock().bell(agent)).await?;
+    let mail = handle.with_node(move |task| task.effects.inboxes.lock().notifier(agent)).await?;
     let mut doubts_since = None;
     loop {
         let arrived = mail.notified();
@@ -122,7 +122,7 @@ async fn forward(handle: &NodeHandle, parcel: Parcel) -> Option<Tried> {
 fn open(task: &mut TaskContext<'_>, parcel: &Parcel) -> Tried {
     let sender = parcel.named;
     let key = Arc::clone(&task.transport.trust().keypair);
-    let mails = parcel::open(&key, &task.node.settings().mesh, &sender, &parcel.sealed);
+    let mails = envelope::open(&key, &task.node.settings().mesh, &sender, &parcel.sealed);
     let Some((last, mails)) = mails.and_then(|mails| Some((mails.last()?.id, mails))) else {
         return Tried::Done;
     };

@@ -29,7 +29,7 @@ const STOPPED_AFTER: Duration = Duration::from_secs(4);
 /// How long it then takes to read what has waited in the socket.
 const BACKLOG: Duration = Duration::from_millis(300);
 
-pub(crate) struct Vigil {
+pub(crate) struct Watchdog {
     last: Now,
     /// What the wall clock showed at the start, or when it was last set.
     steady_since: WallMs,
@@ -41,7 +41,7 @@ pub(crate) struct Vigil {
     backlog_until: Time,
 }
 
-impl Vigil {
+impl Watchdog {
     /// If the folder `is_copy`, the original may still run, and have records that `node` would
     /// write over. A file's time says nothing about that if the node has a clock of its own.
     pub(crate) fn begin(node: &mut Node, clock: &Clock, is_copy: bool) -> Self {
@@ -51,7 +51,7 @@ impl Vigil {
             copy_until = now.mono + HOLD;
             node.hold_writes(Some(copy_until));
         }
-        Vigil {
+        Watchdog {
             last: now,
             steady_since: now.wall,
             replaced: None,
@@ -66,22 +66,22 @@ impl NodeTask {
     /// stopped. The time in it would make the own clock look wrong.
     pub(super) fn reads_backlog(&mut self) -> bool {
         let now = self.clock.now().mono;
-        if now.since(self.vigil.last.mono) > STOPPED_AFTER {
-            self.vigil.backlog_until = now + BACKLOG;
+        if now.since(self.watchdog.last.mono) > STOPPED_AFTER {
+            self.watchdog.backlog_until = now + BACKLOG;
         }
-        now < self.vigil.backlog_until
+        now < self.watchdog.backlog_until
     }
 
     /// Notices that the clock was set, or that the machine slept.
     pub(super) fn check_clock(&mut self) {
         self.reads_backlog();
         let now = self.clock.now();
-        let last = std::mem::replace(&mut self.vigil.last, now);
+        let last = std::mem::replace(&mut self.watchdog.last, now);
         let expected = last.wall.0.saturating_add(now.mono.since(last.mono).as_millis() as u64);
         if expected.abs_diff(now.wall.0) <= STEP_MS {
             return;
         }
-        let since = std::mem::replace(&mut self.vigil.steady_since, now.wall);
+        let since = std::mem::replace(&mut self.watchdog.steady_since, now.wall);
         *self.trust.doubts() = Default::default();
         // A step forward looks like sleep, after which `check_addresses` dials again.
         if now.wall < last.wall {
@@ -98,15 +98,15 @@ impl NodeTask {
         let links = &self.effects.links;
         let Some(link) = links.peer(link).and_then(|peer| links.get(peer)) else { return };
         let is_last = self.node.links().len() == 1;
-        let is_telling = link.age() >= SETTLED || is_last || now < self.vigil.copy_until;
+        let is_telling = link.age() >= SETTLED || is_last || now < self.watchdog.copy_until;
         if why != Down::ClosedByPeer(Some(Close::Duplicate)) || !is_telling {
             return;
         }
         self.effects.dialler.leave_alone(link, Instant::now(), Instant::now() + TURN);
         // A resumed session does not replace a link of the last few seconds.
         self.transport.forget_sessions();
-        if self.vigil.replaced.is_none_or(|(_, at)| now.since(at) >= HOLD_EVERY) {
-            self.vigil.replaced = Some((link.node(), now));
+        if self.watchdog.replaced.is_none_or(|(_, at)| now.since(at) >= HOLD_EVERY) {
+            self.watchdog.replaced = Some((link.node(), now));
             self.node.hold_writes(Some(now + HOLD));
         }
     }
@@ -119,12 +119,12 @@ impl NodeTask {
         let took = link.handshake().map_or(SETTLED, |took| took + link.age());
         let had_begun = |at| took >= now.since(at);
         if self
-            .vigil
+            .watchdog
             .replaced
             .take_if(|(node, at)| *node == link.node() && had_begun(*at))
             .is_some()
         {
-            self.node.hold_writes(Some(self.vigil.copy_until).filter(|until| now < *until));
+            self.node.hold_writes(Some(self.watchdog.copy_until).filter(|until| now < *until));
         }
     }
 }
