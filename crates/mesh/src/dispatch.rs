@@ -106,16 +106,15 @@ impl Dispatcher {
                 Some(Answer::Agents(agents.page(&filter, &after).await))
             }
             Request::Totals => {
-                let totals = handle.with_node(|task| task.node.totals(task.now)).await??;
+                let totals = handle.totals().await??;
                 Some(Answer::Totals(totals.encode()))
             }
             Request::Survey(path) => survey::ask_along(handle, &path).await.map(Answer::Survey),
-            Request::Holdings => handle
-                .with_node(move |task| life::holdings(task, &asker))
-                .await?
-                .map(Answer::Holdings),
+            Request::Holdings => {
+                handle.read(move |view| life::holdings(view, &asker)).await?.map(Answer::Holdings)
+            }
             Request::SeenAt => handle
-                .at_once(move |task| discovery::seen::of_peer(task, &asker))
+                .read_now(move |view| discovery::seen::of_peer(view, &asker))
                 .await?
                 .map(Answer::SeenAt),
             Request::Leader(region, query) => leaders.on_query(from, &region, query).await,

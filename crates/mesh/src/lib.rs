@@ -88,7 +88,6 @@ pub use api::inbox::{Consumer, Inbox};
 pub use api::life::LeaveError;
 pub use api::mail::SendError;
 pub use api::many::{BatchError, MAX_BATCH};
-pub use api::network::Network;
 #[allow(deprecated, reason = "it is deprecated for its users")]
 pub use api::options::Options;
 pub use api::peer_registry::Peer;
@@ -124,7 +123,7 @@ pub use node_task::position::{NotAPosition, Position};
 pub use node_task::seeds::SeedStatus;
 pub use node_task::topics::{Message, SubscribeError, Subscription};
 pub use node_task::watch::{Change, Watch, WatchError};
-pub use node_task::{LinkInfo, observer};
+pub use node_task::{LinkInfo, Network, observer};
 pub use protocol::{Agent, AgentState, Filter, NotATraceparent, TraceContext, Unanswerable};
 pub use start::{Identity, JoinError, MeshBuilder, data_folder};
 #[doc(inline)]

@@ -6,14 +6,12 @@ use std::time::Duration;
 
 use knhk_mesh_core::frame::Slot;
 use knhk_mesh_core::identity::{NodeId, Scope};
-use knhk_mesh_core::partition::PartitionStatus;
 
 use crate::agents::read_index;
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::members::{labels, members};
-use crate::node_task::{NodeHandle, TaskContext};
-use crate::protocol::survey::MAX_LINKS;
+use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::{Answer, NodeKey, Request};
 
 pub use crate::protocol::survey::{Arrival, Report, Short, short};
@@ -41,10 +39,11 @@ pub struct Member {
 /// The report of the node at the end of `path`. No node is dialled for it.
 pub(crate) async fn ask_along(handle: &NodeHandle, path: &[NodeKey]) -> Option<Report> {
     let Some((&next, rest)) = path.split_first() else {
-        return handle.with_node(own_report).await;
+        return handle.survey_report().await;
     };
-    let is_linked = handle.with_node(move |task| task.effects.links.has(Some(&NodeId(next))));
-    (path.len() <= MAX_HOPS && is_linked.await?).then_some(())?;
+    if path.len() > MAX_HOPS || !handle.has_link(NodeId(next)).await? {
+        return None;
+    }
     let limit = PATIENCE * path.len() as u32;
     match handle.ask(next, &Request::Survey(rest.to_vec()), limit).await? {
         Answer::Survey(report) if report.is_within_limits() => Some(report),
@@ -52,28 +51,14 @@ pub(crate) async fn ask_along(handle: &NodeHandle, path: &[NodeKey]) -> Option<R
     }
 }
 
-fn own_report(task: &mut TaskContext<'_>) -> Report {
-    let root = short(&task.node.root(Scope::Mesh).0);
-    let (node, now) = (&*task.node, task.now);
-    let links = node.links().iter().filter(|link| node.reaches(link.peer, now) != Some(false));
-    let links =
-        links.filter_map(|link| Some((short(&node.registry().get(link.peer)?.id.0), link.eager())));
-    Report {
-        root,
-        is_partitioned: matches!(node.partition(), PartitionStatus::Partitioned { .. }),
-        links: links.take(MAX_LINKS).collect(),
-        arrivals: task.effects.arrivals.recent(node, now),
-    }
-}
-
 /// All members, according to the records of this node.
-pub(crate) fn census(task: &TaskContext<'_>) -> Vec<Member> {
-    let node = &*task.node;
+pub(crate) fn census(view: &NodeView<'_>) -> Vec<Member> {
+    let node = view.node;
     let describe = |(id, name): (NodeId, String)| {
         let index = node.store(Scope::Mesh).record(&id, Slot::AGENTS);
         let agents = index.and_then(|index| Some(read_index(index.record.payload, "")?.0));
         let region = node.member(&id).map(|member| member.region);
-        let is_silent = |peer| node.reaches(peer, task.now) == Some(false);
+        let is_silent = |peer| node.reaches(peer, view.now) == Some(false);
         Member {
             id,
             name,

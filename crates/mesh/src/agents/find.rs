@@ -148,22 +148,22 @@ fn locate(node: &Node, agents: Vec<(NodeId, Agent)>) -> Vec<FoundAgent> {
 /// Does the work of [`Mesh::find`]. Returns `None` if the node has stopped.
 pub(crate) async fn find(own: &Arc<Agents>, handle: &NodeHandle, filter: Filter) -> Option<Found> {
     let own = Arc::clone(own);
-    let search = handle.with_node(move |task| {
+    let search = handle.read(move |view| {
         let mut search = Search { filter, ..Search::default() };
-        if search.filter.includes(&task.node.settings().region) {
+        if search.filter.includes(&view.node.settings().region) {
             let own = own.lock();
-            let me = task.node.id();
+            let me = view.node.id();
             search.total = own.count(&search.filter);
             search.agents = own.list(&search.filter, "").map(|agent| (me, agent)).collect();
         }
-        search.read_indexes(task.node, task.now);
+        search.read_indexes(view.node, view.now);
         search
     });
     let mut search = search.await?;
     let mut found = ask_nodes(handle, &mut search).await;
     found.total = search.total.max(search.agents.len() as u64);
     if !search.agents.is_empty() {
-        found.agents = handle.with_node(|task| locate(task.node, search.agents)).await?;
+        found.agents = handle.read(|view| locate(view.node, search.agents)).await?;
     }
     Some(found)
 }

@@ -31,7 +31,7 @@ pub(crate) async fn names_at(
         let own = own.lock();
         Some(own.list(&attached, "").chain(own.list(&gone, "")).collect())
     } else if let Some(listed) =
-        handle.with_node(move |task| in_index(task.node, node)).await.ok_or(Stopped)?
+        handle.read(move |view| in_index(view.node, node)).await.ok_or(Stopped)?
     {
         Some(listed)
     } else {

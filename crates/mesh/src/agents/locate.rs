@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::table::{listed_in, read_index};
 use super::{Agents, PATIENCE};
-use crate::node_task::{NodeHandle, TaskContext};
+use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::{AgentState, Answer, Filter, ForPost, Request, Standing};
 
 /// How long a result counts, unless an index changes. An index that has only counts may stay the
@@ -73,15 +73,15 @@ fn best(own: Option<Place>, others: &[Place]) -> Vec<Place> {
 
 impl Agents {
     /// How the agent `name` is at this node.
-    pub(crate) fn standing(&self, task: &TaskContext<'_>, name: &str) -> Option<Standing> {
-        let standing = task.effects.inboxes.lock().standing(name);
+    pub(crate) fn standing(&self, view: &NodeView<'_>, name: &str) -> Option<Standing> {
+        let standing = view.agent_standing(name);
         standing.or_else(|| self.lock().state(name).map(Standing::Attached))
     }
 
     /// Looks for the agent `name` at `nodes`, which may include this one.
-    pub(crate) fn locate(&self, task: &TaskContext<'_>, name: &str, nodes: &[NodeId]) -> Located {
-        let (me, store) = (task.node.id(), task.node.store(Scope::Mesh));
-        let own = nodes.contains(&me).then(|| self.standing(task, name)).flatten();
+    pub(crate) fn locate(&self, view: &NodeView<'_>, name: &str, nodes: &[NodeId]) -> Located {
+        let (me, store) = (view.node.id(), view.node.store(Scope::Mesh));
+        let own = nodes.contains(&me).then(|| self.standing(view, name)).flatten();
         let own = own.map(|standing| (me, standing));
         let others = || nodes.iter().copied().filter(|node| *node != me);
         let index = |node| store.record(&node, Slot::AGENTS).map(|live| live.record);
@@ -99,13 +99,13 @@ impl Agents {
         let mut search = Search { name: name.into(), indexes, own, found, large, unlikely };
         let mut dials = 0;
         for node in others() {
-            let is_off = task
+            let is_off = view
                 .node
                 .peer(&node)
-                .is_none_or(|peer| task.node.reaches(peer, task.now) == Some(false));
+                .is_none_or(|peer| view.node.reaches(peer, view.now) == Some(false));
             let is_listed = search.read(node, index(node).map(|it| it.payload), is_off);
-            let is_linked = task.is_linked(&node);
-            let is_current = || task.node.announced_by(&node).is_some_and(|it| it.protocol >= 2);
+            let is_linked = view.is_linked(&node);
+            let is_current = || view.node.announced_by(&node).is_some_and(|it| it.protocol >= 2);
             if is_off {
                 continue;
             } else if !is_listed && (is_linked || dials < MAX_DIALS) {

@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::NodeId;
-use knhk_mesh_core::messages::Input;
 use knhk_mesh_core::summary::Aggregate;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -155,17 +154,7 @@ impl Agents {
                 }
                 continue;
             }
-            // In one call, the index and a new member record share a signature.
-            let (is_new, members) = handle
-                .with_node(move |task| {
-                    let is_new =
-                        index.map_or(Some(false), |new| task.node.announce_agents(task.now, &new));
-                    if let Some(summary) = summary {
-                        task.node.handle(task.now, Input::Numbers(summary), task.effects);
-                    }
-                    (is_new, task.node.registry().members())
-                })
-                .await?;
+            let (is_new, members) = handle.announce_agents(index, summary).await?;
             price = INDEX_EVERY * members as u32;
             match is_new {
                 Some(true) => paid_at = paid_at.max(now) + price,

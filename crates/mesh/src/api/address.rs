@@ -11,7 +11,7 @@ use super::mail::SendError;
 use crate::agents::{Agents, Located, Place, Search};
 use crate::error::Stopped;
 use crate::members::{FindError, MOST_LISTED, find, members};
-use crate::node_task::TaskContext;
+use crate::node_task::NodeView;
 use crate::protocol::{AgentState, Standing};
 
 /// The receiver that an address means: [`Mesh::resolve`].
@@ -45,7 +45,7 @@ impl Mesh {
     /// Fails if `address` is not valid, or if it names no receiver or several.
     pub async fn resolve(&self, address: &str) -> Result<Address, SendError> {
         let (text, agents) = (address.to_owned(), self.inner.agents.clone());
-        let resolved = self.inner.handle.at_once(move |task| resolve(task, &agents, &text));
+        let resolved = self.handle().read_now(move |view| resolve(view, &agents, &text));
         match resolved.await.ok_or(FindError::Stopped(Stopped))?? {
             Resolved::To(address) => Ok(address),
             Resolved::Agent(located) => Ok(self.the_one(address, located).await?.0),
@@ -71,8 +71,8 @@ impl Mesh {
             return Err(FindError::UnknownAddress(text.into()));
         }
         let (wanted, agents) = (name.to_owned(), self.inner.agents.clone());
-        let located = self.inner.handle.at_once(move |task| {
-            agents.locate(task, &wanted, &nodes.unwrap_or_else(|| member_ids(task.node)))
+        let located = self.handle().read_now(move |view| {
+            agents.locate(view, &wanted, &nodes.unwrap_or_else(|| member_ids(view.node)))
         });
         self.the_one(name, located.await.ok_or(Stopped)?).await
     }
@@ -106,7 +106,7 @@ impl Mesh {
 }
 
 pub(super) fn resolve(
-    task: &TaskContext<'_>,
+    view: &NodeView<'_>,
     agents: &Agents,
     address: &str,
 ) -> Result<Resolved, SendError> {
@@ -116,12 +116,12 @@ pub(super) fn resolve(
         return Err(SendError::AgentName(agent.into()));
     }
     let found = match node.strip_prefix("nearest:") {
-        Some(region) => nearest(task.node, region).ok_or_else(|| FindError::Unknown(node.into())),
-        None => node.parse().or_else(|_| find(task.node, node.into())),
+        Some(region) => nearest(view.node, region).ok_or_else(|| FindError::Unknown(node.into())),
+        None => node.parse().or_else(|_| find(view.node, node.into())),
     };
     Ok(match found {
         Err(FindError::Unknown(_)) if is_name(address) => {
-            match agents.locate(task, address, &member_ids(task.node)) {
+            match agents.locate(view, address, &member_ids(view.node)) {
                 Located::At(places) if places.len() == 1 => {
                     Resolved::To(Address { node: places[0].0, agent: address.into() })
                 }

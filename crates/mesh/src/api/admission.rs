@@ -13,7 +13,6 @@ use crate::admission::{
 };
 use crate::error::Stopped;
 use crate::fs::key_file;
-use crate::node_task::Command;
 use crate::transport::BindError;
 
 impl Mesh {
@@ -56,15 +55,12 @@ impl Mesh {
         mut grant: Grant,
         ephemeral: bool,
     ) -> Result<Invitation, InviteError> {
-        let (trust, addresses, is_gone) = self
-            .with_node(|task| {
-                let is_gone = task.node.presence(&task.node.id()) == Some(Presence::Gone);
-                let mut addresses = task.node.addresses().to_vec();
-                addresses.extend(task.addresses_of_relays());
-                (task.transport.trust(), addresses, is_gone)
-            })
-            .await
-            .map_err(|_| AdmissionError::Stopped)?;
+        let own = self.handle().read(|view| {
+            (view.trust(), view.node.presence(&view.node.id()) == Some(Presence::Gone))
+        });
+        let (trust, is_gone) = own.await.ok_or(AdmissionError::Stopped)?;
+        let addresses =
+            self.handle().invitation_addresses().await.ok_or(AdmissionError::Stopped)?;
         if is_gone {
             return Err(InviteError::Denied);
         }
@@ -114,7 +110,7 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn invitation_line(&self, invitation: Invitation) -> Result<InvitationLine, Stopped> {
         let whereabouts = &self.inner.whereabouts;
-        let hosts = match self.with_node(|task| task.node.mesh_version()).await? {
+        let hosts = match self.handle().mesh_version().await.ok_or(Stopped)? {
             ..2 => &[][..],
             _ if invitation.inviter == self.node_id() => &whereabouts.names,
             _ => &whereabouts.via.given,
@@ -128,12 +124,14 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn inviters(&self) -> Result<Vec<NodeId>, Stopped> {
-        self.with_node(|task| {
-            let own = task.transport.trust().pass();
-            let own = own.filter(|pass| pass.terms().inviter).map(|pass| pass.terms().node);
-            own.into_iter().chain(inviters(task.node).map(|(node, _)| node)).collect()
-        })
-        .await
+        self.handle()
+            .read(|view| {
+                let own = view.trust().pass();
+                let own = own.filter(|pass| pass.terms().inviter).map(|pass| pass.terms().node);
+                own.into_iter().chain(inviters(view.node).map(|(node, _)| node)).collect()
+            })
+            .await
+            .ok_or(Stopped)
     }
 
     /// Denies a node for ever, or its records up to an incarnation. All members delete the records
@@ -143,8 +141,7 @@ impl Mesh {
     /// # Errors
     /// [`AdmissionError`]; nobody was denied.
     pub async fn deny(&self, denial: Denial) -> Result<bool, AdmissionError> {
-        let denied = self.inner.handle.call(|reply| Command::Deny { denial, reply });
-        denied.await.ok_or(AdmissionError::Stopped)?
+        self.handle().deny(denial).await
     }
 
     /// Ends every invitation that this node made, so that a denied node cannot come back with one
@@ -153,8 +150,7 @@ impl Mesh {
     /// # Errors
     /// [`AdmissionError`]; they may be open again after a restart.
     pub async fn end_invitations(&self) -> Result<bool, AdmissionError> {
-        let trust = self.with_node(|task| task.transport.trust()).await;
-        let trust = trust.map_err(|_| AdmissionError::Stopped)?;
+        let trust = self.handle().trust().await.ok_or(AdmissionError::Stopped)?;
         let ended = std::mem::take(&mut trust.lock().invitations);
         trust.save_invitations().await?;
         Ok(ended != Invitations::default())
@@ -166,10 +162,10 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn denials(&self) -> Result<Vec<Denial>, Stopped> {
         let by_operator = |denial: &Denial| !denial.is_of_itself();
-        self.with_node(move |task| {
-            task.node.store(Scope::Mesh).denials().filter(by_operator).collect()
-        })
-        .await
+        self.handle()
+            .read(move |view| view.node.store(Scope::Mesh).denials().filter(by_operator).collect())
+            .await
+            .ok_or(Stopped)
     }
 
     /// Reads roots and certificate again, where admission is by certificate.
@@ -177,7 +173,7 @@ impl Mesh {
     /// # Errors
     /// [`BindError`] says what is wrong with them; the old ones stay in use.
     pub async fn reload_certificates(&self) -> Result<(), BindError> {
-        self.with_node(|task| task.transport.reload_certificates()).await?
+        self.handle().reload_certificates().await.ok_or(Stopped)?
     }
 
     /// Uses a new TLS key for new connections. The node also does so by itself when the key has
@@ -186,6 +182,6 @@ impl Mesh {
     /// # Errors
     /// [`BindError`]; the old key stays in use.
     pub async fn rotate(&self) -> Result<(), BindError> {
-        self.with_node(|task| task.transport.rotate()).await?
+        self.handle().rotate_tls_key().await.ok_or(Stopped)?
     }
 }

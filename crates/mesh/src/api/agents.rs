@@ -139,7 +139,8 @@ impl Mesh {
     /// # Errors
     /// Fails if the mesh has no leaders, or if no majority of the coordinators answers.
     pub async fn aggregate(&self) -> Result<Aggregate, AggregateError> {
-        let coordinators = self.with_node(|task| task.node.coordinators().to_vec()).await?;
+        let coordinators =
+            self.handle().read(|view| view.node.coordinators().to_vec()).await.ok_or(Stopped)?;
         let voters = coordinators.len();
         let ask = |node| totals_of(self.inner.handle.clone(), node);
         let mut asked = JoinSet::from_iter(coordinators.into_iter().map(ask));

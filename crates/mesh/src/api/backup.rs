@@ -55,7 +55,7 @@ impl Mesh {
     ) -> BoxFuture<'_, Result<Contents, BackupError>> {
         Box::pin(async move {
             let stopped = |Stopped| BackupError::Stopped;
-            let trust = self.with_node(|task| task.transport.trust()).await.map_err(stopped)?;
+        let trust = self.handle().trust().await.ok_or(BackupError::Stopped)?;
             let folder = trust.folder.clone().ok_or(BackupError::NoStore)?;
             let failed = |reason: String| BackupError::Io { path: to.clone(), reason };
             let new = NewFile::named(&to).map_err(|error| failed(error.to_string()))?;
@@ -63,18 +63,16 @@ impl Mesh {
             let pause = self.inner.blobs.shelf.as_ref().map(|shelf| shelf.pause_removal());
             // The claims come first, so that the backup has all that was written before one was done.
             let claims = self.inner.leaders.save_claims().await;
-            let own =
-                self.with_node(move |task| task.effects.back_up(part)).await.map_err(stopped)?;
-            let summary = match own.await.unwrap_or(Err(BackupError::Stopped)) {
+        let summary = match self.handle().back_up(part).await {
                 Err(BackupError::Io { reason, .. }) => return Err(failed(reason)),
                 own => own?,
             };
             let (messages, was_alone) = self.records_of_others().await.map_err(stopped)?;
             let note = Note { was_alone, claims };
-            let view = self.with_node(|task| {
-                (Arc::clone(task.node.settings()), task.now, task.node.mesh_time(task.now))
-            });
-            let (settings, now, time) = view.await.map_err(stopped)?;
+        let state = self
+            .handle()
+            .read(|view| (Arc::clone(view.node.settings()), view.now, view.mesh_time()));
+        let (settings, now, time) = state.await.ok_or(BackupError::Stopped)?;
             let (node, mesh) = (self.node_id(), self.mesh_id());
             let file = note.to_file();
             let contents = Contents::new(node, mesh, summary, &file, keys == Keys::Included);
@@ -106,8 +104,8 @@ impl Mesh {
 
     /// The messages with all that this node holds of others, and whether it is the only member.
     async fn records_of_others(&self) -> Result<(Vec<bytes::Bytes>, bool), Stopped> {
-        let first = self.with_node(|task| {
-            let node = &*task.node;
+        let first = self.handle().read(|view| {
+            let node = view.node;
             let of = |scope| node.store(scope).authors().map(move |author| (scope, *author));
             let others = Scope::ALL.into_iter().flat_map(of).filter(|one| one.1 != node.id());
             let left: Vec<(Scope, NodeId)> = others.collect();
@@ -115,15 +113,15 @@ impl Mesh {
             let is_alone = !left.iter().any(|(_, author)| is_member(author));
             (node.besides_records(), left, is_alone)
         });
-        let (mut messages, mut left, is_alone) = first.await?;
+        let (mut messages, mut left, is_alone) = first.await.ok_or(Stopped)?;
         while !left.is_empty() {
             // The records of one author are read at once, because they move between slots.
-            let turn = self.with_node(move |task| {
+            let turn = self.handle().read(move |view| {
                 let (mut part, mut bytes) = (Vec::new(), 0);
                 while bytes < BYTES_A_TURN
                     && let Some((scope, author)) = left.pop()
                 {
-                    let store = task.node.store(scope);
+                    let store = view.node.store(scope);
                     let exported = store.export(&store.entries_by(&author), usize::MAX);
                     bytes += exported.len;
                     part.extend(exported.messages);
@@ -131,7 +129,7 @@ impl Mesh {
                 (part, left)
             });
             let part;
-            (part, left) = turn.await?;
+            (part, left) = turn.await.ok_or(Stopped)?;
             messages.extend(part);
         }
         Ok((messages, is_alone))

@@ -86,14 +86,13 @@ impl Mesh {
             let failures: &mut usize = failures.entry(origin).or_default();
             let is_held = pin.is_some();
             // A file whose holders are away must not use up the tries of the others.
-            let is_offered = self.with_node(move |task| {
-                let is_here = |node: &NodeId| {
-                    presence(task, node, task.effects.links.has(Some(node))) == Presence::Here
-                };
-                content.of_task || catalogue::holders(task, &content).iter().any(is_here)
+            let is_offered = self.handle().read(move |view| {
+                let is_here =
+                    |node: &NodeId| presence(view, node, view.has_link(node)) == Presence::Here;
+                content.of_task || catalogue::holders(view, &content).iter().any(is_here)
             });
             let may_fetch = content.size <= room && *failures < MOST_FAILURES;
-            let mut is_added = is_held || (may_fetch && is_offered.await == Ok(true));
+            let mut is_added = is_held || (may_fetch && is_offered.await == Some(true));
             if is_added {
                 (file, is_added) = self.add_file(file, (content, origin)).await?;
                 *failures += usize::from(!is_added);

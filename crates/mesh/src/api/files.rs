@@ -17,7 +17,7 @@ use crate::blobs::download::Download;
 use crate::blobs::securing::COPIES;
 use crate::error::Stopped;
 use crate::fs::blocking;
-use crate::node_task::TaskContext;
+use crate::node_task::NodeView;
 use crate::node_task::observer::Deed;
 use crate::protocol::files::{Content, RANGE, StoredName};
 use crate::storage::blob_store::{BlobWriter, FileError};
@@ -72,7 +72,7 @@ impl FileInfo {
         })
     }
 
-    fn new(task: &TaskContext<'_>, named: Named) -> Self {
+    fn new(view: &NodeView<'_>, named: Named) -> Self {
         let Named { name, content, expires, executable, entry } = named;
         FileInfo {
             name,
@@ -83,7 +83,7 @@ impl FileInfo {
             agent: entry.agent,
             written: entry.clock.wall(),
             expires,
-            holders: catalogue::holders(task, &content),
+            holders: catalogue::holders(view, &content),
             copied: None,
         }
     }
@@ -229,19 +229,21 @@ impl Mesh {
         of_tasks.retain(|file| file.name.as_str() > after);
         let (prefix, after, scope) = (prefix.to_owned(), after.to_owned(), self.scope);
         let blobs = Arc::clone(&self.inner.blobs);
-        self.with_node(move |task| {
-            let describe = |named: Named| FileInfo {
-                copied: blobs.progress(&named.content),
-                ..FileInfo::new(task, named)
-            };
-            let named = catalogue::list(task, scope, (&prefix, &after), limit).into_iter();
-            let mut all = Vec::from_iter(named.map(describe).chain(of_tasks));
-            all.sort_by(|a, b| a.name.cmp(&b.name));
-            all.dedup_by(|a, b| a.name == b.name);
-            all.truncate(limit);
-            all
-        })
-        .await
+        self.handle()
+            .read(move |view| {
+                let describe = |named: Named| FileInfo {
+                    copied: blobs.progress(&named.content),
+                    ..FileInfo::new(view, named)
+                };
+                let named = catalogue::list(view, scope, (&prefix, &after), limit).into_iter();
+                let mut all = Vec::from_iter(named.map(describe).chain(of_tasks));
+                all.sort_by(|a, b| a.name.cmp(&b.name));
+                all.dedup_by(|a, b| a.name == b.name);
+                all.truncate(limit);
+                all
+            })
+            .await
+            .ok_or(Stopped)
     }
 
     /// Deletes the file `name` at every node, and returns what it was. The long body or result of a
@@ -261,10 +263,10 @@ impl Mesh {
 
     pub(super) async fn file_at(&self, name: &str, key: Key) -> Result<FileInfo, FileError> {
         let scope = self.scope;
-        let found = self.with_node(move |task| {
-            catalogue::named(task, scope, &key).map(|named| FileInfo::new(task, named))
+        let found = self.handle().read(move |view| {
+            catalogue::named(view, scope, &key).map(|named| FileInfo::new(view, named))
         });
-        found.await?.ok_or_else(|| FileError::NotFound(name.into()))
+        found.await.ok_or(Stopped)?.ok_or_else(|| FileError::NotFound(name.into()))
     }
 }
 
@@ -359,7 +361,7 @@ impl FileWriter {
         drop(announced);
         named?;
         mesh.inner.monitor.tally.add(Deed::FilePut, 1);
-        let now = mesh.with_node(|task| task.node.mesh_time(task.now)).await?;
+        let now = mesh.handle().mesh_time().await.ok_or(Stopped)?;
         let mut holders = Vec::from_iter((!mesh.is_ephemeral().await?).then_some(own));
         let secured = blobs.secure(content, name, COPIES - holders.len()).await?;
         holders.extend(secured.holders);

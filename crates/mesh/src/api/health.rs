@@ -43,8 +43,7 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn health(&self) -> Result<Health, Stopped> {
         self.inner.monitor.ask_leaders().await;
-        let monitor = Arc::clone(&self.inner.monitor);
-        self.with_node(move |task| monitor.assess(task)).await
+        self.inner.monitor.health(self.handle()).await.ok_or(Stopped)
     }
 
     /// Does the same as [`Mesh::health`] for a caller that looks every second. It never waits for
@@ -54,8 +53,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn recent_health(&self) -> Result<Health, Stopped> {
-        let monitor = Arc::clone(&self.inner.monitor);
-        self.with_node(move |task| monitor.recent(task)).await
+        self.inner.monitor.recent_health(self.handle()).await.ok_or(Stopped)
     }
 
     /// Makes the places of a gateway quotas of this node. Each has its free places and its limit.
@@ -94,12 +92,8 @@ impl Mesh {
         make: impl FnOnce(&Node, Now) -> Box<dyn Observer> + Send + 'static,
     ) -> Result<(), Stopped> {
         let monitor = Arc::clone(&self.inner.monitor);
-        let before = self.with_node(|task| {
-            let observer = make(task.node, task.now);
-            task.effects.spans.set_tracer(observer.tracer());
-            task.effects.observer.replace((observer, monitor)).is_some()
-        });
-        if !before.await? {
+        let had_one = self.handle().set_observer(Box::new(make), monitor).await.ok_or(Stopped)?;
+        if !had_one {
             tokio::spawn(Arc::clone(&self.inner.monitor).tell_observer(self.inner.handle.clone()));
         }
         Ok(())

@@ -1,7 +1,6 @@
 //! Reading an inbox: one message after the other, or a page at a time.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +12,6 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Mesh;
 use crate::error::Stopped;
-use crate::node_task::Command;
 use crate::node_task::inboxes::{DirectMessage, InboxTable, Next};
 
 /// # The inbox
@@ -43,12 +41,8 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn unread(&self) -> Result<(Vec<DirectMessage>, usize), Stopped> {
-        let (_reading, agent) = (Reading::begin(self), self.agent.clone());
-        let page = self.inner.handle.at_once(move |task| {
-            task.trace_arrivals();
-            task.effects.inboxes.lock().page(&agent, task.node.inbox())
-        });
-        page.await.ok_or(Stopped)
+        let _reading = Reading::begin(self);
+        self.handle().unread(self.agent.clone()).await.ok_or(Stopped)
     }
 
     /// The agents of this node with unread messages, and how many these are. Those to the node
@@ -57,15 +51,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn unread_by_agent(&self) -> Result<BTreeMap<String, usize>, Stopped> {
-        let counts = self.inner.handle.at_once(move |task| {
-            let stored = task.node.inbox().counts();
-            let mut all = BTreeMap::from_iter(stored.map(|(agent, count)| (agent.into(), count)));
-            for agent in task.effects.inboxes.lock().asked_agents() {
-                *all.entry(agent.into()).or_insert_with(|| task.node.inbox().count(agent)) += 1;
-            }
-            all
-        });
-        counts.await.ok_or(Stopped)
+        self.handle().unread_counts().await.ok_or(Stopped)
     }
 
     /// Waits until there are unread messages.
@@ -78,16 +64,12 @@ impl Mesh {
         loop {
             // This comes before the look into the inbox, so that no message slips in between.
             let arrived = bell.notified();
-            let agent = self.agent.clone();
-            let has_some = self.inner.handle.at_once(move |task| {
-                task.effects.inboxes.lock().has_unread(&agent, task.node.inbox())
-            });
-            if has_some.await.ok_or(Stopped)? {
+            if self.handle().has_unread(self.agent.clone()).await.ok_or(Stopped)? {
                 return Ok(());
             }
             tokio::select! {
                 () = arrived => {}
-                () = self.inner.commands.closed() => return Err(Stopped),
+                () = self.inner.owner.stopped() => return Err(Stopped),
             }
         }
     }
@@ -99,7 +81,7 @@ impl Mesh {
     /// Fails if the node has stopped or its disk has failed. The messages may then be read again
     /// after a restart.
     pub async fn remove_read(&self, up_to: MailId) -> Result<(), WriteError> {
-        self.remove_places(MailId::default()..=up_to).await
+        self.handle().remove_mail_range(self.agent.clone(), MailId::default()..=up_to).await
     }
 
     /// Removes this one message from the inbox, unless it is gone already. Returns when that is on
@@ -108,7 +90,10 @@ impl Mesh {
     /// # Errors
     /// Fails like [`Mesh::remove_read`].
     pub async fn remove_message(&self, id: MailId) -> Result<(), WriteError> {
-        if self.remove_question(id) { Ok(()) } else { self.remove_places(id..=id).await }
+        if self.remove_question(id) {
+            return Ok(());
+        }
+        self.handle().remove_mail_range(self.agent.clone(), id..=id).await
     }
 
     /// Returns false if `id` is not known as that of a question.
@@ -121,19 +106,9 @@ impl Mesh {
         is_question
     }
 
-    async fn remove_places(&self, places: RangeInclusive<MailId>) -> Result<(), WriteError> {
-        let read = |reply| Command::Read { agent: self.agent.clone(), places, reply };
-        self.inner.handle.call(read).await.ok_or(WriteError::Stopped)?.map(drop)
-    }
-
     /// Changes the post, and wakes the node task if that has to act on the change.
     pub(super) fn change_inboxes(&self, change: impl FnOnce(&mut InboxTable)) {
-        let mut inboxes = self.inner.inboxes.lock();
-        change(&mut inboxes);
-        if inboxes.needs_task() {
-            // If the queue is full, the task is awake.
-            self.inner.handle.try_send(Command::RunNow(Box::new(|_| ())));
-        }
+        self.handle().change_inboxes(&self.inner.inboxes, change);
     }
 }
 
@@ -191,7 +166,7 @@ impl Consumer {
         let _turn = Turn(mesh);
         let mut has_room_since = None;
         loop {
-            if mesh.inner.commands.is_closed() {
+            if mesh.inner.owner.has_stopped() {
                 return Err(Stopped);
             }
             let room = self.room.notified();
@@ -236,19 +211,14 @@ impl Consumer {
     }
 
     async fn fetch(&self) -> Result<(), Stopped> {
-        let (agent, number) = (self.mesh.agent.clone(), self.number);
-        let lent = self.mesh.inner.handle.at_once(move |task| {
-            task.trace_arrivals();
-            task.effects.inboxes.lock().lend(&agent, number, task.node.inbox());
-        });
-        lent.await.ok_or(Stopped)
+        self.mesh.handle().lend_mail(self.mesh.agent.clone(), self.number).await.ok_or(Stopped)
     }
 
     async fn unless_stopped(&self, event: impl Future<Output = ()>) -> Result<(), Stopped> {
         tokio::select! {
             biased;
             () = event => Ok(()),
-            () = self.mesh.inner.commands.closed() => Err(Stopped),
+            () = self.mesh.inner.owner.stopped() => Err(Stopped),
         }
     }
 }

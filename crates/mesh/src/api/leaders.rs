@@ -99,10 +99,14 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn has_lost_majority(&self) -> Result<bool, Stopped> {
         let groups = self.leaders();
-        self.with_node(move |task| {
-            let stays = |id: &&NodeId| task.node.presence(id) != Some(Said::Gone);
-            groups.iter().any(|it| 2 * it.voters.iter().filter(stays).count() <= it.voters.len())
-        })
-        .await
+        self.handle()
+            .read(move |view| {
+                let stays = |id: &&NodeId| view.node.presence(id) != Some(Said::Gone);
+                groups
+                    .iter()
+                    .any(|it| 2 * it.voters.iter().filter(stays).count() <= it.voters.len())
+            })
+            .await
+            .ok_or(Stopped)
     }
 }

@@ -1,14 +1,11 @@
 //! Stopping a node, and leaving the mesh.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-
-use tokio::sync::oneshot;
+use std::sync::atomic::Ordering;
 
 use super::Mesh;
 use crate::error::Stopped;
 use crate::life::{Handover, hand_over};
-use crate::node_task::{Command, Farewell};
+use crate::node_task::Farewell;
 
 /// Why a node has not left. It goes on as a member.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -20,22 +17,6 @@ pub enum LeaveError {
     /// The node stopped.
     #[error(transparent)]
     Stopped(#[from] Stopped),
-}
-
-/// While this exists, the node refuses writes and direct messages, and takes nothing over.
-struct Leaving(Arc<AtomicBool>);
-
-impl Leaving {
-    fn begin(flag: Arc<AtomicBool>) -> Self {
-        flag.store(true, Ordering::Relaxed);
-        Leaving(flag)
-    }
-}
-
-impl Drop for Leaving {
-    fn drop(&mut self) {
-        self.0.store(false, Ordering::Relaxed);
-    }
 }
 
 /// # Coming and going
@@ -66,8 +47,7 @@ impl Mesh {
     /// # Errors
     /// [`LeaveError::WouldLose`] lists what would be lost. The node then goes on as a member.
     pub async fn depart(&self, force: bool) -> Result<Handover, LeaveError> {
-        let _leaving =
-            Leaving::begin(self.with_node(|task| task.effects.is_leaving.clone()).await?);
+        let _leaving = self.handle().begin_leaving().await.ok_or(Stopped)?;
         let files_unconfirmed =
             self.inner.blobs.hand_over().await? + self.hand_over_task_contents().await?;
         let mut handover = hand_over(&self.inner.handle).await.ok_or(Stopped)?;
@@ -127,26 +107,25 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn is_ephemeral(&self) -> Result<bool, Stopped> {
-        self.with_node(|task| task.node.is_ephemeral(&task.node.id())).await
+        self.handle().is_ephemeral().await.ok_or(Stopped)
     }
 
     /// Whether this process has met a later one with its key, and still gives it its records. That
     /// takes five seconds or a little more, in which it should not be closed.
     pub async fn is_yielding(&self) -> bool {
-        self.with_node(|task| task.node.is_yielding()).await.unwrap_or(false)
+        self.handle().read(|view| view.node.is_yielding()).await.unwrap_or(false)
     }
 
     /// Ends the node's task. The caller has handed over whatever has to be.
     async fn stop(&self, farewell: Farewell) {
-        let (reply, stopped) = oneshot::channel();
-        if self.inner.commands.send(Command::Stop { farewell, reply }).await.is_ok() {
+        if let Some(stopped) = self.inner.owner.stop(farewell).await {
             if matches!(farewell, Farewell::Goodbye | Farewell::Purge) {
                 self.inner.has_left.store(true, Ordering::Release);
             }
             // If another handle stopped the node first, there is no reply.
             let _ = stopped.await;
         }
-        self.inner.commands.closed().await;
+        self.inner.owner.stopped().await;
         self.inner.leaders.stopped().await;
     }
 }

@@ -115,6 +115,6 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn sent(&self) -> Result<Vec<Sent>, Stopped> {
-        self.with_node(|task| task.node.outbox().sent().cloned().collect()).await
+        self.handle().sent_mail().await.ok_or(Stopped)
     }
 }

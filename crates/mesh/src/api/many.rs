@@ -12,7 +12,7 @@ use super::Mesh;
 use super::once::{Request, of_entry, together};
 use super::update::{UpdateError, other_type};
 use super::values::key_of;
-use crate::node_task::Command;
+use crate::node_task::Write;
 use crate::node_task::dedup::IdempotencyKey;
 
 /// The most entries that [`Mesh::set_many`] and [`Mesh::publish_many`] take.
@@ -61,7 +61,7 @@ impl Mesh {
         let scope = self.scope;
         let tickets = self.tickets(&entries, |request| request.part("set_many").ttl(ttl));
         let writes = together(tickets.zip(entries), |(key, value), reply| {
-            self.command(Op::Set { key, value, ttl }, reply)
+            self.edit(Op::Set { key, value, ttl }, reply)
         });
         let results = self.submit_checked(writes, move |node, now| {
             keys.into_iter().enumerate().find_map(|(index, key)| {
@@ -82,7 +82,7 @@ impl Mesh {
     ) -> Result<Vec<Receipt>, BatchError> {
         let messages = checked(messages)?;
         let tickets = self.tickets(&messages, |request| request.part("publish_many"));
-        let writes = together(tickets.zip(messages), |(topic, payload), reply| Command::Publish {
+        let writes = together(tickets.zip(messages), |(topic, payload), reply| Write::Publish {
             topic,
             payload,
             scope: self.scope,

@@ -35,7 +35,7 @@ impl Mesh {
             return Ok(id);
         }
         let text = text.to_owned();
-        self.with_node(move |task| find(task.node, text)).await?
+        self.handle().read(move |view| find(view.node, text)).await.ok_or(Stopped)?
     }
 
     /// What to call each node: its name, followed by the start of its id if another member has the
@@ -44,7 +44,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn names(&self) -> Result<BTreeMap<NodeId, String>, Stopped> {
-        self.with_node(|task| all_labels(task.node)).await
+        self.handle().read(|view| all_labels(view.node)).await.ok_or(Stopped)
     }
 
     /// This node and the other members, sorted by name.
@@ -52,7 +52,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn member_states(&self) -> Result<Vec<MemberStatus>, Stopped> {
-        self.with_node(|task| member_states(task)).await
+        self.handle().read(member_states).await.ok_or(Stopped)
     }
 
     /// The region in the member record of `node`, which may be absent or gone.
@@ -60,7 +60,10 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn region_of(&self, node: NodeId) -> Result<Option<String>, Stopped> {
-        self.with_node(move |task| task.node.member(&node).map(|member| member.region)).await
+        self.handle()
+            .read(move |view| view.node.member(&node).map(|member| member.region))
+            .await
+            .ok_or(Stopped)
     }
 
     /// The number of records of applications that this node holds of `node`, deletions included.
@@ -69,10 +72,12 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn records_of(&self, node: NodeId) -> Result<usize, Stopped> {
-        self.with_node(move |task| {
-            Scope::ALL.into_iter().map(|scope| task.node.holdings(scope, &node).0).sum()
-        })
-        .await
+        self.handle()
+            .read(move |view| {
+                Scope::ALL.into_iter().map(|scope| view.node.holdings(scope, &node).0).sum()
+            })
+            .await
+            .ok_or(Stopped)
     }
 
     /// What this node knows about each other node, sorted by id: reputation, limits, suspicions,
@@ -81,7 +86,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn standings(&self) -> Result<Vec<Standing>, Stopped> {
-        self.with_node(|task| task.node.standings(task.now)).await
+        self.handle().read(|view| view.node.standings(view.now)).await.ok_or(Stopped)
     }
 
     /// Asks the last node of `path` for its report, through the nodes before it. An empty path
@@ -98,6 +103,6 @@ impl Mesh {
     /// Fails only if the node has stopped.
     #[doc(hidden)]
     pub async fn census(&self) -> Result<Vec<Member>, Stopped> {
-        self.with_node(|task| survey::census(task)).await
+        self.handle().read(survey::census).await.ok_or(Stopped)
     }
 }

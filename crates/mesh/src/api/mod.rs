@@ -23,7 +23,7 @@ pub(crate) mod life;
 pub(crate) mod mail;
 pub(crate) mod many;
 mod members;
-pub(crate) mod network;
+mod network;
 mod once;
 pub(crate) mod options;
 pub mod peer_registry;
@@ -46,11 +46,11 @@ use knhk_mesh_core::messages::Message;
 use knhk_mesh_core::node::Status;
 
 use crate::error::Stopped;
-use crate::node_task::TaskContext;
+use crate::node_task::NodeHandle;
 use crate::protocol::TraceContext;
 use crate::start::{self, JoinError, MeshBuilder, Running};
 use crate::storage::repeats::KeyHash;
-use crate::storage::{Health, OthersFile, OthersThread, Store};
+use crate::storage::{Health, OthersFile, Store};
 
 /// A node of a mesh. Clones are handles of the same node, and every method may be called from any
 /// task. [`Mesh::builder`] starts a node.
@@ -171,7 +171,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn status(&self) -> Result<Status, Stopped> {
-        self.with_node(|task| task.node.status(task.now)).await
+        self.handle().status().await.ok_or(Stopped)
     }
 
     /// The state of the node's disk.
@@ -179,7 +179,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn storage(&self) -> Result<Health, Stopped> {
-        self.with_node(|task| task.effects.health()).await
+        self.handle().disk_health().await.ok_or(Stopped)
     }
 
     /// The file with the records of other nodes; `None` if the node has no data folder.
@@ -187,8 +187,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn others_file(&self) -> Result<Option<OthersFile>, Stopped> {
-        let status = |others: &OthersThread| others.status();
-        self.with_node(move |task| task.effects.others.as_ref().map(status)).await
+        self.handle().others_file().await.ok_or(Stopped)
     }
 
     /// The root over all records of the handle's scope. Nodes with equal roots hold the same
@@ -197,22 +196,18 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn digest(&self) -> Result<Root, Stopped> {
-        let scope = self.scope;
-        self.with_node(move |task| task.node.root(scope)).await
+        self.handle().root(self.scope).await.ok_or(Stopped)
     }
 
     /// Makes the node lie, for drills: it sends what `lie` returns in place of each message.
     #[doc(hidden)]
     pub async fn set_lie(&self, lie: Option<fn(&Message) -> Message>) -> Result<(), Stopped> {
-        self.with_node(move |task| task.effects.lie = lie).await
+        self.handle().set_lie(lie).await.ok_or(Stopped)
     }
 
-    /// Runs `function` in the node task, with access to the node, and returns its result.
-    pub(crate) async fn with_node<R: Send + 'static>(
-        &self,
-        function: impl FnOnce(&mut TaskContext<'_>) -> R + Send + 'static,
-    ) -> Result<R, Stopped> {
-        self.inner.handle.with_node(function).await.ok_or(Stopped)
+    /// The way to the node task.
+    fn handle(&self) -> &NodeHandle {
+        &self.inner.handle
     }
 }
 

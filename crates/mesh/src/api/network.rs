@@ -8,23 +8,9 @@ use knhk_mesh_core::identity::NodeId;
 use super::Mesh;
 use crate::error::Stopped;
 use crate::host::Host;
-use crate::node_task::LinkInfo;
-use crate::node_task::seeds::{SeedResolver, SeedStatus};
-use crate::transport::{Path, Relaying, TcpStatus, Traffic};
-
-/// Traffic, refusals, clock and seeds of a node.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Network {
-    /// What all links have carried since the start.
-    pub traffic: Traffic,
-    /// How many handshakes and batches were refused since the start, by reason.
-    pub refused: Vec<(&'static str, u64)>,
-    /// Milliseconds by which the node's clock is ahead of the median of the clocks of the peers
-    /// that it watches, their messages' latency included; `None` if it has heard none of them.
-    pub clock_skew_ms: Option<i64>,
-    /// The seeds, and which of them are not reached.
-    pub seeds: Vec<SeedStatus>,
-}
+use crate::node_task::seeds::SeedResolver;
+use crate::node_task::{LinkInfo, Network};
+use crate::transport::{Path, Relaying, TcpStatus};
 
 impl Mesh {
     /// Every link that is up, in no particular order.
@@ -32,7 +18,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn links(&self) -> Result<Vec<LinkInfo>, Stopped> {
-        self.with_node(|task| task.effects.links.describe()).await
+        self.handle().links().await.ok_or(Stopped)
     }
 
     /// How `node` is reached: directly, over TCP or through a relay. Returns `None` if there is no
@@ -49,7 +35,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn paths(&self) -> Result<BTreeMap<NodeId, Path>, Stopped> {
-        self.with_node(|task| task.effects.links.paths().collect()).await
+        self.handle().paths().await.ok_or(Stopped)
     }
 
     /// Whether this node relays for others, and how much it has carried and dropped.
@@ -57,8 +43,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn relaying(&self) -> Result<Relaying, Stopped> {
-        self.with_node(|task| task.transport.relays().map(|it| it.relaying()).unwrap_or_default())
-            .await
+        self.handle().relaying().await.ok_or(Stopped)
     }
 
     /// Replaces the seeds (`host:port`). The node uses at most 64 addresses. It dials new ones at
@@ -70,7 +55,7 @@ impl Mesh {
         let seeds = seeds.into_iter().map(|seed| seed.to_string()).collect();
         let resolver = SeedResolver::start(self.inner.handle.clone(), self.local_addr(), seeds);
         *self.inner.seeds.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = resolver;
-        if self.inner.commands.is_closed() { Err(Stopped) } else { Ok(()) }
+        if self.inner.owner.has_stopped() { Err(Stopped) } else { Ok(()) }
     }
 
     /// The addresses at which other nodes dial this one, at most four. They change when the machine
@@ -79,7 +64,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn addresses(&self) -> Result<Vec<SocketAddr>, Stopped> {
-        self.with_node(|task| task.node.addresses().to_vec()).await
+        self.handle().addresses().await.ok_or(Stopped)
     }
 
     /// The TCP ports and the proxy of this node.
@@ -87,7 +72,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn tcp(&self) -> Result<TcpStatus, Stopped> {
-        self.with_node(|task| task.transport.tcp_status()).await
+        self.handle().tcp_status().await.ok_or(Stopped)
     }
 
     /// The addresses at which peers see this node, unless they are those of its machine. So there
@@ -117,12 +102,6 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn network(&self) -> Result<Network, Stopped> {
-        self.with_node(|task| Network {
-            traffic: task.effects.links.traffic(),
-            refused: task.transport.counters().all(),
-            clock_skew_ms: task.node.clock_skew_ms(task.now),
-            seeds: task.effects.dialler.seeds(),
-        })
-        .await
+        self.handle().network().await.ok_or(Stopped)
     }
 }

@@ -12,7 +12,7 @@ use knhk_mesh_core::time::WallMs;
 use tokio::sync::oneshot;
 
 use super::Mesh;
-use crate::node_task::Command;
+use crate::node_task::Write;
 use crate::node_task::dedup::{Completes, IdempotencyKey};
 use crate::node_task::guarded::{Check, Guarded};
 use crate::node_task::spans::Step;
@@ -69,18 +69,17 @@ impl Mesh {
     pub(super) async fn submit(
         &self,
         ticket: Option<IdempotencyKey>,
-        write: impl FnOnce(Reply) -> Command,
+        write: impl FnOnce(Reply) -> Write,
     ) -> Result<Receipt, WriteError> {
         let (reply, answer) = oneshot::channel();
-        let command = match ticket {
-            None if self.trace.is_none() => write(reply),
-            _ => Command::Guarded(Guarded {
-                writes: vec![(ticket, write(reply))],
-                trace: self.trace,
-                ..Guarded::default()
-            }),
-        };
-        self.inner.commands.send(command).await.map_err(|_| WriteError::Stopped)?;
+        let write = write(reply);
+        if ticket.is_none() && self.trace.is_none() {
+            self.inner.owner.write(write).await;
+        } else {
+            let guarded =
+                Guarded { writes: vec![(ticket, write)], trace: self.trace, ..Guarded::default() };
+            self.inner.owner.write_guarded(guarded).await;
+        }
         receipt_in(answer).await
     }
 
@@ -108,7 +107,7 @@ impl Mesh {
     ) -> Vec<Result<Receipt, WriteError>> {
         let guarded = Guarded { trace: self.trace, ..guarded };
         // If the node has stopped, each answer says so.
-        let _ = self.inner.commands.send(Command::Guarded(guarded)).await;
+        self.inner.owner.write_guarded(guarded).await;
         let mut results = Vec::with_capacity(answers.len());
         for answer in answers {
             results.push(receipt_in(answer).await);
@@ -117,8 +116,8 @@ impl Mesh {
     }
 
     /// Returns the command that writes `op` in the scope and the name of this handle.
-    pub(super) fn command(&self, edit: impl Into<Edit>, reply: Reply) -> Command {
-        Command::Write { op: edit.into(), scope: self.scope, agent: self.agent.clone(), reply }
+    pub(super) fn edit(&self, edit: impl Into<Edit>, reply: Reply) -> Write {
+        Write::Edit { edit: edit.into(), scope: self.scope, agent: self.agent.clone(), reply }
     }
 
     /// Queues `draft`. A repetition gets its answer even if there is no draft, because its address
@@ -133,7 +132,7 @@ impl Mesh {
                 let span = self.inner.spans.begin(self.trace, || Step::MailSent(draft.to));
                 let traced = span.context.map(|context| self.in_trace(context));
                 let sender = traced.as_ref().unwrap_or(self);
-                let receipt = sender.submit(ticket, |reply| Command::Send { draft, reply }).await?;
+                let receipt = sender.submit(ticket, |reply| Write::Send { draft, reply }).await?;
                 span.end(true);
                 receipt
             }
@@ -142,8 +141,7 @@ impl Mesh {
                 // The check refuses all but a repetition, so this draft is never sent.
                 let (to, none) = (self.node_id(), String::new);
                 let draft = Draft { to, to_agent: none(), from_agent: none(), payload: "".into() };
-                let send =
-                    together([(ticket, draft)], |draft, reply| Command::Send { draft, reply });
+                let send = together([(ticket, draft)], |draft, reply| Write::Send { draft, reply });
                 only(self.submit_checked(send, |_, _| Some(why)).await?)?
             }
         };
@@ -163,7 +161,7 @@ pub(super) fn only(mut results: Vec<Result<Receipt, WriteError>>) -> Result<Rece
 /// Makes a command of each write, and returns them with the places where their receipts arrive.
 pub(super) fn together<T>(
     writes: impl IntoIterator<Item = (Option<IdempotencyKey>, T)>,
-    command: impl Fn(T, Reply) -> Command,
+    command: impl Fn(T, Reply) -> Write,
 ) -> (Guarded, Vec<Answer>) {
     let with_answer = |(ticket, write)| {
         let (reply, answer) = oneshot::channel();

@@ -105,7 +105,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn topology(&self) -> Result<TopologyStatus, Stopped> {
-        self.with_node(|task| task.node.topology(task.now)).await
+        self.handle().read(|view| view.node.topology(view.now)).await.ok_or(Stopped)
     }
 
     /// Returns the directory of peers.
@@ -121,9 +121,7 @@ impl PeerRegistry {
     /// # Errors
     /// Fails if the directory does not take the peer or the node has stopped. Nothing has changed.
     pub async fn register_peer(&self, peer: PeerInfo) -> Result<(), RegistryError> {
-        let registered =
-            self.0.with_node(|task| task.node.registry_mut().register(peer, task.now.mono));
-        registered.await??;
+        self.0.handle().register_peer(peer).await.ok_or(Stopped)??;
         Ok(())
     }
 
@@ -133,8 +131,7 @@ impl PeerRegistry {
     /// # Errors
     /// Fails if the peer is unknown or the node has stopped. Nothing has changed.
     pub async fn deregister_peer(&self, id: &NodeId) -> Result<(), RegistryError> {
-        let id = *id;
-        let known = self.0.with_node(move |task| task.node.registry_mut().forget(&id)).await?;
+        let known = self.0.handle().forget_peer(*id).await.ok_or(Stopped)?;
         known.then_some(()).ok_or(RegistryError::UnknownPeer)
     }
 
@@ -196,12 +193,8 @@ impl PeerRegistry {
     /// # Errors
     /// Fails if the peer is unknown or the node has stopped. Nothing has changed.
     pub async fn update_reputation(&self, id: &NodeId, delta: f32) -> Result<f32, RegistryError> {
-        let id = *id;
-        let updated = self.0.with_node(move |task| {
-            let peer = task.node.peer(&id)?;
-            task.node.change_reputation(task.now, peer, delta)
-        });
-        updated.await?.ok_or(RegistryError::UnknownPeer)
+        let updated = self.0.handle().change_reputation(*id, delta).await.ok_or(Stopped)?;
+        updated.ok_or(RegistryError::UnknownPeer)
     }
 
     /// Records a contact with a peer now.
@@ -209,12 +202,8 @@ impl PeerRegistry {
     /// # Errors
     /// Fails if the peer is unknown or the node has stopped. Nothing has changed.
     pub async fn touch_peer(&self, id: &NodeId) -> Result<(), RegistryError> {
-        let id = *id;
-        let touched = self.0.with_node(move |task| {
-            let registry = task.node.registry_mut();
-            registry.by_id(&id).is_some_and(|peer| registry.touch(peer, task.now.mono))
-        });
-        touched.await?.then_some(()).ok_or(RegistryError::UnknownPeer)
+        let known = self.0.handle().touch_peer(*id).await.ok_or(Stopped)?;
+        known.then_some(()).ok_or(RegistryError::UnknownPeer)
     }
 
     /// Removes the peers that were not heard for `timeout`, and returns their number. They still
@@ -223,7 +212,7 @@ impl PeerRegistry {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn prune_stale_peers(&self, timeout: Duration) -> Result<usize, Stopped> {
-        self.0.with_node(move |task| task.node.registry_mut().prune(task.now.mono - timeout)).await
+        self.0.handle().prune_peers(timeout).await.ok_or(Stopped)
     }
 
     /// How many members of the own region make a quorum: two thirds, rounded up.
@@ -232,11 +221,13 @@ impl PeerRegistry {
     /// Fails only if the node has stopped.
     pub async fn quorum_size(&self) -> Result<usize, Stopped> {
         self.0
-            .with_node(|task| {
-                let region = &task.node.settings().region;
-                core::quorum(task.node.registry().members_in(region))
+            .handle()
+            .read(|view| {
+                let region = &view.node.settings().region;
+                core::quorum(view.node.registry().members_in(region))
             })
             .await
+            .ok_or(Stopped)
     }
 
     /// The number of peers; the node itself is not one.
@@ -244,7 +235,7 @@ impl PeerRegistry {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn peer_count(&self) -> Result<usize, Stopped> {
-        self.0.with_node(|task| task.node.registry().count()).await
+        self.0.handle().read(|view| view.node.registry().count()).await.ok_or(Stopped)
     }
 
     /// The number of peers that were heard in the last 30 seconds.
@@ -253,13 +244,15 @@ impl PeerRegistry {
     /// Fails only if the node has stopped.
     pub async fn active_peer_count(&self) -> Result<usize, Stopped> {
         self.0
-            .with_node(|task| {
-                let since = task.now.mono - ACTIVE;
-                let registry = task.node.registry();
+            .handle()
+            .read(|view| {
+                let since = view.now.mono - ACTIVE;
+                let registry = view.node.registry();
                 let peers = registry.all().filter_map(|ix| registry.get(ix));
                 peers.filter(|peer| peer.last_seen >= since).count()
             })
             .await
+            .ok_or(Stopped)
     }
 
     /// The number of peers whose reputation is below the threshold.
@@ -267,7 +260,7 @@ impl PeerRegistry {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn byzantine_peer_count(&self) -> Result<usize, Stopped> {
-        self.0.with_node(|task| task.node.registry().byzantine_count()).await
+        self.0.handle().read(|view| view.node.registry().byzantine_count()).await.ok_or(Stopped)
     }
 
     fn rng(&self) -> Rng {
@@ -276,16 +269,18 @@ impl PeerRegistry {
 
     async fn choose(
         &self,
-        choose: impl FnOnce(&mut core::PeerRegistry, &mut Vec<PeerIx>) + Send + 'static,
+        choose: impl FnOnce(&core::PeerRegistry, &mut Vec<PeerIx>) + Send + 'static,
     ) -> Result<Vec<Peer>, Stopped> {
         self.0
-            .with_node(move |task| {
+            .handle()
+            .read(move |view| {
                 let mut chosen = Vec::new();
-                choose(task.node.registry_mut(), &mut chosen);
-                let registry = task.node.registry();
-                let views = chosen.into_iter().filter_map(|ix| registry.get(ix));
-                views.map(|view| Peer::of(&view, task.clock)).collect()
+                let registry = view.node.registry();
+                choose(registry, &mut chosen);
+                let peers = chosen.into_iter().filter_map(|ix| registry.get(ix));
+                peers.map(|peer| Peer::of(&peer, view.clock)).collect()
             })
             .await
+            .ok_or(Stopped)
     }
 }

@@ -3,27 +3,20 @@
 use std::time::Duration;
 
 use knhk_mesh_core::crdt::op::MAX_VALUE;
-use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::mail::MailId;
-use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::time::WallMs;
-use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::Mesh;
 use super::address::{Address, Resolved, resolve};
 use super::mail::SendError;
-use crate::agents::Located;
 use crate::error::Stopped;
 use crate::members::FindError;
-use crate::node_task::TaskContext;
+use crate::node_task::Begun;
 use crate::node_task::inboxes::{DirectMessage, ReplyError};
-use crate::node_task::questions::{Answered, LONGEST_WAIT, Outgoing, Tried};
+use crate::node_task::questions::{LONGEST_WAIT, Outgoing, Tried};
 use crate::node_task::spans::Step;
 use crate::protocol::{Question, Unanswerable};
-
-/// A member that may be there counts as absent if there is no link with it after this time.
-const DIAL_FOR: Duration = Duration::from_secs(2);
 
 /// Why a question has no answer.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -63,32 +56,6 @@ impl From<SendError> for AskError {
             error => AskError::Address(error),
         }
     }
-}
-
-/// A question that was sent. Dropping it takes the question out of the receiver's inbox.
-struct Waiting {
-    mesh: Mesh,
-    to: NodeId,
-    /// The id of the request, until it has an answer.
-    id: Option<u64>,
-    answered: oneshot::Receiver<Answered>,
-}
-
-impl Drop for Waiting {
-    fn drop(&mut self) {
-        if let Some(id) = self.id {
-            self.mesh.change_inboxes(|inboxes| inboxes.withdraw(self.to, id));
-        }
-    }
-}
-
-type Sending = Result<Tried<Waiting>, Unanswerable>;
-
-/// How far the first trip to the node task gets.
-enum Begun {
-    Sending(Address, Sending),
-    /// Other nodes have to be asked for the agent.
-    Searching(Located, Question),
 }
 
 /// # Questions
@@ -151,27 +118,29 @@ impl Mesh {
         answer
     }
 
-    async fn put_question(&self, address: &str, it: Question) -> Result<DirectMessage, AskError> {
-        let (mesh, text) = (self.clone(), address.to_owned());
+    async fn put_question(
+        &self,
+        address: &str,
+        question: Question,
+    ) -> Result<DirectMessage, AskError> {
+        let (agents, text) = (self.inner.agents.clone(), address.to_owned());
         // An address that needs no other node costs no trip of its own.
-        let begun = self.inner.handle.at_once(move |task| {
-            let begun = match resolve(task, &mesh.inner.agents, &text)? {
-                Resolved::Agent(located) => Begun::Searching(located, it),
-                Resolved::To(to) => {
-                    let outgoing =
-                        Outgoing::question(Question { to_agent: to.agent.clone(), ..it });
-                    Begun::Sending(to.clone(), send(task, mesh, to.node, outgoing))
-                }
-            };
-            Ok::<_, SendError>((begun, task.now.wall, Instant::now()))
+        let begun = self.handle().begin_question(question, move |view| {
+            match resolve(view, &agents, &text) {
+                Ok(Resolved::To(to)) => Ok((to.node, to.agent)),
+                Ok(Resolved::Agent(located)) => Err(Ok(located)),
+                Err(error) => Err(Err(error)),
+            }
         });
-        let (begun, wall, began) = begun.await.ok_or(Stopped)??;
+        let (begun, wall, began) = begun.await.ok_or(Stopped)?;
         let (to, mut sending) = match begun {
-            Begun::Sending(to, sending) => (to, sending),
-            Begun::Searching(located, it) => {
-                let (to, _) = self.the_one(address, located).await.map_err(SendError::from)?;
-                let outgoing = Outgoing::question(Question { to_agent: to.agent.clone(), ..it });
-                let sending = self.send_again(to.node, outgoing).await?;
+            Begun::Sending(node, agent, sending) => (Address { node, agent }, sending),
+            Begun::Unresolved(located, question) => {
+                let (to, _) = self.the_one(address, located?).await.map_err(SendError::from)?;
+                let outgoing =
+                    Outgoing::question(Question { to_agent: to.agent.clone(), ..question });
+                let sending =
+                    self.handle().send_question(to.node, outgoing).await.ok_or(Stopped)?;
                 (to, sending)
             }
         };
@@ -179,13 +148,10 @@ impl Mesh {
             match sending {
                 Ok(Tried::Later(at, outgoing)) => {
                     sleep_until(at).await;
-                    sending = self.send_again(to.node, outgoing).await?;
+                    sending =
+                        self.handle().send_question(to.node, outgoing).await.ok_or(Stopped)?;
                 }
-                Ok(Tried::Sent(mut waiting)) => {
-                    let answered = (&mut waiting.answered).await.map_err(|_| Stopped)?;
-                    waiting.id = None;
-                    break answered;
-                }
+                Ok(Tried::Sent(pending)) => break pending.wait().await.ok_or(Stopped)?,
                 Err(cause) => break Err(cause),
             }
         };
@@ -196,11 +162,6 @@ impl Mesh {
         let time = WallMs(wall.0 + began.elapsed().as_millis() as u64);
         let (id, agent) = (MailId::default(), self.agent.to_string());
         Ok(DirectMessage { id, sender: to.node, sender_agent: to.agent, agent, time, payload })
-    }
-
-    async fn send_again(&self, to: NodeId, question: Outgoing) -> Result<Sending, Stopped> {
-        let mesh = self.clone();
-        self.inner.handle.at_once(move |task| send(task, mesh, to, question)).await.ok_or(Stopped)
     }
 
     async fn unanswerable(&self, to: &Address, cause: Unanswerable) -> Result<AskError, Stopped> {
@@ -222,8 +183,7 @@ impl Mesh {
         }
         let mut answer = Outgoing::answer(payload.as_ref().to_vec());
         loop {
-            let agent = self.agent.clone();
-            let tried = self.inner.handle.at_once(move |task| task.send_answer(&agent, id, answer));
+            let tried = self.handle().send_answer(self.agent.clone(), id, answer);
             match tried.await.ok_or(Stopped)?? {
                 Tried::Sent(()) => return Ok(()),
                 Tried::Later(at, again) => {
@@ -240,29 +200,4 @@ impl Mesh {
     pub fn answer_by(&self, id: MailId) -> Option<WallMs> {
         self.inner.inboxes.lock().answer_by(id)
     }
-}
-
-/// Sends a question unless its receiver's node cannot take it, or dials that node.
-fn send(task: &mut TaskContext<'_>, mesh: Mesh, to: NodeId, question: Outgoing) -> Sending {
-    if to != task.node.id() {
-        let reaches = |peer| task.node.reaches(peer, task.now) != Some(false);
-        let is_reached = task.node.peer(&to).is_some_and(reaches);
-        match task.node.presence(&to) {
-            Some(Presence::Gone) => return Err(Unanswerable::NodeLeft),
-            // A link that has just come up is ahead of the heartbeats and of the member record.
-            _ if task.is_linked(&to) && (is_reached || task.has_new_link(&to)) => {}
-            Some(Presence::Running) if is_reached && question.age() < DIAL_FOR => {
-                return Ok(task.dial_for(to, question));
-            }
-            _ => return Err(Unanswerable::NodeAbsent),
-        }
-        if task.node.announced_by(&to).is_some_and(|announced| announced.protocol < 2) {
-            return Err(Unanswerable::NodeOutdated);
-        }
-    }
-    Ok(match task.send_question(to, question)? {
-        // If the caller has gone meanwhile, this is dropped with the result.
-        Tried::Sent((id, answered)) => Tried::Sent(Waiting { mesh, to, id: Some(id), answered }),
-        Tried::Later(at, question) => Tried::Later(at, question),
-    })
 }

@@ -2,15 +2,12 @@
 
 use std::time::Duration;
 
-use knhk_mesh_core::error::WriteError;
-use knhk_mesh_core::identity::{Keypair, NodeId, Signer};
+use knhk_mesh_core::identity::{Keypair, NodeId};
 use knhk_mesh_core::membership::Presence as Said;
 use knhk_mesh_core::node::NotRetired;
-use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::Mesh;
-use crate::admission::AdmissionError;
 use crate::error::{Stopped, VersionError};
 use crate::members::Presence;
 use crate::protocol::{Answer, Filter, Request};
@@ -60,10 +57,10 @@ impl Mesh {
         node: NodeId,
         operator: Option<Keypair>,
     ) -> Result<bool, RetireError> {
-        let known = self.with_node(move |task| {
-            (task.node.presence(&node), task.node.settings().genesis.admission_key.is_some())
+        let known = self.handle().read(move |view| {
+            (view.node.presence(&node), view.node.settings().genesis.admission_key.is_some())
         });
-        match known.await? {
+        match known.await.ok_or(Stopped)? {
             (None, _) => return Err(RetireError::Unknown(node)),
             (Some(Said::Gone), _) => return Ok(false),
             (_, false) => return Err(RetireError::NoKey),
@@ -73,25 +70,8 @@ impl Mesh {
             return Err(RetireError::Here(self.names().await?.remove(&node).unwrap_or_default()));
         }
         self.check_no_outdated_member_is_here().await?;
-        let (reply, stored) = oneshot::channel();
-        let written = self.with_node(move |task| {
-            if let crate::storage::Health::Failed(fault) = task.effects.health() {
-                return Err(WriteError::DiskFailed(fault).into());
-            }
-            let own = task.transport.trust().operator.clone();
-            let operator = operator.as_ref().or(own.as_deref()).map(|key| key as &dyn Signer);
-            task.node.retire(task.now, node, operator, task.effects)?;
-            task.effects.reply_when_stored(reply, true);
-            Ok::<_, NotRetired>(())
-        });
-        written.await??;
-        match stored.await {
-            Ok(Err(AdmissionError::NotStored(fault))) => {
-                Err(NotRetired::from(WriteError::NotStored(fault)).into())
-            }
-            Ok(Ok(_)) => Ok(true),
-            _ => Err(Stopped.into()),
-        }
+        self.handle().retire(node, operator).await.ok_or(Stopped)??;
+        Ok(true)
     }
 
     /// Whether this node has heard that it was retired. It refuses writes from then on.
@@ -99,7 +79,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn is_retired(&self) -> Result<bool, Stopped> {
-        self.with_node(|task| task.node.is_retired(&task.node.id())).await
+        self.handle().read(|view| view.node.is_retired(&view.node.id())).await.ok_or(Stopped)
     }
 
     /// Whether `node` answers this node or one of its peers.

@@ -9,7 +9,7 @@ use knhk_mesh_core::messages::Receipt;
 use super::Mesh;
 use super::values::key_of;
 use crate::error::Stopped;
-use crate::node_task::Command;
+use crate::node_task::Write;
 use crate::node_task::position::Position;
 use crate::node_task::topics::Subscription;
 
@@ -47,7 +47,7 @@ impl Mesh {
         let payload = Bytes::copy_from_slice(payload.as_ref());
         let ticket = self.ticket(|it| it.part(topic.as_bytes()).part("publish").part(&payload));
         let (scope, agent) = (self.scope, self.agent.clone());
-        self.submit(ticket, |reply| Command::Publish { topic, payload, scope, agent, reply }).await
+        self.submit(ticket, |reply| Write::Publish { topic, payload, scope, agent, reply }).await
     }
 
     /// Subscribes to a topic from now on, or to all topics that begin with the text before a final
@@ -86,8 +86,8 @@ impl Mesh {
         topics: impl AsRef<[u8]>,
         position: Position,
     ) -> Result<Subscription, Stopped> {
-        let (topics, scope) = (topics.as_ref().to_vec(), self.scope);
-        self.with_node(move |task| Subscription::resume(task, scope, &topics, position)).await
+        let topics = topics.as_ref().to_vec();
+        self.handle().resume_subscription(self.scope, topics, position).await.ok_or(Stopped)
     }
 
     async fn subscribe_from(
@@ -95,7 +95,6 @@ impl Mesh {
         topics: &[u8],
         age: Option<Duration>,
     ) -> Result<Subscription, Stopped> {
-        let (topics, scope) = (topics.to_vec(), self.scope);
-        self.with_node(move |task| Subscription::begin(task, scope, &topics, age)).await
+        self.handle().subscribe(self.scope, topics.to_vec(), age).await.ok_or(Stopped)
     }
 }

@@ -274,8 +274,8 @@ impl Mesh {
     /// Checks that every member reads what protocol version 2 adds to the shared state.
     async fn require_version_2(&self) -> Result<(), UpdateError> {
         let stopped = |_| WriteError::Stopped;
-        let all_read_it = self.with_node(|task| task.node.all_read_version_2());
-        if all_read_it.await.map_err(stopped)? {
+        let all_read_it = self.handle().read(|view| view.node.all_read_version_2());
+        if all_read_it.await.ok_or(WriteError::Stopped)? {
             return Ok(());
         }
         let versions = self.versions().await.map_err(stopped)?;
@@ -295,7 +295,7 @@ impl Mesh {
         condition: Condition,
     ) -> Result<Vec<Result<Receipt, WriteError>>, UpdateError> {
         let (scope, key) = (self.scope, key.clone());
-        let (mut guarded, answers) = together(writes, |op, reply| self.command(op, reply));
+        let (mut guarded, answers) = together(writes, |op, reply| self.edit(op, reply));
         guarded.settled = (!condition.is_always_true()).then(|| (scope, key.clone()));
         self.submit_checked((guarded, answers), move |node, now| {
             let store = node.store(scope);

@@ -180,7 +180,7 @@ impl Mesh {
 
     pub(super) async fn write(&self, op: Op) -> Result<Receipt, WriteError> {
         let ticket = self.ticket(|request| request.op(&op));
-        self.submit(ticket, |reply| self.command(op, reply)).await
+        self.submit(ticket, |reply| self.edit(op, reply)).await
     }
 
     /// The value of `key` with its newest write, of the first of these types of which there is one;
@@ -221,36 +221,38 @@ impl Mesh {
     ) -> Result<Vec<Change>, Stopped> {
         let (prefix, after) = (prefix.as_ref().to_vec(), after.as_ref().to_vec());
         let scope = self.scope;
-        self.with_node(move |task| {
-            let store = task.node.store(scope);
-            let now = task.node.mesh_time(task.now);
-            let later = store.keys_after(&prefix, &after);
-            let later = later.filter(|(key, _)| !is_reserved(key.as_bytes()));
-            let (mut page, mut keys) = (Vec::<Change>::new(), 0);
-            for change in later.filter_map(|(key, kind)| held(store, key, kind, now)) {
-                keys += usize::from(page.last().is_none_or(|last| last.key != change.key));
-                if keys > limit {
-                    break;
+        self.handle()
+            .read(move |view| {
+                let store = view.node.store(scope);
+                let now = view.mesh_time();
+                let later = store.keys_after(&prefix, &after);
+                let later = later.filter(|(key, _)| !is_reserved(key.as_bytes()));
+                let (mut page, mut keys) = (Vec::<Change>::new(), 0);
+                for change in later.filter_map(|(key, kind)| held(store, key, kind, now)) {
+                    keys += usize::from(page.last().is_none_or(|last| last.key != change.key));
+                    if keys > limit {
+                        break;
+                    }
+                    page.push(change);
                 }
-                page.push(change);
-            }
-            page
-        })
-        .await
+                page
+            })
+            .await
+            .ok_or(Stopped)
     }
 
     /// Reads a value. A key of an invalid length has none.
     pub(super) async fn look_up<R: Default + Send + 'static>(
         &self,
         key: &impl AsRef<[u8]>,
-        view: impl FnOnce(&Store, &Key, WallMs) -> R + Send + 'static,
+        query: impl FnOnce(&Store, &Key, WallMs) -> R + Send + 'static,
     ) -> Result<R, Stopped> {
         let Ok(key) = key_of(key) else { return Ok(R::default()) };
         let scope = self.scope;
-        self.with_node(move |task| {
-            view(task.node.store(scope), &key, task.node.mesh_time(task.now))
-        })
-        .await
+        self.handle()
+            .read(move |view| query(view.node.store(scope), &key, view.mesh_time()))
+            .await
+            .ok_or(Stopped)
     }
 }
 

@@ -105,20 +105,14 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn versions(&self) -> Result<Versions, Stopped> {
-        self.with_node(|task| {
-            task.node.update_mesh_version(task.now, task.effects);
-            Versions::of(task.node)
-        })
-        .await
+        self.handle().read_versions(|view| Versions::of(view.node)).await.ok_or(Stopped)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::sync::oneshot;
 
     use super::*;
-    use crate::node_task::Command;
 
     fn versions(mesh: u8, protocols: &[u8]) -> Versions {
         let member = |(i, &protocol): (usize, &u8)| {
@@ -150,9 +144,7 @@ mod tests {
         let ada = Mesh::builder().found().join().await.unwrap();
         let invitation = ada.invite(Default::default()).await.unwrap();
         let bob = Mesh::builder().invitation(invitation).join().await.unwrap();
-        let (reply, answer) = oneshot::channel();
-        let request = Command::Request { to: ada.node_id(), body: vec![100, 1, 2].into(), reply };
-        assert!(bob.inner.commands.send(request).await.is_ok());
+        let answer = bob.handle().ask_raw(ada.node_id(), vec![100, 1, 2].into());
         assert_eq!(answer.await.unwrap(), [0][..], "the answer is `No`");
     }
 }

@@ -56,12 +56,6 @@ impl Mesh {
     }
 
     async fn watch_from(&self, prefix: &[u8], start: Start) -> Result<Watch, Stopped> {
-        let prefix = Bytes::copy_from_slice(prefix);
-        let scope = self.scope;
-        let feed = self.with_node(move |task| {
-            let store = task.node.store(scope);
-            task.effects.watchers.add((scope, prefix.clone()), start, || store.keys(&prefix))
-        });
-        Ok(Watch::new(feed.await?, self.inner.handle.clone()))
+        self.handle().watch(self.scope, Bytes::copy_from_slice(prefix), start).await.ok_or(Stopped)
     }
 }

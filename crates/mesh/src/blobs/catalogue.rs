@@ -17,7 +17,7 @@ use knhk_mesh_core::time::WallMs;
 use tokio::sync::oneshot;
 
 use super::Blobs;
-use crate::node_task::{Command, TaskContext};
+use crate::node_task::{NodeView, Write};
 use crate::protocol::files::{CATALOGUE, Content, MAX_FILE_NAME};
 use crate::storage::blob_store::FileError;
 
@@ -53,16 +53,12 @@ pub(crate) fn naming(key: Key, content: &Content, ttl: Option<Duration>, executa
     Op::Set { key, value, ttl: life.map(Duration::from_millis) }
 }
 
-fn entry(task: &TaskContext<'_>, scope: Scope, key: &Key) -> Option<Entry> {
-    task.node.store(scope).get(key, task.node.mesh_time(task.now))
+fn entry(view: &NodeView<'_>, scope: Scope, key: &Key) -> Option<Entry> {
+    view.node.store(scope).get(key, view.mesh_time())
 }
 
-fn keys(
-    task: &TaskContext<'_>,
-    scope: Scope,
-    prefix: &[&[u8]],
-) -> impl Iterator<Item = Key> + use<> {
-    let keys = task.node.store(scope).keys(&[CATALOGUE, &prefix.concat()].concat());
+fn keys(view: &NodeView<'_>, scope: Scope, prefix: &[&[u8]]) -> impl Iterator<Item = Key> + use<> {
+    let keys = view.node.store(scope).keys(&[CATALOGUE, &prefix.concat()].concat());
     keys.into_iter().filter(|(_, kind)| *kind == ValueKind::Lww).map(|(key, _)| key)
 }
 
@@ -70,8 +66,8 @@ fn name_in(key: &Key) -> &[u8] {
     &key.as_bytes()[CATALOGUE.len() + NAMES.len()..]
 }
 
-pub(crate) fn named(task: &TaskContext<'_>, scope: Scope, key: &Key) -> Option<Named> {
-    decode(scope, key, entry(task, scope, key)?)
+pub(crate) fn named(view: &NodeView<'_>, scope: Scope, key: &Key) -> Option<Named> {
+    decode(scope, key, entry(view, scope, key)?)
 }
 
 fn decode(scope: Scope, key: &Key, entry: Entry) -> Option<Named> {
@@ -102,45 +98,45 @@ pub(crate) fn all(node: &Node, now: WallMs) -> impl Iterator<Item = Named> {
 
 /// The first `limit` files whose names begin with `prefix` and follow `after`.
 pub(crate) fn list(
-    task: &TaskContext<'_>,
+    view: &NodeView<'_>,
     scope: Scope,
     (prefix, after): (&str, &str),
     limit: usize,
 ) -> Vec<Named> {
-    let all = keys(task, scope, &[NAMES, prefix.as_bytes()]);
+    let all = keys(view, scope, &[NAMES, prefix.as_bytes()]);
     let later = all.filter(|key| name_in(key) > after.as_bytes());
-    later.filter_map(|key| named(task, scope, &key)).take(limit).collect()
+    later.filter_map(|key| named(view, scope, &key)).take(limit).collect()
 }
 
 /// What nodes say that they hold, among the keys that go on with `start`.
-fn claims(task: &TaskContext<'_>, scope: Scope, start: &[u8]) -> Vec<(Content, NodeId)> {
+fn claims(view: &NodeView<'_>, scope: Scope, start: &[u8]) -> Vec<(Content, NodeId)> {
     let claim = |key: Key| {
         let (content, node) = Content::decode(&key.as_bytes()[CATALOGUE.len() + HOLDERS.len()..])?;
-        let author = entry(task, scope, &key)?.author;
+        let author = entry(view, scope, &key)?.author;
         (content.scope == scope && author.0 == node).then_some((content, author))
     };
-    keys(task, scope, &[HOLDERS, start]).filter_map(claim).collect()
+    keys(view, scope, &[HOLDERS, start]).filter_map(claim).collect()
 }
 
 /// All that nodes say that they hold, those that are gone included.
-pub(super) fn all_claims(task: &TaskContext<'_>) -> Vec<(Content, NodeId)> {
-    Scope::ALL.into_iter().flat_map(|scope| claims(task, scope, &[])).collect()
+pub(super) fn all_claims(view: &NodeView<'_>) -> Vec<(Content, NodeId)> {
+    Scope::ALL.into_iter().flat_map(|scope| claims(view, scope, &[])).collect()
 }
 
 /// The members that say that they hold `content`.
-pub(crate) fn holders(task: &TaskContext<'_>, content: &Content) -> Vec<NodeId> {
-    let claims = claims(task, content.scope, &content.encode()).into_iter();
+pub(crate) fn holders(view: &NodeView<'_>, content: &Content) -> Vec<NodeId> {
+    let claims = claims(view, content.scope, &content.encode()).into_iter();
     let nodes = claims.map(|(_, node)| node);
-    nodes.filter(|node| super::peers::is_in(task, node, content.scope)).collect()
+    nodes.filter(|node| super::peers::is_in(view, node, content.scope)).collect()
 }
 
 impl Blobs {
     /// Tells the mesh for each content whether this node holds it. An ephemeral node tells nothing,
     /// because its records would outlast it.
     pub(crate) async fn announce(&self, all: Vec<(Content, bool)>) -> Result<(), WriteError> {
-        let own = self.handle.at_once(|task| {
-            let id = task.node.id();
-            (id, task.node.is_ephemeral(&id))
+        let own = self.handle.read_now(|view| {
+            let id = view.node.id();
+            (id, view.node.is_ephemeral(&id))
         });
         let (own, is_ephemeral) = own.await.ok_or(WriteError::Stopped)?;
         let mut receipts = Vec::new();
@@ -152,8 +148,8 @@ impl Blobs {
             };
             let (reply, receipt) = oneshot::channel();
             let write =
-                Command::Write { op: op.into(), scope: content.scope, agent: "".into(), reply };
-            self.handle.send(write).await.ok_or(WriteError::Stopped)?;
+                Write::Edit { edit: op.into(), scope: content.scope, agent: "".into(), reply };
+            self.handle.write(write).await.ok_or(WriteError::Stopped)?;
             receipts.push(receipt);
         }
         for receipt in receipts {

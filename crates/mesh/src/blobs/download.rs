@@ -134,7 +134,8 @@ impl Source {
     /// still has most of its ranges, and all holders may have done so.
     async fn at_other_members(&self, index: u32, until: Instant) -> Result<Option<Range>, Stopped> {
         let content = self.content;
-        let mut others = self.blobs.with_node(move |task| peers_for(task, &content)).await?;
+        let mut others =
+            self.blobs.handle.read(move |view| peers_for(view, &content)).await.ok_or(Stopped)?;
         let known = Vec::from_iter(self.lock().holders.iter().map(|holder| holder.id));
         others.retain(|peer| peer.is_here && peer.is_lasting && !known.contains(&peer.id));
         for other in others.into_iter().take_while(|_| Instant::now() < until) {
@@ -161,12 +162,12 @@ impl Source {
     /// Those that were known keep their order.
     async fn find_holders(&self) -> Result<(), Stopped> {
         let (content, hint) = (self.content, self.hint);
-        let found = self.blobs.with_node(move |task| {
-            let (claims, mut all) = (catalogue::holders(task, &content), peers_for(task, &content));
+        let found = self.blobs.handle.read(move |view| {
+            let (claims, mut all) = (catalogue::holders(view, &content), peers_for(view, &content));
             all.retain(|peer| claims.contains(&peer.id) || Some(peer.id) == hint);
             all
         });
-        let mut found = found.await?;
+        let mut found = found.await.ok_or(Stopped)?;
         let mut state = self.lock();
         // A holder that has just withdrawn a damaged copy still has most of its ranges.
         let is_new = |old: &&Peer| found.iter().all(|peer| peer.id != old.id);

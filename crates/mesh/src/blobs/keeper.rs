@@ -17,7 +17,7 @@ use super::{Blobs, catalogue};
 use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::fs::blocking;
-use crate::node_task::TaskContext;
+use crate::node_task::NodeView;
 use crate::protocol::files::Content;
 use crate::storage::blob_store::{BlobStore, Item};
 
@@ -49,14 +49,14 @@ struct View {
 }
 
 impl View {
-    fn of(task: &mut TaskContext<'_>) -> View {
-        let is_ready = task.node.status(task.now).phase == Phase::Ready;
-        let own = task.node.id();
-        let claims = BTreeSet::from_iter(catalogue::all_claims(task));
+    fn of(view: &NodeView<'_>, phase: Phase) -> View {
+        let is_ready = phase == Phase::Ready;
+        let own = view.node.id();
+        let claims = BTreeSet::from_iter(catalogue::all_claims(view));
         let own_claims =
             claims.iter().filter(|claim| claim.1 == own).map(|claim| claim.0).collect();
-        let lasting = |scope| peers(task, scope).into_iter().filter(|it| it.is_lasting).collect();
-        let is_lasting = !task.node.is_ephemeral(&own);
+        let lasting = |scope| peers(view, scope).into_iter().filter(|it| it.is_lasting).collect();
+        let is_lasting = !view.node.is_ephemeral(&own);
         View { is_ready, is_lasting, own_claims, claims, peers: Scope::ALL.map(lasting) }
     }
 }
@@ -106,10 +106,10 @@ impl Blobs {
             return Ok(Vec::new());
         }
         // A node that has not caught up may lack names, for example after a restore.
-        let is_informed = self.with_node(|task| {
-            task.node.has_seen_mesh() || task.node.announced_by_members().next().is_none()
+        let is_informed = self.handle.read(|view| {
+            view.node.has_seen_mesh() || view.node.announced_by_members().next().is_none()
         });
-        let is_informed = is_informed.await?;
+        let is_informed = is_informed.await.ok_or(Stopped)?;
         let mut names: BTreeMap<Content, String> = self.names().await?;
         let (mut named, mut nameless) = (Vec::new(), Vec::new());
         for (content, item) in items {
@@ -135,12 +135,12 @@ impl Keeper {
             self.audit().await;
         }
         let named = self.blobs.sweep().await?;
-        let timed = self.blobs.with_node(|task| {
+        let timed = self.blobs.handle.read_with_status(|view, status| {
             let begun = Instant::now();
             // The names take about as long again.
-            (View::of(task), 2 * begun.elapsed())
+            (View::of(view, status.phase), 2 * begun.elapsed())
         });
-        let (view, reading) = timed.await?;
+        let (view, reading) = timed.await.ok_or(Stopped)?;
         let (items, _) = self.shelf.items();
         let has_work = !(items.is_empty() && view.own_claims.is_empty());
         self.note_members(&view);

@@ -27,9 +27,8 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::error::Stopped;
 use crate::fs::blocking;
-use crate::node_task::{Effects, NodeHandle, TaskContext};
+use crate::node_task::{NodeHandle, Shared};
 use crate::protocol::files::Content;
 use crate::storage::blob_store::BlobStore;
 use crate::transport::Transport;
@@ -70,11 +69,11 @@ impl Blobs {
     pub(crate) fn start(
         handle: &NodeHandle,
         transport: &Transport,
-        effects: &Effects,
+        shared: &Shared,
         (folder, quota): (Option<PathBuf>, u64),
     ) -> impl Future<Output = (Arc<Self>, JoinSet<Option<()>>)> + use<> {
         let (exchange, requests) = transport.exchange();
-        let (handle, changed) = (handle.clone(), Arc::clone(&effects.catalogue_changed));
+        let (handle, changed) = (handle.clone(), Arc::clone(&shared.catalogue_changed));
         async move {
             let shelf = match folder {
                 Some(folder) => Some(blocking(move || BlobStore::open(&folder, quota)).await),
@@ -99,13 +98,6 @@ impl Blobs {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    async fn with_node<R: Send + 'static>(
-        &self,
-        function: impl FnOnce(&mut TaskContext<'_>) -> R + Send + 'static,
-    ) -> Result<R, Stopped> {
-        self.handle.with_node(function).await.ok_or(Stopped)
     }
 
     /// How many files here have enough copies, and how many have too few.

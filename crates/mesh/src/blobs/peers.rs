@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::Blobs;
 use crate::fs::blocking;
 use crate::members::{Presence, member_states};
-use crate::node_task::TaskContext;
+use crate::node_task::NodeView;
 use crate::protocol::files::{Ask, Content, Reply};
 use crate::storage::blob_store::ranges::{self, Range};
 use crate::transport::Link;
@@ -44,21 +44,21 @@ pub(super) enum Miss {
 }
 
 /// Whether `node` is a member that belongs to `scope`.
-pub(super) fn is_in(task: &TaskContext<'_>, node: &NodeId, scope: Scope) -> bool {
+pub(super) fn is_in(view: &NodeView<'_>, node: &NodeId, scope: Scope) -> bool {
     let is_near =
-        || task.node.member(node).is_some_and(|it| it.region == task.node.settings().region);
-    task.node.presence(node).is_some_and(|said| said != Said::Gone)
+        || view.node.member(node).is_some_and(|it| it.region == view.node.settings().region);
+    view.node.presence(node).is_some_and(|said| said != Said::Gone)
         && (scope == Scope::Mesh || is_near())
 }
 
-pub(super) fn peers(task: &TaskContext<'_>, scope: Scope) -> Vec<Peer> {
-    peers_in_version(task, scope, 2)
+pub(super) fn peers(view: &NodeView<'_>, scope: Scope) -> Vec<Peer> {
+    peers_in_version(view, scope, 2)
 }
 
 /// The members that could hold `content`, in the order in which they are asked for a copy: the
 /// always-on ones, and then by rendezvous hashing.
-pub(super) fn peers_for(task: &TaskContext<'_>, content: &Content) -> Vec<Peer> {
-    let mut all = peers_in_version(task, content.scope, if content.of_task { 3 } else { 2 });
+pub(super) fn peers_for(view: &NodeView<'_>, content: &Content) -> Vec<Peer> {
+    let mut all = peers_in_version(view, content.scope, if content.of_task { 3 } else { 2 });
     all.sort_by_cached_key(|peer| {
         let distance: [u8; 32] = std::array::from_fn(|at| peer.id.0[at] ^ content.hash[at]);
         (!peer.is_always_on, distance)
@@ -66,12 +66,12 @@ pub(super) fn peers_for(task: &TaskContext<'_>, content: &Content) -> Vec<Peer> 
     all
 }
 
-pub(super) fn peers_in_version(task: &TaskContext<'_>, scope: Scope, version: u8) -> Vec<Peer> {
-    let node = &*task.node;
+pub(super) fn peers_in_version(view: &NodeView<'_>, scope: Scope, version: u8) -> Vec<Peer> {
+    let node = view.node;
     let is_current = |id: &NodeId| node.announced_by(id).is_some_and(|it| it.protocol >= version);
-    let others = member_states(task).into_iter().filter(|member| !member.is_self);
+    let others = member_states(view).into_iter().filter(|member| !member.is_self);
     others
-        .filter(|member| is_current(&member.id) && is_in(task, &member.id, scope))
+        .filter(|member| is_current(&member.id) && is_in(view, &member.id, scope))
         .map(|member| Peer {
             id: member.id,
             name: member.name,

@@ -57,14 +57,14 @@ impl Blobs {
         name: &str,
         wanted: usize,
     ) -> Result<Secured, Stopped> {
-        let found = self.with_node(move |task| {
-            let (claims, mut all) = (catalogue::holders(task, &content), peers_for(task, &content));
+        let found = self.handle.read(move |view| {
+            let (claims, mut all) = (catalogue::holders(view, &content), peers_for(view, &content));
             all.retain(|peer| peer.is_lasting);
             all.sort_by_key(|peer| (!peer.is_here, !claims.contains(&peer.id)));
             all
         });
         let mut secured = Secured::default();
-        for peer in found.await?.into_iter().take(MOST_ASKED) {
+        for peer in found.await.ok_or(Stopped)?.into_iter().take(MOST_ASKED) {
             if secured.holders.len() >= wanted {
                 break;
             }
@@ -116,8 +116,8 @@ impl Blobs {
 
     async fn has_name(&self, content: Content, name: &str) -> bool {
         let Ok(key) = catalogue::key_of(name) else { return false };
-        let named = self.with_node(move |task| catalogue::named(task, content.scope, &key));
-        matches!(named.await, Ok(Some(named)) if named.content == content)
+        let named = self.handle.read(move |view| catalogue::named(view, content.scope, &key));
+        matches!(named.await, Some(Some(named)) if named.content == content)
     }
 
     /// Gets one other lasting member to hold each file that is here, before this node leaves.
@@ -138,10 +138,16 @@ impl Blobs {
 
     /// One name of each content in the catalogue.
     pub(crate) async fn names(&self) -> Result<BTreeMap<Content, String>, Stopped> {
-        self.with_node(|task| {
-            let of = |scope| catalogue::list(task, scope, ("", ""), usize::MAX);
-            Scope::ALL.into_iter().flat_map(of).map(|named| (named.content, named.name)).collect()
-        })
-        .await
+        self.handle
+            .read(|view| {
+                let of = |scope| catalogue::list(view, scope, ("", ""), usize::MAX);
+                Scope::ALL
+                    .into_iter()
+                    .flat_map(of)
+                    .map(|named| (named.content, named.name))
+                    .collect()
+            })
+            .await
+            .ok_or(Stopped)
     }
 }

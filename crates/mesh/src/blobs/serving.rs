@@ -1,7 +1,6 @@
 //! Answers the requests of peers about files. The transport limits how many each peer has open.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
@@ -78,7 +77,7 @@ impl Blobs {
         if self.lock().allowed.get(&(peer, scope)).is_some_and(|until| now < *until) {
             return Some(true);
         }
-        let is_allowed = self.handle.at_once(move |task| is_in(task, &peer, scope)).await?;
+        let is_allowed = self.handle.read_now(move |view| is_in(view, &peer, scope)).await?;
         let allowed = &mut self.lock().allowed;
         allowed.retain(|_, until| now < *until);
         allowed.extend(is_allowed.then_some(((peer, scope), now + ALLOWED_FOR)));
@@ -89,10 +88,9 @@ impl Blobs {
     async fn keep(self: &Arc<Self>, asker: NodeId, content: Content, name: &str) -> Option<Reply> {
         let Some(shelf) = &self.shelf else { return Some(Reply::Declined(Declined::NoFolder)) };
         let key = if content.of_task { None } else { Some(catalogue::key_of(name).ok()?) };
-        let look = self.handle.with_node(move |task| {
-            let is_leaving = task.effects.is_leaving.load(Ordering::Relaxed)
-                || task.node.is_ephemeral(&task.node.id());
-            let named = |key| Some(catalogue::named(task, content.scope, &key)?.content);
+        let look = self.handle.read(move |view| {
+            let is_leaving = view.is_leaving() || view.node.is_ephemeral(&view.node.id());
+            let named = |key| Some(catalogue::named(view, content.scope, &key)?.content);
             (is_leaving, key.map_or(Some(content), named))
         });
         let (is_leaving, named) = look.await?;

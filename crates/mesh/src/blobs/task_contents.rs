@@ -104,7 +104,7 @@ impl Blobs {
         if other.is_some_and(|(_, at)| at.elapsed() < COPY_TRUSTED) {
             return Ok(true);
         }
-        let is_lasting = self.with_node(|task| !task.node.is_ephemeral(&task.node.id())).await?;
+        let is_lasting = !self.handle.is_ephemeral().await.ok_or(Stopped)?;
         self.copy_task_content(content, COPIES - usize::from(is_lasting)).await
     }
 
@@ -158,14 +158,14 @@ impl Blobs {
 
     /// The contents in use that no other member is known to hold, if one could take a copy.
     async fn lone_task_contents(&self) -> Result<Vec<Content>, Stopped> {
-        let lasting = self.with_node(|task| {
+        let lasting = self.handle.read(|view| {
             Scope::ALL.map(|scope| {
                 Vec::from_iter(
-                    peers_in_version(task, scope, 3).into_iter().filter(|it| it.is_lasting),
+                    peers_in_version(view, scope, 3).into_iter().filter(|it| it.is_lasting),
                 )
             })
         });
-        let lasting = lasting.await?;
+        let lasting = lasting.await.ok_or(Stopped)?;
         let has_takers = lasting.each_ref().map(|peers| peers.iter().any(|peer| peer.is_here));
         let others = &lasting[Scope::Mesh as usize];
         let Tracker { contents, absent_since, .. } = &mut self.lock().tasks;

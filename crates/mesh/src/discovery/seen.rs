@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::host::{canonical, is_one_host, is_private};
 use crate::node_task::addresses::Learned;
-use crate::node_task::{NodeHandle, TaskContext};
+use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::{Answer, Request};
 use crate::transport::{Link, Path};
 
@@ -27,8 +27,8 @@ const AFTER_A_CHANGE: Duration = Duration::from_secs(10);
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Answers [`Request::SeenAt`].
-pub(crate) fn of_peer(task: &TaskContext<'_>, peer: &NodeId) -> Option<SocketAddr> {
-    address_of(task.effects.links.iter().find(|link| link.node() == *peer)?)
+pub(crate) fn of_peer(view: &NodeView<'_>, peer: &NodeId) -> Option<SocketAddr> {
+    address_of(view.links().find(|link| link.node() == *peer)?)
 }
 
 /// The other end of a link that is not relayed.
@@ -42,7 +42,7 @@ pub(crate) async fn follow(handle: NodeHandle, learned: Learned, port: u16) -> O
     let mut moves = 0;
     loop {
         sleep(LOOK_EVERY).await;
-        let links = handle.at_once(|task| links_to_ask(task)).await?;
+        let links = handle.read_now(links_to_ask).await?;
         let has_moved = std::mem::replace(&mut moves, learned.lock().moves) != moves;
         let is_up = |link: &Link| links.iter().any(|up| up.id() == link.id());
         answers.retain(|(link, at, _)| !has_moved && is_up(link) && at.elapsed() < ASK_AGAIN);
@@ -70,12 +70,12 @@ pub(crate) async fn follow(handle: NodeHandle, learned: Learned, port: u16) -> O
 
 /// The links with peers that know the request, unless they are relayed. Those beyond this network
 /// come first, because only they see the outside of a router.
-fn links_to_ask(task: &TaskContext<'_>) -> Vec<Link> {
-    let links = task.effects.links.iter().filter_map(|link| Some((address_of(link)?, link)));
+fn links_to_ask(view: &NodeView<'_>) -> Vec<Link> {
+    let links = view.links().filter_map(|link| Some((address_of(link)?, link)));
     let mut links: Vec<_> = links.filter(|(at, _)| !at.ip().is_loopback()).collect();
     links.sort_by_key(|(at, link)| (is_private(at.ip()), link.node()));
     let reads =
-        |link: &&Link| task.node.member(&link.node()).is_some_and(|it| it.wire_version >= 2);
+        |link: &&Link| view.node.member(&link.node()).is_some_and(|it| it.wire_version >= 2);
     let of = |ipv4: bool| {
         let links = links.iter().filter(move |(at, _)| at.is_ipv4() == ipv4);
         links.map(|(_, link)| *link).filter(reads).take(ASKED).cloned()

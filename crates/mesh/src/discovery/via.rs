@@ -5,14 +5,12 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use knhk_mesh_core::partition::PartitionStatus;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use crate::dropped::Dropped;
 use crate::host::Host;
-use crate::node_task::{NodeHandle, TaskContext};
-use crate::transport::Target;
+use crate::node_task::{Connectivity, NodeHandle};
 
 /// The most hosts besides the configured ones. The newest stay.
 const MAX_HINTS: usize = 16;
@@ -45,7 +43,7 @@ impl Via {
 
     /// Dials the hosts whenever that is due. Ends when the node stops.
     pub(crate) async fn follow(self: Arc<Self>, handle: NodeHandle) -> Option<()> {
-        let mut dialled = None;
+        let mut dialled: Option<Instant> = None;
         loop {
             let hosts = [self.given.clone(), self.hints().clone()].concat();
             if hosts.is_empty() {
@@ -54,7 +52,11 @@ impl Via {
             }
             let is_due = match dialled {
                 None => true,
-                Some(at) => handle.at_once(move |task| is_due(task, at)).await?,
+                Some(at) => match handle.connectivity().await? {
+                    Connectivity::CutOff => true,
+                    Connectivity::Partial => at.elapsed() >= WHILE_MISSING,
+                    Connectivity::Full => false,
+                },
             };
             if is_due {
                 dialled = Some(Instant::now());
@@ -71,16 +73,6 @@ impl Via {
     }
 }
 
-fn is_due(task: &mut TaskContext<'_>, dialled: Instant) -> bool {
-    if task.effects.links.is_empty() || task.node.partition() != PartitionStatus::Healthy {
-        return true;
-    }
-    // In a larger mesh, no node has a link with every member.
-    let status = task.node.status(task.now);
-    let wants_all = status.members <= task.node.settings().chosen_links;
-    wants_all && status.links + 1 < status.members && dialled.elapsed() >= WHILE_MISSING
-}
-
 async fn dial(handle: &NodeHandle, mut hosts: Vec<Host>) -> Option<()> {
     // Addresses do not wait for a slow resolver.
     hosts.sort_by_key(|host| host.ip().is_none());
@@ -89,12 +81,7 @@ async fn dial(handle: &NodeHandle, mut hosts: Vec<Host>) -> Option<()> {
             Some(address) => vec![address],
             None => host.look_up().await.or_debug("a host is not found").unwrap_or_default(),
         };
-        let dial = move |task: &mut TaskContext<'_>| {
-            for addr in found.into_iter().filter(|_| !task.effects.dialler.has_stopped()) {
-                task.transport.dial(Target { node: None, addr });
-            }
-        };
-        handle.at_once(dial).await?;
+        handle.dial(found).await?;
     }
     Some(())
 }

@@ -93,10 +93,12 @@ async fn send_all(
         for ((leader, _), all) in by_leader {
             let node = leader.0;
             // Until there is a link, each action has to be able to leave the queue by itself.
-            let takes_many = handle.at_once(move |task| {
-                task.is_linked(&NodeId(node)) && reads_version_2(task.node, node)
-            });
-            let most_bytes = match all.len() > 1 && takes_many.await == Some(true) {
+            let takes_many = || {
+                handle.read_now(move |view| {
+                    view.is_linked(&NodeId(node)) && reads_version_2(view.node, node)
+                })
+            };
+            let most_bytes = match all.len() > 1 && takes_many().await == Some(true) {
                 true => MAX_BYTES,
                 false => 0,
             };

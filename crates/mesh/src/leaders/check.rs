@@ -14,7 +14,7 @@ use super::{Context, Leaders, lock};
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::health::obstacle::{Obstacle, ObstacleKind};
-use crate::node_task::TaskContext;
+use crate::node_task::NodeView;
 use crate::protocol::{Announcement, Answer, NodeKey, Request, Seat, SeatState, VoterId};
 
 /// A group has no more voters, even while all of them change. An announcement could name more.
@@ -124,7 +124,7 @@ impl Leaders {
         let known = deciding();
         let only_voter = match known.as_ref().map(|known| &known.voters[..]) {
             Some(&[(_, node)]) => {
-                Some(self.context.handle.with_node(move |task| label(task.node, node)).await?)
+                Some(self.context.handle.read(move |view| label(view.node, node)).await?)
             }
             _ => None,
         };
@@ -136,18 +136,18 @@ impl Leaders {
     /// Runs [`Leaders::obstacle`] in the node task.
     pub(crate) async fn explain(self: &Arc<Self>, scope: Scope) -> Option<Obstacle> {
         let leaders = Arc::clone(self);
-        self.context.handle.with_node(move |task| leaders.obstacle(task, scope)).await
+        self.context.handle.read(move |view| leaders.obstacle(view, scope)).await
     }
 
     /// Why a request about the claims of `scope` has just found no leader.
-    pub(crate) fn obstacle(&self, task: &TaskContext<'_>, scope: Scope) -> Obstacle {
+    pub(crate) fn obstacle(&self, view: &NodeView<'_>, scope: Scope) -> Obstacle {
         let known = self.context.deciding(self.context.region_of(scope));
         let scope = known.as_ref().map_or(Scope::Mesh, |known| known.group.scope());
         let see = |&(id, node): &(VoterId, NodeKey)| match node == self.context.me {
             true => Seen::this_node(self.seat_state(scope, id)),
             false => {
-                let state = self.context.state_of(task, id, node);
-                Seen { name: label(task.node, node), is_self: false, state }
+                let state = self.context.state_of(view, id, node);
+                Seen { name: label(view.node, node), is_self: false, state }
             }
         };
         let mut voters = Vec::from_iter(known.iter().flat_map(|known| &known.voters).map(see));
@@ -158,7 +158,7 @@ impl Leaders {
         let recover = |at: &Seen| {
             let scope = if scope == Scope::Region { " --scope region" } else { "" };
             let key = match (self.context.node.genesis.admission_key, at.is_self) {
-                (Some(_), true) if task.transport.trust().operator.is_none() => {
+                (Some(_), true) if view.trust().operator.is_none() => {
                     ", with `--key` and a copy of operator.key"
                 }
                 (Some(_), false) => ", with `--key` if operator.key is not in its folder",
@@ -207,15 +207,15 @@ impl Context {
     /// What the voter `id` on another node has answered; `None` if it has not.
     pub(super) fn state_of(
         &self,
-        task: &TaskContext<'_>,
+        view: &NodeView<'_>,
         id: VoterId,
         node: NodeKey,
     ) -> Option<SeatState> {
         match lock(&self.seats).get(&id) {
             Some(state) => Some(*state),
-            None if is_gone(task.node, node) => Some(SeatState::Lost),
+            None if is_gone(view.node, node) => Some(SeatState::Lost),
             // An older release cannot be asked.
-            None => (!reads_version_2(task.node, node) && reaches(task, node) == Some(true))
+            None => (!reads_version_2(view.node, node) && reaches(view, node) == Some(true))
                 .then_some(SeatState::Votes),
         }
     }
@@ -248,8 +248,8 @@ impl Context {
     }
 
     async fn ask_voter(&self, region: String, id: VoterId, node: NodeKey) -> Option<SeatState> {
-        let is_trusted = self.handle.with_node(move |task| {
-            reads_version_2(task.node, node) && task.node.may_lead(&NodeId(node))
+        let is_trusted = self.handle.read(move |view| {
+            reads_version_2(view.node, node) && view.node.may_lead(&NodeId(node))
         });
         (node != self.me && is_trusted.await?).then_some(())?;
         let failover = self.settings.failover;

@@ -17,7 +17,6 @@ use super::bundles::Wish;
 use super::{Context, lock};
 use crate::error::Stopped;
 use crate::lease::{self, Deadline, Loss, Renewal};
-use crate::node_task::Command;
 use crate::protocol::tasks::{Order, Verb};
 use crate::protocol::{
     Action, Answer, ClaimError, ClaimInfo, Holder, Lease, Name, NodeKey, Outcome, PAGE, Position,
@@ -128,11 +127,7 @@ impl Context {
             let ttl = action.ttl().filter(|_| result.is_ok());
             self.holds.note(&holder.agent, &name.text, holder.nonce, ttl);
         }
-        let (copy, took) = (result.clone(), begun.elapsed());
-        // The observer misses this claim if the node is busy, because a claim must not wait for it.
-        self.handle.try_send(Command::Run(Box::new(move |task| {
-            task.effects.observe(|observer| observer.claimed(&copy, took));
-        })));
+        self.handle.observe_claim(result.clone(), begun.elapsed());
         result
     }
 

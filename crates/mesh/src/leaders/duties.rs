@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use knhk_mesh_core::config::Level;
 use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::node::Node;
 use tokio::time::sleep;
 
 use super::voter::Voter;
-use crate::protocol::{Announcement, Command, NodeKey, VoterId, encode};
+use crate::protocol::{Announcement, Command, NodeKey, VoterId};
 
 /// How often a leader looks at the members.
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -51,19 +52,17 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
 /// Announces the group now. Returns `None` if the voter does not lead or its node cannot write.
 pub(super) async fn announce(voter: &Voter) -> Option<Announcement> {
     let new = announcement(voter)?;
-    let mut told = new.clone();
-    let written = voter.context.handle.with_node(move |task| {
-        let member =
-            |voter: &(VoterId, NodeKey)| task.node.member(&NodeId(voter.1)).unwrap_or_default();
-        told.voters.sort_by_key(|voter| member(voter).level != Level::Coordinator);
-        spread(&mut told.voters, |voter| member(voter).region);
-        let scope = told.group.scope();
-        (task.node.announce_group(task.now, scope, &encode(&told), task.effects), told)
-    });
-    let (is_written, told) = written.await?;
+    let (is_written, told) = voter.context.handle.announce_group(new.clone(), order_voters).await?;
     // Nodes that ask this one find the leader even while it cannot write.
     voter.context.learn(told);
     is_written.then_some(new)
+}
+
+/// Puts the members that are configured as coordinators first, and spreads them over the regions.
+fn order_voters(node: &Node, announcement: &mut Announcement) {
+    let member = |voter: &(VoterId, NodeKey)| node.member(&NodeId(voter.1)).unwrap_or_default();
+    announcement.voters.sort_by_key(|voter| member(voter).level != Level::Coordinator);
+    spread(&mut announcement.voters, |voter| member(voter).region);
 }
 
 /// Puts one voter of each region first. The first three are the coordinators, and the loss of one

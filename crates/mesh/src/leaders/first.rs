@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
-use knhk_mesh_core::node::{Contacts, Phase};
+use knhk_mesh_core::node::Phase;
 use knhk_mesh_core::time::WallMs;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -25,7 +25,7 @@ impl Leaders {
     /// Whether nothing that this node has or has heard shows that the mesh has had a group. Returns
     /// `None` while it cannot tell, because it does not have its own records.
     pub(crate) async fn is_unled(&self) -> Option<bool> {
-        let phase = self.context.handle.with_node(|task| task.node.status(task.now).phase).await;
+        let phase = self.context.handle.phase().await;
         self.context.read_announcements().await;
         let has_log = |scope| self.voter(scope).is_some() || self.trouble(scope).is_some();
         if self.is_restored() || !self.groups().is_empty() || Scope::ALL.into_iter().any(has_log) {
@@ -98,14 +98,8 @@ impl Leaders {
     async fn move_to_newest_version(&self) -> Option<()> {
         // An outdated member may have joined already.
         for _ in 0..QUIET_ROUNDS {
-            let moved = self.context.handle.with_node(|task| {
-                task.node.has_joined(task.now);
-                task.node.set_contacts(Contacts::Answered);
-                task.node.update_mesh_version(task.now, task.effects);
-                task.node.set_contacts(task.effects.dialler.contacts());
-                task.node.mesh_version() == knhk_mesh_core::PROTOCOL_VERSION
-            });
-            if moved.await? {
+            let version = self.context.handle.raise_version_without_seeds().await?;
+            if version == knhk_mesh_core::PROTOCOL_VERSION {
                 break;
             }
             sleep(ASK_EVERY).await;

@@ -102,10 +102,8 @@ impl Leaders {
         }
         // A mesh of one region has one group.
         let region = self.context.node.region.clone();
-        let others = self
-            .context
-            .handle
-            .with_node(move |task| task.node.registry().members_outside(&region));
+        let others =
+            self.context.handle.read(move |view| view.node.registry().members_outside(&region));
         let has_regions = others.await.ok_or(Stopped)? > 0 || self.groups().len() > 1;
         let scope = if has_regions { scope } else { Scope::Mesh };
         if let Some(member) = self.context.member_with_leader(scope).await {
@@ -115,7 +113,7 @@ impl Leaders {
             let member = self
                 .context
                 .handle
-                .with_node(move |task| label(task.node, member))
+                .read(move |view| label(view.node, member))
                 .await
                 .ok_or(Stopped)?;
             return Err(FoundError::WorksElsewhere { member });
@@ -134,11 +132,11 @@ impl Leaders {
         (has_nothing && self.is_of_fleet.load(Relaxed)).then_some(())?;
         let context = Arc::clone(&self.context);
         let voters = context.announced(context.region_of(scope))?.voters;
-        let find = self.context.handle.with_node(move |task| {
+        let find = self.context.handle.read(move |view| {
             let votes = |&(id, node): &(_, _)| {
-                node != context.me && context.state_of(task, id, node) == Some(SeatState::Votes)
+                node != context.me && context.state_of(view, id, node) == Some(SeatState::Votes)
             };
-            voters.into_iter().find(votes).map(|(_, node)| label(task.node, node))
+            voters.into_iter().find(votes).map(|(_, node)| label(view.node, node))
         });
         find.await?
     }
@@ -150,9 +148,9 @@ impl Leaders {
         operator: Option<&Keypair>,
     ) -> Result<(), FoundError> {
         let context = &self.context;
-        let own = context.handle.with_node(|task| {
-            (task.transport.trust().operator.clone(), task.node.may_lead(&task.node.id()))
-        });
+        let own = context
+            .handle
+            .read(|view| (view.trust().operator.clone(), view.node.may_lead(&view.node.id())));
         let (own_key, may_lead) = own.await.ok_or(Stopped)?;
         if !may_lead {
             return Err(FoundError::MayNotLead);
@@ -179,12 +177,7 @@ impl Leaders {
             return Err(FoundError::NoOperatorKey);
         }
         // The operator says that no node with a disk will return.
-        let go_on = context.handle.with_node(|task| {
-            if task.node.recovers_silently() {
-                task.node.end_recovery(task.effects);
-            }
-        });
-        go_on.await;
+        context.handle.end_recovery_if(|view| view.node.recovers_silently()).await;
         self.add_backup_to(&mut table).await?;
         let parts = table.bequeath((scope == Scope::Region).then_some(&group.region), epoch);
         let voter = self.join(group, table).await?;

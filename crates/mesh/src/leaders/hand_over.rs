@@ -19,7 +19,7 @@ use super::recruiter::{CHANGE, Stop};
 use super::remote::Remote;
 use super::voter::{Voter, has_entry};
 use super::{Leaders, lock};
-use crate::node_task::TaskContext;
+use crate::node_task::NodeView;
 use crate::protocol::{Answer, Command, NodeKey, Parting, Request, Rpc, VoterId};
 
 /// The longest time for which a stop waits for the leaders.
@@ -124,8 +124,7 @@ impl Leaders {
         let asking = async {
             loop {
                 let Some(before) = leader() else { return Err(Some(WhyKept::NoMajority)) };
-                let reads =
-                    context.handle.with_node(move |task| reads_version_2(task.node, before));
+                let reads = context.handle.read(move |view| reads_version_2(view.node, before));
                 reads.await.ok_or(None)?.then_some(()).ok_or(WhyKept::OutdatedLeader)?;
                 let request = Request::Stop { region: region.into(), for_good };
                 let replaced = async {
@@ -163,13 +162,13 @@ impl Leaders {
     /// Whether fewer than half of the voters are known to be absent.
     async fn may_have_majority(&self, scope: Scope) -> Option<bool> {
         let seats = self.seats(scope);
-        let count = move |task: &mut TaskContext<'_>| {
+        let count = move |view: &NodeView<'_>| {
             // A new link does not count as reaching its peer yet.
             let is_absent =
-                |node: &&NodeKey| reaches(task, **node) == Some(false) && !is_linked(task, **node);
+                |node: &&NodeKey| reaches(view, **node) == Some(false) && !is_linked(view, **node);
             2 * seats.values().filter(is_absent).count() < seats.len()
         };
-        self.context.handle.with_node(count).await
+        self.context.handle.read(count).await
     }
 }
 
@@ -194,8 +193,8 @@ impl Voter {
         let majority = seats.len() / 2 + 1;
         let is_heir = |(id, _): &(VoterId, NodeKey)| *id != self.log.owner.id && self.answers(*id);
         let mut heirs = Vec::from_iter(seats.into_iter().filter(is_heir));
-        let heirs = context.handle.with_node(move |task| {
-            heirs.retain(|(_, node)| reads_version_2(task.node, *node));
+        let heirs = context.handle.read(move |view| {
+            heirs.retain(|(_, node)| reads_version_2(view.node, *node));
             heirs
         });
         let mut heirs = heirs.await?;

@@ -27,14 +27,14 @@ impl Context {
         let region = self.region_of(scope).to_owned();
         let voters = self.announced(&region).map(|known| known.voters).unwrap_or_default();
         let mut nodes = BTreeSet::from_iter(voters.iter().map(|(_, node)| *node));
-        let nodes = self.handle.with_node(move |task| {
-            let registry = task.node.registry();
+        let nodes = self.handle.read(move |view| {
+            let registry = view.node.registry();
             let members = registry.all().filter_map(|peer| Some(registry.get(peer)?.id.0));
             let (here, others): (Vec<NodeKey>, Vec<NodeKey>) =
-                members.partition(|node| reaches(task, *node) == Some(true));
+                members.partition(|node| reaches(view, *node) == Some(true));
             nodes.extend(here.into_iter().chain(others.into_iter().take(MOST_DIALLED)));
-            nodes.insert(task.node.id().0);
-            Vec::from_iter(nodes.into_iter().map(|node| (node, reads_version_2(task.node, node))))
+            nodes.insert(view.node.id().0);
+            Vec::from_iter(nodes.into_iter().map(|node| (node, reads_version_2(view.node, node))))
         });
         let mut asked = JoinSet::new();
         for (node, reads_version_2) in nodes.await? {

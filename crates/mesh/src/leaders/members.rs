@@ -7,31 +7,31 @@ use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::Node;
 
 use crate::members::{labels, members};
-use crate::node_task::{NodeHandle, TaskContext};
+use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::NodeKey;
 
 /// How often a request looks whether its link still exists.
 const LOOK_EVERY: Duration = Duration::from_millis(25);
 
 /// Whether a node is this one, or has a link with it.
-pub(super) fn is_linked(task: &TaskContext<'_>, key: NodeKey) -> bool {
-    key == task.node.id().0 || task.effects.links.has(Some(&NodeId(key)))
+pub(super) fn is_linked(view: &NodeView<'_>, key: NodeKey) -> bool {
+    key == view.node.id().0 || view.has_link(&NodeId(key))
 }
 
 pub(super) async fn until_unlinked(handle: &NodeHandle, key: NodeKey) {
-    while handle.with_node(move |task| is_linked(task, key)).await == Some(true) {
+    while handle.read(move |view| is_linked(view, key)).await == Some(true) {
         tokio::time::sleep(LOOK_EVERY).await;
     }
 }
 
 /// Whether a node answers; `None` if there is no link with it, and it is not known to be absent.
-pub(super) fn reaches(task: &TaskContext<'_>, key: NodeKey) -> Option<bool> {
-    let node = &*task.node;
+pub(super) fn reaches(view: &NodeView<'_>, key: NodeKey) -> Option<bool> {
+    let node = view.node;
     if key == node.id().0 {
         return Some(true);
     }
     let Some(peer) = node.peer(&NodeId(key)) else { return Some(false) };
-    match node.reaches(peer, task.now) {
+    match node.reaches(peer, view.now) {
         Some(false) => Some(false),
         _ => node.has_link(peer).then_some(true),
     }

@@ -46,7 +46,6 @@ use std::time::Duration;
 use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::config::{OutOfRange, Settings};
 use knhk_mesh_core::identity::{NodeId, Scope};
-use knhk_mesh_core::messages::Input;
 use knhk_mesh_core::rng::Rng;
 use knhk_mesh_core::summary::Roles;
 use tokio::sync::{Notify, mpsc, watch};
@@ -241,8 +240,8 @@ impl Context {
     }
 
     async fn read_announcements(&self) {
-        let all = self.handle.with_node(|task| {
-            let all = task.node.announced_groups();
+        let all = self.handle.read(|view| {
+            let all = view.node.announced_groups();
             let read = |bytes| postcard::from_bytes(bytes).or_debug("an announcement is not valid");
             Vec::from_iter(all.filter_map(read))
         });
@@ -403,10 +402,7 @@ impl Leaders {
             let roles = context.roles();
             if roles != told {
                 told.clone_from(&roles);
-                let telling = context.handle.with_node(move |task| {
-                    task.node.handle(task.now, Input::Roles(&roles), task.effects);
-                });
-                telling.await;
+                context.handle.set_roles(roles).await;
             }
             sleep(READ_EVERY).await;
             // A voter also retires by time.

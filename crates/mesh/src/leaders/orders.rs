@@ -163,8 +163,8 @@ impl Context {
     /// keeps the mesh below it.
     async fn require_version(&self, region: &str, needed: u8, of_all: bool) -> Checked {
         let voters = self.deciding(region).map(|known| known.voters).unwrap_or_default();
-        let outdated = self.handle.with_node(move |task| {
-            let node = &*task.node;
+        let outdated = self.handle.read(move |view| {
+            let node = view.node;
             let all = node.announced_by_members().filter(|(_, told)| told.protocol < needed);
             let counts = |id: &NodeId| {
                 (of_all && node.mesh_version() < needed)

@@ -140,8 +140,9 @@ impl Context {
         let known = self.probes.of(region);
         let begun = Instant::now();
         let name = Name { region: region.into(), text: NOBODYS.into() };
-        let version = self.handle.with_node(move |task| task.node.announced_by(&leader));
-        let question = match version.await.flatten().is_some_and(|of| of.protocol >= TELLS_ROOM) {
+        let version = self.handle.protocol_of(leader);
+        let question = match version.await.flatten().is_some_and(|protocol| protocol >= TELLS_ROOM)
+        {
             true => Query::Room(name.clone(), self.me),
             false => Query::Changes(name.clone(), None),
         };

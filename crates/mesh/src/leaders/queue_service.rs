@@ -28,10 +28,9 @@ impl Voter {
             return true;
         }
         let members = self.members();
-        let all_read_it = self.context.handle.with_node(move |task| {
-            task.node.update_mesh_version(task.now, task.effects);
-            task.node.mesh_version() >= version
-                && members.nodes().all(|(_, node)| reads_version(task.node, *node, version))
+        let all_read_it = self.context.handle.read_versions(move |view| {
+            view.node.mesh_version() >= version
+                && members.nodes().all(|(_, node)| reads_version(view.node, *node, version))
         });
         all_read_it.await == Some(true)
     }

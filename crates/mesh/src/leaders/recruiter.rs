@@ -21,7 +21,7 @@ use super::pace::Pace;
 use super::remote::Remote;
 use super::voter::{Voter, has_entry};
 use crate::dropped::Dropped;
-use crate::node_task::TaskContext;
+use crate::node_task::NodeView;
 use crate::protocol::{Answer, Command, GroupId, NodeKey, Parting, Request, Rpc, VoterId};
 
 /// A voter that was silent for this long is replaced.
@@ -186,11 +186,11 @@ impl Recruiter {
     /// The voters and the members that could become one, and the size that the group should have.
     async fn candidates(&mut self) -> Option<(Vec<Candidate>, usize)> {
         let (voter, knows_founder) = (Arc::clone(&self.voter), self.knows_founder);
-        let found = self.voter.context.handle.with_node(move |task| {
-            let mut nodes = task.node.store(Scope::Mesh).authors().copied().chain([task.node.id()]);
+        let found = self.voter.context.handle.read(move |view| {
+            let mut nodes = view.node.store(Scope::Mesh).authors().copied().chain([view.node.id()]);
             let group = &voter.log.owner.group;
             let knows = knows_founder.unwrap_or_else(|| nodes.any(|id| group.was_founded_by(id.0)));
-            (candidates(task, &voter, knows), knows)
+            (candidates(view, &voter, knows), knows)
         });
         let (mut all, knows_founder) = found.await?;
         self.knows_founder = Some(knows_founder);
@@ -219,8 +219,8 @@ impl Recruiter {
         if nodes.is_empty() {
             return;
         }
-        let here = self.voter.context.handle.with_node(move |task| {
-            nodes.retain(|node| reaches(task, *node) == Some(true));
+        let here = self.voter.context.handle.read(move |view| {
+            nodes.retain(|node| reaches(view, *node) == Some(true));
             Vec::from_iter(nodes.into_iter().map(|node| (node, State::Here)))
         });
         let nodes = here.await.unwrap_or_default();
@@ -402,8 +402,8 @@ impl Recruiter {
 }
 
 /// The voters, and the members that may lead and are not known to be absent.
-fn candidates(task: &TaskContext<'_>, voter: &Voter, knows_founder: bool) -> Vec<Candidate> {
-    let node = &*task.node;
+fn candidates(view: &NodeView<'_>, voter: &Voter, knows_founder: bool) -> Vec<Candidate> {
+    let node = view.node;
     let group = &voter.log.owner.group;
     let seats = voter.seats();
     let peers = node.registry().all().filter_map(|peer| node.registry().get(peer));
@@ -411,7 +411,7 @@ fn candidates(task: &TaskContext<'_>, voter: &Voter, knows_founder: bool) -> Vec
     let spares = peers.filter(|peer| peer.is_member()).map(|peer| peer.id.0);
     let spares = [node.id().0].into_iter().chain(spares).filter_map(|key| {
         let is_spare = !seats.values().any(|seated| *seated == key) && node.may_lead(&NodeId(key));
-        match (is_spare && !voter.excludes(node, key)).then(|| reaches(task, key))? {
+        match (is_spare && !voter.excludes(node, key)).then(|| reaches(view, key))? {
             Some(true) => Some((key, None, State::Here)),
             Some(false) => None,
             None => Some((key, None, State::Unknown)),

@@ -142,12 +142,7 @@ impl Leaders {
     pub(super) async fn add_backup_to(&self, table: &mut Table) -> io::Result<()> {
         let Some(note) = self.note().await?.filter(|_| self.is_restored()) else { return Ok(()) };
         // Whoever recovers the leaders says that the others are gone.
-        let alone = self.context.handle.with_node(|task| {
-            if task.effects.links.is_empty() {
-                task.node.end_recovery(task.effects);
-            }
-        });
-        alone.await;
+        self.context.handle.end_recovery_if(|view| !view.has_links()).await;
         let (leases, tasks) = note.claims.map(|it| (it.leases, it.tasks)).unwrap_or_default();
         table.open_with(leases, tasks);
         Ok(())
@@ -176,8 +171,7 @@ impl Leaders {
                 sleep(4 * LOOK_EVERY).await;
             }
         }
-        let phase = || context.handle.with_node(|task| task.node.status(task.now).phase);
-        while phase().await? == Phase::Recovering {
+        while context.handle.phase().await? == Phase::Recovering {
             sleep(LOOK_EVERY).await;
         }
         let file = self.folder.as_ref()?.join(restored::FILE);

@@ -6,19 +6,17 @@
 //!                          to TO_FORWARD                 to TO_OPEN
 //! ```
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use knhk_mesh_core::error::WriteError;
-use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::mail::{Draft, MailId};
-use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::Node;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::envelope;
-use crate::node_task::{NodeHandle, TaskContext};
+use crate::node_task::{Forwarded, NodeHandle};
 use crate::protocol::TO_FORWARD;
 
 const TO_OPEN: &str = "knhk-mesh.parcel";
@@ -58,27 +56,27 @@ pub(crate) async fn run(handle: NodeHandle) -> Option<()> {
 
 /// Handles the parcels for `agent` in order. Each leaves the inbox when its next place has it.
 async fn serve(handle: &NodeHandle, agent: &'static str) -> Option<()> {
-    let mail = handle.with_node(move |task| task.effects.inboxes.lock().notifier(agent)).await?;
+    let mail = handle.mail_notifier(agent).await?;
     let mut doubts_since = None;
     loop {
         let arrived = mail.notified();
-        let Some(parcel) = handle.with_node(move |task| first(task.node, agent)).await? else {
+        let Some(parcel) = handle.read(move |view| first(view.node, agent)).await? else {
             doubts_since = None;
             arrived.await;
             continue;
         };
         loop {
-            let again = parcel.clone();
+            let next_try = Instant::now() + PAUSE;
             let tried = match agent {
-                TO_OPEN => handle.with_node(move |task| open(task, &again)).await?,
-                _ => forward(handle, again).await?,
+                TO_OPEN => open(handle, &parcel).await?,
+                _ => forward(handle, parcel.clone()).await?,
             };
             let mut is_overdue =
                 || doubts_since.get_or_insert_with(Instant::now).elapsed() >= IN_DOUBT_FOR;
             if tried == Tried::Done || (tried == Tried::InDoubt && is_overdue()) {
                 break;
             }
-            sleep(PAUSE).await;
+            sleep_until(next_try).await;
         }
         handle.remove_mail(agent.into(), parcel.place).await?;
     }
@@ -96,10 +94,10 @@ fn first(node: &Node, agent: &str) -> Option<Parcel> {
 
 async fn forward(handle: &NodeHandle, parcel: Parcel) -> Option<Tried> {
     let Parcel { via, named: to, sealed, .. } = parcel;
-    let hindrance = handle.with_node(move |task| {
-        let queued = task.node.outbox().queued().map(|(_, mail)| mail.wire_len() + 256);
-        match task.node.presence(&to) {
-            _ if to == task.node.id() => Some(Tried::Done),
+    let hindrance = handle.read(move |view| {
+        let queued = view.node.outbox().queued().map(|(_, mail)| mail.wire_len() + 256);
+        match view.node.presence(&to) {
+            _ if to == view.node.id() => Some(Tried::Done),
             None => Some(Tried::InDoubt),
             Some(_) => (queued.sum::<usize>() >= MOST_QUEUED).then_some(Tried::Again),
         }
@@ -119,26 +117,23 @@ async fn forward(handle: &NodeHandle, parcel: Parcel) -> Option<Tried> {
     }
 }
 
-fn open(task: &mut TaskContext<'_>, parcel: &Parcel) -> Tried {
+/// Decrypts an envelope for this node, and stores its messages in the inbox.
+async fn open(handle: &NodeHandle, parcel: &Parcel) -> Option<Tried> {
     let sender = parcel.named;
-    let key = Arc::clone(&task.transport.trust().keypair);
-    let mails = envelope::open(&key, &task.node.settings().mesh, &sender, &parcel.sealed);
-    let Some((last, mails)) = mails.and_then(|mails| Some((mails.last()?.id, mails))) else {
-        return Tried::Done;
-    };
-    let is_void = task.node.store(Scope::Mesh).voids(&sender, last.incarnation);
-    if is_void || task.node.inbox().status(&sender).last >= last {
-        return Tried::Done;
-    }
-    // Anybody can make up a key, but only an admitted node has a member record.
-    if task.node.member(&sender).is_none() {
-        return Tried::InDoubt;
-    }
-    task.node.take_forwarded(task.now, sender, &mails, task.effects);
-    let is_member = task.node.presence(&sender) != Some(Presence::Gone);
-    if is_member && task.node.inbox().status(&sender).is_full {
-        Tried::InDoubt
-    } else {
-        Tried::Again
-    }
+    let own = handle.read(|view| (view.trust().keypair.clone(), view.node.settings().mesh));
+    let (key, mesh) = own.await?;
+    let mails = envelope::open(&key, &mesh, &sender, &parcel.sealed).unwrap_or_default();
+    let Some(last) = mails.last().map(|mail| mail.id) else { return Some(Tried::Done) };
+    Some(match handle.store_forwarded(sender, mails).await? {
+        Forwarded::Settled => Tried::Done,
+        Forwarded::InDoubt => Tried::InDoubt,
+        Forwarded::Pending => {
+            let stored =
+                handle.wait_until(move |view| view.node.inbox().status(&sender).last >= last);
+            match timeout(PAUSE, stored).await {
+                Ok(stored) => stored.map(|()| Tried::Done)?,
+                Err(_) => Tried::Again,
+            }
+        }
+    })
 }

@@ -2,16 +2,15 @@
 //! direct messages are with their receivers or with a member that brings them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::mail::{Draft, Mail, MailId};
 use knhk_mesh_core::membership::Presence;
-use knhk_mesh_core::node::{Node, Phase};
+use knhk_mesh_core::node::{Node, Phase, Status};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::envelope;
 use crate::admission::addresses_of_inviter;
@@ -20,7 +19,7 @@ use crate::api::Mesh;
 use crate::dropped::Dropped;
 use crate::leaders::{KeptSeat, WhyKept};
 use crate::members::{all_labels, members};
-use crate::node_task::{NodeHandle, TaskContext};
+use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::{Answer, Holdings, Request, TO_FORWARD};
 
 /// How long each step may take: the records, the mail for members that are here, and the rest.
@@ -89,9 +88,9 @@ impl Handover {
 }
 
 /// What this node holds of `author`, unless it is about to leave itself.
-pub(crate) fn holdings(task: &TaskContext<'_>, author: &NodeId) -> Option<Holdings> {
-    let held = |scope| (task.node.holdings(scope, author).1, task.node.store(scope).len() as u64);
-    (!task.effects.is_leaving.load(Ordering::Relaxed)).then(|| Scope::ALL.map(held))
+pub(crate) fn holdings(view: &NodeView<'_>, author: &NodeId) -> Option<Holdings> {
+    let held = |scope| (view.node.holdings(scope, author).1, view.node.store(scope).len() as u64);
+    (!view.is_leaving()).then(|| Scope::ALL.map(held))
 }
 
 /// The lasting members with a link: those of the own region first, then the always-on ones.
@@ -126,16 +125,16 @@ pub(crate) fn hand_over(handle: &NodeHandle) -> BoxFuture<'_, Option<Handover>> 
         hand_records(handle, &mut handover).await?;
         hand_mail(handle, &mut handover).await?;
         handle
-            .with_node(move |task| {
-                let is_ready = task.node.status(task.now).phase == Phase::Ready;
-                let node = &*task.node;
+        .read_with_status(move |view, status| {
+            let is_ready = status.phase == Phase::Ready;
+            let node = view.node;
                 let me = node.id();
                 let others = Vec::from_iter(members(node).into_iter().skip(1).map(|(id, _)| id));
                 handover.is_last = others.iter().all(|other| node.is_ephemeral(other));
                 let is_needed = !handover.is_last && node.presence(&me) != Some(Presence::Gone);
                 handover.is_unheard = is_needed && (!is_ready || keepers(node).is_empty());
                 handover.was_last_inviter = !handover.is_last
-                    && task.transport.trust().pass().is_some_and(|pass| pass.terms().inviter)
+                && view.trust().pass().is_some_and(|pass| pass.terms().inviter)
                     && others.iter().all(|other| addresses_of_inviter(node, other).is_none());
                 handover.mail_unread = node.inbox().agents().values().sum();
                 handover
@@ -147,9 +146,15 @@ pub(crate) fn hand_over(handle: &NodeHandle) -> BoxFuture<'_, Option<Handover>> 
 /// Waits until lasting members hold what this node holds.
 async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Option<()> {
     let deadline = Instant::now() + STEP;
-    let mut own = handle.with_node(Own::of).await?;
+    handle.sign_all().await?;
+    let mut own = handle.read(Own::of).await?;
     for round in 0.. {
-        let (asked, has_keepers, agree) = handle.with_node(move |task| look(task, round)).await?;
+        let plan =
+            handle.read_with_status(move |view, status| Round::plan(view.node, status, round));
+        let Round { asked, compare_with, has_keepers, agree } = plan.await?;
+        if let Some(peer) = compare_with {
+            handle.compare_with(peer).await?;
+        }
         if agree {
             own.confirm_all();
         }
@@ -174,19 +179,15 @@ async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Option<()
     Some(())
 }
 
-/// Waits for a while as long as `waits` holds. Returns whether that has ended.
+/// Waits while `waits` holds, for [`STEP`] at most. Returns false if that time ran out.
 async fn wait_while(
     handle: &NodeHandle,
-    waits: impl Fn(&Node) -> bool + Copy + Send + 'static,
+    waits: impl Fn(&Node) -> bool + Send + 'static,
 ) -> Option<bool> {
-    let deadline = Instant::now() + STEP;
-    while handle.with_node(move |task| waits(task.node)).await? {
-        if Instant::now() >= deadline {
-            return Some(false);
+    match timeout(STEP, handle.wait_until(move |view| !waits(view.node))).await {
+        Ok(ended) => ended.map(|()| true),
+        Err(_) => Some(false),
         }
-        sleep(PAUSE).await;
-    }
-    Some(true)
 }
 
 async fn hand_mail(handle: &NodeHandle, handover: &mut Handover) -> Option<()> {
@@ -198,13 +199,12 @@ async fn hand_mail(handle: &NodeHandle, handover: &mut Handover) -> Option<()> {
     })
     .await?;
     let forwarded = forward_mail(handle).await?;
-    let (left, parcels) =
-        handle.with_node(move |task| (queued(task.node), carried(task.node))).await?;
+    let (left, parcels) = handle.read(move |view| (queued(view.node), carried(view.node))).await?;
     handover.mail_undelivered.extend((parcels > 0).then(|| ("other members".into(), parcels)));
     let names = if left.is_empty() {
         BTreeMap::new()
     } else {
-        handle.with_node(|task| all_labels(task.node)).await?
+        handle.read(|view| all_labels(view.node)).await?
     };
     for (to, mails) in left {
         for mail in mails.iter().filter(|mail| mail.to_agent != TO_FORWARD) {
@@ -222,15 +222,15 @@ async fn hand_mail(handle: &NodeHandle, handover: &mut Handover) -> Option<()> {
 /// Gives the queued messages to a member that stays. Returns those that it has taken.
 async fn forward_mail(handle: &NodeHandle) -> Option<BTreeSet<MailId>> {
     let (waiting, couriers, key, mesh) = handle
-        .with_node(|task| {
-            let node = &*task.node;
+        .read(|view| {
+            let node = view.node;
             let mut waiting = queued(node);
             waiting.retain(|to, _| is_current(node, to));
             // A member for which messages still wait does not answer, or has no room.
             let takes = |peer: &NodeId| is_current(node, peer) && !node.outbox().waits_for(peer);
             let mut couriers: Vec<NodeId> = keepers(node).into_iter().filter(takes).collect();
             couriers.sort_by_key(|peer| !node.is_always_on(peer));
-            (waiting, couriers, task.transport.trust().keypair.clone(), node.settings().mesh)
+            (waiting, couriers, view.trust().keypair.clone(), node.settings().mesh)
         })
         .await?;
     let stays = async |peer| holdings_of(handle.clone(), peer).await;
@@ -278,9 +278,8 @@ struct Own {
 }
 
 impl Own {
-    fn of(task: &mut TaskContext<'_>) -> Self {
-        task.node.sign_all(task.now, task.effects);
-        let node = &*task.node;
+    fn of(view: &NodeView<'_>) -> Self {
+        let node = view.node;
         let own = Scope::ALL.map(|scope| node.holdings(scope, &node.id()));
         let region = &node.settings().region;
         let is_near = |id: &NodeId| node.member(id).is_some_and(|it| it.region == *region);
@@ -315,23 +314,31 @@ impl Own {
     }
 }
 
-/// Whom to ask in this round, whether there is any lasting peer, and whether the peers are known to
-/// hold the same without being asked.
-fn look(task: &mut TaskContext<'_>, round: usize) -> (Vec<NodeId>, bool, bool) {
-    let mut keepers = keepers(task.node);
+/// What to do in one round of [`hand_records`].
+struct Round {
+    /// The peers to ask what they hold.
+    asked: Vec<NodeId>,
+    /// The peer with which to run anti-entropy now.
+    compare_with: Option<NodeId>,
+    /// Whether there is any lasting peer.
+    has_keepers: bool,
+    /// Whether the peers are known to hold the same records without being asked.
+    agree: bool,
+}
+
+impl Round {
+    fn plan(node: &Node, status: &Status, round: usize) -> Self {
+        let mut keepers = keepers(node);
     let has_keepers = !keepers.is_empty();
-    if round > 0 && has_keepers {
-        let by = round % keepers.len();
+        let by = round % keepers.len().max(1);
         keepers.rotate_left(by);
         // A frame may have been lost, and the next round of gossip can be seconds away.
-        if round % 5 == 1 {
-            task.node.compare_with(task.now, &keepers[0], task.effects);
-        }
-    }
+        let compare_with = keepers.first().copied().filter(|_| round % 5 == 1);
     // A node of protocol version 1 cannot be asked.
-    let has_old = keepers.iter().any(|peer| !is_current(task.node, peer));
-    let agree = has_old && round > 0 && task.node.status(task.now).converged;
-    keepers.retain(|peer| is_current(task.node, peer));
+        let has_old = keepers.iter().any(|peer| !is_current(node, peer));
+        let agree = has_old && round > 0 && status.converged;
+        keepers.retain(|peer| is_current(node, peer));
     keepers.truncate(ASKED);
-    (keepers, has_keepers, agree)
+        Round { asked: keepers, compare_with, has_keepers, agree }
+    }
 }

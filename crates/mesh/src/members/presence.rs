@@ -11,7 +11,7 @@ use knhk_mesh_core::time::WallMs;
 use super::{labels, members};
 #[cfg(doc)]
 use crate::api::Mesh;
-use crate::node_task::TaskContext;
+use crate::node_task::NodeView;
 
 /// A member that this node does not watch counts as asleep after this silence.
 const SILENT: Duration = Duration::from_secs(30);
@@ -56,51 +56,51 @@ impl Presence {
     }
 }
 
-pub(crate) fn member_states(task: &TaskContext<'_>) -> Vec<MemberStatus> {
-    let links = task.effects.links.describe();
+pub(crate) fn member_states(view: &NodeView<'_>) -> Vec<MemberStatus> {
+    let links = view.link_infos();
     let describe = |(id, name)| {
-        let is_self = id == task.node.id();
+        let is_self = id == view.node.id();
         let link = links.iter().find(|link| link.node == id);
         // A relayed link has no address.
         let address = link.map(|link| link.address).filter(|at| !at.ip().is_unspecified());
-        let address = address.or_else(|| task.node.addresses_of(&id).first().copied());
+        let address = address.or_else(|| view.node.addresses_of(&id).first().copied());
         MemberStatus {
             id,
             name,
             is_self,
-            presence: if is_self { Presence::Here } else { presence(task, &id, link.is_some()) },
-            address: if is_self { task.node.addresses().first().copied() } else { address },
+            presence: if is_self { Presence::Here } else { presence(view, &id, link.is_some()) },
+            address: if is_self { view.node.addresses().first().copied() } else { address },
             rtt: link.and_then(|link| link.rtt),
         }
     };
     let mut members: Vec<MemberStatus> =
-        labels(&members(task.node)).into_iter().map(describe).collect();
+        labels(&members(view.node)).into_iter().map(describe).collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));
     members
 }
 
 /// Whether members can be well and yet have no link with this node, which has links with others.
-fn links_only_some(task: &TaskContext<'_>) -> bool {
-    let registry = task.node.registry();
-    let region = &task.node.settings().region;
+fn links_only_some(view: &NodeView<'_>) -> bool {
+    let registry = view.node.registry();
+    let region = &view.node.settings().region;
     let has_regions = registry.members_in(region) > 1 && registry.members_outside(region) > 2;
-    (has_regions || registry.members() > WATCH_ALL_UP_TO) && !task.effects.links.is_empty()
+    (has_regions || registry.members() > WATCH_ALL_UP_TO) && view.has_links()
 }
 
-pub(crate) fn presence(task: &TaskContext<'_>, id: &NodeId, is_linked: bool) -> Presence {
-    let Some(peer) = task.node.peer(id) else {
-        let stopped = task.node.presence(id) == Some(knhk_mesh_core::membership::Presence::Stopped);
-        let record = task.node.store(Scope::Mesh).record(id, Slot::MEMBER).filter(|_| stopped);
-        let ago = |at: WallMs| task.node.mesh_time(task.now).0.saturating_sub(at.0);
+pub(crate) fn presence(view: &NodeView<'_>, id: &NodeId, is_linked: bool) -> Presence {
+    let Some(peer) = view.node.peer(id) else {
+        let stopped = view.node.presence(id) == Some(knhk_mesh_core::membership::Presence::Stopped);
+        let record = view.node.store(Scope::Mesh).record(id, Slot::MEMBER).filter(|_| stopped);
+        let ago = |at: WallMs| view.mesh_time().0.saturating_sub(at.0);
         let since = record.map(|live| Duration::from_millis(ago(live.record.head.hlc.wall())));
         return Presence::Asleep { since };
     };
     // A member that this process never heard was read from the disk or from another member.
-    let heard = task.node.registry().get(peer).filter(|view| view.last_seen > view.registered);
-    let since = heard.map(|view| task.now.mono.since(view.last_seen));
-    if task.node.is_ephemeral(id) {
+    let heard = view.node.registry().get(peer).filter(|known| known.last_seen > known.registered);
+    let since = heard.map(|known| view.now.mono.since(known.last_seen));
+    if view.node.is_ephemeral(id) {
         // It keeps links only with lasting members, so only those of its region can miss it.
-        let node = &*task.node;
+        let node = view.node;
         let is_near =
             node.registry().get(peer).is_some_and(|it| it.region == node.settings().region);
         let lasting =
@@ -112,15 +112,15 @@ pub(crate) fn presence(task: &TaskContext<'_>, id: &NodeId, is_linked: bool) -> 
             Presence::Asleep { since }
         };
     }
-    let is_suspected = task.node.standing(id, task.now).suspected.is_some();
-    if links_only_some(task) && !is_suspected && task.node.reaches(peer, task.now).is_none() {
+    let is_suspected = view.node.standing(id, view.now).suspected.is_some();
+    if links_only_some(view) && !is_suspected && view.node.reaches(peer, view.now).is_none() {
         return Presence::Here;
     }
     if !is_linked && since.is_none() {
         return Presence::Asleep { since };
     }
     let recent = is_linked || (!is_suspected && since.is_some_and(|since| since <= SILENT));
-    match task.node.reaches(peer, task.now).unwrap_or(recent) {
+    match view.node.reaches(peer, view.now).unwrap_or(recent) {
         true => Presence::Here,
         false => Presence::Asleep { since },
     }

@@ -13,7 +13,7 @@ use crate::admission::Doubt;
 use crate::health::Problem;
 use crate::health::obstacle::ObstacleKind;
 use crate::leaders::Leaders;
-use crate::node_task::TaskContext;
+use crate::node_task::NodeView;
 
 /// The most other machines that are named.
 const MOST_NAMED: usize = 8;
@@ -21,7 +21,7 @@ const MOST_NAMED: usize = 8;
 /// Puts the causes that handshakes have shown, such as a wrong clock, into `problems`, in place of
 /// the symptoms that follow from them.
 pub(super) fn explain(
-    task: &TaskContext<'_>,
+    view: &NodeView<'_>,
     status: &Status,
     leaders: &Leaders,
     names: &Names<'_>,
@@ -30,7 +30,7 @@ pub(super) fn explain(
     if !matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready) {
         return;
     }
-    let trust = task.transport.trust();
+    let trust = view.trust();
     let (mut doubts, is_confirmed) = {
         let doubts = trust.doubts();
         (doubts.recent(), doubts.is_clock_confirmed)
@@ -38,22 +38,21 @@ pub(super) fn explain(
     // Any stranger can dial this node, and anybody can show the old certificates of a member.
     // So a clock counts only if a link came of it, and a refusal only while there is none.
     doubts.retain(|(node, doubt)| {
-        matches!(doubt, Doubt::Clock(_)) == task.effects.links.has(Some(node))
-            && names.contains_key(node)
+        matches!(doubt, Doubt::Clock(_)) == view.has_link(node) && names.contains_key(node)
     });
-    let correction = task.node.mesh_time(task.now).0.abs_diff(task.now.wall.0);
+    let correction = view.mesh_time().0.abs_diff(view.now.wall.0);
     let is_right = is_confirmed && u128::from(correction) <= MAX_AHEAD.as_millis();
     let own_clock = doubts.iter().filter(|_| !is_right).find_map(|(node, doubt)| match *doubt {
         Doubt::Clock(ahead_ms) => Some(Problem::Clock { ahead_ms: ahead_ms.saturating_neg() }),
         Doubt::FarClock(ahead_ms) => Some(Problem::FarClock {
             ahead_ms: ahead_ms.saturating_neg(),
-            shows: task.now.wall,
+            shows: view.now.wall,
             from: name_of(names, node),
         }),
         Doubt::Pass | Doubt::Certificate => None,
     });
-    let until = trust.pass().map(|pass| pass.terms().until).filter(|at| *at <= task.now.wall);
-    let ended = until.map(|at| Problem::PassEnded { at, shows: task.now.wall });
+    let until = trust.pass().map(|pass| pass.terms().until).filter(|at| *at <= view.now.wall);
+    let ended = until.map(|at| Problem::PassEnded { at, shows: view.now.wall });
     if let Some(cause) = own_clock.or(ended) {
         problems.retain(|problem| !is_symptom(problem));
         return problems.insert(0, cause);

@@ -9,7 +9,7 @@ use crate::health::obstacle::ObstacleKind;
 use crate::health::{Claims, Problem};
 use crate::leaders::Leaders;
 use crate::leaders::probe::Verdict;
-use crate::node_task::TaskContext;
+use crate::node_task::NodeView;
 
 /// For this long, a claim that found no leaders makes their absence a problem.
 const WANTED_FOR: Duration = Duration::from_secs(600);
@@ -22,20 +22,20 @@ pub(super) fn have_just_failed(leaders: &Leaders) -> bool {
 }
 
 /// Whether half of the voters that decide for this node seem to be asleep.
-pub(super) fn lacks_majority(task: &TaskContext<'_>, leaders: &Leaders) -> bool {
-    let own = &task.node.settings().region;
+pub(super) fn lacks_majority(view: &NodeView<'_>, leaders: &Leaders) -> bool {
+    let own = &view.node.settings().region;
     let mut groups = leaders.groups();
     groups.retain(|group| group.region.as_ref().is_none_or(|region| region == own));
-    groups.iter().any(|group| group.lacks_majority(task.node, task.now))
+    groups.iter().any(|group| group.lacks_majority(view.node, view.now))
 }
 
 pub(super) fn assess(
-    task: &TaskContext<'_>,
+    view: &NodeView<'_>,
     leaders: &Leaders,
     names: &Names<'_>,
 ) -> (Claims, Vec<Problem>) {
     let explained = |scope| {
-        let obstacle = leaders.obstacle(task, scope);
+        let obstacle = leaders.obstacle(view, scope);
         let is_plain =
             matches!(obstacle.kind, ObstacleKind::VotersAbsent | ObstacleKind::NoLeaders);
         (!is_plain).then_some(Problem::Voters(obstacle))
@@ -46,7 +46,7 @@ pub(super) fn assess(
         // A mesh with passes has had leaders since it was founded, so this node has not met them.
         return if let Some(problem) = explained(Scope::Mesh) {
             (Claims::Fail, vec![problem])
-        } else if task.transport.trust().uses_passes() {
+        } else if view.trust().uses_passes() {
             (Claims::Fail, vec![Problem::NoMajority])
         } else if wanted.any(|at| at.elapsed() < WANTED_FOR) {
             (Claims::Off, vec![Problem::NoLeaders])
@@ -60,7 +60,7 @@ pub(super) fn assess(
             Some(Verdict::NotStored) => Some(Problem::ClaimsNotStored(name_of(names, &leader))),
             Some(Verdict::Silent) => Some(explained(scope).unwrap_or(Problem::NoMajority)),
             // The first question is on its way.
-            None => lacks_majority(task, leaders).then_some(Problem::NoMajority),
+            None => lacks_majority(view, leaders).then_some(Problem::NoMajority),
         }
     });
     let claims = if failure.is_some() { Claims::Fail } else { Claims::Work };

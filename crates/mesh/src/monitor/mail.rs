@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{Names, name_of};
 use crate::health::{Problem, Undelivered};
 use crate::members::{Presence, presence};
-use crate::node_task::TaskContext;
+use crate::node_task::NodeView;
 
 /// Mail for a member that is here is stuck if nothing was delivered for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
@@ -15,23 +15,20 @@ const UNWATCHED_STUCK_AFTER: Duration = Duration::from_secs(65);
 /// The most receivers that get a problem of their own.
 const MOST_NAMED: usize = 10;
 
-pub(super) fn assess(
-    task: &TaskContext<'_>,
-    names: &Names<'_>,
-) -> (Vec<Undelivered>, Vec<Problem>) {
+pub(super) fn assess(view: &NodeView<'_>, names: &Names<'_>) -> (Vec<Undelivered>, Vec<Problem>) {
     let (mut all, mut problems) = (Vec::new(), Vec::new());
-    for backlog in task.node.outbox().backlogs() {
+    for backlog in view.node.outbox().backlogs() {
         let (to, name) = (backlog.to, name_of(names, &backlog.to));
-        let is_self = to == task.node.id();
-        let is_linked = is_self || task.effects.links.has(Some(&to));
+        let is_self = to == view.node.id();
+        let is_linked = is_self || view.has_link(&to);
         // Nobody watches an ephemeral member, so only a link shows that it is here.
-        let may_be_here = is_linked || !task.node.is_ephemeral(&to);
-        let is_here = is_self || (may_be_here && presence(task, &to, is_linked) == Presence::Here);
-        let is_watched = task.node.peer(&to).and_then(|peer| task.node.reaches(peer, task.now));
+        let may_be_here = is_linked || !view.node.is_ephemeral(&to);
+        let is_here = is_self || (may_be_here && presence(view, &to, is_linked) == Presence::Here);
+        let is_watched = view.node.peer(&to).and_then(|peer| view.node.reaches(peer, view.now));
         let patience = if is_watched.is_some() { STUCK_AFTER } else { UNWATCHED_STUCK_AFTER };
-        let since = task.now.mono.since(backlog.since);
+        let since = view.now.mono.since(backlog.since);
         if is_here && backlog.is_inbox_full {
-            let mut agents = task.node.outbox().full_agents(&to).peekable();
+            let mut agents = view.node.outbox().full_agents(&to).peekable();
             if agents.peek().is_none() {
                 problems.push(Problem::InboxFull(name.clone()));
             }

@@ -21,8 +21,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use knhk_mesh_core::identity::{NodeId, Scope};
-use knhk_mesh_core::node::Phase;
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::node::{Phase, SlotUse, Status};
 use knhk_mesh_core::partition::WATCH_ALL_UP_TO;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -36,7 +36,7 @@ use crate::leaders::Leaders;
 use crate::members::{labels, members};
 use crate::node_task::observer::Services;
 use crate::node_task::spans::Spans;
-use crate::node_task::{NodeHandle, TaskContext};
+use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::Group;
 
 /// [`Mesh::health`] does not ask a leader that has answered within this time.
@@ -106,55 +106,62 @@ impl Monitor {
     pub(crate) async fn tell_observer(self: Arc<Self>, handle: NodeHandle) -> Option<()> {
         loop {
             self.spans.expire_attempts();
-            let (monitor, work) = (Arc::clone(&self), self.work());
-            let told = handle.with_node(move |task| {
-                let health = monitor.recent(task);
-                task.effects.observe(|observer| observer.health(&health));
-                task.effects.observe(|observer| observer.work(&work));
-            });
-            told.await?;
+            let work = self.work();
+            let health = self.recent_health(&handle).await?;
+            handle.observe_health(health, work).await?;
             sleep(TELL_EVERY).await;
         }
     }
 
-    /// Asks the leaders if that is due, and returns the health without their answers.
-    pub(crate) fn recent(&self, task: &mut TaskContext<'_>) -> Health {
-        let members = u32::try_from(task.node.registry().members()).unwrap_or(u32::MAX);
-        let is_in_doubt = claims::lacks_majority(task, &self.leaders);
+    /// The health, according to the last answers of the leaders.
+    pub(crate) async fn health(self: &Arc<Self>, handle: &NodeHandle) -> Option<Health> {
+        let monitor = Arc::clone(self);
+        handle.read_with_usage(move |view, status, slots| monitor.assess(view, status, slots)).await
+    }
+
+    /// Like [`Monitor::health`], and probes the leaders in the background if that is due.
+    pub(crate) async fn recent_health(self: &Arc<Self>, handle: &NodeHandle) -> Option<Health> {
+        let monitor = Arc::clone(self);
+        let health = handle.read_with_usage(move |view, status, slots| {
+            monitor.probe_if_due(view);
+            monitor.assess(view, status, slots)
+        });
+        health.await
+    }
+
+    fn probe_if_due(&self, view: &NodeView<'_>) {
+        let members = u32::try_from(view.node.registry().members()).unwrap_or(u32::MAX);
+        let is_in_doubt = claims::lacks_majority(view, &self.leaders);
         let fresh = if is_in_doubt { ASK_EVERY } else { ASK_EVERY_PER_MEMBER * members };
         // A leader has no room for a link with each node of a large mesh.
         let may_dial = is_in_doubt || members as usize <= WATCH_ALL_UP_TO;
         self.leaders.probe(fresh.max(ASK_EVERY), |leader| {
-            may_dial || *leader == task.node.id() || task.effects.links.has(Some(leader))
+            may_dial || *leader == view.node.id() || view.has_link(leader)
         });
-        self.assess(task)
     }
 
-    pub(crate) fn assess(&self, task: &mut TaskContext<'_>) -> Health {
-        let status = task.node.status(task.now);
-        let slots = Scope::ALL.map(|scope| task.node.slots_in_use(task.now, scope));
-        let task = &*task;
-        let names: Names<'_> = LazyCell::new(Box::new(|| labels(&members(task.node))));
-        let (claims, of_claims) = claims::assess(task, &self.leaders, &names);
-        let mut problems = writes::problems(task, &status, claims, &names);
-        problems.extend(of_claims.into_iter().filter(|_| !task.node.is_retired(&status.node)));
-        let (undelivered, of_mail) = mail::assess(task, &names);
+    fn assess(&self, view: &NodeView<'_>, status: &Status, slots: [[SlotUse; 3]; 2]) -> Health {
+        let names: Names<'_> = LazyCell::new(Box::new(|| labels(&members(view.node))));
+        let (claims, of_claims) = claims::assess(view, &self.leaders, &names);
+        let mut problems = writes::problems(view, status, claims, &names);
+        problems.extend(of_claims.into_iter().filter(|_| !view.node.is_retired(&status.node)));
+        let (undelivered, of_mail) = mail::assess(view, &names);
         problems.extend(of_mail.into_iter().filter(|_| status.phase == Phase::Ready));
-        let quotas = quotas::all(task, slots, self, &undelivered);
+        let quotas = quotas::all(view, slots, self, &undelivered);
         problems
             .extend(quotas.iter().filter(|quota| quota.is_short()).cloned().map(Problem::Quota));
-        problems.extend(quotas::other_room(task, &names));
-        let credentials = credentials::all(task, &names);
+        problems.extend(quotas::other_room(view, &names));
+        let credentials = credentials::all(view, &names);
         problems.extend(credentials.iter().filter(|one| one.ends_soon).cloned().map(Problem::Ends));
         problems.extend(self.backups.lock().ok().and_then(|problem| problem.clone()));
         // A cause may replace the problems that it explains.
         let writes_stop = problems.iter().any(Problem::stops_writes);
-        causes::explain(task, &status, &self.leaders, &names, &mut problems);
+        causes::explain(view, status, &self.leaders, &names, &mut problems);
         let is_refused = problems
             .iter()
             .any(|problem| matches!(problem, Problem::Refused(_) | Problem::PassEnded { .. }));
         let takes_part = matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready)
-            && !task.node.is_retired(&status.node);
+            && !view.node.is_retired(&status.node);
         let can_write = takes_part && !writes_stop && !problems.iter().any(Problem::stops_writes);
         let is_member = takes_part && !is_refused;
         Health { is_member, can_write, claims, undelivered, quotas, credentials, problems }

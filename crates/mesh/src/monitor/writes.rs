@@ -10,7 +10,7 @@ use knhk_mesh_core::partition::PartitionStatus;
 
 use super::{Names, name_of};
 use crate::health::{Claims, Problem};
-use crate::node_task::TaskContext;
+use crate::node_task::NodeView;
 use crate::storage;
 
 /// A disk that has not answered for this long is stalled.
@@ -22,23 +22,23 @@ const REFUSAL_COUNTS: Duration = Duration::from_secs(5);
 const MOST_NAMED: usize = 10;
 
 pub(super) fn problems(
-    task: &TaskContext<'_>,
+    view: &NodeView<'_>,
     status: &Status,
     claims: Claims,
     names: &Names<'_>,
 ) -> Vec<Problem> {
     let mut problems = Vec::from_iter(match status.phase {
-        _ if task.node.is_retired(&status.node) => Some(Problem::Retired),
+        _ if view.node.is_retired(&status.node) => Some(Problem::Retired),
         Phase::Denied => Some(Problem::Removed),
         Phase::Convicted => Some(Problem::Convicted),
         Phase::KeyInUse => Some(Problem::KeyInUse),
         Phase::Recovering | Phase::Starting | Phase::Ready | Phase::Left => None,
     });
     let takes_part = problems.is_empty();
-    let dialler = &task.effects.dialler;
+    let dialler = view.dialler();
     let is_alone = || status.links == 0 && status.members == 1 && names.len() == 1;
     // The seed of a node whose other members have all left is one of them.
-    let has_met_others = task.node.store(Scope::Mesh).author_count() > 1;
+    let has_met_others = view.node.store(Scope::Mesh).author_count() > 1;
     if takes_part && status.links == 0 {
         let unreached = dialler.seeds().into_iter().find_map(|seed| {
             let why = seed.failure?.to_string();
@@ -52,10 +52,10 @@ pub(super) fn problems(
         let who = name.map_or_else(|| addr.to_string(), |name| format!("{name} ({addr})"));
         Problem::OtherVersion { who, theirs: other.version }
     }));
-    let skew = task.node.clock_skew_ms(task.now).unwrap_or(0);
+    let skew = view.node.clock_skew_ms(view.now).unwrap_or(0);
     if u128::from(skew.unsigned_abs()) > MAX_AHEAD.as_millis() {
         problems.push(Problem::Clock { ahead_ms: skew });
-    } else if let Some((why, at)) = &task.effects.writes.refused
+    } else if let Some((why, at)) = view.last_refusal()
         && at.elapsed() < REFUSAL_COUNTS
     {
         problems.push(Problem::WritesRefused(why.clone()));
@@ -63,19 +63,19 @@ pub(super) fn problems(
     if status.phase == Phase::Recovering {
         problems.push(Problem::Recovering {
             is_alone: is_alone() && dialler.seeds().is_empty(),
-            is_empty_in_fleet: task.node.recovers_silently(),
+            is_empty_in_fleet: view.node.recovers_silently(),
         });
     }
     problems.extend(
-        not_counted(task, status, names).or(partition(status, claims)).filter(|_| takes_part),
+        not_counted(view, status, names).or(partition(status, claims)).filter(|_| takes_part),
     );
-    problems.extend(disk(task));
+    problems.extend(disk(view));
     problems
 }
 
-fn not_counted(task: &TaskContext<'_>, status: &Status, names: &Names<'_>) -> Option<Problem> {
-    (task.node.is_returning() && status.partition != PartitionStatus::Healthy).then(|| {
-        let awaited = task.node.counted_members().take(MOST_NAMED);
+fn not_counted(view: &NodeView<'_>, status: &Status, names: &Names<'_>) -> Option<Problem> {
+    (view.node.is_returning() && status.partition != PartitionStatus::Healthy).then(|| {
+        let awaited = view.node.counted_members().take(MOST_NAMED);
         Problem::NotCounted(Vec::from_iter(awaited.map(|id| name_of(names, &id))).join(", "))
     })
 }
@@ -92,10 +92,10 @@ fn partition(status: &Status, claims: Claims) -> Option<Problem> {
     }
 }
 
-fn disk(task: &TaskContext<'_>) -> Option<Problem> {
-    if let storage::Health::Failed(fault) = task.effects.health() {
+fn disk(view: &NodeView<'_>) -> Option<Problem> {
+    if let storage::Health::Failed(fault) = view.disk_health() {
         return Some(Problem::Disk(fault));
     }
-    let silence = task.effects.writes.disk_silent?.elapsed();
+    let silence = view.disk_silence()?;
     (silence >= STALLED_AFTER).then_some(Problem::DiskStalled(silence))
 }

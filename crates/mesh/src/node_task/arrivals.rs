@@ -15,21 +15,21 @@ const NOTE_FOR: Duration = Duration::from_secs(10);
 
 /// The last arrivals at this node, while somebody asks for them.
 #[derive(Default)]
-pub(crate) struct Arrivals {
+pub(super) struct Arrivals {
     asked: Option<Time>,
     last: VecDeque<Arrival>,
 }
 
 impl Arrivals {
     /// The arrivals of the last seconds. From now on they are noted.
-    pub(crate) fn recent(&mut self, node: &Node, now: Now) -> Vec<Arrival> {
+    pub(super) fn recent(&mut self, node: &Node, now: Now) -> Vec<Arrival> {
         self.asked = Some(now.mono);
         let oldest = node.mesh_time(now).0.saturating_sub(NOTE_FOR.as_secs() * 1_000);
         self.last.retain(|arrival| arrival.written_ms >= oldest);
         self.last.iter().copied().collect()
     }
 
-    pub(crate) fn note(&mut self, node: &Node, now: Now, via: PeerIx, frame: &Verified) {
+    pub(super) fn note(&mut self, node: &Node, now: Now, via: PeerIx, frame: &Verified) {
         if self.asked.is_none_or(|at| now.mono.since(at) > NOTE_FOR) || frame.leaves().is_empty() {
             return;
         }

@@ -60,8 +60,6 @@ pub(super) struct Dedup {
     remembered: Remembered,
     running: HashMap<KeyHash, Running>,
     keys: HashMap<WriteId, KeyHash>,
-    /// The ticket of the next write that the node gets.
-    pub(super) next: Option<IdempotencyKey>,
     /// The earliest timestamp of the writes under a key in the next batch.
     earliest: Option<Hlc>,
     /// The writes that met a failing disk. They are stored as soon as it works again.
@@ -100,9 +98,9 @@ impl Dedup {
         let _ = reply.send(answer);
     }
 
-    /// The node gets the write `id`.
-    pub(super) fn begin(&mut self, id: WriteId) {
-        if let Some(ticket) = self.next.take().filter(|it| it.completes != Completes::Never) {
+    /// The node gets the write `id` under the key `ticket`.
+    pub(super) fn begin(&mut self, id: WriteId, ticket: IdempotencyKey) {
+        if ticket.completes != Completes::Never {
             self.keys.insert(id, ticket.key);
             let running = Running { ticket, outcome: None, repetitions: Vec::new() };
             self.running.insert(ticket.key, running);

@@ -3,7 +3,6 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,8 +18,9 @@ use knhk_mesh_core::telemetry::{Event, Operation};
 use knhk_mesh_core::topics::Delivery;
 use tokio::sync::{Notify, oneshot};
 
+use super::Shared;
 use super::arrivals::Arrivals;
-use super::dedup::Dedup;
+use super::dedup::{Dedup, IdempotencyKey};
 use super::dialler::Dialler;
 use super::guarded::Guarded;
 use super::inboxes::Inboxes;
@@ -37,37 +37,36 @@ use super::writes::Writes;
 use crate::admission::AdmissionError;
 use crate::protocol::TraceContext;
 use crate::protocol::files::is_reserved;
-use crate::storage::backup::{BackupError, Summary};
 use crate::storage::{Answer, Health, OthersThread, Store};
 use crate::transport::{Datagrams, HelloDigest, Link, LinkId, Path, SendError, Traffic};
 
 type Reply = oneshot::Sender<Result<Receipt, WriteError>>;
 type DenialReply = oneshot::Sender<Result<bool, AdmissionError>>;
 
-pub(crate) struct Effects {
-    pub(crate) links: Links,
-    pub(crate) watchers: Watchers,
-    pub(crate) subscribers: Subscribers,
-    pub(crate) arrivals: Arrivals,
-    pub(crate) inboxes: Arc<Inboxes>,
+pub(super) struct Effects {
+    pub(super) links: Links,
+    pub(super) watchers: Watchers,
+    pub(super) subscribers: Subscribers,
+    pub(super) arrivals: Arrivals,
+    pub(super) inboxes: Arc<Inboxes>,
     pub(super) questions: Questions,
-    pub(crate) spans: Arc<Spans>,
+    pub(super) spans: Arc<Spans>,
     pub(super) mail_traces: MailTraces,
     /// The trace that the present write continues.
     pub(super) trace: Option<TraceContext>,
     /// Wakes the task that reads the announcements of leaders.
-    pub(crate) announced: Arc<Notify>,
+    pub(super) announced: Arc<Notify>,
     /// Wakes the task that looks after files.
-    pub(crate) catalogue_changed: Arc<Notify>,
+    pub(super) catalogue_changed: Arc<Notify>,
     /// The node is about to leave, so it takes nothing that it would have to hand over.
-    pub(crate) is_leaving: Arc<AtomicBool>,
+    pub(super) is_leaving: Arc<AtomicBool>,
     pub(super) requests: Requests,
-    pub(crate) dialler: Dialler,
+    pub(super) dialler: Dialler,
     pub(super) needs: Needs,
     hello_digest: Arc<HelloDigest>,
     pub(super) store: Store,
     /// The file with the records of others, if there is a data folder.
-    pub(crate) others: Option<OthersThread>,
+    pub(super) others: Option<OthersThread>,
     /// The last batch that the disk has not answered yet.
     storing: Option<PersistId>,
     /// Answers for batches that need no disk.
@@ -88,33 +87,34 @@ pub(crate) struct Effects {
     pub(super) unchecked: Vec<(Mark, Guarded)>,
     /// The task is handling what is ready, and signs afterwards.
     pub(super) has_more: bool,
-    pub(crate) writes: Writes,
+    pub(super) writes: Writes,
     /// Changes what the node sends, in a drill.
-    pub(crate) lie: Option<fn(&Message) -> Message>,
+    pub(super) lie: Option<fn(&Message) -> Message>,
     /// The observer, and what it is shown besides the node.
-    pub(crate) observer: Option<(Box<dyn Observer>, Arc<dyn Services>)>,
+    pub(super) observer: Option<(Box<dyn Observer>, Arc<dyn Services>)>,
 }
 
 impl Effects {
-    pub(crate) fn new(
+    pub(super) fn new(
         mut store: Store,
         others: Option<OthersThread>,
         dialler: Dialler,
         requests: Requests,
         hello_digest: Arc<HelloDigest>,
+        shared: Shared,
     ) -> Self {
         Effects {
             links: Links::default(),
             watchers: Watchers::default(),
             subscribers: Subscribers::default(),
             arrivals: Arrivals::default(),
-            inboxes: Arc::default(),
+            inboxes: shared.inboxes,
             questions: Questions::default(),
-            spans: Arc::default(),
+            spans: shared.spans,
             mail_traces: MailTraces::default(),
             trace: None,
-            announced: Arc::default(),
-            catalogue_changed: Arc::default(),
+            announced: shared.group_announced,
+            catalogue_changed: shared.catalogue_changed,
             requests,
             dialler,
             needs: Needs::default(),
@@ -141,26 +141,33 @@ impl Effects {
     }
 
     /// Calls the observer, if there is one.
-    pub(crate) fn observe(&mut self, tell: impl FnOnce(&mut dyn Observer)) {
+    pub(super) fn observe(&mut self, tell: impl FnOnce(&mut dyn Observer)) {
         if let Some((observer, _)) = &mut self.observer {
             tell(&mut **observer);
         }
     }
 
     /// Returns an id for a write whose caller waits for `reply`.
-    pub(crate) fn expect_reply(&mut self, reply: Reply) -> WriteId {
+    pub(super) fn expect_reply(&mut self, reply: Reply, key: Option<IdempotencyKey>) -> WriteId {
         self.last_write += 1;
         let id = WriteId(self.last_write);
         self.replies.insert(id, reply);
-        self.dedup.begin(id);
+        if let Some(key) = key {
+            self.dedup.begin(id, key);
+        }
         id
     }
 
     /// Does the same for a write that has to be stored, or refuses it at once if the disk has
     /// failed or the node is about to leave. It still sends the parcels that hand over its mail.
-    pub(super) fn expect_stored(&mut self, reply: Reply, is_parcel: bool) -> Option<WriteId> {
-        let id = self.expect_reply(reply);
-        if !is_parcel && self.is_leaving.load(Ordering::Relaxed) {
+    pub(super) fn expect_stored(
+        &mut self,
+        reply: Reply,
+        key: Option<IdempotencyKey>,
+        is_forwarded: bool,
+    ) -> Option<WriteId> {
+        let id = self.expect_reply(reply, key);
+        if !is_forwarded && self.is_leaving.load(Ordering::Relaxed) {
             self.done(id, Err(WriteError::Left));
             return None;
         }
@@ -171,16 +178,12 @@ impl Effects {
         Some(id)
     }
 
-    pub(crate) fn health(&self) -> Health {
+    pub(super) fn health(&self) -> Health {
         self.store.health()
     }
 
-    pub(crate) fn back_up(&self, to: PathBuf) -> oneshot::Receiver<Result<Summary, BackupError>> {
-        self.store.back_up(to)
-    }
-
     /// Replies to a denial as soon as everything up to now is on disk.
-    pub(crate) fn reply_when_stored(&mut self, reply: DenialReply, is_new: bool) {
+    pub(super) fn reply_when_stored(&mut self, reply: DenialReply, is_new: bool) {
         match self.storing {
             Some(last) => self.denials.push((last, reply, is_new)),
             // The caller may have stopped waiting.
@@ -365,7 +368,7 @@ pub struct LinkInfo {
 
 /// The links of the node. The node names a peer by an index, the transport names a link by its id.
 #[derive(Default)]
-pub(crate) struct Links {
+pub(super) struct Links {
     /// By [`PeerIx::index`]. An index may be reused for another peer, so it is compared as a whole.
     by_peer: Vec<Option<(PeerIx, Link)>>,
     by_id: HashMap<LinkId, PeerIx>,
@@ -376,22 +379,22 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
 
     /// Whether there is a link with `node`, or with any node if `node` is `None`.
-    pub(crate) fn has(&self, node: Option<&NodeId>) -> bool {
+    pub(super) fn has(&self, node: Option<&NodeId>) -> bool {
         let mut links = self.by_peer.iter().flatten();
         links.any(|(_, link)| node.is_none_or(|node| link.node() == *node))
     }
 
-    pub(crate) fn peer(&self, link: LinkId) -> Option<PeerIx> {
+    pub(super) fn peer(&self, link: LinkId) -> Option<PeerIx> {
         self.by_id.get(&link).copied()
     }
 
     /// Adds the link with `peer`.
-    pub(crate) fn insert(&mut self, peer: PeerIx, link: Link) {
+    pub(super) fn insert(&mut self, peer: PeerIx, link: Link) {
         if self.by_peer.len() <= peer.index() {
             self.by_peer.resize_with(peer.index() + 1, || None);
         }
@@ -406,19 +409,19 @@ impl Links {
         (*held == peer).then_some(link)
     }
 
-    pub(crate) fn send(&self, peer: PeerIx, lane: Lane, message: Bytes) -> Result<(), SendError> {
+    pub(super) fn send(&self, peer: PeerIx, lane: Lane, message: Bytes) -> Result<(), SendError> {
         self.get(peer).map_or(Err(SendError::Closed), |link| link.send(lane, message))
     }
 
     /// Closes a link. The transport reports its end later.
-    pub(crate) fn close(&self, peer: PeerIx, why: Close) {
+    pub(super) fn close(&self, peer: PeerIx, why: Close) {
         if let Some(link) = self.get(peer) {
             link.close(why);
         }
     }
 
     /// Removes a link that ended. Returns its peer, unless another link has replaced it.
-    pub(crate) fn remove(&mut self, link: LinkId) -> Option<PeerIx> {
+    pub(super) fn remove(&mut self, link: LinkId) -> Option<PeerIx> {
         self.superseded.remove(&link);
         let peer = self.by_id.remove(&link)?;
         let place = self.by_peer.get_mut(peer.index())?;
@@ -428,7 +431,7 @@ impl Links {
     }
 
     /// Removes the link with `node`, because there is a newer one.
-    pub(crate) fn remove_node(&mut self, node: &NodeId) -> Option<PeerIx> {
+    pub(super) fn remove_node(&mut self, node: &NodeId) -> Option<PeerIx> {
         let mut links = self.by_peer.iter().flatten();
         let link = links.find(|(_, link)| link.node() == *node)?.1.id();
         self.remove(link)
@@ -440,17 +443,17 @@ impl Links {
     }
 
     /// The traffic of all links since the node started.
-    pub(crate) fn traffic(&self) -> Traffic {
+    pub(super) fn traffic(&self) -> Traffic {
         let mut all = self.ended;
         self.by_peer.iter().flatten().for_each(|(_, link)| all += link.traffic());
         all
     }
 
-    pub(crate) fn unsent(&self) -> usize {
+    pub(super) fn unsent(&self) -> usize {
         self.by_peer.iter().flatten().map(|(_, link)| link.unsent()).sum()
     }
 
-    pub(crate) fn describe(&self) -> Vec<LinkInfo> {
+    pub(super) fn describe(&self) -> Vec<LinkInfo> {
         let describe = |(_, link): &(PeerIx, Link)| LinkInfo {
             node: link.node(),
             address: link.addr(),
@@ -463,18 +466,18 @@ impl Links {
     }
 
     /// All links, in no particular order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Link> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Link> {
         self.by_peer.iter().flatten().map(|(_, link)| link)
     }
 
     /// How each peer is reached. A link whose relay is gone waits for it, and has no path.
-    pub(crate) fn paths(&self) -> impl Iterator<Item = (NodeId, Path)> {
+    pub(super) fn paths(&self) -> impl Iterator<Item = (NodeId, Path)> {
         let all = self.iter().map(|link| (link.node(), link.path()));
         all.filter(|(_, path)| path.relay().is_none_or(|relay| self.has(Some(&relay))))
     }
 
     /// The linked peers with their round-trip times, where the transport measures them.
-    pub(crate) fn round_trips(&self) -> Vec<(PeerIx, Option<Duration>)> {
+    pub(super) fn round_trips(&self) -> Vec<(PeerIx, Option<Duration>)> {
         self.by_peer.iter().flatten().map(|(peer, link)| (*peer, link.rtt())).collect()
     }
 }

@@ -1,21 +1,35 @@
-//! Writes that the node takes only if they are no repetitions, and if its state passes a check. The
-//! check and the writes are one step of the node's task, so no other write comes between them.
+//! How writes enter the node. A guarded write is made only if it is not a retry and the state
+//! passes its check. Check and write are one step of the task, so no other write comes in between.
 
 use std::mem::take;
+use std::sync::Arc;
 
-use knhk_mesh_core::crdt::Key;
+use bytes::Bytes;
+use knhk_mesh_core::crdt::{Edit, Key};
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::Scope;
-use knhk_mesh_core::messages::Receipt;
+use knhk_mesh_core::mail::Draft;
+use knhk_mesh_core::messages::{Input, Receipt};
 use knhk_mesh_core::node::{Mark, Node};
 use knhk_mesh_core::time::WallMs;
 use tokio::sync::oneshot;
 
+use super::NodeTask;
 use super::dedup::{IdempotencyKey, Known};
-use super::{Command, MAX_COMMANDS, NodeTask};
-use crate::protocol::TraceContext;
+use super::handle::MAX_COMMANDS;
+use crate::protocol::{TO_FORWARD, TraceContext};
 
 type Reply = oneshot::Sender<Result<Receipt, WriteError>>;
+
+/// A request that ends with a [`Receipt`].
+pub(crate) enum Write {
+    /// Changes a value.
+    Edit { edit: Edit, scope: Scope, agent: Arc<str>, reply: Reply },
+    /// Publishes a message on a topic.
+    Publish { topic: Key, payload: Bytes, scope: Scope, agent: Arc<str>, reply: Reply },
+    /// Sends a direct message.
+    Send { draft: Draft, reply: Reply },
+}
 
 /// Returns whether the writes may be made, at this mesh time. If not, it tells the caller why.
 pub(crate) type Check = Box<dyn FnOnce(&Node, WallMs) -> bool + Send>;
@@ -23,7 +37,7 @@ pub(crate) type Check = Box<dyn FnOnce(&Node, WallMs) -> bool + Send>;
 /// Writes, messages on topics or direct messages, which are taken or refused together.
 #[derive(Default)]
 pub(crate) struct Guarded {
-    pub(crate) writes: Vec<(Option<IdempotencyKey>, Command)>,
+    pub(crate) writes: Vec<(Option<IdempotencyKey>, Write)>,
     /// It sees all writes that were acknowledged before. A repetition is not checked again.
     pub(crate) check: Option<Check>,
     /// The check also sees the writes to this key that are not acknowledged yet.
@@ -47,16 +61,49 @@ impl Guarded {
 }
 
 /// Returns what the receipt of a write is about, and where it goes.
-fn parts_of(write: Command) -> Option<(Key, Reply)> {
+fn parts_of(write: Write) -> Option<(Key, Reply)> {
     match write {
-        Command::Write { op, reply, .. } => Some((op.key().clone(), reply)),
-        Command::Publish { topic, reply, .. } => Some((topic, reply)),
-        Command::Send { draft, reply } => Some((Key::new(draft.to.to_string()).ok()?, reply)),
-        _ => None,
+        Write::Edit { edit, reply, .. } => Some((edit.key().clone(), reply)),
+        Write::Publish { topic, reply, .. } => Some((topic, reply)),
+        Write::Send { draft, reply } => Some((Key::new(draft.to.to_string()).ok()?, reply)),
     }
 }
 
 impl NodeTask {
+    /// Gives a write to the node, under its idempotency key and as part of its caller's trace.
+    pub(super) fn write(
+        &mut self,
+        write: Write,
+        key: Option<IdempotencyKey>,
+        trace: Option<TraceContext>,
+    ) {
+        // The node asks its sink for the trace while it makes the record.
+        self.effects.trace = trace;
+        match write {
+            Write::Edit { edit, scope, agent, reply } => {
+                if let Some(id) = self.effects.expect_stored(reply, key, false) {
+                    self.node.edit(self.clock.now(), id, scope, &agent, edit, &mut self.effects);
+                    self.follow_up();
+                }
+            }
+            Write::Publish { topic, payload, scope, agent, reply } => {
+                let id = self.effects.expect_reply(reply, key);
+                self.input(Input::Publish(id, scope, &agent, &topic, &payload));
+            }
+            Write::Send { draft, reply } => {
+                let is_forwarded = draft.from_agent == TO_FORWARD;
+                if let Some(id) = self.effects.expect_stored(reply, key, is_forwarded) {
+                    if let Some(context) = trace {
+                        self.effects.mail_traces.expect(id, context, draft.to, &self.node);
+                    }
+                    self.input(Input::Send(id, &draft));
+                }
+            }
+        }
+        self.effects.trace = None;
+    }
+
+    /// Makes guarded writes now, or queues them until the state is new enough for their check.
     pub(super) fn guard(&mut self, guarded: Guarded) {
         let mark = self.node.mark();
         let waiting = self.effects.unchecked.len();
@@ -107,9 +154,7 @@ impl NodeTask {
                 // The caller may have stopped waiting.
                 let _ = reply.send(Err(WriteError::Busy { waiting }));
             } else {
-                (self.effects.dedup.next, self.effects.trace) = (ticket, guarded.trace);
-                self.command(Some(write));
-                (self.effects.dedup.next, self.effects.trace) = (None, None);
+                self.write(write, ticket, guarded.trace);
             }
         }
     }

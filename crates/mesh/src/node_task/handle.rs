@@ -1,66 +1,82 @@
-//! How everything outside the node task reaches it: commands, and requests to other nodes.
+//! The only way into the node task: a bounded queue of commands, behind [`NodeHandle`].
+//!
+//! Whatever changes the node is a named method; the submodules group them by subject. Other modules
+//! can also run a read-only query with [`NodeHandle::read`].
 
+mod lifecycle;
+mod mail;
+mod members;
+mod network;
+mod questions;
+mod records;
+
+use std::any::Any;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use knhk_mesh_core::crdt::{Edit, Key};
 use knhk_mesh_core::error::WriteError;
-use knhk_mesh_core::identity::{NodeId, Scope};
-use knhk_mesh_core::mail::{Draft, MailId};
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::mail::MailId;
 use knhk_mesh_core::messages::{Call, Receipt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-use super::TaskContext;
-use super::guarded::Guarded;
+use super::guarded::{Guarded, Write};
+use super::{NodeView, TaskContext};
 use crate::admission::{AdmissionError, Denial};
 use crate::dropped::Dropped;
 use crate::protocol::{Answer, NodeKey, Request, encode};
 use crate::transport::Link;
 
-/// Most commands that wait for a node. Further callers wait for room.
-pub(crate) const MAX_COMMANDS: usize = 1_024;
+pub(crate) use mail::Forwarded;
+pub(crate) use network::Connectivity;
+pub use network::Network;
+pub(crate) use questions::Begun;
+
+/// The capacity of the command queue. Further callers wait.
+pub(super) const MAX_COMMANDS: usize = 1_024;
 
 /// A command of a handle to the task.
-pub(crate) enum Command {
-    Write {
-        op: Edit,
-        scope: Scope,
-        agent: Arc<str>,
-        reply: oneshot::Sender<Result<Receipt, WriteError>>,
-    },
-    Publish {
-        topic: Key,
-        payload: Bytes,
-        scope: Scope,
-        agent: Arc<str>,
-        reply: oneshot::Sender<Result<Receipt, WriteError>>,
-    },
-    /// Writes and messages. If the node is too busy for all of them, it refuses all.
+pub(super) enum Command {
+    Write(Write),
+    /// Writes with idempotency keys, a trace or a check.
     Guarded(Guarded),
-    /// Sends a direct message.
-    Send { draft: Draft, reply: oneshot::Sender<Result<Receipt, WriteError>> },
-    /// Removes the direct messages and questions for an agent at these places of the inbox.
-    Read {
+    /// Removes the direct messages and questions with these ids from an agent's inbox.
+    RemoveMail {
         agent: Arc<str>,
-        places: RangeInclusive<MailId>,
+        ids: RangeInclusive<MailId>,
         reply: oneshot::Sender<Result<Receipt, WriteError>>,
     },
     /// Sends a request to a node, which may be this one.
-    Request { to: NodeId, body: Bytes, reply: oneshot::Sender<Bytes> },
+    Request {
+        to: NodeId,
+        body: Bytes,
+        reply: oneshot::Sender<Bytes>,
+    },
     /// Answers a request.
-    Answer { to: NodeId, call: Call },
+    Answer {
+        to: NodeId,
+        call: Call,
+    },
     /// Denies a node. The reply comes when the denial is on disk, and tells whether it is new.
-    Deny { denial: Denial, reply: oneshot::Sender<Result<bool, AdmissionError>> },
+    Deny {
+        denial: Denial,
+        reply: oneshot::Sender<Result<bool, AdmissionError>>,
+    },
     /// Runs a function with access to the node, as soon as the state shows everything that was
     /// acknowledged before. The function sends its result itself.
     Run(Function),
     /// Runs a function without waiting for the state.
     RunNow(Function),
+    /// Replies when a condition holds.
+    Wait(Waiter),
     /// Ends the task.
-    Stop { farewell: Farewell, reply: oneshot::Sender<()> },
+    Stop {
+        farewell: Farewell,
+        reply: oneshot::Sender<()>,
+    },
 }
 
 /// What a node that stops tells the mesh.
@@ -78,66 +94,154 @@ pub(crate) enum Farewell {
 
 pub(super) type Function = Box<dyn FnOnce(&mut TaskContext<'_>) + Send>;
 
+/// A condition that the task checks at the end of each turn.
+pub(super) type Condition = Box<dyn FnMut(&mut TaskContext<'_>) -> bool + Send>;
+
+/// A caller that waits until its condition holds.
+pub(super) struct Waiter {
+    pub(super) condition: Condition,
+    pub(super) reply: oneshot::Sender<()>,
+}
+
+/// The result of a [`Function`], with its type erased. All functions then share one channel type
+/// and one future, which would otherwise be compiled anew for each of them.
+type AnyResult = Box<dyn Any + Send>;
+
+/// The receiving end of the command queue.
+pub(crate) struct CommandQueue(pub(super) mpsc::Receiver<Command>);
+
+/// Keeps the node task running. Writes use it directly, which saves upgrading a weak handle.
+pub(crate) struct NodeOwner(mpsc::Sender<Command>);
+
+impl NodeOwner {
+    /// Makes the command queue of a new node.
+    pub(crate) fn new() -> (Self, CommandQueue) {
+        let (sender, receiver) = mpsc::channel(MAX_COMMANDS);
+        (NodeOwner(sender), CommandQueue(receiver))
+    }
+
+    pub(crate) fn handle(&self) -> NodeHandle {
+        NodeHandle(self.0.downgrade())
+    }
+
+    /// Queues a write. If the node has stopped, the write's reply channel is closed.
+    pub(crate) async fn write(&self, write: Write) {
+        let _ = self.0.send(Command::Write(write)).await;
+    }
+
+    /// Like [`NodeOwner::write`], for writes that are accepted or refused together.
+    pub(crate) async fn write_guarded(&self, guarded: Guarded) {
+        let _ = self.0.send(Command::Guarded(guarded)).await;
+    }
+
+    /// Tells the task to end. Returns a channel that resolves when it has ended, or `None` if it
+    /// had ended before.
+    pub(crate) async fn stop(&self, farewell: Farewell) -> Option<oneshot::Receiver<()>> {
+        let (reply, stopped) = oneshot::channel();
+        self.0.send(Command::Stop { farewell, reply }).await.ok()?;
+        Some(stopped)
+    }
+
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.0.is_closed()
+    }
+
+    /// Waits until the task has ended.
+    pub(crate) async fn stopped(&self) {
+        self.0.closed().await;
+    }
+}
+
 /// Sends commands to the task of a node, and does not keep that node running. Each method returns
 /// `None` if the node has stopped.
 #[derive(Clone)]
 pub(crate) struct NodeHandle(mpsc::WeakSender<Command>);
 
 impl NodeHandle {
-    pub(crate) fn new(commands: &mpsc::Sender<Command>) -> Self {
-        NodeHandle(commands.downgrade())
-    }
-
     pub(crate) fn has_stopped(&self) -> bool {
         self.0.upgrade().is_none_or(|commands| commands.is_closed())
     }
 
     /// Queues a command as soon as there is room.
-    pub(crate) async fn send(&self, command: Command) -> Option<()> {
+    async fn send(&self, command: Command) -> Option<()> {
         self.0.upgrade()?.send(command).await.ok()
     }
 
     /// Queues a command if there is room now.
-    pub(crate) fn try_send(&self, command: Command) -> Option<()> {
+    fn try_send(&self, command: Command) -> Option<()> {
         self.0.upgrade()?.try_send(command).ok()
     }
 
     /// Queues the command that `with_reply` makes, and waits for its reply.
-    pub(crate) async fn call<R>(
-        &self,
-        with_reply: impl FnOnce(oneshot::Sender<R>) -> Command,
-    ) -> Option<R> {
+    async fn call<R>(&self, with_reply: impl FnOnce(oneshot::Sender<R>) -> Command) -> Option<R> {
         let (reply, replied) = oneshot::channel();
         self.send(with_reply(reply)).await?;
         replied.await.ok()
     }
 
-    /// Runs `function` in the node task, and returns its result.
-    pub(crate) async fn with_node<R: Send + 'static>(
+    /// Runs `query` in the node task, as soon as the state shows every write that was acknowledged
+    /// before. The node does nothing else meanwhile, so the query has to be quick.
+    pub(crate) fn read<R: Send + 'static>(
+        &self,
+        query: impl FnOnce(&NodeView<'_>) -> R + Send + 'static,
+    ) -> impl Future<Output = Option<R>> {
+        self.run(|task| query(&task.view()))
+    }
+
+    /// Like [`NodeHandle::read`], for a query that need not see the latest own writes.
+    pub(crate) fn read_now<R: Send + 'static>(
+        &self,
+        query: impl FnOnce(&NodeView<'_>) -> R + Send + 'static,
+    ) -> impl Future<Output = Option<R>> {
+        self.run_now(|task| query(&task.view()))
+    }
+
+    /// Waits until `condition` holds. The task checks it after each turn for as long as the caller
+    /// waits, so it has to be cheap, and the wait short or rare.
+    pub(crate) fn wait_until(
+        &self,
+        condition: impl Fn(&NodeView<'_>) -> bool + Send + 'static,
+    ) -> impl Future<Output = Option<()>> {
+        self.wait(Box::new(move |task| condition(&task.view())))
+    }
+
+    async fn wait(&self, condition: Condition) -> Option<()> {
+        self.call(|reply| Command::Wait(Waiter { condition, reply })).await
+    }
+
+    /// Runs `function` as [`Command::Run`], and returns its result.
+    fn run<R: Send + 'static>(
         &self,
         function: impl FnOnce(&mut TaskContext<'_>) -> R + Send + 'static,
-    ) -> Option<R> {
-        // The caller may have stopped waiting.
-        self.call(|reply| Command::Run(Box::new(|task| drop(reply.send(function(task)))))).await
+    ) -> impl Future<Output = Option<R>> {
+        self.result_of(Command::Run, erase(function))
     }
 
-    /// Does the same for a function that reads no records, and so need not wait for any.
-    pub(crate) async fn at_once<R: Send + 'static>(
+    /// Runs `function` as [`Command::RunNow`], and returns its result.
+    fn run_now<R: Send + 'static>(
         &self,
         function: impl FnOnce(&mut TaskContext<'_>) -> R + Send + 'static,
+    ) -> impl Future<Output = Option<R>> {
+        self.result_of(Command::RunNow, erase(function))
+    }
+
+    /// Restores the type of a result. This is all the async code that exists once for each type.
+    async fn result_of<R: 'static>(
+        &self,
+        command: fn(Function) -> Command,
+        erased: (Function, oneshot::Receiver<AnyResult>),
     ) -> Option<R> {
-        // The caller may have stopped waiting.
-        self.call(|reply| Command::RunNow(Box::new(|task| drop(reply.send(function(task)))))).await
+        let result = self.round_trip(command, erased).await?;
+        result.downcast().ok().map(|result| *result)
     }
 
-    /// Queues a direct message, and waits until it is on disk.
-    pub(crate) async fn send_mail(&self, draft: Draft) -> Result<Receipt, WriteError> {
-        self.call(|reply| Command::Send { draft, reply }).await.ok_or(WriteError::Stopped)?
-    }
-
-    /// Removes one direct message of `agent`, without waiting for the disk.
-    pub(crate) async fn remove_mail(&self, agent: Arc<str>, place: MailId) -> Option<()> {
-        self.send(Command::Read { agent, places: place..=place, reply: oneshot::channel().0 }).await
+    async fn round_trip(
+        &self,
+        command: fn(Function) -> Command,
+        (function, result): (Function, oneshot::Receiver<AnyResult>),
+    ) -> Option<AnyResult> {
+        self.send(command(function)).await?;
+        result.await.ok()
     }
 
     /// Sends a request to a node, which may be this one. Also returns `None` if no answer that this
@@ -156,7 +260,7 @@ impl NodeHandle {
 
     /// Returns the link with `node`, and keeps it from being replaced. Dials if there is none.
     pub(crate) async fn link_with(&self, node: NodeId) -> Option<Option<Link>> {
-        self.at_once(move |task| {
+        self.run_now(move |task| {
             task.node.keep_link(task.now, &node);
             let link = task.transport.link_with(&node);
             if link.is_none() && task.effects.requests.begin_dial(node, Instant::now()) {
@@ -172,4 +276,19 @@ impl NodeHandle {
         let call = Call { id, is_answer: true, body: encode(answer).into() };
         self.send(Command::Answer { to, call }).await;
     }
+
+    /// Sends any bytes as a request, and returns the bytes of the answer.
+    #[cfg(test)]
+    pub(crate) async fn ask_raw(&self, to: NodeId, body: Bytes) -> Option<Bytes> {
+        self.call(|reply| Command::Request { to, body, reply }).await
+    }
+}
+
+/// Boxes `function`, and returns it with the channel on which it sends its result.
+fn erase<R: Send + 'static>(
+    function: impl FnOnce(&mut TaskContext<'_>) -> R + Send + 'static,
+) -> (Function, oneshot::Receiver<AnyResult>) {
+    let (reply, result) = oneshot::channel::<AnyResult>();
+    // The caller may have stopped waiting.
+    (Box::new(move |task| drop(reply.send(Box::new(function(task))))), result)
 }

@@ -99,7 +99,7 @@ impl MailTraces {
 
 impl TaskContext<'_> {
     /// Gives the messages that have just arrived their contexts. No reader may see them before.
-    pub(crate) fn trace_arrivals(&mut self) {
+    pub(super) fn trace_arrivals(&mut self) {
         let traces = &mut self.effects.mail_traces;
         for len in take(&mut traces.unpaid) {
             self.node.count_call(self.now, len);

@@ -31,8 +31,10 @@ mod relays;
 mod requests;
 pub(crate) mod seeds;
 pub(crate) mod spans;
+mod spawn;
 mod tcp;
 pub(crate) mod topics;
+mod view;
 pub(crate) mod watch;
 mod watchdog;
 mod withheld;
@@ -58,20 +60,25 @@ use crate::admission::{Trust, addresses_of_inviter};
 use crate::clock::Clock;
 use crate::dropped::Dropped;
 use crate::fs::key_file;
-use crate::protocol::TO_FORWARD;
 use crate::storage::{Answer, OthersThread, Request};
 use crate::transport::{Event, Transport};
 use addresses::OwnAddresses;
-use handle::Function;
+use effects::Effects;
+use handle::{Command, Function, Waiter};
 use observer::Shell;
+use watchdog::Watchdog;
 
 pub(crate) use dialler::Dialler;
-pub(crate) use effects::Effects;
 pub use effects::LinkInfo;
-pub(crate) use handle::{Command, Farewell, MAX_COMMANDS, NodeHandle};
+pub(crate) use guarded::Write;
+pub use handle::Network;
+pub(crate) use handle::{
+    Begun, CommandQueue, Connectivity, Farewell, Forwarded, NodeHandle, NodeOwner,
+};
 pub(crate) use peer_cache::PeerCache;
 pub(crate) use requests::Requests;
-pub(crate) use watchdog::Watchdog;
+pub(crate) use spawn::{Parts, Shared};
+pub(crate) use view::NodeView;
 
 /// Most messages that are handled before other tasks run: about 2 ms of signature checks.
 const MESSAGES_PER_TURN: usize = 64;
@@ -85,33 +92,35 @@ const REFRESH_EVERY: Duration = Duration::from_secs(5);
 const STOP_GRACE: Duration = Duration::from_secs(1);
 
 /// What the function of [`Command::Run`] has access to.
-pub(crate) struct TaskContext<'a> {
-    pub(crate) node: &'a mut Node,
-    pub(crate) effects: &'a mut Effects,
-    pub(crate) now: Now,
-    pub(crate) clock: &'a Clock,
-    pub(crate) transport: &'a Transport,
+struct TaskContext<'a> {
+    node: &'a mut Node,
+    effects: &'a mut Effects,
+    now: Now,
+    clock: &'a Clock,
+    transport: &'a Transport,
 }
 
 /// A node with its transport, disk and clock.
-pub(crate) struct NodeTask {
-    pub(crate) node: Node,
-    pub(crate) effects: Effects,
-    pub(crate) clock: Clock,
+struct NodeTask {
+    node: Node,
+    effects: Effects,
+    clock: Clock,
     /// `None` if many nodes run in this process.
-    pub(crate) addresses: Option<OwnAddresses>,
-    pub(crate) transport: Transport,
-    pub(crate) events: mpsc::Receiver<Event>,
-    pub(crate) commands: mpsc::Receiver<Command>,
+    addresses: Option<OwnAddresses>,
+    transport: Transport,
+    events: mpsc::Receiver<Event>,
+    commands: mpsc::Receiver<Command>,
     /// The functions that wait until the state shows what was acknowledged before them.
-    pub(crate) functions: VecDeque<(Mark, Function)>,
-    pub(crate) trust: Arc<Trust>,
-    pub(crate) peer_cache: PeerCache,
-    pub(crate) watchdog: Watchdog,
+    functions: VecDeque<(Mark, Function)>,
+    /// The callers that wait until a condition holds.
+    waiters: Vec<Waiter>,
+    trust: Arc<Trust>,
+    peer_cache: PeerCache,
+    watchdog: Watchdog,
     /// The key file, if the key has never been used. It is marked as used with the first commit.
-    pub(crate) unused_key: Option<PathBuf>,
+    unused_key: Option<PathBuf>,
     /// The living records that the file of others still lacks while it is rewritten.
-    pub(crate) unwritten: Vec<(Scope, EntryIx)>,
+    unwritten: Vec<(Scope, EntryIx)>,
 }
 
 /// Why the task ends.
@@ -124,7 +133,7 @@ enum End {
 
 impl NodeTask {
     /// Runs until a handle stops the node or the last handle is dropped.
-    pub(crate) async fn run(mut self) {
+    async fn run(mut self) {
         let end = self.handle_inputs().await;
         self.context().end_questions();
         let mut grace = Duration::ZERO;
@@ -201,6 +210,7 @@ impl NodeTask {
             self.fire_timers();
             self.run_functions();
             self.context().serve_inboxes();
+            self.wake_waiters();
             self.show_observer();
             let deadline = self.next_timer();
             if timer.deadline() != deadline {
@@ -367,31 +377,14 @@ impl NodeTask {
                 self.run_functions();
                 return Some(End::Stopped(reply));
             }
-            Some(Command::Write { op, scope, agent, reply }) => {
-                if let Some(id) = self.effects.expect_stored(reply, false) {
-                    self.node.edit(self.clock.now(), id, scope, &agent, op, &mut self.effects);
+            Some(Command::Write(write)) => self.write(write, None, None),
+            Some(Command::RemoveMail { agent, ids, reply }) => {
+                let id = self.effects.expect_reply(reply, None);
+                self.effects.inboxes.lock().remove(&agent, &ids);
+                self.node.remove_mail(self.clock.now(), id, &agent, &ids, &mut self.effects);
                     self.follow_up();
                 }
-            }
-            Some(Command::Send { draft, reply }) => {
-                if let Some(id) = self.effects.expect_stored(reply, draft.from_agent == TO_FORWARD)
-                {
-                    if let Some(context) = self.effects.trace {
-                        self.effects.mail_traces.expect(id, context, draft.to, &self.node);
-                    }
-                    self.input(Input::Send(id, &draft));
-                }
-            }
-            Some(Command::Read { agent, places, reply }) => {
-                let id = self.effects.expect_reply(reply);
-                self.effects.inboxes.lock().remove(&agent, &places);
-                self.node.remove_mail(self.clock.now(), id, &agent, &places, &mut self.effects);
-                self.follow_up();
-            }
-            Some(Command::Publish { topic, payload, scope, agent, reply }) => {
-                let id = self.effects.expect_reply(reply);
-                self.input(Input::Publish(id, scope, &agent, &topic, &payload));
-            }
+            Some(Command::Wait(waiter)) => self.waiters.push(waiter),
             Some(Command::Guarded(guarded)) => self.guard(guarded),
             Some(Command::Request { to, body, reply }) => {
                 self.effects.requests.add(to, body, reply);
@@ -438,6 +431,20 @@ impl NodeTask {
             && let Some((_, function)) = self.functions.pop_front()
         {
             function(&mut self.context());
+        }
+    }
+
+    /// Replies to the waiters whose condition holds, and forgets those that have given up.
+    fn wake_waiters(&mut self) {
+        for mut waiter in take(&mut self.waiters) {
+            if waiter.reply.is_closed() {
+                continue;
+            }
+            if (waiter.condition)(&mut self.context()) {
+                let _ = waiter.reply.send(());
+            } else {
+                self.waiters.push(waiter);
+            }
         }
     }
 

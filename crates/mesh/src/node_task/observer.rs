@@ -137,7 +137,7 @@ pub(crate) trait Services: Send + Sync {
 
 /// The parts of a node outside the core.
 pub struct Shell<'a> {
-    pub(crate) links: &'a Links,
+    pub(super) links: &'a Links,
     pub(crate) store: &'a Store,
     pub(crate) others: Option<&'a OthersThread>,
     pub(crate) services: &'a dyn Services,

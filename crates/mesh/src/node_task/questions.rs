@@ -115,7 +115,7 @@ pub(crate) enum Tried<T> {
 
 impl TaskContext<'_> {
     /// Dials `node` for a question that waits for the link.
-    pub(crate) fn dial_for<T>(&mut self, node: NodeId, question: Outgoing) -> Tried<T> {
+    pub(super) fn dial_for<T>(&mut self, node: NodeId, question: Outgoing) -> Tried<T> {
         let now = Instant::now();
         if self.effects.requests.begin_dial(node, now) {
             self.effects.wanted.push((node, true));
@@ -124,7 +124,7 @@ impl TaskContext<'_> {
     }
 
     /// Sends a question to a node with a link, or to this one. Returns the id of its request.
-    pub(crate) fn send_question(
+    pub(super) fn send_question(
         &mut self,
         to: NodeId,
         question: Outgoing,
@@ -143,7 +143,7 @@ impl TaskContext<'_> {
     }
 
     /// Sends the answer of `agent` to the question at `place`.
-    pub(crate) fn send_answer(
+    pub(super) fn send_answer(
         &mut self,
         agent: &str,
         place: MailId,
@@ -294,13 +294,12 @@ impl TaskContext<'_> {
     }
 
     /// Whether `node` is this one or has a link with it.
-    pub(crate) fn is_linked(&self, node: &NodeId) -> bool {
-        let has_link = |peer| self.effects.links.get(peer).is_some();
-        *node == self.node.id() || self.node.peer(node).is_some_and(has_link)
+    pub(super) fn is_linked(&self, node: &NodeId) -> bool {
+        self.view().is_linked(node)
     }
 
     /// Whether the link with `node` may be too new to have carried heartbeats both ways.
-    pub(crate) fn has_new_link(&self, node: &NodeId) -> bool {
+    pub(super) fn has_new_link(&self, node: &NodeId) -> bool {
         let link = self.node.peer(node).and_then(|peer| self.effects.links.get(peer));
         link.is_some_and(|link| link.age() < NEW_LINK)
     }

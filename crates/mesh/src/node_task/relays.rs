@@ -31,7 +31,7 @@ const IN_INVITATION: usize = 3;
 
 /// When this node last needed relays.
 #[derive(Default)]
-pub(crate) struct Needs {
+pub(super) struct Needs {
     partly: Option<Instant>,
     mostly: Option<Instant>,
     /// When it last seemed that others cannot dial it.
@@ -219,7 +219,7 @@ fn is_never_dialled(hops: &[HopInfo]) -> bool {
 
 impl TaskContext<'_> {
     /// The addresses of some members through which a node that joins may reach this one.
-    pub(crate) fn addresses_of_relays(&self) -> Vec<SocketAddr> {
+    pub(super) fn addresses_of_relays(&self) -> Vec<SocketAddr> {
         let relays = self.transport.relays().filter(|relays| relays.settings().uses_relays);
         let mut hops = relays.map(|relays| relays.hops(false)).unwrap_or_default();
         hops.retain(|HopInfo { link, is_plain, .. }| {

@@ -12,7 +12,6 @@ use std::time::Duration;
 use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::config::OutOfRange;
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
 
 use super::NodeHandle;
 use crate::transport::DialError;
@@ -77,7 +76,7 @@ async fn resolve(handle: NodeHandle, local: SocketAddr, mut seeds: Vec<Seed>) ->
         let names = seeds.iter().filter(|seed| seed.is_name);
         let pause = names.map(Seed::pause).min()?;
         // Nodes that start together appear under their name one after the other.
-        let is_alone = handle.at_once(|task| task.effects.links.is_empty()).await?;
+        let is_alone = handle.read_now(|view| !view.has_links()).await?;
         lookups_alone = if is_alone { lookups_alone.saturating_add(1) } else { 0 };
         tokio::time::sleep(pause.min(pause_after(lookups_alone))).await;
     }
@@ -92,12 +91,7 @@ async fn update_dialler(handle: &NodeHandle, seeds: &[Seed]) -> Option<()> {
         failure: seed.failure.clone().map(DialError::NotFound),
     });
     let unknown = unknown.collect();
-    handle
-        .with_node(move |task| {
-            task.effects.dialler.set_seeds(&addresses, Instant::now());
-            task.effects.dialler.unknown = unknown;
-        })
-        .await
+    handle.set_seeds(addresses, unknown).await
 }
 
 struct Seed {

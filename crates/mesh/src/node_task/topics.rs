@@ -105,7 +105,7 @@ pub struct Subscription(Arc<Queue>);
 
 impl Subscription {
     /// Subscribes to `topics`. With an `age`, the messages of that time come first.
-    pub(crate) fn begin(
+    pub(super) fn begin(
         task: &mut TaskContext<'_>,
         scope: Scope,
         topics: &[u8],
@@ -136,7 +136,7 @@ impl Subscription {
     }
 
     /// Subscribes to `topics`, beginning with what follows `position`.
-    pub(crate) fn resume(
+    pub(super) fn resume(
         task: &mut TaskContext<'_>,
         scope: Scope,
         topics: &[u8],

@@ -139,11 +139,7 @@ impl fmt::Debug for Watch {
 fn next(feed: Arc<Feed>, handle: NodeHandle) -> Next {
     Box::pin(async move {
         let (key, kind) = feed.changed().await?;
-        let scope = feed.scope;
-        let value = handle.with_node(move |task| {
-            Change::read(task.node.store(scope), key, kind, task.node.mesh_time(task.now))
-        });
-        value.await.ok_or(WatchError::Stopped)
+        handle.change(feed.scope, key, kind).await.ok_or(WatchError::Stopped)
     })
 }
 

@@ -29,7 +29,7 @@ const STOPPED_AFTER: Duration = Duration::from_secs(4);
 /// How long it then takes to read what has waited in the socket.
 const BACKLOG: Duration = Duration::from_millis(300);
 
-pub(crate) struct Watchdog {
+pub(super) struct Watchdog {
     last: Now,
     /// What the wall clock showed at the start, or when it was last set.
     steady_since: WallMs,
@@ -44,7 +44,7 @@ pub(crate) struct Watchdog {
 impl Watchdog {
     /// If the folder `is_copy`, the original may still run, and have records that `node` would
     /// write over. A file's time says nothing about that if the node has a clock of its own.
-    pub(crate) fn begin(node: &mut Node, clock: &Clock, is_copy: bool) -> Self {
+    pub(super) fn begin(node: &mut Node, clock: &Clock, is_copy: bool) -> Self {
         let now = clock.now();
         let mut copy_until = Time::ZERO;
         if is_copy && clock.is_system() && node.status(now).members > 1 {

@@ -6,22 +6,22 @@ use tokio::time::Instant;
 
 /// What became of the last writes.
 #[derive(Default)]
-pub(crate) struct Writes {
+pub(super) struct Writes {
     /// Since when the disk owes an answer. It is a thread, for which tokio's clock does not count.
-    pub(crate) disk_silent: Option<std::time::Instant>,
-    pub(crate) refused: Option<(WriteError, Instant)>,
+    pub(super) disk_silent: Option<std::time::Instant>,
+    pub(super) refused: Option<(WriteError, Instant)>,
 }
 
 impl Writes {
-    pub(crate) fn disk_asked(&mut self) {
+    pub(super) fn disk_asked(&mut self) {
         self.disk_silent.get_or_insert_with(std::time::Instant::now);
     }
 
-    pub(crate) fn disk_answered(&mut self, owes_more: bool) {
+    pub(super) fn disk_answered(&mut self, owes_more: bool) {
         self.disk_silent = owes_more.then(std::time::Instant::now);
     }
 
-    pub(crate) fn ended(&mut self, result: &Result<Receipt, WriteError>) {
+    pub(super) fn ended(&mut self, result: &Result<Receipt, WriteError>) {
         match result {
             Ok(_) => self.refused = None,
             // The other refusals are the caller's fault, or the state of the node shows them.

@@ -204,22 +204,22 @@ async fn ask_all(
 /// Tells the links what the node knows of its mesh, whenever another node applies for a pass.
 pub(super) async fn receive_applications(handle: NodeHandle, is_of_fleet: bool) -> Option<()> {
     let (sender, mut asked) = mpsc::channel::<oneshot::Sender<Outlook>>(MAX_APPLICATIONS);
-    let trust = handle.with_node(|task| task.transport.trust()).await?;
+    let trust = handle.trust().await?;
     trust.outlook.set(sender).ok()?;
     drop(trust);
     let mut had_seen = false;
     loop {
         let reply = asked.recv().await?;
-        let look = handle.with_node(move |task| {
-            let phase = task.node.status(task.now).phase;
-            let node = &*task.node;
+        let look = handle.read_with_status(move |view, status| {
+            let node = view.node;
             let has_seen = had_seen || node.has_seen_mesh();
             let mut others = Vec::from_iter(inviters(node).filter(|(id, _)| *id != node.id()));
             // Any other inviter has to catch up first, or it might miss a revocation.
-            let is_alone = !is_of_fleet && others.is_empty() && task.effects.links.is_empty();
-            let is_informed =
-                phase == Phase::Ready && !node.is_retired(&node.id()) && (has_seen || is_alone);
-            others.sort_by_key(|(id, _)| !task.effects.links.has(Some(id)));
+            let is_alone = !is_of_fleet && others.is_empty() && !view.has_links();
+            let is_informed = status.phase == Phase::Ready
+                && !node.is_retired(&node.id())
+                && (has_seen || is_alone);
+            others.sort_by_key(|(id, _)| !view.has_link(id));
             let others = others.iter().filter_map(|(_, addresses)| addresses.first().copied());
             let inviters = others.take(NAMED_INVITERS).collect();
             (has_seen, Outlook { is_informed, version: node.mesh_version(), inviters })

@@ -28,7 +28,7 @@ use crate::admission::{
 use crate::dropped::Dropped;
 use crate::fs::key_file;
 use crate::host::Host;
-use crate::node_task::PeerCache;
+use crate::node_task::{NodeHandle, PeerCache};
 use crate::storage::{Age, age_of_state};
 use crate::transport::quic::ask::{Answer, Asker, Question};
 use crate::transport::{DialError, Settings, Target};
@@ -298,13 +298,8 @@ async fn ask_through(
     (addr, answer.map(|answer| answer.filter(|it| !matches!(it, Answer::Addresses(_)))))
 }
 
-/// Waits until `is_member` holds, for a few seconds at most: the node has its pass and goes on
-/// trying in any case.
-pub(crate) async fn until_member<F: Future<Output = bool>>(is_member: impl Fn() -> F) {
-    let waiting = async {
-        while !is_member().await {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    let _ = timeout(PATIENCE / 2, waiting).await;
+/// Waits until the node has joined, for a few seconds at most: it has its pass and goes on trying
+/// in any case.
+pub(super) async fn until_member(handle: &NodeHandle) {
+    let _ = timeout(PATIENCE / 2, handle.until_joined()).await;
 }

@@ -16,7 +16,6 @@ mod membership;
 mod open;
 mod whereabouts;
 
-use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -49,9 +48,7 @@ use crate::node_task::addresses::OwnAddresses;
 use crate::node_task::inboxes::Inboxes;
 use crate::node_task::seeds::SeedResolver;
 use crate::node_task::spans::Spans;
-use crate::node_task::{
-    Command, Dialler, Effects, MAX_COMMANDS, NodeHandle, NodeTask, PeerCache, Requests, Watchdog,
-};
+use crate::node_task::{Dialler, NodeHandle, NodeOwner, Parts, PeerCache, Requests, Shared};
 use crate::storage::{OthersThread, Store};
 use crate::task_storage::{self, live::LiveLogs};
 use crate::transport::{self, BindError, Event, Profile, Settings, Transport};
@@ -64,8 +61,7 @@ pub use error::JoinError;
 /// The parts of a node that runs. All clones of a [`Mesh`] share them, and the node stops when they
 /// are dropped.
 pub(crate) struct Running {
-    /// Keeps the node task running. Writes use it directly.
-    pub(crate) commands: mpsc::Sender<Command>,
+    pub(crate) owner: NodeOwner,
     pub(crate) handle: NodeHandle,
     pub(crate) node: NodeId,
     pub(crate) mesh: MeshId,
@@ -140,8 +136,7 @@ pub(crate) fn node(
             }
         }
         if joined.is_new || is_admitted {
-            let ask = || running.handle.with_node(|task| task.node.has_joined(task.now));
-            membership::until_member(|| async { ask().await.unwrap_or(true) }).await;
+        membership::until_member(&running.handle).await;
         }
         Ok(running)
     })
@@ -178,38 +173,39 @@ async fn launch(
     }
     prepare(&mut node, &options, founder.as_deref(), is_empty, now);
     let dialler = Dialler::new(mix(random ^ 2)).expecting(&options.seeds);
-    let (commands, received) = mpsc::channel(MAX_COMMANDS);
-    let (handle, (incoming, asked)) = (NodeHandle::new(&commands), mpsc::channel(MAX_REQUESTS));
+    let (owner, commands) = NodeOwner::new();
+    let (handle, (incoming, asked)) = (owner.handle(), mpsc::channel(MAX_REQUESTS));
     let requests = Requests::new(mix(random ^ now.wall.0), incoming);
-    let effects = Effects::new(store, others, dialler, requests, transport.hello_digest());
+    let shared = Shared::default();
     let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
     let leaders = Leaders::start(context, logs).await;
-    let (agents, live_logs) = serve_requests(&handle, &leaders, asked, &effects);
-    let (inboxes, spans) = (effects.inboxes.clone(), effects.spans.clone());
+    let (agents, live_logs) = serve_requests(&handle, &leaders, asked, &shared);
     let shelf = (folder.clone(), options.file_quota);
-    let (blobs, tasks) = Blobs::start(&handle, &transport, &effects, shelf).await;
-    let task = NodeTask {
-        watchdog: Watchdog::begin(&mut node, &clock, is_copy),
+    let (blobs, tasks) = Blobs::start(&handle, &transport, &shared, shelf).await;
+    let Shared { inboxes, spans, .. } = shared.clone();
+    let parts = Parts {
         node,
-        effects,
-        trust,
-        peer_cache: PeerCache::open(folder, options.seeds_per_region, mix(random ^ 4)),
         clock,
-        addresses: (options.profile == Profile::Normal).then_some(addresses),
         transport,
         events,
-        commands: received,
-        functions: VecDeque::new(),
+        commands,
+        shared,
+        store,
+        others,
+        dialler,
+        requests,
+        peer_cache: PeerCache::open(folder, options.seeds_per_region, mix(random ^ 4)),
+        addresses: (options.profile == Profile::Normal).then_some(addresses),
         unused_key,
-        unwritten: Vec::new(),
+        is_copy,
     };
-    tokio::spawn(task.run());
+    parts.spawn();
     Ok(Running {
         seeds: Mutex::new(SeedResolver::start(handle.clone(), local_addr, options.seeds)),
         tasks: tasks_beside(tasks, (&agents, &blobs), &leaders, &handle),
         whereabouts: whereabouts.follow(&handle),
         has_left: AtomicBool::new(false),
-        commands,
+        owner,
         node: node_id,
         mesh,
         name: options.config.name,
@@ -269,14 +265,14 @@ fn serve_requests(
     handle: &NodeHandle,
     leaders: &Arc<Leaders>,
     requests: mpsc::Receiver<(Caller, Call)>,
-    effects: &Effects,
+    shared: &Shared,
 ) -> (Arc<Agents>, Arc<LiveLogs>) {
-    let shared: (Arc<Agents>, Arc<LiveLogs>) = Default::default();
-    let (agents, live_logs) = shared.clone();
+    let sources: (Arc<Agents>, Arc<LiveLogs>) = Default::default();
+    let (agents, live_logs) = sources.clone();
     let dispatcher =
         Dispatcher { handle: handle.clone(), leaders: leaders.clone(), agents, live_logs };
-    tokio::spawn(leaders.clone().run(dispatcher.serve(requests), effects.announced.clone()));
-    shared
+    tokio::spawn(leaders.clone().run(dispatcher.serve(requests), shared.group_announced.clone()));
+    sources
 }
 
 /// Adds the tasks that publish the agents, carry parcels and look after the contents of tasks.

@@ -27,9 +27,10 @@ pub(crate) async fn run(node: Weak<Running>, mut rounds: watch::Receiver<()>) ->
         let inner = node.upgrade()?;
         let mesh =
             Mesh { inner, scope: Scope::Mesh, agent: Arc::default(), once: None, trace: None };
-        let is_needed =
-            mesh.with_node(|task| task.node.announced_by_members().any(|(_, it)| it.protocol < 3));
-        if Instant::now() >= next && is_needed.await.ok()? {
+        let is_needed = mesh
+            .handle()
+            .read(|view| view.node.announced_by_members().any(|(_, it)| it.protocol < 3));
+        if Instant::now() >= next && is_needed.await? {
             next = Instant::now() + EXPORT_EVERY;
             for mesh in [mesh.region(), mesh] {
                 export(&mesh).await.or_warn("a member of an older release cannot read all tasks");

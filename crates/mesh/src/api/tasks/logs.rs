@@ -12,6 +12,7 @@ use super::{AttemptEnd, Payload, Queue, TaskError, TaskInfo, TaskState};
 use crate::api::Mesh;
 use crate::api::files::Target;
 use crate::dropped::Dropped;
+use crate::error::Stopped;
 use crate::leaders::orders::{check_id, check_queue};
 use crate::protocol::attempts::{Logs, MAX_INLINE_LOG, MAX_LOG, Tail};
 use crate::protocol::tasks::Verb;
@@ -143,8 +144,8 @@ impl Queue {
         fence: u64,
         offsets: [u64; 2],
     ) -> Result<Option<Logs>, TaskError> {
-        let told = self.mesh.with_node(move |task| task.node.announced_by(&NodeId(node)));
-        if told.await.map_err(ClaimError::from)?.is_some_and(|it| it.protocol < 3) {
+        let told = self.mesh.handle().protocol_of(NodeId(node)).await;
+        if told.ok_or(ClaimError::from(Stopped))?.is_some_and(|protocol| protocol < 3) {
             return Err(TaskError::NoLog("the node of the worker runs a release that keeps none"));
         }
         let request = Request::LiveLog(self.name.clone(), fence, offsets);
@@ -225,9 +226,9 @@ impl Queue {
         if result.is_some_and(|result| is_end_of(result, &tails[0])) {
             tails[0] = (0, EMPTY);
         }
-        let version = self.mesh.with_node(|task| task.node.mesh_version());
+        let version = self.mesh.handle().mesh_version();
         if tails.iter().all(|(_, tail)| *tail == EMPTY)
-            || version.await.map_err(ClaimError::from)? < 3
+            || version.await.ok_or(ClaimError::from(Stopped))? < 3
         {
             return Ok(());
         }

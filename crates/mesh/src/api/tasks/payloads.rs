@@ -10,6 +10,7 @@ use crate::api::Mesh;
 use crate::api::files::{FileInfo, FileWriter, Target};
 use crate::dropped::Dropped;
 use crate::error::Stopped;
+use crate::error::Stopped;
 use crate::protocol::files::Content;
 use crate::storage::blob_store::FileError;
 use crate::task_storage;
@@ -125,12 +126,11 @@ impl Queue {
     /// [`TaskError::File`] if the node has no data folder.
     pub async fn create_payload(&self, purpose: Purpose) -> Result<FileWriter, TaskError> {
         check_queue(&self.name.text)?;
-        let all_read_it = self.mesh.with_node(|task| {
-            task.node.update_mesh_version(task.now, task.effects);
-            task.node.mesh_version() >= 3
-                && task.node.announced_by_members().all(|(_, it)| it.protocol >= 3)
+        let all_read_it = self.mesh.handle().read_versions(|view| {
+            view.node.mesh_version() >= 3
+                && view.node.announced_by_members().all(|(_, it)| it.protocol >= 3)
         });
-        let target = match all_read_it.await.map_err(FileError::from)? {
+        let target = match all_read_it.await.ok_or(FileError::from(Stopped))? {
             true => Target::Task(purpose.stem(&self.name.text)),
             false => Target::TaskFile(self.name.text.clone(), purpose),
         };

@@ -1,0 +1,124 @@
+//! The node itself: its status, recovery, leaving, and its observer.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::messages::Message;
+use knhk_mesh_core::node::{Node, Phase, SlotUse, Status};
+use knhk_mesh_core::time::Now;
+
+use super::{Command, NodeHandle};
+use crate::health::Health;
+use crate::node_task::NodeView;
+use crate::node_task::observer::{Observer, Services, Work};
+use crate::protocol::ClaimError;
+
+/// Makes an observer for a node.
+pub(crate) type MakeObserver = Box<dyn FnOnce(&Node, Now) -> Box<dyn Observer> + Send>;
+
+/// While this guard exists, the node refuses writes and direct messages, and takes nothing over.
+pub(crate) struct Leaving(Arc<AtomicBool>);
+
+impl Drop for Leaving {
+    fn drop(&mut self) {
+        self.0.store(false, Ordering::Relaxed);
+    }
+}
+
+impl NodeHandle {
+    pub(crate) async fn status(&self) -> Option<Status> {
+        self.run(|task| task.node.status(task.now)).await
+    }
+
+    pub(crate) async fn phase(&self) -> Option<Phase> {
+        Some(self.status().await?.phase)
+    }
+
+    /// Like [`NodeHandle::read`], with the status. A view cannot compute that, because doing so
+    /// updates the cached root hash.
+    pub(crate) fn read_with_status<R: Send + 'static>(
+        &self,
+        query: impl FnOnce(&NodeView<'_>, &Status) -> R + Send + 'static,
+    ) -> impl Future<Output = Option<R>> {
+        self.run(|task| {
+            let status = task.node.status(task.now);
+            query(&task.view(), &status)
+        })
+    }
+
+    /// Like [`NodeHandle::read_with_status`], and also with the slots in use in each scope.
+    pub(crate) fn read_with_usage<R: Send + 'static>(
+        &self,
+        query: impl FnOnce(&NodeView<'_>, &Status, [[SlotUse; 3]; 2]) -> R + Send + 'static,
+    ) -> impl Future<Output = Option<R>> {
+        self.run(|task| {
+            let status = task.node.status(task.now);
+            let slots = Scope::ALL.map(|scope| task.node.slots_in_use(task.now, scope));
+            query(&task.view(), &status, slots)
+        })
+    }
+
+    /// Waits until this node has caught up with its peers, and one of them knows it as a member.
+    pub(crate) async fn until_joined(&self) -> Option<()> {
+        self.wait(Box::new(|task| task.node.has_joined(task.now))).await
+    }
+
+    /// Whether this node is an ephemeral member.
+    pub(crate) async fn is_ephemeral(&self) -> Option<bool> {
+        self.run(|task| task.node.is_ephemeral(&task.node.id())).await
+    }
+
+    /// Stops waiting for peers to return this node's records, if `condition` holds.
+    pub(crate) async fn end_recovery_if(&self, condition: fn(&NodeView<'_>) -> bool) -> Option<()> {
+        self.run(move |task| {
+            if condition(&task.view()) {
+                task.node.end_recovery(task.effects);
+            }
+        })
+        .await
+    }
+
+    /// Prepares the node for leaving the mesh, until the guard is dropped.
+    pub(crate) async fn begin_leaving(&self) -> Option<Leaving> {
+        let flag = self.run(|task| Arc::clone(&task.effects.is_leaving)).await?;
+        flag.store(true, Ordering::Relaxed);
+        Some(Leaving(flag))
+    }
+
+    /// Makes the node send what `lie` returns in place of each message, for drills.
+    pub(crate) async fn set_lie(&self, lie: Option<fn(&Message) -> Message>) -> Option<()> {
+        self.run(move |task| task.effects.lie = lie).await
+    }
+
+    /// Installs the observer that `make` returns. Returns whether it replaces another one.
+    pub(crate) async fn set_observer(
+        &self,
+        make: MakeObserver,
+        services: Arc<dyn Services>,
+    ) -> Option<bool> {
+        self.run(|task| {
+            let observer = make(task.node, task.now);
+            task.effects.spans.set_tracer(observer.tracer());
+            task.effects.observer.replace((observer, services)).is_some()
+        })
+        .await
+    }
+
+    /// Passes the health and the work of the node to its observer.
+    pub(crate) async fn observe_health(&self, health: Health, work: Work) -> Option<()> {
+        self.run_now(move |task| {
+            task.effects.observe(|observer| observer.health(&health));
+            task.effects.observe(|observer| observer.work(&work));
+        })
+        .await
+    }
+
+    /// Tells the observer of a claim, unless the queue is full: a claim must not wait for that.
+    pub(crate) fn observe_claim(&self, result: Result<Option<u64>, ClaimError>, took: Duration) {
+        self.try_send(Command::Run(Box::new(move |task| {
+            task.effects.observe(|observer| observer.claimed(&result, took));
+        })));
+    }
+}

@@ -1,0 +1,169 @@
+//! The members: the peer registry, protocol versions, denials, and what this node announces.
+
+use std::time::Duration;
+
+use knhk_mesh_core::error::WriteError;
+use knhk_mesh_core::identity::{Keypair, NodeId, Signer};
+use knhk_mesh_core::messages::Input;
+use knhk_mesh_core::node::{Contacts, Node, NotRetired};
+use knhk_mesh_core::peer_registry::{PeerInfo, RegisterError};
+use knhk_mesh_core::summary::{Aggregate, Roles, Summary};
+use tokio::sync::oneshot;
+
+use super::{Command, NodeHandle};
+use crate::admission::{AdmissionError, Denial};
+use crate::node_task::NodeView;
+use crate::protocol::{Announcement, encode};
+use crate::storage::Health;
+
+impl NodeHandle {
+    /// Adds a peer to the registry, or updates it.
+    pub(crate) async fn register_peer(&self, peer: PeerInfo) -> Option<Result<(), RegisterError>> {
+        self.run(|task| task.node.registry_mut().register(peer, task.now.mono).map(drop)).await
+    }
+
+    /// Removes a peer from the registry. Returns whether it was known.
+    pub(crate) async fn forget_peer(&self, id: NodeId) -> Option<bool> {
+        self.run(move |task| task.node.registry_mut().forget(&id)).await
+    }
+
+    /// Records a contact with a peer. Returns whether it is known.
+    pub(crate) async fn touch_peer(&self, id: NodeId) -> Option<bool> {
+        self.run(move |task| {
+            let registry = task.node.registry_mut();
+            registry.by_id(&id).is_some_and(|peer| registry.touch(peer, task.now.mono))
+        })
+        .await
+    }
+
+    /// Removes the peers that were not heard for `timeout`. Returns their number.
+    pub(crate) async fn prune_peers(&self, timeout: Duration) -> Option<usize> {
+        self.run(move |task| task.node.registry_mut().prune(task.now.mono - timeout)).await
+    }
+
+    /// Adds `delta` to a peer's reputation. Returns the new one, if the peer is known.
+    pub(crate) async fn change_reputation(&self, id: NodeId, delta: f32) -> Option<Option<f32>> {
+        self.run(move |task| {
+            let peer = task.node.peer(&id)?;
+            task.node.change_reputation(task.now, peer, delta)
+        })
+        .await
+    }
+
+    /// Starts a round of anti-entropy with `peer` now.
+    pub(crate) async fn compare_with(&self, peer: NodeId) -> Option<()> {
+        self.run(move |task| task.node.compare_with(task.now, &peer, task.effects)).await
+    }
+
+    /// The protocol version of the mesh.
+    pub(crate) async fn mesh_version(&self) -> Option<u8> {
+        self.run(|task| task.node.mesh_version()).await
+    }
+
+    /// The highest protocol version that `node` reads, if it has announced one.
+    pub(crate) async fn protocol_of(&self, node: NodeId) -> Option<Option<u8>> {
+        self.run(move |task| task.node.announced_by(&node).map(|told| told.protocol)).await
+    }
+
+    /// Like [`NodeHandle::read`], but first raises the mesh's protocol version if that is due.
+    pub(crate) fn read_versions<R: Send + 'static>(
+        &self,
+        query: impl FnOnce(&NodeView<'_>) -> R + Send + 'static,
+    ) -> impl Future<Output = Option<R>> {
+        self.run(|task| {
+            task.node.update_mesh_version(task.now, task.effects);
+            query(&task.view())
+        })
+    }
+
+    /// Raises the protocol version of a new mesh without waiting for seeds that have not answered.
+    /// Returns the version afterwards.
+    pub(crate) async fn raise_version_without_seeds(&self) -> Option<u8> {
+        self.run(|task| {
+            task.node.has_joined(task.now);
+            task.node.set_contacts(Contacts::Answered);
+            task.node.update_mesh_version(task.now, task.effects);
+            task.node.set_contacts(task.effects.dialler.contacts());
+            task.node.mesh_version()
+        })
+        .await
+    }
+
+    /// Denies a node, and waits until that is on disk. Returns whether the denial is new.
+    pub(crate) async fn deny(&self, denial: Denial) -> Result<bool, AdmissionError> {
+        self.call(|reply| Command::Deny { denial, reply }).await.ok_or(AdmissionError::Stopped)?
+    }
+
+    /// Retires `node`, and waits until that is on disk. Without `operator`, this node's copy of the
+    /// operator's key signs, if it has one.
+    pub(crate) async fn retire(
+        &self,
+        node: NodeId,
+        operator: Option<Keypair>,
+    ) -> Option<Result<(), NotRetired>> {
+        let (reply, stored) = oneshot::channel();
+        let written = self.run(move |task| {
+            if let Health::Failed(fault) = task.effects.health() {
+                return Err(WriteError::DiskFailed(fault).into());
+            }
+            let own = task.transport.trust().operator.clone();
+            let operator = operator.as_ref().or(own.as_deref()).map(|key| key as &dyn Signer);
+            task.node.retire(task.now, node, operator, task.effects)?;
+            task.effects.reply_when_stored(reply, true);
+            Ok::<_, NotRetired>(())
+        });
+        if let Err(why) = written.await? {
+            return Some(Err(why));
+        }
+        match stored.await.ok()? {
+            Ok(_) => Some(Ok(())),
+            Err(AdmissionError::NotStored(fault)) => Some(Err(WriteError::NotStored(fault).into())),
+            Err(_) => None,
+        }
+    }
+
+    /// Publishes a new index of this node's agents and a new summary of their numbers. In one call,
+    /// the index and a new member record share a signature.
+    ///
+    /// Returns whether the index has changed (`None` if the node cannot write yet), and the number
+    /// of members.
+    pub(crate) async fn announce_agents(
+        &self,
+        index: Option<Vec<u8>>,
+        summary: Option<Summary>,
+    ) -> Option<(Option<bool>, usize)> {
+        self.run(|task| {
+            let is_new = index.map_or(Some(false), |new| task.node.announce_agents(task.now, &new));
+            if let Some(summary) = summary {
+                task.node.handle(task.now, Input::Numbers(summary), task.effects);
+            }
+            (is_new, task.node.registry().members())
+        })
+        .await
+    }
+
+    /// Publishes a Raft group, after `order_voters` has sorted its voters. Returns whether the node
+    /// could write, and the sorted announcement.
+    pub(crate) async fn announce_group(
+        &self,
+        mut announcement: Announcement,
+        order_voters: fn(&Node, &mut Announcement),
+    ) -> Option<(bool, Announcement)> {
+        self.run(move |task| {
+            order_voters(task.node, &mut announcement);
+            let (scope, bytes) = (announcement.group.scope(), encode(&announcement));
+            (task.node.announce_group(task.now, scope, &bytes, task.effects), announcement)
+        })
+        .await
+    }
+
+    /// Tells the node which members aggregate the agents' numbers.
+    pub(crate) async fn set_roles(&self, roles: Roles) -> Option<()> {
+        self.run(move |task| task.node.handle(task.now, Input::Roles(&roles), task.effects)).await
+    }
+
+    /// The totals of the agents' numbers, if this node is a coordinator.
+    pub(crate) async fn totals(&self) -> Option<Option<Aggregate>> {
+        self.run(|task| task.node.totals(task.now)).await
+    }
+}

@@ -1,0 +1,114 @@
+//! Writing, watching and exporting records, and subscribing to topics.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use knhk_mesh_core::crdt::{Key, ValueKind};
+use knhk_mesh_core::digest::Root;
+use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::partition::PartitionStatus;
+use knhk_mesh_core::time::WallMs;
+
+use super::{Command, NodeHandle};
+use crate::node_task::Write;
+use crate::node_task::position::Position;
+use crate::node_task::topics::Subscription;
+use crate::node_task::watch::{Change, Start, Watch};
+use crate::protocol::survey::{MAX_LINKS, Report, short};
+use crate::storage::backup::{BackupError, Summary};
+use crate::storage::{Health, OthersFile, OthersThread};
+
+impl NodeHandle {
+    /// Queues a write. Its result goes to the reply channel in it.
+    pub(crate) async fn write(&self, write: Write) -> Option<()> {
+        self.send(Command::Write(write)).await
+    }
+
+    /// The wall clock, corrected towards the clocks of the peers.
+    pub(crate) async fn mesh_time(&self) -> Option<WallMs> {
+        self.run(|task| task.node.mesh_time(task.now)).await
+    }
+
+    /// The root hash over all records of `scope`.
+    pub(crate) async fn root(&self, scope: Scope) -> Option<Root> {
+        self.run(move |task| task.node.root(scope)).await
+    }
+
+    /// The current value of `key`, as a watch delivers it.
+    pub(crate) async fn change(&self, scope: Scope, key: Key, kind: ValueKind) -> Option<Change> {
+        self.run(move |task| {
+            Change::read(task.node.store(scope), key, kind, task.node.mesh_time(task.now))
+        })
+        .await
+    }
+
+    /// Watches the keys of `scope` that begin with `prefix`.
+    pub(crate) async fn watch(&self, scope: Scope, prefix: Bytes, start: Start) -> Option<Watch> {
+        let feed = self.run(move |task| {
+            let store = task.node.store(scope);
+            task.effects.watchers.add((scope, prefix.clone()), start, || store.keys(&prefix))
+        });
+        Some(Watch::new(feed.await?, self.clone()))
+    }
+
+    /// Subscribes to `topics`. With an `age`, the messages of that time come first.
+    pub(crate) async fn subscribe(
+        &self,
+        scope: Scope,
+        topics: Vec<u8>,
+        age: Option<Duration>,
+    ) -> Option<Subscription> {
+        self.run(move |task| Subscription::begin(task, scope, &topics, age)).await
+    }
+
+    /// Subscribes to `topics`, beginning after `position`.
+    pub(crate) async fn resume_subscription(
+        &self,
+        scope: Scope,
+        topics: Vec<u8>,
+        position: Position,
+    ) -> Option<Subscription> {
+        self.run(move |task| Subscription::resume(task, scope, &topics, position)).await
+    }
+
+    /// Signs all of the node's records that are not signed yet.
+    pub(crate) async fn sign_all(&self) -> Option<()> {
+        self.run(|task| task.node.sign_all(task.now, task.effects)).await
+    }
+
+    /// This node's part of a survey. The node records its arrivals for a while afterwards.
+    pub(crate) async fn survey_report(&self) -> Option<Report> {
+        self.run(|task| {
+            let root = short(&task.node.root(Scope::Mesh).0);
+            let (node, now) = (&*task.node, task.now);
+            let links = node.links().iter();
+            let links = links.filter(|link| node.reaches(link.peer, now) != Some(false));
+            let links = links.filter_map(|link| {
+                Some((short(&node.registry().get(link.peer)?.id.0), link.eager()))
+            });
+            Report {
+                root,
+                is_partitioned: matches!(node.partition(), PartitionStatus::Partitioned { .. }),
+                links: links.take(MAX_LINKS).collect(),
+                arrivals: task.effects.arrivals.recent(node, now),
+            }
+        })
+        .await
+    }
+
+    pub(crate) async fn disk_health(&self) -> Option<Health> {
+        self.run(|task| task.effects.health()).await
+    }
+
+    /// The state of the file with other nodes' records, if there is a data folder.
+    pub(crate) async fn others_file(&self) -> Option<Option<OthersFile>> {
+        self.run(|task| task.effects.others.as_ref().map(OthersThread::status)).await
+    }
+
+    /// Copies the node's own store to the file `to`, and waits until that is done.
+    pub(crate) async fn back_up(&self, to: PathBuf) -> Result<Summary, BackupError> {
+        let copied = self.run(|task| task.effects.store.back_up(to));
+        copied.await.ok_or(BackupError::Stopped)?.await.unwrap_or(Err(BackupError::Stopped))
+    }
+}

@@ -1,0 +1,76 @@
+//! Builds the node task from its parts, and starts it.
+
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use knhk_mesh_core::node::Node;
+use tokio::sync::{Notify, mpsc};
+
+use super::addresses::OwnAddresses;
+use super::inboxes::Inboxes;
+use super::spans::Spans;
+use super::watchdog::Watchdog;
+use super::{CommandQueue, Dialler, Effects, NodeTask, PeerCache, Requests};
+use crate::clock::Clock;
+use crate::storage::{OthersThread, Store};
+use crate::transport::{Event, Transport};
+
+/// What other tasks share with the node task, and use without sending a command.
+#[derive(Clone, Default)]
+pub(crate) struct Shared {
+    pub(crate) inboxes: Arc<Inboxes>,
+    pub(crate) spans: Arc<Spans>,
+    /// Notified when a leader announces its group.
+    pub(crate) group_announced: Arc<Notify>,
+    /// Notified when the catalogue of files changes.
+    pub(crate) catalogue_changed: Arc<Notify>,
+}
+
+/// What the node task takes over when it starts.
+pub(crate) struct Parts {
+    pub(crate) node: Node,
+    pub(crate) clock: Clock,
+    pub(crate) transport: Transport,
+    pub(crate) events: mpsc::Receiver<Event>,
+    pub(crate) commands: CommandQueue,
+    pub(crate) shared: Shared,
+    pub(crate) store: Store,
+    /// The file with other nodes' records, if there is a data folder.
+    pub(crate) others: Option<OthersThread>,
+    pub(crate) dialler: Dialler,
+    pub(crate) requests: Requests,
+    pub(crate) peer_cache: PeerCache,
+    /// `None` if many nodes run in this process.
+    pub(crate) addresses: Option<OwnAddresses>,
+    /// The key file, if the key has never been used.
+    pub(crate) unused_key: Option<PathBuf>,
+    /// Whether the data folder is a copy, whose original may still be running.
+    pub(crate) is_copy: bool,
+}
+
+impl Parts {
+    /// Starts the task. It runs until it is stopped, or its [`NodeOwner`](super::NodeOwner) is
+    /// dropped.
+    pub(crate) fn spawn(self) {
+        let Parts { mut node, clock, transport, store, others, dialler, requests, .. } = self;
+        let hello_digest = transport.hello_digest();
+        let task = NodeTask {
+            watchdog: Watchdog::begin(&mut node, &clock, self.is_copy),
+            node,
+            effects: Effects::new(store, others, dialler, requests, hello_digest, self.shared),
+            clock,
+            addresses: self.addresses,
+            trust: transport.trust(),
+            transport,
+            events: self.events,
+            commands: self.commands.0,
+            functions: VecDeque::new(),
+            waiters: Vec::new(),
+            peer_cache: self.peer_cache,
+            unused_key: self.unused_key,
+            unwritten: Vec::new(),
+        };
+        tokio::spawn(task.run());
+    }
+}

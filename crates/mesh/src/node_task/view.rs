@@ -1,0 +1,100 @@
+//! Read-only access to the node, for queries that run in the node task.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use knhk_mesh_core::error::WriteError;
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::node::Node;
+use knhk_mesh_core::time::{Now, WallMs};
+use tokio::time::Instant;
+
+use super::{Dialler, Effects, LinkInfo, TaskContext};
+use crate::admission::Trust;
+use crate::clock::Clock;
+use crate::protocol::Standing;
+use crate::storage::Health;
+use crate::transport::{Link, Transport};
+
+/// A consistent view of the node, its links and its disk: see
+/// [`NodeHandle::read`](super::NodeHandle::read).
+pub(crate) struct NodeView<'a> {
+    pub(crate) node: &'a Node,
+    pub(crate) now: Now,
+    pub(crate) clock: &'a Clock,
+    effects: &'a Effects,
+    transport: &'a Transport,
+}
+
+impl TaskContext<'_> {
+    pub(super) fn view(&self) -> NodeView<'_> {
+        let (now, clock, transport) = (self.now, self.clock, self.transport);
+        NodeView { node: self.node, now, clock, effects: self.effects, transport }
+    }
+}
+
+impl NodeView<'_> {
+    /// The wall clock, corrected towards the clocks of the peers.
+    pub(crate) fn mesh_time(&self) -> WallMs {
+        self.node.mesh_time(self.now)
+    }
+
+    /// Whether there is a link with `node`.
+    pub(crate) fn has_link(&self, node: &NodeId) -> bool {
+        self.effects.links.has(Some(node))
+    }
+
+    /// Whether there is a link with any node.
+    pub(crate) fn has_links(&self) -> bool {
+        !self.effects.links.is_empty()
+    }
+
+    /// Whether `node` is this one or has a link with it.
+    pub(crate) fn is_linked(&self, node: &NodeId) -> bool {
+        let has_link = |peer| self.effects.links.get(peer).is_some();
+        *node == self.node.id() || self.node.peer(node).is_some_and(has_link)
+    }
+
+    /// All links, in no particular order.
+    pub(crate) fn links(&self) -> impl Iterator<Item = &Link> {
+        self.effects.links.iter()
+    }
+
+    pub(crate) fn link_infos(&self) -> Vec<LinkInfo> {
+        self.effects.links.describe()
+    }
+
+    pub(crate) fn dialler(&self) -> &Dialler {
+        &self.effects.dialler
+    }
+
+    /// The keys and credentials of this node.
+    pub(crate) fn trust(&self) -> Arc<Trust> {
+        self.transport.trust()
+    }
+
+    pub(crate) fn disk_health(&self) -> Health {
+        self.effects.health()
+    }
+
+    /// How long the disk has not answered, if a batch is waiting for it.
+    pub(crate) fn disk_silence(&self) -> Option<Duration> {
+        self.effects.writes.disk_silent.map(|since| since.elapsed())
+    }
+
+    /// The last write that was refused because of a wrong clock, unless a later one succeeded.
+    pub(crate) fn last_refusal(&self) -> Option<&(WriteError, Instant)> {
+        self.effects.writes.refused.as_ref()
+    }
+
+    /// Whether `agent` is attached to this node or reads its inbox.
+    pub(crate) fn agent_standing(&self, agent: &str) -> Option<Standing> {
+        self.effects.inboxes.lock().standing(agent)
+    }
+
+    /// Whether the node is about to leave the mesh.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.effects.is_leaving.load(Ordering::Relaxed)
+    }
+}
