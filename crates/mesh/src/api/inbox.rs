@@ -29,9 +29,9 @@ impl Mesh {
     /// them itself with [`Mesh::remove_message`].
     #[must_use]
     pub fn consumer(&self, limit: usize) -> Consumer {
-        let (number, turn, room) =
+        let (number, turn, freed) =
             self.inner.inboxes.lock().add_consumer(&self.agent, limit.max(1));
-        Consumer { mesh: self.clone(), number, turn, room }
+        Consumer { mesh: self.clone(), number, turn, freed }
     }
 
     /// The unread messages, the oldest first, and how many there are besides. Up to 256 KiB are
@@ -135,7 +135,7 @@ pub struct Consumer {
     mesh: Mesh,
     number: u64,
     turn: Arc<Notify>,
-    room: Arc<Notify>,
+    freed: Arc<Notify>,
 }
 
 /// A message wakes only one consumer, which wakes the next one when it stops looking.
@@ -169,7 +169,7 @@ impl Consumer {
             if mesh.inner.owner.has_stopped() {
                 return Err(Stopped);
             }
-            let room = self.room.notified();
+            let freed = self.freed.notified();
             let mut turn = pin!(self.turn.notified());
             let next = {
                 let mut inboxes = mesh.inner.inboxes.lock();
@@ -181,7 +181,7 @@ impl Consumer {
             match next {
                 Next::Take(message) => return Ok(Some(message)),
                 Next::Fetch => self.fetch().await?,
-                Next::WaitForRoom => self.unless_stopped(room).await?,
+                Next::WaitForCapacity => self.unless_stopped(freed).await?,
                 Next::WaitForTurn => {
                     let end = has_room_since.get_or_insert_with(Instant::now).checked_add(idle);
                     if end.is_some_and(|end| end <= Instant::now()) {
@@ -202,11 +202,11 @@ impl Consumer {
     /// Fails only if the node has stopped.
     pub async fn until_empty(&self) -> Result<(), Stopped> {
         loop {
-            let room = self.room.notified();
+            let freed = self.freed.notified();
             if self.mesh.inner.inboxes.lock().borrowed(&self.mesh.agent, self.number) == 0 {
                 return Ok(());
             }
-            self.unless_stopped(room).await?;
+            self.unless_stopped(freed).await?;
         }
     }
 

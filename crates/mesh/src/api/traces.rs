@@ -31,6 +31,6 @@ impl Mesh {
     /// to a trace. A node knows this of the last 16,384 such messages since its start.
     #[must_use]
     pub fn trace_of(&self, id: MailId) -> Option<TraceContext> {
-        self.inner.spans.of_letter(id)
+        self.inner.spans.of_message(id)
     }
 }

@@ -14,16 +14,17 @@ use crate::host::{Host, is_private};
 /// The time between two checks.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// If the wall clock advanced this much between two checks, the machine slept.
-const SLEPT: Duration = Duration::from_secs(5);
+const SLEEP_THRESHOLD: Duration = Duration::from_secs(5);
 /// Interfaces whose names start like this lead to containers and virtual machines of this host.
-const INTERNAL: [&str; 7] = ["docker", "br-", "veth", "virbr", "cni", "lxc", "bridge"];
-/// Addresses for documentation (RFC 5737 and 3849). Nothing is sent to them.
-const ANYWHERE: [IpAddr; 2] = [
+const VIRTUAL_INTERFACES: [&str; 7] = ["docker", "br-", "veth", "virbr", "cni", "lxc", "bridge"];
+/// Destinations for looking up the default routes. They are reserved for documentation (RFC 5737
+/// and 3849), and nothing is sent to them.
+const ROUTE_PROBES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
-/// What other tasks have found out about the addresses of a node.
+/// What the tasks of [`crate::discovery`] have learned about the node's addresses.
 #[derive(Clone, Default)]
 pub(crate) struct Learned(Arc<Mutex<Findings>>);
 
@@ -39,7 +40,7 @@ pub(crate) struct Findings {
     pub(crate) seen: Vec<SocketAddr>,
     /// A further port on which the node listens for TCP.
     pub(crate) tcp_port: Option<u16>,
-    /// How often the machine has moved. What peers saw before that means nothing.
+    /// Counts the changes of the local addresses. Each one invalidates `seen`.
     pub(crate) moves: u64,
 }
 
@@ -48,7 +49,8 @@ impl Learned {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets what peers saw after so many `moves`. Returns false if the machine has moved since.
+    /// Stores the addresses that peers reported when the counter of moves was `moves`. Returns
+    /// false, and stores nothing, if the machine has moved since.
     pub(crate) fn set_seen(&self, seen: Vec<SocketAddr>, moves: u64) -> bool {
         let mut findings = self.lock();
         if findings.moves == moves {
@@ -61,10 +63,10 @@ impl Learned {
 /// The addresses of a node, and when they were checked.
 pub(crate) struct OwnAddresses {
     found: Vec<SocketAddr>,
-    /// Those that the configuration says.
+    /// The configured addresses.
     given: Vec<SocketAddr>,
     learned: Learned,
-    /// Those of the interfaces.
+    /// The addresses of the network interfaces.
     local: Vec<SocketAddr>,
     pub(crate) next_check: Instant,
     checked_at: WallMs,
@@ -78,7 +80,7 @@ impl OwnAddresses {
         bound: SocketAddr,
         now: WallMs,
     ) -> Self {
-        let (found, local, next_check) = (Vec::new(), at(bound, &[]), Instant::now());
+        let (found, local, next_check) = (Vec::new(), addresses_for(bound, &[]), Instant::now());
         let mut own = OwnAddresses {
             found,
             given: given.to_vec(),
@@ -104,7 +106,7 @@ impl OwnAddresses {
         let mut learned = self.learned.lock();
         let mut found = [&self.given[..], &learned.advertised].concat();
         if found.is_empty() || learned.has_names {
-            let local = at(bound, &[]);
+            let local = addresses_for(bound, &[]);
             if local != self.local {
                 learned.seen.clear();
                 learned.moves += 1;
@@ -112,27 +114,36 @@ impl OwnAddresses {
             let is_known = learned.seen.iter().all(|seen| local.contains(seen));
             found.extend(match found.is_empty() {
                 true if is_known => local.clone(),
-                true => at(bound, &learned.seen),
-                false => learned.seen.iter().copied().filter(|it| !is_private(it.ip())).collect(),
+                true => addresses_for(bound, &learned.seen),
+                false => learned
+                    .seen
+                    .iter()
+                    .copied()
+                    .filter(|address| !is_private(address.ip()))
+                    .collect(),
             });
             self.local = local;
         }
         let found = with_port(first_four(found), learned.tcp_port);
         let changed = found != self.found;
         self.found = found;
-        changed || since > SLEPT
+        changed || since > SLEEP_THRESHOLD
     }
 }
 
-/// Adds the best of the `addresses` of each IP version once more, with `port`. Peers try TCP
-/// wherever UDP fails, so they need no other word of it. Private addresses make room first.
+/// Announces a second TCP `port`: repeats the best address of each IP version with that port. Peers
+/// try TCP wherever UDP fails, so the address needs no marker. If the list gets too long, private
+/// addresses are dropped first.
 fn with_port(mut addresses: Vec<SocketAddr>, port: Option<u16>) -> Vec<SocketAddr> {
     let Some(port) = port else { return addresses };
     let best = |ipv4: bool| {
-        let alike = addresses.iter().filter(|address| address.is_ipv4() == ipv4);
-        Some(SocketAddr::new(alike.min_by_key(|address| is_private(address.ip()))?.ip(), port))
+        let same_version = addresses.iter().filter(|address| address.is_ipv4() == ipv4);
+        Some(SocketAddr::new(
+            same_version.min_by_key(|address| is_private(address.ip()))?.ip(),
+            port,
+        ))
     };
-    let mut further = Vec::from_iter([true, false].into_iter().filter_map(best));
+    let mut further: Vec<_> = [true, false].into_iter().filter_map(best).collect();
     further.retain(|address| !addresses.contains(address));
     while addresses.len() + further.len() > PeerInfo::MAX_ADDRESSES {
         let private = addresses.iter().rposition(|address| is_private(address.ip()));
@@ -141,7 +152,7 @@ fn with_port(mut addresses: Vec<SocketAddr>, port: Option<u16>) -> Vec<SocketAdd
     [addresses, further].concat()
 }
 
-/// The first different `addresses` that fit into a member record.
+/// The first distinct `addresses`, as many as fit into a member record.
 fn first_four(addresses: impl IntoIterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     let mut first = Vec::new();
     for address in addresses {
@@ -152,14 +163,15 @@ fn first_four(addresses: impl IntoIterator<Item = SocketAddr>) -> Vec<SocketAddr
     first
 }
 
-/// The addresses of a node that listens at `bound`, and that peers have `seen` elsewhere.
-fn at(bound: SocketAddr, seen: &[SocketAddr]) -> Vec<SocketAddr> {
+/// The addresses to announce for a socket at `bound`, including those at which peers have `seen`
+/// it.
+fn addresses_for(bound: SocketAddr, seen: &[SocketAddr]) -> Vec<SocketAddr> {
     if !bound.ip().is_unspecified() {
         return [&[bound], seen].concat();
     }
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     let interfaces = interfaces.into_iter().map(|one| (one.ip(), one.name)).collect();
-    choose(bound, interfaces, &ANYWHERE.map(source), seen)
+    choose(bound, interfaces, &ROUTE_PROBES.map(source), seen)
 }
 
 /// The address from which this machine sends to `to`.
@@ -174,9 +186,9 @@ fn source(to: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// Chooses at most four addresses, first those from which this machine reaches the internet. Those
-/// of loopback are left out if there are others. What peers have `seen` displaces no address of a
-/// LAN or VPN with IPv4.
+/// Chooses at most four addresses. Ranked best first: the source addresses of the default routes
+/// (`first`), other IPv4 interfaces (LAN, VPN), addresses `seen` by peers, other IPv6 interfaces,
+/// and container bridges. Loopback is used only if there is nothing else.
 fn choose(
     bound: SocketAddr,
     interfaces: Vec<(IpAddr, String)>,
@@ -188,7 +200,7 @@ fn choose(
     let rank = |(ip, name): &(IpAddr, String)| match ip {
         _ if ip.is_loopback() => LOOPBACK,
         _ if first.contains(&Some(*ip)) => 0,
-        _ if INTERNAL.iter().any(|start| name.starts_with(start)) => 4,
+        _ if VIRTUAL_INTERFACES.iter().any(|start| name.starts_with(start)) => 4,
         IpAddr::V4(_) => 1,
         IpAddr::V6(_) => 3,
     };
@@ -246,7 +258,7 @@ mod tests {
         let with = |texts: &[&str]| {
             let all =
                 with_port(texts.iter().map(|text| text.parse().unwrap()).collect(), Some(443));
-            Vec::from_iter(all.iter().map(ToString::to_string)).join(" ")
+            all.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
         };
         assert_eq!(with(&["10.0.0.2:9"]), "10.0.0.2:9 10.0.0.2:443");
         assert!(with(&["10.0.0.2:9", "[2001:db8::2]:9"]).contains("10.0.0.2:443"));

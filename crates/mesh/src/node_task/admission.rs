@@ -1,4 +1,4 @@
-//! What the node task does for admission: denials, and the renewal of the own pass.
+//! Admission in the node task: applying denials, and renewing the node's own pass.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ impl NodeTask {
         self.effects.reply_when_stored(reply, is_new);
     }
 
-    /// This node has a new proof of its admission, or a peer proved that this node is denied.
+    /// Handles a change of `Trust`: a new proof of admission, or a denial of this node from a peer.
     pub(super) fn admission_updated(&mut self) {
         if let Some(denial) = self.trust.take_own_denial() {
             self.input(Input::Deny(&denial));
@@ -49,7 +49,7 @@ impl NodeTask {
         self.input(Input::Proof(self.trust.own_proof()));
     }
 
-    /// Asks an inviter for a new pass if half of the time of the old one is over.
+    /// Asks an inviter for a new pass once half of the old one's lifetime is over.
     pub(super) fn renew_pass(&mut self) {
         let Some(asker) = self.transport.asker().filter(|_| self.trust.wants_renewal()) else {
             return;
@@ -58,19 +58,20 @@ impl NodeTask {
         let on_link = |node: &NodeId| {
             self.effects.links.iter().find(|link| link.node() == *node).map(Link::addr_to_dial)
         };
-        let mut inviters = Vec::from_iter(inviters(&self.node).map(|it| (on_link(&it.0), it)));
+        let mut inviters: Vec<_> =
+            inviters(&self.node).map(|inviter| (on_link(&inviter.0), inviter)).collect();
         inviters.sort_by_key(|(on_link, _)| on_link.is_none());
         let has_link = inviters.first().is_some_and(|(on_link, _)| on_link.is_some());
-        let mut each = Vec::new();
+        let mut targets = Vec::new();
         for (on_link, (node, all)) in inviters.into_iter().take(MAX_INVITERS) {
             let others = all.into_iter().filter(|addr| Some(*addr) != on_link);
-            each.extend(on_link.into_iter().chain(others).map(|addr| (node, addr)));
+            targets.extend(on_link.into_iter().chain(others).map(|addr| (node, addr)));
             if !has_link {
                 // The next attempt can use this link.
                 self.dial(node, false);
             }
         }
-        tokio::spawn(renew(asker, Arc::clone(&self.trust), each));
+        tokio::spawn(renew(asker, Arc::clone(&self.trust), targets));
     }
 }
 

@@ -1,4 +1,4 @@
-//! Notes over which links the last frames arrived, while somebody draws a picture of the mesh.
+//! Records the links over which recent frames arrived, but only while a survey is running.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use knhk_mesh_core::time::{Now, Time};
 
 use crate::protocol::survey::{Arrival, MAX_ARRIVALS, short};
 
-/// A node notes arrivals for this long after it was asked, and reports those of this age.
-const NOTE_FOR: Duration = Duration::from_secs(10);
+/// Arrivals are recorded for this long after a request, and reported up to this age.
+const RECORD_FOR: Duration = Duration::from_secs(10);
 
 /// The last arrivals at this node, while somebody asks for them.
 #[derive(Default)]
@@ -21,16 +21,17 @@ pub(super) struct Arrivals {
 }
 
 impl Arrivals {
-    /// The arrivals of the last seconds. From now on they are noted.
+    /// Returns the recent arrivals, and starts or extends the recording.
     pub(super) fn recent(&mut self, node: &Node, now: Now) -> Vec<Arrival> {
         self.asked = Some(now.mono);
-        let oldest = node.mesh_time(now).0.saturating_sub(NOTE_FOR.as_secs() * 1_000);
+        let oldest = node.mesh_time(now).0.saturating_sub(RECORD_FOR.as_secs() * 1_000);
         self.last.retain(|arrival| arrival.written_ms >= oldest);
         self.last.iter().copied().collect()
     }
 
     pub(super) fn note(&mut self, node: &Node, now: Now, via: PeerIx, frame: &Verified) {
-        if self.asked.is_none_or(|at| now.mono.since(at) > NOTE_FOR) || frame.leaves().is_empty() {
+        if self.asked.is_none_or(|at| now.mono.since(at) > RECORD_FOR) || frame.leaves().is_empty()
+        {
             return;
         }
         let Some(via) = node.registry().get(via) else { return };
@@ -44,8 +45,9 @@ impl Arrivals {
             written_ms,
             after_ms: node.mesh_time(now).0.saturating_sub(written_ms),
         };
-        // Of a busy author, all nodes keep the same frames: the first one of each second.
-        let sample = |one: &Arrival| (one.author, one.is_message, one.written_ms / 1_000);
+        // Keep only the first frame of each second and author, so all nodes sample the same ones.
+        let sample =
+            |arrival: &Arrival| (arrival.author, arrival.is_message, arrival.written_ms / 1_000);
         if self.last.iter().all(|old| sample(old) != sample(&new)) {
             self.last.push_front(new);
             self.last.truncate(MAX_ARRIVALS);

@@ -1,8 +1,8 @@
-//! Lets a write under an idempotency key count once (ADR 0067).
+//! Deduplicates writes by their idempotency keys (ADR 0067).
 //!
 //! ```text
 //!   unknown ──given to the node──> running ──acknowledged──> remembered
-//!      ^                            │  '─ a repetition waits for the same answer
+//!      ^                            │  '─ a retry waits for the same answer
 //!      └───────── refused ──────────┘
 //! ```
 
@@ -20,7 +20,7 @@ use crate::storage::repeats::{KeyHash, Outcome, Remembered};
 
 type Reply = oneshot::Sender<Result<Receipt, WriteError>>;
 
-/// An idempotency key and the request that it stands for, as hashes.
+/// The hash of an idempotency key, with the hash of the request for which it is used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct IdempotencyKey {
     pub(crate) key: KeyHash,
@@ -28,7 +28,7 @@ pub(crate) struct IdempotencyKey {
     pub(crate) completes: Completes,
 }
 
-/// When the success of a write is that of its whole request.
+/// Whether a successful write completes its request, so that the key is remembered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Completes {
     Always,
@@ -38,29 +38,30 @@ pub(crate) enum Completes {
     Never,
 }
 
-/// What the node knows about a ticket.
+/// Whether the node has seen an idempotency key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Known {
     No,
     Yes,
-    /// Its key belongs to another request.
+    /// Yes, but for another request.
     Reused,
 }
 
+/// A write that is not acknowledged yet.
 struct Running {
-    ticket: IdempotencyKey,
+    idempotency: IdempotencyKey,
     /// Present once the write is on its way to the disk.
     outcome: Option<Outcome>,
-    repetitions: Vec<Reply>,
+    retries: Vec<Reply>,
 }
 
-/// The writes under a key.
+/// The state of all writes that have an idempotency key.
 #[derive(Default)]
 pub(super) struct Dedup {
     remembered: Remembered,
     running: HashMap<KeyHash, Running>,
     keys: HashMap<WriteId, KeyHash>,
-    /// The earliest timestamp of the writes under a key in the next batch.
+    /// The earliest timestamp of the keyed writes in the next batch.
     earliest: Option<Hlc>,
     /// The writes that met a failing disk. They are stored as soon as it works again.
     unstored: HashSet<KeyHash>,
@@ -71,25 +72,31 @@ impl Dedup {
         Dedup { remembered, ..Dedup::default() }
     }
 
-    pub(super) fn knows(&self, ticket: &IdempotencyKey) -> Known {
-        let running = self.running.get(&ticket.key).map(|running| running.ticket.request);
-        match running.or_else(|| Some(self.remembered.get(&ticket.key)?.request)) {
+    pub(super) fn knows(&self, idempotency: &IdempotencyKey) -> Known {
+        let running = self.running.get(&idempotency.key).map(|running| running.idempotency.request);
+        match running.or_else(|| Some(self.remembered.get(&idempotency.key)?.request)) {
             None => Known::No,
-            Some(request) if request == ticket.request => Known::Yes,
+            Some(request) if request == idempotency.request => Known::Yes,
             Some(_) => Known::Reused,
         }
     }
 
-    /// Gives a repetition the answer of the first request, now or when there is one. The receipt
-    /// is about `key`.
-    pub(super) fn repeat(&mut self, ticket: &IdempotencyKey, key: Key, reply: Reply, disk: Health) {
-        if let Some(running) = self.running.get_mut(&ticket.key) {
-            running.repetitions.retain(|reply| !reply.is_closed());
-            return running.repetitions.push(reply);
+    /// Answers a retry with the result of the first request, now or when there is one. `key` is the
+    /// record's key, for the receipt.
+    pub(super) fn repeat(
+        &mut self,
+        idempotency: &IdempotencyKey,
+        key: Key,
+        reply: Reply,
+        disk: Health,
+    ) {
+        if let Some(running) = self.running.get_mut(&idempotency.key) {
+            running.retries.retain(|reply| !reply.is_closed());
+            return running.retries.push(reply);
         }
-        let Some(outcome) = self.remembered.get(&ticket.key) else { return };
+        let Some(outcome) = self.remembered.get(&idempotency.key) else { return };
         let answer = match disk {
-            Health::Failed(fault) if self.unstored.contains(&ticket.key) => {
+            Health::Failed(fault) if self.unstored.contains(&idempotency.key) => {
                 Err(WriteError::NotStored(fault))
             }
             _ => Ok(outcome.receipt(key)),
@@ -98,23 +105,25 @@ impl Dedup {
         let _ = reply.send(answer);
     }
 
-    /// The node gets the write `id` under the key `ticket`.
-    pub(super) fn begin(&mut self, id: WriteId, ticket: IdempotencyKey) {
-        if ticket.completes != Completes::Never {
-            self.keys.insert(id, ticket.key);
-            let running = Running { ticket, outcome: None, repetitions: Vec::new() };
-            self.running.insert(ticket.key, running);
+    /// Registers the write `id`, which the node is about to get.
+    pub(super) fn begin(&mut self, id: WriteId, idempotency: IdempotencyKey) {
+        if idempotency.completes != Completes::Never {
+            self.keys.insert(id, idempotency.key);
+            let running = Running { idempotency, outcome: None, retries: Vec::new() };
+            self.running.insert(idempotency.key, running);
         }
     }
 
-    /// The next batch holds these writes.
+    /// Adds the keys of these writes to the batch that stores them.
     pub(super) fn storing(&mut self, writes: &[(WriteId, Receipt)]) {
         for (id, receipt) in writes {
             let Some(key) = self.keys.get(id) else { continue };
             let Some(running) = self.running.get_mut(key) else { continue };
-            let outcome = running.outcome.insert(Outcome::new(running.ticket.request, receipt));
+            let outcome =
+                running.outcome.insert(Outcome::new(running.idempotency.request, receipt));
             self.remembered.save(key, outcome);
-            self.earliest = Some(self.earliest.map_or(receipt.hlc, |it| it.min(receipt.hlc)));
+            self.earliest =
+                Some(self.earliest.map_or(receipt.hlc, |earliest| earliest.min(receipt.hlc)));
         }
     }
 
@@ -128,15 +137,17 @@ impl Dedup {
         self.unstored.clear();
     }
 
-    /// The node has ended the write `id`.
+    /// Remembers the result of the write `id`, and answers the retries that wait for it.
     pub(super) fn end(&mut self, id: WriteId, result: &Result<Receipt, WriteError>) {
         let Some(key) = self.keys.remove(&id) else { return };
-        let Some(Running { ticket, outcome, repetitions }) = self.running.remove(&key) else {
+        let Some(Running { idempotency, outcome, retries }) = self.running.remove(&key) else {
             return;
         };
         match (result, outcome) {
-            (Ok(receipt), _) if receipt.seq.is_some() || ticket.completes == Completes::Always => {
-                self.remembered.insert(key, Outcome::new(ticket.request, receipt));
+            (Ok(receipt), _)
+                if receipt.seq.is_some() || idempotency.completes == Completes::Always =>
+            {
+                self.remembered.insert(key, Outcome::new(idempotency.request, receipt));
             }
             // The write has taken effect in memory, so it must not be made again.
             (Err(_), Some(outcome)) => {
@@ -145,7 +156,7 @@ impl Dedup {
             }
             _ => {}
         }
-        for reply in repetitions {
+        for reply in retries {
             // The caller may have stopped waiting.
             let _ = reply.send(result.clone());
         }

@@ -1,4 +1,4 @@
-//! The latest messages of a scope in the order of delivery, from which a subscription resumes.
+//! A log of a scope's latest topic messages in delivery order, from which subscriptions resume.
 
 use std::collections::{VecDeque, vec_deque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,63 +8,64 @@ use knhk_mesh_core::topics::Delivery;
 
 use super::position::{LogId, new_log_id};
 
-/// The most bytes that are kept. The logs of the authors hold most of them anyway.
+/// The size of the log in bytes. It shares most of them with the authors' own logs.
 const CAPACITY: usize = 16 << 20;
-/// What a delivery takes besides its frame.
-const DELIVERY_COST: usize = 128;
+/// The memory that a delivery takes in addition to its frame.
+const DELIVERY_OVERHEAD: usize = 128;
 
-/// A point in the order of delivery. Each message and each report of missed ones moves it.
+/// An offset in the log. Each message and each report of missed messages advances it by one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Place {
-    /// `None` among the older messages with which a subscription begins. They come by their time.
+pub(super) struct Cursor {
+    /// `None` for the older messages that a new subscription replays, which are ordered by time.
     pub(super) number: Option<u64>,
-    /// No message up to here was published later.
+    /// The latest publication time of any message up to here.
     pub(super) newest: WallMs,
 }
 
-impl Place {
+impl Cursor {
     /// Moves past a message that was published at `time`.
-    pub(super) fn advance(&mut self, time: WallMs) -> Place {
-        *self = Place { number: self.number.map(|it| it + 1), newest: self.newest.max(time) };
+    pub(super) fn advance(&mut self, time: WallMs) -> Cursor {
+        *self =
+            Cursor { number: self.number.map(|number| number + 1), newest: self.newest.max(time) };
         *self
     }
 }
 
-/// The end of a log. Every queue has got what it wants up to there.
+/// The end of a log. Every subscriber's queue has been offered all messages up to it.
 #[derive(Debug)]
 pub(super) struct End {
     pub(super) log: LogId,
-    place: Mutex<Place>,
+    cursor: Mutex<Cursor>,
 }
 
 impl End {
-    pub(super) fn place(&self) -> Place {
-        *self.place.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn cursor(&self) -> Cursor {
+        *self.cursor.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Deliveries {
     pub(super) end: Arc<End>,
-    /// Each with the place before it.
-    kept: VecDeque<(Place, Delivery)>,
+    /// Each delivery with the cursor before it.
+    kept: VecDeque<(Cursor, Delivery)>,
     size: usize,
 }
 
 fn cost(delivery: &Delivery) -> usize {
-    DELIVERY_COST + if let Delivery::Frame(frame) = delivery { frame.len() } else { 0 }
+    DELIVERY_OVERHEAD + if let Delivery::Frame(frame) = delivery { frame.len() } else { 0 }
 }
 
 impl Deliveries {
     pub(super) fn new() -> Self {
-        let place = Mutex::new(Place { number: Some(0), newest: WallMs(0) });
-        let end = Arc::new(End { log: new_log_id(), place });
+        let cursor = Mutex::new(Cursor { number: Some(0), newest: WallMs(0) });
+        let end = Arc::new(End { log: new_log_id(), cursor });
         Deliveries { end, kept: VecDeque::new(), size: 0 }
     }
 
     /// Adds a delivery that ends at `after`.
-    pub(super) fn push(&mut self, delivery: &Delivery, after: Place) {
-        let mut end = self.end.place.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn push(&mut self, delivery: &Delivery, after: Cursor) {
+        let mut end = self.end.cursor.lock().unwrap_or_else(PoisonError::into_inner);
         self.kept.push_back((std::mem::replace(&mut *end, after), delivery.clone()));
         self.size += cost(delivery);
         while self.size > CAPACITY
@@ -75,8 +76,8 @@ impl Deliveries {
     }
 
     /// Returns the deliveries that hold everything after `number`; `None` if some are not kept.
-    pub(super) fn after(&self, number: u64) -> Option<vec_deque::Iter<'_, (Place, Delivery)>> {
-        let (number, end) = (Some(number), self.end.place());
+    pub(super) fn after(&self, number: u64) -> Option<vec_deque::Iter<'_, (Cursor, Delivery)>> {
+        let (number, end) = (Some(number), self.end.cursor());
         let first = match self.kept.partition_point(|(before, _)| before.number <= number) {
             all if number == end.number => all,
             later => later.checked_sub(1).filter(|_| number < end.number)?,

@@ -1,11 +1,11 @@
-//! Decides which addresses to dial and when.
+//! Decides which addresses to dial and when, with exponential backoff for each target.
 //!
 //! A seed is an address whose key is not known. It is dialled until it answers, again when the link
 //! with it is lost, and whenever the node has no link at all: a seed that restarted may know no
 //! members, and no member may know it. A link that was replaced or refused is not lost.
 //!
 //! A member is dialled when the node asks for it, at all of its addresses at once. After a failure
-//! it is not dialled again before its pause is over.
+//! it is not dialled again before its backoff is over.
 //!
 //! ```text
 //!   seed     dial ─ failed ─> pause 0.2 s .. 30 s ─> dial ...      without end
@@ -27,9 +27,9 @@ use tokio::time::Instant;
 use super::seeds::SeedStatus;
 use crate::transport::{DialError, Down, Link, LinkId, Target, Transport};
 
-/// Most members whose pauses are remembered.
+/// The most members whose backoff is remembered.
 const MAX_MEMBERS: usize = 1_024;
-/// How long a node is reported that spoke another version.
+/// How long a node with an incompatible protocol version stays reported.
 const FORGET_VERSION: Duration = Duration::from_secs(90);
 /// Most seeds.
 pub(crate) const MAX_SEEDS: usize = 64;
@@ -37,16 +37,16 @@ pub(crate) const MAX_SEEDS: usize = 64;
 #[cfg_attr(test, derive(Clone))]
 pub(crate) struct Dialler {
     seeds: Vec<Seed>,
-    /// Seeds whose names were not found.
-    pub(crate) unknown: Vec<SeedStatus>,
+    /// Seeds whose names are not resolved yet.
+    pub(crate) unresolved: Vec<SeedStatus>,
     /// Sorted, so that members are always dialled in the same order.
     members: BTreeMap<NodeId, Member>,
-    /// The last node that refused this one as not admitted; `None` once another one was linked.
+    /// The last node that refused this one as not admitted. Any new link clears it.
     refused_by: Option<SocketAddr>,
-    /// The versions of nodes that speak another one, by address; at most [`MAX_SEEDS`].
+    /// Nodes with an incompatible protocol version, by address; at most [`MAX_SEEDS`].
     other_versions: BTreeMap<SocketAddr, OtherVersion>,
-    /// The members that are not dialled before these times, however urgent it is.
-    left_alone: BTreeMap<NodeId, Instant>,
+    /// Members that must not be dialled before the given time, even urgently.
+    held_off: BTreeMap<NodeId, Instant>,
     random: u64,
     stopped: bool,
 }
@@ -94,26 +94,26 @@ impl Dialler {
     pub(crate) fn new(random: u64) -> Self {
         Dialler {
             seeds: Vec::new(),
-            unknown: Vec::new(),
+            unresolved: Vec::new(),
             members: BTreeMap::new(),
             refused_by: None,
             other_versions: BTreeMap::new(),
-            left_alone: BTreeMap::new(),
+            held_off: BTreeMap::new(),
             random,
             stopped: false,
         }
     }
 
-    /// Lists `seeds` until their addresses are known.
+    /// Reports `seeds` as unresolved until their addresses are set.
     pub(crate) fn expecting(mut self, seeds: &[String]) -> Self {
         let status = |seed: &String| SeedStatus { seed: seed.clone(), failure: None };
-        self.unknown = seeds.iter().map(status).collect();
+        self.unresolved = seeds.iter().map(status).collect();
         self
     }
 
     /// Whether there are seeds, and whether each of them has ever answered.
     pub(crate) fn contacts(&self) -> Contacts {
-        if !self.unknown.is_empty() || self.seeds.iter().any(|seed| !seed.has_answered) {
+        if !self.unresolved.is_empty() || self.seeds.iter().any(|seed| !seed.has_answered) {
             Contacts::Unanswered
         } else if self.seeds.is_empty() {
             Contacts::None
@@ -122,7 +122,7 @@ impl Dialler {
         }
     }
 
-    /// Replaces the seeds. Known ones keep their pause, new ones are due at once.
+    /// Replaces the seeds. Known ones keep their backoff, new ones are due at once.
     pub(crate) fn set_seeds(&mut self, seeds: &[SocketAddr], now: Instant) {
         self.seeds.retain(|seed| seeds.contains(&seed.addr));
         for &addr in seeds {
@@ -146,7 +146,7 @@ impl Dialler {
         }
     }
 
-    /// Dials a member as soon as its pause is over.
+    /// Dials a member as soon as its backoff is over.
     pub(crate) fn dial_member(
         &mut self,
         node: NodeId,
@@ -157,7 +157,7 @@ impl Dialler {
         if self.stopped {
             return;
         }
-        self.make_room(now);
+        self.evict_idle(now);
         self.random = self.random.wrapping_add(1);
         let random = self.random;
         let member = self.members.entry(node).or_insert_with(|| Member {
@@ -167,7 +167,7 @@ impl Dialler {
             state: State::Idle(now),
         });
         let State::Idle(not_before) = member.state else { return };
-        let not_before = self.left_alone.get(&node).map_or(not_before, |at| not_before.max(*at));
+        let not_before = self.held_off.get(&node).map_or(not_before, |at| not_before.max(*at));
         member.addresses = addresses.to_vec();
         if not_before > now || member.addresses.is_empty() {
             member.state = State::Due(not_before.max(now));
@@ -186,8 +186,8 @@ impl Dialler {
         self.members.get(node).is_some_and(|member| member.backoff.delays.failures() > 0)
     }
 
-    /// Ends the pause of a member and forgets its failures.
-    pub(crate) fn end_pause(&mut self, node: &NodeId, now: Instant) {
+    /// Resets the backoff of a member.
+    pub(crate) fn reset_backoff(&mut self, node: &NodeId, now: Instant) {
         if let Some(member) = self.members.get_mut(node)
             && member.state != State::Dialling
         {
@@ -196,8 +196,9 @@ impl Dialler {
         }
     }
 
-    /// Ends all pauses, because the network changed. Failures of before mean nothing now.
-    pub(crate) fn end_pauses(&mut self, now: Instant) {
+    /// Resets every backoff, because the network has changed and earlier failures say nothing about
+    /// it.
+    pub(crate) fn reset_backoffs(&mut self, now: Instant) {
         for seed in &mut self.seeds {
             seed.backoff.reset();
             if matches!(seed.state, State::Due(_)) {
@@ -205,7 +206,7 @@ impl Dialler {
             }
         }
         let nodes: Vec<NodeId> = self.members.keys().copied().collect();
-        nodes.iter().for_each(|node| self.end_pause(node, now));
+        nodes.iter().for_each(|node| self.reset_backoff(node, now));
     }
 
     /// Dials what is due. Returns the members that have no address.
@@ -244,7 +245,7 @@ impl Dialler {
     /// A link came up, whichever end dialled.
     pub(crate) fn link_up(&mut self, link: &Link) {
         self.members.remove(&link.node());
-        self.left_alone.remove(&link.node());
+        self.held_off.remove(&link.node());
         self.refused_by = None;
         self.other_versions.remove(&link.addr());
         if let Some(seed) = self.seeds.iter_mut().find(|seed| seed.addr == link.addr()) {
@@ -254,9 +255,9 @@ impl Dialler {
     }
 
     /// Does not dial the peer of `link`, which has ended, before `until`.
-    pub(crate) fn leave_alone(&mut self, link: &Link, now: Instant, until: Instant) {
-        self.left_alone.retain(|_, until| *until > now);
-        self.left_alone.insert(link.node(), until);
+    pub(crate) fn hold_off(&mut self, link: &Link, now: Instant, until: Instant) {
+        self.held_off.retain(|_, until| *until > now);
+        self.held_off.insert(link.node(), until);
         for seed in self.seeds.iter_mut().filter(|seed| seed.addr == link.addr()) {
             if seed.state != State::Dialling {
                 seed.state = State::Due(until);
@@ -328,7 +329,7 @@ impl Dialler {
         }
         let member = self.members.get_mut(&node)?;
         member.open = member.open.saturating_sub(1);
-        // A node that has no room for a link has none at its other addresses either.
+        // A node that is at its link limit refuses at its other addresses too.
         if member.open > 0 && !why.is_at_capacity() {
             return None;
         }
@@ -345,7 +346,7 @@ impl Dialler {
         self.stopped
     }
 
-    /// The node at `addr` speaks another version.
+    /// Records that the node at `addr` speaks an incompatible protocol version.
     pub(crate) fn note_version(
         &mut self,
         node: Option<NodeId>,
@@ -359,10 +360,10 @@ impl Dialler {
         }
     }
 
-    /// The nodes that lately spoke another version.
+    /// The nodes that recently showed an incompatible protocol version.
     pub(crate) fn other_versions(&self) -> impl Iterator<Item = (SocketAddr, OtherVersion)> {
         let recent =
-            self.other_versions.iter().filter(|one| one.1.noted.elapsed() < FORGET_VERSION);
+            self.other_versions.iter().filter(|entry| entry.1.noted.elapsed() < FORGET_VERSION);
         recent.map(|(addr, other)| (*addr, *other))
     }
 
@@ -373,7 +374,7 @@ impl Dialler {
     pub(crate) fn seeds(&self) -> Vec<SeedStatus> {
         let status =
             |seed: &Seed| SeedStatus { seed: seed.addr.to_string(), failure: seed.failure.clone() };
-        self.seeds.iter().map(status).chain(self.unknown.iter().cloned()).collect()
+        self.seeds.iter().map(status).chain(self.unresolved.iter().cloned()).collect()
     }
 
     /// Dials the seeds again, because there is no link or the node is cut off.
@@ -385,8 +386,8 @@ impl Dialler {
         }
     }
 
-    /// Forgets idle members, first those whose pause is over.
-    fn make_room(&mut self, now: Instant) {
+    /// If the table is full, forgets idle members, first those whose backoff is over.
+    fn evict_idle(&mut self, now: Instant) {
         if self.members.len() < MAX_MEMBERS {
             return;
         }

@@ -1,5 +1,5 @@
-//! The shell's side of [`Sink`], and the table of links. Every call returns at once. What has to go
-//! back to the node as another input waits here until the node has returned.
+//! The node's [`Sink`], which performs its I/O, and the table of links. No call blocks. Results
+//! that the node needs as a further input are queued here until its current call has returned.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -43,6 +43,7 @@ use crate::transport::{Datagrams, HelloDigest, Link, LinkId, Path, SendError, Tr
 type Reply = oneshot::Sender<Result<Receipt, WriteError>>;
 type DenialReply = oneshot::Sender<Result<bool, AdmissionError>>;
 
+/// Everything that the node's effects act on.
 pub(super) struct Effects {
     pub(super) links: Links,
     pub(super) watchers: Watchers,
@@ -52,11 +53,11 @@ pub(super) struct Effects {
     pub(super) questions: Questions,
     pub(super) spans: Arc<Spans>,
     pub(super) mail_traces: MailTraces,
-    /// The trace that the present write continues.
+    /// The caller's trace, while the node handles a write.
     pub(super) trace: Option<TraceContext>,
     /// Wakes the task that reads the announcements of leaders.
     pub(super) announced: Arc<Notify>,
-    /// Wakes the task that looks after files.
+    /// Wakes the task that repairs and removes files.
     pub(super) catalogue_changed: Arc<Notify>,
     /// The node is about to leave, so it takes nothing that it would have to hand over.
     pub(super) is_leaving: Arc<AtomicBool>,
@@ -65,7 +66,7 @@ pub(super) struct Effects {
     pub(super) needs: Needs,
     hello_digest: Arc<HelloDigest>,
     pub(super) store: Store,
-    /// The file with the records of others, if there is a data folder.
+    /// The file with other nodes' records, if there is a data folder.
     pub(super) others: Option<OthersThread>,
     /// The last batch that the disk has not answered yet.
     storing: Option<PersistId>,
@@ -85,12 +86,12 @@ pub(super) struct Effects {
     pub(super) withheld: Withheld,
     /// Writes that wait until the state is new enough for their checks.
     pub(super) unchecked: Vec<(Mark, Guarded)>,
-    /// The task is handling what is ready, and signs afterwards.
+    /// The task is in the middle of a turn, so the node defers signing to the end of it.
     pub(super) has_more: bool,
     pub(super) writes: Writes,
     /// Changes what the node sends, in a drill.
     pub(super) lie: Option<fn(&Message) -> Message>,
-    /// The observer, and what it is shown besides the node.
+    /// The observer, and its access to the layers above the node task.
     pub(super) observer: Option<(Box<dyn Observer>, Arc<dyn Services>)>,
 }
 
@@ -147,7 +148,7 @@ impl Effects {
         }
     }
 
-    /// Returns an id for a write whose caller waits for `reply`.
+    /// Registers a write whose caller waits for `reply`, and returns its id.
     pub(super) fn expect_reply(&mut self, reply: Reply, key: Option<IdempotencyKey>) -> WriteId {
         self.last_write += 1;
         let id = WriteId(self.last_write);
@@ -158,8 +159,8 @@ impl Effects {
         id
     }
 
-    /// Does the same for a write that has to be stored, or refuses it at once if the disk has
-    /// failed or the node is about to leave. It still sends the parcels that hand over its mail.
+    /// Like [`Effects::expect_reply`], but refuses the write at once if the disk has failed or the
+    /// node is about to leave. A leaving node still sends the messages that hand over its mail.
     pub(super) fn expect_stored(
         &mut self,
         reply: Reply,
@@ -372,7 +373,7 @@ pub(super) struct Links {
     /// By [`PeerIx::index`]. An index may be reused for another peer, so it is compared as a whole.
     by_peer: Vec<Option<(PeerIx, Link)>>,
     by_id: HashMap<LinkId, PeerIx>,
-    /// The links that one on a cheaper path has replaced, and that are still open for a moment.
+    /// Links that were replaced by one on a cheaper path, and stay open for a moment.
     pub(super) superseded: HashMap<LinkId, NodeId>,
     /// The traffic of links that ended.
     ended: Traffic,
@@ -424,8 +425,8 @@ impl Links {
     pub(super) fn remove(&mut self, link: LinkId) -> Option<PeerIx> {
         self.superseded.remove(&link);
         let peer = self.by_id.remove(&link)?;
-        let place = self.by_peer.get_mut(peer.index())?;
-        let (_, ended) = place.take_if(|(_, held)| held.id() == link)?;
+        let slot = self.by_peer.get_mut(peer.index())?;
+        let (_, ended) = slot.take_if(|(_, held)| held.id() == link)?;
         self.count_ended(&ended);
         Some(peer)
     }

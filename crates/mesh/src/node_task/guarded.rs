@@ -31,16 +31,17 @@ pub(crate) enum Write {
     Send { draft: Draft, reply: Reply },
 }
 
-/// Returns whether the writes may be made, at this mesh time. If not, it tells the caller why.
+/// A precondition, which gets the node and the mesh time. If it returns false, it has told the
+/// caller why.
 pub(crate) type Check = Box<dyn FnOnce(&Node, WallMs) -> bool + Send>;
 
 /// Writes, messages on topics or direct messages, which are taken or refused together.
 #[derive(Default)]
 pub(crate) struct Guarded {
     pub(crate) writes: Vec<(Option<IdempotencyKey>, Write)>,
-    /// It sees all writes that were acknowledged before. A repetition is not checked again.
+    /// It sees all writes that were acknowledged before. A retry is not checked again.
     pub(crate) check: Option<Check>,
-    /// The check also sees the writes to this key that are not acknowledged yet.
+    /// The check is delayed until the pending writes to this key have been applied.
     pub(crate) settled: Option<(Scope, Key)>,
     /// The trace that the writes continue.
     pub(crate) trace: Option<TraceContext>,
@@ -60,7 +61,7 @@ impl Guarded {
     }
 }
 
-/// Returns what the receipt of a write is about, and where it goes.
+/// Returns the key for the write's receipt, and its reply channel.
 fn parts_of(write: Write) -> Option<(Key, Reply)> {
     match write {
         Write::Edit { edit, reply, .. } => Some((edit.key().clone(), reply)),
@@ -116,7 +117,7 @@ impl NodeTask {
         }
     }
 
-    /// Goes on with the writes for whose checks the state is new enough now.
+    /// Makes the queued writes for whose checks the state is now new enough.
     pub(super) fn check_waiting(&mut self) {
         for (mark, guarded) in take(&mut self.effects.unchecked) {
             if guarded.is_due(mark, &self.node) {
@@ -128,9 +129,9 @@ impl NodeTask {
     }
 
     fn write_guarded(&mut self, mut guarded: Guarded) {
-        let once = &self.effects.dedup;
-        let knows = |(ticket, _): &(Option<_>, _)| ticket.map_or(Known::No, |it| once.knows(&it));
-        let known = Vec::from_iter(guarded.writes.iter().map(knows));
+        let dedup = &self.effects.dedup;
+        let knows = |(key, _): &(Option<_>, _)| key.map_or(Known::No, |key| dedup.knows(&key));
+        let known: Vec<Known> = guarded.writes.iter().map(knows).collect();
         if known.contains(&Known::Reused) {
             return guarded.refuse(&WriteError::KeyReused);
         }
@@ -141,20 +142,20 @@ impl NodeTask {
             return;
         }
         // The node itself refuses a single write if it is busy.
-        let room = (new > 1).then(|| self.node.waiting_writes());
-        let busy = room.filter(|(waiting, most)| waiting + new > *most);
+        let load = (new > 1).then(|| self.node.waiting_writes());
+        let busy = load.filter(|(waiting, limit)| waiting + new > *limit);
         self.effects.withheld.belongs_to(&self.node);
-        for ((ticket, write), known) in guarded.writes.into_iter().zip(known) {
-            if let (Some(ticket), Known::Yes) = (ticket, known) {
+        for ((idempotency, write), known) in guarded.writes.into_iter().zip(known) {
+            if let (Some(idempotency), Known::Yes) = (idempotency, known) {
                 let Some((key, reply)) = parts_of(write) else { continue };
                 let disk = self.effects.health();
-                self.effects.dedup.repeat(&ticket, key, reply, disk);
+                self.effects.dedup.repeat(&idempotency, key, reply, disk);
             } else if let Some((waiting, _)) = busy {
                 let Some((_, reply)) = parts_of(write) else { continue };
                 // The caller may have stopped waiting.
                 let _ = reply.send(Err(WriteError::Busy { waiting }));
             } else {
-                self.write(write, ticket, guarded.trace);
+                self.write(write, idempotency, guarded.trace);
             }
         }
     }

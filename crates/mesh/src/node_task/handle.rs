@@ -79,7 +79,7 @@ pub(super) enum Command {
     },
 }
 
-/// What a node that stops tells the mesh.
+/// What a stopping node tells the mesh.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Farewell {
     /// Nothing.
@@ -92,6 +92,7 @@ pub(crate) enum Farewell {
     Purge,
 }
 
+/// Code that runs in the node task, and sends its own result.
 pub(super) type Function = Box<dyn FnOnce(&mut TaskContext<'_>) + Send>;
 
 /// A condition that the task checks at the end of each turn.
@@ -162,12 +163,12 @@ impl NodeHandle {
         self.0.upgrade().is_none_or(|commands| commands.is_closed())
     }
 
-    /// Queues a command as soon as there is room.
+    /// Queues a command, and waits if the queue is full.
     async fn send(&self, command: Command) -> Option<()> {
         self.0.upgrade()?.send(command).await.ok()
     }
 
-    /// Queues a command if there is room now.
+    /// Queues a command, unless the queue is full.
     fn try_send(&self, command: Command) -> Option<()> {
         self.0.upgrade()?.try_send(command).ok()
     }

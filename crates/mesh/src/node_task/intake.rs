@@ -1,4 +1,4 @@
-//! The way of a received message into the node.
+//! Decodes or verifies a received message, and passes it to the node.
 
 use bytes::Bytes;
 use knhk_mesh_core::frame::{self, Tag};
@@ -30,6 +30,7 @@ impl NodeTask {
         }
     }
 
+    /// Handles a signed message. Duplicates and malformed ones never reach the signature check.
     fn signed(&mut self, via: PeerIx, lane: Lane, bytes: &Bytes) {
         self.effects.observe(|observer| observer.frame_arrived(lane));
         let now = self.clock.now();

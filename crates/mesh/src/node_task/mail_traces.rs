@@ -1,5 +1,5 @@
-//! The trace contexts of direct messages. A message has no room for one, on the wire or on disk, so
-//! the contexts of a batch go ahead of it on the same lane (ADR 0080).
+//! Propagates the trace contexts of direct messages. A message has no field for one, on the wire or
+//! on disk, so the contexts of a batch are sent ahead of it on the same lane (ADR 0080).
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -15,7 +15,7 @@ use super::spans::{MAX_CONTEXTS, Step};
 use crate::dropped::Dropped;
 use crate::protocol::{ForPost, Request, TraceContext, encode};
 
-/// A [`MailId`] in a request.
+/// A [`MailId`] as it is serialised in a request.
 type Id = (u64, u64);
 
 const fn plain(id: MailId) -> Id {
@@ -24,26 +24,29 @@ const fn plain(id: MailId) -> Id {
 
 #[derive(Default)]
 pub(super) struct MailTraces {
-    /// Those of messages that have no id yet. One to this node itself names it.
+    /// Contexts of messages that have no id yet, by write. A message to this node itself also has
+    /// this node's id.
     unqueued: BTreeMap<u64, (TraceContext, Option<NodeId>)>,
-    /// Those of the last messages to other nodes. A batch may be sent again.
+    /// Contexts of the latest messages to other nodes. They are kept because a batch may be resent.
     queued: BTreeMap<Id, TraceContext>,
-    /// Those of messages that are about to arrive.
+    /// Contexts that were received, and whose messages are about to arrive.
     ahead: BTreeMap<(NodeId, Id), TraceContext>,
-    /// The lengths of the requests that are not counted against the rate limit yet.
-    unpaid: Vec<usize>,
+    /// The lengths of the sent requests that are not charged to the rate limit yet.
+    uncharged: Vec<usize>,
 }
 
 impl MailTraces {
-    /// `write` is a message for the node `to`.
+    /// Remembers the context of `write`, a message for the node `to`, if that node can read
+    /// contexts.
     pub(super) fn expect(&mut self, write: WriteId, context: TraceContext, to: NodeId, own: &Node) {
         let own_id = Some(to).filter(|to| *to == own.id());
-        if own_id.is_some() || own.announced_by(&to).is_some_and(|it| it.protocol >= 2) {
+        if own_id.is_some() || own.announced_by(&to).is_some_and(|told| told.protocol >= 2) {
             self.unqueued.insert(write.0, (context, own_id));
         }
     }
 
-    /// These writes have their ids now, and none of them has been sent.
+    /// Files the contexts under the ids that the messages have just got, before any of them is
+    /// sent.
     pub(super) fn storing(&mut self, writes: &[(WriteId, Receipt)]) {
         if self.unqueued.is_empty() {
             return;
@@ -70,13 +73,16 @@ impl MailTraces {
     /// The message that has to go ahead of `batch`, if there is one.
     pub(super) fn ahead_of(&mut self, batch: &[Mail]) -> Option<Message> {
         let with_context = |id| Some((id, *self.queued.get(&id)?));
-        let all = Vec::from_iter(batch.iter().filter_map(|mail| with_context(plain(mail.id))));
-        let body = (!all.is_empty()).then(|| encode(&Request::Post(ForPost::Traces(all))))?;
-        self.unpaid.push(body.len());
+        let all: Vec<_> = batch.iter().filter_map(|mail| with_context(plain(mail.id))).collect();
+        if all.is_empty() {
+            return None;
+        }
+        let body = encode(&Request::Post(ForPost::Traces(all)));
+        self.uncharged.push(body.len());
         Some(Message::Call(Call { id: 0, is_answer: false, body: body.into() }))
     }
 
-    /// Takes a request if it has the contexts of a batch.
+    /// Consumes `call` and returns true if it holds the contexts of a batch.
     pub(super) fn receive(&mut self, from: NodeId, call: &Call) -> bool {
         if call.is_answer || !Request::has_traces(&call.body) {
             return false;
@@ -89,7 +95,8 @@ impl MailTraces {
     }
 
     fn note(&mut self, from: NodeId, id: Id, context: TraceContext) {
-        // Those of repeated batches stay behind. All others wait only for the disk.
+        // Only the contexts of resent batches pile up. All others leave when their message is
+        // stored.
         if self.ahead.len() >= MAX_CONTEXTS {
             self.ahead.clear();
         }
@@ -98,18 +105,18 @@ impl MailTraces {
 }
 
 impl TaskContext<'_> {
-    /// Gives the messages that have just arrived their contexts. No reader may see them before.
+    /// Attaches their contexts to newly stored messages. Call this before any reader can see them.
     pub(super) fn trace_arrivals(&mut self) {
         let traces = &mut self.effects.mail_traces;
-        for len in take(&mut traces.unpaid) {
+        for len in take(&mut traces.uncharged) {
             self.node.count_call(self.now, len);
         }
         if traces.ahead.is_empty() {
             return;
         }
-        for (place, it) in self.node.inbox().arrived_after(self.effects.questions.told_of) {
-            if let Some(parent) = traces.ahead.remove(&(it.sender, plain(it.mail.id))) {
-                self.effects.spans.receive(place, parent, Step::MailReceived(it.sender));
+        for (id, received) in self.node.inbox().arrived_after(self.effects.questions.told_of) {
+            if let Some(parent) = traces.ahead.remove(&(received.sender, plain(received.mail.id))) {
+                self.effects.spans.receive(id, parent, Step::MailReceived(received.sender));
             }
         }
     }

@@ -1,5 +1,5 @@
 //! The task that owns a node. All inputs of the node pass through it, one at a time, and all
-//! effects leave through [`effects::Effects`].
+//! effects leave through [`effects::Effects`]. Other modules reach it only through [`NodeHandle`].
 //!
 //! ```text
 //!   transport events ─┐                     ┌─ Link::send (each message is encoded once)
@@ -8,8 +8,8 @@
 //!   timer ────────────┘                     └─ dials
 //! ```
 //!
-//! A received frame is checked, verified, merged and forwarded without another task in between. The
-//! task handles what is ready, up to a limit, and then yields to other tasks.
+//! A received frame is checked, verified, merged and forwarded without another task in between. In
+//! one turn of its loop, the task handles what is ready, up to a limit, and then yields.
 
 pub(crate) mod addresses;
 mod admission;
@@ -84,14 +84,14 @@ pub(crate) use view::NodeView;
 const MESSAGES_PER_TURN: usize = 64;
 /// Most commands that are handled before other tasks run: the writes of a full frame.
 const COMMANDS_PER_TURN: usize = 128;
-/// The number of records that are encoded at once when the file of others is rewritten.
+/// Records encoded in one turn while the file with other nodes' records is rewritten.
 const RECORDS_PER_TURN: usize = 128;
 /// How often the node learns which links are up and their round-trip times.
 const REFRESH_EVERY: Duration = Duration::from_secs(5);
-/// How long a node that stops waits for the disk, and then for the links.
+/// At shutdown, the timeout for the disk, and then for the links.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 
-/// What the function of [`Command::Run`] has access to.
+/// Mutable access to the node and its effects, for the function of a [`Command::Run`].
 struct TaskContext<'a> {
     node: &'a mut Node,
     effects: &'a mut Effects,
@@ -110,7 +110,7 @@ struct NodeTask {
     transport: Transport,
     events: mpsc::Receiver<Event>,
     commands: mpsc::Receiver<Command>,
-    /// The functions that wait until the state shows what was acknowledged before them.
+    /// Functions that wait until the state shows every write that was acknowledged before them.
     functions: VecDeque<(Mark, Function)>,
     /// The callers that wait until a condition holds.
     waiters: Vec<Waiter>,
@@ -119,7 +119,7 @@ struct NodeTask {
     watchdog: Watchdog,
     /// The key file, if the key has never been used. It is marked as used with the first commit.
     unused_key: Option<PathBuf>,
-    /// The living records that the file of others still lacks while it is rewritten.
+    /// While the file with other nodes' records is rewritten: the live records that it still lacks.
     unwritten: Vec<(Scope, EntryIx)>,
 }
 
@@ -222,7 +222,8 @@ impl NodeTask {
         }
     }
 
-    /// The node needs this to tell whether it has seen its mesh.
+    /// Tells the node whether its seeds have answered, from which it infers if it has seen its
+    /// mesh.
     fn tell_contacts(&mut self) {
         self.node.set_contacts(match self.effects.dialler.contacts() {
             Contacts::None if !self.peer_cache.is_empty() => Contacts::Answered,
@@ -231,7 +232,7 @@ impl NodeTask {
     }
 
     fn fire_timers(&mut self) {
-        // Once a turn, even if the node asks for another time in the past.
+        // Only once per turn, even if the node's next timeout is already in the past.
         if self.node.next_timeout() <= self.clock.now().mono {
             self.input(Input::Timeout);
         }
@@ -262,7 +263,7 @@ impl NodeTask {
         {
             addresses.clear();
         }
-        self.effects.dialler.end_pauses(Instant::now());
+        self.effects.dialler.reset_backoffs(Instant::now());
         self.input(Input::Moved(&addresses));
     }
 
@@ -315,8 +316,8 @@ impl NodeTask {
                 let linked = self.effects.links.has(target.node.as_ref());
                 let now = Instant::now();
                 if let Some(node) = self.effects.dialler.dial_failed(target, &why, linked, now) {
-                    let no_room = why.is_at_capacity();
-                    self.input(if no_room { Input::NoRoom(node) } else { Input::DialFailed(node) });
+                    let is_full = why.is_at_capacity();
+                    self.input(if is_full { Input::NoRoom(node) } else { Input::DialFailed(node) });
                 }
             }
             // Any stranger can dial this node, so only members count.
@@ -424,7 +425,7 @@ impl NodeTask {
         }
     }
 
-    /// Runs the functions for which the state is new enough.
+    /// Runs the queued functions and guarded writes for which the state is now new enough.
     fn run_functions(&mut self) {
         self.check_waiting();
         while self.functions.front().is_some_and(|(mark, _)| self.node.shows(*mark))
@@ -448,14 +449,14 @@ impl NodeTask {
         }
     }
 
-    /// The disk answered.
+    /// Handles the disk's answer to a batch.
     fn stored(&mut self, (id, result): Answer) {
         self.effects.disk_answered(id, &result);
         self.mark_key_used(&result);
         self.input(Input::Persisted(id, result));
     }
 
-    /// Gives the file of others the next part of the living records.
+    /// Compaction of the file with other nodes' records: sends its thread the next live records.
     fn rewrite_others(&mut self, request: Request) {
         if request == Request::First {
             let me = self.node.id();
@@ -490,12 +491,13 @@ impl NodeTask {
         }
     }
 
-    /// Gives an input to the node, and then everything that has to follow from its effects.
+    /// Gives an input to the node, and then handles its follow-ups.
     fn input(&mut self, input: Input<'_>) {
         self.node.handle(self.clock.now(), input, &mut self.effects);
         self.follow_up();
     }
 
+    /// Handles what the node's effects have queued: stored batches, full lanes, denials and dials.
     fn follow_up(&mut self) {
         while let Some((id, result)) = self.effects.stored.pop_front() {
             self.mark_key_used(&result);
@@ -517,6 +519,7 @@ impl NodeTask {
         }
     }
 
+    /// Dials a member. An `urgent` dial skips the backoff.
     fn dial(&mut self, node: NodeId, urgent: bool) {
         self.dial_relays_of(node);
         let addresses = self.peer_cache.complete(&node, self.node.addresses_of(&node));
@@ -527,7 +530,7 @@ impl NodeTask {
             return;
         }
         if urgent {
-            self.effects.dialler.end_pause(&node, now);
+            self.effects.dialler.reset_backoff(&node, now);
         }
         self.effects.dialler.dial_member(node, &addresses, now, &self.transport);
     }

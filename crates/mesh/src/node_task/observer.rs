@@ -1,5 +1,5 @@
-//! What a node does, for those who export it. The crate `knhk-mesh-telemetry` has an [`Observer`]
-//! for OpenTelemetry and Prometheus. A node without one measures nothing.
+//! Hooks for metrics and traces. The crate `knhk-mesh-telemetry` has an [`Observer`] for
+//! OpenTelemetry and Prometheus. A node without one measures nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::protocol::{ClaimError, Group, TraceContext};
 use crate::storage::{Health, OthersThread, Store};
 use crate::transport::{Path, Relaying, Traffic, Transport};
 
-/// Follows one node. It is called in the node's task, so it has to return at once.
+/// Receives the events of one node. It is called in the node task, so it must not block.
 pub trait Observer: Send + Sync {
     /// The core reported an event.
     fn event(&mut self, event: Event);
@@ -58,29 +58,29 @@ pub trait Observer: Send + Sync {
     fn trace_below(&mut self, _parent: TraceContext, scope: Scope, len: usize) -> Option<[u8; 24]> {
         self.trace(scope, len)
     }
-    /// What records the spans of mail, questions and tasks. The node asks for it once.
+    /// The tracer for mail, questions and tasks. The node asks for it once.
     fn tracer(&self) -> Option<Arc<dyn Tracer>> {
         None
     }
 }
 
-/// Something that a program has done through a node.
+/// An operation on tasks or files that a node counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Deed {
-    /// It added a task.
+    /// A task was added.
     TaskAdded,
-    /// It took one.
+    /// A task was taken.
     TaskTaken,
-    /// It ended an attempt with a result.
+    /// An attempt ended with a result.
     TaskFinished,
-    /// It ended one with an error.
+    /// An attempt ended with an error.
     TaskFailed,
-    /// It put a file.
+    /// A file was put.
     FilePut,
-    /// It opened one to read it.
+    /// A file was opened for reading.
     FileRead,
-    /// It could not read on, because no holder answered.
+    /// A read failed, because no holder of the file answered.
     FileUnavailable,
 }
 
@@ -100,16 +100,17 @@ impl Deed {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Work {
-    /// How often each deed was done since the start.
+    /// The count of each operation since the start.
     pub deeds: Vec<(Deed, u64)>,
     /// The queues of the groups that the node leads. Beyond 64 of a group, they are added up under
     /// an empty name.
     pub queues: Vec<(String, Counts)>,
-    /// The room that files take in the data folder.
+    /// The bytes that files take in the data folder.
     pub file_bytes: u64,
     /// The number of files here that two lasting members hold.
     pub secure_files: usize,
-    /// The number of the others. A holder counts until it has been absent for a minute.
+    /// The number of files here with fewer copies. A holder counts until it has been absent for a
+    /// minute.
     pub lone_files: usize,
 }
 
@@ -129,13 +130,13 @@ pub struct Handled<'a> {
     pub is_traced: bool,
 }
 
-/// What an observer is shown of the layers above the node's task.
+/// What an observer can read from the layers above the node task.
 pub(crate) trait Services: Send + Sync {
     fn agents(&self) -> usize;
     fn groups(&self) -> Vec<Group>;
 }
 
-/// The parts of a node outside the core.
+/// The I/O side of a node: its links, transport and disk.
 pub struct Shell<'a> {
     pub(super) links: &'a Links,
     pub(crate) store: &'a Store,
@@ -168,7 +169,7 @@ impl Shell<'_> {
     /// What the node has relayed for others.
     #[must_use]
     pub fn relaying(&self) -> Relaying {
-        self.transport.relays().map(|it| it.relaying()).unwrap_or_default()
+        self.transport.relays().map(|relays| relays.relaying()).unwrap_or_default()
     }
 
     /// The state of the disk.

@@ -32,9 +32,9 @@ use crate::transport::Link;
 const NOT_WRITTEN: &str = "the file `peers` cannot be written";
 const FILE: &str = "peers";
 const MAX_PEERS: usize = 64;
-/// Those of a member record, and the one at which the member was seen.
+/// The addresses of a member record, plus the one at which the member was seen.
 const MAX_ADDRESSES: usize = 5;
-/// More than the file ever has.
+/// The limit for reading the file; a valid one is always smaller.
 const MAX_BYTES: u64 = 32 * 1_024;
 const DIALLED_AT_ONCE: usize = 4;
 const WRITE_EVERY: Duration = Duration::from_secs(60);
@@ -46,7 +46,7 @@ pub(crate) struct PeerCache {
     peers: Vec<Peer>,
     /// Where the members of the newest links were seen, the newest last.
     seen: VecDeque<(NodeId, SocketAddr)>,
-    /// How many members of each region come first.
+    /// How many members of each region are kept in preference to others.
     per_region: usize,
     next_write: Instant,
     rng: Rng,
@@ -89,7 +89,7 @@ impl PeerCache {
         self.peers.is_empty()
     }
 
-    /// Notes where the peer of a new link is. No router stands between nodes on loopback.
+    /// Records the address of a new link's peer. Loopback is skipped, because it has no NAT.
     pub(crate) fn note(&mut self, link: &Link) {
         if let Some(address) = link.seen_at().filter(|address| !address.ip().is_loopback()) {
             self.saw(link.node(), address);
@@ -107,18 +107,20 @@ impl PeerCache {
     /// Puts the address at which `node` was last seen before the `addresses` of its record.
     pub(crate) fn complete(&self, node: &NodeId, addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
         let seen = self.seen.iter().find(|(other, _)| other == node).map(|(_, address)| *address);
-        seen.into_iter().chain(addresses.into_iter().filter(|one| Some(*one) != seen)).collect()
+        seen.into_iter()
+            .chain(addresses.into_iter().filter(|address| Some(*address) != seen))
+            .collect()
     }
 
     /// Draws a few members to dial.
     pub(crate) fn draw(&mut self) -> Vec<Peer> {
         let mut drawn = Vec::new();
-        let places: Vec<usize> = (0..self.peers.len()).collect();
-        self.rng.sample(&places, DIALLED_AT_ONCE, &mut drawn);
-        drawn.into_iter().map(|place| self.peers[place].clone()).collect()
+        let indexes: Vec<usize> = (0..self.peers.len()).collect();
+        self.rng.sample(&indexes, DIALLED_AT_ONCE, &mut drawn);
+        drawn.into_iter().map(|index| self.peers[index].clone()).collect()
     }
 
-    /// Adds the peers of `node` if a minute has passed.
+    /// Refreshes the cache from the peers of `node` and writes the file, at most once a minute.
     pub(crate) fn update(&mut self, node: &Node, now: Instant) {
         let Some(file) = self.file.clone().filter(|_| now >= self.next_write) else { return };
         self.next_write = now + WRITE_EVERY;
@@ -143,8 +145,8 @@ impl PeerCache {
     }
 }
 
-/// Up to `per_region` members of each region, and then the other linked ones. Half of the places
-/// are kept for linked members, because members can make up regions.
+/// Up to `per_region` members of each region, and then the other linked ones. Half of the entries
+/// are reserved for linked members, because members can make up regions.
 fn contacts(registry: &PeerRegistry, linked: &[PeerIx], per_region: usize) -> Vec<Peer> {
     let view = |peer| registry.get(peer).filter(|view| !view.addresses.is_empty());
     let unlinked = registry.all().filter(|peer| per_region > 0 && !linked.contains(peer));

@@ -1,26 +1,28 @@
-//! How far a watch or a subscription was read, so that another one can go on from there.
+//! A cursor from which a watch or a subscription can be resumed.
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::num::NonZeroU64;
 use std::str::FromStr;
 
-/// The place of a reader in a [`Watch`](crate::Watch) or a [`Subscription`](crate::Subscription).
-/// It can be kept as a text of up to 67 digits, letters and hyphens.
+/// The position of a reader in a [`Watch`](crate::Watch) or a
+/// [`Subscription`](crate::Subscription). It can be stored as a text of up to 67 digits, letters
+/// and hyphens.
 ///
-/// The default is a place that no node knows, so going on from there begins with a gap.
+/// The default is a position that no node knows, so resuming from it begins with a gap.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Position {
-    /// The log in which `number` counts. Without one, something before this place is unread.
+    /// The log that `number` refers to; `None` if something before this position is unread.
     pub(super) log: Option<LogId>,
     /// The reader has all entries up to this one.
     pub(super) number: u64,
-    /// What the kind of the stream needs besides.
+    /// For a subscription: the time at which it begins, and that of its newest message. For a
+    /// watch: 1 in the first field if the existing keys are still to come.
     pub(super) rest: [u64; 2],
 }
 
-/// A random number for each log, so that no other scope, node or start takes a position for one of
-/// its own.
+/// A random id for each log, so that a position from another scope, node or process is not mistaken
+/// for one in this log.
 pub(super) type LogId = NonZeroU64;
 
 pub(super) fn new_log_id() -> LogId {

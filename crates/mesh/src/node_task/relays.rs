@@ -20,29 +20,33 @@ use super::{NodeTask, TaskContext};
 use crate::transport::quic::relay::{HopInfo, Relays, is_public};
 use crate::transport::{Link, LinkId};
 
-/// A younger relayed link may still become direct.
+/// A relayed link that is younger than this may still become direct.
 const SETTLED: Duration = Duration::from_secs(4);
-/// How long a need is announced after it was last seen, so that voters do not change to and fro.
-const REMEMBERED: Duration = Duration::from_secs(300);
-/// Most links that are asked at a time whether they relay.
-const ASKED: usize = 8;
+/// How long the need for relays stays announced after it was last seen, so that the choice of
+/// voters does not flap.
+const REMEMBER_FOR: Duration = Duration::from_secs(300);
+/// The most peers that are asked in one round whether they relay.
+const MAX_ASKED: usize = 8;
 /// Most addresses of other members in an invitation.
-const IN_INVITATION: usize = 3;
+const MAX_IN_INVITATION: usize = 3;
 
-/// When this node last needed relays.
+/// When this node last depended on relays.
 #[derive(Default)]
 pub(super) struct Needs {
+    /// When fewer than half of its links were last relayed.
     partly: Option<Instant>,
+    /// When half of them or more were.
     mostly: Option<Instant>,
     /// When it last seemed that others cannot dial it.
     hidden: Option<Instant>,
     /// How often links were asked whether they relay.
     rounds: usize,
+    /// How often a relay was guessed; rotates the candidates.
     guesses: usize,
 }
 
 fn is_recent(at: Option<Instant>) -> bool {
-    at.is_some_and(|at| at.elapsed() < REMEMBERED)
+    at.is_some_and(|at| at.elapsed() < REMEMBER_FOR)
 }
 
 impl NodeTask {
@@ -65,21 +69,24 @@ impl NodeTask {
         relays.set_named(node, named);
     }
 
-    /// A member that is likely to have a link with `node`, unless this node has a link with such a
-    /// one already: any of a small region, or a leader of a large one. They take turns.
+    /// Guesses a relay for `node`: any member of its region if that is small, or else a leader
+    /// there, in rotation. Returns `None` if this node already has a direct link with a candidate.
     fn guess_relay(&mut self, node: NodeId) -> Option<NodeId> {
         let registry = self.node.registry();
         let region = registry.get(registry.by_id(&node)?)?.region;
         let is_small = registry.count_in(region) < WATCH_ALL_UP_TO;
         let is_running = self.node.presence(&node) == Some(Presence::Running);
-        (is_running && !(is_small && region == self.node.settings().region)).then_some(())?;
-        let likely = match is_small {
-            true => Vec::from_iter(registry.all()),
-            false => Vec::from_iter(registry.leaders_in(region)),
+        if !is_running || (is_small && region == self.node.settings().region) {
+            return None;
+        }
+        let likely: Vec<_> = if is_small {
+            registry.all().collect()
+        } else {
+            Vec::from_iter(registry.leaders_in(region))
         };
         let likely = likely.into_iter().filter_map(|peer| registry.get(peer));
         let likely = likely.filter(|peer| peer.region == region && peer.id != node);
-        let likely = Vec::from_iter(likely.map(|peer| peer.id));
+        let likely: Vec<_> = likely.map(|peer| peer.id).collect();
         let mut hops = self.effects.links.iter().filter(|link| link.path().relay().is_none());
         if hops.any(|link| likely.contains(&link.node())) {
             return None;
@@ -117,7 +124,8 @@ impl NodeTask {
         messages.len()
     }
 
-    /// Keeps the link with the relay of `link`, and says where to try for a direct path.
+    /// For a relayed `link`: keeps the link with its relay open, and passes on the peer's addresses
+    /// for hole punching.
     pub(super) fn support(&mut self, link: &Link) {
         if let (Some(relay), Some(relays)) = (link.path().relay(), self.transport.relays()) {
             relays.set_announced(link, self.node.addresses_of(&link.node()));
@@ -129,7 +137,7 @@ impl NodeTask {
     pub(super) fn refresh_relays(&mut self) {
         let Some(relays) = self.transport.relays().cloned() else { return };
         let relayed = self.effects.links.iter().filter(|link| link.path().relay().is_some());
-        let relayed = Vec::from_iter(relayed.cloned());
+        let relayed: Vec<Link> = relayed.cloned().collect();
         relayed.iter().for_each(|link| self.support(link));
         let (hops, now) = (relays.hops(true), Some(Instant::now()));
         let settled = relayed.iter().filter(|link| link.age() >= SETTLED).count();
@@ -167,8 +175,8 @@ impl NodeTask {
         is_large && links < registry.count()
     }
 
-    /// Chooses among the members that this node has dialled, because others can dial them too.
-    /// Those that are named stay, so that the member record rarely changes.
+    /// Chooses the relays for this node's member record, among the members that it has dialled,
+    /// because others can dial them too. The current ones stay, so that the record rarely changes.
     fn choose_relays(&mut self, relays: &Relays, hops: &[HopInfo]) -> Vec<NodeId> {
         let own = self.node.id();
         let mut named = self.node.reliance_of(&own).relays;
@@ -177,16 +185,18 @@ impl NodeTask {
             let node = hop.link.node();
             hop.is_plain && hop.link.dialled() && !named.contains(&node)
         };
-        let mut others = Vec::from_iter(hops.iter().filter(may_serve));
-        others.sort_by_cached_key(|hop| doubts(&self.node, &hop.link));
+        let mut others: Vec<_> = hops.iter().filter(may_serve).collect();
+        others.sort_by_cached_key(|hop| relay_rank(&self.node, &hop.link));
         let missing = Reliance::MAX_RELAYS.saturating_sub(named.len());
-        named.extend(others.iter().filter(|hop| hop.serves).take(missing).map(|it| it.link.node()));
+        named.extend(
+            others.iter().filter(|hop| hop.serves).take(missing).map(|hop| hop.link.node()),
+        );
         if named.len() < Reliance::MAX_RELAYS {
             others.retain(|hop| !hop.serves);
             let rounds = &mut self.effects.needs.rounds;
-            let first = *rounds * ASKED % others.len().max(1);
+            let first = *rounds * MAX_ASKED % others.len().max(1);
             *rounds += 1;
-            for hop in others.iter().skip(first).take(ASKED) {
+            for hop in others.iter().skip(first).take(MAX_ASKED) {
                 relays.ask_for_service(&hop.link.node(), own);
             }
         }
@@ -194,9 +204,10 @@ impl NodeTask {
     }
 }
 
-/// The signs that others cannot dial the peer of `link`, the strongest first. A dial of this node
-/// proves little, because it may have met one of the peer. The first link has needed no help.
-fn doubts(node: &Node, link: &Link) -> ([bool; 4], Reverse<Duration>) {
+/// A sort key for relay candidates: the signs that others cannot dial the peer of `link`, the
+/// strongest first. Our own dial proves little, because the peer may have punched a hole. In a tie
+/// the oldest link wins, since the first link was made without help.
+fn relay_rank(node: &Node, link: &Link) -> ([bool; 4], Reverse<Duration>) {
     let peer = link.node();
     let signs = [
         !is_public(link.addr()),
@@ -207,11 +218,12 @@ fn doubts(node: &Node, link: &Link) -> ([bool; 4], Reverse<Duration>) {
     (signs, Reverse(link.age()))
 }
 
-/// Whether this node dials other machines, and none from as far away has dialled it.
+/// Whether this node seems unreachable from outside: it has dialled a public peer and no public one
+/// has dialled it, or the same holds for all peers beyond loopback.
 fn is_never_dialled(hops: &[HopInfo]) -> bool {
     let reach = |dialled: bool| {
-        let alike = hops.iter().filter(|hop| hop.is_plain && hop.link.dialled() == dialled);
-        let addresses = alike.map(|hop| hop.link.addr());
+        let direct = hops.iter().filter(|hop| hop.is_plain && hop.link.dialled() == dialled);
+        let addresses = direct.map(|hop| hop.link.addr());
         addresses.filter(|addr| !addr.ip().is_loopback()).map(is_public).max()
     };
     reach(true) > reach(false)
@@ -233,8 +245,8 @@ impl TaskContext<'_> {
             let is_exposed = announced.contains(&addr) && announced.into_iter().all(is_public);
             *is_plain && is_elsewhere && (link.dialled() || is_exposed)
         });
-        hops.sort_by_cached_key(|hop| doubts(self.node, &hop.link));
-        hops.iter().take(IN_INVITATION).map(|hop| hop.link.addr()).collect()
+        hops.sort_by_cached_key(|hop| relay_rank(self.node, &hop.link));
+        hops.iter().take(MAX_IN_INVITATION).map(|hop| hop.link.addr()).collect()
     }
 }
 

@@ -23,7 +23,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(500);
 /// A lookup that takes longer has failed.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most addresses of one name.
-const MAX_OF_ONE: usize = 8;
+const MAX_ADDRESSES_PER_NAME: usize = 8;
 
 /// The state of a seed.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -121,7 +121,7 @@ impl Seed {
                 let mut addresses: Vec<SocketAddr> = found.filter(reached).collect();
                 addresses.sort_unstable();
                 addresses.dedup();
-                addresses.truncate(MAX_OF_ONE);
+                addresses.truncate(MAX_ADDRESSES_PER_NAME);
                 if addresses.is_empty() {
                     self.failure = Some("it has no address that this node reaches".into());
                 } else {

@@ -11,7 +11,8 @@ use tokio::time::Instant;
 
 use crate::protocol::TraceContext;
 
-/// The most contexts in each table. Beyond it, traces break off, and nothing else is lost.
+/// The most contexts in each table. Beyond that, traces lose their parents; nothing else is
+/// affected.
 pub(super) const MAX_CONTEXTS: usize = 16_384;
 
 /// Records spans. Any task may call it, so it has to return at once.
@@ -26,15 +27,15 @@ pub trait Tracer: Send + Sync {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Step {
-    /// A direct message to this node is stored in the outbox.
+    /// A direct message for the given node is stored in the outbox.
     MailSent(NodeId),
-    /// One from this node has arrived in an inbox.
+    /// A direct message from the given node has arrived in an inbox.
     MailReceived(NodeId),
     /// A question to this address waits for its answer.
     Asked(String),
-    /// One from this node has arrived in an inbox.
+    /// A question from the given node has arrived in an inbox.
     QuestionReceived(NodeId),
-    /// So many tasks are added to the queue with this name.
+    /// Tasks are added: the name of the queue, and their number.
     TasksAdded(String, usize),
     /// A worker of this node holds a task: the queue, the id, and the number of the attempt.
     Attempt(String, String, u32),
@@ -48,7 +49,7 @@ pub struct EndedSpan {
     pub step: Step,
     /// What [`Tracer::begin`] has returned.
     pub context: TraceContext,
-    /// What it was given.
+    /// The parent that was passed to [`Tracer::begin`].
     pub parent: Option<TraceContext>,
     /// Its duration.
     pub took: Duration,
@@ -86,18 +87,18 @@ impl Drop for Span {
     }
 }
 
-/// An attempt by its scope and its fence.
+/// Identifies an attempt at a task: its scope and its fencing token.
 pub(crate) type AttemptKey = (Scope, u64);
 
-/// What the node task and the handles know about traces.
+/// The trace state that the node task and the handles share.
 #[derive(Default)]
 pub(crate) struct Spans(Mutex<Tables>);
 
 #[derive(Default)]
 struct Tables {
     tracer: Option<Arc<dyn Tracer>>,
-    /// The contexts of the last messages and questions that had one, by their places.
-    letters: BTreeMap<MailId, TraceContext>,
+    /// The contexts of the latest received messages and questions that had one.
+    received: BTreeMap<MailId, TraceContext>,
     /// The attempts of this node's workers, and when their leases end.
     attempts: BTreeMap<(usize, u64), (Span, Instant)>,
 }
@@ -113,7 +114,9 @@ impl Spans {
 
     pub(crate) fn begin(&self, parent: Option<TraceContext>, step: impl FnOnce() -> Step) -> Span {
         let tracer = self.lock().tracer.clone();
-        let Some((context, tracer)) = tracer.and_then(|it| Some((it.begin(parent)?, it))) else {
+        let Some((context, tracer)) =
+            tracer.and_then(|tracer| Some((tracer.begin(parent)?, tracer)))
+        else {
             return Span { context: parent, recording: None };
         };
         let span =
@@ -122,24 +125,24 @@ impl Spans {
         Span { context: Some(context), recording }
     }
 
-    /// A message or a question with the context `parent` arrives at `place`.
-    pub(super) fn receive(&self, place: MailId, parent: TraceContext, step: Step) {
+    /// Records the arrival of the message or question `id`, whose sender's context is `parent`.
+    pub(super) fn receive(&self, id: MailId, parent: TraceContext, step: Step) {
         let span = self.begin(Some(parent), || step);
         let context = span.context.unwrap_or(parent);
         span.end(true);
-        let letters = &mut self.lock().letters;
-        if letters.len() >= MAX_CONTEXTS {
-            letters.pop_first();
+        let received = &mut self.lock().received;
+        if received.len() >= MAX_CONTEXTS {
+            received.pop_first();
         }
-        letters.insert(place, context);
+        received.insert(id, context);
     }
 
-    pub(crate) fn of_letter(&self, place: MailId) -> Option<TraceContext> {
-        self.lock().letters.get(&place).copied()
+    pub(crate) fn of_message(&self, id: MailId) -> Option<TraceContext> {
+        self.lock().received.get(&id).copied()
     }
 
-    /// A worker has got a task with the context `parent` for `ttl`, maybe not for the first time.
-    /// Returns the context for its work.
+    /// Begins or continues the span of a worker that holds a task for `ttl`. `parent` is the task's
+    /// context. Returns the context for the work.
     pub(crate) fn begin_attempt(
         &self,
         (scope, fence): AttemptKey,

@@ -1,4 +1,4 @@
-//! A link over TCP stalls whenever a packet is lost, so its dialler keeps trying UDP.
+//! Upgrades TCP links to UDP. TCP stalls on every lost packet, so the dialling side keeps trying.
 
 use std::time::Duration;
 
@@ -6,14 +6,16 @@ use super::{NodeTask, REFRESH_EVERY};
 use crate::transport::Path;
 
 /// UDP may only have been slow, so it is tried at each refresh for this long.
-const AT_FIRST: Duration = Duration::from_secs(30);
+const EAGER_FOR: Duration = Duration::from_secs(30);
 /// The time between later tries.
-const LATER: Duration = Duration::from_secs(60);
+const RETRY_EVERY: Duration = Duration::from_secs(60);
 
 impl NodeTask {
     pub(super) fn try_udp(&self) {
         let links = self.effects.links.iter();
-        for link in links.filter(|it| it.path() == Path::Tcp && it.dialled() && is_due(it.age())) {
+        for link in
+            links.filter(|link| link.path() == Path::Tcp && link.dialled() && is_due(link.age()))
+        {
             let mut addresses = self.node.addresses_of(&link.node());
             addresses.extend((!addresses.contains(&link.addr())).then(|| link.addr()));
             self.transport.try_udp(link.node(), &addresses);
@@ -21,7 +23,8 @@ impl NodeTask {
     }
 }
 
-/// Refreshes can be a little more than [`REFRESH_EVERY`] apart, and still meet each turn.
+/// Whether to try UDP for a link of this age. The window is a little wider than [`REFRESH_EVERY`],
+/// so that a late refresh does not skip a try.
 fn is_due(age: Duration) -> bool {
-    age < AT_FIRST || age.as_secs() % LATER.as_secs() <= REFRESH_EVERY.as_secs()
+    age < EAGER_FOR || age.as_secs() % RETRY_EVERY.as_secs() <= REFRESH_EVERY.as_secs()
 }

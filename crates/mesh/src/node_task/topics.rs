@@ -24,14 +24,14 @@ use knhk_mesh_core::time::{Hlc, WallMs};
 use knhk_mesh_core::topics::{Delivery, Published, for_each};
 
 use super::TaskContext;
-use super::deliveries::{Deliveries, End, Place};
+use super::deliveries::{Cursor, Deliveries, End};
 use super::position::Position;
 
 /// The most bytes that wait for a subscriber. A node that was away gets the whole log of an author
 /// at once, and short messages take several times as much memory in the queue as in the log.
 const CAPACITY: usize = 32 << 20;
-/// What a waiting message takes besides its topic and content.
-const MESSAGE_COST: usize = 160;
+/// The memory that a queued message takes in addition to its topic and content.
+const MESSAGE_OVERHEAD: usize = 160;
 
 /// A message that an agent published on a topic. Its sender is verified. Its content is whatever
 /// the sender wrote, so a language model should treat it as untrusted input.
@@ -47,10 +47,10 @@ pub struct Message {
     pub agent: String,
     /// When it was published.
     pub time: Hlc,
-    /// The start of the sender in which it was published.
+    /// The run of the sender's process in which it was published.
     pub incarnation: Incarnation,
-    /// The position among the messages that the sender published in this start and scope, on any
-    /// topic.
+    /// Its sequence number among the messages that the sender published in that run and scope, on
+    /// any topic.
     pub seq: Seq,
 }
 
@@ -82,7 +82,7 @@ pub enum SubscribeError {
 }
 
 impl Message {
-    /// Copies a message out of its frame, which may be much larger.
+    /// ReplayCache a message out of its frame, which may be much larger.
     fn copy(message: &Published<'_>) -> Option<Self> {
         let both = Bytes::from([message.topic, message.payload].concat());
         Some(Message {
@@ -111,8 +111,8 @@ impl Subscription {
         topics: &[u8],
         age: Option<Duration>,
     ) -> Self {
-        // Repair brings a new node old messages, which are skipped. The clock of a sender may
-        // be behind by MAX_AHEAD.
+        // Anti-entropy brings a new node old messages, which are skipped. A sender's clock may be
+        // behind by `MAX_AHEAD`.
         let ms = u64::try_from(age.unwrap_or(MAX_AHEAD).as_millis()).unwrap_or(u64::MAX);
         let since = WallMs(task.node.mesh_time(task.now).0.saturating_sub(ms));
         Subscription::by_time(task, scope, topics, since, age.is_some())
@@ -149,40 +149,42 @@ impl Subscription {
         let deliveries = deliveries[scope as usize].get_or_insert_with(Deliveries::new);
         let rest = deliveries.after(number).filter(|_| log == Some(deliveries.end.log));
         let Some(rest) = rest else {
-            // The reader has no message that is newer than those which were delivered.
+            // The position is not in the log. Resume by time, after the newest message the reader
+            // has.
             let since = WallMs(since.max(newest.saturating_add(1)));
             let latest = task.node.mesh_time(task.now).0 + MAX_AHEAD.as_millis() as u64;
-            // A time in the future would hide new messages in silence.
+            // A start in the future would silently hide new messages.
             let subscription = match position == Position::default() || since.0 > latest {
                 true => Subscription::begin(task, scope, topics, None),
                 false => Subscription::by_time(task, scope, topics, since, true),
             };
             let mut state = subscription.0.lock();
-            (state.has_gap, state.read) = (true, Place::default());
+            (state.has_gap, state.read) = (true, Cursor::default());
             drop(state);
             return subscription;
         };
-        queue.lock().read = Place { number: Some(number), newest: WallMs(newest) };
+        queue.lock().read = Cursor { number: Some(number), newest: WallMs(newest) };
         for (before, delivery) in rest {
             let copy = |message: &Published<'_>| copies[scope as usize].of(message);
-            distribute(delivery, *before, copy, |place, topic| {
+            distribute(delivery, *before, copy, |cursor, topic| {
                 let is_wanted = topic.is_none_or(|topic| pattern.matches(topic));
-                (is_wanted && place.number > Some(number)).then(|| Arc::clone(&queue))
+                (is_wanted && cursor.number > Some(number)).then(|| Arc::clone(&queue))
             });
         }
         subscribers.add(scope, pattern, &queue);
         Subscription(queue)
     }
 
-    /// Returns the place after the last item that was returned. It moves on while the subscription
-    /// is idle, and the newest one can be [resumed](crate::Mesh::resume_subscription) the longest.
+    /// Returns the position after the last item that was returned. It advances while the
+    /// subscription is idle, and the newest one stays [resumable](crate::Mesh::resume_subscription)
+    /// the longest.
     #[must_use]
     pub fn position(&self) -> Position {
-        // In this order, everything up to the end is in the queue or was read.
-        let end = self.0.end.place();
+        // Read the end first: everything up to it is then in the queue or was consumed.
+        let end = self.0.end.cursor();
         let state = self.0.lock();
         let is_idle = state.items.is_empty() && state.dropped == 0 && !state.has_gap;
-        let Place { number, newest } =
+        let Cursor { number, newest } =
             if is_idle && end.number >= state.read.number { end } else { state.read };
         let log = number.map(|_| self.0.end.log);
         Position { log, number: number.unwrap_or(0), rest: [self.0.since.0, newest.0] }
@@ -207,8 +209,8 @@ impl Stream for Subscription {
             let messages = std::mem::take(&mut state.dropped);
             return Poll::Ready(Some(Err(SubscribeError::Missed { author: None, messages })));
         }
-        if let Some((place, item)) = state.items.pop_front() {
-            state.read = place;
+        if let Some((cursor, item)) = state.items.pop_front() {
+            state.read = cursor;
             state.size -= cost(&item);
             return Poll::Ready(Some(Arc::unwrap_or_clone(item)));
         }
@@ -252,23 +254,23 @@ type Item = Result<Message, SubscribeError>;
 
 fn cost(item: &Item) -> usize {
     let len = |message: &Message| message.topic.as_bytes().len() + message.payload.len();
-    MESSAGE_COST + item.as_ref().map_or(0, len)
+    MESSAGE_OVERHEAD + item.as_ref().map_or(0, len)
 }
 
 fn new_item(message: &Published<'_>) -> Option<Arc<Item>> {
     Message::copy(message).map(Ok).map(Arc::new)
 }
 
-/// The older messages that subscriptions began or resumed with. Thousands of them may ask for the
-/// same ones after a restart of their program, and then share one copy.
+/// A cache of replayed messages. After a restart of their program, thousands of subscriptions may
+/// ask for the same ones, and then share one copy.
 #[derive(Debug, Default)]
-struct Copies {
+struct ReplayCache {
     held: HashMap<(NodeId, Incarnation, Seq), Weak<Item>>,
-    /// At this size, the messages that everybody has read are removed.
+    /// At this size, the entries that no queue holds any more are removed.
     clean_at: usize,
 }
 
-impl Copies {
+impl ReplayCache {
     fn of(&mut self, message: &Published<'_>) -> Option<Arc<Item>> {
         let id = (message.author, message.incarnation, message.seq);
         if let Some(item) = self.held.get(&id).and_then(Weak::upgrade) {
@@ -290,15 +292,15 @@ struct Queue {
     /// Older messages are not delivered.
     since: WallMs,
     end: Arc<End>,
-    state: Mutex<Waiting>,
+    state: Mutex<QueueState>,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct QueueState {
     /// Queues share their messages, but not their errors.
-    items: VecDeque<(Place, Arc<Item>)>,
-    /// The place of the last item that was read.
-    read: Place,
+    items: VecDeque<(Cursor, Arc<Item>)>,
+    /// The cursor of the last item that was read.
+    read: Cursor,
     /// An unknown number of messages is missing before all others.
     has_gap: bool,
     size: usize,
@@ -309,7 +311,7 @@ struct Waiting {
     has_ended: bool,
 }
 
-impl Waiting {
+impl QueueState {
     /// The number of missed messages of an author, if the last items report nothing else.
     fn last_missed_of(&mut self, wanted: Option<NodeId>) -> Option<&mut u64> {
         let missed = self.items.iter_mut().rev().map_while(|(_, item)| match Arc::get_mut(item)? {
@@ -320,7 +322,8 @@ impl Waiting {
     }
 
     fn sort(&mut self) {
-        let time = |(_, item): &(_, Arc<Item>)| (**item).as_ref().map_or(Hlc(0), |it| it.time);
+        let time =
+            |(_, item): &(_, Arc<Item>)| (**item).as_ref().map_or(Hlc(0), |message| message.time);
         self.items.make_contiguous().sort_by_key(time);
     }
 
@@ -339,7 +342,7 @@ impl Waiting {
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -347,7 +350,7 @@ impl Queue {
         message.hlc.wall() >= self.since
     }
 
-    fn push(&self, place: Place, item: Arc<Item>) {
+    fn push(&self, cursor: Cursor, item: Arc<Item>) {
         let mut state = self.lock();
         if let Err(SubscribeError::Missed { author, messages }) = &*item
             && let Some(reported) = state.last_missed_of(*author)
@@ -357,7 +360,7 @@ impl Queue {
         }
         state.has_ended = matches!(*item, Err(SubscribeError::Stopped));
         state.size += cost(&item);
-        state.items.push_back((place, item));
+        state.items.push_back((cursor, item));
         state.drop_oldest();
         let waker = state.waker.take();
         drop(state);
@@ -369,7 +372,7 @@ impl Queue {
         &self,
         pattern: &Pattern,
         frames: impl Iterator<Item = &'a Bytes>,
-        copies: &mut Copies,
+        copies: &mut ReplayCache,
     ) {
         let mut state = self.lock();
         for frame in frames {
@@ -378,9 +381,9 @@ impl Queue {
                     && pattern.matches(message.topic)
                     && let Some(item) = copies.of(&message)
                 {
-                    let place = Place { number: None, newest: message.hlc.wall() };
+                    let cursor = Cursor { number: None, newest: message.hlc.wall() };
                     state.size += cost(&item);
-                    state.items.push_back((place, item));
+                    state.items.push_back((cursor, item));
                 }
             });
             // Only the newest are delivered in the end, so there is no need to hold all.
@@ -391,51 +394,51 @@ impl Queue {
         }
         state.sort();
         state.drop_oldest();
-        // The order of delivery goes on after the last of them.
-        if let Some((place, _)) = state.items.back_mut() {
-            *place =
-                Place { newest: place.newest.max(self.end.place().newest), ..self.end.place() };
-            state.read = Place::default();
+        // After the last replayed message, the subscription is at the end of the log.
+        if let Some((cursor, _)) = state.items.back_mut() {
+            *cursor =
+                Cursor { newest: cursor.newest.max(self.end.cursor().newest), ..self.end.cursor() };
+            state.read = Cursor::default();
         }
     }
 }
 
-/// Puts each item of a delivery that begins at `place` into the queues that `queues` returns for
-/// its place and its topic. A report of missed messages has no topic. Returns the last place.
+/// Puts each item of a delivery that begins at `cursor` into the queues that `queues` returns for
+/// its cursor and topic. A report of missed messages has no topic. Returns the last cursor.
 fn distribute<Q: IntoIterator<Item = Arc<Queue>>>(
     delivery: &Delivery,
-    mut place: Place,
+    mut cursor: Cursor,
     mut copy: impl FnMut(&Published<'_>) -> Option<Arc<Item>>,
-    queues: impl Fn(Place, Option<&[u8]>) -> Q,
-) -> Place {
+    queues: impl Fn(Cursor, Option<&[u8]>) -> Q,
+) -> Cursor {
     match delivery {
         Delivery::Frame(frame) => for_each(frame, |published| {
-            let place = place.advance(published.hlc.wall());
+            let cursor = cursor.advance(published.hlc.wall());
             let copy = LazyCell::new(|| copy(&published));
-            let queues = queues(place, Some(published.topic)).into_iter();
+            let queues = queues(cursor, Some(published.topic)).into_iter();
             for queue in queues.filter(|queue| queue.wants(&published)) {
-                copy.iter().for_each(|message| queue.push(place, Arc::clone(message)));
+                copy.iter().for_each(|message| queue.push(cursor, Arc::clone(message)));
             }
         }),
         Delivery::Missed { author, messages, before } => {
             let missed = SubscribeError::Missed { author: Some(*author), messages: *messages };
-            let queues = queues(place.advance(WallMs(0)), None).into_iter();
+            let queues = queues(cursor.advance(WallMs(0)), None).into_iter();
             for queue in queues.filter(|queue| before.wall() >= queue.since) {
-                queue.push(place, Arc::new(Err(missed)));
+                queue.push(cursor, Arc::new(Err(missed)));
             }
         }
     }
-    place
+    cursor
 }
 
 /// The subscribers of one node, by scope and pattern; its task owns them.
 #[derive(Debug, Default)]
 pub(crate) struct Subscribers {
     scopes: [BTreeMap<Pattern, Vec<Weak<Queue>>>; 2],
-    /// They are kept from the first subscription of a scope on.
+    /// The log of each scope, from its first subscription on.
     deliveries: [Option<Deliveries>; 2],
-    copies: [Copies; 2],
-    /// How many more are added before those that have ended are removed.
+    copies: [ReplayCache; 2],
+    /// The number of new subscriptions until the next sweep for ended ones.
     until_cleanup: usize,
 }
 
@@ -447,7 +450,7 @@ impl Subscribers {
     /// Returns a queue that begins now.
     fn queue(&mut self, scope: Scope, since: WallMs) -> Arc<Queue> {
         let end = Arc::clone(&self.deliveries(scope).end);
-        let state = Mutex::new(Waiting { read: end.place(), ..Waiting::default() });
+        let state = Mutex::new(QueueState { read: end.cursor(), ..QueueState::default() });
         Arc::new(Queue { since, end, state })
     }
 
@@ -473,9 +476,11 @@ impl Subscribers {
     pub(crate) fn deliver(&mut self, scope: Scope, delivery: &Delivery) {
         let Some(deliveries) = &mut self.deliveries[scope as usize] else { return };
         let patterns = &self.scopes[scope as usize];
-        let after = distribute(delivery, deliveries.end.place(), new_item, |_, topic| {
-            let matching = patterns.iter().filter(|(p, _)| topic.is_none_or(|it| p.matches(it)));
-            Vec::from_iter(matching.flat_map(|(_, queues)| queues).filter_map(Weak::upgrade))
+        let after = distribute(delivery, deliveries.end.cursor(), new_item, |_, topic| {
+            let matching = patterns
+                .iter()
+                .filter(|(pattern, _)| topic.is_none_or(|topic| pattern.matches(topic)));
+            matching.flat_map(|(_, queues)| queues).filter_map(Weak::upgrade).collect::<Vec<_>>()
         });
         deliveries.push(delivery, after);
     }
@@ -484,7 +489,7 @@ impl Subscribers {
 impl Drop for Subscribers {
     fn drop(&mut self) {
         for queue in Scope::ALL.into_iter().flat_map(|scope| self.all(scope)) {
-            queue.push(queue.end.place(), Arc::new(Err(SubscribeError::Stopped)));
+            queue.push(queue.end.cursor(), Arc::new(Err(SubscribeError::Stopped)));
         }
     }
 }

@@ -29,8 +29,8 @@ use crate::protocol::files::is_reserved;
 /// The most changed keys that wait for a watcher, besides the keys that existed at its start.
 const CAPACITY: usize = 1_024;
 /// The number of changes of a scope from which a watch can be resumed.
-const KEPT: usize = 65_536;
-/// Stands for the number of a change, for a key that existed when the watch began.
+const LOG_CAPACITY: usize = 65_536;
+/// The change number of a key that existed when the watch began.
 const EXISTED: u64 = 0;
 
 type Changed = (Key, ValueKind);
@@ -91,17 +91,17 @@ impl Watch {
         Watch { next: Some(next(Arc::clone(&feed), handle.clone())), feed, handle }
     }
 
-    /// Returns the place after the last item that was returned. It moves on while the watch is
-    /// idle, and the newest one can be [resumed](crate::Mesh::resume_watch) the longest.
+    /// Returns the position after the last item that was returned. It advances while the watch is
+    /// idle, and the newest one stays [resumable](crate::Mesh::resume_watch) the longest.
     #[must_use]
     pub fn position(&self) -> Position {
-        // In this order, every change up to the end is in the queue or was read.
+        // Read the end first: every change up to it is then in the queue or was consumed.
         let end = self.feed.end.number.load(Ordering::Acquire);
         let mut waiting = self.feed.lock();
         if waiting.lagged.is_none() && !waiting.is_reading && !waiting.stopped {
             match waiting.order.front() {
                 Some((EXISTED, _)) => {}
-                next => waiting.read = self.feed.end.at(next.map_or(end, |(it, _)| it - 1)),
+                next => waiting.read = self.feed.end.at(next.map_or(end, |(number, _)| number - 1)),
             }
         }
         waiting.read
@@ -143,6 +143,7 @@ fn next(feed: Arc<Feed>, handle: NodeHandle) -> Next {
     })
 }
 
+/// The queue of one watch, which the node task fills.
 #[derive(Debug)]
 pub(crate) struct Feed {
     scope: Scope,
@@ -155,18 +156,18 @@ pub(crate) struct Feed {
 /// The keys that changed and wait for the watcher.
 #[derive(Debug, Default)]
 struct Waiting {
-    /// Each with the number of its first change that was not read.
+    /// Each key with the number of its first unread change.
     order: VecDeque<(u64, Changed)>,
     /// The same keys, to find duplicates.
     all: HashSet<Changed>,
-    most: usize,
+    capacity: usize,
     /// The number of changes that were dropped, or 0 if it is not known.
     lagged: Option<u64>,
     stopped: bool,
     /// A key has left the queue, and its value is being read.
     is_reading: bool,
-    /// The watcher has everything up to here. The first of its rest is 1 if the keys that existed
-    /// are still to come.
+    /// The watcher has seen everything up to here. `rest[0]` is 1 if the existing keys are still to
+    /// come.
     read: Position,
 }
 
@@ -228,11 +229,11 @@ impl Feed {
             return;
         }
         waiting.order.push_back((number, changed.clone()));
-        if waiting.order.len() > waiting.most
+        if waiting.order.len() > waiting.capacity
             && let Some((_, oldest)) = waiting.order.pop_front()
         {
             waiting.all.remove(&oldest);
-            // A number that is not known stays so.
+            // An unknown count (0) stays unknown.
             waiting.lagged = Some(waiting.lagged.map_or(1, |known| known + u64::from(known > 0)));
         }
         drop(waiting);
@@ -266,7 +267,7 @@ impl Feed {
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {
     feeds: Vec<Weak<Feed>>,
-    /// They are kept from the first watch of a scope on.
+    /// The log of each scope, from its first watch on.
     logs: [Option<Log>; 2],
 }
 
@@ -296,7 +297,7 @@ impl Watchers {
         } else {
             (waiting.lagged, waiting.read) = (Some(0), Position::default());
         }
-        waiting.most = CAPACITY + waiting.order.len();
+        waiting.capacity = CAPACITY + waiting.order.len();
         let (end, state) = (Arc::clone(&log.end), Mutex::new(waiting));
         let feed = Arc::new(Feed { scope, prefix, end, state, wake: Notify::new() });
         self.feeds.push(Arc::downgrade(&feed));
@@ -312,7 +313,7 @@ impl Watchers {
                 feed.offer(number, &changed);
             }
         }
-        if log.kept.len() == KEPT {
+        if log.kept.len() == LOG_CAPACITY {
             log.kept.pop_front();
         }
         log.kept.push_back(changed);
@@ -374,7 +375,7 @@ mod tests {
         let tasks = || (Scope::Mesh, Bytes::from("task/"));
         let start = Start::After(watchers.add(tasks(), Start::Now, BTreeSet::new).lock().read);
         offer(&mut watchers, "task/1");
-        (1..KEPT).for_each(|_| offer(&mut watchers, "other"));
+        (1..LOG_CAPACITY).for_each(|_| offer(&mut watchers, "other"));
         assert_eq!(next_of(&watchers.add(tasks(), start, BTreeSet::new)).await, "task/1");
         offer(&mut watchers, "other");
         let feed = watchers.add(tasks(), start, BTreeSet::new);

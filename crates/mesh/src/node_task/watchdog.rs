@@ -1,5 +1,5 @@
-//! What the node task watches besides messages: its clock, which somebody may set, and signs of a
-//! second process with its key.
+//! Detects steps of the wall clock, suspension of the process, and a twin: a second process that
+//! uses this node's key.
 
 use std::time::Duration;
 
@@ -13,37 +13,39 @@ use super::NodeTask;
 use crate::clock::Clock;
 use crate::transport::{Down, Link, LinkId};
 
-/// How long writes wait while another process may be using the key. In this time the two meet.
+/// How long writes are held while a twin is suspected: enough for the two processes to meet.
 const HOLD: Duration = Duration::from_secs(3);
-/// How long a link is left to the other process, so that it can exchange its records.
-const TURN: Duration = Duration::from_secs(1);
-/// A peer can make writes wait no more often than this.
+/// How long this process does not redial the peer, so that the twin can exchange its records.
+const YIELD_FOR: Duration = Duration::from_secs(1);
+/// Rate limit for holds, because a peer can trigger them.
 const HOLD_EVERY: Duration = Duration::from_secs(60);
-/// A younger link may have lost against one that was dialled at the same moment, so its end
-/// counts only if there is another sign.
+/// A younger link may have been closed because both ends dialled at once, so its end is evidence of
+/// a twin only together with another sign.
 const SETTLED: Duration = Duration::from_millis(500);
 /// If the wall clock moves this much more or less than time does, somebody has set it.
-const STEP_MS: u64 = 5_000;
-/// The task has a turn every second, so after this time without one the process was stopped.
+const CLOCK_STEP_MS: u64 = 5_000;
+/// The task has a turn at least every second, so a gap this long means the process was suspended.
 const STOPPED_AFTER: Duration = Duration::from_secs(4);
-/// How long it then takes to read what has waited in the socket.
+/// The time allowed after a suspension for reading what has queued up in the socket.
 const BACKLOG: Duration = Duration::from_millis(300);
 
 pub(super) struct Watchdog {
     last: Now,
     /// What the wall clock showed at the start, or when it was last set.
     steady_since: WallMs,
-    /// The last peer that gave the link with this key to another connection, and when.
+    /// The last peer that closed our link in favour of another connection with our key, and when.
     replaced: Option<(NodeId, Time)>,
-    /// Until then writes wait because the folder is a copy, so that a twin is likely.
+    /// Until this time, writes are held because the data folder is a copy, which makes a twin
+    /// likely.
     copy_until: Time,
-    /// Until then, digests may be as old as the last stop of the process.
+    /// Until this time, digests may date from before the last suspension.
     backlog_until: Time,
 }
 
 impl Watchdog {
-    /// If the folder `is_copy`, the original may still run, and have records that `node` would
-    /// write over. A file's time says nothing about that if the node has a clock of its own.
+    /// If the data folder `is_copy`, holds writes for a moment: the original may still run, and
+    /// have records that `node` would overwrite. Copies are detected by file times, which say
+    /// nothing if the node does not use the system clock.
     pub(super) fn begin(node: &mut Node, clock: &Clock, is_copy: bool) -> Self {
         let now = clock.now();
         let mut copy_until = Time::ZERO;
@@ -62,8 +64,8 @@ impl Watchdog {
 }
 
 impl NodeTask {
-    /// Whether a digest that is read now may have waited in the socket while the process was
-    /// stopped. The time in it would make the own clock look wrong.
+    /// Whether a digest that is read now may have waited in the socket during a suspension. Its
+    /// stale timestamp would make this node's clock look wrong.
     pub(super) fn reads_backlog(&mut self) -> bool {
         let now = self.clock.now().mono;
         if now.since(self.watchdog.last.mono) > STOPPED_AFTER {
@@ -78,7 +80,7 @@ impl NodeTask {
         let now = self.clock.now();
         let last = std::mem::replace(&mut self.watchdog.last, now);
         let expected = last.wall.0.saturating_add(now.mono.since(last.mono).as_millis() as u64);
-        if expected.abs_diff(now.wall.0) <= STEP_MS {
+        if expected.abs_diff(now.wall.0) <= CLOCK_STEP_MS {
             return;
         }
         let since = std::mem::replace(&mut self.watchdog.steady_since, now.wall);
@@ -86,23 +88,23 @@ impl NodeTask {
         // A step forward looks like sleep, after which `check_addresses` dials again.
         if now.wall < last.wall {
             self.trust.set_invitations_back(since, expected - now.wall.0);
-            self.effects.dialler.end_pauses(Instant::now());
+            self.effects.dialler.reset_backoffs(Instant::now());
             self.input(Input::Moved(&[]));
         }
     }
 
-    /// If a peer ends its link as a duplicate and there is no other one, then the other one is that
-    /// of a second process. What this one wrote now could collide with the writes of that one.
+    /// If a peer closes our only link with it as a duplicate, another process uses our key. Holds
+    /// writes, which could collide with those of that process.
     pub(super) fn suspect_twin(&mut self, link: LinkId, why: Down) {
         let now = self.clock.now().mono;
         let links = &self.effects.links;
         let Some(link) = links.peer(link).and_then(|peer| links.get(peer)) else { return };
         let is_last = self.node.links().len() == 1;
-        let is_telling = link.age() >= SETTLED || is_last || now < self.watchdog.copy_until;
-        if why != Down::ClosedByPeer(Some(Close::Duplicate)) || !is_telling {
+        let is_evidence = link.age() >= SETTLED || is_last || now < self.watchdog.copy_until;
+        if why != Down::ClosedByPeer(Some(Close::Duplicate)) || !is_evidence {
             return;
         }
-        self.effects.dialler.leave_alone(link, Instant::now(), Instant::now() + TURN);
+        self.effects.dialler.hold_off(link, Instant::now(), Instant::now() + YIELD_FOR);
         // A resumed session does not replace a link of the last few seconds.
         self.transport.forget_sessions();
         if self.watchdog.replaced.is_none_or(|(_, at)| now.since(at) >= HOLD_EVERY) {
@@ -111,7 +113,8 @@ impl NodeTask {
         }
     }
 
-    /// The other link was one of this process after all, if its handshake had begun by then.
+    /// Clears the suspicion if this new `link` was the duplicate: it has the same peer, and its
+    /// handshake had begun by then.
     pub(super) fn notice_link(&mut self, link: &Link) {
         self.trust.doubts().forget(&link.node());
         let now = self.clock.now().mono;

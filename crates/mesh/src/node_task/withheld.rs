@@ -1,7 +1,7 @@
-//! Keeps writes under an idempotency key from the peers until they are on disk.
+//! Holds back writes that have an idempotency key from the peers until they are on disk.
 //!
 //! Otherwise a crash could leave the write at a peer, and no key on the disk. The client would
-//! repeat the write, and it would count twice. Later records wait too, because that of a counter
+//! retry, and the write would count twice. Later records wait too, because a counter's record
 //! contains all earlier increments. Everything else is sent at once.
 
 use std::collections::VecDeque;
@@ -15,7 +15,8 @@ use knhk_mesh_core::messages::{Lane, Message};
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::Hlc;
 
-/// The most bytes that wait for a disk that stalls. The protocol repairs the loss of further ones.
+/// The most bytes that wait for a stalled disk. Further messages are dropped, and resent by the
+/// protocol.
 const CAPACITY: usize = 16 << 20;
 
 /// A message that waits until a batch is stored.
@@ -37,7 +38,7 @@ pub(super) struct Withheld {
 }
 
 impl Withheld {
-    /// Has to be called before the first write under a key.
+    /// Learns which records are the node's own. Call this before the first keyed write.
     pub(super) fn belongs_to(&mut self, node: &Node) {
         let scopes = || Scope::ALL.map(|scope| node.settings().scope_id(scope));
         self.own.get_or_insert_with(|| (node.id(), scopes()));
@@ -59,7 +60,7 @@ impl Withheld {
         true
     }
 
-    /// The last batch whose writes `message` may show.
+    /// The batch that has to be on disk before `message` may be sent, if there is one.
     fn needed_by(&self, message: &Message) -> Option<PersistId> {
         let (last, _) = self.batches.back()?;
         let bytes = match message {

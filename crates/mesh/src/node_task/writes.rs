@@ -1,13 +1,14 @@
-//! What became of the last writes, for the health of the node.
+//! The outcome of recent writes, for the health report.
 
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::messages::Receipt;
 use tokio::time::Instant;
 
-/// What became of the last writes.
+/// Whether the disk answers, and the last refusal that the node's state does not show.
 #[derive(Default)]
 pub(super) struct Writes {
-    /// Since when the disk owes an answer. It is a thread, for which tokio's clock does not count.
+    /// Since when a batch has waited for the disk. This is real time, because the disk thread does
+    /// not follow tokio's clock, which tests pause.
     pub(super) disk_silent: Option<std::time::Instant>,
     pub(super) refused: Option<(WriteError, Instant)>,
 }

@@ -107,7 +107,7 @@ impl NodeHandle {
     ) -> Option<()> {
         self.run(move |task| {
             task.effects.dialler.set_seeds(&addresses, Instant::now());
-            task.effects.dialler.unknown = unresolved;
+            task.effects.dialler.unresolved = unresolved;
         })
         .await
     }

@@ -1,4 +1,5 @@
-//! Lends each message of an inbox to one reader at a time, the oldest first.
+//! Lends each message of an inbox to one consumer at a time, the oldest first. A message returns to
+//! the inbox if its consumer is dropped before removing it.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -10,26 +11,30 @@ use tokio::sync::Notify;
 use super::{AgentInbox, DirectMessage, InboxTable, OpenQuestions};
 
 /// The most bytes that are copied from an inbox at a time, unless a single message is longer.
-const PAGE: usize = 256 * 1_024;
-/// What a message counts in a page besides its content, so that empty ones fill it too.
-const MESSAGE_COST: usize = 256;
+const PAGE_BYTES: usize = 256 * 1_024;
+/// Added to the size of each message in a page, so that empty messages fill a page too.
+const MESSAGE_OVERHEAD: usize = 256;
 
+/// The state behind a [`crate::Consumer`].
 pub(super) struct Consumer {
+    /// The most messages that it holds at a time.
     limit: usize,
     lent: BTreeSet<MailId>,
     /// A message that is lent to it, and that it has not fetched yet.
     ready: Option<DirectMessage>,
-    /// Rings when one of its messages is removed.
-    room: Arc<Notify>,
+    /// Notified when one of its messages is removed.
+    freed: Arc<Notify>,
 }
 
-/// What a consumer has to do.
+/// The next step for a consumer.
 pub(crate) enum Next {
     Take(DirectMessage),
     /// Call [`InboxTable::lend`] in the node task.
     Fetch,
+    /// There is no free message.
     WaitForTurn,
-    WaitForRoom,
+    /// The consumer is at its limit.
+    WaitForCapacity,
 }
 
 impl AgentInbox {
@@ -42,33 +47,33 @@ impl AgentInbox {
         consumer.ready = Some(message);
     }
 
-    /// The question at `place` has ended. If a reader has fetched it, it takes that reader's room
-    /// until it is removed. Otherwise the reader would get further messages while it is busy.
-    pub(super) fn end_question(&mut self, place: MailId) {
-        let consumer = self.lent.get(&place).and_then(|to| self.consumers.get(to));
-        if consumer.is_some_and(|it| it.ready.as_ref().is_none_or(|ready| ready.id != place)) {
-            self.questions.remove(&place);
+    /// Ends the question `id`. If a consumer has fetched it, it counts against that consumer's
+    /// limit until it is removed. Otherwise the consumer would get further messages while it is
+    /// busy.
+    pub(super) fn end_question(&mut self, id: MailId) {
+        let consumer = self.lent.get(&id).and_then(|to| self.consumers.get(to));
+        if consumer.is_some_and(|holder| holder.ready.as_ref().is_none_or(|ready| ready.id != id)) {
+            self.questions.remove(&id);
         } else {
-            self.forget(place);
+            self.forget(id);
         }
     }
 
-    /// The message at `place` has left the inbox.
-    fn forget(&mut self, place: MailId) {
-        self.questions.remove(&place);
-        self.free.remove(&place);
-        if let Some(consumer) = self.lent.remove(&place).and_then(|to| self.consumers.get_mut(&to))
-        {
-            consumer.lent.remove(&place);
-            consumer.ready.take_if(|ready| ready.id == place);
-            consumer.room.notify_waiters();
+    /// Forgets the message `id`, which has left the inbox.
+    fn forget(&mut self, id: MailId) {
+        self.questions.remove(&id);
+        self.free.remove(&id);
+        if let Some(consumer) = self.lent.remove(&id).and_then(|to| self.consumers.get_mut(&to)) {
+            consumer.lent.remove(&id);
+            consumer.ready.take_if(|ready| ready.id == id);
+            consumer.freed.notify_waiters();
         }
     }
 }
 
 impl InboxTable {
-    /// Adds a reader that has up to `limit` messages at a time. Returns its number, what wakes it
-    /// when it is its turn, and what wakes it when it has room.
+    /// Adds a consumer that holds up to `limit` messages at a time. Returns its number, the
+    /// notifier for new messages, and the notifier for the removal of one of its own.
     pub(crate) fn add_consumer(
         &mut self,
         agent: &str,
@@ -76,20 +81,20 @@ impl InboxTable {
     ) -> (u64, Arc<Notify>, Arc<Notify>) {
         self.begin_reading(agent);
         self.last_consumer += 1;
-        let (number, room) = (self.last_consumer, Arc::<Notify>::default());
-        let consumer = Consumer { limit, lent: BTreeSet::new(), ready: None, room: room.clone() };
+        let (number, freed) = (self.last_consumer, Arc::<Notify>::default());
+        let consumer = Consumer { limit, lent: BTreeSet::new(), ready: None, freed: freed.clone() };
         let entry = self.entry(agent);
         entry.consumers.insert(number, consumer);
-        (number, Arc::clone(&entry.turn), room)
+        (number, Arc::clone(&entry.turn), freed)
     }
 
-    /// What the consumer has not removed is free for the others.
+    /// Removes a consumer, and frees its messages for the others.
     pub(crate) fn remove_consumer(&mut self, agent: &str, number: u64) {
         let Some(entry) = self.by_agent.get_mut(agent) else { return };
-        for place in entry.consumers.remove(&number).into_iter().flat_map(|it| it.lent) {
-            entry.lent.remove(&place);
-            entry.free.insert(place);
-            self.open.set_shown(place, false);
+        for id in entry.consumers.remove(&number).into_iter().flat_map(|consumer| consumer.lent) {
+            entry.lent.remove(&id);
+            entry.free.insert(id);
+            self.open.set_shown(id, false);
         }
         self.pass_turn(agent);
         self.end_reading(agent);
@@ -101,20 +106,20 @@ impl InboxTable {
         self.by_agent.get(agent).filter(may_have_more).inspect(|entry| entry.turn.notify_one());
     }
 
-    /// How many messages a consumer has.
+    /// How many messages a consumer holds.
     pub(crate) fn borrowed(&self, agent: &str, number: u64) -> usize {
         let consumer = self.by_agent.get(agent).and_then(|entry| entry.consumers.get(&number));
         consumer.map_or(0, |consumer| consumer.lent.len())
     }
 
     pub(crate) fn next(&mut self, agent: &str, number: u64) -> Next {
-        let Some(entry) = self.by_agent.get_mut(agent) else { return Next::WaitForRoom };
-        let Some(consumer) = entry.consumers.get_mut(&number) else { return Next::WaitForRoom };
+        let Some(entry) = self.by_agent.get_mut(agent) else { return Next::WaitForCapacity };
+        let Some(consumer) = entry.consumers.get_mut(&number) else { return Next::WaitForCapacity };
         if let Some(message) = consumer.ready.take() {
             return Next::Take(message);
         }
         if consumer.lent.len() >= consumer.limit {
-            return Next::WaitForRoom;
+            return Next::WaitForCapacity;
         }
         if !entry.has_no_more {
             return Next::Fetch;
@@ -125,34 +130,37 @@ impl InboxTable {
         self.next(agent, number)
     }
 
-    /// Lends the oldest message that is not lent, if the consumer still has room.
+    /// Lends the oldest free message to the consumer, if that is still below its limit.
     pub(crate) fn lend(&mut self, agent: &str, number: u64, inbox: &Inbox) {
         let Some(entry) = self.by_agent.get_mut(agent) else { return };
-        let has_room = |it: &Consumer| it.ready.is_none() && it.lent.len() < it.limit;
-        if !entry.consumers.get(&number).is_some_and(has_room) {
+        let can_take =
+            |consumer: &Consumer| consumer.ready.is_none() && consumer.lent.len() < consumer.limit;
+        if !entry.consumers.get(&number).is_some_and(can_take) {
             return;
         }
         let mut free = None;
         while free.is_none()
-            && let Some(&place) = entry.free.first()
+            && let Some(&id) = entry.free.first()
         {
-            let stored = || inbox.get(place).map(|received| DirectMessage::copy(place, received));
-            free = self.open.message(place).cloned().or_else(stored);
+            let stored = || inbox.get(id).map(|received| DirectMessage::copy(id, received));
+            free = self.open.message(id).cloned().or_else(stored);
             if free.is_none() {
-                // The inbox has removed it to make room.
-                entry.free.remove(&place);
+                // The inbox has evicted it.
+                entry.free.remove(&id);
             }
         }
         let mut stored = inbox.unread_after(agent, entry.lent_up_to).peekable();
-        let older = stored.next_if(|(place, _)| free.as_ref().is_none_or(|it| *place < it.id));
+        let older = stored.next_if(|(id, _)| free.as_ref().is_none_or(|free| *id < free.id));
         entry.has_no_more = stored.peek().is_none();
-        entry.lent_up_to = older.map(|(place, _)| place).or(entry.lent_up_to);
-        if let Some(message) = older.map(|(place, it)| DirectMessage::copy(place, it)).or(free) {
+        entry.lent_up_to = older.map(|(id, _)| id).or(entry.lent_up_to);
+        if let Some(message) =
+            older.map(|(id, received)| DirectMessage::copy(id, received)).or(free)
+        {
             entry.lend(number, message, &mut self.open);
         }
     }
 
-    /// A message for `agent` was stored.
+    /// Wakes the readers of `agent`, for which a message was stored.
     pub(in crate::node_task) fn arrived(&mut self, agent: &str) {
         if let Some(entry) = self.by_agent.get_mut(agent) {
             entry.has_no_more = false;
@@ -160,13 +168,14 @@ impl InboxTable {
         }
     }
 
-    /// The messages at these places leave the inbox. Questions can still be answered.
-    pub(crate) fn remove(&mut self, agent: &str, places: &RangeInclusive<MailId>) {
+    /// Forgets these messages, which leave the inbox. Questions among them can still be answered.
+    pub(crate) fn remove(&mut self, agent: &str, ids: &RangeInclusive<MailId>) {
         let Some(entry) = self.by_agent.get_mut(agent) else { return };
-        let lent = entry.lent.range(places.clone()).map(|(place, _)| place);
-        for place in Vec::from_iter(lent.chain(entry.free.range(places.clone())).copied()) {
-            entry.forget(place);
-            self.open.set_shown(place, true);
+        let lent = entry.lent.range(ids.clone()).map(|(id, _)| id);
+        let removed: Vec<MailId> = lent.chain(entry.free.range(ids.clone())).copied().collect();
+        for id in removed {
+            entry.forget(id);
+            self.open.set_shown(id, true);
         }
     }
 
@@ -180,16 +189,16 @@ impl InboxTable {
 
     /// The oldest messages and questions for `agent`, lent or not, and the number of the others.
     pub(crate) fn page(&mut self, agent: &str, inbox: &Inbox) -> (Vec<DirectMessage>, usize) {
-        let places = self.by_agent.get(agent).into_iter().flat_map(|entry| &entry.questions);
-        let mut questions = places.filter_map(|place| self.open.message(*place)).peekable();
+        let ids = self.by_agent.get(agent).into_iter().flat_map(|entry| &entry.questions);
+        let mut questions = ids.filter_map(|id| self.open.message(*id)).peekable();
         let mut stored = inbox.unread(agent).peekable();
         let (mut page, mut len) = (Vec::new(), 0);
-        while len < PAGE {
+        while len < PAGE_BYTES {
             let question = questions.peek().map(|question| question.id);
-            let older = stored.next_if(|(place, _)| question.is_none_or(|other| *place < other));
-            let older = older.map(|(place, received)| DirectMessage::copy(place, received));
+            let older = stored.next_if(|(id, _)| question.is_none_or(|other| *id < other));
+            let older = older.map(|(id, received)| DirectMessage::copy(id, received));
             let Some(message) = older.or_else(|| questions.next().cloned()) else { break };
-            len += MESSAGE_COST + message.payload.len();
+            len += MESSAGE_OVERHEAD + message.payload.len();
             page.push(message);
         }
         page.iter().for_each(|message| self.open.set_shown(message.id, true));

@@ -1,9 +1,9 @@
-//! Who reads each inbox, what is lent to whom, and the questions that wait for this node's agents
-//! (ADR 0066). Stored messages stay in the node, and only their places are known here.
+//! The readers of each agent's inbox, the messages that are lent to them, and the open questions
+//! (ADR 0066). Stored messages stay in the core; this module only tracks their ids.
 //!
-//! The node task and the handles share this under one lock. So a reader that is dropped gives back
-//! its loans at once, and a question reaches its reader without another trip to the node task.
-//! Nothing here looks at more than one agent.
+//! The node task and the handles share this state under one lock. So a dropped consumer returns its
+//! messages at once, and a question reaches its reader without another trip to the node task. No
+//! operation scans all agents.
 
 mod lending;
 mod open;
@@ -25,18 +25,18 @@ pub(crate) use lending::Next;
 pub use open::ReplyError;
 pub(super) use open::{Asker, Ending, OpenQuestions};
 
-/// An agent that is not attached counts as reading for so long after it did, because a script has
-/// pauses between its commands.
-const BETWEEN_READS: Duration = Duration::from_secs(1);
-/// The questions of an agent that has gone fail after this time. To change its skills, an agent is
-/// detached for a moment.
-const TO_COME_BACK: Duration = Duration::from_millis(20);
+/// An unattached agent still counts as reading for this long after a read, because a script pauses
+/// between its commands.
+const READ_GRACE: Duration = Duration::from_secs(1);
+/// The questions to an agent that has gone fail after this time, and not at once, because an agent
+/// is detached for a moment when it changes its skills.
+const REATTACH_GRACE: Duration = Duration::from_millis(20);
 
 /// A direct message. Its sender is verified. Its content is whatever the sender wrote, so a
 /// language model should treat it as untrusted input.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DirectMessage {
-    /// The place in the inbox. Later messages have greater ones.
+    /// Its id in the inbox. Later messages have greater ones.
     pub id: MailId,
     /// The node that sent it.
     pub sender: NodeId,
@@ -64,6 +64,7 @@ impl DirectMessage {
     }
 }
 
+/// The [`InboxTable`] of a node, behind its lock.
 #[derive(Default)]
 pub(crate) struct Inboxes(Mutex<InboxTable>);
 
@@ -75,40 +76,42 @@ impl Inboxes {
 
 #[derive(Default)]
 pub(crate) struct InboxTable {
-    /// An agent has a entry while it is attached, reads, or has questions.
+    /// An agent has an entry while it is attached, reads, or has open questions.
     by_agent: HashMap<Arc<str>, AgentInbox>,
     open: OpenQuestions,
-    /// When to see whether an agent is still there.
+    /// When to check whether an agent is still there.
     checks: BTreeSet<(Instant, Arc<str>)>,
-    /// The questions of this node's agents for whose answers nobody waits any more.
+    /// Outgoing questions whose askers have stopped waiting.
     withdrawn: Vec<(NodeId, u64)>,
     /// Whether the node task has something to do before its next timer.
     needs_task: bool,
     last_consumer: u64,
 }
 
+/// The readers and questions of one agent.
 #[derive(Default)]
 struct AgentInbox {
     /// `None` if the agent is not attached.
     state: Option<AgentState>,
     /// Whether it was detached or fell asleep, and has not begun to read since.
     has_gone: bool,
-    /// The consumers, and the calls that wait for something unread.
+    /// The number of consumers, and of calls that read or wait for unread messages.
     readers: usize,
     check_at: Option<Instant>,
     /// Wakes all who wait for something unread.
     notify: Arc<Notify>,
-    /// Wakes one of the consumers that have room.
+    /// Wakes one of the consumers that are below their limit.
     turn: Arc<Notify>,
     consumers: HashMap<u64, Consumer>,
+    /// The messages that consumers hold, each with the number of its consumer.
     lent: BTreeMap<MailId, u64>,
     /// The questions that are not lent, and the stored messages that were given back.
     free: BTreeSet<MailId>,
     /// Each stored message up to here is lent, free or removed.
     lent_up_to: Option<MailId>,
-    /// Whether the node is known to have no stored message behind that.
+    /// Whether the node is known to have no stored message after `lent_up_to`.
     has_no_more: bool,
-    /// The questions that have no answer yet, and the room that they take.
+    /// The unanswered questions, and their total size.
     asked: BTreeSet<MailId>,
     asked_bytes: usize,
     /// Those of them that are in the inbox.
@@ -143,11 +146,12 @@ impl AgentInbox {
 impl InboxTable {
     fn entry(&mut self, agent: &str) -> &mut AgentInbox {
         let key =
-            self.by_agent.get_key_value(agent).map_or_else(|| agent.into(), |it| it.0.clone());
+            self.by_agent.get_key_value(agent).map_or_else(|| agent.into(), |(key, _)| key.clone());
         self.by_agent.entry(key).or_default()
     }
 
-    /// Returns what wakes those who wait for the messages of `agent`. It works while it is held.
+    /// Returns what is notified when a message for `agent` arrives. Holding it keeps the entry
+    /// alive.
     pub(crate) fn notifier(&mut self, agent: &str) -> Arc<Notify> {
         Arc::clone(&self.entry(agent).notify)
     }
@@ -181,13 +185,13 @@ impl InboxTable {
         self.check_soon(agent);
     }
 
-    /// Unless the agent is certainly there, sees later whether it has come back.
+    /// Unless the agent is certainly there, schedules a check whether it has come back.
     fn check_soon(&mut self, agent: &str) {
         let entry = self.entry(agent);
         if entry.is_awake() || entry.readers > 0 {
             return;
         }
-        let at = Instant::now() + if entry.has_gone { TO_COME_BACK } else { BETWEEN_READS };
+        let at = Instant::now() + if entry.has_gone { REATTACH_GRACE } else { READ_GRACE };
         let before = entry.check_at.replace(at);
         self.needs_task |= !entry.asked.is_empty();
         let agent = Arc::<str>::from(agent);
@@ -198,8 +202,8 @@ impl InboxTable {
     /// Ends the questions whose time is over, and those of agents that have gone. Returns the
     /// askers that have to be told.
     pub(super) fn check(&mut self, now: Instant) -> Vec<(Asker, Unanswerable)> {
-        while let Some(place) = self.open.overdue(now) {
-            self.end(place, Ending::Late);
+        while let Some(id) = self.open.overdue(now) {
+            self.end(id, Ending::Late);
         }
         let mut failed = Vec::new();
         while self.checks.first().is_some_and(|(at, _)| *at <= now)
@@ -210,18 +214,18 @@ impl InboxTable {
             if entry.is_awake() || entry.readers > 0 {
                 continue;
             }
-            // An agent that is not attached answers what it has read with another command.
-            let is_in_hand = |place| !entry.has_gone && self.open.was_shown(place);
-            let lost = Vec::from_iter(entry.asked.iter().copied().filter(|it| !is_in_hand(*it)));
+            // An unattached agent may still answer what it has read, with a later command.
+            let was_read = |id| !entry.has_gone && self.open.was_shown(id);
+            let lost: Vec<_> = entry.asked.iter().copied().filter(|id| !was_read(*id)).collect();
             let why = entry.why_not_there();
-            let askers = lost.into_iter().filter_map(|place| self.end(place, Ending::Refused));
+            let askers = lost.into_iter().filter_map(|id| self.end(id, Ending::Refused));
             failed.extend(askers.map(|asker| (asker, why)));
             self.clear(&agent);
         }
         failed
     }
 
-    /// Removes the entry of `agent` if it holds nothing.
+    /// Removes the entry of `agent` if it is unused.
     fn clear(&mut self, agent: &str) {
         let is_empty = |entry: &AgentInbox| {
             let is_used = entry.state.is_some() || entry.readers > 0 || entry.check_at.is_some();
@@ -237,7 +241,7 @@ impl InboxTable {
         self.checks.first().map(|(at, _)| *at).into_iter().chain(self.open.first_deadline()).min()
     }
 
-    /// Nobody waits any more for the answer to the question `id` of this node to `node`.
+    /// Withdraws this node's question `id` to `node`, because its asker has stopped waiting.
     pub(crate) fn withdraw(&mut self, node: NodeId, id: u64) {
         self.withdrawn.push((node, id));
         self.needs_task = true;

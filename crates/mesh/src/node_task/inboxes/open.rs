@@ -1,4 +1,4 @@
-//! The questions that wait for an agent of this node, and what became of the last ones.
+//! The open questions to this node's agents, and how the most recent ones ended.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeInclusive;
@@ -12,13 +12,14 @@ use super::{DirectMessage, InboxTable};
 use crate::error::Stopped;
 use crate::protocol::Unanswerable;
 
-/// The room for all questions. Those of one node take at most half of what is left, so 16 MiB.
+/// The byte budget for all open questions. One node's questions take at most half of what is free,
+/// which comes to 16 MiB.
 const CAPACITY: usize = 48 << 20;
-/// The room for the questions to one agent, so that one that does not read leaves some for others.
-const FOR_AN_AGENT: usize = 8 << 20;
-/// What a question takes besides its content.
+/// The byte budget per agent, so that an agent that does not read leaves some for the others.
+const CAPACITY_PER_AGENT: usize = 8 << 20;
+/// The memory that a question takes in addition to its content.
 const OVERHEAD: usize = 768;
-/// Of so many questions that have ended, a late answer is told the reason.
+/// How many ended questions are remembered, so that a late answer learns why it is refused.
 const MAX_ENDED: usize = 4_096;
 
 /// A node, and the id of its request.
@@ -74,7 +75,7 @@ struct Open {
     asker: Asker,
     deadline: Instant,
     answer_by: WallMs,
-    /// Whether a reader has it.
+    /// Whether it was handed to a reader.
     was_shown: bool,
 }
 
@@ -86,7 +87,7 @@ struct Ended {
 
 #[derive(Default)]
 pub(in crate::node_task) struct OpenQuestions {
-    by_place: BTreeMap<MailId, Open>,
+    by_id: BTreeMap<MailId, Open>,
     by_asker: BTreeMap<Asker, MailId>,
     deadlines: BTreeSet<(Instant, MailId)>,
     bytes_of: HashMap<NodeId, usize>,
@@ -99,16 +100,16 @@ const fn size(message: &DirectMessage) -> usize {
 }
 
 impl OpenQuestions {
-    pub(super) fn message(&self, place: MailId) -> Option<&DirectMessage> {
-        self.by_place.get(&place).map(|open| &open.message)
+    pub(super) fn message(&self, id: MailId) -> Option<&DirectMessage> {
+        self.by_id.get(&id).map(|open| &open.message)
     }
 
-    pub(super) fn was_shown(&self, place: MailId) -> bool {
-        self.by_place.get(&place).is_some_and(|open| open.was_shown)
+    pub(super) fn was_shown(&self, id: MailId) -> bool {
+        self.by_id.get(&id).is_some_and(|open| open.was_shown)
     }
 
-    pub(super) fn set_shown(&mut self, place: MailId, was_shown: bool) {
-        self.by_place.entry(place).and_modify(|open| open.was_shown = was_shown);
+    pub(super) fn set_shown(&mut self, id: MailId, was_shown: bool) {
+        self.by_id.entry(id).and_modify(|open| open.was_shown = was_shown);
     }
 
     pub(super) fn first_deadline(&self) -> Option<Instant> {
@@ -116,15 +117,15 @@ impl OpenQuestions {
     }
 
     pub(super) fn overdue(&self, now: Instant) -> Option<MailId> {
-        self.deadlines.first().filter(|(at, _)| *at <= now).map(|(_, place)| *place)
+        self.deadlines.first().filter(|(at, _)| *at <= now).map(|(_, id)| *id)
     }
 }
 
 impl InboxTable {
-    /// Puts a question into the inbox of its agent. `id` is that of the request.
+    /// Puts a question into the inbox of its agent. `request` is the id of the asker's request.
     pub(in crate::node_task) fn ask(
         &mut self,
-        id: u64,
+        request: u64,
         message: DirectMessage,
         (deadline, answer_by): (Instant, WallMs),
     ) -> Result<(), Unanswerable> {
@@ -133,33 +134,33 @@ impl InboxTable {
             return Err(entry.why_not_there());
         }
         let (open, size) = (&mut self.open, size(&message));
-        let (place, asker) = (message.id, (message.sender, id));
+        let (id, asker) = (message.id, (message.sender, request));
         let of_node = open.bytes_of.get(&message.sender).map_or(size, |bytes| bytes + size);
-        let has_room = of_node <= CAPACITY.saturating_sub(open.bytes) / 2
-            && entry.asked_bytes + size <= FOR_AN_AGENT;
-        if !has_room || open.by_asker.contains_key(&asker) {
+        let fits = of_node <= CAPACITY.saturating_sub(open.bytes) / 2
+            && entry.asked_bytes + size <= CAPACITY_PER_AGENT;
+        if !fits || open.by_asker.contains_key(&asker) {
             return Err(Unanswerable::Full);
         }
         open.bytes_of.insert(message.sender, of_node);
         open.bytes += size;
-        open.by_asker.insert(asker, place);
-        open.deadlines.insert((deadline, place));
-        open.by_place.insert(place, Open { message, asker, deadline, answer_by, was_shown: false });
+        open.by_asker.insert(asker, id);
+        open.deadlines.insert((deadline, id));
+        open.by_id.insert(id, Open { message, asker, deadline, answer_by, was_shown: false });
         entry.asked_bytes += size;
-        entry.asked.insert(place);
-        entry.questions.insert(place);
-        entry.free.insert(place);
+        entry.asked.insert(id);
+        entry.questions.insert(id);
+        entry.free.insert(id);
         entry.wake_readers();
         Ok(())
     }
 
     /// Ends a question, which also leaves the inbox. Returns who asked it.
-    pub(in crate::node_task) fn end(&mut self, place: MailId, how: Ending) -> Option<Asker> {
+    pub(in crate::node_task) fn end(&mut self, id: MailId, how: Ending) -> Option<Asker> {
         let open = &mut self.open;
-        let Open { message, asker, deadline, answer_by, .. } = open.by_place.remove(&place)?;
+        let Open { message, asker, deadline, answer_by, .. } = open.by_id.remove(&id)?;
         let size = size(&message);
         open.by_asker.remove(&asker);
-        open.deadlines.remove(&(deadline, place));
+        open.deadlines.remove(&(deadline, id));
         open.bytes -= size;
         if let Some(left) = open.bytes_of.remove(&asker.0).filter(|bytes| *bytes > size) {
             open.bytes_of.insert(asker.0, left - size);
@@ -167,11 +168,11 @@ impl InboxTable {
         if open.ended.len() == MAX_ENDED {
             open.ended.pop_first();
         }
-        open.ended.insert(place, Ended { agent: message.agent.clone(), answer_by, how });
+        open.ended.insert(id, Ended { agent: message.agent.clone(), answer_by, how });
         let entry = self.entry(&message.agent);
         entry.asked_bytes -= size;
-        entry.asked.remove(&place);
-        entry.end_question(place);
+        entry.asked.remove(&id);
+        entry.end_question(id);
         if matches!(how, Ending::Answered) {
             entry.has_gone = false;
         }
@@ -190,8 +191,8 @@ impl InboxTable {
         how: Ending,
     ) -> Vec<Asker> {
         let of_node = self.open.by_asker.range((node, *ids.start())..=(node, *ids.end()));
-        let places = Vec::from_iter(of_node.map(|(_, place)| *place));
-        places.into_iter().filter_map(|place| self.end(place, how)).collect()
+        let found: Vec<MailId> = of_node.map(|(_, id)| *id).collect();
+        found.into_iter().filter_map(|id| self.end(id, how)).collect()
     }
 
     /// All who wait for an answer.
@@ -204,36 +205,42 @@ impl InboxTable {
         self.open.bytes_of.keys().copied()
     }
 
-    /// Returns who waits for the answer of `agent` to the question at `place`.
-    pub(in crate::node_task) fn asker(
-        &self,
-        agent: &str,
-        place: MailId,
-    ) -> Result<Asker, ReplyError> {
-        if let Some(open) = self.open.by_place.get(&place).filter(|it| it.message.agent == agent) {
+    /// Returns who waits for the answer of `agent` to the question `id`.
+    pub(in crate::node_task) fn asker(&self, agent: &str, id: MailId) -> Result<Asker, ReplyError> {
+        if let Some(open) = self.open.by_id.get(&id).filter(|open| open.message.agent == agent) {
             let is_in_time = Instant::now() < open.deadline;
             return if is_in_time { Ok(open.asker) } else { Err(ReplyError::Late) };
         }
-        Err(match self.open.ended.get(&place).filter(|it| it.agent == agent).map(|it| it.how) {
-            None => ReplyError::Unknown(place),
-            Some(Ending::Answered) => ReplyError::Answered,
-            Some(Ending::Late) => ReplyError::Late,
-            Some(Ending::Refused) => ReplyError::Refused,
-            Some(Ending::LinkLost) => ReplyError::LinkLost,
-        })
+        Err(
+            match self
+                .open
+                .ended
+                .get(&id)
+                .filter(|ended| ended.agent == agent)
+                .map(|ended| ended.how)
+            {
+                None => ReplyError::Unknown(id),
+                Some(Ending::Answered) => ReplyError::Answered,
+                Some(Ending::Late) => ReplyError::Late,
+                Some(Ending::Refused) => ReplyError::Refused,
+                Some(Ending::LinkLost) => ReplyError::LinkLost,
+            },
+        )
     }
 
-    /// The deadline of the question at `place`, if there is or recently was one.
-    pub(crate) fn answer_by(&self, place: MailId) -> Option<WallMs> {
-        let ended = || self.open.ended.get(&place).map(|ended| ended.answer_by);
-        self.open.by_place.get(&place).map(|open| open.answer_by).or_else(ended)
+    /// The deadline of the question `id`, if it is open or has ended recently.
+    pub(crate) fn answer_by(&self, id: MailId) -> Option<WallMs> {
+        let ended = || self.open.ended.get(&id).map(|ended| ended.answer_by);
+        self.open.by_id.get(&id).map(|open| open.answer_by).or_else(ended)
     }
 
     /// The agent of each question that is in an inbox.
     pub(crate) fn asked_agents(&self) -> impl Iterator<Item = &str> {
-        let all = self.open.by_place.values().map(|open| &open.message);
-        let is_in_inbox = |it: &&DirectMessage| {
-            self.by_agent.get(&*it.agent).is_some_and(|entry| entry.questions.contains(&it.id))
+        let all = self.open.by_id.values().map(|open| &open.message);
+        let is_in_inbox = |message: &&DirectMessage| {
+            self.by_agent
+                .get(&*message.agent)
+                .is_some_and(|entry| entry.questions.contains(&message.id))
         };
         all.filter(is_in_inbox).map(|message| message.agent.as_str())
     }
