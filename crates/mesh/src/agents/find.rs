@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::table::{MAX_AGENTS, PAGE, listed_in, read_index};
-use super::{Agents, PATIENCE};
+use super::{Agents, REQUEST_TIMEOUT};
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::members::{labels, members};
@@ -22,8 +22,9 @@ use crate::protocol::{Agent, AgentState, Answer, Filter, Request};
 /// After this time, no further nodes are asked.
 const ASK_FOR: Duration = Duration::from_secs(2);
 /// The most nodes that are asked at a time.
-const AT_ONCE: usize = 32;
-/// The most nodes that a search dials, because each takes the place of a link for a while.
+const MAX_IN_FLIGHT: usize = 32;
+/// The most nodes that a search dials, because each dial takes up one of the node's links for a
+/// while.
 const MAX_DIALS: usize = 32;
 
 impl Filter {
@@ -82,7 +83,7 @@ impl Search {
         self.filter.limit - self.agents.len()
     }
 
-    /// Adds what another node says, as far as it is valid.
+    /// Adds those of another node's agents that are valid and match.
     fn add(&mut self, node: NodeId, agents: impl Iterator<Item = Agent>) {
         let missing = self.missing();
         let fits = |agent: &Agent| {
@@ -105,6 +106,8 @@ impl Search {
         }
     }
 
+    /// Counts the matching agents in the index of the node `of`. Adds them if the index lists them,
+    /// and otherwise notes that the node has to be asked.
     fn read_index(&mut self, node: &Node, of: NodeId, is_off: bool) -> Option<()> {
         let index = node.store(Scope::Mesh).record(&of, Slot::AGENTS)?.record.payload;
         let (counts, agents) = read_index(index, self.filter.skill.as_deref().unwrap_or(""))?;
@@ -133,14 +136,14 @@ fn locate(node: &Node, agents: Vec<(NodeId, Agent)>) -> Vec<FoundAgent> {
     let own = (node.id(), (node.settings().name.clone(), node.settings().region.clone()));
     let others =
         ids.into_iter().filter_map(|id| node.member(&id).map(|m| (id, (m.name, m.region))));
-    let places: BTreeMap<_, _> = others.chain([own]).collect();
-    let used: BTreeSet<&String> = places.values().map(|(name, _)| name).collect();
+    let nodes: BTreeMap<_, _> = others.chain([own]).collect();
+    let used: BTreeSet<&String> = nodes.values().map(|(name, _)| name).collect();
     let mut namesakes = members(node);
     namesakes.retain(|(_, name)| used.contains(name));
     let labels = labels(&namesakes);
     let located = agents.into_iter().filter_map(|(node, agent)| {
         let address = format!("{}@{}", agent.name, labels.get(&node)?);
-        Some(FoundAgent { address, node, region: places.get(&node)?.1.clone(), agent })
+        Some(FoundAgent { address, node, region: nodes.get(&node)?.1.clone(), agent })
     });
     located.collect()
 }
@@ -168,7 +171,8 @@ pub(crate) async fn find(own: &Arc<Agents>, handle: &NodeHandle, filter: Filter)
     Some(found)
 }
 
-/// Asks as many nodes at a time as their counts suggest, and more if one has too few.
+/// Asks enough nodes in parallel for their counts to reach the limit, and all others as soon as one
+/// returns fewer agents than it has counted.
 async fn ask_nodes(handle: &NodeHandle, search: &mut Search) -> Found {
     let end = Instant::now() + ASK_FOR;
     search.unlinked.truncate(MAX_DIALS);
@@ -179,7 +183,7 @@ async fn ask_nodes(handle: &NodeHandle, search: &mut Search) -> Found {
     let mut asks_all = false;
     while search.missing() > 0 {
         while (awaited < search.missing() || asks_all)
-            && asked.len() < AT_ONCE
+            && asked.len() < MAX_IN_FLIGHT
             && Instant::now() < end
             && let Some((node, count)) = nodes.next()
         {
@@ -209,10 +213,12 @@ pub(super) async fn agents_of(
     loop {
         let after = all.last().map(|last| last.name.clone()).unwrap_or_default();
         let request = Request::Agents(filter.clone(), after);
-        let Answer::Agents(page) = handle.ask(node.0, &request, PATIENCE).await? else {
+        let Answer::Agents(page) = handle.ask(node.0, &request, REQUEST_TIMEOUT).await? else {
             return None;
         };
-        page.iter().all(|agent| agent.check().is_ok()).then_some(())?;
+        if page.iter().any(|agent| agent.check().is_err()) {
+            return None;
+        }
         let is_last = page.len() != PAGE || Instant::now() >= end;
         all.extend(page);
         if is_last || all.len() >= filter.limit.min(MAX_AGENTS) {

@@ -1,4 +1,4 @@
-//! Whether an address means an agent that this node knows of.
+//! Lists the names of the agents at one node, from its index or by asking it.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::node_task::NodeHandle;
 use crate::protocol::{Agent, AgentState, Filter};
 
 /// How long a node may take to list its agents, while a sender waits.
-const PATIENCE: Duration = Duration::from_millis(500);
+const LIST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Does the work of [`Mesh::agent_names`] at the node `me`.
 pub(crate) async fn names_at(
@@ -35,15 +35,15 @@ pub(crate) async fn names_at(
     {
         Some(listed)
     } else {
-        // The end is never reached, because a list that was cut short would mislead.
-        let end = tokio::time::Instant::now() + 2 * PATIENCE;
+        // This deadline is later than the timeout below, because a truncated list would mislead.
+        let end = tokio::time::Instant::now() + 2 * LIST_TIMEOUT;
         let asked = agents_of(handle.clone(), node, attached, end);
-        tokio::time::timeout(PATIENCE, asked).await.ok().flatten()
+        tokio::time::timeout(LIST_TIMEOUT, asked).await.ok().flatten()
     };
     Ok(agents.map(|all: Vec<Agent>| all.into_iter().map(|agent| agent.name).collect()))
 }
 
-/// `None` if the index only has counts.
+/// The agents in the index of the node `of`; `None` if the index only has counts.
 fn in_index(node: &Node, of: NodeId) -> Option<Vec<Agent>> {
     let Some(index) = node.store(Scope::Mesh).record(&of, Slot::AGENTS) else {
         return Some(Vec::new());

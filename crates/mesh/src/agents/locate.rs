@@ -15,32 +15,32 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::table::{listed_in, read_index};
-use super::{Agents, PATIENCE};
+use super::{Agents, REQUEST_TIMEOUT};
 use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::{AgentState, Answer, Filter, ForPost, Request, Standing};
 
-/// How long a result counts, unless an index changes. An index that has only counts may stay the
+/// How long a result is cached, unless an index changes. An index that has only counts may stay the
 /// same when agents come and go.
-const REMEMBER_FOR: Duration = Duration::from_secs(1);
-const MAX_REMEMBERED: usize = 16_384;
+const CACHE_TTL: Duration = Duration::from_secs(1);
+const MAX_CACHED: usize = 16_384;
 /// The most nodes with a link that are asked although their index does not name the agent.
 const MAX_UNLIKELY: usize = 32;
 /// The most nodes without a link that are asked.
 const MAX_DIALS: usize = 32;
 
-/// A node with the agent, and how the agent is there.
-pub(crate) type Place = (NodeId, Standing);
+/// A node that has the agent, and the agent's state there.
+pub(crate) type Location = (NodeId, Standing);
 
-/// What the last searches have found at other nodes.
+/// The results of recent searches at other nodes.
 #[derive(Default)]
-pub(super) struct Remembered {
-    /// Stands for the indexes from which the results come.
+pub(super) struct Cache {
+    /// A hash of the versions of the indexes from which the results come.
     indexes: u64,
-    results: HashMap<String, (Instant, Vec<Place>)>,
+    results: HashMap<String, (Instant, Vec<Location>)>,
 }
 
 pub(crate) enum Located {
-    At(Vec<Place>),
+    At(Vec<Location>),
     /// Other nodes have to be asked.
     Unsure(Search),
 }
@@ -48,14 +48,15 @@ pub(crate) enum Located {
 pub(crate) struct Search {
     name: String,
     indexes: u64,
-    own: Option<Place>,
+    own: Option<Location>,
     found: BTreeMap<NodeId, Standing>,
-    /// The nodes whose index has only counts, and whether each reads [`ForPost::Standing`].
+    /// The nodes whose index has only counts, and whether each understands [`ForPost::Standing`].
     large: Vec<(NodeId, bool)>,
+    /// Linked nodes whose index does not name the agent. They are asked last.
     unlikely: Vec<(NodeId, bool)>,
 }
 
-/// An attached agent counts before one that only reads, and that before one that has gone.
+/// An attached agent outranks one that only reads its inbox, which outranks one that has gone.
 const fn rank(standing: Standing) -> u8 {
     match standing {
         Standing::Attached(AgentState::Gone) => 0,
@@ -64,15 +65,15 @@ const fn rank(standing: Standing) -> u8 {
     }
 }
 
-fn best(own: Option<Place>, others: &[Place]) -> Vec<Place> {
-    let mut all = Vec::from_iter(own.into_iter().chain(others.iter().copied()));
+fn best(own: Option<Location>, others: &[Location]) -> Vec<Location> {
+    let mut all: Vec<Location> = own.into_iter().chain(others.iter().copied()).collect();
     let highest = all.iter().map(|(_, standing)| rank(*standing)).max();
     all.retain(|(_, standing)| Some(rank(*standing)) == highest);
     all
 }
 
 impl Agents {
-    /// How the agent `name` is at this node.
+    /// The state of the agent `name` at this node.
     pub(crate) fn standing(&self, view: &NodeView<'_>, name: &str) -> Option<Standing> {
         let standing = view.agent_standing(name);
         standing.or_else(|| self.lock().state(name).map(Standing::Attached))
@@ -86,14 +87,15 @@ impl Agents {
         let others = || nodes.iter().copied().filter(|node| *node != me);
         let index = |node| store.record(&node, Slot::AGENTS).map(|live| live.record);
         let mut hasher = DefaultHasher::new();
-        others().for_each(|node| (node, index(node).map(|it| it.head.hlc.0)).hash(&mut hasher));
+        others()
+            .for_each(|node| (node, index(node).map(|record| record.head.hlc.0)).hash(&mut hasher));
         let indexes = hasher.finish();
-        let remembered = self.located.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((at, places)) = remembered.results.get(name)
-            && remembered.indexes == indexes
-            && at.elapsed() < REMEMBER_FOR
+        let cache = self.located.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((at, locations)) = cache.results.get(name)
+            && cache.indexes == indexes
+            && at.elapsed() < CACHE_TTL
         {
-            return Located::At(best(own, places));
+            return Located::At(best(own, locations));
         }
         let (found, large, unlikely) = Default::default();
         let mut search = Search { name: name.into(), indexes, own, found, large, unlikely };
@@ -103,9 +105,10 @@ impl Agents {
                 .node
                 .peer(&node)
                 .is_none_or(|peer| view.node.reaches(peer, view.now) == Some(false));
-            let is_listed = search.read(node, index(node).map(|it| it.payload), is_off);
+            let is_listed = search.read(node, index(node).map(|record| record.payload), is_off);
             let is_linked = view.is_linked(&node);
-            let is_current = || view.node.announced_by(&node).is_some_and(|it| it.protocol >= 2);
+            let is_current =
+                || view.node.announced_by(&node).is_some_and(|told| told.protocol >= 2);
             if is_off {
                 continue;
             } else if !is_listed && (is_linked || dials < MAX_DIALS) {
@@ -127,7 +130,7 @@ impl Search {
             return false;
         }
         if let Some(agent) =
-            listed_in(agents).and_then(|mut all| all.find(|it| it.name == self.name))
+            listed_in(agents).and_then(|mut all| all.find(|agent| agent.name == self.name))
         {
             let sleeps = is_off && agent.state != AgentState::Gone;
             let state = if sleeps { AgentState::Asleep } else { agent.state };
@@ -138,7 +141,7 @@ impl Search {
 
     /// Asks the nodes that have to be asked. One that does not answer counts as not having the
     /// agent.
-    pub(crate) async fn finish(mut self, agents: &Agents, handle: &NodeHandle) -> Vec<Place> {
+    pub(crate) async fn finish(mut self, agents: &Agents, handle: &NodeHandle) -> Vec<Location> {
         let large = std::mem::take(&mut self.large);
         self.ask(handle, large).await;
         let mut all = self.found.values().chain(self.own.as_ref().map(|(_, standing)| standing));
@@ -147,16 +150,16 @@ impl Search {
             self.ask(handle, unlikely).await;
         }
         let others = Vec::from_iter(self.found);
-        let places = best(self.own, &others);
-        // An agent that is not there yet may be there in a moment.
-        if !places.is_empty() {
-            let mut remembered = agents.located.lock().unwrap_or_else(PoisonError::into_inner);
-            if remembered.indexes != self.indexes || remembered.results.len() >= MAX_REMEMBERED {
-                *remembered = Remembered { indexes: self.indexes, ..Remembered::default() };
+        let locations = best(self.own, &others);
+        // Misses are not cached, because the agent may appear at any moment.
+        if !locations.is_empty() {
+            let mut cache = agents.located.lock().unwrap_or_else(PoisonError::into_inner);
+            if cache.indexes != self.indexes || cache.results.len() >= MAX_CACHED {
+                *cache = Cache { indexes: self.indexes, ..Cache::default() };
             }
-            remembered.results.insert(self.name, (Instant::now(), others));
+            cache.results.insert(self.name, (Instant::now(), others));
         }
-        places
+        locations
     }
 
     async fn ask(&mut self, handle: &NodeHandle, nodes: Vec<(NodeId, bool)>) {
@@ -172,21 +175,23 @@ async fn standing_at(
     node: NodeId,
     name: String,
     is_current: bool,
-) -> Option<Place> {
+) -> Option<Location> {
     let request = if is_current {
         Request::Post(ForPost::Standing(name.clone()))
     } else {
-        // A node of version 1 lists its agents behind a text. No name lies between these two.
+        // Protocol version 1 can only list the agents after a name, so ask for the first one after
+        // a text that sorts just before `name`.
         let mut before = name.clone();
         let last = before.pop()?;
         before.extend([char::from(last as u8 - 1), '~']);
         Request::Agents(Filter { limit: 1, ..Filter::default() }, before)
     };
-    let standing = match handle.ask(node.0, &request, PATIENCE).await? {
+    let standing = match handle.ask(node.0, &request, REQUEST_TIMEOUT).await? {
         Answer::Standing(standing) => standing,
-        Answer::Agents(first) => {
-            first.first().filter(|it| it.name == name).map(|it| Standing::Attached(it.state))
-        }
+        Answer::Agents(first) => first
+            .first()
+            .filter(|agent| agent.name == name)
+            .map(|agent| Standing::Attached(agent.state)),
         _ => None,
     };
     Some((node, standing?))

@@ -27,29 +27,29 @@ use crate::protocol::{Agent, Answer, Filter, Request};
 pub(crate) use find::find;
 pub use find::{Found, FoundAgent};
 pub(crate) use known::names_at;
-pub(crate) use locate::{Located, Place, Search};
+pub(crate) use locate::{Located, Location, Search};
 #[cfg(test)]
 pub(crate) use table::index_of;
 pub(crate) use table::{Table, read_index};
 
-const MAX_SKILLS_OF_AGENT: usize = 16;
+const MAX_SKILLS_PER_AGENT: usize = 16;
 pub(crate) const MAX_NOTE: usize = 256;
-/// How long another node has for its answers.
-const PATIENCE: Duration = Duration::from_millis(1_500);
+/// The timeout of a request to another node.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The shortest time between two summaries.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// Changes within this time are published together.
 const COALESCE: Duration = Duration::from_millis(50);
-/// The time between two indexes of a node is this much for each member. Everybody checks each
-/// index, so all nodes together write ten a second.
+/// The minimum time between two indexes of a node, per member of the mesh. Every node verifies
+/// every index, so this limits the whole mesh to ten a second.
 const INDEX_EVERY: Duration = Duration::from_millis(100);
 /// How many indexes a node may write ahead of that rate.
 const INDEX_BURST: u32 = 4;
 
 impl Agent {
     pub(crate) fn check(&self) -> Result<(), AgentError> {
-        check_most(self.skills.len(), MAX_SKILLS_OF_AGENT, "skills of an agent")?;
-        check_most(self.note.len(), MAX_NOTE, "bytes in a note")?;
+        check_limit(self.skills.len(), MAX_SKILLS_PER_AGENT, "skills of an agent")?;
+        check_limit(self.note.len(), MAX_NOTE, "bytes in a note")?;
         self.skills.iter().chain([&self.name]).try_for_each(|name| check_name(name))
     }
 }
@@ -58,7 +58,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), AgentError> {
     if is_name(name) { Ok(()) } else { Err(AgentError::Name(name.into())) }
 }
 
-pub(crate) const fn check_most(
+pub(crate) const fn check_limit(
     count: usize,
     most: usize,
     what: &'static str,
@@ -92,19 +92,19 @@ pub enum AgentError {
     Number,
 }
 
-/// The table, which all handles of a node share.
+/// The agents of a node, shared by all its handles.
 #[derive(Default)]
 pub(crate) struct Agents {
     table: Mutex<Table>,
     changed: Notify,
-    located: Mutex<locate::Remembered>,
-    /// Held while a question of another node is answered.
+    located: Mutex<locate::Cache>,
+    /// Serialises the answers to other nodes.
     answering: tokio::sync::Mutex<()>,
 }
 
 impl Agents {
-    /// Answers the question of another node. That may search the whole table, so there is a pause
-    /// before each answer.
+    /// Answers another node's request for agents. That may scan the whole table, so answers are
+    /// serialised and throttled to one per millisecond.
     pub(crate) async fn page(&self, filter: &Filter, after: &str) -> Vec<Agent> {
         let _turn = self.answering.lock().await;
         sleep(Duration::from_millis(1)).await;
@@ -129,7 +129,8 @@ impl Agents {
         result
     }
 
-    /// Gives the node the index and the summary when they have changed, until it stops.
+    /// Publishes the index and the summary whenever they change, within their rate limits. Runs
+    /// until the node stops.
     pub(crate) async fn publish(self: Arc<Self>, handle: NodeHandle) -> Option<()> {
         // The disk may hold the index of an earlier process.
         self.lock().index_changed = true;
@@ -167,7 +168,7 @@ impl Agents {
 
 /// Asks a coordinator for its totals.
 pub(crate) async fn totals_of(handle: NodeHandle, node: NodeId) -> Option<Aggregate> {
-    match handle.ask(node.0, &Request::Totals, PATIENCE).await? {
+    match handle.ask(node.0, &Request::Totals, REQUEST_TIMEOUT).await? {
         Answer::Totals(bytes) => {
             Aggregate::decode(&bytes).or_debug("the totals of a peer are not valid")
         }

@@ -21,8 +21,8 @@ use crate::protocol::{Agent, AgentState, Filter};
 pub(super) const MAX_AGENTS: usize = 16_384;
 /// The most different skills at a node, so that their counts fit into the index.
 const MAX_SKILLS: usize = 128;
-/// Up to this many agents are in the index themselves.
-const FEW: usize = 64;
+/// Up to this many agents are listed in the index. Beyond it, the index has only counts.
+const MAX_LISTED: usize = 64;
 /// How many agents are remembered as gone.
 const MAX_GONE: usize = 16;
 /// The most agents in an answer, which then has at most 175 KiB.
@@ -47,9 +47,10 @@ pub(crate) struct Table {
 
 struct Entry {
     skills: Box<[Arc<str>]>,
-    /// What others see, and what the agent has said.
+    /// The state that others see.
     state: AgentState,
-    said: AgentState,
+    /// The state that the agent has set.
+    reported: AgentState,
     note: Box<str>,
     numbers: Vec<Number>,
 }
@@ -57,16 +58,19 @@ struct Entry {
 /// A key, its value and its weight.
 type Number = (Arc<str>, f64, f64);
 
-/// Names that many agents share.
+/// Interned names, which many agents share.
 #[derive(Default)]
 struct Names(BTreeSet<Arc<str>>);
 
 impl Names {
-    /// `None` if `most` other names are in use.
-    fn share(&mut self, name: &str, most: usize) -> Option<Arc<str>> {
+    /// Returns the shared copy of `name`; `None` if `limit` other names are in use.
+    fn intern(&mut self, name: &str, limit: usize) -> Option<Arc<str>> {
         if !self.0.contains(name) {
             self.0.retain(|name| Arc::strong_count(name) > 1);
-            (self.0.len() < most).then(|| self.0.insert(name.into()))?;
+            if self.0.len() >= limit {
+                return None;
+            }
+            self.0.insert(name.into());
         }
         self.0.get(name).cloned()
     }
@@ -87,7 +91,7 @@ impl Table {
     pub(super) fn quotas(&self) -> [Quota; 3] {
         // The skills of agents that have gone give way to new ones.
         let gone = self.gone.iter().filter_map(|name| self.agents.get(name));
-        let of_gone = Vec::from_iter(gone.flat_map(|entry| &entry.skills));
+        let of_gone: Vec<_> = gone.flat_map(|entry| &entry.skills).collect();
         let unneeded = |name| of_gone.iter().filter(|skill| Arc::ptr_eq(skill, name)).count();
         let skills = self.skills.0.iter().filter(|s| Arc::strong_count(s) > 1 + unneeded(s));
         let keys = self.keys.0.iter().filter(|key| Arc::strong_count(key) > 1);
@@ -109,7 +113,7 @@ impl Table {
         skills.sort_unstable();
         skills.dedup();
         let skills = loop {
-            match skills.iter().map(|skill| self.skills.share(skill, MAX_SKILLS)).collect() {
+            match skills.iter().map(|skill| self.skills.intern(skill, MAX_SKILLS)).collect() {
                 Some(shared) => break shared,
                 None => {
                     let full = AgentError::TooMany { what: "skills at a node", most: MAX_SKILLS };
@@ -120,24 +124,27 @@ impl Table {
         };
         let name: Arc<str> = name.into();
         self.gone.retain(|gone| *gone != name);
-        let (said, state) = (state, self.shown(&name, state));
-        let entry = Entry { skills, state, said, note: note.into(), numbers: Vec::new() };
+        let (reported, state) = (state, self.shown(&name, state));
+        let entry = Entry { skills, state, reported, note: note.into(), numbers: Vec::new() };
         self.agents.insert(Arc::clone(&name), entry);
         self.index_changed = true;
         Ok(name)
     }
 
-    fn shown(&self, name: &str, said: AgentState) -> AgentState {
-        let holds = said == AgentState::Idle && self.holders.contains(name);
-        if holds { AgentState::Working } else { said }
+    fn shown(&self, name: &str, reported: AgentState) -> AgentState {
+        let holds = reported == AgentState::Idle && self.holders.contains(name);
+        if holds { AgentState::Working } else { reported }
     }
 
     pub(crate) fn set_holders(&mut self, holders: BTreeSet<String>) {
         let before = std::mem::replace(&mut self.holders, holders);
-        for name in Vec::from_iter(before.symmetric_difference(&self.holders).cloned()) {
-            if let Ok((said, note)) = self.attached(&name).map(|it| (it.said, it.note.clone())) {
+        let changed: Vec<String> = before.symmetric_difference(&self.holders).cloned().collect();
+        for name in changed {
+            if let Ok((reported, note)) =
+                self.attached(&name).map(|entry| (entry.reported, entry.note.clone()))
+            {
                 // The agent is attached, so this cannot fail.
-                let _ = self.set_state(&name, said, &note);
+                let _ = self.set_state(&name, reported, &note);
             }
         }
     }
@@ -168,10 +175,10 @@ impl Table {
         state: AgentState,
         note: &str,
     ) -> Result<(), AgentError> {
-        let (said, state) = (state, self.shown(name, state));
+        let (reported, state) = (state, self.shown(name, state));
         let entry = self.attached(name)?;
-        entry.said = said;
-        // Most calls only renew an agent, and making the index takes a look at every agent.
+        entry.reported = reported;
+        // Most calls change nothing, and rebuilding the index scans all agents.
         if entry.state != state || *entry.note != *note {
             entry.state = state;
             entry.note = note.into();
@@ -192,7 +199,7 @@ impl Table {
         weight: f64,
     ) -> Result<(), AgentError> {
         let too_many = AgentError::TooMany { what: "keys of reports", most: MAX_KEYS };
-        let key = self.keys.share(key, MAX_KEYS).ok_or(too_many)?;
+        let key = self.keys.intern(key, MAX_KEYS).ok_or(too_many)?;
         let numbers =
             if name.is_empty() { &mut self.own_numbers } else { &mut self.attached(name)?.numbers };
         numbers.retain(|(other, ..)| *other != key);
@@ -212,14 +219,14 @@ impl Table {
             as u64
     }
 
-    /// The agents that match, in the order of their names, behind the name `after`.
+    /// The agents that match and come after the name `after`, sorted by name.
     pub(super) fn list(&self, filter: &Filter, after: &str) -> impl Iterator<Item = Agent> {
         let rest = self.agents.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
         let matching = rest.filter(|(_, entry)| filter.matches(entry.state, &entry.skills));
         matching.take(filter.limit).map(|(name, entry)| entry.describe(name))
     }
 
-    /// The answer to the question of another node.
+    /// One page of the list, for another node.
     pub(super) fn page(&self, filter: &Filter, after: &str) -> Vec<Agent> {
         self.list(filter, after).take(PAGE).collect()
     }
@@ -240,8 +247,9 @@ impl Table {
         for (skill, counts) in skills {
             counts.into_iter().fold(w.text(skill), Writer::u32);
         }
-        if self.agents.len() <= FEW {
-            let all = Vec::from_iter(self.agents.iter().map(|(name, entry)| entry.describe(name)));
+        if self.agents.len() <= MAX_LISTED {
+            let all: Vec<Agent> =
+                self.agents.iter().map(|(name, entry)| entry.describe(name)).collect();
             let all = postcard::to_allocvec(&all).unwrap_or_default();
             if w.len() + all.len() <= Slot::AGENTS.max_payload() {
                 w.bytes(&all);
@@ -272,9 +280,9 @@ pub(crate) fn read_index<'a>(index: &'a [u8], skill: &str) -> Option<(Counts, &'
     Some((counts, r.rest()))
 }
 
-/// The agents in the part of an index that [`read_index`] leaves.
+/// Decodes the list of agents that [`read_index`] returns as bytes.
 pub(super) fn listed_in(bytes: &[u8]) -> Option<impl Iterator<Item = Agent>> {
     let agents =
         postcard::from_bytes::<Vec<Agent>>(bytes).or_debug("the index of a peer is not valid")?;
-    Some(agents.into_iter().take(FEW))
+    Some(agents.into_iter().take(MAX_LISTED))
 }

@@ -8,7 +8,7 @@ use knhk_mesh_core::node::Node;
 
 use super::Mesh;
 use super::mail::SendError;
-use crate::agents::{Agents, Located, Place, Search};
+use crate::agents::{Agents, Located, Location, Search};
 use crate::error::Stopped;
 use crate::members::{FindError, MOST_LISTED, find, members};
 use crate::node_task::NodeView;
@@ -84,18 +84,18 @@ impl Mesh {
         located: Located,
     ) -> Result<(Address, Option<AgentState>), FindError> {
         let finish = |search: Search| search.finish(&self.inner.agents, &self.inner.handle);
-        let places: Vec<Place> = match located {
-            Located::At(places) => places,
+        let locations: Vec<Location> = match located {
+            Located::At(locations) => locations,
             Located::Unsure(search) => finish(search).await,
         };
         let address = |node| Address { node, agent: name.into() };
-        match places[..] {
+        match locations[..] {
             [] => Err(FindError::UnknownAddress(name.into())),
             [(node, Standing::Attached(state))] => Ok((address(node), Some(state))),
             [(node, Standing::Reading)] => Ok((address(node), None)),
             _ => {
                 let names = self.names().await?;
-                let nodes = places.iter().filter_map(|(node, _)| names.get(node));
+                let nodes = locations.iter().filter_map(|(node, _)| names.get(node));
                 let mut addresses = Vec::from_iter(nodes.map(|node| format!("{name}@{node}")));
                 addresses.sort_unstable();
                 addresses.truncate(MOST_LISTED);
@@ -122,8 +122,8 @@ pub(super) fn resolve(
     Ok(match found {
         Err(FindError::Unknown(_)) if is_name(address) => {
             match agents.locate(view, address, &member_ids(view.node)) {
-                Located::At(places) if places.len() == 1 => {
-                    Resolved::To(Address { node: places[0].0, agent: address.into() })
+                Located::At(locations) if locations.len() == 1 => {
+                    Resolved::To(Address { node: locations[0].0, agent: address.into() })
                 }
                 located => Resolved::Agent(located),
             }

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::Mesh;
 use crate::agents::{
-    AgentError, Found, MAX_NOTE, Table, check_most, check_name, find, names_at, totals_of,
+    AgentError, Found, MAX_NOTE, Table, check_limit, check_name, find, names_at, totals_of,
 };
 use crate::error::Stopped;
 use crate::protocol::{Agent, AgentState, Filter};
@@ -97,7 +97,7 @@ impl Mesh {
     /// # Errors
     /// Fails if the note is too long, or if the handle is not that of an attached agent.
     pub fn set_state(&self, state: AgentState, note: &str) -> Result<(), AgentError> {
-        check_most(note.len(), MAX_NOTE, "bytes in a note")?;
+        check_limit(note.len(), MAX_NOTE, "bytes in a note")?;
         self.inner.agents.change(|table| {
             table.set_state(&self.agent, state, note)?;
             self.tell_inboxes(&self.agent, Some(state));
