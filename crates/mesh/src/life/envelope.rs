@@ -1,5 +1,6 @@
-//! Direct messages that a third member carries. Only their receiver can read them, and it can tell
-//! that their sender wrote them: the key follows from the keys of these two nodes.
+//! Envelopes: batches of direct messages, encrypted for a third member to forward. The key is
+//! derived from the keys of sender and receiver, so only the receiver can read them, and it knows
+//! who wrote them.
 
 use bytes::Bytes;
 use knhk_mesh_core::crdt::op::MAX_VALUE;
@@ -12,11 +13,11 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 use crate::dropped::Dropped;
 
 const DOMAIN: &[u8] = b"knhk-mesh parcel v1\0";
-/// The most bytes of messages in a parcel. It is itself the content of a message, behind the id of
-/// a node, and has a nonce, a tag and the head of a batch.
-const ROOM: usize = MAX_VALUE - 32 - NONCE_LEN - 16 - 8;
+/// The most bytes of messages in an envelope. It has to fit into one direct message together with a
+/// node id, a nonce, a tag and the header of the batch.
+const MAX_BYTES: usize = MAX_VALUE - 32 - NONCE_LEN - 16 - 8;
 /// The most messages in a batch.
-const MOST: usize = 256;
+const MAX_MESSAGES: usize = 256;
 
 fn key(shared: &[u8; 32], mesh: &MeshId, from: &NodeId, to: &NodeId) -> Option<LessSafeKey> {
     let info = [&mesh.0[..], &from.0, &to.0];
@@ -29,36 +30,36 @@ fn seal(own: &Keypair, mesh: &MeshId, to: &NodeId, mails: &[Mail]) -> Option<Vec
     let mut nonce = [0; NONCE_LEN];
     getrandom::fill(&mut nonce).or_warn("direct messages cannot be sealed")?;
     let mut sealed = Message::Mail(mails.to_vec()).encode().to_vec();
-    let once = Nonce::assume_unique_for_key(nonce);
-    key.seal_in_place_append_tag(once, Aad::empty(), &mut sealed).ok()?;
+    let unique = Nonce::assume_unique_for_key(nonce);
+    key.seal_in_place_append_tag(unique, Aad::empty(), &mut sealed).ok()?;
     Some([&nonce[..], &sealed].concat())
 }
 
-/// Seals `mails` for `to` in as few parcels as possible, each with the ids in it. This ends at the
-/// first message that is too long, because the receiver takes none after a later one.
+/// Seals `mails` for `to` in as few envelopes as possible, each with the ids in it. Stops at the
+/// first message that is too long, because the receiver would refuse it after a later one.
 pub(super) fn pack(
     own: &Keypair,
     mesh: &MeshId,
     to: &NodeId,
     mut mails: &[Mail],
 ) -> Vec<(Vec<MailId>, Vec<u8>)> {
-    let mut parcels = Vec::new();
+    let mut envelopes = Vec::new();
     loop {
         let mut len = 0;
         let fits = |mail: &&Mail| {
             len += mail.wire_len();
-            len <= ROOM
+            len <= MAX_BYTES
         };
-        let (part, rest) = mails.split_at(mails.iter().take(MOST).take_while(fits).count());
+        let (part, rest) = mails.split_at(mails.iter().take(MAX_MESSAGES).take_while(fits).count());
         let Some(sealed) = seal(own, mesh, to, part).filter(|_| !part.is_empty()) else {
-            return parcels;
+            return envelopes;
         };
-        parcels.push((part.iter().map(|mail| mail.id).collect(), sealed));
+        envelopes.push((part.iter().map(|mail| mail.id).collect(), sealed));
         mails = rest;
     }
 }
 
-/// The messages in a parcel, if `from` sealed it for this node.
+/// The messages in an envelope, if `from` sealed it for this node.
 pub(super) fn open(
     own: &Keypair,
     mesh: &MeshId,
@@ -102,15 +103,15 @@ mod tests {
     }
 
     #[test]
-    fn only_the_receiver_opens_a_parcel_and_only_as_one_of_its_sender() {
-        let [ada, bob, courier] = keys();
+    fn only_the_receiver_opens_an_envelope_and_only_as_one_of_its_sender() {
+        let [ada, bob, forwarder] = keys();
         let (from, to) = (ada.node_id(), bob.node_id());
         let sent = mails(&[40]);
         let (_, sealed) = pack(&ada, &MESH, &to, &sent).remove(0);
         assert!(!sealed.windows(8).any(|bytes| bytes == b"xxxxxxxx"));
         assert_eq!(open(&bob, &MESH, &from, &sealed), Some(sent));
-        assert_eq!(open(&courier, &MESH, &from, &sealed), None);
-        assert_eq!(open(&bob, &MESH, &courier.node_id(), &sealed), None);
+        assert_eq!(open(&forwarder, &MESH, &from, &sealed), None);
+        assert_eq!(open(&bob, &MESH, &forwarder.node_id(), &sealed), None);
         assert_eq!(open(&ada, &MESH, &to, &sealed), None, "it cannot be sent back");
         assert_eq!(open(&bob, &MeshId([8; 32]), &from, &sealed), None);
         for at in 0..sealed.len() {
@@ -122,15 +123,15 @@ mod tests {
     }
 
     #[test]
-    fn parcels_fit_into_messages_and_keep_the_order() {
+    fn envelopes_fit_into_messages_and_keep_the_order() {
         let [ada, bob, _] = keys();
-        let longest = ROOM - mails(&[0])[0].wire_len();
+        let longest = MAX_BYTES - mails(&[0])[0].wire_len();
         let lengths = [vec![1; 300], vec![40_000, 40_000, longest, longest + 1, 1]].concat();
         let sent = mails(&lengths);
-        let parcels = pack(&ada, &MESH, &bob.node_id(), &sent);
-        assert!(parcels.iter().all(|(_, sealed)| 32 + sealed.len() <= MAX_VALUE));
+        let envelopes = pack(&ada, &MESH, &bob.node_id(), &sent);
+        assert!(envelopes.iter().all(|(_, sealed)| 32 + sealed.len() <= MAX_VALUE));
         let opened =
             |(_, sealed): &(_, Vec<u8>)| open(&bob, &MESH, &ada.node_id(), sealed).unwrap();
-        assert_eq!(parcels.iter().flat_map(opened).collect::<Vec<_>>(), sent[..303]);
+        assert_eq!(envelopes.iter().flat_map(opened).collect::<Vec<_>>(), sent[..303]);
     }
 }

@@ -1,5 +1,6 @@
-//! Before a node leaves, it makes sure that a lasting member holds its records, and that its queued
-//! direct messages are with their receivers or with a member that brings them.
+//! The handover before a node leaves. It makes sure that a lasting (not ephemeral) member holds the
+//! node's records, and that its queued direct messages are with their receivers or with a
+//! forwarder.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,14 +24,15 @@ use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::{Answer, Holdings, Request, TO_FORWARD};
 
 /// How long each step may take: the records, the mail for members that are here, and the rest.
-const STEP: Duration = Duration::from_secs(3);
+const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long one member may take to answer.
-const ANSWER: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause between two rounds of asking.
 const PAUSE: Duration = Duration::from_millis(50);
 /// How many members are asked at a time.
-const ASKED: usize = 3;
+const MAX_ASKED: usize = 3;
 
-/// What became of the things of a node that leaves: [`Mesh::depart`].
+/// What a leaving node could and could not hand over: [`Mesh::depart`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Handover {
@@ -38,7 +40,7 @@ pub struct Handover {
     pub records: usize,
     /// How many of them no lasting member has confirmed.
     pub records_unconfirmed: usize,
-    /// The number of direct messages for absent members that another member brings them.
+    /// The number of direct messages for absent members that another member will forward.
     pub mail_forwarded: usize,
     /// The numbers of direct messages that nobody has taken, by the name of their receiver.
     pub mail_undelivered: BTreeMap<String, usize>,
@@ -87,14 +89,15 @@ impl Handover {
     }
 }
 
-/// What this node holds of `author`, unless it is about to leave itself.
+/// Answers [`Request::Holdings`]: for each scope, the hash of the records of `author` and the total
+/// number of entries. Returns `None` if this node is about to leave itself.
 pub(crate) fn holdings(view: &NodeView<'_>, author: &NodeId) -> Option<Holdings> {
     let held = |scope| (view.node.holdings(scope, author).1, view.node.store(scope).len() as u64);
     (!view.is_leaving()).then(|| Scope::ALL.map(held))
 }
 
 /// The lasting members with a link: those of the own region first, then the always-on ones.
-fn keepers(node: &Node) -> Vec<NodeId> {
+fn lasting_peers(node: &Node) -> Vec<NodeId> {
     let registry = node.registry();
     let counted = node.linked().filter(|peer| registry.is_counted(*peer));
     let mut all: Vec<_> = counted.filter_map(|peer| registry.get(peer)).collect();
@@ -103,7 +106,8 @@ fn keepers(node: &Node) -> Vec<NodeId> {
     all.into_iter().map(|peer| peer.id).collect()
 }
 
-fn is_current(node: &Node, other: &NodeId) -> bool {
+/// Whether `other` reads protocol version 2, which a handover needs.
+fn reads_version_2(node: &Node, other: &NodeId) -> bool {
     node.announced_by(other).is_some_and(|announced| announced.protocol >= 2)
 }
 
@@ -129,10 +133,10 @@ pub(crate) fn hand_over(handle: &NodeHandle) -> BoxFuture<'_, Option<Handover>> 
             let is_ready = status.phase == Phase::Ready;
             let node = view.node;
                 let me = node.id();
-                let others = Vec::from_iter(members(node).into_iter().skip(1).map(|(id, _)| id));
+            let others: Vec<NodeId> = members(node).into_iter().skip(1).map(|(id, _)| id).collect();
                 handover.is_last = others.iter().all(|other| node.is_ephemeral(other));
                 let is_needed = !handover.is_last && node.presence(&me) != Some(Presence::Gone);
-                handover.is_unheard = is_needed && (!is_ready || keepers(node).is_empty());
+            handover.is_unheard = is_needed && (!is_ready || lasting_peers(node).is_empty());
                 handover.was_last_inviter = !handover.is_last
                 && view.trust().pass().is_some_and(|pass| pass.terms().inviter)
                     && others.iter().all(|other| addresses_of_inviter(node, other).is_none());
@@ -145,13 +149,13 @@ pub(crate) fn hand_over(handle: &NodeHandle) -> BoxFuture<'_, Option<Handover>> 
 
 /// Waits until lasting members hold what this node holds.
 async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Option<()> {
-    let deadline = Instant::now() + STEP;
+    let deadline = Instant::now() + STEP_TIMEOUT;
     handle.sign_all().await?;
-    let mut own = handle.read(Own::of).await?;
+    let mut own = handle.read(Unconfirmed::of).await?;
     for round in 0.. {
         let plan =
             handle.read_with_status(move |view, status| Round::plan(view.node, status, round));
-        let Round { asked, compare_with, has_keepers, agree } = plan.await?;
+        let Round { asked, compare_with, has_lasting_peers, agree } = plan.await?;
         if let Some(peer) = compare_with {
             handle.compare_with(peer).await?;
         }
@@ -167,8 +171,8 @@ async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Option<()
         {
             answer.ok().flatten().iter().for_each(|held| own.confirm(held));
         }
-        handover.is_ahead = has_keepers && own.entries.iter().any(|entries| *entries > 0);
-        if own.is_confirmed() || !has_keepers || Instant::now() >= deadline {
+        handover.is_ahead = has_lasting_peers && own.entries.iter().any(|entries| *entries > 0);
+        if own.is_confirmed() || !has_lasting_peers || Instant::now() >= deadline {
             break;
         }
         sleep(PAUSE).await;
@@ -179,19 +183,20 @@ async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Option<()
     Some(())
 }
 
-/// Waits while `waits` holds, for [`STEP`] at most. Returns false if that time ran out.
+/// Waits while `waits` holds, for [`STEP_TIMEOUT`] at most. Returns false if that time ran out.
 async fn wait_while(
     handle: &NodeHandle,
     waits: impl Fn(&Node) -> bool + Send + 'static,
 ) -> Option<bool> {
-    match timeout(STEP, handle.wait_until(move |view| !waits(view.node))).await {
+    match timeout(STEP_TIMEOUT, handle.wait_until(move |view| !waits(view.node))).await {
         Ok(ended) => ended.map(|()| true),
         Err(_) => Some(false),
         }
 }
 
+/// Delivers the queued messages or gives them to a forwarder, and counts what is left.
 async fn hand_mail(handle: &NodeHandle, handover: &mut Handover) -> Option<()> {
-    // The parcels of others become messages of this node first.
+    // Envelopes that this node forwards for others first have to move into its outbox.
     let carried = |node: &Node| node.inbox().unread(TO_FORWARD).count();
     wait_while(handle, move |node| {
         let is_linked = |to| node.peer(to).is_some_and(|peer| node.has_link(peer));
@@ -199,8 +204,9 @@ async fn hand_mail(handle: &NodeHandle, handover: &mut Handover) -> Option<()> {
     })
     .await?;
     let forwarded = forward_mail(handle).await?;
-    let (left, parcels) = handle.read(move |view| (queued(view.node), carried(view.node))).await?;
-    handover.mail_undelivered.extend((parcels > 0).then(|| ("other members".into(), parcels)));
+    let (left, envelopes) =
+        handle.read(move |view| (queued(view.node), carried(view.node))).await?;
+    handover.mail_undelivered.extend((envelopes > 0).then(|| ("other members".into(), envelopes)));
     let names = if left.is_empty() {
         BTreeMap::new()
     } else {
@@ -221,21 +227,23 @@ async fn hand_mail(handle: &NodeHandle, handover: &mut Handover) -> Option<()> {
 
 /// Gives the queued messages to a member that stays. Returns those that it has taken.
 async fn forward_mail(handle: &NodeHandle) -> Option<BTreeSet<MailId>> {
-    let (waiting, couriers, key, mesh) = handle
+    let (waiting, forwarders, key, mesh) = handle
         .read(|view| {
             let node = view.node;
             let mut waiting = queued(node);
-            waiting.retain(|to, _| is_current(node, to));
-            // A member for which messages still wait does not answer, or has no room.
-            let takes = |peer: &NodeId| is_current(node, peer) && !node.outbox().waits_for(peer);
-            let mut couriers: Vec<NodeId> = keepers(node).into_iter().filter(takes).collect();
-            couriers.sort_by_key(|peer| !node.is_always_on(peer));
-            (waiting, couriers, view.trust().keypair.clone(), node.settings().mesh)
+            waiting.retain(|to, _| reads_version_2(node, to));
+            // A member for which messages still wait does not answer, or its inbox is full.
+            let takes =
+                |peer: &NodeId| reads_version_2(node, peer) && !node.outbox().waits_for(peer);
+            let mut forwarders: Vec<NodeId> =
+                lasting_peers(node).into_iter().filter(takes).collect();
+            forwarders.sort_by_key(|peer| !node.is_always_on(peer));
+            (waiting, forwarders, view.trust().keypair.clone(), node.settings().mesh)
         })
         .await?;
     let stays = async |peer| holdings_of(handle.clone(), peer).await;
-    for courier in couriers.into_iter().filter(|_| !waiting.is_empty()).take(ASKED) {
-        if stays(courier).await.is_none() {
+    for forwarder in forwarders.into_iter().filter(|_| !waiting.is_empty()).take(MAX_ASKED) {
+        if stays(forwarder).await.is_none() {
             continue;
         }
         let mut forwarded = BTreeSet::new();
@@ -243,7 +251,7 @@ async fn forward_mail(handle: &NodeHandle) -> Option<BTreeSet<MailId>> {
             for (ids, sealed) in envelope::pack(&key, &mesh, to, mails) {
                 let payload = [&to.0[..], &sealed].concat().into();
                 let (to_agent, from_agent) = (TO_FORWARD.into(), TO_FORWARD.into());
-                let draft = Draft { to: courier, to_agent, from_agent, payload };
+                let draft = Draft { to: forwarder, to_agent, from_agent, payload };
                 let sent = handle.send_mail(draft).await;
                 if sent.or_warn("direct messages cannot be handed over").is_none() {
                     break;
@@ -251,9 +259,9 @@ async fn forward_mail(handle: &NodeHandle) -> Option<BTreeSet<MailId>> {
                 forwarded.extend(ids);
             }
         }
-        // One that begins to leave after it has the parcels passes them on.
-        let has_them = wait_while(handle, move |node| node.outbox().waits_for(&courier)).await?;
-        if has_them && stays(courier).await.is_some() {
+        // A forwarder that begins to leave after it has the envelopes passes them on.
+        let has_them = wait_while(handle, move |node| node.outbox().waits_for(&forwarder)).await?;
+        if has_them && stays(forwarder).await.is_some() {
             return Some(forwarded);
         }
     }
@@ -262,33 +270,36 @@ async fn forward_mail(handle: &NodeHandle) -> Option<BTreeSet<MailId>> {
 
 /// Asks `peer` what it holds of the records of this node.
 async fn holdings_of(handle: NodeHandle, peer: NodeId) -> Option<Holdings> {
-    match handle.ask(peer.0, &Request::Holdings, ANSWER).await? {
+    match handle.ask(peer.0, &Request::Holdings, REQUEST_TIMEOUT).await? {
         Answer::Holdings(held) => Some(held),
         _ => None,
     }
 }
 
-/// What this node holds, by scope, as far as no lasting member has confirmed it.
-struct Own {
+/// What this node holds in each scope and no lasting member has confirmed yet.
+struct Unconfirmed {
+    /// The number of its own records.
     records: [usize; 2],
+    /// Their hash; `None` once it is confirmed, or if there are none.
     sums: [Option<[u8; 32]>; 2],
-    /// Its entries of all authors. It may be the only holder of what a member wrote that is gone.
-    /// Roots would show that exactly, but they rarely agree while many nodes write.
+    /// The number of its entries by all authors; 0 once a peer has as many. This node may be the
+    /// only holder of a departed member's records. Root hashes would show that exactly, but they
+    /// rarely agree while many nodes write.
     entries: [u64; 2],
 }
 
-impl Own {
+impl Unconfirmed {
     fn of(view: &NodeView<'_>) -> Self {
         let node = view.node;
         let own = Scope::ALL.map(|scope| node.holdings(scope, &node.id()));
         let region = &node.settings().region;
-        let is_near = |id: &NodeId| node.member(id).is_some_and(|it| it.region == *region);
+        let is_near = |id: &NodeId| node.member(id).is_some_and(|member| member.region == *region);
         // Nobody hands anything to an ephemeral node.
         let counts = |scope| {
             !node.is_ephemeral(&node.id())
-                && (scope == Scope::Mesh || keepers(node).iter().any(is_near))
+                && (scope == Scope::Mesh || lasting_peers(node).iter().any(is_near))
         };
-        Own {
+        Unconfirmed {
             records: own.map(|(records, _)| records),
             sums: own.map(|(_, sum)| Some(sum).filter(|sum| *sum != [0; 32])),
             entries: Scope::ALL
@@ -321,24 +332,24 @@ struct Round {
     /// The peer with which to run anti-entropy now.
     compare_with: Option<NodeId>,
     /// Whether there is any lasting peer.
-    has_keepers: bool,
+    has_lasting_peers: bool,
     /// Whether the peers are known to hold the same records without being asked.
     agree: bool,
 }
 
 impl Round {
     fn plan(node: &Node, status: &Status, round: usize) -> Self {
-        let mut keepers = keepers(node);
-    let has_keepers = !keepers.is_empty();
-        let by = round % keepers.len().max(1);
-        keepers.rotate_left(by);
+        let mut lasting_peers = lasting_peers(node);
+        let has_lasting_peers = !lasting_peers.is_empty();
+        let by = round % lasting_peers.len().max(1);
+        lasting_peers.rotate_left(by);
         // A frame may have been lost, and the next round of gossip can be seconds away.
-        let compare_with = keepers.first().copied().filter(|_| round % 5 == 1);
+        let compare_with = lasting_peers.first().copied().filter(|_| round % 5 == 1);
     // A node of protocol version 1 cannot be asked.
-        let has_old = keepers.iter().any(|peer| !is_current(node, peer));
+        let has_old = lasting_peers.iter().any(|peer| !reads_version_2(node, peer));
         let agree = has_old && round > 0 && status.converged;
-        keepers.retain(|peer| is_current(node, peer));
-    keepers.truncate(ASKED);
-        Round { asked: keepers, compare_with, has_keepers, agree }
+        lasting_peers.retain(|peer| reads_version_2(node, peer));
+        lasting_peers.truncate(MAX_ASKED);
+        Round { asked: lasting_peers, compare_with, has_lasting_peers, agree }
     }
 }

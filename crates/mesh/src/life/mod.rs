@@ -1,8 +1,8 @@
 //! What a node hands over when it leaves the mesh (ADR 0057).
 //!
 //! ```text
-//!   depart ─► handing: records and mail reach others ─► the vote is given up ─► goodbye
-//!                         └─ the receiver is absent ─► courier: a lasting member brings the mail
+//!   depart ─► handover: records and mail reach others ─► the vote is given up ─► goodbye
+//!                         └─ the receiver is absent ─► forwarder: a lasting member takes the mail
 //! ```
 
 mod envelope;
