@@ -10,7 +10,7 @@ use super::Mesh;
 use super::mail::SendError;
 use crate::agents::{Agents, Located, Location, Search};
 use crate::error::Stopped;
-use crate::members::{FindError, MOST_LISTED, find, members};
+use crate::members::{FindError, MAX_LISTED, find, members};
 use crate::node_task::NodeView;
 use crate::protocol::{AgentState, Standing};
 
@@ -98,7 +98,7 @@ impl Mesh {
                 let nodes = locations.iter().filter_map(|(node, _)| names.get(node));
                 let mut addresses = Vec::from_iter(nodes.map(|node| format!("{name}@{node}")));
                 addresses.sort_unstable();
-                addresses.truncate(MOST_LISTED);
+                addresses.truncate(MAX_LISTED);
                 Err(FindError::AmbiguousAgent { text: name.into(), addresses })
             }
         }

@@ -1,9 +1,9 @@
-//! The other nodes as people know them: by name, and whether they are here.
+//! The members as users see them: their names, and whether they are here or asleep.
 
 mod names;
 mod presence;
 
 pub use names::FindError;
-pub(crate) use names::{MOST_LISTED, all_labels, find, labels, members};
+pub(crate) use names::{MAX_LISTED, all_labels, find, labels, members};
 pub use presence::{MemberStatus, Presence};
 pub(crate) use presence::{member_states, presence};

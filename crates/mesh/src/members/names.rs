@@ -1,5 +1,5 @@
-//! Names of nodes. Each node chooses its own, so two nodes can have the same one. Then the start of
-//! the id tells them apart, behind a `~`, which no name contains: `ada~3f9k`.
+//! Names of nodes. Each node chooses its own, so two nodes can have the same one. Their labels then
+//! add a prefix of the id after a `~`, which no name contains: `ada~3f9k`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +11,12 @@ use knhk_mesh_core::node::Node;
 use crate::api::Mesh;
 use crate::error::Stopped;
 
-/// The least number of characters of an id that tell two nodes apart.
-const LEAST_OF_ID: usize = 4;
-/// A text of this length may be the start of an id although a node has it as its name.
-const LIKELY_ID: usize = 8;
+/// The shortest prefix of an id that is accepted or shown.
+const MIN_ID_PREFIX: usize = 4;
+/// From this length on, a text also matches as an id prefix if a node has it as its name.
+const LIKELY_ID_PREFIX: usize = 8;
 /// How many nodes an error lists.
-pub(crate) const MOST_LISTED: usize = 10;
+pub(crate) const MAX_LISTED: usize = 10;
 
 /// A node and its own name.
 pub(crate) type Named = (NodeId, String);
@@ -33,7 +33,7 @@ pub enum FindError {
     Ambiguous {
         /// The text.
         text: String,
-        /// What tells the nodes apart; at most ten of them.
+        /// The unique labels of the nodes; at most ten of them.
         nodes: Vec<String>,
     },
     /// No node has this name, and no agent.
@@ -68,13 +68,13 @@ pub(crate) fn find(node: &Node, text: String) -> Result<NodeId, FindError> {
         [(id, _)] => Ok(*id),
         _ => {
             let mut nodes: Vec<String> = labels(&found).into_values().collect();
-            nodes.truncate(MOST_LISTED);
+            nodes.truncate(MAX_LISTED);
             Err(FindError::Ambiguous { text, nodes })
         }
     }
 }
 
-/// What to call each node, also one that has left: see [`Mesh::names`].
+/// The unique label of each node, also of those that have left: see [`Mesh::names`].
 pub(crate) fn all_labels(node: &Node) -> BTreeMap<NodeId, String> {
     let members = members(node);
     let all: Vec<Named> = members.iter().cloned().chain(others(node)).collect();
@@ -106,13 +106,13 @@ fn recorded(node: &Node, id: &NodeId) -> Option<Named> {
     Some((*id, node.member(id)?.name))
 }
 
-/// The nodes that `text` can mean. A name counts more than the start of an id, because the ids of
-/// many nodes start like a short name.
+/// The nodes that `text` can mean. A name takes precedence over an id prefix, because short names
+/// often are the prefix of some id.
 fn matching(text: &str, mut nodes: Vec<Named>) -> Vec<Named> {
     let (name, start) = text.split_once('~').unwrap_or((text, ""));
     let is_named = |(id, own): &Named| own == name && id.to_string().starts_with(start);
     let has_name = nodes.iter().any(is_named);
-    let may_be_id = text.len() >= if has_name { LIKELY_ID } else { LEAST_OF_ID };
+    let may_be_id = text.len() >= if has_name { LIKELY_ID_PREFIX } else { MIN_ID_PREFIX };
     nodes.retain(|node| is_named(node) || (may_be_id && node.0.to_string().starts_with(text)));
     nodes
 }
@@ -126,7 +126,7 @@ fn matching_in_any_case(text: &str, mut nodes: Vec<Named>) -> Vec<Named> {
     nodes
 }
 
-/// What to call each of `nodes`.
+/// The label of each of `nodes`: its name, plus as much of its id as makes it unique.
 pub(crate) fn labels(nodes: &[Named]) -> BTreeMap<NodeId, String> {
     let mut sorted: Vec<(&String, String)> =
         nodes.iter().map(|(id, name)| (name, id.to_string())).collect();
@@ -136,11 +136,12 @@ pub(crate) fn labels(nodes: &[Named]) -> BTreeMap<NodeId, String> {
         let text = id.to_string();
         let at = sorted.partition_point(|(other, start)| (*other, start) < (name, &text));
         let neighbours = [at.checked_sub(1), Some(at + 1)].into_iter().flatten();
-        let alike = neighbours.filter_map(|at| sorted.get(at)).filter(|(other, _)| *other == name);
-        let shared = alike.map(|(_, other)| common(&text, other)).max();
+        let namesakes =
+            neighbours.filter_map(|at| sorted.get(at)).filter(|(other, _)| *other == name);
+        let shared = namesakes.map(|(_, other)| common(&text, other)).max();
         let label = match shared {
             None => name.clone(),
-            Some(shared) => format!("{name}~{}", &text[..LEAST_OF_ID.max(shared + 1)]),
+            Some(shared) => format!("{name}~{}", &text[..MIN_ID_PREFIX.max(shared + 1)]),
         };
         (*id, label)
     };

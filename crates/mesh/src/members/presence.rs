@@ -14,14 +14,14 @@ use crate::api::Mesh;
 use crate::node_task::NodeView;
 
 /// A member that this node does not watch counts as asleep after this silence.
-const SILENT: Duration = Duration::from_secs(30);
+const ASLEEP_AFTER: Duration = Duration::from_secs(30);
 
 /// A member as this node sees it.
 #[derive(Clone, PartialEq, Debug)]
 pub struct MemberStatus {
     /// Its key.
     pub id: NodeId,
-    /// What to call it: see [`Mesh::names`].
+    /// Its unique label: see [`Mesh::names`].
     pub name: String,
     /// Whether it is this node.
     pub is_self: bool,
@@ -56,6 +56,7 @@ impl Presence {
     }
 }
 
+/// This node and the other members, sorted by name.
 pub(crate) fn member_states(view: &NodeView<'_>) -> Vec<MemberStatus> {
     let links = view.link_infos();
     let describe = |(id, name)| {
@@ -79,14 +80,16 @@ pub(crate) fn member_states(view: &NodeView<'_>) -> Vec<MemberStatus> {
     members
 }
 
-/// Whether members can be well and yet have no link with this node, which has links with others.
-fn links_only_some(view: &NodeView<'_>) -> bool {
+/// Whether the mesh is so large or divided that healthy members may have no link with this node.
+/// False if this node has no link at all.
+fn is_partial_mesh(view: &NodeView<'_>) -> bool {
     let registry = view.node.registry();
     let region = &view.node.settings().region;
     let has_regions = registry.members_in(region) > 1 && registry.members_outside(region) > 2;
     (has_regions || registry.members() > WATCH_ALL_UP_TO) && view.has_links()
 }
 
+/// Whether the member `id` is here, by the failure detector, the link and the last contact.
 pub(crate) fn presence(view: &NodeView<'_>, id: &NodeId, is_linked: bool) -> Presence {
     let Some(peer) = view.node.peer(id) else {
         let stopped = view.node.presence(id) == Some(knhk_mesh_core::membership::Presence::Stopped);
@@ -102,7 +105,7 @@ pub(crate) fn presence(view: &NodeView<'_>, id: &NodeId, is_linked: bool) -> Pre
         // It keeps links only with lasting members, so only those of its region can miss it.
         let node = view.node;
         let is_near =
-            node.registry().get(peer).is_some_and(|it| it.region == node.settings().region);
+            node.registry().get(peer).is_some_and(|known| known.region == node.settings().region);
         let lasting =
             node.registry().members() - node.registry().uncounted_in(&node.settings().region);
         let expects_link = is_near && !node.is_ephemeral(&node.id()) && lasting <= WATCH_ALL_UP_TO;
@@ -113,13 +116,13 @@ pub(crate) fn presence(view: &NodeView<'_>, id: &NodeId, is_linked: bool) -> Pre
         };
     }
     let is_suspected = view.node.standing(id, view.now).suspected.is_some();
-    if links_only_some(view) && !is_suspected && view.node.reaches(peer, view.now).is_none() {
+    if is_partial_mesh(view) && !is_suspected && view.node.reaches(peer, view.now).is_none() {
         return Presence::Here;
     }
     if !is_linked && since.is_none() {
         return Presence::Asleep { since };
     }
-    let recent = is_linked || (!is_suspected && since.is_some_and(|since| since <= SILENT));
+    let recent = is_linked || (!is_suspected && since.is_some_and(|since| since <= ASLEEP_AFTER));
     match view.node.reaches(peer, view.now).unwrap_or(recent) {
         true => Presence::Here,
         false => Presence::Asleep { since },
