@@ -8,7 +8,7 @@ use crate::host::Host;
 use crate::node_task::addresses::Learned;
 
 /// The pause between two lookups.
-const LOOK_AGAIN: Duration = Duration::from_secs(30);
+const RESOLVE_EVERY: Duration = Duration::from_secs(30);
 
 /// The advertised hosts of a node, and what was last found for each.
 pub(crate) struct Advertised {
@@ -31,10 +31,10 @@ impl Advertised {
         self.learned.clone()
     }
 
-    /// Follows the names for ever. Returns at once if there are none.
+    /// Resolves the names periodically, for ever. Returns at once if there are none.
     pub(crate) async fn follow(mut self) -> Option<()> {
         while self.hosts.iter().any(|(host, _)| host.ip().is_none()) {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(RESOLVE_EVERY).await;
             self.refresh().await;
         }
         None
@@ -47,21 +47,23 @@ impl Advertised {
             let is_of_use = |address: &SocketAddr| {
                 host.ip().is_some() || !address.ip().is_loopback() || self.bound.ip().is_loopback()
             };
-            // After a failure, the addresses of before are the best guess.
+            // After a failure, the previous addresses are the best guess.
             match host.look_up().await {
                 Ok(found) => *addresses = found.into_iter().filter(is_of_use).collect(),
                 Err(why) => unknown.push((host.clone(), why)),
             }
         }
-        // Each host gets a place before any gets a second one, and so does each IP version.
+        // Interleave, so that each host and each IP version has one address before any has a
+        // second.
         let mut ranked = Vec::new();
         for (_, addresses) in &self.hosts {
             for (at, address) in addresses.iter().enumerate() {
-                let alike = addresses[..at].iter().filter(|it| it.is_ipv4() == address.is_ipv4());
-                ranked.push((alike.count(), at, *address));
+                let earlier =
+                    addresses[..at].iter().filter(|other| other.is_ipv4() == address.is_ipv4());
+                ranked.push((earlier.count(), at, *address));
             }
         }
-        ranked.sort_by_key(|(alike, at, _)| (*alike, *at));
+        ranked.sort_by_key(|(earlier, at, _)| (*earlier, *at));
         let mut learned = self.learned.lock();
         learned.advertised = ranked.into_iter().map(|(_, _, address)| address).collect();
         learned.has_names = self.hosts.iter().any(|(host, _)| host.ip().is_none());

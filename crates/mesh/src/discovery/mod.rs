@@ -1,4 +1,4 @@
-//! How nodes find each other where the addresses of their interfaces are not enough. Only members
+//! Address discovery, for when the addresses of a node's interfaces are not enough. Only members
 //! and the system's resolver are asked.
 //!
 //! ```text

@@ -1,8 +1,8 @@
-//! A node asks a few peers at which address they see it. Behind NAT that is none of its own, and
-//! the only one that machines in other networks can dial.
+//! Learns the node's external address from a few peers, as STUN does. Behind NAT, that is the only
+//! address that machines in other networks can dial.
 //!
-//! A peer may lie. It then costs others a dial without an answer, as a lie about its own address
-//! does: the address is announced besides those of the interfaces, and never in their place.
+//! A peer may lie. That only costs others an unanswered dial, like a lie about the peer's own
+//! address: the result is announced in addition to the interfaces' addresses, never in their place.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,13 +18,14 @@ use crate::protocol::{Answer, Request};
 use crate::transport::{Link, Path};
 
 /// The most peers that are asked about the addresses of one IP version.
-const ASKED: usize = 3;
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A router can get another address while all links stay up.
-const ASK_AGAIN: Duration = Duration::from_secs(120);
-/// The pause after a change, each of which costs a member record.
-const AFTER_A_CHANGE: Duration = Duration::from_secs(10);
-const PATIENCE: Duration = Duration::from_secs(2);
+const MAX_ASKED: usize = 3;
+/// How often the links are checked for peers that were not asked yet.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// How long an answer is valid. A router can get another address while all links stay up.
+const ANSWER_TTL: Duration = Duration::from_secs(120);
+/// The pause after a change, because each one rewrites the member record.
+const PAUSE_AFTER_CHANGE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers [`Request::SeenAt`].
 pub(crate) fn of_peer(view: &NodeView<'_>, peer: &NodeId) -> Option<SocketAddr> {
@@ -41,44 +42,46 @@ pub(crate) async fn follow(handle: NodeHandle, learned: Learned, port: u16) -> O
     let mut answers: Vec<(Link, Instant, Option<SocketAddr>)> = Vec::new();
     let mut moves = 0;
     loop {
-        sleep(LOOK_EVERY).await;
+        sleep(CHECK_EVERY).await;
         let links = handle.read_now(links_to_ask).await?;
         let has_moved = std::mem::replace(&mut moves, learned.lock().moves) != moves;
         let is_up = |link: &Link| links.iter().any(|up| up.id() == link.id());
-        answers.retain(|(link, at, _)| !has_moved && is_up(link) && at.elapsed() < ASK_AGAIN);
+        answers.retain(|(link, at, _)| !has_moved && is_up(link) && at.elapsed() < ANSWER_TTL);
         for link in &links {
             if answers.iter().all(|(asked, ..)| asked.id() != link.id()) {
-                let answer = match handle.ask(link.node().0, &Request::SeenAt, PATIENCE).await {
-                    Some(Answer::SeenAt(address)) => Some(canonical(address)),
-                    _ => None,
-                };
+                let answer =
+                    match handle.ask(link.node().0, &Request::SeenAt, REQUEST_TIMEOUT).await {
+                        Some(Answer::SeenAt(address)) => Some(canonical(address)),
+                        _ => None,
+                    };
                 let seen = answer.filter(|seen| {
                     can_be_dialled(*seen, port, !link.dialled()) && can_see(link.addr(), *seen)
                 });
                 answers.push((link.clone(), Instant::now(), seen));
             }
         }
-        let said: Vec<SocketAddr> = answers.iter().filter_map(|(.., seen)| *seen).collect();
+        let reported: Vec<SocketAddr> = answers.iter().filter_map(|(.., seen)| *seen).collect();
         let before = learned.lock().seen.clone();
-        let seen = [true, false].into_iter().filter_map(|ipv4| choose(&said, &before, ipv4));
+        let seen = [true, false].into_iter().filter_map(|ipv4| choose(&reported, &before, ipv4));
         let seen: Vec<SocketAddr> = seen.collect();
         if seen != before && learned.set_seen(seen, moves) {
-            sleep(AFTER_A_CHANGE).await;
+            sleep(PAUSE_AFTER_CHANGE).await;
         }
     }
 }
 
-/// The links with peers that know the request, unless they are relayed. Those beyond this network
-/// come first, because only they see the outside of a router.
+/// The direct links with peers that understand the request. Peers outside the private network come
+/// first, because only they see the outside of a router.
 fn links_to_ask(view: &NodeView<'_>) -> Vec<Link> {
     let links = view.links().filter_map(|link| Some((address_of(link)?, link)));
     let mut links: Vec<_> = links.filter(|(at, _)| !at.ip().is_loopback()).collect();
     links.sort_by_key(|(at, link)| (is_private(at.ip()), link.node()));
-    let reads =
-        |link: &&Link| view.node.member(&link.node()).is_some_and(|it| it.wire_version >= 2);
+    let reads = |link: &&Link| {
+        view.node.member(&link.node()).is_some_and(|member| member.wire_version >= 2)
+    };
     let of = |ipv4: bool| {
         let links = links.iter().filter(move |(at, _)| at.is_ipv4() == ipv4);
-        links.map(|(_, link)| *link).filter(reads).take(ASKED).cloned()
+        links.map(|(_, link)| *link).filter(reads).take(MAX_ASKED).cloned()
     };
     of(true).chain(of(false)).collect()
 }
@@ -95,16 +98,18 @@ fn can_see(peer: SocketAddr, seen: SocketAddr) -> bool {
     is_private(seen.ip()) || !is_private(peer.ip())
 }
 
-/// The address of one IP version that most peers have `said`, a public one if there is any. That of
-/// `before` stays in a tie, and while nobody says anything.
-fn choose(said: &[SocketAddr], before: &[SocketAddr], ipv4: bool) -> Option<SocketAddr> {
+/// The address of one IP version that most peers have `reported`, a public one if there is any. The
+/// one from `before` wins a tie, and stays while there are no reports.
+fn choose(reported: &[SocketAddr], before: &[SocketAddr], ipv4: bool) -> Option<SocketAddr> {
     let mut counts = BTreeMap::new();
-    for address in said.iter().filter(|address| address.is_ipv4() == ipv4) {
+    for address in reported.iter().filter(|address| address.is_ipv4() == ipv4) {
         *counts.entry(*address).or_insert(0) += 1;
     }
     let before = before.iter().copied().find(|address| address.is_ipv4() == ipv4);
     let all = counts.into_iter().chain(before.map(|address| (address, 0)));
-    let best = all.max_by_key(|(one, count)| (!is_private(one.ip()), *count, Some(*one) == before));
+    let best = all.max_by_key(|(address, count)| {
+        (!is_private(address.ip()), *count, Some(*address) == before)
+    });
     best.map(|(address, _)| address)
 }
 

@@ -1,6 +1,6 @@
-//! Hosts at which a node looks for its mesh while it misses members: those of `--via`, and the
-//! addresses of an invitation. Unlike seeds, they are left alone while all is well, and it is no
-//! problem if they never answer.
+//! Fallback hosts, which a node dials while it misses members: those of `--via`, and the addresses
+//! of an invitation. Unlike seeds, they are not dialled while the node is fully connected, and no
+//! problem is reported if they never answer.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -15,14 +15,15 @@ use crate::node_task::{Connectivity, NodeHandle};
 /// The most hosts besides the configured ones. The newest stay.
 const MAX_HINTS: usize = 16;
 /// The pause between dials of a node that is alone or cut off.
-const WHILE_LOST: Duration = Duration::from_secs(5);
+const PAUSE_WHILE_CUT_OFF: Duration = Duration::from_secs(5);
 /// The pause between dials of a node that only misses some members.
-const WHILE_MISSING: Duration = Duration::from_secs(60);
+const PAUSE_WHILE_PARTIAL: Duration = Duration::from_secs(60);
 
-/// The hosts of one node.
+/// The fallback hosts of one node.
 pub(crate) struct Via {
-    /// Those of the configuration.
+    /// The configured hosts.
     pub(crate) given: Vec<Host>,
+    /// The hosts from invitations and from `Mesh::look_at`, the newest first.
     hints: Mutex<Vec<Host>>,
     added: Notify,
 }
@@ -32,7 +33,7 @@ impl Via {
         Arc::new(Via { given, hints: Mutex::new(hints), added: Notify::new() })
     }
 
-    /// Adds hosts, and dials all at once.
+    /// Adds hosts, and has all hosts dialled now.
     pub(crate) fn add(&self, hosts: Vec<Host>) {
         let mut hints = self.hints();
         hints.retain(|hint| !hosts.contains(hint));
@@ -54,7 +55,7 @@ impl Via {
                 None => true,
                 Some(at) => match handle.connectivity().await? {
                     Connectivity::CutOff => true,
-                    Connectivity::Partial => at.elapsed() >= WHILE_MISSING,
+                    Connectivity::Partial => at.elapsed() >= PAUSE_WHILE_PARTIAL,
                     Connectivity::Full => false,
                 },
             };
@@ -62,7 +63,7 @@ impl Via {
                 dialled = Some(Instant::now());
                 dial(&handle, hosts).await?;
             }
-            if timeout(WHILE_LOST, self.added.notified()).await.is_ok() {
+            if timeout(PAUSE_WHILE_CUT_OFF, self.added.notified()).await.is_ok() {
                 dialled = None;
             }
         }
