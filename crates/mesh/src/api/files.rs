@@ -202,7 +202,7 @@ impl Mesh {
             Some(info) => info,
             None => self.file_at(name, catalogue::key_of(name)?).await?,
         };
-        self.inner.monitor.tally.add(Deed::FileRead, 1);
+        self.inner.monitor.counters.add(Deed::FileRead, 1);
         Ok(FileReader { mesh: self.clone(), info, offset: 0, download: None })
     }
 
@@ -360,7 +360,7 @@ impl FileWriter {
         // If only the announcement failed, the keeper repeats it.
         drop(announced);
         named?;
-        mesh.inner.monitor.tally.add(Deed::FilePut, 1);
+        mesh.inner.monitor.counters.add(Deed::FilePut, 1);
         let now = mesh.handle().mesh_time().await.ok_or(Stopped)?;
         let mut holders = Vec::from_iter((!mesh.is_ephemeral().await?).then_some(own));
         let secured = blobs.secure(content, name, COPIES - holders.len()).await?;
@@ -471,7 +471,7 @@ impl FileReader {
         let range = download.next().await.inspect_err(|error| {
             self.download = None;
             if matches!(error, FileError::Unavailable(_)) {
-                self.mesh.inner.monitor.tally.add(Deed::FileUnavailable, 1);
+                self.mesh.inner.monitor.counters.add(Deed::FileUnavailable, 1);
             }
         })?;
         let bytes = range.map(|range| range.bytes.slice((self.offset % RANGE) as usize..));

@@ -42,7 +42,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn health(&self) -> Result<Health, Stopped> {
-        self.inner.monitor.ask_leaders().await;
+        self.inner.monitor.probe_leaders().await;
         self.inner.monitor.health(self.handle()).await.ok_or(Stopped)
     }
 
@@ -60,7 +60,7 @@ impl Mesh {
     #[doc(hidden)]
     pub fn count_places(&self, places: [(crate::health::QuotaKind, Arc<Semaphore>, usize); 2]) {
         // The first gateway of a node counts.
-        let _ = self.inner.monitor.places.set(places);
+        let _ = self.inner.monitor.gateway_permits.set(places);
     }
 
     /// Makes the cause and remedy of a failed backup a problem of this node; `None` ends it.
@@ -94,7 +94,9 @@ impl Mesh {
         let monitor = Arc::clone(&self.inner.monitor);
         let had_one = self.handle().set_observer(Box::new(make), monitor).await.ok_or(Stopped)?;
         if !had_one {
-            tokio::spawn(Arc::clone(&self.inner.monitor).tell_observer(self.inner.handle.clone()));
+            tokio::spawn(
+                Arc::clone(&self.inner.monitor).report_to_observer(self.inner.handle.clone()),
+            );
         }
         Ok(())
     }

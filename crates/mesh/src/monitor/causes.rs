@@ -1,5 +1,5 @@
-//! The causes behind other problems: a wrong clock, an ended pass, a restored folder. Each takes
-//! the place of its symptoms, whose remedies would not help.
+//! Root causes: a wrong clock, an expired pass, a restored data folder. Each replaces its symptoms
+//! in the list of problems, because their remedies would not help.
 //!
 //! Two clocks that differ do not show which one is wrong. A node takes its own for right if a peer
 //! has agreed with it since it was last set, unless two thirds of the members contradict it now.
@@ -16,7 +16,7 @@ use crate::leaders::Leaders;
 use crate::node_task::NodeView;
 
 /// The most other machines that are named.
-const MOST_NAMED: usize = 8;
+const MAX_NAMED: usize = 8;
 
 /// Puts the causes that handshakes have shown, such as a wrong clock, into `problems`, in place of
 /// the symptoms that follow from them.
@@ -57,14 +57,15 @@ pub(super) fn explain(
         problems.retain(|problem| !is_symptom(problem));
         return problems.insert(0, cause);
     }
-    let stops_writes = problems.iter().any(|one| matches!(one, Problem::Clock { ahead_ms: 1.. }));
+    let stops_writes =
+        problems.iter().any(|problem| matches!(problem, Problem::Clock { ahead_ms: 1.. }));
     if doubts.iter().any(|(_, doubt)| matches!(doubt, Doubt::Clock(_))) {
         problems.retain(|problem| !matches!(problem, Problem::Clock { .. }));
     }
     if !doubts.is_empty() && status.links == 0 {
         problems.retain(|problem| !matches!(problem, Problem::Refused(_)));
     }
-    problems.extend(doubts.iter().take(MOST_NAMED).map(|(node, doubt)| {
+    problems.extend(doubts.iter().take(MAX_NAMED).map(|(node, doubt)| {
         let who = name_of(names, node);
         match *doubt {
             Doubt::Clock(ahead_ms) => {
@@ -106,7 +107,7 @@ fn is_symptom(problem: &Problem) -> bool {
 /// A restored voter counts as a copy of itself.
 fn follows_restore(problem: &Problem) -> bool {
     lacks_leader(problem)
-        || matches!(problem, Problem::Voters(it) if it.kind == ObstacleKind::CopiedFolder)
+        || matches!(problem, Problem::Voters(why) if why.kind == ObstacleKind::CopiedFolder)
 }
 
 fn lacks_leader(problem: &Problem) -> bool {

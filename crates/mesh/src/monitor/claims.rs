@@ -11,14 +11,14 @@ use crate::leaders::Leaders;
 use crate::leaders::probe::Verdict;
 use crate::node_task::NodeView;
 
-/// For this long, a claim that found no leaders makes their absence a problem.
+/// Missing leaders are a problem only for this long after somebody has asked for a claim.
 const WANTED_FOR: Duration = Duration::from_secs(600);
-/// A failure within this time is taken to last, unless the leader answers at once.
-const JUST: Duration = Duration::from_secs(2);
+/// A failure this recent is assumed to persist, unless the leader answers at once.
+const RECENT: Duration = Duration::from_secs(2);
 
 pub(super) fn have_just_failed(leaders: &Leaders) -> bool {
     let mut all = leaders.led_scopes().map(|(scope, _)| leaders.known(scope));
-    all.any(|known| known.fails() && known.last.is_some_and(|(_, at)| at.elapsed() < JUST))
+    all.any(|known| known.fails() && known.last.is_some_and(|(_, at)| at.elapsed() < RECENT))
 }
 
 /// Whether half of the voters that decide for this node seem to be asleep.
@@ -29,6 +29,7 @@ pub(super) fn lacks_majority(view: &NodeView<'_>, leaders: &Leaders) -> bool {
     groups.iter().any(|group| group.lacks_majority(view.node, view.now))
 }
 
+/// Whether claims work according to the last probes, and the problem if there is one.
 pub(super) fn assess(
     view: &NodeView<'_>,
     leaders: &Leaders,
@@ -59,7 +60,7 @@ pub(super) fn assess(
             Some(Verdict::Works) => None,
             Some(Verdict::NotStored) => Some(Problem::ClaimsNotStored(name_of(names, &leader))),
             Some(Verdict::Silent) => Some(explained(scope).unwrap_or(Problem::NoMajority)),
-            // The first question is on its way.
+            // The first probe is still under way.
             None => lacks_majority(view, leaders).then_some(Problem::NoMajority),
         }
     });

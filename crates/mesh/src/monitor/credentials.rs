@@ -1,4 +1,4 @@
-//! Finds out which credentials of this node end soon.
+//! Finds the credentials of this node that expire soon.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use crate::admission::addresses_of_inviter;
 use crate::health::{Credential, CredentialKind};
 use crate::node_task::NodeView;
 
-/// A credential is a problem from this time before its end on.
+/// A credential becomes a problem this long before it expires.
 const WARN_AHEAD: Duration = Duration::from_secs(14 * 24 * 3_600);
 
 /// The same for the short pass of an ephemeral node, whose renewal is then half a day overdue.
 const WARN_AHEAD_EPHEMERAL: Duration = Duration::from_secs(3 * 24 * 3_600);
 
 /// The most inviters that a remedy names.
-const MOST_NAMED: usize = 3;
+const MAX_NAMED: usize = 3;
 
 pub(super) fn all(view: &NodeView<'_>, names: &Names<'_>) -> Vec<Credential> {
     let is_ephemeral = view.trust().pass().is_some_and(|pass| pass.is_ephemeral());
@@ -27,7 +27,7 @@ pub(super) fn all(view: &NodeView<'_>, names: &Names<'_>) -> Vec<Credential> {
         let mut inviters = Vec::new();
         if ends_soon && kind == CredentialKind::Pass {
             let all = names.iter().filter(|(id, _)| addresses_of_inviter(view.node, id).is_some());
-            inviters.extend(all.take(MOST_NAMED).map(|(_, name)| name.clone()));
+            inviters.extend(all.take(MAX_NAMED).map(|(_, name)| name.clone()));
         }
         Credential { kind, until, left, ends_soon, inviters }
     };

@@ -13,8 +13,9 @@ const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// ended, also with the longest idle timeout.
 const UNWATCHED_STUCK_AFTER: Duration = Duration::from_secs(65);
 /// The most receivers that get a problem of their own.
-const MOST_NAMED: usize = 10;
+const MAX_NAMED: usize = 10;
 
+/// The backlog for each receiver, and the problems with those that are here.
 pub(super) fn assess(view: &NodeView<'_>, names: &Names<'_>) -> (Vec<Undelivered>, Vec<Problem>) {
     let (mut all, mut problems) = (Vec::new(), Vec::new());
     for backlog in view.node.outbox().backlogs() {
@@ -25,7 +26,7 @@ pub(super) fn assess(view: &NodeView<'_>, names: &Names<'_>) -> (Vec<Undelivered
         let may_be_here = is_linked || !view.node.is_ephemeral(&to);
         let is_here = is_self || (may_be_here && presence(view, &to, is_linked) == Presence::Here);
         let is_watched = view.node.peer(&to).and_then(|peer| view.node.reaches(peer, view.now));
-        let patience = if is_watched.is_some() { STUCK_AFTER } else { UNWATCHED_STUCK_AFTER };
+        let limit = if is_watched.is_some() { STUCK_AFTER } else { UNWATCHED_STUCK_AFTER };
         let since = view.now.mono.since(backlog.since);
         if is_here && backlog.is_inbox_full {
             let mut agents = view.node.outbox().full_agents(&to).peekable();
@@ -36,12 +37,12 @@ pub(super) fn assess(view: &NodeView<'_>, names: &Names<'_>) -> (Vec<Undelivered
                 "" => name.clone(),
                 _ => format!("{agent}@{name}"),
             };
-            problems.extend(agents.take(MOST_NAMED).map(address).map(Problem::InboxFull));
-        } else if is_here && since >= patience {
+            problems.extend(agents.take(MAX_NAMED).map(address).map(Problem::InboxFull));
+        } else if is_here && since >= limit {
             problems.push(Problem::MailStuck { to: name.clone(), since, is_linked });
         }
         all.push(Undelivered { to, name, messages: backlog.messages, is_here });
     }
-    problems.truncate(MOST_NAMED);
+    problems.truncate(MAX_NAMED);
     (all, problems)
 }

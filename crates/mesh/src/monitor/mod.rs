@@ -1,4 +1,4 @@
-//! Finds out the health of a node from all its parts (ADR 0059).
+//! Computes the health report of a node from all its parts (ADR 0059).
 //!
 //! ```text
 //!   the state of the node, its last writes ──> writes.rs ──────┐
@@ -42,16 +42,17 @@ use crate::protocol::Group;
 /// [`Mesh::health`] does not ask a leader that has answered within this time.
 const FRESH: Duration = Duration::from_millis(500);
 /// How long it waits for the leader, and how long if claims have just failed.
-const PATIENCE: Duration = Duration::from_secs(1);
-const PATIENCE_AFTER_FAILURE: Duration = Duration::from_millis(250);
-/// [`Mesh::recent_health`] asks a leader that works this often at most.
-const ASK_EVERY: Duration = Duration::from_secs(5);
-/// The same for each member of a large mesh, so that a leader gets ten questions a second.
-const ASK_EVERY_PER_MEMBER: Duration = Duration::from_millis(100);
-/// How often an observer is told.
-const TELL_EVERY: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT_AFTER_FAILURE: Duration = Duration::from_millis(250);
+/// [`Mesh::recent_health`] probes a working leader this often at most.
+const PROBE_EVERY: Duration = Duration::from_secs(5);
+/// In a large mesh, that interval is this much per member, so that a leader gets ten probes a
+/// second.
+const PROBE_EVERY_PER_MEMBER: Duration = Duration::from_millis(100);
+/// How often the observer gets a report.
+const REPORT_EVERY: Duration = Duration::from_secs(1);
 
-/// The names of the members. There may be thousands, so they are listed only if one is needed.
+/// The labels of the members. There may be thousands, so they are computed only if one is needed.
 type Names<'a> =
     LazyCell<BTreeMap<NodeId, String>, Box<dyn FnOnce() -> BTreeMap<NodeId, String> + 'a>>;
 
@@ -59,15 +60,15 @@ fn name_of(names: &Names<'_>, node: &NodeId) -> String {
     names.get(node).cloned().unwrap_or_else(|| node.short())
 }
 
-/// What the health of a node depends on, outside its task.
+/// The parts outside the node task on which a node's health depends.
 pub(crate) struct Monitor {
     leaders: Arc<Leaders>,
     agents: Arc<Agents>,
     blobs: Arc<Blobs>,
     spans: Arc<Spans>,
-    pub(crate) tally: work::Tally,
-    /// The free places for the connections and streams of a gateway, and their limits.
-    pub(crate) places: OnceLock<[(crate::health::QuotaKind, Arc<Semaphore>, usize); 2]>,
+    pub(crate) counters: work::Counters,
+    /// The semaphores that limit a gateway's connections and streams, and their limits.
+    pub(crate) gateway_permits: OnceLock<[(crate::health::QuotaKind, Arc<Semaphore>, usize); 2]>,
     /// What is wrong with the scheduled backups, which the command line makes.
     pub(crate) backups: Mutex<Option<Problem>>,
 }
@@ -89,27 +90,27 @@ impl Monitor {
         blobs: Arc<Blobs>,
         spans: Arc<Spans>,
     ) -> Arc<Self> {
-        let (tally, places, backups) = Default::default();
-        Arc::new(Monitor { leaders, agents, blobs, spans, tally, places, backups })
+        let (counters, gateway_permits, backups) = Default::default();
+        Arc::new(Monitor { leaders, agents, blobs, spans, counters, gateway_permits, backups })
     }
 
-    /// Asks the leaders, and waits a short time for their answers.
-    pub(crate) async fn ask_leaders(&self) {
+    /// Probes the leaders, and waits a short time for their answers.
+    pub(crate) async fn probe_leaders(&self) {
         let has_failed = claims::have_just_failed(&self.leaders);
-        let patience = if has_failed { PATIENCE_AFTER_FAILURE } else { PATIENCE };
+        let limit = if has_failed { PROBE_TIMEOUT_AFTER_FAILURE } else { PROBE_TIMEOUT };
         self.leaders.probe(FRESH, |_| true);
         // Without an answer in time, the last one counts.
-        let _ = timeout(patience, self.leaders.probed()).await;
+        let _ = timeout(limit, self.leaders.probed()).await;
     }
 
-    /// Tells the observer the health and the work until the node stops.
-    pub(crate) async fn tell_observer(self: Arc<Self>, handle: NodeHandle) -> Option<()> {
+    /// Reports the health and the work to the observer, until the node stops.
+    pub(crate) async fn report_to_observer(self: Arc<Self>, handle: NodeHandle) -> Option<()> {
         loop {
             self.spans.expire_attempts();
             let work = self.work();
             let health = self.recent_health(&handle).await?;
             handle.observe_health(health, work).await?;
-            sleep(TELL_EVERY).await;
+            sleep(REPORT_EVERY).await;
         }
     }
 
@@ -132,10 +133,10 @@ impl Monitor {
     fn probe_if_due(&self, view: &NodeView<'_>) {
         let members = u32::try_from(view.node.registry().members()).unwrap_or(u32::MAX);
         let is_in_doubt = claims::lacks_majority(view, &self.leaders);
-        let fresh = if is_in_doubt { ASK_EVERY } else { ASK_EVERY_PER_MEMBER * members };
-        // A leader has no room for a link with each node of a large mesh.
+        let fresh = if is_in_doubt { PROBE_EVERY } else { PROBE_EVERY_PER_MEMBER * members };
+        // A leader cannot keep a link with each node of a large mesh.
         let may_dial = is_in_doubt || members as usize <= WATCH_ALL_UP_TO;
-        self.leaders.probe(fresh.max(ASK_EVERY), |leader| {
+        self.leaders.probe(fresh.max(PROBE_EVERY), |leader| {
             may_dial || *leader == view.node.id() || view.has_link(leader)
         });
     }
@@ -150,9 +151,15 @@ impl Monitor {
         let quotas = quotas::all(view, slots, self, &undelivered);
         problems
             .extend(quotas.iter().filter(|quota| quota.is_short()).cloned().map(Problem::Quota));
-        problems.extend(quotas::other_room(view, &names));
+        problems.extend(quotas::small_room_mismatch(view, &names));
         let credentials = credentials::all(view, &names);
-        problems.extend(credentials.iter().filter(|one| one.ends_soon).cloned().map(Problem::Ends));
+        problems.extend(
+            credentials
+                .iter()
+                .filter(|credential| credential.ends_soon)
+                .cloned()
+                .map(Problem::Ends),
+        );
         problems.extend(self.backups.lock().ok().and_then(|problem| problem.clone()));
         // A cause may replace the problems that it explains.
         let writes_stop = problems.iter().any(Problem::stops_writes);

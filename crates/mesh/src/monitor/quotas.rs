@@ -25,16 +25,18 @@ pub(super) fn all(
     all.extend([outbox(view, undelivered), inbox(view)]);
     for (scope, _) in monitor.leaders.led_scopes() {
         let known = monitor.leaders.known(scope);
-        // A leader of protocol version 1 only tells when there is no room left.
+        // A leader of protocol version 1 only reports when its table is full.
         let room = known.room.or(known.is_full.then_some((0, 0)));
         let quota =
             |(used, limit)| Quota::new(QuotaKind::Claims(scope), used as usize, limit as usize);
         all.extend(room.map(quota));
     }
     all.extend(monitor.agents.quotas());
-    all.extend(monitor.places.get().into_iter().flatten().map(|(kind, places, limit)| {
-        Quota::new(*kind, limit.saturating_sub(places.available_permits()), *limit)
-    }));
+    all.extend(monitor.gateway_permits.get().into_iter().flatten().map(
+        |(kind, permits, limit)| {
+            Quota::new(*kind, limit.saturating_sub(permits.available_permits()), *limit)
+        },
+    ));
     all.extend(ephemeral_links(view));
     // A quota of 0 says that the node is not meant to hold files.
     all.extend(monitor.blobs.shelf.iter().filter(|shelf| shelf.quota > 0).map(|shelf| {
@@ -44,14 +46,17 @@ pub(super) fn all(
     all
 }
 
-pub(super) fn other_room(view: &NodeView<'_>, names: &Names<'_>) -> Option<Problem> {
+/// The problem that members differ in the setting `small_room`.
+pub(super) fn small_room_mismatch(view: &NodeView<'_>, names: &Names<'_>) -> Option<Problem> {
     let others = view.node.members_with_other_room();
-    let others = Vec::from_iter(others.iter().take(10).map(|node| name_of(names, node))).join(", ");
+    let others =
+        others.iter().take(10).map(|node| name_of(names, node)).collect::<Vec<_>>().join(", ");
     let is_small = view.node.has_small_room();
     (!others.is_empty()).then_some(Problem::OtherRoom { is_small, others })
 }
 
-/// Lasting members find other peers if this node has no room for them, and only lower the limit.
+/// The links with ephemeral members. Lasting members can link elsewhere if this node is full, so
+/// their links are not counted as use, but lower the limit.
 fn ephemeral_links(view: &NodeView<'_>) -> Option<Quota> {
     let peers = view.node.linked().filter_map(|peer| view.node.registry().get(peer));
     let (ephemeral, lasting): (Vec<_>, Vec<_>) =
@@ -61,13 +66,14 @@ fn ephemeral_links(view: &NodeView<'_>) -> Option<Quota> {
 }
 
 fn outbox(view: &NodeView<'_>, undelivered: &[Undelivered]) -> Quota {
-    let Some(most) = view.node.outbox().backlogs().max_by_key(|backlog| backlog.bytes) else {
+    let Some(largest) = view.node.outbox().backlogs().max_by_key(|backlog| backlog.bytes) else {
         return Quota::new(QuotaKind::Outbox, 0, Outbox::room_beside(0));
     };
-    let whose = undelivered.iter().find(|one| one.to == most.to).map(|one| one.name.clone());
+    let whose =
+        undelivered.iter().find(|entry| entry.to == largest.to).map(|entry| entry.name.clone());
     Quota {
         whose: whose.unwrap_or_default(),
-        ..Quota::new(QuotaKind::Outbox, most.bytes, most.limit)
+        ..Quota::new(QuotaKind::Outbox, largest.bytes, largest.limit)
     }
 }
 

@@ -1,4 +1,4 @@
-//! What a node has done with tasks and files, for its observer.
+//! Counts a node's operations on tasks and files, for its observer.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,9 +7,9 @@ use crate::node_task::observer::{Deed, Work};
 
 /// The number of each [`Deed`] since the start.
 #[derive(Default)]
-pub(crate) struct Tally([AtomicU64; Deed::ALL.len()]);
+pub(crate) struct Counters([AtomicU64; Deed::ALL.len()]);
 
-impl Tally {
+impl Counters {
     pub(crate) fn add(&self, deed: Deed, count: usize) {
         self.0[deed as usize].fetch_add(count as u64, Ordering::Relaxed);
     }
@@ -17,7 +17,7 @@ impl Tally {
 
 impl Monitor {
     pub(super) fn work(&self) -> Work {
-        let count = |deed: &Deed| (*deed, self.tally.0[*deed as usize].load(Ordering::Relaxed));
+        let count = |deed: &Deed| (*deed, self.counters.0[*deed as usize].load(Ordering::Relaxed));
         let (secure_files, lone_files) = self.blobs.held();
         Work {
             deeds: Deed::ALL.iter().map(count).collect(),

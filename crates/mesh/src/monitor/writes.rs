@@ -15,11 +15,11 @@ use crate::storage;
 
 /// A disk that has not answered for this long is stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
-/// For this long, a refused write counts, unless a later one succeeds.
+/// A refused write is a problem for this long, unless a later one succeeds.
 const REFUSAL_COUNTS: Duration = Duration::from_secs(5);
 
 /// How many members a problem names.
-const MOST_NAMED: usize = 10;
+const MAX_NAMED: usize = 10;
 
 pub(super) fn problems(
     view: &NodeView<'_>,
@@ -73,10 +73,11 @@ pub(super) fn problems(
     problems
 }
 
+/// The problem of a node that stopped in order, and has not reached the members that went on.
 fn not_counted(view: &NodeView<'_>, status: &Status, names: &Names<'_>) -> Option<Problem> {
     (view.node.is_returning() && status.partition != PartitionStatus::Healthy).then(|| {
-        let awaited = view.node.counted_members().take(MOST_NAMED);
-        Problem::NotCounted(Vec::from_iter(awaited.map(|id| name_of(names, &id))).join(", "))
+        let awaited = view.node.counted_members().take(MAX_NAMED);
+        Problem::NotCounted(awaited.map(|id| name_of(names, &id)).collect::<Vec<_>>().join(", "))
     })
 }
 

@@ -34,7 +34,7 @@ impl Effect {
 
 impl Queue {
     pub(super) fn count(&self, deed: Deed, count: usize) {
-        self.mesh.inner.monitor.tally.add(deed, count);
+        self.mesh.inner.monitor.counters.add(deed, count);
     }
 
     pub(super) fn note_taken(&self, mut task: TaskInfo, ttl: Duration) -> TaskInfo {
