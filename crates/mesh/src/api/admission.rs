@@ -109,11 +109,11 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn invitation_line(&self, invitation: Invitation) -> Result<InvitationLine, Stopped> {
-        let whereabouts = &self.inner.whereabouts;
+        let discovery = &self.inner.discovery;
         let hosts = match self.handle().mesh_version().await.ok_or(Stopped)? {
             ..2 => &[][..],
-            _ if invitation.inviter == self.node_id() => &whereabouts.names,
-            _ => &whereabouts.via.given,
+            _ if invitation.inviter == self.node_id() => &discovery.names,
+            _ => &discovery.via.given,
         };
         Ok(InvitationLine::new(invitation, hosts))
     }

@@ -80,7 +80,7 @@ impl Mesh {
     #[must_use]
     pub fn seen_at(&self) -> Vec<SocketAddr> {
         let own = if_addrs::get_if_addrs().unwrap_or_default();
-        let mut seen = self.inner.whereabouts.learned.lock().seen.clone();
+        let mut seen = self.inner.discovery.learned.lock().seen.clone();
         seen.retain(|seen| own.iter().all(|interface| interface.ip() != seen.ip()));
         seen
     }
@@ -88,13 +88,13 @@ impl Mesh {
     /// The advertised names that this machine could not look up the last time, and why.
     #[must_use]
     pub fn unknown_names(&self) -> Vec<(Host, String)> {
-        self.inner.whereabouts.learned.lock().unknown.clone()
+        self.inner.discovery.learned.lock().unknown.clone()
     }
 
     /// Dials `hosts` now, and again while this node misses members. The newest sixteen are kept,
     /// until the node stops. The default port is 9000.
     pub fn look_at(&self, hosts: impl IntoIterator<Item = Host>) {
-        self.inner.whereabouts.via.add(hosts.into_iter().collect());
+        self.inner.discovery.via.add(hosts.into_iter().collect());
     }
 
     /// Traffic, refusals, clock skew and seeds.

@@ -264,7 +264,7 @@ impl PeerRegistry {
     }
 
     fn rng(&self) -> Rng {
-        Rng::new(self.0.inner.draws.fetch_add(1, Ordering::Relaxed))
+        Rng::new(self.0.inner.next_seed.fetch_add(1, Ordering::Relaxed))
     }
 
     async fn choose(

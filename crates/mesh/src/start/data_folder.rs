@@ -146,7 +146,7 @@ pub(crate) fn check(folder: &Path, key: &Keypair, mesh: MeshId) -> Result<(), Jo
 #[derive(Default)]
 struct Examined {
     errors: Vec<JoinError>,
-    /// What does not stop a start.
+    /// Findings that do not prevent a start.
     notes: Vec<Finding>,
 }
 
@@ -165,7 +165,7 @@ impl Examined {
         if matches!(age, Err(StoreError::InUse { .. })) {
             return all;
         }
-        // The tags in the log of another key or mesh would look like damage.
+        // In the log of another key or mesh, the authentication tags would look like damage.
         let is_foreign = matches!(age, Err(StoreError::Foreign { .. }));
         if let Some(Age::Older(format)) = all.keep(age) {
             let path = folder.join("state.redb");
@@ -188,6 +188,7 @@ impl Examined {
         all
     }
 
+    /// Returns the value of `result`, or collects its error.
     fn keep<T>(&mut self, result: Result<T, impl Into<JoinError>>) -> Option<T> {
         result.map_err(|error| self.errors.push(error.into())).ok()
     }

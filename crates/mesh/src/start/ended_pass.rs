@@ -1,5 +1,5 @@
-//! The start of a node whose pass has ended by its own clock. That clock may be wrong, so the node
-//! is refused only if it completes a handshake with a member, which shows that the clocks agree.
+//! Start-up with a pass that has expired by the node's own clock. That clock may be wrong, so the
+//! start fails only after a handshake with a member, which shows that the clocks agree.
 
 use std::sync::Arc;
 
@@ -13,18 +13,18 @@ use crate::node_task::PeerCache;
 use crate::transport::quic::ask::{Asker, Question};
 use crate::transport::{BindError, Settings, Target};
 
-/// Returns `kept`, unless its pass has ended for certain.
+/// Returns the `stored` membership, unless its pass has certainly expired.
 pub(super) async fn unless_ended(
-    kept: Membership,
+    stored: Membership,
     options: &MeshBuilder,
     keypair: &Arc<Keypair>,
 ) -> Result<Membership, JoinError> {
     let has_ended =
-        kept.check(&keypair.node_id(), options.clock.now()) == Err(NotAdmitted::Expired);
+        stored.check(&keypair.node_id(), options.clock.now()) == Err(NotAdmitted::Expired);
     // With the operator's key, the node signs itself a pass that never ends.
     let has_key = |folder: &std::path::PathBuf| folder.join(OPERATOR_FILE).exists();
     if !has_ended || options.data_dir.as_ref().is_some_and(has_key) {
-        return Ok(kept);
+        return Ok(stored);
     }
     let peers = PeerCache::open(options.data_dir.clone(), 0, 0).draw().into_iter();
     let mut addresses: Vec<_> = peers.flat_map(|(_, addresses)| addresses).collect();
@@ -32,16 +32,16 @@ pub(super) async fn unless_ended(
         addresses.extend(lookup_host(seed).await.into_iter().flatten());
     }
     let mut settings = Settings {
-        credentials: Credentials::Membership(kept.clone()),
+        credentials: Credentials::Membership(stored.clone()),
         folder: None,
-        ..options.transport_settings(keypair, kept.mesh_id())
+        ..options.transport_settings(keypair, stored.mesh_id())
     };
     settings.bind.set_port(0);
     let asker = Arc::new(Asker::open(&settings, &options.tcp)?);
     let mut asking = JoinSet::new();
     for addr in addresses {
         let asker = Arc::clone(&asker);
-        // This question shows the pass, so that the member can say whose has ended.
+        // This request presents the pass, so that the member can report whose pass has expired.
         asking.spawn(
             async move { asker.ask(Target { node: None, addr }, |_| Question::Renew).await },
         );
@@ -51,5 +51,5 @@ pub(super) async fn unless_ended(
             return Err(BindError::from(AdmissionError::OwnPass(NotAdmitted::Expired)).into());
         }
     }
-    Ok(kept)
+    Ok(stored)
 }

@@ -1,5 +1,5 @@
-//! The start of nodes that nobody attends (ADR 0079): lasting ones from their secret, and all
-//! others with a standing invitation.
+//! Unattended start-up (ADR 0079): lasting nodes start from their secret, and all others with a
+//! standing invitation.
 //!
 //! ```text
 //!   secret ──► key and membership in the data folder ──► own records from the peers
@@ -22,7 +22,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::membership::{MAX_ASKED, PATIENCE, PAUSE};
+use super::membership::{JOIN_TIMEOUT, MAX_ASKED, PAUSE};
 use super::{Identity, JoinError, MeshBuilder};
 use crate::admission::{
     AdmissionError, Application, Credentials, InvitationRefused, Membership, NodeSecret, Outlook,
@@ -74,8 +74,8 @@ fn install(folder: &Path, secret: &NodeSecret) -> Result<(), JoinError> {
     crate::storage::create_folder(folder)
         .map_err(|reason| StoreError::Unusable { path: folder.into(), reason })?;
     let foreign = || StoreError::Foreign { path: folder.into(), what: "node key" }.into();
-    let kept = Membership::read(folder)?;
-    if kept.as_ref().is_some_and(|kept| kept.pass.terms().node != secret.node_id()) {
+    let stored = Membership::read(folder)?;
+    if stored.as_ref().is_some_and(|stored| stored.pass.terms().node != secret.node_id()) {
         return Err(foreign());
     }
     let path = folder.join(KEY_FILE);
@@ -83,7 +83,7 @@ fn install(folder: &Path, secret: &NodeSecret) -> Result<(), JoinError> {
         Ok(key) if key.node_id() == secret.node_id() => true,
         Ok(_) => return Err(foreign()),
         // Kubernetes may open all files of a volume to the group of the pod.
-        Err(KeyFileError::Exposed { .. }) if kept.is_some() => false,
+        Err(KeyFileError::Exposed { .. }) if stored.is_some() => false,
         Err(KeyFileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => false,
         Err(error) => return Err(error.into()),
     };
@@ -92,7 +92,7 @@ fn install(folder: &Path, secret: &NodeSecret) -> Result<(), JoinError> {
         let written = new_file::replace(&path, &key_file::text_of(&secret.keypair()));
         written.map_err(|source| KeyFileError::Io { path, source })?;
     }
-    if kept.is_none() {
+    if stored.is_none() {
         secret.membership.write(folder)?;
     }
     Ok(())
@@ -108,10 +108,10 @@ pub(super) async fn redeem(
     let Some(invitation) = options.standing.take().filter(|_| needs_one) else { return Ok(false) };
     let own = keypair.node_id();
     match options.data_dir.as_ref().map(Membership::read).transpose()?.flatten() {
-        Some(kept) if kept.mesh_id() != invitation.mesh_id() => {
-            return Err(AdmissionError::OtherMesh(kept.mesh_id()).into());
+        Some(stored) if stored.mesh_id() != invitation.mesh_id() => {
+            return Err(AdmissionError::OtherMesh(stored.mesh_id()).into());
         }
-        Some(kept) if kept.check(&own, options.clock.now()).is_ok() => return Ok(false),
+        Some(stored) if stored.check(&own, options.clock.now()).is_ok() => return Ok(false),
         _ => {}
     }
     if options.seeds.is_empty() && options.via.is_empty() {
@@ -126,7 +126,7 @@ pub(super) async fn redeem(
     let is_valid = |given: &Membership| {
         given.mesh_id() == invitation.mesh_id() && given.check(&own, settings.clock.now()).is_ok()
     };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + JOIN_TIMEOUT;
     // A whole fleet may be waiting, and an inviter limits its handshakes.
     let mut backoff = Backoff::new(PAUSE, 8 * PAUSE);
     let given = loop {
@@ -153,7 +153,8 @@ pub(super) async fn redeem(
 async fn look_up(options: &MeshBuilder) -> (Vec<SocketAddr>, Vec<String>) {
     let (mut addresses, mut unknown) = (Vec::new(), Vec::new());
     let via = options.via.iter().map(|host| host.or_port(USUAL_PORT).to_string());
-    for host in Vec::from_iter(via.chain(options.seeds.iter().cloned())) {
+    let hosts: Vec<String> = via.chain(options.seeds.iter().cloned()).collect();
+    for host in hosts {
         match lookup_host(&host).await {
             Ok(found) => addresses.extend(found),
             Err(why) => unknown.push(format!("{host} ({})", DialError::NotFound(why.to_string()))),
@@ -201,7 +202,8 @@ async fn ask_all(
     Err(refusal.unwrap_or_else(|| InvitationRefused::NoInviter(causes.join(", "))))
 }
 
-/// Tells the links what the node knows of its mesh, whenever another node applies for a pass.
+/// Whenever another node applies for a pass, tells the transport what this node knows about its
+/// mesh. Runs until the node stops.
 pub(super) async fn receive_applications(handle: NodeHandle, is_of_fleet: bool) -> Option<()> {
     let (sender, mut asked) = mpsc::channel::<oneshot::Sender<Outlook>>(MAX_APPLICATIONS);
     let trust = handle.trust().await?;
@@ -210,10 +212,10 @@ pub(super) async fn receive_applications(handle: NodeHandle, is_of_fleet: bool) 
     let mut had_seen = false;
     loop {
         let reply = asked.recv().await?;
-        let look = handle.read_with_status(move |view, status| {
+        let query = handle.read_with_status(move |view, status| {
             let node = view.node;
             let has_seen = had_seen || node.has_seen_mesh();
-            let mut others = Vec::from_iter(inviters(node).filter(|(id, _)| *id != node.id()));
+            let mut others: Vec<_> = inviters(node).filter(|(id, _)| *id != node.id()).collect();
             // Any other inviter has to catch up first, or it might miss a revocation.
             let is_alone = !is_of_fleet && others.is_empty() && !view.has_links();
             let is_informed = status.phase == Phase::Ready
@@ -224,7 +226,7 @@ pub(super) async fn receive_applications(handle: NodeHandle, is_of_fleet: bool) 
             let inviters = others.take(NAMED_INVITERS).collect();
             (has_seen, Outlook { is_informed, version: node.mesh_version(), inviters })
         });
-        let (has_seen, outlook) = look.await?;
+        let (has_seen, outlook) = query.await?;
         had_seen = has_seen;
         // The node that applied may have given up.
         let _ = reply.send(outlook);

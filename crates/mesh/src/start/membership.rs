@@ -34,12 +34,13 @@ use crate::transport::quic::ask::{Answer, Asker, Question};
 use crate::transport::{DialError, Settings, Target};
 
 /// How long a node tries to reach the inviter.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause between two attempts.
 pub(super) const PAUSE: Duration = Duration::from_millis(250);
-/// Addresses that are asked for one invitation.
+/// The most addresses that are asked for one invitation.
 pub(super) const MAX_ASKED: usize = 32;
 
-/// What a node needs besides its settings in order to be a member.
+/// What becoming a member has yielded, apart from changed settings.
 #[derive(Default)]
 pub(crate) struct Joined {
     pub(crate) operator: Option<Arc<Keypair>>,
@@ -59,16 +60,16 @@ pub(crate) async fn become_member(
         return Ok(Joined::default());
     }
     let folder = options.data_dir.clone();
-    let kept = match (&options.credentials, &folder) {
+    let stored = match (&options.credentials, &folder) {
         (Credentials::Membership(given), _) => Some(given.clone()),
         (_, Some(folder)) => Membership::read(folder)?,
         (_, None) => None,
     };
     let invitation = options.invitation.take();
-    if let (Some(kept), Some(invitation)) = (&kept, &invitation)
-        && kept.mesh_id() != invitation.mesh
+    if let (Some(stored), Some(invitation)) = (&stored, &invitation)
+        && stored.mesh_id() != invitation.mesh
     {
-        return Err(AdmissionError::OtherMesh(kept.mesh_id()).into());
+        return Err(AdmissionError::OtherMesh(stored.mesh_id()).into());
     }
     if let Some(invitation) = &invitation {
         options.via.iter_mut().for_each(|host| *host = host.or_port(port_of(invitation)));
@@ -78,27 +79,30 @@ pub(crate) async fn become_member(
     let mut joined = Joined { is_new: is_new_key && invitation.is_some(), ..Joined::default() };
     let own = keypair.node_id();
     let now = options.clock.now();
-    let membership = match (kept, invitation) {
+    let membership = match (stored, invitation) {
         // A new invitation replaces a pass that has ended.
-        (Some(kept), None) => Some(unless_ended(kept, options, keypair).await?),
-        (Some(kept), Some(_)) if kept.check(&own, now).is_ok() => Some(kept),
+        (Some(stored), None) => Some(unless_ended(stored, options, keypair).await?),
+        (Some(stored), Some(_)) if stored.check(&own, now).is_ok() => Some(stored),
         (_, Some(invitation)) => {
             let settings = options.transport_settings(keypair, invitation.mesh);
             let (given, answered) = redeem(settings, &invitation, options).await?;
             if let Some(folder) = &folder {
-                let others = invitation.addresses.iter().filter(|one| !answered.contains(one));
-                let addresses = Vec::from_iter(answered.iter().chain(others).copied());
+                let others =
+                    invitation.addresses.iter().filter(|address| !answered.contains(address));
+                let addresses: Vec<_> = answered.iter().chain(others).copied().collect();
                 PeerCache::begin(folder, invitation.inviter, &addresses);
                 given.write(folder)?;
             }
             // The other addresses may be those of a network that this machine is not in.
             options.seeds.extend(answered.iter().map(ToString::to_string));
-            options.hints.retain(|hint| hint.address().is_none_or(|it| !answered.contains(&it)));
+            options
+                .hints
+                .retain(|hint| hint.address().is_none_or(|address| !answered.contains(&address)));
             joined.is_new = true;
             Some(given)
         }
-        // Peers hold records of this key, and a new mesh has none from which the node would get
-        // them back.
+        // A used key cannot found a new mesh: it would wait for its old records, and no peer there
+        // has them.
         (None, None) if options.found && !is_new_key => {
             Some(sign_again(options, own)?.ok_or(AdmissionError::UsedKey)?)
         }
@@ -184,7 +188,7 @@ async fn redeem(
     invitation: &Invitation,
     options: &MeshBuilder,
 ) -> Result<(Membership, Vec<SocketAddr>), JoinError> {
-    // It may only seem so, which the handshake with the inviter shows.
+    // The own clock may be wrong, which the handshake with the inviter would show.
     let has_ended = settings.clock.now() >= invitation.until;
     let mut addresses = invitation.addresses.clone();
     for seed in &options.seeds {
@@ -200,7 +204,7 @@ async fn redeem(
     let bind = SocketAddr::new(settings.bind.ip(), 0);
     let settings = Settings { bind, folder: None, ..settings };
     let asker = Arc::new(Asker::open(&settings, &options.tcp)?);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + JOIN_TIMEOUT;
     loop {
         let mut answered = Vec::new();
         let asked = ask_all(&asker, invitation, &addresses, &mut answered).await;
@@ -223,7 +227,7 @@ async fn redeem(
             continue;
         }
         let given = asked.map_err(AdmissionError::from)?;
-        // A wrong answer costs nobody anything: it is not stored.
+        // A membership of another mesh is refused before it is stored.
         if given.mesh_id() != invitation.mesh {
             return Err(AdmissionError::from(InvitationRefused::Ended).into());
         }
@@ -295,11 +299,11 @@ async fn ask_through(
 ) -> (SocketAddr, Result<Option<Answer>, DialError>) {
     sleep(PAUSE).await;
     let answer = asker.ask_through(addr, inviter, Question::Redeem(secret)).await;
-    (addr, answer.map(|answer| answer.filter(|it| !matches!(it, Answer::Addresses(_)))))
+    (addr, answer.map(|answer| answer.filter(|answer| !matches!(answer, Answer::Addresses(_)))))
 }
 
 /// Waits until the node has joined, for a few seconds at most: it has its pass and goes on trying
 /// in any case.
 pub(super) async fn until_member(handle: &NodeHandle) {
-    let _ = timeout(PATIENCE / 2, handle.until_joined()).await;
+    let _ = timeout(JOIN_TIMEOUT / 2, handle.until_joined()).await;
 }

@@ -8,13 +8,13 @@
 
 mod builder;
 pub mod data_folder;
+mod discovery;
 mod ended_pass;
 mod error;
 mod fleet;
 pub(crate) mod legacy;
 mod membership;
 mod open;
-mod whereabouts;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -32,6 +32,7 @@ use knhk_mesh_core::time::Now;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use self::discovery::Discovery;
 use crate::admission::legacy::Gate;
 use crate::admission::{AdmissionError, Credentials, Trust};
 use crate::agents::Agents;
@@ -53,12 +54,11 @@ use crate::storage::{OthersThread, Store};
 use crate::task_storage::{self, live::LiveLogs};
 use crate::transport::{self, BindError, Event, Profile, Settings, Transport};
 use open::{OpenStore, Opened, open_in, open_key, release};
-use whereabouts::Whereabouts;
 
 pub use builder::{Identity, MeshBuilder};
 pub use error::JoinError;
 
-/// The parts of a node that runs. All clones of a [`Mesh`] share them, and the node stops when they
+/// The parts of a running node. All clones of a [`Mesh`] share them, and the node stops when they
 /// are dropped.
 pub(crate) struct Running {
     pub(crate) owner: NodeOwner,
@@ -68,9 +68,9 @@ pub(crate) struct Running {
     pub(crate) name: String,
     pub(crate) local_addr: SocketAddr,
     /// The seed of the next random choice that a handle makes.
-    pub(crate) draws: AtomicU64,
+    pub(crate) next_seed: AtomicU64,
     pub(crate) seeds: Mutex<SeedResolver>,
-    pub(crate) whereabouts: Whereabouts,
+    pub(crate) discovery: Discovery,
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) agents: Arc<Agents>,
     pub(crate) blobs: Arc<Blobs>,
@@ -126,7 +126,9 @@ pub(crate) fn node(
                 .tasks
                 .spawn(fleet::receive_applications(running.handle.clone(), secret.is_some()));
         }
-        if let Some((Some(first), until)) = secret.map(|it| (it.first_group, it.founding_ends)) {
+    if let Some((Some(first), until)) =
+        secret.map(|secret| (secret.first_group, secret.founding_ends))
+    {
             running.tasks.spawn(Arc::clone(&running.leaders).start_first(first, until));
         }
         if joined.has_founded {
@@ -162,7 +164,7 @@ async fn launch(
     let is_empty = restored.incarnation.is_none() && restored.records.is_empty();
     let restored = (Restored { new_key, ..restored }, kept);
     let (clock, trust) = (Clock::start(options.clock.clone()), transport.trust());
-    let (whereabouts, addresses) = Whereabouts::find(&options, &transport, &clock).await;
+    let (discovery, addresses) = Discovery::find(&options, &transport, &clock).await;
     let config = complete(options.config.clone(), &addresses, &options.credentials, &trust);
     let (config, now) = (config::Settings::new(config)?, clock.now());
     let new = move || open::restore(config, keypair, restored, mix(random ^ 1), now);
@@ -202,15 +204,15 @@ async fn launch(
     parts.spawn();
     Ok(Running {
         seeds: Mutex::new(SeedResolver::start(handle.clone(), local_addr, options.seeds)),
-        tasks: tasks_beside(tasks, (&agents, &blobs), &leaders, &handle),
-        whereabouts: whereabouts.follow(&handle),
+        tasks: spawn_background(tasks, (&agents, &blobs), &leaders, &handle),
+        discovery: discovery.follow(&handle),
         has_left: AtomicBool::new(false),
         owner,
         node: node_id,
         mesh,
         name: options.config.name,
         local_addr,
-        draws: AtomicU64::new(mix(random ^ 3)),
+        next_seed: AtomicU64::new(mix(random ^ 3)),
         monitor: Monitor::new(leaders.clone(), agents.clone(), blobs.clone(), spans.clone()),
         blobs,
         live_logs,
@@ -222,7 +224,8 @@ async fn launch(
     })
 }
 
-/// Tells a node what the options mean for it. `is_empty` says that its disk had nothing.
+/// Applies the options that are not part of the node's settings. `is_empty` says that its store had
+/// nothing.
 fn prepare(
     node: &mut Node,
     options: &MeshBuilder,
@@ -233,12 +236,13 @@ fn prepare(
     founder.into_iter().for_each(|operator| node.found_mesh(operator));
     node.set_always_on(options.always_on);
     node.set_small_room(options.small_room);
-    if is_empty && options.secret.as_ref().is_some_and(|it| now.wall >= it.founding_ends) {
+    if is_empty && options.secret.as_ref().is_some_and(|secret| now.wall >= secret.founding_ends) {
         node.answer_only_when_recovered();
     }
 }
 
-/// Frees the folder, because the caller may try again with it, for example at another address.
+/// Releases the data folder before `why` is returned, because the caller may retry with it, for
+/// example at another address.
 async fn give_up(why: JoinError, others: Option<OthersThread>, store: Store) -> JoinError {
     release(others, store).await;
     why
@@ -260,7 +264,8 @@ fn bind(
     Ok((transport, events))
 }
 
-/// Starts the task that answers requests and follows the leaders. Returns what it reads.
+/// Starts the task that answers requests and follows the leaders. Returns the tables from which it
+/// answers.
 fn serve_requests(
     handle: &NodeHandle,
     leaders: &Arc<Leaders>,
@@ -275,8 +280,9 @@ fn serve_requests(
     sources
 }
 
-/// Adds the tasks that publish the agents, carry parcels and look after the contents of tasks.
-fn tasks_beside(
+/// Adds the tasks that publish the agents, forward envelopes, collect the stored contents of queue
+/// tasks, and mark agents that hold a lease as working.
+fn spawn_background(
     mut tasks: JoinSet<Option<()>>,
     (agents, blobs): (&Arc<Agents>, &Arc<Blobs>),
     leaders: &Leaders,
@@ -292,7 +298,7 @@ fn tasks_beside(
     tasks
 }
 
-/// Adds to the settings of the protocol what only a start finds out.
+/// Completes the protocol's settings with what is only known at start-up.
 fn complete(
     config: Config,
     addresses: &OwnAddresses,

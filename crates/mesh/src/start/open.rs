@@ -23,7 +23,7 @@ pub(crate) struct Opened {
     pub(crate) store: Store,
     pub(crate) others: Option<OthersThread>,
     pub(crate) restored: Restored,
-    /// The records of others, and the messages on topics.
+    /// The stored records of other nodes, and the stored messages on topics.
     pub(crate) kept: [Messages; 2],
     pub(crate) logs: Logs,
     /// Whether the store was copied since the last start.
@@ -80,6 +80,7 @@ pub(crate) async fn open_key(
     .await
 }
 
+/// Opens the store and the logs in `folder`. Without a folder, the node keeps all in memory.
 pub(crate) async fn open_in(
     folder: Option<PathBuf>,
     keypair: Arc<Keypair>,

@@ -24,7 +24,7 @@ use crate::storage::database::unusable;
 pub(super) const FILE: &str = "genesis-5034089";
 /// The number 1 stands for files without a frame.
 const FORMAT: u32 = 2;
-/// More than the file ever has.
+/// The limit for reading the file; a valid one is always smaller.
 const MAX_BYTES: u64 = 65_536;
 
 /// The limits that were part of the id of a mesh.
@@ -51,12 +51,13 @@ impl Limits {
 pub(super) struct OldGenesis {
     /// The id of the mesh in release 5034089.
     pub(super) mesh: MeshId,
-    /// What is left of the genesis today.
+    /// The part that the current genesis still has.
     pub(super) today: Genesis,
     limits: Limits,
     /// Sorted; empty if there was none.
     pub(super) committee: Vec<NodeId>,
-    /// How many denials the folder had at its upgrade. Their own file does not show if it was cut.
+    /// How many denials the folder had at its upgrade. This detects a truncated `notices` file,
+    /// which has no checksum of its own.
     pub(super) voids: u32,
 }
 
@@ -69,8 +70,8 @@ impl OldGenesis {
         OldGenesis { mesh: unnamed.id(), ..unnamed }
     }
 
-    /// Whether these are the properties of the old mesh. They are not known of a folder that was
-    /// taken into another mesh without its configuration.
+    /// Whether these fields hash to the old mesh id. They do not for a folder that was taken into
+    /// another mesh without its configuration.
     pub(super) fn is_known(&self) -> bool {
         self.id() == self.mesh
     }

@@ -1,5 +1,5 @@
-//! What release 5034089 left behind: its data folders and its ways of admission (ADR 0056). A start
-//! reads them here. `storage/legacy` rewrites the store, and `admission/legacy` has the gate.
+//! Compatibility with release 5034089: reads its data folders and its settings for admission at
+//! start-up (ADR 0056). `storage/legacy` rewrites the store, and `admission/legacy` has the gate.
 //!
 //! ```text
 //!   state.redb (format 2) ──verify, sign again──> state.redb, and the original beside it
@@ -28,7 +28,7 @@ use genesis::{Limits, OldGenesis};
 
 pub(crate) use tokens::TokenSource;
 
-/// The settings of release 5034089 that have no place among those of today.
+/// The settings of release 5034089 that have no current equivalent.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Former {
     pub(crate) limits: Limits,
@@ -52,8 +52,8 @@ impl Former {
     /// The id that the mesh of `genesis` had, which `folder` remembers once it is upgraded.
     #[cfg(feature = "config-file")]
     pub(crate) fn mesh_id(&self, genesis: &Genesis, folder: &Path) -> MeshId {
-        let kept = OldGenesis::read(folder).ok().flatten();
-        kept.unwrap_or_else(|| OldGenesis::new(genesis, self)).mesh
+        let stored = OldGenesis::read(folder).ok().flatten();
+        stored.unwrap_or_else(|| OldGenesis::new(genesis, self)).mesh
     }
 }
 
@@ -63,8 +63,8 @@ pub(crate) fn has_used(folder: &Path) -> bool {
     has_traces(folder) || crate::storage::legacy::is_of_release(folder)
 }
 
-/// Release dbad84a2 ignored the other files of an old folder whose store was moved away. If it has
-/// run there, they go on being ignored.
+/// Whether `folder` has files of release 5034089 that still count. Release dbad84a2 ignored them if
+/// the old store had been moved away; where it has run, they stay ignored.
 fn has_traces(folder: &Path) -> bool {
     let has = |name: &str| folder.join(name).exists();
     has(genesis::FILE)
@@ -90,13 +90,14 @@ pub(crate) async fn become_member(
     if has_files { blocking(upgrade).await } else { upgrade() }
 }
 
-/// What a start has found of release 5034089. For most nodes that is nothing.
+/// What release 5034089 has left in the data folder. For most nodes that is nothing.
 pub(crate) struct OldFolder {
     genesis: OldGenesis,
     /// Whether that release has used the data folder.
     is_used: bool,
     /// The store, if it still has format 2.
     store: Option<Locked>,
+    /// The denials in the file `notices`.
     voids: Vec<Void>,
     /// Whether the node may found a mesh although its key was used.
     may_found: bool,
@@ -121,11 +122,11 @@ impl OldFolder {
         let enters = !is_certified && !is_member && (options.found || options.invitation.is_some());
         if let Some(store) = &found.store {
             // After a backup was restored, the configuration may lack the keys that were removed.
-            let kept = OldGenesis::read(&folder).ok().flatten();
-            if let Some(kept) = kept.filter(|kept| kept.mesh == store.old.mesh)
-                && (is_member || kept.today == found.genesis.today)
+            let stored = OldGenesis::read(&folder).ok().flatten();
+            if let Some(stored) = stored.filter(|stored| stored.mesh == store.old.mesh)
+                && (is_member || stored.today == found.genesis.today)
             {
-                found.genesis = kept;
+                found.genesis = stored;
             }
             // Whoever founds or joins a mesh takes the records along.
             if store.old.mesh != found.genesis.mesh && !is_member && !enters {
@@ -136,7 +137,7 @@ impl OldFolder {
         } else {
             let has_records = folder.join(STATE_FILE).exists();
             match OldGenesis::read(&folder)? {
-                Some(kept) => found.genesis = kept,
+                Some(stored) => found.genesis = stored,
                 // The settings of a member describe its new mesh.
                 None if is_member || (enters && !has_records) => {
                     found.genesis.mesh = MeshId([0; 32]);

@@ -31,8 +31,8 @@ const CERTIFIED: u8 = 3;
 /// Two certificates that contradict each other.
 const CONFLICT: u8 = 4;
 
-/// What the admission key or the committee made void. A node wrote only notices that it had
-/// checked, so a wrong signature is damage, which could let a denied node in.
+/// Reads the denials by the admission key or the committee. A node stored only notices that it had
+/// verified, so a wrong signature means damage, which could let a denied node in.
 pub(super) fn read(folder: &Path, genesis: &OldGenesis) -> Result<Vec<Void>, JoinError> {
     let path = folder.join(FILE);
     let bytes = new_file::read(&path, MAX_BYTES).map_err(|reason| unusable(&path, reason))?;
@@ -95,10 +95,11 @@ fn certificate(bytes: &[u8], genesis: &OldGenesis) -> Result<Option<Void>, Refus
     let statement = w.into_vec();
 
     let mut valid = 0;
-    for place in (0..16).filter(|place| signers & (1 << place) != 0) {
+    for index in (0..16).filter(|index| signers & (1 << index) != 0) {
         let signature = r.array()?;
-        let member = genesis.committee.get(place);
-        valid += usize::from(member.is_some_and(|it| it.has_signed(&statement, &signature)));
+        let member = genesis.committee.get(index);
+        valid +=
+            usize::from(member.is_some_and(|member| member.has_signed(&statement, &signature)));
     }
     r.end()?;
     if genesis.is_known() && 3 * valid <= 2 * genesis.committee.len() {

@@ -17,7 +17,7 @@ use crate::storage::database::unusable;
 
 pub(super) const FILE: &str = "node.pass";
 
-/// More than a pass or the text of a token has.
+/// The limit for reading a pass or a token; valid ones are always smaller.
 const MAX_BYTES: u64 = 4_096;
 
 /// Where the token of this node is.
@@ -28,7 +28,7 @@ pub(crate) struct TokenSource {
     pub(crate) file: Option<PathBuf>,
 }
 
-/// A token may be a secret.
+/// Leaves out the token, which may be a secret.
 impl fmt::Debug for TokenSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "TokenSource({:?})", self.file)
@@ -36,7 +36,7 @@ impl fmt::Debug for TokenSource {
 }
 
 impl TokenSource {
-    /// The token as a pass, which it is if it names a node.
+    /// Decodes the token into a pass. That is valid only if the token names a node.
     fn pass(&self) -> Option<Vec<u8>> {
         let in_file = || {
             let bytes = new_file::read(self.file.as_ref()?, MAX_BYTES);

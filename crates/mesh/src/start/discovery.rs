@@ -14,8 +14,8 @@ use crate::node_task::NodeHandle;
 use crate::node_task::addresses::{Learned, OwnAddresses};
 use crate::transport::{Profile, Transport, TransportKind};
 
-/// Where a node is, and where it looks for its mesh.
-pub(crate) struct Whereabouts {
+/// The addresses of a node, its fallback hosts, and the tasks that keep both up to date.
+pub(crate) struct Discovery {
     /// The names that it advertises, each with its port.
     pub(crate) names: Vec<Host>,
     pub(crate) learned: Learned,
@@ -23,21 +23,21 @@ pub(crate) struct Whereabouts {
     _tasks: JoinSet<Option<()>>,
 }
 
-/// The same before the node runs.
-pub(super) struct Found {
-    whereabouts: Whereabouts,
+/// A [`Discovery`] whose tasks are not started yet.
+pub(super) struct Prepared {
+    discovery: Discovery,
     advertised: Advertised,
-    /// The port of a node that asks its peers where they see it.
+    /// The node's port, if it asks its peers for its external address.
     asks: Option<u16>,
 }
 
-impl Whereabouts {
+impl Discovery {
     /// Finds the first addresses of a node.
     pub(super) async fn find(
         options: &MeshBuilder,
         transport: &Transport,
         clock: &Clock,
-    ) -> (Found, OwnAddresses) {
+    ) -> (Prepared, OwnAddresses) {
         let bound = transport.local_addr();
         let mut ports = transport.tcp_status().listening.into_iter().map(|addr| addr.port());
         let tcp_port = ports.find(|port| *port != bound.port());
@@ -55,20 +55,20 @@ impl Whereabouts {
         // A node that is told its addresses asks too, so that `doctor` can show a wrong one.
         let asks = is_on_a_network.then_some(bound.port());
         let via = Via::new(options.via.clone(), options.hints.clone());
-        let whereabouts = Whereabouts { names, learned, via, _tasks: JoinSet::new() };
-        (Found { whereabouts, advertised, asks }, addresses)
+        let discovery = Discovery { names, learned, via, _tasks: JoinSet::new() };
+        (Prepared { discovery, advertised, asks }, addresses)
     }
 }
 
-impl Found {
-    pub(super) fn follow(self, handle: &NodeHandle) -> Whereabouts {
-        let Found { whereabouts, advertised, asks } = self;
+impl Prepared {
+    pub(super) fn follow(self, handle: &NodeHandle) -> Discovery {
+        let Prepared { discovery, advertised, asks } = self;
         let mut tasks = JoinSet::new();
         tasks.spawn(advertised.follow());
-        tasks.spawn(Arc::clone(&whereabouts.via).follow(handle.clone()));
+        tasks.spawn(Arc::clone(&discovery.via).follow(handle.clone()));
         if let Some(port) = asks {
-            tasks.spawn(seen::follow(handle.clone(), whereabouts.learned.clone(), port));
+            tasks.spawn(seen::follow(handle.clone(), discovery.learned.clone(), port));
         }
-        Whereabouts { _tasks: tasks, ..whereabouts }
+        Discovery { _tasks: tasks, ..discovery }
     }
 }
