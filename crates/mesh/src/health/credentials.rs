@@ -1,4 +1,4 @@
-//! When the pass and the certificates of this node end.
+//! The expiry of this node's pass and certificates.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use knhk_mesh_core::time::WallMs;
 
 pub use knhk_mesh_net::admission::CredentialKind;
 
-/// A pass or a certificate that ends.
+/// A pass or a certificate that expires.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Credential {
     /// What it is.
     pub kind: CredentialKind,
-    /// When it ends.
+    /// When it expires.
     pub until: WallMs,
     /// The time until then; zero if it has ended.
     pub left: Duration,

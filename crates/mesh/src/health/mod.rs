@@ -1,5 +1,6 @@
-//! Whether a node works: its writes, claims and mail, its quotas, and its credentials. Each problem
-//! has a cause and a remedy (ADR 0059). [`Mesh::health`] returns all this.
+//! The types of a node's health report: its writes, claims and mail, its quotas, and its
+//! credentials. Each problem has a cause and a remedy (ADR 0059). [`Mesh::health`] returns the
+//! report.
 
 mod credentials;
 pub(crate) mod obstacle;
@@ -15,21 +16,21 @@ pub use credentials::{Credential, CredentialKind};
 pub use problem::Problem;
 pub use quotas::{Quota, QuotaKind};
 
-/// What works at a node: [`Mesh::health`].
+/// The health report of a node: [`Mesh::health`].
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct Health {
     /// Whether this node is a member. If not, one of the problems says why.
     pub is_member: bool,
-    /// Whether writes are acknowledged, as far as there is room for them.
+    /// Whether writes are acknowledged, within the quotas.
     pub can_write: bool,
     /// Whether claims are decided.
     pub claims: Claims,
     /// The members for which direct messages wait. All others have got theirs.
     pub undelivered: Vec<Undelivered>,
-    /// How full everything is that refuses when it is full.
+    /// The use of each limited resource.
     pub quotas: Vec<Quota>,
-    /// The pass and the certificates of this node, unless they never end.
+    /// The pass and the certificates of this node, unless they never expire.
     pub credentials: Vec<Credential>,
     /// What is wrong or will be soon. The text of each problem also says what to do.
     pub problems: Vec<Problem>,

@@ -1,4 +1,4 @@
-//! All that can be wrong with a running node. Each text gives the cause and one remedy, and
+//! The problems that a running node can report. Each text gives the cause and one remedy, and
 //! docs/TROUBLESHOOTING.md lists each name.
 
 use std::net::SocketAddr;
@@ -367,7 +367,8 @@ impl Problem {
         }
     }
 
-    /// What tells this problem from others of the same name, and stays while its figures change.
+    /// What distinguishes this problem from others of the same name, such as the peer. It stays the
+    /// same while the problem's figures change.
     #[must_use]
     pub fn subject(&self) -> &str {
         match self {

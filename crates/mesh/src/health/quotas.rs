@@ -1,8 +1,8 @@
-//! How full everything is that refuses when it is full.
+//! Quotas: the limited resources of a node, and their use.
 
 use knhk_mesh_core::identity::Scope;
 
-/// A quota is a problem from this share on.
+/// A quota becomes a problem at this level of use.
 const WARN_AT_PERCENT: usize = 80;
 
 /// What a quota limits.
@@ -11,11 +11,12 @@ const WARN_AT_PERCENT: usize = 80;
 pub enum QuotaKind {
     /// The keys of this node with values of up to 1 KiB.
     SmallValues(Scope),
-    /// Those with longer values. Once these are 256, further ones of up to 4 KiB are medium.
+    /// The keys of this node with longer values. Beyond 256 of them, values of up to 4 KiB count as
+    /// medium.
     LargeValues(Scope),
-    /// The bytes that wait for the receiver with the most.
+    /// The queued bytes for the receiver with the largest backlog.
     Outbox,
-    /// The unread bytes of the sender with the most.
+    /// The unread bytes from the sender that has the most.
     Inbox,
     /// The claims of this node that are held or done.
     Claims(Scope),
@@ -27,7 +28,7 @@ pub enum QuotaKind {
     ReportKeys,
     /// The watches and subscriptions of other programs.
     Streams,
-    /// The connections of other programs that are long ones or wait.
+    /// The connections of other programs that are long-lived or waiting.
     Connections,
     /// The links with ephemeral members, each of which needs one.
     EphemeralLinks,
@@ -63,7 +64,7 @@ impl QuotaKind {
     }
 }
 
-/// Something that refuses when it is full.
+/// A limited resource. When it is used up, the node refuses further use.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Quota {
@@ -71,7 +72,7 @@ pub struct Quota {
     pub kind: QuotaKind,
     /// How much is in use.
     pub used: usize,
-    /// How much can be. For mail and claims, this falls as others take room.
+    /// The limit. For mail and claims, it falls as others use the shared capacity.
     pub limit: usize,
     /// The receiver in the outbox, or the agent with the most messages in the inbox.
     pub(crate) whose: String,
