@@ -1,6 +1,6 @@
-//! What a picture of the mesh needs: the members, the links of each one, and the links over which
-//! its last frames arrived. Requests follow the links that exist, so looking at a mesh does not
-//! change it.
+//! The data for drawing the mesh: the members, the links of each one, and the links over which its
+//! last frames arrived. Requests are routed along existing links, so a survey does not change the
+//! topology.
 
 use std::time::Duration;
 
@@ -18,15 +18,15 @@ pub use crate::protocol::survey::{Arrival, Report, Short, short};
 
 /// The most links that a request crosses.
 pub const MAX_HOPS: usize = 4;
-/// How long a node waits for an answer, for each link that the request has to cross.
-const PATIENCE: Duration = Duration::from_millis(600);
+/// The timeout of a request, for each link that it has to cross.
+const TIMEOUT_PER_HOP: Duration = Duration::from_millis(600);
 
 /// A member, according to the records of this node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
     /// Its key.
     pub id: NodeId,
-    /// What to call it: see [`Mesh::names`].
+    /// Its unique label: see [`Mesh::names`].
     pub name: String,
     /// Its region.
     pub region: String,
@@ -44,7 +44,7 @@ pub(crate) async fn ask_along(handle: &NodeHandle, path: &[NodeKey]) -> Option<R
     if path.len() > MAX_HOPS || !handle.has_link(NodeId(next)).await? {
         return None;
     }
-    let limit = PATIENCE * path.len() as u32;
+    let limit = TIMEOUT_PER_HOP * path.len() as u32;
     match handle.ask(next, &Request::Survey(rest.to_vec()), limit).await? {
         Answer::Survey(report) if report.is_within_limits() => Some(report),
         _ => None,
