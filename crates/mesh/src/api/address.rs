@@ -1,4 +1,4 @@
-//! What an address means: a node, an agent at a node, or the one agent with a name.
+//! Resolves an address to its receiver: a node, an agent at a node, or the one agent with a name.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub struct Address {
     pub agent: String,
 }
 
-/// How far the node task gets with an address.
+/// The result of resolving an address without asking other nodes.
 pub(super) enum Resolved {
     To(Address),
     /// It is the name of an agent, and no single node is known to have that.
@@ -77,7 +77,7 @@ impl Mesh {
         self.the_one(name, located.await.ok_or(Stopped)?).await
     }
 
-    /// Ends the search for the agent `name`.
+    /// Finishes the search for the agent `name`, which must be at exactly one node.
     pub(super) async fn the_one(
         &self,
         name: &str,
@@ -96,7 +96,8 @@ impl Mesh {
             _ => {
                 let names = self.names().await?;
                 let nodes = locations.iter().filter_map(|(node, _)| names.get(node));
-                let mut addresses = Vec::from_iter(nodes.map(|node| format!("{name}@{node}")));
+                let mut addresses: Vec<String> =
+                    nodes.map(|node| format!("{name}@{node}")).collect();
                 addresses.sort_unstable();
                 addresses.truncate(MAX_LISTED);
                 Err(FindError::AmbiguousAgent { text: name.into(), addresses })
@@ -105,6 +106,7 @@ impl Mesh {
     }
 }
 
+/// Resolves `address` as far as this node's own state allows.
 pub(super) fn resolve(
     view: &NodeView<'_>,
     agents: &Agents,
@@ -140,13 +142,13 @@ fn member_ids(node: &Node) -> Vec<NodeId> {
 /// first, because the others may be gone.
 fn nearest(node: &Node, region: &str) -> Option<NodeId> {
     let settings = node.settings();
-    let views = node.registry().all().filter_map(|peer| node.registry().get(peer));
-    let nearest = views
-        .filter(|view| view.is_member() && view.reputation >= settings.byzantine_threshold)
-        .filter(|view| region.is_empty() || view.region == region)
-        .min_by_key(|view| {
-            let rtt = view.latency.unwrap_or(Duration::MAX);
-            (!node.has_link(view.ix), rtt, view.region != settings.region)
+    let peers = node.registry().all().filter_map(|peer| node.registry().get(peer));
+    let nearest = peers
+        .filter(|peer| peer.is_member() && peer.reputation >= settings.byzantine_threshold)
+        .filter(|peer| region.is_empty() || peer.region == region)
+        .min_by_key(|peer| {
+            let rtt = peer.latency.unwrap_or(Duration::MAX);
+            (!node.has_link(peer.ix), rtt, peer.region != settings.region)
         });
-    nearest.map(|view| view.id)
+    nearest.map(|peer| peer.id)
 }

@@ -102,9 +102,9 @@ impl Mesh {
         Ok(Invitation { mesh, inviter, secret, until, for_many, addresses })
     }
 
-    /// Adds to an invitation the names that this node advertises, or for that of another node the
-    /// hosts via which this one has joined. Releases of protocol version 1 cannot read them, so
-    /// there are none until the mesh has moved on.
+    /// Adds host names to an invitation: those that this node advertises, or, for another node's
+    /// invitation, those via which this node has joined. Releases of protocol version 1 cannot read
+    /// them, so there are none until the mesh is at version 2.
     ///
     /// # Errors
     /// Fails only if the node has stopped.

@@ -87,7 +87,7 @@ impl Mesh {
         agent.check()?;
         let state = Some(agent.state);
         let attach =
-            |table: &mut Table| table.attach(agent).inspect(|it| self.tell_inboxes(it, state));
+            |table: &mut Table| table.attach(agent).inspect(|name| self.tell_inboxes(name, state));
         let agent = self.inner.agents.change(attach)?;
         Ok(Attached(Mesh { agent, ..self.clone() }))
     }
@@ -105,7 +105,8 @@ impl Mesh {
         })
     }
 
-    /// The table has to be locked, so that both see the changes in the same order.
+    /// Passes an agent's state to the inboxes. The caller holds the lock of the agent table, so
+    /// that both see the changes in the same order.
     fn tell_inboxes(&self, agent: &Arc<str>, state: Option<AgentState>) {
         self.change_inboxes(|inboxes| inboxes.set_state(agent, state));
     }

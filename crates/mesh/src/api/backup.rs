@@ -19,7 +19,7 @@ use crate::storage::packed::PackedFiles;
 use crate::storage::restored::Note;
 
 /// The node task encodes about this many bytes of records before it does other work.
-const BYTES_A_TURN: usize = 256 << 10;
+const BYTES_PER_TURN: usize = 256 << 10;
 
 impl Mesh {
     /// Writes the new file `to`, with the records of this node and of all others, its direct
@@ -81,7 +81,8 @@ impl Mesh {
                     PackedFiles::gather(&folder, &trust.keypair, mesh, &messages, &file, keys)?;
                 files.add_to(new.temporary()).map_err(io::Error::other)?;
                 drop(files);
-                // The running node has gone on since, so only this one knows what the backup names.
+            // The running node has changed since, so the list of files comes from the backup's
+            // records.
                 let own = own_records(new.temporary()).map_err(io::Error::other)?;
                 let signer = Box::new(Arc::clone(&trust.keypair));
                 let restored = Node::restoring(settings, signer, own, messages, 0, now);
@@ -102,12 +103,13 @@ impl Mesh {
         })
     }
 
-    /// The messages with all that this node holds of others, and whether it is the only member.
+    /// Exports all records of other nodes as messages. Also returns whether this node is the only
+    /// member.
     async fn records_of_others(&self) -> Result<(Vec<bytes::Bytes>, bool), Stopped> {
         let first = self.handle().read(|view| {
             let node = view.node;
             let of = |scope| node.store(scope).authors().map(move |author| (scope, *author));
-            let others = Scope::ALL.into_iter().flat_map(of).filter(|one| one.1 != node.id());
+            let others = Scope::ALL.into_iter().flat_map(of).filter(|author| author.1 != node.id());
             let left: Vec<(Scope, NodeId)> = others.collect();
             let is_member = |id| node.presence(id).is_some_and(|is| is != Presence::Gone);
             let is_alone = !left.iter().any(|(_, author)| is_member(author));
@@ -118,7 +120,7 @@ impl Mesh {
             // The records of one author are read at once, because they move between slots.
             let turn = self.handle().read(move |view| {
                 let (mut part, mut bytes) = (Vec::new(), 0);
-                while bytes < BYTES_A_TURN
+                while bytes < BYTES_PER_TURN
                     && let Some((scope, author)) = left.pop()
                 {
                     let store = view.node.store(scope);

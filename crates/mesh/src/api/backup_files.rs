@@ -24,22 +24,23 @@ use crate::protocol::tasks::Task;
 use crate::storage::blob_store::RemovalPause;
 use crate::storage::with_files::Head;
 
-/// After so many files that nobody sends, only those of this node are added. Each takes seconds.
-const MOST_FAILURES: usize = 3;
-/// The backup is flushed after so many ranges, so that the commits of the node do not wait long.
+/// After this many failed downloads, only local files are added, because each failure takes
+/// seconds.
+const MAX_FAILURES: usize = 3;
+/// The backup is synced after this many ranges, so that the node's own commits do not wait long.
 const FLUSH_EVERY: u32 = 128;
 
-/// A content, and for that of a task the node that stored it.
+/// A content, and, if it belongs to a task, the node that stored it.
 type Needed = (Content, Option<NodeId>);
 
-/// The contents that a backup needs, each once and the newest first. `restored` is the node that
-/// the records of the backup make.
+/// The contents that a backup needs, each once and the newest first. `restored` is a node that was
+/// built from the backup's records.
 pub(super) fn needed_contents(
     restored: &Node,
     now: WallMs,
     saved: Option<&SavedClaims>,
 ) -> Vec<Needed> {
-    let mut files = Vec::from_iter(catalogue::all(restored, now));
+    let mut files: Vec<_> = catalogue::all(restored, now).collect();
     files.sort_by_key(|file| Reverse(file.entry.clock));
     let mut seen = BTreeSet::new();
     let of_tasks = saved.into_iter().flat_map(|saved| &saved.tasks).flat_map(|(queue, tasks)| {
@@ -65,8 +66,8 @@ impl Mesh {
         pause: Option<RemovalPause>,
     ) -> io::Result<(NewFile, Head)> {
         let blobs = &self.inner.blobs;
-        let pinned = |it: Needed| (it, pause.as_ref().and_then(|pause| pause.pin(it.0)));
-        let mut needed = Vec::from_iter(needed.into_iter().map(pinned));
+        let pinned = |item: Needed| (item, pause.as_ref().and_then(|pause| pause.pin(item.0)));
+        let mut needed: Vec<_> = needed.into_iter().map(pinned).collect();
         drop(pause);
         // Other nodes remove a file soon after it is replaced, so theirs are fetched first.
         needed.sort_by_key(|(_, pin)| pin.is_some());
@@ -80,9 +81,11 @@ impl Mesh {
             io::Result::Ok((new, file, Head { database_bytes, ..Head::default() }))
         })
         .await?;
-        let (mut room, mut failures) = (shelf.quota.saturating_sub(shelf.used()), BTreeMap::new());
+        let (mut free_bytes, mut failures) =
+            (shelf.quota.saturating_sub(shelf.used()), BTreeMap::new());
         for ((content, origin), pin) in needed {
-            // Nobody lists the holders for tasks, so their failures are counted by origin.
+            // The catalogue has no holders for the contents of tasks, so their failures count per
+            // origin.
             let failures: &mut usize = failures.entry(origin).or_default();
             let is_held = pin.is_some();
             // A file whose holders are away must not use up the tries of the others.
@@ -91,13 +94,13 @@ impl Mesh {
                     |node: &NodeId| presence(view, node, view.has_link(node)) == Presence::Here;
                 content.of_task || catalogue::holders(view, &content).iter().any(is_here)
             });
-            let may_fetch = content.size <= room && *failures < MOST_FAILURES;
+            let may_fetch = content.size <= free_bytes && *failures < MAX_FAILURES;
             let mut is_added = is_held || (may_fetch && is_offered.await == Some(true));
             if is_added {
                 (file, is_added) = self.add_file(file, (content, origin)).await?;
                 *failures += usize::from(!is_added);
             }
-            room -= if is_added && !is_held { content.size } else { 0 };
+            free_bytes -= if is_added && !is_held { content.size } else { 0 };
             head.files += u64::from(is_added);
             head.missing += u64::from(!is_added);
         }
@@ -105,7 +108,7 @@ impl Mesh {
         Ok((new, head))
     }
 
-    /// Returns false if the content cannot be had. The backup is then as it was.
+    /// Appends one content. Returns false if that is not available; the backup is then unchanged.
     async fn add_file(
         &self,
         mut file: File,

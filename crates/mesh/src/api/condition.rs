@@ -5,11 +5,11 @@ use std::str::FromStr;
 
 use knhk_mesh_core::crdt::{Entry, Value};
 
-use super::once::{Request, start_of};
+use super::writes::{RequestHash, truncate_hash};
 use crate::node_task::watch::Change;
 
-/// Stands for the value of a key and its newest write. It changes with each of them, and is the
-/// same at all nodes that hold the same records. As text, it has 32 hexadecimal digits.
+/// A hash of a key's value and its newest write, like an ETag. It is the same at all nodes that
+/// hold the same records. As text, it has 32 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Version([u8; 16]);
 
@@ -38,28 +38,28 @@ impl Change {
     /// Returns the version of the value, for a [`Condition`].
     #[must_use]
     pub fn version(&self) -> Version {
-        let mut hash = Request(blake3::Hasher::new());
+        let mut hash = RequestHash(blake3::Hasher::new());
         if let Some((author, time)) = self.last_write {
             hash.part(author.0).part(time.0.to_le_bytes());
         }
-        let entry = |hash: &mut Request, entry: &Entry| {
+        let entry = |hash: &mut RequestHash, entry: &Entry| {
             hash.part(&entry.value).part([u8::from(entry.concurrent)]);
         };
         match &self.value {
             None => {}
-            Some(Value::Lww(one)) => entry(hash.part("lww"), one),
-            Some(Value::Multi(all)) => all.iter().for_each(|one| entry(hash.part("multi"), one)),
-            Some(Value::Set(members)) => members.iter().for_each(|one| _ = hash.part(one)),
+            Some(Value::Lww(item)) => entry(hash.part("lww"), item),
+            Some(Value::Multi(all)) => all.iter().for_each(|item| entry(hash.part("multi"), item)),
+            Some(Value::Set(members)) => members.iter().for_each(|item| _ = hash.part(item)),
             Some(Value::Counter(sum)) => _ = hash.part("counter").part(sum.to_le_bytes()),
             Some(Value::Max(number)) => _ = hash.part("max").part(number.to_le_bytes()),
             Some(Value::Min(number)) => _ = hash.part("min").part(number.to_le_bytes()),
         }
-        Version(start_of(&hash.0.finalize()))
+        Version(truncate_hash(&hash.0.finalize()))
     }
 }
 
-/// What has to be true of the value that a key [shows](crate::Mesh::shown) at this node. Other
-/// nodes do not take part, so a write at one of them can still cross this one.
+/// A precondition on the value that a key [shows](crate::Mesh::shown) at this node. Other nodes do
+/// not take part, so a concurrent write at one of them is not detected.
 ///
 /// The default is always true.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -86,13 +86,13 @@ impl Condition {
     /// The value has to have one of these versions.
     #[must_use]
     pub fn one_of(self, versions: impl IntoIterator<Item = Version>) -> Self {
-        Condition { one_of: Some(Vec::from_iter(versions)), ..self }
+        Condition { one_of: Some(versions.into_iter().collect()), ..self }
     }
 
     /// If there is a value, it has to have none of these versions.
     #[must_use]
     pub fn none_of(self, versions: impl IntoIterator<Item = Version>) -> Self {
-        Condition { none_of: Vec::from_iter(versions), ..self }
+        Condition { none_of: versions.into_iter().collect(), ..self }
     }
 
     /// Returns whether this is true of a key whose value has `version`, or that has no value.
@@ -108,13 +108,14 @@ impl Condition {
         *self == Condition::default()
     }
 
-    pub(super) fn describe<'a>(&self, request: &'a mut Request) -> &'a mut Request {
+    /// Adds this condition to the hash of a request.
+    pub(super) fn describe<'a>(&self, request: &'a mut RequestHash) -> &'a mut RequestHash {
         if self.is_always_true() {
             return request;
         }
         request.part([self.exists, self.is_absent, self.one_of.is_some()].map(u8::from));
         for versions in [self.one_of.as_deref().unwrap_or_default(), &self.none_of] {
-            request.part(Vec::from_iter(versions.iter().flat_map(|version| version.0)));
+            request.part(versions.iter().flat_map(|version| version.0).collect::<Vec<u8>>());
         }
         request
     }

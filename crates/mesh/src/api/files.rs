@@ -53,7 +53,7 @@ pub struct FileInfo {
 }
 
 impl FileInfo {
-    /// The content of a task, of which only the name is known.
+    /// Describes the stored content of a task from its name alone.
     pub(super) fn of_task(name: &str) -> Option<Self> {
         let StoredName { hash, size, node: author } = StoredName::parse(name)?;
         let (executable, agent, expires, holders, copied) = Default::default();
@@ -236,7 +236,7 @@ impl Mesh {
                     ..FileInfo::new(view, named)
                 };
                 let named = catalogue::list(view, scope, (&prefix, &after), limit).into_iter();
-                let mut all = Vec::from_iter(named.map(describe).chain(of_tasks));
+                let mut all: Vec<FileInfo> = named.map(describe).chain(of_tasks).collect();
                 all.sort_by(|a, b| a.name.cmp(&b.name));
                 all.dedup_by(|a, b| a.name == b.name);
                 all.truncate(limit);
@@ -282,13 +282,13 @@ pub struct FileWriter {
 }
 
 impl FileWriter {
-    /// Takes the room for a file of `size` bytes in all, so that a lack of it shows at once.
+    /// Reserves space for a file of `size` bytes in all, so that a lack of space shows at once.
     ///
     /// # Errors
-    /// Fails if the quota or the disk has no such room.
+    /// Fails if the quota or the disk has too little space.
     pub async fn reserve(&mut self, size: u64) -> Result<(), FileError> {
         let intake = self.take()?;
-        self.intake = Some(self.with_room(intake, size).await?);
+        self.intake = Some(self.reserve_space(intake, size).await?);
         Ok(())
     }
 
@@ -357,7 +357,7 @@ impl FileWriter {
             blobs.announce(vec![(content, true)]),
             mesh.write(catalogue::naming(key, &content, ttl, self.executable)),
         );
-        // If only the announcement failed, the keeper repeats it.
+        // If only the announcement failed, the background repair repeats it.
         drop(announced);
         named?;
         mesh.inner.monitor.counters.add(Deed::FilePut, 1);
@@ -390,8 +390,13 @@ impl FileWriter {
         self.intake.take().ok_or_else(failed)
     }
 
-    /// Files that were just deleted or replaced, and cleared tasks, may still hold the room.
-    async fn with_room(&self, mut intake: BlobWriter, size: u64) -> Result<BlobWriter, FileError> {
+    /// Reserves `size` bytes. If that fails, first frees the space of deleted or replaced files and
+    /// of cleared tasks.
+    async fn reserve_space(
+        &self,
+        mut intake: BlobWriter,
+        size: u64,
+    ) -> Result<BlobWriter, FileError> {
         let reserved;
         (reserved, intake) = blocking(move || (intake.reserve(size), intake)).await;
         if reserved.is_ok() {
@@ -406,7 +411,7 @@ impl FileWriter {
     async fn flush(&mut self, intake: BlobWriter) -> Result<BlobWriter, FileError> {
         let mut piece = std::mem::take(&mut self.buffer);
         let size = intake.size + piece.len() as u64;
-        let mut intake = self.with_room(intake, size).await?;
+        let mut intake = self.reserve_space(intake, size).await?;
         (intake, piece) = blocking(move || intake.write(&piece).map(|()| (intake, piece))).await?;
         piece.clear();
         self.buffer = piece;
@@ -447,7 +452,7 @@ impl FileReader {
         &self.info
     }
 
-    /// Goes on at this byte of the file, for example to resume an earlier read.
+    /// Moves to this byte of the file, for example to resume an earlier read.
     pub fn seek(&mut self, offset: u64) {
         (self.offset, self.download) = (offset, None);
     }

@@ -1,4 +1,4 @@
-//! Whether a node works, for people and for an observer.
+//! The health of a node, and its observer.
 
 use std::sync::Arc;
 
@@ -56,14 +56,14 @@ impl Mesh {
         self.inner.monitor.recent_health(self.handle()).await.ok_or(Stopped)
     }
 
-    /// Makes the places of a gateway quotas of this node. Each has its free places and its limit.
+    /// Reports a gateway's limits as quotas of this node: each with its semaphore and its limit.
     #[doc(hidden)]
     pub fn count_places(&self, places: [(crate::health::QuotaKind, Arc<Semaphore>, usize); 2]) {
         // The first gateway of a node counts.
         let _ = self.inner.monitor.gateway_permits.set(places);
     }
 
-    /// Makes the cause and remedy of a failed backup a problem of this node; `None` ends it.
+    /// Reports the cause and remedy of a failed backup as a problem of this node; `None` clears it.
     #[doc(hidden)]
     pub fn report_backups(&self, failure: Option<(String, String)>) {
         if let Ok(mut problem) = self.inner.monitor.backups.lock() {

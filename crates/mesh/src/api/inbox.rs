@@ -62,7 +62,7 @@ impl Mesh {
         let _reading = Reading::begin(self);
         let bell = self.inner.inboxes.lock().notifier(&self.agent);
         loop {
-            // This comes before the look into the inbox, so that no message slips in between.
+            // Register before checking the inbox, so that no wake-up is lost.
             let arrived = bell.notified();
             if self.handle().has_unread(self.agent.clone()).await.ok_or(Stopped)? {
                 return Ok(());
@@ -96,7 +96,7 @@ impl Mesh {
         self.handle().remove_mail_range(self.agent.clone(), id..=id).await
     }
 
-    /// Returns false if `id` is not known as that of a question.
+    /// Removes `id` if it is a question. Returns false if it is not known as one.
     fn remove_question(&self, id: MailId) -> bool {
         let mut inboxes = self.inner.inboxes.lock();
         let is_question = inboxes.answer_by(id).is_some();
@@ -106,7 +106,7 @@ impl Mesh {
         is_question
     }
 
-    /// Changes the post, and wakes the node task if that has to act on the change.
+    /// Changes the inboxes, and wakes the node task if it has to act on the change.
     pub(super) fn change_inboxes(&self, change: impl FnOnce(&mut InboxTable)) {
         self.handle().change_inboxes(&self.inner.inboxes, change);
     }
@@ -138,7 +138,7 @@ pub struct Consumer {
     freed: Arc<Notify>,
 }
 
-/// A message wakes only one consumer, which wakes the next one when it stops looking.
+/// A message wakes only one consumer. This guard passes the wake-up on when that one stops waiting.
 struct Turn<'a>(&'a Mesh);
 
 impl Drop for Turn<'_> {
@@ -148,7 +148,7 @@ impl Drop for Turn<'_> {
 }
 
 impl Consumer {
-    /// Waits until the consumer has room and there is a message for it. Cancel safe.
+    /// Waits until the consumer is below its limit and there is a message for it. Cancel safe.
     ///
     /// # Errors
     /// Fails only if the node has stopped.
@@ -156,15 +156,15 @@ impl Consumer {
         self.next_within(Duration::MAX).await?.ok_or(Stopped)
     }
 
-    /// Does the same as [`Consumer::next`], but returns `None` when the consumer has had room and
-    /// no message for the time `idle`, which may be zero.
+    /// Does the same as [`Consumer::next`], but returns `None` when the consumer has been below its
+    /// limit without a message for the time `idle`, which may be zero.
     ///
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn next_within(&mut self, idle: Duration) -> Result<Option<DirectMessage>, Stopped> {
         let (mesh, number) = (&self.mesh, self.number);
         let _turn = Turn(mesh);
-        let mut has_room_since = None;
+        let mut idle_since = None;
         loop {
             if mesh.inner.owner.has_stopped() {
                 return Err(Stopped);
@@ -175,7 +175,9 @@ impl Consumer {
                 let mut inboxes = mesh.inner.inboxes.lock();
                 let next = inboxes.next(&mesh.agent, number);
                 // Under the lock, so that two messages wake two consumers.
-                let _ = matches!(next, Next::WaitForTurn) && turn.as_mut().enable();
+                if matches!(next, Next::WaitForTurn) {
+                    turn.as_mut().enable();
+                }
                 next
             };
             match next {
@@ -183,7 +185,7 @@ impl Consumer {
                 Next::Fetch => self.fetch().await?,
                 Next::WaitForCapacity => self.unless_stopped(freed).await?,
                 Next::WaitForTurn => {
-                    let end = has_room_since.get_or_insert_with(Instant::now).checked_add(idle);
+                    let end = idle_since.get_or_insert_with(Instant::now).checked_add(idle);
                     if end.is_some_and(|end| end <= Instant::now()) {
                         return Ok(None);
                     }

@@ -90,7 +90,7 @@ impl Mesh {
         self.stop(Farewell::Silent).await;
     }
 
-    /// Stops the node without a word to the mesh, as a crash would. This is for tests and drills.
+    /// Stops the node without telling the mesh, as a crash would. This is for tests and drills.
     #[doc(hidden)]
     pub async fn vanish(&self) {
         self.stop(Farewell::None).await;
@@ -110,13 +110,13 @@ impl Mesh {
         self.handle().is_ephemeral().await.ok_or(Stopped)
     }
 
-    /// Whether this process has met a later one with its key, and still gives it its records. That
-    /// takes five seconds or a little more, in which it should not be closed.
+    /// Whether a later process uses this node's key, and this one is still passing its records to
+    /// it. That takes five seconds or a little more, in which the node should not be closed.
     pub async fn is_yielding(&self) -> bool {
         self.handle().read(|view| view.node.is_yielding()).await.unwrap_or(false)
     }
 
-    /// Ends the node's task. The caller has handed over whatever has to be.
+    /// Ends the node task. The caller has done any handover.
     async fn stop(&self, farewell: Farewell) {
         if let Some(stopped) = self.inner.owner.stop(farewell).await {
             if matches!(farewell, Farewell::Goodbye | Farewell::Purge) {

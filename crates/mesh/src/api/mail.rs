@@ -65,8 +65,8 @@ impl Mesh {
         Ok(self.resolve_and_send(address, payload).await?.0)
     }
 
-    /// Does the same as [`Mesh::send`], and also returns the receiver. That is missing only for a
-    /// [repetition](Mesh::once) whose address has ceased to mean one.
+    /// Does the same as [`Mesh::send`], and also returns the receiver. That is `None` only for a
+    /// [retry](Mesh::once) whose address no longer resolves.
     ///
     /// # Errors
     /// The errors are those of [`Mesh::send`].
@@ -77,8 +77,9 @@ impl Mesh {
     ) -> Result<(MailId, Option<Address>), SendError> {
         let (to, payload) = (self.resolve(address).await, payload.as_ref());
         let draft = to.as_ref().map_err(Clone::clone).and_then(|to| self.draft(to, payload));
-        let ticket = self.ticket(|request| request.part(address).part("send").part(payload));
-        Ok((self.send_once(ticket, draft).await?, to.ok()))
+        let idempotency =
+            self.idempotency_key(|request| request.part(address).part("send").part(payload));
+        Ok((self.send_once(idempotency, draft).await?, to.ok()))
     }
 
     /// Does the same as [`Mesh::send`] for an address that was resolved before.
@@ -91,8 +92,10 @@ impl Mesh {
         payload: impl AsRef<[u8]>,
     ) -> Result<MailId, SendError> {
         let (Address { node, agent }, payload) = (address, payload.as_ref());
-        let ticket = self.ticket(|it| it.part(node.0).part("send_to").part(agent).part(payload));
-        self.send_once(ticket, self.draft(address, payload)).await
+        let idempotency = self.idempotency_key(|request| {
+            request.part(node.0).part("send_to").part(agent).part(payload)
+        });
+        self.send_once(idempotency, self.draft(address, payload)).await
     }
 
     fn draft(&self, address: &Address, payload: &[u8]) -> Result<Draft, SendError> {

@@ -9,9 +9,9 @@ use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::messages::Receipt;
 
 use super::Mesh;
-use super::once::{Request, of_entry, together};
 use super::update::{UpdateError, other_type};
 use super::values::key_of;
+use super::writes::{RequestHash, batch, key_for_entry};
 use crate::node_task::Write;
 use crate::node_task::dedup::IdempotencyKey;
 
@@ -43,9 +43,9 @@ fn refused(index: usize, error: impl Into<UpdateError>) -> BatchError {
 
 /// # Many at once
 ///
-/// The entries of one call are written in their order. If one is too long or has a wrong key, or
-/// if the node is busy, none is written. But the call is no transaction: the room of the node may
-/// run out in the middle, and other nodes may see some entries before the rest.
+/// The entries of one call are written in their order. If one is too long or has a wrong key, or if
+/// the node is busy, none is written. But the call is no transaction: the node's quota may run out
+/// in the middle, and other nodes may see some entries before the rest.
 impl Mesh {
     /// Sets each key to its value, as [`Mesh::update`] does, and returns when all are on disk.
     ///
@@ -57,10 +57,11 @@ impl Mesh {
         ttl: Option<Duration>,
     ) -> Result<Vec<Receipt>, BatchError> {
         let entries = checked(entries)?;
-        let keys = Vec::from_iter(entries.iter().map(|(key, _)| key.clone()));
+        let keys: Vec<Key> = entries.iter().map(|(key, _)| key.clone()).collect();
         let scope = self.scope;
-        let tickets = self.tickets(&entries, |request| request.part("set_many").ttl(ttl));
-        let writes = together(tickets.zip(entries), |(key, value), reply| {
+        let idempotency_keys =
+            self.idempotency_keys(&entries, |request| request.part("set_many").ttl(ttl));
+        let writes = batch(idempotency_keys.zip(entries), |(key, value), reply| {
             self.edit(Op::Set { key, value, ttl }, reply)
         });
         let results = self.submit_checked(writes, move |node, now| {
@@ -81,35 +82,32 @@ impl Mesh {
         messages: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
     ) -> Result<Vec<Receipt>, BatchError> {
         let messages = checked(messages)?;
-        let tickets = self.tickets(&messages, |request| request.part("publish_many"));
-        let writes = together(tickets.zip(messages), |(topic, payload), reply| Write::Publish {
-            topic,
-            payload,
-            scope: self.scope,
-            agent: self.agent.clone(),
-            reply,
+        let idempotency_keys =
+            self.idempotency_keys(&messages, |request| request.part("publish_many"));
+        let writes = batch(idempotency_keys.zip(messages), |(topic, payload), reply| {
+            Write::Publish { topic, payload, scope: self.scope, agent: self.agent.clone(), reply }
         });
         all_or_first_error(self.submit_all(writes).await)
     }
 
-    /// Returns a ticket for each entry, so that a repetition writes only those that are missing.
-    fn tickets<D: FnOnce(&mut Request) -> &mut Request>(
+    /// Returns an idempotency key for each entry, so that a retry writes only the missing ones.
+    fn idempotency_keys<D: FnOnce(&mut RequestHash) -> &mut RequestHash>(
         &self,
         entries: &[(Key, Bytes)],
         describe: D,
     ) -> impl Iterator<Item = Option<IdempotencyKey>> + use<D> {
-        let ticket = self.ticket(|request| {
+        let idempotency = self.idempotency_key(|request| {
             let all = entries.iter();
-            all.fold(describe(request), |it, (key, bytes)| it.part(key.as_bytes()).part(bytes))
+            all.fold(describe(request), |hash, (key, bytes)| hash.part(key.as_bytes()).part(bytes))
         });
-        (0..).map(move |index| ticket.map(|ticket| of_entry(ticket, index)))
+        (0..).map(move |index| idempotency.map(|idempotency| key_for_entry(idempotency, index)))
     }
 }
 
 fn all_or_first_error(
     results: Vec<Result<Receipt, WriteError>>,
 ) -> Result<Vec<Receipt>, BatchError> {
-    let written = Vec::from_iter((0..results.len()).filter(|index| results[*index].is_ok()));
+    let written: Vec<usize> = (0..results.len()).filter(|index| results[*index].is_ok()).collect();
     let failed = |index, error: WriteError| BatchError::Entry {
         index,
         error: error.into(),
@@ -123,7 +121,7 @@ fn all_or_first_error(
 fn checked(
     entries: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
 ) -> Result<Vec<(Key, Bytes)>, BatchError> {
-    let entries = Vec::from_iter(entries);
+    let entries: Vec<_> = entries.into_iter().collect();
     if entries.len() > MAX_BATCH {
         return Err(BatchError::TooMany(entries.len()));
     }

@@ -38,8 +38,8 @@ impl Mesh {
         self.handle().read(move |view| find(view.node, text)).await.ok_or(Stopped)?
     }
 
-    /// What to call each node: its name, followed by the start of its id if another member has the
-    /// same name. Nodes that left are listed as long as anything of them is.
+    /// The unique label of each node: its name, followed by a prefix of its id if another member
+    /// has the same name. Nodes that left are listed as long as any record of them remains.
     ///
     /// # Errors
     /// Fails only if the node has stopped.
@@ -94,7 +94,8 @@ impl Mesh {
     /// [`MAX_HOPS`], or if no answer comes in time.
     #[doc(hidden)]
     pub async fn survey(&self, path: &[NodeId]) -> Option<Report> {
-        survey::ask_along(&self.inner.handle, &Vec::from_iter(path.iter().map(|node| node.0))).await
+        let path: Vec<_> = path.iter().map(|node| node.0).collect();
+        survey::ask_along(self.handle(), &path).await
     }
 
     /// All members with their regions and numbers of agents. No other node is asked.

@@ -24,7 +24,6 @@ pub(crate) mod mail;
 pub(crate) mod many;
 mod members;
 mod network;
-mod once;
 pub(crate) mod options;
 pub mod peer_registry;
 pub(crate) mod questions;
@@ -36,6 +35,7 @@ pub(crate) mod update;
 mod values;
 pub(crate) mod versions;
 mod watch;
+mod writes;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -190,7 +190,7 @@ impl Mesh {
         self.handle().others_file().await.ok_or(Stopped)
     }
 
-    /// The root over all records of the handle's scope. Nodes with equal roots hold the same
+    /// The root hash over all records of the handle's scope. Nodes with equal roots hold the same
     /// records.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! The way in which programs of release 5034089 start a node.
+//! The deprecated way to start a node, kept for programs written against release 5034089.
 #![allow(deprecated, reason = "this module defines what is deprecated")]
 
 use std::net::SocketAddr;

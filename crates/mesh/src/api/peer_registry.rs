@@ -132,7 +132,7 @@ impl PeerRegistry {
     /// Fails if the peer is unknown or the node has stopped. Nothing has changed.
     pub async fn deregister_peer(&self, id: &NodeId) -> Result<(), RegistryError> {
         let known = self.0.handle().forget_peer(*id).await.ok_or(Stopped)?;
-        known.then_some(()).ok_or(RegistryError::UnknownPeer)
+        if known { Ok(()) } else { Err(RegistryError::UnknownPeer) }
     }
 
     /// Up to `k` peers, each equally likely, without those of low reputation.
@@ -203,7 +203,7 @@ impl PeerRegistry {
     /// Fails if the peer is unknown or the node has stopped. Nothing has changed.
     pub async fn touch_peer(&self, id: &NodeId) -> Result<(), RegistryError> {
         let known = self.0.handle().touch_peer(*id).await.ok_or(Stopped)?;
-        known.then_some(()).ok_or(RegistryError::UnknownPeer)
+        if known { Ok(()) } else { Err(RegistryError::UnknownPeer) }
     }
 
     /// Removes the peers that were not heard for `timeout`, and returns their number. They still

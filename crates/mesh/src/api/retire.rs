@@ -1,9 +1,9 @@
-//! Retires a member that is gone for good, and finds absent members that keep a name from others.
+//! Retires a member that is gone for good, and finds absent members that share a name with others.
 
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{Keypair, NodeId};
-use knhk_mesh_core::membership::Presence as Said;
+use knhk_mesh_core::membership::Presence as Announced;
 use knhk_mesh_core::node::NotRetired;
 use tokio::task::JoinSet;
 
@@ -12,10 +12,10 @@ use crate::error::{Stopped, VersionError};
 use crate::members::Presence;
 use crate::protocol::{Answer, Filter, Request};
 
-/// How long a member has to answer, so that it counts as here.
-const ANSWER: Duration = Duration::from_millis(1_500);
+/// A member that answers within this time counts as here.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How many peers are asked whether they reach it.
-const ASKED: usize = 8;
+const MAX_ASKED: usize = 8;
 
 /// Why a member was not retired. Nothing was changed, unless a variant says otherwise.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -62,7 +62,7 @@ impl Mesh {
         });
         match known.await.ok_or(Stopped)? {
             (None, _) => return Err(RetireError::Unknown(node)),
-            (Some(Said::Gone), _) => return Ok(false),
+            (Some(Announced::Gone), _) => return Ok(false),
             (_, false) => return Err(RetireError::NoKey),
             (Some(_), true) => {}
         }
@@ -89,9 +89,10 @@ impl Mesh {
         // Nodes of every release answer this request.
         let request = Request::Agents(Filter::default(), String::new());
         asking.spawn(async move {
-            matches!(handle.ask(node.0, &request, ANSWER).await, Some(Answer::Agents(_)))
+            matches!(handle.ask(node.0, &request, PROBE_TIMEOUT).await, Some(Answer::Agents(_)))
         });
-        for link in self.links().await?.into_iter().filter(|link| link.node != node).take(ASKED) {
+        for link in self.links().await?.into_iter().filter(|link| link.node != node).take(MAX_ASKED)
+        {
             let mesh = self.clone();
             asking.spawn(async move { mesh.survey(&[link.node, node]).await.is_some() });
         }
@@ -103,8 +104,9 @@ impl Mesh {
         Ok(false)
     }
 
-    /// An outdated member that is absent is no obstacle. Otherwise two that are gone would keep
-    /// each other in the mesh, and the mesh at their version.
+    /// Fails if a member that is here does not read protocol version 2. Absent ones do not count.
+    /// Otherwise two outdated members that are gone could never be retired, and would keep the mesh
+    /// at their version.
     async fn check_no_outdated_member_is_here(&self) -> Result<(), RetireError> {
         let members = self.member_states().await?;
         let mut versions = self.versions().await?;
@@ -117,7 +119,7 @@ impl Mesh {
         }
     }
 
-    /// What to call the absent members that have this name, in any letter case, if several members
+    /// The labels of the absent members that have this name, in any letter case, if several members
     /// have it. [`Mesh::retire`] frees the name.
     ///
     /// # Errors

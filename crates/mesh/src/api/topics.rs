@@ -45,9 +45,12 @@ impl Mesh {
     ) -> Result<Receipt, WriteError> {
         let topic = key_of(&topic)?;
         let payload = Bytes::copy_from_slice(payload.as_ref());
-        let ticket = self.ticket(|it| it.part(topic.as_bytes()).part("publish").part(&payload));
+        let idempotency = self.idempotency_key(|request| {
+            request.part(topic.as_bytes()).part("publish").part(&payload)
+        });
         let (scope, agent) = (self.scope, self.agent.clone());
-        self.submit(ticket, |reply| Write::Publish { topic, payload, scope, agent, reply }).await
+        self.submit(idempotency, |reply| Write::Publish { topic, payload, scope, agent, reply })
+            .await
     }
 
     /// Subscribes to a topic from now on, or to all topics that begin with the text before a final
@@ -72,8 +75,8 @@ impl Mesh {
         self.subscribe_from(topics.as_ref(), Some(age)).await
     }
 
-    /// Goes on where another subscription to the same topics [was](Subscription::position), with
-    /// exactly the messages that it would have delivered.
+    /// Resumes another subscription to the same topics at its [position](Subscription::position),
+    /// with exactly the messages that it would have delivered.
     ///
     /// The node keeps the last 16 MiB of messages of a scope for this, until it stops. For any
     /// other position, the first item is [`Missed`](crate::SubscribeError::Missed) with the number

@@ -1,4 +1,5 @@
-//! The rules by which a key shows one value, and writes that keep it so.
+//! One visible value per key: which type a key shows, and the conditional writes that refuse to add
+//! a second type.
 
 use std::time::Duration;
 
@@ -10,14 +11,14 @@ use knhk_mesh_core::time::WallMs;
 
 use super::Mesh;
 use super::condition::{Condition, Version};
-use super::once::{only, together};
 use super::values::{held, key_of};
+use super::writes::{batch, single};
 use crate::error::{Stopped, VersionError};
 use crate::node_task::dedup::{Completes, IdempotencyKey};
 use crate::node_task::watch::Change;
 
-/// The order in which a key is searched for the value that it shows.
-const SHOWN_FIRST: [ValueKind; 6] = [
+/// The precedence of the types, if a key has values of several.
+const PRECEDENCE: [ValueKind; 6] = [
     ValueKind::Lww,
     ValueKind::Counter,
     ValueKind::Set,
@@ -27,7 +28,7 @@ const SHOWN_FIRST: [ValueKind; 6] = [
 ];
 /// How many members of a set are removed at a time under protocol version 1. They share a signature
 /// and a commit.
-const REMOVED_TOGETHER: usize = 256;
+const REMOVALS_PER_BATCH: usize = 256;
 
 /// A write for [`Mesh::update`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -123,7 +124,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn shown(&self, key: impl AsRef<[u8]>) -> Result<Option<Change>, Stopped> {
-        self.read(key, &SHOWN_FIRST).await
+        self.read(key, &PRECEDENCE).await
     }
 
     /// Writes to `key`, unless it [shows](Mesh::shown) another type. One of the two values would
@@ -198,7 +199,7 @@ impl Mesh {
         let (kind, op) = update.into_op(key.clone());
         let is_removal = matches!(op, Op::Remove { .. });
         let completes = if is_removal { Completes::IfChanged } else { Completes::Always };
-        let ticket = self.ticket(|request| match ttl {
+        let idempotency = self.idempotency_key(|request| match ttl {
             None => condition.describe(request.op(&op)),
             Some(_) => condition.describe(request.op(&op).ttl(ttl)),
         });
@@ -206,8 +207,9 @@ impl Mesh {
             None => Edit::Lasting(op),
             Some(ttl) => Edit::Expiring(op, ttl),
         };
-        let write = (ticket.map(|ticket| IdempotencyKey { completes, ..ticket }), edit);
-        let receipt = only(self.write_if(&key, vec![write], Some(kind), condition).await?)?;
+        let write =
+            (idempotency.map(|idempotency| IdempotencyKey { completes, ..idempotency }), edit);
+        let receipt = single(self.write_if(&key, vec![write], Some(kind), condition).await?)?;
         if is_removal && receipt.seq.is_none() {
             return Err(UpdateError::NoMember(key));
         }
@@ -237,25 +239,31 @@ impl Mesh {
         condition: Condition,
     ) -> Result<Receipt, UpdateError> {
         let key = key_of(&key)?;
-        let ticket = self.ticket(|it| condition.describe(it.part(key.as_bytes()).part("clear")));
-        let with = |completes| ticket.map(|ticket| IdempotencyKey { completes, ..ticket });
+        let idempotency = self.idempotency_key(|request| {
+            condition.describe(request.part(key.as_bytes()).part("clear"))
+        });
+        let with =
+            |completes| idempotency.map(|idempotency| IdempotencyKey { completes, ..idempotency });
         let Err(outdated) = self.require_version_2().await else {
             let write = (with(Completes::IfChanged), Edit::Clear(key.clone()));
-            let receipt = only(self.write_if(&key, vec![write], None, condition).await?)?;
+            let receipt = single(self.write_if(&key, vec![write], None, condition).await?)?;
             return receipt.seq.map(|_| receipt).ok_or(UpdateError::NoValue(key));
         };
         let members = self.members(&key).await.map_err(|_| WriteError::Stopped)?;
         let removals = members.into_iter().map(|member| Op::Remove { key: key.clone(), member });
-        let mut ops = Vec::from_iter([Op::Delete { key: key.clone() }].into_iter().chain(removals));
+        let mut ops: Vec<Op> =
+            [Op::Delete { key: key.clone() }].into_iter().chain(removals).collect();
         let mut last = None;
         while !ops.is_empty() {
-            // The last write stands for the request, so it waits until the others have succeeded.
+            // The last write carries the idempotency key, so it waits until the others have
+            // succeeded.
             let (count, completes) = match ops.len() {
                 1 if last.is_some() => (1, Completes::Always),
                 1 => (1, Completes::IfChanged),
-                all => {
-                    (REMOVED_TOGETHER.min(all - usize::from(ticket.is_some())), Completes::Never)
-                }
+                all => (
+                    REMOVALS_PER_BATCH.min(all - usize::from(idempotency.is_some())),
+                    Completes::Never,
+                ),
             };
             let writes = ops.drain(..count).map(|op| (with(completes), op.into())).collect();
             let condition = if last.is_none() { condition.clone() } else { Condition::default() };
@@ -295,13 +303,13 @@ impl Mesh {
         condition: Condition,
     ) -> Result<Vec<Result<Receipt, WriteError>>, UpdateError> {
         let (scope, key) = (self.scope, key.clone());
-        let (mut guarded, answers) = together(writes, |op, reply| self.edit(op, reply));
+        let (mut guarded, answers) = batch(writes, |op, reply| self.edit(op, reply));
         guarded.settled = (!condition.is_always_true()).then(|| (scope, key.clone()));
         self.submit_checked((guarded, answers), move |node, now| {
             let store = node.store(scope);
             if !condition.is_always_true() {
                 let shown =
-                    SHOWN_FIRST.into_iter().find_map(|it| held(store, key.clone(), it, now));
+                    PRECEDENCE.into_iter().find_map(|kind| held(store, key.clone(), kind, now));
                 let version = shown.map(|shown| shown.version());
                 if !condition.holds_for(version) {
                     return Some(UpdateError::Unmet { key, version });
@@ -323,7 +331,7 @@ pub(super) fn other_type(
 ) -> Option<ValueKind> {
     let has = |kind: &ValueKind| store.read(*kind, key, now).is_some();
     // The wanted type is read last and only if it matters, because it may be a large set.
-    let other = SHOWN_FIRST.into_iter().filter(|kind| *kind != wanted).find(has)?;
-    let place = |kind| SHOWN_FIRST.iter().position(|one| *one == kind);
-    (place(other) < place(wanted) || !has(&wanted)).then_some(other)
+    let other = PRECEDENCE.into_iter().filter(|kind| *kind != wanted).find(has)?;
+    let rank = |kind| PRECEDENCE.iter().position(|other| *other == kind);
+    (rank(other) < rank(wanted) || !has(&wanted)).then_some(other)
 }

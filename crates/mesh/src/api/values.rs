@@ -18,8 +18,8 @@ use crate::protocol::files::is_reserved;
 /// Every write is sent to the peers at once, and returns a [`Receipt`] when it is on the node's own
 /// disk. A key can have a value of each type; they are independent.
 impl Mesh {
-    /// Sets `key` (1-255 bytes) to `value` (at most 64,000 bytes). A node has room for 147,456
-    /// values of up to 1 KiB, 16,384 of up to 4 KiB and 1,792 larger ones.
+    /// Sets `key` (1-255 bytes) to `value` (at most 64,000 bytes). A node can write 147,456 values
+    /// of up to 1 KiB, 16,384 of up to 4 KiB and 1,792 larger ones.
     ///
     /// # Errors
     /// Nothing was written, unless the [`WriteError`] says otherwise.
@@ -179,12 +179,12 @@ impl Mesh {
     }
 
     pub(super) async fn write(&self, op: Op) -> Result<Receipt, WriteError> {
-        let ticket = self.ticket(|request| request.op(&op));
-        self.submit(ticket, |reply| self.edit(op, reply)).await
+        let idempotency = self.idempotency_key(|request| request.op(&op));
+        self.submit(idempotency, |reply| self.edit(op, reply)).await
     }
 
-    /// The value of `key` with its newest write, of the first of these types of which there is one;
-    /// `None` if there is none.
+    /// The value of `key` with its newest write, for the first of `kinds` that has a value; `None`
+    /// if none has.
     ///
     /// # Errors
     /// Fails only if the node has stopped.
@@ -256,11 +256,12 @@ impl Mesh {
     }
 }
 
-/// The key, if it has a value.
+/// Reads `key` as the type `kind`; `None` if it has no such value.
 pub(super) fn held(store: &Store, key: Key, kind: ValueKind, now: WallMs) -> Option<Change> {
     Some(Change::read(store, key, kind, now)).filter(|change| change.value.is_some())
 }
 
+/// Makes a [`Key`], unless the length is wrong or the prefix is reserved for files.
 pub(crate) fn key_of(key: &impl AsRef<[u8]>) -> Result<Key, WriteError> {
     if is_reserved(key.as_ref()) {
         return Err(WriteError::ReservedKey);

@@ -26,7 +26,7 @@ pub struct Versions {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct MemberVersion {
-    /// What to call it: see [`Mesh::names`].
+    /// Its unique label: see [`Mesh::names`].
     pub name: String,
     /// Its release, such as `0.1.1`.
     pub release: String,
@@ -79,7 +79,8 @@ impl Versions {
             Some(member) if *id != node.id() => member.name,
             _ => node.settings().name.clone(),
         };
-        let mut names = labels(&Vec::from_iter(all.iter().map(|(id, _)| (*id, name_of(id)))));
+        let named: Vec<_> = all.iter().map(|(id, _)| (*id, name_of(id))).collect();
+        let mut names = labels(&named);
         let members = all.into_iter().map(|(id, Announced { release, protocol, .. })| {
             let name = names.remove(&id).unwrap_or_default();
             (id, MemberVersion { name, release, protocol })

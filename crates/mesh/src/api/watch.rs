@@ -39,8 +39,9 @@ impl Mesh {
         self.watch_from(prefix.as_ref(), Start::WithExisting).await
     }
 
-    /// Goes on where another watch of the same prefix [was](Watch::position): it first delivers the
-    /// keys that have changed since. A key may come again with a value that the other one had.
+    /// Resumes another watch of the same prefix at its [position](Watch::position): it first
+    /// delivers the keys that have changed since. A key may come again with a value that the other
+    /// one had.
     ///
     /// The node keeps the last 65,536 changes of a scope until it stops. For any other position,
     /// the first item is [`WatchError::Lagged(0)`](crate::WatchError::Lagged).

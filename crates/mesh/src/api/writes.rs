@@ -1,4 +1,4 @@
-//! Writes under an idempotency key, and the way of all writes to the node's task.
+//! How all writes reach the node task, and their idempotency keys.
 
 use std::time::Duration;
 
@@ -23,8 +23,9 @@ pub(super) type Answer = oneshot::Receiver<Result<Receipt, WriteError>>;
 
 /// # Repeating a write
 impl Mesh {
-    /// Returns a handle for one write that may be repeated. The node makes the write once, and
-    /// answers each repetition under the same `key` as it answered the first, also after a crash.
+    /// Returns a handle for one write under the idempotency key `key`. The node makes the write
+    /// once, and answers each retry under the same key as it answered the first request, also after
+    /// a crash.
     ///
     /// This holds for values, counters, sets, deletions, [`Mesh::set_many`] and [`Mesh::send`]. A
     /// message on a topic counts once only until the node stops. A write that was refused is not
@@ -46,44 +47,48 @@ impl Mesh {
     /// ```
     #[must_use]
     pub fn once(&self, key: impl AsRef<[u8]>) -> Mesh {
-        Mesh { once: Some(start_of(&blake3::hash(key.as_ref()))), ..self.clone() }
+        Mesh { once: Some(truncate_hash(&blake3::hash(key.as_ref()))), ..self.clone() }
     }
 
-    /// Returns the ticket of the request that `describe` describes, if this handle has a key.
-    pub(super) fn ticket(
+    /// If this handle has an idempotency key, returns it with the hash of the request, whose parts
+    /// `describe` adds.
+    pub(super) fn idempotency_key(
         &self,
-        describe: impl FnOnce(&mut Request) -> &mut Request,
+        describe: impl FnOnce(&mut RequestHash) -> &mut RequestHash,
     ) -> Option<IdempotencyKey> {
         let key = self.once?;
-        let mut request = Request(blake3::Hasher::new());
+        let mut request = RequestHash(blake3::Hasher::new());
         request.part([u8::from(self.scope == Scope::Region)]).part(&*self.agent);
         describe(&mut request);
         Some(IdempotencyKey {
             key,
-            request: start_of(&request.0.finalize()),
+            request: truncate_hash(&request.0.finalize()),
             completes: Completes::Always,
         })
     }
 
-    /// Passes a command with one write to the node, and returns its receipt.
+    /// Passes one write to the node, and returns its receipt.
     pub(super) async fn submit(
         &self,
-        ticket: Option<IdempotencyKey>,
+        idempotency: Option<IdempotencyKey>,
         write: impl FnOnce(Reply) -> Write,
     ) -> Result<Receipt, WriteError> {
         let (reply, answer) = oneshot::channel();
         let write = write(reply);
-        if ticket.is_none() && self.trace.is_none() {
+        if idempotency.is_none() && self.trace.is_none() {
             self.inner.owner.write(write).await;
         } else {
-            let guarded =
-                Guarded { writes: vec![(ticket, write)], trace: self.trace, ..Guarded::default() };
+            let guarded = Guarded {
+                writes: vec![(idempotency, write)],
+                trace: self.trace,
+                ..Guarded::default()
+            };
             self.inner.owner.write_guarded(guarded).await;
         }
         receipt_in(answer).await
     }
 
-    /// Passes writes to the node, which makes them unless `check` finds a fault. Returns their
+    /// Passes writes to the node, which makes them unless `check` returns an error. Returns their
     /// results in order.
     pub(super) async fn submit_checked<E: Send + 'static>(
         &self,
@@ -101,6 +106,7 @@ impl Mesh {
         refusal.try_recv().map_or(Ok(results), Err)
     }
 
+    /// Passes writes to the node, and returns their results in order.
     pub(super) async fn submit_all(
         &self,
         (guarded, answers): (Guarded, Vec<Answer>),
@@ -115,16 +121,16 @@ impl Mesh {
         results
     }
 
-    /// Returns the command that writes `op` in the scope and the name of this handle.
+    /// Returns the write that makes `edit` in the scope and the name of this handle.
     pub(super) fn edit(&self, edit: impl Into<Edit>, reply: Reply) -> Write {
         Write::Edit { edit: edit.into(), scope: self.scope, agent: self.agent.clone(), reply }
     }
 
-    /// Queues `draft`. A repetition gets its answer even if there is no draft, because its address
-    /// leads nowhere by now.
+    /// Queues `draft`. A retry gets its earlier result even if there is no draft, because its
+    /// address no longer resolves.
     pub(super) async fn send_once<E: From<WriteError> + Send + 'static>(
         &self,
-        ticket: Option<IdempotencyKey>,
+        idempotency: Option<IdempotencyKey>,
         draft: Result<Draft, E>,
     ) -> Result<MailId, E> {
         let receipt = match draft {
@@ -132,17 +138,19 @@ impl Mesh {
                 let span = self.inner.spans.begin(self.trace, || Step::MailSent(draft.to));
                 let traced = span.context.map(|context| self.in_trace(context));
                 let sender = traced.as_ref().unwrap_or(self);
-                let receipt = sender.submit(ticket, |reply| Write::Send { draft, reply }).await?;
+                let receipt =
+                    sender.submit(idempotency, |reply| Write::Send { draft, reply }).await?;
                 span.end(true);
                 receipt
             }
-            Err(why) if ticket.is_none() => return Err(why),
+            Err(why) if idempotency.is_none() => return Err(why),
             Err(why) => {
-                // The check refuses all but a repetition, so this draft is never sent.
+                // The check refuses everything but a retry, so this draft is never sent.
                 let (to, none) = (self.node_id(), String::new);
                 let draft = Draft { to, to_agent: none(), from_agent: none(), payload: "".into() };
-                let send = together([(ticket, draft)], |draft, reply| Write::Send { draft, reply });
-                only(self.submit_checked(send, |_, _| Some(why)).await?)?
+                let send =
+                    batch([(idempotency, draft)], |draft, reply| Write::Send { draft, reply });
+                single(self.submit_checked(send, |_, _| Some(why)).await?)?
             }
         };
         Ok(MailId { incarnation: receipt.incarnation, seq: receipt.seq.unwrap_or_default() })
@@ -154,39 +162,40 @@ async fn receipt_in(answer: Answer) -> Result<Receipt, WriteError> {
 }
 
 /// Returns the result of a single write.
-pub(super) fn only(mut results: Vec<Result<Receipt, WriteError>>) -> Result<Receipt, WriteError> {
+pub(super) fn single(mut results: Vec<Result<Receipt, WriteError>>) -> Result<Receipt, WriteError> {
     results.pop().unwrap_or(Err(WriteError::Stopped))
 }
 
-/// Makes a command of each write, and returns them with the places where their receipts arrive.
-pub(super) fn together<T>(
+/// Makes a [`Write`] of each item, and returns them with the channels on which their receipts
+/// arrive.
+pub(super) fn batch<T>(
     writes: impl IntoIterator<Item = (Option<IdempotencyKey>, T)>,
-    command: impl Fn(T, Reply) -> Write,
+    make_write: impl Fn(T, Reply) -> Write,
 ) -> (Guarded, Vec<Answer>) {
-    let with_answer = |(ticket, write)| {
+    let with_answer = |(idempotency, write)| {
         let (reply, answer) = oneshot::channel();
-        ((ticket, command(write, reply)), answer)
+        ((idempotency, make_write(write, reply)), answer)
     };
     let (writes, answers) = writes.into_iter().map(with_answer).unzip();
     (Guarded { writes, ..Guarded::default() }, answers)
 }
 
-/// Returns the ticket of one entry of a request. The first has that of the request, so that a
-/// request with a single write cannot use the same key.
-pub(super) fn of_entry(ticket: IdempotencyKey, index: usize) -> IdempotencyKey {
-    let mut key: KeyHash = ticket.key;
+/// Derives the idempotency key for one entry of a batch. Entry 0 keeps the key itself, so that its
+/// reuse for a single write is detected.
+pub(super) fn key_for_entry(idempotency: IdempotencyKey, index: usize) -> IdempotencyKey {
+    let mut key: KeyHash = idempotency.key;
     key.iter_mut().zip((index as u64).to_le_bytes()).for_each(|(byte, mask)| *byte ^= mask);
-    IdempotencyKey { key, ..ticket }
+    IdempotencyKey { key, ..idempotency }
 }
 
-pub(super) fn start_of<const N: usize>(hash: &blake3::Hash) -> [u8; N] {
+pub(super) fn truncate_hash<const N: usize>(hash: &blake3::Hash) -> [u8; N] {
     std::array::from_fn(|at| hash.as_bytes()[at])
 }
 
-/// The hash of a request. It is stored, so the parts of a request must never change.
-pub(super) struct Request(pub(super) blake3::Hasher);
+/// Hashes a request. The hashes are stored, so the parts of a request must never change.
+pub(super) struct RequestHash(pub(super) blake3::Hasher);
 
-impl Request {
+impl RequestHash {
     pub(super) fn part(&mut self, bytes: impl AsRef<[u8]>) -> &mut Self {
         let bytes = bytes.as_ref();
         self.0.update(&(bytes.len() as u64).to_le_bytes()).update(bytes);
@@ -221,10 +230,10 @@ mod tests {
     async fn the_hashes_that_are_stored_never_change() {
         let mesh = Mesh::builder().join().await.unwrap().named("ada").once("key");
         let op = Op::Incr { key: key_of(&"n").unwrap(), by: 1 };
-        let ticket = mesh.ticket(|request| request.op(&op)).unwrap();
+        let idempotency = mesh.idempotency_key(|request| request.op(&op)).unwrap();
         let parts: [&[u8]; 5] = [&[0], b"ada", b"n", b"incr", &1_i64.to_le_bytes()];
         let bytes = parts.map(|part| [&(part.len() as u64).to_le_bytes(), part].concat()).concat();
-        assert_eq!(ticket.request, blake3::hash(&bytes).as_bytes()[..4]);
-        assert_eq!(ticket.key, blake3::hash(b"key").as_bytes()[..12]);
+        assert_eq!(idempotency.request, blake3::hash(&bytes).as_bytes()[..4]);
+        assert_eq!(idempotency.key, blake3::hash(b"key").as_bytes()[..12]);
     }
 }
