@@ -124,14 +124,12 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn inviters(&self) -> Result<Vec<NodeId>, Stopped> {
-        self.handle()
-            .read(|view| {
-                let own = view.trust().pass();
-                let own = own.filter(|pass| pass.terms().inviter).map(|pass| pass.terms().node);
-                own.into_iter().chain(inviters(view.node).map(|(node, _)| node)).collect()
-            })
-            .await
-            .ok_or(Stopped)
+        self.query(|view| {
+            let own = view.trust().pass();
+            let own = own.filter(|pass| pass.terms().inviter).map(|pass| pass.terms().node);
+            own.into_iter().chain(inviters(view.node).map(|(node, _)| node)).collect()
+        })
+        .await
     }
 
     /// Denies a node for ever, or its records up to an incarnation. All members delete the records
@@ -162,10 +160,8 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn denials(&self) -> Result<Vec<Denial>, Stopped> {
         let by_operator = |denial: &Denial| !denial.is_of_itself();
-        self.handle()
-            .read(move |view| view.node.store(Scope::Mesh).denials().filter(by_operator).collect())
+        self.query(move |view| view.node.store(Scope::Mesh).denials().filter(by_operator).collect())
             .await
-            .ok_or(Stopped)
     }
 
     /// Reads roots and certificate again, where admission is by certificate.

@@ -140,8 +140,7 @@ impl Mesh {
     /// # Errors
     /// Fails if the mesh has no leaders, or if no majority of the coordinators answers.
     pub async fn aggregate(&self) -> Result<Aggregate, AggregateError> {
-        let coordinators =
-            self.handle().read(|view| view.node.coordinators().to_vec()).await.ok_or(Stopped)?;
+        let coordinators = self.query(|view| view.node.coordinators().to_vec()).await?;
         let voters = coordinators.len();
         let ask = |node| totals_of(self.inner.handle.clone(), node);
         let mut asked = JoinSet::from_iter(coordinators.into_iter().map(ask));

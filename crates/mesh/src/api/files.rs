@@ -229,21 +229,19 @@ impl Mesh {
         of_tasks.retain(|file| file.name.as_str() > after);
         let (prefix, after, scope) = (prefix.to_owned(), after.to_owned(), self.scope);
         let blobs = Arc::clone(&self.inner.blobs);
-        self.handle()
-            .read(move |view| {
-                let describe = |named: Named| FileInfo {
-                    copied: blobs.progress(&named.content),
-                    ..FileInfo::new(view, named)
-                };
-                let named = catalogue::list(view, scope, (&prefix, &after), limit).into_iter();
-                let mut all: Vec<FileInfo> = named.map(describe).chain(of_tasks).collect();
-                all.sort_by(|a, b| a.name.cmp(&b.name));
-                all.dedup_by(|a, b| a.name == b.name);
-                all.truncate(limit);
-                all
-            })
-            .await
-            .ok_or(Stopped)
+        self.query(move |view| {
+            let describe = |named: Named| FileInfo {
+                copied: blobs.progress(&named.content),
+                ..FileInfo::new(view, named)
+            };
+            let named = catalogue::list(view, scope, (&prefix, &after), limit).into_iter();
+            let mut all: Vec<FileInfo> = named.map(describe).chain(of_tasks).collect();
+            all.sort_by(|a, b| a.name.cmp(&b.name));
+            all.dedup_by(|a, b| a.name == b.name);
+            all.truncate(limit);
+            all
+        })
+        .await
     }
 
     /// Deletes the file `name` at every node, and returns what it was. The long body or result of a

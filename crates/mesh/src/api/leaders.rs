@@ -99,14 +99,10 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn has_lost_majority(&self) -> Result<bool, Stopped> {
         let groups = self.leaders();
-        self.handle()
-            .read(move |view| {
-                let stays = |id: &&NodeId| view.node.presence(id) != Some(Said::Gone);
-                groups
-                    .iter()
-                    .any(|it| 2 * it.voters.iter().filter(stays).count() <= it.voters.len())
-            })
-            .await
-            .ok_or(Stopped)
+        self.query(move |view| {
+            let stays = |id: &&NodeId| view.node.presence(id) != Some(Said::Gone);
+            groups.iter().any(|it| 2 * it.voters.iter().filter(stays).count() <= it.voters.len())
+        })
+        .await
     }
 }

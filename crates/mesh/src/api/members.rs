@@ -35,7 +35,7 @@ impl Mesh {
             return Ok(id);
         }
         let text = text.to_owned();
-        self.handle().read(move |view| find(view.node, text)).await.ok_or(Stopped)?
+        self.query(move |view| find(view.node, text)).await?
     }
 
     /// The unique label of each node: its name, followed by a prefix of its id if another member
@@ -44,7 +44,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn names(&self) -> Result<BTreeMap<NodeId, String>, Stopped> {
-        self.handle().read(|view| all_labels(view.node)).await.ok_or(Stopped)
+        self.query(|view| all_labels(view.node)).await
     }
 
     /// This node and the other members, sorted by name.
@@ -52,7 +52,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn member_states(&self) -> Result<Vec<MemberStatus>, Stopped> {
-        self.handle().read(member_states).await.ok_or(Stopped)
+        self.query(member_states).await
     }
 
     /// The region in the member record of `node`, which may be absent or gone.
@@ -60,10 +60,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn region_of(&self, node: NodeId) -> Result<Option<String>, Stopped> {
-        self.handle()
-            .read(move |view| view.node.member(&node).map(|member| member.region))
-            .await
-            .ok_or(Stopped)
+        self.query(move |view| view.node.member(&node).map(|member| member.region)).await
     }
 
     /// The number of records of applications that this node holds of `node`, deletions included.
@@ -72,12 +69,10 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn records_of(&self, node: NodeId) -> Result<usize, Stopped> {
-        self.handle()
-            .read(move |view| {
-                Scope::ALL.into_iter().map(|scope| view.node.holdings(scope, &node).0).sum()
-            })
-            .await
-            .ok_or(Stopped)
+        self.query(move |view| {
+            Scope::ALL.into_iter().map(|scope| view.node.holdings(scope, &node).0).sum()
+        })
+        .await
     }
 
     /// What this node knows about each other node, sorted by id: reputation, limits, suspicions,
@@ -86,7 +81,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn standings(&self) -> Result<Vec<Standing>, Stopped> {
-        self.handle().read(|view| view.node.standings(view.now)).await.ok_or(Stopped)
+        self.query(|view| view.node.standings(view.now)).await
     }
 
     /// Asks the last node of `path` for its report, through the nodes before it. An empty path
@@ -104,6 +99,6 @@ impl Mesh {
     /// Fails only if the node has stopped.
     #[doc(hidden)]
     pub async fn census(&self) -> Result<Vec<Member>, Stopped> {
-        self.handle().read(survey::census).await.ok_or(Stopped)
+        self.query(survey::census).await
     }
 }

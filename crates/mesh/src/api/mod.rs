@@ -46,7 +46,7 @@ use knhk_mesh_core::messages::Message;
 use knhk_mesh_core::node::Status;
 
 use crate::error::Stopped;
-use crate::node_task::NodeHandle;
+use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::TraceContext;
 use crate::start::{self, JoinError, MeshBuilder, Running};
 use crate::storage::repeats::KeyHash;
@@ -209,6 +209,19 @@ impl Mesh {
     fn handle(&self) -> &NodeHandle {
         &self.inner.handle
     }
+
+    /// Runs a read-only query in the node task, as [`NodeHandle::read`] does.
+    fn query<R: Send + 'static>(
+        &self,
+        query: impl FnOnce(&NodeView<'_>) -> R + Send + 'static,
+    ) -> impl Future<Output = Result<R, Stopped>> {
+        or_stopped(self.handle().read(query))
+    }
+}
+
+/// This is not part of [`Mesh::query`], where it would be compiled anew for each closure.
+async fn or_stopped<R>(result: impl Future<Output = Option<R>>) -> Result<R, Stopped> {
+    result.await.ok_or(Stopped)
 }
 
 impl std::fmt::Debug for Mesh {

@@ -105,7 +105,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn topology(&self) -> Result<TopologyStatus, Stopped> {
-        self.handle().read(|view| view.node.topology(view.now)).await.ok_or(Stopped)
+        self.query(|view| view.node.topology(view.now)).await
     }
 
     /// Returns the directory of peers.
@@ -221,13 +221,11 @@ impl PeerRegistry {
     /// Fails only if the node has stopped.
     pub async fn quorum_size(&self) -> Result<usize, Stopped> {
         self.0
-            .handle()
-            .read(|view| {
+            .query(|view| {
                 let region = &view.node.settings().region;
                 core::quorum(view.node.registry().members_in(region))
             })
             .await
-            .ok_or(Stopped)
     }
 
     /// The number of peers; the node itself is not one.
@@ -235,7 +233,7 @@ impl PeerRegistry {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn peer_count(&self) -> Result<usize, Stopped> {
-        self.0.handle().read(|view| view.node.registry().count()).await.ok_or(Stopped)
+        self.0.query(|view| view.node.registry().count()).await
     }
 
     /// The number of peers that were heard in the last 30 seconds.
@@ -244,15 +242,13 @@ impl PeerRegistry {
     /// Fails only if the node has stopped.
     pub async fn active_peer_count(&self) -> Result<usize, Stopped> {
         self.0
-            .handle()
-            .read(|view| {
+            .query(|view| {
                 let since = view.now.mono - ACTIVE;
                 let registry = view.node.registry();
                 let peers = registry.all().filter_map(|ix| registry.get(ix));
                 peers.filter(|peer| peer.last_seen >= since).count()
             })
             .await
-            .ok_or(Stopped)
     }
 
     /// The number of peers whose reputation is below the threshold.
@@ -260,7 +256,7 @@ impl PeerRegistry {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn byzantine_peer_count(&self) -> Result<usize, Stopped> {
-        self.0.handle().read(|view| view.node.registry().byzantine_count()).await.ok_or(Stopped)
+        self.0.query(|view| view.node.registry().byzantine_count()).await
     }
 
     fn rng(&self) -> Rng {
@@ -272,8 +268,7 @@ impl PeerRegistry {
         choose: impl FnOnce(&core::PeerRegistry, &mut Vec<PeerIx>) + Send + 'static,
     ) -> Result<Vec<Peer>, Stopped> {
         self.0
-            .handle()
-            .read(move |view| {
+            .query(move |view| {
                 let mut chosen = Vec::new();
                 let registry = view.node.registry();
                 choose(registry, &mut chosen);
@@ -281,6 +276,5 @@ impl PeerRegistry {
                 peers.map(|peer| Peer::of(&peer, view.clock)).collect()
             })
             .await
-            .ok_or(Stopped)
     }
 }

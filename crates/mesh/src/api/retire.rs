@@ -79,7 +79,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn is_retired(&self) -> Result<bool, Stopped> {
-        self.handle().read(|view| view.node.is_retired(&view.node.id())).await.ok_or(Stopped)
+        self.query(|view| view.node.is_retired(&view.node.id())).await
     }
 
     /// Whether `node` answers this node or one of its peers.

@@ -221,24 +221,22 @@ impl Mesh {
     ) -> Result<Vec<Change>, Stopped> {
         let (prefix, after) = (prefix.as_ref().to_vec(), after.as_ref().to_vec());
         let scope = self.scope;
-        self.handle()
-            .read(move |view| {
-                let store = view.node.store(scope);
-                let now = view.mesh_time();
-                let later = store.keys_after(&prefix, &after);
-                let later = later.filter(|(key, _)| !is_reserved(key.as_bytes()));
-                let (mut page, mut keys) = (Vec::<Change>::new(), 0);
-                for change in later.filter_map(|(key, kind)| held(store, key, kind, now)) {
-                    keys += usize::from(page.last().is_none_or(|last| last.key != change.key));
-                    if keys > limit {
-                        break;
-                    }
-                    page.push(change);
+        self.query(move |view| {
+            let store = view.node.store(scope);
+            let now = view.mesh_time();
+            let later = store.keys_after(&prefix, &after);
+            let later = later.filter(|(key, _)| !is_reserved(key.as_bytes()));
+            let (mut page, mut keys) = (Vec::<Change>::new(), 0);
+            for change in later.filter_map(|(key, kind)| held(store, key, kind, now)) {
+                keys += usize::from(page.last().is_none_or(|last| last.key != change.key));
+                if keys > limit {
+                    break;
                 }
-                page
-            })
-            .await
-            .ok_or(Stopped)
+                page.push(change);
+            }
+            page
+        })
+        .await
     }
 
     /// Reads a value. A key of an invalid length has none.
@@ -249,10 +247,7 @@ impl Mesh {
     ) -> Result<R, Stopped> {
         let Ok(key) = key_of(key) else { return Ok(R::default()) };
         let scope = self.scope;
-        self.handle()
-            .read(move |view| query(view.node.store(scope), &key, view.mesh_time()))
-            .await
-            .ok_or(Stopped)
+        self.query(move |view| query(view.node.store(scope), &key, view.mesh_time())).await
     }
 }
 

@@ -62,7 +62,7 @@ async fn serve(handle: &NodeHandle, agent: &'static str) -> Option<()> {
     let mut doubts_since = None;
     loop {
         let arrived = mail.notified();
-        let Some(item) = handle.read(move |view| first(view.node, agent)).await? else {
+        let Some(envelope) = handle.read(move |view| first(view.node, agent)).await? else {
             doubts_since = None;
             arrived.await;
             continue;
@@ -70,8 +70,8 @@ async fn serve(handle: &NodeHandle, agent: &'static str) -> Option<()> {
         loop {
             let next_try = Instant::now() + RETRY_EVERY;
             let outcome = match agent {
-                TO_OPEN => open(handle, &item).await?,
-                _ => forward(handle, item.clone()).await?,
+                TO_OPEN => open(handle, &envelope).await?,
+                _ => forward(handle, envelope.clone()).await?,
             };
             let mut is_overdue =
                 || doubts_since.get_or_insert_with(Instant::now).elapsed() >= IN_DOUBT_FOR;
@@ -80,7 +80,7 @@ async fn serve(handle: &NodeHandle, agent: &'static str) -> Option<()> {
             }
             sleep_until(next_try).await;
         }
-        handle.remove_mail(agent.into(), item.id).await?;
+        handle.remove_mail(agent.into(), envelope.id).await?;
     }
 }
 
@@ -97,8 +97,8 @@ fn first(node: &Node, agent: &str) -> Option<Envelope> {
 }
 
 /// Puts an envelope into the outbox for its receiver.
-async fn forward(handle: &NodeHandle, item: Envelope) -> Option<Outcome> {
-    let Envelope { via, named: to, sealed, .. } = item;
+async fn forward(handle: &NodeHandle, envelope: Envelope) -> Option<Outcome> {
+    let Envelope { via, named: to, sealed, .. } = envelope;
     let obstacle = handle.read(move |view| {
         let queued = view.node.outbox().queued().map(|(_, mail)| mail.wire_len() + 256);
         match view.node.presence(&to) {
@@ -123,11 +123,11 @@ async fn forward(handle: &NodeHandle, item: Envelope) -> Option<Outcome> {
 }
 
 /// Decrypts an envelope for this node, and stores its messages in the inbox.
-async fn open(handle: &NodeHandle, item: &Envelope) -> Option<Outcome> {
-    let sender = item.named;
+async fn open(handle: &NodeHandle, envelope: &Envelope) -> Option<Outcome> {
+    let sender = envelope.named;
     let own = handle.read(|view| (view.trust().keypair.clone(), view.node.settings().mesh));
     let (key, mesh) = own.await?;
-    let mails = envelope::open(&key, &mesh, &sender, &item.sealed).unwrap_or_default();
+    let mails = envelope::open(&key, &mesh, &sender, &envelope.sealed).unwrap_or_default();
     let Some(last) = mails.last().map(|mail| mail.id) else { return Some(Outcome::Done) };
     Some(match handle.store_forwarded(sender, mails).await? {
         Forwarded::Settled => Outcome::Done,

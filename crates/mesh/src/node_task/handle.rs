@@ -215,7 +215,7 @@ impl NodeHandle {
         &self,
         function: impl FnOnce(&mut TaskContext<'_>) -> R + Send + 'static,
     ) -> impl Future<Output = Option<R>> {
-        self.result_of(Command::Run, erase(function))
+        self.result_of::<R>(Command::Run, erase(function))
     }
 
     /// Runs `function` as [`Command::RunNow`], and returns its result.
@@ -223,7 +223,7 @@ impl NodeHandle {
         &self,
         function: impl FnOnce(&mut TaskContext<'_>) -> R + Send + 'static,
     ) -> impl Future<Output = Option<R>> {
-        self.result_of(Command::RunNow, erase(function))
+        self.result_of::<R>(Command::RunNow, erase(function))
     }
 
     /// Restores the type of a result. This is all the async code that exists once for each type.
@@ -291,5 +291,6 @@ fn erase<R: Send + 'static>(
 ) -> (Function, oneshot::Receiver<AnyResult>) {
     let (reply, result) = oneshot::channel::<AnyResult>();
     // The caller may have stopped waiting.
-    (Box::new(move |task| drop(reply.send(Box::new(function(task))))), result)
+    let erased: Function = Box::new(move |task| drop(reply.send(Box::new(function(task)))));
+    (erased, result)
 }

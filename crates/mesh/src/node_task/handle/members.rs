@@ -132,7 +132,7 @@ impl NodeHandle {
         index: Option<Vec<u8>>,
         summary: Option<Summary>,
     ) -> Option<(Option<bool>, usize)> {
-        self.run(|task| {
+        self.run(move |task| {
             let is_new = index.map_or(Some(false), |new| task.node.announce_agents(task.now, &new));
             if let Some(summary) = summary {
                 task.node.handle(task.now, Input::Numbers(summary), task.effects);
