@@ -10,7 +10,6 @@ use crate::api::Mesh;
 use crate::api::files::{FileInfo, FileWriter, Target};
 use crate::dropped::Dropped;
 use crate::error::Stopped;
-use crate::error::Stopped;
 use crate::protocol::files::Content;
 use crate::storage::blob_store::FileError;
 use crate::task_storage;
