@@ -55,24 +55,25 @@ impl Mesh {
     ) -> BoxFuture<'_, Result<Contents, BackupError>> {
         Box::pin(async move {
             let stopped = |Stopped| BackupError::Stopped;
-        let trust = self.handle().trust().await.ok_or(BackupError::Stopped)?;
+            let trust = self.handle().trust().await.ok_or(BackupError::Stopped)?;
             let folder = trust.folder.clone().ok_or(BackupError::NoStore)?;
             let failed = |reason: String| BackupError::Io { path: to.clone(), reason };
             let new = NewFile::named(&to).map_err(|error| failed(error.to_string()))?;
             let part = new.temporary().to_owned();
             let pause = self.inner.blobs.shelf.as_ref().map(|shelf| shelf.pause_removal());
-            // The claims come first, so that the backup has all that was written before one was done.
+            // The claims come first, so that the backup has every write that preceded a claim's
+            // completion.
             let claims = self.inner.leaders.save_claims().await;
-        let summary = match self.handle().back_up(part).await {
+            let summary = match self.handle().back_up(part).await {
                 Err(BackupError::Io { reason, .. }) => return Err(failed(reason)),
                 own => own?,
             };
             let (messages, was_alone) = self.records_of_others().await.map_err(stopped)?;
             let note = Note { was_alone, claims };
-        let state = self
-            .handle()
-            .read(|view| (Arc::clone(view.node.settings()), view.now, view.mesh_time()));
-        let (settings, now, time) = state.await.ok_or(BackupError::Stopped)?;
+            let state = self
+                .handle()
+                .read(|view| (Arc::clone(view.node.settings()), view.now, view.mesh_time()));
+            let (settings, now, time) = state.await.ok_or(BackupError::Stopped)?;
             let (node, mesh) = (self.node_id(), self.mesh_id());
             let file = note.to_file();
             let contents = Contents::new(node, mesh, summary, &file, keys == Keys::Included);
@@ -81,8 +82,8 @@ impl Mesh {
                     PackedFiles::gather(&folder, &trust.keypair, mesh, &messages, &file, keys)?;
                 files.add_to(new.temporary()).map_err(io::Error::other)?;
                 drop(files);
-            // The running node has changed since, so the list of files comes from the backup's
-            // records.
+                // The running node has changed since, so the list of files comes from the backup's
+                // records.
                 let own = own_records(new.temporary()).map_err(io::Error::other)?;
                 let signer = Box::new(Arc::clone(&trust.keypair));
                 let restored = Node::restoring(settings, signer, own, messages, 0, now);

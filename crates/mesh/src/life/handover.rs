@@ -129,16 +129,17 @@ pub(crate) fn hand_over(handle: &NodeHandle) -> BoxFuture<'_, Option<Handover>> 
         hand_records(handle, &mut handover).await?;
         hand_mail(handle, &mut handover).await?;
         handle
-        .read_with_status(move |view, status| {
-            let is_ready = status.phase == Phase::Ready;
-            let node = view.node;
+            .read_with_status(move |view, status| {
+                let is_ready = status.phase == Phase::Ready;
+                let node = view.node;
                 let me = node.id();
-            let others: Vec<NodeId> = members(node).into_iter().skip(1).map(|(id, _)| id).collect();
+                let others: Vec<NodeId> =
+                    members(node).into_iter().skip(1).map(|(id, _)| id).collect();
                 handover.is_last = others.iter().all(|other| node.is_ephemeral(other));
                 let is_needed = !handover.is_last && node.presence(&me) != Some(Presence::Gone);
-            handover.is_unheard = is_needed && (!is_ready || lasting_peers(node).is_empty());
+                handover.is_unheard = is_needed && (!is_ready || lasting_peers(node).is_empty());
                 handover.was_last_inviter = !handover.is_last
-                && view.trust().pass().is_some_and(|pass| pass.terms().inviter)
+                    && view.trust().pass().is_some_and(|pass| pass.terms().inviter)
                     && others.iter().all(|other| addresses_of_inviter(node, other).is_none());
                 handover.mail_unread = node.inbox().agents().values().sum();
                 handover
@@ -191,7 +192,7 @@ async fn wait_while(
     match timeout(STEP_TIMEOUT, handle.wait_until(move |view| !waits(view.node))).await {
         Ok(ended) => ended.map(|()| true),
         Err(_) => Some(false),
-        }
+    }
 }
 
 /// Delivers the queued messages or gives them to a forwarder, and counts what is left.
@@ -345,7 +346,7 @@ impl Round {
         lasting_peers.rotate_left(by);
         // A frame may have been lost, and the next round of gossip can be seconds away.
         let compare_with = lasting_peers.first().copied().filter(|_| round % 5 == 1);
-    // A node of protocol version 1 cannot be asked.
+        // A node of protocol version 1 cannot be asked.
         let has_old = lasting_peers.iter().any(|peer| !reads_version_2(node, peer));
         let agree = has_old && round > 0 && status.converged;
         lasting_peers.retain(|peer| reads_version_2(node, peer));

@@ -383,8 +383,8 @@ impl NodeTask {
                 let id = self.effects.expect_reply(reply, None);
                 self.effects.inboxes.lock().remove(&agent, &ids);
                 self.node.remove_mail(self.clock.now(), id, &agent, &ids, &mut self.effects);
-                    self.follow_up();
-                }
+                self.follow_up();
+            }
             Some(Command::Wait(waiter)) => self.waiters.push(waiter),
             Some(Command::Guarded(guarded)) => self.guard(guarded),
             Some(Command::Request { to, body, reply }) => {

@@ -126,9 +126,9 @@ pub(crate) fn node(
                 .tasks
                 .spawn(fleet::receive_applications(running.handle.clone(), secret.is_some()));
         }
-    if let Some((Some(first), until)) =
-        secret.map(|secret| (secret.first_group, secret.founding_ends))
-    {
+        if let Some((Some(first), until)) =
+            secret.map(|secret| (secret.first_group, secret.founding_ends))
+        {
             running.tasks.spawn(Arc::clone(&running.leaders).start_first(first, until));
         }
         if joined.has_founded {
@@ -138,7 +138,7 @@ pub(crate) fn node(
             }
         }
         if joined.is_new || is_admitted {
-        membership::until_member(&running.handle).await;
+            membership::until_member(&running.handle).await;
         }
         Ok(running)
     })
