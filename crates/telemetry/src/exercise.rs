@@ -1,5 +1,5 @@
-//! Makes a mesh do everything that the registry describes. This only uses the nodes and their
-//! network; it emits no signal itself.
+//! A workload that makes a mesh emit every signal in the registry. It only drives the nodes and
+//! their network, and emits no signal itself.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use knhk_mesh_core::messages::Message;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A partition lasts at least this long, so that dials time out.
-const CUT: Duration = Duration::from_secs(5);
-/// The end of the frames that the liar alters.
-const LIE: &[u8] = b"the liar alters this";
+const PARTITION_TIME: Duration = Duration::from_secs(5);
+/// Frames that end with these bytes are tampered with.
+const TAMPER_MARKER: &[u8] = b"the liar alters this";
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// Stages one thing after the other, and calls `done` for each. This takes about 20 s.
+/// Runs each stage in turn, and calls `done` with its description. This takes about 20 s.
 ///
 /// The `nodes` run on `network`, have leaders, and detect partitions. There are at least three in
 /// each of several regions. `guest` is one more node, which has no seeds yet.
@@ -39,13 +39,13 @@ pub async fn run(
     let _skilled = fill_quota(last)?;
     done("a quota that is nearly full");
 
-    // Its length is refused.
+    // Refused: the value is too large.
     let _ = first.set("exercise/large", vec![0; 1 << 20]).await;
     first.send(last.name(), "hello").await?;
     until(async || Ok(last.claim("exercise", Duration::from_secs(1)).await.is_ok())).await?;
     done("a refused write, a direct message and a claim");
 
-    converse(first, last).await?;
+    traced_exchange(first, last).await?;
     done("a message, a question and a task in one trace");
 
     first.report("exercise", 1)?;
@@ -67,13 +67,13 @@ pub async fn run(
     until(async || Ok(first.topology().await?.rebalances > 0)).await?;
     done("a rebalancing");
 
-    lie(last, nodes).await?;
+    send_tampered_frames(last, nodes).await?;
     done("a liar");
     Ok(())
 }
 
-/// Lets `first` give work to `last`, as a caller whose span is sampled.
-async fn converse(first: &Mesh, last: &Mesh) -> Result<(), Error> {
+/// Sends a message, a question and a task from `first` to `last`, in one sampled trace.
+async fn traced_exchange(first: &Mesh, last: &Mesh) -> Result<(), Error> {
     let ids = std::array::from_fn(|at| first.node_id().0[at]);
     let (caller, worker) = (first.in_trace(TraceContext::sampled(ids)), last.named("exercise"));
     let (address, mut inbox) = (format!("exercise@{}", last.name()), worker.inbox());
@@ -82,11 +82,11 @@ async fn converse(first: &Mesh, last: &Mesh) -> Result<(), Error> {
     let answering = async {
         loop {
             let question = inbox.next().await?;
-            // The question is asked again if it has failed.
+            // If the reply fails, the caller asks again.
             let _ = worker.reply(question.id, "yes").await;
         }
     };
-    let asking = until(async || Ok(caller.ask(&address, "ready?", CUT).await.is_ok()));
+    let asking = until(async || Ok(caller.ask(&address, "ready?", PARTITION_TIME).await.is_ok()));
     let asked: Result<(), Error> = tokio::select! {
         asked = asking => asked,
         stopped = answering => stopped,
@@ -100,7 +100,8 @@ async fn converse(first: &Mesh, last: &Mesh) -> Result<(), Error> {
     Ok(())
 }
 
-/// Attaches agents with so many skills that the node has a problem until they are dropped.
+/// Attaches agents with so many skills that the node reports a nearly full quota until they are
+/// dropped.
 fn fill_quota(node: &Mesh) -> Result<Vec<Attached>, AgentError> {
     let attach = |agent| {
         let skills = (0..15).map(|skill| format!("exercise-{agent}-{skill}")).collect();
@@ -109,14 +110,17 @@ fn fill_quota(node: &Mesh) -> Result<Vec<Attached>, AgentError> {
     (0..7).map(attach).collect()
 }
 
+/// Polls `condition`. Most conditions here are operations to retry, which have no event to wait
+/// for.
 async fn until(condition: impl AsyncFn() -> Result<bool, Error>) -> Result<(), Error> {
     while !condition().await? {
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Lets the nodes write in turn, and now and then a whole frame. A node that is cut off may refuse.
+/// Background load: the nodes write in turn, and every seventh turn fills a whole frame. Errors are
+/// ignored, because a partitioned node may refuse writes.
 async fn load(nodes: Vec<Mesh>) {
     for (turn, node) in nodes.iter().cycle().enumerate() {
         let _ = node.publish("exercise", "hello").await;
@@ -127,7 +131,7 @@ async fn load(nodes: Vec<Mesh>) {
         };
         let count = if turn % 7 == 0 { 128 } else { 1 };
         JoinSet::from_iter((0..count).map(write)).join_all().await;
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -136,32 +140,32 @@ async fn cut_off_leader(nodes: &[Mesh], network: &Network) -> Result<(), Error> 
     let old = leader_at(&nodes[0]);
     let leader = nodes.iter().find(|node| Some(node.node_id()) == old).ok_or("nobody leads")?;
     network.cut([leader.local_addr()], false);
-    sleep(CUT).await;
+    sleep(PARTITION_TIME).await;
     until(async || Ok(leader.status().await?.partition != PartitionStatus::Healthy)).await?;
     until(async || Ok(nodes.iter().any(|node| leader_at(node) != old))).await?;
     network.heal();
     until(async || Ok(leader.status().await?.partition == PartitionStatus::Healthy)).await
 }
 
-/// Lets `liar` send altered frames until another node distrusts it.
-async fn lie(liar: &Mesh, nodes: &[Mesh]) -> Result<(), Error> {
-    liar.set_lie(Some(altered)).await?;
-    let is_found_out = async || {
+/// Makes `liar` send tampered frames until another node distrusts it.
+async fn send_tampered_frames(liar: &Mesh, nodes: &[Mesh]) -> Result<(), Error> {
+    liar.set_lie(Some(tamper)).await?;
+    let is_distrusted = async || {
         for node in nodes {
             if node.standings().await?.iter().any(|peer| peer.reputation < peer.threshold) {
                 return Ok(true);
             }
         }
-        liar.publish("exercise", LIE).await?;
+        liar.publish("exercise", TAMPER_MARKER).await?;
         Ok(false)
     };
-    until(is_found_out).await?;
+    until(is_distrusted).await?;
     Ok(liar.set_lie(None).await?)
 }
 
-fn altered(message: &Message) -> Message {
+fn tamper(message: &Message) -> Message {
     match message {
-        Message::Signed(bytes) if bytes.ends_with(LIE) => {
+        Message::Signed(bytes) if bytes.ends_with(TAMPER_MARKER) => {
             Message::Signed([&bytes[..bytes.len() - 1], b"!"].concat().into())
         }
         other => other.clone(),

@@ -2,8 +2,8 @@
 //! folder deploy/registry/ defines all signals (ADR 0052).
 //!
 //! ```text
-//!   node ─> recorder ─once a second─> region ─┬─> prometheus   when it is asked
-//!              '──────spans, events─> queues ─┴─> export       repeats what may still succeed
+//!   node ─> recorder ─once a second─> region ─┬─> prometheus   on each scrape
+//!              '──────spans, events─> queues ─┴─> export       OTLP, with retries
 //! ```
 #![forbid(unsafe_code)]
 
@@ -40,10 +40,10 @@ pub use registry::{Event, Value};
 pub use settings::Otlp;
 use settings::Sampler;
 
-/// How long the last export may take.
-const LAST_EXPORT: Duration = Duration::from_secs(1);
-/// The most notices that wait for a reader.
-const MAX_NOTICES: usize = 1_024;
+/// How long [`Telemetry::stop`] waits for the final export.
+const FINAL_EXPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A reader that falls further behind loses the oldest notices.
+const NOTICE_CAPACITY: usize = 1_024;
 
 /// The telemetry of the nodes of a process. Dropping it ends the export.
 pub struct Telemetry {
@@ -64,13 +64,13 @@ pub struct Telemetry {
 pub struct BindError(SocketAddr, std::io::Error);
 
 impl Telemetry {
-    /// Serves `/metrics` if the keys name an address for it. The export runs on the present
+    /// Serves `/metrics` if `keys` has a `metrics_bind`. The export runs on the current Tokio
     /// runtime, which need not be that of the nodes. No `OTEL_*` variable is read.
     ///
     /// # Errors
     /// [`BindError`].
     pub async fn start(keys: Observability, topology: Topology) -> Result<Arc<Self>, BindError> {
-        let otlp = Otlp::of_keys(&keys);
+        let otlp = Otlp::from_config(&keys);
         Telemetry::start_with(keys, topology, otlp).await
     }
 
@@ -90,7 +90,7 @@ impl Telemetry {
             tasks.spawn(prometheus::serve(listener, regions.clone(), keys.dashboards.clone()));
         }
         let stop = watch::Sender::default();
-        let notices = broadcast::Sender::new(MAX_NOTICES);
+        let notices = broadcast::Sender::new(NOTICE_CAPACITY);
         Ok(Arc::new(Telemetry {
             keys,
             otlp,
@@ -112,7 +112,7 @@ impl Telemetry {
         mesh.observe(move |node, now| Box::new(this.recorder(node, now))).await
     }
 
-    /// The notices from now on. A slow reader misses some.
+    /// Subscribes to notices. A slow reader misses some.
     #[must_use]
     pub fn notices(&self) -> broadcast::Receiver<Notice> {
         self.notices.subscribe()
@@ -128,7 +128,7 @@ impl Telemetry {
     pub async fn stop(&self) {
         self.stop.send_replace(());
         // A slow collector must not keep the process alive.
-        let _ = tokio::time::timeout(LAST_EXPORT, self.stop.closed()).await;
+        let _ = tokio::time::timeout(FINAL_EXPORT_TIMEOUT, self.stop.closed()).await;
         lock(&self.tasks).abort_all();
     }
 

@@ -1,4 +1,4 @@
-//! Converts metrics, spans and events to the requests of OTLP.
+//! Converts metrics, spans and events to OTLP requests.
 
 use opentelemetry_proto::tonic::collector::logs::v1::ExportLogsServiceRequest;
 use opentelemetry_proto::tonic::collector::metrics::v1::ExportMetricsServiceRequest;
@@ -14,15 +14,15 @@ use opentelemetry_proto::tonic::resource::v1::Resource;
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span, Status};
 
-use crate::region::{Finished, Region, unix_nanos};
+use crate::region::{FinishedSpan, Region, unix_nanos};
 use crate::registry::{Event, Instrument, Series, Value};
 use crate::table::{Point, Table};
 
-/// The flag of W3C trace context for a sampled trace.
+/// The `sampled` flag of W3C Trace Context.
 const SAMPLED: u32 = 1;
 
 pub(crate) fn metrics(region: &Region, table: &Table) -> ExportMetricsServiceRequest {
-    let all = Vec::from_iter(&table.0);
+    let all: Vec<_> = table.0.iter().collect();
     let now = unix_nanos();
     let by_metric = all.chunk_by(|a, b| a.0.metric().name == b.0.metric().name);
     let metrics = by_metric.map(|points| metric(points, region.start, now)).collect();
@@ -34,7 +34,7 @@ pub(crate) fn metrics(region: &Region, table: &Table) -> ExportMetricsServiceReq
 fn metric(points: &[(&Series, &Point)], start: u64, now: u64) -> Metric {
     let metric = points[0].0.metric();
     let labels = |series: &Series| {
-        series.labels().map(|(key, text)| pair(&(key, Value::Text(text.clone())))).collect()
+        series.labels().map(|(key, text)| key_value(&(key, Value::Text(text.clone())))).collect()
     };
     let numbers = points.iter().map(|(series, point)| NumberDataPoint {
         attributes: labels(series),
@@ -70,20 +70,22 @@ fn metric(points: &[(&Series, &Point)], start: u64, now: u64) -> Metric {
     Metric { name, description, unit, data: Some(data), ..Default::default() }
 }
 
-pub(crate) fn spans(region: &Region, all: &[Finished]) -> ExportTraceServiceRequest {
-    let convert = |Finished { span, context, parent, start, end, has_failed }: &Finished| Span {
-        trace_id: context[..16].to_vec(),
-        span_id: context[16..].to_vec(),
-        parent_span_id: parent.map_or_else(Vec::new, |parent| parent[16..].to_vec()),
-        flags: SAMPLED,
-        name: span.name.into(),
-        kind: span.kind.into(),
-        start_time_unix_nano: *start,
-        end_time_unix_nano: *end,
-        attributes: span.attributes.iter().map(pair).collect(),
-        status: has_failed.then(|| Status { code: StatusCode::Error.into(), ..Default::default() }),
-        ..Default::default()
-    };
+pub(crate) fn spans(region: &Region, all: &[FinishedSpan]) -> ExportTraceServiceRequest {
+    let convert =
+        |FinishedSpan { span, context, parent, start, end, has_failed }: &FinishedSpan| Span {
+            trace_id: context[..16].to_vec(),
+            span_id: context[16..].to_vec(),
+            parent_span_id: parent.map_or_else(Vec::new, |parent| parent[16..].to_vec()),
+            flags: SAMPLED,
+            name: span.name.into(),
+            kind: span.kind.into(),
+            start_time_unix_nano: *start,
+            end_time_unix_nano: *end,
+            attributes: span.attributes.iter().map(key_value).collect(),
+            status: has_failed
+                .then(|| Status { code: StatusCode::Error.into(), ..Default::default() }),
+            ..Default::default()
+        };
     let spans = all.iter().map(convert).collect();
     let scope_spans = vec![ScopeSpans { scope: scope(), spans, ..Default::default() }];
     let all = ResourceSpans { resource: resource(region), scope_spans, ..Default::default() };
@@ -96,8 +98,8 @@ pub(crate) fn events(region: &Region, all: &[(u64, Event)]) -> ExportLogsService
         observed_time_unix_nano: *time,
         severity_number: event.severity.into(),
         severity_text: event.severity.as_str_name().replace("SEVERITY_NUMBER_", ""),
-        body: Some(any(&Value::Text(event.brief.into()))),
-        attributes: event.attributes.iter().map(pair).collect(),
+        body: Some(to_any_value(&Value::Text(event.brief.into()))),
+        attributes: event.attributes.iter().map(key_value).collect(),
         event_name: event.name.into(),
         ..Default::default()
     };
@@ -108,10 +110,10 @@ pub(crate) fn events(region: &Region, all: &[(u64, Event)]) -> ExportLogsService
 }
 
 fn resource(region: &Region) -> Option<Resource> {
-    let mut attributes = Vec::from_iter(region.entity.attributes.iter().map(pair));
+    let mut attributes = region.entity.attributes.iter().map(key_value).collect::<Vec<_>>();
     for (key, value) in &region.resource {
         attributes.retain(|earlier| earlier.key != *key);
-        attributes.push(pair(&(&key[..], Value::Text(value.clone().into()))));
+        attributes.push(key_value(&(&key[..], Value::Text(value.clone().into()))));
     }
     Some(Resource { attributes, ..Default::default() })
 }
@@ -121,11 +123,11 @@ fn scope() -> Option<InstrumentationScope> {
     Some(InstrumentationScope { name: "knhk-mesh".into(), version, ..Default::default() })
 }
 
-fn pair((key, value): &(&str, Value)) -> KeyValue {
-    KeyValue { key: (*key).into(), value: Some(any(value)), ..Default::default() }
+fn key_value((key, value): &(&str, Value)) -> KeyValue {
+    KeyValue { key: (*key).into(), value: Some(to_any_value(value)), ..Default::default() }
 }
 
-fn any(value: &Value) -> AnyValue {
+fn to_any_value(value: &Value) -> AnyValue {
     let value = match value {
         Value::Text(text) => any_value::Value::StringValue(text.to_string()),
         Value::Int(number) => any_value::Value::IntValue(*number),

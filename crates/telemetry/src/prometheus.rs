@@ -18,17 +18,17 @@ use crate::region::{Regions, lock};
 use crate::registry::{Instrument, Metric, Series};
 use crate::table::{Point, Table};
 
-/// From this many series on, the histograms of all regions are added up.
-const MANY_SERIES: usize = 2_000;
+/// At this many series, the histograms of all regions are merged to limit cardinality.
+const MERGE_HISTOGRAMS_AT: usize = 2_000;
 const MAX_CONNECTIONS: usize = 64;
 /// How long a connection may take for its one request.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// The pause after the system refused a connection.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay after `accept` fails, for example for lack of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(crate) async fn serve(listener: TcpListener, regions: Regions, dashboards: Vec<Dashboard>) {
     let service = service_fn(move |request: Request<Incoming>| {
-        if names_a_domain(&request) {
+        if host_is_domain_name(&request) {
             return ready(Response::builder().status(403).body("use the IP address\n".into()));
         }
         ready(answer(request.uri().path(), &regions, &dashboards))
@@ -39,19 +39,19 @@ pub(crate) async fn serve(listener: TcpListener, regions: Regions, dashboards: V
             connections.join_next().await;
         }
         let Ok((stream, _)) = listener.accept().await else {
-            sleep(ACCEPT_PAUSE).await;
+            sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         let connection = http1::Builder::new()
             .keep_alive(false)
             .max_buf_size(16 << 10)
             .serve_connection(TokioIo::new(stream), service.clone());
-        connections.spawn(timeout(PATIENCE, connection));
+        connections.spawn(timeout(CONNECTION_TIMEOUT, connection));
     }
 }
 
-/// A web page can point its own domain at loopback.
-fn names_a_domain(request: &Request<Incoming>) -> bool {
+/// Guards against DNS rebinding: a web page can point its own domain at loopback.
+fn host_is_domain_name(request: &Request<Incoming>) -> bool {
     let host = request.headers().get(http::header::HOST).map_or(&[][..], |host| host.as_bytes());
     host.contains(&b'.') && host.iter().any(u8::is_ascii_alphabetic)
 }
@@ -91,7 +91,7 @@ pub(crate) fn page(regions: &Regions) -> String {
 fn render(mut tables: Vec<(&str, Table)>) -> String {
     let series = |point: &Point| if point.buckets.is_empty() { 1 } else { point.buckets.len() + 2 };
     if tables.iter().flat_map(|(_, table)| table.0.values()).map(series).sum::<usize>()
-        >= MANY_SERIES
+        >= MERGE_HISTOGRAMS_AT
     {
         let mut all = Table::default();
         for (_, table) in &mut tables {
@@ -105,7 +105,7 @@ fn render(mut tables: Vec<(&str, Table)>) -> String {
     let all = tables.iter().flat_map(|(region, table)| {
         table.0.iter().map(move |(series, point)| (series, point, *region))
     });
-    let mut all = Vec::from_iter(all);
+    let mut all: Vec<_> = all.collect();
     all.sort_by_key(|one| one.0);
     let mut out = String::new();
     for points in all.chunk_by(|a, b| a.0.metric().name == b.0.metric().name) {

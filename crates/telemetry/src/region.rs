@@ -1,4 +1,4 @@
-//! What the nodes of this process in one region have recorded, until it is exported.
+//! Buffers the signals of this process's nodes until they are exported, one buffer per region.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,11 +7,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use knhk_mesh::identity::NodeId;
 
 use crate::registry::{Entity, Event, Span, TelemetrySignal, metric};
-use crate::settings::{Batches, Sampler};
+use crate::settings::{Batching, Sampler};
 use crate::table::Table;
 
 /// A span that has ended. Times are nanoseconds since 1970.
-pub(crate) struct Finished {
+pub(crate) struct FinishedSpan {
     pub(crate) span: Span,
     /// The trace id and the span id.
     pub(crate) context: [u8; 24],
@@ -24,10 +24,10 @@ pub(crate) struct Finished {
 pub(crate) struct Region {
     pub(crate) entity: Entity,
     pub(crate) start: u64,
-    /// Attributes that add to those of the entity, or replace them.
+    /// Resource attributes that extend or override those of the entity.
     pub(crate) resource: Vec<(String, String)>,
-    /// By [`TelemetrySignal`].
-    pub(crate) batches: [Batches; 3],
+    /// Indexed by [`TelemetrySignal`].
+    pub(crate) batches: [Batching; 3],
     pub(crate) sampler: Sampler,
     pub(crate) exports_events: bool,
     pub(crate) state: Mutex<State>,
@@ -35,18 +35,18 @@ pub(crate) struct Region {
 
 #[derive(Default)]
 pub(crate) struct State {
-    /// Counters and histograms. They include nodes that have stopped, so that they never fall.
+    /// Counters and histograms. They include nodes that have stopped, so that they never decrease.
     pub(crate) totals: Table,
-    /// The present values of each running node.
+    /// The current gauges of each running node.
     pub(crate) gauges: BTreeMap<NodeId, Table>,
-    pub(crate) spans: VecDeque<Finished>,
+    pub(crate) spans: VecDeque<FinishedSpan>,
     pub(crate) events: VecDeque<(u64, Event)>,
     /// Whether the last export of each [`TelemetrySignal`] succeeded.
     pub(crate) exports: [Option<bool>; 3],
 }
 
 impl State {
-    /// Whether all of them did, if there was one.
+    /// Whether the last export of every signal succeeded; `None` if no result is recorded.
     pub(crate) fn is_up(&self) -> Option<bool> {
         self.exports.iter().flatten().copied().min()
     }
@@ -67,9 +67,9 @@ impl Region {
         all
     }
 
-    pub(crate) fn add_span(&self, span: Finished) {
+    pub(crate) fn add_span(&self, span: FinishedSpan) {
         let mut state = lock(&self.state);
-        if state.spans.len() < self.batches[TelemetrySignal::Spans as usize].waiting {
+        if state.spans.len() < self.batches[TelemetrySignal::Spans as usize].queue_capacity {
             state.spans.push_back(span);
         } else {
             state.count_dropped(TelemetrySignal::Spans, 1);
@@ -78,7 +78,7 @@ impl Region {
 
     pub(crate) fn add_event(&self, event: Event) {
         let mut state = lock(&self.state);
-        if state.events.len() < self.batches[TelemetrySignal::Events as usize].waiting {
+        if state.events.len() < self.batches[TelemetrySignal::Events as usize].queue_capacity {
             state.events.push_back((crate::unix_nanos(), event));
         } else {
             state.count_dropped(TelemetrySignal::Events, 1);
@@ -89,14 +89,14 @@ impl Region {
 /// The regions of the nodes of this process, by name.
 pub(crate) type Regions = Arc<Mutex<BTreeMap<String, Arc<Region>>>>;
 
-/// Something for the log of the process.
+/// An occurrence that the process should log.
 #[derive(Clone, Debug)]
 pub enum Notice {
     /// Exports to this collector have begun to fail, for this reason.
     CollectorDown(String, String),
-    /// They succeed again.
+    /// Exports to this collector succeed again.
     CollectorUp(String),
-    /// Something rare happened in a node.
+    /// A node emitted an event.
     Event(Event),
 }
 

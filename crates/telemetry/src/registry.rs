@@ -1,5 +1,5 @@
-//! The signals of registry/mesh-networking-schema.yaml. build.rs generates the modules `metric`,
-//! `span`, `event` and `entity`, in which each signal is a function of its attributes.
+//! The signals of deploy/registry/mesh-networking-schema.yaml. build.rs generates the modules
+//! `metric`, `span`, `event` and `entity`, in which each signal is a function of its attributes.
 
 use std::borrow::Cow;
 
@@ -24,7 +24,7 @@ pub(crate) struct Metric {
     pub(crate) labels: &'static [&'static str],
     /// The upper bounds of the buckets of a histogram.
     pub(crate) bounds: &'static [f64],
-    /// Makes one value of two.
+    /// Merges two values of a series, such as those of two nodes.
     pub(crate) combine: fn(f64, f64) -> f64,
 }
 
@@ -48,11 +48,11 @@ impl Series {
 /// The value of an attribute.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Value {
-    /// A text.
+    /// A string.
     Text(Cow<'static, str>),
-    /// A whole number.
+    /// An integer.
     Int(i64),
-    /// Any other number.
+    /// A floating-point number.
     Double(f64),
 }
 
@@ -80,7 +80,7 @@ pub struct Event {
 }
 
 impl Event {
-    /// Whether something is wrong.
+    /// Whether its severity is warning or higher.
     #[must_use]
     pub fn is_warning(&self) -> bool {
         self.severity >= Severity::Warn

@@ -1,4 +1,4 @@
-//! The values of metrics.
+//! A table of metric values, by series.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,8 @@ use crate::registry::{Instrument, Series};
 #[derive(Clone)]
 pub(crate) struct Point {
     pub(crate) value: f64,
-    /// The count for each bound, and that above the last one.
+    /// The count of each bucket, and last that of the overflow bucket. Empty unless this is a
+    /// histogram.
     pub(crate) buckets: Vec<u64>,
 }
 
@@ -16,7 +17,7 @@ pub(crate) struct Point {
 pub(crate) struct Table(pub(crate) BTreeMap<Series, Point>);
 
 impl Table {
-    /// Adds `value` to a sum or a histogram, or offers it to a gauge.
+    /// Adds `value` to a sum or a histogram, or combines it with the value of a gauge.
     pub(crate) fn record(&mut self, series: Series, value: f64) {
         let metric = series.metric();
         let entry = self.0.entry(series);

@@ -25,8 +25,8 @@ use super::failure::Failure;
 use crate::settings::{Protocol, Target};
 
 const USER_AGENT: &str = concat!("knhk-mesh/", env!("CARGO_PKG_VERSION"));
-/// The most bytes of an answer that are read.
-const MAX_ANSWER: usize = 64 << 10;
+/// Limit on the size of a response body.
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -41,10 +41,10 @@ pub(super) enum Connection {
     Http(Client, Url),
 }
 
-/// The contents of the files for TLS.
+/// The contents of the TLS files.
 #[derive(Default)]
 struct Pem {
-    authority: Option<Vec<u8>>,
+    ca_certificates: Option<Vec<u8>>,
     /// The client's certificate and its key.
     identity: Option<[Vec<u8>; 2]>,
 }
@@ -58,15 +58,15 @@ impl Pem {
             Some([certificate, key]) => Some([read(certificate)?, read(key)?]),
             None => None,
         };
-        Ok(Pem { authority: target.authority.as_deref().map(read).transpose()?, identity })
+        Ok(Pem { ca_certificates: target.ca_file.as_deref().map(read).transpose()?, identity })
     }
 }
 
-/// Stands for the number of rejected items if the collector does not know the signal.
+/// Returned instead of a count of rejected items if the collector does not implement the signal.
 pub(super) const UNKNOWN_SIGNAL: i64 = i64::MAX;
 
 impl Connection {
-    /// Reads the files for TLS anew, so that a renewed certificate needs no restart.
+    /// Reads the TLS files each time, so that a renewed certificate needs no restart.
     pub(super) async fn open(url: &str, target: &Target) -> Result<Self, Failure> {
         let (url, target) = (url.to_owned(), target.clone());
         let prepare = move || {
@@ -85,9 +85,9 @@ impl Connection {
     pub(super) async fn send(&self, request: &Request, target: &Target) -> Result<i64, Failure> {
         match self {
             Connection::Grpc(channel) => match call(channel.clone(), request, target).await {
-                // A collector that only takes some signals still gets those.
+                // Not a failure: a collector may implement only some of the signals.
                 Err(status) if status.code() == tonic::Code::Unimplemented => Ok(UNKNOWN_SIGNAL),
-                answer => answer.map_err(|status| Failure::of_grpc(&status)),
+                response => response.map_err(|status| Failure::of_grpc(&status)),
             },
             Connection::Http(client, url) => post(client.post(url.clone()), request, target).await,
         }
@@ -96,8 +96,8 @@ impl Connection {
 
 fn grpc(url: String, pem: Option<Pem>) -> Result<Connection, Error> {
     let mut endpoint = Endpoint::from_shared(url)?.user_agent(USER_AGENT)?;
-    if let Some(Pem { authority, identity }) = pem {
-        let mut tls = match authority {
+    if let Some(Pem { ca_certificates, identity }) = pem {
+        let mut tls = match ca_certificates {
             Some(pem) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(pem)),
             None => ClientTlsConfig::new().with_native_roots(),
         };
@@ -110,19 +110,19 @@ fn grpc(url: String, pem: Option<Pem>) -> Result<Connection, Error> {
 }
 
 fn http(url: &str, pem: Option<Pem>) -> Result<Connection, Error> {
-    // reqwest takes the provider of the process, which may have one already.
+    // reqwest uses the process-wide crypto provider. The error only means that one is installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let url = Url::parse(url)?;
-    // A redirection would take the headers to another host.
+    // Following a redirect would send the secret headers to another host.
     let mut client = Client::builder().user_agent(USER_AGENT).redirect(Policy::none());
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     if host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
         client = client.no_proxy();
     }
-    // Without TLS, a system that has no authorities will do.
-    let Pem { authority, identity } =
-        pem.unwrap_or_else(|| Pem { authority: Some(Vec::new()), ..Pem::default() });
-    if let Some(pem) = authority {
+    // Plain HTTP gets an empty root store, so that it works on a system without CA certificates.
+    let Pem { ca_certificates, identity } =
+        pem.unwrap_or_else(|| Pem { ca_certificates: Some(Vec::new()), ..Pem::default() });
+    if let Some(pem) = ca_certificates {
         client = client.tls_certs_only(reqwest::Certificate::from_pem_bundle(&pem)?);
     }
     if let Some(both) = identity {
@@ -134,15 +134,15 @@ fn http(url: &str, pem: Option<Pem>) -> Result<Connection, Error> {
 async fn call(channel: Channel, request: &Request, target: &Target) -> tonic::Result<i64> {
     macro_rules! export {
         ($client:ident, $request:ident, $rejected:ident) => {{
-            let mut client = $client::new(channel).max_decoding_message_size(MAX_ANSWER);
+            let mut client = $client::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
             if target.gzip {
                 let gzip = CompressionEncoding::Gzip;
                 client = client.send_compressed(gzip).accept_compressed(gzip);
             }
             let mut request = tonic::Request::new($request.clone());
             *request.metadata_mut() = MetadataMap::from_headers(target.headers.clone());
-            let answer = client.export(request).await?.into_inner();
-            answer.partial_success.map_or(0, |partial| partial.$rejected)
+            let response = client.export(request).await?.into_inner();
+            response.partial_success.map_or(0, |partial| partial.$rejected)
         }};
     }
     Ok(match request {
@@ -170,31 +170,34 @@ async fn post(
         body = compressed.map_err(|error| Failure::caused_by(&error))?;
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
-    let answer = post.headers(headers).body(body).send().await;
-    let mut answer = answer.map_err(|error| Failure::caused_by(&error))?;
+    let response = post.headers(headers).body(body).send().await;
+    let mut response = response.map_err(|error| Failure::caused_by(&error))?;
     let mut body = Vec::new();
-    // The status says whether the request counts, even if the rest of the answer is lost.
-    while body.len() < MAX_ANSWER
-        && let Ok(Some(piece)) = answer.chunk().await
+    // The status code decides the result, so an error while reading the body is ignored.
+    while body.len() < MAX_RESPONSE_BYTES
+        && let Ok(Some(piece)) = response.chunk().await
     {
         body.extend(piece);
     }
-    if !answer.status().is_success() {
-        return Err(Failure::of_http(answer.status(), answer.headers(), &body));
+    if !response.status().is_success() {
+        return Err(Failure::of_http(response.status(), response.headers(), &body));
     }
     Ok(rejected(request, &body).unwrap_or(0))
 }
 
-fn rejected(request: &Request, answer: &[u8]) -> Option<i64> {
+fn rejected(request: &Request, response: &[u8]) -> Option<i64> {
     Some(match request {
         Request::Metrics(_) => {
-            ExportMetricsServiceResponse::decode(answer).ok()?.partial_success?.rejected_data_points
+            ExportMetricsServiceResponse::decode(response)
+                .ok()?
+                .partial_success?
+                .rejected_data_points
         }
         Request::Spans(_) => {
-            ExportTraceServiceResponse::decode(answer).ok()?.partial_success?.rejected_spans
+            ExportTraceServiceResponse::decode(response).ok()?.partial_success?.rejected_spans
         }
         Request::Events(_) => {
-            ExportLogsServiceResponse::decode(answer).ok()?.partial_success?.rejected_log_records
+            ExportLogsServiceResponse::decode(response).ok()?.partial_success?.rejected_log_records
         }
     })
 }

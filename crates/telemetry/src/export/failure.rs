@@ -1,4 +1,4 @@
-//! Why an export has failed, and whether OTLP allows another try.
+//! Classifies a failed export: its reason, and whether OTLP allows a retry.
 
 use std::error::Error;
 use std::time::Duration;
@@ -10,12 +10,12 @@ use jiff::fmt::rfc2822::DateTimeParser;
 use prost::Message;
 use tonic::Code;
 
-/// The most characters of a reason in the log.
-const MAX_WHY: usize = 300;
+/// Longer reasons are truncated in the log.
+const MAX_REASON_CHARS: usize = 300;
 
 pub(super) struct Failure {
     pub(super) why: String,
-    /// The least pause before the next try, or `None` if there must be none.
+    /// The minimum delay before a retry, or `None` if the request must not be retried.
     pub(super) retry: Option<Duration>,
 }
 
@@ -59,13 +59,14 @@ impl Failure {
         Failure { why: why.into(), retry: Some(Duration::ZERO) }
     }
 
-    /// The same for the innermost error, because the outer ones only say "transport error".
+    /// Like [`Failure::unanswered`], with the root cause of `error`. The outer errors only say
+    /// "transport error".
     pub(super) fn caused_by(error: &dyn Error) -> Self {
         error.source().map_or_else(|| Failure::unanswered(&error.to_string()), Failure::caused_by)
     }
 
     pub(super) fn of_grpc(status: &tonic::Status) -> Self {
-        // tonic makes a status of a connection that fails, with any code.
+        // tonic reports a connection error as a status with an arbitrary code.
         if let Some(cause) = status.source() {
             return Failure::caused_by(cause);
         }
@@ -84,19 +85,20 @@ impl Failure {
     }
 
     pub(super) fn of_http(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> Self {
-        let may_pass = matches!(status.as_u16(), 429 | 502 | 503 | 504);
+        let is_transient = matches!(status.as_u16(), 429 | 502 | 503 | 504);
         let message = Status::decode(body).map(|status| status.message).unwrap_or_default();
         let why =
             if message.is_empty() { status.to_string() } else { format!("{status}: {message}") };
-        Failure { why, retry: may_pass.then(|| retry_after(headers).unwrap_or_default()) }
+        Failure { why, retry: is_transient.then(|| retry_after(headers).unwrap_or_default()) }
     }
 
-    /// The reason for the log. A collector may quote the token that it refuses.
-    pub(super) fn without(&self, secrets: &HeaderMap) -> String {
+    /// The reason with all header values masked, because a collector may echo the token that it
+    /// refuses.
+    pub(super) fn redacted(&self, secrets: &HeaderMap) -> String {
         let values = secrets.values().filter_map(|value| value.to_str().ok());
         let words = values.flat_map(str::split_whitespace);
         let why = words.fold(self.why.clone(), |why, word| why.replace(word, "***"));
-        why.chars().take(MAX_WHY).collect()
+        why.chars().take(MAX_REASON_CHARS).collect()
     }
 }
 
@@ -109,7 +111,7 @@ fn retry_delay(details: &[u8]) -> Option<Duration> {
     Duration::from_secs(seconds.try_into().ok()?).checked_add(fraction)
 }
 
-/// The header has seconds or a date.
+/// Parses `Retry-After`, which is a number of seconds or a date.
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     text.parse().map(Duration::from_secs).ok().or_else(|| {

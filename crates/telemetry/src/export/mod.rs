@@ -1,6 +1,6 @@
-//! Sends one signal of a region to its collector, one request at a time. A request with spans or
-//! events is repeated for five minutes while its failure may pass. Metrics are cumulative, so each
-//! try has the newest ones (ADR 0080).
+//! Exports one signal of a region to its collector, one request at a time. After a transient
+//! failure, a batch of spans or events is retried for up to five minutes. Metrics are cumulative,
+//! so each retry sends the current values instead (ADR 0080).
 
 mod connection;
 mod failure;
@@ -24,14 +24,14 @@ use crate::settings::Target;
 use connection::{Connection, Request, UNKNOWN_SIGNAL};
 use failure::Failure;
 
-/// The time until the first export, and the longest pause after a first failure.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-/// The pause doubles up to this.
-const LONGEST_PAUSE: Duration = Duration::from_secs(8);
-/// How long a request is repeated, and the longest pause that a collector can ask for.
-const PATIENCE: Duration = Duration::from_secs(300);
-/// A failure stops counting after this time if there is nothing else to send.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
+/// The delay before the first export, and the first step of the backoff.
+const FIRST_DELAY: Duration = Duration::from_secs(1);
+/// The backoff doubles up to this.
+const MAX_DELAY: Duration = Duration::from_secs(8);
+/// How long a batch is retried, and the longest delay that a collector can ask for.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
+/// If there is nothing more to send, a failure stops marking the collector as down after this time.
+const FAILURE_EXPIRY: Duration = Duration::from_secs(60);
 
 pub(crate) struct Exporter {
     signal: TelemetrySignal,
@@ -39,9 +39,9 @@ pub(crate) struct Exporter {
     target: Target,
     region: Arc<Region>,
     notices: broadcast::Sender<Notice>,
-    /// The connection, as long as it works.
+    /// Dropped after a failure, so that the next request reconnects.
     connection: Option<Connection>,
-    /// The request that is repeated.
+    /// The batch to retry.
     unsent: Option<Batch>,
     backoff: Backoff,
     failed_at: Option<Instant>,
@@ -53,11 +53,11 @@ pub(crate) struct Exporter {
 struct Batch {
     request: Request,
     items: usize,
-    made: Instant,
+    created_at: Instant,
 }
 
 /// tonic panics if the details of a status are not valid base64.
-async fn without_panic(send: impl Future<Output = Result<i64, Failure>>) -> Result<i64, Failure> {
+async fn catch_panic(send: impl Future<Output = Result<i64, Failure>>) -> Result<i64, Failure> {
     let mut send = std::pin::pin!(send);
     let malformed = |_| Poll::Ready(Err(Failure::unanswered("the answer is malformed")));
     poll_fn(|cx| {
@@ -66,8 +66,8 @@ async fn without_panic(send: impl Future<Output = Result<i64, Failure>>) -> Resu
     .await
 }
 
-fn oldest<T>(waiting: &mut VecDeque<T>, most: usize) -> Vec<T> {
-    waiting.drain(..most.min(waiting.len())).collect()
+fn take_oldest<T>(queue: &mut VecDeque<T>, max: usize) -> Vec<T> {
+    queue.drain(..max.min(queue.len())).collect()
 }
 
 impl Exporter {
@@ -85,7 +85,7 @@ impl Exporter {
             notices,
             connection: None,
             unsent: None,
-            backoff: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
+            backoff: Backoff::new(FIRST_DELAY, MAX_DELAY),
             failed_at: None,
             has_warned: false,
             rng: Rng::new(unix_nanos()),
@@ -94,20 +94,21 @@ impl Exporter {
 
     /// Exports until `stop` changes, and then once more.
     pub(crate) async fn run(mut self, mut stop: watch::Receiver<()>) {
-        let every = self.region.batches[self.signal as usize].every;
-        let mut pause = every.min(FIRST_PAUSE);
+        let interval = self.region.batches[self.signal as usize].interval;
+        let mut pause = interval.min(FIRST_DELAY);
         while timeout(pause, stop.changed()).await.is_err() {
-            pause = self.export().await.unwrap_or(every);
+            pause = self.export().await.unwrap_or(interval);
         }
         self.export().await;
     }
 
-    /// Sends all that waits. After a failure that may pass, returns the time until the next try.
+    /// Sends everything that is queued. After a transient failure, returns the delay before the
+    /// retry.
     async fn export(&mut self) -> Option<Duration> {
         let is_metrics = matches!(self.signal, TelemetrySignal::Metrics);
         while let Some(batch) = self.unsent.take().or_else(|| self.next_batch()) {
             let limit = self.target.timeout;
-            let result = timeout(limit, without_panic(self.send(&batch.request))).await;
+            let result = timeout(limit, catch_panic(self.send(&batch.request))).await;
             match result.unwrap_or_else(|_| Err(Failure::unanswered("no answer in time"))) {
                 Ok(rejected) => {
                     if rejected == UNKNOWN_SIGNAL {
@@ -121,19 +122,22 @@ impl Exporter {
                 Err(failure) => {
                     self.failed_at = Some(Instant::now());
                     self.report(Some(Err(&failure)));
-                    if failure.retry.is_some() && !is_metrics && batch.made.elapsed() < PATIENCE {
+                    if failure.retry.is_some()
+                        && !is_metrics
+                        && batch.created_at.elapsed() < RETRY_TIMEOUT
+                    {
                         self.unsent = Some(batch);
                     } else {
                         self.count_dropped(batch.items);
                     }
-                    return failure.retry.map(|least| self.back_off(least));
+                    return failure.retry.map(|min_delay| self.back_off(min_delay));
                 }
             }
             if is_metrics {
                 break;
             }
         }
-        if self.failed_at.take_if(|at| at.elapsed() >= FORGOTTEN_AFTER).is_some() {
+        if self.failed_at.take_if(|at| at.elapsed() >= FAILURE_EXPIRY).is_some() {
             self.report(None);
         }
         None
@@ -143,19 +147,28 @@ impl Exporter {
         let (region, size) = (&self.region, self.region.batches[self.signal as usize].size);
         let (items, request) = match self.signal {
             TelemetrySignal::Metrics => {
-                let all = Some(region.metrics()).filter(|all| !all.0.is_empty())?;
+                let all = region.metrics();
+                if all.0.is_empty() {
+                    return None;
+                }
                 (all.0.len(), Request::Metrics(otlp::metrics(region, &all)))
             }
             TelemetrySignal::Spans => {
-                let all = oldest(&mut lock(&region.state).spans, size);
-                (all.first().map(|_| all.len())?, Request::Spans(otlp::spans(region, &all)))
+                let all = take_oldest(&mut lock(&region.state).spans, size);
+                if all.is_empty() {
+                    return None;
+                }
+                (all.len(), Request::Spans(otlp::spans(region, &all)))
             }
             TelemetrySignal::Events => {
-                let all = oldest(&mut lock(&region.state).events, size);
-                (all.first().map(|_| all.len())?, Request::Events(otlp::events(region, &all)))
+                let all = take_oldest(&mut lock(&region.state).events, size);
+                if all.is_empty() {
+                    return None;
+                }
+                (all.len(), Request::Events(otlp::events(region, &all)))
             }
         };
-        Some(Batch { request, items, made: Instant::now() })
+        Some(Batch { request, items, created_at: Instant::now() })
     }
 
     async fn send(&mut self, request: &Request) -> Result<i64, Failure> {
@@ -168,13 +181,13 @@ impl Exporter {
         Ok(rejected)
     }
 
-    /// The jitter keeps the nodes of a fleet from returning at the same moment.
-    fn back_off(&mut self, least: Duration) -> Duration {
+    /// The next retry delay. Jitter keeps the nodes of a fleet from retrying at the same moment.
+    fn back_off(&mut self, min_delay: Duration) -> Duration {
         let half = self.backoff.next_delay() / 2;
-        half.max(least.min(PATIENCE)) + self.rng.part_of(half)
+        half.max(min_delay.min(RETRY_TIMEOUT)) + self.rng.part_of(half)
     }
 
-    /// An endpoint for OTLP over HTTP gives the same answer as a collector of other signals.
+    /// Warns once. An OTLP/HTTP endpoint also answers gRPC with `Unimplemented`, hence the hint.
     fn warn_of_unknown_signal(&mut self) {
         if !std::mem::replace(&mut self.has_warned, true) {
             let signal = ["metrics", "spans", "events"][self.signal as usize];
@@ -188,7 +201,8 @@ impl Exporter {
         lock(&self.region.state).count_dropped(self.signal, items);
     }
 
-    /// Tells the log when the first signal fails, and when the last one works again.
+    /// Records the result of an export; `None` clears it. Sends a [`Notice`] when the first signal
+    /// fails, and when all signals work again.
     fn report(&self, result: Option<Result<(), &Failure>>) {
         let mut state = lock(&self.region.state);
         let was_up = state.is_up() != Some(false);
@@ -196,12 +210,12 @@ impl Exporter {
         let url = self.url.clone();
         let notice = match result {
             Some(Err(why)) if was_up => {
-                Notice::CollectorDown(url, why.without(&self.target.headers))
+                Notice::CollectorDown(url, why.redacted(&self.target.headers))
             }
             _ if !was_up && state.is_up() == Some(true) => Notice::CollectorUp(url),
             _ => return,
         };
-        // Nobody has to listen.
+        // Fails only if there is no subscriber.
         let _ = self.notices.send(notice);
     }
 }

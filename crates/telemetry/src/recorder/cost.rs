@@ -1,4 +1,4 @@
-//! Measurements: `cargo test --release -p knhk-mesh-telemetry -- --ignored --nocapture`.
+//! Benchmarks the recorder: `cargo test --release -p knhk-mesh-telemetry -- --ignored --nocapture`.
 
 use std::hint::black_box;
 
@@ -38,7 +38,7 @@ async fn latency_under_load_and_the_cost_of_measuring_it() {
     measured.await.unwrap();
 }
 
-/// Makes the calls of a node that merges and forwards a frame.
+/// The mean time of the observer calls that a node makes when it merges and forwards a frame.
 fn cost_of_frame(observer: &mut dyn Observer, node: &Node, now: Now) -> Duration {
     const FRAMES: u32 = 8_000;
     let mut chain = Chain::start(ScopeId::MESH, Incarnation(1), Default::default());

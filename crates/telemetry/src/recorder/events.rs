@@ -1,4 +1,4 @@
-//! Events: those of the core, elections, and convergence.
+//! Emits telemetry events for the core's events, for elections and for convergence.
 
 use std::mem::replace;
 use std::time::Duration;
@@ -14,15 +14,15 @@ use super::Recorder;
 use crate::region::Notice;
 use crate::registry::{self, ByzantineType, PeerRemovalReason, event, metric};
 
-/// The shortest time between two events about convergence.
-const CONVERGED_EVERY: Duration = Duration::from_secs(10);
+/// The minimum time between two convergence events.
+const CONVERGED_EVENT_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Convergence {
-    /// The numbers of merged records and of digests after the last turn.
+    /// The node's counters of merged records and of digests, as of the last turn.
     merged: u64,
     digests: u32,
-    /// The time and the round of the last change, until the peers confirm it.
+    /// The time and round of the last change; `None` once the peers' digests have confirmed it.
     changed: Option<(Time, u32)>,
     next_event: Time,
 }
@@ -32,7 +32,7 @@ impl Recorder {
         if self.region.exports_events {
             self.region.add_event(event.clone());
         }
-        // Nobody has to listen.
+        // Fails only if there is no subscriber.
         let _ = self.notices.send(Notice::Event(event));
     }
 
@@ -85,7 +85,7 @@ impl Recorder {
     }
 
     /// Only the winner reports an election, so that it is counted once.
-    pub(super) fn follow_leader(&mut self, scope: Scope, group: &Group) {
+    pub(super) fn track_leader(&mut self, scope: Scope, group: &Group) {
         let old = self.groups[scope as usize].replace(group.clone());
         let election = |group: &Group| (group.epoch, group.term, group.leader);
         if group.leader != self.node || old.as_ref().map(election) == Some(election(group)) {
@@ -98,7 +98,7 @@ impl Recorder {
         self.emit(event::leader_elected(&self.id, scope.into(), group.term as i64));
     }
 
-    pub(super) fn follow_convergence(&mut self, node: &mut Node, now: Now) {
+    pub(super) fn track_convergence(&mut self, node: &mut Node, now: Now) {
         let last = &mut self.convergence;
         let counters = node.counters();
         let round = counters.rounds;
@@ -117,7 +117,7 @@ impl Recorder {
         self.new.record(metric::gossip_convergence_time(), seconds);
         self.new.record(metric::gossip_convergence_rounds(), (round - first_round).into());
         if self.region.exports_events && now.mono >= last.next_event {
-            last.next_event = now.mono + CONVERGED_EVERY;
+            last.next_event = now.mono + CONVERGED_EVENT_INTERVAL;
             self.region.add_event(event::gossip_converged(&self.id, round.into(), seconds));
         }
     }

@@ -8,14 +8,14 @@ use knhk_mesh::health::Health;
 use crate::registry::metric;
 use crate::table::Table;
 
-/// What a node exports whose credentials end later than this, or never.
-const LONGEST_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3_600);
+/// Cap on the exported validity. It also stands for credentials that never expire.
+const MAX_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 #[derive(Default)]
 pub(super) struct Gauges {
     pub(super) table: Table,
-    /// The problems that the node has had. A collector would repeat the last value of a series that
-    /// ends, so they go on with zero.
+    /// Every problem code seen so far. Each keeps reporting zero, because a collector repeats the
+    /// last value of a series that stops.
     seen: BTreeSet<&'static str>,
 }
 
@@ -32,7 +32,7 @@ impl Gauges {
         }
         table.record(metric::health_ready(), health.is_ready().into());
         let left = health.credentials.iter().map(|credential| credential.left);
-        let left = left.fold(LONGEST_VALIDITY, Duration::min);
+        let left = left.fold(MAX_VALIDITY, Duration::min);
         table.record(metric::health_validity(), left.as_secs_f64());
         self.table = table;
     }

@@ -1,5 +1,6 @@
-//! Turns what one node does into signals. A message costs an addition to a plain integer; only one
-//! frame in 16 is timed, and only sampled records make spans.
+//! The [`Observer`] that turns one node's activity into signals. It is on the hot path, so a
+//! message costs one integer addition, only one frame in 16 is timed, and only sampled records make
+//! spans.
 
 #[cfg(test)]
 mod cost;
@@ -33,23 +34,23 @@ use knhk_mesh_core::time::{Now, Time};
 use knhk_mesh_core::topics::Delivery;
 use tokio::sync::broadcast;
 
-use crate::region::{Finished, Notice, Region, lock, unix_nanos};
+use crate::region::{FinishedSpan, Notice, Region, lock, unix_nanos};
 use crate::registry::{FrameSize, HierarchyLevel, MessageType, TransportType, metric, span};
 use crate::settings::Sampler;
 use crate::table::Table;
 use tracer::NodeTracer;
 
-/// One verified frame in so many is timed.
-const TIME_EVERY: u64 = 16;
-/// The least number of records in a batched frame.
-const BATCHED: usize = 64;
-/// How often a node gives its metrics to its region.
-const FLUSH_EVERY: Duration = Duration::from_secs(1);
+/// Sampling interval for the latency of verified frames.
+const TIME_EVERY_NTH_FRAME: u64 = 16;
+/// Frames with at least this many records are labelled `batched`.
+const MIN_BATCHED_RECORDS: usize = 64;
+/// How often a node's metrics are merged into its [`Region`].
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 const OPERATIONS: usize = Operation::Aggregation as usize + 1;
 
 pub(crate) struct Recorder {
     node: NodeId,
-    /// The same as text.
+    /// The node id as text.
     id: String,
     region: Arc<Region>,
     notices: broadcast::Sender<Notice>,
@@ -64,35 +65,37 @@ pub(crate) struct Recorder {
     /// The time of that flush, and the number of messages until then.
     last_flush: (Time, u64),
     flushes: u64,
-    /// When the present frame arrived, if it is timed.
+    /// When the current frame arrived, if it is timed.
     frame: Option<Instant>,
-    /// By [`Operation`].
+    /// Start and duration of the latest run of each [`Operation`].
     begun: [Instant; OPERATIONS],
     took: [Duration; OPERATIONS],
     /// The number of peers in the last round.
     fanout: u32,
-    /// The events of this turn.
+    /// The events of the current turn of the node's loop.
     events: Vec<Event>,
-    /// The sampled operations of this turn, with their ends.
+    /// The sampled operations of the current turn, with their end times.
     sampled: Vec<(Operation, u64)>,
     convergence: events::Convergence,
-    /// The node's groups at the last flush, by scope.
+    /// The node's Raft groups at the last flush, by scope.
     groups: [Option<Group>; 2],
-    /// The regions of peers that have series of their own.
+    /// The peer regions in use as label values. This set and the next three are bounded, to limit
+    /// cardinality.
     peer_regions: BTreeSet<String>,
-    /// The releases of peers that have series of their own.
+    /// The peer releases in use as label values.
     peer_releases: BTreeSet<String>,
+    /// The relay names in use as label values.
     relays: BTreeSet<String>,
-    /// The same for the keys that agents report.
+    /// The keys reported by agents that are in use as label values.
     keys: BTreeSet<String>,
-    /// The spans that each author has caused since the last flush.
+    /// The number of spans that each author has caused since the last flush.
     traced: BTreeMap<NodeId, usize>,
     health: health::Gauges,
     work: work::Tables,
     tracer: Arc<NodeTracer>,
 }
 
-/// What happens too often for a table, since the start.
+/// Cumulative counters for hot paths, where a [`Table`] lookup would cost too much.
 #[derive(Default)]
 struct Counts {
     sent: [u64; MessageType::ALL.len()],
@@ -157,7 +160,8 @@ impl Recorder {
         let Handled { node, now, via, lane, message, .. } = *frame;
         let records = message.leaves().len();
         let each = |took: Duration| took.as_secs_f64() / records.max(1) as f64;
-        let size = if records >= BATCHED { FrameSize::Batched } else { FrameSize::Small };
+        let size =
+            if records >= MIN_BATCHED_RECORDS { FrameSize::Batched } else { FrameSize::Small };
         self.new.record(metric::gossip_latency(size), each(took));
         let verify = self.took[Operation::Verify as usize];
         self.new.record(metric::security_signature_latency(), each(verify));
@@ -226,7 +230,7 @@ impl Observer for Recorder {
         let (context, end) = (self.tracer.begin(Some(parent))?.ids(), unix_nanos());
         let (span, parent) =
             (span::message_send(&self.id, scope.into(), len as i64), Some(parent.ids()));
-        self.region.add_span(Finished {
+        self.region.add_span(FinishedSpan {
             span,
             context,
             parent,
@@ -239,7 +243,7 @@ impl Observer for Recorder {
 
     fn tracer(&self) -> Option<Arc<dyn Tracer>> {
         let tracer: Arc<dyn Tracer> = self.tracer.clone();
-        Some(tracer).filter(|_| self.region.sampler != Sampler::OFF)
+        (self.region.sampler != Sampler::OFF).then_some(tracer)
     }
 
     fn sent(&mut self, peers: usize, lane: Lane, message: &Message) {
@@ -262,7 +266,7 @@ impl Observer for Recorder {
     fn frame_arrived(&mut self, lane: Lane) {
         self.counts.received[labels::frame(lane) as usize] += 1;
         self.took[Operation::Merge as usize] = Duration::ZERO;
-        self.frame = self.counts.verified.is_multiple_of(TIME_EVERY).then(Instant::now);
+        self.frame = self.counts.verified.is_multiple_of(TIME_EVERY_NTH_FRAME).then(Instant::now);
     }
 
     fn frame_handled(&mut self, frame: &Handled<'_>) {
@@ -289,7 +293,7 @@ impl Observer for Recorder {
                 self.counts.delivered += header.map_or(0, |header| u64::from(header.fields.count));
             }
             Delivery::Missed { messages, .. } => {
-                // An author can invent a gap so large that later ones would not show.
+                // Capped: a forged, huge gap would hide later increments in the `f64` counter.
                 self.counts.missed += (*messages).min(1 << 20);
             }
         }
@@ -320,8 +324,8 @@ impl Observer for Recorder {
         for (operation, end) in take(&mut self.sampled) {
             self.trace_operation(operation, end, node, now);
         }
-        self.follow_convergence(node, now);
-        if self.flushes == 0 || now.mono.since(self.last_flush.0) >= FLUSH_EVERY {
+        self.track_convergence(node, now);
+        if self.flushes == 0 || now.mono.since(self.last_flush.0) >= FLUSH_INTERVAL {
             self.flush(node, now, shell);
             self.traced.clear();
         }

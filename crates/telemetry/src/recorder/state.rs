@@ -1,4 +1,4 @@
-//! Reads the counters and the state of a node, and gives them to its region.
+//! The flush: reads a node's counters and gauges, and merges them into its region.
 
 use std::collections::BTreeSet;
 use std::mem::{replace, take};
@@ -14,7 +14,7 @@ use knhk_mesh_core::node::Node;
 use knhk_mesh_core::summary::{Stage, Summary};
 use knhk_mesh_core::time::{Now, Time};
 
-use super::{FLUSH_EVERY, Recorder, labels};
+use super::{FLUSH_INTERVAL, Recorder, labels};
 use crate::region::lock;
 use crate::registry::{
     self, ByzantineType, ClaimResult, MessageType, MessageValidationType, PartitionStatus,
@@ -23,17 +23,20 @@ use crate::registry::{
 use crate::table::Table;
 
 /// A peer is active if it was seen within this time.
-const ACTIVE: Duration = Duration::from_secs(30);
-/// Links are sampled at one flush in so many.
-const LINKS_EVERY: u64 = 5;
-/// Peers name their regions themselves, so further ones count as `other`.
+const ACTIVE_WINDOW: Duration = Duration::from_secs(30);
+/// Sampling interval for the reputation and latency of linked peers.
+const SAMPLE_LINKS_EVERY_NTH_FLUSH: u64 = 5;
+/// Cardinality limit: peers choose their region names, so further ones are labelled `other`.
 const MAX_PEER_REGIONS: usize = 16;
-/// The same holds for their releases.
+/// Cardinality limit for the releases of peers.
 const MAX_PEER_RELEASES: usize = 8;
-/// The same holds for the names of relays.
+/// Cardinality limit for the names of relays.
 const MAX_RELAYS: usize = 8;
+/// Cardinality limit for the keys that agents report. Further keys are not exported.
+const MAX_AGENT_KEYS: usize = 128;
 
-/// The counters of rare things. Prometheus sees no increase in the first value of a series.
+/// Starts the counters of rare events at zero. Prometheus does not count the first sample of a
+/// series as an increase.
 pub(super) fn zeros() -> Table {
     let mut all = vec![metric::partition_detected()];
     all.extend(ByzantineType::ALL.map(metric::byzantine_detected));
@@ -61,7 +64,7 @@ impl Recorder {
         gauges.merge(&self.health.table);
         gauges.merge(&self.work.gauges);
         counters.merge(&self.work.counters);
-        if self.flushes.is_multiple_of(LINKS_EVERY) {
+        if self.flushes.is_multiple_of(SAMPLE_LINKS_EVERY_NTH_FLUSH) {
             self.sample_links(node);
         }
         self.flushes += 1;
@@ -72,7 +75,7 @@ impl Recorder {
 
         let messages: u64 = self.counts.sent.iter().chain(&self.counts.received).sum();
         let (then, before) = replace(&mut self.last_flush, (now.mono, messages));
-        let seconds = now.mono.since(then).max(FLUSH_EVERY).as_secs_f64();
+        let seconds = now.mono.since(then).max(FLUSH_INTERVAL).as_secs_f64();
         gauges.record(metric::throughput(), (messages - before) as f64 / seconds);
 
         for (series, point) in &counters.0 {
@@ -185,7 +188,7 @@ impl Recorder {
             gauges.record(metric::leader_active(scope.into()), (group.leader == self.node).into());
             let is_unavailable = group.lacks_majority(node, now);
             gauges.record(metric::leader_unavailable(scope.into()), is_unavailable.into());
-            self.follow_leader(scope, &group);
+            self.track_leader(scope, &group);
         }
     }
 
@@ -193,17 +196,16 @@ impl Recorder {
         if let Some(all) = node.totals(now).filter(|all| all.mesh.expected_nodes > 0) {
             gauges.record(metric::hierarchy_coverage(), all.mesh.coverage());
         }
-        // All aggregators have the sum of the region. The first one that is awake exports it.
+        // Every aggregator has the region's sum, so only the first reachable one exports it.
         let answers = |peer| node.reaches(peer, now) != Some(false);
-        let is_awake = |id: &&NodeId| **id == self.node || node.peer(id).is_some_and(answers);
-        let first = node.hierarchy().aggregators(&node.settings().region).iter().find(is_awake);
+        let is_reachable = |id: &&NodeId| **id == self.node || node.peer(id).is_some_and(answers);
+        let first = node.hierarchy().aggregators(&node.settings().region).iter().find(is_reachable);
         let summary = match self.aggregation {
             true => node.hierarchy().summary(Stage::Region).filter(|_| first == Some(&self.node)),
             false => node.hierarchy().summary(Stage::Node),
         };
         for (key, stats) in summary.into_iter().flat_map(Summary::stats) {
-            // A peer that changes its keys all the time must not fill the database with series.
-            if self.keys.len() < 128 || self.keys.contains(&key) {
+            if self.keys.len() < MAX_AGENT_KEYS || self.keys.contains(&key) {
                 gauges.record(metric::agent_reported(&key), stats.sum);
                 self.keys.insert(key);
             }
@@ -227,7 +229,7 @@ fn gauges(node: &mut Node, now: Now, shell: &Shell<'_>) -> Table {
     PartitionStatus::ALL.into_iter().for_each(|status| add(metric::nodes(status), 0));
     add(metric::nodes(labels::partition(status.partition)), 1);
     let peers = node.registry();
-    let recently = Time::ZERO + now.mono.since(Time::ZERO + ACTIVE);
+    let recently = Time::ZERO + now.mono.since(Time::ZERO + ACTIVE_WINDOW);
     add(metric::peer_count(), peers.count());
     add(metric::peer_active(), peers.active_count(recently));
     add(metric::peer_byzantine(), peers.byzantine_count());

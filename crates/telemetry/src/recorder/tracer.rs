@@ -1,4 +1,5 @@
-//! The spans of mail, questions and tasks, which any task of a node may begin and end.
+//! The [`Tracer`] for mail, questions and tasks. It is shared, so spans can begin and end outside
+//! the node's task.
 
 use std::sync::{Arc, Mutex};
 
@@ -6,11 +7,11 @@ use knhk_mesh::TraceContext;
 use knhk_mesh::observer::{EndedSpan, Step, Tracer};
 use knhk_mesh_core::rng::Rng;
 
-use crate::region::{Finished, Region, lock, unix_nanos};
+use crate::region::{FinishedSpan, Region, lock, unix_nanos};
 use crate::registry::span;
 
-/// The most characters of an address in a span. The caller may name any text.
-const MAX_ADDRESS: usize = 129;
+/// Addresses in spans are truncated, because the caller may pass any text.
+const MAX_ADDRESS_CHARS: usize = 129;
 
 pub(super) struct NodeTracer {
     /// The id of the node.
@@ -22,7 +23,7 @@ pub(super) struct NodeTracer {
 impl Tracer for NodeTracer {
     fn begin(&self, parent: Option<TraceContext>) -> Option<TraceContext> {
         let sampler = self.region.sampler;
-        let decided = parent.filter(|_| sampler.follows_parent).map(|it| it.is_sampled());
+        let decided = parent.filter(|_| sampler.follows_parent).map(|parent| parent.is_sampled());
         if !decided.unwrap_or(sampler.rate > 0.0) {
             return None;
         }
@@ -32,7 +33,8 @@ impl Tracer for NodeTracer {
         if let Some(parent) = parent {
             ids[..16].copy_from_slice(&parent.ids()[..16]);
         }
-        // The last seven bytes of a trace id are random, so all nodes decide alike.
+        // Ratio sampling on the last seven bytes of the trace id, which are random. All nodes thus
+        // make the same decision.
         let draw = ids[9..16].iter().fold(0.0, |draw, byte| (draw + f64::from(*byte)) / 256.0);
         let is_drawn = draw < sampler.rate || sampler.rate >= 1.0;
         decided.unwrap_or(is_drawn).then(|| TraceContext::sampled(ids))
@@ -44,7 +46,7 @@ impl Tracer for NodeTracer {
             Step::MailSent(to) => span::mail_send(id, &to.to_string()),
             Step::MailReceived(from) => span::mail_receive(id, &from.to_string()),
             Step::Asked(address) => {
-                span::question_ask(id, &String::from_iter(address.chars().take(MAX_ADDRESS)))
+                span::question_ask(id, &address.chars().take(MAX_ADDRESS_CHARS).collect::<String>())
             }
             Step::QuestionReceived(from) => span::question_receive(id, &from.to_string()),
             Step::TasksAdded(queue, count) => span::task_add(id, queue, *count as i64),
@@ -54,7 +56,7 @@ impl Tracer for NodeTracer {
             _ => return,
         };
         let end = unix_nanos();
-        self.region.add_span(Finished {
+        self.region.add_span(FinishedSpan {
             span,
             context: ended.context.ids(),
             parent: ended.parent.map(|parent| parent.ids()),

@@ -1,6 +1,7 @@
-//! Spans. A sampled record carries the context of its author's span under the signature, so nodes
-//! that forward it cannot change it. Each derives the id of its span from that context and its own
-//! id. So the next node knows its parent, and a trace shows the path of the record.
+//! Spans for records and gossip operations. A sampled record carries its author's span context
+//! under the signature, so forwarding nodes cannot change it. Instead, each derives its span id
+//! from that context and its own node id. The next hop can thus compute its parent span, and a
+//! trace shows the path of the record.
 
 use std::time::Duration;
 
@@ -11,17 +12,17 @@ use knhk_mesh_core::telemetry::Operation;
 use knhk_mesh_core::time::Now;
 
 use super::{Recorder, labels, state};
-use crate::region::{Finished, lock, unix_nanos};
+use crate::region::{FinishedSpan, lock, unix_nanos};
 use crate::registry::{Span, TelemetrySignal, span};
 
 /// Older records make no spans, because each node that joins receives all of them.
 const MAX_AGE_MS: u64 = 600_000;
-/// The most spans a second for the records of one author, which may mark all of them.
-const MAX_OF_AUTHOR: usize = 256;
+/// Limit per second, because an author could mark all its records as sampled.
+const MAX_SPANS_PER_AUTHOR: usize = 256;
 
 impl Recorder {
     pub(super) fn samples(&mut self, operation: Operation) -> bool {
-        // There is one rebalancing in 100 rounds.
+        // Only one round in 100 rebalances, so it is sampled 100 times as often.
         let weight = if operation == Operation::Rebalance { 100.0 } else { 1.0 };
         self.rng.chance((self.sample_rate * weight).min(1.0))
     }
@@ -31,7 +32,7 @@ impl Recorder {
         let context = std::array::from_fn(|_| self.rng.next_u64() as u8);
         let start = end.saturating_sub(took.as_nanos() as u64);
         let has_failed = false;
-        self.region.add_span(Finished { span, context, parent: None, start, end, has_failed });
+        self.region.add_span(FinishedSpan { span, context, parent: None, start, end, has_failed });
         context
     }
 
@@ -71,9 +72,9 @@ impl Recorder {
         let sender = peer.to_string();
         let mut all = message.leaves().iter().filter_map(|leaf| message.record(leaf)?.head.trace);
         let traced = self.traced.entry(fields.author).or_default();
-        for first in all.by_ref().take(MAX_OF_AUTHOR - *traced) {
+        for first in all.by_ref().take(MAX_SPANS_PER_AUTHOR - *traced) {
             *traced += 1;
-            self.region.add_span(Finished {
+            self.region.add_span(FinishedSpan {
                 span: span::message_receive(&self.id, &sender, labels::frame(lane)),
                 context: context_at(&self.node, first),
                 parent: Some(if peer == fields.author { first } else { context_at(&peer, first) }),

@@ -8,15 +8,15 @@ use knhk_mesh::tasks::Counts;
 use crate::registry::{FileAction, FileCopies, TaskAction, TaskState, metric};
 use crate::table::Table;
 
-/// Programs name the queues, so further ones count as `other`.
+/// Cardinality limit: clients choose queue names, so further ones are labelled `other`.
 const MAX_QUEUES: usize = 32;
 
 #[derive(Default)]
 pub(super) struct Tables {
     pub(super) counters: Table,
     pub(super) gauges: Table,
-    /// The queues that the node has led. A collector would repeat the last value of a series that
-    /// ends, so they go on with zero.
+    /// Every queue that the node has led. Each keeps reporting zero, because a collector repeats
+    /// the last value of a series that stops.
     queues: BTreeSet<String>,
 }
 
@@ -40,8 +40,8 @@ impl Tables {
         self.gauges.record(metric::file_held(FileCopies::Enough), work.secure_files as f64);
         self.gauges.record(metric::file_held(FileCopies::TooFew), work.lone_files as f64);
         for (name, counts) in &work.queues {
-            let has_room = self.queues.len() < MAX_QUEUES || self.queues.contains(name);
-            let name = if has_room && !name.is_empty() { name } else { "other" };
+            let is_within_limit = self.queues.len() < MAX_QUEUES || self.queues.contains(name);
+            let name = if is_within_limit && !name.is_empty() { name } else { "other" };
             self.queues.insert(name.into());
             record(&mut self.gauges, name, counts);
         }

@@ -1,5 +1,5 @@
-//! What is exported, where to and how. A key of the node that is set counts before the `OTEL_*`
-//! variables, which may be meant for other programs (ADR 0080).
+//! The OTLP export settings. A key that is set in the node's configuration takes precedence over
+//! the `OTEL_*` variables, which may be meant for other programs (ADR 0080).
 
 mod target;
 #[cfg(test)]
@@ -14,38 +14,39 @@ use knhk_mesh::config_file::{NodeConfig, Origin};
 pub(crate) use target::{Protocol, Target};
 use variables::{BOOLEAN, Variables, boolean, milliseconds, pairs};
 
-/// The most spans or events that a variable can let wait.
-const MOST_WAITING: usize = 1 << 20;
+/// The largest queue or batch size that a variable may set.
+const MAX_QUEUE_CAPACITY: usize = 1 << 20;
 
 /// The settings of the export over OTLP.
 pub struct Otlp {
-    /// These are for metrics, spans and events, in this order.
+    /// For metrics, spans and events, in this order; likewise `batches`.
     pub(crate) targets: [Option<Target>; 3],
-    pub(crate) batches: [Batches; 3],
+    pub(crate) batches: [Batching; 3],
     pub(crate) sampler: Sampler,
     /// Attributes of the resource. A later one replaces an earlier one of the same name.
     pub(crate) resource: Vec<(String, String)>,
     warnings: Vec<(String, String)>,
 }
 
-/// How a signal is collected into requests.
+/// How a signal is batched into requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Batches {
-    pub(crate) every: Duration,
-    /// The most items of a request. Encoding them occupies a thread that the nodes share.
+pub(crate) struct Batching {
+    pub(crate) interval: Duration,
+    /// The maximum items per request. Encoding them blocks a thread that the nodes share.
     pub(crate) size: usize,
-    /// The most items that wait.
-    pub(crate) waiting: usize,
+    /// The maximum of queued items. Further ones are dropped and counted.
+    pub(crate) queue_capacity: usize,
 }
 
-const USUAL_BATCHES: Batches = Batches { every: Duration::from_secs(1), size: 512, waiting: 8_192 };
+const DEFAULT_BATCHING: Batching =
+    Batching { interval: Duration::from_secs(1), size: 512, queue_capacity: 8_192 };
 
 /// Which spans are recorded.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Sampler {
-    /// The share of the traces.
+    /// The fraction of traces that are sampled.
     pub(crate) rate: f64,
-    /// Whether a span with a parent is recorded exactly if that is.
+    /// Parent-based sampling: a span with a parent inherits its decision.
     pub(crate) follows_parent: bool,
 }
 
@@ -60,14 +61,14 @@ impl Otlp {
         config: &NodeConfig,
         environment: impl IntoIterator<Item = (String, String)>,
     ) -> Self {
-        let is_chosen = |key: &str| {
+        let is_set = |key: &str| {
             let origin = config.origin(&format!("observability.{key}"));
             !matches!(origin, Origin::Default)
         };
-        Otlp::combine(&config.observability, is_chosen, Variables::new(environment))
+        Otlp::combine(&config.observability, is_set, Variables::new(environment))
     }
 
-    pub(crate) fn of_keys(keys: &Observability) -> Self {
+    pub(crate) fn from_config(keys: &Observability) -> Self {
         Otlp::combine(keys, |_| true, Variables::new([]))
     }
 
@@ -83,64 +84,71 @@ impl Otlp {
         &self.warnings
     }
 
-    /// `is_chosen` tells whether a key was set, and does not only have its default.
-    fn combine(keys: &Observability, is_chosen: impl Fn(&str) -> bool, mut all: Variables) -> Self {
-        if all.get("OTEL_SDK_DISABLED", BOOLEAN, boolean) == Some(true) {
-            all = Variables::new([]);
+    /// `is_set` tells whether a key was set explicitly.
+    fn combine(
+        keys: &Observability,
+        is_set: impl Fn(&str) -> bool,
+        mut variables: Variables,
+    ) -> Self {
+        if variables.get("OTEL_SDK_DISABLED", BOOLEAN, boolean) == Some(true) {
+            variables = Variables::new([]);
             if keys.collectors().next().is_some() {
-                all.warn("OTEL_SDK_DISABLED", "nothing is sent to the collector");
+                variables.warn("OTEL_SDK_DISABLED", "nothing is sent to the collector");
             }
-            let batches = [USUAL_BATCHES; 3];
+            let batches = [DEFAULT_BATCHING; 3];
             let (targets, resource) = Default::default();
             return Otlp {
                 targets,
                 batches,
                 sampler: Sampler::OFF,
                 resource,
-                warnings: all.warnings,
+                warnings: variables.warnings,
             };
         }
-        let targets = ["METRICS", "TRACES", "LOGS"].map(|it| Target::read(&mut all, it, keys));
-        let interval = pause(&mut all, "OTEL_METRIC_EXPORT_INTERVAL");
-        let interval = interval.filter(|_| !is_chosen("metrics_interval_sec"));
-        let every = interval.unwrap_or(Duration::from_secs(keys.metrics_interval_sec));
+        let targets =
+            ["METRICS", "TRACES", "LOGS"].map(|signal| Target::read(&mut variables, signal, keys));
+        let from_env = read_interval(&mut variables, "OTEL_METRIC_EXPORT_INTERVAL");
+        let from_env = from_env.filter(|_| !is_set("metrics_interval_sec"));
+        let interval = from_env.unwrap_or(Duration::from_secs(keys.metrics_interval_sec));
         let batches = [
-            Batches { every, ..USUAL_BATCHES },
-            batches(&mut all, "BSP"),
-            batches(&mut all, "BLRP"),
+            Batching { interval, ..DEFAULT_BATCHING },
+            batches(&mut variables, "BSP"),
+            batches(&mut variables, "BLRP"),
         ];
-        let sampler = sampler(&mut all).filter(|_| !is_chosen("trace_sample_rate"));
+        let sampler = sampler(&mut variables).filter(|_| !is_set("trace_sample_rate"));
         let sampler =
             sampler.unwrap_or(Sampler { rate: keys.trace_sample_rate, follows_parent: true });
-        let resource = all.get("OTEL_RESOURCE_ATTRIBUTES", "name=value,name=value", pairs);
+        let resource = variables.get("OTEL_RESOURCE_ATTRIBUTES", "name=value,name=value", pairs);
         let mut resource = resource.unwrap_or_default();
-        resource.extend(all.text("OTEL_SERVICE_NAME").map(|name| ("service.name".into(), name)));
+        resource
+            .extend(variables.text("OTEL_SERVICE_NAME").map(|name| ("service.name".into(), name)));
         if targets.iter().any(Option::is_some) {
-            all.warn_of_unread();
+            variables.warn_of_unread();
         }
-        Otlp { targets, batches, sampler, resource, warnings: all.warnings }
+        Otlp { targets, batches, sampler, resource, warnings: variables.warnings }
     }
 }
 
-fn pause(all: &mut Variables, name: &str) -> Option<Duration> {
+fn read_interval(variables: &mut Variables, name: &str) -> Option<Duration> {
     let expected = "a whole number of milliseconds above 0";
-    all.get(name, expected, |text| milliseconds(text).filter(|time| !time.is_zero()))
+    variables.get(name, expected, |text| milliseconds(text).filter(|time| !time.is_zero()))
 }
 
-fn batches(all: &mut Variables, processor: &str) -> Batches {
+fn batches(variables: &mut Variables, processor: &str) -> Batching {
     let mut count = |name: &str| {
-        let parse = |text: &str| text.parse().ok().filter(|it| (1..=MOST_WAITING).contains(it));
-        all.get(&format!("OTEL_{processor}_{name}"), "a number from 1 to 1048576", parse)
+        let parse =
+            |text: &str| text.parse().ok().filter(|count| (1..=MAX_QUEUE_CAPACITY).contains(count));
+        variables.get(&format!("OTEL_{processor}_{name}"), "a number from 1 to 1048576", parse)
     };
-    let size = count("MAX_EXPORT_BATCH_SIZE").unwrap_or(USUAL_BATCHES.size);
-    let waiting = count("MAX_QUEUE_SIZE").unwrap_or(USUAL_BATCHES.waiting);
-    let every = pause(all, &format!("OTEL_{processor}_SCHEDULE_DELAY"));
-    Batches { every: every.unwrap_or(USUAL_BATCHES.every), size, waiting }
+    let size = count("MAX_EXPORT_BATCH_SIZE").unwrap_or(DEFAULT_BATCHING.size);
+    let queue_capacity = count("MAX_QUEUE_SIZE").unwrap_or(DEFAULT_BATCHING.queue_capacity);
+    let interval = read_interval(variables, &format!("OTEL_{processor}_SCHEDULE_DELAY"));
+    Batching { interval: interval.unwrap_or(DEFAULT_BATCHING.interval), size, queue_capacity }
 }
 
-fn sampler(all: &mut Variables) -> Option<Sampler> {
+fn sampler(variables: &mut Variables) -> Option<Sampler> {
     let expected = "always_on, always_off or traceidratio, each also after parentbased_";
-    let (rate, follows_parent) = all.get("OTEL_TRACES_SAMPLER", expected, |text| {
+    let (rate, follows_parent) = variables.get("OTEL_TRACES_SAMPLER", expected, |text| {
         let text = text.to_ascii_lowercase();
         let root = text.strip_prefix("parentbased_");
         let rate = match root.unwrap_or(&text) {
@@ -151,7 +159,8 @@ fn sampler(all: &mut Variables) -> Option<Sampler> {
         };
         Some((rate, root.is_some()))
     })?;
-    let share = |text: &str| text.parse().ok().filter(|it| (0.0..=1.0).contains(it));
-    let rate = rate.or_else(|| all.get("OTEL_TRACES_SAMPLER_ARG", "a number from 0 to 1", share));
+    let share = |text: &str| text.parse().ok().filter(|rate| (0.0..=1.0).contains(rate));
+    let rate =
+        rate.or_else(|| variables.get("OTEL_TRACES_SAMPLER_ARG", "a number from 0 to 1", share));
     Some(Sampler { rate: rate.unwrap_or(1.0), follows_parent })
 }

@@ -1,4 +1,4 @@
-//! Where one signal goes, and how: the options of the OTLP exporter.
+//! The OTLP exporter options of one signal: endpoint, protocol, headers and TLS.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use reqwest::Url;
 
 use super::variables::{BOOLEAN, MILLISECONDS, Variables, boolean, milliseconds, pairs};
 
-const USUAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time that stands for no limit.
-const FOR_EVER: Duration = Duration::from_millis(u32::MAX as u64);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Used when a variable sets the timeout to 0, which means no limit.
+const NO_TIMEOUT: Duration = Duration::from_millis(u32::MAX as u64);
 const GRPC_PORT: u16 = 4_317;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,22 +23,22 @@ pub(crate) enum Protocol {
 /// It has no `Debug`, because its headers are secrets.
 #[derive(Clone)]
 pub(crate) struct Target {
-    /// The URL that a variable gives. Without it, the keys name the collector of each region.
+    /// The URL from a variable. Without it, the node's configuration names each region's collector.
     url: Option<String>,
-    /// The path that HTTP adds to the URL, if that is not one of this signal alone.
+    /// The path to append for OTLP/HTTP; `None` if the URL is specific to this signal.
     path: Option<String>,
     pub(crate) protocol: Protocol,
     pub(crate) headers: HeaderMap,
     pub(crate) gzip: bool,
     pub(crate) timeout: Duration,
-    /// The file of the only authorities that are trusted.
-    pub(crate) authority: Option<PathBuf>,
+    /// A file of CA certificates that replaces the system's roots.
+    pub(crate) ca_file: Option<PathBuf>,
     /// The files of the client's certificate and key.
     pub(crate) identity: Option<[PathBuf; 2]>,
 }
 
-/// A variable with which the signal cannot be sent as it was meant to be, and the reason.
-type Refusal = (String, &'static str);
+/// The name of a variable whose value prevents the export, and the reason.
+type InvalidVariable = (String, &'static str);
 
 impl Target {
     /// `signal` is `TRACES`, `METRICS` or `LOGS`.
@@ -49,7 +49,7 @@ impl Target {
     ) -> Option<Self> {
         let selection = format!("OTEL_{signal}_EXPORTER");
         let is_wanted = variables.get(&selection, "otlp or none", |text| {
-            let has = |word| text.split(',').any(|it| it.trim().eq_ignore_ascii_case(word));
+            let has = |word| text.split(',').any(|item| item.trim().eq_ignore_ascii_case(word));
             if has("otlp") { Some(true) } else { has("none").then_some(false) }
         });
         let has_keys = keys.collectors().next().is_some();
@@ -91,7 +91,11 @@ impl Target {
         Some(target)
     }
 
-    fn options(variables: &mut Variables, signal: &str, has_keys: bool) -> Result<Self, Refusal> {
+    fn options(
+        variables: &mut Variables,
+        signal: &str,
+        has_keys: bool,
+    ) -> Result<Self, InvalidVariable> {
         let word = |text: &str| text.to_ascii_lowercase();
         let protocol = variables.option((signal, "PROTOCOL"), "grpc or http/protobuf", |text| {
             match &word(text)[..] {
@@ -104,14 +108,14 @@ impl Target {
         });
         let timeout = variables.option((signal, "TIMEOUT"), MILLISECONDS, milliseconds);
         let is_insecure = variables.option((signal, "INSECURE"), BOOLEAN, boolean) == Some(true);
-        let [endpoint, headers, authority, certificate, key] =
+        let [endpoint, headers, ca_file, certificate, key] =
             ["ENDPOINT", "HEADERS", "CERTIFICATE", "CLIENT_CERTIFICATE", "CLIENT_KEY"]
                 .map(|option| variables.strict(signal, option));
-        let is_whole = endpoint.as_ref().is_some_and(|(name, _)| name.contains(signal));
+        let is_signal_specific = endpoint.as_ref().is_some_and(|(name, _)| name.contains(signal));
         let url = endpoint.map(|(name, text)| url(&text, is_insecure).map_err(|why| (name, why)));
         let url = url.transpose()?;
-        // The keys have always meant gRPC, and so does its port.
-        let usual = url.as_ref().map_or(has_keys, |(_, port)| *port == Some(GRPC_PORT));
+        // The default is gRPC for a collector from the node's configuration, and for port 4317.
+        let defaults_to_grpc = url.as_ref().map_or(has_keys, |(_, port)| *port == Some(GRPC_PORT));
         let identity = match (certificate, key) {
             (Some((_, certificate)), Some((_, key))) => Some([certificate.into(), key.into()]),
             (None, None) => None,
@@ -122,12 +126,20 @@ impl Target {
         let headers = headers.map(|(name, text)| header_map(&text).ok_or((name, wrong)));
         Ok(Target {
             url: url.map(|(url, _)| url),
-            path: (!is_whole).then(|| format!("/v1/{}", word(signal))),
-            protocol: protocol.unwrap_or(if usual { Protocol::Grpc } else { Protocol::Http }),
+            path: (!is_signal_specific).then(|| format!("/v1/{}", word(signal))),
+            protocol: protocol.unwrap_or(if defaults_to_grpc {
+                Protocol::Grpc
+            } else {
+                Protocol::Http
+            }),
             headers: headers.transpose()?.unwrap_or_default(),
             gzip: gzip == Some(1),
-            timeout: timeout.map_or(USUAL_TIMEOUT, |it| if it.is_zero() { FOR_EVER } else { it }),
-            authority: authority.map(|(_, file)| file.into()),
+            timeout: match timeout {
+                None => DEFAULT_TIMEOUT,
+                Some(Duration::ZERO) => NO_TIMEOUT,
+                Some(timeout) => timeout,
+            },
+            ca_file: ca_file.map(|(_, file)| file.into()),
             identity,
         })
     }
@@ -146,8 +158,8 @@ impl Target {
 
 /// The endpoint with a scheme, and its port.
 fn url(text: &str, is_insecure: bool) -> Result<(String, Option<u16>), &'static str> {
-    let usual = if is_insecure { "http" } else { "https" };
-    let (scheme, rest) = text.split_once("://").unwrap_or((usual, text));
+    let default_scheme = if is_insecure { "http" } else { "https" };
+    let (scheme, rest) = text.split_once("://").unwrap_or((default_scheme, text));
     let text = format!("{}://{rest}", scheme.to_ascii_lowercase());
     let url = Url::parse(&text.replace("{region}", "region")).ok();
     let url = url.filter(|url| ["http", "https"].contains(&url.scheme()) && url.has_host());
@@ -160,7 +172,8 @@ fn url(text: &str, is_insecure: bool) -> Result<(String, Option<u16>), &'static 
 
 fn header_map(text: &str) -> Option<HeaderMap> {
     let header = |(name, value): (String, String)| {
-        let mut value = HeaderValue::try_from(Some(value).filter(|it| it.is_ascii())?).ok()?;
+        let mut value =
+            HeaderValue::try_from(Some(value).filter(|value| value.is_ascii())?).ok()?;
         value.set_sensitive(true);
         Some((HeaderName::try_from(name).ok()?, value))
     };

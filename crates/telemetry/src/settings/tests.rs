@@ -22,7 +22,7 @@ fn read(file: &str, flag: Option<&str>, variables: &str) -> (Otlp, Observability
 /// Where metrics, spans and events go.
 fn urls(file: &str, flag: Option<&str>, variables: &str) -> [String; 3] {
     let (otlp, keys) = read(file, flag, variables);
-    otlp.targets.map(|target| target.and_then(|it| it.url(&keys, "eu")).unwrap_or_default())
+    otlp.targets.map(|target| target.and_then(|target| target.url(&keys, "eu")).unwrap_or_default())
 }
 
 fn of_spans(file: &str, variables: &str) -> Target {
@@ -102,10 +102,10 @@ fn the_sampler_the_batches_and_the_resource_follow_their_variables() {
                      OTEL_SERVICE_NAME=b OTEL_RESOURCE_ATTRIBUTES=service.name=a%2C";
     let Otlp { batches, resource, warnings, .. } = read(FILE, None, variables).0;
     assert_eq!(
-        (batches[0].every.as_millis(), batches[1], batches[2].waiting),
-        (50, USUAL_BATCHES, 9)
+        (batches[0].interval.as_millis(), batches[1], batches[2].queue_capacity),
+        (50, DEFAULT_BATCHING, 9)
     );
-    assert_eq!(Vec::from_iter(resource.iter().map(|it| &it.1[..])), ["a,", "b"]);
+    assert_eq!(resource.iter().map(|(_, value)| &value[..]).collect::<Vec<_>>(), ["a,", "b"]);
     assert_eq!(warnings, []);
 }
 

@@ -39,7 +39,7 @@ impl Variables {
         self.all.get(name).cloned()
     }
 
-    /// The value that `parse` makes of a variable that takes what is `expected`.
+    /// Parses a variable. If that fails, adds a warning that says what is `expected`.
     pub(super) fn get<T>(
         &mut self,
         name: &str,
@@ -53,7 +53,8 @@ impl Variables {
         value
     }
 
-    /// The same for an option of the exporter. The variable of the `signal` counts first.
+    /// Like [`Variables::get`] for an exporter option. The variable for `signal` takes precedence
+    /// over the general one.
     pub(super) fn option<T>(
         &mut self,
         (signal, option): (&str, &str),
@@ -64,7 +65,8 @@ impl Variables {
         own.or(self.get(&format!("OTEL_EXPORTER_OTLP_{option}"), expected, &parse))
     }
 
-    /// The name and the text of an option that must not fall back to another value if it is wrong.
+    /// The name and raw value of an exporter option. Unlike with [`Variables::option`], an invalid
+    /// value must not fall back to the general variable.
     pub(super) fn strict(&mut self, signal: &str, option: &str) -> Option<(String, String)> {
         let names = [format!("{signal}_{option}"), option.into()];
         let [own, general] = names.map(|name| format!("OTEL_EXPORTER_OTLP_{name}")).map(|name| {
