@@ -1,4 +1,4 @@
-//! The keys of backups in object storage. The command line follows them.
+//! The `backup` section: scheduled backups to object storage, which the command line carries out.
 
 use std::path::PathBuf;
 
@@ -34,23 +34,24 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Splits `s3://BUCKET/PREFIX`. The prefix may be empty, and has no slash at its end.
+    /// Splits `s3://BUCKET/PREFIX`. The prefix may be empty, and has no trailing slash.
     #[must_use]
     pub fn bucket_and_prefix(url: &str) -> Option<(&str, &str)> {
         let rest = url.strip_prefix("s3://")?;
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         let is_part = |part: &str| !["", ".", ".."].contains(&part);
-        let is_right = bucket.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
+        let is_valid = bucket.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
             && rest.split('/').all(is_part)
             && !prefix.contains(char::is_control);
-        is_right.then_some((bucket, prefix))
+        is_valid.then_some((bucket, prefix))
     }
 
-    /// The keys whose values cannot work, each with the rest of a sentence that says why.
+    /// The keys with invalid values, each with a message that follows the key's name.
     pub(super) fn conflicts(&self) -> Vec<(&'static str, &'static str)> {
-        let is_relative = |file: &Option<PathBuf>| file.as_ref().is_some_and(|it| it.is_relative());
-        let is_web = |url: &String| url.starts_with("http://") || url.starts_with("https://");
+        let is_relative =
+            |file: &Option<PathBuf>| file.as_ref().is_some_and(|path| path.is_relative());
+        let is_http = |url: &String| url.starts_with("http://") || url.starts_with("https://");
         let relative = "has to be an absolute path, because the next start may be elsewhere";
         let all = [
             (
@@ -64,7 +65,7 @@ impl Backup {
             (is_relative(&self.secret_file), ("backup.secret_file", relative)),
             (is_relative(&self.credentials_file), ("backup.credentials_file", relative)),
             (
-                self.endpoint.as_ref().is_some_and(|url| !is_web(url) || url.contains('@')),
+                self.endpoint.as_ref().is_some_and(|url| !is_http(url) || url.contains('@')),
                 ("backup.endpoint", "has to be a URL of https or http, without a user"),
             ),
         ];

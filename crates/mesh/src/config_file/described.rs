@@ -1,4 +1,4 @@
-//! The keys that say something about a mesh, and change nothing in a node that `run` starts.
+//! Notes on descriptive keys: they document a mesh, but have no effect on a node that `run` starts.
 
 use super::diagnostics::Origin;
 use super::report::Note;
@@ -9,17 +9,17 @@ const ONE_VALUE: &str = "no other value is allowed";
 const BY_TRANSPORT: &str = "`network.transport` decides this";
 
 impl NodeConfig {
-    /// A note for each such key that is set.
+    /// A note for each descriptive key that is set.
     pub(super) fn described(&self) -> Vec<Note> {
         let given = self.rows().into_iter().filter(|row| row.origin != Origin::Default);
         let notes = given.filter_map(|row| {
-            let message = format!("only describes: {}", self.why_described(&row.key.path)?);
+            let message = format!("only describes: {}", self.why_no_effect(&row.key.path)?);
             Some(Note { path: Some(row.path), origin: row.origin, message })
         });
         notes.collect()
     }
 
-    fn why_described(&self, key: &str) -> Option<&'static str> {
+    fn why_no_effect(&self, key: &str) -> Option<&'static str> {
         let telemetry = &self.observability;
         let has_collector = telemetry.collectors().next().is_some();
         let is_scraped = telemetry.metrics_bind.is_some();

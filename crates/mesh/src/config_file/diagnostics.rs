@@ -1,4 +1,4 @@
-//! The problems of a configuration: their places and remedies.
+//! Configuration errors, each with its location and a remedy.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -8,15 +8,15 @@ use serde_saphyr::Location;
 
 use super::keys;
 
-/// The least similarity (0 to 1) at which a known word is suggested.
-const LEAST_LIKENESS: f64 = 0.85;
+/// The minimum Jaro-Winkler similarity (0 to 1) for a "did you mean" suggestion.
+const MIN_SIMILARITY: f64 = 0.85;
 
 /// Where a value was set. A later layer overrides an earlier one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Origin {
     /// Nowhere: it is the default.
     Default,
-    /// At this place of the file.
+    /// At this location in the file.
     File(Location),
     /// In the environment variable of this name.
     Environment(String),
@@ -60,7 +60,8 @@ impl fmt::Display for Origin {
 /// One problem.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Diagnostic {
-    /// A word for programs: `unreadable`, `syntax`, `unknown_key`, `wrong_value` or `conflict`.
+    /// A machine-readable code: `unreadable`, `syntax`, `unknown_key`, `wrong_value`, `conflict` or
+    /// `not_runnable`.
     pub code: &'static str,
     /// Where it was written. [`Origin::Default`] stands for the file as a whole.
     pub origin: Origin,
@@ -77,7 +78,7 @@ pub struct Diagnostics {
     pub file: String,
     /// The text of the file.
     pub(super) text: String,
-    /// The problems, those of the file by line.
+    /// The problems; those in the file are sorted by line.
     pub list: Vec<Diagnostic>,
 }
 
@@ -103,7 +104,7 @@ impl fmt::Display for Diagnostics {
     }
 }
 
-/// A value that the key at `path` cannot have.
+/// The diagnostic for an invalid value of the key at `path`.
 pub(super) fn wrong_value(path: &str, found: &str, origin: Origin) -> Diagnostic {
     let (message, help) = match keys::find(path) {
         Some(key) => {
@@ -120,7 +121,7 @@ pub(super) fn wrong_value(path: &str, found: &str, origin: Origin) -> Diagnostic
     Diagnostic { code: "wrong_value", origin, message, help }
 }
 
-/// A name that is not one of the `known` keys.
+/// The diagnostic for a name that is not one of the `known` keys.
 pub(super) fn unknown_key<S: Borrow<str>>(name: &str, known: &[S], origin: Origin) -> Diagnostic {
     let elsewhere = keys::all().iter().find(|key| key.path.ends_with(&format!(".{name}")));
     let is_at_top = keys::all().iter().any(|key| key.path == name);
@@ -136,15 +137,15 @@ pub(super) fn unknown_key<S: Borrow<str>>(name: &str, known: &[S], origin: Origi
 
 /// The words that `wrong` may be a misspelling of.
 fn similar<S: Borrow<str>>(wrong: &str, words: &[S]) -> Option<String> {
-    let plain = |word: &str| word.to_lowercase().replace('-', "_");
-    let likeness = |word: &S| strsim::jaro_winkler(&plain(wrong), &plain(word.borrow()));
-    let best = words.iter().map(likeness).fold(LEAST_LIKENESS, f64::max);
-    let near = words.iter().filter(|word| likeness(word) > best - 0.05);
+    let normalize = |word: &str| word.to_lowercase().replace('-', "_");
+    let similarity = |word: &S| strsim::jaro_winkler(&normalize(wrong), &normalize(word.borrow()));
+    let best = words.iter().map(similarity).fold(MIN_SIMILARITY, f64::max);
+    let near = words.iter().filter(|word| similarity(word) > best - 0.05);
     let near: Vec<String> = near.map(|word| format!("`{}`", word.borrow())).collect();
     (!near.is_empty()).then(|| near.join(" or "))
 }
 
-/// The bytes of `text` at `place`, which counts characters.
+/// Converts `place`, which counts characters, to a byte range of `text`.
 pub(super) fn bytes(text: &str, place: &Location) -> std::ops::Range<usize> {
     let span = place.span();
     let byte = |character: u64| {

@@ -1,8 +1,8 @@
-//! Changes one key in the text of a file, and leaves the rest as its author wrote it.
+//! Edits one key of a YAML file, and preserves the comments and formatting of the rest.
 //!
-//! The lines of the key are changed in place, and the result is read again. If it does not mean
-//! what it should, as with braces or anchors, the section or else the whole text becomes a comment,
-//! and is written again below. So nothing that somebody wrote is lost.
+//! The key's lines are edited in place, and the result is parsed to verify it. If that fails, as it
+//! can with flow style or anchors, the section (or else the whole text) is commented out and
+//! rewritten below. So nothing that the user wrote is lost.
 //!
 //! ```
 //! use knhk_mesh::config_file::edit;
@@ -17,14 +17,14 @@ use serde_json::Value;
 
 use super::tree::Tree;
 
-/// The comment behind a value that nobody has asked for. Such a value gives way to that of the
-/// file which its own file extends.
+/// Marks a value that a program chose, not the user. It does not override a value in the file that
+/// this file extends.
 const AUTOMATIC: &str = "# automatic";
 
-/// The values of a file in the flow style of YAML, by the paths of their keys.
+/// The values of a file as flow-style YAML, by key path.
 type Values = BTreeMap<String, String>;
 
-/// Returns `text` with `value` for the key at `path`. A text that is no YAML is not changed.
+/// Returns `text` with `value` for the key at `path`. Invalid YAML is returned unchanged.
 #[must_use]
 pub fn set(text: &str, path: &str, value: &Value) -> String {
     change(text, path, Some(value), false)
@@ -42,7 +42,7 @@ pub fn unset(text: &str, path: &str) -> String {
     change(text, path, None, false)
 }
 
-/// The value that `text` itself gives to the key at `path`: a text or a list of texts.
+/// The value that `text` itself gives to the key at `path`: a string or a list of strings.
 #[must_use]
 pub fn get(text: &str, path: &str) -> Option<Value> {
     let mut found = None;
@@ -62,9 +62,8 @@ pub fn is_automatic(text: &str, path: &str) -> bool {
     matches!(find(&lines, path), Ok(at) if comment(&lines[at.start]).trim() == AUTOMATIC)
 }
 
-/// Joins the sections that `text` has twice, which YAML does not allow. They arise when somebody
-/// appends to a file that a program has begun. The later value of a key counts, and the other one
-/// becomes a comment.
+/// Merges duplicate sections, which YAML does not allow. They arise when a user appends to a
+/// generated file. The later value of a key wins, and the earlier one is commented out.
 #[must_use]
 pub fn join_sections(text: &str) -> String {
     let mut text = text.to_owned();
@@ -96,11 +95,13 @@ fn join_one(text: &str) -> Option<String> {
 }
 
 fn change(text: &str, path: &str, value: Option<&Value>, is_automatic: bool) -> String {
-    // JSON is YAML.
+    // JSON is valid YAML, so parsing it gives the form that `values` uses.
     let new = value.and_then(|value| values(&format!("value: {value}"))?.remove("value"));
     with(text, path, new.as_ref(), is_automatic)
 }
 
+/// Sets the key at `path` to `new`, or unsets it. Returns the first attempt that parses to the
+/// wanted values, or else `text` unchanged.
 fn with(text: &str, path: &str, new: Option<&String>, is_automatic: bool) -> String {
     let Some(mut wanted) = values(text) else { return text.into() };
     let old = match new {
@@ -112,7 +113,7 @@ fn with(text: &str, path: &str, new: Option<&String>, is_automatic: bool) -> Str
     }
     let lines = lines_of(text);
     let in_place = |lines| in_place(lines, path, new.map(String::as_str), is_automatic);
-    let again = |at: Range<usize>, section: &str| {
+    let rewrite = |at: Range<usize>, section: &str| {
         let is_inside =
             |other: &str| section.is_empty() || other.split('.').next() == Some(section);
         let rest = wanted.iter().filter(|(other, _)| *other != path && is_inside(other));
@@ -125,8 +126,8 @@ fn with(text: &str, path: &str, new: Option<&String>, is_automatic: bool) -> Str
         in_place(lines)
     };
     let section = path.split('.').next().unwrap_or_default();
-    let of_section = find(&lines, section).ok().map(|at| again(at, section));
-    let attempts = [Some(in_place(lines.clone())), of_section, Some(again(0..lines.len(), ""))];
+    let of_section = find(&lines, section).ok().map(|at| rewrite(at, section));
+    let attempts = [Some(in_place(lines.clone())), of_section, Some(rewrite(0..lines.len(), ""))];
     let end = if text.contains("\r\n") { "\r\n" } else { "\n" };
     let mut texts = attempts.into_iter().flatten().map(|lines| lines.join(end) + end);
     texts.find(|text| values(text).as_ref() == Some(&wanted)).unwrap_or_else(|| text.into())
@@ -143,7 +144,8 @@ fn in_place(
         (Ok(at), Some(value)) => {
             let first = &lines[at.start];
             let key = first.split(':').next().unwrap_or_default();
-            let own = Some(comment(first)).filter(|it| !it.is_empty() && it.trim() != AUTOMATIC);
+            let own =
+                Some(comment(first)).filter(|text| !text.is_empty() && text.trim() != AUTOMATIC);
             lines[at.start] = format!("{key}: {value}{}", own.unwrap_or(&mark));
             comment_out(&mut lines[at.start + 1..at.end]);
         }
@@ -162,47 +164,47 @@ fn in_place(
     lines
 }
 
-/// Where a key belongs that is not there.
+/// Where to insert a missing key.
 struct Missing<'a> {
     at: usize,
     indent: usize,
-    /// The part of its path for which there are no sections.
+    /// The rest of its path, below the deepest section that exists.
     path: &'a str,
 }
 
 /// The lines of the key at `path` and of its value.
 fn find<'a>(lines: &[String], mut path: &'a str) -> Result<Range<usize>, Missing<'a>> {
     let indent_of = |at: usize| lines[at].len() - lines[at].trim_start().len();
-    let says_something = |at: &usize| {
+    let has_content = |at: &usize| {
         let line = lines[*at].trim();
         !line.is_empty() && !line.starts_with('#') && line != "---"
     };
     let mut section = 0..lines.len();
-    let mut usual = 0;
+    let mut default_indent = 0;
     loop {
         let (name, inner) = path.split_once('.').unwrap_or((path, ""));
-        let mut used = section.clone().filter(says_something).peekable();
-        let indent = used.peek().map_or(usual, |at| indent_of(*at));
+        let mut used = section.clone().filter(has_content).peekable();
+        let indent = used.peek().map_or(default_indent, |at| indent_of(*at));
         let is_key = |at: &usize| {
             let key =
                 lines[*at].split_once(':').map(|(key, _)| key.trim().trim_matches(['"', '\'']));
             indent_of(*at) == indent && key == Some(name)
         };
         let start = used.find(is_key).ok_or(Missing { at: section.end, indent, path })?;
-        // The items of a list need no indentation.
+        // YAML allows list items at the indentation of their key.
         let is_inside =
             |at: &usize| indent_of(*at) > indent || lines[*at].trim_start().starts_with("- ");
         let end = used.take_while(is_inside).last().unwrap_or(start) + 1;
         if inner.is_empty() {
             return Ok(start..end);
         }
-        (section, usual, path) = (start + 1..end, indent + 2, inner);
+        (section, default_indent, path) = (start + 1..end, indent + 2, inner);
     }
 }
 
 /// The comment at the end of `line`, with the space in front of it.
 fn comment(line: &str) -> &str {
-    // A # in quotes begins none, and then what is in front of it is not complete.
+    // A # inside quotes does not start a comment. In that case the text before it does not parse.
     let is_complete = |start: &str| super::read::places(start.trim_start()).is_ok();
     let starts = line.match_indices('#').map(|(at, _)| &line[..at]);
     let mut starts = starts.filter(|start| start.ends_with([' ', '\t']));
@@ -211,8 +213,8 @@ fn comment(line: &str) -> &str {
 }
 
 fn comment_out(lines: &mut [String]) {
-    let is_live = |line: &&mut String| !line.trim().is_empty() && !line.trim().starts_with('#');
-    lines.iter_mut().filter(is_live).for_each(|line| line.insert_str(0, "# "));
+    let has_yaml = |line: &&mut String| !line.trim().is_empty() && !line.trim().starts_with('#');
+    lines.iter_mut().filter(has_yaml).for_each(|line| line.insert_str(0, "# "));
 }
 
 fn lines_of(text: &str) -> Vec<String> {

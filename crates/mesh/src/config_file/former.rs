@@ -1,6 +1,6 @@
-//! Reads a configuration of release 5034089. One that today's reader refuses is translated and
-//! read again. The result counts if it has a removed key or value, or if that release has used its
-//! data folder. Otherwise the first refusal stands.
+//! Reads configurations written for release 5034089. If the current reader refuses a configuration,
+//! it is translated and read again. The translation is used if it has a removed key or value, or if
+//! that release has used the data folder. Otherwise the original errors are returned.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -28,7 +28,7 @@ const ALLOWLIST: &str = "mesh.allowlist";
 const TOKEN_FILE: &str = "node.token_file";
 const BY_INVITATION: &str = "still in force, and replaced by invitations: `mesh.admission: pass`, \
                              `knhk-mesh invite` and `knhk-mesh join` (docs/UPGRADING-5034089.md)";
-const FIXED_ROOM: &str = "replaced by a fixed room for each node: 16,384 values of up to 1 KiB \
+const FIXED_CAPACITY: &str = "replaced by a fixed room for each node: 16,384 values of up to 1 KiB \
                           and 256 of up to 64,000 bytes. It is read to recognise the data, tokens \
                           and certificates of release 5034089";
 /// The removed keys, and what replaces them.
@@ -40,8 +40,8 @@ const REMOVED: [(&str, &str); 6] = [
         "replaced by the operator's key (`mesh.admission_key`), which alone signs `knhk-mesh \
          deny`, and by the leaders, which decide `knhk-mesh claim`. Its denials stay in force",
     ),
-    ("mesh.max_slots", FIXED_ROOM),
-    ("mesh.max_payload", FIXED_ROOM),
+    ("mesh.max_slots", FIXED_CAPACITY),
+    ("mesh.max_payload", FIXED_CAPACITY),
     (
         "mesh.max_authors",
         "replaced by admission, which limits who writes: `knhk-mesh invite`. It is read to \
@@ -52,17 +52,17 @@ const REMOVED: [(&str, &str); 6] = [
 static REMOVED_KEYS: LazyLock<Vec<Key>> =
     LazyLock::new(|| REMOVED.iter().map(|(path, by)| Key::removed(path, by)).collect());
 
-/// What a configuration says in the terms of release 5034089.
+/// The parts of a configuration that only release 5034089 defines.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Translated {
+pub(super) struct LegacyKeys {
     settings: Former,
     /// The removed keys and values, by path.
     written: BTreeMap<&'static str, (Value, Origin)>,
-    /// What had no effect in that release and is not valid today.
+    /// Settings that had no effect in that release and are invalid now.
     ignored: Vec<Note>,
 }
 
-/// Reads a configuration that was refused for `problems`.
+/// Tries to read, as one of release 5034089, a configuration that was refused for `problems`.
 pub(super) fn read(
     files: &Files,
     flags: &[FlagValue],
@@ -76,7 +76,7 @@ pub(super) fn read(
     let origins: BTreeMap<String, Origin> =
         places.into_iter().map(|(path, place)| (path, Origin::File(place))).collect();
     let origin = |path: &str| origins.get(path).cloned().unwrap_or(Origin::Default);
-    let mut former = Translated::default();
+    let mut former = LegacyKeys::default();
     tree.retain("", &mut |path, value| former.translate(path, value, &origin(path)));
     let token = environment.iter().position(|(name, _)| name == TOKEN_VARIABLE);
     let token = token.map(|at| environment.remove(at).1).filter(|text| !text.is_empty());
@@ -93,7 +93,7 @@ pub(super) fn read(
         return Err(problems);
     }
     for problem in left.iter_mut().filter(|problem| problem.origin.place().is_some()) {
-        // Its place is one in the translation.
+        // The location refers to the translated text, so take that of the original error.
         let same = problems.iter().find(|first| first.message == problem.message);
         problem.origin = same.map_or(Origin::Default, |first| first.origin.clone());
     }
@@ -104,15 +104,16 @@ pub(super) fn read(
         left.extend(former.complete(&config, token));
     }
     if former.settings.restricts() {
-        // Whoever knows only the values of today must not take it for an open mesh.
+        // Code that only looks at `mesh.admission` must not mistake this for an open mesh.
         config.mesh.admission = Admission::Pass;
     }
     config.former = former;
     if left.is_empty() { Ok(config) } else { Err(left) }
 }
 
-impl Translated {
-    /// Changes `value` to what it is called today. Returns whether today's reader is to see it.
+impl LegacyKeys {
+    /// Translates `value` to its current form. Returns false if the key must be hidden from the
+    /// current reader.
     fn translate(&mut self, path: &str, value: &mut Tree, origin: &Origin) -> bool {
         if path.rsplit('.').next().is_some_and(|name| name.starts_with("x-")) {
             return false;
@@ -122,7 +123,7 @@ impl Translated {
             return false;
         }
         let word = value.text().unwrap_or_default().to_ascii_lowercase();
-        let (path, today) = match (path, word.as_str(), &mut *value) {
+        let (path, current) = match (path, word.as_str(), &mut *value) {
             (ADMISSION, "allowlist" | "token", _) => (ADMISSION, "open"),
             ("partition.mode", "quorum_only", _) => ("partition.mode", "available"),
             ("node.advertise", _, Tree::Text(_))
@@ -138,7 +139,8 @@ impl Translated {
                 return true;
             }
             _ => {
-                // A later layer replaces a removed value, and words had any case.
+                // A later layer overrides a removed value. That release also matched enum values
+                // case-insensitively.
                 self.written.remove(path);
                 let words = keys::find(path).map(Key::words).unwrap_or_default();
                 let same = words.into_iter().find(|known| known.eq_ignore_ascii_case(&word));
@@ -149,7 +151,7 @@ impl Translated {
             }
         };
         self.written.insert(path, (word.into(), origin.clone()));
-        *value = Tree::Text(today.into());
+        *value = Tree::Text(current.into());
         true
     }
 
@@ -158,9 +160,9 @@ impl Translated {
         let key = known.find(|key| key.variable().as_deref() == Some(name));
         let Some(key) = key else { return true };
         let mut value = Tree::Text(std::mem::take(text));
-        let stays = self.translate(&key.path, &mut value, &Origin::Environment(name.into()));
+        let keep = self.translate(&key.path, &mut value, &Origin::Environment(name.into()));
         *text = value.text().unwrap_or_default().into();
-        stays
+        keep
     }
 
     fn drop_what_had_no_effect(&mut self, config: &mut NodeConfig) {
@@ -184,14 +186,14 @@ impl Translated {
         }
     }
 
-    /// Makes the settings from the removed keys, and returns what is wrong with them.
+    /// Builds the settings from the removed keys, and returns their errors.
     fn complete(&mut self, config: &NodeConfig, token: Option<String>) -> Vec<Diagnostic> {
         let mut wrong: Vec<(&str, String)> = Vec::new();
         let value = |path: &str| self.written.get(path).map(|(value, _)| value);
-        let mut number = |path, least: u32, most: u32, default: u32| {
+        let mut number = |path, min: u32, max: u32, default: u32| {
             let read = value(path).map_or(Some(default), |value| value.as_str()?.parse().ok());
-            read.filter(|number| (least..=most).contains(number)).unwrap_or_else(|| {
-                wrong.push((path, format!("`{path}` takes a whole number from {least} to {most}")));
+            read.filter(|number| (min..=max).contains(number)).unwrap_or_else(|| {
+                wrong.push((path, format!("`{path}` takes a whole number from {min} to {max}")));
                 default
             })
         };
@@ -244,7 +246,7 @@ impl Translated {
         wrong.into_iter().map(problem).collect()
     }
 
-    /// Puts the removed keys and values among the `rows` of today.
+    /// Inserts the removed keys and values into `rows`.
     pub(super) fn show(&self, rows: &mut Vec<Row>) {
         for (path, (value, origin)) in &self.written {
             if let Some(row) = rows.iter_mut().find(|row| row.path == *path) {
@@ -272,7 +274,7 @@ fn replacement(path: &str) -> &'static str {
     }
 }
 
-/// The ids in a list of the file, or in the text of a variable.
+/// Parses node ids from a YAML list, or from a comma-separated variable.
 fn node_ids(value: &Value) -> Option<Vec<NodeId>> {
     match value {
         Value::Array(ids) => ids.iter().map(|id| id.as_str()?.parse().ok()).collect(),
@@ -310,8 +312,8 @@ impl NodeConfig {
         Ok(OldFolder::read(&mut builder, node)?.is_pending())
     }
 
-    /// Restores a backup like [`backup::restore`], for the mesh of this configuration. That of a
-    /// backup of release 5034089 is checked as well.
+    /// Restores a backup like [`backup::restore`], for the mesh of this configuration. The mesh id
+    /// in a backup of release 5034089 is checked as well.
     ///
     /// # Errors
     /// Fails if the backup is damaged or of another node or mesh, if the folder has a store
@@ -333,7 +335,7 @@ impl NodeConfig {
         let settings = self.former.settings.clone();
         match self.mesh.admission {
             Admission::Pass => settings,
-            // A program has chosen another way of admission since.
+            // The caller has changed `mesh.admission` since the file was read.
             Admission::Open | Admission::Ca => Former { listed: None, token: None, ..settings },
         }
     }

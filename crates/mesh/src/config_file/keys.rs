@@ -12,8 +12,8 @@ use super::values::Topology;
 
 /// The prefix of every environment variable.
 pub(super) const PREFIX: &str = "KNHK_MESH_";
-/// What a section says about itself also holds for the keys in it.
-const MARKS: [&str; 2] = ["x-only-in", "x-reloads"];
+/// Schema extensions that the keys of a section inherit from it.
+const INHERITED_MARKS: [&str; 2] = ["x-only-in", "x-reloads"];
 
 static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
     let mut keys = Vec::new();
@@ -45,7 +45,7 @@ pub fn schema() -> Value {
     schema
 }
 
-/// The unit of a key that takes a time, which ends its name.
+/// The time unit that the suffix of a key's name gives, if any.
 fn unit_of(name: &str) -> Option<Duration> {
     match name.rsplit_once('_')?.1 {
         "ms" => Some(Duration::from_millis(1)),
@@ -55,7 +55,7 @@ fn unit_of(name: &str) -> Option<Duration> {
     }
 }
 
-/// Tells editors that a time may be a text.
+/// Allows strings such as `1.5s` for duration keys, so that editors do not flag them.
 fn allow_durations(schema: &mut Value) {
     let properties = schema.get_mut("properties").and_then(Value::as_object_mut);
     for (name, inner) in properties.into_iter().flatten() {
@@ -78,7 +78,7 @@ fn collect(mut path: String, mut schema: Value, keys: &mut Vec<Key>) {
     };
     for (name, inner) in properties {
         let mut inner = inner.clone();
-        for mark in MARKS.iter().filter(|mark| schema.get(mark).is_some()) {
+        for mark in INHERITED_MARKS.iter().filter(|mark| schema.get(mark).is_some()) {
             inner[mark] = schema[mark].clone();
         }
         let dot = if path.is_empty() { "" } else { "." };
@@ -86,7 +86,7 @@ fn collect(mut path: String, mut schema: Value, keys: &mut Vec<Key>) {
     }
 }
 
-/// The key at `path`, of which `regions[2].name` and `bootstrap.seeds[0]` are examples.
+/// Looks up a key. `path` may have list indices, as in `regions[2].name` or `bootstrap.seeds[0]`.
 pub(super) fn find(path: &str) -> Option<&'static Key> {
     let (list, inside) = path.split_once('[').unwrap_or((path, ""));
     let field = inside.split(['.', '[']).nth(1).unwrap_or_default();
@@ -100,7 +100,7 @@ impl Key {
         Key { path: path.into(), schema: serde_json::json!({ "description": meaning }) }
     }
 
-    /// What it means.
+    /// Its description.
     #[must_use]
     pub fn meaning(&self) -> String {
         self.schema["description"].as_str().unwrap_or_default().replace('\n', " ")
@@ -118,7 +118,7 @@ impl Key {
         self.schema["x-reloads"] == true
     }
 
-    /// The topologies in which it has a meaning; empty for all of them.
+    /// The topologies to which it applies; empty for all of them.
     #[must_use]
     pub fn only_in(&self) -> Vec<&str> {
         let topologies = self.schema["x-only-in"].as_array();
@@ -140,21 +140,21 @@ impl Key {
         has_one.then(|| format!("{PREFIX}{name}"))
     }
 
-    /// The number that a duration such as `1.5s` stands for, if this key takes a time and the
-    /// duration is a whole number of its unit.
+    /// Converts a duration such as `1.5s` to this key's unit. `None` if the key takes no duration,
+    /// or if the result is not a whole number.
     pub(super) fn time(&self, text: &str) -> Option<u64> {
         let ns = crate::parse_duration(text).ok()?.as_nanos();
         let unit = unit_of(&self.path)?.as_nanos();
         u64::try_from(ns / unit).ok().filter(|_| ns % unit == 0)
     }
 
-    /// What it may hold, in words.
+    /// A description of the allowed values.
     #[must_use]
     pub fn allowed(&self) -> String {
         allowed(&self.schema)
     }
 
-    /// The words from which its value is chosen, if it is.
+    /// Its allowed values if it is an enum, else nothing.
     pub(super) fn words(&self) -> Vec<String> {
         words(&self.schema)
     }
@@ -167,11 +167,11 @@ impl Key {
             other => other.as_f64().unwrap_or_default(),
         };
         let limit = |names: [&str; 3]| names.iter().find_map(|name| self.schema[name].as_f64());
-        let least = limit(["minimum", "minLength", "minItems"]);
-        let most = limit(["maximum", "maxLength", "maxItems"]);
+        let min = limit(["minimum", "minLength", "minItems"]);
+        let max = limit(["maximum", "maxLength", "maxItems"]);
         let listed = self.schema["enum"].as_array();
-        least.is_none_or(|least| least <= size)
-            && most.is_none_or(|most| size <= most)
+        min.is_none_or(|min| min <= size)
+            && max.is_none_or(|max| size <= max)
             && listed.is_none_or(|listed| listed.contains(value))
     }
 }
@@ -181,14 +181,14 @@ fn allowed(schema: &Value) -> String {
         let or = if others.is_empty() { "" } else { " or " };
         return format!("{}{or}{last}", others.join(", "));
     }
-    let limits = |least: &str, most: &str| format!("from {} to {}", schema[least], schema[most]);
+    let limits = |min: &str, max: &str| format!("from {} to {}", schema[min], schema[max]);
     match schema["type"].as_str().or_else(|| schema["type"][0].as_str()) {
         Some("boolean") => "true or false".into(),
         Some("integer") => format!("a whole number {}", limits("minimum", "maximum")),
         Some("number") => format!("a number {}", limits("minimum", "maximum")),
         Some("array") => {
-            let most = schema["maxItems"].as_u64().map(|most| format!(" of at most {most}"));
-            format!("a list{}, each item {}", most.unwrap_or_default(), allowed(&schema["items"]))
+            let max = schema["maxItems"].as_u64().map(|max| format!(" of at most {max}"));
+            format!("a list{}, each item {}", max.unwrap_or_default(), allowed(&schema["items"]))
         }
         Some("object") => "a mapping".into(),
         _ if schema["maxLength"].is_u64() => format!("text of 1 to {} bytes", schema["maxLength"]),

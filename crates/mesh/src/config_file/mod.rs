@@ -112,7 +112,7 @@ fn combine(
         if list.is_empty() { Ok(config) } else { former::read(&files, flags, environment, list) };
     match read {
         Ok(mut config) => {
-            files.name_origins(&mut config);
+            files.record_origin_files(&mut config);
             Ok(NodeConfig { file: file.map(|(name, _)| name.into()), ..config })
         }
         Err(list) => Err(files.refuse(list)),

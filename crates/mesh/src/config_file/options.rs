@@ -21,8 +21,8 @@ use crate::transport::TransportKind;
 
 /// The name of the certificate in a data folder.
 const CERTIFICATE_FILE: &str = "node.crt";
-const LEAST_CHOSEN_LINKS: usize = 12;
-const LEAST_MAX_LINKS: usize = 64;
+const MIN_CHOSEN_LINKS: usize = 12;
+const MAX_LINKS_FLOOR: usize = 64;
 
 impl NodeConfig {
     /// Fills in the defaults that depend on other keys.
@@ -37,11 +37,11 @@ impl NodeConfig {
             self.origin("observability.otel_endpoint"),
             Origin::Flag(_) | Origin::Environment(_)
         ) {
-            // This collector was chosen for this process, and the file describes all.
+            // A collector given for this process overrides the file's per-region collectors.
             self.observability.otel_endpoints.clear();
             self.observability.otel_collector_per_region = false;
         }
-        // In a very small mesh, a silent node is asleep more often than cut off.
+        // In a very small mesh, a silent node is more likely suspended than partitioned.
         let is_tiny = self.agent_count.is_some_and(|count| count.max <= 3);
         let available = self.topology == Topology::FlatMesh || is_tiny;
         let mode = if available { Mode::Available } else { Mode::ReadOnly };
@@ -83,13 +83,13 @@ impl NodeConfig {
         (fanout, Duration::from_millis(interval_ms))
     }
 
-    /// The first contacts of the node, in its own region and in others.
+    /// The seeds of the node, in its own region and in others.
     pub fn seeds(&self) -> impl Iterator<Item = &HostPort> {
         let far = self.bootstrap.global_seeds.iter().chain(&self.bootstrap.global_coordinators);
         self.node.parent.iter().chain(&self.bootstrap.seeds).chain(far)
     }
 
-    /// Whether a node can run with this configuration, which has no errors.
+    /// Checks that this valid configuration also has all that a running node needs.
     ///
     /// # Errors
     /// What is missing.
@@ -132,7 +132,7 @@ impl NodeConfig {
         // A random graph stays connected with about ln n links a node; log2 n leaves a margin.
         let log2 = nodes.max(1).ilog2() as usize + 1;
         let chosen_links =
-            if has_levels { log2.max(5) } else { LEAST_CHOSEN_LINKS.max(log2) }.max(fanout);
+            if has_levels { log2.max(5) } else { MIN_CHOSEN_LINKS.max(log2) }.max(fanout);
         let defaults = Config::default();
         Config {
             genesis: self.genesis(),
@@ -148,8 +148,9 @@ impl NodeConfig {
                 Strategy::Geographic => config::Strategy::Geographic,
             },
             chosen_links,
-            // Twice as many come in as go out at worst, and all nodes report to the leaders.
-            max_links: (3 * chosen_links + nodes.min(256) as usize).max(LEAST_MAX_LINKS),
+            // At worst, inbound links are twice the outbound ones. Leaders also get a link from
+            // each node that reports to them.
+            max_links: (3 * chosen_links + nodes.min(256) as usize).max(MAX_LINKS_FLOOR),
             batch_size: self.network.batch_size,
             #[expect(clippy::cast_possible_truncation, reason = "a share keeps its meaning")]
             byzantine_threshold: self.security.byzantine_threshold as f32,
@@ -281,7 +282,8 @@ impl NodeConfig {
         candidates.into_iter()
     }
 
-    /// The membership in the data folder, if it can be read. Starting the node reports why not.
+    /// The membership in the data folder, if it can be read. If it cannot, the error is reported
+    /// when the node starts.
     #[must_use]
     pub fn membership(&self) -> Option<Membership> {
         Membership::read(self.node.data_dir.as_ref()?).ok().flatten()

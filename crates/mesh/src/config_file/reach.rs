@@ -1,7 +1,8 @@
-//! The keys that say how nodes reach each other across networks.
+//! The `reach` section: how nodes reach each other across networks.
 //!
-//! `node.advertise` is one of them. Its field holds only addresses with a port, and programs build
-//! that struct from its fields. So [`NodeConfig`] keeps the other hosts of that key beside it.
+//! This module also parses `node.advertise`. Its public field is a `Vec<SocketAddr>`, and programs
+//! construct that struct literally, so it cannot change. [`NodeConfig`] keeps host names and
+//! addresses without a port in a private field instead.
 
 use std::net::SocketAddr;
 
@@ -15,7 +16,7 @@ use super::sections::NodeConfig;
 use crate::host::{Host, NotAHost};
 use crate::transport::RELAY_BUDGET;
 
-/// What a schema says about a [`Host`].
+/// The JSON schema `format` of a [`Host`].
 pub(super) const HOST: &str = "host or host:port";
 
 /// `reach`.
@@ -46,7 +47,7 @@ pub struct Reach {
     pub use_relays: bool,
 }
 
-/// An item of `node.advertise`. The rules say what is wrong with an address that nobody can dial.
+/// An item of `node.advertise`. Addresses that cannot be dialled are refused later, in `rules`.
 #[derive(Deserialize)]
 #[serde(try_from = "String")]
 enum Item {
@@ -68,7 +69,7 @@ pub(super) fn addresses<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Socket
     Ok(Vec::<Item>::deserialize(from)?.into_iter().filter_map(address).collect())
 }
 
-/// A configuration of which only `node.advertise` is read.
+/// Deserializes only `node.advertise` from a configuration.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct OtherHosts {
@@ -82,12 +83,12 @@ struct Advertising {
 }
 
 impl OtherHosts {
-    /// What [`addresses`] leaves out of a file.
+    /// The hosts in a file that [`addresses`] skips.
     pub(super) fn in_text(text: &str) -> Vec<Host> {
         read::parse::<OtherHosts>(text).unwrap_or_default().hosts()
     }
 
-    /// What [`addresses`] leaves out of the values of a configuration.
+    /// The hosts in a JSON configuration that [`addresses`] skips.
     pub(super) fn in_values(values: &Value) -> Vec<Host> {
         OtherHosts::deserialize(values).unwrap_or_default().hosts()
     }
@@ -99,8 +100,7 @@ impl OtherHosts {
 }
 
 impl NodeConfig {
-    /// All hosts of `node.advertise`. The field of that name lacks names, and addresses without a
-    /// port.
+    /// All hosts of `node.advertise`. The field of that name has only the IP addresses with a port.
     #[must_use]
     pub fn advertised(&self) -> Vec<Host> {
         let addresses = self.node.advertise.iter().copied().map(Host::from);

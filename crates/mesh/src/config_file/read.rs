@@ -1,7 +1,7 @@
 //! Reads the file into a [`NodeConfig`], and applies the environment variables and the flags.
 //!
-//! The file is read twice: once for the places of its values, which messages and
-//! `config show --origin` need, and once for the values themselves.
+//! The file is read twice: once for the locations of its values, which messages and `config show
+//! --origin` need, and once for the values themselves.
 
 use std::fmt;
 
@@ -20,10 +20,10 @@ use super::sections::NodeConfig;
 /// Variables that the command line reads.
 const NOT_KEYS: [&str; 4] =
     ["KNHK_MESH_CONFIG", "KNHK_MESH_CONTROL_SOCKET", "KNHK_MESH_INVITATION", "KNHK_MESH_LOG"];
-/// How many problems of a file are reported at most.
-const MOST_PROBLEMS: usize = 32;
-/// How many values aliases may repeat. Without a limit a few lines could become billions.
-const MOST_ALIASED: usize = 10_000;
+/// At most this many problems of a file are reported.
+const MAX_PROBLEMS: usize = 32;
+/// Limit on alias expansion, against the "billion laughs" attack.
+const MAX_ALIAS_EVENTS: usize = 10_000;
 
 /// The configuration as far as it has been read, and the problems so far.
 #[derive(Default)]
@@ -38,7 +38,7 @@ impl Reader {
             Ok(places) => places,
             Err(error) => return self.syntax(&error),
         };
-        let (rest, times) = without_times(text, &places);
+        let (rest, times) = extract_durations(text, &places);
         self.values(text, rest, &places);
         for (path, time) in times {
             if let Some(config) = self.config.with(path, time.into()) {
@@ -58,7 +58,7 @@ impl Reader {
     /// Reads the values. Serde stops at the first problem, so its lines are blanked and the rest is
     /// read again, until every problem is reported.
     fn values(&mut self, text: &str, mut rest: String, places: &[(String, Location)]) {
-        while self.problems.len() < MOST_PROBLEMS {
+        while self.problems.len() < MAX_PROBLEMS {
             let error = match parse::<NodeConfig>(&rest) {
                 Ok(config) => {
                     let other_hosts = OtherHosts::in_text(&rest);
@@ -75,11 +75,11 @@ impl Reader {
                 }
                 (_, Some((path, _))) => wrong_value(path, &text[bytes(text, &place)], origin),
                 _ if self.problems.is_empty() => return self.syntax(&error),
-                // Without the lines of another problem, the structure may have changed.
+                // Blanking an earlier problem may have caused this error, so it is not reported.
                 _ => return,
             };
             self.problems.push(problem);
-            rest = without(&rest, place.line());
+            rest = blank_entry(&rest, place.line());
         }
     }
 
@@ -116,7 +116,7 @@ impl Reader {
                 self.problems.push(unknown_key(&name, &names, origin));
             } else {
                 // Container platforms set such names for a service called knhk-mesh.
-                self.config.strays.push(name);
+                self.config.unused_variables.push(name);
             }
         }
     }
@@ -131,8 +131,8 @@ impl Reader {
         }
     }
 
-    /// Sets `key` to the first of these that it takes: `text` itself, the number or flag that it
-    /// stands for, the list of its parts, or its time.
+    /// Sets `key` to the first reading of `text` that it accepts: a string, a JSON number or
+    /// boolean, a comma-separated list, or a duration.
     fn set(&mut self, key: &Key, text: &str, origin: Origin) {
         let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
         let readings = [
@@ -160,14 +160,14 @@ impl NodeConfig {
         let other_hosts = OtherHosts::in_values(&tree);
         let config: NodeConfig = serde_json::from_value(tree).ok()?;
         let origins = self.origins.clone();
-        let strays = self.strays.clone();
-        Some(NodeConfig { origins, strays, other_hosts, ..config })
+        let unused_variables = self.unused_variables.clone();
+        Some(NodeConfig { origins, unused_variables, other_hosts, ..config })
     }
 }
 
-/// Replaces each duration such as `1.5s` by a number of the same length, so that everything else
-/// stays in its place. Also returns the keys and the numbers that they are to get.
-fn without_times<'a>(
+/// Replaces each duration such as `1.5s` by a padded 0, so that all locations stay valid. Also
+/// returns each key with its real value.
+fn extract_durations<'a>(
     text: &str,
     places: &'a [(String, Location)],
 ) -> (String, Vec<(&'a str, u64)>) {
@@ -187,8 +187,8 @@ fn without_times<'a>(
     (rest, times)
 }
 
-/// Replaces the entry that begins in `line` by spaces, so that everything else stays in its place.
-fn without(text: &str, line: u64) -> String {
+/// Replaces the entry that begins in `line` by spaces, so that all locations stay valid.
+fn blank_entry(text: &str, line: u64) -> String {
     let indent = |line: &str| line.len() - line.trim_start().len();
     let blank = |c: char| if c.is_control() { c } else { ' ' };
     let mut rest = String::new();
@@ -213,13 +213,13 @@ pub(super) fn parse<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, Error
         with_snippet: false,
         // A section without keys is empty, not an error.
         null_as_string: true,
-        alias_limits: alias_limits! { max_total_replayed_events: MOST_ALIASED },
+        alias_limits: alias_limits! { max_total_replayed_events: MAX_ALIAS_EVENTS },
         non_finite_float_policy: NonFiniteFloatPolicy::RejectAlways,
     };
     serde_saphyr::from_str_with_options(text, options)
 }
 
-/// Where the values of a file are, by the paths of their keys and in the order of the file.
+/// The location of each value with its key path, in file order.
 pub(super) fn places(text: &str) -> Result<Vec<(String, Location)>, Error> {
     parse::<Places>(text).map(|places| places.0)
 }
@@ -245,8 +245,8 @@ impl<'de> Deserialize<'de> for Places {
 
 struct PlacesVisitor;
 
-/// A single value contains no other places.
-macro_rules! single {
+/// Visitor methods for scalars, which contain no further locations.
+macro_rules! visit_scalars {
     ($($visit:ident($value:ty)),*) => {
         $(fn $visit<E>(self, _: $value) -> Result<Places, E> {
             Ok(Places::default())
@@ -261,8 +261,14 @@ impl<'de> Visitor<'de> for PlacesVisitor {
         f.write_str("a value")
     }
 
-    single!(visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_i128(i128), visit_u128(u128));
-    single!(visit_f64(f64), visit_str(&str));
+    visit_scalars!(
+        visit_bool(bool),
+        visit_i64(i64),
+        visit_u64(u64),
+        visit_i128(i128),
+        visit_u128(u128)
+    );
+    visit_scalars!(visit_f64(f64), visit_str(&str));
 
     fn visit_unit<E>(self) -> Result<Places, E> {
         Ok(Places::default())

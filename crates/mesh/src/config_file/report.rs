@@ -10,7 +10,7 @@ use super::sections::NodeConfig;
 /// The column of the comments that name origins.
 const ORIGIN_COLUMN: usize = 47;
 
-/// One value of the configuration in force.
+/// One value of the effective configuration.
 #[derive(Clone, Debug)]
 pub struct Row {
     /// The path of its key, such as `gossip.fanout` or `regions[0].name`.
@@ -62,7 +62,7 @@ impl NodeConfig {
         self.origins.contains_key(path)
     }
 
-    /// Every key that has a value and a meaning in this topology, in the order of the sections.
+    /// Every key that has a value and applies to this topology, in the order of the sections.
     #[must_use]
     pub fn rows(&self) -> Vec<Row> {
         let values = self.values();
@@ -75,7 +75,7 @@ impl NodeConfig {
             let key = keys::find(&path).filter(|key| key.has_meaning_in(self.topology))?;
             let is_item = path.ends_with(']') || path.contains('[') != key.path.contains('[');
             let pointer = format!("/{path}").replace(['.', '['], "/").replace(']', "");
-            let value = values.pointer(&pointer).filter(|value| !is_item && !is_nothing(value))?;
+            let value = values.pointer(&pointer).filter(|value| !is_item && !is_unset(value))?;
             Some(Row { key, value: value.clone(), origin: self.origin(&path), path })
         };
         let mut rows = paths.filter_map(row).collect();
@@ -138,7 +138,7 @@ impl NodeConfig {
         reload
     }
 
-    /// What has no effect.
+    /// Notes on settings that are replaced or have no effect.
     #[must_use]
     pub fn notes(&self) -> Vec<Note> {
         let mut notes = self.replaced();
@@ -166,7 +166,7 @@ impl NodeConfig {
             let message = "`run` needs the address of the accelerator: --advertise ip:port";
             note("network.global_accelerator", message.into());
         }
-        for name in &self.strays {
+        for name in &self.unused_variables {
             let origin = Origin::Environment(name.clone());
             let message = format!("the environment variable {name} sets no key");
             notes.push(Note { path: None, origin, message });
@@ -175,16 +175,17 @@ impl NodeConfig {
     }
 }
 
-fn is_nothing(value: &Value) -> bool {
+fn is_unset(value: &Value) -> bool {
     value.is_null() || value.as_array().is_some_and(Vec::is_empty)
 }
 
-/// `value` on one line: text as it is where that is safe, everything else as JSON, which is YAML.
+/// Formats `value` on one line: as a plain YAML scalar where that is safe, else as JSON, which is
+/// valid YAML.
 fn yaml(value: &Value) -> String {
-    let harmless = |c: char| c.is_alphanumeric() || "-_./:".contains(c);
+    let is_plain = |c: char| c.is_alphanumeric() || "-_./:".contains(c);
     match value {
         Value::String(text)
-            if text.chars().all(harmless)
+            if text.chars().all(is_plain)
                 && text.starts_with(|c: char| c.is_alphanumeric() || c == '/')
                 && !text.ends_with(':')
                 && !text.eq_ignore_ascii_case("null") =>

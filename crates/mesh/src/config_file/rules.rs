@@ -18,20 +18,22 @@ pub(super) fn check(config: &NodeConfig) -> Vec<Diagnostic> {
     rules.addresses();
     rules.regions();
     rules.agents();
-    rules.place_of_node();
+    rules.region_and_zone();
     for (path, message) in config.backup.conflicts() {
         rules.conflict(&[path], format!("`{path}` {message}"));
     }
-    rules.inside_sections();
+    rules.within_sections();
     rules.telemetry();
     rules.found
 }
 
-/// Only a URL with TLS may leave out its port, because port 80 is hardly that of a collector.
+/// Whether `url` is a valid collector address. Only `https://` may omit the port, because a
+/// collector hardly listens on port 80.
 fn is_collector(url: &str) -> bool {
     let secure = url.strip_prefix("https://");
     let rest = secure.or_else(|| url.strip_prefix("http://"));
-    let address = rest.map_or(url.trim_end_matches('/'), |it| it.split('/').next().unwrap_or(it));
+    let address =
+        rest.map_or(url.trim_end_matches('/'), |rest| rest.split('/').next().unwrap_or(rest));
     let (host, has_port) = match address.rsplit_once(':').filter(|_| !address.ends_with(']')) {
         Some((host, port)) => (host, port.parse::<u16>().is_ok()),
         None => (address, secure.is_some()),
@@ -90,7 +92,7 @@ impl Rules<'_> {
         }
     }
 
-    /// What each way of admission needs, and what only it needs.
+    /// Checks the keys that each admission mode requires or excludes.
     fn admission(&mut self) {
         let mesh = &self.config.mesh;
         let node = &self.config.node;
@@ -136,9 +138,10 @@ impl Rules<'_> {
             self.conflict(&["reach.tcp_port"], message);
         }
         let Some(bind) = node.bind else { return };
-        let clear = network.transport == Transport::Tcp;
-        // The data folder may hold a membership, which the start of the node finds.
-        if let Err(error) = check_exposure(bind, false, clear, network.insecure) {
+        let is_plaintext = network.transport == Transport::Tcp;
+        // Open admission is checked at start instead, because the data folder may hold a
+        // membership.
+        if let Err(error) = check_exposure(bind, false, is_plaintext, network.insecure) {
             self.conflict(&["node.bind"], error);
         }
     }
@@ -201,7 +204,7 @@ impl Rules<'_> {
     }
 
     /// The region and the zone of this node are among those of the file.
-    fn place_of_node(&mut self) {
+    fn region_and_zone(&mut self) {
         let node = &self.config.node;
         let regions = &self.config.regions;
         let own = regions.iter().find(|region| Some(&region.name) == node.region.as_ref());
@@ -242,11 +245,11 @@ impl Rules<'_> {
     }
 
     /// Values that contradict others of their own section.
-    fn inside_sections(&mut self) {
+    fn within_sections(&mut self) {
         let NodeConfig { network, leaders, node, .. } = self.config;
-        let least = (leaders.heartbeat_ms * 5).div_ceil(2);
-        if leaders.failover_timeout_ms < least {
-            let message = format!("a failover takes at least 2.5 heartbeats: {least} ms");
+        let min = (leaders.heartbeat_ms * 5).div_ceil(2);
+        if leaders.failover_timeout_ms < min {
+            let message = format!("a failover takes at least 2.5 heartbeats: {min} ms");
             self.conflict(&["leaders.failover_timeout_ms", "leaders.heartbeat_ms"], message);
         }
         if !network.batching && network.batch_size > 1 {

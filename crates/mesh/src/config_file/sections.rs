@@ -2,9 +2,10 @@
 //!
 //! A field says what its key means, what it may hold, and what it is if nothing sets it. Error
 //! messages, the JSON schema, the names of the environment variables and the table in
-//! docs/CONFIGURATION.md are made from that. Two marks say more about a key or a section:
+//! docs/reference/configuration.md are generated from that. Two schema extensions apply to a key or
+//! a section:
 //!
-//! - `x-only-in`: it has a meaning in these topologies;
+//! - `x-only-in`: it applies only to these topologies;
 //! - `x-reloads`: a running node takes a new value without a restart.
 
 use std::collections::BTreeMap;
@@ -97,15 +98,15 @@ pub struct NodeConfig {
     /// Where each value was set, by the path of its key.
     #[serde(skip)]
     pub(super) origins: BTreeMap<String, Origin>,
-    /// Environment variables that look like ours and set no key.
+    /// `KNHK_MESH_*` variables that match no key.
     #[serde(skip)]
-    pub(super) strays: Vec<String>,
+    pub(super) unused_variables: Vec<String>,
     /// The items of `node.advertise` that its field cannot hold.
     #[serde(skip)]
     pub(super) other_hosts: Vec<crate::host::Host>,
     /// The keys and values of release 5034089.
     #[serde(skip)]
-    pub(super) former: super::former::Translated,
+    pub(super) former: super::former::LegacyKeys,
 }
 
 /// `http`.

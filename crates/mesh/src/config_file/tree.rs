@@ -1,5 +1,5 @@
-//! A YAML file as a tree that can be changed and written again. Numbers and flags keep their
-//! spelling, because only the key decides whether `007` or `no` is a text.
+//! A YAML file as an editable tree. Numbers and booleans keep their source text, because only the
+//! key's type decides whether `007` or `no` is a string.
 
 use std::fmt;
 
@@ -13,8 +13,8 @@ use super::read;
 #[derive(Clone, Debug)]
 pub(super) enum Tree {
     Text(String),
-    /// A number or a flag at this place of the file, and its spelling.
-    Plain(Location, String),
+    /// A number or boolean, with its location and source text.
+    Scalar(Location, String),
     Null,
     List(Vec<Tree>),
     Map(Vec<(String, Tree)>),
@@ -27,30 +27,31 @@ impl Tree {
             _ if read::parse::<super::NodeConfig>(text).is_ok() => Tree::Map(Vec::new()),
             _ => return None,
         };
-        tree.spell(text);
+        tree.fill_spellings(text);
         Some(tree)
     }
 
-    fn spell(&mut self, text: &str) {
+    fn fill_spellings(&mut self, text: &str) {
         match self {
-            Tree::Plain(place, spelling) => *spelling = text[bytes(text, place)].into(),
-            Tree::List(items) => items.iter_mut().for_each(|item| item.spell(text)),
-            Tree::Map(entries) => entries.iter_mut().for_each(|(_, value)| value.spell(text)),
+            Tree::Scalar(place, spelling) => *spelling = text[bytes(text, place)].into(),
+            Tree::List(items) => items.iter_mut().for_each(|item| item.fill_spellings(text)),
+            Tree::Map(entries) => {
+                entries.iter_mut().for_each(|(_, value)| value.fill_spellings(text))
+            }
             Tree::Text(_) | Tree::Null => {}
         }
     }
 
-    /// Shows `keep` the path and the value of each key, and removes those for which it returns
-    /// false.
+    /// Calls `keep` with the path and value of each key, and removes the key if it returns false.
     pub(super) fn retain(&mut self, path: &str, keep: &mut impl FnMut(&str, &mut Tree) -> bool) {
         match self {
             Tree::Map(entries) => entries.retain_mut(|(name, value)| {
                 let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
-                let stays = keep(&path, value);
-                if stays {
+                let is_kept = keep(&path, value);
+                if is_kept {
                     value.retain(&path, keep);
                 }
-                stays
+                is_kept
             }),
             Tree::List(items) => {
                 for (index, item) in items.iter_mut().enumerate() {
@@ -63,12 +64,12 @@ impl Tree {
 
     pub(super) fn text(&self) -> Option<&str> {
         match self {
-            Tree::Text(text) | Tree::Plain(_, text) => Some(text),
+            Tree::Text(text) | Tree::Scalar(_, text) => Some(text),
             _ => None,
         }
     }
 
-    /// A text or a list of texts; null for anything else.
+    /// A string or a list of strings; null for anything else.
     pub(super) fn to_json(&self) -> Value {
         match self {
             Tree::List(items) => items.iter().map(Tree::to_json).collect(),
@@ -78,7 +79,7 @@ impl Tree {
 
     fn of(value: Spanned<Tree>) -> Self {
         match value.value {
-            Tree::Plain(_, spelling) => Tree::Plain(value.defined, spelling),
+            Tree::Scalar(_, spelling) => Tree::Scalar(value.defined, spelling),
             other => other,
         }
     }
@@ -90,7 +91,7 @@ impl fmt::Display for Tree {
         let quoted = |text: &str| Value::from(text);
         match self {
             Tree::Text(text) => write!(f, "{}", quoted(text)),
-            Tree::Plain(_, spelling) => f.write_str(spelling),
+            Tree::Scalar(_, spelling) => f.write_str(spelling),
             Tree::Null => f.write_str("null"),
             Tree::List(items) => {
                 let items: Vec<String> = items.iter().map(Tree::to_string).collect();
@@ -112,10 +113,10 @@ impl<'de> Deserialize<'de> for Tree {
 
 struct TreeVisitor;
 
-macro_rules! plain {
+macro_rules! visit_scalars {
     ($($visit:ident($value:ty)),*) => {
         $(fn $visit<E>(self, _: $value) -> Result<Tree, E> {
-            Ok(Tree::Plain(Location::UNKNOWN, String::new()))
+            Ok(Tree::Scalar(Location::UNKNOWN, String::new()))
         })*
     };
 }
@@ -127,8 +128,14 @@ impl<'de> Visitor<'de> for TreeVisitor {
         f.write_str("a value")
     }
 
-    plain!(visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_i128(i128), visit_u128(u128));
-    plain!(visit_f64(f64));
+    visit_scalars!(
+        visit_bool(bool),
+        visit_i64(i64),
+        visit_u64(u64),
+        visit_i128(i128),
+        visit_u128(u128)
+    );
+    visit_scalars!(visit_f64(f64));
 
     fn visit_str<E>(self, text: &str) -> Result<Tree, E> {
         Ok(Tree::Text(text.into()))

@@ -1,4 +1,4 @@
-//! The types of the values that are more than a number, a flag or a text.
+//! The enums and validated types of configuration values.
 
 use std::fmt;
 use std::net::SocketAddr;
