@@ -1,4 +1,4 @@
-// Builds elements and words. Strings only ever become text nodes, because other nodes choose them.
+// Helpers for elements and text. Strings only become text nodes, because other nodes choose them.
 
 export const $ = (id) => document.getElementById(id);
 
@@ -14,14 +14,14 @@ export const html = (tag, attributes, ...children) =>
 export const svg = (tag, attributes, ...children) =>
   build(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 
-// What is equal stays, so that a selection survives and a screen reader does not repeat it.
+// Unchanged nodes stay, so that a selection survives and a screen reader does not repeat it.
 export function fill(id, ...children) {
   const shown = $(id);
   const next = build(shown.cloneNode(), {}, children);
   if (!next.isEqualNode(shown)) shown.replaceChildren(...next.childNodes);
 }
 
-// A paragraph in which `this` is a command.
+// A paragraph in which text between backticks is shown as code.
 export function prose(text) {
   const parts = text.split("`").map((part, i) => (i % 2 ? html("code", {}, part) : part));
   return html("p", {}, parts);

@@ -1,4 +1,4 @@
-// Asks the node for what the page shows, as long as somebody looks at it.
+// Polls the node for the data of the page, while the page is visible.
 
 import { $, badge, fill, prose } from "./dom.js";
 import { showQueues } from "./queues.js";
@@ -7,7 +7,7 @@ import { draw, replay } from "./picture.js";
 import { MOST_ROWS, showFiles, showKeys } from "./stored.js";
 
 const HISTORY_MS = 600_000;
-// The characters of messages that the page reads in a second. It skips what is beyond.
+// Rate limit on the characters of messages that the page reads in a second. It skips the rest.
 const MOST_READ = 1_000_000;
 
 const topics = { heard: [], hasSkipped: false, reading: null };
@@ -20,7 +20,7 @@ let isPaused = false;
 const isWatched = () => !isPaused && !document.hidden;
 const chosenNode = () => picture.nodes.find((node) => node.name === chosen);
 
-// The token leaves the address bar, where a screenshot would show it.
+// Remove the token from the address bar, where a screenshot would show it.
 function takeToken() {
   const token = new URLSearchParams(location.hash.slice(1)).get("token");
   if (token) sessionStorage.setItem("token", token);
@@ -54,7 +54,7 @@ async function loadClaims() {
   showClaims(await get(`picture/claims?node=${picture.viewer_number}`));
 }
 
-// If the search changes meanwhile, the answer is of no use.
+// The answer is stale if the search has changed meanwhile.
 async function loadStored(what, show) {
   const search = () => ({ prefix: $("prefix").value, scope: $("scope").value });
   const wanted = search();
@@ -99,7 +99,7 @@ async function listen() {
   await reader.cancel();
 }
 
-// Runs `load` if it is due. The longer the node takes for it, the longer is the pause.
+// Runs `load` if it is due. The slower the node answers, the longer the next delay.
 async function refresh(load, list) {
   const start = performance.now();
   if (start < due.get(load)) return;

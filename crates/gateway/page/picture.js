@@ -2,7 +2,7 @@
 
 import { $, clip, count, fill, html, isIndirect, sum, svg, words } from "./dom.js";
 
-// An update crosses a link too fast to be seen.
+// The animation is slowed down, because an update crosses a link too fast to be seen.
 const HOP_MS = 650;
 const MOST_DOTS = 100;
 const GOLDEN_ANGLE = Math.PI * (3 - Math.sqrt(5));
@@ -131,7 +131,7 @@ export function draw(picture, chosen) {
   fill("places", drawn, regions);
 }
 
-// The number of links that an update crossed to a place. Nodes that lie can report a circle.
+// The number of links that an update crossed to a place. Nodes that lie can report a cycle.
 function depth(update, place) {
   const passed = new Set();
   for (; place in update.came_from && !passed.has(place); place = update.came_from[place]) {
@@ -140,7 +140,7 @@ function depth(update, place) {
   return Math.min(passed.size, 12);
 }
 
-// Shows the way of an update that was not shown yet, or that has come further since.
+// Animates the path of an update that was not shown yet, or that has come further since.
 export function replay({ updates }) {
   const known = (update) => played.reached.get(update.id) ?? 0;
   const fresh = updates.filter((update) => update.reached > known(update));

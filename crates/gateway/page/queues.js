@@ -18,7 +18,7 @@ function outcome(task) {
 function bar(queue, total) {
   const parts = STATES.filter((state) => queue[state]).map((state) => {
     const part = html("span", { class: state });
-    // The policy of the page forbids the attribute, and allows the property.
+    // The Content Security Policy forbids the `style` attribute, but allows the property.
     part.style.flexGrow = queue[state];
     return part;
   });

@@ -2,7 +2,7 @@
 
 import { clip, count, fill, html, number, table } from "./dom.js";
 
-// The most rows of each list. One more is asked for, to tell whether there are others.
+// Limit on the rows of each list. One extra is fetched, to learn whether there are more.
 export const MOST_ROWS = 50;
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 

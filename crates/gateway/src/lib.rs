@@ -1,5 +1,5 @@
 //! The interface of a node for other programs on its machine: HTTP, JSON and server-sent events on
-//! a Unix socket, and with a token on loopback. docs/HTTP.md describes it.
+//! a Unix socket, and with a token on loopback. docs/reference/http.md describes it.
 //!
 //! Each of the [`operations`] is declared once. Its route, its part of the OpenAPI document and its
 //! call through a [`Client`] follow from that declaration.
@@ -23,12 +23,12 @@
 //! Each module uses only those in the lines below it:
 //!
 //! ```text
-//! server                 listeners, and the way from HTTP and the long connection to operations
+//! server                 listeners; dispatch from HTTP and the long connection to operations
 //! operations  client     all operations, each with its handler | a connection to a node
-//! operation              what an operation is, whichever way its request arrives
-//! state                  the nodes that are served, and what is remembered for their clients
+//! operation              the `Operation` trait, independent of the transport
+//! state                  the nodes that are served, and the state kept for their clients
 //! types                  JSON that the state or several operations need
-//! error  wire            the form and the codes of errors | the messages of the long connection
+//! error  wire            the format and codes of errors | the messages of the long connection
 //! ```
 #![forbid(unsafe_code)]
 

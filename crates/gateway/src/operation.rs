@@ -1,7 +1,7 @@
-//! What an operation is, and the macro [`operation!`] that declares one.
+//! The [`Operation`] trait, and the macro [`operation!`] that declares an operation.
 //!
 //! A request travels as [`Arguments`]. The client encodes an operation into them, and the server
-//! decodes them and runs the handler. Nothing here knows how they travel.
+//! decodes them and runs the handler. This module is independent of the transport.
 //!
 //! ```text
 //! GetKey ─encode─> Arguments ─ ... ─> Incoming ─decode─> GetKey ─handler─> Item ─> Reply
@@ -22,10 +22,10 @@ pub(crate) use arguments::{Arguments, Body, JsonBody, Name};
 pub use call::Scope;
 pub(crate) use call::{Call, Caller, Context, FromContext};
 pub(crate) use entry::{Entry, Incoming, Refusal};
-pub(crate) use head::{Cursor, Draft, Head};
+pub(crate) use head::{Cursor, Head, HeadBuilder};
 pub(crate) use headers::Headers;
 pub use reply::Streamed;
-pub(crate) use reply::{Answer, KEEP_ALIVE, Reply, Resumable, Told};
+pub(crate) use reply::{Answer, KEEP_ALIVE, Reply, Resumable, StreamItem};
 pub(crate) use route::{Route, describe_parameter};
 pub use transfer::{Download, Upload};
 
@@ -45,7 +45,7 @@ pub trait Operation: Sized + Send + 'static {
     /// if the node has started again. A message on a topic counts once only while the node runs.
     #[must_use]
     fn counts_once() -> bool {
-        Self::ROUTE.stores_key
+        Self::ROUTE.persists_key
     }
 
     #[doc(hidden)]

@@ -1,6 +1,6 @@
-//! The messages of the long connection, which docs/HTTP.md describes. Each is one WebSocket
-//! message: a line that begins with the id of a request, lines with headers, an empty line, and a
-//! body.
+//! The messages of the long connection, which docs/reference/http.md describes. Each is one
+//! WebSocket message: a line that begins with the id of a request, lines with headers, an empty
+//! line, and a body.
 //!
 //! ```text
 //! client: 7 PUT /v1/keys/k?agent=ada      client: 8 GET /v1/topics/build
@@ -15,14 +15,14 @@
 use hyper::body::Bytes;
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 
-/// The path at which a connection of HTTP becomes a long one.
+/// The path at which an HTTP connection is upgraded to a long one.
 pub(crate) const PATH: &str = "/v1/connection";
-/// How many bytes of events a stream may send before the client allows more.
+/// The initial flow-control window of a stream, in bytes. The client extends it with `MORE`.
 pub(crate) const WINDOW: u64 = 256 << 10;
-/// The most bytes before the body.
-pub(crate) const MAX_HEAD: usize = 8 << 10;
+/// Limit on the first line and the headers of a message.
+pub(crate) const MAX_HEAD_BYTES: usize = 8 << 10;
 
-/// Returns the settings for an end that takes messages of up to `longest` bytes. The buffers are
+/// Returns the WebSocket settings for accepting messages of up to `longest` bytes. The buffers are
 /// small, because thousands of connections may be idle.
 pub(crate) fn settings(longest: usize) -> WebSocketConfig {
     WebSocketConfig::default()
@@ -32,7 +32,7 @@ pub(crate) fn settings(longest: usize) -> WebSocketConfig {
         .max_frame_size(Some(longest))
 }
 
-/// A message in its parts.
+/// A parsed message.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct Parts<'a> {
     pub(crate) id: u64,
@@ -47,10 +47,10 @@ pub(crate) struct Parts<'a> {
 
 /// Returns `None` if the message does not begin with an id and a word, or its head is too long.
 pub(crate) fn split(message: &Bytes) -> Option<Parts<'_>> {
-    let end = message.windows(2).take(MAX_HEAD).position(|pair| pair == b"\n\n");
+    let end = message.windows(2).take(MAX_HEAD_BYTES).position(|pair| pair == b"\n\n");
     let (head, body) = match end {
         Some(end) => (&message[..end], message.slice(end + 2..)),
-        None if message.len() <= MAX_HEAD => (&message[..], Bytes::new()),
+        None if message.len() <= MAX_HEAD_BYTES => (&message[..], Bytes::new()),
         None => return None,
     };
     let head = std::str::from_utf8(head).ok()?;
@@ -71,7 +71,7 @@ mod tests {
         let parts = Parts { id: 7, verb: "PUT", rest: "/v1/keys/k", headers: "a: 1\nb: 2", body };
         assert_eq!(split(&message), Some(parts));
         assert_eq!(split(&"8 CANCEL".into()).map(|parts| parts.verb), Some("CANCEL"));
-        let long = format!("9 GET /{}", "a".repeat(MAX_HEAD));
+        let long = format!("9 GET /{}", "a".repeat(MAX_HEAD_BYTES));
         for wrong in [&b""[..], b"7", b"-7 GET /", b"x GET /", b"7 GET /\xff", long.as_bytes()] {
             assert_eq!(split(&Bytes::copy_from_slice(wrong)), None);
         }

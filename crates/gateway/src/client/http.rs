@@ -1,4 +1,4 @@
-//! The client's end of a connection of HTTP, which carries one request at a time.
+//! The client side of a plain HTTP/1.1 connection, which carries one request at a time.
 
 use std::io;
 
@@ -10,7 +10,7 @@ use hyper_util::rt::TokioIo;
 use knhk_mesh::Stopped;
 use tokio::net::UnixStream;
 
-use super::{MAX_ANSWER, Request, error_in, lost};
+use super::{MAX_RESPONSE_BYTES, Request, decode_error, no_answer};
 use crate::error::Error;
 
 #[derive(Debug)]
@@ -20,7 +20,7 @@ impl Http {
     pub(super) async fn open(stream: UnixStream) -> io::Result<Http> {
         let connected = http1::handshake(TokioIo::new(stream)).await;
         let (requests, connection) = connected.map_err(io::Error::other)?;
-        // An error of the connection is also one of the request that it interrupts.
+        // A connection error also fails the request in flight, which reports it.
         tokio::spawn(async move { drop(connection.await) });
         Ok(Http(requests))
     }
@@ -31,7 +31,7 @@ impl Http {
         self.send_with(request, body).await
     }
 
-    /// Does the same with another body.
+    /// Like [`Http::send`], with `body` instead of the request's own.
     pub(super) async fn send_with(
         &mut self,
         request: Request,
@@ -40,9 +40,9 @@ impl Http {
         let Request { method, target, headers, .. } = request;
         let head = hyper::Request::builder().method(method).uri(target).header("host", "node");
         let head = headers.into_iter().fold(head, |head, (name, value)| head.header(name, value));
-        let request = head.body(body).map_err(|error| lost(&error))?;
-        self.0.ready().await.map_err(|error| lost(&error))?;
-        let answer = self.0.send_request(request).await.map_err(|error| lost(&error))?;
+        let request = head.body(body).map_err(|error| no_answer(&error))?;
+        self.0.ready().await.map_err(|error| no_answer(&error))?;
+        let answer = self.0.send_request(request).await.map_err(|error| no_answer(&error))?;
         let status = answer.status();
         if status.is_success() {
             let lines = answer.headers().iter().flat_map(|(name, value)| {
@@ -50,28 +50,28 @@ impl Http {
             });
             return Ok((lines.collect(), answer.into_body()));
         }
-        Err(error_in(&read_to_end(answer.into_body()).await?, &status))
+        Err(decode_error(&read_to_end(answer.into_body()).await?, &status))
     }
 }
 
 pub(super) async fn read_to_end(body: Incoming) -> Result<Bytes, Error> {
-    let all = Limited::new(body, MAX_ANSWER).collect().await;
-    Ok(all.map_err(|error| lost(&error))?.to_bytes())
+    let all = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
+    Ok(all.map_err(|error| no_answer(&error))?.to_bytes())
 }
 
 /// A body of server-sent events.
 #[derive(Debug)]
 pub(super) struct EventBody {
     body: Incoming,
-    /// What was read and not yet returned.
+    /// Buffered bytes that are not parsed yet.
     read: Vec<u8>,
     /// The data and the id of the event that is being read.
-    begun: (Option<Bytes>, Option<String>),
+    partial: (Option<Bytes>, Option<String>),
 }
 
 impl EventBody {
     pub(super) fn new(body: Incoming) -> Self {
-        EventBody { body, read: Vec::new(), begun: (None, None) }
+        EventBody { body, read: Vec::new(), partial: (None, None) }
     }
 
     /// Waits for the JSON of the next event, and keeps `last_id` up to date.
@@ -83,19 +83,19 @@ impl EventBody {
             while let Some(end) = self.read.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.read.drain(..=end).collect();
                 if let Some(data) = line.strip_prefix(b"data: ") {
-                    self.begun.0 = Some(Bytes::copy_from_slice(data.trim_ascii_end()));
+                    self.partial.0 = Some(Bytes::copy_from_slice(data.trim_ascii_end()));
                 } else if let Some(id) = line.strip_prefix(b"id: ") {
-                    self.begun.1 = Some(String::from_utf8_lossy(id.trim_ascii_end()).into());
+                    self.partial.1 = Some(String::from_utf8_lossy(id.trim_ascii_end()).into());
                 } else if line == b"\n" {
-                    let (data, id) = std::mem::take(&mut self.begun);
+                    let (data, id) = std::mem::take(&mut self.partial);
                     *last_id = id.or(last_id.take());
                     if let Some(data) = data {
                         return Ok(data);
                     }
                 }
             }
-            if self.read.len() > MAX_ANSWER {
-                return Err(lost(&"an event is too long"));
+            if self.read.len() > MAX_RESPONSE_BYTES {
+                return Err(no_answer(&"an event is too long"));
             }
             let Some(Ok(frame)) = self.body.frame().await else { return Err(Stopped.into()) };
             self.read.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));

@@ -1,5 +1,5 @@
-//! The client's end of a long connection. One task owns the WebSocket, and passes each answer to
-//! the call that waits for it.
+//! The client side of a long connection: a WebSocket that multiplexes requests. One task owns the
+//! socket, and routes each message to its call by request id.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -13,11 +13,11 @@ use tokio::sync::mpsc;
 use tokio_tungstenite::tungstenite::{self, Message};
 use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 
-use super::{MAX_ANSWER, Request, error_in, lost};
+use super::{MAX_RESPONSE_BYTES, Request, decode_error, no_answer};
 use crate::error::Error;
 use crate::wire;
 
-/// The calls that wait for messages. Each stream's queue is bounded by its window.
+/// The calls in flight, by request id. Flow control ([`wire::WINDOW`]) bounds each stream's queue.
 #[derive(Debug, Default)]
 struct Calls {
     last_id: u64,
@@ -36,24 +36,25 @@ fn lock(calls: &Mutex<Calls>) -> MutexGuard<'_, Calls> {
 }
 
 impl Long {
-    /// Makes the handshake. Returns `None` if the node is of a release without long connections.
+    /// Performs the handshake. Returns `None` if the node's release has no long connections.
     pub(super) async fn open(stream: UnixStream) -> Result<Option<Long>, Error> {
         let url = format!("ws://node{}", wire::PATH);
-        let opened = client_async_with_config(url, stream, Some(wire::settings(MAX_ANSWER))).await;
+        let opened =
+            client_async_with_config(url, stream, Some(wire::settings(MAX_RESPONSE_BYTES))).await;
         let socket = match opened {
             Ok((socket, _)) => socket,
             Err(tungstenite::Error::Http(answer)) if answer.status() == 404 => return Ok(None),
             Err(tungstenite::Error::Http(answer)) => {
-                return Err(error_in(
+                return Err(decode_error(
                     answer.body().as_deref().unwrap_or_default(),
                     &answer.status(),
                 ));
             }
-            Err(error) => return Err(lost(&error)),
+            Err(error) => return Err(no_answer(&error)),
         };
         let (out, queue) = mpsc::unbounded_channel();
         let calls = Arc::<Mutex<Calls>>::default();
-        tokio::spawn(carry(socket, queue, Arc::clone(&calls)));
+        tokio::spawn(run_connection(socket, queue, Arc::clone(&calls)));
         Ok(Some(Long { out, calls }))
     }
 
@@ -64,42 +65,44 @@ impl Long {
     /// Sends a request, and returns the call, and the headers and the body of its first answer.
     pub(super) async fn send(&self, request: &Request) -> Result<(Call, (String, Bytes)), Error> {
         let mut call = self.begin(request)?;
-        let message = call.messages.recv().await.ok_or_else(|| lost(&"the connection closed"))?;
-        let parts = wire::split(&message).ok_or_else(|| lost(&"its answer is malformed"))?;
+        let message =
+            call.messages.recv().await.ok_or_else(|| no_answer(&"the connection closed"))?;
+        let parts = wire::split(&message).ok_or_else(|| no_answer(&"its answer is malformed"))?;
         call.has_ended = parts.verb != "OPEN";
         match parts.verb {
             "200" | "OPEN" => Ok((call, (parts.headers.into(), parts.body))),
-            status => Err(error_in(&parts.body, &status)),
+            status => Err(decode_error(&parts.body, &status)),
         }
     }
 
     fn begin(&self, request: &Request) -> Result<Call, Error> {
-        // The lock is held until the message is in the queue, because the ids have to rise.
+        // The lock is held until the message is in the queue, because ids must be sent in
+        // increasing order.
         let mut calls = lock(&self.calls);
         calls.last_id += 1;
         let id = calls.last_id;
         let mut head = format!("{id} {} {}\n", request.method, request.target);
         for (name, value) in &request.headers {
-            // Writing into a text cannot fail.
+            // Writing to a `String` cannot fail.
             let _ = writeln!(head, "{name}: {value}");
         }
-        if head.len() >= wire::MAX_HEAD {
+        if head.len() >= wire::MAX_HEAD_BYTES {
             return Err(Error::usage("the name or a parameter of the request is too long"));
         }
         let message = Message::binary([head.as_bytes(), b"\n", &request.body].concat());
-        self.out.send(message).map_err(|_| lost(&"the connection closed"))?;
+        self.out.send(message).map_err(|_| no_answer(&"the connection closed"))?;
         let (sender, messages) = mpsc::unbounded_channel();
         calls.waiting.insert(id, sender);
         Ok(Call { id, connection: self.clone(), messages, read: 0, has_ended: false })
     }
 
-    fn say(&self, line: String) {
+    fn send_control(&self, line: String) {
         // If the connection has ended, so has the request.
         let _ = self.out.send(Message::text(line));
     }
 }
 
-async fn carry(
+async fn run_connection(
     socket: WebSocketStream<UnixStream>,
     mut queue: mpsc::UnboundedReceiver<Message>,
     calls: Arc<Mutex<Calls>>,
@@ -124,7 +127,7 @@ async fn carry(
         () = write => {}
         () = read => {}
     }
-    // In this order, no call can begin after the others were told.
+    // Close the queue first, so that no new call can register after the waiting ones are failed.
     drop(queue);
     lock(&calls).waiting.clear();
 }
@@ -135,7 +138,7 @@ pub(super) struct Call {
     id: u64,
     connection: Long,
     messages: mpsc::UnboundedReceiver<Bytes>,
-    /// The bytes of events that were read since the node was last allowed more.
+    /// Event bytes read since the last `MORE`, which returns them as flow-control credit.
     read: u64,
     has_ended: bool,
 }
@@ -150,7 +153,7 @@ impl Call {
             let message = self.messages.recv().await.ok_or(Stopped)?;
             self.read += message.len() as u64;
             if self.read >= wire::WINDOW / 2 {
-                self.connection.say(format!("{} MORE {}", self.id, self.read));
+                self.connection.send_control(format!("{} MORE {}", self.id, self.read));
                 self.read = 0;
             }
             let Some(parts) = wire::split(&message) else { continue };
@@ -170,7 +173,7 @@ impl Drop for Call {
     fn drop(&mut self) {
         lock(&self.connection.calls).waiting.remove(&self.id);
         if !self.has_ended {
-            self.connection.say(format!("{} CANCEL", self.id));
+            self.connection.send_control(format!("{} CANCEL", self.id));
         }
     }
 }

@@ -25,8 +25,8 @@ use self::long::Long;
 use crate::error::{Code, Error, Failed, MAX_BODY};
 use crate::operation::Caller;
 
-/// The longest answer in bytes, and the longest event.
-const MAX_ANSWER: usize = 256 << 20;
+/// Limit on the size of an answer, and of one event.
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 /// A connection to a node.
 #[derive(Debug)]
@@ -93,7 +93,7 @@ impl Client {
         }
     }
 
-    /// The process id of the node, if the system tells it.
+    /// The process id of the node, if the system reports it.
     #[must_use]
     pub fn process(&self) -> Option<i32> {
         self.process
@@ -107,7 +107,7 @@ impl Client {
         Ok(self.exchange(request).await?.1)
     }
 
-    /// Returns the lines with the headers of the answer, and its JSON.
+    /// Sends a request, and returns the header lines and the JSON of the answer.
     async fn exchange(&mut self, request: Request) -> Result<(String, String), Error> {
         check_size(&request)?;
         let (headers, body) = match &mut self.connection {
@@ -136,7 +136,7 @@ impl Client {
     }
 }
 
-/// The node would refuse a larger body before all of it was sent, and close the connection.
+/// Checked here, because the node would close the connection before the whole body is sent.
 fn check_size(request: &Request) -> Result<(), Error> {
     if request.body.len() > MAX_BODY { Err(Error::body_too_large()) } else { Ok(()) }
 }
@@ -175,19 +175,20 @@ impl Events {
 }
 
 fn text_of(json: Bytes) -> Result<String, Error> {
-    String::from_utf8(json.into()).map_err(|error| lost(&error))
+    String::from_utf8(json.into()).map_err(|error| no_answer(&error))
 }
 
 /// Returns the error in the body of an answer, or else one that names its status.
-fn error_in(body: &[u8], status: &dyn Display) -> Error {
+fn decode_error(body: &[u8], status: &dyn Display) -> Error {
     if status.to_string().starts_with("304") {
         let help = "use the value that you have";
         return Error::with_code(Code::PreconditionFailed, "the value has not changed", help);
     }
-    serde_json::from_slice(body).map_or_else(|_| lost(status), |Failed { error }| error)
+    serde_json::from_slice(body).map_or_else(|_| no_answer(status), |Failed { error }| error)
 }
 
-fn lost(why: &dyn Display) -> Error {
+/// The `unreachable` error for a request that got no usable answer.
+fn no_answer(why: &dyn Display) -> Error {
     let help = "the node may have stopped: check its log, and start it again";
     Error::with_code(Code::Unreachable, format!("the node did not answer: {why}"), help)
 }

@@ -1,4 +1,4 @@
-//! A request as HTTP carries it.
+//! An untyped request: method, target, headers and body.
 
 use std::fmt::{Display, Write as _};
 
@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::operation::{Arguments, Caller, Operation};
 
-/// What is escaped in a path or a query.
+/// The characters to percent-encode in a path or a query.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 /// A request with any method, path and body. For the operations that this release knows,
@@ -68,7 +68,7 @@ impl Request {
     pub fn with(mut self, name: &str, value: impl Display) -> Self {
         let separator = if self.target.contains('?') { '&' } else { '?' };
         let value = value.to_string();
-        // Writing into a text cannot fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(self.target, "{separator}{name}={}", utf8_percent_encode(&value, ESCAPED));
         self
     }

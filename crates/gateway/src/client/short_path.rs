@@ -1,13 +1,14 @@
-//! The address of a Unix socket holds about a hundred bytes, and folders can be deeper than that.
+//! Works around the limit of about 100 bytes on Unix socket paths, by going through
+//! `/proc/self/fd`.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// The longest path in an address (Linux allows 108 bytes with a zero, other systems 104).
+/// The longest `sun_path`: 108 bytes on Linux and 104 elsewhere, including the final NUL.
 const MAX_PATH: usize = 103;
-/// Where Linux names the open files of a process.
+/// Where Linux lists the file descriptors of a process.
 const OPEN_FILES: &str = "/proc/self/fd";
 
 /// A name for a socket that fits into an address. It is valid in this process, until it is dropped.
@@ -27,13 +28,13 @@ impl ShortPath {
         if path.as_os_str().len() <= MAX_PATH {
             return Ok(ShortPath { path: path.into(), _folder: None });
         }
-        // Ten digits hold the number of any file.
+        // Two slashes, and up to ten digits for the file descriptor.
         let fits = |name: &&std::ffi::OsStr| OPEN_FILES.len() + 12 + name.len() <= MAX_PATH;
         let name = path.file_name().filter(fits).filter(|_| Path::new(OPEN_FILES).is_dir());
         let (folder, name) = path.parent().zip(name).ok_or_else(|| {
             io::Error::new(io::ErrorKind::InvalidInput, "the path is too long for a socket")
         })?;
-        // With the dot, anything but a folder is refused, and a pipe cannot block the call.
+        // Appending `.` makes `open` fail for anything but a folder, so a FIFO cannot block it.
         let folder = File::open(folder.join("."))?;
         let path = Path::new(OPEN_FILES).join(folder.as_raw_fd().to_string()).join(name);
         Ok(ShortPath { path, _folder: Some(folder) })

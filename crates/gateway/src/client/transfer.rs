@@ -1,4 +1,4 @@
-//! Sends and receives the bytes of files, which need a connection of HTTP.
+//! Sends and receives the bytes of files, which need a plain HTTP connection.
 
 use std::io;
 
@@ -9,7 +9,7 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 
 use super::http::{Http, read_to_end};
-use super::{Client, Connection, Json, Request, lost, text_of};
+use super::{Client, Connection, Json, Request, no_answer, text_of};
 use crate::error::Error;
 use crate::operation::{Download, Operation};
 
@@ -18,8 +18,8 @@ use crate::operation::{Download, Operation};
 /// These methods need a client of [`Client::connect`].
 impl Client {
     /// Sends a [`PutFile`](crate::operations::PutFile) with the bytes of `pieces` in place of its
-    /// own. The file ends when the channel is closed, and an error in it cancels the file. With the
-    /// `size`, a lack of room shows at once.
+    /// own. The file ends when the channel is closed, and an error in it cancels the file. If
+    /// `size` is given, the node refuses a file that does not fit before it is sent.
     ///
     /// # Errors
     ///
@@ -37,7 +37,7 @@ impl Client {
         Ok(Json::new(text_of(read_to_end(answer).await?)?))
     }
 
-    /// Sends an operation that answers with bytes. They take over this client.
+    /// Sends an operation that answers with bytes. The download consumes this client.
     ///
     /// # Errors
     ///
@@ -67,9 +67,9 @@ impl Pieces {
     ///
     /// # Errors
     ///
-    /// Returns `unreachable` if the answer broke off. A request for the rest tells why.
+    /// Returns `unreachable` if the answer broke off. Requesting the rest returns the actual error.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
-        let frame = self.0.frame().await.transpose().map_err(|error| lost(&error))?;
+        let frame = self.0.frame().await.transpose().map_err(|error| no_answer(&error))?;
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 }

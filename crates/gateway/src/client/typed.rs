@@ -1,4 +1,4 @@
-//! Calls of operations, with the types that their declarations give.
+//! Typed calls: each operation's declaration gives the type of its answer.
 
 use std::marker::PhantomData;
 
@@ -80,7 +80,9 @@ impl Client {
     fn prepare(&mut self, request: Request) -> Request {
         let request = request.with_caller(&self.caller);
         self.next_headers.extend(self.trace.map(|parent| ("traceparent", parent.to_string())));
-        self.next_headers.drain(..).fold(request, |it, (name, value)| it.header(name, &value))
+        self.next_headers
+            .drain(..)
+            .fold(request, |request, (name, value)| request.header(name, &value))
     }
 
     /// Sends an operation and returns its answer.
@@ -121,7 +123,7 @@ impl Client {
         Ok(Json { headers, ..Json::new(text) })
     }
 
-    /// Sends an operation that answers with events. The stream takes over this client.
+    /// Sends an operation that answers with events. The stream consumes this client.
     ///
     /// # Errors
     ///
@@ -135,7 +137,7 @@ impl Client {
     }
 }
 
-/// A `T` as the node wrote it.
+/// The raw JSON of a `T`, as the node sent it.
 #[derive(Clone, Debug)]
 pub struct Json<T> {
     text: String,

@@ -158,8 +158,8 @@ impl Code {
         Code::Failed,
     ];
 
-    /// The further errors of a request that makes the node sign something.
-    pub(crate) const OF_WRITES: &[Code] = &[
+    /// The additional errors of a request that writes a record.
+    pub(crate) const WRITE_ERRORS: &[Code] = &[
         Code::KeyLength,
         Code::Overflow,
         Code::QuotaExceeded,

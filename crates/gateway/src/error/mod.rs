@@ -1,4 +1,4 @@
-//! The one form of all errors: `{"error":{"code":"not_found","message":"...","help":"..."}}`.
+//! The format of all errors: `{"error":{"code":"not_found","message":"...","help":"..."}}`.
 
 mod code;
 
@@ -18,7 +18,7 @@ pub use code::Code;
 /// JSON.
 pub const MAX_BODY: usize = 512 * 1024;
 
-/// After this many milliseconds, a node that had too many requests is likely to have room.
+/// The retry delay suggested to clients after a brief overload.
 const RETRY_BUSY_MS: u64 = 10;
 
 /// The advice for a value or a message that is too large.
@@ -80,7 +80,7 @@ impl Error {
     }
 
     /// A precondition about the value of a key is false.
-    pub(crate) fn unmet(message: impl ToString) -> Self {
+    pub(crate) fn precondition_failed(message: impl ToString) -> Self {
         let help = "nothing has changed: read the key and its ETag again";
         Error::with_code(Code::PreconditionFailed, message, help)
     }
@@ -102,8 +102,8 @@ impl Error {
         self.kind().is_transient()
     }
 
-    /// Marks a `busy` after which room comes by itself soon.
-    pub(crate) fn passing(self) -> Self {
+    /// Marks a `busy` error as brief, by adding `retry_after_ms`.
+    pub(crate) fn with_short_retry(self) -> Self {
         self.with(&json!({ "retry_after_ms": RETRY_BUSY_MS }))
     }
 
@@ -161,7 +161,7 @@ impl From<WriteError> for Error {
             WriteError::TooLarge { .. } => refused(Code::TooLarge, USE_A_FILE),
             WriteError::QuotaExceeded { .. } => refused(Code::QuotaExceeded, "nothing was written"),
             WriteError::Busy { .. } => {
-                refused(Code::Busy, "nothing was written: try again").passing()
+                refused(Code::Busy, "nothing was written: try again").with_short_retry()
             }
             WriteError::KeyReused => refused(Code::KeyReused, "choose a new key for each request"),
             WriteError::Overflow => refused(Code::Overflow, "nothing was written"),

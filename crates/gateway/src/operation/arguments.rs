@@ -1,4 +1,4 @@
-//! The parameters and the body of a request, as texts and bytes and as types.
+//! Encodes and decodes the parameters and the body of a request.
 
 use hyper::body::Bytes;
 use knhk_mesh::{AgentState, NotADuration, parse_duration};
@@ -14,24 +14,24 @@ use crate::error::{Code, Error};
 
 /// The parameters that release 0.1.0 accepted in every request. They are still ignored where they
 /// have no meaning.
-const TOLERATED: [&str; 10] = [
+const LEGACY_PARAMETERS: [&str; 10] = [
     "prefix", "existing", "since_ms", "type", "wait", "explain", "skill", "state", "region",
     "limit",
 ];
 
-/// The parameters and the body of a request, before they have types.
+/// The untyped parameters and body of a request.
 #[derive(Debug, Default)]
 pub struct Arguments {
     /// The last part of the path, not escaped.
     pub(crate) name: Vec<u8>,
     pub(crate) query: Vec<(String, String)>,
     pub(crate) body: Bytes,
-    /// In its place, the unread body of a request that transfers a file over HTTP.
+    /// The unread body of a file transfer over HTTP. `body` is empty then.
     pub(crate) stream: Option<axum::body::Body>,
 }
 
 impl Arguments {
-    /// Reads the last part of a path and a query, as a URL writes them.
+    /// Percent-decodes the last path segment and the query.
     pub(crate) fn unescape(name: &str, query: &str, body: Bytes) -> Self {
         let query = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
         Arguments { name: percent_decode_str(name).collect(), query, body, stream: None }
@@ -59,9 +59,9 @@ impl Arguments {
         T::parse(&text).map_err(wrong)
     }
 
-    /// Refuses the parameters that nobody has taken.
-    pub(crate) fn refuse_others(&self) -> Result<(), Error> {
-        match self.query.iter().find(|(name, _)| !TOLERATED.contains(&name.as_str())) {
+    /// Refuses any parameter that the operation has not taken.
+    pub(crate) fn refuse_unknown(&self) -> Result<(), Error> {
+        match self.query.iter().find(|(name, _)| !LEGACY_PARAMETERS.contains(&name.as_str())) {
             None => Ok(()),
             Some((name, _)) if name == "ttl_ms" => Err(Error::with_code(
                 Code::Usage,
@@ -92,7 +92,7 @@ impl Name for Vec<u8> {
 
 impl Name for String {
     fn decode(bytes: Vec<u8>) -> Result<Self, Error> {
-        // A name that is not UTF-8 is one that nothing has.
+        // Lossy is safe: a name that is not UTF-8 matches nothing.
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 }
@@ -189,12 +189,12 @@ pub(crate) trait JsonBody: Serialize + DeserializeOwned + JsonSchema {}
 
 impl<T: JsonBody> Body for T {
     fn encode(self) -> Bytes {
-        // Only a path that is not UTF-8 cannot be written. The node refuses what is sent instead.
+        // Only a path that is not UTF-8 fails to serialize. The node then refuses the `null`.
         serde_json::to_vec(&self).map_or_else(|_| "null".into(), Bytes::from)
     }
 
     fn decode(bytes: Bytes) -> Result<Self, Error> {
-        // serde would also read a struct from a list.
+        // Parse as a map first, because serde would also accept an array for a struct.
         serde_json::from_slice(&bytes)
             .and_then(with_durations)
             .and_then(|object| serde_json::from_value(with_integers(Value::Object(object))))
@@ -244,12 +244,12 @@ fn input_schema<T: JsonSchema>() -> Value {
 
 /// Adds the limits of an integer's type, for which schemars only has a `format`.
 fn limit_integers(schema: &mut Schema) {
-    let (least, most) = match schema.get("format").and_then(Value::as_str) {
+    let (min, max) = match schema.get("format").and_then(Value::as_str) {
         Some("int64") => (i64::MIN, i64::MAX.unsigned_abs()),
         Some("uint64" | "uint") => (0, u64::MAX),
         Some("uint32") => (0, u32::MAX.into()),
         _ => return,
     };
-    schema.ensure_object().entry("minimum").or_insert(least.into());
-    schema.ensure_object().entry("maximum").or_insert(most.into());
+    schema.ensure_object().entry("minimum").or_insert(min.into());
+    schema.ensure_object().entry("maximum").or_insert(max.into());
 }

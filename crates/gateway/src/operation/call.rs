@@ -7,7 +7,7 @@ use knhk_mesh::{Mesh, SendError, Stopped};
 use serde_json::{Value, json};
 
 use super::arguments::{Arguments, Parameter};
-use super::head::Draft;
+use super::head::HeadBuilder;
 use super::headers::Headers;
 use super::route::{Route, describe_parameter};
 use crate::error::Error;
@@ -79,7 +79,7 @@ impl Caller {
         })
     }
 
-    /// Describes the parameters that have an effect on `route`, in a process with so many `nodes`.
+    /// Describes the parameters that have an effect on `route`, in a process with `nodes` nodes.
     pub(crate) fn describe(route: &Route, nodes: usize) -> impl Iterator<Item = Value> {
         let last = [json!({ "maximum": nodes.saturating_sub(1) })];
         let name = [json!({ "pattern": NAME })];
@@ -95,12 +95,12 @@ impl Caller {
     }
 }
 
-/// All that a handler can know besides its operation.
+/// The input of a handler besides its operation.
 pub struct Context {
     pub(super) served: Served,
     pub(super) caller: Caller,
     pub(super) headers: Headers,
-    pub(super) answer: Draft,
+    pub(super) answer: HeadBuilder,
 }
 
 /// The second argument of a handler.
@@ -114,7 +114,7 @@ impl FromContext for Served {
     }
 }
 
-/// The node that a request is for.
+/// The context of a handler that works on one node.
 pub(crate) struct Call {
     /// The node, for the scope and the agent that the request names.
     pub(crate) node: Mesh,
@@ -123,8 +123,8 @@ pub(crate) struct Call {
     pub(crate) scope: Scope,
     pub(crate) agent: Option<String>,
     pub(crate) headers: Headers,
-    /// The head of the answer.
-    pub(crate) answer: Draft,
+    /// Collects the status and headers of the answer.
+    pub(crate) answer: HeadBuilder,
 }
 
 impl FromContext for Call {

@@ -1,15 +1,17 @@
-//! An operation without its type, so that one table can hold all of them.
+//! A type-erased operation, so that one table can hold all of them.
 
 use futures_util::future::BoxFuture;
 use hyper::StatusCode;
 use schemars::SchemaGenerator;
 use serde_json::Value;
 
-use super::{Answer, Arguments, Caller, Context, Draft, Head, Headers, Operation, Reply, Route};
+use super::{
+    Answer, Arguments, Caller, Context, Head, HeadBuilder, Headers, Operation, Reply, Route,
+};
 use crate::error::{Code, Error};
 use crate::state::Served;
 
-/// A request for an operation, whichever way it arrived.
+/// A request for an operation, from either transport.
 pub(crate) struct Incoming {
     pub(crate) arguments: Arguments,
     pub(crate) headers: Headers,
@@ -64,11 +66,11 @@ impl Entry {
     ) -> Result<(Head, Reply), Refusal> {
         let route = &self.route;
         let Incoming { mut arguments, mut headers, is_from_owner } = incoming;
-        let head = Draft::new(route, &arguments.query);
+        let head = HeadBuilder::new(route, &arguments.query);
         let caller = admit(route, &mut arguments, is_from_owner)?;
         let handler = (self.decode)(&mut arguments)?;
-        arguments.refuse_others()?;
-        headers.fit(route)?;
+        arguments.refuse_unknown()?;
+        headers.check_for(route)?;
         let error = match handler(Context { served, caller, headers, answer: head.clone() }).await {
             Ok(reply) => return Ok((head.finish(), reply)),
             Err(error) => error,

@@ -1,4 +1,4 @@
-//! What a handler adds to its answer: the version of a value, and the link to the next page.
+//! The status and headers that a handler adds to its answer: `ETag`, and `Link` for pagination.
 
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,19 +18,19 @@ pub(crate) struct Head {
     pub(crate) headers: Vec<(&'static str, String)>,
 }
 
-/// The head of an answer while its handler runs.
+/// The [`Head`] that a running handler fills in. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct Draft(Option<Arc<Mutex<Parts>>>);
+pub(crate) struct HeadBuilder(Option<Arc<Mutex<Parts>>>);
 
 #[derive(Default)]
 struct Parts {
     head: Head,
-    /// The address of the next page, without the value of `after`.
+    /// The URL of the next page, without the value of `after`.
     next: String,
 }
 
-impl Draft {
-    /// Most routes add nothing, and so need no memory for it.
+impl HeadBuilder {
+    /// Allocates only for routes with pages or ETags.
     pub(super) fn new(route: &Route, query: &[(String, String)]) -> Self {
         let next = route.is_paged.then(|| {
             let others = query.iter().filter(|(name, _)| name != "after");
@@ -42,7 +42,7 @@ impl Draft {
             )
         });
         let parts = Parts { head: Head::default(), next: next.unwrap_or_default() };
-        Draft((route.is_paged || route.has_etag()).then(|| Arc::new(Mutex::new(parts))))
+        HeadBuilder((route.is_paged || route.has_etag()).then(|| Arc::new(Mutex::new(parts))))
     }
 
     fn parts(&self) -> Option<MutexGuard<'_, Parts>> {
@@ -53,11 +53,11 @@ impl Draft {
         self.parts().map(|mut parts| std::mem::take(&mut parts.head)).unwrap_or_default()
     }
 
-    /// Names the version of the answer. If the client has it already, the answer has no body.
-    pub(crate) fn tag(&self, version: Version, is_known: bool) {
+    /// Sets the `ETag` header, and the status 304 if the client already has this version.
+    pub(crate) fn set_etag(&self, version: Version, not_modified: bool) {
         let Some(mut parts) = self.parts() else { return };
         parts.head.headers.push(("etag", format!("\"{version}\"")));
-        if is_known {
+        if not_modified {
             parts.head.status = StatusCode::NOT_MODIFIED;
         }
     }
@@ -82,7 +82,7 @@ impl Draft {
         // A key with values of several types has one cursor, so they stay on one page.
         let end = items.partition_point(|item| cursor(item) <= last);
         if let Some(mut parts) = self.parts().filter(|_| end < items.len()) {
-            let after = String::from_iter(form_urlencoded::byte_serialize(last.text().as_bytes()));
+            let after = form_urlencoded::byte_serialize(last.text().as_bytes()).collect::<String>();
             let link = format!("<{}{after}>; rel=\"next\"", parts.next);
             parts.head.headers.push(("link", link));
         }
@@ -91,13 +91,13 @@ impl Draft {
     }
 }
 
-/// The place of an item in a list, as the parameter `after` names it.
+/// A pagination cursor: the sort key of an item, as used in the parameter `after`.
 pub(crate) trait Cursor: Ord + Sized {
     fn read(text: &str) -> Result<Self, Error>;
     fn text(&self) -> String;
 }
 
-/// A name stands for itself, but `%` and bytes that are not UTF-8 are percent-encoded.
+/// A name is its own cursor, with `%` and bytes that are not UTF-8 percent-encoded.
 impl Cursor for Vec<u8> {
     fn read(text: &str) -> Result<Self, Error> {
         Ok(percent_decode_str(text).collect())
@@ -107,7 +107,7 @@ impl Cursor for Vec<u8> {
         let mut text = String::new();
         for chunk in self.utf8_chunks() {
             text.push_str(&chunk.valid().replace('%', "%25"));
-            // Writing into a text cannot fail.
+            // Writing to a `String` cannot fail.
             chunk.invalid().iter().for_each(|byte| _ = write!(text, "%{byte:02X}"));
         }
         text

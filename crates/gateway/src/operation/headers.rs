@@ -10,35 +10,36 @@ use super::Route;
 use super::arguments::in_milliseconds;
 use crate::error::{Code, Error};
 
-/// The time that stands for no limit. It can be added to an `Instant`.
-const FOR_EVER: Duration = Duration::from_secs(u32::MAX as u64);
+/// Stands for no limit. Unlike `Duration::MAX`, it can be added to an `Instant`.
+const NO_TIMEOUT: Duration = Duration::from_secs(u32::MAX as u64);
 
-/// The longest idempotency key in bytes.
-const MAX_KEY: usize = 255;
+/// Limit on the length of an idempotency key.
+const MAX_KEY_BYTES: usize = 255;
 
-const PREFER: &str = "`wait=SECONDS` says how long the request waits.";
-const LAST_EVENT_ID: &str = "The stream goes on after the event with this id. If the node cannot \
-    do that exactly, the first event reports a gap of 0 items, which stands for an unknown number.";
-const KEY: &str = "A random text. A repetition of the request under the same key has no second \
+const PREFER_DOC: &str = "`wait=SECONDS` says how long the request waits.";
+const LAST_EVENT_ID_DOC: &str = "The stream goes on after the event with this id. If the node \
+    cannot do that exactly, the first event reports a gap of 0 items, which stands for an unknown \
+    number.";
+const KEY_DOC: &str = "A random text. A repetition of the request under the same key has no second \
     effect and gets the same answer, also after a crash. The node remembers its last 600,000 \
     writes.";
-const BRIEF_KEY: &str = "A random text. A repetition of the request under the same key has no \
-    second effect and gets the same answer, until the node stops.";
-const TRACEPARENT: &str = "The request continues this trace (W3C Trace Context). A value that is \
-    not valid is ignored.";
-const IF_MATCH: &str = "The value has to have one of these ETags, or with `*` to exist. This is \
-    checked at this node only: a write at another node can cross this one.";
-const IF_NONE_MATCH: &str = "The value has to have none of these ETags, or with `*` to be absent. \
-    This is checked at this node only: a write at another node can cross this one.";
+const VOLATILE_KEY_DOC: &str = "A random text. A repetition of the request under the same key has \
+    no second effect and gets the same answer, until the node stops.";
+const TRACEPARENT_DOC: &str = "The request continues this trace (W3C Trace Context). A value that \
+    is not valid is ignored.";
+const IF_MATCH_DOC: &str = "The value has to have one of these ETags, or with `*` to exist. This \
+    is checked at this node only: a write at another node can cross this one.";
+const IF_NONE_MATCH_DOC: &str = "The value has to have none of these ETags, or with `*` to be \
+    absent. This is checked at this node only: a write at another node can cross this one.";
 
-/// What the headers of a request ask for.
+/// The parsed request headers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Headers {
     /// How long the client wants to wait, if the operation waits (`Prefer`, RFC 7240).
     pub(crate) wait: Option<Duration>,
     pub(super) idempotency_key: Option<String>,
     pub(super) traceparent: Option<String>,
-    /// The id of the last event that the client has of this stream.
+    /// `Last-Event-ID`: the last event of this stream that the client received.
     last_event_id: Option<String>,
     if_match: Option<String>,
     if_none_match: Option<String>,
@@ -76,7 +77,7 @@ impl Headers {
     }
 
     /// Refuses what `route` cannot honour, and drops what has no meaning there.
-    pub(super) fn fit(&mut self, route: &Route) -> Result<(), Error> {
+    pub(super) fn check_for(&mut self, route: &Route) -> Result<(), Error> {
         self.idempotency_key.take_if(|_| !route.counts_once);
         self.traceparent.take_if(|_| !route.is_traced);
         if self.idempotency_key.as_ref().is_some_and(|key| !is_key(key)) {
@@ -95,7 +96,8 @@ impl Headers {
         if route.is_conditional {
             return Ok(());
         }
-        // What can be read exists. If it does not, the request fails anyway.
+        // Other routes have no ETag. `If-Match: *` still holds for a GET: if its target does not
+        // exist, the request fails anyway.
         if self.if_match.as_ref().is_some_and(|tags| !(reads && is_any(tags))) {
             return unmet("If-Match");
         }
@@ -108,20 +110,20 @@ impl Headers {
     /// Describes the headers that have an effect on `route`, for the OpenAPI document.
     pub(crate) fn describe(route: &Route) -> impl Iterator<Item = Value> {
         let text = || json!({ "type": "string" });
-        let key = json!({ "type": "string", "maxLength": MAX_KEY, "pattern": "^[!-~]+$" });
+        let key = json!({ "type": "string", "maxLength": MAX_KEY_BYTES, "pattern": "^[!-~]+$" });
         let wait = json!({ "type": "string", "examples": ["wait=2"] });
         let all = [
-            (route.waits && !route.has_own_timeout, "Prefer", PREFER, wait),
-            (route.resumes, "Last-Event-ID", LAST_EVENT_ID, text()),
+            (route.waits && !route.has_own_timeout, "Prefer", PREFER_DOC, wait),
+            (route.resumes, "Last-Event-ID", LAST_EVENT_ID_DOC, text()),
             (
                 route.counts_once,
                 "Idempotency-Key",
-                if route.stores_key { KEY } else { BRIEF_KEY },
+                if route.persists_key { KEY_DOC } else { VOLATILE_KEY_DOC },
                 key,
             ),
-            (route.is_traced, "traceparent", TRACEPARENT, text()),
-            (route.is_conditional, "If-Match", IF_MATCH, text()),
-            (route.is_conditional, "If-None-Match", IF_NONE_MATCH, text()),
+            (route.is_traced, "traceparent", TRACEPARENT_DOC, text()),
+            (route.is_conditional, "If-Match", IF_MATCH_DOC, text()),
+            (route.is_conditional, "If-None-Match", IF_NONE_MATCH_DOC, text()),
         ];
         all.into_iter().filter(|(applies, ..)| *applies).map(|(_, name, about, schema)| {
             json!({
@@ -131,7 +133,7 @@ impl Headers {
         })
     }
 
-    /// Returns where a stream has to go on. An id that no node has made leads to a reported gap.
+    /// Returns where a stream resumes. An invalid id leads to a reported gap.
     pub(crate) fn position(&self) -> Option<Position> {
         self.last_event_id.as_ref().map(|id| id.parse().unwrap_or_default())
     }
@@ -155,8 +157,8 @@ impl Headers {
     }
 
     /// Returns how long the operation may wait.
-    pub(crate) fn patience(&self) -> Duration {
-        self.wait.unwrap_or(FOR_EVER)
+    pub(crate) fn wait_limit(&self) -> Duration {
+        self.wait.unwrap_or(NO_TIMEOUT)
     }
 }
 
@@ -165,19 +167,19 @@ fn preferred_wait(preferences: &str) -> Option<Duration> {
         let time = preference.trim().strip_prefix("wait=")?;
         time.parse().ok().or_else(|| Some(in_milliseconds(time).ok()?.div_ceil(1_000)))
     });
-    Some(Duration::from_secs(seconds?).min(FOR_EVER))
+    Some(Duration::from_secs(seconds?).min(NO_TIMEOUT))
 }
 
 fn is_key(text: &str) -> bool {
-    (1..=MAX_KEY).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
+    (1..=MAX_KEY_BYTES).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 fn is_any(tags: &str) -> bool {
     tags.split(',').any(|tag| tag.trim().trim_matches('"') == "*")
 }
 
-/// Returns the versions among entity tags, which may begin with `weak`. Other tags match nothing.
-/// The quotes may be missing, because shells remove them.
+/// Parses entity tags into versions, skipping invalid ones. `weak` is the prefix to accept for weak
+/// tags. The quotes are optional, because shells remove them.
 fn versions(tags: &str, weak: &str) -> impl Iterator<Item = Version> {
     let tags = tags.split(',').map(str::trim);
     tags.filter_map(move |tag| tag.strip_prefix(weak).unwrap_or(tag).trim_matches('"').parse().ok())

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
-/// How often an idle stream tells that it lives, and its position if that has moved.
+/// How often an idle stream sends a keep-alive, and its position if that has changed.
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 type Boxed<T> = Pin<Box<dyn Stream<Item = T> + Send>>;
@@ -22,39 +22,40 @@ pub enum Reply {
     /// One value.
     One(String),
     /// One value for each event. The stream ends if the node stops.
-    Many(Boxed<Told<String>>),
+    Many(Boxed<StreamItem<String>>),
     /// No JSON, but the bytes of a file.
     Bytes(super::Download),
 }
 
 /// An event, the position after it, or both.
-pub struct Told<T> {
+pub struct StreamItem<T> {
     pub(crate) event: Option<T>,
     pub(crate) position: Option<Position>,
 }
 
-/// A source of events that another one can continue.
+/// An event source that a new stream can resume from a [`Position`].
 pub(crate) trait Resumable: Send + 'static {
     type Event;
 
     /// Waits for the next event; `None` at the end. If the future is dropped, no event is lost.
     fn next(&mut self) -> impl Future<Output = Option<Self::Event>> + Send;
 
-    /// Returns the place after the last event that `next` has returned.
+    /// Returns the position after the last event that `next` has returned.
     fn position(&self) -> Position;
 }
 
-/// A source, and the position that its client knows.
-struct Telling<S> {
+/// Yields the events of a source with their positions. It also yields the position alone at the
+/// start, and when that changes while the stream is idle.
+struct ResumableStream<S> {
     source: S,
-    told: Option<Position>,
+    sent_position: Option<Position>,
     idle: Interval,
 }
 
-impl<S: Resumable> Telling<S> {
-    async fn next(mut self) -> Option<(Told<S::Event>, Self)> {
+impl<S: Resumable> ResumableStream<S> {
+    async fn next(mut self) -> Option<(StreamItem<S::Event>, Self)> {
         loop {
-            let event = match self.told {
+            let event = match self.sent_position {
                 None => None,
                 Some(_) => tokio::select! {
                     biased;
@@ -63,8 +64,8 @@ impl<S: Resumable> Telling<S> {
                 },
             };
             let position = Some(self.source.position());
-            if std::mem::replace(&mut self.told, position) != position || event.is_some() {
-                return Some((Told { event, position }, self));
+            if std::mem::replace(&mut self.sent_position, position) != position || event.is_some() {
+                return Some((StreamItem { event, position }, self));
             }
         }
     }
@@ -91,38 +92,38 @@ impl<T: Serialize + JsonSchema + Send> Answer for T {
 /// The answer of an operation that sends events of the type `T`. A client reads them with
 /// [`Client::stream`](crate::Client::stream).
 pub struct Streamed<T> {
-    events: Boxed<Told<T>>,
-    place: OwnedSemaphorePermit,
+    events: Boxed<StreamItem<T>>,
+    permit: OwnedSemaphorePermit,
 }
 
 impl<T: Send + 'static> Streamed<T> {
-    /// The stream keeps its `place` until it is dropped.
+    /// The stream keeps its `permit` until it is dropped.
     pub(crate) fn new(
         events: impl Stream<Item = T> + Send + 'static,
-        place: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
     ) -> Self {
-        let told = events.map(|event| Told { event: Some(event), position: None });
-        Streamed { events: Box::pin(told), place }
+        let items = events.map(|event| StreamItem { event: Some(event), position: None });
+        Streamed { events: Box::pin(items), permit }
     }
 
-    /// The same for a stream whose events have ids. It begins with its position.
+    /// Like [`Streamed::new`], for a stream whose events have ids. Its first item is its position.
     pub(crate) fn resumable(
         source: impl Resumable<Event = T>,
-        place: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
     ) -> Self {
         let mut idle = interval_at(Instant::now() + KEEP_ALIVE, KEEP_ALIVE);
         idle.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let telling = Telling { source, told: None, idle };
-        Streamed { events: Box::pin(stream::unfold(telling, Telling::next)), place }
+        let state = ResumableStream { source, sent_position: None, idle };
+        Streamed { events: Box::pin(stream::unfold(state, ResumableStream::next)), permit }
     }
 }
 
 impl<T: Serialize + JsonSchema + 'static> Answer for Streamed<T> {
     fn into_reply(self) -> Reply {
-        let Streamed { events, place } = self;
-        Reply::Many(Box::pin(events.map(move |Told { event, position }| {
-            let _kept = &place;
-            Told { event: event.as_ref().map(to_json), position }
+        let Streamed { events, permit } = self;
+        Reply::Many(Box::pin(events.map(move |StreamItem { event, position }| {
+            let _held = &permit;
+            StreamItem { event: event.as_ref().map(to_json), position }
         })))
     }
 
@@ -140,6 +141,6 @@ impl<T: Serialize + JsonSchema + 'static> Answer for Streamed<T> {
 }
 
 fn to_json(answer: &impl Serialize) -> String {
-    // The keys of all maps in answers are texts or numbers, so writing cannot fail.
+    // The keys of all maps in answers are strings or numbers, so writing cannot fail.
     serde_json::to_string(answer).unwrap_or_default()
 }

@@ -1,4 +1,5 @@
-//! Where an operation is found, who may use it, and how its parameters are described.
+//! The route of an operation: its method, its path, and flags that tell the server how to handle
+//! it.
 
 use hyper::Method;
 use serde_json::{Map, Value, json};
@@ -6,7 +7,7 @@ use serde_json::{Map, Value, json};
 use super::arguments::Parameter;
 use crate::error::Code;
 
-/// A method on a path, and what the server has to know about it.
+/// A method and a path, with flags. The builder methods below document the flags.
 #[derive(Clone, Debug)]
 pub struct Route {
     pub(crate) method: Method,
@@ -20,7 +21,7 @@ pub struct Route {
     pub(crate) waits: bool,
     pub(crate) has_own_timeout: bool,
     pub(crate) counts_once: bool,
-    pub(crate) stores_key: bool,
+    pub(crate) persists_key: bool,
     pub(crate) is_conditional: bool,
     pub(crate) resumes: bool,
     pub(crate) is_paged: bool,
@@ -44,7 +45,7 @@ impl Route {
             waits: false,
             has_own_timeout: false,
             counts_once: false,
-            stores_key: false,
+            persists_key: false,
             is_conditional: false,
             resumes: false,
             is_paged: false,
@@ -108,14 +109,14 @@ impl Route {
         self.waits()
     }
 
-    /// Under an `Idempotency-Key`, a repetition has no second effect. The handler has to make its
-    /// one write through `Call::node`.
+    /// The operation is idempotent under an `Idempotency-Key`, also across restarts. The handler
+    /// must make its single write through `Call::node`.
     pub(crate) const fn once(mut self) -> Self {
-        self.stores_key = true;
+        self.persists_key = true;
         self.once_until_restart()
     }
 
-    /// The same, but the node forgets the key when it stops.
+    /// Like [`Route::once`], but the node forgets the key when it stops.
     pub(crate) const fn once_until_restart(mut self) -> Self {
         self.counts_once = true;
         self.traced()
@@ -133,13 +134,13 @@ impl Route {
         self
     }
 
-    /// The operation is a stream that goes on after `Last-Event-ID`.
+    /// The operation is a stream that resumes after `Last-Event-ID`.
     pub(crate) const fn resumes(mut self) -> Self {
         self.resumes = true;
         self.waits()
     }
 
-    /// The operation has the parameters `limit` and `after`, for `Draft::page`.
+    /// The operation has the parameters `limit` and `after`, for `HeadBuilder::page`.
     pub(crate) const fn paged(mut self) -> Self {
         self.is_paged = true;
         self
@@ -157,8 +158,8 @@ impl Route {
         self
     }
 
-    /// It depends on the running nodes whether a request is right. So if the handler refuses it as
-    /// wrong, the status is that of a conflict.
+    /// Whether a request is valid depends on which nodes run, so a `usage` error of the handler
+    /// gets the status 409.
     pub(crate) const fn selects_nodes(mut self) -> Self {
         self.selects_nodes = true;
         self
@@ -174,7 +175,7 @@ impl Route {
         self.is_conditional && self.method == Method::GET
     }
 
-    /// Returns the errors that follow from the route.
+    /// Returns the error codes that the flags imply.
     pub(crate) const fn errors(&self) -> &'static [Code] {
         if self.counts_once { &[Code::KeyReused] } else { &[] }
     }

@@ -1,4 +1,4 @@
-//! Bodies that are too large to be held in memory: that of a request, and that of an answer.
+//! Streamed request and response bodies, for files that are too large to hold in memory.
 
 use std::sync::{Arc, Mutex, PoisonError};
 

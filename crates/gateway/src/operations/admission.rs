@@ -30,13 +30,13 @@ pub struct Grant {
 }
 
 /// What an invitation grants.
-// Programs may build a `Grant` from its fields, so later fields stand beside it.
+// A wrapper, because a new field in the exhaustive `Grant` would break programs that construct it.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Grant")]
 #[non_exhaustive]
 pub struct WholeGrant {
-    /// What every release can grant.
+    /// The fields that every release accepts.
     #[serde(flatten)]
     pub grant: Grant,
     /// Whether the nodes are ephemeral: they never count for a quorum, and are gone when they stop.
@@ -54,12 +54,13 @@ pub struct Invited {
 }
 
 /// An invitation.
-// Programs may build an `Invited` from its fields, so later fields stand beside it.
+// A wrapper, because a new field in the exhaustive `Invited` would break programs that construct
+// it.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Invited")]
 #[non_exhaustive]
 pub struct WholeInvited {
-    /// What every release tells.
+    /// The fields that every release sends.
     #[serde(flatten)]
     pub invited: Invited,
     /// The names and addresses that a machine tries when it joins.
@@ -121,8 +122,8 @@ operation! {
 async fn invite(Invite { grant }: Invite, call: Call) -> Result<WholeInvited, Error> {
     let WholeGrant { grant, ephemeral } = grant;
     let Grant { uses, within_ms, region, inviter, no_lead } = grant;
-    let usual = admission::Grant::default();
-    let within = within_ms.map_or(usual.within, Duration::from_millis);
+    let defaults = admission::Grant::default();
+    let within = within_ms.map_or(defaults.within, Duration::from_millis);
     let grant = admission::Grant { uses, within, region, inviter, may_lead: !no_lead };
     let made = match ephemeral {
         true => call.node.invite_ephemeral(grant).await,
@@ -166,7 +167,7 @@ operation! {
     }
 }
 
-/// A denial for ever also ends the invitations of this node, because the denied one may know them.
+/// A permanent denial also ends the invitations of this node, because the denied one may know them.
 async fn deny(Deny { signed }: Deny, call: Call) -> Result<Denied, Error> {
     let denial =
         Denial::decode(&signed).map_err(|_| Error::usage("the body is not a signed denial"))?;
@@ -177,12 +178,13 @@ async fn deny(Deny { signed }: Deny, call: Call) -> Result<Denied, Error> {
         return Err(Error::with_code(Code::Conflict, message, help));
     }
     let denied = denial.node.to_string();
-    let for_ever = denial.is_for_ever();
+    let is_permanent = denial.is_for_ever();
     let node = denial.node;
     let held = call.node.records_of(node).await?;
     let new = call.node.deny(denial).await.map_err(|error| failed(&error))?;
     let records = held.saturating_sub(call.node.records_of(node).await?);
-    let ended = for_ever && call.node.end_invitations().await.map_err(|error| failed(&error))?;
+    let ended =
+        is_permanent && call.node.end_invitations().await.map_err(|error| failed(&error))?;
     Ok(Denied { node: denied, new, invitations_ended: ended, records })
 }
 

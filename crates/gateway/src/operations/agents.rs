@@ -12,7 +12,7 @@ use crate::operation::{Call, JsonBody, operation};
 pub use crate::types::Attach;
 use crate::types::{NAME, StateName};
 
-/// The most agents in one list.
+/// Limit on the agents in one answer.
 const MAX_LISTED: usize = 10_000;
 
 /// The agents that match.
@@ -74,7 +74,8 @@ operation! {
 async fn find_agents(wanted: FindAgents, call: Call) -> Result<Found, Error> {
     let FindAgents { skill, state, region, limit, after } = wanted;
     let limit = limit.unwrap_or(Filter::default().limit).min(MAX_LISTED);
-    // A search ends when it has enough agents, which need not be the next ones.
+    // A search stops once it has enough agents, in no particular order. So paging has to fetch all
+    // of them.
     let is_paged = after.is_some() && limit > 0;
     let filter = Filter { skill, state, region, limit: if is_paged { MAX_LISTED } else { limit } };
     let start = tokio::time::Instant::now();
@@ -171,11 +172,11 @@ operation! {
 async fn detach_agent(wanted: DetachAgent, call: Call) -> Result<Agent, Error> {
     let DetachAgent { name, program } = wanted;
     let region = call.node.status().await?.region;
-    let said = call.host.detach(&name, program).ok_or_else(|| {
+    let detached = call.host.detach(&name, program).ok_or_else(|| {
         let message = format!("no client has attached an agent called {name:?} to this node");
         Error::with_code(Code::NotFound, message, "see `knhk-mesh agents`")
     })?;
-    Ok(describe(&call.node, said, region))
+    Ok(describe(&call.node, detached, region))
 }
 
 fn describe(node: &Mesh, agent: knhk_mesh::Agent, region: String) -> Agent {
@@ -262,9 +263,9 @@ async fn get_summary(GetSummary { key }: GetSummary, call: Call) -> Result<Summa
         }
         AggregateError::Stopped(stopped) => stopped.into(),
     })?;
-    // The nodes that are missing may have the key.
+    // Only "not found" if every node has reported, because a missing one may have the key.
     if !all.mesh.keys.contains_key(&key) && all.mesh.nodes == all.mesh.expected_nodes {
-        let keys = Vec::from_iter(all.mesh.keys.into_keys());
+        let keys: Vec<_> = all.mesh.keys.into_keys().collect();
         let help = format!("a report takes three seconds to arrive; the keys are {keys:?}");
         return Err(Error::with_code(Code::NotFound, format!("no agent reports {key:?}"), &help));
     }

@@ -41,7 +41,7 @@ pub struct BackedUp {
     pub file: String,
     /// The number of the node's own records.
     pub records: u64,
-    /// The start of the node at which it was written.
+    /// The incarnation of the node that wrote it.
     pub incarnation: u64,
     /// The number of claims; null if no leader answered and the node has no log of them.
     pub claims: Option<u64>,

@@ -56,7 +56,7 @@ pub struct Act {
 /// The answer to a request about a claim.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Acted {
-    /// The fence, if the client holds the claim now.
+    /// The fencing token, if the client holds the claim now.
     pub fence: Option<u64>,
 }
 
@@ -71,7 +71,7 @@ pub struct Claim {
     pub holder: String,
     /// The id of that node.
     pub node: String,
-    /// The fence of the holder.
+    /// The fencing token of the holder.
     pub fence: u64,
     /// The time until the claim is free, unless it is renewed.
     pub left_ms: u64,
@@ -151,7 +151,7 @@ impl From<ClaimError> for Error {
     }
 }
 
-/// The error of a request that has just failed, with the reason why no leader answered.
+/// Converts `error`. If no leader answered, the message names the current cause.
 pub(super) async fn explained(call: &Call, error: ClaimError) -> Error {
     let is_stopped = matches!(error, ClaimError::Unavailable | ClaimError::NoLeaders);
     let plain = Error::from(error);
@@ -242,7 +242,7 @@ async fn act_on_claim(wanted: ActOnClaim, call: Call) -> Result<Acted, Error> {
     }
 }
 
-/// What became of a claim that was to be reopened.
+/// The result of reopening a claim.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Reopened {
@@ -296,7 +296,8 @@ async fn list_claims(wanted: ListClaims, call: Call) -> Result<Vec<Claim>, Error
         Ok(claims) => claims,
         Err(error) => return Err(explained(&call, error).await),
     };
-    let claims = call.answer.page(claims, (limit, after.as_deref()), |it| Vec::from(&*it.name))?;
+    let claims =
+        call.answer.page(claims, (limit, after.as_deref()), |claim| Vec::from(&*claim.name))?;
     let names = call.node.names().await?;
     Ok(claims.into_iter().map(|claim| describe(claim, &names)).collect())
 }

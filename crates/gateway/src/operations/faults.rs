@@ -1,4 +1,5 @@
-//! `/v1/faults`: the operations pass their orders to the task of `knhk-mesh dev` that makes faults.
+//! `/v1/faults`: fault injection. The handlers forward each request to the task of `knhk-mesh dev`
+//! that injects faults.
 
 use knhk_mesh::Stopped;
 use tokio::sync::oneshot;
@@ -19,7 +20,7 @@ operation! {
 }
 
 async fn get_faults(_: GetFaults, served: Served) -> Result<InForce, Error> {
-    pass(&served, Order::Show).await
+    forward(&served, Order::Show).await
 }
 
 operation! {
@@ -36,7 +37,7 @@ operation! {
 impl JsonBody for Order {}
 
 async fn make_fault(MakeFault { order }: MakeFault, served: Served) -> Result<InForce, Error> {
-    pass(&served, order).await
+    forward(&served, order).await
 }
 
 operation! {
@@ -50,10 +51,10 @@ operation! {
 }
 
 async fn heal(_: Heal, served: Served) -> Result<InForce, Error> {
-    pass(&served, Order::Heal).await
+    forward(&served, Order::Heal).await
 }
 
-pub(super) async fn pass(served: &Served, order: Order) -> Result<InForce, Error> {
+pub(super) async fn forward(served: &Served, order: Order) -> Result<InForce, Error> {
     let Some(task) = &served.faults else {
         let message = "only a `knhk-mesh dev` without --updates can make faults";
         return Err(Error::with_code(Code::NoChaos, message, "start `knhk-mesh dev`"));

@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 use crate::error::{Code, Error};
 use crate::operation::{Call, Cursor, Download, Upload, operation};
 
-/// For how long the rest of a refused file is read, so that its sender gets to see the refusal.
-const DISCARD_FOR: Duration = Duration::from_secs(5);
+/// How long the body of a refused upload is drained, so that the client can still read the error.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A file, without its bytes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -34,7 +34,7 @@ pub struct File {
     pub executable: bool,
     /// The node that put it.
     pub author: String,
-    /// What to call the author.
+    /// The name of the author.
     pub author_name: Option<String>,
     /// The agent of the author that put it.
     pub agent: Option<String>,
@@ -55,7 +55,7 @@ pub struct File {
 impl File {
     fn new(info: FileInfo, names: &BTreeMap<NodeId, String>) -> Self {
         let name_of = |node: &NodeId| names.get(node).cloned().unwrap_or_else(|| node.short());
-        let mut holders = Vec::from_iter(info.holders.iter().map(name_of));
+        let mut holders: Vec<_> = info.holders.iter().map(name_of).collect();
         holders.sort_unstable();
         File {
             name: info.name,
@@ -148,9 +148,10 @@ operation! {
 async fn list_files(wanted: ListFiles, call: Call) -> Result<Vec<File>, Error> {
     let ListFiles { prefix, limit, after } = wanted;
     let after = Vec::read(after.as_deref().unwrap_or_default())?;
-    // One more shows whether there is a next page.
-    let most = if limit == 0 { usize::MAX } else { limit.saturating_add(1) };
-    let found = call.node.files_after(&prefix, &String::from_utf8_lossy(&after), most).await?;
+    // Fetch one extra item to learn whether there is a next page.
+    let fetch_limit = if limit == 0 { usize::MAX } else { limit.saturating_add(1) };
+    let found =
+        call.node.files_after(&prefix, &String::from_utf8_lossy(&after), fetch_limit).await?;
     let found = call.answer.page(found, (limit, None), |file| file.name.as_bytes().to_vec())?;
     let names = call.node.names().await?;
     Ok(found.into_iter().map(|info| File::new(info, &names)).collect())
@@ -169,7 +170,7 @@ operation! {
         },
         body: { content: Upload },
         answer: File,
-        errors: [NoStore, DiskFull, Conflict; Code::OF_WRITES],
+        errors: [NoStore, DiskFull, Conflict; Code::WRITE_ERRORS],
         handler: put_file,
     }
 }
@@ -190,7 +191,8 @@ async fn create(node: &Mesh, name: Vec<u8>, ttl_ms: Option<u64>) -> Result<FileW
     node.create_file(&name, ttl).await.map_err(failed)
 }
 
-/// Writes `content` into `writer`, if that could be made.
+/// Writes `content` into `writer`. On any error, including one in `writer`, drains the body in the
+/// background.
 pub(super) async fn receive(
     writer: Result<FileWriter, Error>,
     content: Upload,
@@ -199,7 +201,7 @@ pub(super) async fn receive(
     let received = async { write_all(writer?, &mut body).await }.await;
     received.inspect_err(|_| {
         let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
-        tokio::spawn(tokio::time::timeout(DISCARD_FOR, discard));
+        tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, discard));
     })
 }
 
@@ -241,7 +243,7 @@ async fn get_file(GetFile { name, offset, hash }: GetFile, call: Call) -> Result
         Error::with_code(Code::Conflict, message, "give a smaller offset")
     })?;
     reader.seek(offset);
-    // Once the answer has begun, it cannot name an error any more.
+    // Read the first range now, because an error cannot be reported once the headers are sent.
     let first = reader.next().await.map_err(failed)?;
     let rest = stream::try_unfold(reader, |mut reader| async move {
         Ok::<_, FileError>(reader.next().await?.map(|bytes| (bytes, reader)))
@@ -256,7 +258,7 @@ operation! {
         route: delete("/v1/files/{*name}").in_scope().by_agent(),
         path: { name: Vec<u8> = name_schema() },
         answer: File,
-        errors: [; Code::OF_WRITES],
+        errors: [; Code::WRITE_ERRORS],
         handler: delete_file,
     }
 }

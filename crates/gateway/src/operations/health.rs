@@ -20,7 +20,7 @@ pub struct Health {
     pub claims: String,
     /// The members for which direct messages wait.
     pub undelivered: Vec<Undelivered>,
-    /// How full everything is that refuses when it is full.
+    /// The usage of each quota.
     pub quotas: Vec<Quota>,
     /// The pass and the certificates of the node, unless they never end.
     pub credentials: Vec<Credential>,
@@ -38,7 +38,7 @@ pub struct Undelivered {
     pub here: bool,
 }
 
-/// Something that refuses when it is full.
+/// A limited resource. When it is full, requests that need it are refused.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Quota {
@@ -46,7 +46,7 @@ pub struct Quota {
     pub name: String,
     /// How much is in use: bytes for `outbox`, `inbox` and `files`, and otherwise a number.
     pub used: usize,
-    /// How much can be.
+    /// The limit, in the same unit.
     pub limit: usize,
 }
 
@@ -113,7 +113,7 @@ operation! {
 
 async fn get_ready(_: GetReady, call: Call) -> Result<Ready, Error> {
     let health = call.node.health().await?;
-    let problems = Vec::from_iter(health.problems.iter().map(Problem::from));
+    let problems: Vec<_> = health.problems.iter().map(Problem::from).collect();
     if health.is_ready() {
         return Ok(Ready { health: Health::from(&health), problems });
     }

@@ -1,5 +1,5 @@
-//! `GET /v1/inbox/stream`: each letter of an inbox goes to one of its streams. A stream has a
-//! letter until that is removed, or until the stream ends.
+//! `GET /v1/inbox/stream`: competing consumers of an inbox. Each letter is delivered to one stream,
+//! which holds it until it is removed or the stream ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,15 +15,15 @@ use crate::error::Error;
 use crate::operation::{Call, Streamed, operation};
 use crate::state::Host;
 
-/// The most letters that a stream has at a time.
+/// The largest `limit`, which is the number of letters that a stream holds at a time.
 const MAX_LIMIT: usize = 1_024;
 
-/// What a stream of letters tells.
+/// An event of a stream of letters.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 #[non_exhaustive]
 pub enum Lent {
-    /// The stream has this letter now.
+    /// A letter, which this stream now holds.
     Letter(Box<WholeLetter>),
     /// No letter has come for `idle_ms`. This is the last event.
     Idle {
@@ -37,9 +37,10 @@ operation! {
     BorrowLetters {
         route: get("/v1/inbox/stream").by_agent().waits(),
         query: {
-            /// How many letters that are not removed the stream has at a time (default 1).
+            /// How many letters the stream may hold that are not removed yet (default 1).
             limit: Option<usize> = json!({ "minimum": 1, "maximum": MAX_LIMIT }),
-            /// The stream ends when it has had room and no letter for so long.
+            /// The stream ends after it has been below its limit, without a new letter, for this
+            /// long.
             idle_ms: Option<u64>,
             /// The stream gets `limit` letters at most in all, and ends only when they are removed.
             once: bool,
@@ -55,7 +56,7 @@ async fn borrow_letters(wanted: BorrowLetters, call: Call) -> Result<Streamed<Le
     if !(1..=MAX_LIMIT).contains(&limit) {
         return Err(Error::usage(format!("limit is from 1 to {MAX_LIMIT}")));
     }
-    let place = call.served.place_for_events()?;
+    let permit = call.served.stream_permit()?;
     let source = Source {
         consumer: call.node.consumer(limit),
         node: call.node,
@@ -64,7 +65,7 @@ async fn borrow_letters(wanted: BorrowLetters, call: Call) -> Result<Streamed<Le
         is_once: wanted.once,
         left: if wanted.once { limit } else { usize::MAX },
     };
-    Ok(Streamed::new(stream::unfold(source, next), place))
+    Ok(Streamed::new(stream::unfold(source, next), permit))
 }
 
 struct Source {
@@ -79,8 +80,9 @@ struct Source {
 
 async fn next(mut source: Source) -> Option<(Lent, Source)> {
     if source.left == 0 {
-        source.is_once.then_some(())?;
-        source.consumer.until_empty().await.ok()?;
+        if source.is_once {
+            source.consumer.until_empty().await.ok()?;
+        }
         return None;
     }
     let Some(message) = source.consumer.next_within(source.idle).await.ok()? else {

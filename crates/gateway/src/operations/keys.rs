@@ -12,8 +12,8 @@ use crate::error::{Code, Error};
 use crate::operation::{Call, Cursor, JsonBody, operation};
 use crate::types::{Content, Data, key_schema};
 
-/// The most bytes of keys and values that one list contains.
-const MAX_LIST: usize = 32 << 20;
+/// Limit on the keys and values in one answer.
+const MAX_LIST_BYTES: usize = 32 << 20;
 
 /// The names of the types.
 const TYPES: [(ValueKind, &str); 6] = [
@@ -37,13 +37,13 @@ pub struct Item {
     pub value: Option<Content>,
     /// The node that wrote the key last, also if others contributed to the value.
     pub author: Option<String>,
-    /// What to call the author; only in a list.
+    /// The name of the author; only in a list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub author_name: Option<String>,
     /// The agent of the author that wrote a register.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<String>,
-    /// When it did, in milliseconds since 1970.
+    /// When it was written, in milliseconds since 1970.
     pub at_ms: Option<u64>,
     /// Whether another node wrote at nearly the same time, so that the order is not certain.
     pub concurrent: bool,
@@ -120,9 +120,12 @@ async fn get_key(GetKey { key, kind }: GetKey, call: Call) -> Result<Item, Error
     if let Some(found) = found {
         let version = found.version();
         if !call.headers.matching().holds_for(Some(version)) {
-            return Err(Error::unmet(format!("{:?} has another ETag", key.to_string())));
+            return Err(Error::precondition_failed(format!(
+                "{:?} has another ETag",
+                key.to_string()
+            )));
         }
-        call.answer.tag(version, !call.headers.condition().holds_for(Some(version)));
+        call.answer.set_etag(version, !call.headers.condition().holds_for(Some(version)));
         let node = Some(call.node.node_id().to_string());
         let node_name = Some(call.node.name().to_owned());
         return Ok(Item { node, node_name, ..Item::from(&found) });
@@ -157,12 +160,12 @@ operation! {
 async fn list_keys(wanted: ListKeys, call: Call) -> Result<Vec<Item>, Error> {
     let ListKeys { prefix, limit, after } = wanted;
     let start = Vec::read(after.as_deref().unwrap_or_default())?;
-    // One more shows whether there is a next page.
-    let most = if limit == 0 { usize::MAX } else { limit.saturating_add(1) };
-    let found = call.node.list_after(prefix, start, most).await?;
+    // Fetch one extra item to learn whether there is a next page.
+    let fetch_limit = if limit == 0 { usize::MAX } else { limit.saturating_add(1) };
+    let found = call.node.list_after(prefix, start, fetch_limit).await?;
     let found = call.answer.page(found, (limit, None), |found| found.key.as_bytes().to_vec())?;
     let size: usize = found.iter().map(size).sum();
-    if size > MAX_LIST {
+    if size > MAX_LIST_BYTES {
         let message = format!("the values have {} MiB, and a list at most 32", size >> 20);
         return Err(Error::with_code(Code::TooLarge, message, "give a longer prefix, or a limit"));
     }
@@ -184,16 +187,16 @@ fn size(found: &knhk_mesh::Change) -> usize {
     found.key.as_bytes().len() + value
 }
 
-/// The place of a write among those of its author.
+/// The position of a write in its author's log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Written {
     /// The key.
     pub key: Data,
     /// The node that wrote.
     pub author: String,
-    /// Its start, and the number of the record since then.
+    /// The author's incarnation, which increases with each restart.
     pub incarnation: u64,
-    /// Null if nothing had to be written.
+    /// The sequence number of the record in that incarnation; null if nothing had to be written.
     pub seq: Option<u64>,
 }
 
@@ -219,7 +222,7 @@ operation! {
         },
         body: { value: Bytes },
         answer: Written,
-        errors: [Conflict; Code::OF_WRITES],
+        errors: [Conflict; Code::WRITE_ERRORS],
         handler: set_key,
     }
 }
@@ -278,7 +281,7 @@ operation! {
         },
         body: { change: Change },
         answer: Written,
-        errors: [Conflict; Code::OF_WRITES],
+        errors: [Conflict; Code::WRITE_ERRORS],
         handler: change_key,
     }
 }
@@ -311,7 +314,7 @@ operation! {
         route: delete("/v1/keys/{*key}").in_scope().by_agent().once().conditional(),
         path: { key: Vec<u8> = key_schema() },
         answer: Written,
-        errors: [Conflict; Code::OF_WRITES],
+        errors: [Conflict; Code::WRITE_ERRORS],
         handler: delete_key,
     }
 }
@@ -328,7 +331,7 @@ impl From<UpdateError> for Error {
             UpdateError::NoMember(_) => {
                 (Code::NotFound, "list the members with `knhk-mesh get KEY`")
             }
-            UpdateError::Unmet { .. } => return Error::unmet(error),
+            UpdateError::Unmet { .. } => return Error::precondition_failed(error),
             UpdateError::NoValue(_) => (Code::NotFound, "list the keys with `knhk-mesh list`"),
             UpdateError::Version(_) => {
                 (Code::Conflict, "nothing was written; `knhk-mesh peers` shows the releases")

@@ -30,7 +30,7 @@ impl Departure {
     }
 }
 
-/// What became of the things of a node that has left.
+/// What a node handed over when it left, and what was lost.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Left {
@@ -42,7 +42,7 @@ pub struct Left {
     pub records: usize,
     /// How many of them no lasting member has confirmed.
     pub records_unconfirmed: usize,
-    /// The number of messages for absent members that another member brings them.
+    /// The number of messages for absent members that another member will forward.
     pub mail_forwarded: usize,
     /// The numbers of messages that nobody has taken, by the name of their receiver.
     pub mail_undelivered: BTreeMap<String, usize>,
@@ -96,7 +96,7 @@ impl Retirement {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Retired {
-    /// Whose records stay.
+    /// The member, whose records stay.
     #[serde(flatten)]
     pub author: Author,
     /// False if it was no member any more.
@@ -132,7 +132,7 @@ operation! {
 
 async fn leave(Leave { departure }: Leave, call: Call) -> Result<Left, Error> {
     let node = call.node.clone();
-    // A client that gives up must not leave the node half gone.
+    // Spawned, so that a client that disconnects cannot cancel the departure halfway.
     let departed = tokio::spawn(async move { node.depart(departure.force).await }).await;
     match departed.unwrap_or(Err(Stopped.into())) {
         Ok(handover) => Ok(Left::new(&call.node, handover)),
@@ -153,7 +153,7 @@ operation! {
         route: post("/v1/retirements").socket_only(),
         body: { retirement: Retirement },
         answer: Retired,
-        errors: [Ambiguous, Conflict, NoAdmissionKey; Code::OF_WRITES],
+        errors: [Ambiguous, Conflict, NoAdmissionKey; Code::WRITE_ERRORS],
         handler: retire,
     }
 }

@@ -4,7 +4,7 @@ use knhk_mesh::tasks::{LogChunk, Stream};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::tasks::{OF_LEADERS, advised, queue_and_id, task_schema};
+use super::tasks::{LEADER_ERRORS, queue_and_id, task_schema, with_advice};
 use crate::error::Error;
 use crate::operation::{Call, JsonBody, operation};
 use crate::types::Data;
@@ -43,7 +43,7 @@ pub struct LogAppend {
     pub stderr: Option<Chunk>,
 }
 
-/// serde would also read a chunk from a list.
+/// Accepts only an object. serde would also accept an array for a struct.
 fn from_object<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Chunk>, D::Error> {
     let object = Option::<serde_json::Map<String, serde_json::Value>>::deserialize(from)?;
     let chunk = object.map(|object| serde_json::from_value(object.into()));
@@ -71,7 +71,7 @@ async fn append_log(AppendLog { task, append }: AppendLog, call: Call) -> Result
     for (stream, chunk) in [(Stream::Stdout, append.stdout), (Stream::Stderr, append.stderr)] {
         let Chunk { offset, data } = chunk.unwrap_or_else(|| Chunk::new(0, &[]));
         let bytes = data.bytes().ok_or_else(|| Error::usage("the base64 is not valid"))?;
-        advised(&call, queue.write_log((id, append.fence), stream, offset, &bytes)).await?;
+        with_advice(&call, queue.write_log((id, append.fence), stream, offset, &bytes)).await?;
     }
     Ok(())
 }
@@ -107,14 +107,15 @@ operation! {
             stderr: u64,
         },
         answer: Log,
-        errors: [Unavailable; OF_LEADERS],
+        errors: [Unavailable; LEADER_ERRORS],
         handler: get_log,
     }
 }
 
 async fn get_log(GetLog { task, fence, stdout, stderr }: GetLog, call: Call) -> Result<Log, Error> {
     let (queue, id) = queue_and_id(&task)?;
-    let log = advised(&call, call.node.queue(queue).log(id, fence, [stdout, stderr]).await).await?;
+    let log =
+        with_advice(&call, call.node.queue(queue).log(id, fence, [stdout, stderr]).await).await?;
     let chunk = |chunk: &LogChunk| Chunk::new(chunk.offset, &chunk.bytes);
     let (stdout, stderr) = (chunk(&log.stdout), chunk(&log.stderr));
     Ok(Log { fence: log.fence, attempt: log.attempt, stdout, stderr, ended: log.has_ended })

@@ -1,6 +1,7 @@
-//! Direct messages. `POST /v1/mail/{address}` sends one, and `GET /v1/mail` tells what became of
-//! the last ones. `GET /v1/inbox` returns the unread ones, and `DELETE /v1/inbox/{id}` removes them
-//! up to this one or only this one, so that a client that fails in between gets them again.
+//! Direct messages. `POST /v1/mail/{address}` sends one, and `GET /v1/mail` lists the delivery
+//! states of recent ones. `GET /v1/inbox` returns the unread ones without removing them. `DELETE
+//! /v1/inbox/{id}` acknowledges one, or all up to it, so a client that crashes in between gets them
+//! again.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,7 @@ pub struct Queued {
 }
 
 /// The answer to a message that was sent.
-// Programs may build a `Queued` from its fields, so later fields stand beside it.
+// A wrapper, because a new field in the exhaustive `Queued` would break programs that construct it.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Queued")]
 #[non_exhaustive]
@@ -48,7 +49,7 @@ pub struct Outcome {
     pub id: String,
     /// The node that gets it.
     pub to: String,
-    /// What to call it.
+    /// The name of that node.
     pub to_name: Option<String>,
     /// The agent there; null if it is for the node itself.
     pub agent: Option<String>,
@@ -65,7 +66,7 @@ pub struct Letter {
     pub id: String,
     /// The node that sent it.
     pub sender: String,
-    /// What to call it.
+    /// The name of that node.
     pub sender_name: Option<String>,
     /// The agent of that node which sent it; null if it was the node itself.
     pub sender_agent: Option<String>,
@@ -78,7 +79,7 @@ pub struct Letter {
 }
 
 /// An unread message or question.
-// Programs may build a `Letter` from its fields, so later fields stand beside it.
+// A wrapper, because a new field in the exhaustive `Letter` would break programs that construct it.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Letter")]
 #[non_exhaustive]
@@ -172,7 +173,7 @@ operation! {
         path: { address: String = address_schema() },
         body: { content: Bytes },
         answer: WholeQueued,
-        errors: [Ambiguous; Code::OF_WRITES],
+        errors: [Ambiguous; Code::WRITE_ERRORS],
         handler: send,
     }
 }
@@ -187,7 +188,7 @@ async fn send(SendMail { address, content }: SendMail, call: Call) -> Result<Who
         Some(to) => (call.host.seen.check(&call.node, &address, &to).await, None),
         None => (None, None),
     };
-    let (warning, nearest) = unknown.map(|it| (it.warning, it.nearest)).unzip();
+    let (warning, nearest) = unknown.map(|unknown| (unknown.warning, unknown.nearest)).unzip();
     let address = node.map(|node| format!("{address}@{node}"));
     let queued = Queued { id: id.to_string() };
     Ok(WholeQueued { queued, warning, nearest: nearest.flatten(), address })
@@ -242,8 +243,8 @@ operation! {
 
 async fn get_inbox(GetInbox { wait, alone }: GetInbox, call: Call) -> Result<WholeUnread, Error> {
     if wait {
-        let _place = call.served.place_for_events()?;
-        tokio::time::timeout(call.headers.patience(), call.node.until_unread())
+        let _permit = call.served.stream_permit()?;
+        tokio::time::timeout(call.headers.wait_limit(), call.node.until_unread())
             .await
             .unwrap_or(Ok(()))?;
     }
@@ -282,7 +283,7 @@ operation! {
             only: bool,
         },
         answer: (),
-        errors: [; Code::OF_WRITES],
+        errors: [; Code::WRITE_ERRORS],
         handler: remove_read,
     }
 }

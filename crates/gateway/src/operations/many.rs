@@ -59,7 +59,7 @@ operation! {
         },
         body: { batch: Batch },
         answer: BatchWritten,
-        errors: [Conflict; Code::OF_WRITES],
+        errors: [Conflict; Code::WRITE_ERRORS],
         handler: set_keys,
     }
 }
@@ -76,7 +76,7 @@ operation! {
         route: post("/v1/topics").in_scope().by_agent().once_until_restart(),
         body: { batch: Batch },
         answer: BatchWritten,
-        errors: [TopicName; Code::OF_WRITES],
+        errors: [TopicName; Code::WRITE_ERRORS],
         handler: publish_many,
     }
 }

@@ -1,6 +1,6 @@
 //! All operations of the interface. [`Client::call`](crate::Client::call) sends one.
 //!
-//! Each file here has one subject: its operations, the JSON that they take and answer, and their
+//! Each file here covers one subject: its operations, the JSON that they take and answer, and their
 //! handlers.
 
 pub mod admission;

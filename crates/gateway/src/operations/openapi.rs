@@ -46,7 +46,7 @@ async fn get_openapi(_: GetOpenApi, served: Served) -> Result<Value, Error> {
     let mut errors = json!({});
     for (status, means) in STATUSES {
         let codes = Code::ALL.iter().filter(|code| code.status() == status);
-        let codes = Vec::from_iter(codes.map(|code| code.name())).join(", ");
+        let codes = codes.map(|code| code.name()).collect::<Vec<_>>().join(", ");
         let description = format!("{means} Codes: {codes}.");
         errors[status.as_str()] = json!({ "description": description, "content": failed });
         if matches!(status.as_u16(), 409 | 429 | 500) {

@@ -32,13 +32,13 @@ pub struct Peer {
     pub reputation: f64,
     /// `dialled` or `accepted`, from the side of this node; null without a link.
     pub link: Option<String>,
-    /// How the reputation was made; only if it was asked for.
+    /// The explanation of the reputation; only if it was asked for.
     #[serde(flatten)]
     pub explained: Option<Explained>,
 }
 
 /// Another node, as this one sees it.
-// Programs may build a `Peer` from its fields, so later fields stand beside it.
+// A wrapper, because a new field in the exhaustive `Peer` would break programs that construct it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Peer")]
 #[non_exhaustive]
@@ -71,7 +71,7 @@ impl PeerRow {
     }
 }
 
-/// How the reputation of a peer was made.
+/// The explanation of a peer's reputation.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Explained {
     /// The least reputation with which a peer is chosen for gossip.
@@ -109,7 +109,7 @@ pub struct Part {
     pub means: String,
     /// How often it happened.
     pub times: u32,
-    /// What it took in all.
+    /// The total reputation lost.
     pub amount: f64,
     /// The time since it happened last.
     pub last_s: u64,
@@ -177,7 +177,7 @@ operation! {
     }
 }
 
-/// A node that has left is found as long as this node holds anything of it.
+/// A node that has left is found as long as this node holds any of its records.
 async fn get_node(
     GetNode { name: wanted, explain }: GetNode,
     call: Call,
@@ -289,7 +289,7 @@ fn explain(standing: &Standing, name: String, peer: Option<Peer>) -> Peer {
         () => "unlisted",
     };
     let mut peer = peer.unwrap_or_else(|| unlisted(name, standing.node.to_string(), state));
-    // The directory was read earlier, so its value may differ from the rest.
+    // The peer list was read earlier, so its reputation may not match the explanation.
     peer.reputation = thousandths(standing.reputation);
     let part = |(taken, ago): &(_, Duration)| {
         let taken: &Blame = taken;
@@ -306,9 +306,9 @@ fn explain(standing: &Standing, name: String, peer: Option<Peer>) -> Peer {
         trusted: standing.reputation >= standing.threshold,
         taken: standing.blames.iter().map(part).collect(),
         given_back: thousandths(standing.restored()),
-        trusted_in_s: whole_seconds(standing.trusted_in),
-        whole_in_s: whole_seconds(standing.restored_in),
-        barred_s: standing.barred.map(whole_seconds),
+        trusted_in_s: ceil_seconds(standing.trusted_in),
+        whole_in_s: ceil_seconds(standing.restored_in),
+        barred_s: standing.barred.map(ceil_seconds),
         suspected: standing.suspected.map(Suspected::from),
         convicted: standing.convicted,
         key_convicted: standing.key_convicted,
@@ -326,12 +326,12 @@ fn means(why: Refused) -> String {
 }
 
 fn thousandths(value: f32) -> f64 {
-    // No negative zero.
+    // Adding 0.0 turns -0.0 into 0.0.
     (f64::from(value) * 1_000.0).round() / 1_000.0 + 0.0
 }
 
 /// Rounded up, so that the time is over by then.
-fn whole_seconds(span: Duration) -> u64 {
+fn ceil_seconds(span: Duration) -> u64 {
     span.as_secs() + u64::from(span.subsec_nanos() > 0)
 }
 

@@ -11,7 +11,7 @@ use super::mail::{WholeLetter, address_schema, id_schema, letter, not_sent, pars
 use crate::error::{Code, Error};
 use crate::operation::{Call, operation};
 
-const USUAL_TIMEOUT_MS: u64 = 30_000;
+const DEFAULT_TIMEOUT_MS: u64 = 30_000;
 
 operation! {
     /// Asks a node, an agent or `agent@node` the question in the body, and waits for the answer.
@@ -30,8 +30,8 @@ operation! {
 }
 
 async fn ask(Ask { address, timeout_ms, content }: Ask, call: Call) -> Result<WholeLetter, Error> {
-    let _place = call.served.place_for_events()?;
-    let timeout = Duration::from_millis(timeout_ms.unwrap_or(USUAL_TIMEOUT_MS));
+    let _permit = call.served.stream_permit()?;
+    let timeout = Duration::from_millis(timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS));
     let error = match call.node.ask(&address, content, timeout).await {
         Ok(answer) => {
             let name = call.host.name_of(answer.sender).await?;

@@ -8,12 +8,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::files::{failed, receive};
-use super::tasks::{ID, OF_LEADERS, OF_PAYLOADS, Task, advised, describe, is_default, payload};
+use super::tasks::{
+    ID, LEADER_ERRORS, PAYLOAD_ERRORS, Task, describe, is_default, payload, with_advice,
+};
 use crate::error::Error;
 use crate::operation::{Call, JsonBody, Upload, operation};
 use crate::types::{Data, NAME};
 
-/// The most queues of each scope on the page.
+/// Limit on the queues of each scope that the page shows.
 const MAX_SHOWN: usize = 8;
 
 /// A queue, and how many of its tasks are in each state.
@@ -50,13 +52,13 @@ operation! {
     ListQueues {
         route: get("/v1/queues").in_scope(),
         answer: Vec<Queue>,
-        errors: [; OF_LEADERS],
+        errors: [; LEADER_ERRORS],
         handler: list_queues,
     }
 }
 
 async fn list_queues(_: ListQueues, call: Call) -> Result<Vec<Queue>, Error> {
-    Ok(advised(&call, call.node.queues().await).await?.into_iter().map(queue).collect())
+    Ok(with_advice(&call, call.node.queues().await).await?.into_iter().map(queue).collect())
 }
 
 operation! {
@@ -65,13 +67,13 @@ operation! {
         route: get("/v1/queues/{name}").in_scope(),
         path: { name: String = json!({ "pattern": NAME }) },
         answer: Queue,
-        errors: [; OF_LEADERS],
+        errors: [; LEADER_ERRORS],
         handler: get_queue,
     }
 }
 
 async fn get_queue(GetQueue { name }: GetQueue, call: Call) -> Result<Queue, Error> {
-    let counts = advised(&call, call.node.queue(&name).counts().await).await?;
+    let counts = with_advice(&call, call.node.queue(&name).counts().await).await?;
     Ok(queue((name, counts)))
 }
 
@@ -121,7 +123,7 @@ pub struct NewTasks {
     pub check: bool,
 }
 
-/// serde would also read a task from a list.
+/// Accepts only objects. serde would also accept an array for a struct.
 fn from_objects<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<NewTask>, D::Error> {
     let objects = Vec::<serde_json::Map<String, serde_json::Value>>::deserialize(from)?;
     let tasks = objects.into_iter().map(|object| serde_json::from_value(object.into()));
@@ -157,7 +159,7 @@ operation! {
         path: { name: String = json!({ "pattern": NAME }) },
         body: { added: NewTasks },
         answer: Vec<Added>,
-        errors: [; OF_LEADERS, OF_PAYLOADS, crate::Code::OF_WRITES],
+        errors: [; LEADER_ERRORS, PAYLOAD_ERRORS, crate::Code::WRITE_ERRORS],
         handler: add_tasks,
     }
 }
@@ -176,7 +178,7 @@ async fn add_tasks(AddTasks { name, added }: AddTasks, call: Call) -> Result<Vec
     }
     let queue = call.node.queue(&name);
     let added = if added.check { queue.compare(all).await } else { queue.add_all(all).await };
-    let added = advised(&call, added).await?.into_iter();
+    let added = with_advice(&call, added).await?.into_iter();
     Ok(added.map(|one| Added { id: one.id, new: one.is_new, differs: one.differs }).collect())
 }
 
@@ -200,7 +202,7 @@ operation! {
         },
         body: { content: Upload },
         answer: StoredPayload,
-        errors: [Conflict; OF_PAYLOADS, crate::Code::OF_WRITES],
+        errors: [Conflict; PAYLOAD_ERRORS, crate::Code::WRITE_ERRORS],
         handler: put_payload,
     }
 }
@@ -213,7 +215,7 @@ async fn put_payload(put: PutPayload, call: Call) -> Result<StoredPayload, Error
             Some("result") => Purpose::Result,
             Some(_) => return Err(Error::usage("a purpose is body or result")),
         };
-        advised(&call, call.node.queue(&queue).create_payload(purpose).await).await
+        with_advice(&call, call.node.queue(&queue).create_payload(purpose).await).await
     };
     let stored = receive(writer.await, content).await?.finish().await.map_err(failed)?;
     Ok(StoredPayload { file: stored.file.name })
@@ -233,13 +235,13 @@ operation! {
         route: delete("/v1/queues/{name}").in_scope(),
         path: { name: String = json!({ "pattern": NAME }) },
         answer: Cleared,
-        errors: [; OF_LEADERS],
+        errors: [; LEADER_ERRORS],
         handler: clear_queue,
     }
 }
 
 async fn clear_queue(ClearQueue { name }: ClearQueue, call: Call) -> Result<Cleared, Error> {
-    Ok(Cleared { removed: advised(&call, call.node.queue(&name).clear().await).await? })
+    Ok(Cleared { removed: with_advice(&call, call.node.queue(&name).clear().await).await? })
 }
 
 /// The queues of the mesh and of the node's region.
@@ -274,11 +276,11 @@ operation! {
     }
 }
 
-/// To the page, leaders that do not answer are a state to show, and not an error.
+/// Unreachable leaders are reported in `problem`, for the page to show, and not as an error.
 async fn get_picture_queues(_: GetPictureQueues, call: Call) -> Result<PictureQueues, Error> {
     let mut all = PictureQueues::default();
     for (node, in_region) in [(call.node.clone(), false), (call.node.region(), true)] {
-        let mut queues = advised(&call, node.queues().await).await.unwrap_or_else(|error| {
+        let mut queues = with_advice(&call, node.queues().await).await.unwrap_or_else(|error| {
             all.problem = Some(format!("{}; {}", error.message, error.help));
             Vec::new()
         });

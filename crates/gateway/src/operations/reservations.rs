@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::claims::{Acted, Verb, describe, explained};
-use super::tasks::{OF_LEADERS, ttl};
+use super::tasks::{LEADER_ERRORS, ttl};
 use crate::error::{Code, Error};
 use crate::operation::{Call, JsonBody, operation};
 use crate::types::NAME;
@@ -47,7 +47,7 @@ operation! {
         path: { project: String = json!({ "pattern": NAME }) },
         body: { reservation: Reservation },
         answer: Acted,
-        errors: [Taken, Lost, QuotaExceeded; OF_LEADERS],
+        errors: [Taken, Lost, QuotaExceeded; LEADER_ERRORS],
         handler: act_on_paths,
     }
 }

@@ -22,7 +22,7 @@ pub struct Status {
     pub name: String,
     /// The id of the node.
     pub node: String,
-    /// The number of its current start.
+    /// Its incarnation, which increases with each restart.
     pub incarnation: u64,
     /// The id of the mesh.
     pub mesh: String,
@@ -79,12 +79,12 @@ pub struct Status {
 }
 
 /// The state of a node.
-// Programs may build a `Status` from its fields, so later fields stand beside it.
+// A wrapper, because a new field in the exhaustive `Status` would break programs that construct it.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Status")]
 #[non_exhaustive]
 pub struct WholeStatus {
-    /// What every release tells.
+    /// The fields that every release sends.
     #[serde(flatten)]
     pub status: Status,
     /// The releases of the members. A node of release 0.1.0 does not tell them.

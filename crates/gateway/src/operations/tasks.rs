@@ -1,5 +1,5 @@
-//! `/v1/tasks` and `/v1/attempts`: the tasks of a queue, and the requests of a worker. It renews
-//! its attempt itself, so that the task is free if it dies.
+//! `/v1/tasks` and `/v1/attempts`: the tasks of a queue, and the requests of a worker. A worker
+//! renews the lease of its attempt itself, so the task is freed if the worker dies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,10 +21,10 @@ use crate::types::{Data, NAME};
 /// The pattern for the id of a task.
 pub(super) const ID: &str = "^[A-Za-z0-9][A-Za-z0-9._/:-]{0,127}$";
 /// The errors of each request that asks the leaders about tasks.
-pub(super) const OF_LEADERS: &[Code] = &[Code::NoMajority, Code::NoLeaders, Code::Conflict];
-/// The further errors of a request with a body or a result, which may become a file.
-pub(super) const OF_PAYLOADS: &[Code] = &[Code::NoStore, Code::DiskFull];
-const USUAL_TTL_MS: u64 = 30_000;
+pub(super) const LEADER_ERRORS: &[Code] = &[Code::NoMajority, Code::NoLeaders, Code::Conflict];
+/// The additional errors of a request with a body or a result, which may be stored as a file.
+pub(super) const PAYLOAD_ERRORS: &[Code] = &[Code::NoStore, Code::DiskFull];
+const DEFAULT_TTL_MS: u64 = 30_000;
 const MAX_LISTED: usize = 1_000;
 
 /// A task.
@@ -39,7 +39,7 @@ pub struct Task {
     pub state: String,
     /// What to do; null if that is longer than 4,096 bytes, or a file.
     pub body: Option<Data>,
-    /// The name under which `/v1/files` has it then.
+    /// In that case, its name in `/v1/files`.
     pub body_file: Option<String>,
     /// The ids of its dependencies. They are left out when it is taken.
     pub after: Vec<String>,
@@ -51,15 +51,15 @@ pub struct Task {
     pub limit_ms: u64,
     /// Who made the last attempt: the name of a node, or `agent@node`.
     pub holder: Option<String>,
-    /// The fence of that attempt; 0 before the first one.
+    /// The fencing token of that attempt; 0 before the first one.
     pub fence: u64,
     /// What is left of its pause, of its lease, or of the time for which it is kept.
     pub left_ms: Option<u64>,
     /// The accepted result; null if there is none, or if it is longer than 4,096 bytes, or a file.
     pub result: Option<Data>,
-    /// The name under which `/v1/files` has it then.
+    /// In that case, its name in `/v1/files`.
     pub result_file: Option<String>,
-    /// Why the last failed attempt did so, or why the task got none.
+    /// The error of the last failed attempt, or why the task got no attempt.
     pub error: Option<String>,
     /// Present if it belongs to a trace. For its worker, this is the parent of the work.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -69,7 +69,7 @@ pub struct Task {
     pub priority: i32,
     /// Who added it: the name of a node, or `agent@node`; null if an older release did.
     pub author: Option<String>,
-    /// When it was added, in milliseconds since 1970; null if its author is.
+    /// When it was added, in milliseconds since 1970; null if `author` is null.
     pub added_ms: Option<u64>,
     /// Its attempts, the oldest first. Only the request for one task has them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -82,7 +82,7 @@ pub struct Task {
 pub struct PastAttempt {
     /// Its number, from 1. After an attempt that does not count, the next one has the same.
     pub number: u32,
-    /// Its fence, by which `/v1/logs` has its output.
+    /// Its fencing token, which selects its output in `/v1/logs`.
     pub fence: u64,
     /// Who made it: the name of a node, or `agent@node`.
     pub worker: String,
@@ -104,7 +104,7 @@ fn data_or_file(payload: Option<Payload>) -> (Option<Data>, Option<String>) {
     }
 }
 
-/// A file counts before the bytes.
+/// Builds a payload. `file` takes precedence over `data`.
 pub(super) fn payload(data: Option<Data>, file: Option<String>) -> Result<Payload, Error> {
     let bytes = data.map_or(Some(Vec::new()), |data| data.bytes());
     let bytes = bytes.ok_or_else(|| Error::usage("the base64 is not valid"))?;
@@ -141,7 +141,7 @@ pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task
         let workers = task.history.iter().map(|attempt| attempt.node);
         workers.chain(task.node).chain(task.author.as_ref().map(|(node, _)| *node))
     });
-    let nodes = BTreeSet::from_iter(nodes);
+    let nodes: BTreeSet<_> = nodes.collect();
     let names = Names::of(call, nodes).await?;
     let past = |attempt: AttemptInfo| PastAttempt {
         number: attempt.number,
@@ -181,8 +181,8 @@ pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task
     Ok(all.into_iter().map(describe).collect())
 }
 
-/// Turns the error of a request that has just failed into one with advice.
-pub(super) async fn advised<T>(call: &Call, result: Result<T, TaskError>) -> Result<T, Error> {
+/// Converts a [`TaskError`] to an [`Error`] with a remedy.
+pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) -> Result<T, Error> {
     let error = match result {
         Ok(value) => return Ok(value),
         Err(TaskError::Leaders(error)) => {
@@ -241,14 +241,14 @@ operation! {
             queue: Option<String> = json!({ "pattern": NAME }),
             /// Only the tasks in this state.
             state: Option<String> =
-                json!({ "enum": Vec::from_iter(TaskState::ALL.iter().map(|it| it.name())) }),
+                json!({ "enum": TaskState::ALL.iter().map(|s| s.name()).collect::<Vec<_>>() }),
             /// The most items of a page, 1,000 at most. `Link` leads to the next page.
             limit: usize,
             /// The number of the task after which the page begins.
             after: u64,
         },
         answer: Vec<Task>,
-        errors: [; OF_LEADERS],
+        errors: [; LEADER_ERRORS],
         handler: list_tasks,
     }
 }
@@ -262,8 +262,9 @@ async fn list_tasks(wanted: ListTasks, call: Call) -> Result<Vec<Task>, Error> {
     let state = state.map(named).transpose()?;
     let Some(queue) = queue else { return Ok(Vec::new()) };
     let limit = if limit == 0 { MAX_LISTED } else { limit.min(MAX_LISTED) };
-    // One more shows whether there is a next page.
-    let found = advised(&call, call.node.queue(&queue).list(state, after, limit + 1).await).await?;
+    // Fetch one extra item to learn whether there is a next page.
+    let found =
+        with_advice(&call, call.node.queue(&queue).list(state, after, limit + 1).await).await?;
     let page = call.answer.page(found, (limit, None), |task| task.number)?;
     Ok(describe(&call, page).await?)
 }
@@ -274,14 +275,14 @@ operation! {
         route: get("/v1/tasks/{*task}").in_scope(),
         path: { task: String = task_schema() },
         answer: Task,
-        errors: [; OF_LEADERS],
+        errors: [; LEADER_ERRORS],
         handler: get_task,
     }
 }
 
 async fn get_task(GetTask { task }: GetTask, call: Call) -> Result<Task, Error> {
     let (queue, id) = queue_and_id(&task)?;
-    let found = advised(&call, call.node.queue(queue).get(id).await).await?;
+    let found = with_advice(&call, call.node.queue(queue).get(id).await).await?;
     describe(&call, vec![found]).await?.pop().ok_or_else(|| ClaimError::Unavailable.into())
 }
 
@@ -343,7 +344,7 @@ operation! {
         path: { task: String = task_schema() },
         body: { act: TaskAct },
         answer: (),
-        errors: [Lost; OF_LEADERS, OF_PAYLOADS, Code::OF_WRITES],
+        errors: [Lost; LEADER_ERRORS, PAYLOAD_ERRORS, Code::WRITE_ERRORS],
         handler: act_on_task,
     }
 }
@@ -360,11 +361,11 @@ async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(
         TaskVerb::Retry => TaskAction::Retry,
         TaskVerb::Cancel => TaskAction::Cancel,
     };
-    advised(&call, call.node.queue(queue).act(id, action).await).await
+    with_advice(&call, call.node.queue(queue).act(id, action).await).await
 }
 
 pub(super) fn ttl(ms: Option<u64>) -> Duration {
-    Duration::from_millis(ms.unwrap_or(USUAL_TTL_MS))
+    Duration::from_millis(ms.unwrap_or(DEFAULT_TTL_MS))
 }
 
 /// A worker asks for the next task. It can repeat this.
@@ -391,7 +392,7 @@ pub struct Taking {
 
 impl JsonBody for Taking {}
 
-/// Nodes of older releases refuse fields that they do not know.
+/// For `skip_serializing_if`: nodes of older releases refuse fields that they do not know.
 pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -426,16 +427,16 @@ operation! {
         path: { queue: String = json!({ "pattern": NAME }) },
         body: { taking: Taking },
         answer: Taken,
-        errors: [Busy; OF_LEADERS],
+        errors: [Busy; LEADER_ERRORS],
         handler: take_task,
     }
 }
 
 async fn take_task(TakeTask { queue, taking }: TakeTask, call: Call) -> Result<Taken, Error> {
-    let _place = call.served.place_for_events()?;
+    let _permit = call.served.stream_permit()?;
     let Taking { nonce, ttl_ms, wait_ms, until_empty, worker } = taking;
     let (queue, wait) =
-        (call.node.queue(&queue), Duration::from_millis(wait_ms).min(call.headers.patience()));
+        (call.node.queue(&queue), Duration::from_millis(wait_ms).min(call.headers.wait_limit()));
     let mut options = TakeOptions::new(nonce, worker);
     (options.ttl, options.wait, options.until_empty) = (ttl(ttl_ms), wait, until_empty);
     let next = match worker {
@@ -443,7 +444,7 @@ async fn take_task(TakeTask { queue, taking }: TakeTask, call: Call) -> Result<T
         _ => queue.take_with(options).await,
     };
     let mut taken = Taken { task: None, empty: false, paused: None };
-    match advised(&call, next).await? {
+    match with_advice(&call, next).await? {
         Next::Task(task) => taken.task = describe(&call, vec![*task]).await?.pop(),
         Next::Paused(pause, counts) => {
             let left_ms = pause.left.as_millis() as u64;
@@ -465,11 +466,11 @@ operation! {
             nonce: u64,
         },
         answer: (),
-        errors: [; OF_LEADERS],
+        errors: [; LEADER_ERRORS],
         handler: give_back_task,
     }
 }
 
 async fn give_back_task(wanted: GiveBackTask, call: Call) -> Result<(), Error> {
-    advised(&call, call.node.queue(&wanted.queue).give_back(wanted.nonce).await).await
+    with_advice(&call, call.node.queue(&wanted.queue).give_back(wanted.nonce).await).await
 }

@@ -1,5 +1,5 @@
 //! Messages on topics: `/v1/topics/{topic}`. POST publishes one, and GET subscribes with
-//! server-sent events. A slow client misses messages, is told how many, and holds up nobody.
+//! server-sent events. A slow client misses messages, is told how many, and never blocks the node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub struct Message {
     pub message: Data,
     /// The node that signed the message.
     pub sender: String,
-    /// What to call it.
+    /// The name of that node.
     pub sender_name: Option<String>,
     /// The agent of the sender that published it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -34,7 +34,7 @@ pub struct Message {
     pub at_ms: u64,
 }
 
-/// What a subscription tells.
+/// An event of a subscription.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Heard {
@@ -49,8 +49,8 @@ pub enum Heard {
     },
 }
 
-/// Refuses a topic to which nobody could subscribe alone. The library cannot have this rule,
-/// because its releases accept such topics.
+/// Refuses a topic with `*`, because no subscription could match only that topic. The library
+/// cannot enforce this, since its earlier releases accept such topics.
 pub(super) fn check_topic(topic: &[u8]) -> Result<(), Error> {
     if topic.contains(&b'*') {
         let message = "the name of a topic has no `*`, which stands for any text in `sub`";
@@ -73,7 +73,7 @@ operation! {
         path: { topic: Vec<u8> = topic_schema("^[^*]+$") },
         body: { content: Bytes },
         answer: Written,
-        errors: [TopicName; Code::OF_WRITES],
+        errors: [TopicName; Code::WRITE_ERRORS],
         handler: publish,
     }
 }
@@ -100,7 +100,7 @@ operation! {
 }
 
 async fn subscribe(wanted: Subscribe, call: Call) -> Result<Streamed<Heard>, Error> {
-    let place = call.served.place_for_events()?;
+    let permit = call.served.stream_permit()?;
     let topics = Key::new(wanted.topic)?;
     if topics.as_bytes().split_last().is_some_and(|(_, start)| start.contains(&b'*')) {
         let message = "a `*` stands for any text only at the end";
@@ -111,26 +111,27 @@ async fn subscribe(wanted: Subscribe, call: Call) -> Result<Streamed<Heard>, Err
         (None, Some(ms)) => call.node.subscribe_since(topics, Duration::from_millis(ms)).await?,
         (None, None) => call.node.subscribe(topics).await?,
     };
-    let source = Source { subscription, node: call.node, names: BTreeMap::new(), unnamed: None };
-    Ok(Streamed::resumable(source, place))
+    let source = Source { subscription, node: call.node, names: BTreeMap::new(), pending: None };
+    Ok(Streamed::resumable(source, permit))
 }
 
 struct Source {
     subscription: Subscription,
     node: Mesh,
     names: BTreeMap<NodeId, String>,
-    /// A message that waits for the name of its sender, and the position before it.
-    unnamed: Option<(Position, knhk_mesh::Message)>,
+    /// A message whose sender's name is being looked up, and the position before it. Keeping it
+    /// here makes `next` cancel safe.
+    pending: Option<(Position, knhk_mesh::Message)>,
 }
 
 impl Resumable for Source {
     type Event = Heard;
 
     async fn next(&mut self) -> Option<Heard> {
-        if self.unnamed.is_none() {
+        if self.pending.is_none() {
             let before = self.subscription.position();
             match self.subscription.next().await? {
-                Ok(message) => self.unnamed = Some((before, message)),
+                Ok(message) => self.pending = Some((before, message)),
                 Err(SubscribeError::Missed { author, messages }) => {
                     let sender = author.map(|author| author.to_string());
                     return Some(Heard::Missed { missed: messages, sender });
@@ -138,10 +139,10 @@ impl Resumable for Source {
                 Err(SubscribeError::Stopped) => return None,
             }
         }
-        if !self.names.contains_key(&self.unnamed.as_ref()?.1.sender) {
+        if !self.names.contains_key(&self.pending.as_ref()?.1.sender) {
             self.names = self.node.names().await.ok()?;
         }
-        let (_, message) = self.unnamed.take()?;
+        let (_, message) = self.pending.take()?;
         Some(Heard::Message(Box::new(Message {
             topic: message.topic.as_bytes().into(),
             message: message.payload[..].into(),
@@ -153,6 +154,6 @@ impl Resumable for Source {
     }
 
     fn position(&self) -> Position {
-        self.unnamed.as_ref().map_or_else(|| self.subscription.position(), |(before, _)| *before)
+        self.pending.as_ref().map_or_else(|| self.subscription.position(), |(before, _)| *before)
     }
 }

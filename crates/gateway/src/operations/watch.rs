@@ -1,5 +1,5 @@
-//! `GET /v1/watch`: changes as server-sent events. A value is read when the client has room for it,
-//! so a slow client misses changes, is told how many, and holds up nobody.
+//! `GET /v1/watch`: changes as server-sent events. Values are read only when the client can take
+//! them, so a slow client misses changes, is told how many, and never blocks the node.
 
 use knhk_mesh::{Position, Watch, WatchError};
 use schemars::JsonSchema;
@@ -9,7 +9,7 @@ use super::keys::Item;
 use crate::error::Error;
 use crate::operation::{Call, Resumable, Streamed, operation};
 
-/// What a watch tells.
+/// An event of a watch.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Event {
@@ -39,13 +39,13 @@ operation! {
 }
 
 async fn watch(wanted: WatchKeys, call: Call) -> Result<Streamed<Event>, Error> {
-    let place = call.served.place_for_events()?;
+    let permit = call.served.stream_permit()?;
     let watch = match call.headers.position() {
         Some(position) => call.node.resume_watch(wanted.prefix, position).await?,
         None if wanted.existing => call.node.watch_with_existing(wanted.prefix).await?,
         None => call.node.watch(wanted.prefix).await?,
     };
-    Ok(Streamed::resumable(watch, place))
+    Ok(Streamed::resumable(watch, permit))
 }
 
 impl Resumable for Watch {

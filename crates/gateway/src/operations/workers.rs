@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::tasks::{Names, OF_LEADERS, advised};
+use super::tasks::{LEADER_ERRORS, Names, with_advice};
 use crate::error::Error;
 use crate::operation::{Call, operation};
 use crate::types::NAME;
@@ -37,7 +37,7 @@ operation! {
             queue: Option<String> = json!({ "pattern": NAME }),
         },
         answer: Vec<Worker>,
-        errors: [; OF_LEADERS],
+        errors: [; LEADER_ERRORS],
         handler: list_workers,
     }
 }
@@ -50,7 +50,7 @@ async fn list_workers(
         Some(queue) => call.node.queue(&queue).workers().await,
         None => call.node.workers().await,
     };
-    let all = advised(&call, all).await?;
+    let all = with_advice(&call, all).await?;
     let names = Names::of(&call, all.iter().map(|worker| worker.node).collect()).await?;
     let describe = |worker: WorkerInfo| Worker {
         name: names.address(worker.node, &worker.agent),

@@ -21,7 +21,7 @@ use tokio_tungstenite::tungstenite::handshake::server::create_response;
 use super::Connection;
 use crate::error::{Error, MAX_BODY};
 use crate::operation::{
-    Arguments, Download, Entry, Headers, Incoming, KEEP_ALIVE, Refusal, Reply, Told,
+    Arguments, Download, Entry, Headers, Incoming, KEEP_ALIVE, Refusal, Reply, StreamItem,
 };
 use crate::state::Served;
 use crate::{operations, wire};
@@ -35,7 +35,7 @@ pub(super) fn router(mut router: Router, served: &Served) -> Router {
         let handler =
             move |Extension(connection), request| answer(entry, served, connection, request);
         let route = routing::on(method, handler);
-        // If the name at the end is empty, the handler says what is wrong with that.
+        // Also route an empty name to the handler, which gives a better error than 404.
         if start != path {
             router = router.route(start, route.clone());
         }
@@ -70,16 +70,16 @@ async fn answer(
         false => Arguments::unescape(name, query, read_body(body).await?),
     };
     if entry.route.waits || entry.route.transfers {
-        connection.stay(&served)?;
+        connection.make_persistent(&served)?;
     }
     let is_from_owner = connection.is_from_owner;
     let headers = headers(&parts, is_from_owner);
-    let patience = headers.patience();
+    let wait_limit = headers.wait_limit();
     let (head, reply) = entry.run(served, Incoming { arguments, headers, is_from_owner }).await?;
     let body = match reply {
         _ if head.status == StatusCode::NOT_MODIFIED => ().into_response(),
         Reply::One(json) => ([(CONTENT_TYPE, "application/json")], json).into_response(),
-        Reply::Many(events) => Sse::new(events_until(events, patience)).into_response(),
+        Reply::Many(events) => Sse::new(events_until(events, wait_limit)).into_response(),
         Reply::Bytes(Download { length, etag, body }) => {
             let kind = (CONTENT_TYPE, "application/octet-stream".into());
             ([kind, (CONTENT_LENGTH, length.to_string()), (ETAG, etag)], body).into_response()
@@ -99,7 +99,7 @@ fn upgrade(
     let answer = create_response(&head).map_err(|error| {
         Error::usage(format!("{} takes only the handshake of a WebSocket: {error}", wire::PATH))
     })?;
-    connection.stay(served)?;
+    connection.make_persistent(served)?;
     connection.state().upgrade = Some(hyper::upgrade::on(&mut request));
     Ok(answer.map(|()| Body::empty()))
 }
@@ -110,10 +110,11 @@ impl IntoResponse for Refusal {
     }
 }
 
-/// Ends a stream after `time`, with a comment that says why. While it is idle, it has empty
-/// comments, because some clients and proxies end a silent one.
+/// Converts a stream to server-sent events, and ends it after `time` with a comment that says why.
+/// While it is idle, empty comments serve as keep-alives, because some clients and proxies close a
+/// silent stream.
 fn events_until(
-    events: impl Stream<Item = Told<String>> + Unpin,
+    events: impl Stream<Item = StreamItem<String>> + Unpin,
     time: Duration,
 ) -> impl Stream<Item = Result<Event, Infallible>> {
     let end = Instant::now() + time;
@@ -123,8 +124,8 @@ fn events_until(
             Err(_) if Instant::now() < end => {
                 Some((Ok(Event::default().comment("")), Some(events)))
             }
-            Ok(told) if Instant::now() < end || told.is_none() => {
-                let Told { event, position } = told?;
+            Ok(item) if Instant::now() < end || item.is_none() => {
+                let StreamItem { event, position } = item?;
                 let data = event.into_iter().fold(Event::default(), Event::data);
                 let both = position.iter().map(ToString::to_string).fold(data, Event::id);
                 Some((Ok(both), Some(events)))
@@ -137,12 +138,13 @@ fn events_until(
     })
 }
 
-/// Reads the headers of a request. On loopback, a client that reads each answer to its end must
-/// not hang, so it has to ask for a wait of more than a second.
+/// Parses the headers of a request. On loopback, the wait defaults to one second unless the client
+/// accepts `text/event-stream`, so that a client which reads each answer to its end does not hang.
 pub(super) fn headers(parts: &Parts, is_from_owner: bool) -> Headers {
-    // A key or a precondition must not be lost because it is not ASCII.
+    // Values that are not ASCII are kept: dropping one would silently ignore an idempotency key or
+    // a precondition.
     let all = parts.headers.iter();
-    let texts = Vec::from_iter(all.map(|(name, value)| (name.as_str(), text_of(value))));
+    let texts: Vec<_> = all.map(|(name, value)| (name.as_str(), text_of(value))).collect();
     let lines = || texts.iter().map(|(name, value)| (*name, &**value));
     let mut headers = Headers::read(lines());
     let wants_events =

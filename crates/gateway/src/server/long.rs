@@ -1,7 +1,7 @@
 //! The long connection: many requests and streams at once, over one WebSocket (ADR 0064).
 //!
-//! Each request runs as a task of its own, and waits for nothing but a place in the queue of its
-//! connection. So a client that stops reading holds up only itself.
+//! Each request runs as its own task, and blocks only on the outgoing queue of its connection. So a
+//! client that stops reading stalls only itself.
 
 use std::collections::HashMap;
 use std::mem::take;
@@ -20,24 +20,24 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role};
 use tokio_tungstenite::tungstenite::{self, Message};
 
 use crate::error::{Code, Error, Failed, MAX_BODY};
-use crate::operation::{Arguments, Entry, Head, Headers, Incoming, Refusal, Reply, Told};
+use crate::operation::{Arguments, Entry, Head, Headers, Incoming, Refusal, Reply, StreamItem};
 use crate::operations;
 use crate::state::Served;
 use crate::wire::{self, Parts};
 
-/// The most requests and streams of one connection at a time.
+/// Limit on the concurrent requests and streams of one connection.
 const MAX_RUNNING: usize = 1_024;
-/// The most bytes in their bodies.
+/// Limit on the total size of their bodies.
 const MAX_RUNNING_BYTES: usize = 16 << 20;
-/// The most bytes in the answers to reads that wait to be written, unless there is only one.
-const MAX_UNSENT: usize = 32 << 20;
-/// How many messages wait to be written.
-const QUEUE: usize = 32;
-/// How long the node tries to say why it closes a connection.
-const CLOSE_WITHIN: Duration = Duration::from_secs(1);
-/// How long the node looks for the next request before it sleeps, if the last two answers were less
-/// than twice this time apart (ADR 0071).
-const STAY_AWAKE: Duration = Duration::from_micros(100);
+/// Limit on the queued answers to GET requests. A single answer may be larger.
+const MAX_UNSENT_BYTES: usize = 32 << 20;
+/// The capacity of the outgoing queue, in messages.
+const QUEUE_CAPACITY: usize = 32;
+/// How long the node tries to send the close frame.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// After an answer, the node busy-polls for the next request for this long, if the last two answers
+/// were less than twice this time apart (ADR 0071).
+const BUSY_POLL_TIME: Duration = Duration::from_micros(100);
 
 static OPERATIONS: LazyLock<Vec<Entry>> = LazyLock::new(operations::all);
 
@@ -46,17 +46,17 @@ pub(super) async fn serve<S>(stream: S, served: Served, is_from_owner: bool)
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let settings = Some(wire::settings(wire::MAX_HEAD + MAX_BODY));
+    let settings = Some(wire::settings(wire::MAX_HEAD_BYTES + MAX_BODY));
     let socket = WebSocketStream::from_raw_socket(stream, Role::Server, settings).await;
     let (mut sink, source) = socket.split();
-    let (out, queue) = mpsc::channel(QUEUE);
+    let (out, queue) = mpsc::channel(QUEUE_CAPACITY);
     let unanswered = Arc::new(());
     let requests = Requests {
         unanswered: Arc::downgrade(&unanswered),
         served,
         is_from_owner,
         out,
-        unsent: Arc::new(Semaphore::new(MAX_UNSENT)),
+        unsent: Arc::new(Semaphore::new(MAX_UNSENT_BYTES)),
         tasks: JoinSet::new(),
         running: HashMap::new(),
         bytes: 0,
@@ -67,7 +67,7 @@ where
         _ = write(&mut sink, queue, &unanswered) => return,
     };
     // The connection ends whether or not the client gets this.
-    let _ = timeout(CLOSE_WITHIN, async {
+    let _ = timeout(CLOSE_TIMEOUT, async {
         match why {
             Some(why) => sink.send(Message::Close(Some(why))).await,
             None => sink.close().await,
@@ -76,7 +76,7 @@ where
     .await;
 }
 
-/// A message, and the room that it takes until it is written.
+/// A message, and its share of [`MAX_UNSENT_BYTES`], which is released once it is written.
 struct Outgoing(Message, Option<OwnedSemaphorePermit>);
 
 impl From<Message> for Outgoing {
@@ -85,7 +85,7 @@ impl From<Message> for Outgoing {
     }
 }
 
-/// Writes what is in the queue with as few calls of the system as possible.
+/// Writes the queued messages, and flushes only when the queue is empty, to save system calls.
 async fn write<S>(
     sink: &mut S,
     mut queue: mpsc::Receiver<Outgoing>,
@@ -96,7 +96,7 @@ where
 {
     let mut answered: Option<Instant> = None;
     let mut has_answer = false;
-    while let Some(Outgoing(message, _room)) = queue.recv().await {
+    while let Some(Outgoing(message, _permit)) = queue.recv().await {
         has_answer |= is_answer(&message);
         sink.feed(message).await?;
         if queue.is_empty() && Arc::strong_count(unanswered) > 1 {
@@ -106,9 +106,9 @@ where
         if queue.is_empty() {
             sink.flush().await?;
             let now = Instant::now();
-            let is_in_a_row = take(&mut has_answer)
-                && answered.replace(now).is_some_and(|last| now - last < 2 * STAY_AWAKE);
-            while is_in_a_row && queue.is_empty() && now.elapsed() < STAY_AWAKE {
+            let is_back_to_back = take(&mut has_answer)
+                && answered.replace(now).is_some_and(|last| now - last < 2 * BUSY_POLL_TIME);
+            while is_back_to_back && queue.is_empty() && now.elapsed() < BUSY_POLL_TIME {
                 // The client may be waiting for this core.
                 std::thread::yield_now();
                 tokio::task::yield_now().await;
@@ -118,7 +118,8 @@ where
     Ok(())
 }
 
-/// Whether a status follows the id. No request follows the events of a stream.
+/// Whether `message` is an answer, with a status after its id. Stream events do not trigger
+/// busy-polling, because no request follows them.
 fn is_answer(message: &Message) -> bool {
     let after_id = message.to_text().ok().and_then(|text| text.split_once(' '));
     after_id.is_some_and(|(_, rest)| rest.starts_with(|first: char| first.is_ascii_digit()))
@@ -129,9 +130,9 @@ struct Requests {
     served: Served,
     is_from_owner: bool,
     out: mpsc::Sender<Outgoing>,
-    /// The room for answers to reads, in bytes.
+    /// The remaining budget for queued answers to GET requests, in bytes.
     unsent: Arc<Semaphore>,
-    /// Each request holds a reference until its handler has returned, so that they can be counted.
+    /// A reference count of the handlers that have not returned yet.
     unanswered: Weak<()>,
     /// Each returns the id of its request.
     tasks: JoinSet<u64>,
@@ -144,16 +145,16 @@ struct Requests {
 struct Running {
     task: AbortHandle,
     bytes: usize,
-    /// How many bytes of events the client has allowed in all, if the answer may be a stream.
+    /// The total flow-control credit that the client has granted, if the answer may be a stream.
     allowed: Option<watch::Sender<u64>>,
 }
 
-fn closed_for(code: CloseCode, reason: &'static str) -> CloseFrame {
+fn close_frame(code: CloseCode, reason: &'static str) -> CloseFrame {
     CloseFrame { code, reason: reason.into() }
 }
 
 fn malformed() -> CloseFrame {
-    closed_for(CloseCode::Protocol, "a message is malformed; see docs/HTTP.md")
+    close_frame(CloseCode::Protocol, "a message is malformed; see docs/HTTP.md")
 }
 
 impl Requests {
@@ -173,7 +174,7 @@ impl Requests {
                 }
                 Ok(_) => continue,
                 Err(tungstenite::Error::Capacity(_)) => {
-                    return Some(closed_for(CloseCode::Size, "a message has more than 520 KiB"));
+                    return Some(close_frame(CloseCode::Size, "a message has more than 520 KiB"));
                 }
                 Err(_) => return Some(malformed()),
             };
@@ -194,12 +195,14 @@ impl Requests {
             "CANCEL" => self.remove(id),
             "MORE" => {
                 let more: u64 = parts.rest.parse().map_err(|_| malformed())?;
-                if let Some(allowed) = self.running.get(&id).and_then(|it| it.allowed.as_ref()) {
+                if let Some(allowed) =
+                    self.running.get(&id).and_then(|running| running.allowed.as_ref())
+                {
                     allowed.send_modify(|bytes| *bytes = bytes.saturating_add(more));
                 }
             }
             _ if id <= self.last_id => {
-                return Err(closed_for(CloseCode::Protocol, "each request needs a greater id"));
+                return Err(close_frame(CloseCode::Protocol, "each request needs a greater id"));
             }
             _ => {
                 self.last_id = id;
@@ -227,9 +230,8 @@ impl Requests {
         }
         if self.running.len() >= MAX_RUNNING || self.bytes + bytes > MAX_RUNNING_BYTES {
             let message = "a connection carries 1,024 requests and 16 MiB at a time";
-            return Err(
-                Error::with_code(Code::Busy, message, "wait for answers, and try again").passing()
-            );
+            return Err(Error::with_code(Code::Busy, message, "wait for answers, and try again")
+                .with_short_retry());
         }
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let entry = find(verb, path)?;
@@ -242,12 +244,12 @@ impl Requests {
         let (allowed, window) = entry.route.waits.then(|| watch::channel(wire::WINDOW)).unzip();
         let answer = entry.run(self.served.clone(), incoming);
         let out = self.out.clone();
-        let room = (entry.route.method == Method::GET).then(|| Arc::clone(&self.unsent));
+        let send_budget = (entry.route.method == Method::GET).then(|| Arc::clone(&self.unsent));
         let unanswered = self.unanswered.upgrade();
         let task = self.tasks.spawn(async move {
             let answer = answer.await;
             drop(unanswered);
-            send_answer(id, answer, window, room, &out).await;
+            send_answer(id, answer, window, send_budget, &out).await;
             id
         });
         self.bytes += bytes;
@@ -264,27 +266,29 @@ fn find(method: &str, path: &str) -> Result<&'static Entry, Error> {
 }
 
 fn refusal(id: u64, Refusal { status, error }: Refusal) -> Outgoing {
-    let headers = Vec::from_iter(error.retry_after().map(|it| ("retry-after", it.to_string())));
+    let retry_after = error.retry_after().map(|seconds| ("retry-after", seconds.to_string()));
+    let headers = retry_after.into_iter().collect();
     let json = serde_json::to_string(&Failed { error }).unwrap_or_default();
     whole_answer(id, &Head { status, headers }, &json).into()
 }
 
 fn whole_answer(id: u64, Head { status, headers }: &Head, json: &str) -> Message {
-    let lines =
-        String::from_iter(headers.iter().flat_map(|(name, value)| ["\n", name, ": ", value]));
+    let lines: String =
+        headers.iter().flat_map(|(name, value)| ["\n", name, ": ", value]).collect();
     let json = if *status == StatusCode::NOT_MODIFIED { "" } else { json };
     Message::text(format!("{id} {}{lines}\n\n{json}", status.as_str()))
 }
 
-/// A read can be repeated, so it is refused if the client has left too many answers unread.
-fn within(room: Option<Arc<Semaphore>>, id: u64, answer: Message) -> Outgoing {
-    let size = answer.len().min(MAX_UNSENT) as u32;
-    match room.map(|room| room.try_acquire_many_owned(size)).transpose() {
-        Ok(room) => Outgoing(answer, room),
+/// Charges `answer` to the budget. If that is exhausted, the client gets `busy` instead, which is
+/// safe because a GET can be repeated.
+fn charge_budget(send_budget: Option<Arc<Semaphore>>, id: u64, answer: Message) -> Outgoing {
+    let size = answer.len().min(MAX_UNSENT_BYTES) as u32;
+    match send_budget.map(|send_budget| send_budget.try_acquire_many_owned(size)).transpose() {
+        Ok(send_budget) => Outgoing(answer, send_budget),
         Err(_) => {
             let message = "32 MiB of answers wait for this connection to read them";
             let error = Error::with_code(Code::Busy, message, "read them, and try again");
-            refusal(id, error.passing().into())
+            refusal(id, error.with_short_retry().into())
         }
     }
 }
@@ -294,14 +298,14 @@ async fn send_answer(
     id: u64,
     answer: Result<(Head, Reply), Refusal>,
     window: Option<watch::Receiver<u64>>,
-    room: Option<Arc<Semaphore>>,
+    send_budget: Option<Arc<Semaphore>>,
     out: &mpsc::Sender<Outgoing>,
 ) -> Option<()> {
     let send = async |text: String| out.send(Message::text(text).into()).await.ok();
     let mut events = match answer {
         Err(why) => return out.send(refusal(id, why)).await.ok(),
         Ok((head, Reply::One(json))) => {
-            let answer = within(room, id, whole_answer(id, &head, &json));
+            let answer = charge_budget(send_budget, id, whole_answer(id, &head, &json));
             drop(json);
             return out.send(answer).await.ok();
         }
@@ -314,15 +318,18 @@ async fn send_answer(
     let mut sent = 0;
     send(format!("{id} OPEN")).await?;
     loop {
-        // Until the client has room, events stay in the node's queue, which reports what it drops.
+        // Backpressure: without credit, events stay in the node's queue, which reports any that it
+        // drops.
         window.wait_for(|allowed| sent < *allowed).await.ok()?;
         let message = match events.next().await {
             None => return send(format!("{id} END")).await,
-            Some(Told { event: Some(json), position: Some(at) }) => {
+            Some(StreamItem { event: Some(json), position: Some(at) }) => {
                 format!("{id} EVENT {at}\n\n{json}")
             }
-            Some(Told { event: Some(json), position: None }) => format!("{id} EVENT\n\n{json}"),
-            Some(Told { event: None, position: Some(at) }) => format!("{id} EVENT {at}"),
+            Some(StreamItem { event: Some(json), position: None }) => {
+                format!("{id} EVENT\n\n{json}")
+            }
+            Some(StreamItem { event: None, position: Some(at) }) => format!("{id} EVENT {at}"),
             Some(_) => continue,
         };
         sent += message.len() as u64;

@@ -1,8 +1,8 @@
 //! The interface on a TCP port of 127.0.0.1. Every user of the machine can connect there, and so
 //! can every web site in a browser, so each request is checked (ADR 0053).
 //!
-//! Programs can get a port and a token that outlast a restart. The page never uses them: it stays
-//! on a free port, with a token of this start.
+//! Programs can be given a port and a token that survive a restart. The page never uses them: it
+//! stays on a random port, with a new token for each start.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -29,19 +29,19 @@ use crate::state::Served;
 use crate::types::Access;
 
 /// How long an answer may take, besides the time that the request is meant to wait.
-const ANSWER_WITHIN: Duration = Duration::from_secs(7);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A port on 127.0.0.1 and its token.
 pub struct Loopback {
     listener: TcpListener,
     /// The port for programs, if it is not that of the page.
     fixed: Option<TcpListener>,
-    /// What the port of the page admits.
+    /// The checks for the page's port.
     gate: Gate,
     access: Access,
 }
 
-/// Whom one port admits.
+/// The `Host` and the bearer tokens that one port accepts.
 #[derive(Clone)]
 struct Gate {
     address: String,
@@ -59,7 +59,7 @@ impl Loopback {
         let address = listener.local_addr()?.to_string();
         let secret = knhk_mesh::key_file::fresh_id().map_err(io::Error::other)?;
         let token = data_encoding::HEXLOWER.encode(&secret);
-        // A browser sends the fragment to nobody.
+        // The token is in the fragment, which browsers never send.
         let url = format!("http://{address}/#token={token}");
         let gate = Gate { address: address.clone(), tokens: vec![token.clone()] };
         Ok(Loopback { listener, fixed: None, gate, access: Access { url, address, token } })
@@ -105,7 +105,7 @@ impl Loopback {
         Box::pin(async move {
             let Loopback { listener, fixed, gate, access } = self;
             let page = http::router(super::page::files(), &served);
-            let beside = fixed.map(|listener| {
+            let fixed_port = fixed.map(|listener| {
                 let router = http::router(Router::new().route("/", get(no_page)), &served);
                 serve_at(
                     listener,
@@ -114,7 +114,7 @@ impl Loopback {
                     &served,
                 )
             });
-            tokio::join!(serve_at(listener, page, gate, &served), OptionFuture::from(beside));
+            tokio::join!(serve_at(listener, page, gate, &served), OptionFuture::from(fixed_port));
         })
     }
 }
@@ -127,7 +127,7 @@ impl Token {
     #[must_use]
     pub fn new(text: &str) -> Option<Token> {
         let is_token =
-            (16..=256).contains(&text.len()) && text.bytes().all(|it| it.is_ascii_graphic());
+            (16..=256).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
         is_token.then(|| Token(text.into()))
     }
 }
@@ -141,7 +141,7 @@ async fn serve_at(listener: TcpListener, router: Router, gate: Gate, served: &Se
     let router = router.layer(middleware::from_fn_with_state(Arc::new(gate), guard));
     let accept = || async {
         let (stream, _) = listener.accept().await?;
-        // Without it, an event only arrives later.
+        // A failure only delays events.
         let _ = stream.set_nodelay(true);
         Ok(stream)
     };
@@ -151,7 +151,7 @@ async fn serve_at(listener: TcpListener, router: Router, gate: Gate, served: &Se
 async fn guard(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> Response {
     let allowed = gate.check(&request);
     let (parts, body) = request.into_parts();
-    let limit = http::headers(&parts, false).patience().saturating_add(ANSWER_WITHIN);
+    let limit = http::headers(&parts, false).wait_limit().saturating_add(RESPONSE_TIMEOUT);
     // A question has a time limit of its own.
     let is_question = Ask::ROUTE.matches(parts.uri.path());
     let limit = if is_question { Duration::MAX } else { limit };
@@ -159,10 +159,10 @@ async fn guard(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> R
     let answer = if let Err(refusal) = allowed {
         let mut body = Limited::new(body, MAX_BODY);
         let discard = async { while let Some(Ok(_)) = body.frame().await {} };
-        let _ = timeout(ANSWER_WITHIN, discard).await;
+        let _ = timeout(RESPONSE_TIMEOUT, discard).await;
         Err(refusal)
     } else if PutFile::ROUTE.matches(parts.uri.path()) && parts.method != Method::DELETE {
-        // A file has any size, and takes as long as it needs.
+        // File transfers have no size or time limit.
         Ok(next.run(Request::from_parts(parts, body)).await)
     } else {
         let answer = timeout(limit, async {
@@ -187,7 +187,8 @@ impl Gate {
         let headers = request.headers();
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("");
         let host = text(header::HOST);
-        // Any other name may belong to a web site that resolves it to 127.0.0.1.
+        // Guards against DNS rebinding: any other name may be a web site's that resolves to
+        // 127.0.0.1.
         let is_own_host = host.to_ascii_lowercase().replace("localhost", "127.0.0.1")
             == self.address
             && headers.get_all(header::HOST).iter().count() == 1

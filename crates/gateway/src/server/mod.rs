@@ -1,9 +1,10 @@
 //! The server: its listeners, and the limits of their connections.
 //!
-//! A new connection is a short one. Each listener serves 256 of these at a time and closes them
-//! after 30 s without a request, so that others get their turn. With its first request that waits,
-//! or as a long connection, it moves to one of the many places for waiting agents. So a full node
-//! still answers `status`, and a client without the token can only take short places.
+//! There are two pools of connection permits. A new connection is *short*: each listener serves 256
+//! of these at a time, and closes them after 30 s without a request. When a connection is upgraded
+//! to a long one, or makes a request that waits, it becomes *persistent* and moves to the much
+//! larger pool of [`Served`]. So a node that is full of waiting agents still answers `status`, and
+//! a client without the token can only use short permits.
 
 mod http;
 mod long;
@@ -32,14 +33,14 @@ pub use loopback::{Loopback, Token};
 use crate::error::Error;
 use crate::state::Served;
 
-/// The most short connections. Further ones wait until one of them ends.
-const MAX_SHORT: usize = 256;
-/// The most bytes in the head of a request, which is read before its token is checked.
-const MAX_HEAD: usize = 64 << 10;
-/// The time without a request after which a connection of HTTP is closed.
-const IDLE: Duration = Duration::from_secs(30);
-/// The pause after the system refused a connection, mostly because too many files are open.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Limit for each listener. Further connections wait in the listen backlog.
+const MAX_SHORT_CONNECTIONS: usize = 256;
+/// Limit on the request line and headers, which are read before the token is checked.
+const MAX_HEAD_BYTES: usize = 64 << 10;
+/// An HTTP connection is closed after this long without a request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The delay after `accept` fails, mostly for lack of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Answers the requests that arrive at `listener`. Dropping the future closes all connections.
 pub async fn serve(listener: UnixListener, served: Served) {
@@ -54,7 +55,7 @@ fn serve_socket(listener: UnixListener, served: Served) -> BoxFuture<'static, ()
     })
 }
 
-/// What the requests of a connection know about it. Each has it as an extension.
+/// The state of a connection, which each of its requests has as an extension.
 #[derive(Clone)]
 struct Connection {
     /// Whether it arrived on the socket, which only the owner of the node can open.
@@ -63,7 +64,7 @@ struct Connection {
 }
 
 struct State {
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
     is_short: bool,
     /// Present after the handshake of a long connection.
     upgrade: Option<OnUpgrade>,
@@ -74,11 +75,11 @@ impl Connection {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives up the short place for one of a waiting agent.
-    fn stay(&self, served: &Served) -> Result<(), Error> {
+    /// Exchanges the short permit for a persistent one.
+    fn make_persistent(&self, served: &Served) -> Result<(), Error> {
         let mut state = self.state();
         if state.is_short {
-            *state = State { _place: served.place_to_stay()?, is_short: false, upgrade: None };
+            *state = State { _permit: served.connection_permit()?, is_short: false, upgrade: None };
         }
         Ok(())
     }
@@ -93,17 +94,17 @@ async fn serve_connections<S, F>(
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     F: Future<Output = io::Result<S>>,
 {
-    let room = Arc::new(Semaphore::new(MAX_SHORT));
+    let short_permits = Arc::new(Semaphore::new(MAX_SHORT_CONNECTIONS));
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
         // The semaphore is never closed.
-        let Ok(place) = Arc::clone(&room).acquire_owned().await else { return };
+        let Ok(permit) = Arc::clone(&short_permits).acquire_owned().await else { return };
         let Ok(stream) = accept().await else {
-            tokio::time::sleep(ACCEPT_PAUSE).await;
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        let state = Arc::new(Mutex::new(State { _place: place, is_short: true, upgrade: None }));
+        let state = Arc::new(Mutex::new(State { _permit: permit, is_short: true, upgrade: None }));
         let connection = Connection { is_from_owner, state };
         connections.spawn(serve_one(stream, connection, router.clone(), served.clone()));
     }
@@ -120,11 +121,11 @@ where
     });
     let requests = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(IDLE)
-        .max_buf_size(MAX_HEAD)
+        .header_read_timeout(IDLE_TIMEOUT)
+        .max_buf_size(MAX_HEAD_BYTES)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
-    // An error means that the client closed the connection, or sent something else.
+    // An error means that the client closed the connection, or did not speak HTTP.
     if Box::pin(requests).await.is_err() {
         return;
     }

@@ -1,12 +1,12 @@
-//! The files of the page. They hold no data, so they need no token.
+//! The static files of the web page. They hold no data, so they need no token.
 
 use axum::Router;
 use axum::http::header;
 use axum::routing::get;
 
-/// The page shows texts of other nodes and holds the token. So it runs only its own scripts, talks
-/// only to this node, and cannot turn a text into HTML.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+/// The Content Security Policy. The page holds the token and shows text from other nodes. So it may
+/// run only its own scripts, connect only to this node, and not parse strings as HTML.
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
@@ -26,7 +26,7 @@ pub(super) fn files() -> Router {
     FILES.into_iter().fold(Router::new(), |router, (path, kind, content)| {
         let headers = [
             (header::CONTENT_TYPE, kind),
-            (header::CONTENT_SECURITY_POLICY, POLICY),
+            (header::CONTENT_SECURITY_POLICY, CSP),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
             (header::CACHE_CONTROL, "no-cache"),
         ];

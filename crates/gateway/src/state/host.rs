@@ -9,12 +9,12 @@ use knhk_mesh::{AgentError, AgentState, Attached, Mesh, Stopped};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::seen::Seen;
+use super::seen::SeenAgents;
 use crate::types::Attach;
 
-/// How long the names of the nodes are used for letters before the node is asked again.
-const KEEP_NAMES: Duration = Duration::from_secs(1);
-/// The most programs that are remembered for one agent.
+/// How long the cached node names are used for letters.
+const NAME_CACHE_TTL: Duration = Duration::from_secs(1);
+/// Limit on the programs that are tracked for one agent.
 const MAX_PROGRAMS: usize = 1_024;
 
 type Names = BTreeMap<NodeId, String>;
@@ -23,7 +23,7 @@ type Names = BTreeMap<NodeId, String>;
 #[derive(Debug)]
 pub(crate) struct Host {
     pub(crate) node: Mesh,
-    pub(crate) seen: Seen,
+    pub(crate) seen: SeenAgents,
     agents: Mutex<BTreeMap<String, Entry>>,
     names: Mutex<Option<(Instant, Names)>>,
 }
@@ -31,13 +31,14 @@ pub(crate) struct Host {
 #[derive(Debug)]
 struct Entry {
     handle: Attached,
-    /// What the client said last, which counts again when it renews an agent that fell asleep.
-    said: knhk_mesh::Agent,
+    /// The client's last description of the agent. A renewal restores it if the agent has fallen
+    /// asleep.
+    declared: knhk_mesh::Agent,
     is_asleep: bool,
     renewed: Instant,
-    /// The programs that share the name, each with its last renewal and how long that lasts.
+    /// The programs that have attached this name, each with its last renewal and its TTL.
     programs: BTreeMap<u64, (Instant, Duration)>,
-    /// The task that lets the agent fall asleep. It ends with the entry.
+    /// The timer that marks the agent asleep when its TTL expires. Dropping the entry cancels it.
     _timer: JoinSet<Option<()>>,
 }
 
@@ -47,16 +48,16 @@ impl Host {
         Arc::new(Host { node, seen, agents, names })
     }
 
-    /// What to call `node`.
+    /// The display name of `node`, from a short-lived cache.
     pub(crate) async fn name_of(&self, node: NodeId) -> Result<Option<String>, Stopped> {
-        let kept = || self.names.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_new = |(at, _): &&(Instant, Names)| at.elapsed() < KEEP_NAMES;
-        if let Some(name) = kept().as_ref().filter(is_new).and_then(|(_, all)| all.get(&node)) {
+        let cache = || self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_fresh = |(at, _): &&(Instant, Names)| at.elapsed() < NAME_CACHE_TTL;
+        if let Some(name) = cache().as_ref().filter(is_fresh).and_then(|(_, all)| all.get(&node)) {
             return Ok(Some(name.clone()));
         }
         let names = self.node.names().await?;
         let name = names.get(&node).cloned();
-        *kept() = Some((Instant::now(), names));
+        *cache() = Some((Instant::now(), names));
         Ok(name)
     }
 
@@ -68,32 +69,34 @@ impl Host {
         self: &Arc<Self>,
         name: &str,
         program: Option<u64>,
-        wish: Attach,
+        request: Attach,
     ) -> Result<knhk_mesh::Agent, AgentError> {
         let mut agents = self.agents();
-        let before = agents.get(name).map(|entry| entry.said.clone()).unwrap_or_default();
-        let mut said = knhk_mesh::Agent {
+        let before = agents.get(name).map(|entry| entry.declared.clone()).unwrap_or_default();
+        let mut declared = knhk_mesh::Agent {
             name: name.into(),
-            skills: wish.skills.unwrap_or(before.skills),
-            state: wish.state.unwrap_or(before.state),
-            note: wish.note.unwrap_or(before.note),
+            skills: request.skills.unwrap_or(before.skills),
+            state: request.state.unwrap_or(before.state),
+            note: request.note.unwrap_or(before.note),
         };
-        said.skills.sort_unstable();
+        declared.skills.sort_unstable();
         if let Some(entry) = agents.get(name) {
-            entry.handle.set_state(said.state, &said.note)?;
+            entry.handle.set_state(declared.state, &declared.note)?;
         }
         let (handle, mut programs) = match agents.remove(name) {
-            None => (self.node.attach(said.clone())?, BTreeMap::new()),
-            Some(entry) if entry.said.skills == said.skills => (entry.handle, entry.programs),
-            // A node takes skills only from a new agent.
+            None => (self.node.attach(declared.clone())?, BTreeMap::new()),
+            Some(entry) if entry.declared.skills == declared.skills => {
+                (entry.handle, entry.programs)
+            }
+            // The skills of an attached agent cannot change, so attach it again.
             Some(mut entry) => {
                 drop(entry.handle);
-                match self.node.attach(said.clone()) {
+                match self.node.attach(declared.clone()) {
                     Ok(handle) => (handle, entry.programs),
                     Err(error) => {
-                        entry.handle = self.node.attach(entry.said.clone())?;
+                        entry.handle = self.node.attach(entry.declared.clone())?;
                         if entry.is_asleep {
-                            entry.handle.set_state(AgentState::Asleep, &entry.said.note)?;
+                            entry.handle.set_state(AgentState::Asleep, &entry.declared.note)?;
                         }
                         agents.insert(name.into(), entry);
                         return Err(error);
@@ -104,7 +107,7 @@ impl Host {
         self.seen.add(self.node.node_id(), name);
         let renewed = Instant::now();
         let mut timer = JoinSet::new();
-        let ttl = wish.ttl_ms.map(Duration::from_millis);
+        let ttl = request.ttl_ms.map(Duration::from_millis);
         programs.retain(|other, (at, ttl)| Some(*other) != program && at.elapsed() < *ttl);
         if let Some(program) = program.filter(|_| programs.len() < MAX_PROGRAMS) {
             programs.insert(program, (renewed, ttl.unwrap_or(Duration::MAX)));
@@ -114,26 +117,28 @@ impl Host {
         }
         let entry = Entry {
             handle,
-            said: said.clone(),
+            declared: declared.clone(),
             is_asleep: false,
             renewed,
             programs,
             _timer: timer,
         };
         agents.insert(name.into(), entry);
-        Ok(said)
+        Ok(declared)
     }
 
     /// Returns the agent as it is afterwards, or `None` if no client has attached it. It stays if
     /// only one of several programs leaves it.
     pub(crate) fn detach(&self, name: &str, program: Option<u64>) -> Option<knhk_mesh::Agent> {
         let mut agents = self.agents();
-        let Entry { programs, said, .. } = agents.get_mut(name)?;
+        let Entry { programs, declared, .. } = agents.get_mut(name)?;
         programs.retain(|other, (at, ttl)| Some(*other) != program && at.elapsed() < *ttl);
         if program.is_some() && !programs.is_empty() {
-            return Some(said.clone());
+            return Some(declared.clone());
         }
-        agents.remove(name).map(|entry| knhk_mesh::Agent { state: AgentState::Gone, ..entry.said })
+        agents
+            .remove(name)
+            .map(|entry| knhk_mesh::Agent { state: AgentState::Gone, ..entry.declared })
     }
 }
 
@@ -149,5 +154,5 @@ async fn fall_asleep(
     // The agent may have been renewed while this task waited for the lock.
     let entry = agents.get_mut(&name).filter(|entry| entry.renewed == renewed)?;
     entry.is_asleep = true;
-    entry.handle.set_state(AgentState::Asleep, &entry.said.note).ok()
+    entry.handle.set_state(AgentState::Asleep, &entry.declared.note).ok()
 }

@@ -1,4 +1,4 @@
-//! The nodes that are served, and what the server remembers for their clients.
+//! The nodes that are served, and the state that the server keeps for their clients.
 
 mod host;
 mod nodes;
@@ -19,34 +19,35 @@ use crate::types::Access;
 use crate::types::faults::Asked;
 use crate::types::picture::Picture;
 
-/// The most connections that are long ones or wait, unless the process may open fewer files.
+/// The limit on persistent connections, which are long ones and those with a waiting request. It is
+/// lower if the process may open fewer files.
 pub const MAX_CONNECTIONS: usize = 16_384;
-/// How many streams and waiting requests there can be for each connection, on average.
-const STREAMS_A_CONNECTION: usize = 4;
+/// The limit on streams and waiting requests, as a multiple of the limit on connections.
+const STREAMS_PER_CONNECTION: usize = 4;
 
 /// What the server gives access to.
 #[derive(Clone)]
 pub struct Served {
     pub(crate) nodes: Nodes,
-    /// The task that makes faults, in `knhk-mesh dev` only.
+    /// The task that injects faults, in `knhk-mesh dev` only.
     pub(crate) faults: Option<mpsc::Sender<Asked>>,
-    connections: Places,
-    streams: Places,
+    connections: PermitPool,
+    streams: PermitPool,
     pub(crate) access: Option<Arc<Access>>,
-    /// The last picture, and when it becomes too old.
+    /// The cached picture, and when it expires.
     pub(crate) picture: Arc<Mutex<Option<(Picture, Instant)>>>,
 }
 
-/// A limited number of something that clients can have at a time.
+/// A semaphore that fails with `busy` instead of waiting.
 #[derive(Clone)]
-struct Places {
+struct PermitPool {
     free: Arc<Semaphore>,
     limit: usize,
 }
 
-impl Places {
+impl PermitPool {
     fn new(limit: usize) -> Self {
-        Places { free: Arc::new(Semaphore::new(limit)), limit }
+        PermitPool { free: Arc::new(Semaphore::new(limit)), limit }
     }
 
     fn take(&self, what: &str, help: &str) -> Result<OwnedSemaphorePermit, Error> {
@@ -64,16 +65,16 @@ impl Served {
         Served::with_limit(nodes, faults, MAX_CONNECTIONS)
     }
 
-    /// Like [`Served::new`], for at most so many `connections` that are long ones or wait. Each
-    /// needs an open file, and each listener needs 256 more.
+    /// Like [`Served::new`], with a lower limit on persistent `connections`. Each needs an open
+    /// file, and each listener needs 256 more.
     #[must_use]
     pub fn with_limit(
         nodes: Nodes,
         faults: Option<mpsc::Sender<Asked>>,
         connections: usize,
     ) -> Self {
-        let connections = Places::new(connections.min(MAX_CONNECTIONS));
-        let streams = Places::new(connections.limit * STREAMS_A_CONNECTION);
+        let connections = PermitPool::new(connections.min(MAX_CONNECTIONS));
+        let streams = PermitPool::new(connections.limit * STREAMS_PER_CONNECTION);
         for (_, node) in nodes.running() {
             node.count_places([
                 (QuotaKind::Connections, Arc::clone(&connections.free), connections.limit),
@@ -89,13 +90,13 @@ impl Served {
         Served { access: Some(Arc::new(access)), ..self }
     }
 
-    /// Returns a place for a stream, or for a request that waits.
-    pub(crate) fn place_for_events(&self) -> Result<OwnedSemaphorePermit, Error> {
+    /// Returns a permit for a stream, or for a request that waits.
+    pub(crate) fn stream_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
         self.streams.take("streams and waiting requests", "end some of them, or try again later")
     }
 
-    /// Returns a place for a connection that is a long one or waits.
-    pub(crate) fn place_to_stay(&self) -> Result<OwnedSemaphorePermit, Error> {
+    /// Returns a permit for a persistent connection.
+    pub(crate) fn connection_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
         let help = match self.connections.limit {
             MAX_CONNECTIONS => "end some agents, or connect further ones to another node",
             _ => "end some agents, or raise the hard limit of open files and restart the node",

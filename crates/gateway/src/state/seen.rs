@@ -12,17 +12,17 @@ use knhk_mesh::identity::NodeId;
 use knhk_mesh::{Address, MailState, Mesh};
 use tokio::time::Instant;
 
-/// The most agents that are remembered. With more, the memory starts again.
+/// When this many agents are remembered, the set is cleared.
 const MAX_SEEN: usize = 65_536;
-/// The most addresses whose check is remembered, and for how long. A check looks at every agent of
-/// the receiver's node, which is too much for each message.
+/// The size and TTL of the cache of checks. A check scans every agent of the receiver's node, which
+/// is too slow to do for each message.
 const MAX_CHECKED: usize = 1_024;
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_CACHE_TTL: Duration = Duration::from_secs(1);
 
 type Checked = BTreeMap<String, (Instant, Option<Unknown>)>;
 
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct SeenAgents {
     all: Mutex<BTreeSet<(NodeId, String)>>,
     checked: Mutex<Checked>,
 }
@@ -34,7 +34,7 @@ pub(crate) struct Unknown {
     pub(crate) nearest: Option<String>,
 }
 
-impl Seen {
+impl SeenAgents {
     fn all(&self) -> MutexGuard<'_, BTreeSet<(NodeId, String)>> {
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -47,17 +47,20 @@ impl Seen {
         all.insert((node, agent.into()));
     }
 
-    /// `None` if `mesh` has seen the agent at `address`, which means `to`, or cannot tell.
+    /// Returns a warning if no agent was seen at `address`, which has resolved to `to`. `None` if
+    /// one was, or if `mesh` cannot tell.
     pub(crate) async fn check(&self, mesh: &Mesh, address: &str, to: &Address) -> Option<Unknown> {
         let (agent, name) = address.rsplit_once('@')?;
         if name.starts_with("nearest:") || self.all().contains(&(to.node, agent.into())) {
             return None;
         }
         let checked = || self.checked.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, it)) = checked().get(address).filter(|it| it.0.elapsed() < CHECK_EVERY) {
-            return it.clone();
+        if let Some((at, cached)) = checked().get(address)
+            && at.elapsed() < CHECK_CACHE_TTL
+        {
+            return cached.clone();
         }
-        let unknown = self.look(mesh, agent, to.node, name).await;
+        let unknown = self.look_up(mesh, agent, to.node, name).await;
         let mut checked = checked();
         if checked.len() >= MAX_CHECKED {
             checked.clear();
@@ -66,27 +69,27 @@ impl Seen {
         unknown
     }
 
-    async fn look(&self, mesh: &Mesh, agent: &str, node: NodeId, name: &str) -> Option<Unknown> {
-        // A single agent costs less to find than the list of all.
+    async fn look_up(&self, mesh: &Mesh, agent: &str, node: NodeId, name: &str) -> Option<Unknown> {
+        // Try the lookup of one agent first, which is cheaper than listing all.
         if mesh.find_agent(&format!("{agent}@{node}")).await.is_ok() {
             self.add(node, agent);
             return None;
         }
-        let mut there = mesh.agent_names(node).await.ok()??;
+        let mut known_agents = mesh.agent_names(node).await.ok()??;
         let sent = mesh.sent().await.ok()?.into_iter();
         let read = sent.filter(|sent| sent.to == node && sent.state == MailState::Read);
-        there.extend(read.map(|sent| sent.to_agent));
-        if there.iter().any(|known| known == agent) {
+        known_agents.extend(read.map(|sent| sent.to_agent));
+        if known_agents.iter().any(|known| known == agent) {
             self.add(node, agent);
             return None;
         }
         let from_here = (node, String::new())..;
-        there.extend(
+        known_agents.extend(
             self.all()
                 .range(from_here)
                 .map_while(|(at, agent)| (*at == node).then(|| agent.clone())),
         );
-        let nearest = nearest(agent, &there).map(|agent| format!("{agent}@{name}"));
+        let nearest = nearest(agent, &known_agents).map(|agent| format!("{agent}@{name}"));
         let advice = match &nearest {
             Some(nearest) => format!("did you mean {nearest}?"),
             None => "`knhk-mesh agents` lists the agents.".into(),
@@ -101,7 +104,7 @@ impl Seen {
 
 fn nearest<'a>(wrong: &str, names: &'a [String]) -> Option<&'a String> {
     let wrong = wrong.to_ascii_lowercase();
-    let likeness = |name: &str| strsim::jaro_winkler(&wrong, &name.to_ascii_lowercase());
-    let rated = names.iter().filter(|name| !name.is_empty()).map(|name| (likeness(name), name));
+    let similarity = |name: &str| strsim::jaro_winkler(&wrong, &name.to_ascii_lowercase());
+    let rated = names.iter().filter(|name| !name.is_empty()).map(|name| (similarity(name), name));
     rated.max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, name)| name)
 }

@@ -1,4 +1,4 @@
-//! Faults between the nodes of a `knhk-mesh dev`, whose task makes them.
+//! The requests and the state of fault injection in `knhk-mesh dev`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

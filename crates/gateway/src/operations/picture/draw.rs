@@ -1,4 +1,4 @@
-//! Turns the reports of the nodes into a picture.
+//! Builds the [`Picture`] from the nodes' reports.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,10 +14,10 @@ use super::gather::{Survey, is_cut_off};
 use crate::types::Problem;
 use crate::types::picture::{Picture, PictureLink, PictureNode, PictureRegion, PictureUpdate};
 
-/// The most updates with messages, and the most with records.
+/// Limit on the updates shown, for messages and for records each.
 const MAX_UPDATES: usize = 4;
 
-/// A member, and where it is drawn.
+/// A member with its index in the picture: that of its node, or of its region in a large mesh.
 struct Placed<'a> {
     member: &'a Member,
     report: Option<&'a Report>,
@@ -35,7 +35,7 @@ pub(super) fn picture(survey: &Survey) -> Picture {
         name_of(groups.iter().find(|group| group.region.as_ref() == region)?.leader)
     };
     let root = commonest_root(survey);
-    let mut sorted = Vec::from_iter(members);
+    let mut sorted: Vec<_> = members.iter().collect();
     // Shorter names come first, so that node-10 follows node-9.
     sorted.sort_by_key(|one| (one.region.len(), &one.region, one.name.len(), &one.name));
     let (mut nodes, mut regions, mut places) = (Vec::new(), Vec::new(), Places::new());
@@ -89,10 +89,10 @@ pub(super) fn picture(survey: &Survey) -> Picture {
 }
 
 fn commonest_root(survey: &Survey) -> Short {
-    let mut roots = Vec::from_iter(survey.reports.values().flatten().map(|report| report.root));
+    let mut roots: Vec<_> = survey.reports.values().flatten().map(|report| report.root).collect();
     roots.sort_unstable();
-    let most = roots.chunk_by(|a, b| a == b).max_by_key(|equal| equal.len());
-    most.map(|equal| equal[0]).unwrap_or_default()
+    let largest = roots.chunk_by(|a, b| a == b).max_by_key(|equal| equal.len());
+    largest.map(|equal| equal[0]).unwrap_or_default()
 }
 
 fn state_of(survey: &Survey, member: &Member, root: Short) -> &'static str {
@@ -157,12 +157,12 @@ fn updates(places: &Places<'_>) -> Vec<PictureUpdate> {
             frames.entry(frame).or_default().push((one.place, arrival));
         }
     }
-    let mut room = [MAX_UPDATES; 2];
+    let mut remaining = [MAX_UPDATES; 2];
     let updates = frames.into_values().filter_map(|mut arrivals| {
         let frame = arrivals.first()?.1;
         let author = places.get(&frame.author)?;
-        let room = &mut room[usize::from(frame.is_message)];
-        *room = room.checked_sub(1)?;
+        let remaining = &mut remaining[usize::from(frame.is_message)];
+        *remaining = remaining.checked_sub(1)?;
         arrivals.sort_by_key(|(_, arrival)| arrival.after_ms);
         let mut came_from = BTreeMap::new();
         for (to, arrival) in arrivals.iter().filter(|(to, _)| *to != author.place) {

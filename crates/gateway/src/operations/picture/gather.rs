@@ -11,8 +11,8 @@ use super::MAX_NODES;
 use crate::state::Nodes;
 use crate::types::faults::InForce;
 
-/// How many nodes are asked at a time, and how many of a large mesh are asked at all.
-const AT_ONCE: usize = 32;
+/// Limit on concurrent requests. In a large mesh, it also limits how many nodes are asked at all.
+const MAX_IN_FLIGHT: usize = 32;
 
 /// The nodes that were asked, and their answers.
 type Reports = BTreeMap<NodeId, Option<Report>>;
@@ -43,7 +43,7 @@ pub(super) async fn survey(nodes: &Nodes, faults: Option<InForce>) -> Result<Sur
         let seen = tokio::try_join!(viewer.census(), health, viewer.versions(), viewer.paths());
         let (members, problems, versions, paths) = match seen {
             Ok((members, health, versions, paths)) => (members, health.problems, versions, paths),
-            // It was killed in this moment, so the next node takes its place.
+            // The viewer has just been killed, so retry with another node.
             Err(_) if nodes.get(number).is_none() => continue,
             Err(stopped) => return Err(stopped),
         };
@@ -58,9 +58,9 @@ pub(super) async fn survey(nodes: &Nodes, faults: Option<InForce>) -> Result<Sur
     }
 }
 
-/// Asks each member once, through a node that reported a link with it.
+/// Breadth-first search: asks each member once, through a node that reported a link with it.
 async fn follow_links(viewer: &Mesh, members: &[Member]) -> Reports {
-    let most = if members.len() > MAX_NODES { AT_ONCE } else { MAX_NODES };
+    let max_asked = if members.len() > MAX_NODES { MAX_IN_FLIGHT } else { MAX_NODES };
     let others = members.iter().filter(|member| member.id != viewer.node_id());
     let mut unseen: BTreeMap<_, _> = others.map(|one| (short(&one.id.0), one.id)).collect();
     let mut paths: Vec<Vec<NodeId>> = vec![Vec::new()];
@@ -69,7 +69,7 @@ async fn follow_links(viewer: &Mesh, members: &[Member]) -> Reports {
     let mut next = 0;
     let mut is_complete = members.len() <= MAX_NODES;
     loop {
-        while asked.len() < AT_ONCE && next < paths.len().min(most) {
+        while asked.len() < MAX_IN_FLIGHT && next < paths.len().min(max_asked) {
             let (viewer, path) = (viewer.clone(), paths[next].clone());
             asked.spawn(async move { (viewer.survey(&path).await, path) });
             next += 1;
@@ -85,7 +85,7 @@ async fn follow_links(viewer: &Mesh, members: &[Member]) -> Reports {
         reports.insert(path.last().copied().unwrap_or(viewer.node_id()), report);
     }
     if is_complete {
-        // Nobody has a link with these.
+        // No node has a link with these members, so they count as silent.
         reports.extend(unseen.into_values().map(|id| (id, None)));
     }
     reports

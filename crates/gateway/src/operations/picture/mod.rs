@@ -1,5 +1,5 @@
-//! What the page needs. Nodes are only asked because of a request for the picture, and
-//! requests that follow each other closely get the same picture.
+//! The data behind the web page. The nodes are surveyed only on request, and the picture is cached
+//! briefly.
 
 mod draw;
 mod gather;
@@ -61,9 +61,10 @@ async fn get_picture(_: GetPicture, served: Served) -> Result<Picture, Error> {
     if let Some((picture, _)) = cache.as_ref().filter(|(_, until)| Instant::now() < *until) {
         return Ok(picture.clone());
     }
-    // The task that makes faults answers late while it starts nodes.
-    let patience = Duration::from_millis(refresh_ms(served.nodes.len()));
-    let faults = match timeout(patience, faults::pass(&served, Order::Show)).await {
+    // The fault task is slow while it starts nodes. After the timeout, the last known faults are
+    // shown.
+    let refresh = Duration::from_millis(refresh_ms(served.nodes.len()));
+    let faults = match timeout(refresh, faults::forward(&served, Order::Show)).await {
         Ok(answer) => answer.ok(),
         Err(_) => cache.as_ref().and_then(|(last, _)| last.faults.clone()),
     };
@@ -95,7 +96,7 @@ operation! {
     }
 }
 
-/// To the page, leaders that do not answer are a state to show, and not an error.
+/// Unreachable leaders are reported in `problem`, for the page to show, and not as an error.
 async fn get_picture_claims(
     _: GetPictureClaims,
     Call { node, .. }: Call,
